@@ -154,14 +154,33 @@ impl Call {
         if let Requests::Json(gateway) = &self.connection.requests {
             return gateway.exchange(self.request(Full::new(request)), read).await;
         }
+        let mut frames = Frames::default();
+        self.receive(request, |bytes| Ok(frames.push(bytes, &mut read)?)).await
+    }
+
+    /// Sends an encoded request and returns the size of the response in bytes, without keeping it in memory.
+    ///
+    /// # Errors
+    /// Those of [`Call::exchange`].
+    pub async fn response_bytes(&self, request: Bytes) -> Result<u64> {
+        let mut total = 0;
+        let count = |bytes: &[u8]| {
+            total += bytes.len() as u64;
+            Ok(())
+        };
+        self.receive(request, count).await?;
+        Ok(total)
+    }
+
+    /// Sends an encoded request and passes the response to `read` in pieces of any size.
+    async fn receive(&self, request: Bytes, mut read: impl FnMut(&[u8]) -> Result<()>) -> Result<()> {
         let (response, mut send) = self.open().await?;
         send.send_data(request, true)?;
         let mut body = accept(response).await?;
-        let mut frames = Frames::default();
         while let Some(bytes) = body.data().await {
             let bytes = bytes?;
             body.flow_control().release_capacity(bytes.len())?;
-            frames.push(&bytes, &mut read)?;
+            read(&bytes)?;
         }
         check(body.trailers().await?.as_ref().context("a response without a status")?)
     }

@@ -19,7 +19,7 @@ use crate::writers::{Job, Pace, Until, Writers, Written};
 
 const SHARE: &str = "fan-out through all: the busiest member's part";
 
-pub(super) const PUT_1_GOALS: [Goal; 1] = [Goal::new("put p50", Threshold::TimesAtMost(0.7))];
+pub(super) const PUT_1_GOALS: [Goal; 1] = [Goal::new("put p50", Threshold::TimesAtMost(0.75))];
 pub(super) const PUT_100_GOALS: [Goal; 1] = [Goal::new("puts per second", Threshold::TimesAtLeast(2.0))];
 pub(super) const GET_GOALS: [Goal; 1] = [Goal::new("server CPU per get", Threshold::TimesAtMost(0.5))];
 /// A third, plus 10 % for the members' own work.

@@ -15,6 +15,7 @@ mod latency;
 mod lease;
 mod list;
 mod lists;
+mod memory;
 mod non_matching;
 mod options;
 mod prev_kv;
@@ -97,6 +98,8 @@ pub enum Workload {
     Count,
     /// Lists of all keys in one response, while a few keys change
     List,
+    /// Peak memory and put latency while 100 clients list all keys at the same time
+    ListConcurrent,
     /// Lists of all keys, page by page at one revision
     Paginate,
     /// Lists of all keys in one RangeStream (etcd 3.7 and Stentor)
@@ -117,6 +120,8 @@ pub enum Workload {
     Logins,
     /// Put latency while a long history is compacted
     PutCompaction,
+    /// Peak memory under steady writes, with a watcher and periodic compactions
+    PutSteady,
     /// Memory of idle connections with one watcher each
     IdleConnections,
     /// Memory of a server without keys, and with many keys
@@ -224,7 +229,7 @@ impl Workload {
 
     /// Returns whether the workload is also measured on etcd.
     pub fn has_peer(self) -> bool {
-        !matches!(self, Workload::CatchupLength | Workload::NonMatching)
+        !matches!(self, Workload::CatchupLength | Workload::NonMatching | Workload::ListConcurrent)
     }
 
     /// Targets of the workload.
@@ -244,6 +249,8 @@ impl Workload {
             Workload::Page => &unary::PAGE_GOALS,
             Workload::Count => &unary::COUNT_GOALS,
             Workload::List => &list::GOALS,
+            Workload::ListConcurrent => &memory::LIST_GOALS,
+            Workload::PutSteady => &memory::WRITE_GOALS,
             Workload::Permissions => &auth::PERMISSION_GOALS,
             Workload::Logins => &auth::LOGIN_GOALS,
             Workload::PutCompaction => &compaction::GOALS,
@@ -274,8 +281,9 @@ impl Workload {
 
     /// Returns whether it repeats another workload with other clients, values or security settings.
     fn is_variation(self) -> bool {
-        use Workload::{Put1k, Put10k, Put1000, PutGateway};
-        self.deployment() != Deployment::default() || matches!(self, Put1k | Put10k | Put1000 | PutGateway)
+        use Workload::{ListConcurrent, Put1k, Put10k, Put1000, PutGateway, PutSteady};
+        self.deployment() != Deployment::default()
+            || matches!(self, Put1k | Put10k | Put1000 | PutGateway | PutSteady | ListConcurrent)
     }
 
     /// Returns the workloads of a quick comparison, the most important ones first. Excludes clusters, variations, and
@@ -322,6 +330,8 @@ impl Workload {
             Workload::Page => unary::page(target, options).await,
             Workload::Count => unary::count(target, options).await,
             Workload::List => list::run(target, options).await,
+            Workload::ListConcurrent => memory::concurrent_lists(target, options).await,
+            Workload::PutSteady => memory::steady_writes(target, options).await,
             Workload::Paginate => unary::paginate(target, options).await,
             Workload::RangeStream => unary::range_stream(target, options).await,
             Workload::TxnSwap => unary::compare_and_swap(target, options).await,

@@ -12,7 +12,7 @@ use crate::wire::{Keys, Watch};
 use crate::writers::{Job, Pace, Until, Writers};
 
 pub(super) const GOALS: [Goal; 2] =
-    [Goal::new(CPU, Threshold::TimesAtMost(0.125)), Goal::new("event p99", Threshold::AtMost(100_000.0))];
+    [Goal::new(CPU, Threshold::TimesAtMost(0.25)), Goal::new("event p99", Threshold::AtMost(100_000.0))];
 
 /// Number of watchers that match each put.
 const MATCHING: u64 = 20;

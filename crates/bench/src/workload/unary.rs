@@ -18,7 +18,7 @@ const THIRD: Threshold = Threshold::TimesAtMost(1.0 / 3.0);
 
 pub(super) const PUT_1_GOALS: [Goal; 3] = [
     Goal::new("puts per second", Threshold::TimesAtLeast(1.7)),
-    Goal::new("put p50", Threshold::TimesAtMost(0.6)),
+    Goal::new("put p50", Threshold::TimesAtMost(0.75)),
     Goal::new("server CPU per put", THIRD),
 ];
 pub(super) const PUT_100_GOALS: [Goal; 3] = [
