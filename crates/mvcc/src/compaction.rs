@@ -9,7 +9,8 @@
 //! The only state is the position of the scan, and repeating a part has no effect, so the work can resume after a
 //! crash.
 
-use std::thread;
+use std::collections::VecDeque;
+use std::{mem, thread};
 
 use parking_lot::MutexGuard;
 use stentor_proto::Revision;
@@ -57,6 +58,7 @@ pub(crate) struct Compactor {
     finished: Revision,
     /// Revision of the current compaction, and the next record to scan.
     current: Option<(Revision, ChangeId)>,
+    scanned: ScannedSizes,
     deleted_bytes: u64,
     /// True once the space reserved for watches from the finished revision is known exactly.
     is_counted: bool,
@@ -77,9 +79,33 @@ const DELETED_AT_ONCE: usize = 50;
 /// Number of records of a revision that are read together.
 const RETAINED_AT_ONCE: usize = 1000;
 
+/// Maximum number of scanned records whose size is remembered. Each takes 24 bytes.
+const MAX_SCANNED: usize = 1 << 16;
+
+/// Sizes of the puts that a compaction has scanned last, in the order of history. Most of the records that it deletes
+/// are among them, and don't have to be read again.
+#[derive(Default)]
+struct ScannedSizes(VecDeque<(ChangeId, u64)>);
+
+impl ScannedSizes {
+    /// Leaves out tombstones, since they may be deleted before their successor is scanned.
+    fn add(&mut self, records: &[Record]) {
+        for record in records.iter().filter(|record| !record.is_delete()) {
+            if self.0.len() == MAX_SCANNED {
+                self.0.pop_front();
+            }
+            self.0.push_back((record.id, record.logical_bytes()));
+        }
+    }
+
+    fn get(&self, id: ChangeId) -> Option<u64> {
+        self.0.binary_search_by_key(&id, |(id, _)| *id).ok().map(|at| self.0[at].1)
+    }
+}
+
 impl Compactor {
     pub(crate) fn resume_at(finished: Revision, is_counted: bool) -> Compactor {
-        Compactor { finished, current: None, deleted_bytes: 0, is_counted }
+        Compactor { finished, current: None, scanned: ScannedSizes::default(), deleted_bytes: 0, is_counted }
     }
 }
 
@@ -120,6 +146,8 @@ impl<E: Extension> Store<E> {
             return Ok(CompactionStep::Waiting);
         }
         let end = ChangeId { revision: target, sub: 0 };
+        // A failed step drops the sizes: when it is repeated, some of these records are already gone.
+        let mut scanned = mem::take(&mut compactor.scanned);
         let records = some_records(view.records_between(from, end)?, max_records.max(1))?;
         let Some(last) = records.last() else {
             return self.finish_compaction(compactor, target);
@@ -129,7 +157,8 @@ impl<E: Extension> Store<E> {
         for records in records.chunks(DELETED_AT_ONCE) {
             // Writers may be waiting for this CPU.
             thread::yield_now();
-            let obsolete = obsolete(&view, records)?;
+            scanned.add(records);
+            let obsolete = obsolete(&view, records, &scanned)?;
             let mut keys: Vec<_> = records.iter().map(Record::key_bytes).collect();
             // Looks up each key only once, since this is expensive for a key with many versions.
             keys.sort_unstable();
@@ -140,7 +169,7 @@ impl<E: Extension> Store<E> {
             deleted += obsolete.len();
             compactor.deleted_bytes += obsolete.iter().map(|(_, bytes)| bytes).sum::<u64>();
         }
-        compactor.current = Some((target, next));
+        (compactor.current, compactor.scanned) = (Some((target, next)), scanned);
         Ok(CompactionStep::Worked { scanned: records.len(), deleted })
     }
 
@@ -218,7 +247,7 @@ impl Retained {
                 return Ok(Retained { bytes, is_all: some.is_empty() });
             }
             seen += some.len();
-            bytes += obsolete(view, &some)?.iter().map(|(_, bytes)| bytes).sum::<u64>();
+            bytes += obsolete(view, &some, &ScannedSizes::default())?.iter().map(|(_, bytes)| bytes).sum::<u64>();
         }
     }
 }
@@ -236,10 +265,15 @@ fn some_records(mut records: impl Iterator<Item = Result<Record, Error>>, most: 
 
 /// Returns the changes that the records have replaced, with their sizes. Skips changes that an earlier, interrupted
 /// pass has deleted.
-fn obsolete(view: &View, records: &[Record]) -> Result<Vec<(ChangeId, u64)>, Error> {
-    let superseded: Vec<ChangeId> = records.iter().filter_map(|r| r.previous).collect();
-    let mut obsolete = Vec::with_capacity(records.len());
-    let (mut rest, mut together) = (&superseded[..], FIRST_READ);
+fn obsolete(view: &View, records: &[Record], scanned: &ScannedSizes) -> Result<Vec<(ChangeId, u64)>, Error> {
+    let (mut obsolete, mut unknown) = (Vec::with_capacity(records.len()), Vec::new());
+    for id in records.iter().filter_map(|record| record.previous) {
+        match scanned.get(id) {
+            Some(bytes) => obsolete.push((id, bytes)),
+            None => unknown.push(id),
+        }
+    }
+    let (mut rest, mut together) = (&unknown[..], FIRST_READ);
     while !rest.is_empty() {
         let (ids, later) = rest.split_at(together.min(rest.len()));
         rest = later;
@@ -259,4 +293,28 @@ fn obsolete(view: &View, records: &[Record]) -> Result<Vec<(ChangeId, u64)>, Err
     // A tombstone can also be named by its successor.
     obsolete.dedup_by_key(|(id, _)| *id);
     Ok(obsolete)
+}
+
+#[cfg(test)]
+mod tests {
+    use stentor_proto::etcdserverpb::PutRequest;
+
+    use super::*;
+    use crate::engine::memory::{Disk, MemoryEngine};
+
+    #[test]
+    fn scanned_records_are_deleted_without_reading_them_again() {
+        let disk = Disk::new();
+        let store = Store::open(MemoryEngine::open(&disk).unwrap(), Default::default()).unwrap();
+        let put = || store.put(PutRequest { key: "k".into(), ..Default::default() }).unwrap();
+        put();
+        let (first, bytes) = (ChangeId::from(store.view().revision()), store.view().logical_bytes());
+        put();
+        put();
+        store.compact(store.view().revision()).unwrap();
+        assert_eq!(store.compact_step(1).unwrap(), CompactionStep::Worked { scanned: 1, deleted: 0 });
+        disk.damage(Family::History, &first.to_bytes());
+        assert_eq!(store.compact_step(1).unwrap(), CompactionStep::Worked { scanned: 1, deleted: 1 });
+        assert_eq!(store.view().logical_bytes(), 2 * bytes);
+    }
 }
