@@ -2,6 +2,12 @@
 //!
 //! The engine caches whole blocks. For a small read, searching a block and copying the record would take longer than
 //! everything else together.
+//!
+//! New records wait in a short queue, and move to the main cache only if they are read. A store that is mostly written
+//! therefore needs little memory. The queue also has replaced records, which watchers need as previous values.
+
+use std::collections::VecDeque;
+use std::sync::{PoisonError, RwLock};
 
 use quick_cache::Weighter;
 use quick_cache::sync::Cache;
@@ -16,45 +22,91 @@ const OVERHEAD_BYTES: u64 = 160;
 /// evict everything else.
 const MAX_CACHED_READ: usize = 16;
 
-/// An LRU-like cache of records, limited by their size in bytes. Records are immutable, so entries remain valid as long
+/// Share of the cache for new records: one in this many.
+const NEW_SHARE: usize = 16;
+
+/// A cache of records, limited by their size in bytes. Records are immutable, so entries remain valid as long
 /// as the store keeps its history.
-pub(crate) struct RecordCache(Option<Cache<ChangeId, Record, ByBytes>>);
+pub(crate) struct RecordCache {
+    /// Records that were read, evicted in LRU-like order.
+    read: Option<Cache<ChangeId, Record, ByBytes>>,
+    new: RwLock<NewRecords>,
+}
+
+/// The latest records, in the order of history.
+struct NewRecords {
+    records: VecDeque<Record>,
+    bytes: u64,
+    max_bytes: u64,
+}
+
+impl NewRecords {
+    fn push(&mut self, record: &Record) {
+        self.bytes += weight(record);
+        self.records.push_back(record.clone());
+        while self.bytes > self.max_bytes
+            && let Some(oldest) = self.records.pop_front()
+        {
+            self.bytes -= weight(&oldest);
+        }
+    }
+
+    fn get(&self, id: ChangeId) -> Option<&Record> {
+        if id < self.records.front()?.id {
+            return None;
+        }
+        self.records.get(self.records.binary_search_by_key(&id, |record| record.id).ok()?)
+    }
+}
+
+fn weight(record: &Record) -> u64 {
+    record.encoded_pair().len() as u64 + OVERHEAD_BYTES
+}
 
 #[derive(Clone)]
 struct ByBytes;
 
 impl Weighter<ChangeId, Record> for ByBytes {
     fn weight(&self, _: &ChangeId, record: &Record) -> u64 {
-        record.encoded_pair().len() as u64 + OVERHEAD_BYTES
+        weight(record)
     }
 }
 
 impl RecordCache {
     /// Creates a cache of `bytes` bytes. With 0 it stores nothing.
     pub(crate) fn new(bytes: usize) -> RecordCache {
-        let items = bytes / 512;
-        RecordCache((items > 0).then(|| Cache::with_weighter(items, bytes as u64, ByBytes)))
-    }
-
-    /// Adds written records, and removes the records that they have replaced, which are rarely read.
-    pub(crate) fn update(&self, records: &[Record]) {
-        let Some(cache) = &self.0 else { return };
-        for record in records {
-            if let Some(previous) = &record.previous {
-                cache.remove(previous);
-            }
-            if !record.is_delete() {
-                cache.insert(record.id, record.clone());
-            }
+        let (for_new, for_read) = (bytes / NEW_SHARE, bytes - bytes / NEW_SHARE);
+        let items = for_read / 512;
+        RecordCache {
+            read: (items > 0).then(|| Cache::with_weighter(items, for_read as u64, ByBytes)),
+            new: RwLock::new(NewRecords { records: VecDeque::new(), bytes: 0, max_bytes: for_new as u64 }),
         }
     }
 
+    /// Adds written records. If a record in the main cache was replaced, its successor takes its place.
+    pub(crate) fn update(&self, records: &[Record]) {
+        let Some(cache) = &self.read else { return };
+        for record in records {
+            let was_read = record.previous.is_some_and(|previous| cache.remove(&previous).is_some());
+            if was_read && !record.is_delete() {
+                cache.insert(record.id, record.clone());
+            }
+        }
+        let mut new = self.new.write().unwrap_or_else(PoisonError::into_inner);
+        records.iter().for_each(|record| new.push(record));
+    }
+
+    /// Returns a record without moving it to the main cache.
     pub(crate) fn get(&self, id: ChangeId) -> Option<Record> {
-        self.0.as_ref()?.get(&id)
+        self.get_new(id).or_else(|| self.read.as_ref()?.get(&id))
+    }
+
+    fn get_new(&self, id: ChangeId) -> Option<Record> {
+        self.new.read().unwrap_or_else(PoisonError::into_inner).get(id).cloned()
     }
 
     pub(crate) fn insert(&self, record: &Record) {
-        if let Some(cache) = &self.0 {
+        if let Some(cache) = &self.read {
             cache.insert(record.id, record.clone());
         }
     }
@@ -65,8 +117,9 @@ impl RecordCache {
         ids: &[ChangeId],
         read: impl FnOnce(&[ChangeId]) -> Result<Vec<Record>, Error>,
     ) -> Result<Vec<Record>, Error> {
-        let Some(cache) = self.0.as_ref().filter(|_| ids.len() <= MAX_CACHED_READ) else { return read(ids) };
-        let known: Vec<Option<Record>> = ids.iter().map(|id| cache.get(id)).collect();
+        let Some(cache) = self.read.as_ref().filter(|_| ids.len() <= MAX_CACHED_READ) else { return read(ids) };
+        let get = |id: &ChangeId| cache.get(id).or_else(|| self.get_new(*id).inspect(|record| self.insert(record)));
+        let known: Vec<Option<Record>> = ids.iter().map(get).collect();
         let missing: Vec<ChangeId> =
             ids.iter().zip(&known).filter(|(_, known)| known.is_none()).map(|(id, _)| *id).collect();
         if missing.is_empty() {
@@ -99,6 +152,10 @@ mod tests {
         Ok(ids.iter().map(|&id| Record::delete(id, 0, None, id.revision.get().to_string().into())).collect())
     }
 
+    fn put(revision: i64, previous: Option<i64>) -> Record {
+        Record::put(id(revision), 0, previous.map(id), &KeyValue::default())
+    }
+
     /// Fails, for tests of reads that the cache must serve.
     fn refuse(ids: &[ChangeId]) -> Result<Vec<Record>, Error> {
         Err(Error::missing(ids[0]))
@@ -120,16 +177,24 @@ mod tests {
     }
 
     #[test]
-    fn written_records_are_cached_until_replaced() {
+    fn new_records_are_cached_even_if_they_were_replaced() {
         let cache = RecordCache::new(1 << 20);
-        let put = |revision, previous| Record::put(id(revision), 0, previous, &KeyValue::default());
-        cache.update(&[put(1, None), put(2, None)]);
-        assert!(cache.get_or_read(&[id(1), id(2)], refuse).is_ok());
-        cache.update(&[put(3, Some(id(1))), Record::delete(id(4), 0, Some(id(2)), "k".into())]);
-        assert!(cache.get_or_read(&[id(3)], refuse).is_ok());
-        for gone in [1, 2, 4] {
-            assert!(cache.get_or_read(&[id(gone)], refuse).is_err());
-        }
+        let records = [put(1, None), put(2, Some(1)), put(4, Some(2))];
+        cache.update(&records);
+        assert!(records.iter().all(|record| cache.get(record.id).as_ref() == Some(record)));
+        assert_eq!((cache.get(id(3)), cache.get(id(5))), (None, None));
+    }
+
+    #[test]
+    fn only_keys_that_are_read_stay_in_the_cache() {
+        let cache = RecordCache::new(1 << 20);
+        cache.update(&[put(1, None), put(2, None), put(3, None)]);
+        cache.get_or_read(&[id(1), id(2)], refuse).unwrap();
+        cache.update(&[put(4, Some(2)), put(5, Some(3))]);
+        // These records exceed the queue, but would fit into the main cache.
+        (6..1_000).for_each(|revision| cache.update(&[put(revision, None)]));
+        let cached: Vec<_> = (1..500).filter(|revision| cache.get(id(*revision)).is_some()).collect();
+        assert_eq!(cached, [1, 4]);
     }
 
     #[test]
@@ -141,7 +206,7 @@ mod tests {
         for revision in 1..=10_000 {
             cache.get_or_read(&[id(revision)], read).unwrap();
         }
-        let weight = cache.0.as_ref().map(|cache| cache.weight());
+        let weight = cache.read.as_ref().map(|cache| cache.weight());
         assert!(weight.is_some_and(|bytes| bytes > 32 << 10 && bytes <= 64 << 10), "{weight:?}");
         assert!(RecordCache::new(0).get_or_read(&list, refuse).is_err());
     }

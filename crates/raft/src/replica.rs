@@ -227,7 +227,13 @@ impl Replica {
         if position.index > self.node.raft.raft_log.applied {
             self.node.advance_apply_to(position.index);
         }
+        // Applied entries stay in memory only while a follower lacks them.
+        let raft = &self.node.raft;
+        let replicated =
+            raft.prs().iter().filter(|_| raft.state == StateRole::Leader).map(|(_, member)| member.matched);
+        let needless = replicated.fold(position.index, u64::min);
         let storage = self.node.mut_store();
+        storage.log.evict(needless);
         storage.applied = storage.applied.max(position);
         if let Some(request) = self.postponed_campaign.take() {
             self.take(request);

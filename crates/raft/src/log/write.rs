@@ -58,6 +58,11 @@ impl Log {
         self.sync_current()
     }
 
+    /// Frees the memory of the entries up to this index. They are read from disk if they are needed again.
+    pub(crate) fn evict(&mut self, through: u64) {
+        self.cache.purge(through);
+    }
+
     /// Removes the entries up to this index. They can't be read any more, and segments without other entries are
     /// recycled. Has no effect if the entries were purged before.
     ///

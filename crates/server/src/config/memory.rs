@@ -10,7 +10,7 @@ const MAX_CACHE_BYTES: u64 = 256 << 20;
 const CACHE_SHARE: u64 = 32;
 
 /// Returns the default size of the caches of key-value pairs in bytes.
-pub(super) fn default_cache_bytes() -> u64 {
+pub(crate) fn default_cache_bytes() -> u64 {
     cache_bytes(available_bytes())
 }
 

@@ -34,6 +34,8 @@ pub use access::HttpAccess;
 pub(crate) use access::origin;
 pub use error::ConfigError;
 pub use follow::FollowConfig;
+#[cfg(all(feature = "binary", feature = "rocksdb"))]
+pub(crate) use memory::default_cache_bytes;
 
 use stentor_node::{AutoCompaction, CorruptionChecks, Quota, TokenKind};
 use stentor_transport::tls_config::TlsConfig;

@@ -13,7 +13,7 @@ use stentor_node::Received;
 use tracing::warn;
 
 use super::STORE;
-use crate::descriptors;
+use crate::{config, descriptors};
 
 /// File that names the current store. Without it, the current store is the initial one.
 const PRESENT: &str = "store.present";
@@ -52,9 +52,17 @@ pub(super) fn open(path: &Path) -> Result<(Arc<dyn Engine>, Stores), EngineError
     Ok((engine, stores))
 }
 
-/// Options for opening a store, with as many open tables as the file descriptor limit allows.
+/// Options for opening a store, with buffers in proportion to the machine's memory, and as many open tables as the file
+/// descriptor limit allows.
 fn options() -> Options {
-    Options { max_open_tables: descriptors::open_tables(descriptors::limit()), ..Options::replayed() }
+    // Pairs that are read repeatedly have caches of their own, so the block cache can be small.
+    let buffer_bytes = (config::default_cache_bytes() / 16).max(4 << 20) as usize;
+    Options {
+        block_cache_bytes: buffer_bytes,
+        memtable_bytes: buffer_bytes,
+        max_open_tables: descriptors::open_tables(descriptors::limit()),
+        ..Options::replayed()
+    }
 }
 
 /// The stores of a data directory.
