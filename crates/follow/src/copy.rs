@@ -2,20 +2,25 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::FutureExt as _;
 use stentor_client::request::ReadPoint;
-use stentor_client::{Batch, Error, ErrorKind, EventKind, Interruption, KeyRange, Watch, WatchItem};
+use stentor_client::{Batch, Error, ErrorKind, EventKind, Interruption, Watch, WatchItem};
 use stentor_node::{Halt, ProposeError};
+use stentor_proto::etcdserverpb::RangeRequest;
+use stentor_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use stentor_proto::mvccpb::Event;
 use stentor_proto::mvccpb::event::EventType;
 use stentor_proto::storagepb::Followed;
 use stentor_proto::{EtcdError, Revision};
+use stentor_state::View;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
 use crate::follower::Follower;
 use crate::list::{ENTRY_BYTES, List};
 use crate::pair::to_wire;
+use crate::{compaction, prefix};
 
 /// Delay before a retry. The client has its own retries, so a failure that gets here needs time or an operator.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -66,7 +71,7 @@ pub(crate) async fn run(follower: &Follower) -> FollowError {
     let catching_up = async {
         catch_up(follower).await;
         follower.set_ready();
-        std::future::pending().await
+        match compaction::follow(follower).await {}
     };
     tokio::select! {
         error = copy_all_changes(follower) => error,
@@ -116,7 +121,10 @@ async fn catch_up(follower: &Follower) {
 async fn copy_all_changes(follower: &Follower) -> FollowError {
     loop {
         let ended = match watch(follower).await {
-            Ok(mut watch) => copy_changes(follower, &mut watch).await,
+            Ok(mut watch) => tokio::select! {
+                never = prefix::request_progress(follower, watch.control()) => match never {},
+                ended = copy_changes(follower, &mut watch) => ended,
+            },
             Err(error) => Ok(error),
         };
         let retry = match ended {
@@ -132,7 +140,7 @@ async fn copy_all_changes(follower: &Follower) -> FollowError {
 /// Watches the changes after the local revision. Waits while the source is unavailable.
 async fn watch(follower: &Follower) -> Result<Watch, Error> {
     let seen = ReadPoint::in_cluster(follower.revision(), follower.node().identity().cluster_id);
-    let watch = follower.source().client().watch(KeyRange::all()).after(seen);
+    let watch = follower.source().client().watch(prefix::watched_keys(follower.source()).await).after(seen);
     // etcd 3.7 took 43 s to split a response with 40,000 deletions, and nothing here limits the size of a response.
     watch.fragment(false).progress().notices().ready_timeout(None).await
 }
@@ -143,20 +151,28 @@ async fn watch(follower: &Follower) -> Result<Watch, Error> {
 async fn check_history(follower: &Follower) -> Result<Result<(), Error>, FollowError> {
     let revision = follower.revision();
     let view = follower.node().view();
-    let newest = match view.history(revision, revision).map(|mut records| records.next().transpose()) {
-        Ok(Ok(Some(record))) => record,
-        // The newest revision was a deletion whose record was removed by a compaction.
-        Ok(Ok(None)) => return Ok(Ok(())),
-        Ok(Err(error)) | Err(error) => return Err(Halt::from(error).into()),
-    };
-    let theirs = match follower.source().client().get(newest.key_bytes()).at(revision).await {
+    let Some(key) = newest_key(&view, revision).map_err(Halt::from)? else { return Ok(Ok(())) };
+    let theirs = match follower.source().client().get(key.clone()).at(revision).await {
         Ok(pair) => pair,
         // The source can't tell any more what it had at this revision.
         Err(error) if error.kind() == ErrorKind::Compacted => return Err(FollowError::Compacted),
         Err(error) => return Ok(Err(error)),
     };
-    let ours = view.pair_at(newest.key(), revision).map_err(Halt::from)?;
+    let ours = view.pair_at(&key, revision).map_err(Halt::from)?;
     if theirs.as_ref().map(to_wire) == ours { Ok(Ok(())) } else { Err(FollowError::Restored(revision)) }
+}
+
+/// Returns the key that was changed last, or `None` if the copy is empty.
+fn newest_key(view: &View, revision: Revision) -> Result<Option<Bytes>, stentor_mvcc::Error> {
+    if let Some(record) = view.history(revision, revision)?.next() {
+        return Ok(Some(record?.key_bytes()));
+    }
+    // The revision changed keys without the prefix, or deleted keys before the copy was created.
+    let (key, range_end) = stentor_proto::KeyRange::all().to_wire();
+    let (sort_target, sort_order) = (SortTarget::Mod.into(), SortOrder::Descend.into());
+    let newest =
+        RangeRequest { key, range_end, sort_target, sort_order, limit: 1, keys_only: true, ..Default::default() };
+    Ok(view.range(&newest)?.kvs.pop().map(|pair| pair.key))
 }
 
 /// Copies changes until the watch ends. Returns the reason.
@@ -169,7 +185,7 @@ async fn copy_changes(follower: &Follower, watch: &mut Watch) -> Result<Error, F
     loop {
         // Changes that have arrived meanwhile share a log entry.
         let received = match changes.bytes {
-            0 => Some(watch.next().await),
+            _ if changes.revision == Revision::ZERO => Some(watch.next().await),
             bytes if bytes < ENTRY_BYTES => watch.next().now_or_never(),
             _ => None,
         };
@@ -180,9 +196,12 @@ async fn copy_changes(follower: &Follower, watch: &mut Watch) -> Result<Error, F
         match item {
             Some(Ok(WatchItem::Events(batch))) => {
                 follower.saw(batch.revision());
-                changes.add(batch)?;
+                changes.add(batch, follower.source().prefix())?;
             }
-            Some(Ok(WatchItem::Progress(revision))) => follower.saw(revision),
+            Some(Ok(WatchItem::Progress(revision))) => {
+                follower.saw(revision);
+                changes.revision = changes.revision.max(revision);
+            }
             Some(Ok(WatchItem::Interrupted(Interruption::Broken { error, .. }))) => {
                 follower.metrics.interruptions.inc();
                 follower.set_connected(false);
@@ -220,15 +239,16 @@ async fn copy_changes(follower: &Follower, watch: &mut Watch) -> Result<Error, F
 #[derive(Default)]
 struct Changes {
     events: Vec<Event>,
-    /// Size of keys and values. Keys are never empty.
+    /// Size of keys and values.
     bytes: usize,
+    /// Revision up to which the changes are complete; zero if nothing was received.
     revision: Revision,
 }
 
 impl Changes {
-    fn add(&mut self, batch: Batch) -> Result<(), FollowError> {
+    fn add(&mut self, batch: Batch, prefix: &[u8]) -> Result<(), FollowError> {
         self.revision = batch.revision();
-        for event in batch {
+        for event in batch.into_iter().filter(|event| event.kv().key().starts_with(prefix)) {
             let kind = match event.kind() {
                 EventKind::Put => EventType::Put,
                 EventKind::Delete => EventType::Delete,
@@ -243,7 +263,7 @@ impl Changes {
 
     async fn apply(&mut self, follower: &Follower) -> Result<(), FollowError> {
         let Changes { events, revision, .. } = std::mem::take(self);
-        if events.is_empty() {
+        if revision <= follower.revision() {
             return Ok(());
         }
         follower.metrics.events.inc_by(events.len() as u64);
@@ -273,7 +293,7 @@ async fn retry_after(error: Error) -> Result<(), FollowError> {
         ErrorKind::Compacted => return Err(FollowError::Compacted),
         ErrorKind::HistoryReset => return Err(FollowError::Replaced(error)),
         ErrorKind::PermissionDenied | ErrorKind::Unauthenticated => {
-            warn!(%error, "the followed cluster refuses this follower: its user needs read permission for all keys");
+            warn!(%error, "the followed cluster refuses this follower: its user needs read permission for its keys");
         }
         _ => warn!(%error, "can't follow the cluster: retrying"),
     }

@@ -19,6 +19,10 @@ pub struct Follower {
     source: Source,
     status: watch::Sender<Status>,
     progress: Arc<Progress>,
+    /// Highest revision that a call has waited for.
+    awaited: Progress,
+    /// Highest revision at which the source is known to be compacted.
+    source_compacted: Progress,
     pub(crate) metrics: FollowMetrics,
 }
 
@@ -38,13 +42,14 @@ pub struct Status {
 impl Follower {
     /// Creates a follower from a local member. [`Follower::run`] copies the source's changes.
     pub fn new(node: Arc<Node>, source: Source, metrics: FollowMetrics) -> Arc<Follower> {
-        let progress = Arc::new(Progress { newest: watch::Sender::new(Revision::ZERO) });
+        let progress = Arc::new(Progress::default());
         let before = node.store().mvcc().observe(&progress).revision();
         // A commit since then has reported a higher revision.
         progress.raise(before);
         metrics.source_revision.set(before.get());
         let status = watch::Sender::new(Status { source_revision: before, ..Status::default() });
-        Arc::new(Follower { node, source, status, progress, metrics })
+        let (awaited, source_compacted) = Default::default();
+        Arc::new(Follower { node, source, status, progress, awaited, source_compacted, metrics })
     }
 
     /// Copies the source's changes into the local store, until that is no longer possible. Run it exactly once. It stops
@@ -90,12 +95,32 @@ impl Follower {
     /// Waits until the local store has reached a revision of the source. Callers need a deadline. Cancel safe.
     pub async fn reached(&self, revision: Revision) {
         self.saw(revision);
+        self.awaited.raise(revision);
         // The sender lives as long as `self`.
         let _ = self.progress.newest.subscribe().wait_for(|newest| *newest >= revision).await;
     }
 
-    /// Compacts the local history as well, after the source has accepted a compaction. Reads of older revisions then
-    /// fail here as they do there.
+    /// Waits until a call needs a revision that the local store has not reached, and returns it. Cancel safe.
+    pub(crate) async fn awaited(&self) -> Revision {
+        // The sender lives as long as `self`.
+        let _ = self.awaited.newest.subscribe().wait_for(|awaited| *awaited > self.revision()).await;
+        *self.awaited.newest.borrow()
+    }
+
+    /// Returns the highest revision at which the source is known to be compacted.
+    pub(crate) fn source_compacted(&self) -> Revision {
+        *self.source_compacted.newest.borrow()
+    }
+
+    /// Applies a compaction of the source, so that reads and watches of older revisions fail here as they do there.
+    pub(crate) async fn source_was_compacted(&self, revision: Revision) {
+        self.source_compacted.raise(revision);
+        if let Err(error) = self.compact(revision.min(self.revision())).await {
+            tracing::warn!(%error, %revision, "history that the followed cluster has compacted remains readable here");
+        }
+    }
+
+    /// Compacts the local history. Older revisions are then read from the source.
     ///
     /// # Errors
     /// Returns a [`ProposeError`] if the local store can't be written, or has not reached the revision.
@@ -129,7 +154,8 @@ impl Follower {
     }
 }
 
-/// Observes the revisions of the local store.
+/// A revision that only grows. As an observer, it is that of the local store.
+#[derive(Default)]
 struct Progress {
     newest: watch::Sender<Revision>,
 }

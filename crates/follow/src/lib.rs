@@ -6,15 +6,19 @@
 //! | `source` | connections to the source |
 //! | `follower` | the local copy: its revision and its state |
 //! | `list`, `copy` | create the copy from a list, and keep it up to date with a watch |
+//! | `prefix` | advances the revision of a copy that has only some keys |
+//! | `compaction` | applies the compactions of the source |
 //! | `requests` | decides for each call whether it is answered locally or forwarded |
 //! | `pair` | converts key-value pairs |
 //! | `metrics` | metrics of all of this |
 
+mod compaction;
 mod copy;
 mod follower;
 mod list;
 mod metrics;
 mod pair;
+mod prefix;
 pub mod requests;
 mod source;
 

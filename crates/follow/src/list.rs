@@ -1,10 +1,11 @@
 //! The first copy: one list of all keys, as log entries.
 
-use stentor_client::{Client, ErrorKind, KeyRange, KeyValue, Result, WatchItem};
+use stentor_client::{KeyValue, Result};
 use stentor_proto::Revision;
 use stentor_proto::mvccpb::Event;
 use stentor_proto::storagepb::Followed;
 
+use crate::compaction::oldest_revision;
 use crate::pair::to_wire;
 use crate::source::Source;
 
@@ -26,8 +27,9 @@ impl List {
     /// Lists the source at its newest revision, or at an older one to copy the history since then as well.
     pub(crate) async fn read(source: &Source, with_history: bool) -> Result<List> {
         let (client, newest) = (source.client(), source.newest().await?.revision());
-        let from = if with_history { oldest(client, newest).await? } else { newest };
-        let mut pages = client.list(KeyRange::all()).at(from).pages();
+        let older = Revision::new(newest.get() - OLDER_REVISIONS).unwrap_or_default().max(Revision::FIRST);
+        let from = if with_history { oldest_revision(source, older).await? } else { newest };
+        let mut pages = client.list(source.keys()).at(from).pages();
         let mut pairs = Vec::new();
         while let Some(page) = pages.next().await {
             pairs.extend(page?);
@@ -56,24 +58,5 @@ impl List {
             let (revision, compacted) = if is_complete { (revision, revision) } else { (last, Revision::ZERO) };
             Some(Followed { revision: revision.get(), events, compacted: compacted.get() })
         })
-    }
-}
-
-/// Returns the oldest revision at which the source can still be read, but at most [`OLDER_REVISIONS`] before `newest`.
-async fn oldest(client: &Client, newest: Revision) -> Result<Revision> {
-    let from = Revision::new(newest.get() - OLDER_REVISIONS).unwrap_or_default().max(Revision::FIRST);
-    if from >= newest {
-        return Ok(newest);
-    }
-    // Only a watch reports the compacted revision. It has an event at once, since each revision has one.
-    let watch = client.watch(KeyRange::all()).from(from).fragment(false).buffer_bytes(1);
-    let first = async { watch.await?.next().await.transpose() };
-    match first.await {
-        Ok(Some(WatchItem::Events(_))) => Ok(from),
-        Err(error) if error.kind() == ErrorKind::Compacted => {
-            Ok(error.compact_revision().unwrap_or(newest).min(newest))
-        }
-        Ok(_) => Ok(newest),
-        Err(error) => Err(error),
     }
 }

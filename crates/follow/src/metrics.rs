@@ -10,7 +10,10 @@ pub struct FollowMetrics {
     pub(crate) source_revision: Gauge,
     pub(crate) events: Counter,
     pub(crate) interruptions: Counter,
-    pub(crate) lists: Counter,
+    /// Number of complete lists read from the source.
+    pub lists: Counter,
+    /// Number of watchers that needed events from the source.
+    pub source_watches: Counter,
 }
 
 impl FollowMetrics {
@@ -23,6 +26,11 @@ impl FollowMetrics {
         s.add(&metrics.events, "events", "Number of changes copied from the followed cluster");
         s.add(&metrics.interruptions, "interruptions", "Number of times that the followed cluster was lost");
         s.add(&metrics.lists, "lists", "Number of complete lists read from the followed cluster");
+        s.add(
+            &metrics.source_watches,
+            "source_watches",
+            "Number of watchers that needed events from the followed cluster",
+        );
         metrics
     }
 }

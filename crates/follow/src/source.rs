@@ -1,13 +1,16 @@
 //! Connections to the followed cluster.
 
+use bytes::Bytes;
 use stentor_client::raw::{PooledChannel, Purpose};
 use stentor_client::request::ReadPoint;
-use stentor_client::{Client, KeyRange, Result};
+use stentor_client::{Client, ErrorKind, KeyRange, Result};
+use stentor_proto::{RangeEnd, Revision};
 
 /// The followed cluster. Cheap to clone; clones share their connections.
 #[derive(Clone, Debug)]
 pub struct Source {
     client: Client,
+    prefix: Bytes,
 }
 
 /// A gRPC connection to a healthy endpoint of the source, without credentials: its `channel` is a service for HTTP
@@ -18,7 +21,46 @@ pub type SourceConnection = PooledChannel;
 impl Source {
     /// Creates a source from a client with the follower's own credentials.
     pub fn new(client: Client) -> Source {
-        Source { client }
+        Source { client, prefix: Bytes::new() }
+    }
+
+    /// Restricts the copy to the keys with a prefix. An existing copy must have been created with the same one.
+    #[must_use]
+    pub fn with_prefix(self, prefix: impl Into<Bytes>) -> Source {
+        Source { prefix: prefix.into(), ..self }
+    }
+
+    /// Returns the prefix of the copied keys, which is empty if all are copied.
+    pub fn prefix(&self) -> &Bytes {
+        &self.prefix
+    }
+
+    /// Returns the keys that are copied.
+    pub(crate) fn keys(&self) -> KeyRange {
+        if self.prefix.is_empty() { KeyRange::all() } else { KeyRange::prefix(self.prefix.clone()) }
+    }
+
+    /// Returns the lowest key that is copied. The follower has the permission to read it, and it rarely exists.
+    pub(crate) fn first_key(&self) -> Bytes {
+        if self.prefix.is_empty() { Bytes::from_static(b"\0") } else { self.prefix.clone() }
+    }
+
+    /// Returns whether all keys of a range are copied.
+    pub(crate) fn is_copied(&self, range: &stentor_proto::KeyRange) -> bool {
+        let ends_inside = || match (range.end(), stentor_proto::KeyRange::prefix(self.prefix.clone()).end()) {
+            (RangeEnd::Single, _) | (_, RangeEnd::Unbounded) => true,
+            (RangeEnd::Before(end), RangeEnd::Before(limit)) => end <= limit,
+            _ => false,
+        };
+        self.prefix.is_empty() || range.start().starts_with(&self.prefix) && ends_inside()
+    }
+
+    /// Returns whether the source can be read at a revision, or has compacted it.
+    pub(crate) async fn has_revision(&self, revision: Revision) -> Result<bool> {
+        match self.client.count(KeyRange::key(self.first_key())).at(revision).await {
+            Err(error) if error.kind() == ErrorKind::Compacted => Ok(false),
+            read => read.map(|_| true),
+        }
     }
 
     /// Returns the client, which uses the follower's own credentials.
@@ -31,8 +73,7 @@ impl Source {
     /// # Errors
     /// Returns the errors of a list.
     pub async fn newest(&self) -> Result<ReadPoint> {
-        // No key is shorter, so this is cheap and needs no special permission.
-        let read = self.client.list(KeyRange::key("\0")).keys_only().await?;
+        let read = self.client.list(KeyRange::key(self.first_key())).keys_only().await?;
         Ok(ReadPoint::from(&read))
     }
 

@@ -20,12 +20,14 @@ use crate::Record;
 /// ```
 #[derive(Clone, Debug)]
 pub struct Commit {
-    /// The changes in order. Empty if no revision was created.
+    /// The changes in order. A store that follows only some keys of another one has revisions without changes.
     pub records: Arc<[Record]>,
     /// The newest revision.
     pub revision: Revision,
     /// The compacted revision: history below it is gone.
     pub compacted: Option<Revision>,
+    /// True if the content of the store was replaced. The changes since the previous commit are then only in history.
+    pub is_replacement: bool,
 }
 
 /// Receives all changes of a store.

@@ -346,8 +346,8 @@ impl<E: Extension> Store<E> {
         self.publish(state, extension);
         writer.index = index;
         self.changes.fetch_add(records.len() as u64, Ordering::Relaxed);
-        if !records.is_empty() || compacting {
-            self.notify(&Commit { records: records.into(), revision, compacted });
+        if revision != base.revision || compacting {
+            self.notify(&Commit { records: records.into(), revision, compacted, is_replacement: false });
         }
     }
 
@@ -432,7 +432,12 @@ impl<E: Extension> Store<E> {
         *compactor = Compactor::resume_at(opened.compaction_finished, opened.is_counted);
         *writer = Writer { index: opened.index, retired: Vec::new(), failed: None };
         let view = &opened.published.view;
-        let commit = Commit { records: Arc::new([]), revision: view.revision(), compacted: view.compacted() };
+        let commit = Commit {
+            records: Arc::new([]),
+            revision: view.revision(),
+            compacted: view.compacted(),
+            is_replacement: true,
+        };
         self.published.store(Arc::new(opened.published));
         self.notify(&commit);
         Ok(())

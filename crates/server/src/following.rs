@@ -1,6 +1,8 @@
 //! Connects a follower to the cluster that it follows, and prepares the storage for its copy.
 
+use std::fs::{DirBuilder, File};
 use std::io;
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 use std::time::Duration;
 
@@ -15,6 +17,9 @@ use crate::data_dir::{self, DataDirError};
 
 /// Name of a copy that is being removed.
 const REMOVED: &str = "copy.removed";
+
+/// File next to the copy with the prefix of its keys. If it is missing, all keys were copied.
+const PREFIX: &str = "prefix";
 
 /// Delay before the followed cluster is asked again.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -31,6 +36,12 @@ pub(crate) enum FollowingError {
     /// The old copy can't be removed.
     #[error("can't remove the old copy of the followed cluster: {0}")]
     Remove(#[source] io::Error),
+    /// The copy has other keys than those that `--prefix` selects.
+    #[error("the copy in --data-dir was created with --prefix={0:?}: use that prefix, or an empty directory")]
+    OtherPrefix(String),
+    /// The prefix of the copy can't be read or written.
+    #[error("can't access the file `{PREFIX}` in --data-dir: {0}")]
+    PrefixFile(#[source] io::Error),
     /// The storage can't be opened.
     #[error(transparent)]
     DataDir(#[from] DataDirError),
@@ -62,7 +73,7 @@ pub(crate) fn source(follow: &FollowConfig) -> Result<Source, FollowingError> {
             }
         });
     }
-    Ok(Source::new(builder.build()?))
+    Ok(Source::new(builder.build()?).with_prefix(follow.prefix.clone()))
 }
 
 /// Opens the storage for the copy. An old copy that was being removed is gone afterwards.
@@ -72,7 +83,28 @@ pub(crate) fn open(config: &Config, follow: &FollowConfig) -> Result<Storage, Fo
         return Err(FollowingError::OfMember);
     }
     finish_removing(directory).map_err(FollowingError::Remove)?;
+    let prefix = copied_prefix(config, directory, &follow.prefix).map_err(FollowingError::PrefixFile)?;
+    if prefix != follow.prefix {
+        return Err(FollowingError::OtherPrefix(prefix));
+    }
     Ok(data_dir::open(&config.data_dir, &config.wal_dir)?)
+}
+
+/// Returns the prefix with which the copy was created. If there is no copy yet, that is `wanted`.
+fn copied_prefix(config: &Config, directory: &Path, wanted: &str) -> io::Result<String> {
+    let path = directory.join(PREFIX);
+    let stored = match std::fs::read_to_string(&path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
+        read => read?,
+    };
+    if stored == wanted || data_dir::holds_data(&config.data_dir) {
+        return Ok(stored);
+    }
+    DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+    std::fs::write(&path, wanted)?;
+    File::open(&path)?.sync_all()?;
+    File::open(directory)?.sync_all()?;
+    Ok(wanted.to_owned())
 }
 
 /// Removes the copy, after its store was closed. If this is interrupted, the next start finishes it.

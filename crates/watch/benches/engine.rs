@@ -76,7 +76,7 @@ fn record(revision: i64) -> Record {
 
 fn commit(revision: i64) -> Commit {
     let record = record(revision);
-    Commit { revision: record.id.revision, records: [record].into(), compacted: None }
+    Commit { revision: record.id.revision, records: [record].into(), compacted: None, is_replacement: false }
 }
 
 /// An outbox that only counts bytes.

@@ -8,6 +8,7 @@
 //! - [`Hub`]: follows a store, keeps its recent commits, and wakes the streams that a commit concerns.
 //! - [`WatchStream`]: the watchers of one client. A state machine: requests go in, responses come out.
 //! - [`History`]: the source of events that are no longer in memory. Implemented for `Store`.
+//! - [`Origin`]: the source of events that the store lacks, if it is the copy of another cluster.
 //! - [`OpenStream`]: introspection of a stream.
 //!
 //! ```
@@ -31,6 +32,7 @@
 
 mod history;
 mod hub;
+mod origin;
 mod outbox;
 mod stream;
 
@@ -53,6 +55,7 @@ mod watcher;
 pub use counts::{Canceled, Gauges, Sent};
 pub use history::{History, HistoryView};
 pub use hub::{Hub, HubOptions, Tip};
+pub use origin::{Feed, FeedItem, Origin, PermissionCheck};
 pub use outbox::Outbox;
 pub use read::{Read, ReadDone};
 pub use stream::{

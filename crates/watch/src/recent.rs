@@ -65,12 +65,14 @@ impl Recent {
     pub(crate) fn push(&mut self, commit: &Commit) -> Continuity {
         let first = commit.records.first().map_or(commit.revision.next(), |r| r.id.revision);
         let before = self.newest;
+        // Revisions without changes are no gap.
+        let first = if commit.is_replacement { first } else { first.min(before.next()) };
         let follows = if first == before.next() { Continuity::Directly } else { Continuity::AfterGap(before) };
         if follows != Continuity::Directly {
             self.forget_up_to(first.previous());
         }
         self.newest = commit.revision;
-        if !commit.records.is_empty() {
+        if first <= commit.revision {
             let counter = self.remembered.clone();
             let chunk = Chunk::counted_with(counter, first, commit.revision, commit.records.clone());
             self.bytes += chunk.bytes();

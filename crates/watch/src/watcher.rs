@@ -101,6 +101,15 @@ impl Watcher {
         }
     }
 
+    /// Returns a request for the events from its cursor on.
+    pub(crate) fn request(&self) -> WatchCreateRequest {
+        let (key, range_end) = self.span.range().to_wire();
+        let filters = [(Options::NO_PUT, FilterType::Noput), (Options::NO_DELETE, FilterType::Nodelete)];
+        let filters = filters.iter().filter(|(flag, _)| self.options.has(*flag)).map(|(_, f)| *f as i32).collect();
+        let (start_revision, prev_kv) = (self.from.get(), self.options.prev_kv());
+        WatchCreateRequest { key, range_end, start_revision, filters, prev_kv, ..Default::default() }
+    }
+
     /// Records that events were sent.
     pub(crate) fn count(&mut self, events: u64, bytes: u64) {
         self.active = true;

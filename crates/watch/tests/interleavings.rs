@@ -49,7 +49,7 @@ fn commits() -> Vec<Commit> {
                 record(revision, key)
             })
             .collect();
-        Commit { records: records.into(), revision: at(revision), compacted: None }
+        Commit { records: records.into(), revision: at(revision), compacted: None, is_replacement: false }
     };
     COMMITS.iter().map(&mut commit).collect()
 }
@@ -119,7 +119,10 @@ fn write(hub: &Hub) {
 /// Moves the store to a revision without reporting a commit, as compaction or a received snapshot does.
 fn move_to(hub: &Hub, history: &Written, revision: i64, compacted: Option<i64>) {
     history.compacted.store(compacted.unwrap_or(0), Ordering::SeqCst);
-    report(hub, &Commit { records: Arc::new([]), revision: at(revision), compacted: compacted.map(at) });
+    report(
+        hub,
+        &Commit { records: Arc::new([]), revision: at(revision), compacted: compacted.map(at), is_replacement: true },
+    );
 }
 
 fn request(key: &str, start_revision: i64) -> WatchCreateRequest {

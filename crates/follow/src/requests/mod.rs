@@ -7,7 +7,7 @@
 //! | `write` | holds the answer of a write back until local reads see it |
 //! | `permissions` | asks the source what a caller may read, and for its newest revision |
 //! | `read` | answers ranges and read-only transactions from the local store |
-//! | `watch` | serves watches locally, after a replay from the source if they start before the local history |
+//! | `watch` | serves watches locally, with events from the source if the copy lacks them |
 
 mod credentials;
 mod forward;
@@ -26,6 +26,7 @@ use axum::extract::State;
 use axum::middleware::{self, Next};
 use http::{Request, Response};
 use stentor_client::raw::Purpose;
+use tokio_util::task::AbortOnDropHandle;
 use tonic::service::Routes;
 
 pub use self::methods::{Handling, handling};
@@ -37,13 +38,17 @@ use crate::follower::Follower;
 pub struct Requests {
     follower: Arc<Follower>,
     permissions: Arc<Permissions>,
+    /// Task that notices changed permissions. It ends with the last clone.
+    _monitor: Arc<AbortOnDropHandle<()>>,
 }
 
 impl Requests {
-    /// Creates the layer for the clients of `follower`.
+    /// Creates the layer for the clients of `follower`. Call this within a runtime.
     pub fn new(follower: Arc<Follower>) -> Requests {
-        let permissions = Arc::new(Permissions::new(follower.source().clone(), follower.status()));
-        Requests { follower, permissions }
+        let permissions = Arc::new(Permissions::new(follower.source().clone()));
+        let monitored = permissions.clone();
+        let monitor = AbortOnDropHandle::new(tokio::spawn(async move { monitored.monitor().await }));
+        Requests { follower, permissions, _monitor: Arc::new(monitor) }
     }
 
     /// Waits until all calls can be answered: the copy has caught up with the source, and it is known whether the source

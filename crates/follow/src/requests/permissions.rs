@@ -12,30 +12,32 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::HeaderMap;
 use parking_lot::Mutex;
-use stentor_client::raw::Purpose;
+use stentor_client::ErrorKind;
+use stentor_client::raw::{Fault, Purpose};
 use stentor_proto::etcdserverpb::auth_client::AuthClient;
 use stentor_proto::etcdserverpb::kv_client::KvClient;
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{AuthUserListRequest, RangeRequest, RequestOp, ResponseHeader, TxnRequest};
-use stentor_proto::{EtcdError, Revision};
-use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
+use stentor_proto::{EtcdError, KeyRange, Revision};
+use tokio::time::{sleep, timeout};
 use tonic::Code;
 use tonic::transport::Channel;
+use tracing::info;
 
 use super::credentials::Credentials;
 use super::forward::CONNECTION_TIME;
-use crate::follower::Status;
 use crate::source::Source;
 
-/// Maximum age of the knowledge that the source requires no authentication, for reads that needn't be linearizable. It
-/// may be older while the source can't be reached.
-const KNOWN_TIME: Duration = Duration::from_secs(10);
+/// Time between two checks whether authentication was enabled, or permissions were changed.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Maximum number of ranges in a question. More could exceed the source's limit for the operations of a transaction.
+pub(super) const MAX_RANGES: usize = 64;
 
 /// Maximum number of attempts to ask, each on a connection to a healthy endpoint.
 const ATTEMPTS: usize = 3;
 
-/// Delay before the source is asked again whether it requires authentication.
+/// Delay before the source is asked again after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// A range of keys as in requests: `key` and `range_end`.
@@ -44,11 +46,12 @@ pub(super) type WireRange = (Bytes, Bytes);
 /// Checks permissions at the source.
 pub(super) struct Permissions {
     source: Source,
-    status: watch::Receiver<Status>,
     /// Orders the arrivals of reads and the calls to the source.
     clock: AtomicU64,
     latest: tokio::sync::Mutex<Option<Answer>>,
-    authentication: Mutex<Option<Authentication>>,
+    /// Whether the source requires authentication, as of its last answer to a call without credentials.
+    is_required: Mutex<Option<bool>>,
+    version: AtomicU64,
 }
 
 /// The last answer to a call without credentials, which all reads share that arrived before the call.
@@ -57,21 +60,14 @@ struct Answer {
     newest: Result<Revision, tonic::Status>,
 }
 
-/// Whether the source requires authentication, as of its last answer to a call without credentials.
-#[derive(Clone, Copy)]
-struct Authentication {
-    is_required: bool,
-    known_since: Instant,
-}
-
 impl Permissions {
-    pub(super) fn new(source: Source, status: watch::Receiver<Status>) -> Permissions {
+    pub(super) fn new(source: Source) -> Permissions {
         Permissions {
             source,
-            status,
             clock: AtomicU64::new(0),
             latest: tokio::sync::Mutex::default(),
-            authentication: Mutex::default(),
+            is_required: Mutex::default(),
+            version: AtomicU64::new(0),
         }
     }
 
@@ -88,7 +84,7 @@ impl Permissions {
     /// # Errors
     /// Returns the refusal of the source, or `NoLeader` if it can't be reached.
     pub(super) async fn confirm(&self, caller: &Credentials, ranges: &[WireRange]) -> Result<Revision, tonic::Status> {
-        let is_required = self.authentication.lock().is_none_or(|known| known.is_required);
+        let is_required = self.is_required.lock().unwrap_or(true);
         if caller.is_anonymous() || !is_required {
             match self.newest_revision().await {
                 // Authentication was enabled since the last call.
@@ -100,7 +96,7 @@ impl Permissions {
     }
 
     /// Checks that the caller may read these ranges, without asking for the newest revision. If the source requires no
-    /// authentication, this usually needs no call. Cancel safe.
+    /// authentication, this needs no call. Cancel safe.
     ///
     /// # Errors
     /// Returns the refusal of the source, or `NoLeader` if it can't be reached and its permissions are needed.
@@ -132,27 +128,77 @@ impl Permissions {
         self.call(call).await
     }
 
-    /// Returns whether the source requires authentication, which may be outdated by [`KNOWN_TIME`].
-    async fn requires_authentication(&self) -> Result<bool, tonic::Status> {
-        let known = *self.authentication.lock();
-        let is_connected = self.status.borrow().is_connected;
-        if let Some(known) = known.filter(|known| known.known_since.elapsed() < KNOWN_TIME || !is_connected) {
-            return Ok(known.is_required);
-        }
-        match (self.newest_revision().await, known) {
-            (Ok(_), _) => Ok(false),
-            (Err(refusal), _) if is_user_missing(&refusal) => Ok(true),
-            (Err(failure), Some(known)) if failure.code() == Code::Unavailable => {
-                // The source can't be reached. Later reads don't wait for it again.
-                self.learn(known.is_required);
-                Ok(known.is_required)
+    /// Returns a number that grows whenever permissions are found to have changed.
+    pub(super) fn version(&self) -> u64 {
+        self.version.load(Ordering::SeqCst)
+    }
+
+    /// Periodically checks whether authentication was enabled, or permissions were changed. Never returns.
+    pub(super) async fn monitor(&self) {
+        let mut known = None;
+        let mut has_status = true;
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            if !self.newest_revision().await.is_err_and(|refusal| is_user_missing(&refusal)) || !has_status {
+                continue;
             }
-            (Err(failure), _) => Err(failure),
+            match self.source.client().auth_status().await {
+                Ok(status) if known.replace(status.revision) == Some(status.revision) => {}
+                Ok(_) => drop(self.version.fetch_add(1, Ordering::SeqCst)),
+                // etcd 3.4 lacks the method, and some later versions allow it only to administrators.
+                Err(error) if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::Unsupported) => {
+                    info!(%error, "can't notice changed permissions: as in etcd, they don't affect running watches");
+                    has_status = false;
+                }
+                Err(_) => {}
+            }
+        }
+    }
+
+    /// Returns the ranges that the caller may not read, with the reasons, or `None` if it needs a new token. Waits while
+    /// the source can't be reached. Cancel safe.
+    pub(super) async fn refused(
+        &self,
+        caller: &Credentials,
+        ranges: &[KeyRange],
+    ) -> Option<Vec<(KeyRange, EtcdError)>> {
+        let mut ranges: Vec<WireRange> = ranges.iter().map(KeyRange::to_wire).collect();
+        ranges.sort_unstable();
+        ranges.dedup();
+        let (mut questions, mut refused): (Vec<_>, _) = (ranges.chunks(MAX_RANGES).collect(), Vec::new());
+        while let Some(asked) = questions.pop() {
+            let Err(refusal) = self.confirm(caller, asked).await else { continue };
+            match EtcdError::from_text(refusal.message()) {
+                _ if refusal.code() == Code::Unavailable => {
+                    questions.push(asked);
+                    sleep(RETRY_DELAY).await;
+                }
+                // The refusal doesn't name the range.
+                Some(EtcdError::PermissionDenied) if asked.len() > 1 => questions.extend(asked.chunks(asked.len() / 2)),
+                Some(reason @ (EtcdError::PermissionDenied | EtcdError::UserEmpty)) => {
+                    refused.extend(asked.iter().cloned().map(|(key, end)| (KeyRange::from_wire(key, end), reason)));
+                }
+                _ => return None,
+            }
+        }
+        Some(refused)
+    }
+
+    /// Returns whether the source requires authentication, as of its last answer. Asks only if there was none yet.
+    async fn requires_authentication(&self) -> Result<bool, tonic::Status> {
+        if let Some(is_required) = *self.is_required.lock() {
+            return Ok(is_required);
+        }
+        match self.newest_revision().await {
+            Err(refusal) if is_user_missing(&refusal) => Ok(true),
+            answer => answer.map(|_| false),
         }
     }
 
     fn learn(&self, is_required: bool) {
-        *self.authentication.lock() = Some(Authentication { is_required, known_since: Instant::now() });
+        if self.is_required.lock().replace(is_required) == Some(false) && is_required {
+            self.version.fetch_add(1, Ordering::SeqCst);
+        }
     }
 
     /// Returns the newest revision of a source without authentication. Only one call is in progress at a time; the next
@@ -164,7 +210,7 @@ impl Permissions {
             return answer.newest.clone();
         }
         let asked_at = self.clock.fetch_add(1, Ordering::SeqCst);
-        let any_key = (Bytes::from_static(b"\0"), Bytes::new());
+        let any_key = (self.source.first_key(), Bytes::new());
         let newest = self.ask(&Credentials::default(), &[any_key], false).await;
         match &newest {
             Ok(_) => self.learn(false),
@@ -213,9 +259,14 @@ impl Permissions {
                         return Ok(answer);
                     }
                     Err(status) => {
-                        connection.failed(&status);
-                        // Errors of the server are for the caller. Others mean that the connection broke.
-                        if status.code() != Code::Unavailable || EtcdError::from_text(status.message()).is_some() {
+                        // Refusals are for the caller. After other failures, another member may answer.
+                        let is_refusal = matches!(
+                            connection.failed(&status),
+                            Fault::Etcd(_) | Fault::Server { .. } | Fault::TooLarge(_)
+                        );
+                        if is_refusal
+                            && !matches!(status.code(), Code::Unavailable | Code::Cancelled | Code::DeadlineExceeded)
+                        {
                             return Err(status);
                         }
                     }

@@ -1,7 +1,7 @@
 //! Answers ranges and read-only transactions from the local store.
 //!
 //! A linearizable read waits until the local store has reached a revision that the source confirmed after the read
-//! arrived. What the local store can't answer in time, or not any more, is forwarded.
+//! arrived. What the local store can't answer in time, or not at all, is forwarded.
 
 use std::time::Duration;
 
@@ -13,26 +13,25 @@ use http::{Request, Response};
 use http_body_util::BodyExt as _;
 use stentor_client::raw::Purpose;
 use stentor_mvcc::txn;
-use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::request_op;
 use stentor_proto::etcdserverpb::{RangeRequest, TxnRequest};
+use stentor_proto::{EtcdError, KeyRange, Revision};
+use tokio::time::timeout;
 use tonic::Status;
 
 use super::credentials::Credentials;
-use super::permissions::WireRange;
+use super::permissions::{MAX_RANGES, WireRange};
 use super::{Requests, forward, messages};
 
 /// Maximum time for the local store to reach the revision of a linearizable read, which is then forwarded.
 const CATCH_UP_TIME: Duration = Duration::from_secs(1);
 
-/// Maximum number of ranges in a transaction that is answered locally. Others are forwarded, since asking for so many
-/// permissions could exceed the source's limit for operations.
-const MAX_RANGES: usize = 64;
-
 /// Ranges and consistency of a read, which determine the checks before it.
 struct Read {
     ranges: Vec<WireRange>,
     is_serializable: bool,
+    /// Revisions that it names explicitly.
+    revisions: Vec<Revision>,
 }
 
 impl Requests {
@@ -42,9 +41,11 @@ impl Requests {
             Ok(received) => received,
             Err(status) => return status.into_http(),
         };
-        let read = messages::decode::<RangeRequest>(&message)
-            .filter(|range| !range.key.is_empty())
-            .map(|range| Read { ranges: vec![(range.key, range.range_end)], is_serializable: range.serializable });
+        let read = messages::decode::<RangeRequest>(&message).filter(|range| !range.key.is_empty()).map(|range| Read {
+            revisions: named_revision(&range).into_iter().collect(),
+            ranges: vec![(range.key, range.range_end)],
+            is_serializable: range.serializable,
+        });
         self.read(parts, message, read, next).await
     }
 
@@ -59,12 +60,11 @@ impl Requests {
                 self.write(Request::from_parts(parts, Body::from(message))).await
             }
             request => {
-                let read = request
-                    .map(|request| Read { is_serializable: txn::is_serializable(&request), ranges: ranges(request) });
-                if read.as_ref().is_some_and(|read| read.ranges.len() > MAX_RANGES) {
-                    let request = Request::from_parts(parts, Body::from(message));
-                    return forward::call(self.follower.source(), request, Purpose::Bulk).await;
-                }
+                let read = request.map(|request| Read {
+                    is_serializable: txn::is_serializable(&request),
+                    revisions: revisions(&request),
+                    ranges: ranges(request),
+                });
                 self.read(parts, message, read, next).await
             }
         }
@@ -75,7 +75,7 @@ impl Requests {
         let Some(read) = read else { return next.run(Request::from_parts(parts, Body::from(message))).await };
         let request = || Request::from_parts(parts.clone(), Body::from(message.clone()));
         let forward = || forward::call(self.follower.source(), request(), Purpose::Bulk);
-        if !self.follower.status().borrow().is_ready {
+        if !self.follower.status().borrow().is_ready || !self.is_in_copy(&read) {
             return forward().await;
         }
         match self.prepare(&Credentials::of(&parts.headers), &read).await {
@@ -92,16 +92,55 @@ impl Requests {
         response
     }
 
-    /// Checks the permissions for a read, and waits until the local store can answer it. Returns false if that takes too
-    /// long.
+    /// Returns whether the copy has the keys and the history for a read, and one question covers its permissions.
+    fn is_in_copy(&self, read: &Read) -> bool {
+        let is_copied =
+            |(key, end): &WireRange| self.follower.source().is_copied(&KeyRange::from_wire(key.clone(), end.clone()));
+        read.ranges.len() <= MAX_RANGES
+            && read.ranges.iter().all(is_copied)
+            && read.revisions.iter().all(|revision| *revision >= self.follower.floor())
+    }
+
+    /// Checks the permissions for a read, and waits until the local store can answer it. Returns false if the source has
+    /// to answer instead.
     async fn prepare(&self, caller: &Credentials, read: &Read) -> Result<bool, Status> {
         if read.is_serializable {
             self.permissions.permit(caller, &read.ranges).await?;
-            return Ok(true);
+            return Ok(read.revisions.iter().all(|revision| *revision <= self.follower.revision()));
         }
-        let newest = self.permissions.confirm(caller, &read.ranges).await?;
-        Ok(tokio::time::timeout(CATCH_UP_TIME, self.follower.reached(newest)).await.is_ok())
+        // The copy learns of compactions only after some seconds.
+        let is_kept = async {
+            let Some(oldest) = read.revisions.iter().min() else { return Ok(true) };
+            Ok(matches!(
+                timeout(CATCH_UP_TIME, Box::pin(self.follower.source().has_revision(*oldest))).await,
+                Ok(Ok(true))
+            ))
+        };
+        let (has_caught_up, is_kept) = tokio::try_join!(self.catch_up(caller, &read.ranges), is_kept)?;
+        Ok(has_caught_up && is_kept)
     }
+
+    /// Checks the permissions for some ranges, and waits until the local store has every write that was acknowledged
+    /// before. Returns false if that takes too long.
+    pub(super) async fn catch_up(&self, caller: &Credentials, ranges: &[WireRange]) -> Result<bool, Status> {
+        let copied = self.follower.revision();
+        let newest = self.permissions.confirm(caller, ranges).await?;
+        // A lower revision means that the source was restored, which the copy has not noticed yet.
+        Ok(newest >= copied && timeout(CATCH_UP_TIME, self.follower.reached(newest)).await.is_ok())
+    }
+}
+
+fn named_revision(range: &RangeRequest) -> Option<Revision> {
+    Revision::new(range.revision).filter(|revision| *revision > Revision::ZERO)
+}
+
+/// Returns the revisions that the ranges of a transaction name, in any branch.
+fn revisions(request: &TxnRequest) -> Vec<Revision> {
+    let named = request.success.iter().chain(&request.failure).filter_map(|op| match &op.request {
+        Some(request_op::Request::RequestRange(range)) => named_revision(range),
+        _ => None,
+    });
+    named.collect()
 }
 
 /// Reads the request of a call with one message. The connection has checked its size.

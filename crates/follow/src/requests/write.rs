@@ -10,17 +10,17 @@ use http::{Request, Response};
 use http_body::Frame;
 use http_body_util::{BodyExt as _, BodyStream, StreamBody};
 use stentor_client::raw::Purpose;
-use stentor_proto::Revision;
 use stentor_proto::etcdserverpb::CompactionRequest;
+use stentor_proto::{EtcdError, Revision};
 use tonic::Status;
 
 use super::messages::{self, first_length, header_revision};
 use super::read::receive;
 use super::{Requests, forward};
 
-/// Maximum time for which an answer is held back. The write has succeeded, so a follower that lags behind must not delay
-/// it for long.
-const HOLD_TIME: Duration = Duration::from_secs(1);
+/// Maximum time for which an answer is held back. The call then fails with an unknown outcome, as on a member that can't
+/// apply a committed write in time.
+const HOLD_TIME: Duration = Duration::from_secs(7);
 
 /// Maximum length of a response's prefix and header together.
 const HEADER_BYTES: usize = 64;
@@ -28,9 +28,14 @@ const HEADER_BYTES: usize = 64;
 impl Requests {
     /// Forwards a write.
     pub(super) async fn write(&self, request: Request<Body>) -> Response<Body> {
+        self.forward_write(request).await.unwrap_or_else(|failure| failure)
+    }
+
+    /// Forwards a write. Returns `Err` with the response unless the write is known to have succeeded.
+    async fn forward_write(&self, request: Request<Body>) -> Result<Response<Body>, Response<Body>> {
         let response = forward::call(self.follower.source(), request, Purpose::Call).await;
         if Status::from_header_map(response.headers()).is_some() {
-            return response;
+            return Err(response);
         }
         let (parts, mut body) = response.into_parts();
         let (mut start, mut end) = (BytesMut::new(), None);
@@ -47,15 +52,16 @@ impl Requests {
                 Some(Err(_)) | None => break,
             }
         }
-        if let Some(revision) = header_revision(&start)
-            && self.follower.status().borrow().is_connected
+        let revision = header_revision(&start);
+        if let Some(revision) = revision
+            && tokio::time::timeout(HOLD_TIME, self.follower.reached(revision)).await.is_err()
         {
-            // The answer is correct in either case.
-            let _ = tokio::time::timeout(HOLD_TIME, self.follower.reached(revision)).await;
+            return Err(Status::from(EtcdError::Timeout).into_http());
         }
         let start = (!start.is_empty()).then(|| Frame::data(start.freeze()));
         let received = stream::iter(start.into_iter().chain(end).map(Ok));
-        Response::from_parts(parts, Body::new(StreamBody::new(received.chain(BodyStream::new(body)))))
+        let response = Response::from_parts(parts, Body::new(StreamBody::new(received.chain(BodyStream::new(body)))));
+        if revision.is_some() { Ok(response) } else { Err(response) }
     }
 }
 
@@ -68,14 +74,13 @@ impl Requests {
         };
         let revision =
             messages::decode(&message).and_then(|CompactionRequest { revision, .. }| Revision::new(revision));
-        let response = self.write(Request::from_parts(parts, Body::from(message))).await;
-        if Status::from_header_map(response.headers()).is_none()
-            && let Some(revision) = revision.filter(|revision| *revision <= self.follower.revision())
-            && let Err(error) = self.follower.compact(revision).await
+        let response = self.forward_write(Request::from_parts(parts, Body::from(message))).await;
+        if response.is_ok()
+            && let Some(revision) = revision
         {
-            tracing::warn!(%error, %revision, "history that the followed cluster has compacted remains readable here");
+            self.follower.source_was_compacted(revision).await;
         }
-        response
+        response.unwrap_or_else(|failure| failure)
     }
 }
 

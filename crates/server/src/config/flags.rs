@@ -285,10 +285,11 @@ pub(crate) const FLAGS: &[Flag] = &[
     row(UnsafeGroup, Acts, Bool, "unsafe-no-fsync", "false", "Don't sync writes to disk: a crash of the machine loses acknowledged writes"),
 
     row(Following, Acts, Text, "source", "", "Endpoints of the cluster to follow, separated by commas. The copy is kept in memory unless --data-dir is set"),
+    row(Following, Acts, Text, "prefix", "", "Copy only the keys with this prefix. Reads and watches of other keys go to --source"),
     row(Following, Acts, Text, "source-trusted-ca-file", "", "CA certificates for connections to --source; the system's by default"),
     row(Following, Acts, Text, "source-cert-file", "", "Client certificate for connections to --source"),
     row(Following, Acts, Text, "source-key-file", "", "Key of --source-cert-file"),
-    row(Following, Acts, Text, "source-user", "", "User at --source, who needs read permission for all keys"),
+    row(Following, Acts, Text, "source-user", "", "User at --source, who needs read permission for the copied keys"),
     row(Following, Acts, Text, "source-password-file", "", "File with the password of --source-user"),
 
     row(Group::Own, Acts, Uint, "stentor-cache-bytes", "0", "Maximum memory for caching key-value pairs, in bytes: half for pairs read individually, half for lists. 0 for 1/32 of the memory, at most 256 MiB"),

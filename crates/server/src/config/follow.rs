@@ -23,6 +23,8 @@ const COPY: &str = "copy";
 pub struct FollowConfig {
     /// Endpoints of the followed cluster.
     pub source: Vec<String>,
+    /// Prefix of the keys that are copied; empty for all.
+    pub prefix: String,
     /// Certificate authorities that sign the certificates of its members.
     pub trusted_ca_file: Option<PathBuf>,
     /// Certificate for connections to it, and its key.
@@ -37,7 +39,8 @@ pub struct FollowConfig {
 pub(crate) fn follow(values: &Values, is_follower: bool, config: Config) -> Result<Config, ConfigError> {
     let source: Vec<_> = list(values.text("source")).map(str::to_owned).collect();
     if !is_follower {
-        let given = ["source", "source-trusted-ca-file", "source-cert-file", "source-key-file", "source-user"];
+        let given =
+            ["source", "prefix", "source-trusted-ca-file", "source-cert-file", "source-key-file", "source-user"];
         return match given.iter().find(|flag| !values.text(flag).is_empty()) {
             Some(flag) => Err(usage(format!("--{flag} needs the command `follow`: stentor follow --source URL"))),
             None => Ok(config),
@@ -60,6 +63,7 @@ pub(crate) fn follow(values: &Values, is_follower: bool, config: Config) -> Resu
     let directory = values.path("data-dir");
     let follow = FollowConfig {
         source,
+        prefix: values.text("prefix").to_owned(),
         trusted_ca_file: values.path("source-trusted-ca-file"),
         identity,
         user: user.zip(values.path("source-password-file")),

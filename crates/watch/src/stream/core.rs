@@ -5,8 +5,11 @@
 //! inconsistent, the stream might miss events. It then ends with [`StreamError::Internal`], and its client resumes from
 //! history.
 
+mod origin;
+
 use std::collections::{HashSet, VecDeque};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
+use std::task::Poll;
 
 use bytes::Bytes;
 use stentor_proto::etcdserverpb::watch_request::RequestUnion;
@@ -17,6 +20,7 @@ use super::encoder::{Encoder, EventRange};
 use super::ids::WatchIds;
 use super::output::Output;
 use super::progress::Progress;
+use super::remote::{self, Remote};
 use super::reply::{Refusal, Reply};
 use super::report::Backlog;
 use super::source::Source;
@@ -46,6 +50,8 @@ pub(crate) struct Core {
     pub(super) watchers: Watchers,
     pub(super) synced: Synced,
     pub(super) unsynced: Unsynced,
+    /// `None` unless the store has an origin.
+    remote: Option<Box<Remote>>,
     fairness: Fairness,
     progress: Progress,
     source: Source,
@@ -84,10 +90,11 @@ enum Work {
 }
 
 impl Core {
-    pub(super) fn new(hub: &Arc<Hub>, options: StreamOptions, tip: Tip) -> Core {
+    pub(super) fn new(hub: &Arc<Hub>, options: StreamOptions, tip: Tip, shared: &Weak<Shared>) -> Core {
         Core {
             hub: hub.clone(),
             permissions: options.authority.version(),
+            remote: options.origin.clone().map(|origin| Box::new(Remote::new(origin, shared.clone()))),
             options,
             ids: WatchIds::default(),
             watchers: Watchers::new(hub.filter().keyed().clone()),
@@ -110,6 +117,7 @@ impl Core {
         let spans: HashSet<&Span> = receiving.map(|(_, watcher)| &watcher.span).collect();
         // A range that is missing was reported, and the stream ends anyway.
         spans.into_iter().for_each(|span| drop(self.hub.filter().remove(shared.id, span)));
+        self.remote = None;
         self.usage.close(&self.hub);
     }
 
@@ -139,7 +147,8 @@ impl Core {
         if range.is_empty() {
             return Err(Refusal::EmptyRange);
         }
-        let is_in_use = |id| self.watchers.by_id(id).is_some();
+        let is_remote = |id| self.remote.as_ref().is_some_and(|remote| remote.watchers().contains_key(&id));
+        let is_in_use = |id| self.watchers.by_id(id).is_some() || is_remote(id);
         let id = self.ids.choose(request.watch_id, is_in_use).ok_or(Refusal::DuplicateId)?;
         let span = Span::of(&range);
         if !self.usage.reserve_range(&self.hub, span.long_bytes()) {
@@ -152,20 +161,30 @@ impl Core {
         let compacted = self.hub.tip().compacted;
         self.output.reply(Reply::Created { id, revision: announced });
         let from = if start == Revision::ZERO { announced.next() } else { start };
-        if let Some(compacted) = compacted.filter(|&compacted| from < compacted) {
+        let floor = if start == Revision::ZERO { announced } else { start };
+        if self.remote.as_ref().is_some_and(|remote| !remote.is_copied(&range) || !remote::is_in_copy(from, compacted))
+        {
+            self.make_remote(shared, key, from, floor);
+        } else if let Some(compacted) = compacted.filter(|&compacted| from < compacted) {
             self.cancel_unreadable(shared, key, ReadFailure::Compacted(compacted));
-            return Ok(());
+        } else {
+            self.start(shared, key, from, floor, announced);
         }
+        Ok(())
+    }
+
+    /// Starts the delivery at `from` for a watcher that was added before `announced` was read. It gets no progress
+    /// notification below `floor`.
+    fn start(&mut self, shared: &Shared, key: WatcherKey, from: Revision, floor: Revision, announced: Revision) {
         self.advance_matched(shared, self.hub.tip());
         let matched = self.synced.matched();
-        self.progress.set_floor(key, if start == Revision::ZERO { announced } else { start }, matched);
-        if from > announced || options.exclude_everything() {
+        self.progress.set_floor(key, floor, matched);
+        if from > announced || self.watchers.get(key).is_some_and(|watcher| watcher.options.exclude_everything()) {
             self.watchers.join_synced(key, from, matched);
         } else {
             self.watchers.leave_synced(key, from);
             self.unsynced.add(key, announced, None);
         }
-        Ok(())
     }
 
     fn add(&mut self, shared: &Shared, watcher: Watcher) -> WatcherKey {
@@ -181,21 +200,32 @@ impl Core {
     }
 
     pub(super) fn cancel(&mut self, shared: &Shared, id: i64) {
-        let Some(key) = self.watchers.by_id(id) else { return };
-        self.remove(shared, key);
+        if !self.remove_by_id(shared, id) {
+            return;
+        }
         self.hub.totals.count_canceled_by_client();
         self.output.reply(Reply::Canceled { id, revision: self.hub.tip().revision });
         self.report_usage();
     }
 
-    /// Removes a watcher from everything but the queues, which skip watchers that are gone. Returns `None` if it was
-    /// removed before.
-    fn remove(&mut self, shared: &Shared, key: WatcherKey) -> Option<Watcher> {
+    /// Removes a local or remote watcher. Returns false if there is none with this id.
+    fn remove_by_id(&mut self, shared: &Shared, id: i64) -> bool {
+        let removed = match self.watchers.by_id(id) {
+            Some(key) => self.detach(shared, key),
+            None => self.remote.as_mut().and_then(|remote| remote.remove(id)),
+        };
+        let Some(watcher) = removed else { return false };
+        self.usage.release_range(&self.hub, watcher.span.long_bytes());
+        true
+    }
+
+    /// Takes a local watcher out of everything but the queues, which skip watchers that are gone. Its range stays
+    /// reserved. Returns `None` if it was removed before.
+    fn detach(&mut self, shared: &Shared, key: WatcherKey) -> Option<Watcher> {
         let (watcher, was_last_of_range) = self.watchers.remove(key)?;
         if was_last_of_range && self.hub.filter().remove(shared.id, &watcher.span).is_err() {
             self.output.fail(StreamError::Internal);
         }
-        self.usage.release_range(&self.hub, watcher.span.long_bytes());
         self.progress.remove(key);
         if let Some(backlog) = &mut self.backlog {
             backlog.remove(key);
@@ -219,33 +249,43 @@ impl Core {
         if std::mem::replace(&mut self.permissions, version) == version {
             return false;
         }
-        let authority = self.options.authority.clone();
         let refused =
-            |(key, watcher): (WatcherKey, &Watcher)| Some((key, authority.check(&watcher.span.range()).err()?));
-        let refused: Vec<(WatcherKey, EtcdError)> = self.watchers.iter().filter_map(refused).collect();
-        let is_any = !refused.is_empty();
-        for (key, reason) in refused {
-            if let Some(Watcher { id, .. }) = self.remove(shared, key) {
-                self.output.reply(Reply::Revoked { id, revision: self.hub.tip().revision, reason });
-            }
+            |watcher: &Watcher| Some((watcher.id, self.options.authority.check(&watcher.span.range()).err()?));
+        let local = self.watchers.iter().map(|(_, watcher)| watcher);
+        let refused = local.chain(self.remote_watchers().map(|remote| &remote.watcher)).filter_map(refused).collect();
+        self.revoke(shared, refused) == Work::Done
+    }
+
+    /// Cancels watchers because the client has lost the permission for them.
+    fn revoke(&mut self, shared: &Shared, refused: Vec<(i64, EtcdError)>) -> Work {
+        let work = if refused.is_empty() { Work::Nothing } else { Work::Done };
+        for (id, reason) in refused {
+            self.remove_by_id(shared, id);
+            self.output.reply(Reply::Revoked { id, revision: self.hub.tip().revision, reason });
         }
-        is_any
+        work
     }
 
     // Progress notifications.
 
     pub(super) fn request_progress(&mut self) {
-        if !self.watchers.is_empty() {
+        if self.remote_watchers().any(|remote| !remote.is_copied) {
+            self.progress.schedule_for_all(self.hub.tip().revision, &mut self.watchers);
+            self.request_remote_progress(|_| true);
+        } else if !self.watchers.is_empty() || self.remote_watchers().next().is_some() {
             self.progress.request(self.hub.tip().revision);
         }
     }
 
     pub(super) fn wants_ticks(&self) -> bool {
-        self.progress.has_subscribers()
+        self.progress.has_subscribers() || self.remote_watchers().next().is_some()
     }
 
     pub(super) fn tick(&mut self) {
         self.progress.tick(&mut self.watchers, self.hub.tip().revision);
+        self.request_remote_progress(|watcher| {
+            watcher.options.progress_notify() && !std::mem::take(&mut watcher.active)
+        });
     }
 
     pub(super) fn stop(&mut self) {
@@ -270,7 +310,8 @@ impl Core {
         if !self.synced.is_delivered() {
             return None;
         }
-        let (matched, has_unsynced) = (self.synced.matched(), !self.unsynced.is_empty());
+        let matched = self.synced.matched();
+        let has_unsynced = !self.unsynced.is_empty() || self.remote_watchers().next().is_some();
         let wake_at = |revision| self.hub.wake_at(shared, revision);
         let watch_id = self.progress.next(&mut self.watchers, matched, has_unsynced, wake_at)?;
         Some((watch_id, matched))
@@ -325,6 +366,11 @@ impl Core {
             if permitted_up_to.replace(tip) != Some(tip) && self.enforce_permissions(shared) {
                 continue;
             }
+            match self.enforce_origin_permissions(shared) {
+                Poll::Pending => return Ok(Next::Idle),
+                Poll::Ready(Work::Done) => continue,
+                Poll::Ready(Work::Nothing) => {}
+            }
             if self.source.is_reading() || self.source.is_exhausted(tip) {
                 return Ok(Next::Idle);
             }
@@ -335,7 +381,9 @@ impl Core {
                 self.output.send_message(&WatchResponse { header, watch_id, ..Default::default() }, out);
                 continue;
             }
-            if self.deliver(shared, tip, out)? == Work::Nothing {
+            let local = self.deliver(shared, tip, out)?;
+            // This comes last, so that its responses are sent before local events of a watcher that has caught up.
+            if self.deliver_remote(shared, tip) == Work::Nothing && local == Work::Nothing {
                 return Ok(Next::Idle);
             }
         }
@@ -584,9 +632,18 @@ impl Core {
         self.report_usage();
     }
 
-    /// Cancels a watcher that can't get its events, and queues a response with the reason.
+    /// Cancels a watcher that can't get its events, and queues a response with the reason. After a compaction, it
+    /// continues at the origin if there is one.
     fn cancel_unreadable(&mut self, shared: &Shared, key: WatcherKey, failure: ReadFailure) {
-        let Some(Watcher { id, .. }) = self.remove(shared, key) else { return };
+        let Some((id, from)) = self.watchers.get(key).map(|watcher| (watcher.id, self.cursor(watcher))) else { return };
+        if matches!(failure, ReadFailure::Compacted(_)) && self.make_remote(shared, key, from, from) {
+            return;
+        }
+        self.remove_by_id(shared, id);
+        self.report_unreadable(id, failure);
+    }
+
+    fn report_unreadable(&mut self, id: i64, failure: ReadFailure) {
         self.output.reply(match failure {
             ReadFailure::Compacted(compacted) => {
                 self.hub.totals.count_canceled_by_compaction();

@@ -7,6 +7,7 @@
 //! - `source.rs` provides history, `encoder.rs` encodes responses, and `large.rs` encodes responses that don't fit into
 //!   memory.
 //! - `progress.rs` schedules progress notifications; `reply.rs` has all other responses without events.
+//! - `remote.rs` has the watchers whose events come from the origin of a copied store.
 //! - `output.rs` sends one response after another.
 //! - `report.rs` and `usage.rs` are for introspection and metrics.
 
@@ -16,6 +17,7 @@ mod ids;
 mod large;
 mod output;
 mod progress;
+mod remote;
 mod reply;
 mod report;
 mod slots;
@@ -40,6 +42,7 @@ use crate::filter::StreamId;
 use crate::hub::Hub;
 use crate::inbox::Inbox;
 use crate::integrity::InternalError;
+use crate::origin::Origin;
 use crate::outbox::Outbox;
 use crate::read::{Read, ReadDone};
 use crate::sync::Mutex;
@@ -61,6 +64,8 @@ pub struct StreamOptions {
     pub label: Option<Arc<str>>,
     /// Decides what the client may watch.
     pub authority: Arc<dyn Authority>,
+    /// Provides the events that the store lacks, if it is the copy of another cluster.
+    pub origin: Option<Arc<dyn Origin>>,
 }
 
 /// Decides which ranges the client of a stream may watch.
@@ -103,6 +108,7 @@ impl Default for StreamOptions {
             response_bytes: 32 << 10,
             label: None,
             authority: Arc::new(Everything),
+            origin: None,
         }
     }
 }
@@ -134,6 +140,9 @@ pub enum StreamError {
     /// The state of the stream is inconsistent, so it might miss events. This is a bug, which was logged.
     #[error("internal error of the watch stream, resume with a new one")]
     Internal,
+    /// The [`Origin`] was replaced, or no longer accepts the credentials of the stream.
+    #[error("the followed cluster can't continue this watch stream, resume with a new one")]
+    Origin,
 }
 
 /// Reason why a stream can't send the next response.
@@ -163,6 +172,8 @@ impl From<InternalError> for Stop {
 pub struct WatchStream {
     shared: Arc<Shared>,
     hub: Arc<Hub>,
+    /// True while events are held back until the origin has confirmed the permissions.
+    awaits_permissions: bool,
 }
 
 /// The part of a stream that its hub can reach.
@@ -178,10 +189,12 @@ impl WatchStream {
     pub fn open(hub: &Arc<Hub>, options: StreamOptions) -> WatchStream {
         let tip = hub.tip();
         let shared = hub.open(|id, serial| {
-            let core = Mutex::new(Core::new(hub, options, tip));
-            Arc::new(Shared { id, serial, inbox: Inbox::default(), core })
+            Arc::new_cyclic(|shared| {
+                let core = Mutex::new(Core::new(hub, options, tip, shared));
+                Shared { id, serial, inbox: Inbox::default(), core }
+            })
         });
-        WatchStream { shared, hub: hub.clone() }
+        WatchStream { shared, hub: hub.clone(), awaits_permissions: false }
     }
 
     /// Returns whether the stream takes further requests. It refuses while many responses are unsent (backpressure), so
@@ -206,7 +219,8 @@ impl WatchStream {
     }
 
     /// Requests one progress notification for the whole stream. It is sent once all watchers are synced. A stream
-    /// without watchers never sends one.
+    /// without watchers never sends one. If only the [`Origin`] has the keys of a watcher, the watchers have no common
+    /// position, and each gets a notification of its own.
     pub fn request_progress(&mut self) {
         self.shared.core.lock().request_progress();
     }
@@ -230,7 +244,10 @@ impl WatchStream {
 
     /// Writes responses to the outbox until it is full or nothing is left to send.
     pub fn fill(&mut self, out: &mut dyn Outbox) -> Next {
-        self.shared.core.lock().fill(&self.shared, out)
+        let mut core = self.shared.core.lock();
+        let next = core.fill(&self.shared, out);
+        self.awaits_permissions = core.awaits_permissions();
+        next
     }
 
     /// Accepts the result of a [`Next::Read`].
@@ -310,7 +327,7 @@ impl WatchStream {
 
     /// Ready if there may be something to send. Otherwise the task is woken as soon as there is.
     pub fn poll_changed(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        self.shared.inbox.poll(cx, || self.hub.revision())
+        self.shared.inbox.poll(cx, || if self.awaits_permissions { Revision::ZERO } else { self.hub.revision() })
     }
 
     /// Waits until there may be something to send. Returns at once if there already is.
@@ -322,7 +339,8 @@ impl WatchStream {
 
     /// Returns the number of watchers.
     pub fn len(&self) -> usize {
-        self.shared.core.lock().watchers.len()
+        let core = self.shared.core.lock();
+        core.watchers.len() + core.remote_watchers().count()
     }
 
     /// Returns whether the stream has no watchers.

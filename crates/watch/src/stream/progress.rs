@@ -71,19 +71,14 @@ impl Progress {
     /// Schedules notifications that report at least `revision`.
     pub(super) fn schedule(&mut self, notification: Notification, revision: Revision, watchers: &mut Watchers) {
         self.due_at = self.due_at.max(revision);
-        for key in &self.subscribers {
-            let Ok(watcher) = watchers.existing_mut(*key) else { return };
-            let is_unsynced = watcher.state == State::Unsynced;
-            if notification == Notification::IfIdle && (is_unsynced || watcher.active) {
-                continue;
-            }
-            if watcher.notification == Notification::None && !is_unsynced {
-                self.due.push_back(*key);
-            }
-            if watcher.notification != Notification::Always {
-                watcher.notification = notification;
-            }
-        }
+        mark_due(&mut self.due, &self.subscribers, notification, watchers);
+    }
+
+    /// Schedules a notification that reports at least `revision` for every watcher, even without `progress_notify`.
+    pub(super) fn schedule_for_all(&mut self, revision: Revision, watchers: &mut Watchers) {
+        self.due_at = self.due_at.max(revision);
+        let all = watchers.iter().map(|(key, _)| key).collect();
+        mark_due(&mut self.due, &all, Notification::Always, watchers);
     }
 
     /// Prevents notifications below `floor` for a watcher. There are none below the matched revision anyway.
@@ -113,7 +108,7 @@ impl Progress {
         while let Some(key) = self.floors.pop_up_to(matched) {
             self.resume(key, watchers.existing_mut(key).ok()?);
         }
-        if watchers.is_empty() {
+        if watchers.is_empty() && !has_unsynced {
             self.requested = None;
         }
         if let Some(Requested { first, last }) = self.requested
@@ -147,6 +142,28 @@ impl Progress {
             }
         }
         None
+    }
+}
+
+/// Marks a notification as due for some watchers, and queues those that can get it now.
+fn mark_due(
+    due: &mut VecDeque<WatcherKey>,
+    keys: &BTreeSet<WatcherKey>,
+    notification: Notification,
+    watchers: &mut Watchers,
+) {
+    for key in keys {
+        let Ok(watcher) = watchers.existing_mut(*key) else { return };
+        let is_unsynced = watcher.state == State::Unsynced;
+        if notification == Notification::IfIdle && (is_unsynced || watcher.active) {
+            continue;
+        }
+        if watcher.notification == Notification::None && !is_unsynced {
+            due.push_back(*key);
+        }
+        if watcher.notification != Notification::Always {
+            watcher.notification = notification;
+        }
     }
 }
 

@@ -1,4 +1,4 @@
-//! Responses without events: replies to requests, and cancellations by the server.
+//! Responses without local events: replies to requests, cancellations by the server, and those of remote watchers.
 
 use stentor_proto::etcdserverpb::WatchResponse;
 use stentor_proto::{EtcdError, Revision};
@@ -8,7 +8,7 @@ use super::HeaderFn;
 /// The watch id of responses that belong to no watcher.
 pub(super) const NO_WATCHER: i64 = -1;
 
-/// A response that carries no events and waits to be sent.
+/// A response that carries no local events and waits to be sent.
 pub(super) enum Reply {
     Created {
         id: i64,
@@ -38,6 +38,13 @@ pub(super) enum Reply {
         id: i64,
         revision: Revision,
         reason: String,
+    },
+    /// Events of a remote watcher.
+    Remote(Box<WatchResponse>),
+    /// Progress of a remote watcher.
+    Progress {
+        id: i64,
+        revision: Revision,
     },
 }
 
@@ -83,6 +90,8 @@ impl Reply {
                 cancel_reason: reason.text(),
                 ..at(revision)
             },
+            Reply::Remote(response) => *response,
+            Reply::Progress { id, revision } => WatchResponse { watch_id: id, ..at(revision) },
             Reply::Canceled { id, revision } => WatchResponse { watch_id: id, canceled: true, ..at(revision) },
             // Like etcd, leave the revision out: a client could mistake it for a position to resume from.
             Reply::Compacted { id, compacted } => {

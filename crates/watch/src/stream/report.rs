@@ -168,18 +168,18 @@ impl Core {
             self.unsynced.oldest_since_unix_ms(),
             backlog.filter(|_| victims > 0).and_then(|backlog| backlog.since_unix_ms),
         ];
+        let remote = self.remote_watchers().count();
+        let replaying = self.remote_watchers().filter(|remote| remote.is_copied).count();
+        let local_cursor = (!self.watchers.is_empty()).then(|| behind.map_or(together, |behind| behind.min(together)));
+        let cursors = self.remote_watchers().map(|remote| remote.watcher.from).chain(local_cursor);
         StreamReport {
             id: shared.serial,
             label: self.options.label.clone(),
-            watchers: self.watchers.len() as u64,
-            synced: (in_step - victims) as u64,
-            unsynced: unsynced as u64,
+            watchers: (self.watchers.len() + remote) as u64,
+            synced: (in_step - victims + remote - replaying) as u64,
+            unsynced: (unsynced + replaying) as u64,
             victims: victims as u64,
-            cursor: if self.watchers.is_empty() {
-                Revision::ZERO
-            } else {
-                behind.map_or(together, |behind| behind.min(together))
-            },
+            cursor: cursors.min().unwrap_or_default(),
             held_bytes: self.output.unsent_bytes() as u64,
             events: self.usage.sent.events,
             bytes: self.usage.sent.bytes,
@@ -201,6 +201,10 @@ impl Core {
                 (State::Synced | State::Future, None) => (WatcherState::Synced, watcher.from.max(matched.next()), None),
             };
             visit(report(watcher, state, cursor, behind_since_unix_ms));
+        }
+        for remote in self.remote_watchers() {
+            let state = if remote.is_copied { WatcherState::Unsynced } else { WatcherState::Synced };
+            visit(report(&remote.watcher, state, remote.watcher.from, None));
         }
     }
 

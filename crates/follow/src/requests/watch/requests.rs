@@ -10,10 +10,9 @@ use http_body::Frame;
 use http_body_util::{BodyExt as _, StreamBody};
 use stentor_proto::etcdserverpb::watch_request::RequestUnion;
 use stentor_proto::etcdserverpb::{WatchCreateRequest, WatchRequest};
-use stentor_proto::{EtcdError, KeyRange, Revision};
+use stentor_proto::{EtcdError, KeyRange};
 use tokio::time::sleep;
 
-use super::replays::Replays;
 use super::verdict::Verdict;
 use crate::requests::credentials::Credentials;
 use crate::requests::{Requests, messages};
@@ -26,22 +25,14 @@ pub(super) struct WatchRequests {
     layer: Requests,
     caller: Credentials,
     verdict: Arc<Verdict>,
-    replays: Arc<Replays>,
-    /// `None` after the client has half-closed the stream.
-    body: Option<Body>,
+    body: Body,
     /// Received messages that have not been handled. The connection delivers only whole messages.
     received: Bytes,
 }
 
 impl WatchRequests {
-    pub(super) fn new(
-        layer: Requests,
-        caller: Credentials,
-        verdict: Arc<Verdict>,
-        replays: Arc<Replays>,
-        body: Body,
-    ) -> WatchRequests {
-        WatchRequests { layer, caller, verdict, replays, body: Some(body), received: Bytes::new() }
+    pub(super) fn new(layer: Requests, caller: Credentials, verdict: Arc<Verdict>, body: Body) -> WatchRequests {
+        WatchRequests { layer, caller, verdict, body, received: Bytes::new() }
     }
 
     /// Returns the requests for the local service.
@@ -53,82 +44,40 @@ impl WatchRequests {
         Body::new(StreamBody::new(requests))
     }
 
-    /// Returns the next request for the local service. `None` after the client has half-closed the stream, and every
-    /// replay has ended.
+    /// Returns the next request for the local service. `None` after the client has half-closed the stream.
     async fn next(&mut self) -> Option<Result<Bytes, axum::Error>> {
         loop {
-            if let Some(request) = self.replays.next_request() {
-                // The watcher was permitted when its replay began.
-                self.verdict.set(None);
-                return Some(Ok(messages::encode(&request)));
-            }
             if let Some(message) = messages::split_first(&mut self.received) {
                 if self.received.is_empty() {
                     // An empty slice would keep the buffer in memory.
                     self.received = Bytes::new();
                 }
                 // Boxed, because an idle call should need little memory.
-                match Box::pin(self.handle(message)).await {
-                    Some(message) => return Some(Ok(message)),
-                    None => continue,
-                }
+                Box::pin(self.prepare(&message)).await;
+                return Some(Ok(message));
             }
-            let Some(body) = &mut self.body else {
-                if self.replays.is_empty() {
-                    return None;
-                }
-                self.replays.requested().await;
-                continue;
-            };
-            let frame = tokio::select! {
-                biased;
-                () = self.replays.requested() => continue,
-                frame = body.frame() => frame,
-            };
-            match frame {
-                Some(Ok(frame)) => self.received = frame.into_data().unwrap_or_default(),
-                Some(Err(error)) => {
-                    self.body = None;
-                    return Some(Err(error));
-                }
-                None => self.body = None,
+            match self.body.frame().await? {
+                Ok(frame) => self.received = frame.into_data().unwrap_or_default(),
+                Err(error) => return Some(Err(error)),
             }
         }
     }
 
-    /// Returns the message to pass on to the local service, if any.
-    async fn handle(&mut self, message: Bytes) -> Option<Bytes> {
+    /// Obtains the source's decision about a new watcher.
+    async fn prepare(&mut self, message: &Bytes) {
         // The local service reports invalid messages.
-        let Some(WatchRequest { request_union }) = messages::decode(&message) else { return Some(message) };
-        match request_union {
-            Some(RequestUnion::CreateRequest(create)) => Some(self.create(create).await.unwrap_or(message)),
-            Some(RequestUnion::CancelRequest(cancel)) => self.replays.cancel(cancel.watch_id).then_some(message),
-            Some(RequestUnion::ProgressRequest(_)) | None => Some(message),
-        }
-    }
-
-    /// Obtains the source's decision about a watcher. Returns the request to pass on instead if the watcher starts before
-    /// the local history: the one for its placeholder.
-    async fn create(&mut self, create: WatchCreateRequest) -> Option<Bytes> {
-        // Events are complete only then. This fails only if the follower is stopping.
-        let _ = self.layer.follower.status().wait_for(|status| status.is_ready).await;
+        let request = messages::decode::<WatchRequest>(message).and_then(|request| request.request_union);
+        let Some(RequestUnion::CreateRequest(create)) = request else { return };
+        // Events are complete only then.
+        self.layer.follower.ready().await;
         let range = range_of(&create);
+        if create.start_revision == 0 && !self.layer.follower.source().is_copied(&range) {
+            // The watcher starts after the local revision, which changes of its keys don't advance at once. If this
+            // fails, it starts earlier, as on a member that is behind.
+            let _ = self.layer.catch_up(&self.caller, &[range.to_wire()]).await;
+        }
         let refusal = if range.is_empty() { None } else { refusal(&self.layer, &self.caller, &range).await };
         self.verdict.set(refusal);
-        let start = Revision::new(create.start_revision).filter(|start| *start > Revision::ZERO)?;
-        let floor = self.layer.follower.floor();
-        if start > floor || refusal.is_some() || range.is_empty() {
-            return None;
-        }
-        if create.watch_id == 0 {
-            return Some(messages::encode(&self.replays.begin(create)));
-        }
-        // An id chosen by the client could already be in use, and only the local service knows. So the client is told
-        // that its start was compacted. At the floor itself, the local history lacks deletions.
-        let below = floor.previous();
-        let create = WatchCreateRequest { start_revision: start.min(below).get(), ..create };
-        (below > Revision::ZERO)
-            .then(|| messages::encode(&WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }))
     }
 }
 
@@ -137,7 +86,10 @@ impl WatchRequests {
 async fn refusal(layer: &Requests, caller: &Credentials, range: &KeyRange) -> Option<EtcdError> {
     let ranges = [range.to_wire()];
     loop {
+        let version = layer.permissions.version();
         match layer.permissions.permit(caller, &ranges).await {
+            // The stream may have checked its watchers for this change already, without the new one.
+            Ok(()) if layer.permissions.version() != version => {}
             Ok(()) => return None,
             Err(failure) if failure.code() == tonic::Code::Unavailable => sleep(RETRY_TIME).await,
             Err(refusal) => {

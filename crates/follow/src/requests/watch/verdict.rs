@@ -17,7 +17,7 @@ impl Verdict {
 }
 
 impl Authority for Verdict {
-    /// Permissions are checked when a watcher is created, as in etcd.
+    /// Never changes: the stream learns of later changes from its origin.
     fn version(&self) -> u64 {
         0
     }

@@ -1,0 +1,160 @@
+//! Gives a watch stream access to the source: to events that the copy lacks, and to the permissions of its caller.
+
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use async_stream::stream;
+use futures::stream::BoxStream;
+use futures::{Stream, StreamExt as _};
+use stentor_client::request::{ReadPoint, WatchBuilder};
+use stentor_client::{Error, ErrorKind, EventKind, Prev, WatchEvent, WatchItem};
+use stentor_proto::etcdserverpb::WatchCreateRequest;
+use stentor_proto::etcdserverpb::watch_create_request::FilterType;
+use stentor_proto::mvccpb::{self, event::EventType};
+use stentor_proto::{KeyRange, RangeEnd, Revision};
+use stentor_watch::{Feed, FeedItem, Origin, PermissionCheck};
+use tokio::sync::Notify;
+use tokio::time::sleep;
+
+use super::requests::range_of;
+use crate::follower::Follower;
+use crate::pair::to_wire;
+use crate::prefix::REPEAT_INTERVAL;
+use crate::requests::Requests;
+use crate::requests::credentials::Credentials;
+
+/// Approximate limit in bytes for the events that wait for one watcher. Beyond it, its watch at the source is paused.
+const BUFFER_BYTES: usize = 1 << 20;
+
+/// The source as one caller sees it.
+pub(super) struct SourceOrigin {
+    pub(super) layer: Requests,
+    pub(super) caller: Credentials,
+}
+
+impl Origin for SourceOrigin {
+    fn is_copied(&self, range: &KeyRange) -> bool {
+        self.layer.follower.source().is_copied(range)
+    }
+
+    fn watch(&self, request: WatchCreateRequest) -> Box<dyn Feed> {
+        let progress = Arc::new(Notify::new());
+        let items = items(self.layer.follower.clone(), request, progress.clone()).boxed();
+        Box::new(SourceFeed { items, progress })
+    }
+
+    fn permissions_version(&self) -> u64 {
+        self.layer.permissions.version()
+    }
+
+    fn check_permissions(&self, ranges: Vec<KeyRange>) -> PermissionCheck {
+        let (permissions, caller) = (self.layer.permissions.clone(), self.caller.clone());
+        Box::pin(async move { permissions.refused(&caller, &ranges).await })
+    }
+}
+
+struct SourceFeed {
+    items: BoxStream<'static, FeedItem>,
+    progress: Arc<Notify>,
+}
+
+impl Feed for SourceFeed {
+    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<FeedItem> {
+        self.items.poll_next_unpin(cx).map(|item| item.unwrap_or(FeedItem::Lost))
+    }
+
+    fn request_progress(&mut self) {
+        self.progress.notify_one();
+    }
+}
+
+/// Watches the source with the follower's own credentials. The source has permitted the watcher to the caller.
+fn items(
+    follower: Arc<Follower>,
+    request: WatchCreateRequest,
+    progress: Arc<Notify>,
+) -> impl Stream<Item = FeedItem> + Send {
+    stream! {
+        let compacted = follower.source_compacted();
+        if request.start_revision < compacted.get() {
+            yield FeedItem::Compacted(compacted);
+            return;
+        }
+        follower.metrics.source_watches.inc();
+        let is_copied = follower.source().is_copied(&range_of(&request));
+        let mut watch = match builder(&follower, &request).await {
+            Ok(watch) => watch,
+            Err(error) => {
+                yield ended(&error);
+                return;
+            }
+        };
+        loop {
+            let received = tokio::select! {
+                biased;
+                () = progress.notified() => None,
+                item = watch.next() => Some(item),
+                // Without events, only progress shows that the watcher has reached the local history.
+                () = sleep(REPEAT_INTERVAL), if is_copied => None,
+            };
+            match received {
+                None => watch.control().request_progress(),
+                Some(Some(Ok(WatchItem::Events(batch)))) => {
+                    yield FeedItem::Events(batch.into_iter().map(message).collect());
+                }
+                Some(Some(Ok(WatchItem::Progress(revision)))) => yield FeedItem::Progress(revision),
+                Some(Some(Ok(_))) => {}
+                Some(Some(Err(error))) => yield ended(&error),
+                Some(None) => return,
+            }
+        }
+    }
+}
+
+fn builder(follower: &Follower, request: &WatchCreateRequest) -> WatchBuilder {
+    let range = range_of(request);
+    let start = range.start().clone();
+    let watch = follower.source().client().watch(match range.end() {
+        RangeEnd::Single => stentor_client::KeyRange::key(start),
+        RangeEnd::Before(end) => stentor_client::KeyRange::interval(start, end.clone()),
+        RangeEnd::Unbounded => stentor_client::KeyRange::from_key(start),
+    });
+    let from = Revision::new(request.start_revision).unwrap_or(Revision::FIRST);
+    let watch = match from.previous() <= follower.revision() {
+        // Fails if the source was replaced.
+        true => watch.after(ReadPoint::in_cluster(from.previous(), follower.node().identity().cluster_id)),
+        false => watch.from(from),
+    };
+    let mut watch = watch.fragment(false).progress().buffer_bytes(BUFFER_BYTES).ready_timeout(None);
+    let has = |filter: FilterType| request.filters.contains(&(filter as i32));
+    if request.prev_kv {
+        watch = watch.prev_kv();
+    }
+    if has(FilterType::Noput) {
+        watch = watch.skip_puts();
+    }
+    if has(FilterType::Nodelete) {
+        watch = watch.skip_deletes();
+    }
+    watch
+}
+
+fn ended(error: &Error) -> FeedItem {
+    match error.compact_revision() {
+        Some(compacted) => FeedItem::Compacted(compacted),
+        None if error.kind() == ErrorKind::HistoryReset => FeedItem::Lost,
+        None => FeedItem::Failed(format!("stentor: the followed cluster refuses this watch to the follower: {error}")),
+    }
+}
+
+fn message(event: WatchEvent) -> mvccpb::Event {
+    let kind = match event.kind() {
+        EventKind::Delete => EventType::Delete,
+        _ => EventType::Put,
+    };
+    let prev_kv = match event.prev() {
+        Prev::Value(pair) => Some(to_wire(pair)),
+        _ => None,
+    };
+    mvccpb::Event { r#type: kind as i32, kv: Some(to_wire(event.kv())), prev_kv }
+}
