@@ -17,6 +17,9 @@ pub(crate) struct Args {
     /// First seed; random by default
     #[arg(long)]
     from: Option<u64>,
+    /// Put two levels of relays between the cluster and its clients
+    #[arg(long)]
+    relays: bool,
     /// Print the events of each run
     #[arg(long)]
     trace: bool,
@@ -26,7 +29,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     let fresh = || SystemTime::now().duration_since(UNIX_EPOCH).map(|d| d.as_secs());
     let from = args.from.map_or_else(fresh, Ok).context("the system clock is set to a time before 1970")?;
     let mut command = simulation(args.seeds, from)?;
-    command.args(args.trace.then_some("--trace"));
+    command.args(args.trace.then_some("--trace")).args(args.relays.then_some("--relays"));
     machine::run(&mut command)
 }
 

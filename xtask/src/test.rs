@@ -11,6 +11,8 @@
 //! | `STENTOR_SCHEDULES` | number of thread schedules per concurrency test |
 //! | `STENTOR_CLUSTER_SEEDS` | number of simulated Raft clusters |
 //! | `STENTOR_SIMULATED_RUNS` | number of runs in a simulated network, starting with seed `STENTOR_SEED` |
+//! | `STENTOR_RELAY_RUNS` | number of such runs with two levels of relays |
+//! | `STENTOR_FOLLOWER_ROUNDS` | number of rounds of faults for followers of etcd |
 //! | `STENTOR_CHAOS_MINUTES` | duration of the cluster test with faults; 0 disables it |
 //! | `STENTOR_SOAK_MINUTES` | duration of the cluster test with attacks; 0 disables it |
 //! | `STENTOR_FUZZ_CASES` | number of random inputs per fuzz target |
@@ -61,11 +63,14 @@ struct Counts {
     schedules: u32,
     cluster_seeds: u32,
     simulated_runs: u32,
+    relay_runs: u32,
+    follower_rounds: u32,
     chaos_minutes: u32,
     soak_minutes: u32,
 }
 
 const SIMULATED_RUNS: &str = "STENTOR_SIMULATED_RUNS";
+const RELAY_RUNS: &str = "STENTOR_RELAY_RUNS";
 const CHAOS_MINUTES: &str = "STENTOR_CHAOS_MINUTES";
 const SOAK_MINUTES: &str = "STENTOR_SOAK_MINUTES";
 /// Default seed of chaos and soak runs without `STENTOR_SEED`.
@@ -80,11 +85,13 @@ const QUICK: Counts = Counts {
     schedules: 1_000,
     cluster_seeds: 100,
     simulated_runs: 40,
+    relay_runs: 20,
+    follower_rounds: 1,
     chaos_minutes: 0,
     soak_minutes: 0,
 };
 /// A fix has to land quickly, so CI adds only the runs that find most: simulated ones, and a minute of chaos.
-const CI: Counts = Counts { simulated_runs: 100, chaos_minutes: 1, ..QUICK };
+const CI: Counts = Counts { simulated_runs: 100, relay_runs: 500, chaos_minutes: 1, ..QUICK };
 const FULL: Counts = Counts {
     cases: 200_000,
     rocksdb_cases: 5_000,
@@ -94,12 +101,14 @@ const FULL: Counts = Counts {
     schedules: 1_000_000,
     cluster_seeds: 50_000,
     simulated_runs: 10_000,
+    relay_runs: 5_000,
+    follower_rounds: 20,
     chaos_minutes: 60,
     soak_minutes: 10,
 };
 
 impl Counts {
-    fn variables(&self) -> [(&'static str, u32); 10] {
+    fn variables(&self) -> [(&'static str, u32); 12] {
         [
             ("STENTOR_CASES", self.cases),
             ("STENTOR_ROCKSDB_CASES", self.rocksdb_cases),
@@ -109,6 +118,8 @@ impl Counts {
             ("STENTOR_SCHEDULES", self.schedules),
             ("STENTOR_CLUSTER_SEEDS", self.cluster_seeds),
             (SIMULATED_RUNS, self.simulated_runs),
+            (RELAY_RUNS, self.relay_runs),
+            ("STENTOR_FOLLOWER_ROUNDS", self.follower_rounds),
             (CHAOS_MINUTES, self.chaos_minutes),
             (SOAK_MINUTES, self.soak_minutes),
         ]
@@ -140,13 +151,17 @@ pub(crate) fn run(args: &Args) -> Result<()> {
 
     let filter = args.filter.as_deref();
     let simulation = match filter {
-        None => Some(steps.start(&mut simulation(&programs, &environment)?)?),
+        None => Some((
+            steps.start(&mut simulation(SIMULATED_RUNS, &programs, &environment)?)?,
+            steps.start(simulation(RELAY_RUNS, &programs, &environment)?.arg("--relays"))?,
+        )),
         Some(_) => None,
     };
     steps.try_tests("tests", selection()?.arg("--no-fail-fast").envs(&environment), filter)?;
     steps.try_tests("interleavings", interleavings()?.envs(&environment), filter)?;
-    if let Some(simulation) = simulation {
+    if let Some((simulation, with_relays)) = simulation {
         steps.finish_tests("rest of the simulation", simulation)?;
+        steps.finish_tests("rest of the simulation with relays", with_relays)?;
         for (name, minutes) in [("chaos", CHAOS_MINUTES), ("soak", SOAK_MINUTES)] {
             if let Some(mut run) = cluster_run(name, minutes, &programs, &environment)? {
                 steps.try_tests(name, &mut run, None)?;
@@ -158,8 +173,13 @@ pub(crate) fn run(args: &Args) -> Result<()> {
 }
 
 /// Runs the simulation. It uses simulated time, so it can run at idle priority beside tests that wait for servers.
-fn simulation(programs: &BTreeMap<String, PathBuf>, environment: &BTreeMap<String, String>) -> Result<Command> {
-    let runs = environment.get(SIMULATED_RUNS).map_or(Ok(0), |n| n.parse())?;
+/// `runs` is the variable that contains their number.
+fn simulation(
+    runs: &str,
+    programs: &BTreeMap<String, PathBuf>,
+    environment: &BTreeMap<String, String>,
+) -> Result<Command> {
+    let runs = environment.get(runs).map_or(Ok(0), |n| n.parse())?;
     let from = environment.get("STENTOR_SEED").map_or(Ok(0), |n| n.parse())?;
     let mut command = Command::new("chrt");
     // Idle priority is better than `nice`, with which waking threads would still wait for milliseconds.

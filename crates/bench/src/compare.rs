@@ -140,7 +140,9 @@ impl Comparison {
     /// Runs a round on a newly started server.
     async fn round(&self, workload: Workload, binary: &Path) -> Result<Figures> {
         let deployment = self.deployment.with(workload.deployment());
-        workload.run(&mut Target::start(binary, workload.members(), deployment).await?, &self.options).await
+        let mut target = Target::start(binary, workload.members(), deployment).await?;
+        target.relay_binary = Some(self.stentor.clone());
+        workload.run(&mut target, &self.options).await
     }
 
     /// Returns the command that runs a workload with these settings.

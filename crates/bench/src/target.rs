@@ -1,7 +1,7 @@
 //! The server under test.
 
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -41,6 +41,8 @@ pub struct Target {
     servers: Vec<Server>,
     /// Certificates of these servers, if they use TLS.
     certificates: Option<Certificates>,
+    /// Stentor's binary, for relays in front of this server.
+    pub relay_binary: Option<PathBuf>,
 }
 
 impl Target {
@@ -63,6 +65,7 @@ impl Target {
             stentor: false,
             servers: Vec::new(),
             certificates: None,
+            relay_binary: None,
         })
     }
 
@@ -82,17 +85,38 @@ impl Target {
             (_, false) => Server::start_cluster(binary, members, &flags)?,
             (_, true) => Server::start_https_cluster(binary, members, &flags)?,
         };
+        let mut target = Target::of_servers(name, servers)?;
+        target.encrypt(certificates.as_ref().map(Certificates::client));
+        (target.stentor, target.certificates) = (version.stentor, certificates);
+        target.relay_binary = version.stentor.then(|| binary.to_owned());
+        if deployment.auth {
+            target.authenticate().await?;
+        }
+        Ok(target)
+    }
+
+    /// Starts relays that follow this server and keep their copies in memory. They are killed when the result is dropped.
+    ///
+    /// # Errors
+    /// Stentor's binary is unknown, the server needs TLS or a login, or a relay fails to start.
+    pub fn start_relays(&self, count: usize) -> Result<Target> {
+        let binary = self.relay_binary.as_ref().context("this workload starts relays: run `stentor-bench compare`")?;
+        ensure!(
+            self.endpoint.tls.is_none() && self.endpoint.token.is_none(),
+            "relays are measured without --tls and --auth"
+        );
+        let source = format!("http://{}", self.endpoint.address);
+        let relays = (0..count).map(|_| Server::start_follower(binary, &source, &["--data-dir="]));
+        Target::of_servers("relay", relays.collect::<Result<_>>()?)
+    }
+
+    fn of_servers(name: &str, servers: Vec<Server>) -> Result<Target> {
         let addresses = servers
             .iter()
             .map(|server| Ok(server.endpoint().trim_start_matches(|c: char| !c.is_ascii_digit()).parse()?))
             .collect::<Result<Vec<SocketAddr>>>()?;
-        let mut target = Target::running(name, addresses, None)?;
-        target.encrypt(certificates.as_ref().map(Certificates::client));
-        (target.stentor, target.servers, target.certificates) = (version.stentor, servers, certificates);
+        let mut target = Target { servers, ..Target::running(name, addresses, None)? };
         target.find_processes()?;
-        if deployment.auth {
-            target.authenticate().await?;
-        }
         Ok(target)
     }
 

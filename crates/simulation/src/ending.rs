@@ -30,7 +30,7 @@ struct StoreContent<T> {
 
 /// Lists what still differs between the members. Empty once they agree.
 pub(crate) fn unconverged(state: &State) -> Vec<String> {
-    let nodes = state.hosts.iter().filter_map(|host| host.node.upgrade());
+    let nodes = state.members();
     let running = nodes.map(|node| {
         let view = node.view();
         Running {
@@ -74,12 +74,12 @@ fn unconverged_members(running: &[Running]) -> Vec<String> {
 
 /// Number of terms so far.
 pub(crate) fn terms(state: &State) -> u64 {
-    state.hosts.iter().filter_map(|host| host.node.upgrade()).map(|node| node.term()).max().unwrap_or_default()
+    state.members().map(|node| node.term()).max().unwrap_or_default()
 }
 
 /// Lists raised alarms. There should be none.
 pub(crate) fn alarms(state: &State) -> Vec<String> {
-    let nodes = state.hosts.iter().filter_map(|host| host.node.upgrade());
+    let nodes = state.members();
     let raised = nodes.flat_map(|node| node.view().all_alarms().collect::<Vec<_>>());
     raised.map(|alarm| format!("the alarm {alarm:?} is raised")).collect()
 }
@@ -96,7 +96,7 @@ pub(crate) fn differences(state: &State) -> Vec<String> {
         let leases: Vec<_> = view.leases().iter().map(lease).collect();
         Ok((view.compacted(), hash.hash, hash.compacted, members, leases))
     };
-    let nodes = state.hosts.iter().filter_map(|host| host.node.upgrade());
+    let nodes = state.members();
     let contents = nodes.map(|node| {
         let view = node.view();
         let (id, applied, revision) = (node.identity().member_id, view.applied(), view.revision().get());

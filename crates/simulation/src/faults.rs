@@ -137,9 +137,15 @@ impl Faults {
         }
     }
 
-    /// Picks a link between a client and a member, or between two members.
-    fn link(&mut self) -> Link {
+    /// Picks a link between a client and a member, or between two members, or between a relay and its source.
+    fn link(&mut self, world: &World) -> Link {
         let member = self.member();
+        if let Some(sources) = world.lock().relay(member).map(|relay| relay.sources.clone())
+            && self.random.one_in(2)
+        {
+            let source = sources.start + self.random.below(sources.len() as u64) as usize;
+            return (member::name(source), member::name(member));
+        }
         let other = if self.members > 1 && self.random.one_in(2) {
             member::name((member + self.random.between(1, self.members as u64 - 1) as usize) % self.members)
         } else {
@@ -162,7 +168,7 @@ impl Faults {
     }
 
     fn draw(&mut self, world: &World) -> (Fault, Duration) {
-        let (link, member) = (self.link(), self.member());
+        let (link, member) = (self.link(world), self.member());
         let kind = self.random.below(24);
         if kind >= 22 {
             return (Fault::End(self.leader_or(world, member)), self.random.millis(500, 4_000));

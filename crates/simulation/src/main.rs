@@ -13,6 +13,7 @@ mod operator;
 mod programs;
 mod reached;
 mod received;
+mod relay;
 mod restore;
 mod run;
 mod watcher;
@@ -39,6 +40,9 @@ struct Args {
     /// Number of runs that are repeated and must behave identically
     #[arg(long, default_value_t = 5)]
     twice: u64,
+    /// Put two levels of relays between the cluster and its clients
+    #[arg(long)]
+    relays: bool,
     /// Print the events of each run
     #[arg(long)]
     trace: bool,
@@ -68,8 +72,8 @@ fn main() -> Result<ExitCode> {
     let Summary { failed, reached } = if jobs == 1 { run_part(&args)? } else { jobs::share(jobs, args.seeds)? };
     let millis = begun.elapsed().as_millis() as u64 / args.seeds.max(1);
     println!("{} runs, {failed} failed, {millis} ms each; reached:", args.seeds);
-    reached.rows().iter().for_each(|(name, count)| println!("  {count:>9} {name}"));
-    let missed = if args.seeds < MIN_SEEDS { Vec::new() } else { reached.missed() };
+    reached.rows_of(args.relays).for_each(|(name, count)| println!("  {count:>9} {name}"));
+    let missed = if args.seeds < MIN_SEEDS { Vec::new() } else { reached.missed(args.relays) };
     if !missed.is_empty() {
         println!("never reached: {}", missed.join(", "));
     }
@@ -81,18 +85,21 @@ fn run_part(args: &Args) -> Result<Summary> {
     let mut found = Summary::default();
     for offset in (args.part.unwrap_or(0)..args.seeds).step_by(usize::try_from(args.of)?) {
         let seed = args.from.saturating_add(offset);
-        let outcome = run_isolated(seed)?;
+        let outcome = run_isolated(seed, args.relays)?;
         if args.trace {
             println!("{}", outcome.trace.join("\n"));
         }
         found.reached.add(&outcome.reached);
         let mut wrong = outcome.wrong;
         if offset < args.twice {
-            wrong.extend(difference(&outcome.trace, &run_isolated(seed)?.trace));
+            wrong.extend(difference(&outcome.trace, &run_isolated(seed, args.relays)?.trace));
         }
         if !wrong.is_empty() {
             found.failed += 1;
-            println!("seed {seed} failed; repeat it with `cargo xtask simulate --seeds 1 --from {seed} --trace`");
+            let relays = if args.relays { " --relays" } else { "" };
+            println!(
+                "seed {seed} failed; repeat it with `cargo xtask simulate{relays} --seeds 1 --from {seed} --trace`"
+            );
             wrong.iter().for_each(|wrong| println!("  {wrong}"));
         }
         if args.part.is_some() {
@@ -104,13 +111,13 @@ fn run_part(args: &Args) -> Result<Summary> {
 
 /// Isolates a run from earlier ones: tokio numbers tasks across the process, and a runtime drops its tasks in an order
 /// that depends on these numbers.
-fn run_isolated(seed: u64) -> Result<Outcome> {
+fn run_isolated(seed: u64, with_relays: bool) -> Result<Outcome> {
     let runtime = tokio::runtime::Builder::new_current_thread().build()?;
     let number = || async { tokio::task::id().to_string().parse::<u64>() };
     while runtime.block_on(async { tokio::spawn(number()).await })?.context("tokio's task ids are not numbers")? % 256
         != 255
     {}
-    Ok(run(seed))
+    Ok(run(seed, with_relays))
 }
 
 /// Describes where two runs of a seed diverge.

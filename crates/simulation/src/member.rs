@@ -80,15 +80,17 @@ async fn run_member(world: &World, number: usize, mut random: Random) -> turmoil
         let host = state.hosts.get(number).ok_or("no such host")?;
         (host.disks.clone(), host.role.clone(), state.settings)
     };
-    if role == Role::Empty {
-        return Ok(());
+    match &role {
+        Role::Empty => return Ok(()),
+        Role::Relay(relay) => return crate::relay::run(world, number, relay, random).await,
+        Role::Initial | Role::Joins(_) => {}
     }
     let config = config(number, &role, settings)?;
     let clock_error_ms =
         if random.one_in(4) { 0 } else { random.below(2 * MAX_CLOCK_ERROR_MS as u64) as i64 - MAX_CLOCK_ERROR_MS };
     let environment = environment(random.next(), clock_error_ms);
     // Listen from the start, so that connections queue up as with a real server.
-    let clients = Network(TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT)).await?);
+    let clients = Network::for_clients().await?;
     let mut peers = Vec::new();
     for port in PEER_PORTS {
         peers.push(Network(TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await?));
@@ -122,7 +124,7 @@ async fn run_member(world: &World, number: usize, mut random: Random) -> turmoil
     let end = Arc::new(Notify::new());
     {
         let mut state = world.lock();
-        state.count_comparisons(number, Some(metrics.clone()));
+        state.count_metrics(number, Some(metrics.clone()));
         state.reached.wrong_clocks += u64::from(clock_error_ms != 0);
         if let Some(host) = state.hosts.get_mut(number) {
             (host.node, host.end) = (Arc::downgrade(&member.node), end.clone());
@@ -176,7 +178,7 @@ async fn hand_over(world: &World, number: usize, member: &Member) {
 }
 
 /// Writes unsynced data to disk at random times.
-async fn write_back(disks: &Disks, mut random: Random) {
+pub(crate) async fn write_back(disks: &Disks, mut random: Random) {
     loop {
         tokio::time::sleep(random.millis(1, 2_000)).await;
         disks.engine().write_back();
@@ -184,7 +186,7 @@ async fn write_back(disks: &Disks, mut random: Random) {
 }
 
 /// Returns whether the disks contain a member's data.
-fn holds_data(disks: &Disks) -> turmoil::Result<bool> {
+pub(crate) fn holds_data(disks: &Disks) -> turmoil::Result<bool> {
     let store = Store::open(MemoryEngine::open(&disks.engine())?, Options::default())?;
     Ok(store.identity()?.is_some())
 }
@@ -233,13 +235,18 @@ fn config(number: usize, role: &Role, settings: Settings) -> Result<Config, Stri
         format!("--snapshot-count={}", settings.snapshot_count),
         format!("--snapshot-catchup-entries={}", settings.catch_up_entries),
         format!("--strict-reconfig-check={}", settings.strict),
-        format!("--max-request-bytes={}", 1 << 20),
     ];
     if settings.checks_corruption {
         let checks = ["corrupt-check-time=1100ms", "compact-hash-check-time=700ms", "compact-hash-check-enabled"];
         flags.extend(checks.map(|flag| format!("--{flag}")));
         flags.push("--initial-corrupt-check".to_owned());
     }
+    load_config(flags)
+}
+
+/// Parses the command line of a server, with a low limit for requests, so that responses need fragments.
+pub(crate) fn load_config(mut flags: Vec<String>) -> Result<Config, String> {
+    flags.push(format!("--max-request-bytes={}", 1 << 20));
     match config::load(flags.into_iter().map(Into::into), []) {
         Ok(Command::Run { config, .. }) => Ok(*config),
         Ok(_) => Err("no configuration".to_owned()),
@@ -249,7 +256,7 @@ fn config(number: usize, role: &Role, settings: Settings) -> Result<Config, Stri
 
 /// Creates the environment of a member. Every start uses a different wall clock, which must only affect displayed
 /// times.
-fn environment(seed: u64, clock_error_ms: i64) -> Environment {
+pub(crate) fn environment(seed: u64, clock_error_ms: i64) -> Environment {
     let drawn = AtomicU64::new(seed);
     let dialer = Dialer::new(|target: Target| {
         Box::pin(async move {
@@ -330,7 +337,14 @@ impl Observer for ReplicaChecker {
 }
 
 /// Accepts connections from the simulated network.
-struct Network(TcpListener);
+pub(crate) struct Network(TcpListener);
+
+impl Network {
+    /// Listens on the port for clients.
+    pub(crate) async fn for_clients() -> io::Result<Network> {
+        TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT)).await.map(Network)
+    }
+}
 
 impl Listener for Network {
     type Io = TcpStream;

@@ -1,8 +1,9 @@
 //! Programs that write and read through any member, and record the responses.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use stentor_checks::history::ClientRequest;
+use stentor_checks::history::{ClientRequest, Keys};
 use stentor_checks::perform::perform;
 use stentor_checks::random::Random;
 use stentor_checks::workload::Workload;
@@ -11,10 +12,12 @@ use stentor_proto::etcdserverpb::kv_client::KvClient;
 use tonic::transport::Channel;
 
 use crate::calls::{Calls, answer, in_time};
-use crate::world::World;
+use crate::world::{State, World};
 
 /// Runs a program until the run closes.
 pub(crate) async fn run(world: World, name: String, calls: Calls, mut workload: Workload, mut random: Random) {
+    // Revision of the last write through each host.
+    let mut written = BTreeMap::new();
     for number in 0.. {
         let longest = if random.one_in(20) { 3_000 } else { 300 };
         // Occasionally send many requests at once.
@@ -33,6 +36,7 @@ pub(crate) async fn run(world: World, name: String, calls: Calls, mut workload: 
         match answered {
             Ok((revision, answer)) => {
                 state.reached.count_answer(&request, &answer);
+                check_own_writes(&mut state, member, &request, revision, written.entry(member).or_default());
                 state.history.record_response(at, revision, answer);
             }
             Err(error) => {
@@ -43,6 +47,24 @@ pub(crate) async fn run(world: World, name: String, calls: Calls, mut workload: 
                 );
             }
         }
+    }
+}
+
+/// Checks that a serializable read from the copy of a relay sees what the program has `written` through that relay.
+fn check_own_writes(state: &mut State, host: usize, request: &ClientRequest, revision: i64, written: &mut i64) {
+    let Some(prefix) = state.relay(host).map(|relay| relay.prefix) else { return };
+    state.reached.relay_prefix_answers += u64::from(!prefix.is_empty());
+    match request {
+        ClientRequest::Read { keys: Keys::One(key) | Keys::Prefix(key), serializable: true }
+            if *written > 0 && key.starts_with(prefix) =>
+        {
+            state.reached.relay_reads_after_writes += 1;
+            if revision < *written {
+                state.wrong.push(format!("m{host} answers a read at revision {revision} after a write at {written}"));
+            }
+        }
+        ClientRequest::Read { .. } => {}
+        _ => *written = revision,
     }
 }
 

@@ -106,7 +106,36 @@ reached! {
     unavailable,
     given_up,
     living,
+    /// Relays that continued their copy after a restart.
+    relay_restarts_with_copy,
+    /// Copies that were replaced because the cluster had compacted changes that they lacked.
+    relay_copies_compacted,
+    /// Copies that were replaced after a restore of the cluster.
+    relay_copies_replaced,
+    /// Watchers that needed events from the source of their relay.
+    relay_source_watches,
+    /// Answers of relays that have only a prefix.
+    relay_prefix_answers,
+    /// Serializable reads at a relay through which the program had written before.
+    relay_reads_after_writes,
 }
+
+/// Counters that only runs without relays have. Those with relays have no operator, and a relay always has a leader.
+const WITHOUT_RELAYS: [&str; 13] = [
+    "additions",
+    "promotions",
+    "removals",
+    "moves",
+    "hashes_compared",
+    "removed_members",
+    "transfers",
+    "stores_received",
+    "adoptions_failed",
+    "adopted_at_start",
+    "comparisons",
+    "comparisons_in_part",
+    "left_leaderless",
+];
 
 /// Counters that may remain zero. Stentor never repeats events, and its progress notifications are in order. A
 /// fragmented revision is interrupted only in one of 400 runs, which is too rare to require.
@@ -169,9 +198,16 @@ impl Reached {
         self.untrusted_notes += client_counters.get(Counter::UntrustedNotes);
     }
 
+    /// Returns the counters that apply to runs with or without relays.
+    pub(crate) fn rows_of(&self, with_relays: bool) -> impl Iterator<Item = (&'static str, u64)> {
+        self.rows().into_iter().filter(move |(name, _)| {
+            if with_relays { !WITHOUT_RELAYS.contains(name) } else { !name.starts_with("relay_") }
+        })
+    }
+
     /// Returns the situations that should have been reached, but were not.
-    pub(crate) fn missed(&self) -> Vec<&'static str> {
-        let zero = self.rows().into_iter().filter(|(name, count)| *count == 0 && !MAY_BE_ZERO.contains(name));
+    pub(crate) fn missed(&self, with_relays: bool) -> Vec<&'static str> {
+        let zero = self.rows_of(with_relays).filter(|(name, count)| *count == 0 && !MAY_BE_ZERO.contains(name));
         zero.map(|(name, _)| name).collect()
     }
 }

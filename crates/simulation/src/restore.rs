@@ -45,7 +45,7 @@ impl Saved {
         if matches!(how, Restore::Elsewhere) {
             state.settings.token += 1;
         }
-        for (number, host) in (0..).zip(&mut state.hosts) {
+        for (number, host) in (0..).zip(&mut state.hosts).filter(|(_, host)| !matches!(host.role, Role::Relay(_))) {
             host.role = if number < state.settings.members { Role::Initial } else { Role::Empty };
             let disk = memory::Disk::new();
             let engine = MemoryEngine::open(&disk).map_err(|error| error.to_string())?;

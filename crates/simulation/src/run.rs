@@ -12,14 +12,17 @@ use crate::ending;
 use crate::faults::{self, Faults, client_name, network};
 use crate::reached::Reached;
 use crate::restore::{Restore, Saved};
-use crate::world::{Settings, World};
-use crate::{member, operator, watcher};
+use crate::world::{Role, Settings, World};
+use crate::{member, operator, relay, watcher};
 
 const CLIENTS: usize = 3;
 const WATCHES: usize = 3;
 
 /// Faults start before this time.
 const FAULT_PERIOD: Duration = Duration::from_secs(30);
+
+/// Runs with relays are shorter, since they have more hosts.
+const RELAY_FAULT_PERIOD: Duration = Duration::from_secs(20);
 
 /// Writes continue this long after the last fault.
 const WRITES_AFTER_FAULTS: Duration = Duration::from_secs(5);
@@ -38,10 +41,10 @@ pub(crate) struct Outcome {
     pub(crate) wrong: Vec<String>,
 }
 
-pub(crate) fn run(seed: u64) -> Outcome {
+pub(crate) fn run(seed: u64, with_relays: bool) -> Outcome {
     let _clock = Simulated::begin();
     let before = stentor_invariants::violations();
-    let mut run = Run::new(seed);
+    let mut run = Run::new(seed, with_relays);
     let ended = run.go();
     let mut outcome = run.finish(ended);
     if stentor_invariants::violations() > before {
@@ -56,6 +59,10 @@ struct Run {
     random: Random,
     faults: Faults,
     hosts: usize,
+    /// Number of hosts that can run members. Relays come after them.
+    member_hosts: usize,
+    /// Faults start before this time.
+    fault_period: Duration,
     disruptions: Disruptions,
     restore: Option<Restore>,
     saved: Option<Saved>,
@@ -64,7 +71,7 @@ struct Run {
 }
 
 impl Run {
-    fn new(seed: u64) -> Run {
+    fn new(seed: u64, with_relays: bool) -> Run {
         let mut random = Random::new(seed);
         let mut sim = network(random.next());
         let restore = match random.below(16) {
@@ -72,10 +79,11 @@ impl Run {
             1 => Some(Restore::SameCluster),
             _ => None,
         };
-        let members = if random.one_in(5) { 5 } else { 3 };
-        let changes_members = restore.is_none() && random.one_in(2);
-        let hosts = if changes_members { members + 2 } else { members };
-        let keeps_short_log = !random.one_in(3);
+        let members = if !with_relays && random.one_in(5) { 5 } else { 3 };
+        let changes_members = !with_relays && restore.is_none() && random.one_in(2);
+        let relays = if with_relays { relay::draw(members, &mut random) } else { Vec::new() };
+        let hosts = if changes_members { members + 2 } else { members + relays.len() };
+        let keeps_short_log = !with_relays && !random.one_in(3);
         let world = World::new(
             hosts,
             Settings {
@@ -85,22 +93,46 @@ impl Run {
                 strict: !random.one_in(3),
                 token: 0,
                 with_leases: restore.is_none(),
-                checks_corruption: random.one_in(2),
+                checks_corruption: !with_relays && random.one_in(2),
             },
         );
+        for (host, relay) in world.lock().hosts.iter_mut().skip(members).zip(relays) {
+            host.role = Role::Relay(relay);
+        }
         for number in 0..hosts {
             let world = world.clone();
             let lives = std::cell::RefCell::new(random.fork());
             sim.host(member::name(number), move || member::run(world.clone(), number, lives.borrow_mut().fork()));
         }
         for number in 0..CLIENTS {
-            sim.client(client_name(number), watcher::run(world.clone(), number, WATCHES, random.fork()));
+            let watched = match number {
+                _ if !with_relays => 0..hosts,
+                0 => members..hosts,
+                _ => members + relay::PER_LEVEL..hosts,
+            };
+            sim.client(client_name(number), watcher::run(world.clone(), number, WATCHES, watched, random.fork()));
         }
-        sim.client(operator::NAME, operator::run(world.clone(), hosts, changes_members, random.fork()));
+        if !with_relays {
+            sim.client(operator::NAME, operator::run(world.clone(), hosts, changes_members, random.fork()));
+        }
         world.lock().trace_event(Duration::ZERO, format_args!("{members} members on {hosts} hosts, {restore:?}"));
         let faults = Faults::new(random.fork(), CLIENTS, hosts);
         let disruptions = Disruptions::default();
-        Run { sim, world, faults, random, hosts, disruptions, restore, saved: None, positions: None }
+        let (member_hosts, fault_period) =
+            if with_relays { (members, RELAY_FAULT_PERIOD) } else { (hosts, FAULT_PERIOD) };
+        Run {
+            sim,
+            world,
+            faults,
+            random,
+            hosts,
+            member_hosts,
+            fault_period,
+            disruptions,
+            restore,
+            saved: None,
+            positions: None,
+        }
     }
 
     /// Executes the run.
@@ -108,8 +140,8 @@ impl Run {
     /// # Errors
     /// A host failed, or a final condition is violated.
     fn go(&mut self) -> Result<(), String> {
-        let save_at = self.random.millis(3_000, FAULT_PERIOD.as_millis() as u64);
-        while self.sim.elapsed() < FAULT_PERIOD {
+        let save_at = self.random.millis(3_000, self.fault_period.as_millis() as u64);
+        while self.sim.elapsed() < self.fault_period {
             self.faults.step(&mut self.sim, &self.world, &mut self.disruptions);
             self.step()?;
             self.save(save_at)?;
@@ -159,7 +191,7 @@ impl Run {
         if self.restore.is_none() || self.saved.is_some() || self.sim.elapsed() < at {
             return Ok(());
         }
-        let from = self.random.below(self.hosts as u64) as usize;
+        let from = self.random.below(self.member_hosts as u64) as usize;
         let node = self.world.lock().hosts.get(from).and_then(|host| host.node.upgrade());
         if let Some(node) = node {
             self.saved = Some(Saved::take(node.store())?);
@@ -170,7 +202,7 @@ impl Run {
     /// Restarts all members from the snapshot.
     fn restore_members(&mut self) -> Result<(), String> {
         let (Some(restore), Some(saved)) = (self.restore, &self.saved) else { return Ok(()) };
-        (0..self.hosts).for_each(|m| faults::kill(&mut self.sim, &self.world, m));
+        (0..self.member_hosts).for_each(|m| faults::kill(&mut self.sim, &self.world, m));
         let now = self.sim.elapsed();
         {
             let mut state = self.world.lock();
@@ -190,6 +222,7 @@ impl Run {
     fn unfinished(&self) -> Vec<String> {
         let state = self.world.lock();
         let mut unfinished = ending::unconverged(&state);
+        unfinished.extend(relay::unconverged(&state));
         for (at, record) in state.records.iter().enumerate().filter(|(_, record)| record.end.is_none()) {
             let Some(due) = events_due(record, &state.log) else {
                 unfinished.push(format!("{} was not confirmed", record.name));
@@ -231,7 +264,7 @@ impl Run {
             wrong.extend(ending::differences(state));
         }
         wrong.extend(ending::alarms(state));
-        (0..self.hosts).for_each(|host| state.count_comparisons(host, None));
+        (0..self.hosts).for_each(|host| state.count_metrics(host, None));
         wrong.append(&mut state.wrong);
         let checked = state.history.check(&state.log);
         wrong.extend(checked.wrong);

@@ -198,10 +198,17 @@ impl Record {
 /// Number of reading and writing programs per client.
 const PROGRAMS: usize = 3;
 
-/// Runs a client with several watches, each replaced when it ends, and programs that write.
-pub(crate) async fn run(world: World, number: usize, slots: usize, mut random: Random) -> turmoil::Result {
+/// Runs a client with several watches, each replaced when it ends, and programs that write. The watches use
+/// the hosts in `watched`.
+pub(crate) async fn run(
+    world: World,
+    number: usize,
+    slots: usize,
+    watched: std::ops::Range<usize>,
+    mut random: Random,
+) -> turmoil::Result {
     let members = world.lock().hosts.len();
-    let client = Client::builder((0..members).map(member::endpoint))
+    let client = Client::builder(watched.map(member::endpoint))
         .seed(random.next())
         .connector(|endpoint: Endpoint| async move { TcpStream::connect(endpoint.to_string()).await })
         .metrics(world.lock().client_counters.clone())

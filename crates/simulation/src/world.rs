@@ -13,6 +13,7 @@ use tokio::sync::Notify;
 
 use crate::member;
 use crate::reached::{ClientCounters, Reached};
+use crate::relay::Relay;
 use crate::watcher::Record;
 
 /// The client's default interval between pings.
@@ -84,6 +85,8 @@ pub(crate) enum Role {
     Initial,
     /// Joins a cluster with these members.
     Joins(String),
+    /// Follows the cluster, directly or through other relays.
+    Relay(Relay),
 }
 
 impl World {
@@ -123,6 +126,19 @@ impl World {
 }
 
 impl State {
+    /// Returns the running members, without relays.
+    pub(crate) fn members(&self) -> impl Iterator<Item = Arc<Node>> {
+        self.hosts.iter().filter(|host| !matches!(host.role, Role::Relay(_))).filter_map(|host| host.node.upgrade())
+    }
+
+    /// Returns the settings of a host that is a relay.
+    pub(crate) fn relay(&self, host: usize) -> Option<&Relay> {
+        match &self.hosts.get(host)?.role {
+            Role::Relay(relay) => Some(relay),
+            _ => None,
+        }
+    }
+
     /// Records the changes that a member has applied.
     pub(crate) fn publish(&mut self, changes: Vec<Published>, at: Duration) -> Result<(), String> {
         let mut by_revision: BTreeMap<i64, Vec<Published>> = BTreeMap::new();
@@ -131,12 +147,13 @@ impl State {
     }
 
     /// Adds the metrics of the previous member on a host to the totals, and stores the metrics of the next one.
-    pub(crate) fn count_comparisons(&mut self, host: usize, next: Option<Metrics>) {
+    pub(crate) fn count_metrics(&mut self, host: usize, next: Option<Metrics>) {
         let Some(client_counters) =
             self.hosts.get_mut(host).and_then(|host| std::mem::replace(&mut host.metrics, next))
         else {
             return;
         };
+        self.reached.relay_source_watches += client_counters.follow.source_watches.get();
         self.reached.comparisons += client_counters.node.corruption.equal.get();
         self.reached.comparisons_in_part += client_counters.node.corruption.incomplete.get();
         if client_counters.node.corruption.different.get() > 0 {

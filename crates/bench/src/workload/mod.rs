@@ -20,6 +20,7 @@ mod options;
 mod prev_kv;
 mod progress;
 mod reconnect;
+mod relay;
 mod restart;
 mod slow;
 mod unary;
@@ -163,6 +164,14 @@ pub enum Workload {
     Behind,
     /// Streams that stop reading, next to healthy ones
     Slow,
+    /// CPU time of the server for 10,000 watchers, directly and through a Stentor relay
+    RelayCost,
+    /// Latency that a Stentor relay adds to the events of the server
+    RelayLatency,
+    /// Memory of a relay with many keys and watchers
+    RelayMemory,
+    /// CPU time per event by number of relays
+    RelayScale,
     /// Three members: puts by one client, through the leader
     #[value(name = "cluster-put-1")]
     ClusterPut1,
@@ -224,7 +233,7 @@ impl Workload {
 
     /// Returns whether the workload is also measured on etcd.
     pub fn has_peer(self) -> bool {
-        !matches!(self, Workload::CatchupLength | Workload::NonMatching)
+        !matches!(self, Workload::CatchupLength | Workload::NonMatching | Workload::RelayMemory | Workload::RelayScale)
     }
 
     /// Targets of the workload.
@@ -263,6 +272,10 @@ impl Workload {
             Workload::Progress => &progress::GOALS,
             Workload::Behind => &behind::GOALS,
             Workload::Slow => &slow::GOALS,
+            Workload::RelayCost => &relay::COST_GOALS,
+            Workload::RelayLatency => &relay::LATENCY_GOALS,
+            Workload::RelayMemory => &relay::MEMORY_GOALS,
+            Workload::RelayScale => &relay::SCALE_GOALS,
             Workload::ClusterPut1 => &cluster::PUT_1_GOALS,
             Workload::ClusterPut100 => &cluster::PUT_100_GOALS,
             Workload::ClusterGet => &cluster::GET_GOALS,
@@ -278,11 +291,12 @@ impl Workload {
         self.deployment() != Deployment::default() || matches!(self, Put1k | Put10k | Put1000 | PutGateway)
     }
 
-    /// Returns the workloads of a quick comparison, the most important ones first. Excludes clusters, variations, and
-    /// workloads without goals.
+    /// Returns the workloads of a quick comparison, the most important ones first. Excludes clusters, relays, variations,
+    /// and workloads without goals.
     pub fn quick() -> Vec<Workload> {
-        let is_quick =
-            |workload: &Workload| workload.members() == 1 && !workload.goals().is_empty() && !workload.is_variation();
+        let is_quick = |workload: &Workload| {
+            *workload < Workload::RelayCost && !workload.goals().is_empty() && !workload.is_variation()
+        };
         Workload::value_variants().iter().copied().filter(is_quick).collect()
     }
 
@@ -355,6 +369,10 @@ impl Workload {
             Workload::Progress => progress::run(target, options).await,
             Workload::Behind => behind::run(target, options).await,
             Workload::Slow => slow::run(target, options).await,
+            Workload::RelayCost => relay::cost(target, options).await,
+            Workload::RelayLatency => relay::latency(target, options).await,
+            Workload::RelayMemory => relay::memory(target, options).await,
+            Workload::RelayScale => relay::scale(target, options).await,
             Workload::ClusterPut1 => cluster::put(target, options, 1).await,
             Workload::ClusterPut100 => cluster::put(target, options, 100).await,
             Workload::ClusterGet => cluster::get(target, options).await,

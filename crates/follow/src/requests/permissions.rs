@@ -13,7 +13,7 @@ use bytes::Bytes;
 use http::HeaderMap;
 use parking_lot::Mutex;
 use stentor_client::ErrorKind;
-use stentor_client::raw::{Fault, Purpose};
+use stentor_client::raw::{Error as Fault, Purpose};
 use stentor_proto::etcdserverpb::auth_client::AuthClient;
 use stentor_proto::etcdserverpb::kv_client::KvClient;
 use stentor_proto::etcdserverpb::request_op::Request;

@@ -23,7 +23,7 @@ use crate::process::free_port;
 pub(super) const MEMBERS: usize = 3;
 /// Timeout for events that must happen eventually. It only determines when a run is given up.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(120);
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Log messages of a member that has stopped writing, by cause.
 const STOPPED_MESSAGES: [&str; 2] = ["can't write to the log", "can't apply writes to the store"];
@@ -146,7 +146,7 @@ impl Cluster {
     pub(super) async fn wait_until_healthy(&mut self) -> Result<()> {
         let deadline = Instant::now() + TIMEOUT;
         for member in &mut self.members {
-            while !member.answers().await {
+            while !answers(&member.client).await {
                 member.is_alive()?;
                 ensure!(Instant::now() < deadline, "{} doesn't respond {TIMEOUT:?} after the last fault", member.name);
                 sleep(POLL_INTERVAL).await;
@@ -271,12 +271,13 @@ impl Member {
         };
         Ok(log.lines().filter(halts).count())
     }
+}
 
-    async fn answers(&self) -> bool {
-        let mut client = self.client.kv.clone();
-        let range = RangeRequest { key: bytes::Bytes::from_static(b"none"), ..RangeRequest::default() };
-        matches!(timeout(Duration::from_secs(2), client.range(range)).await, Ok(Ok(_)))
-    }
+/// Returns whether a server answers a linearizable read.
+pub(super) async fn answers(client: &Client) -> bool {
+    let mut client = client.kv.clone();
+    let range = RangeRequest { key: bytes::Bytes::from_static(b"none"), ..RangeRequest::default() };
+    matches!(timeout(Duration::from_secs(2), client.range(range)).await, Ok(Ok(_)))
 }
 
 impl Drop for Member {

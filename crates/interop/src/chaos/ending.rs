@@ -15,11 +15,11 @@ use super::watches;
 use crate::client::Client;
 use crate::crash::Report;
 
-/// Returns counters of effects other than faults.
-fn count_effects(shared: &Shared, cluster: &Cluster) -> Result<Vec<(&'static str, u64)>> {
+/// Returns the counters of the load.
+pub(super) fn load_effects(shared: &Shared) -> Vec<(&'static str, u64)> {
     let reached = &shared.reached;
     let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-    Ok(vec![
+    vec![
         ("acknowledged writes", count(&reached.writes)),
         ("calls without a response", count(&reached.unanswered)),
         ("linearizable reads", count(&reached.reads)),
@@ -30,11 +30,19 @@ fn count_effects(shared: &Shared, cluster: &Cluster) -> Result<Vec<(&'static str
         ("compactions", count(&reached.compactions)),
         ("resumed watch streams", count(&reached.resumed)),
         ("progress notifications", count(&reached.progress_notifications)),
+    ]
+}
+
+/// Returns counters of effects other than faults.
+fn count_effects(shared: &Shared, cluster: &Cluster) -> Result<Vec<(&'static str, u64)>> {
+    let mut effects = load_effects(shared);
+    effects.extend([
         ("messages dropped or delayed by links", cluster.links.disruptions()),
         ("leader changes", cluster.leaders.len().saturating_sub(1) as u64),
         ("snapshots received", cluster.logged("switched to the received store")?),
         ("handed over", cluster.logged("transferred leadership to")?),
-    ])
+    ]);
+    Ok(effects)
 }
 
 /// Returns the expected situations that the run didn't reach.
@@ -47,29 +55,11 @@ pub(super) fn missing(shared: &Shared, cluster: &Cluster) -> Result<Vec<&'static
 pub(super) async fn check(cluster: &Cluster, load: Load, mut report: Report) -> Result<Report> {
     let shared = load.finish().await?;
     ensure!(cluster.logged("internal error")? == 0, "a member has violated an invariant: see the logs");
-    let begin = {
-        let state = shared.lock();
-        for record in &state.records {
-            record.check(&state.log).context("a watch")?;
-        }
-        let Checked { wrong, expiries } = state.history.check(&state.log);
-        ensure!(wrong.is_empty(), "the responses to clients are not linearizable:\n{}", wrong.join("\n"));
-        ensure!(expiries > 0, "no lease has expired");
-        report.add("expired leases", expiries as usize);
-        report.add("operations", state.history.operations.len());
-        report.add("revisions", usize::try_from(state.log.revision)?);
-        report.add("watches", state.records.len());
-        report.add("events received by watches", state.records.iter().map(watches::Record::events).sum());
-        state.log.compacted().max(state.log.base)
-    };
+    check_observations(&shared, &mut report)?;
     let mut hashes = Vec::new();
-    for (n, member) in cluster.members.iter().enumerate() {
-        let held = read(&member.client).await?;
-        let name = &member.name;
-        compare_with_log(&held, &shared.lock().log).context(name.clone())?;
-        let replayed = watches::replay(&shared, n, begin + 1, TIMEOUT).await.context(name.clone())?;
-        report.add("events replayed at the end", replayed);
-        let request = HashKvRequest { revision: held.0 };
+    for member in &cluster.members {
+        check_content(&shared, &member.client, &mut report).await.context(member.name.clone())?;
+        let request = HashKvRequest { revision: shared.lock().log.revision };
         let hash = member.client.maintenance.clone().hash_kv(request).await?.into_inner();
         hashes.push((hash.hash, hash.compact_revision));
     }
@@ -78,6 +68,35 @@ pub(super) async fn check(cluster: &Cluster, load: Load, mut report: Report) -> 
         report.add(name, count as usize);
     }
     Ok(report)
+}
+
+/// Compares all responses and events with the published history.
+pub(super) fn check_observations(shared: &Shared, report: &mut Report) -> Result<()> {
+    let state = shared.lock();
+    for record in &state.records {
+        record.check(&state.log).context("a watch")?;
+    }
+    let Checked { wrong, expiries } = state.history.check(&state.log);
+    ensure!(wrong.is_empty(), "the responses to clients are not linearizable:\n{}", wrong.join("\n"));
+    ensure!(expiries > 0, "no lease has expired");
+    report.add("expired leases", expiries as usize);
+    report.add("operations", state.history.operations.len());
+    report.add("revisions", usize::try_from(state.log.revision)?);
+    report.add("watches", state.records.len());
+    report.add("events received by watches", state.records.iter().map(watches::Record::events).sum());
+    Ok(())
+}
+
+/// Compares the keys and the history of a server with the published history.
+pub(super) async fn check_content(shared: &Shared, client: &Client, report: &mut Report) -> Result<()> {
+    let held = read(client).await?;
+    let begin = {
+        let log = &shared.lock().log;
+        compare_with_log(&held, log)?;
+        log.compacted().max(log.base)
+    };
+    report.add("events replayed at the end", watches::replay(shared, client, begin + 1, TIMEOUT).await?);
+    Ok(())
 }
 
 /// Returns a member's revision and pairs. The reads are serializable, so that no other member is involved.

@@ -34,7 +34,12 @@ const COMPACT_EVERY: Duration = Duration::from_secs(7);
 
 /// State shared by all tasks.
 pub(super) struct Shared {
+    /// The servers that programs call.
     pub(super) clients: Vec<Client>,
+    /// The servers that publish the history.
+    pub(super) members: Vec<Client>,
+    /// True if the programs call followers, whose source may be etcd.
+    has_followers: bool,
     pub(super) state: Mutex<State>,
     pub(super) reached: Reached,
     /// The next revision expected by each member's watcher.
@@ -83,11 +88,19 @@ pub(super) struct Load {
 }
 
 /// Starts the load on a store that `log` describes.
-pub(super) fn start(clients: &[Client], log: Log, seed: u64) -> Load {
+pub(super) fn start(members: &[Client], log: Log, seed: u64) -> Load {
+    start_through(&[], members, log, seed)
+}
+
+/// Like [`start`], but the programs call followers of the cluster, if there are any.
+pub(super) fn start_through(followers: &[Client], members: &[Client], log: Log, seed: u64) -> Load {
+    let has_followers = !followers.is_empty();
     let mut random = Random::new(seed);
     let shared = Arc::new(Shared {
-        clients: clients.to_vec(),
-        next: clients.iter().map(|_| AtomicI64::new(log.revision + 1)).collect(),
+        clients: if has_followers { followers } else { members }.to_vec(),
+        members: members.to_vec(),
+        has_followers,
+        next: members.iter().map(|_| AtomicI64::new(log.revision + 1)).collect(),
         state: Mutex::new(State { log, ..State::default() }),
         reached: Reached::default(),
         over: AtomicBool::new(false),
@@ -102,7 +115,7 @@ pub(super) fn start(clients: &[Client], log: Log, seed: u64) -> Load {
     }
     tasks.push(tokio::spawn(leases::keep_lease_alive(shared.clone(), random.fork())));
     let mut watchers = Vec::new();
-    for member in 0..clients.len() {
+    for member in 0..members.len() {
         watchers.push(tokio::spawn(members::follow(shared.clone(), member)));
     }
     for n in 0..WATCHES {
@@ -214,6 +227,17 @@ impl Shared {
         Ok(())
     }
 
+    /// Returns a revision for a compaction, at least `kept` before the next one of every member's watcher; 0 if there is
+    /// none.
+    pub(super) fn compactable(&self, kept: i64) -> i64 {
+        let next = self.next.iter().map(|next| next.load(Ordering::SeqCst)).min().unwrap_or_default();
+        let log = &self.lock().log;
+        // In the events of the compacted revision itself, etcd omits previous values, and old versions omit deletions.
+        let is_safe =
+            |revision: &i64| !self.has_followers || log.at(*revision).iter().all(|change| change.before.is_none());
+        (1..=log.revision.min(next - kept)).rev().find(is_safe).unwrap_or(0)
+    }
+
     /// Returns the watchers that have not received everything up to a revision.
     fn missing(&self, newest: i64) -> Vec<String> {
         let behind = |(n, next): (usize, &AtomicI64)| {
@@ -254,9 +278,9 @@ async fn program(shared: Arc<Shared>, number: u64, mut random: Random) -> Result
 async fn compact(shared: Arc<Shared>, mut random: Random) {
     loop {
         sleep(COMPACT_EVERY).await;
-        let had = shared.next.iter().map(|next| next.load(Ordering::SeqCst)).min().unwrap_or_default();
-        if had > UNCOMPACTED_REVISIONS {
-            let request = CompactionRequest { revision: had - UNCOMPACTED_REVISIONS, physical: false };
+        let revision = shared.compactable(UNCOMPACTED_REVISIONS);
+        if revision > 0 {
+            let request = CompactionRequest { revision, physical: false };
             // The compaction may take effect later even without a response.
             shared.lock().log.compactions.insert(request.revision);
             if answer(shared.client(&mut random).kv.compact(request)).await.is_ok() {

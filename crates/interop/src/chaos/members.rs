@@ -31,7 +31,7 @@ async fn follow_once(shared: &Shared, member: usize) -> Result<()> {
     let start_revision = next.load(Ordering::SeqCst);
     let create =
         WatchCreateRequest { key: everything.clone(), range_end: everything, start_revision, ..Default::default() };
-    let Ok(mut stream) = stream::open(&shared.clients[member], create, false).await else { return Ok(()) };
+    let Ok(mut stream) = stream::open(&shared.members[member], create, false).await else { return Ok(()) };
     while let Ok(Some(response)) = stream.message().await {
         if response.canceled {
             ensure!(response.compact_revision == 0, "a revision that the watcher needs was compacted: {response:?}");

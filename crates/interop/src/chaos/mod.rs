@@ -6,6 +6,7 @@ mod cluster;
 mod disk;
 mod ending;
 mod faults;
+pub mod followers;
 mod leases;
 mod links;
 mod load;

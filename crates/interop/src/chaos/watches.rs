@@ -2,7 +2,6 @@
 //! and fragments, and resume on any member.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
@@ -18,6 +17,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::load::{Shared, count};
 use super::stream;
+use crate::client::Client;
 
 /// Parameters of a watch.
 #[derive(Clone, Debug)]
@@ -265,13 +265,13 @@ fn seen(event: &Event, prev_kv: bool) -> Result<WatchEvent> {
 }
 
 /// Replays a member's history from the compacted revision on, and compares it with the log.
-pub(super) async fn replay(shared: &Shared, member: usize, from: i64, time_limit: Duration) -> Result<usize> {
+pub(super) async fn replay(shared: &Shared, client: &Client, from: i64, time_limit: Duration) -> Result<usize> {
     let selection = Selection { keys: Keys::All, prev_kv: true, skip_puts: false, skip_deletes: false };
     let options = WatchOptions { selection, start: from, progress: false, fragment: true, needs_leader: false };
     let mut record = Record::new(options);
-    let mut stream = stream::open(&shared.clients[member], record.create(), false).await?;
+    let mut stream = stream::open(client, record.create(), false).await?;
     let (mut parts, deadline) = (Vec::new(), Instant::now() + time_limit);
-    let newest = shared.next[member].load(Ordering::SeqCst) - 1;
+    let newest = shared.lock().log.revision;
     while record.cursor <= newest {
         let response =
             timeout_at(deadline, stream.message()).await.context("the replay of history has timed out")??;

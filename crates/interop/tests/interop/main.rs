@@ -10,6 +10,7 @@ mod etcd_client;
 #[cfg(feature = "etcd-client")]
 mod etcd_client_auth;
 mod etcdctl;
+mod follower_faults;
 mod following;
 mod launch;
 mod log;

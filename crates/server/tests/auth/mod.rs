@@ -74,7 +74,7 @@ fn auth(rig: &Rig, token: &Token) -> AuthClient<Calls> {
 }
 
 /// Takes the permissions of `alice` away.
-async fn revoke(rig: &Rig, root: &Token) {
+pub(crate) async fn revoke(rig: &Rig, root: &Token) {
     let revoked = AuthRoleRevokePermissionRequest { role: "app".to_owned(), key: "a".into(), range_end: "c".into() };
     auth(rig, root).role_revoke_permission(revoked).await.unwrap();
 }

@@ -8,7 +8,7 @@ use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use stentor_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseRevokeRequest, PutRequest, RangeRequest, StatusRequest};
 use stentor_proto::v3lockpb::LockRequest;
 use stentor_proto::v3lockpb::lock_client::LockClient;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 use super::{FOLLOWER, Pair, SOURCE, member, serializable};
 use crate::harness::{get, put, refused};
@@ -23,11 +23,9 @@ async fn a_client_sees_its_own_writes() {
         assert_eq!(member(written.header), SOURCE);
         assert_eq!(pair.read(serializable("a")).await, (Some(n.to_string()), FOLLOWER));
     }
-    // A copy that has stopped delays the answer only briefly.
+    // A write that the next read would miss is not acknowledged.
     pair.is_copying.send_replace(false);
-    let begun = Instant::now();
-    kv.put(put("a", "last")).await.unwrap();
-    assert!(begun.elapsed() < Duration::from_secs(2), "{:?}", begun.elapsed());
+    refused(kv.put(put("a", "last")).await, EtcdError::Timeout);
 }
 
 #[tokio::test(start_paused = true)]

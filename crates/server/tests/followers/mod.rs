@@ -4,6 +4,7 @@
 
 mod calls;
 mod permissions;
+mod prefix;
 mod reads;
 mod watches;
 
@@ -43,6 +44,15 @@ impl Pair {
 
     /// Starts a follower of `source`, which connects with these credentials.
     async fn follow(source: Rig, credentials: impl FnOnce(ClientBuilder) -> ClientBuilder) -> Pair {
+        Pair::follow_prefix(source, "", credentials).await
+    }
+
+    /// Like [`Pair::follow`], for the keys with a prefix.
+    async fn follow_prefix(
+        source: Rig,
+        prefix: &'static str,
+        credentials: impl FnOnce(ClientBuilder) -> ClientBuilder,
+    ) -> Pair {
         let (is_linked, is_copying) = (watch::Sender::new(true), watch::Sender::new(true));
         let (dial, link) = (source.dialer(), is_linked.clone());
         let connect = move |_| {
@@ -65,7 +75,11 @@ impl Pair {
         let setup = Setup::new(&[CLUSTER, "--stentor-member-id=0xf1"]);
         let follower = setup
             .start_as(|member| {
-                let follower = Follower::new(member.node.clone(), Source::new(client), FollowMetrics::default());
+                let follower = Follower::new(
+                    member.node.clone(),
+                    Source::new(client).with_prefix(prefix),
+                    FollowMetrics::default(),
+                );
                 let member = member.with_requests(&Requests::new(follower.clone()));
                 copy = Some(follower);
                 member

@@ -1,12 +1,18 @@
 //! Permissions: the source decides what a client may read from the copy.
 
+use std::time::Duration;
+
 use stentor_proto::EtcdError;
+use stentor_proto::authpb::Permission;
+use stentor_proto::etcdserverpb::auth_client::AuthClient;
 use stentor_proto::etcdserverpb::kv_client::KvClient;
 use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use stentor_proto::etcdserverpb::{Compare, DefragmentRequest, RangeRequest, TxnRequest};
+use stentor_proto::etcdserverpb::{
+    AuthRoleGrantPermissionRequest, Compare, DefragmentRequest, RangeRequest, TxnRequest,
+};
 
 use super::{CLUSTER, FOLLOWER, Pair, member};
-use crate::auth::{Token, log_in, set_up};
+use crate::auth::{Token, log_in, revoke, set_up};
 use crate::harness::{Rig, get, put, refused};
 use crate::watch::client::{Watching, key};
 
@@ -72,4 +78,47 @@ async fn administrators_of_the_source_administer_the_follower() {
         let result = maintenance.defragment(DefragmentRequest {}).await;
         if is_permitted { drop(result.unwrap()) } else { refused(result, EtcdError::PermissionDenied) }
     }
+}
+
+/// Lets simulated time pass until the follower has checked for changed permissions.
+async fn permissions_are_checked() {
+    tokio::time::sleep(Duration::from_secs(6)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_revoked_permission_ends_only_its_watchers() {
+    let pair = pair().await;
+    let root = log_in(pair.source.channel(), "root").await;
+    let perm = Some(Permission { key: "x".into(), ..Permission::default() });
+    let mut auth = AuthClient::with_interceptor(pair.source.channel(), root.clone());
+    auth.role_grant_permission(AuthRoleGrantPermissionRequest { name: "app".to_owned(), perm }).await.unwrap();
+    let Token(alice) = log_in(pair.follower.channel(), "alice").await;
+    let identify =
+        |request: &mut tonic::Request<_>| drop(request.metadata_mut().insert("token", alice.parse().unwrap()));
+    let mut watching = Watching::open_with(pair.follower.channel(), identify).await.unwrap();
+    let (revoked, kept) = (watching.watch(key("a")).await, watching.watch(key("x")).await);
+    permissions_are_checked().await;
+    watching.settle().await;
+    revoke(&pair.source, &root).await;
+    permissions_are_checked().await;
+    let mut kv = KvClient::with_interceptor(pair.source.channel(), root);
+    kv.put(put("a", "secret")).await.unwrap();
+    kv.put(put("x", "1")).await.unwrap();
+    assert_eq!(watching.events(1).await, [(kept, 3)]);
+    let cancel = watching.seen(revoked).cancel.as_ref().unwrap();
+    assert!(cancel.cancel_reason.ends_with(EtcdError::PermissionDenied.text()), "{cancel:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn enabling_authentication_ends_anonymous_watchers() {
+    let source = Rig::start(&["--bcrypt-cost=4", CLUSTER]).await;
+    let pair = Pair::follow(source, |client| client.credentials("root", "root's")).await;
+    let mut watching = Watching::open(pair.follower.channel()).await;
+    watching.watch(key("a")).await;
+    set_up(pair.source.channel()).await;
+    permissions_are_checked().await;
+    let root = log_in(pair.source.channel(), "root").await;
+    KvClient::with_interceptor(pair.source.channel(), root).put(put("a", "secret")).await.unwrap();
+    assert!(watching.response().await.cancel_reason.ends_with(EtcdError::UserEmpty.text()));
+    refused(pair.follower.kv().range(super::serializable("a")).await, EtcdError::UserEmpty);
 }

@@ -79,3 +79,19 @@ async fn history_that_was_compacted_in_the_copy_is_read_at_the_source() {
     kv.compact(CompactionRequest { revision: last, physical: true }).await.unwrap();
     refused(kv.range(old()).await, EtcdError::Compacted);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_compaction_at_the_source_applies_to_the_copy() {
+    let pair = Pair::start().await;
+    for n in 0..20 {
+        pair.source.put("a", &n.to_string()).await;
+    }
+    pair.caught_up().await;
+    pair.source.kv().compact(CompactionRequest { revision: 13, physical: false }).await.unwrap();
+    let mut kv = pair.follower.kv();
+    refused(kv.range(RangeRequest { revision: 12, ..get("a") }).await, EtcdError::Compacted);
+    assert_eq!(pair.copy.floor().get(), 1, "a linearizable read doesn't depend on the periodic check");
+    until(|| pair.copy.floor().get() > 1).await;
+    refused(kv.range(RangeRequest { revision: 12, ..serializable("a") }).await, EtcdError::Compacted);
+    assert_eq!(pair.read(RangeRequest { revision: 13, ..get("a") }).await, (Some("11".to_owned()), FOLLOWER));
+}

@@ -6,7 +6,7 @@ use stentor_proto::etcdserverpb::WatchCreateRequest;
 use stentor_proto::etcdserverpb::request_op::Request;
 
 use super::Pair;
-use crate::watch::client::{Watching, everything, from, history, key, range};
+use crate::watch::client::{SENT_BYTES, Watching, everything, from, history, key, metric, range};
 use crate::watch::writes::{Writer, delete_of, put_of};
 
 const KEYS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
@@ -130,4 +130,42 @@ async fn a_large_revision_is_replayed_in_fragments() {
     let next = writer.put("a", "next").await;
     watching.until_revision(id, next).await;
     assert_eq!(watching.revisions(id), [&[written; 6][..], &[next]].concat());
+}
+
+#[tokio::test(start_paused = true)]
+async fn watchers_with_events_from_the_source_have_ordinary_ids() {
+    let pair = Pair::start().await;
+    let written = pair.source.put("a", "1").await;
+    pair.caught_up().await;
+    pair.copy.compact(pair.copy.revision()).await.unwrap();
+    pair.is_linked.send_replace(false);
+    let mut watching = Watching::open(pair.follower.channel()).await;
+    let chosen = WatchCreateRequest { watch_id: 7, ..from(1, key("a")) };
+    assert_eq!((watching.watch(from(1, key("a"))).await, watching.watch(chosen.clone()).await), (0, 7));
+    watching.create(chosen);
+    assert!(watching.response().await.cancel_reason.contains("duplicate watch ID"));
+    pair.is_linked.send_replace(true);
+    watching.settle().await;
+    assert_eq!((watching.revisions(0), watching.revisions(7)), (vec![written], vec![written]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_watcher_gets_events_from_the_source_after_the_copy_was_compacted() {
+    let pair = Pair::start().await;
+    let mut watching = Watching::open(pair.follower.channel()).await;
+    let id = watching.watch(key("a")).await;
+    let mut writer = Writer::new(&pair.source);
+    // More than the connection and the recent commits in memory hold.
+    let mut written = Vec::new();
+    while written.len() * 20_000 < stentor_watch::HubOptions::default().recent_bytes + (8 << 20) {
+        written.push(writer.put("a", vec![b'v'; 20_000]).await);
+    }
+    pair.caught_up().await;
+    pair.copy.compact(pair.copy.revision()).await.unwrap();
+    let sent_before = metric(&pair.source, SENT_BYTES);
+    watching.settle().await;
+    assert!(metric(&pair.source, SENT_BYTES) > sent_before + (1 << 20));
+    written.push(writer.put("a", "local again").await);
+    watching.events(1).await;
+    assert_eq!(watching.revisions(id), written);
 }
