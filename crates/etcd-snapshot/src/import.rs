@@ -291,6 +291,17 @@ fn compacted_revision<F: Read + Seek>(database: &mut Database<F>) -> Result<Opti
     Ok(compacted)
 }
 
+/// Reads only the leases, users and roles of a snapshot of etcd.
+///
+/// # Errors
+/// Returns an [`ImportError`] if the file is not a valid snapshot of a supported version.
+pub fn read_tables(file: impl Read + Seek) -> Result<TableRows, ImportError> {
+    let mut database = Database::open(file)?;
+    version(&mut database)?;
+    bucket(&mut database, KEY)?;
+    rows(&mut database)
+}
+
 fn rows<F: Read + Seek>(database: &mut Database<F>) -> Result<TableRows, ImportError> {
     let mut rows = TableRows::default();
     for (id, lease) in pairs(database, LEASE)? {

@@ -33,7 +33,7 @@ mod import;
 mod schema;
 
 pub use export::{ExportError, export};
-pub use import::{EtcdSnapshot, ImportError, Warning};
+pub use import::{EtcdSnapshot, ImportError, Warning, read_tables};
 pub use stentor_bbolt::is_bbolt;
 
 #[cfg(test)]

@@ -74,7 +74,7 @@ async fn reclaim_space(node: &Arc<Node>, stop: &CancellationToken) {
 pub(crate) async fn run_automatic(node: Arc<Node>, mode: AutoCompaction, stop: CancellationToken) {
     let mut policy = match mode {
         AutoCompaction::Off => return,
-        AutoCompaction::Periodic(retention) => Policy::periodic(retention),
+        AutoCompaction::Periodic(retention) | AutoCompaction::UntilPromoted(retention) => Policy::periodic(retention),
         AutoCompaction::Revisions(keep) => Policy::Revisions { keep },
     };
     let mut ticks = interval(policy.look_every());
@@ -83,6 +83,9 @@ pub(crate) async fn run_automatic(node: Arc<Node>, mode: AutoCompaction, stop: C
         tokio::select! {
             () = stop.cancelled() => return,
             _ = ticks.tick() => {}
+        }
+        if matches!(mode, AutoCompaction::UntilPromoted(_)) && node.is_promoted() {
+            return;
         }
         let view = node.store.view();
         let Some(revision) = policy.look(view.revision(), Instant::now()) else { continue };

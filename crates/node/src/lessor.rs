@@ -35,6 +35,9 @@ pub(crate) const MAX_TTL_SECONDS: i64 = 9_000_000_000;
 /// Delay before a failed revocation is retried.
 const RETRY: Duration = Duration::from_millis(500);
 
+/// Additional time for imported leases, whose holders may have to log in again.
+const IMPORT_GRACE: Duration = Duration::from_secs(1);
+
 /// Deadlines of all leases.
 #[derive(Debug, Default)]
 pub(crate) struct Deadlines {
@@ -211,6 +214,22 @@ impl Lessor {
         if is_first {
             self.changed.notify_one();
         }
+    }
+
+    /// Records that the leases of another cluster may have been imported. Known leases keep their deadlines.
+    pub(crate) fn imported(&self, view: &View) {
+        let (mut deadlines, now) = (self.deadlines.lock(), Instant::now());
+        if deadlines.term.is_none() {
+            return;
+        }
+        for (id, lease) in view.leases().iter() {
+            if !deadlines.by_id.contains_key(&id.get()) {
+                let stored = seconds(lease.remaining_seconds.unwrap_or(lease.ttl_seconds));
+                deadlines.set(id.get(), lease.ttl_seconds, stored, now + stored + IMPORT_GRACE);
+            }
+        }
+        drop(deadlines);
+        self.changed.notify_one();
     }
 
     /// Records that a lease was revoked.

@@ -1,5 +1,6 @@
 //! A running member, as its services use it: writes, reads, leases, membership, leadership and maintenance.
 
+mod following;
 mod gauges;
 mod leadership;
 mod leases;
@@ -9,12 +10,13 @@ mod peer_metrics;
 mod stalls;
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 use stentor_state::{Alarm, AlarmKind, Answer, Caller, Store, View};
 
 use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
 use stentor_proto::etcdserverpb::{AlarmRequest, CompactionRequest, ResponseHeader};
-use stentor_proto::storagepb::{AuthChange, Followed, Identity, LogEntry, auth_change::Change, log_entry::Op};
+use stentor_proto::storagepb::{AuthChange, Identity, LogEntry, auth_change::Change, log_entry::Op};
 use stentor_proto::{EtcdError, Revision};
 use stentor_raft::Role;
 use stentor_state::auth::Request;
@@ -59,7 +61,7 @@ pub struct Node {
     pub(crate) defragmentations: FairSemaphore,
     pub(crate) passwords: Passwords,
     pub(crate) tokens: Tokens,
-    /// Notified when permissions may have changed.
+    /// Notified when permissions may have changed, which includes each step of a promotion.
     pub(crate) permissions: watch::Sender<()>,
     /// Limits the reading of snapshots. A slow client doesn't block others.
     pub(crate) snapshots: FairSemaphore,
@@ -67,6 +69,8 @@ pub struct Node {
     pub(crate) quota: SpaceQuota,
     pub(crate) replication: Handle,
     pub(crate) identity: Identity,
+    /// Newest known term of the followed cluster; 0 if there is none.
+    pub(crate) source_term: AtomicU64,
     /// True if there has been no leader for three election timeouts.
     pub(crate) leaderless: watch::Sender<bool>,
     /// Held during a membership change, so that only one is made at a time.
@@ -127,7 +131,7 @@ impl Node {
             cluster_id: self.identity.cluster_id,
             member_id: self.identity.member_id,
             revision: 0,
-            raft_term: self.term(),
+            raft_term: self.header_term(),
         }
     }
 
@@ -210,18 +214,6 @@ impl Node {
             ..LogEntry::default()
         };
         self.replication.proposer.propose_within(limit, entry).await
-    }
-
-    /// Applies changes of the cluster that this member follows. Returns the revision of the store. Repeating a call has
-    /// no effect, so it is safe after a timeout.
-    ///
-    /// # Errors
-    /// Returns a [`ProposeError`] if the write fails or its result is unknown.
-    pub async fn apply_followed(&self, changes: Followed) -> Result<Revision, ProposeError> {
-        match self.write(&Caller::Member, Op::Followed(changes)).await? {
-            Answer::Followed(revision) => Ok(revision),
-            answer => Err(ProposeError::unexpected(&answer)),
-        }
     }
 
     /// Refuses a request without permission, before it causes any work. The permissions of this member may be outdated,

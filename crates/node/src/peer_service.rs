@@ -40,7 +40,7 @@ use crate::storage::Received;
 /// Returns the service for the other members, which answers for `node` until `stop`. Stores that they send are stored
 /// in `received`.
 pub fn peer_service(node: Arc<Node>, received: Arc<dyn Received>, stop: CancellationToken) -> PeerServer<PeerService> {
-    let limit = message_limit(node.settings.max_request_bytes);
+    let limit = node.settings.max_message_bytes();
     let service = PeerService { node, received, receiving: Arc::new(Semaphore::new(1)), stop };
     PeerServer::new(service).max_decoding_message_size(limit).max_encoding_message_size(limit)
 }
@@ -156,12 +156,6 @@ impl Drop for Incoming<'_> {
             self.received.reject();
         }
     }
-}
-
-/// Returns the message size limit: an entry is as large as a request, and a batch may exceed the request limit by one
-/// entry.
-fn message_limit(max_request_bytes: usize) -> usize {
-    (max_request_bytes.saturating_mul(2)).saturating_add(8 << 20)
 }
 
 #[tonic::async_trait]

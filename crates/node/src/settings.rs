@@ -75,6 +75,12 @@ pub struct Settings {
 }
 
 impl Settings {
+    /// Returns the size limit for messages between members: an entry is as large as a request, and a batch may exceed
+    /// the request limit by one entry.
+    pub(crate) fn max_message_bytes(&self) -> usize {
+        self.max_request_bytes.saturating_mul(2).saturating_add(8 << 20)
+    }
+
     /// Returns the maximum time of a write or linearizable read.
     pub fn time_limit(&self) -> Duration {
         REQUEST_TIME + 2 * self.election_timeout
@@ -97,6 +103,8 @@ pub enum AutoCompaction {
     Off,
     /// Keeps the history of this period.
     Periodic(Duration),
+    /// Keeps the history of this period while the member follows another cluster, and all history after a promotion.
+    UntilPromoted(Duration),
     /// Keeps this number of revisions.
     Revisions(u64),
 }

@@ -206,6 +206,7 @@ impl Node {
         let node = Arc::new(Node {
             _put_bytes: put_bytes,
             compactions,
+            source_term: 0.into(),
             leaderless: watch::Sender::new(false),
             reconfiguring: tokio::sync::Mutex::default(),
             space_work: watch::Sender::new(SpaceWork { finished: store.compaction_finished(), obstacle: None }),

@@ -43,6 +43,11 @@ mod generated {
         include!("generated/v3electionpb.rs");
     }
     pub mod stentor {
+        pub mod follow {
+            pub mod v1 {
+                include!("generated/stentor.follow.v1.rs");
+            }
+        }
         pub mod introspection {
             pub mod v1 {
                 include!("generated/stentor.introspection.v1.rs");
@@ -61,6 +66,7 @@ mod generated {
     }
 }
 
+pub use generated::stentor::follow::v1 as followpb;
 pub use generated::stentor::introspection::v1 as introspectionpb;
 pub use generated::stentor::peer::v1 as peerpb;
 pub use generated::stentor::storage::v1 as storagepb;

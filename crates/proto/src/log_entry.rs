@@ -18,7 +18,7 @@ use crate::storagepb::LogEntry;
 use crate::storagepb::log_entry::Op;
 
 /// The newest version that is read.
-const VERSION: u8 = 4;
+const VERSION: u8 = 5;
 
 /// Returns the first version that supports this kind of entry. With the lowest possible version, older members can read
 /// all entries that they understand.
@@ -27,6 +27,7 @@ fn version_of(entry: &LogEntry) -> u8 {
         Some(Op::LeaseCheckpoint(_)) => 2,
         Some(Op::Auth(_)) => 3,
         Some(Op::Followed(_)) => 4,
+        Some(Op::Promotion(_)) => 5,
         _ => 1,
     }
 }
@@ -114,8 +115,8 @@ mod tests {
         let bytes = encode(id, &entry);
         assert_eq!(bytes[0], 1, "older members read it too");
         let checkpoint = LogEntry { op: Some(Op::LeaseCheckpoint(Default::default())), ..entry.clone() };
-        let followed = LogEntry { op: Some(Op::Followed(Default::default())), ..entry.clone() };
-        assert_eq!(encode(id, &followed)[0], VERSION, "an older member must stop");
+        let newest = LogEntry { op: Some(Op::Promotion(Default::default())), ..entry.clone() };
+        assert_eq!(encode(id, &newest)[0], VERSION, "an older member must stop");
         assert_eq!(split(encode(id, &checkpoint)).map(|(_, rest)| decode(rest)), Ok(Ok(checkpoint)));
         let (found, rest) = split(bytes.clone()).unwrap();
         assert_eq!((found, decode(rest.clone())), (id, Ok(entry)));

@@ -1,6 +1,6 @@
 use stentor_mvcc::{Deferred, Error, ReadLimits};
 use stentor_proto::etcdserverpb::{DeleteRangeResponse, PutResponse, ResponseHeader, TxnResponse};
-use stentor_proto::storagepb::MemberRecord;
+use stentor_proto::storagepb::{MemberRecord, PromotionRecord};
 use stentor_proto::{EtcdError, Revision};
 
 use crate::alarm::Alarm;
@@ -68,6 +68,8 @@ pub enum Answer {
     Auth(Revision),
     /// Response to changes of the followed cluster: the store's revision.
     Followed(Revision),
+    /// Response to a step of a promotion: the state afterwards.
+    Promotion(PromotionRecord),
     /// The entry had no effect, because it contains an operation that this version doesn't know.
     Nothing,
 }

@@ -53,5 +53,6 @@ fn run(group: &mut Group<'_>, op: &Op) -> Result<Answer, Error> {
         Op::Member(change) => crate::member::change(group, change),
         Op::Auth(change) => crate::auth::change(group, change),
         Op::Followed(followed) => crate::followed::apply(group, followed),
+        Op::Promotion(step) => crate::promotion::apply(group, step),
     }
 }

@@ -5,6 +5,7 @@
 
 use stentor_mvcc::Error;
 use stentor_mvcc::engine::{Engine, Family};
+use stentor_proto::storagepb::promotion_record::Phase;
 use stentor_proto::storagepb::{Followed, log_entry::Op};
 use stentor_proto::{EtcdError, Revision};
 
@@ -32,6 +33,10 @@ pub(crate) fn refuse(group: &Group<'_>, op: &Op) -> Option<EtcdError> {
 
 /// Applies changes of the followed cluster.
 pub(crate) fn apply(group: &mut Group<'_>, followed: &Followed) -> Result<Answer, Error> {
+    if group.extension.promotion.phase() == Phase::Promoted {
+        // The entry was proposed before the promotion.
+        return Err(EtcdError::NotLeader.into());
+    }
     if !group.extension.is_follower {
         if group.revision() > Revision::FIRST || !group.extension.leases.is_empty() {
             return Err(Error::bug("a store with keys of its own can't follow another cluster"));

@@ -132,6 +132,15 @@ pub(crate) fn grant(group: &mut Group<'_>, request: &LeaseGrantRequest) -> Resul
     Ok(Answer::LeaseGrant(group.revision()))
 }
 
+/// Adds a lease of another cluster.
+pub(crate) fn import(group: &mut Group<'_>, record: &LeaseRecord) {
+    let Some(id) = LeaseId::new(record.id) else { return };
+    let lease = Lease { ttl_seconds: record.ttl_seconds, remaining_seconds: remaining(record.remaining_seconds) };
+    group.extension.leases.by_id.insert_mut(id, lease);
+    let (key, value) = lease.record(id);
+    group.put_record(key, value);
+}
+
 /// Revokes a lease and deletes its keys.
 pub(crate) fn revoke(group: &mut Group<'_>, id: i64) -> Result<Answer, Error> {
     let id = LeaseId::new(id).ok_or(EtcdError::LeaseNotFound)?;

@@ -45,6 +45,7 @@ mod followed;
 mod identity;
 mod lease;
 mod member;
+mod promotion;
 pub mod snapshot;
 mod store;
 mod table_rows;

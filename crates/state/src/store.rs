@@ -7,7 +7,7 @@ use stentor_proto::Revision;
 use stentor_proto::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, TxnRequest, TxnResponse,
 };
-use stentor_proto::storagepb::{LogEntry, log_entry::Op};
+use stentor_proto::storagepb::{LogEntry, PromotionRecord, log_entry::Op};
 
 use crate::apply::evaluate;
 use crate::{Answer, Caller, Outcome, Tables, View};
@@ -61,6 +61,11 @@ impl Store {
     /// Returns a number that changes whenever the permissions or the credentials of the caller do.
     pub fn access_revision(&self, caller: &Caller) -> u64 {
         self.mvcc.peek(|published| published.extension.auth.access_revision(caller))
+    }
+
+    /// Returns the state of the promotion of a follower.
+    pub fn promotion(&self) -> PromotionRecord {
+        self.mvcc.peek(|published| published.extension.promotion)
     }
 
     /// Applies log entries in order, as one group: in a single batch with a single sync (if the store is responsible

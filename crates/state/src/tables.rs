@@ -3,11 +3,13 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use prost::Message as _;
 use stentor_mvcc::engine::{Engine, EngineError, Family, Read};
 use stentor_mvcc::{Error, Extension, LeaseId};
+use stentor_proto::storagepb::PromotionRecord;
 
 use crate::alarm::Alarms;
-use crate::{Auth, Leases, Members, alarm, auth, followed, lease, member};
+use crate::{Auth, Leases, Members, alarm, auth, followed, lease, member, promotion};
 
 /// Leases, alarms, members, users and roles. Each row is a record in [`Family::Meta`].
 ///
@@ -20,6 +22,7 @@ pub struct Tables {
     pub(crate) auth: Arc<Auth>,
     /// The keys follow those of another cluster, which has their leases.
     pub(crate) is_follower: bool,
+    pub(crate) promotion: PromotionRecord,
 }
 
 impl Tables {
@@ -29,7 +32,10 @@ impl Tables {
         let members = members.into_iter().flatten();
         let follower = self.is_follower.then(|| (followed::KEY.to_vec(), Vec::new()));
         let tables = self.leases.records().chain(self.alarms.records()).chain(members).chain(self.auth.records());
-        tables.chain(follower).collect()
+        // Like the members, a promotion belongs to one cluster.
+        let promotion = (with_members && self.promotion != PromotionRecord::default())
+            .then(|| (promotion::KEY.to_vec(), self.promotion.encode_to_vec()));
+        tables.chain(follower).chain(promotion).collect()
     }
 }
 
@@ -41,6 +47,7 @@ impl Extension for Tables {
             members: Arc::new(member::members(engine)?),
             auth: Arc::new(auth::load(engine)?),
             is_follower: followed::load(engine)?,
+            promotion: promotion::load(engine)?,
         })
     }
 

@@ -22,6 +22,7 @@ mod call;
 mod cluster;
 mod connection;
 mod error;
+mod follow;
 mod introspection;
 mod kv;
 mod lease;
@@ -37,6 +38,7 @@ pub use crate::transport::Purpose;
 pub use auth::Auth;
 pub use cluster::Cluster;
 pub use error::{Error, Result};
+pub use follow::Follow;
 pub use introspection::Introspection;
 pub use kv::{Kv, RangeStream};
 pub use lease::{Lease, LeaseKeepAlive};
@@ -125,6 +127,11 @@ impl Client {
     /// Returns the calls that only Stentor supports, such as the list of watchers.
     pub fn introspection(&self) -> Introspection<'_> {
         Introspection::new(&self.connection)
+    }
+
+    /// Returns the calls on a Stentor member that follows another cluster.
+    pub fn follow(&self) -> Follow<'_> {
+        Follow { connection: &self.connection }
     }
 
     /// Returns the calls on cluster membership.

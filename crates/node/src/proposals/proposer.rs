@@ -154,8 +154,8 @@ impl Proposer {
     }
 
     async fn propose_and_wait(&self, limit: Duration, entry: LogEntry) -> Result<Answer, ProposeError> {
-        // A revision of the followed cluster can't be split, however many keys it deletes.
-        let is_limited = !matches!(entry.op, Some(Op::Followed(_)));
+        // A revision of the followed cluster can't be split, however many keys it deletes. Nor can a promotion.
+        let is_limited = !matches!(entry.op, Some(Op::Followed(_) | Op::Promotion(_)));
         if is_limited && entry.encoded_len() > self.max_request_bytes {
             return Err(EtcdError::RequestTooLarge.into());
         }

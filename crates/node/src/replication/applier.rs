@@ -450,6 +450,11 @@ impl Applier {
             Some(Op::Auth(AuthChange { change: Some(auth_change::Change::Login(login)) })) => {
                 self.tokens.logged_in(login);
             }
+            Some(Op::Promotion(_)) => {
+                self.lessor.imported(&self.store.view());
+                self.compactions.send_modify(|_| ());
+                self.permissions.send_modify(|_| ());
+            }
             Some(Op::Auth(_)) => self.permissions.send_modify(|_| ()),
             _ => {}
         }

@@ -17,7 +17,7 @@ pub struct LogEntry {
     pub by_member: bool,
     #[prost(
         oneof = "log_entry::Op",
-        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20"
+        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21"
     )]
     pub op: ::core::option::Option<log_entry::Op>,
 }
@@ -51,6 +51,8 @@ pub mod log_entry {
         Auth(super::AuthChange),
         #[prost(message, tag = "20")]
         Followed(super::Followed),
+        #[prost(message, tag = "21")]
+        Promotion(super::PromotionStep),
     }
 }
 /// Changes made by another cluster, which this one follows. They keep their revisions. From the first such entry on, the
@@ -66,6 +68,122 @@ pub struct Followed {
     /// history below this revision becomes unreadable; 0 changes nothing
     #[prost(int64, tag = "3")]
     pub compacted: i64,
+}
+/// Step in the promotion of a follower. It has no effect unless it fits the current phase. An attempt is identified by
+/// its fence id: the member id in the alarm that makes the followed cluster refuse writes.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PromotionStep {
+    #[prost(oneof = "promotion_step::Step", tags = "1, 2, 3, 4, 5")]
+    pub step: ::core::option::Option<promotion_step::Step>,
+}
+/// Nested message and enum types in `PromotionStep`.
+pub mod promotion_step {
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Step {
+        /// starts the attempt with this fence id, before the alarm is raised
+        #[prost(fixed64, tag = "1")]
+        Begin(u64),
+        #[prost(message, tag = "2")]
+        Complete(super::Takeover),
+        /// ends an attempt, before the alarm is disarmed
+        #[prost(fixed64, tag = "3")]
+        Abort(u64),
+        /// the alarm of an aborted attempt was disarmed
+        #[prost(fixed64, tag = "4")]
+        Resume(u64),
+        /// the copy can't be continued; the value is ignored
+        #[prost(bool, tag = "5")]
+        Discard(bool),
+    }
+}
+/// State of the followed cluster that a follower needs in addition to the keys.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Takeover {
+    /// 0 if the promotion is forced
+    #[prost(fixed64, tag = "1")]
+    pub fence_id: u64,
+    /// last revision of the followed cluster; ignored if the promotion is forced
+    #[prost(int64, tag = "2")]
+    pub revision: i64,
+    /// last known term of the followed cluster
+    #[prost(uint64, tag = "3")]
+    pub source_term: u64,
+    #[prost(message, repeated, tag = "4")]
+    pub leases: ::prost::alloc::vec::Vec<LeaseRecord>,
+    /// TTL of leases that have keys, but are missing from `leases`
+    #[prost(int64, tag = "5")]
+    pub unknown_ttl_seconds: i64,
+    #[prost(message, optional, tag = "6")]
+    pub auth: ::core::option::Option<AuthRecord>,
+    #[prost(message, repeated, tag = "7")]
+    pub users: ::prost::alloc::vec::Vec<UserRecord>,
+    #[prost(message, repeated, tag = "8")]
+    pub roles: ::prost::alloc::vec::Vec<super::super::super::authpb::Role>,
+}
+/// State of the promotion of a follower.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PromotionRecord {
+    #[prost(enumeration = "promotion_record::Phase", tag = "1")]
+    pub phase: i32,
+    /// identifies the latest attempt; 0 after a forced promotion
+    #[prost(fixed64, tag = "2")]
+    pub fence_id: u64,
+    /// last revision and term of the followed cluster, once promoted
+    #[prost(int64, tag = "3")]
+    pub revision: i64,
+    #[prost(uint64, tag = "4")]
+    pub source_term: u64,
+}
+/// Nested message and enum types in `PromotionRecord`.
+pub mod promotion_record {
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Phase {
+        /// also the phase of a store that has never followed another cluster
+        Following = 0,
+        Promoting = 1,
+        Aborting = 2,
+        /// final: the store has changes of its own
+        Promoted = 3,
+        /// final: the store can be removed
+        Outdated = 4,
+    }
+    impl Phase {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Following => "FOLLOWING",
+                Self::Promoting => "PROMOTING",
+                Self::Aborting => "ABORTING",
+                Self::Promoted => "PROMOTED",
+                Self::Outdated => "OUTDATED",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "FOLLOWING" => Some(Self::Following),
+                "PROMOTING" => Some(Self::Promoting),
+                "ABORTING" => Some(Self::Aborting),
+                "PROMOTED" => Some(Self::Promoted),
+                "OUTDATED" => Some(Self::Outdated),
+                _ => None,
+            }
+        }
+    }
 }
 /// Change of users, roles or authentication, or a login. Contains password hashes, but no passwords.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -56,9 +56,13 @@ impl<'a> Request<'a> {
             Op::Txn(txn) => Request::Txn(txn),
             Op::LeaseGrant(_) => Request::Any,
             Op::LeaseRevoke(revoke) => Request::ChangeLease(revoke.id),
-            Op::Compact(_) | Op::Alarm(_) | Op::Member(_) | Op::LeaseCheckpoint(_) | Op::Auth(_) | Op::Followed(_) => {
-                Request::Administration
-            }
+            Op::Compact(_)
+            | Op::Alarm(_)
+            | Op::Member(_)
+            | Op::LeaseCheckpoint(_)
+            | Op::Auth(_)
+            | Op::Followed(_)
+            | Op::Promotion(_) => Request::Administration,
         }
     }
 

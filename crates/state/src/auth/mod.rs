@@ -22,7 +22,7 @@ use rpds::{HashTrieMapSync, RedBlackTreeMapSync};
 use stentor_mvcc::engine::{Engine, Family};
 use stentor_mvcc::{Attachments, Error};
 use stentor_proto::authpb::{self, Permission};
-use stentor_proto::storagepb::{AuthRecord, UserRecord};
+use stentor_proto::storagepb::{AuthRecord, Takeover, UserRecord};
 use stentor_proto::{EtcdError, KeyRange};
 
 pub use self::access::{Access, Request};
@@ -231,6 +231,43 @@ impl Auth {
         state.into_iter().chain(users).chain(roles)
     }
 
+    /// Returns the users and roles of another cluster, or `None` if one of them is invalid.
+    pub(crate) fn imported(takeover: &Takeover) -> Option<Auth> {
+        let mut auth = takeover.auth.map(Auth::without_users).unwrap_or_default();
+        takeover.users.iter().try_for_each(|user| auth.insert_user(user.clone()))?;
+        takeover.roles.iter().try_for_each(|role| auth.insert_role(role.clone()))?;
+        Some(auth)
+    }
+
+    fn without_users(record: AuthRecord) -> Auth {
+        let AuthRecord { enabled, revision, enabled_at_revision } = record;
+        Auth { is_enabled: enabled, revision, enabled_at: enabled_at_revision, ..Auth::default() }
+    }
+
+    /// Adds a stored user. Returns `None` if the record is invalid.
+    fn insert_user(&mut self, record: UserRecord) -> Option<()> {
+        let user = record.user?;
+        let name = String::from_utf8(user.name.into()).ok()?;
+        let has_password = !user.options.is_some_and(|options| options.no_password);
+        let loaded = User {
+            password_hash: has_password.then_some(PasswordHash(user.password)),
+            roles: user.roles,
+            credentials_revision: record.credentials_revision,
+            // No stream has judged the permissions of this process yet.
+            access_revision: self.revision,
+            permissions: OnceLock::new(),
+        };
+        self.users.insert_mut(name, Arc::new(loaded));
+        Some(())
+    }
+
+    /// Adds a stored role. Returns `None` if its name is invalid.
+    fn insert_role(&mut self, role: authpb::Role) -> Option<()> {
+        let name = String::from_utf8(role.name.into()).ok()?;
+        self.roles.insert_mut(name, Arc::new(Role { permissions: role.key_permission }));
+        Some(())
+    }
+
     fn state_record(&self) -> Vec<u8> {
         let (enabled, enabled_at_revision) = (self.is_enabled, self.enabled_at);
         AuthRecord { enabled, revision: self.revision, enabled_at_revision }.encode_to_vec()
@@ -265,32 +302,19 @@ pub(crate) fn load(engine: &dyn Engine) -> Result<Auth, Error> {
     let mut auth = Auth::default();
     if let Some(record) = engine.get(Family::Meta, STATE_KEY)? {
         let record = AuthRecord::decode(record).map_err(|_| Error::inconsistent("the record of authentication"))?;
-        (auth.is_enabled, auth.revision, auth.enabled_at) =
-            (record.enabled, record.revision, record.enabled_at_revision);
+        auth = Auth::without_users(record);
     }
     for row in rows(engine, USER_PREFIX)? {
         let (key, value) = row?;
         let bad = || Error::inconsistent(format!("user record {}", key.escape_ascii()));
         let record = UserRecord::decode(value).map_err(|_| bad())?;
-        let user = record.user.ok_or_else(bad)?;
-        let name = String::from_utf8(user.name.into()).map_err(|_| bad())?;
-        let has_password = !user.options.is_some_and(|options| options.no_password);
-        let loaded = User {
-            password_hash: has_password.then_some(PasswordHash(user.password)),
-            roles: user.roles,
-            credentials_revision: record.credentials_revision,
-            // No stream has judged the permissions of this process yet.
-            access_revision: auth.revision,
-            permissions: OnceLock::new(),
-        };
-        auth.users.insert_mut(name, Arc::new(loaded));
+        auth.insert_user(record).ok_or_else(bad)?;
     }
     for row in rows(engine, ROLE_PREFIX)? {
         let (key, value) = row?;
         let bad = || Error::inconsistent(format!("role record {}", key.escape_ascii()));
         let role = authpb::Role::decode(value).map_err(|_| bad())?;
-        let name = String::from_utf8(role.name.into()).map_err(|_| bad())?;
-        auth.roles.insert_mut(name, Arc::new(Role { permissions: role.key_permission }));
+        auth.insert_role(role).ok_or_else(bad)?;
     }
     Ok(auth)
 }

@@ -191,7 +191,7 @@ impl Model {
             }
             Op::Member(_) => unreachable!("members touch nothing else, and have tests of their own"),
             Op::Auth(_) => unreachable!("users and roles have tests of their own"),
-            Op::Followed(_) => unreachable!("followers have tests of their own"),
+            Op::Followed(_) | Op::Promotion(_) => unreachable!("followers have tests of their own"),
         };
         if !change.events.is_empty() {
             self.states.push(Rc::new(change.state));

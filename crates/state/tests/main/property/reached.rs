@@ -136,7 +136,7 @@ impl Reached {
             (Some(Op::LeaseCheckpoint(_)), Ok(_)) => self.note_if(after.leases != before.leases, "lease checkpointed"),
             (Some(Op::LeaseRevoke(_)), Ok(_)) => self.note_if(!events.is_empty(), "revoke with keys"),
             (Some(Op::Alarm(r)), Ok(_)) => self.note_if(r.action == 1, "alarm raised"),
-            (Some(Op::Member(_) | Op::Auth(_) | Op::Followed(_)) | None, Ok(_)) => {}
+            (Some(Op::Member(_) | Op::Auth(_) | Op::Followed(_) | Op::Promotion(_)) | None, Ok(_)) => {}
         }
         for (i, second) in events.iter().enumerate() {
             for first in events[..i].iter().filter(|first| first.pair.key == second.pair.key) {
