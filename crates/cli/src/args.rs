@@ -7,7 +7,7 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 use crate::cmd::{
-    alarm, auth, check, completion, defrag, del, elect, endpoint, get, lease, lock, log, make_mirror, member,
+    alarm, auth, check, completion, defrag, del, elect, endpoint, follow, get, lease, lock, log, make_mirror, member,
     move_leader, put, role, snapshot, txn, user, watch, watchers,
 };
 use crate::cmd::{compaction, version};
@@ -45,6 +45,7 @@ pub(crate) enum Command {
     Txn(txn::Args),
     Watch(watch::Args),
     Watchers(watchers::Args),
+    Follow(follow::Args),
     #[command(alias = "compact")]
     Compaction(compaction::Args),
     Lease(lease::Args),

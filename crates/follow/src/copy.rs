@@ -18,7 +18,7 @@ use tokio::time::sleep;
 use tracing::{info, warn};
 
 use crate::follower::Follower;
-use crate::list::{ENTRY_BYTES, List};
+use crate::list::{ENTRY_BYTES, List, entries};
 use crate::pair::to_wire;
 use crate::{compaction, prefix};
 
@@ -43,6 +43,12 @@ pub enum FollowError {
     /// The first copy was interrupted by a restart.
     #[error("this follower was stopped before its first copy was complete: a new copy is needed")]
     Incomplete,
+    /// An earlier run or another member has found that the copy can't be continued.
+    #[error("the copy of the followed cluster can't be continued: a new copy is needed")]
+    Outdated,
+    /// A revision doesn't fit into a message between members.
+    #[error("revision {0} of the followed cluster is too large to replicate: raise --max-request-bytes on all members")]
+    TooLarge(i64),
     /// The source sent a change that this version doesn't know.
     #[error("the followed cluster sends a kind of event that this version doesn't know: run a newer version")]
     UnknownEvent,
@@ -57,8 +63,8 @@ pub enum FollowError {
 impl FollowError {
     /// Returns whether the follower can continue with an empty store.
     pub fn needs_new_copy(&self) -> bool {
-        use FollowError::{Compacted, Incomplete, Replaced, Restored};
-        matches!(self, Compacted | Replaced(_) | Restored(_) | Incomplete)
+        use FollowError::{Compacted, Incomplete, Outdated, Replaced, Restored};
+        matches!(self, Compacted | Replaced(_) | Restored(_) | Incomplete | Outdated)
     }
 }
 
@@ -81,12 +87,14 @@ pub(crate) async fn run(follower: &Follower) -> FollowError {
 
 /// Copies all keys of the source into the empty store.
 async fn first_copy(follower: &Follower) -> Result<(), FollowError> {
-    if follower.node().view().is_follower() {
+    let view = follower.node().view();
+    // A single member starts again with an empty store. A cluster can't do that, so its new leader completes the copy.
+    if view.is_follower() && view.members().iter().count() == 1 {
         return Err(FollowError::Incomplete);
     }
     info!("copying all keys of the followed cluster");
-    let mut with_history = true;
-    let list = loop {
+    let mut with_history = !view.is_follower();
+    let mut list = loop {
         match List::read(follower.source(), with_history).await {
             Ok(list) => break list,
             // The source was compacted meanwhile. The newest revision will stay readable for longer than older ones.
@@ -94,6 +102,10 @@ async fn first_copy(follower: &Follower) -> Result<(), FollowError> {
             Err(error) => retry_after(error).await?,
         }
     };
+    if view.is_follower() && !list.continue_copy(&view).map_err(Halt::from)? {
+        return Err(FollowError::Incomplete);
+    }
+    drop(view);
     let revision = list.revision.get();
     for entry in list.into_entries() {
         apply(follower, entry).await?;
@@ -267,7 +279,10 @@ impl Changes {
             return Ok(());
         }
         follower.metrics.events.inc_by(events.len() as u64);
-        apply(follower, Followed { revision: revision.get(), events, compacted: 0 }).await
+        for entry in entries(events.into_iter(), revision, Revision::ZERO) {
+            apply(follower, entry).await?;
+        }
+        Ok(())
     }
 }
 
@@ -280,6 +295,7 @@ async fn apply(follower: &Follower, changes: Followed) -> Result<(), FollowError
             Err(error @ ProposeError::Etcd(EtcdError::Stopped | EtcdError::Corrupt)) => {
                 return Err(FollowError::Refused(error));
             }
+            Err(ProposeError::Etcd(EtcdError::RequestTooLarge)) => return Err(FollowError::TooLarge(changes.revision)),
             Err(error) => error,
         };
         warn!(%error, "can't write changes of the followed cluster: retrying");

@@ -1,13 +1,16 @@
 use std::sync::Arc;
 
+use parking_lot::Mutex;
 use stentor_mvcc::{Commit, Observer};
 use stentor_node::{Node, ProposeError};
 use stentor_proto::etcdserverpb::CompactionRequest;
 use stentor_proto::{EtcdError, Revision};
 use stentor_state::Caller;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
-use crate::copy::{self, FollowError};
+use crate::copy::FollowError;
+use crate::lag::{Lag, LagTracker};
 use crate::metrics::FollowMetrics;
 use crate::source::Source;
 
@@ -23,6 +26,9 @@ pub struct Follower {
     awaited: Progress,
     /// Highest revision at which the source is known to be compacted.
     source_compacted: Progress,
+    lag: Mutex<LagTracker>,
+    /// Observes the store for as long as the follower lives.
+    _copied: Arc<CopiedBytes>,
     pub(crate) metrics: FollowMetrics,
 }
 
@@ -49,13 +55,27 @@ impl Follower {
         metrics.source_revision.set(before.get());
         let status = watch::Sender::new(Status { source_revision: before, ..Status::default() });
         let (awaited, source_compacted) = Default::default();
-        Arc::new(Follower { node, source, status, progress, awaited, source_compacted, metrics })
+        let mut lag = LagTracker::default();
+        lag.set_connected(false, Instant::now());
+        let copied = Arc::new(CopiedBytes { node: node.clone(), metrics: metrics.clone() });
+        node.store().mvcc().observe(&copied);
+        Arc::new(Follower {
+            lag: Mutex::new(lag),
+            _copied: copied,
+            node,
+            source,
+            status,
+            progress,
+            awaited,
+            source_compacted,
+            metrics,
+        })
     }
 
     /// Copies the source's changes into the local store, until that is no longer possible. Run it exactly once. It stops
-    /// when the future is dropped.
+    /// when the future is dropped. After a promotion, it never returns.
     pub async fn run(self: Arc<Self>) -> FollowError {
-        let error = copy::run(&self).await;
+        let error = crate::run::run(&self).await;
         self.set_connected(false);
         error
     }
@@ -84,6 +104,16 @@ impl Follower {
     /// Returns the newest revision of the local store.
     pub fn revision(&self) -> Revision {
         *self.progress.newest.borrow()
+    }
+
+    /// Returns how far the local store is behind the source.
+    pub fn lag(&self) -> Lag {
+        self.lag.lock().lag(self.revision(), Instant::now())
+    }
+
+    /// Returns the size in bytes of the changes that were copied since the start.
+    pub fn copied_bytes(&self) -> u64 {
+        self.metrics.copied_bytes.get()
     }
 
     /// Returns the oldest revision at which the local store can be read. Its history is complete from the revision
@@ -137,6 +167,7 @@ impl Follower {
     }
 
     pub(crate) fn set_connected(&self, is_connected: bool) {
+        self.lag.lock().set_connected(is_connected, Instant::now());
         self.metrics.connected.set(is_connected.into());
         self.status.send_modify(|status| status.is_connected = is_connected);
     }
@@ -149,6 +180,7 @@ impl Follower {
             is_newer
         });
         if is_newer {
+            self.lag.lock().saw(revision, self.revision(), Instant::now());
             self.metrics.source_revision.set(revision.get());
         }
     }
@@ -173,5 +205,19 @@ impl Progress {
 impl Observer for Progress {
     fn committed(&self, commit: &Commit) {
         self.raise(commit.revision);
+    }
+}
+
+/// Counts the copied bytes on each member, whether it is the leader or not.
+struct CopiedBytes {
+    node: Arc<Node>,
+    metrics: FollowMetrics,
+}
+
+impl Observer for CopiedBytes {
+    fn committed(&self, commit: &Commit) {
+        if !self.node.is_promoted() {
+            self.metrics.copied_bytes.inc_by(commit.records.iter().map(|record| record.logical_bytes()).sum());
+        }
     }
 }

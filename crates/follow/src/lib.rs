@@ -5,25 +5,33 @@
 //! |---|---|
 //! | `source` | connections to the source |
 //! | `follower` | the local copy: its revision and its state |
+//! | `run` | background work of each member: only the leader copies |
 //! | `list`, `copy` | create the copy from a list, and keep it up to date with a watch |
 //! | `prefix` | advances the revision of a copy that has only some keys |
 //! | `compaction` | applies the compactions of the source |
 //! | `requests` | decides for each call whether it is answered locally or forwarded |
+//! | `promotion` | takes over from the source |
+//! | `lag` | measures how far the copy is behind |
 //! | `pair` | converts key-value pairs |
 //! | `metrics` | metrics of all of this |
 
 mod compaction;
 mod copy;
 mod follower;
+mod lag;
 mod list;
 mod metrics;
 mod pair;
 mod prefix;
+mod promotion;
 pub mod requests;
+mod run;
 mod source;
 
 pub use copy::FollowError;
 pub use follower::{Follower, Status};
+pub use lag::Lag;
 pub use metrics::FollowMetrics;
+pub use promotion::{Promoter, PromotionSettings};
 pub use source::{Source, SourceConnection};
 pub use stentor_client::raw::Purpose;

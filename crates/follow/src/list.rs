@@ -1,9 +1,15 @@
 //! The first copy: one list of all keys, as log entries.
 
+use std::collections::HashSet;
+
+use bytes::Bytes;
+use prost::Message as _;
 use stentor_client::{KeyValue, Result};
-use stentor_proto::Revision;
-use stentor_proto::mvccpb::Event;
+use stentor_proto::etcdserverpb::RangeRequest;
+use stentor_proto::mvccpb::{self, Event, event::EventType};
 use stentor_proto::storagepb::Followed;
+use stentor_proto::{KeyRange, Revision};
+use stentor_state::View;
 
 use crate::compaction::oldest_revision;
 use crate::pair::to_wire;
@@ -21,6 +27,8 @@ pub(crate) struct List {
     pub(crate) revision: Revision,
     /// Sorted by revision.
     pairs: Vec<KeyValue>,
+    /// Keys of an incomplete copy that no longer exist.
+    deleted: Vec<Bytes>,
 }
 
 impl List {
@@ -35,28 +43,63 @@ impl List {
             pairs.extend(page?);
         }
         pairs.sort_by_key(KeyValue::mod_revision);
-        Ok(List { revision: from, pairs })
+        Ok(List { revision: from, pairs, deleted: Vec::new() })
     }
 
-    /// Converts the list to log entries. Each contains complete revisions, as their order requires. Only the last one
-    /// makes the store complete, by compacting it at the revision of the list.
-    pub(crate) fn into_entries(self) -> impl Iterator<Item = Followed> {
-        let List { revision, pairs } = self;
-        let mut pairs = pairs.into_iter().peekable();
-        let mut is_complete = false;
-        std::iter::from_fn(move || {
-            if is_complete {
-                return None;
+    /// Prepares the list for a store that contains the beginning of an older list. Returns false if they don't belong
+    /// to the same history.
+    pub(crate) fn continue_copy(&mut self, view: &View) -> Result<bool, stentor_mvcc::Error> {
+        if self.revision <= view.revision() {
+            return Ok(false);
+        }
+        for pair in self.pairs.iter().take_while(|pair| pair.mod_revision() <= view.revision()) {
+            if view.pair_at(pair.key(), view.revision())? != Some(to_wire(pair)) {
+                return Ok(false);
             }
-            let (mut events, mut bytes, mut last) = (Vec::new(), 0, Revision::FIRST);
-            while let Some(pair) = pairs.next_if(|pair| bytes < ENTRY_BYTES || pair.mod_revision() == last) {
-                last = pair.mod_revision();
-                bytes += pair.key().len() + pair.value().len();
-                events.push(Event { kv: Some(to_wire(&pair)), ..Event::default() });
-            }
-            is_complete = pairs.peek().is_none();
-            let (revision, compacted) = if is_complete { (revision, revision) } else { (last, Revision::ZERO) };
-            Some(Followed { revision: revision.get(), events, compacted: compacted.get() })
-        })
+        }
+        let listed: HashSet<&Bytes> = self.pairs.iter().map(KeyValue::key).collect();
+        let (key, range_end) = KeyRange::all().to_wire();
+        let copied = view.range(&RangeRequest { key, range_end, keys_only: true, ..RangeRequest::default() })?;
+        self.deleted = copied.kvs.into_iter().map(|pair| pair.key).filter(|key| !listed.contains(key)).collect();
+        Ok(true)
     }
+
+    /// Converts the list to log entries. Only the last one makes the store complete, by compacting it at the revision
+    /// of the list.
+    pub(crate) fn into_entries(self) -> impl Iterator<Item = Followed> {
+        let List { revision, pairs, deleted } = self;
+        let puts = pairs.into_iter().map(|pair| Event { kv: Some(to_wire(&pair)), ..Event::default() });
+        // No watcher sees these events: the history of the copy begins after this revision.
+        let deletes = deleted.into_iter().map(move |key| Event {
+            r#type: EventType::Delete.into(),
+            kv: Some(mvccpb::KeyValue { key, mod_revision: revision.get(), ..Default::default() }),
+            prev_kv: None,
+        });
+        entries(puts.chain(deletes), revision, revision)
+    }
+}
+
+/// Splits events into log entries with complete revisions. The last entry sets the newest and the compacted revision.
+pub(crate) fn entries(
+    events: impl Iterator<Item = Event>,
+    newest: Revision,
+    compacted: Revision,
+) -> impl Iterator<Item = Followed> {
+    let revision_of = |event: &Event| event.kv.as_ref().map_or(0, |pair| pair.mod_revision);
+    let mut rest = events.peekable();
+    let mut is_complete = false;
+    std::iter::from_fn(move || {
+        if is_complete {
+            return None;
+        }
+        let (mut events, mut bytes, mut last) = (Vec::new(), 0, 0);
+        while let Some(event) = rest.next_if(|event| bytes < ENTRY_BYTES || revision_of(event) == last) {
+            last = revision_of(&event);
+            bytes += event.encoded_len();
+            events.push(event);
+        }
+        is_complete = rest.peek().is_none();
+        let (revision, compacted) = if is_complete { (newest.get(), compacted.get()) } else { (last, 0) };
+        Some(Followed { revision, events, compacted })
+    })
 }

@@ -1,13 +1,20 @@
+use std::sync::atomic::AtomicU64;
+
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use stentor_metrics::Scope;
+
+use crate::lag::Lag;
 
 /// Metrics of a follower. They stay at zero on other members. Clones share them.
 #[derive(Clone, Debug, Default)]
 pub struct FollowMetrics {
     pub(crate) connected: Gauge,
     pub(crate) source_revision: Gauge,
+    lag_revisions: Gauge,
+    lag_seconds: Gauge<f64, AtomicU64>,
+    pub(crate) copied_bytes: Counter,
     pub(crate) events: Counter,
     pub(crate) interruptions: Counter,
     /// Number of complete lists read from the source.
@@ -23,6 +30,9 @@ impl FollowMetrics {
         let s = &mut Scope::new(registry, "stentor_follow_");
         s.add(&metrics.connected, "connected", "1 while changes are received from the followed cluster");
         s.add(&metrics.source_revision, "source_revision", "Newest known revision of the followed cluster");
+        s.add(&metrics.lag_revisions, "lag_revisions", "Number of known revisions that the copy lacks");
+        s.add(&metrics.lag_seconds, "lag_seconds", "Age of the oldest missing revision, or time without a connection");
+        s.add(&metrics.copied_bytes, "copied_bytes", "Size of the keys and values copied from the followed cluster");
         s.add(&metrics.events, "events", "Number of changes copied from the followed cluster");
         s.add(&metrics.interruptions, "interruptions", "Number of times that the followed cluster was lost");
         s.add(&metrics.lists, "lists", "Number of complete lists read from the followed cluster");
@@ -32,5 +42,10 @@ impl FollowMetrics {
             "Number of watchers that needed events from the followed cluster",
         );
         metrics
+    }
+
+    pub(crate) fn set_lag(&self, lag: Lag) {
+        self.lag_revisions.set(i64::try_from(lag.revisions).unwrap_or(i64::MAX));
+        self.lag_seconds.set(lag.time.as_secs_f64());
     }
 }

@@ -194,6 +194,11 @@ impl Server {
         self.running.as_ref().map(|running| joined(&running.tail)).unwrap_or_default()
     }
 
+    /// Sets the endpoint that later starts follow; `None` starts a normal member.
+    pub fn set_source(&mut self, source: Option<String>) {
+        self.source = source;
+    }
+
     /// Sets an environment variable for later starts; `None` removes it.
     pub fn set_variable(&mut self, name: &str, value: Option<&str>) {
         match value {

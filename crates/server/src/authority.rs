@@ -10,7 +10,7 @@ use stentor_watch::Authority;
 
 use crate::audit::WatchAudit;
 
-/// Checks the permissions of a client in the newest state of this member, and at the followed cluster if there is one.
+/// Checks the permissions of a client in the newest state of this member, or at the followed cluster if there is one.
 pub(crate) struct ClientAuthority {
     node: Arc<Node>,
     caller: Caller,
@@ -24,7 +24,8 @@ impl ClientAuthority {
         ClientAuthority { node, caller, source: None, audit: None }
     }
 
-    /// Also applies the permissions of the followed cluster.
+    /// Applies the permissions of the followed cluster instead. The origin of the stream ends it if this member
+    /// requires authentication after a promotion.
     pub(crate) fn with_source(self, source: Option<Arc<dyn Authority>>) -> ClientAuthority {
         ClientAuthority { source, ..self }
     }
@@ -37,12 +38,14 @@ impl ClientAuthority {
 
 impl Authority for ClientAuthority {
     fn version(&self) -> u64 {
-        self.node.store().access_revision(&self.caller)
+        self.source.as_ref().map_or_else(|| self.node.store().access_revision(&self.caller), |source| source.version())
     }
 
     fn check(&self, range: &KeyRange) -> Result<(), EtcdError> {
-        let result = self.node.view().authorize(&self.caller, &Request::Watch(range));
-        let result = result.and_then(|()| self.source.as_ref().map_or(Ok(()), |source| source.check(range)));
+        let result = match &self.source {
+            Some(source) => source.check(range),
+            None => self.node.view().authorize(&self.caller, &Request::Watch(range)),
+        };
         if let Some(audit) = &self.audit {
             audit.checked(range, &result);
         }

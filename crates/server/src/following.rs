@@ -1,19 +1,25 @@
 //! Connects a follower to the cluster that it follows, and prepares the storage for its copy.
 
+use std::borrow::Cow;
 use std::fs::{DirBuilder, File};
 use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
+use std::pin::pin;
 use std::time::Duration;
 
-use stentor_client::{Client, Secret, Tls};
-use stentor_follow::Source;
+use stentor_client::{Client, ClientBuilder, Secret, Tls};
+use stentor_follow::requests::Requests;
+use stentor_follow::{Promoter, PromotionSettings, Source};
 use stentor_mvcc::engine::EngineError;
 use stentor_node::{Disks, Storage};
+use tokio::time::timeout;
 use tracing::warn;
 
+use crate::config::follow::COPY;
 use crate::config::{Config, FollowConfig};
 use crate::data_dir::{self, DataDirError};
+use crate::member::Member;
 
 /// Name of a copy that is being removed.
 const REMOVED: &str = "copy.removed";
@@ -52,7 +58,45 @@ pub(crate) enum FollowingError {
 
 /// Creates the client for the followed cluster. It connects when it is used.
 pub(crate) fn source(follow: &FollowConfig) -> Result<Source, FollowingError> {
-    let mut builder = Client::builder(&follow.source).name("stentor-follow");
+    Ok(Source::new(client(follow, &follow.source).build()?).with_prefix(follow.prefix.clone()))
+}
+
+/// Adds the parts of a follower to a member.
+pub(crate) fn attach(member: Member, requests: &Requests, follow: &FollowConfig) -> Member {
+    let (directory, follow) = (follow.directory.clone(), follow.clone());
+    let client = Box::new(move |endpoint: &str| client(&follow, &[endpoint.to_owned()]));
+    member
+        .with_requests(requests)
+        .with_promoter(Promoter::start(requests.clone(), PromotionSettings { directory, client }))
+}
+
+/// Waits until a follower can serve clients. If it has a copy but no source, that is the case after `patience`: it
+/// still refuses reads, but can be inspected and promoted. Cancel safe.
+pub(crate) async fn ready(requests: &Requests, patience: Duration) {
+    let follower = requests.follower();
+    let mut ready = pin!(requests.ready());
+    while timeout(patience.max(RETRY_DELAY), &mut ready).await.is_err() {
+        if !follower.status().borrow().is_connected && follower.node().view().compacted().is_some() {
+            warn!("can't reach the followed cluster: calls fail until it answers or this follower is promoted");
+            return;
+        }
+    }
+}
+
+/// Returns the configuration with the place of the data, if `stentor follow` has created the data directory.
+pub(crate) fn locate_data(config: &Config) -> Cow<'_, Config> {
+    let data_dir = config.data_dir.join(COPY);
+    if config.follow.is_some() || data_dir::holds_data(&config.data_dir) || !data_dir::holds_data(&data_dir) {
+        return Cow::Borrowed(config);
+    }
+    let wal_dir =
+        if config.wal_dir == config.data_dir.join("log") { data_dir.join("log") } else { config.wal_dir.clone() };
+    Cow::Owned(Config { data_dir, wal_dir, ..config.clone() })
+}
+
+/// Returns the settings for connections to some endpoints of the followed cluster.
+fn client(follow: &FollowConfig, endpoints: &[String]) -> ClientBuilder {
+    let mut builder = Client::builder(endpoints).name("stentor-follow");
     if follow.source.iter().any(|endpoint| endpoint.starts_with("https://")) {
         let mut tls = match &follow.trusted_ca_file {
             Some(file) => Tls::new().ca_file(file),
@@ -73,7 +117,7 @@ pub(crate) fn source(follow: &FollowConfig) -> Result<Source, FollowingError> {
             }
         });
     }
-    Ok(Source::new(builder.build()?).with_prefix(follow.prefix.clone()))
+    builder
 }
 
 /// Opens the storage for the copy. An old copy that was being removed is gone afterwards.

@@ -1,7 +1,7 @@
 //! A member of a cluster with its services and health checks, which any listener can serve.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use stentor_state::{AlarmKind, View};
 
@@ -9,7 +9,7 @@ use axum::Router;
 use axum::body::Body;
 use axum::routing::any;
 use futures::FutureExt;
-use stentor_follow::Follower;
+use stentor_follow::Promoter;
 use stentor_follow::requests::Requests;
 use stentor_gateway::SchemaError;
 use stentor_node::{Environment, Joined, Node, Running, StartError, Storage, Workers, peer_service};
@@ -28,6 +28,7 @@ use crate::config::{Config, HttpAccess};
 use crate::coordination::{Background, Coordination};
 use crate::http::{self, Alarm, Probe, ProbeFuture};
 use crate::metrics::Metrics;
+use crate::rpc::follow::Following;
 use crate::rpc::watch::WatchService;
 use crate::watchers::Sampler;
 use crate::{rpc, services};
@@ -117,7 +118,9 @@ impl Member {
         let watch = WatchService::new(&node, hub.clone(), config, metrics.clone(), serving.clone());
         let background = Background::new(stop.clone());
         let coordination = Coordination::new(node.clone(), hub.clone(), background.clone(), serving.clone());
-        let (routes, health) = services::routes(&node, config, hub.clone(), watch, coordination, &serving)?;
+        let following = Arc::<Following>::default();
+        let (routes, health) =
+            services::routes(&node, config, hub.clone(), watch, coordination, following.clone(), &serving)?;
         let sampler = Sampler::new(hub.clone(), config.slow_watcher_time, metrics.clone(), node.environment().clone());
         let workers = node.environment().workers;
         // Streams are woken in the runtime that serves them.
@@ -134,7 +137,7 @@ impl Member {
             metrics: metrics.clone(),
             is_stopping: AtomicBool::new(false),
             stays_read_only: config.read_only_after_disk_failure,
-            follower: OnceLock::new(),
+            following,
         });
         let interceptor = rpc::interceptor(node.clone(), config.learner_serves, metrics.clone());
         let gateway = match config.serves_json {
@@ -164,8 +167,16 @@ impl Member {
     #[must_use]
     pub fn with_requests(self, requests: &Requests) -> Member {
         // Set only here, since a member follows at most one cluster.
-        let _ = self.probe.follower.set(requests.follower().clone());
+        let _ = self.probe.following.follower.set(requests.follower().clone());
         Member { routes: requests.wrap(self.routes), ..self }
+    }
+
+    /// Lets clients promote this follower.
+    #[must_use]
+    pub fn with_promoter(self, promoter: Promoter) -> Member {
+        // Set only here.
+        let _ = self.probe.following.promoter.set(promoter);
+        self
     }
 
     /// Records the calls of clients in an audit log. Keep the log until all servers of the member have stopped.
@@ -252,13 +263,14 @@ struct MemberProbe {
     /// If true, /livez doesn't fail when the member can't write.
     stays_read_only: bool,
     /// Copy of another cluster, if this member follows one.
-    follower: OnceLock<Arc<Follower>>,
+    following: Arc<Following>,
 }
 
 impl MemberProbe {
     /// Returns whether writes and linearizable reads can succeed, as far as known: a follower needs its source for them.
     fn has_source(&self) -> bool {
-        self.follower.get().is_none_or(|follower| follower.status().borrow().is_connected)
+        self.node.is_promoted()
+            || self.following.follower.get().is_none_or(|follower| follower.status().borrow().is_connected)
     }
 }
 

@@ -55,7 +55,7 @@ pub(crate) enum Access {
 }
 
 /// Permissions for each method.
-const ACCESS: [(&str, Access); 54] = [
+const ACCESS: [(&str, Access); 56] = [
     ("/etcdserverpb.KV/Range", Access::ByService),
     ("/etcdserverpb.KV/RangeStream", Access::ByService),
     ("/etcdserverpb.KV/Put", Access::ByService),
@@ -107,6 +107,8 @@ const ACCESS: [(&str, Access); 54] = [
     ("/v3electionpb.Election/Observe", Access::User),
     ("/v3electionpb.Election/Resign", Access::User),
     ("/stentor.introspection.v1.Introspection/Watchers", Access::Administrator),
+    ("/stentor.follow.v1.Follow/Status", Access::User),
+    ("/stentor.follow.v1.Follow/Promote", Access::Administrator),
     ("/grpc.health.v1.Health/Check", Access::Public),
     ("/grpc.health.v1.Health/Watch", Access::Public),
     ("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", Access::Public),

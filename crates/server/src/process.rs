@@ -64,6 +64,8 @@ enum RunError {
     Following(#[from] FollowingError),
     #[error(transparent)]
     Follow(#[from] FollowError),
+    #[error("{0}. Stop all members of this follower, remove their data directories, and start them again")]
+    OutdatedCluster(FollowError),
     /// The store is the copy of another cluster.
     #[error("the data directory contains a copy of another cluster, which only `stentor follow` can use")]
     IsCopy,
@@ -114,6 +116,7 @@ pub fn run(config: &Config, warnings: &[String]) -> ExitCode {
         error!(%error, "server failed");
         return ExitCode::FAILURE;
     }
+    let config = &*following::locate_data(config);
     let ended = loop {
         let ended = run_once(config, log.clone());
         match (&ended, &config.follow) {
@@ -220,10 +223,16 @@ async fn serve(config: &Config, log: Logger) -> Result<(), RunError> {
     if !is_existing && config.initial_cluster.len() > 1 && !data_dir::holds_data(&config.data_dir) {
         stentor_node::ensure_new(&config.node(), &environment.dialer).await?;
     }
-    let source = config.follow.as_ref().map(following::source).transpose()?;
     let storage = match &config.follow {
         Some(follow) => following::open(config, follow)?,
         None => data_dir::open(&config.data_dir, &config.wal_dir)?,
+    };
+    let source = match &config.follow {
+        Some(_) if stentor_state::is_promoted(&*storage.engine).map_err(DataDirError::from)? => {
+            info!("this member was promoted: `follow` and the --source flags have no effect, and can be removed");
+            None
+        }
+        follow => follow.as_ref().map(following::source).transpose()?,
     };
     let mut config = Cow::Borrowed(config);
     if let Some(source) = &source
@@ -236,6 +245,9 @@ async fn serve(config: &Config, log: Logger) -> Result<(), RunError> {
             _ = interrupt.recv() => return Ok(()),
         };
         config.to_mut().cluster_id = Some(cluster_id);
+        if config.initial_cluster.len() > 1 {
+            stentor_node::ensure_new(&config.node(), &environment.dialer).await?;
+        }
     }
     let config = &*config;
     if is_existing && joined.is_none() && data_dir::is_unclaimed(&storage)? {
@@ -246,27 +258,20 @@ async fn serve(config: &Config, log: Logger) -> Result<(), RunError> {
     let mut member = Member::start_joined(storage, config, environment, metrics.clone(), joined.as_ref(), &stop)?;
     // Copies the changes of the followed cluster, if there is one.
     let mut copying = JoinSet::new();
-    let follow = |source| Requests::new(Follower::new(member.node.clone(), source, metrics.follow.clone()));
-    let following = source.map(follow);
-    if let Some(requests) = &following {
+    let mut following = None;
+    if let Some((follow, source)) = config.follow.as_ref().zip(source) {
+        let requests = Requests::new(Follower::new(member.node.clone(), source, metrics.follow.clone()));
         copying.spawn(requests.follower().clone().run());
-        member = member.with_requests(requests);
+        member = following::attach(member, &requests, follow);
+        following = Some(requests);
     }
     if let Some(log) = &audit_log {
         member = member.with_audit_log(log);
     }
     let server = Server::new(config.client_transport(), metrics.transport.clone(), member.serving());
     let peer_server = Server::new(config.peer_transport(), metrics.transport.clone(), stop.clone());
-    if following.is_none() && member.node.view().is_follower() {
-        end(member, server, peer_server).await;
-        return Err(RunError::IsCopy);
-    }
     attach(&server, metrics_only, &for_metrics, &member.metrics_app(), tls.as_ref())?;
     let taking_part = async {
-        if let Some(requests) = &following {
-            requests.ready().await;
-            return Ok(());
-        }
         member.node.check_against_others().await?;
         attach(&peer_server, peers, &for_members, &member.peer_app(), peer_tls.as_ref())?;
         let mut caught_up = pin!(member.node.caught_up());
@@ -279,13 +284,19 @@ async fn serve(config: &Config, log: Logger) -> Result<(), RunError> {
                 caught_up.await?;
             }
         }
+        match &following {
+            Some(requests) => following::ready(requests, config.wait_cluster_ready_timeout).await,
+            // Checked only now, since the log may have contained a promotion.
+            None if member.node.view().is_follower() => return Err(RunError::IsCopy),
+            None => {}
+        }
         Ok::<_, RunError>(())
     };
     let takes_part = tokio::select! {
         led = taking_part => led.map(|()| true),
         () = member.node.removed() => Ok(false),
         error = failed(&member, config) => Err(error),
-        error = copying_ended(&mut copying) => Err(error.into()),
+        error = copying_ended(&mut copying, &member) => Err(error),
         _ = terminate.recv() => Ok(false),
         _ = interrupt.recv() => Ok(false),
     };
@@ -312,7 +323,7 @@ async fn serve(config: &Config, log: Logger) -> Result<(), RunError> {
         _ = interrupt.recv() => info!(signal = "SIGINT", "stopping"),
         () = member.node.removed() => {}
         error = failed(&member, config) => ended = Err(error),
-        error = copying_ended(&mut copying) => ended = Err(error.into()),
+        error = copying_ended(&mut copying, &member) => ended = Err(error),
     }
     systemd::notify(NotifyState::Stopping);
     member.node.checkpoint_leases(HAND_OVER_TIME).await;
@@ -324,9 +335,13 @@ async fn serve(config: &Config, log: Logger) -> Result<(), RunError> {
 
 /// Waits until the follower can't continue its copy. Never returns if there is no follower. A panic of the copying task
 /// ends the process, since clients would wait for changes in vain.
-async fn copying_ended(copying: &mut JoinSet<FollowError>) -> FollowError {
+async fn copying_ended(copying: &mut JoinSet<FollowError>, member: &Member) -> RunError {
     match copying.join_next().await {
-        Some(Ok(error)) => error,
+        // A member that removed its log would forget its votes.
+        Some(Ok(error)) if error.needs_new_copy() && member.node.view().members().iter().count() > 1 => {
+            RunError::OutdatedCluster(error)
+        }
+        Some(Ok(error)) => error.into(),
         Some(Err(panic)) => std::panic::resume_unwind(panic.into_panic()),
         None => std::future::pending().await,
     }

@@ -8,6 +8,7 @@ use stentor_proto::etcdserverpb::auth_server::AuthServer;
 use stentor_proto::etcdserverpb::cluster_server::ClusterServer;
 use stentor_proto::etcdserverpb::lease_server::LeaseServer;
 use stentor_proto::etcdserverpb::maintenance_server::MaintenanceServer;
+use stentor_proto::followpb::follow_server::FollowServer;
 use stentor_proto::introspectionpb::introspection_server::IntrospectionServer;
 use stentor_proto::v3electionpb::election_server::ElectionServer;
 use stentor_proto::v3lockpb::lock_server::LockServer;
@@ -18,6 +19,7 @@ use tonic_health::server::HealthReporter;
 
 use crate::config::Config;
 use crate::coordination::Coordination;
+use crate::rpc::follow::{FollowService, Following};
 use crate::rpc::raw;
 use crate::rpc::watch::WatchService;
 use crate::rpc::{
@@ -35,6 +37,7 @@ pub(crate) fn routes(
     hub: Arc<Hub>,
     watch: WatchService,
     coordination: Coordination,
+    following: Arc<Following>,
     stop: &CancellationToken,
 ) -> Result<(Routes, HealthReporter), tonic_reflection::server::Error> {
     let (reporter, health) = tonic_health::server::health_reporter();
@@ -52,6 +55,7 @@ pub(crate) fn routes(
     }
     let mut routes = Routes::new(health);
     routes = routes
+        .add_service(limited!(FollowServer, FollowService { node: node.clone(), hub: hub.clone(), following }))
         .add_service(limited!(IntrospectionServer, IntrospectionService::new(node.clone(), hub)))
         .add_service(limited!(LeaseServer, LeaseService::new(node.clone(), stop.clone())))
         .add_service(limited!(ClusterServer, ClusterService::new(node.clone())))
@@ -109,7 +113,7 @@ mod tests {
         let watch = WatchService::new(&member.node, hub.clone(), &config, Metrics::new(config.metrics), stop.clone());
         let background = Background::new(stop.clone());
         let coordination = Coordination::new(member.node.clone(), hub.clone(), background, stop.clone());
-        let (routes, _) = routes(&member.node, &config, hub, watch, coordination, &stop).unwrap();
+        let (routes, _) = routes(&member.node, &config, hub, watch, coordination, Arc::default(), &stop).unwrap();
         let is_routed = async |path: String| {
             let request = Request::post(path).header("content-type", "application/grpc").body(Body::empty()).unwrap();
             let response = routes.clone().into_axum_router().oneshot(request).await.unwrap();

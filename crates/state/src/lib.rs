@@ -58,6 +58,7 @@ pub use auth::{Auth, Caller};
 pub use identity::{identity, set_identity};
 pub use lease::{LEASE_BYTES, Lease, Leases};
 pub use member::{Members, members};
+pub use promotion::is_promoted;
 pub use store::Store;
 pub use tables::Tables;
 pub use view::View;

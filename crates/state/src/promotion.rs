@@ -33,6 +33,14 @@ pub(crate) fn load(engine: &dyn Engine) -> Result<PromotionRecord, Error> {
     PromotionRecord::decode(record).map_err(|_| Error::inconsistent("the record of the promotion"))
 }
 
+/// Returns whether the store in an engine has taken over from another cluster.
+///
+/// # Errors
+/// Fails if the storage engine fails, or if a record can't be read.
+pub fn is_promoted(engine: &dyn Engine) -> Result<bool, Error> {
+    Ok(load(engine)?.phase() == Phase::Promoted)
+}
+
 /// Applies a step. The answer has the state afterwards.
 pub(crate) fn apply(group: &mut Group<'_>, step: &PromotionStep) -> Result<Answer, Error> {
     if group.extension.is_follower

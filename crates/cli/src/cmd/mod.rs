@@ -10,6 +10,7 @@ pub(crate) mod del;
 pub(crate) mod elect;
 pub(crate) mod endpoint;
 pub(crate) mod exec;
+pub(crate) mod follow;
 pub(crate) mod get;
 pub(crate) mod lease;
 pub(crate) mod lease_holder;
@@ -43,6 +44,9 @@ use crate::failure::{Failure, Result};
 use crate::go;
 use crate::session::Session;
 
+/// gRPC status code of a method that the server doesn't implement.
+const UNIMPLEMENTED: i32 = 12;
+
 /// Executes a command.
 pub(crate) async fn run(command: Command, session: &Session) -> Result<()> {
     match command {
@@ -52,6 +56,7 @@ pub(crate) async fn run(command: Command, session: &Session) -> Result<()> {
         Command::Txn(args) => args.run(session).await,
         Command::Watch(args) => args.run(session).await,
         Command::Watchers(args) => args.run(session).await,
+        Command::Follow(args) => args.run(session).await,
         Command::Compaction(args) => args.run(session).await,
         Command::Lease(args) => args.run(session).await,
         Command::Lock(args) => args.run(session).await,

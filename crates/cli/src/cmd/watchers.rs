@@ -7,6 +7,7 @@ use stentor_proto::introspectionpb::watchers_request::Order as WireOrder;
 use stentor_proto::introspectionpb::{WatcherState, WatchersRequest, WatchersResponse};
 use tokio::time::{MissedTickBehavior, interval};
 
+use super::UNIMPLEMENTED;
 use super::bytes;
 use crate::failure::{Exit, Failure, Result};
 use crate::go;
@@ -75,9 +76,6 @@ const MIN_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Number of terminal lines that are not rows: the summary, the header, and the line of the cursor.
 const OTHER_LINES: u16 = 4;
-
-/// gRPC status code of a method that the server doesn't implement.
-const UNIMPLEMENTED: i32 = 12;
 
 /// Escape sequence that moves the cursor to the top left corner and clears the screen.
 const HOME: &str = "\x1b[H\x1b[J";

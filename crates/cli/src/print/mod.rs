@@ -3,6 +3,7 @@
 mod auth;
 mod cluster;
 mod fields;
+mod follow;
 mod kv;
 mod lease;
 mod members;

@@ -18,17 +18,23 @@ pub enum Handling {
     Watch,
     /// Forwarded. The answer is held back until local reads see the write.
     Write,
+    /// A write that waits for other clients, and can be repeated.
+    WaitingWrite,
     /// Forwarded, and then applied to the local history too.
     Compaction,
     /// Forwarded.
     Forward,
+    /// Forwarded: a change of users or roles, which the source accepts even after a promotion.
+    AccountChange,
+    /// Forwarded: one request with an endless stream of responses.
+    ForwardStream,
     /// Forwarded on the connection for large answers.
     ForwardLarge,
     /// Forwarded on the connection for lease renewals.
     ForwardRenewals,
 }
 
-const HANDLING: [(&str, Handling); 54] = [
+const HANDLING: [(&str, Handling); 56] = [
     ("/etcdserverpb.KV/Range", Handling::Range),
     ("/etcdserverpb.KV/RangeStream", Handling::Range),
     ("/etcdserverpb.KV/Put", Handling::Write),
@@ -56,31 +62,34 @@ const HANDLING: [(&str, Handling); 54] = [
     ("/etcdserverpb.Maintenance/Snapshot", Handling::ForwardLarge),
     ("/etcdserverpb.Maintenance/MoveLeader", Handling::Forward),
     ("/etcdserverpb.Maintenance/Downgrade", Handling::Forward),
-    ("/etcdserverpb.Auth/AuthEnable", Handling::Forward),
-    ("/etcdserverpb.Auth/AuthDisable", Handling::Forward),
+    ("/etcdserverpb.Auth/AuthEnable", Handling::AccountChange),
+    ("/etcdserverpb.Auth/AuthDisable", Handling::AccountChange),
     ("/etcdserverpb.Auth/AuthStatus", Handling::Forward),
     ("/etcdserverpb.Auth/Authenticate", Handling::Forward),
-    ("/etcdserverpb.Auth/UserAdd", Handling::Forward),
+    ("/etcdserverpb.Auth/UserAdd", Handling::AccountChange),
     ("/etcdserverpb.Auth/UserGet", Handling::Forward),
     ("/etcdserverpb.Auth/UserList", Handling::Forward),
-    ("/etcdserverpb.Auth/UserDelete", Handling::Forward),
-    ("/etcdserverpb.Auth/UserChangePassword", Handling::Forward),
-    ("/etcdserverpb.Auth/UserGrantRole", Handling::Forward),
-    ("/etcdserverpb.Auth/UserRevokeRole", Handling::Forward),
-    ("/etcdserverpb.Auth/RoleAdd", Handling::Forward),
+    ("/etcdserverpb.Auth/UserDelete", Handling::AccountChange),
+    ("/etcdserverpb.Auth/UserChangePassword", Handling::AccountChange),
+    ("/etcdserverpb.Auth/UserGrantRole", Handling::AccountChange),
+    ("/etcdserverpb.Auth/UserRevokeRole", Handling::AccountChange),
+    ("/etcdserverpb.Auth/RoleAdd", Handling::AccountChange),
     ("/etcdserverpb.Auth/RoleGet", Handling::Forward),
     ("/etcdserverpb.Auth/RoleList", Handling::Forward),
-    ("/etcdserverpb.Auth/RoleDelete", Handling::Forward),
-    ("/etcdserverpb.Auth/RoleGrantPermission", Handling::Forward),
-    ("/etcdserverpb.Auth/RoleRevokePermission", Handling::Forward),
-    ("/v3lockpb.Lock/Lock", Handling::Write),
+    ("/etcdserverpb.Auth/RoleDelete", Handling::AccountChange),
+    ("/etcdserverpb.Auth/RoleGrantPermission", Handling::AccountChange),
+    ("/etcdserverpb.Auth/RoleRevokePermission", Handling::AccountChange),
+    ("/v3lockpb.Lock/Lock", Handling::WaitingWrite),
     ("/v3lockpb.Lock/Unlock", Handling::Write),
-    ("/v3electionpb.Election/Campaign", Handling::Write),
+    ("/v3electionpb.Election/Campaign", Handling::WaitingWrite),
     ("/v3electionpb.Election/Proclaim", Handling::Write),
     ("/v3electionpb.Election/Leader", Handling::Forward),
-    ("/v3electionpb.Election/Observe", Handling::Forward),
+    ("/v3electionpb.Election/Observe", Handling::ForwardStream),
     ("/v3electionpb.Election/Resign", Handling::Write),
     ("/stentor.introspection.v1.Introspection/Watchers", Handling::Administration),
+    ("/stentor.follow.v1.Follow/Status", Handling::Local),
+    // The promotion checks the caller, since a forced one can't ask the source.
+    ("/stentor.follow.v1.Follow/Promote", Handling::Local),
     ("/grpc.health.v1.Health/Check", Handling::Local),
     ("/grpc.health.v1.Health/Watch", Handling::Local),
     ("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", Handling::Local),

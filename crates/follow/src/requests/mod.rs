@@ -8,6 +8,7 @@
 //! | `permissions` | asks the source what a caller may read, and for its newest revision |
 //! | `read` | answers ranges and read-only transactions from the local store |
 //! | `watch` | serves watches locally, with events from the source if the copy lacks them |
+//! | `takeover`, `streams` | move calls and streams to the local services during a promotion |
 
 mod credentials;
 mod forward;
@@ -15,6 +16,8 @@ mod messages;
 mod methods;
 mod permissions;
 mod read;
+mod streams;
+mod takeover;
 mod watch;
 mod write;
 
@@ -27,6 +30,7 @@ use axum::middleware::{self, Next};
 use http::{Request, Response};
 use stentor_client::raw::Purpose;
 use tokio_util::task::AbortOnDropHandle;
+use tonic::Status;
 use tonic::service::Routes;
 
 pub use self::methods::{Handling, handling};
@@ -37,7 +41,7 @@ use crate::follower::Follower;
 #[derive(Clone)]
 pub struct Requests {
     follower: Arc<Follower>,
-    permissions: Arc<Permissions>,
+    pub(crate) permissions: Arc<Permissions>,
     /// Task that notices changed permissions. It ends with the last clone.
     _monitor: Arc<AbortOnDropHandle<()>>,
 }
@@ -45,9 +49,14 @@ pub struct Requests {
 impl Requests {
     /// Creates the layer for the clients of `follower`. Call this within a runtime.
     pub fn new(follower: Arc<Follower>) -> Requests {
-        let permissions = Arc::new(Permissions::new(follower.source().clone()));
-        let monitored = permissions.clone();
-        let monitor = AbortOnDropHandle::new(tokio::spawn(async move { monitored.monitor().await }));
+        let permissions = Arc::new(Permissions::new(follower.source().clone(), follower.node().clone()));
+        let (monitored, node) = (permissions.clone(), follower.node().clone());
+        let monitor = AbortOnDropHandle::new(tokio::spawn(async move {
+            tokio::select! {
+                () = monitored.monitor() => {}
+                () = node.promoted() => {}
+            }
+        }));
         Requests { follower, permissions, _monitor: Arc::new(monitor) }
     }
 
@@ -55,7 +64,10 @@ impl Requests {
     /// requires authentication. From then on, reads of the copy don't depend on the source. Cancel safe.
     pub async fn ready(&self) {
         self.follower.ready().await;
-        self.permissions.learned().await;
+        tokio::select! {
+            () = self.permissions.learned() => {}
+            () = self.follower.node().promoted() => {}
+        }
     }
 
     /// Returns the follower.
@@ -68,6 +80,26 @@ impl Requests {
         let layer = middleware::from_fn_with_state(self.clone(), answer);
         Routes::from(routes.into_axum_router().layer(layer))
     }
+
+    /// Answers a call before a promotion.
+    async fn as_follower(&self, handling: Handling, request: Request<Body>, next: Next) -> Response<Body> {
+        let source = self.follower.source();
+        match handling {
+            Handling::Local => next.run(request).await,
+            Handling::Administration => match self.permissions.administration(request.headers()).await {
+                Ok(()) => next.run(request).await,
+                Err(refusal) => refusal.into_http(),
+            },
+            Handling::Range => self.range(request, next).await,
+            Handling::Transaction => self.transaction(request, next).await,
+            Handling::Watch => self.watch(request, next).await,
+            Handling::Write | Handling::WaitingWrite => self.write(request).await,
+            Handling::Compaction => self.compact(request).await,
+            Handling::Forward | Handling::AccountChange => forward::call(source, request, Purpose::Call).await,
+            Handling::ForwardLarge => forward::call(source, request, Purpose::Bulk).await,
+            Handling::ForwardRenewals | Handling::ForwardStream => self.stream(handling, request, next),
+        }
+    }
 }
 
 impl fmt::Debug for Requests {
@@ -77,21 +109,14 @@ impl fmt::Debug for Requests {
 }
 
 async fn answer(State(requests): State<Requests>, request: Request<Body>, next: Next) -> Response<Body> {
-    let source = requests.follower.source();
-    match handling(request.uri().path()) {
-        // The local services refuse methods that they don't know.
-        Some(Handling::Local) | None => next.run(request).await,
-        Some(Handling::Administration) => match requests.permissions.administration(request.headers()).await {
-            Ok(()) => next.run(request).await,
-            Err(refusal) => refusal.into_http(),
-        },
-        Some(Handling::Range) => requests.range(request, next).await,
-        Some(Handling::Transaction) => requests.transaction(request, next).await,
-        Some(Handling::Watch) => requests.watch(request, next).await,
-        Some(Handling::Write) => requests.write(request).await,
-        Some(Handling::Compaction) => requests.compact(request).await,
-        Some(Handling::Forward) => forward::call(source, request, Purpose::Call).await,
-        Some(Handling::ForwardLarge) => forward::call(source, request, Purpose::Bulk).await,
-        Some(Handling::ForwardRenewals) => forward::call(source, request, Purpose::Lease).await,
+    // The local services refuse methods that they don't know.
+    match handling(request.uri().path()).unwrap_or(Handling::Local) {
+        Handling::Local => next.run(request).await,
+        _ if requests.follower.node().is_promoted() => requests.as_promoted(request, next).await,
+        // Streams handle a promotion by themselves.
+        handling @ (Handling::Watch | Handling::ForwardRenewals | Handling::ForwardStream) => {
+            requests.as_follower(handling, request, next).await
+        }
+        handling => requests.across_promotion(handling, request, next).await.unwrap_or_else(Status::into_http),
     }
 }

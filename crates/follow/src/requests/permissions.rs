@@ -6,6 +6,7 @@
 //!
 //! While the source requires no authentication, all reads that wait share one call.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -14,6 +15,7 @@ use http::HeaderMap;
 use parking_lot::Mutex;
 use stentor_client::ErrorKind;
 use stentor_client::raw::{Error as Fault, Purpose};
+use stentor_node::Node;
 use stentor_proto::etcdserverpb::auth_client::AuthClient;
 use stentor_proto::etcdserverpb::kv_client::KvClient;
 use stentor_proto::etcdserverpb::request_op::Request;
@@ -44,7 +46,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 pub(super) type WireRange = (Bytes, Bytes);
 
 /// Checks permissions at the source.
-pub(super) struct Permissions {
+pub(crate) struct Permissions {
+    node: Arc<Node>,
     source: Source,
     /// Orders the arrivals of reads and the calls to the source.
     clock: AtomicU64,
@@ -61,8 +64,9 @@ struct Answer {
 }
 
 impl Permissions {
-    pub(super) fn new(source: Source) -> Permissions {
+    pub(super) fn new(source: Source, node: Arc<Node>) -> Permissions {
         Permissions {
+            node,
             source,
             clock: AtomicU64::new(0),
             latest: tokio::sync::Mutex::default(),
@@ -119,6 +123,16 @@ impl Permissions {
         if !self.requires_authentication().await? {
             return Ok(());
         }
+        self.ask_administration(headers).await
+    }
+
+    /// Returns whether the source is known to require no authentication, as of its last answer.
+    pub(crate) fn is_open(&self) -> bool {
+        *self.is_required.lock() == Some(false)
+    }
+
+    /// Like [`Permissions::administration`], but always asks the source.
+    pub(crate) async fn ask_administration(&self, headers: &HeaderMap) -> Result<(), tonic::Status> {
         let caller = Credentials::of(headers);
         // Only administrators may list the users.
         let call = |channel| {
@@ -240,7 +254,11 @@ impl Permissions {
         let question = TxnRequest { failure: ranges.iter().map(range).collect(), ..TxnRequest::default() };
         let call = |channel| {
             let request = caller.request(question.clone());
-            async { revision(KvClient::new(channel).txn(request).await?.into_inner().header) }
+            async {
+                let header = KvClient::new(channel).txn(request).await?.into_inner().header;
+                self.node.saw_source_term(header.unwrap_or_default().raft_term);
+                revision(header)
+            }
         };
         self.call(call).await
     }

@@ -74,7 +74,7 @@ impl Requests {
     async fn read(&self, parts: Parts, message: Bytes, read: Option<Read>, next: Next) -> Response<Body> {
         let Some(read) = read else { return next.run(Request::from_parts(parts, Body::from(message))).await };
         let request = || Request::from_parts(parts.clone(), Body::from(message.clone()));
-        let forward = || forward::call(self.follower.source(), request(), Purpose::Bulk);
+        let forward = || self.forward_read(request(), read.is_serializable, next.clone());
         if !self.follower.status().borrow().is_ready || !self.is_in_copy(&read) {
             return forward().await;
         }
@@ -83,13 +83,26 @@ impl Requests {
             Ok(false) => return forward().await,
             Ok(true) => {}
         }
-        let response = next.run(request()).await;
+        let response = next.clone().run(request()).await;
         // The source may have history that was compacted here.
         let refusal = Status::from_header_map(response.headers());
         if refusal.is_some_and(|refusal| refusal.message() == EtcdError::Compacted.text()) {
             return forward().await;
         }
         response
+    }
+
+    /// Forwards a read, unless the source is outdated because of a promotion.
+    async fn forward_read(&self, request: Request<Body>, is_serializable: bool, next: Next) -> Response<Body> {
+        let node = self.follower.node();
+        // Another member may have been promoted, and acknowledged writes since.
+        if !is_serializable && let Err(error) = node.catch_up().await {
+            return Status::from(error).into_http();
+        }
+        if node.is_promoted() {
+            return self.as_promoted(request, next).await;
+        }
+        forward::call(self.follower.source(), request, Purpose::Bulk).await
     }
 
     /// Returns whether the copy has the keys and the history for a read, and one question covers its permissions.

@@ -16,6 +16,7 @@ mod launch;
 mod log;
 mod migration;
 mod patroni;
+mod promotion;
 mod session;
 mod snapshot;
 mod tls;

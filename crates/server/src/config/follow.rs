@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use stentor_node::{AutoCompaction, Quota};
+use stentor_node::AutoCompaction;
 
 use super::error::ConfigError;
 use super::values::{Values, list};
@@ -15,8 +15,9 @@ const HISTORY: Duration = Duration::from_secs(600);
 /// Number of log entries in memory after which their space is reused.
 const ENTRIES_IN_MEMORY: u64 = 100;
 
-/// Subdirectory of the data directory with the copy of the followed cluster. It is removed when a new copy is needed.
-const COPY: &str = "copy";
+/// Subdirectory of the data directory with the copy of the followed cluster. It is removed when a new copy is needed,
+/// and keeps the member's data after a promotion.
+pub(crate) const COPY: &str = "node";
 
 /// Settings of a node that follows another cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -49,9 +50,14 @@ pub(crate) fn follow(values: &Values, is_follower: bool, config: Config) -> Resu
     if source.is_empty() {
         return Err(usage("`stentor follow` needs the cluster to follow: set --source=https://HOST:2379".into()));
     }
-    if config.initial_cluster.len() > 1 || values.is_given("wal-dir") || config.force_new_cluster {
-        let flags = "--initial-cluster, --wal-dir and --force-new-cluster";
-        return Err(usage(format!("a follower is a single node with a copy of the data: remove {flags}")));
+    if values.is_given("wal-dir") || config.force_new_cluster {
+        return Err(usage("`stentor follow` doesn't support --wal-dir and --force-new-cluster: remove them".into()));
+    }
+    let is_cluster = config.initial_cluster.len() > 1;
+    if is_cluster && (values.path("data-dir").is_none() || !values.text("prefix").is_empty()) {
+        return Err(usage(
+            "a follower with several members in --initial-cluster needs --data-dir and no --prefix".into(),
+        ));
     }
     let pair = |one: &str, other: &str| match (values.path(one), values.path(other)) {
         (Some(first), Some(second)) => Ok(Some((first, second))),
@@ -69,14 +75,12 @@ pub(crate) fn follow(values: &Values, is_follower: bool, config: Config) -> Resu
         user: user.zip(values.path("source-password-file")),
         directory,
     };
-    let mut config = Config {
-        quota: Quota::Unlimited,
-        listen_peer_urls: Vec::new(),
-        initial_cluster_state: InitialClusterState::New,
-        ..config
-    };
+    let mut config = Config { initial_cluster_state: InitialClusterState::New, ..config };
+    if !is_cluster && !config.listens_for_peers {
+        config.listen_peer_urls.clear();
+    }
     if !values.is_given("auto-compaction-retention") {
-        config.auto_compaction = AutoCompaction::Periodic(HISTORY);
+        config.auto_compaction = AutoCompaction::UntilPromoted(HISTORY);
     }
     match &follow.directory {
         Some(directory) => {
@@ -120,10 +124,10 @@ mod tests {
     fn a_follower_keeps_its_copy_in_memory_or_apart_from_other_data() {
         let config = ok(&["follow", "--source=a:1"]);
         assert_eq!((config.follow.unwrap().directory, config.snapshot_count), (None, ENTRIES_IN_MEMORY));
-        assert_eq!(config.auto_compaction, AutoCompaction::Periodic(HISTORY));
+        assert_eq!(config.auto_compaction, AutoCompaction::UntilPromoted(HISTORY));
         let config = ok(&["follow", "--source=a:1", "--data-dir=/d", "--auto-compaction-retention=1h"]);
         assert_eq!(config.follow.unwrap().directory, Some("/d".into()));
-        assert_eq!((config.data_dir, config.wal_dir), ("/d/copy".into(), "/d/copy/log".into()));
+        assert_eq!((config.data_dir, config.wal_dir), ("/d/node".into(), "/d/node/log".into()));
         assert_eq!(config.auto_compaction, AutoCompaction::Periodic(Duration::from_secs(3600)));
     }
 }

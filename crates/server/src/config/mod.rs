@@ -11,7 +11,7 @@ mod corruption;
 mod error;
 mod file;
 mod flags;
-mod follow;
+pub(crate) mod follow;
 mod gates;
 mod help;
 mod log_rotation;

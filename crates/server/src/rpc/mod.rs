@@ -5,6 +5,7 @@ mod auth;
 mod caller;
 mod cluster;
 mod election;
+pub(crate) mod follow;
 mod interceptor;
 mod introspection;
 mod kv;

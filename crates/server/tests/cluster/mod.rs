@@ -17,6 +17,7 @@ mod links;
 mod locks;
 mod members;
 mod metrics;
+mod promotion;
 mod readiness;
 mod reads;
 mod stores;

@@ -29,10 +29,14 @@ const TIMES: [&str; 2] = ["--heartbeat-interval=29", "--election-timeout=271"];
 /// Maximum time for a leader to hand over, as in the server process.
 const HAND_OVER_TIME: Duration = Duration::from_millis(500);
 
+/// Function that adapts each member before it serves.
+type Prepare = Box<dyn Fn(Member, &Metrics) -> Member + Send + Sync>;
+
 /// A cluster. Its members are numbered from 1, and each one listens on the port with its number.
 pub(crate) struct Cluster {
     pub(crate) net: Net,
     flags: Vec<String>,
+    prepare: Prepare,
     disks: BTreeMap<u16, Disks>,
     stalls: BTreeMap<u16, Stall>,
     running: BTreeMap<u16, Running>,
@@ -58,9 +62,14 @@ fn url(number: u16) -> String {
 impl Cluster {
     /// Starts a new cluster with additional flags. Returns when there is a leader.
     pub(crate) async fn start(members: u16, flags: &[&str]) -> Cluster {
+        Cluster::start_as(members, flags, Box::new(|member, _| member)).await
+    }
+
+    /// Like [`Cluster::start`], with the members that `prepare` returns.
+    pub(crate) async fn start_as(members: u16, flags: &[&str], prepare: Prepare) -> Cluster {
         let flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
         let (net, disks, stalls, running) = Default::default();
-        let mut cluster = Cluster { net, flags, disks, stalls, running, received: None };
+        let mut cluster = Cluster { net, flags, prepare, disks, stalls, running, received: None };
         let all: Vec<_> = (1..=members).collect();
         for number in 1..=members {
             cluster.run(number, &all, false).await.unwrap();
@@ -122,6 +131,7 @@ impl Cluster {
             self.close_disks(number);
             return Err(error);
         }
+        let member = (self.prepare)(member, &metrics);
         let peers = Server::new(config.peer_transport(), metrics.transport.clone(), stop.clone());
         peers.serve(self.net.listen(number), member.peer_app());
         let server = Server::new(config.client_transport(), metrics.transport.clone(), member.serving());

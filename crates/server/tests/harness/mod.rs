@@ -178,7 +178,7 @@ impl Rig {
     }
 
     /// Returns a function like `pipe`, which outlives the borrow.
-    pub(crate) fn dialer(&self) -> impl Fn() -> DuplexStream + Send + Sync + 'static {
+    pub(crate) fn dialer(&self) -> impl Fn() -> DuplexStream + Send + Sync + use<> {
         let connect = self.connect.clone();
         move || dial(&connect)
     }

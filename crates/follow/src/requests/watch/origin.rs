@@ -44,12 +44,19 @@ impl Origin for SourceOrigin {
     }
 
     fn permissions_version(&self) -> u64 {
-        self.layer.permissions.version()
+        if self.layer.has_own_users() { u64::MAX } else { self.layer.permissions.version() }
     }
 
     fn check_permissions(&self, ranges: Vec<KeyRange>) -> PermissionCheck {
-        let (permissions, caller) = (self.layer.permissions.clone(), self.caller.clone());
-        Box::pin(async move { permissions.refused(&caller, &ranges).await })
+        let (layer, caller) = (self.layer.clone(), self.caller.clone());
+        Box::pin(async move {
+            tokio::select! {
+                biased;
+                // Only the source knows the caller's token.
+                () = layer.follower.node().promoted() => None,
+                refused = layer.permissions.refused(&caller, &ranges) => refused,
+            }
+        })
     }
 }
 
@@ -75,9 +82,15 @@ fn items(
     progress: Arc<Notify>,
 ) -> impl Stream<Item = FeedItem> + Send {
     stream! {
-        let compacted = follower.source_compacted();
+        let is_promoted = follower.node().is_promoted();
+        let compacted = if is_promoted { follower.floor() } else { follower.source_compacted() };
         if request.start_revision < compacted.get() {
             yield FeedItem::Compacted(compacted);
+            return;
+        }
+        if is_promoted {
+            // A new stream has no origin, and reads the compacted revision itself.
+            yield FeedItem::Lost;
             return;
         }
         follower.metrics.source_watches.inc();
@@ -142,7 +155,7 @@ fn builder(follower: &Follower, request: &WatchCreateRequest) -> WatchBuilder {
 fn ended(error: &Error) -> FeedItem {
     match error.compact_revision() {
         Some(compacted) => FeedItem::Compacted(compacted),
-        None if error.kind() == ErrorKind::HistoryReset => FeedItem::Lost,
+        None if matches!(error.kind(), ErrorKind::HistoryReset | ErrorKind::Closed) => FeedItem::Lost,
         None => FeedItem::Failed(format!("stentor: the followed cluster refuses this watch to the follower: {error}")),
     }
 }

@@ -54,6 +54,10 @@ impl WatchRequests {
                 }
                 // Boxed, because an idle call should need little memory.
                 Box::pin(self.prepare(&message)).await;
+                if self.layer.has_own_users() {
+                    // The stream began before a promotion. The client resumes it with a new token.
+                    return Some(Err(axum::Error::new(tonic::Status::from(EtcdError::LeaderChanged))));
+                }
                 return Some(Ok(message));
             }
             match self.body.frame().await? {
@@ -86,6 +90,9 @@ impl WatchRequests {
 async fn refusal(layer: &Requests, caller: &Credentials, range: &KeyRange) -> Option<EtcdError> {
     let ranges = [range.to_wire()];
     loop {
+        if layer.follower.node().is_promoted() {
+            return None;
+        }
         let version = layer.permissions.version();
         match layer.permissions.permit(caller, &ranges).await {
             // The stream may have checked its watchers for this change already, without the new one.

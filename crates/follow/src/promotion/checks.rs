@@ -1,0 +1,88 @@
+//! Checks before a promotion. They change nothing, and clients continue meanwhile.
+
+use std::time::Duration;
+
+use stentor_client::KeyRange;
+use stentor_client::raw::{self, Client};
+use stentor_proto::Revision;
+use stentor_proto::etcdserverpb::{RangeRequest, ResponseHeader};
+use stentor_proto::followpb::status_response::State;
+use tokio::time::timeout;
+
+use super::error::PromoteError;
+use super::{blocking, fence};
+use crate::follower::Follower;
+use crate::pair::to_wire;
+
+/// Maximum time for the copy to reach a revision of the source.
+const CATCH_UP_TIME: Duration = Duration::from_secs(3);
+
+/// Checks that the local store could accept writes.
+pub(super) fn local(follower: &Follower) -> Result<(), PromoteError> {
+    let view = follower.node().view();
+    let (used, quota) = (view.used_bytes(), follower.node().quota_bytes());
+    if !follower.source().prefix().is_empty() {
+        Err(PromoteError::Prefix)
+    } else if view.compacted().is_none() {
+        Err(PromoteError::Behind)
+    } else if view.all_alarms().next().is_some() {
+        Err(PromoteError::OwnAlarm)
+    } else if quota > 0 && used >= quota {
+        Err(PromoteError::Quota { used, quota })
+    } else {
+        Ok(())
+    }
+}
+
+/// Checks that the source can be fenced. Returns warnings for the operator.
+pub(super) async fn source(follower: &Follower, source: &Client) -> Result<Vec<String>, PromoteError> {
+    match source.follow().status().await {
+        Ok(status) if status.state() != State::Promoted => return Err(PromoteError::SourceFollows),
+        // etcd doesn't know the method, and other members of Stentor refuse it.
+        Ok(_) | Err(raw::Error::Server { .. }) => {}
+        Err(error) => return Err(error.into()),
+    }
+    fence::check(source, None).await?;
+    let theirs = source.cluster().member_list(false).await?.members.iter().filter(|member| !member.is_learner).count();
+    let ours = follower.node().view().members().voters().count();
+    let warning =
+        (ours < theirs).then(|| format!("the source has {theirs} voting members, but this cluster has {ours}"));
+    Ok(Vec::from_iter(warning))
+}
+
+/// Waits until the copy has everything that the source has now. Returns the header of the source's answer.
+pub(super) async fn catch_up(follower: &Follower, source: &Client) -> Result<ResponseHeader, PromoteError> {
+    let copied = follower.revision();
+    let request = RangeRequest { key: follower.source().first_key(), count_only: true, ..RangeRequest::default() };
+    let header = source.kv().range(request).await?.header.unwrap_or_default();
+    let newest = Revision::new(header.revision).unwrap_or_default();
+    if header.cluster_id != follower.node().identity().cluster_id || newest < copied {
+        return Err(PromoteError::Differs("its history".to_owned()));
+    }
+    timeout(CATCH_UP_TIME, follower.reached(newest)).await.map_err(|_| PromoteError::Behind)?;
+    Ok(header)
+}
+
+/// Compares all keys, values, revisions and leases with the source, at the newest revision of the copy.
+pub(super) async fn compare(follower: &Follower) -> Result<(), PromoteError> {
+    let view = follower.node().view();
+    let mut pages = follower.source().client().list(KeyRange::all()).at(view.revision()).pages();
+    let mut keys = 0;
+    while let Some(page) = pages.next().await {
+        let (view, pairs): (_, Vec<_>) = (view.clone(), page?.into_iter().map(|pair| to_wire(&pair)).collect());
+        keys += pairs.len() as u64;
+        let compared = blocking(move || {
+            for theirs in pairs {
+                if view.pair_at(&theirs.key, view.revision())?.as_ref() != Some(&theirs) {
+                    return Err(PromoteError::Differs(format!("the key {}", theirs.key.escape_ascii())));
+                }
+            }
+            Ok(())
+        });
+        compared.await?;
+    }
+    if keys != view.keys() {
+        return Err(PromoteError::Differs(format!("the number of keys ({} instead of {keys})", view.keys())));
+    }
+    Ok(())
+}

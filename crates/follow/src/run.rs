@@ -1,0 +1,119 @@
+//! Background work of a member that follows: the leader copies, and every member measures its lag.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use stentor_node::ProposeError;
+use stentor_proto::EtcdError;
+use stentor_proto::storagepb::promotion_record::Phase;
+use stentor_proto::storagepb::promotion_step::Step;
+use tokio::time::{sleep, timeout};
+use tracing::{info, warn};
+
+use crate::copy::{self, FollowError};
+use crate::follower::Follower;
+
+/// Time between two measurements, and before a retry.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// Lag from which a warning is logged.
+const WARNING_LAG: Duration = Duration::from_secs(5);
+
+/// Time after a promotion in which calls and watchers that use the source can finish.
+const CLOSE_DELAY: Duration = Duration::from_secs(60);
+
+/// Follows the source until that fails. Never returns after a promotion.
+pub(crate) async fn run(follower: &Follower) -> FollowError {
+    let node = follower.node();
+    let mut cause = None;
+    let last = tokio::select! {
+        biased;
+        state = node.wait_for_promotion(|state| matches!(state.phase(), Phase::Promoted | Phase::Outdated)) => state,
+        error = copy_as_leader(follower, &mut cause) => return error,
+        never = poll_source(follower) => match never {},
+        never = report_lag(follower) => match never {},
+    };
+    if last.phase() == Phase::Outdated {
+        return cause.unwrap_or(FollowError::Outdated);
+    }
+    info!(revision = last.revision, "promoted: no longer following another cluster");
+    follower.set_ready();
+    follower.set_connected(false);
+    follower.metrics.set_lag(Default::default());
+    sleep(CLOSE_DELAY).await;
+    // This fails only for clients that have leases.
+    let _ = follower.source().client().close().await;
+    std::future::pending().await
+}
+
+/// Copies changes whenever this member is the leader. If a new copy is needed, stores the reason in `cause` and
+/// proposes to discard the old one, which the log refuses after a promotion. Returns other errors.
+async fn copy_as_leader(follower: &Follower, cause: &mut Option<FollowError>) -> FollowError {
+    let node = follower.node();
+    loop {
+        node.leader_term_changed(None).await;
+        let Some(term) = node.leader_term() else { continue };
+        let copying = async {
+            // The store must first contain everything that earlier leaders have copied.
+            match node.caught_up().await {
+                Ok(()) => copy::run(follower).await,
+                Err(halt) => halt.into(),
+            }
+        };
+        let error = tokio::select! {
+            biased;
+            () = node.leader_term_changed(Some(term)) => continue,
+            error = copying => error,
+        };
+        if !error.needs_new_copy() {
+            return error;
+        }
+        follower.set_connected(false);
+        *cause = Some(error);
+        match node.advance_promotion(Step::Discard(true)).await {
+            Err(ProposeError::Halted(halt)) if !halt.is_transient() => return halt.into(),
+            Err(error @ ProposeError::Etcd(EtcdError::Stopped)) => return FollowError::Refused(error),
+            _ => sleep(INTERVAL).await,
+        }
+    }
+}
+
+/// Asks the source for its revision, since a watch that is behind doesn't show how far. This also determines the state
+/// of the members that don't copy.
+async fn poll_source(follower: &Follower) -> Infallible {
+    let node = follower.node();
+    let mut needed = None;
+    loop {
+        sleep(INTERVAL).await;
+        let newest = timeout(WARNING_LAG, follower.source().newest()).await.ok().and_then(Result::ok);
+        let newest = newest.filter(|newest| newest.cluster_id() == node.identity().cluster_id);
+        if let Some(newest) = &newest {
+            follower.saw(newest.revision());
+            needed.get_or_insert(newest.revision());
+        }
+        if node.leader_term().is_none() {
+            follower.set_connected(newest.is_some() && node.leader().is_some());
+            if node.view().compacted().is_some() && needed.is_some_and(|needed| follower.revision() >= needed) {
+                follower.set_ready();
+            }
+        }
+    }
+}
+
+/// Updates the metrics of the lag, and logs when the copy falls behind and when it has caught up.
+async fn report_lag(follower: &Follower) -> Infallible {
+    let mut is_behind = false;
+    loop {
+        sleep(INTERVAL).await;
+        let (lag, status) = (follower.lag(), *follower.status().borrow());
+        follower.metrics.set_lag(lag);
+        let (lag_revisions, lag_ms) = (lag.revisions, lag.time.as_millis() as u64);
+        if !is_behind && status.is_ready && lag.time >= WARNING_LAG {
+            warn!(lag_revisions, lag_ms, connected = status.is_connected, "falling behind the followed cluster");
+            is_behind = true;
+        } else if is_behind && lag.time < INTERVAL {
+            info!(lag_revisions, lag_ms, "caught up with the followed cluster");
+            is_behind = false;
+        }
+    }
+}

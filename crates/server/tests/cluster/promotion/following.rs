@@ -1,0 +1,90 @@
+//! A cluster that follows: leader changes, and the status of its members.
+
+use std::time::Duration;
+
+use stentor_proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest};
+use stentor_proto::followpb::status_response::State;
+use tokio::time::sleep;
+
+use super::{FLAGS, Options, PROMOTE, Standby};
+use crate::harness::{Rig, until};
+use crate::watch::client::{Watching, everything, from};
+
+#[tokio::test(start_paused = true)]
+async fn each_new_leader_continues_the_copy() {
+    let source = Rig::start(&FLAGS).await;
+    let mut standby = Standby::start(&source, 3, Options::default()).await;
+    for round in 0..4 {
+        let leader = standby.cluster.until_led(&[1, 2, 3]).await;
+        source.put("before", format!("{round}")).await;
+        standby.cluster.kill(leader).await;
+        source.put("between", format!("{round}")).await;
+        standby.cluster.put(leader % 3 + 1, "after", "").await.unwrap();
+        standby.cluster.again(leader).await;
+    }
+    for member in 1..=3 {
+        let mut watching = Watching::open(standby.cluster.channel(member)).await;
+        let id = watching.watch(from(2, everything())).await;
+        watching.until_revision(id, 13).await;
+        assert_eq!(watching.revisions(id), Vec::from_iter(2..=13));
+    }
+    standby.promote(1, PROMOTE).await.unwrap();
+    // Membership changes need members that have been connected for some time.
+    sleep(Duration::from_secs(6)).await;
+    let added = standby.cluster.grow(false).await.unwrap();
+    standby.until_state(added, State::Promoted).await;
+    assert_eq!(standby.cluster.put(added, "own", "").await.unwrap(), 14);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_leader_completes_the_first_copy() {
+    let source = Rig::start(&FLAGS).await;
+    for n in 0..12 {
+        source.put(&format!("/{n}"), vec![n; 400 << 10]).await;
+    }
+    source.kv().compact(CompactionRequest { revision: source.revision(), physical: false }).await.unwrap();
+    let mut standby = Standby::launch(&source, 3, Options::default()).await;
+    let leader = standby.cluster.until_led(&[1, 2, 3]).await;
+    let others = [leader % 3 + 1, (leader + 1) % 3 + 1];
+    others.iter().for_each(|other| standby.cluster.net.set_pace(*other, 50 << 20));
+    // The pace applies to new connections.
+    standby.cluster.net.set_reachable(leader, &others, false);
+    sleep(super::LATENCY).await;
+    standby.cluster.net.set_reachable(leader, &others, true);
+    until(|| standby.cluster.member(leader).node.view().keys() > 0).await;
+    assert!(standby.cluster.member(leader).node.view().keys() < 9);
+    standby.cluster.kill(leader).await;
+    source.kv().delete_range(DeleteRangeRequest { key: "/0".into(), ..Default::default() }).await.unwrap();
+    source.put("/1", "changed").await;
+    standby.until_state(others[0], State::Following).await;
+    // This compares all pairs.
+    assert_eq!(standby.promote(others[0], PROMOTE).await.unwrap().keys, 11);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_status_shows_the_lag_and_the_watchers_of_each_member() {
+    let source = Rig::start(&FLAGS).await;
+    let standby = Standby::start(&source, 3, Options::default()).await;
+    let member = standby.cluster.until_led(&[1, 2, 3]).await % 3 + 1;
+    let mut watching = Watching::open(standby.cluster.channel(member)).await;
+    for _ in 0..5 {
+        watching.watch(everything()).await;
+    }
+    source.put("k", vec![0; 10_000]).await;
+    watching.events(5).await;
+    let status = standby.status(member).await;
+    assert_eq!((status.watchers, status.source_revision, status.lag_revisions, status.lag_ms), (5, 2, 0, 0));
+    assert_eq!((status.copied_bytes / 1000, status.sent_bytes / 1000), (10, 50));
+
+    let others = [member % 3 + 1, (member + 1) % 3 + 1];
+    standby.cluster.net.set_reachable(member, &others, false);
+    source.put("k", "1").await;
+    source.put("k", "2").await;
+    sleep(Duration::from_secs(10)).await;
+    let status = standby.status(member).await;
+    assert_eq!((status.state(), status.lag_revisions), (State::Disconnected, 2));
+    assert!((8_900..=10_000).contains(&status.lag_ms), "{status:?}");
+    assert_eq!(standby.cluster.metric(member, "stentor_follow_lag_revisions"), Some(2.0));
+    standby.cluster.net.set_reachable(member, &others, true);
+    standby.cluster.until_metric(member, "stentor_follow_lag_seconds", |lag| lag == Some(0.0)).await;
+}

@@ -1,0 +1,164 @@
+//! Clusters that follow another one, and their promotion.
+
+mod clients;
+mod failures;
+mod following;
+mod refusals;
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use stentor_client::{Client, ClientBuilder};
+use stentor_follow::requests::Requests;
+use stentor_follow::{Follower, Promoter, PromotionSettings, Source};
+use stentor_proto::followpb::follow_client::FollowClient;
+use stentor_proto::followpb::status_response::State;
+use stentor_proto::followpb::{PromoteRequest, PromoteResponse, StatusRequest, StatusResponse};
+use stentor_proto::storagepb::promotion_record::Phase;
+use stentor_server::member::Member;
+use stentor_server::metrics::Metrics;
+use tempfile::TempDir;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, duplex, split};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+use tonic::Status;
+
+use super::Cluster;
+use crate::auth::Token;
+use crate::harness::{PATIENCE, Rig};
+
+const FLAGS: [&str; 2] = ["--stentor-cluster-id=0xc1", "--bcrypt-cost=4"];
+
+/// Simulated delay between a follower and its source, which lets tests act between the steps of a promotion.
+const LATENCY: Duration = Duration::from_millis(2);
+
+const PROMOTE: PromoteRequest = PromoteRequest { dry_run: false, force: false, lease_ttl_seconds: 30 };
+const FORCE: PromoteRequest = PromoteRequest { force: true, ..PROMOTE };
+
+#[derive(Clone, Copy, Default)]
+struct Options {
+    user: Option<&'static str>,
+    prefix: &'static str,
+    is_in_memory: bool,
+}
+
+/// A cluster that follows a source.
+struct Standby {
+    cluster: Cluster,
+    is_linked: watch::Sender<bool>,
+    directory: TempDir,
+}
+
+impl Standby {
+    /// Starts a cluster, and waits until all members have caught up.
+    async fn start(source: &Rig, members: u16, options: Options) -> Standby {
+        let standby = Standby::launch(source, members, options).await;
+        for number in 1..=members {
+            standby.until_state(number, State::Following).await;
+        }
+        standby
+    }
+
+    async fn launch(source: &Rig, members: u16, options: Options) -> Standby {
+        let (is_linked, directory) = (watch::Sender::new(true), tempfile::tempdir().unwrap());
+        let client = client(source, is_linked.subscribe(), options.user);
+        let path = (!options.is_in_memory).then(|| directory.path().to_owned());
+        let follow = move |member: Member, metrics: &Metrics| {
+            let source = Source::new(client("source:1").build().unwrap()).with_prefix(options.prefix);
+            let requests = Requests::new(Follower::new(member.node.clone(), source, metrics.follow.clone()));
+            tokio::spawn(member.serving().run_until_cancelled_owned(requests.follower().clone().run()));
+            let settings = PromotionSettings { directory: path.clone(), client: Box::new(client.clone()) };
+            member.with_requests(&requests).with_promoter(Promoter::start(requests, settings))
+        };
+        Standby { cluster: Cluster::start_as(members, &FLAGS, Box::new(follow)).await, is_linked, directory }
+    }
+
+    fn promote(
+        &self,
+        number: u16,
+        request: PromoteRequest,
+    ) -> impl Future<Output = Result<PromoteResponse, Status>> + use<> {
+        self.promote_as(Token(String::new()), number, request)
+    }
+
+    fn promote_as(
+        &self,
+        token: Token,
+        number: u16,
+        request: PromoteRequest,
+    ) -> impl Future<Output = Result<PromoteResponse, Status>> + use<> {
+        let mut client = FollowClient::with_interceptor(self.cluster.channel(number), token);
+        async move { Ok(client.promote(request).await?.into_inner()) }
+    }
+
+    async fn status(&self, number: u16) -> StatusResponse {
+        FollowClient::new(self.cluster.channel(number)).status(StatusRequest {}).await.unwrap().into_inner()
+    }
+
+    async fn until_state(&self, number: u16, state: State) {
+        let polling = async {
+            while self.status(number).await.state() != state {
+                sleep(Duration::from_millis(200)).await;
+            }
+        };
+        timeout(PATIENCE, polling).await.unwrap();
+    }
+
+    async fn until_phase(&self, number: u16, phases: &[Phase]) -> Phase {
+        let reached = self.cluster.member(number).node.wait_for_promotion(|state| phases.contains(&state.phase()));
+        timeout(PATIENCE, reached).await.unwrap().phase()
+    }
+}
+
+/// Returns the settings for connections to the source, which work while `link` is true.
+fn client(
+    source: &Rig,
+    link: watch::Receiver<bool>,
+    user: Option<&'static str>,
+) -> impl Fn(&str) -> ClientBuilder + Clone + use<> {
+    let dial = Arc::new(source.dialer());
+    let connect = move |_| {
+        let connected = link.borrow().then(|| {
+            let ((near, far), mut link) = (duplex(64 << 10), link.clone());
+            let ((requests, to_client), (responses, to_server)) = (split(far), split(dial()));
+            tokio::spawn(async move {
+                tokio::select! {
+                    _ = delay(requests, to_server) => {}
+                    _ = delay(responses, to_client) => {}
+                    _ = link.wait_for(|is_linked| !is_linked) => {}
+                }
+            });
+            near
+        });
+        std::future::ready(connected.ok_or_else(|| io::Error::from(io::ErrorKind::ConnectionRefused)))
+    };
+    move |endpoint| {
+        let builder = Client::builder([endpoint]).connector(connect.clone());
+        match user {
+            Some(user) => builder.credentials(user, format!("{user}'s")),
+            None => builder,
+        }
+    }
+}
+
+async fn delay(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin) -> io::Result<()> {
+    let mut buffer = Vec::with_capacity(64 << 10);
+    while from.read_buf(&mut buffer).await? > 0 {
+        sleep(LATENCY).await;
+        to.write_all(&buffer).await?;
+        buffer.clear();
+    }
+    Ok(())
+}
+
+fn is_fenced(source: &Rig) -> bool {
+    source.member.node.view().all_alarms().next().is_some()
+}
+
+/// Checks that a promotion was refused with a message that contains `reason`.
+#[track_caller]
+fn refused_for(result: Result<PromoteResponse, Status>, reason: &str) {
+    let status = result.unwrap_err();
+    assert!(status.message().contains(reason), "{status:?}");
+}
