@@ -4,7 +4,7 @@ use std::collections::HashSet;
 
 use bytes::Bytes;
 use prost::Message as _;
-use stentor_client::{KeyValue, Result};
+use stentor_client::KeyValue;
 use stentor_proto::etcdserverpb::RangeRequest;
 use stentor_proto::mvccpb::{self, Event, event::EventType};
 use stentor_proto::storagepb::Followed;
@@ -33,7 +33,7 @@ pub(crate) struct List {
 
 impl List {
     /// Lists the source at its newest revision, or at an older one to copy the history since then as well.
-    pub(crate) async fn read(source: &Source, with_history: bool) -> Result<List> {
+    pub(crate) async fn read(source: &Source, with_history: bool) -> stentor_client::Result<List> {
         let (client, newest) = (source.client(), source.newest().await?.revision());
         let older = Revision::new(newest.get() - OLDER_REVISIONS).unwrap_or_default().max(Revision::FIRST);
         let from = if with_history { oldest_revision(source, older).await? } else { newest };

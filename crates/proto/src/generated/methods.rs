@@ -49,6 +49,8 @@
     Method { service: "v3electionpb.Election", name: "Leader", path: "/v3electionpb.Election/Leader", client_streams: false, server_streams: false },
     Method { service: "v3electionpb.Election", name: "Observe", path: "/v3electionpb.Election/Observe", client_streams: false, server_streams: true },
     Method { service: "v3electionpb.Election", name: "Resign", path: "/v3electionpb.Election/Resign", client_streams: false, server_streams: false },
+    Method { service: "stentor.follow.v1.Follow", name: "Status", path: "/stentor.follow.v1.Follow/Status", client_streams: false, server_streams: false },
+    Method { service: "stentor.follow.v1.Follow", name: "Promote", path: "/stentor.follow.v1.Follow/Promote", client_streams: false, server_streams: false },
     Method { service: "stentor.introspection.v1.Introspection", name: "Watchers", path: "/stentor.introspection.v1.Introspection/Watchers", client_streams: false, server_streams: false },
     Method { service: "stentor.peer.v1.Peer", name: "Messages", path: "/stentor.peer.v1.Peer/Messages", client_streams: true, server_streams: true },
     Method { service: "stentor.peer.v1.Peer", name: "Snapshot", path: "/stentor.peer.v1.Peer/Snapshot", client_streams: true, server_streams: false },
