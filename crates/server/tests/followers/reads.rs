@@ -84,7 +84,7 @@ async fn history_that_was_compacted_in_the_copy_is_read_at_the_source() {
 async fn a_compaction_at_the_source_applies_to_the_copy() {
     let pair = Pair::start().await;
     for n in 0..20 {
-        pair.source.put("a", &n.to_string()).await;
+        pair.source.put("a", n.to_string()).await;
     }
     pair.caught_up().await;
     pair.source.kv().compact(CompactionRequest { revision: 13, physical: false }).await.unwrap();
