@@ -7,7 +7,7 @@ use stentor_node::ProposeError;
 use stentor_proto::EtcdError;
 use stentor_proto::storagepb::promotion_record::Phase;
 use stentor_proto::storagepb::promotion_step::Step;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
 use crate::copy::{self, FollowError};
@@ -18,6 +18,9 @@ const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Lag from which a warning is logged.
 const WARNING_LAG: Duration = Duration::from_secs(5);
+
+/// Time after the first failed call to the source at which the leader lets another member copy.
+const HAND_OVER_DELAY: Duration = Duration::from_secs(10);
 
 /// Time after a promotion in which calls and watchers that use the source can finish.
 const CLOSE_DELAY: Duration = Duration::from_secs(60);
@@ -82,7 +85,7 @@ async fn copy_as_leader(follower: &Follower, cause: &mut Option<FollowError>) ->
 /// of the members that don't copy.
 async fn poll_source(follower: &Follower) -> Infallible {
     let node = follower.node();
-    let mut needed = None;
+    let (mut needed, mut failing_since) = (None, None);
     loop {
         sleep(INTERVAL).await;
         let newest = timeout(WARNING_LAG, follower.source().newest()).await.ok().and_then(Result::ok);
@@ -91,7 +94,13 @@ async fn poll_source(follower: &Follower) -> Infallible {
             follower.saw(newest.revision());
             needed.get_or_insert(newest.revision());
         }
-        if node.leader_term().is_none() {
+        let is_leader = node.leader_term().is_some();
+        failing_since = (is_leader && newest.is_none()).then(|| failing_since.unwrap_or_else(Instant::now));
+        if failing_since.take_if(|since| since.elapsed() >= HAND_OVER_DELAY).is_some() {
+            // Another member may be able to reach the source.
+            node.hand_over_leadership(INTERVAL).await;
+        }
+        if !is_leader {
             follower.set_connected(newest.is_some() && node.leader().is_some());
             if node.view().compacted().is_some() && needed.is_some_and(|needed| follower.revision() >= needed) {
                 follower.set_ready();

@@ -147,7 +147,6 @@ async fn users_keep_their_passwords_and_permissions() {
 
     // Clients resume such streams, and log in again after such errors.
     assert_eq!(watching.next().await.unwrap_err().code(), Code::Unavailable);
-    anonymous.create(key("a"));
     assert_eq!(anonymous.next().await.unwrap_err().code(), Code::Unavailable);
     refused(KvClient::with_interceptor(channel(), alice).range(get("a")).await, EtcdError::InvalidAuthToken);
     let mut kv = KvClient::with_interceptor(channel(), log_in(channel(), "alice").await);

@@ -46,11 +46,12 @@ async fn a_new_leader_completes_the_first_copy() {
     let mut standby = Standby::launch(&source, 3, Options::default()).await;
     let leader = standby.cluster.until_led(&[1, 2, 3]).await;
     let others = [leader % 3 + 1, (leader + 1) % 3 + 1];
-    others.iter().for_each(|other| standby.cluster.net.set_pace(*other, 50 << 20));
+    others.iter().for_each(|other| standby.cluster.net.set_pace(*other, 20 << 20));
     // The pace applies to new connections.
     standby.cluster.net.set_reachable(leader, &others, false);
     sleep(super::LATENCY).await;
     standby.cluster.net.set_reachable(leader, &others, true);
+    standby.is_linked.send_replace(true);
     until(|| standby.cluster.member(leader).node.view().keys() > 0).await;
     assert!(standby.cluster.member(leader).node.view().keys() < 9);
     standby.cluster.kill(leader).await;
@@ -87,4 +88,16 @@ async fn the_status_shows_the_lag_and_the_watchers_of_each_member() {
     assert_eq!(standby.cluster.metric(member, "stentor_follow_lag_revisions"), Some(2.0));
     standby.cluster.net.set_reachable(member, &others, true);
     standby.cluster.until_metric(member, "stentor_follow_lag_seconds", |lag| lag == Some(0.0)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_without_the_source_lets_another_member_try() {
+    let source = Rig::start(&FLAGS).await;
+    let standby = Standby::start(&source, 3, Options::default()).await;
+    let leader = standby.cluster.until_led(&[1, 2, 3]).await;
+    standby.is_linked.send_replace(false);
+    until(|| standby.cluster.member(leader).node.leader_term().is_none()).await;
+    standby.is_linked.send_replace(true);
+    standby.until_state(leader, State::Following).await;
+    assert_eq!(standby.cluster.put(leader, "k", "v").await.unwrap(), 2);
 }

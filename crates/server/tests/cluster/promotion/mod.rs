@@ -54,14 +54,16 @@ impl Standby {
     /// Starts a cluster, and waits until all members have caught up.
     async fn start(source: &Rig, members: u16, options: Options) -> Standby {
         let standby = Standby::launch(source, members, options).await;
+        standby.is_linked.send_replace(true);
         for number in 1..=members {
             standby.until_state(number, State::Following).await;
         }
         standby
     }
 
+    /// Starts a cluster that can't reach the source yet.
     async fn launch(source: &Rig, members: u16, options: Options) -> Standby {
-        let (is_linked, directory) = (watch::Sender::new(true), tempfile::tempdir().unwrap());
+        let (is_linked, directory) = (watch::Sender::new(false), tempfile::tempdir().unwrap());
         let client = client(source, is_linked.subscribe(), options.user);
         let path = (!options.is_in_memory).then(|| directory.path().to_owned());
         let follow = move |member: Member, metrics: &Metrics| {
