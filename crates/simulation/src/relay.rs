@@ -135,7 +135,8 @@ impl State {
             FollowError::Replaced(_) | FollowError::Restored(_) if self.reached.restores > 0 => {
                 self.reached.relay_copies_replaced += 1
             }
-            FollowError::Incomplete => {}
+            // The relay was killed while it created or gave up a copy.
+            FollowError::Incomplete | FollowError::Outdated => {}
             error => return Err(format!("m{number} gives up its copy at revision {revision}: {error}").into()),
         }
         let host = self.hosts.get_mut(number).ok_or("no such host")?;
