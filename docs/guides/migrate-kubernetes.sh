@@ -77,6 +77,9 @@ start_api_server 11031 $etcd
 old_api_pid=$!
 start_watch "$("${curl[@]}" "$api/$objects" | jq -r .metadata.resourceVersion)"
 old_watch_pid=$!
+# Kubernetes stores objects of the kind Event with a lease.
+"${curl[@]}" "$api/api/v1/namespaces/default/events" -H 'Content-Type: application/json' -o /dev/null \
+    -d '{"metadata":{"name":"leased"},"involvedObject":{"namespace":"default"}}'
 touch seconds
 write &
 writer_pid=$!
@@ -121,5 +124,5 @@ jq -r ".object | $identity" events | diff expected -
 # The API server may have answered from its cache.
 stentorctl --endpoints $stentor get --prefix /registry/configmaps/default/ -w json |
     jq '.kvs[].mod_revision' | sort -n | diff <(cut -d ' ' -f 1 expected) -
-"${curl[@]}" "$api/readyz" >/dev/null
+"${curl[@]}" "$api/api/v1/namespaces/default/events/leased" "$api/readyz" >/dev/null
 echo "All $total objects were created without a failed request, watched once and in order, and are stored in Stentor"

@@ -98,7 +98,7 @@ async fn poll_source(follower: &Follower) -> Infallible {
         failing_since = (is_leader && newest.is_none()).then(|| failing_since.unwrap_or_else(Instant::now));
         if failing_since.take_if(|since| since.elapsed() >= HAND_OVER_DELAY).is_some() {
             // Another member may be able to reach the source.
-            node.hand_over_leadership(INTERVAL).await;
+            node.transfer_leadership(INTERVAL).await;
         }
         if !is_leader {
             follower.set_connected(newest.is_some() && node.leader().is_some());

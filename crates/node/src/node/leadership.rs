@@ -239,7 +239,7 @@ impl Node {
     }
 
     /// Transfers leadership to another member if this one is the leader.
-    pub(crate) async fn transfer_leadership(&self, within: Duration) {
+    pub async fn transfer_leadership(&self, within: Duration) {
         if !self.is_leader() || self.reachable_voters().1 == 1 {
             return;
         }

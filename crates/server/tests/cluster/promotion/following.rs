@@ -44,22 +44,23 @@ async fn a_new_leader_completes_the_first_copy() {
     }
     source.kv().compact(CompactionRequest { revision: source.revision(), physical: false }).await.unwrap();
     let mut standby = Standby::launch(&source, 3, Options::default()).await;
-    let leader = standby.cluster.until_led(&[1, 2, 3]).await;
-    let others = [leader % 3 + 1, (leader + 1) % 3 + 1];
-    others.iter().for_each(|other| standby.cluster.net.set_pace(*other, 20 << 20));
-    // The pace applies to new connections.
-    standby.cluster.net.set_reachable(leader, &others, false);
-    sleep(super::LATENCY).await;
-    standby.cluster.net.set_reachable(leader, &others, true);
+    for member in 1..=3 {
+        standby.cluster.net.set_pace(member, 20 << 20);
+        // The pace applies to new connections.
+        standby.cluster.net.set_reachable(member, &[1, 2, 3], false);
+        standby.cluster.net.set_reachable(member, &[1, 2, 3], true);
+    }
     standby.is_linked.send_replace(true);
-    until(|| standby.cluster.member(leader).node.view().keys() > 0).await;
-    assert!(standby.cluster.member(leader).node.view().keys() < 9);
+    let copied = || (1..=3).map(|member| standby.cluster.member(member).node.view().keys()).max().unwrap();
+    until(|| copied() > 0).await;
+    let leader = standby.cluster.until_led(&[1, 2, 3]).await;
+    assert_eq!(copied(), 3);
     standby.cluster.kill(leader).await;
     source.kv().delete_range(DeleteRangeRequest { key: "/0".into(), ..Default::default() }).await.unwrap();
     source.put("/1", "changed").await;
-    standby.until_state(others[0], State::Following).await;
+    standby.until_state(leader % 3 + 1, State::Following).await;
     // This compares all pairs.
-    assert_eq!(standby.promote(others[0], PROMOTE).await.unwrap().keys, 11);
+    assert_eq!(standby.promote(leader % 3 + 1, PROMOTE).await.unwrap().keys, 11);
 }
 
 #[tokio::test(start_paused = true)]
