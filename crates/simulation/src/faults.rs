@@ -67,8 +67,8 @@ pub(crate) struct Faults {
 }
 
 impl Faults {
-    pub(crate) fn new(mut random: Random, clients: usize, members: usize) -> Faults {
-        let interval_factor = random.between(1, 4);
+    pub(crate) fn new(mut random: Random, clients: usize, members: usize, max_interval_factor: u64) -> Faults {
+        let interval_factor = random.between(1, max_interval_factor);
         let next_at = Duration::from_secs(2) + random.millis(0, 4_000);
         Faults { random, next_at, open: Vec::new(), clients, members, interval_factor }
     }
@@ -307,11 +307,11 @@ pub(crate) fn start(sim: &mut Sim<'_>, member: usize) {
 }
 
 /// Builds the simulated network.
-pub(crate) fn network(seed: u64) -> Sim<'static> {
+pub(crate) fn network(seed: u64, tick: Duration) -> Sim<'static> {
     turmoil::Builder::new()
         .rng_seed(seed)
         .simulation_duration(Duration::from_secs(3_600))
-        .tick_duration(Duration::from_millis(5))
+        .tick_duration(tick)
         .min_message_latency(Duration::from_millis(1))
         .max_message_latency(LATENCY)
         .repair_rate(0.5)

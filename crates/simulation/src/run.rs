@@ -15,17 +15,42 @@ use crate::restore::{Restore, Saved};
 use crate::world::{Role, Settings, World};
 use crate::{member, operator, relay, watcher};
 
-const CLIENTS: usize = 3;
 const WATCHES: usize = 3;
 
-/// Faults start before this time.
-const FAULT_PERIOD: Duration = Duration::from_secs(30);
+/// Parameters that determine the cost of a run.
+#[derive(Clone, Copy)]
+struct Scale {
+    clients: usize,
+    /// Number of reading and writing programs per client.
+    programs: usize,
+    /// Simulated time of a step.
+    tick: Duration,
+    /// Faults start before this time.
+    fault_period: Duration,
+    /// Highest factor for the time between faults.
+    max_interval_factor: u64,
+    /// Writes continue this long after the last fault.
+    writes_after_faults: Duration,
+}
 
-/// Runs with relays are shorter, since they have more hosts.
-const RELAY_FAULT_PERIOD: Duration = Duration::from_secs(20);
+const CLUSTER: Scale = Scale {
+    clients: 3,
+    programs: 3,
+    tick: Duration::from_millis(5),
+    fault_period: Duration::from_secs(30),
+    max_interval_factor: 4,
+    writes_after_faults: Duration::from_secs(5),
+};
 
-/// Writes continue this long after the last fault.
-const WRITES_AFTER_FAULTS: Duration = Duration::from_secs(5);
+/// Runs with relays have more hosts, and each call passes several of them.
+const RELAYS: Scale = Scale {
+    clients: 2,
+    programs: 2,
+    tick: Duration::from_millis(20),
+    fault_period: Duration::from_secs(20),
+    max_interval_factor: 2,
+    writes_after_faults: Duration::from_secs(2),
+};
 
 /// Pause before a restore, in which all requests are answered or time out.
 const DRAIN_TIME: Duration = Duration::from_secs(12);
@@ -61,8 +86,7 @@ struct Run {
     hosts: usize,
     /// Number of hosts that can run members. Relays come after them.
     member_hosts: usize,
-    /// Faults start before this time.
-    fault_period: Duration,
+    scale: Scale,
     disruptions: Disruptions,
     restore: Option<Restore>,
     saved: Option<Saved>,
@@ -73,7 +97,8 @@ struct Run {
 impl Run {
     fn new(seed: u64, with_relays: bool) -> Run {
         let mut random = Random::new(seed);
-        let mut sim = network(random.next());
+        let scale = if with_relays { RELAYS } else { CLUSTER };
+        let mut sim = network(random.next(), scale.tick);
         let restore = match random.below(16) {
             0 => Some(Restore::Elsewhere),
             1 => Some(Restore::SameCluster),
@@ -104,22 +129,24 @@ impl Run {
             let lives = std::cell::RefCell::new(random.fork());
             sim.host(member::name(number), move || member::run(world.clone(), number, lives.borrow_mut().fork()));
         }
-        for number in 0..CLIENTS {
+        for number in 0..scale.clients {
             let watched = match number {
                 _ if !with_relays => 0..hosts,
                 0 => members..hosts,
                 _ => members + relay::PER_LEVEL..hosts,
             };
-            sim.client(client_name(number), watcher::run(world.clone(), number, WATCHES, watched, random.fork()));
+            sim.client(
+                client_name(number),
+                watcher::run(world.clone(), number, scale.programs, WATCHES, watched, random.fork()),
+            );
         }
         if !with_relays {
             sim.client(operator::NAME, operator::run(world.clone(), hosts, changes_members, random.fork()));
         }
         world.lock().trace_event(Duration::ZERO, format_args!("{members} members on {hosts} hosts, {restore:?}"));
-        let faults = Faults::new(random.fork(), CLIENTS, hosts);
+        let faults = Faults::new(random.fork(), scale.clients, hosts, scale.max_interval_factor);
         let disruptions = Disruptions::default();
-        let (member_hosts, fault_period) =
-            if with_relays { (members, RELAY_FAULT_PERIOD) } else { (hosts, FAULT_PERIOD) };
+        let member_hosts = if with_relays { members } else { hosts };
         Run {
             sim,
             world,
@@ -127,7 +154,7 @@ impl Run {
             random,
             hosts,
             member_hosts,
-            fault_period,
+            scale,
             disruptions,
             restore,
             saved: None,
@@ -140,15 +167,16 @@ impl Run {
     /// # Errors
     /// A host failed, or a final condition is violated.
     fn go(&mut self) -> Result<(), String> {
-        let save_at = self.random.millis(3_000, self.fault_period.as_millis() as u64);
-        while self.sim.elapsed() < self.fault_period {
+        let save_at = self.random.millis(3_000, self.scale.fault_period.as_millis() as u64);
+        while self.sim.elapsed() < self.scale.fault_period {
             self.faults.step(&mut self.sim, &self.world, &mut self.disruptions);
             self.step()?;
             self.save(save_at)?;
         }
         self.faults.end_all(&mut self.sim, &self.world, &mut self.disruptions);
         self.world.lock().quiet = self.restore.is_some();
-        let writes_end = self.sim.elapsed() + if self.restore.is_some() { DRAIN_TIME } else { WRITES_AFTER_FAULTS };
+        let writes_end =
+            self.sim.elapsed() + if self.restore.is_some() { DRAIN_TIME } else { self.scale.writes_after_faults };
         while self.sim.elapsed() < writes_end {
             self.step()?;
             self.save(save_at)?;

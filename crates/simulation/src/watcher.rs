@@ -1,5 +1,6 @@
 //! Programs that watch keys, and record what they receive.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use stentor_checks::log::Pair;
@@ -195,16 +196,14 @@ impl Record {
     }
 }
 
-/// Number of reading and writing programs per client.
-const PROGRAMS: usize = 3;
-
 /// Runs a client with several watches, each replaced when it ends, and programs that write. The watches use
 /// the hosts in `watched`.
 pub(crate) async fn run(
     world: World,
     number: usize,
+    programs: usize,
     slots: usize,
-    watched: std::ops::Range<usize>,
+    watched: Range<usize>,
     mut random: Random,
 ) -> turmoil::Result {
     let members = world.lock().hosts.len();
@@ -217,7 +216,7 @@ pub(crate) async fn run(
         tokio::spawn(follow(world.clone(), client.clone(), number, slot, random.fork()));
     }
     let calls = Calls::new(members)?;
-    for program in 0..PROGRAMS {
+    for program in 0..programs {
         let (name, workload) = (format!("c{number}.p{program}"), Workload::new(random.fork()));
         tokio::spawn(programs::run(world.clone(), name, calls.clone(), workload, random.fork()));
     }
