@@ -61,6 +61,7 @@ impl List {
         let (key, range_end) = KeyRange::all().to_wire();
         let copied = view.range(&RangeRequest { key, range_end, keys_only: true, ..RangeRequest::default() })?;
         self.deleted = copied.kvs.into_iter().map(|pair| pair.key).filter(|key| !listed.contains(key)).collect();
+        self.pairs.retain(|pair| pair.mod_revision() > view.revision());
         Ok(true)
     }
 

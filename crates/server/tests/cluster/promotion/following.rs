@@ -1,12 +1,15 @@
 //! A cluster that follows: leader changes, and the status of its members.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use stentor_mvcc::{Commit, Observer};
 use stentor_proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest};
 use stentor_proto::followpb::status_response::State;
 use tokio::time::sleep;
 
 use super::{FLAGS, Options, PROMOTE, Standby};
+use crate::cluster::net::Net;
 use crate::harness::{Rig, until};
 use crate::watch::client::{Watching, everything, from};
 
@@ -36,31 +39,36 @@ async fn each_new_leader_continues_the_copy() {
     assert_eq!(standby.cluster.put(added, "own", "").await.unwrap(), 14);
 }
 
+/// Disconnects a member from the others when it applies a change.
+struct Isolate(Net, u16);
+
+impl Observer for Isolate {
+    fn committed(&self, _: &Commit) {
+        self.0.set_reachable(self.1, &[1, 2, 3], false);
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_new_leader_completes_the_first_copy() {
     let source = Rig::start(&FLAGS).await;
-    for n in 0..12 {
+    for n in 0..6 {
         source.put(&format!("/{n}"), vec![n; 400 << 10]).await;
     }
     source.kv().compact(CompactionRequest { revision: source.revision(), physical: false }).await.unwrap();
     let mut standby = Standby::launch(&source, 3, Options::default()).await;
-    for member in 1..=3 {
-        standby.cluster.net.set_pace(member, 20 << 20);
-        // The pace applies to new connections.
-        standby.cluster.net.set_reachable(member, &[1, 2, 3], false);
-        standby.cluster.net.set_reachable(member, &[1, 2, 3], true);
-    }
-    standby.is_linked.send_replace(true);
-    let copied = || (1..=3).map(|member| standby.cluster.member(member).node.view().keys()).max().unwrap();
-    until(|| copied() > 0).await;
     let leader = standby.cluster.until_led(&[1, 2, 3]).await;
-    assert_eq!(copied(), 3);
+    let (node, isolate) =
+        (&standby.cluster.member(leader).node, Arc::new(Isolate(standby.cluster.net.clone(), leader)));
+    node.store().observe(&isolate);
+    standby.is_linked.send_replace(true);
+    until(|| node.view().keys() > 0).await;
+    assert_eq!(node.view().keys(), 3);
     standby.cluster.kill(leader).await;
     source.kv().delete_range(DeleteRangeRequest { key: "/0".into(), ..Default::default() }).await.unwrap();
     source.put("/1", "changed").await;
     standby.until_state(leader % 3 + 1, State::Following).await;
     // This compares all pairs.
-    assert_eq!(standby.promote(leader % 3 + 1, PROMOTE).await.unwrap().keys, 11);
+    assert_eq!(standby.promote(leader % 3 + 1, PROMOTE).await.unwrap().keys, 5);
 }
 
 #[tokio::test(start_paused = true)]
