@@ -67,9 +67,9 @@ pub(crate) struct Faults {
 }
 
 impl Faults {
-    pub(crate) fn new(mut random: Random, clients: usize, members: usize, max_interval_factor: u64) -> Faults {
-        let interval_factor = random.between(1, max_interval_factor);
-        let next_at = Duration::from_secs(2) + random.millis(0, 4_000);
+    pub(crate) fn new(mut random: Random, clients: usize, members: usize, start_time: Duration) -> Faults {
+        let interval_factor = random.between(1, 4);
+        let next_at = start_time + random.millis(0, 4_000);
         Faults { random, next_at, open: Vec::new(), clients, members, interval_factor }
     }
 

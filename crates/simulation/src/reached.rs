@@ -120,8 +120,9 @@ reached! {
     relay_reads_after_writes,
 }
 
-/// Counters that only runs without relays have. Those with relays have no operator, and a relay always has a leader.
-const WITHOUT_RELAYS: [&str; 13] = [
+/// Counters that only runs without relays have. Those with relays have no operator, and are too short for the
+/// client's longest timeouts. A relay always has a leader.
+const WITHOUT_RELAYS: [&str; 15] = [
     "additions",
     "promotions",
     "removals",
@@ -135,6 +136,8 @@ const WITHOUT_RELAYS: [&str; 13] = [
     "comparisons",
     "comparisons_in_part",
     "left_leaderless",
+    "silent_streams",
+    "half_open",
 ];
 
 /// Counters that may remain zero. Stentor never repeats events, and its progress notifications are in order. A

@@ -27,8 +27,8 @@ struct Scale {
     tick: Duration,
     /// Faults start before this time.
     fault_period: Duration,
-    /// Highest factor for the time between faults.
-    max_interval_factor: u64,
+    /// Time for all hosts to start, before the first fault.
+    start_time: Duration,
     /// Writes continue this long after the last fault.
     writes_after_faults: Duration,
 }
@@ -38,7 +38,7 @@ const CLUSTER: Scale = Scale {
     programs: 3,
     tick: Duration::from_millis(5),
     fault_period: Duration::from_secs(30),
-    max_interval_factor: 4,
+    start_time: Duration::from_secs(2),
     writes_after_faults: Duration::from_secs(5),
 };
 
@@ -48,7 +48,7 @@ const RELAYS: Scale = Scale {
     programs: 2,
     tick: Duration::from_millis(20),
     fault_period: Duration::from_secs(20),
-    max_interval_factor: 2,
+    start_time: Duration::from_secs(4),
     writes_after_faults: Duration::from_secs(2),
 };
 
@@ -144,7 +144,7 @@ impl Run {
             sim.client(operator::NAME, operator::run(world.clone(), hosts, changes_members, random.fork()));
         }
         world.lock().trace_event(Duration::ZERO, format_args!("{members} members on {hosts} hosts, {restore:?}"));
-        let faults = Faults::new(random.fork(), scale.clients, hosts, scale.max_interval_factor);
+        let faults = Faults::new(random.fork(), scale.clients, hosts, scale.start_time);
         let disruptions = Disruptions::default();
         let member_hosts = if with_relays { members } else { hosts };
         Run {

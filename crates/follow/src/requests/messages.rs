@@ -1,6 +1,6 @@
 //! Messages of gRPC calls with their prefixes.
 
-use bytes::{BufMut as _, Bytes, BytesMut};
+use bytes::Bytes;
 use prost::Message;
 use stentor_proto::Revision;
 use stentor_proto::etcdserverpb::ResponseHeader;
@@ -28,17 +28,6 @@ pub(super) fn decode<M: Message + Default>(framed: &Bytes) -> Option<M> {
     M::decode(framed.slice(framed.len().min(PREFIX_BYTES)..)).ok()
 }
 
-/// Encodes a message with its prefix.
-pub(super) fn encode(message: &impl Message) -> Bytes {
-    let length = message.encoded_len();
-    let mut bytes = BytesMut::with_capacity(PREFIX_BYTES + length);
-    bytes.put_u8(0);
-    // No message that a follower creates comes close to 4 GiB.
-    bytes.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
-    bytes.put_slice(&message.encode_to_vec());
-    bytes.freeze()
-}
-
 /// Returns the revision in the header of a response. `response` needn't be complete after the header.
 pub(super) fn header_revision(response: &[u8]) -> Option<Revision> {
     let rest = response.get(PREFIX_BYTES..)?.strip_prefix(&[HEADER_TAG])?;
@@ -51,6 +40,11 @@ mod tests {
     use stentor_proto::mvccpb::KeyValue;
 
     use super::*;
+
+    fn encode(message: &impl Message) -> Bytes {
+        let message = message.encode_to_vec();
+        [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat().into()
+    }
 
     fn response() -> PutResponse {
         let header = ResponseHeader { cluster_id: u64::MAX, member_id: u64::MAX, revision: 7, raft_term: u64::MAX };
