@@ -43,6 +43,8 @@ fn passes(entry: &LogEntry) -> bool {
         Some(Op::Txn(txn)) => check::txn(txn, check::MAX_TXN_OPS).is_ok(),
         // The server has chosen an id and raised the TTL.
         Some(Op::LeaseGrant(grant)) => grant.id != 0 && grant.ttl > 0,
+        // Only a follower proposes this, and the store here has keys of its own.
+        Some(Op::Followed(_)) => false,
         _ => true,
     }
 }

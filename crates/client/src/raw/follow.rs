@@ -21,7 +21,7 @@ impl Follow<'_> {
     /// See [`Error`](crate::raw::Error).
     pub async fn status(self) -> Result<StatusResponse> {
         let mut stub = stub!(FollowClient<_>, self.connection);
-        self.connection.unary(StatusRequest {}, async |r| stub.status(r).await).await
+        self.connection.unary(StatusRequest {}, async |r| stub.follow_status(r).await).await
     }
 
     /// Lets the follower take over from the followed cluster. There is no deadline, since all keys are compared first.
@@ -30,7 +30,7 @@ impl Follow<'_> {
     /// # Errors
     /// See [`Error`](crate::raw::Error).
     pub async fn promote(self, request: PromoteRequest) -> Result<PromoteResponse> {
-        let answer = stub!(FollowClient<_>, self.connection).promote(self.connection.request(request)).await;
+        let answer = stub!(FollowClient<_>, self.connection).follow_promote(self.connection.request(request)).await;
         answer.map(tonic::Response::into_inner).map_err(|status| self.connection.error(&status))
     }
 }

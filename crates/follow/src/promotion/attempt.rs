@@ -61,7 +61,7 @@ impl<'a> Plan<'a> {
         }
         let source = settings.connect(follower).await?;
         let version = accounts::version(&source).await?;
-        let warnings = checks::source(follower, &source).await?;
+        let mut warnings = checks::source(follower, &source).await?;
         checks::catch_up(follower, &source).await?;
         checks::compare(follower).await?;
         let TableRows { auth, users, roles, .. } = match version {
@@ -71,6 +71,9 @@ impl<'a> Plan<'a> {
         };
         // The token may have expired meanwhile.
         let source = settings.connect(follower).await?;
+        if auth.is_some_and(|auth| auth.enabled) {
+            warnings.extend(checks::permissions_while_fenced(&source).await?);
+        }
         let leases = leases::read(&source, &leases::Leases::new()).await?.into_values().collect();
         let revision = checks::catch_up(follower, &source).await?.revision;
         let takeover = Takeover {

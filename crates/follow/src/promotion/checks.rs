@@ -50,6 +50,17 @@ pub(super) async fn source(follower: &Follower, source: &Client) -> Result<Vec<S
     Ok(Vec::from_iter(warning))
 }
 
+/// Returns a warning if the source may stop checking permissions when an alarm is raised.
+pub(super) async fn permissions_while_fenced(source: &Client) -> raw::Result<Option<String>> {
+    let version = source.maintenance().status().await?.version;
+    let is_affected = version.starts_with("3.4.") || version.starts_with("3.5.");
+    Ok(is_affected.then(|| {
+        format!(
+            "etcd {version} may let any client manage users while it has an alarm: block its clients, or stop it soon"
+        )
+    }))
+}
+
 /// Waits until the copy has everything that the source has now. Returns the header of the source's answer.
 pub(super) async fn catch_up(follower: &Follower, source: &Client) -> Result<ResponseHeader, PromoteError> {
     let copied = follower.revision();

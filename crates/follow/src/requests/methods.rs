@@ -87,9 +87,9 @@ const HANDLING: [(&str, Handling); 56] = [
     ("/v3electionpb.Election/Observe", Handling::ForwardStream),
     ("/v3electionpb.Election/Resign", Handling::Write),
     ("/stentor.introspection.v1.Introspection/Watchers", Handling::Administration),
-    ("/stentor.follow.v1.Follow/Status", Handling::Local),
+    ("/stentor.follow.v1.Follow/FollowStatus", Handling::Local),
     // The promotion checks the caller, since a forced one can't ask the source.
-    ("/stentor.follow.v1.Follow/Promote", Handling::Local),
+    ("/stentor.follow.v1.Follow/FollowPromote", Handling::Local),
     ("/grpc.health.v1.Health/Check", Handling::Local),
     ("/grpc.health.v1.Health/Watch", Handling::Local),
     ("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", Handling::Local),

@@ -33,9 +33,12 @@ impl Requests {
         let node = self.follower.node();
         let (parts, message) = receive(request).await?;
         let request = || Request::from_parts(parts.clone(), Body::from(message.clone()));
+        let is_over = |phase| !matches!(phase, Phase::Promoting | Phase::Aborting);
         loop {
             let before = match handling {
-                Handling::Forward | Handling::ForwardLarge | Handling::AccountChange => self.decided().await?,
+                Handling::Forward | Handling::ForwardLarge => self.decided().await?,
+                // Older versions of etcd don't check the caller of these methods while they are fenced.
+                Handling::AccountChange => self.wait_for_phase(is_over).await?,
                 _ => node.promotion(),
             };
             if before.phase() == Phase::Promoted {
@@ -49,7 +52,6 @@ impl Requests {
             };
             let is = |error: EtcdError| status.as_ref().is_some_and(|status| status.message() == error.text());
             if is(EtcdError::Corrupt) {
-                let is_over = |phase| !matches!(phase, Phase::Promoting | Phase::Aborting);
                 if self.wait_for_phase(is_over).await? != before {
                     continue;
                 }

@@ -224,7 +224,7 @@ pub mod follow_client {
             self
         }
         /// Returns the state of this member. Fails with FAILED_PRECONDITION if it has never been a follower.
-        pub async fn status(
+        pub async fn follow_status(
             &mut self,
             request: impl tonic::IntoRequest<super::StatusRequest>,
         ) -> std::result::Result<tonic::Response<super::StatusResponse>, tonic::Status> {
@@ -238,15 +238,15 @@ pub mod follow_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/stentor.follow.v1.Follow/Status",
+                "/stentor.follow.v1.Follow/FollowStatus",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("stentor.follow.v1.Follow", "Status"));
+                .insert(GrpcMethod::new("stentor.follow.v1.Follow", "FollowStatus"));
             self.inner.unary(req, path, codec).await
         }
         /// Makes the source refuse writes, and continues its history in this cluster. Repeating the call has no effect.
-        pub async fn promote(
+        pub async fn follow_promote(
             &mut self,
             request: impl tonic::IntoRequest<super::PromoteRequest>,
         ) -> std::result::Result<
@@ -263,11 +263,11 @@ pub mod follow_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/stentor.follow.v1.Follow/Promote",
+                "/stentor.follow.v1.Follow/FollowPromote",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("stentor.follow.v1.Follow", "Promote"));
+                .insert(GrpcMethod::new("stentor.follow.v1.Follow", "FollowPromote"));
             self.inner.unary(req, path, codec).await
         }
     }
@@ -287,12 +287,12 @@ pub mod follow_server {
     #[async_trait]
     pub trait Follow: std::marker::Send + std::marker::Sync + 'static {
         /// Returns the state of this member. Fails with FAILED_PRECONDITION if it has never been a follower.
-        async fn status(
+        async fn follow_status(
             &self,
             request: tonic::Request<super::StatusRequest>,
         ) -> std::result::Result<tonic::Response<super::StatusResponse>, tonic::Status>;
         /// Makes the source refuse writes, and continues its history in this cluster. Repeating the call has no effect.
-        async fn promote(
+        async fn follow_promote(
             &self,
             request: tonic::Request<super::PromoteRequest>,
         ) -> std::result::Result<tonic::Response<super::PromoteResponse>, tonic::Status>;
@@ -373,11 +373,11 @@ pub mod follow_server {
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
             match req.uri().path() {
-                "/stentor.follow.v1.Follow/Status" => {
+                "/stentor.follow.v1.Follow/FollowStatus" => {
                     #[allow(non_camel_case_types)]
-                    struct StatusSvc<T: Follow>(pub Arc<T>);
+                    struct FollowStatusSvc<T: Follow>(pub Arc<T>);
                     impl<T: Follow> tonic::server::UnaryService<super::StatusRequest>
-                    for StatusSvc<T> {
+                    for FollowStatusSvc<T> {
                         type Response = super::StatusResponse;
                         type Future = BoxFuture<
                             tonic::Response<Self::Response>,
@@ -389,7 +389,7 @@ pub mod follow_server {
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as Follow>::status(&inner, request).await
+                                <T as Follow>::follow_status(&inner, request).await
                             };
                             Box::pin(fut)
                         }
@@ -400,7 +400,7 @@ pub mod follow_server {
                     let max_encoding_message_size = self.max_encoding_message_size;
                     let inner = self.inner.clone();
                     let fut = async move {
-                        let method = StatusSvc(inner);
+                        let method = FollowStatusSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -416,11 +416,11 @@ pub mod follow_server {
                     };
                     Box::pin(fut)
                 }
-                "/stentor.follow.v1.Follow/Promote" => {
+                "/stentor.follow.v1.Follow/FollowPromote" => {
                     #[allow(non_camel_case_types)]
-                    struct PromoteSvc<T: Follow>(pub Arc<T>);
+                    struct FollowPromoteSvc<T: Follow>(pub Arc<T>);
                     impl<T: Follow> tonic::server::UnaryService<super::PromoteRequest>
-                    for PromoteSvc<T> {
+                    for FollowPromoteSvc<T> {
                         type Response = super::PromoteResponse;
                         type Future = BoxFuture<
                             tonic::Response<Self::Response>,
@@ -432,7 +432,7 @@ pub mod follow_server {
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as Follow>::promote(&inner, request).await
+                                <T as Follow>::follow_promote(&inner, request).await
                             };
                             Box::pin(fut)
                         }
@@ -443,7 +443,7 @@ pub mod follow_server {
                     let max_encoding_message_size = self.max_encoding_message_size;
                     let inner = self.inner.clone();
                     let fut = async move {
-                        let method = PromoteSvc(inner);
+                        let method = FollowPromoteSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -28,7 +28,7 @@ pub(crate) struct FollowService {
 
 #[tonic::async_trait]
 impl Follow for FollowService {
-    async fn status(&self, _: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
+    async fn follow_status(&self, _: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
         let (promotion, revision) = (self.node.promotion(), self.node.view().revision());
         let own = StatusResponse {
             header: Some(self.node.header(revision)),
@@ -60,7 +60,7 @@ impl Follow for FollowService {
         }))
     }
 
-    async fn promote(&self, request: Request<PromoteRequest>) -> Result<Response<PromoteResponse>, Status> {
+    async fn follow_promote(&self, request: Request<PromoteRequest>) -> Result<Response<PromoteResponse>, Status> {
         let (metadata, _, request) = request.into_parts();
         self.node.catch_up().await?;
         let response = if self.node.is_promoted() {

@@ -91,11 +91,11 @@ impl Standby {
         request: PromoteRequest,
     ) -> impl Future<Output = Result<PromoteResponse, Status>> + use<> {
         let mut client = FollowClient::with_interceptor(self.cluster.channel(number), token);
-        async move { Ok(client.promote(request).await?.into_inner()) }
+        async move { Ok(client.follow_promote(request).await?.into_inner()) }
     }
 
     async fn status(&self, number: u16) -> StatusResponse {
-        FollowClient::new(self.cluster.channel(number)).status(StatusRequest {}).await.unwrap().into_inner()
+        FollowClient::new(self.cluster.channel(number)).follow_status(StatusRequest {}).await.unwrap().into_inner()
     }
 
     async fn until_state(&self, number: u16, state: State) {
