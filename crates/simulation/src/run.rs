@@ -145,7 +145,9 @@ impl Run {
         }
         world.lock().trace_event(Duration::ZERO, format_args!("{members} members on {hosts} hosts, {restore:?}"));
         let faults = Faults::new(random.fork(), scale.clients, hosts, scale.start_time);
-        let disruptions = Disruptions::default();
+        let mut disruptions = Disruptions::default();
+        // Relays refuse connections until they have their first copy.
+        disruptions.faults.extend(with_relays.then_some((Duration::ZERO, Duration::ZERO)));
         let member_hosts = if with_relays { members } else { hosts };
         Run {
             sim,

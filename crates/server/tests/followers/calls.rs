@@ -72,7 +72,6 @@ async fn watches_and_serializable_reads_go_on_without_the_source() {
     pair.source.put("a", "1").await;
     let mut watching = Watching::open(pair.follower.channel()).await;
     let id = watching.watch(key("a")).await;
-    // Also finds out that the source requires no authentication.
     assert_eq!(pair.read(get("a")).await, (Some("1".to_owned()), FOLLOWER));
     pair.is_linked.send_replace(false);
     refused(pair.follower.kv().range(get("a")).await, EtcdError::NoLeader);

@@ -71,7 +71,7 @@ impl Pair {
             async { connected.ok_or_else(|| io::Error::from(io::ErrorKind::ConnectionRefused)) }
         };
         let client = credentials(Client::builder(["source:1"]).connector(connect)).build().unwrap();
-        let mut copy = None;
+        let mut layer = None;
         let setup = Setup::new(&[CLUSTER, "--stentor-member-id=0xf1"]);
         let follower = setup
             .start_as(|member| {
@@ -80,14 +80,13 @@ impl Pair {
                     Source::new(client).with_prefix(prefix),
                     FollowMetrics::default(),
                 );
-                let member = member.with_requests(&Requests::new(follower.clone()));
-                copy = Some(follower);
-                member
+                member.with_requests(layer.insert(Requests::new(follower)))
             })
             .await;
-        let copy = copy.unwrap();
+        let layer = layer.unwrap();
+        let copy = layer.follower().clone();
         tokio::spawn(copy_while(is_copying.subscribe(), copy.clone()));
-        copy.ready().await;
+        layer.ready().await;
         Pair { source, follower, copy, is_copying, is_linked }
     }
 

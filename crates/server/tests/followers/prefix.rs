@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use super::{CLUSTER, FOLLOWER, Pair, SOURCE, member};
 use crate::auth::{log_in, set_up};
 use crate::harness::{Rig, get, put};
-use crate::watch::client::{HISTORY_READS, Watching, everything, from, key, metric};
+use crate::watch::client::{HISTORY_READS, Watching, everything, from, key, metric, with_notes};
 
 /// Starts a follower of the keys that begin with `b`, at revision 3.
 async fn pair() -> Pair {
@@ -59,8 +59,8 @@ async fn a_stream_can_watch_keys_with_and_without_the_prefix() {
     let pair = pair().await;
     pair.source.put("a", "before").await;
     let mut watching = Watching::open(pair.follower.channel()).await;
-    let (inside, outside) = (watching.watch(key("b")).await, watching.watch(key("a")).await);
-    let all = watching.watch(from(2, everything())).await;
+    let (inside, outside) = (watching.watch(with_notes(key("b"))).await, watching.watch(with_notes(key("a"))).await);
+    let all = watching.watch(with_notes(from(2, everything()))).await;
     for name in ["a", "b", "c"] {
         pair.follower.put(name, "1").await;
     }

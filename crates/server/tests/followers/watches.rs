@@ -119,11 +119,12 @@ async fn a_large_revision_is_replayed_in_fragments() {
     let pair = Pair::start().await;
     let mut writer = Writer::new(&pair.source);
     let puts = KEYS.map(|key| Request::RequestPut(put_of(key, vec![b'v'; 230_000])));
+    writer.txn(puts.clone()).await;
     let written = writer.txn(puts).await;
     pair.caught_up().await;
     pair.copy.compact(pair.copy.revision()).await.unwrap();
     let mut watching = Watching::open(pair.follower.channel()).await;
-    let id = watching.watch(WatchCreateRequest { fragment: true, ..from(1, everything()) }).await;
+    let id = watching.watch(WatchCreateRequest { fragment: true, prev_kv: true, ..from(written, everything()) }).await;
     watching.until(|ledger| ledger.watchers[&id].events.len() == KEYS.len()).await;
     assert!(watching.ledger.fragments > 0);
     // The local service continues with the same watcher.
