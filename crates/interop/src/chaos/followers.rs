@@ -17,7 +17,7 @@ use super::cluster::{MEMBERS, POLL_INTERVAL, TIMEOUT, answers};
 use super::load::{self, Load, Shared, answer};
 use super::{MAX_ROUNDS, ending};
 use crate::client::Client;
-use crate::crash::Report;
+use crate::crash::{Report, store};
 use crate::peers::Version;
 use crate::process::Server;
 use crate::proxy::{Mode, Proxy};
@@ -27,8 +27,9 @@ const ON_DISK: usize = 0;
 const SECOND_LEVEL: usize = 1;
 const WITH_PREFIX: usize = 2;
 
-/// Number of revisions that are written during each fault.
-const REVISIONS_PER_FAULT: i64 = 30;
+/// Number of revisions that are written during each fault, when most programs wait for answers, and between faults.
+const REVISIONS_PER_FAULT: i64 = 5;
+const REVISIONS_BETWEEN_FAULTS: i64 = 100;
 
 /// Older versions of etcd 3.5 can lose acknowledged writes after SIGKILL, so they are stopped with SIGTERM.
 const SURVIVES_KILLS: (u16, u16, u16) = (3, 5, 5);
@@ -113,7 +114,7 @@ impl Run {
     async fn inject_all(&mut self, load: &mut Load, rounds: usize) -> Result<()> {
         for round in 1..=rounds + MAX_ROUNDS {
             for fault in FAULTS {
-                writes(&load.shared).await?;
+                writes(&load.shared, REVISIONS_BETWEEN_FAULTS).await?;
                 self.inject(fault, &load.shared).await.with_context(|| format!("{fault:?}"))?;
                 load.check().await?;
             }
@@ -135,7 +136,7 @@ impl Run {
             Fault::KillFollower(n) => {
                 let position = self.followers[n].revision().await?;
                 self.followers[n].server.kill();
-                writes(shared).await?;
+                writes(shared, REVISIONS_PER_FAULT).await?;
                 self.followers[n].server.begin()?;
                 self.recover(shared).await?;
                 if n != SECOND_LEVEL && shared.lock().log.compacted() <= position {
@@ -150,23 +151,25 @@ impl Run {
                     true => member.stop(TIMEOUT).await?,
                     false => member.kill(),
                 }
-                writes(shared).await?;
+                writes(shared, REVISIONS_PER_FAULT).await?;
                 member.begin()?;
                 self.recover(shared).await?;
                 self.report.add("restarted members", 1);
             }
             Fault::Partition(n, mode) => {
                 self.followers[n].set_links(mode);
-                writes(shared).await?;
+                writes(shared, REVISIONS_PER_FAULT).await?;
                 self.followers[n].set_links(Mode::Open);
                 self.recover(shared).await?;
                 self.report.add("partitions", 1);
             }
             Fault::CompactPast(n) => {
                 self.followers[n].set_links(Mode::Refusing);
+                // The follower may still apply changes that it has received, but none beyond this revision.
+                let position = store::revision(&mut shared.members[0].clone()).await? + REVISIONS_PER_FAULT;
                 until("a compaction", async || {
                     let revision = shared.compactable(0);
-                    if !self.followers[n].revision().await.is_ok_and(|position| position + 10 < revision) {
+                    if revision <= position {
                         return false;
                     }
                     shared.lock().log.compactions.insert(revision);
@@ -241,8 +244,8 @@ impl Follower {
 }
 
 /// Waits until the cluster has some more revisions.
-async fn writes(shared: &Shared) -> Result<()> {
-    let wanted = shared.lock().log.revision + REVISIONS_PER_FAULT;
+async fn writes(shared: &Shared, revisions: i64) -> Result<()> {
+    let wanted = shared.lock().log.revision + revisions;
     until("writes", async || shared.lock().log.revision >= wanted).await
 }
 
