@@ -295,7 +295,10 @@ fn open(
     let durability = engine::Durability::Buffered;
     let (max_txn_ops, cache_bytes) = (settings.max_txn_ops, settings.cache_bytes);
     let options = Options { durability, max_txn_ops, cache_bytes, ..Options::default() };
-    let log_options = log::Options { keeps_purged: settings.keeps_log, ..log::Options::default() };
+    let mut log_options = log::Options { keeps_purged: settings.keeps_log, ..log::Options::default() };
+    if settings.is_log_in_memory {
+        (log_options.segment_bytes, log_options.cached_bytes) = (1 << 20, 1 << 20);
+    }
     let log = Log::open(storage.log.clone(), log_options)?;
     let store = Arc::new(Store::open_shared(choose(storage, log.as_ref())?, options)?);
     let mut identity = cluster::begin(&store, settings, joined, environment)?;

@@ -114,3 +114,12 @@ async fn watches_are_complete_after_kills_of_source_and_follower() -> Result<()>
     }
     Ok(())
 }
+
+#[test]
+fn a_copy_on_disk_keeps_its_prefix() -> Result<()> {
+    let Some((_source, mut follower)) = start(ETCD_37, &[], "the prefix of a copy")? else { return Ok(()) };
+    follower.set_variable("STENTOR_PREFIX", Some("/a/"));
+    let refusal = follower.restart().err().context("the follower has started with another prefix")?;
+    ensure!(refusal.to_string().contains("was created with --prefix"), "{refusal}");
+    Ok(())
+}

@@ -15,6 +15,9 @@ const HISTORY: Duration = Duration::from_secs(600);
 /// Number of log entries in memory after which their space is reused.
 const ENTRIES_IN_MEMORY: u64 = 100;
 
+/// Default size of the cache for a copy in memory, where it saves no disk access.
+const CACHE_BYTES_IN_MEMORY: usize = 16 << 20;
+
 /// Subdirectory of the data directory with the copy of the followed cluster. It is removed when a new copy is needed,
 /// and keeps the member's data after a promotion.
 pub(crate) const COPY: &str = "node";
@@ -90,6 +93,9 @@ pub(crate) fn follow(values: &Values, is_follower: bool, config: Config) -> Resu
         None => {
             config.data_dir = PathBuf::new();
             (config.snapshot_count, config.snapshot_catchup_entries) = (ENTRIES_IN_MEMORY, 1);
+            if values.uint("stentor-cache-bytes") == 0 {
+                config.cache_bytes = config.cache_bytes.min(CACHE_BYTES_IN_MEMORY);
+            }
         }
     }
     Ok(Config { follow: Some(follow), ..config })
