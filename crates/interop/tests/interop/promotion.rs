@@ -1,5 +1,6 @@
 //! `stentorctl follow promote` with real processes, and each version of etcd as the source.
 
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -20,6 +21,15 @@ fn fails(tool: &Tool, command: &str, reason: &str) -> Result<()> {
     let output = tool.run_with(&command.split(' ').collect::<Vec<_>>(), "")?;
     ensure!(output.code != Some(0) && output.stderr.contains(reason), "{command}: {output:?}");
     Ok(())
+}
+
+/// Starts three members that follow a cluster.
+fn following_cluster(server: &Path, source: &[Server]) -> Result<Vec<Server>> {
+    let endpoints: Vec<_> = source.iter().map(Server::endpoint).collect();
+    let mut members = Server::new_cluster(server, 3, &[])?;
+    members.iter_mut().for_each(|member| member.set_source(Some(endpoints.join(","))));
+    Server::start_all(&mut members)?;
+    Ok(members)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -93,14 +103,12 @@ fn a_promoted_cluster_restarts_with_either_command_line() -> Result<()> {
     let [Some(server), Some(ctl), Some(etcd)] = [SERVER, CTL, ETCD_37].map(|name| required(name, test)) else {
         return Ok(());
     };
-    let mut source = Server::start(&etcd, &[])?;
-    let mut members = Server::new_cluster(&server, 3, &[])?;
-    members.iter_mut().for_each(|member| member.set_source(Some(source.endpoint())));
-    Server::start_all(&mut members)?;
+    let source = Server::start_cluster(&etcd, 3, &[])?;
+    let mut members = following_cluster(&server, &source)?;
     let tools: Vec<Tool> = members.iter().map(|member| Tool::new(&ctl, &member.endpoint())).collect();
     run(&tools[0], "put /a 1")?;
     run(&tools[1], "follow promote")?;
-    source.kill();
+    drop(source);
     run(&tools[2], "put /b 2")?;
     members.iter_mut().for_each(Server::kill);
     members[0].set_source(None);
@@ -133,5 +141,20 @@ fn a_follower_that_restarts_without_its_source_can_be_forced() -> Result<()> {
     run(&tool, "follow promote --force")?;
     assert_eq!(tool.json(&["put", "b", "2"])?["header"]["revision"], 3);
     assert_eq!(run(&tool, "role list")?, "app\n");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_cluster_with_an_outdated_copy_stops_and_keeps_its_data() -> Result<()> {
+    let Some(server) = required(SERVER, "outdated cluster") else { return Ok(()) };
+    let mut source = [Server::start(&server, &[])?];
+    let mut members = following_cluster(&server, &source)?;
+    source[0].kill();
+    std::fs::remove_dir_all(source[0].data_dir())?;
+    source[0].restart()?;
+    let ended = members.iter_mut().map(|member| Box::pin(member.ended(PATIENCE)));
+    let (status, log) = futures::future::select_all(ended).await.0?;
+    ensure!(!status.success() && log.contains("remove their data directories"), "{log}");
+    ensure!(members.iter().all(|member| member.data_dir().join("node/log").is_dir()));
     Ok(())
 }
