@@ -2,20 +2,25 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::FutureExt as _;
 use stentor_client::request::ReadPoint;
-use stentor_client::{Batch, Error, ErrorKind, EventKind, Interruption, KeyRange, Watch, WatchItem};
+use stentor_client::{Batch, Error, ErrorKind, EventKind, Interruption, Watch, WatchItem};
 use stentor_node::{Halt, ProposeError};
+use stentor_proto::etcdserverpb::RangeRequest;
+use stentor_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use stentor_proto::mvccpb::Event;
 use stentor_proto::mvccpb::event::EventType;
 use stentor_proto::storagepb::Followed;
 use stentor_proto::{EtcdError, Revision};
+use stentor_state::View;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
 use crate::follower::Follower;
-use crate::list::{ENTRY_BYTES, List};
+use crate::list::{ENTRY_BYTES, List, entries};
 use crate::pair::to_wire;
+use crate::{compaction, prefix};
 
 /// Delay before a retry. The client has its own retries, so a failure that gets here needs time or an operator.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -38,6 +43,12 @@ pub enum FollowError {
     /// The first copy was interrupted by a restart.
     #[error("this follower was stopped before its first copy was complete: a new copy is needed")]
     Incomplete,
+    /// An earlier run or another member has found that the copy can't be continued.
+    #[error("the copy of the followed cluster can't be continued: a new copy is needed")]
+    Outdated,
+    /// A revision doesn't fit into a message between members.
+    #[error("revision {0} of the followed cluster is too large to replicate: raise --max-request-bytes on all members")]
+    TooLarge(i64),
     /// The source sent a change that this version doesn't know.
     #[error("the followed cluster sends a kind of event that this version doesn't know: run a newer version")]
     UnknownEvent,
@@ -52,8 +63,8 @@ pub enum FollowError {
 impl FollowError {
     /// Returns whether the follower can continue with an empty store.
     pub fn needs_new_copy(&self) -> bool {
-        use FollowError::{Compacted, Incomplete, Replaced, Restored};
-        matches!(self, Compacted | Replaced(_) | Restored(_) | Incomplete)
+        use FollowError::{Compacted, Incomplete, Outdated, Replaced, Restored};
+        matches!(self, Compacted | Replaced(_) | Restored(_) | Incomplete | Outdated)
     }
 }
 
@@ -66,7 +77,7 @@ pub(crate) async fn run(follower: &Follower) -> FollowError {
     let catching_up = async {
         catch_up(follower).await;
         follower.set_ready();
-        std::future::pending().await
+        match compaction::follow(follower).await {}
     };
     tokio::select! {
         error = copy_all_changes(follower) => error,
@@ -76,12 +87,14 @@ pub(crate) async fn run(follower: &Follower) -> FollowError {
 
 /// Copies all keys of the source into the empty store.
 async fn first_copy(follower: &Follower) -> Result<(), FollowError> {
-    if follower.node().view().is_follower() {
+    let view = follower.node().view();
+    // A single member starts again with an empty store. A cluster can't do that, so its new leader completes the copy.
+    if view.is_follower() && view.members().iter().count() == 1 {
         return Err(FollowError::Incomplete);
     }
     info!("copying all keys of the followed cluster");
-    let mut with_history = true;
-    let list = loop {
+    let mut with_history = !view.is_follower();
+    let mut list = loop {
         match List::read(follower.source(), with_history).await {
             Ok(list) => break list,
             // The source was compacted meanwhile. The newest revision will stay readable for longer than older ones.
@@ -89,6 +102,10 @@ async fn first_copy(follower: &Follower) -> Result<(), FollowError> {
             Err(error) => retry_after(error).await?,
         }
     };
+    if view.is_follower() && !list.continue_copy(&view).map_err(Halt::from)? {
+        return Err(FollowError::Incomplete);
+    }
+    drop(view);
     let revision = list.revision.get();
     for entry in list.into_entries() {
         apply(follower, entry).await?;
@@ -116,7 +133,10 @@ async fn catch_up(follower: &Follower) {
 async fn copy_all_changes(follower: &Follower) -> FollowError {
     loop {
         let ended = match watch(follower).await {
-            Ok(mut watch) => copy_changes(follower, &mut watch).await,
+            Ok(mut watch) => tokio::select! {
+                never = prefix::request_progress(follower, watch.control()) => match never {},
+                ended = copy_changes(follower, &mut watch) => ended,
+            },
             Err(error) => Ok(error),
         };
         let retry = match ended {
@@ -132,7 +152,7 @@ async fn copy_all_changes(follower: &Follower) -> FollowError {
 /// Watches the changes after the local revision. Waits while the source is unavailable.
 async fn watch(follower: &Follower) -> Result<Watch, Error> {
     let seen = ReadPoint::in_cluster(follower.revision(), follower.node().identity().cluster_id);
-    let watch = follower.source().client().watch(KeyRange::all()).after(seen);
+    let watch = follower.source().client().watch(prefix::watched_keys(follower.source()).await).after(seen);
     // etcd 3.7 took 43 s to split a response with 40,000 deletions, and nothing here limits the size of a response.
     watch.fragment(false).progress().notices().ready_timeout(None).await
 }
@@ -143,20 +163,28 @@ async fn watch(follower: &Follower) -> Result<Watch, Error> {
 async fn check_history(follower: &Follower) -> Result<Result<(), Error>, FollowError> {
     let revision = follower.revision();
     let view = follower.node().view();
-    let newest = match view.history(revision, revision).map(|mut records| records.next().transpose()) {
-        Ok(Ok(Some(record))) => record,
-        // The newest revision was a deletion whose record was removed by a compaction.
-        Ok(Ok(None)) => return Ok(Ok(())),
-        Ok(Err(error)) | Err(error) => return Err(Halt::from(error).into()),
-    };
-    let theirs = match follower.source().client().get(newest.key_bytes()).at(revision).await {
+    let Some(key) = newest_key(&view, revision).map_err(Halt::from)? else { return Ok(Ok(())) };
+    let theirs = match follower.source().client().get(key.clone()).at(revision).await {
         Ok(pair) => pair,
         // The source can't tell any more what it had at this revision.
         Err(error) if error.kind() == ErrorKind::Compacted => return Err(FollowError::Compacted),
         Err(error) => return Ok(Err(error)),
     };
-    let ours = view.pair_at(newest.key(), revision).map_err(Halt::from)?;
+    let ours = view.pair_at(&key, revision).map_err(Halt::from)?;
     if theirs.as_ref().map(to_wire) == ours { Ok(Ok(())) } else { Err(FollowError::Restored(revision)) }
+}
+
+/// Returns the key that was changed last, or `None` if the copy is empty.
+fn newest_key(view: &View, revision: Revision) -> Result<Option<Bytes>, stentor_mvcc::Error> {
+    if let Some(record) = view.history(revision, revision)?.next() {
+        return Ok(Some(record?.key_bytes()));
+    }
+    // The revision changed keys without the prefix, or deleted keys before the copy was created.
+    let (key, range_end) = stentor_proto::KeyRange::all().to_wire();
+    let (sort_target, sort_order) = (SortTarget::Mod.into(), SortOrder::Descend.into());
+    let newest =
+        RangeRequest { key, range_end, sort_target, sort_order, limit: 1, keys_only: true, ..Default::default() };
+    Ok(view.range(&newest)?.kvs.pop().map(|pair| pair.key))
 }
 
 /// Copies changes until the watch ends. Returns the reason.
@@ -169,7 +197,7 @@ async fn copy_changes(follower: &Follower, watch: &mut Watch) -> Result<Error, F
     loop {
         // Changes that have arrived meanwhile share a log entry.
         let received = match changes.bytes {
-            0 => Some(watch.next().await),
+            _ if changes.revision == Revision::ZERO => Some(watch.next().await),
             bytes if bytes < ENTRY_BYTES => watch.next().now_or_never(),
             _ => None,
         };
@@ -180,9 +208,12 @@ async fn copy_changes(follower: &Follower, watch: &mut Watch) -> Result<Error, F
         match item {
             Some(Ok(WatchItem::Events(batch))) => {
                 follower.saw(batch.revision());
-                changes.add(batch)?;
+                changes.add(batch, follower.source().prefix())?;
             }
-            Some(Ok(WatchItem::Progress(revision))) => follower.saw(revision),
+            Some(Ok(WatchItem::Progress(revision))) => {
+                follower.saw(revision);
+                changes.revision = changes.revision.max(revision);
+            }
             Some(Ok(WatchItem::Interrupted(Interruption::Broken { error, .. }))) => {
                 follower.metrics.interruptions.inc();
                 follower.set_connected(false);
@@ -220,15 +251,16 @@ async fn copy_changes(follower: &Follower, watch: &mut Watch) -> Result<Error, F
 #[derive(Default)]
 struct Changes {
     events: Vec<Event>,
-    /// Size of keys and values. Keys are never empty.
+    /// Size of keys and values.
     bytes: usize,
+    /// Revision up to which the changes are complete; zero if nothing was received.
     revision: Revision,
 }
 
 impl Changes {
-    fn add(&mut self, batch: Batch) -> Result<(), FollowError> {
+    fn add(&mut self, batch: Batch, prefix: &[u8]) -> Result<(), FollowError> {
         self.revision = batch.revision();
-        for event in batch {
+        for event in batch.into_iter().filter(|event| event.kv().key().starts_with(prefix)) {
             let kind = match event.kind() {
                 EventKind::Put => EventType::Put,
                 EventKind::Delete => EventType::Delete,
@@ -243,11 +275,14 @@ impl Changes {
 
     async fn apply(&mut self, follower: &Follower) -> Result<(), FollowError> {
         let Changes { events, revision, .. } = std::mem::take(self);
-        if events.is_empty() {
+        if revision <= follower.revision() {
             return Ok(());
         }
         follower.metrics.events.inc_by(events.len() as u64);
-        apply(follower, Followed { revision: revision.get(), events, compacted: 0 }).await
+        for entry in entries(events.into_iter(), revision, Revision::ZERO) {
+            apply(follower, entry).await?;
+        }
+        Ok(())
     }
 }
 
@@ -260,6 +295,7 @@ async fn apply(follower: &Follower, changes: Followed) -> Result<(), FollowError
             Err(error @ ProposeError::Etcd(EtcdError::Stopped | EtcdError::Corrupt)) => {
                 return Err(FollowError::Refused(error));
             }
+            Err(ProposeError::Etcd(EtcdError::RequestTooLarge)) => return Err(FollowError::TooLarge(changes.revision)),
             Err(error) => error,
         };
         warn!(%error, "can't write changes of the followed cluster: retrying");
@@ -273,7 +309,7 @@ async fn retry_after(error: Error) -> Result<(), FollowError> {
         ErrorKind::Compacted => return Err(FollowError::Compacted),
         ErrorKind::HistoryReset => return Err(FollowError::Replaced(error)),
         ErrorKind::PermissionDenied | ErrorKind::Unauthenticated => {
-            warn!(%error, "the followed cluster refuses this follower: its user needs read permission for all keys");
+            warn!(%error, "the followed cluster refuses this follower: its user needs read permission for its keys");
         }
         _ => warn!(%error, "can't follow the cluster: retrying"),
     }

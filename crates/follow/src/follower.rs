@@ -1,13 +1,16 @@
 use std::sync::Arc;
 
+use parking_lot::Mutex;
 use stentor_mvcc::{Commit, Observer};
 use stentor_node::{Node, ProposeError};
 use stentor_proto::etcdserverpb::CompactionRequest;
 use stentor_proto::{EtcdError, Revision};
 use stentor_state::Caller;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
-use crate::copy::{self, FollowError};
+use crate::copy::FollowError;
+use crate::lag::{Lag, LagTracker};
 use crate::metrics::FollowMetrics;
 use crate::source::Source;
 
@@ -19,6 +22,13 @@ pub struct Follower {
     source: Source,
     status: watch::Sender<Status>,
     progress: Arc<Progress>,
+    /// Highest revision that a call has waited for.
+    awaited: Progress,
+    /// Highest revision at which the source is known to be compacted.
+    source_compacted: Progress,
+    lag: Mutex<LagTracker>,
+    /// Observes the store for as long as the follower lives.
+    _copied: Arc<CopiedBytes>,
     pub(crate) metrics: FollowMetrics,
 }
 
@@ -38,19 +48,34 @@ pub struct Status {
 impl Follower {
     /// Creates a follower from a local member. [`Follower::run`] copies the source's changes.
     pub fn new(node: Arc<Node>, source: Source, metrics: FollowMetrics) -> Arc<Follower> {
-        let progress = Arc::new(Progress { newest: watch::Sender::new(Revision::ZERO) });
+        let progress = Arc::new(Progress::default());
         let before = node.store().mvcc().observe(&progress).revision();
         // A commit since then has reported a higher revision.
         progress.raise(before);
         metrics.source_revision.set(before.get());
         let status = watch::Sender::new(Status { source_revision: before, ..Status::default() });
-        Arc::new(Follower { node, source, status, progress, metrics })
+        let (awaited, source_compacted) = Default::default();
+        let mut lag = LagTracker::default();
+        lag.set_connected(false, Instant::now());
+        let copied = Arc::new(CopiedBytes { node: node.clone(), metrics: metrics.clone() });
+        node.store().mvcc().observe(&copied);
+        Arc::new(Follower {
+            lag: Mutex::new(lag),
+            _copied: copied,
+            node,
+            source,
+            status,
+            progress,
+            awaited,
+            source_compacted,
+            metrics,
+        })
     }
 
     /// Copies the source's changes into the local store, until that is no longer possible. Run it exactly once. It stops
-    /// when the future is dropped.
+    /// when the future is dropped. After a promotion, it never returns.
     pub async fn run(self: Arc<Self>) -> FollowError {
-        let error = copy::run(&self).await;
+        let error = crate::run::run(&self).await;
         self.set_connected(false);
         error
     }
@@ -81,6 +106,16 @@ impl Follower {
         *self.progress.newest.borrow()
     }
 
+    /// Returns how far the local store is behind the source.
+    pub fn lag(&self) -> Lag {
+        self.lag.lock().lag(self.revision(), Instant::now())
+    }
+
+    /// Returns the size in bytes of the changes that were copied since the start.
+    pub fn copied_bytes(&self) -> u64 {
+        self.metrics.copied_bytes.get()
+    }
+
     /// Returns the oldest revision at which the local store can be read. Its history is complete from the revision
     /// after this one, so a watch that starts at this revision or below needs the source.
     pub fn floor(&self) -> Revision {
@@ -90,12 +125,32 @@ impl Follower {
     /// Waits until the local store has reached a revision of the source. Callers need a deadline. Cancel safe.
     pub async fn reached(&self, revision: Revision) {
         self.saw(revision);
+        self.awaited.raise(revision);
         // The sender lives as long as `self`.
         let _ = self.progress.newest.subscribe().wait_for(|newest| *newest >= revision).await;
     }
 
-    /// Compacts the local history as well, after the source has accepted a compaction. Reads of older revisions then
-    /// fail here as they do there.
+    /// Waits until a call needs a revision that the local store has not reached, and returns it. Cancel safe.
+    pub(crate) async fn awaited(&self) -> Revision {
+        // The sender lives as long as `self`.
+        let _ = self.awaited.newest.subscribe().wait_for(|awaited| *awaited > self.revision()).await;
+        *self.awaited.newest.borrow()
+    }
+
+    /// Returns the highest revision at which the source is known to be compacted.
+    pub(crate) fn source_compacted(&self) -> Revision {
+        *self.source_compacted.newest.borrow()
+    }
+
+    /// Applies a compaction of the source, so that reads and watches of older revisions fail here as they do there.
+    pub(crate) async fn source_was_compacted(&self, revision: Revision) {
+        self.source_compacted.raise(revision);
+        if let Err(error) = self.compact(revision.min(self.revision())).await {
+            tracing::warn!(%error, %revision, "history that the followed cluster has compacted remains readable here");
+        }
+    }
+
+    /// Compacts the local history. Older revisions are then read from the source.
     ///
     /// # Errors
     /// Returns a [`ProposeError`] if the local store can't be written, or has not reached the revision.
@@ -112,6 +167,7 @@ impl Follower {
     }
 
     pub(crate) fn set_connected(&self, is_connected: bool) {
+        self.lag.lock().set_connected(is_connected, Instant::now());
         self.metrics.connected.set(is_connected.into());
         self.status.send_modify(|status| status.is_connected = is_connected);
     }
@@ -124,12 +180,14 @@ impl Follower {
             is_newer
         });
         if is_newer {
+            self.lag.lock().saw(revision, self.revision(), Instant::now());
             self.metrics.source_revision.set(revision.get());
         }
     }
 }
 
-/// Observes the revisions of the local store.
+/// A revision that only grows. As an observer, it is that of the local store.
+#[derive(Default)]
 struct Progress {
     newest: watch::Sender<Revision>,
 }
@@ -147,5 +205,19 @@ impl Progress {
 impl Observer for Progress {
     fn committed(&self, commit: &Commit) {
         self.raise(commit.revision);
+    }
+}
+
+/// Counts the copied bytes on each member, whether it is the leader or not.
+struct CopiedBytes {
+    node: Arc<Node>,
+    metrics: FollowMetrics,
+}
+
+impl Observer for CopiedBytes {
+    fn committed(&self, commit: &Commit) {
+        if !self.node.is_promoted() {
+            self.metrics.copied_bytes.inc_by(commit.records.iter().map(|record| record.logical_bytes()).sum());
+        }
     }
 }

@@ -44,6 +44,8 @@ pub struct Settings {
     pub snapshot_catchup_entries: u64,
     /// Never deletes log entries.
     pub keeps_log: bool,
+    /// The files of the log are in memory, so its segments and its cache are kept small.
+    pub is_log_in_memory: bool,
     /// Space quota of the store. Writes that need more space are refused.
     pub quota: Quota,
     /// Maximum number of operations in a transaction, per level and list.
@@ -75,6 +77,12 @@ pub struct Settings {
 }
 
 impl Settings {
+    /// Returns the size limit for messages between members: an entry is as large as a request, and a batch may exceed
+    /// the request limit by one entry.
+    pub(crate) fn max_message_bytes(&self) -> usize {
+        self.max_request_bytes.saturating_mul(2).saturating_add(8 << 20)
+    }
+
     /// Returns the maximum time of a write or linearizable read.
     pub fn time_limit(&self) -> Duration {
         REQUEST_TIME + 2 * self.election_timeout
@@ -97,6 +105,8 @@ pub enum AutoCompaction {
     Off,
     /// Keeps the history of this period.
     Periodic(Duration),
+    /// Keeps the history of this period while the member follows another cluster, and all history after a promotion.
+    UntilPromoted(Duration),
     /// Keeps this number of revisions.
     Revisions(u64),
 }
@@ -137,6 +147,7 @@ mod tests {
                 snapshot_count: 10_000,
                 snapshot_catchup_entries: 5_000,
                 keeps_log: false,
+                is_log_in_memory: false,
                 quota: Quota::Bytes(2 << 30),
                 max_txn_ops: 128,
                 max_request_bytes: 3 << 19,

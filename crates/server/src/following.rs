@@ -1,20 +1,31 @@
 //! Connects a follower to the cluster that it follows, and prepares the storage for its copy.
 
+use std::borrow::Cow;
+use std::fs::{DirBuilder, File};
 use std::io;
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
+use std::pin::pin;
 use std::time::Duration;
 
-use stentor_client::{Client, Secret, Tls};
-use stentor_follow::Source;
+use stentor_client::{Client, ClientBuilder, Secret, Tls};
+use stentor_follow::requests::Requests;
+use stentor_follow::{Promoter, PromotionSettings, Source};
 use stentor_mvcc::engine::EngineError;
 use stentor_node::{Disks, Storage};
+use tokio::time::timeout;
 use tracing::warn;
 
+use crate::config::follow::COPY;
 use crate::config::{Config, FollowConfig};
 use crate::data_dir::{self, DataDirError};
+use crate::member::Member;
 
 /// Name of a copy that is being removed.
 const REMOVED: &str = "copy.removed";
+
+/// File next to the copy with the prefix of its keys. If it is missing, all keys were copied.
+const PREFIX: &str = "prefix";
 
 /// Delay before the followed cluster is asked again.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -31,6 +42,12 @@ pub(crate) enum FollowingError {
     /// The old copy can't be removed.
     #[error("can't remove the old copy of the followed cluster: {0}")]
     Remove(#[source] io::Error),
+    /// The copy has other keys than those that `--prefix` selects.
+    #[error("the copy in --data-dir was created with --prefix={0:?}: use that prefix, or an empty directory")]
+    OtherPrefix(String),
+    /// The prefix of the copy can't be read or written.
+    #[error("can't access the file `{PREFIX}` in --data-dir: {0}")]
+    PrefixFile(#[source] io::Error),
     /// The storage can't be opened.
     #[error(transparent)]
     DataDir(#[from] DataDirError),
@@ -41,7 +58,45 @@ pub(crate) enum FollowingError {
 
 /// Creates the client for the followed cluster. It connects when it is used.
 pub(crate) fn source(follow: &FollowConfig) -> Result<Source, FollowingError> {
-    let mut builder = Client::builder(&follow.source).name("stentor-follow");
+    Ok(Source::new(client(follow, &follow.source).build()?).with_prefix(follow.prefix.clone()))
+}
+
+/// Adds the parts of a follower to a member.
+pub(crate) fn attach(member: Member, requests: &Requests, follow: &FollowConfig) -> Member {
+    let (directory, follow) = (follow.directory.clone(), follow.clone());
+    let client = Box::new(move |endpoint: &str| client(&follow, &[endpoint.to_owned()]));
+    member
+        .with_requests(requests)
+        .with_promoter(Promoter::start(requests.clone(), PromotionSettings { directory, client }))
+}
+
+/// Waits until a follower can serve clients. If it has a copy but no source, that is the case after `patience`: it
+/// still refuses reads, but can be inspected and promoted. Cancel safe.
+pub(crate) async fn ready(requests: &Requests, patience: Duration) {
+    let follower = requests.follower();
+    let mut ready = pin!(requests.ready());
+    while timeout(patience.max(RETRY_DELAY), &mut ready).await.is_err() {
+        if !follower.status().borrow().is_connected && follower.node().view().compacted().is_some() {
+            warn!("can't reach the followed cluster: calls fail until it answers or this follower is promoted");
+            return;
+        }
+    }
+}
+
+/// Returns the configuration with the place of the data, if `stentor follow` has created the data directory.
+pub(crate) fn locate_data(config: &Config) -> Cow<'_, Config> {
+    let data_dir = config.data_dir.join(COPY);
+    if config.follow.is_some() || data_dir::holds_data(&config.data_dir) || !data_dir::holds_data(&data_dir) {
+        return Cow::Borrowed(config);
+    }
+    let wal_dir =
+        if config.wal_dir == config.data_dir.join("log") { data_dir.join("log") } else { config.wal_dir.clone() };
+    Cow::Owned(Config { data_dir, wal_dir, ..config.clone() })
+}
+
+/// Returns the settings for connections to some endpoints of the followed cluster.
+fn client(follow: &FollowConfig, endpoints: &[String]) -> ClientBuilder {
+    let mut builder = Client::builder(endpoints).name("stentor-follow");
     if follow.source.iter().any(|endpoint| endpoint.starts_with("https://")) {
         let mut tls = match &follow.trusted_ca_file {
             Some(file) => Tls::new().ca_file(file),
@@ -62,7 +117,7 @@ pub(crate) fn source(follow: &FollowConfig) -> Result<Source, FollowingError> {
             }
         });
     }
-    Ok(Source::new(builder.build()?))
+    builder
 }
 
 /// Opens the storage for the copy. An old copy that was being removed is gone afterwards.
@@ -72,7 +127,28 @@ pub(crate) fn open(config: &Config, follow: &FollowConfig) -> Result<Storage, Fo
         return Err(FollowingError::OfMember);
     }
     finish_removing(directory).map_err(FollowingError::Remove)?;
+    let prefix = copied_prefix(config, directory, &follow.prefix).map_err(FollowingError::PrefixFile)?;
+    if prefix != follow.prefix {
+        return Err(FollowingError::OtherPrefix(prefix));
+    }
     Ok(data_dir::open(&config.data_dir, &config.wal_dir)?)
+}
+
+/// Returns the prefix with which the copy was created. If there is no copy yet, that is `wanted`.
+fn copied_prefix(config: &Config, directory: &Path, wanted: &str) -> io::Result<String> {
+    let path = directory.join(PREFIX);
+    let stored = match std::fs::read_to_string(&path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
+        read => read?,
+    };
+    if stored == wanted || data_dir::holds_data(&config.data_dir) {
+        return Ok(stored);
+    }
+    DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+    std::fs::write(&path, wanted)?;
+    File::open(&path)?.sync_all()?;
+    File::open(directory)?.sync_all()?;
+    Ok(wanted.to_owned())
 }
 
 /// Removes the copy, after its store was closed. If this is interrupted, the next start finishes it.

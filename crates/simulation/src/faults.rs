@@ -67,9 +67,9 @@ pub(crate) struct Faults {
 }
 
 impl Faults {
-    pub(crate) fn new(mut random: Random, clients: usize, members: usize) -> Faults {
+    pub(crate) fn new(mut random: Random, clients: usize, members: usize, start_time: Duration) -> Faults {
         let interval_factor = random.between(1, 4);
-        let next_at = Duration::from_secs(2) + random.millis(0, 4_000);
+        let next_at = start_time + random.millis(0, 4_000);
         Faults { random, next_at, open: Vec::new(), clients, members, interval_factor }
     }
 
@@ -137,9 +137,15 @@ impl Faults {
         }
     }
 
-    /// Picks a link between a client and a member, or between two members.
-    fn link(&mut self) -> Link {
+    /// Picks a link between a client and a member, or between two members, or between a relay and its source.
+    fn link(&mut self, world: &World) -> Link {
         let member = self.member();
+        if let Some(sources) = world.lock().relay(member).map(|relay| relay.sources.clone())
+            && self.random.one_in(2)
+        {
+            let source = sources.start + self.random.below(sources.len() as u64) as usize;
+            return (member::name(source), member::name(member));
+        }
         let other = if self.members > 1 && self.random.one_in(2) {
             member::name((member + self.random.between(1, self.members as u64 - 1) as usize) % self.members)
         } else {
@@ -162,7 +168,7 @@ impl Faults {
     }
 
     fn draw(&mut self, world: &World) -> (Fault, Duration) {
-        let (link, member) = (self.link(), self.member());
+        let (link, member) = (self.link(world), self.member());
         let kind = self.random.below(24);
         if kind >= 22 {
             return (Fault::End(self.leader_or(world, member)), self.random.millis(500, 4_000));
@@ -301,11 +307,11 @@ pub(crate) fn start(sim: &mut Sim<'_>, member: usize) {
 }
 
 /// Builds the simulated network.
-pub(crate) fn network(seed: u64) -> Sim<'static> {
+pub(crate) fn network(seed: u64, tick: Duration) -> Sim<'static> {
     turmoil::Builder::new()
         .rng_seed(seed)
         .simulation_duration(Duration::from_secs(3_600))
-        .tick_duration(Duration::from_millis(5))
+        .tick_duration(tick)
         .min_message_latency(Duration::from_millis(1))
         .max_message_latency(LATENCY)
         .repair_rate(0.5)

@@ -10,11 +10,13 @@ mod etcd_client;
 #[cfg(feature = "etcd-client")]
 mod etcd_client_auth;
 mod etcdctl;
+mod follower_faults;
 mod following;
 mod launch;
 mod log;
 mod migration;
 mod patroni;
+mod promotion;
 mod session;
 mod snapshot;
 mod tls;

@@ -4,6 +4,7 @@
 
 mod calls;
 mod permissions;
+mod prefix;
 mod reads;
 mod watches;
 
@@ -43,6 +44,15 @@ impl Pair {
 
     /// Starts a follower of `source`, which connects with these credentials.
     async fn follow(source: Rig, credentials: impl FnOnce(ClientBuilder) -> ClientBuilder) -> Pair {
+        Pair::follow_prefix(source, "", credentials).await
+    }
+
+    /// Like [`Pair::follow`], for the keys with a prefix.
+    async fn follow_prefix(
+        source: Rig,
+        prefix: &'static str,
+        credentials: impl FnOnce(ClientBuilder) -> ClientBuilder,
+    ) -> Pair {
         let (is_linked, is_copying) = (watch::Sender::new(true), watch::Sender::new(true));
         let (dial, link) = (source.dialer(), is_linked.clone());
         let connect = move |_| {
@@ -61,19 +71,22 @@ impl Pair {
             async { connected.ok_or_else(|| io::Error::from(io::ErrorKind::ConnectionRefused)) }
         };
         let client = credentials(Client::builder(["source:1"]).connector(connect)).build().unwrap();
-        let mut copy = None;
+        let mut layer = None;
         let setup = Setup::new(&[CLUSTER, "--stentor-member-id=0xf1"]);
         let follower = setup
             .start_as(|member| {
-                let follower = Follower::new(member.node.clone(), Source::new(client), FollowMetrics::default());
-                let member = member.with_requests(&Requests::new(follower.clone()));
-                copy = Some(follower);
-                member
+                let follower = Follower::new(
+                    member.node.clone(),
+                    Source::new(client).with_prefix(prefix),
+                    FollowMetrics::default(),
+                );
+                member.with_requests(layer.insert(Requests::new(follower)))
             })
             .await;
-        let copy = copy.unwrap();
+        let layer = layer.unwrap();
+        let copy = layer.follower().clone();
         tokio::spawn(copy_while(is_copying.subscribe(), copy.clone()));
-        copy.ready().await;
+        layer.ready().await;
         Pair { source, follower, copy, is_copying, is_linked }
     }
 
