@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt as _;
+use stentor_client::admin::AlarmKind;
 use stentor_client::request::ReadPoint;
 use stentor_client::{Batch, Error, ErrorKind, EventKind, Interruption, Watch, WatchItem};
 use stentor_node::{Halt, ProposeError};
@@ -40,6 +41,13 @@ pub enum FollowError {
          so a new copy is needed"
     )]
     Restored(Revision),
+    /// The source was restored or replaced, and the copy is kept: see [`crate::Source::keep_diverged_copy`].
+    #[error(
+        "the followed cluster was restored or replaced, so this copy may have the only remaining data, and is kept. Check \
+         --source. To continue with the copy, stop that cluster, start this follower, and run `stentorctl follow promote \
+         --force`. To continue with that cluster, remove --data-dir or set --discard-diverged-copy"
+    )]
+    Diverged,
     /// The first copy was interrupted by a restart.
     #[error("this follower was stopped before its first copy was complete: a new copy is needed")]
     Incomplete,
@@ -76,6 +84,8 @@ pub(crate) async fn run(follower: &Follower) -> FollowError {
     }
     let catching_up = async {
         catch_up(follower).await;
+        // A connected copy has passed `check_history`. The sender lives as long as the follower.
+        let _ = follower.status().wait_for(|status| status.is_connected).await;
         follower.set_ready();
         match compaction::follow(follower).await {}
     };
@@ -92,6 +102,7 @@ async fn first_copy(follower: &Follower) -> Result<(), FollowError> {
     if view.is_follower() && view.members().iter().count() == 1 {
         return Err(FollowError::Incomplete);
     }
+    wait_while_fenced(follower).await;
     info!("copying all keys of the followed cluster");
     let mut with_history = !view.is_follower();
     let mut list = loop {
@@ -113,6 +124,25 @@ async fn first_copy(follower: &Follower) -> Result<(), FollowError> {
     follower.metrics.lists.inc();
     info!(revision, "copied all keys, continuing with later changes");
     Ok(())
+}
+
+/// Waits while the source has a CORRUPT alarm. Otherwise a promoted member that has lost its data directory would serve
+/// the outdated keys of its former source.
+async fn wait_while_fenced(follower: &Follower) {
+    loop {
+        match follower.source().client().alarm_list().await {
+            Ok(alarms) if alarms.iter().any(|alarm| alarm.kind == AlarmKind::Corrupt) => warn!(
+                "not copying a cluster with a CORRUPT alarm: it is damaged, or a follower has taken over from it. Check \
+                 --source and --data-dir"
+            ),
+            Err(error) if matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::DeadlineExceeded) => {
+                warn!(%error, "can't follow the cluster: retrying");
+            }
+            // The follower's user may lack the permission to list alarms.
+            _ => return,
+        }
+        sleep(RETRY_DELAY).await;
+    }
 }
 
 /// Waits until the copy has everything that the source has now.
@@ -161,17 +191,37 @@ async fn watch(follower: &Follower) -> Result<Watch, Error> {
 /// from the backup, so they may be higher than those of the copy although the history is another one. The client notices
 /// only lower revisions and other clusters.
 async fn check_history(follower: &Follower) -> Result<Result<(), Error>, FollowError> {
-    let revision = follower.revision();
-    let view = follower.node().view();
+    let (view, source) = (follower.node().view(), follower.source());
+    let revision = view.revision();
     let Some(key) = newest_key(&view, revision).map_err(Halt::from)? else { return Ok(Ok(())) };
-    let theirs = match follower.source().client().get(key.clone()).at(revision).await {
-        Ok(pair) => pair,
-        // The source can't tell any more what it had at this revision.
-        Err(error) if error.kind() == ErrorKind::Compacted => return Err(FollowError::Compacted),
-        Err(error) => return Ok(Err(error)),
+    let ours = |at| view.pair_at(&key, at).map_err(Halt::from);
+    let current = ours(revision)?;
+    let deleted =
+        if current.is_none() && view.compacted() < Some(revision) { ours(revision.previous())? } else { None };
+    let is_same = async {
+        let theirs = |at| source.client().get(key.clone()).at(at);
+        if theirs(revision).await?.as_ref().map(to_wire) != current {
+            return Ok(false);
+        }
+        if current.is_some() {
+            return Ok(true);
+        }
+        // The key is also missing in a history that never had it.
+        if deleted.is_some() {
+            match theirs(revision.previous()).await {
+                Err(error) if error.kind() == ErrorKind::Compacted => {}
+                read => return Ok(read?.as_ref().map(to_wire) == deleted),
+            }
+        }
+        Ok::<_, Error>(source.client().count(source.keys()).at(revision).await? == view.keys())
     };
-    let ours = view.pair_at(&key, revision).map_err(Halt::from)?;
-    if theirs.as_ref().map(to_wire) == ours { Ok(Ok(())) } else { Err(FollowError::Restored(revision)) }
+    match is_same.await {
+        Ok(true) => Ok(Ok(())),
+        Ok(false) => Err(FollowError::Restored(revision)),
+        // The source can't tell any more what it had at this revision.
+        Err(error) if error.kind() == ErrorKind::Compacted => Err(FollowError::Compacted),
+        Err(error) => Ok(Err(error)),
+    }
 }
 
 /// Returns the key that was changed last, or `None` if the copy is empty.

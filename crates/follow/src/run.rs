@@ -71,6 +71,12 @@ async fn copy_as_leader(follower: &Follower, cause: &mut Option<FollowError>) ->
         if !error.needs_new_copy() {
             return error;
         }
+        if follower.source().keeps_diverged_copy()
+            && matches!(error, FollowError::Replaced(_) | FollowError::Restored(_))
+        {
+            warn!(%error, "can't continue the copy");
+            return FollowError::Diverged;
+        }
         follower.set_connected(false);
         *cause = Some(error);
         match node.advance_promotion(Step::Discard(true)).await {

@@ -11,6 +11,7 @@ use stentor_proto::{RangeEnd, Revision};
 pub struct Source {
     client: Client,
     prefix: Bytes,
+    keeps_diverged_copy: bool,
 }
 
 /// A gRPC connection to a healthy endpoint of the source, without credentials: its `channel` is a service for HTTP
@@ -21,13 +22,24 @@ pub type SourceConnection = PooledChannel;
 impl Source {
     /// Creates a source from a client with the follower's own credentials.
     pub fn new(client: Client) -> Source {
-        Source { client, prefix: Bytes::new() }
+        Source { client, prefix: Bytes::new(), keeps_diverged_copy: false }
     }
 
     /// Restricts the copy to the keys with a prefix. An existing copy must have been created with the same one.
     #[must_use]
     pub fn with_prefix(self, prefix: impl Into<Bytes>) -> Source {
         Source { prefix: prefix.into(), ..self }
+    }
+
+    /// Keeps the copy if the source was restored or replaced, so that it can still be promoted. The follower then ends
+    /// with [`FollowError::Diverged`](crate::FollowError::Diverged). By default, the copy is discarded.
+    #[must_use]
+    pub fn keep_diverged_copy(self, keep: bool) -> Source {
+        Source { keeps_diverged_copy: keep, ..self }
+    }
+
+    pub(crate) fn keeps_diverged_copy(&self) -> bool {
+        self.keeps_diverged_copy
     }
 
     /// Returns the prefix of the copied keys, which is empty if all are copied.

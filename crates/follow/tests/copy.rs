@@ -15,6 +15,7 @@ use stentor_proto::etcdserverpb::RangeRequest;
 use stentor_proto::mvccpb::event::EventType;
 use stentor_proto::mvccpb::{Event, KeyValue};
 use stentor_proto::storagepb::Followed;
+use stentor_proto::storagepb::promotion_record::Phase;
 use stentor_server::config::{self, Command};
 use stentor_server::metrics::Metrics;
 use stentor_testkit::TestServer;
@@ -34,8 +35,11 @@ struct Copy {
 
 impl Copy {
     async fn start(source: &TestServer, disks: &Disks) -> Copy {
+        Copy::of(Source::new(source.client()), disks).await
+    }
+
+    async fn of(source: Source, disks: &Disks) -> Copy {
         let Ok(Command::Run { mut config, .. }) = config::load([], []) else { panic!("the defaults are valid") };
-        let source = Source::new(source.client());
         config.cluster_id = Some(source.newest().await.unwrap().cluster_id());
         let environment = Environment { workers: Workers::Tasks, ..Environment::system() };
         let (metrics, stop) = (Metrics::new(config.metrics), CancellationToken::new());
@@ -269,4 +273,33 @@ async fn a_large_list_is_copied_in_several_entries() {
     // The first entry of the log is the new leader's. The list of 3 MB takes several more, of about 1 MiB each.
     assert!(copy.follower.node().committed_index() > 4, "{}", copy.follower.node().committed_index());
     copy.end(&disks).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_copy_that_ends_with_a_deletion_notices_a_restored_source_and_can_be_kept() {
+    for is_compacted in [false, true] {
+        let source = TestServer::start().await.unwrap();
+        let disks = Disks::new();
+        let copy = Copy::start(&source, &disks).await;
+        copy.follower.ready().await;
+        // Two changes that the source has lost.
+        let lost = [(EventType::Put, 2), (EventType::Delete, 3)].map(|(kind, mod_revision)| {
+            let pair =
+                KeyValue { key: "lock".into(), create_revision: 2, mod_revision, version: 1, ..KeyValue::default() };
+            Event { r#type: kind.into(), kv: Some(pair), prev_kv: None }
+        });
+        copy.follower.node().apply_followed(Followed { revision: 3, events: lost.into(), compacted: 0 }).await.unwrap();
+        copy.end(&disks).await;
+        source.put("a", "").await.unwrap();
+        source.put("b", "").await.unwrap();
+        if is_compacted {
+            source.compact().await.unwrap();
+        }
+        let mut copy = Copy::of(Source::new(source.client()).keep_diverged_copy(true), &disks).await;
+        let error = copy.failed().await;
+        assert!(matches!(error, FollowError::Diverged) && !error.needs_new_copy(), "{error}");
+        assert!(!copy.follower.status().borrow().is_ready);
+        assert_eq!(copy.follower.node().promotion().phase(), Phase::Following);
+        copy.end(&disks).await;
+    }
 }

@@ -58,7 +58,22 @@ pub(crate) enum FollowingError {
 
 /// Creates the client for the followed cluster. It connects when it is used.
 pub(crate) fn source(follow: &FollowConfig) -> Result<Source, FollowingError> {
-    Ok(Source::new(client(follow, &follow.source).build()?).with_prefix(follow.prefix.clone()))
+    let source = Source::new(client(follow, &follow.source).build()?);
+    Ok(source.with_prefix(follow.prefix.clone()).keep_diverged_copy(follow.keeps_diverged_copy))
+}
+
+/// Logs a warning if clients without a certificate can use the follower's certificate for the followed cluster.
+pub(crate) fn warn_if_exposed(config: &Config, follow: &FollowConfig) {
+    let verifies_clients = config.client_tls.as_ref().is_some_and(|tls| tls.trusted_ca.is_some());
+    for url in config.listen_client_urls.iter().filter(|url| !url.is_loopback() && url.socket().is_none()) {
+        if follow.identity.is_some() && !(url.is_secure() && verifies_clients) {
+            warn!(
+                url = url.as_str(),
+                "clients without a certificate reach the followed cluster with --source-cert-file: use https:// with \
+                 --trusted-ca-file and --client-cert-auth"
+            );
+        }
+    }
 }
 
 /// Adds the parts of a follower to a member.

@@ -260,6 +260,7 @@ async fn serve(config: &Config, log: Logger) -> Result<(), RunError> {
     let mut copying = JoinSet::new();
     let mut following = None;
     if let Some((follow, source)) = config.follow.as_ref().zip(source) {
+        following::warn_if_exposed(config, follow);
         let requests = Requests::new(Follower::new(member.node.clone(), source, metrics.follow.clone()));
         copying.spawn(requests.follower().clone().run());
         member = following::attach(member, &requests, follow);

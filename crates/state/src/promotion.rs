@@ -77,8 +77,11 @@ fn advance(group: &mut Group<'_>, step: &Step) -> Result<Option<PromotionRecord>
 /// Imports leases, users and roles. Returns `None` if the copy is incomplete, or a user or role is invalid.
 fn complete(group: &mut Group<'_>, takeover: &Takeover) -> Result<Option<PromotionRecord>, Error> {
     let (Some(floor), Some(auth)) = (group.compacted(), Auth::imported(takeover)) else { return Ok(None) };
+    let last = group.revision();
     // The oldest revision may come from a list, which lacks deletions. Watchers must not start there.
-    if floor > Revision::FIRST && floor < group.revision() {
+    if floor > Revision::FIRST {
+        // If it is the newest one as well, this adds an empty revision.
+        group.follow(&[], floor.next())?;
         group.compact(floor.next().get())?;
     }
     for (key, value) in auth.records() {
@@ -100,7 +103,7 @@ fn complete(group: &mut Group<'_>, takeover: &Takeover) -> Result<Option<Promoti
     Ok(Some(PromotionRecord {
         phase: Phase::Promoted.into(),
         fence_id: takeover.fence_id,
-        revision: group.revision().get(),
+        revision: last.get(),
         source_term: takeover.source_term,
     }))
 }

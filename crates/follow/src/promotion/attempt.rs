@@ -105,13 +105,14 @@ impl<'a> Plan<'a> {
         // Leases without keys may have ended since the backup, and the others may have been renewed.
         leases.retain(|lease| unknown.remove(&lease.id));
         leases.iter_mut().for_each(|lease| lease.remaining_seconds = 0);
+        let lost = if follower.status().borrow().is_ready {
+            format!("at least {} revisions, and any others of the last {} s", lag.revisions, lag.time.as_secs())
+        } else {
+            "their number and age are unknown, since this follower hasn't caught up since its start".to_owned()
+        };
         let mut warnings = vec![
             "the source is not fenced: make sure that it never serves clients again".to_owned(),
-            format!(
-                "changes that were not copied are lost: at least {} revisions, and any others of the last {} s",
-                lag.revisions,
-                lag.time.as_secs()
-            ),
+            format!("changes that were not copied are lost: {lost}"),
             format!("leases without keys are lost, and {} leases get a TTL of {ttl_seconds} s", unknown.len()),
         ];
         if !auth.is_some_and(|auth| auth.enabled) {

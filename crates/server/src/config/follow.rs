@@ -37,10 +37,12 @@ pub struct FollowConfig {
     pub user: Option<(String, PathBuf)>,
     /// Directory given by `--data-dir`; `None` to keep the copy in memory.
     pub directory: Option<PathBuf>,
+    /// Keep the copy and exit if the followed cluster was restored or replaced.
+    pub keeps_diverged_copy: bool,
 }
 
 /// Checks the flags of a follower, and adapts the other settings to it. Returns `config` unchanged for a normal member.
-pub(crate) fn follow(values: &Values, is_follower: bool, config: Config) -> Result<Config, ConfigError> {
+pub(crate) fn follow(values: &Values, is_follower: bool, mut config: Config) -> Result<Config, ConfigError> {
     let source: Vec<_> = list(values.text("source")).map(str::to_owned).collect();
     if !is_follower {
         let given =
@@ -55,6 +57,13 @@ pub(crate) fn follow(values: &Values, is_follower: bool, config: Config) -> Resu
     }
     if values.is_given("wal-dir") || config.force_new_cluster {
         return Err(usage("`stentor follow` doesn't support --wal-dir and --force-new-cluster: remove them".into()));
+    }
+    if config.initial_cluster_state == InitialClusterState::Existing {
+        return Err(usage(
+            "`stentor follow` can't join a cluster: remove --initial-cluster-state, or, after a promotion, `follow` and \
+             the --source flags"
+                .into(),
+        ));
     }
     let is_cluster = config.initial_cluster.len() > 1;
     if is_cluster && (values.path("data-dir").is_none() || !values.text("prefix").is_empty()) {
@@ -76,9 +85,9 @@ pub(crate) fn follow(values: &Values, is_follower: bool, config: Config) -> Resu
         trusted_ca_file: values.path("source-trusted-ca-file"),
         identity,
         user: user.zip(values.path("source-password-file")),
+        keeps_diverged_copy: directory.is_some() && !values.bool("discard-diverged-copy"),
         directory,
     };
-    let mut config = Config { initial_cluster_state: InitialClusterState::New, ..config };
     if !is_cluster && !config.listens_for_peers {
         config.listen_peer_urls.clear();
     }
@@ -124,6 +133,13 @@ mod tests {
         assert_eq!(config.follow.unwrap().source, ["https://a:1", "b:2"]);
         let (config, _) = run(&["follow"], &[("STENTOR_SOURCE", "c:3"), ("ETCD_SOURCE", "d:4")]).unwrap();
         assert_eq!(config.follow.unwrap().source, ["c:3"]);
+    }
+
+    #[test]
+    fn only_a_copy_on_disk_is_kept_when_the_source_diverges() {
+        let keeps =
+            |flags: &[&str]| ok(&[&["follow", "--source=a:1"], flags].concat()).follow.unwrap().keeps_diverged_copy;
+        assert!(keeps(&["--data-dir=/d"]) && !keeps(&[]) && !keeps(&["--data-dir=/d", "--discard-diverged-copy"]));
     }
 
     #[test]

@@ -110,3 +110,28 @@ async fn a_leader_without_the_source_lets_another_member_try() {
     standby.until_state(leader, State::Following).await;
     assert_eq!(standby.cluster.put(leader, "k", "v").await.unwrap(), 2);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_listed_revision_is_compacted_by_a_promotion_even_if_it_is_the_newest() {
+    let source = Rig::start(&FLAGS).await;
+    source.put("k", "v").await;
+    source.kv().delete_range(DeleteRangeRequest { key: "k".into(), ..Default::default() }).await.unwrap();
+    source.kv().compact(CompactionRequest { revision: 3, physical: false }).await.unwrap();
+    let standby = Standby::start(&source, 1, Options::default()).await;
+    assert_eq!(standby.promote(1, PROMOTE).await.unwrap().revision, 3);
+    // A watch from revision 3 would miss the deletion.
+    assert_eq!(standby.cluster.member(1).node.view().compacted().unwrap().get(), 4);
+    assert_eq!(standby.cluster.put(1, "k", "v").await.unwrap(), 5);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_fenced_source_is_not_copied() {
+    let source = Rig::start(&FLAGS).await;
+    source.put("k", "outdated").await;
+    let promoted = Standby::start(&source, 1, Options::default()).await;
+    promoted.promote(1, PROMOTE).await.unwrap();
+    let late = Standby::launch(&source, 1, Options::default()).await;
+    late.is_linked.send_replace(true);
+    sleep(Duration::from_secs(20)).await;
+    assert_eq!(late.cluster.member(1).node.view().keys(), 0);
+}
