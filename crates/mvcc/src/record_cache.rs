@@ -3,8 +3,8 @@
 //! The engine caches whole blocks. For a small read, searching a block and copying the record would take longer than
 //! everything else together.
 //!
-//! New records wait in a short queue, and move to the main cache only if they are read. A store that is mostly written
-//! therefore needs little memory. The queue also has replaced records, which watchers need as previous values.
+//! New records wait in a short queue, and large ones move to the main cache only if they are read. The queue also has
+//! replaced records, which watchers need as previous values.
 
 use std::collections::VecDeque;
 use std::sync::{PoisonError, RwLock};
@@ -24,6 +24,9 @@ const MAX_CACHED_READ: usize = 16;
 
 /// Share of the cache for new records: one in this many.
 const NEW_SHARE: usize = 16;
+
+/// Maximum size in bytes of a pair that enters the main cache when it is written. Small pairs save the most time per byte.
+const SMALL_PAIR: usize = 512;
 
 /// A cache of records, limited by their size in bytes. Records are immutable, so entries remain valid as long
 /// as the store keeps its history.
@@ -87,8 +90,8 @@ impl RecordCache {
     pub(crate) fn update(&self, records: &[Record]) {
         let Some(cache) = &self.read else { return };
         for record in records {
-            let was_read = record.previous.is_some_and(|previous| cache.remove(&previous).is_some());
-            if was_read && !record.is_delete() {
+            let was_cached = record.previous.is_some_and(|previous| cache.remove(&previous).is_some());
+            if (was_cached || record.encoded_pair().len() <= SMALL_PAIR) && !record.is_delete() {
                 cache.insert(record.id, record.clone());
             }
         }
@@ -153,7 +156,12 @@ mod tests {
     }
 
     fn put(revision: i64, previous: Option<i64>) -> Record {
-        Record::put(id(revision), 0, previous.map(id), &KeyValue::default())
+        Record::put(
+            id(revision),
+            0,
+            previous.map(id),
+            &KeyValue { value: vec![0; SMALL_PAIR].into(), ..KeyValue::default() },
+        )
     }
 
     /// Fails, for tests of reads that the cache must serve.
@@ -186,15 +194,15 @@ mod tests {
     }
 
     #[test]
-    fn only_keys_that_are_read_stay_in_the_cache() {
+    fn large_pairs_stay_in_the_cache_only_if_their_key_is_read() {
         let cache = RecordCache::new(1 << 20);
         cache.update(&[put(1, None), put(2, None), put(3, None)]);
         cache.get_or_read(&[id(1), id(2)], refuse).unwrap();
-        cache.update(&[put(4, Some(2)), put(5, Some(3))]);
+        cache.update(&[put(4, Some(2)), put(5, Some(3)), Record::put(id(6), 0, None, &KeyValue::default())]);
         // These records exceed the queue, but would fit into the main cache.
-        (6..1_000).for_each(|revision| cache.update(&[put(revision, None)]));
+        (7..700).for_each(|revision| cache.update(&[put(revision, None)]));
         let cached: Vec<_> = (1..500).filter(|revision| cache.get(id(*revision)).is_some()).collect();
-        assert_eq!(cached, [1, 4]);
+        assert_eq!(cached, [1, 4, 6]);
     }
 
     #[test]
