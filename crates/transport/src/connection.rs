@@ -9,6 +9,7 @@ use hyper_util::server::conn::auto;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::sync::CancellationToken;
 
+use crate::busy::BusyHandle;
 use crate::io::ServerIo;
 use crate::pings::PingRule;
 use crate::requests::{Begun, Requests};
@@ -70,6 +71,7 @@ pub(crate) async fn run<S>(
     stream: S,
     service: ConnectionService,
     settings: Settings,
+    busy: BusyHandle,
     stop: CancellationToken,
     kill: CancellationToken,
 ) where
@@ -80,7 +82,7 @@ pub(crate) async fn run<S>(
     let begun = Begun::default();
     let builder = builder(&settings, begun.clone());
     let mut connection = std::pin::pin!(builder.serve_connection_with_upgrades(io, service));
-    let mut requests = Requests::new(begun);
+    let mut requests = Requests::new(begun, busy);
     let mut stopping = false;
     let mut handshake = Some(Box::pin(tokio::time::sleep(HANDSHAKE_TIME)));
     loop {

@@ -20,6 +20,7 @@ mod url;
 
 // A connection: its byte stream, and the tasks that serve it.
 mod authority;
+mod busy;
 mod connection;
 mod frames;
 mod inbound;

@@ -7,13 +7,15 @@ use std::panic::AssertUnwindSafe;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
-use std::task::{Context, Poll, Wake, Waker};
+use std::task::{Context, Poll, Wake, Waker, ready};
 
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{FuturesUnordered, StreamExt};
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 use tokio::task::unconstrained;
+
+use crate::busy::BusyHandle;
 
 /// Maximum number of turns before the task yields to others. A call takes two or three turns, and each turn may
 /// transfer 64 KiB.
@@ -38,6 +40,7 @@ where
 /// The unfinished requests of a connection.
 pub(super) struct Requests {
     begun: Begun,
+    busy: BusyHandle,
     running: FuturesUnordered<BoxFuture<'static, ()>>,
     wakes: Arc<Wakes>,
     of_connection: Waker,
@@ -46,11 +49,11 @@ pub(super) struct Requests {
 
 impl Requests {
     /// Creates the set of requests received through `begun`.
-    pub(super) fn new(begun: Begun) -> Requests {
+    pub(super) fn new(begun: Begun, busy: BusyHandle) -> Requests {
         let wakes = Arc::new(Wakes { due: AtomicU8::new(CONNECTION), task: AtomicWaker::new() });
         let waker = |part| Waker::from(Arc::new(PartWaker { part, wakes: wakes.clone() }));
         let (of_connection, of_requests) = (waker(CONNECTION), waker(REQUESTS));
-        Requests { begun, running: FuturesUnordered::new(), wakes, of_connection, of_requests }
+        Requests { begun, busy, running: FuturesUnordered::new(), wakes, of_connection, of_requests }
     }
 
     /// Schedules a poll of the connection, after its state was changed from outside.
@@ -64,6 +67,7 @@ impl Requests {
         mut connection: Pin<&mut C>,
         cx: &mut Context<'_>,
     ) -> Poll<C::Output> {
+        let permit = ready!(self.busy.poll_ready(cx));
         self.wakes.begin(cx);
         for _ in 0..MAX_TURNS {
             // `FuturesUnordered` may stop early and ask for another poll if requests wake themselves, as they do when
@@ -92,7 +96,8 @@ impl Requests {
         }
         // Yields to other threads: a busy connection would delay them by milliseconds (docs/decisions/0011).
         std::thread::yield_now();
-        cx.waker().wake_by_ref();
+        drop(permit);
+        self.busy.enqueue(cx);
         Poll::Pending
     }
 }
@@ -158,6 +163,7 @@ mod tests {
     use tokio::sync::{Notify, mpsc, oneshot};
 
     use super::*;
+    use crate::busy::BusyQueue;
 
     /// Simulates a connection that starts the requests it receives, and ends after all of them.
     async fn connection(begun: Begun, mut requests: mpsc::UnboundedReceiver<oneshot::Receiver<()>>) {
@@ -176,6 +182,34 @@ mod tests {
         }
     }
 
+    #[tokio::test]
+    async fn other_tasks_wait_for_one_busy_connection_instead_of_all() {
+        const CONNECTIONS: usize = 20;
+        const TURNS: usize = 5 * MAX_TURNS;
+        let (queue, total) = (BusyQueue::new(), Arc::new(AtomicUsize::new(0)));
+        let mut tasks = tokio::task::JoinSet::new();
+        for _ in 0..CONNECTIONS {
+            let (total, mut turns) = (total.clone(), 0);
+            let mut connection = poll_fn(move |cx| {
+                total.fetch_add(1, Ordering::SeqCst);
+                turns += 1;
+                cx.waker().wake_by_ref();
+                if turns == TURNS { Poll::Ready(()) } else { Poll::Pending }
+            });
+            let mut requests = Requests::new(Begun::default(), queue.handle());
+            tasks.spawn(poll_fn(move |cx| requests.poll_with(Pin::new(&mut connection), cx)));
+        }
+        let mut last = None;
+        tasks.spawn(poll_fn(move |cx| {
+            let now = total.load(Ordering::SeqCst);
+            let waited = now - last.replace(now).unwrap_or(now);
+            assert!(waited <= MAX_TURNS, "waited for {waited} turns");
+            cx.waker().wake_by_ref();
+            if now == CONNECTIONS * TURNS { Poll::Ready(()) } else { Poll::Pending }
+        }));
+        tasks.join_all().await;
+    }
+
     /// A lost wakeup would make this test wait forever.
     #[test]
     fn wakeups_from_other_threads_are_not_lost() {
@@ -185,7 +219,7 @@ mod tests {
             let begun = Begun::default();
             let serving = runtime.spawn(async move {
                 let mut connection = std::pin::pin!(connection(begun.clone(), requests));
-                let mut requests = Requests::new(begun);
+                let mut requests = Requests::new(begun, BusyQueue::new().handle());
                 poll_fn(|cx| requests.poll_with(connection.as_mut(), cx)).await;
             });
             let answering: Vec<_> = (0..2)

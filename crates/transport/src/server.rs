@@ -7,6 +7,7 @@ use stentor_metrics::GaugeGuard;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::busy::BusyQueue;
 use crate::connection;
 use crate::listener::Listener;
 use crate::messages::MessageLimits;
@@ -102,6 +103,7 @@ struct Acceptor {
 impl Acceptor {
     async fn run<L: Listener>(self, mut listener: L) {
         let stop = self.shared.stop.clone();
+        let busy = BusyQueue::new();
         loop {
             let accepted = tokio::select! {
                 biased;
@@ -113,7 +115,8 @@ impl Acceptor {
                     let name = L::certificate_name(&stream);
                     let service = ConnectionService::new(Arc::clone(&self.shared), peer, name);
                     let open = GaugeGuard::increment(&self.shared.metrics.open_connections);
-                    let run = connection::run(stream, service, self.settings, stop.clone(), self.kill.clone());
+                    let run =
+                        connection::run(stream, service, self.settings, busy.handle(), stop.clone(), self.kill.clone());
                     self.tasks.spawn(async move {
                         let _open = open;
                         run.await;
