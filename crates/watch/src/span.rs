@@ -52,9 +52,15 @@ impl Span {
         }
     }
 
-    /// Returns its size in bytes if it is a long range, else 0.
+    /// Returns its size in bytes if it is a long range, else 0. A prefix counts with its end, so that
+    /// [`Span::into_interval`] doesn't change the result.
     pub(crate) fn long_bytes(&self) -> usize {
-        if self.bytes.len() > LONG_BYTES { self.bytes.len() } else { 0 }
+        let end = match self.kind {
+            SpanKind::Prefix => self.bytes.iter().rposition(|byte| *byte != 0xff).map_or(0, |last| last + 1),
+            _ => 0,
+        };
+        let bytes = self.bytes.len() + end;
+        if bytes > LONG_BYTES { bytes } else { 0 }
     }
 
     pub(crate) fn kind(&self) -> SpanKind {
@@ -153,6 +159,14 @@ mod tests {
                 }
             }
             assert_eq!(span.into_interval().range(), range);
+        }
+    }
+
+    #[test]
+    fn a_long_prefix_counts_the_same_as_its_interval() {
+        for (suffix, bytes) in [(&b""[..], 1_200), (b"\xff\xff", 1_202)] {
+            let span = Span::of(&KeyRange::prefix([&[b'a'; 600][..], suffix].concat()));
+            assert_eq!((span.long_bytes(), span.into_interval().long_bytes()), (bytes, bytes));
         }
     }
 }
