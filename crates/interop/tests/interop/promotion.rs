@@ -154,7 +154,7 @@ async fn a_cluster_with_an_outdated_copy_stops_and_keeps_its_data() -> Result<()
     source[0].restart()?;
     let ended = members.iter_mut().map(|member| Box::pin(member.ended(PATIENCE)));
     let (status, log) = futures::future::select_all(ended).await.0?;
-    ensure!(!status.success() && log.contains("remove their data directories"), "{log}");
+    ensure!(!status.success() && log.contains("may have the only remaining data"), "{log}");
     ensure!(members.iter().all(|member| member.data_dir().join("node/log").is_dir()));
     Ok(())
 }
