@@ -16,6 +16,7 @@ const FILES: &[&str] = &[
     "v3lockpb/lock.proto",
     "v3electionpb/election.proto",
     "stentor/follow/v1/follow.proto",
+    "stentor/history/v1/history.proto",
     "stentor/introspection/v1/introspection.proto",
     "stentor/storage/v1/storage.proto",
     "stentor/peer/v1/peer.proto",

@@ -48,6 +48,11 @@ mod generated {
                 include!("generated/stentor.follow.v1.rs");
             }
         }
+        pub mod history {
+            pub mod v1 {
+                include!("generated/stentor.history.v1.rs");
+            }
+        }
         pub mod introspection {
             pub mod v1 {
                 include!("generated/stentor.introspection.v1.rs");
@@ -67,6 +72,7 @@ mod generated {
 }
 
 pub use generated::stentor::follow::v1 as followpb;
+pub use generated::stentor::history::v1 as historypb;
 pub use generated::stentor::introspection::v1 as introspectionpb;
 pub use generated::stentor::peer::v1 as peerpb;
 pub use generated::stentor::storage::v1 as storagepb;

@@ -52,6 +52,7 @@
     Method { service: "stentor.follow.v1.Follow", name: "FollowStatus", path: "/stentor.follow.v1.Follow/FollowStatus", client_streams: false, server_streams: false },
     Method { service: "stentor.follow.v1.Follow", name: "FollowPromote", path: "/stentor.follow.v1.Follow/FollowPromote", client_streams: false, server_streams: false },
     Method { service: "stentor.introspection.v1.Introspection", name: "Watchers", path: "/stentor.introspection.v1.Introspection/Watchers", client_streams: false, server_streams: false },
+    Method { service: "stentor.introspection.v1.Introspection", name: "Top", path: "/stentor.introspection.v1.Introspection/Top", client_streams: false, server_streams: false },
     Method { service: "stentor.peer.v1.Peer", name: "Messages", path: "/stentor.peer.v1.Peer/Messages", client_streams: true, server_streams: true },
     Method { service: "stentor.peer.v1.Peer", name: "Snapshot", path: "/stentor.peer.v1.Peer/Snapshot", client_streams: true, server_streams: false },
     Method { service: "stentor.peer.v1.Peer", name: "Members", path: "/stentor.peer.v1.Peer/Members", client_streams: false, server_streams: false },

@@ -184,6 +184,115 @@ pub struct Stream {
     #[prost(uint64, tag = "16")]
     pub matching: u64,
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TopRequest {
+    /// the rows are the keys with this prefix, grouped up to their next "/"; empty for all keys
+    #[prost(bytes = "bytes", tag = "1")]
+    pub prefix: ::prost::bytes::Bytes,
+    #[prost(enumeration = "top_request::Order", tag = "2")]
+    pub order: i32,
+    /// maximum number of rows; 0 means 20, and the limit is 1,000
+    #[prost(uint32, tag = "3")]
+    pub limit: u32,
+    /// read every key instead of a sample, which takes some seconds per million keys
+    #[prost(bool, tag = "4")]
+    pub exact: bool,
+}
+/// Nested message and enum types in `TopRequest`.
+pub mod top_request {
+    /// Sort order, largest first.
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Order {
+        Bytes = 0,
+        Keys = 1,
+        Versions = 2,
+        Writes = 3,
+        Watchers = 4,
+    }
+    impl Order {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Bytes => "ORDER_BYTES",
+                Self::Keys => "ORDER_KEYS",
+                Self::Versions => "ORDER_VERSIONS",
+                Self::Writes => "ORDER_WRITES",
+                Self::Watchers => "ORDER_WATCHERS",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "ORDER_BYTES" => Some(Self::Bytes),
+                "ORDER_KEYS" => Some(Self::Keys),
+                "ORDER_VERSIONS" => Some(Self::Versions),
+                "ORDER_WRITES" => Some(Self::Writes),
+                "ORDER_WATCHERS" => Some(Self::Watchers),
+                _ => None,
+            }
+        }
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TopResponse {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<
+        super::super::super::etcdserverpb::ResponseHeader,
+    >,
+    /// All keys with the prefix. If there would be only one row, its prefix is used instead, so this one may be longer than
+    /// in the request.
+    #[prost(message, optional, tag = "2")]
+    pub total: ::core::option::Option<PrefixUsage>,
+    #[prost(message, repeated, tag = "3")]
+    pub rows: ::prost::alloc::vec::Vec<PrefixUsage>,
+    /// callers that wait this long before they ask again cost less than 1 % of a CPU
+    #[prost(uint64, tag = "4")]
+    pub refresh_ms: u64,
+}
+/// Size and activity of a prefix, or of a single key.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PrefixUsage {
+    /// truncated to 1,024 bytes
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    #[prost(bool, tag = "2")]
+    pub is_prefix: bool,
+    /// number of existing keys; always exact
+    #[prost(uint64, tag = "3")]
+    pub keys: u64,
+    /// size of the existing keys and their values
+    #[prost(uint64, tag = "4")]
+    pub bytes: u64,
+    #[prost(bool, tag = "5")]
+    pub bytes_estimated: bool,
+    /// number of changes that were not compacted, including those of deleted keys
+    #[prost(uint64, tag = "6")]
+    pub versions: u64,
+    #[prost(bool, tag = "7")]
+    pub versions_estimated: bool,
+    /// number of changes per minute, over the last 10 seconds
+    #[prost(uint64, tag = "8")]
+    pub writes_per_minute: u64,
+    #[prost(bool, tag = "9")]
+    pub writes_estimated: bool,
+    /// watchers of this member whose range lies within the prefix; always exact
+    #[prost(uint64, tag = "10")]
+    pub watchers: u64,
+}
 /// State of a watcher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -340,6 +449,30 @@ pub mod introspection_client {
                 );
             self.inner.unary(req, path, codec).await
         }
+        /// Returns the prefixes that have the most bytes, keys, versions, writes or watchers.
+        pub async fn top(
+            &mut self,
+            request: impl tonic::IntoRequest<super::TopRequest>,
+        ) -> std::result::Result<tonic::Response<super::TopResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/stentor.introspection.v1.Introspection/Top",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("stentor.introspection.v1.Introspection", "Top"),
+                );
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -365,6 +498,11 @@ pub mod introspection_server {
             tonic::Response<super::WatchersResponse>,
             tonic::Status,
         >;
+        /// Returns the prefixes that have the most bytes, keys, versions, writes or watchers.
+        async fn top(
+            &self,
+            request: tonic::Request<super::TopRequest>,
+        ) -> std::result::Result<tonic::Response<super::TopResponse>, tonic::Status>;
     }
     #[derive(Debug)]
     pub struct IntrospectionServer<T> {
@@ -472,6 +610,49 @@ pub mod introspection_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = WatchersSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/stentor.introspection.v1.Introspection/Top" => {
+                    #[allow(non_camel_case_types)]
+                    struct TopSvc<T: Introspection>(pub Arc<T>);
+                    impl<T: Introspection> tonic::server::UnaryService<super::TopRequest>
+                    for TopSvc<T> {
+                        type Response = super::TopResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::TopRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Introspection>::top(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = TopSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

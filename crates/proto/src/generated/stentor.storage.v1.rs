@@ -15,6 +15,9 @@ pub struct LogEntry {
     /// a member proposed the entry by itself, for example because a lease has expired: it needs no permissions
     #[prost(bool, tag = "4")]
     pub by_member: bool,
+    /// history records `user` with the changes of this entry
+    #[prost(bool, tag = "5")]
+    pub records_user: bool,
     #[prost(
         oneof = "log_entry::Op",
         tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21"
@@ -424,4 +427,29 @@ pub struct Restore {
     /// name of this member
     #[prost(string, tag = "7")]
     pub name: ::prost::alloc::string::String,
+}
+/// State of the archive of compacted history, written with each of its batches.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ArchiveState {
+    /// identifies the store whose history this is
+    #[prost(fixed64, tag = "1")]
+    pub store_id: u64,
+    /// first change in the archive
+    #[prost(int64, tag = "2")]
+    pub start_revision: i64,
+    #[prost(uint32, tag = "3")]
+    pub start_sub: u32,
+    /// first change after the archive
+    #[prost(int64, tag = "4")]
+    pub end_revision: i64,
+    #[prost(uint32, tag = "5")]
+    pub end_sub: u32,
+    /// oldest revision at which keys can be read, and its time in milliseconds since 1970
+    #[prost(int64, tag = "6")]
+    pub oldest_revision: i64,
+    #[prost(uint64, tag = "7")]
+    pub oldest_unix_ms: u64,
+    /// size of all keys and values in the archive
+    #[prost(uint64, tag = "8")]
+    pub bytes: u64,
 }
