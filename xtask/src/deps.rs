@@ -115,6 +115,7 @@ const LAYERS: &[Layer] = &[
         default_features: true,
         never: &["librocksdb-sys", "stentor-transport", "stentor-node", "stentor-mvcc", "stentor-watch", "aws-lc-sys"],
     },
+    Layer { package: "stentor-console", default_features: true, never: &["tonic", "stentor-proto", "stentor-gateway"] },
     Layer {
         package: "stentor-node",
         default_features: true,

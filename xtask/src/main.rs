@@ -4,6 +4,7 @@ mod api;
 mod bench;
 mod cargo;
 mod chaos;
+mod console;
 mod crash;
 mod deps;
 mod failpoints;
@@ -47,6 +48,8 @@ enum Command {
     Interop(interop::Args),
     /// Run Kubernetes' storage tests (the first build takes some minutes)
     Kubernetes(kubernetes::Args),
+    /// Test the web console in Chromium
+    Console(console::Args),
     /// Compare the performance and resource usage of Stentor and etcd
     Bench(bench::Args),
     /// Repeatedly kill the server under load, and check its data
@@ -93,6 +96,7 @@ fn run(command: Command) -> Result<()> {
         Command::Peers(args) => peers::run(&args),
         Command::Interop(args) => interop::run(&args),
         Command::Kubernetes(args) => kubernetes::run(&args),
+        Command::Console(args) => console::run(&args),
         Command::Bench(args) => bench::run(&args),
         Command::Crash(args) => crash::run(&args),
         Command::Chaos(args) => chaos::run(&args),

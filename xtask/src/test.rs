@@ -19,6 +19,7 @@
 //! | `STENTOR_SEED` | first seed of all randomized tests; by default each test has its own fixed seed |
 //! | `STENTOR_TEST_CHECK_PERF` | also runs a slow test of `etcdctl check perf` (set by `--full`) |
 //! | `STENTOR_TEST_SERVER`, `STENTOR_TEST_CTL` | paths of `stentor` and `stentorctl` |
+//! | `STENTOR_TEST_CHROMIUM` | path of the browser for the tests of the console; by default from `PATH` |
 //! | `STENTOR_TEST_ETCD_34`, `STENTOR_TEST_ETCDCTL_34`, ... | paths of the available etcd versions |
 
 use std::collections::BTreeMap;
@@ -32,12 +33,12 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, bail};
 
-use crate::{cargo, machine, peers, protoc, rocksdb, simulate};
+use crate::{cargo, console, machine, peers, protoc, rocksdb, simulate};
 
 /// Run all tests, randomized ones with small counts.
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// Use the counts of CI, and fail if a packaged etcd version is not available
+    /// Use the counts of CI, and fail if a packaged etcd version, Node.js or Chromium is not available
     #[arg(long, conflicts_with = "full")]
     ci: bool,
     /// Use the counts of a release and a random seed: takes hours
@@ -168,8 +169,23 @@ pub(crate) fn run(args: &Args) -> Result<()> {
             }
         }
     }
+    let mut missing = found.missing();
+    if filter.is_none() {
+        // Chromium is large, so only CI installs it unasked.
+        match console::Tools::prepare(args.ci && !args.no_install) {
+            Ok(tools) => {
+                let server = programs.get("stentor").context("cargo has not built the server")?;
+                steps.try_tests("console", &mut tools.tests(server), None)?;
+            }
+            Err(error) if args.ci => return Err(error.context("cannot test the console")),
+            Err(error) => {
+                println!("SKIPPED: tests of the console: {error:#}");
+                missing.push("a browser");
+            }
+        }
+    }
     steps.try_tests("tests of xtask", cargo::cargo().args(["test", "--locked", "--package=xtask"]), filter)?;
-    steps.finish(&found.missing())
+    steps.finish(&missing)
 }
 
 /// Runs the simulation. It uses simulated time, so it can run at idle priority beside tests that wait for servers.
@@ -391,12 +407,12 @@ impl Steps {
         Ok(child.wait()?.success() && !hangs)
     }
 
-    fn finish(self, missing_peers: &[&str]) -> Result<()> {
+    fn finish(self, missing: &[&str]) -> Result<()> {
         println!("\n==> summary");
         for (name, seconds, passed) in &self.rows {
             println!("{seconds:>6} s  {name}{}", if *passed { "" } else { ": FAILED" });
         }
-        for name in missing_peers {
+        for name in missing {
             println!("SKIPPED: tests with {name} (see the reason above)");
         }
         let Tally { passed, failed, ignored } = self.tally;

@@ -1,0 +1,93 @@
+// Logging in, and what users with few permissions see.
+
+import assert from "node:assert/strict";
+import { after, before, test } from "node:test";
+
+import { prefixRange, toWire } from "../../ui/lib/ranges.js";
+import { press, see, startBrowser } from "./browser.js";
+import { startCluster } from "./cluster.js";
+
+let cluster, browser, member;
+
+before(async () => {
+  cluster = await startCluster([["--ui-write"]]);
+  [member] = cluster.members;
+  browser = await startBrowser(cluster.members);
+
+  await member.putAll(
+    ["/app/a", "/motd", "/secret/a", "/shard/3", "/shard/7", "/shared/a"].map((key) => [key, `at ${key}`]),
+  );
+  for (const name of ["root", "ada"]) {
+    await member.call("auth/role/add", { name });
+    await member.call("auth/user/add", { name, password: `${name}'s password` });
+    await member.call("auth/user/grant", { user: name, role: name });
+  }
+  const grant = (permType, range) =>
+    member.call("auth/role/grant", { name: "ada", perm: { permType, ...toWire(range) } });
+  await grant("READWRITE", prefixRange("/app/"));
+  await grant("READ", prefixRange("/shared/"));
+  await grant("READ", { key: "/motd", end: "/motd\0" });
+  await grant("READ", { key: "/shard/0", end: "/shard/5" });
+  await grant("WRITE", prefixRange("/secret/"));
+  await member.call("auth/enable", {});
+  await member.gateway.logIn("root", "root's password");
+});
+
+after(async () => {
+  await browser?.stop();
+  await cluster?.stop();
+});
+
+async function logIn(page, user, password = `${user}'s password`) {
+  await page.getByLabel("User").fill(user);
+  await page.getByLabel("Password").fill(password);
+  await press(page, "Log in");
+}
+
+test("a login leads to the linked view, and lasts until the user logs out", async (t) => {
+  const page = await browser.open(t, member, "#/usage");
+  await logIn(page, "root", "wrong");
+  await see(page, "[role=alert]", "Authentication failed");
+  await logIn(page, "root");
+  await see(page, "tbody", "/secret/");
+  await page.reload();
+  await see(page, "tbody", "/secret/");
+  await page.getByRole("button", { name: "Log out" }).click();
+  await see(page, "h1", "Log in");
+});
+
+test("a user sees what their roles may read", async (t) => {
+  const page = await browser.open(t, member);
+  await logIn(page, "ada");
+  await see(page, ".change", "/app/a");
+  await page.getByLabel("Keys that you may read").selectOption({ label: "/shared/*" });
+  await see(page, ".change", "/shared/a");
+
+  await page.getByRole("link", { name: "Keys" }).click();
+  const expected = ["/app/*", "a", "/motd", "/shard/0 … /shard/5", "/shard/3", "/shared/*", "a"];
+  await page
+    .getByRole("treeitem")
+    .nth(expected.length - 1)
+    .waitFor();
+  assert.deepEqual(await page.getByRole("treeitem").allTextContents(), expected);
+  await page.getByRole("treeitem", { name: "/motd" }).click();
+  await see(page, ".code", "at /motd");
+  assert.equal(await page.getByRole("button", { name: "Edit" }).count(), 0);
+  await page.getByRole("treeitem", { name: "a", exact: true }).first().click();
+  await page.getByRole("button", { name: "Edit" }).waitFor();
+
+  await page.evaluate(() => (location.hash = "#/keys?key=/secret/a"));
+  await see(page, "[role=alert]", "Permission denied");
+  await page.getByRole("link", { name: "Watchers" }).click();
+  await see(page, "main", "needs the role root");
+});
+
+test("the page logs in again when a restart has invalidated its token", async (t) => {
+  const page = await browser.open(t, member);
+  await logIn(page, "ada");
+  await see(page, ".state", "Live");
+  await member.kill();
+  member.start();
+  await member.put("/app/after-restart", "");
+  await see(page, ".change", "/app/after-restart");
+});

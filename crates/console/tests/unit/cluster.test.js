@@ -1,0 +1,24 @@
+import assert from "node:assert/strict";
+import { test } from "node:test";
+
+import { addPoint, describeAlarm, rates } from "../../ui/lib/cluster.js";
+
+test("the rate is filled from history, as far as that goes back", async () => {
+  const store = {
+    async resolve({ ago_ms }) {
+      if (ago_ms > 10_000) throw new Error("out of range");
+      return { at: { revision: 500 - ago_ms / 100 } };
+    },
+  };
+  const first = await addPoint(store, [], { unixMs: 100_000, revision: 500 });
+  const second = await addPoint(store, first, { unixMs: 102_000, revision: 506 });
+  assert.deepEqual(
+    rates(second).map(({ perSecond }) => perSecond),
+    [10, 10, 3],
+  );
+});
+
+test("alarms name their member", () => {
+  assert.match(describeAlarm("memberID:7 alarm:NOSPACE", [{ id: "7", name: "a" }]), /^NOSPACE on a: /);
+  assert.equal(describeAlarm("etcdserver: no leader", []), "no leader");
+});

@@ -1,0 +1,101 @@
+// The methods that read keys and their history. Converts the gateway's JSON, which has base64, numbers in strings and
+// no empty fields, to plain objects.
+
+import { CallError, Code } from "./gateway.js";
+import { toWire } from "./ranges.js";
+
+const toStamp = ({ revision = 0, unix_ms = 0 } = {}) => ({ revision: Number(revision), unixMs: Number(unix_ms) });
+
+function toVersion({ kv, deleted = false, unix_ms = 0, value_bytes, user = "" }) {
+  const value = atob(kv.value ?? "");
+  return {
+    key: atob(kv.key),
+    value,
+    size: Number(value_bytes ?? value.length),
+    revision: Number(kv.mod_revision),
+    /** Number of writes since the key was created, including this one. */
+    writes: Number(kv.version ?? 0),
+    lease: kv.lease ?? null,
+    isDeleted: deleted,
+    unixMs: Number(unix_ms),
+    user,
+  };
+}
+
+export class Store {
+  #gateway;
+
+  constructor(gateway) {
+    this.#gateway = gateway;
+  }
+
+  /** Returns the newest revision of this member. Works without the history service. */
+  async revision(signal) {
+    return Number((await this.#gateway.call("maintenance/status", {}, signal)).header.revision);
+  }
+
+  /** Returns the revision of a moment, which is `{ revision }`, `{ unix_ms }`, `{ ago_ms }` or `{}` for now. */
+  async resolve(at, signal) {
+    const response = await this.#gateway.call("history/resolve", { at }, signal);
+    const [oldest, newest] = [toStamp(response.oldest), toStamp(response.newest)];
+    return { at: toStamp(response.at), oldest, newest, nowMs: Number(response.now_unix_ms) };
+  }
+
+  /** Returns versions of a key, newest first, from the revision `upTo` or from the newest one. */
+  async versions(key, { upTo, limit, keysOnly = false }, signal) {
+    const request = { key: btoa(key), before_revision: upTo ? upTo + 1 : 0, limit, keys_only: keysOnly };
+    const { versions = [], more = false } = await this.#gateway.call("history/versions", request, signal);
+    return { versions: versions.map(toVersion), more };
+  }
+
+  /** Returns a page of one level of the tree. `next` is the `start` of the next page, or empty. */
+  async browse(prefix, { revision, start, limit }, signal) {
+    const request = { prefix: btoa(prefix), at: { revision }, start_key: btoa(start), limit };
+    const { entries = [], next_key = "" } = await this.#gateway.call("history/browse", request, signal);
+    const toEntry = ({ key, is_prefix = false, keys = 0, has_more_keys = false }) => ({
+      key: atob(key),
+      isPrefix: is_prefix,
+      keys: Number(keys),
+      hasMoreKeys: has_more_keys,
+    });
+    return { entries: entries.map(toEntry), next: atob(next_key) };
+  }
+
+  /** Like `browse`, for a range whose keys are listed without grouping. */
+  async list(range, { revision, start, limit }, signal) {
+    const request = { ...toWire({ ...range, key: start || range.key }), at: { revision }, limit, keys_only: true };
+    const { versions = [], next_key = "" } = await this.#gateway.call("history/range", request, signal);
+    return { entries: versions.map(({ kv }) => ({ key: atob(kv.key), isPrefix: false })), next: atob(next_key) };
+  }
+
+  /** Returns a page of the changes from `start`, which is `{ revision, sub }`. */
+  async changes(range, { start, limit, keysOnly = false }, signal) {
+    const request = { ...toWire(range), start, limit, keys_only: keysOnly };
+    const { changes = [], next, more = false } = await this.#gateway.call("history/changes", request, signal);
+    return {
+      changes: changes.map(({ version }) => toVersion(version)),
+      next: { revision: Number(next.revision), sub: next.sub ?? 0 },
+      more,
+    };
+  }
+
+  /**
+   * Watches a range from a revision. Yields `{ changes, next }`, where `next` is the revision at which to resume; the
+   * first item confirms the watch. If the revision is compacted, the last item is `{ compactedTo }`.
+   */
+  async *watch(range, revision, signal) {
+    const request = { create_request: { ...toWire(range), start_revision: revision, progress_notify: true } };
+    for await (const response of this.#gateway.stream("watch", request, signal)) {
+      if (Number(response.compact_revision) > 0) return yield { compactedTo: Number(response.compact_revision) };
+      if (response.canceled) {
+        const reason = (response.cancel_reason ?? "the watch was cancelled").replace(/^rpc error: .* desc = /, "");
+        throw new CallError(reason.includes("permission denied") ? Code.PERMISSION_DENIED : Code.UNKNOWN, reason);
+      }
+      const changes = (response.events ?? []).map(({ kv, type }) => toVersion({ kv, deleted: type === "DELETE" }));
+      if (changes.length > 0) revision = changes.at(-1).revision + 1;
+      else if (!response.created) revision = Math.max(revision, Number(response.header.revision) + 1);
+      yield { changes, next: revision };
+    }
+    throw new CallError(Code.UNAVAILABLE, "the server has ended the watch");
+  }
+}

@@ -1,0 +1,103 @@
+// The frame of the page: logging in, the navigation, and the current view.
+
+import { Session, useLoad, useRoute } from "../hooks.js";
+import { loadAccess } from "../lib/access.js";
+import { link } from "../lib/route.js";
+import { Store } from "../lib/store.js";
+import { html, useEffect, useLayoutEffect, useMemo, useState } from "../preact.js";
+import { Icon } from "../widgets/icon.js";
+import { Empty, Problem } from "../widgets/notice.js";
+import { Keys } from "./keys.js";
+import { Live } from "./live.js";
+import { Login } from "./login.js";
+import { Usage } from "./usage.js";
+import { Watchers } from "./watchers.js";
+
+const VIEWS = [
+  { name: "live", title: "Live", Component: Live },
+  { name: "keys", title: "Keys", Component: Keys },
+  { name: "watchers", title: "Watchers", Component: Watchers, needsRoot: true },
+  { name: "usage", title: "Usage", Component: Usage, needsRoot: true },
+];
+
+export function App({ gateway, onLogOut }) {
+  const [needsLogin, setNeedsLogin] = useState(false);
+  useLayoutEffect(() => void (gateway.onLoginNeeded = () => setNeedsLogin(true)), []);
+  if (needsLogin) return html`<${Login} gateway=${gateway} onDone=${() => setNeedsLogin(false)} />`;
+  return html`<${Console} gateway=${gateway} onLogOut=${onLogOut} />`;
+}
+
+async function loadSession(gateway, signal) {
+  const access = await loadAccess(gateway, signal);
+  const settings = await (await fetch("settings.json", { signal })).json();
+  return { gateway, store: new Store(gateway), access, isWritable: settings.is_writable };
+}
+
+function Console({ gateway, onLogOut }) {
+  const loaded = useLoad((signal) => loadSession(gateway, signal), []);
+  // The session is loaded again whenever the tab becomes visible. The views keep their state unless it has changed.
+  const session = useMemo(() => loaded.data, [JSON.stringify([loaded.data?.access, loaded.data?.isWritable])]);
+  const { view: name, params } = useRoute();
+  const view = VIEWS.find((view) => view.name === name) ?? VIEWS[0];
+  useEffect(() => void (document.title = `${view.title} · Stentor`), [view]);
+  useLayoutEffect(() => {
+    addEventListener("keydown", runShortcut);
+    return () => removeEventListener("keydown", runShortcut);
+  }, []);
+
+  const tab = ({ name, title }, index) => html`
+    <a href=${link(name, { prefix: params.prefix })} aria-current=${name === view.name ? "page" : undefined}
+      aria-keyshortcuts=${index + 1}>${title}</a>
+  `;
+  const user = gateway.login?.user;
+  return html`
+    <header class="top">
+      <span class="brand"><img src="icon.svg" alt="" width="22" height="22" /><span>Stentor</span></span>
+      <nav aria-label="Views">${VIEWS.map(tab)}</nav>
+      <span class="host muted">${location.host}</span>
+      ${
+        session &&
+        !session.isWritable &&
+        html`
+        <span class="badge mode" title="Start the server with --ui-write to change keys here">read-only</span>`
+      }
+      ${user && html`<button class="quiet" onClick=${onLogOut}>Log out<span class="user muted">${user}</span></button>`}
+      <${ThemeButton} />
+    </header>
+    <main class=${view.name}>
+      ${
+        session
+          ? html`<${Session.Provider} value=${session}><${Permitted} view=${view} params=${params} access=${session.access} /><//>`
+          : html`<${Problem} error=${loaded.error} />`
+      }
+    </main>
+  `;
+}
+
+function Permitted({ view, params, access }) {
+  if (access.isRoot || !view.needsRoot) return html`<${view.Component} params=${params} />`;
+  return html`<${Empty} title="This view needs the role root">It shows the keys of all users.<//>`;
+}
+
+/** Digits choose a view, and "/" goes to its search field. */
+function runShortcut(event) {
+  if (event.ctrlKey || event.metaKey || event.altKey || event.target.closest("input, textarea, select, dialog")) return;
+  if (event.key === "/") document.querySelector(".search input")?.focus();
+  else if (/^[1-9]$/.test(event.key)) document.querySelector(`nav [aria-keyshortcuts="${event.key}"]`)?.click();
+  else return;
+  event.preventDefault();
+}
+
+/** Switches between the system's colour scheme and the other one. */
+function ThemeButton() {
+  const [theme, setTheme] = useState(() => localStorage.getItem("stentor.theme") ?? "");
+  useLayoutEffect(() => void (document.documentElement.style.colorScheme = theme), [theme]);
+  function toggle() {
+    const other = matchMedia("(prefers-color-scheme: dark)").matches ? "light" : "dark";
+    const next = theme === other ? "" : other;
+    localStorage.setItem("stentor.theme", next);
+    setTheme(next);
+  }
+  const label = "Switch between light and dark";
+  return html`<button class="quiet" aria-label=${label} title=${label} onClick=${toggle}><${Icon} name="theme" /></button>`;
+}

@@ -1,0 +1,111 @@
+// The view "Keys": the tree at one revision, and the selected key.
+
+import { setParams, useDraft, useLoad, useSession } from "../hooks.js";
+import { dateTime, duration, moment } from "../lib/format.js";
+import { html, useRef, useState } from "../preact.js";
+import { PrefixInput } from "../widgets/controls.js";
+import { Icon } from "../widgets/icon.js";
+import { Empty, Problem } from "../widgets/notice.js";
+import { KeyPane } from "./key-pane.js";
+import { Tree } from "./tree.js";
+import { WriteDialog } from "./write-dialog.js";
+
+/** The view looks for a new revision this often. Each open page of the tree is then read again, and adds to the pause. */
+const POLL_MS = 2500;
+const POLL_MS_PER_PAGE = 150;
+
+export function Keys({ params }) {
+  const { store, access, isWritable } = useSession();
+  const { prefix = "", key, at } = params;
+  const [write, setWrite] = useState(null);
+  const [written, setWritten] = useState(0);
+  const openPages = useRef(0);
+  const pauseMs = () => POLL_MS + POLL_MS_PER_PAGE * openPages.current;
+  const { data: history, error } = useLoad((signal) => store.resolve({}, signal), [written], pauseMs);
+  if (!history) return html`<${Problem} error=${error} />`;
+
+  const revision = at ?? history.newest.revision;
+  function onWritten(key, revision) {
+    setWrite(null);
+    setWritten(revision);
+    setParams({ key, at: null, rev: null, base: null });
+  }
+  const canCreate = isWritable && access.writable.length > 0;
+  return html`
+    <${Problem} error=${error} />
+    <${TimeSlider} history=${history} at=${at} />
+    <div class="panes ${key ? "has-key" : ""}">
+      <section class="card tree-pane" aria-label="Keys">
+        <div class="toolbar">
+          <${PrefixInput} prefix=${prefix} label="Search by prefix" />
+          ${
+            canCreate &&
+            html`
+            <button aria-label="New key" title="New key" onClick=${() => setWrite({ action: "create", key: prefix })}>
+              <${Icon} name="plus" />
+            </button>`
+          }
+        </div>
+        <${Tree} key=${prefix} prefix=${prefix} revision=${revision} selected=${key} openPages=${openPages} />
+      </section>
+      <section class="card key-pane" aria-label="Selected key">
+        ${
+          key
+            ? html`<${KeyPane} key=${key} params=${params} newest=${history.newest.revision} onWrite=${setWrite} />`
+            : html`<${Empty} title="Select a key">You then see its value, its versions, and what each has changed.<//>`
+        }
+      </section>
+    </div>
+    ${write && html`<${WriteDialog} write=${write} onDone=${onWritten} onCancel=${() => setWrite(null)} />`}
+  `;
+}
+
+/** Chooses the revision `at`. Without one, the view follows the newest revision. */
+function TimeSlider({ history: { oldest, newest, nowMs }, at }) {
+  const { store } = useSession();
+  const goTo = (revision) => setParams({ at: revision, rev: null, base: null }, { replace: Boolean(at && revision) });
+  const [draft, setDraft] = useDraft(at, goTo, 100);
+  const stamp = useLoad(async (signal) => at && (await store.resolve({ revision: at }, signal)).at, [at]).data;
+  const [error, setError] = useState(null);
+
+  async function goToTime(event) {
+    event.preventDefault();
+    const unixMs = new Date(event.target.elements.time.value).getTime();
+    try {
+      // The input has seconds, and means the end of the second.
+      goTo((await store.resolve({ unix_ms: Math.max(unixMs + 999, 1) })).at.revision);
+      setError(null);
+    } catch (error) {
+      setError(error);
+    }
+  }
+
+  const age = at && stamp?.unixMs ? `${duration(nowMs - stamp.unixMs)} ago` : "In the past";
+  const slide = ({ target }) => setDraft(target.valueAsNumber < newest.revision ? target.valueAsNumber : null);
+  // The input is replaced only when the revision is chosen, so that polling doesn't disturb typing.
+  const shownMs = (at && stamp?.unixMs) || undefined;
+  return html`
+    <section class="card time ${at ? "past" : ""}" aria-label="Time">
+      <p>
+        <${Icon} name="clock" /><strong>${at ? age : "Now"}</strong>
+        <span class="muted">revision ${draft ?? newest.revision}</span>
+      </p>
+      <label class="slider">
+        <span class="muted" title="Start of the kept history">${oldest.unixMs ? moment(oldest.unixMs) : "start"}</span>
+        <input type="range" aria-label="Revision" min=${Math.max(oldest.revision, 1)} max=${newest.revision}
+          value=${draft ?? newest.revision} onInput=${slide} />
+      </label>
+      <form onSubmit=${goToTime}>
+        <${TimeInput} key=${shownMs} initialMs=${shownMs ?? nowMs} />
+        <button>Go</button>
+        <button type="button" class=${at ? "primary" : ""} disabled=${!at} onClick=${() => goTo(null)}>Now</button>
+      </form>
+    </section>
+    <${Problem} error=${error} />
+  `;
+}
+
+function TimeInput({ initialMs }) {
+  const [initial] = useState(dateTime(initialMs).replace(" ", "T"));
+  return html`<input name="time" type="datetime-local" step="1" required aria-label="Go to time" defaultValue=${initial} />`;
+}

@@ -1,0 +1,148 @@
+// The view "Watchers": who watches what on this member, and how far behind each one is.
+
+import { setParams, useLoad, useSession } from "../hooks.js";
+import { count, dateTime, duration, plural, size } from "../lib/format.js";
+import { describe, fromWire } from "../lib/ranges.js";
+import { html } from "../preact.js";
+import { Choice, PrefixInput, SortHeading, Stat } from "../widgets/controls.js";
+import { Empty, Notice, Problem } from "../widgets/notice.js";
+
+const MAX_ROWS = 200;
+/** The server visits every watcher for a response, so the pause grows with their number. */
+const POLL_MS = 2000;
+const POLL_MS_PER_WATCHER = 0.1;
+/** A watcher stands out if it has been missing an event for this long. */
+const SLOW_MS = 1000;
+
+const STATES = {
+  WATCHER_STATE_SYNCED: { label: "up to date", tone: "good", help: "Has received all events" },
+  WATCHER_STATE_UNSYNCED: { label: "catching up", tone: "warning", help: "Reads older events from history" },
+  WATCHER_STATE_VICTIM: { label: "blocked", tone: "danger", help: "The client doesn't read its events fast enough" },
+};
+
+/** `by` returns the value by which a column is sorted. Numbers are sorted from the largest one. */
+const COLUMNS = {
+  keys: { title: "Watches", by: (row) => row.keys },
+  client: { title: "Client", by: (row) => row.peer },
+  state: { title: "State", by: (row) => row.state.label },
+  lag: { title: "Revisions behind", isNumeric: true, by: (row) => row.lagRevisions },
+  delay: { title: "Time behind", isNumeric: true, by: (row) => row.lagMs },
+  events: { title: "Events", isNumeric: true, by: (row) => row.events },
+  bytes: { title: "Sent", isNumeric: true, by: (row) => row.bytes },
+  age: { title: "Connected", isNumeric: true, by: (row) => row.ageMs },
+};
+
+async function loadWatchers(gateway, { prefix, isBehind, sort }, signal) {
+  const request = {
+    key_prefix: btoa(prefix),
+    states: isBehind ? ["WATCHER_STATE_UNSYNCED", "WATCHER_STATE_VICTIM"] : [],
+    order: sort === "lag" ? "ORDER_LAG_REVISIONS" : "ORDER_LAG_TIME",
+    limit: MAX_ROWS,
+  };
+  const {
+    now_unix_ms,
+    totals = {},
+    watchers = [],
+    streams = [],
+  } = await gateway.call("introspection/watchers", request, signal);
+  const number = (field) => Number(field ?? 0);
+  const toRow = (watcher) => {
+    const stream = streams.find(({ id }) => id === watcher.stream_id) ?? {};
+    return {
+      id: `${watcher.stream_id}/${watcher.watch_id}`,
+      keys: describe(fromWire(watcher)),
+      peer: stream.peer ?? "",
+      agent: stream.user_agent ?? "",
+      state: STATES[watcher.state] ?? { label: "unknown", tone: "" },
+      lagRevisions: number(watcher.lag_revisions),
+      lagMs: number(watcher.lag_ms),
+      behindSinceMs: number(watcher.behind_since_unix_ms),
+      events: number(watcher.events),
+      bytes: number(watcher.bytes),
+      openedMs: number(stream.opened_unix_ms),
+      ageMs: number(now_unix_ms) - number(stream.opened_unix_ms),
+    };
+  };
+  const behind = number(totals.unsynced) + number(totals.victims);
+  return {
+    rows: watchers.map(toRow),
+    all: number(totals.synced) + behind,
+    behind,
+    blocked: number(totals.victims),
+    matching: number(totals.matching),
+    streams: number(totals.streams),
+    slowestMs: number(totals.slowest_lag_ms),
+    slowestRevisions: number(totals.slowest_lag_revisions),
+    heldBytes: number(totals.held_bytes),
+  };
+}
+
+export function Watchers({ params: { prefix = "", only, client = "", sort, reverse } }) {
+  const { gateway } = useSession();
+  if (!Object.hasOwn(COLUMNS, sort)) sort = "delay";
+  const load = (signal) => loadWatchers(gateway, { prefix, isBehind: only === "behind", sort }, signal);
+  const { data, error } = useLoad(load, [prefix, only, sort], ({ all }) => POLL_MS + all * POLL_MS_PER_WATCHER);
+
+  const { by, isNumeric = false } = COLUMNS[sort];
+  const isDescending = isNumeric !== Boolean(reverse);
+  const rows = (data?.rows ?? [])
+    .filter(({ peer, agent }) => `${peer} ${agent}`.toLowerCase().includes(client.toLowerCase()))
+    .sort((a, b) => (Number(by(a) > by(b)) - Number(by(a) < by(b))) * (isDescending ? -1 : 1));
+  const heading = ([name, { title, isNumeric }]) => html`
+    <${SortHeading} isNumeric=${isNumeric} order=${name === sort && (isDescending ? "descending" : "ascending")}
+      onSort=${() => setParams({ sort: name, reverse: name === sort && !reverse }, { replace: true })}>${title}<//>
+  `;
+  return html`
+    <${Problem} error=${error} />
+    <${Totals} data=${data} />
+    <section class="card list" aria-label="Watchers of this member">
+      <div class="toolbar">
+        <${PrefixInput} prefix=${prefix} label="Filter by prefix" />
+        <input type="search" aria-label="Filter by client" placeholder="Filter by client" value=${client}
+          onInput=${(event) => setParams({ client: event.target.value }, { replace: true })} />
+        <${Choice} label="State" options=${{ all: "All", behind: "Behind" }} value=${only ?? "all"}
+          onChange=${(only) => setParams({ only: only === "all" ? null : only })} />
+      </div>
+      ${
+        data?.matching > MAX_ROWS &&
+        html`
+        <${Notice}>These are the ${MAX_ROWS} of ${count(data.matching)} watchers that are furthest behind.<//>`
+      }
+      <div class="scroll">
+        <table>
+          <thead><tr>${Object.entries(COLUMNS).map(heading)}</tr></thead>
+          <tbody>${rows.map((row) => html`<${Row} key=${row.id} ...${row} />`)}</tbody>
+        </table>
+        ${data && rows.length === 0 && html`<${Empty} title="No watchers">Each member lists only its own clients.<//>`}
+      </div>
+    </section>
+  `;
+}
+
+function Totals({ data }) {
+  return html`
+    <div class="stats">
+      <${Stat} label="Watchers on this member" value=${data && count(data.all)} note=${data && `in ${plural(data.streams, "stream")}`} />
+      <${Stat} label="Behind" value=${data && count(data.behind)} note=${data?.blocked > 0 && `${count(data.blocked)} blocked`} />
+      <${Stat} label="Slowest" value=${data && duration(data.slowestMs)} note=${data && plural(data.slowestRevisions, "revision")} />
+      <${Stat} label="Memory for events" value=${data && size(data.heldBytes)} />
+    </div>
+  `;
+}
+
+function Row({ keys, peer, agent, state, lagRevisions, lagMs, behindSinceMs, events, bytes, openedMs, ageMs }) {
+  return html`
+    <tr class=${lagMs >= SLOW_MS ? "slow" : ""}>
+      <td class="wide"><span class="key" title=${keys}>${keys}</span></td>
+      <td class="client" title=${agent}>${peer} <span class="muted">${agent}</span></td>
+      <td title=${state.help}><span class="dot ${state.tone}" />${state.label}</td>
+      <td class="number lag">${lagRevisions > 0 ? count(lagRevisions) : "–"}</td>
+      <td class="number lag" title=${behindSinceMs ? `Behind since ${dateTime(behindSinceMs)}` : undefined}>
+        ${lagMs > 0 ? duration(lagMs) : "–"}
+      </td>
+      <td class="number">${count(events)}</td>
+      <td class="number">${size(bytes)}</td>
+      <td class="number" title=${dateTime(openedMs)}>${duration(ageMs)} ago</td>
+    </tr>
+  `;
+}
