@@ -1,7 +1,6 @@
 // Connects components to the server and the URL. A component's requests end when it is removed.
 
 import { clock } from "./lib/clock.js";
-import { Code } from "./lib/gateway.js";
 import { link, parseRoute } from "./lib/route.js";
 import { createContext, useContext, useEffect, useLayoutEffect, useState } from "./preact.js";
 
@@ -60,9 +59,8 @@ export function useLoad(load, inputs, pauseMs = () => null) {
         pause = pauseMs(data);
       } catch (error) {
         if (signal.aborted) return;
-        const isTransient = error.code === Code.UNAVAILABLE || error.code === Code.DEADLINE_EXCEEDED;
-        setState(({ data }) => ({ data: isTransient ? data : undefined, error }));
-        pause = isTransient ? RETRY_MS : null;
+        setState(({ data }) => ({ data: error.isTransient ? data : undefined, error }));
+        pause = error.isTransient ? RETRY_MS : null;
       }
       if (pause !== null) await clock.sleep(pause, signal);
     }

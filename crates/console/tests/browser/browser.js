@@ -25,7 +25,7 @@ export async function startBrowser(members) {
    */
   async function open(t, member, fragment = "", options = {}) {
     const origin = `http://${member.name}:2379`;
-    const context = await browser.newContext({ viewport: { width: 1200, height: 720 }, locale: "en-GB", ...options });
+    const context = await browser.newContext({ viewport: { width: 1200, height: 720 }, ...options });
     context.setDefaultTimeout(DEADLINE_MS);
     const page = await context.newPage();
     const problems = [];

@@ -9,7 +9,7 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { setTimeout } from "node:timers/promises";
 
-import { Code, Gateway } from "../../ui/lib/gateway.js";
+import { Gateway } from "../../ui/lib/gateway.js";
 
 /** Only a test that fails waits this long. */
 export const DEADLINE_MS = 120_000;
@@ -21,7 +21,7 @@ export async function until(what, probe) {
       const result = await probe();
       if (result) return result;
     } catch (error) {
-      if (error.code !== Code.UNAVAILABLE) throw error;
+      if (!error.isTransient) throw error;
     }
   }
   throw new Error(`timed out waiting for ${what}`);

@@ -98,9 +98,10 @@ test("the time slider shows the tree as it was", async (t) => {
   await see(page, ".code", "a, the");
   assert.equal(await page.getByRole("treeitem", { name: "boost" }).count(), 0);
 
+  await see(page, ".time", "ago");
   await page.getByLabel("Go to time").fill("2001-01-01T00:00:01");
   await press(page, "Go");
-  await see(page, "[role=alert]", /history/i);
+  await see(page, "[role=tree]", "No keys");
   await press(page, "Now");
   await see(page, ".viewer", "The key was deleted");
 });
@@ -133,7 +134,7 @@ test("a slow watcher stands out", async (t) => {
   function watch(prefix, agent, onResponse) {
     const call = request(
       `http://${member.address}/v3/watch`,
-      { method: "POST", headers: { "User-Agent": agent } },
+      { method: "POST", headers: { "Grpc-Metadata-User-Agent": agent } },
       onResponse,
     );
     // Closing the connection is reported as an error.
@@ -155,7 +156,7 @@ test("a slow watcher stands out", async (t) => {
   });
 
   const page = await browser.open(t, member, "#/watchers", { viewport: { width: 1200, height: 460 } });
-  await see(page, "tbody tr.slow:first-child", "/reports/*");
+  await see(page, "tbody tr.slow:first-child", /\/reports\/\*.*exporter/);
   await screenshot(page, "watchers");
   await press(page, "Watches");
   await see(page, "tbody tr:first-child", "/config/checkout/*");

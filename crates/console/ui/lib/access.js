@@ -7,7 +7,9 @@ export async function loadAccess(gateway, signal) {
   const everything = { isRoot: true, readable: [ALL_KEYS], writable: [ALL_KEYS] };
   // Every user may call this, so it fails only if a login is needed.
   await gateway.call("maintenance/status", {}, signal);
-  if (!gateway.login) return { user: null, ...everything };
+  // A token may be left from a time when authentication was enabled.
+  const isEnabled = gateway.login && (await gateway.call("auth/status", {}, signal)).enabled;
+  if (!isEnabled) return { user: null, ...everything };
 
   const { user } = gateway.login;
   const { roles = [] } = await gateway.call("auth/user/get", { name: user }, signal);

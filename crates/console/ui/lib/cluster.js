@@ -52,6 +52,8 @@ export async function addPoint(store, points, point, signal) {
     for (let agoMs = BACKFILL_STEP_MS; agoMs <= missingMs; agoMs += BACKFILL_STEP_MS) {
       const { at } = await store.resolve({ ago_ms: agoMs }, signal);
       older.unshift({ unixMs: point.unixMs - agoMs, revision: Math.min(at.revision, point.revision) });
+      // The store didn't exist yet.
+      if (at.unixMs === 0) break;
     }
   } catch {
     // History doesn't go back that far, so the chart is shorter.

@@ -11,8 +11,8 @@ const LOAD_PER_SECOND = 200;
 const LOAD_PER_BURST = 2000;
 /** The feed watches again after this many samples in a row that show less than half of the permitted load. */
 const CALM_SAMPLES = 3;
-/** A new feed starts with about this many changes, if it finds them in so many revisions. */
-const BACKFILL = { changes: 100, revisions: 10_000 };
+/** A new feed starts with about this many changes, if it finds them in the last of these spans of revisions. */
+const BACKFILL = { changes: 100, spans: [100, 1000, 10_000] };
 /** Limits for reading what was missed. The rest becomes a gap. */
 const CATCH_UP = { pages: 20, changesPerPage: 500 };
 const SAMPLE = { intervalMs: 1000, changes: 25, maxRevisions: 2000 };
@@ -99,13 +99,19 @@ export class Feed {
     await this.#sample(await this.#bounds(signal), SAMPLE.changes, signal);
   }
 
-  /** Changes can only be read forwards, so this estimates from older ones how far back the backfill must start. */
+  /** Returns the revision at which to start. Changes can only be read forwards, so this tries ever longer spans. */
   async #backfillStart({ oldest, newest }, signal) {
-    if (oldest >= newest) return newest + 1;
-    const revision = Math.max(oldest, newest - BACKFILL.revisions) + 1;
-    const options = { start: { revision, sub: 0 }, limit: BACKFILL.changes, keysOnly: true };
-    const { next, more } = await this.#store.changes(this.#range, options, signal);
-    return more ? newest + 1 - Math.max(next.revision - revision, 1) : revision;
+    let revision = newest + 1;
+    for (const span of BACKFILL.spans) {
+      if (revision <= oldest + 1) break;
+      const start = { revision: Math.max(oldest, newest - span) + 1, sub: 0 };
+      const options = { start, limit: BACKFILL.changes, keysOnly: true };
+      const { next, more } = await this.#store.changes(this.#range, options, signal);
+      // The span has too many changes. Its beginning shows how many revisions have enough of them.
+      if (more) return Math.min(revision, newest + 1 - Math.max(next.revision - start.revision, 1));
+      revision = start.revision;
+    }
+    return revision;
   }
 
   /** Watches until the load is too high, and returns true, or until the next revision is compacted. */

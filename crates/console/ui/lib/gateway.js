@@ -5,6 +5,7 @@ export const Code = {
   UNKNOWN: 2,
   DEADLINE_EXCEEDED: 4,
   PERMISSION_DENIED: 7,
+  RESOURCE_EXHAUSTED: 8,
   OUT_OF_RANGE: 11,
   UNIMPLEMENTED: 12,
   UNAVAILABLE: 14,
@@ -18,6 +19,11 @@ export class CallError extends Error {
   constructor(code, message) {
     super(message.replace(/^etcdserver: /, ""));
     this.code = code;
+  }
+
+  /** Whether the same call may succeed later. */
+  get isTransient() {
+    return [Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.RESOURCE_EXHAUSTED].includes(this.code);
   }
 
   get needsLogin() {
@@ -58,7 +64,8 @@ export class Gateway {
 
   /** Yields the responses of a streaming call. The call ends if the member loses its leader, or the caller leaves. */
   async *stream(path, request, signal) {
-    const response = await this.#postAsUser(path, request, { "Grpc-Metadata-hasleader": "true" }, signal);
+    const headers = { "Grpc-Metadata-hasleader": "true", "Grpc-Metadata-User-Agent": "stentor-console" };
+    const response = await this.#postAsUser(path, request, headers, signal);
     for await (const line of lines(response.body)) {
       const { result, error } = JSON.parse(line);
       if (error) throw new CallError(error.code, error.message);
@@ -87,7 +94,7 @@ export class Gateway {
     try {
       if (this.#password !== null) return await this.logIn(this.login.user, this.#password);
     } catch (error) {
-      if (error.code === Code.UNAVAILABLE) throw error;
+      if (error.isTransient) throw error;
       this.#password = null;
     }
     this.onLoginNeeded();

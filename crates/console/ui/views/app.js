@@ -49,7 +49,7 @@ function Console({ gateway, onLogOut }) {
     <a href=${link(name, { prefix: params.prefix })} aria-current=${name === view.name ? "page" : undefined}
       aria-keyshortcuts=${index + 1}>${title}</a>
   `;
-  const user = gateway.login?.user;
+  const user = session ? session.access.user : gateway.login?.user;
   return html`
     <header class="top">
       <span class="brand"><img src="icon.svg" alt="" width="22" height="22" /><span>Stentor</span></span>

@@ -24,7 +24,6 @@ export function Keys({ params }) {
   const { data: history, error } = useLoad((signal) => store.resolve({}, signal), [written], pauseMs);
   if (!history) return html`<${Problem} error=${error} />`;
 
-  const revision = at ?? history.newest.revision;
   function onWritten(key, revision) {
     setWrite(null);
     setWritten(revision);
@@ -46,7 +45,7 @@ export function Keys({ params }) {
             </button>`
           }
         </div>
-        <${Tree} key=${prefix} prefix=${prefix} revision=${revision} selected=${key} openPages=${openPages} />
+        <${Tree} key=${prefix} prefix=${prefix} at=${at} newest=${history.newest.revision} selected=${key} openPages=${openPages} />
       </section>
       <section class="card key-pane" aria-label="Selected key">
         ${
@@ -80,7 +79,7 @@ function TimeSlider({ history: { oldest, newest, nowMs }, at }) {
     }
   }
 
-  const age = at && stamp?.unixMs ? `${duration(nowMs - stamp.unixMs)} ago` : "In the past";
+  const age = stamp?.unixMs ? `${duration(nowMs - stamp.unixMs)} ago` : "In the past";
   const slide = ({ target }) => setDraft(target.valueAsNumber < newest.revision ? target.valueAsNumber : null);
   // The input is replaced only when the revision is chosen, so that polling doesn't disturb typing.
   const shownMs = (at && stamp?.unixMs) || undefined;

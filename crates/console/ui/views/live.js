@@ -2,7 +2,7 @@
 
 import { setParams, useLoad, useSession, useTask } from "../hooks.js";
 import { Feed } from "../lib/feed.js";
-import { count, dateTime, size, timeOfDay } from "../lib/format.js";
+import { dateTime, size, timeOfDay } from "../lib/format.js";
 import { describe, within } from "../lib/ranges.js";
 import { link } from "../lib/route.js";
 import { preview } from "../lib/values.js";
@@ -21,6 +21,7 @@ const MAX_KEPT_BYTES = 64 * 1024;
 const STATES = {
   connecting: { label: "Connecting", tone: "" },
   live: { label: "Live", tone: "good" },
+  paused: { label: "Paused", tone: "" },
   sampling: { label: "Sampling", tone: "warning" },
   reconnecting: { label: "Reconnecting", tone: "danger" },
   failed: { label: "Stopped", tone: "danger" },
@@ -39,6 +40,8 @@ export function Live({ params: { prefix = "", from } }) {
   const pause = (openId) => setPaused({ feed: JSON.stringify(ranges[index]), rows: frozen?.rows ?? rows, openId });
   const shown = frozen?.rows ?? rows;
 
+  // A row must not move away between pressing and releasing the button.
+  const holdStill = () => frozen || pause(null);
   const onClick = (event) => {
     const id = Number(event.target.closest("[data-id]")?.dataset.id);
     if (id) pause(id === frozen?.openId ? null : id);
@@ -49,7 +52,7 @@ export function Live({ params: { prefix = "", from } }) {
       ${ranges.map((range, index) => html`<option value=${index}>${describe(range)}</option>`)}
     </select>
   `;
-  const { label, tone } = STATES[state];
+  const { label, tone } = STATES[frozen && state === "live" ? "paused" : state];
   return html`
     <${Overview} />
     <section class="card feed" aria-label="Changes">
@@ -69,7 +72,7 @@ export function Live({ params: { prefix = "", from } }) {
           Changes come faster than they can be read, so this is a sample. Filter by a longer prefix to see all of them.
         <//>`
       }
-      <ol class="scroll" onClick=${onClick}>
+      <ol class="scroll" onMouseDown=${holdStill} onClick=${onClick}>
         ${shown.map((row) => (row.id === frozen?.openId ? html`<${Change} key=${row.id} ...${row} isOpen />` : row.node))}
       </ol>
       ${ranges.length === 0 && html`<${Empty} title="You may not read any key with this prefix" />`}
@@ -158,7 +161,7 @@ function Gap({ reason, from, to }) {
   const revisions = from === to ? `revision ${from}` : `revisions ${from} to ${to}`;
   const text = {
     compacted: `Changes may be missing: ${revisions} had been compacted`,
-    skipped: `Skipped ${revisions} (${count(to - from + 1)})`,
+    skipped: `Skipped changes in ${revisions}`,
     replaced: `The store has gone back, for example to a backup, and no longer has ${revisions}`,
   };
   return html`<li class="gap ${reason}">${text[reason]}</li>`;

@@ -55,7 +55,7 @@ function Member({ name, isSelf, isLeader, isLearner, isReachable, lagEntries }) 
       <span class="name">${name}</span>
       ${isLeader && html`<span class="badge accent">leader</span>`}
       ${isLearner && html`<span class="badge">learner</span>`}
-      ${isSelf && html`<span class="badge" title="This member serves the page">this</span>`}
+      ${isSelf && html`<span class="badge self" title="This member serves the page">connected</span>`}
       <span class="lag muted" title="Committed log entries that the member doesn't have yet">
         ${isReachable ? lag : "unreachable"}
       </span>

@@ -12,11 +12,11 @@ const PAGE_SIZE = 200;
 /** Levels open by themselves only down to this depth, since a key may consist of thousands of slashes. */
 const MAX_OPENED_DEPTH = 12;
 
-/** `openPages` is a ref in which the tree counts the pages that it shows. */
-export function Tree({ prefix, revision, selected = "", openPages }) {
+/** Shows the revision `at`, or else follows `newest`. `openPages` is a ref in which the tree counts the pages that it shows. */
+export function Tree({ prefix, at, newest, selected = "", openPages }) {
   const ranges = within(useSession().access.readable, prefix);
   if (ranges.length === 0) return html`<${Empty} title="You may not read any key with this prefix" />`;
-  const tree = { revision, selected, openPages };
+  const tree = { at, newest, selected, openPages };
 
   // A user who may read only some ranges gets these as the first level.
   const toNode = (range) =>
@@ -35,10 +35,11 @@ export function Tree({ prefix, revision, selected = "", openPages }) {
 function Page({ tree, range, depth, start = "", isOptional }) {
   const { store } = useSession();
   const [showsNext, setShowsNext] = useState(false);
-  const options = { revision: tree.revision, start, limit: PAGE_SIZE };
+  // `newest` is not passed on, since it may have been compacted while the tab was hidden.
+  const options = { revision: tree.at, start, limit: PAGE_SIZE };
   const load = (signal) =>
     isPrefix(range) ? store.browse(range.key, options, signal) : store.list(range, options, signal);
-  const { data, error } = useLoad(load, [tree.revision, start]);
+  const { data, error } = useLoad(load, [tree.at ?? tree.newest, start]);
   useEffect(() => {
     tree.openPages.current++;
     return () => tree.openPages.current--;

@@ -3,7 +3,7 @@
 import { setParams, useLoad, useSession } from "../hooks.js";
 import { count, rate, size } from "../lib/format.js";
 import { link } from "../lib/route.js";
-import { html, useState } from "../preact.js";
+import { html, useMemo, useState } from "../preact.js";
 import { Bar, PrefixInput, SortHeading, Stat } from "../widgets/controls.js";
 import { Key, keyText } from "../widgets/key.js";
 import { Empty, Problem } from "../widgets/notice.js";
@@ -34,11 +34,13 @@ export function Usage({ params: { prefix = "", sort } }) {
   const [exactPrefix, setExactPrefix] = useState(null);
   const exact = exactPrefix === prefix;
   const request = { prefix: btoa(prefix), order: `ORDER_${sort.toUpperCase()}`, limit: MAX_ROWS, exact };
-  const { data, error } = useLoad(
-    async (signal) => ({ ...(await gateway.call("introspection/top", request, signal)), exact }),
-    [prefix, sort, exact],
-    ({ refresh_ms = 0 }) => (exact ? null : Math.max(Number(refresh_ms), MIN_POLL_MS)),
-  );
+  const cache = useMemo(() => ({}), [prefix, sort, exact]);
+  async function load(signal) {
+    if (!exact || !cache.data) cache.data = { ...(await gateway.call("introspection/top", request, signal)), exact };
+    return cache.data;
+  }
+  const pauseMs = ({ refresh_ms = 0 }) => (exact ? null : Math.max(Number(refresh_ms), MIN_POLL_MS));
+  const { data, error } = useLoad(load, [cache], pauseMs);
   const { total = {}, rows = [] } = data ?? {};
   const hasEstimates = [total, ...rows].some((usage) =>
     Object.keys(COLUMNS).some((column) => usage[`${column}_estimated`]),

@@ -123,8 +123,8 @@ function Totals({ data }) {
   return html`
     <div class="stats">
       <${Stat} label="Watchers on this member" value=${data && count(data.all)} note=${data && `in ${plural(data.streams, "stream")}`} />
-      <${Stat} label="Behind" value=${data && count(data.behind)} note=${data?.blocked > 0 && `${count(data.blocked)} blocked`} />
-      <${Stat} label="Slowest" value=${data && duration(data.slowestMs)} note=${data && plural(data.slowestRevisions, "revision")} />
+      <${Stat} label="Behind" value=${data && count(data.behind)} note=${data?.blocked > 0 && `of which ${count(data.blocked)} blocked`} />
+      <${Stat} label="Slowest" value=${data && duration(data.slowestMs)} note=${data && `or ${plural(data.slowestRevisions, "revision")}`} />
       <${Stat} label="Memory for events" value=${data && size(data.heldBytes)} />
     </div>
   `;

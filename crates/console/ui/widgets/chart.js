@@ -2,6 +2,7 @@ import { rate, timeOfDay } from "../lib/format.js";
 import { html, useLayoutEffect, useRef } from "../preact.js";
 
 const HEIGHT = 84;
+const MIN_SPAN_MS = 10_000;
 
 /** Draws rates, which are `{ unixMs, perSecond }`. Calls `onPoint` with the index under the pointer, or null. */
 export function RateChart({ rates, onPoint }) {
@@ -24,7 +25,10 @@ export function RateChart({ rates, onPoint }) {
       padding: [6, 24, 0, 0],
       legend: { show: false },
       cursor: { y: false, drag: { x: false }, points: { show: false } },
-      scales: { y: { range: (_plot, _min, max) => [0, Math.max(max * 1.1, 1)] } },
+      scales: {
+        x: { range: (_plot, first, last) => [Math.min(first, last - MIN_SPAN_MS), last] },
+        y: { range: (_plot, _min, max) => [0, Math.max(max * 1.1, 1)] },
+      },
       axes: [
         { ...axis, size: 18, gap: 4, space: 90, grid: { show: false }, values: (_, times) => times.map(timeOfDay) },
         {
