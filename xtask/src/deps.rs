@@ -96,6 +96,11 @@ const LAYERS: &[Layer] = &[
         never: &["librocksdb-sys", "tonic", "tokio", "stentor-node"],
     },
     Layer {
+        package: "stentor-history",
+        default_features: true,
+        never: &["tonic", "tokio", "librocksdb-sys", "stentor-state", "stentor-watch"],
+    },
+    Layer {
         package: "stentor-watch",
         default_features: true,
         never: &["tonic", "hyper", "librocksdb-sys", "stentor-state"],

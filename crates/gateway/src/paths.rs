@@ -1,4 +1,4 @@
-//! The HTTP paths of etcd's methods. A method may have several.
+//! The HTTP paths of the methods. A method may have several.
 
 /// Paths below `/v3/` with their gRPC methods.
 pub(crate) const PATHS: &[(&str, &str)] = &[
@@ -53,6 +53,15 @@ pub(crate) const PATHS: &[(&str, &str)] = &[
     ("election/leader", "/v3electionpb.Election/Leader"),
     ("election/observe", "/v3electionpb.Election/Observe"),
     ("election/resign", "/v3electionpb.Election/Resign"),
+    ("history/resolve", "/stentor.history.v1.History/Resolve"),
+    ("history/versions", "/stentor.history.v1.History/Versions"),
+    ("history/range", "/stentor.history.v1.History/RangeAt"),
+    ("history/diff", "/stentor.history.v1.History/Diff"),
+    ("history/changes", "/stentor.history.v1.History/Changes"),
+    ("history/browse", "/stentor.history.v1.History/Browse"),
+    ("introspection/watchers", "/stentor.introspection.v1.Introspection/Watchers"),
+    ("introspection/top", "/stentor.introspection.v1.Introspection/Top"),
+    ("introspection/members", "/stentor.introspection.v1.Introspection/Replication"),
 ];
 
 /// HTTP clients receive errors of these services without their codes, as in etcd.
@@ -67,13 +76,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_method_of_etcd_has_a_path() {
-        let methods = METHODS.iter().filter(|method| !method.service.starts_with("stentor."));
+    fn every_method_has_a_path() {
+        let without_path = ["stentor.follow.v1.Follow", "stentor.peer.v1.Peer"];
+        let methods = METHODS.iter().filter(|method| !without_path.contains(&method.service));
         let methods: BTreeSet<_> =
             methods.map(|method| method.path).filter(|path| !path.ends_with("/RangeStream")).collect();
         let with_path: BTreeSet<_> = PATHS.iter().map(|(_, method)| *method).collect();
         assert_eq!(with_path, methods);
         let paths: BTreeSet<_> = PATHS.iter().map(|(path, _)| *path).collect();
-        assert_eq!((paths.len(), PATHS.len()), (51, 51));
+        assert_eq!((paths.len(), PATHS.len()), (60, 60));
     }
 }

@@ -10,7 +10,7 @@ use prost_types::{DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, Fi
 const MAX_FIELDS: usize = 64;
 
 /// Packages that have no JSON representation.
-const OWN_PACKAGES: &str = "stentor.";
+const WITHOUT_JSON: [&str; 3] = ["stentor.follow.v1", "stentor.peer.v1", "stentor.storage.v1"];
 
 /// The file descriptors can't be converted to tables.
 #[derive(Debug, thiserror::Error)]
@@ -23,7 +23,7 @@ pub enum SchemaError {
     Unsupported(String),
 }
 
-/// Messages, enums and methods of etcd's services.
+/// Messages, enums and methods of the services.
 #[derive(Debug)]
 pub(crate) struct Schema {
     messages: Vec<Message>,
@@ -96,7 +96,7 @@ impl Schema {
     /// Builds the tables from an encoded `FileDescriptorSet`.
     pub(crate) fn new(descriptors: &[u8]) -> Result<Schema, SchemaError> {
         let mut files = FileDescriptorSet::decode(descriptors)?.file;
-        files.retain(|file| !file.package().starts_with(OWN_PACKAGES));
+        files.retain(|file| !WITHOUT_JSON.contains(&file.package()));
         let mut declared = Declared::default();
         for file in &files {
             let scope = format!(".{}", file.package());

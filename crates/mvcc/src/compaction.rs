@@ -39,7 +39,8 @@ use crate::{ChangeId, Error, Extension, Record, Store, View, failpoints};
 pub enum CompactionStep {
     /// There is nothing to do.
     Idle,
-    /// Reads from before the compaction are still in progress. Try again later.
+    /// Reads from before the compaction are still in progress, or the rest of its history is
+    /// [held](Store::hold_history). Try again later.
     Waiting,
     /// Some space was reclaimed, and there is more.
     Worked {
@@ -62,6 +63,8 @@ pub(crate) struct Compactor {
     deleted_bytes: u64,
     /// True once the space reserved for watches from the finished revision is known exactly.
     is_counted: bool,
+    /// First revision that must not be scanned.
+    held: Revision,
 }
 
 /// Minimum amount of freed space after which the engine compacts its files.
@@ -105,7 +108,13 @@ impl ScannedSizes {
 
 impl Compactor {
     pub(crate) fn resume_at(finished: Revision, is_counted: bool) -> Compactor {
-        Compactor { finished, current: None, scanned: ScannedSizes::default(), deleted_bytes: 0, is_counted }
+        let scanned = ScannedSizes::default();
+        Compactor { finished, current: None, scanned, deleted_bytes: 0, is_counted, held: Revision::MAX }
+    }
+
+    /// Starts again for other content of the store. Held history remains held.
+    pub(crate) fn restart_at(&mut self, finished: Revision, is_counted: bool) {
+        *self = Compactor { held: self.held, ..Compactor::resume_at(finished, is_counted) };
     }
 }
 
@@ -145,11 +154,14 @@ impl<E: Extension> Store<E> {
         if self.has_old_readers() {
             return Ok(CompactionStep::Waiting);
         }
-        let end = ChangeId { revision: target, sub: 0 };
+        let end = ChangeId::from(target.min(compactor.held)).max(from);
         // A failed step drops the sizes: when it is repeated, some of these records are already gone.
         let mut scanned = mem::take(&mut compactor.scanned);
         let records = some_records(view.records_between(from, end)?, max_records.max(1))?;
         let Some(last) = records.last() else {
+            if compactor.held < target {
+                return Ok(CompactionStep::Waiting);
+            }
             return self.finish_compaction(compactor, target);
         };
         let next = ChangeId { sub: last.id.sub + 1, ..last.id };
@@ -171,6 +183,27 @@ impl<E: Extension> Store<E> {
         }
         (compactor.current, compactor.scanned) = (Some((target, next)), scanned);
         Ok(CompactionStep::Worked { scanned: records.len(), deleted })
+    }
+
+    /// Keeps the changes from revision `from` on, and the pairs that they have replaced, even if they are compacted.
+    /// This gives the caller time to copy them with [`View::records_between`]. Each call replaces the previous one,
+    /// and [`Revision::MAX`] holds nothing. Space that was reclaimed before doesn't come back.
+    ///
+    /// ```
+    /// use stentor_mvcc::{CompactionStep, Store, engine::memory};
+    /// use stentor_proto::Revision;
+    /// use stentor_proto::etcdserverpb::PutRequest;
+    /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
+    /// store.hold_history(Revision::FIRST);
+    /// store.put(PutRequest { key: "k".into(), ..Default::default() })?;
+    /// store.compact(store.view().revision())?;
+    /// assert_eq!(store.compact_step(100)?, CompactionStep::Waiting);
+    /// store.hold_history(Revision::MAX);
+    /// assert!(matches!(store.compact_step(100)?, CompactionStep::Finished(_)));
+    /// # Ok::<(), stentor_mvcc::Error>(())
+    /// ```
+    pub fn hold_history(&self, from: Revision) {
+        self.compactor.lock().held = from;
     }
 
     fn finish_compaction(
@@ -196,7 +229,7 @@ impl<E: Extension> Store<E> {
     }
 
     /// Reclaims all space of compacted history, for programs without a background task. Returns only after all
-    /// [`crate::View`]s from before the compaction were dropped.
+    /// [`crate::View`]s from before the compaction were dropped, and none of that history is held.
     ///
     /// ```
     /// use stentor_mvcc::{Store, engine::memory};

@@ -25,6 +25,9 @@ use crate::state::State;
 use crate::txn::{self, ChosenBranch, revision_header};
 use crate::{Attachments, ChangeId, Error, Extension, LeaseId, LogPosition, View, meta};
 
+/// Maximum size of a user's name in a record.
+const MAX_USER_BYTES: usize = 128;
+
 /// Writes that are committed together, by [`Store::write`](crate::Store::write).
 ///
 /// Each write sees the effects of the previous writes, and creates at most one revision. A write that can't be served
@@ -66,6 +69,8 @@ pub struct Group<'a, E = ()> {
     pub(crate) batch: Batch,
     /// Wall-clock time of the current write, in milliseconds since the Unix epoch.
     time_unix_ms: u64,
+    /// The user who makes the current write, if that is recorded.
+    user: Option<Arc<str>>,
     /// True if the response to the current write is needed. Otherwise, no reads are recorded for it.
     is_awaited: bool,
     /// True if a write has failed after some of its changes were made.
@@ -96,6 +101,7 @@ impl<E: Extension> Group<'_, E> {
             records: Vec::new(),
             batch: Batch::default(),
             time_unix_ms: 0,
+            user: None,
             is_awaited: true,
             is_incomplete: false,
             changes: 0,
@@ -111,6 +117,14 @@ impl<E: Extension> Group<'_, E> {
     pub fn begin(&mut self, time_unix_ms: u64, is_awaited: bool) {
         self.time_unix_ms = time_unix_ms;
         self.is_awaited = is_awaited;
+        self.user = None;
+    }
+
+    /// Stores the name of a user with the changes of the following writes, until the next [`Group::begin`]. Only its
+    /// first 128 bytes are stored, since names don't count towards [`View::logical_bytes`].
+    pub fn set_user(&mut self, name: &str) {
+        let kept = (0..=MAX_USER_BYTES).rev().find_map(|len| name.get(..len));
+        self.user = kept.map(Arc::from);
     }
 
     /// Returns whether a key exists.
@@ -425,7 +439,8 @@ impl<E: Extension> Group<'_, E> {
         ChangeId { revision: self.revision.next(), sub: self.changes }
     }
 
-    fn add(&mut self, record: Record) {
+    fn add(&mut self, mut record: Record) {
+        record.user.clone_from(&self.user);
         self.logical_bytes += record.logical_bytes();
         self.records.push(record);
         self.changes += 1;

@@ -1,5 +1,7 @@
 //! A change as stored in history and delivered as an event.
 
+use std::sync::Arc;
+
 use bytes::{Buf, BufMut, Bytes};
 use prost::Message;
 use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};
@@ -49,6 +51,8 @@ pub struct Record {
     /// The replaced change of the same key, including tombstones. `None` for the first change, or if the earlier one
     /// was compacted.
     pub previous: Option<ChangeId>,
+    /// The user who made the change, if that was [recorded](crate::Group::set_user).
+    pub user: Option<Arc<str>>,
     pair: Bytes,
     key_at: (u32, u32),
 }
@@ -76,6 +80,8 @@ pub enum RecordError {
 
 const PUT: u8 = 0;
 const DELETE: u8 = 1;
+/// Flag in the byte with the kind: the name of a user precedes the pair.
+const HAS_USER: u8 = 2;
 /// Tag of field 1, the key, which is encoded first.
 const KEY_TAG: u8 = 0x0a;
 
@@ -118,7 +124,7 @@ impl Record {
     fn build(id: ChangeId, kind: ChangeKind, time_unix_ms: u64, previous: Option<ChangeId>, pair: &KeyValue) -> Record {
         let key_start = 1 + encoded_len_varint(pair.key.len() as u64);
         let key_at = (key_start as u32, (key_start + pair.key.len()) as u32);
-        Record { id, kind, time_unix_ms, previous, pair: pair.encode_to_vec().into(), key_at }
+        Record { id, kind, time_unix_ms, previous, user: None, pair: pair.encode_to_vec().into(), key_at }
     }
 
     /// Returns the changed key.
@@ -165,17 +171,23 @@ impl Record {
         // Encodes a missing previous change as 0, since there are no changes at revision 0.
         let (revision, sub) = self.previous.map_or((0, 0), |p| (p.revision.get() as u64, p.sub));
         let sub_len = if revision != 0 { encoded_len_varint(sub.into()) } else { 0 };
-        let head_len = 1 + encoded_len_varint(self.time_unix_ms) + encoded_len_varint(revision) + sub_len;
+        let user_len = self.user.as_ref().map_or(0, |user| encoded_len_varint(user.len() as u64) + user.len());
+        let head_len = 1 + encoded_len_varint(self.time_unix_ms) + encoded_len_varint(revision) + sub_len + user_len;
         // Reserves the exact capacity, so that the conversion to `Bytes` doesn't allocate.
         let mut out = Vec::with_capacity(head_len + self.pair.len());
-        out.put_u8(match self.kind {
+        let kind = match self.kind {
             ChangeKind::Put => PUT,
             ChangeKind::Delete => DELETE,
-        });
+        };
+        out.put_u8(if self.user.is_some() { kind | HAS_USER } else { kind });
         encode_varint(self.time_unix_ms, &mut out);
         encode_varint(revision, &mut out);
         if revision != 0 {
             encode_varint(sub.into(), &mut out);
+        }
+        if let Some(user) = &self.user {
+            encode_varint(user.len() as u64, &mut out);
+            out.put_slice(user.as_bytes());
         }
         out.put_slice(&self.pair);
         debug_assert_eq!(out.len(), head_len + self.pair.len());
@@ -197,10 +209,11 @@ impl Record {
     /// # Errors
     /// Returns a [`RecordError`] if the data is invalid.
     pub fn decode(id: ChangeId, mut bytes: Bytes) -> Result<Record, RecordError> {
-        let kind = match bytes.try_get_u8().map_err(|_| RecordError::Short)? {
+        let first = bytes.try_get_u8().map_err(|_| RecordError::Short)?;
+        let kind = match first & !HAS_USER {
             PUT => ChangeKind::Put,
             DELETE => ChangeKind::Delete,
-            unknown => return Err(RecordError::UnknownKind(unknown)),
+            _ => return Err(RecordError::UnknownKind(first)),
         };
         let time_unix_ms = varint(&mut bytes)?;
         let revision = i64::try_from(varint(&mut bytes)?).map_err(|_| RecordError::Short)?;
@@ -211,8 +224,9 @@ impl Record {
             }
             _ => None,
         };
+        let user = if first & HAS_USER != 0 { Some(user(&mut bytes)?) } else { None };
         let key_at = key_position(&bytes)?;
-        Ok(Record { id, kind, time_unix_ms, previous, pair: bytes, key_at })
+        Ok(Record { id, kind, time_unix_ms, previous, user, pair: bytes, key_at })
     }
 
     /// Returns the size in bytes as counted by the space quota: the record's key in the engine, and its pair.
@@ -223,6 +237,11 @@ impl Record {
 
 fn varint(bytes: &mut Bytes) -> Result<u64, RecordError> {
     decode_varint(bytes).map_err(|_| RecordError::Short)
+}
+
+fn user(bytes: &mut Bytes) -> Result<Arc<str>, RecordError> {
+    let len = usize::try_from(varint(bytes)?).ok().filter(|len| *len <= bytes.len()).ok_or(RecordError::Short)?;
+    Ok(String::from_utf8_lossy(&bytes.split_to(len)).into())
 }
 
 /// Finds the key within an encoded pair.
@@ -262,6 +281,7 @@ mod tests {
         for record in [
             Record::put(id(9, 2), 1_700_000_000_000, Some(id(8, 0)), &pair),
             Record::put(id(9, 2), 0, None, &pair),
+            Record { user: Some("älice".into()), ..Record::put(id(9, 2), 0, None, &pair) },
             Record::delete(id(9, 2), 5, Some(id(9, 1)), "k".into()),
         ] {
             let back = Record::decode(record.id, record.encode()).unwrap();
@@ -272,7 +292,8 @@ mod tests {
 
     #[test]
     fn corrupt_records_are_errors() {
-        let good = Record::delete(id(9, 2), 5, Some(id(9, 1)), "key".into()).encode();
+        let good = Record::delete(id(9, 2), 5, Some(id(9, 1)), "key".into());
+        let good = Record { user: Some("alice".into()), ..good }.encode();
         for len in 0..good.len() {
             // A pair that is truncated after its key is detected only when it is decoded.
             let cut = Record::decode(id(9, 2), good.slice(..len));

@@ -429,7 +429,7 @@ impl<E: Extension> Store<E> {
         let mut writer = self.writer();
         *checkpoint = opened.checkpoint;
         self.changes.store(opened.changes, Ordering::Relaxed);
-        *compactor = Compactor::resume_at(opened.compaction_finished, opened.is_counted);
+        compactor.restart_at(opened.compaction_finished, opened.is_counted);
         *writer = Writer { index: opened.index, retired: Vec::new(), failed: None };
         let view = &opened.published.view;
         let commit = Commit {

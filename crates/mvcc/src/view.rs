@@ -56,6 +56,11 @@ impl View {
         self.state.compacted
     }
 
+    /// Returns the revision up to which all space of compactions was reclaimed.
+    pub fn compaction_finished(&self) -> Revision {
+        self.state.compaction_finished
+    }
+
     /// Returns the position of the last applied log entry.
     pub fn applied(&self) -> LogPosition {
         self.state.applied
@@ -286,8 +291,32 @@ impl View {
         self.records_between(from, to.next().into())
     }
 
-    /// Returns the stored records between two changes, including replaced ones.
-    pub(crate) fn records_between(
+    /// Returns the record of a change that this view can read: one in its [history](View::history), one that such a
+    /// change has replaced, or one that the [index](View::index) finds. Doesn't fill the cache.
+    ///
+    /// ```
+    /// use stentor_mvcc::{Store, engine::memory};
+    /// use stentor_proto::etcdserverpb::PutRequest;
+    /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
+    /// store.put(PutRequest { key: "k".into(), ..Default::default() })?;
+    /// let view = store.view();
+    /// assert_eq!(view.record(view.revision().into())?.key(), b"k");
+    /// # Ok::<(), stentor_mvcc::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Returns [`Error::Record`] if there is no such change, or an error of the storage engine.
+    pub fn record(&self, id: ChangeId) -> Result<Record, Error> {
+        self.state.replaced_record(id)
+    }
+
+    /// Iterates over the stored records from `from` (inclusive) to `before` (exclusive). Unlike [`View::history`], it
+    /// also reads below the compacted revision, where records are missing unless they are
+    /// [held](crate::Store::hold_history).
+    ///
+    /// # Errors
+    /// Returns an error if the storage engine fails, also from the iterator.
+    pub fn records_between(
         &self,
         from: ChangeId,
         before: ChangeId,

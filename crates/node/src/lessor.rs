@@ -352,6 +352,7 @@ impl Lessor {
             // A new leader extends the lease, so the revocation must not be applied in a later term.
             only_in_term: term,
             by_member: true,
+            records_user: false,
             op: Some(Op::LeaseRevoke(LeaseRevokeRequest { id })),
         };
         match proposer.propose(entry).await {

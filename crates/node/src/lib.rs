@@ -32,6 +32,7 @@ mod proposals;
 mod replication;
 
 // The member and its background tasks.
+mod archiver;
 mod checkpoints;
 mod compactor;
 mod corruption;
@@ -51,7 +52,7 @@ pub use metrics::{
     CorruptionMetrics, DiskMetrics, FollowerMetrics, Handles, LeaseMetrics, LoginMetrics, Metrics, MvccMetrics,
     NetworkMetrics, PeerLabel, PeersLabels, RequestKind, RequestMetrics, ServerMetrics,
 };
-pub use node::{Granted, LeaderWatch, Node, Snapshot};
+pub use node::{Granted, LeaderWatch, MemberProgress, Node, Snapshot};
 pub use peer_service::{PeerService, peer_service};
 pub use proposals::{Halt, MAX_PENDING, ProposeError};
 pub use reads::{Admitted, ReadAdmission, SMALL_BYTES};

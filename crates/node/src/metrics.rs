@@ -2,6 +2,7 @@
 
 mod applied;
 mod corruption;
+mod history;
 mod members;
 mod requests;
 
@@ -16,6 +17,7 @@ use prometheus_client::registry::Registry;
 use stentor_metrics::{Durations, Scope};
 
 pub use corruption::CorruptionMetrics;
+use history::HistoryMetrics;
 pub use members::FollowerMetrics;
 pub(crate) use members::Outgoing;
 pub use requests::{RequestKind, RequestMetrics};
@@ -53,6 +55,7 @@ pub struct Handles {
     pub followers: FollowerMetrics,
     /// Durations of requests by kind.
     pub requests: RequestMetrics,
+    pub(crate) history: HistoryMetrics,
 }
 
 impl Metrics {
@@ -68,6 +71,7 @@ impl Metrics {
             network: network(registry),
             followers: FollowerMetrics::new(registry),
             requests: RequestMetrics::new(registry),
+            history: HistoryMetrics::new(registry),
         }))
     }
 }

@@ -7,6 +7,7 @@ mod leases;
 mod maintenance;
 mod members;
 mod peer_metrics;
+mod progress;
 mod stalls;
 
 use std::sync::Arc;
@@ -31,7 +32,9 @@ pub use self::leases::Granted;
 pub use self::maintenance::Snapshot;
 pub(crate) use self::members::publish;
 pub(crate) use self::peer_metrics::run as measure_members;
+pub use self::progress::MemberProgress;
 pub(crate) use self::stalls::run as watch_stalls;
+use crate::archiver::Archiver;
 use crate::auth::{Passwords, Tokens};
 use crate::environment::Environment;
 use crate::lessor::Lessor;
@@ -79,6 +82,8 @@ pub struct Node {
     pub(crate) _put_bytes: Arc<PutBytes>,
     pub(crate) compactions: watch::Sender<Revision>,
     pub(crate) space_work: watch::Sender<SpaceWork>,
+    /// Keeps compacted history, if the settings ask for it.
+    pub(crate) archiver: Option<Archiver>,
 }
 
 /// Progress of reclaiming space after compactions.
@@ -210,6 +215,7 @@ impl Node {
             time_unix_ms: (self.environment.wall_unix_ms)(),
             user: caller.user().unwrap_or_default().to_owned(),
             by_member: *caller == Caller::Member,
+            records_user: self.settings.records_users && caller.user().is_some(),
             op: Some(op),
             ..LogEntry::default()
         };

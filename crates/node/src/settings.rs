@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use stentor_history::Retention;
 use stentor_transport::Url;
 
 use crate::auth::TokenKind;
@@ -58,6 +59,10 @@ pub struct Settings {
     pub cache_bytes: usize,
     /// Retention of history.
     pub auto_compaction: AutoCompaction,
+    /// Limits for keeping compacted history; `None` to keep none.
+    pub history_retention: Option<Retention>,
+    /// Stores the user's name with each change that this member proposes.
+    pub records_users: bool,
     /// Revisions deleted in one step of a compaction; at least 1.
     pub compaction_batch_limit: usize,
     /// Pause between two steps of a compaction.
@@ -154,6 +159,8 @@ mod tests {
                 max_answer_bytes: 512 << 20,
                 cache_bytes: 256 << 20,
                 auto_compaction: AutoCompaction::Off,
+                history_retention: None,
+                records_users: false,
                 compaction_batch_limit: 1_000,
                 compaction_sleep_interval: Duration::from_millis(10),
                 corruption_checks: CorruptionChecks { initial: false, newest: None, compacted: None },

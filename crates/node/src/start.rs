@@ -12,6 +12,7 @@
 //! 3. All others have nothing to finish. The engine is interrupted, so that none of them blocks for long:
 //!    - `compaction` reclaims space, `auto-compaction` compacts history by itself, and `space-alarm` disarms the alarm
 //!      once there is space again.
+//!    - `archive` copies compacted history before its space is reclaimed, if it is kept.
 //!    - `checkpoints` flushes the store and saves the key index.
 //!    - `leases` revokes expired leases, and `lease-checkpoints` records how much time the others have left.
 //!    - `leadership` reacts to leader changes, and `stalls` lets another member lead if this one can't apply writes.
@@ -19,8 +20,9 @@
 //!    - `publish` announces the name and the client URLs of this member once, and ends.
 //!    - Tasks that the server adds with [`Running::also`].
 //!
-//! `compaction` and `checkpoints` block for long, so each has a thread of its own ([`Workers`]). The others are tasks
-//! of the serving runtime. So are the driver and the applier, although they block on the disk: see docs/decisions/0006.
+//! `compaction`, `archive` and `checkpoints` block for long, so each has a thread of its own ([`Workers`]). The others
+//! are tasks of the serving runtime. So are the driver and the applier, although they block on the disk: see
+//! docs/decisions/0006.
 //!
 //! Other tasks end with the object that they serve: a link to another member (`peers/link.rs`), a store that is being
 //! sent to one (`peers/outgoing.rs`), and a stream of messages from one (`peer_service.rs`).
@@ -60,6 +62,7 @@ use stentor_raft::log::{self, Log};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use crate::archiver::{self, Archiver};
 use crate::auth::{KeyError, Passwords, Tokens};
 use crate::checkpoints::Checkpoints;
 use crate::cluster::{self, Joined};
@@ -203,9 +206,11 @@ impl Node {
         let quota = SpaceQuota::new(settings.quota);
         metrics.server.quota_backend_bytes.set(i64::try_from(quota.left(0)).unwrap_or(i64::MAX));
         let received = storage.received;
+        let archiver = Archiver::new(&store, &identity, storage.archive, settings.history_retention);
         let node = Arc::new(Node {
             _put_bytes: put_bytes,
             compactions,
+            archiver,
             source_term: 0.into(),
             leaderless: watch::Sender::new(false),
             reconfiguring: tokio::sync::Mutex::default(),
@@ -275,6 +280,9 @@ impl Node {
                 Workers::Tasks.spawn("publish", node::publish(self.clone(), stop.clone()))?,
             ],
         };
+        if self.archiver.is_some() {
+            running.also(workers.spawn("archive", archiver::run(self.clone(), stop.clone()))?);
+        }
         if self.settings.lease_checkpoints {
             let lessor = self.lessor.clone();
             let checkpoints = lessor.run_checkpoints(proposer.clone(), self.environment.clone(), stop.clone());

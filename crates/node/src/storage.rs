@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use stentor_history::{ArchiveDisk, MemoryDisk};
 use stentor_mvcc::engine::memory::MemoryEngine;
 use stentor_mvcc::engine::{Engine, EngineError, memory};
 use stentor_raft::log;
@@ -17,6 +18,8 @@ pub struct Storage {
     pub log: Arc<dyn log::Disk>,
     /// Storage for received stores, next to the current one.
     pub received: Arc<dyn Received>,
+    /// Storage for compacted history.
+    pub archive: Arc<dyn ArchiveDisk>,
 }
 
 /// Storage for a store that another member sends. The received store replaces the current one only after the log was
@@ -63,7 +66,7 @@ pub trait Received: Send + Sync {
 impl From<Arc<MemoryEngine>> for Storage {
     fn from(engine: Arc<MemoryEngine>) -> Storage {
         let received = Arc::new(Disks::new());
-        Storage { engine, log: Arc::new(log::memory::Disk::new()), received }
+        Storage { engine, log: Arc::new(log::memory::Disk::new()), received, archive: Arc::new(MemoryDisk::default()) }
     }
 }
 
@@ -73,6 +76,8 @@ pub struct Disks {
     engine: Arc<Mutex<Engines>>,
     /// Disk of the log.
     pub log: log::memory::Disk,
+    /// Disk of compacted history.
+    pub archive: MemoryDisk,
 }
 
 #[derive(Default)]
@@ -90,7 +95,7 @@ impl Disks {
     /// Combines a disk for the store and a disk for the log.
     pub fn of(engine: memory::Disk, log: log::memory::Disk) -> Disks {
         let engines = Engines { present: engine, received: None };
-        Disks { engine: Arc::new(Mutex::new(engines)), log }
+        Disks { engine: Arc::new(Mutex::new(engines)), log, archive: MemoryDisk::default() }
     }
 
     /// Returns the disk of the current store.
@@ -104,7 +109,12 @@ impl Disks {
     /// Returns an error if the disk of the store contains other data.
     pub fn storage(&self) -> Result<Storage, EngineError> {
         let engine = Arc::new(MemoryEngine::open(&self.engine())?);
-        Ok(Storage { engine, log: Arc::new(self.log.clone()), received: Arc::new(self.clone()) })
+        Ok(Storage {
+            engine,
+            log: Arc::new(self.log.clone()),
+            received: Arc::new(self.clone()),
+            archive: Arc::new(self.archive.clone()),
+        })
     }
 
     /// Simulates a power failure. Unsynced data of the store is lost, and a random part of the unsynced data of the
@@ -115,6 +125,7 @@ impl Disks {
         if let Some(received) = &engines.received {
             received.crash();
         }
+        self.archive.disk().crash();
         self.log.crash(random);
     }
 }

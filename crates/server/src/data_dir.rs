@@ -1,5 +1,6 @@
 //! The data directory: its contents, and how the store in it is opened.
 
+mod history;
 mod owner;
 mod stores;
 
@@ -138,7 +139,12 @@ fn open_if_allowed(path: &Path, log: &Path) -> Result<Storage, DataDirError> {
         restore_snapshot(path)?;
     }
     let (engine, received) = stores::open(path)?;
-    Ok(Storage { engine, log: Arc::new(log), received: Arc::new(received) })
+    Ok(Storage {
+        engine,
+        log: Arc::new(log),
+        received: Arc::new(received),
+        archive: Arc::new(history::HistoryDir::of(path)),
+    })
 }
 
 /// Restores the snapshot in the directory. The store is built in a temporary directory and then moved to its final

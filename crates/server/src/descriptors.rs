@@ -5,8 +5,8 @@
 
 use rustix::process::{Resource, getrlimit, setrlimit};
 
-/// Descriptors reserved for the log, connections to other members, certificates, snapshots and libraries. etcd reserves
-/// as many.
+/// Descriptors reserved for the log, connections to other members, certificates, snapshots, compacted history and
+/// libraries. etcd reserves as many.
 const RESERVE: u64 = 150;
 
 /// Maximum number of tables that a store keeps open.

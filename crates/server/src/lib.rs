@@ -31,6 +31,7 @@ pub mod http;
 pub mod member;
 mod methods;
 pub mod metrics;
+mod prefixes;
 pub mod rpc;
 mod services;
 pub mod watchers;

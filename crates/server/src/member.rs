@@ -31,7 +31,7 @@ use crate::metrics::Metrics;
 use crate::rpc::follow::Following;
 use crate::rpc::watch::WatchService;
 use crate::watchers::Sampler;
-use crate::{rpc, services};
+use crate::{prefixes, rpc, services};
 
 /// Maximum time for client calls to finish during a shutdown.
 const CLIENTS_STOP_TIME: Duration = Duration::from_millis(800);
@@ -130,6 +130,10 @@ impl Member {
         let checking = stop.clone().run_until_cancelled_owned(checking).map(|_| ());
         running.also(Workers::Tasks.spawn("permissions", checking).map_err(StartError::Thread)?);
         running.also(workers.spawn("watchers", sampler.run(stop.clone())).map_err(StartError::Thread)?);
+        if let Some(prefix) = config.prefix_metrics.clone() {
+            let exporting = prefixes::export(node.clone(), hub.clone(), prefix, metrics.clone(), stop.clone());
+            running.also(workers.spawn("prefixes", exporting).map_err(StartError::Thread)?);
+        }
         running.also(Workers::Tasks.spawn("coordination", background.ended()).map_err(StartError::Thread)?);
         let probe = Arc::new(MemberProbe {
             node: node.clone(),

@@ -55,7 +55,7 @@ pub(crate) enum Access {
 }
 
 /// Permissions for each method.
-const ACCESS: [(&str, Access); 56] = [
+const ACCESS: [(&str, Access); 64] = [
     ("/etcdserverpb.KV/Range", Access::ByService),
     ("/etcdserverpb.KV/RangeStream", Access::ByService),
     ("/etcdserverpb.KV/Put", Access::ByService),
@@ -107,6 +107,14 @@ const ACCESS: [(&str, Access); 56] = [
     ("/v3electionpb.Election/Observe", Access::User),
     ("/v3electionpb.Election/Resign", Access::User),
     ("/stentor.introspection.v1.Introspection/Watchers", Access::Administrator),
+    ("/stentor.introspection.v1.Introspection/Top", Access::Administrator),
+    ("/stentor.introspection.v1.Introspection/Replication", Access::User),
+    ("/stentor.history.v1.History/Resolve", Access::User),
+    ("/stentor.history.v1.History/Versions", Access::ByService),
+    ("/stentor.history.v1.History/RangeAt", Access::ByService),
+    ("/stentor.history.v1.History/Diff", Access::ByService),
+    ("/stentor.history.v1.History/Changes", Access::ByService),
+    ("/stentor.history.v1.History/Browse", Access::ByService),
     ("/stentor.follow.v1.Follow/FollowStatus", Access::User),
     ("/stentor.follow.v1.Follow/FollowPromote", Access::Administrator),
     ("/grpc.health.v1.Health/Check", Access::Public),

@@ -9,6 +9,9 @@ use stentor_proto::etcdserverpb::cluster_server::ClusterServer;
 use stentor_proto::etcdserverpb::lease_server::LeaseServer;
 use stentor_proto::etcdserverpb::maintenance_server::MaintenanceServer;
 use stentor_proto::followpb::follow_server::FollowServer;
+use stentor_proto::historypb::{
+    BrowseRequest, ChangesRequest, DiffRequest, RangeAtRequest, ResolveRequest, VersionsRequest,
+};
 use stentor_proto::introspectionpb::introspection_server::IntrospectionServer;
 use stentor_proto::v3electionpb::election_server::ElectionServer;
 use stentor_proto::v3lockpb::lock_server::LockServer;
@@ -20,12 +23,12 @@ use tonic_health::server::HealthReporter;
 use crate::config::Config;
 use crate::coordination::Coordination;
 use crate::rpc::follow::{FollowService, Following};
-use crate::rpc::raw;
 use crate::rpc::watch::WatchService;
 use crate::rpc::{
     AuthService, ClusterService, ElectionService, IntrospectionService, KvService, LeaseService, LockService,
     MaintenanceService,
 };
+use crate::rpc::{history, raw};
 
 /// Returns the routes of all services, and a handle to set the status of the health service.
 ///
@@ -75,6 +78,14 @@ pub(crate) fn routes(
             })
         }};
     }
+    macro_rules! history {
+        ($request:ident) => {{
+            let node = node.clone();
+            axum::routing::post(async move |request| {
+                raw::serve(limit, request, async |caller, m: $request| history::answer(&node, caller, m).await).await
+            })
+        }};
+    }
     let router = routes
         .into_axum_router()
         .route("/etcdserverpb.KV/Range", raw!(serve, range_answer))
@@ -83,6 +94,12 @@ pub(crate) fn routes(
         .route("/etcdserverpb.KV/Txn", raw!(serve, txn_answer))
         .route("/etcdserverpb.KV/DeleteRange", raw!(serve, delete_answer))
         .route("/etcdserverpb.KV/Compact", raw!(serve, compact_answer))
+        .route("/stentor.history.v1.History/Resolve", history!(ResolveRequest))
+        .route("/stentor.history.v1.History/Versions", history!(VersionsRequest))
+        .route("/stentor.history.v1.History/RangeAt", history!(RangeAtRequest))
+        .route("/stentor.history.v1.History/Diff", history!(DiffRequest))
+        .route("/stentor.history.v1.History/Changes", history!(ChangesRequest))
+        .route("/stentor.history.v1.History/Browse", history!(BrowseRequest))
         .route("/etcdserverpb.Watch/Watch", axum::routing::post(async move |request| watch.serve(request)));
     Ok((Routes::from(router), reporter))
 }

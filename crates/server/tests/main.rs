@@ -12,6 +12,7 @@ mod documents;
 mod failures;
 mod followers;
 mod gateway;
+mod history;
 mod kv;
 mod leases;
 #[cfg(all(feature = "binary", feature = "rocksdb"))]

@@ -33,6 +33,9 @@ pub(crate) fn evaluate(group: &mut Group<'_>, entry: &LogEntry, is_awaited: bool
         return Ok(Err(refusal));
     }
     group.begin(entry.time_unix_ms, is_awaited);
+    if entry.records_user {
+        group.set_user(&entry.user);
+    }
     match run(group, op) {
         Ok(answer) => Ok(Ok(answer)),
         Err(Error::Refused(error)) => Ok(Err(error)),

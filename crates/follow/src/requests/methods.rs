@@ -34,7 +34,7 @@ pub enum Handling {
     ForwardRenewals,
 }
 
-const HANDLING: [(&str, Handling); 56] = [
+const HANDLING: [(&str, Handling); 64] = [
     ("/etcdserverpb.KV/Range", Handling::Range),
     ("/etcdserverpb.KV/RangeStream", Handling::Range),
     ("/etcdserverpb.KV/Put", Handling::Write),
@@ -87,6 +87,15 @@ const HANDLING: [(&str, Handling); 56] = [
     ("/v3electionpb.Election/Observe", Handling::ForwardStream),
     ("/v3electionpb.Election/Resign", Handling::Write),
     ("/stentor.introspection.v1.Introspection/Watchers", Handling::Administration),
+    ("/stentor.introspection.v1.Introspection/Top", Handling::Administration),
+    ("/stentor.introspection.v1.Introspection/Replication", Handling::Forward),
+    // Only the source knows when its changes were made.
+    ("/stentor.history.v1.History/Resolve", Handling::Forward),
+    ("/stentor.history.v1.History/Versions", Handling::ForwardLarge),
+    ("/stentor.history.v1.History/RangeAt", Handling::ForwardLarge),
+    ("/stentor.history.v1.History/Diff", Handling::ForwardLarge),
+    ("/stentor.history.v1.History/Changes", Handling::ForwardLarge),
+    ("/stentor.history.v1.History/Browse", Handling::ForwardLarge),
     ("/stentor.follow.v1.Follow/FollowStatus", Handling::Local),
     // The promotion checks the caller, since a forced one can't ask the source.
     ("/stentor.follow.v1.Follow/FollowPromote", Handling::Local),

@@ -205,6 +205,43 @@ impl IndexView {
         Entries { walk: Walk::new(&self.root, range, None, false) }
     }
 
+    /// Returns the key at position `n` among all keys that exist at the newest revision, starting at 0. O(log n).
+    ///
+    /// ```
+    /// use stentor_mvcc::key_index::KeyIndex;
+    /// # use stentor_mvcc::ChangeId;
+    /// # use stentor_proto::Revision;
+    /// # let at = |revision| ChangeId { revision: Revision::new(revision).unwrap(), sub: 0 };
+    /// let mut index = KeyIndex::new();
+    /// index.put(b"a", at(2));
+    /// index.put(b"b", at(3));
+    /// index.delete(b"a", at(4));
+    /// assert_eq!(index.nth_live(0).map(|entry| entry.key()), Some(&b"b"[..]));
+    /// assert!(index.nth_live(1).is_none());
+    /// ```
+    pub fn nth_live(&self, mut n: u64) -> Option<KeyEntry<'_>> {
+        let mut node = &*self.root;
+        loop {
+            match node {
+                Node::Leaf(leaf) => {
+                    let entries =
+                        (0..leaf.keys.len()).map(|i| KeyEntry { key: leaf.keys.get(i), entry: leaf.entry(i) });
+                    return entries.filter(|found| found.entry.head.is_live()).nth(usize::try_from(n).ok()?);
+                }
+                Node::Inner(inner) => {
+                    let mut children = inner.children.iter();
+                    node = loop {
+                        let child = children.next()?;
+                        match n.checked_sub(child.summary.live) {
+                            Some(rest) => n = rest,
+                            None => break &child.node,
+                        }
+                    };
+                }
+            }
+        }
+    }
+
     /// Returns the number of keys, including deleted ones that were not compacted.
     pub fn keys(&self) -> u64 {
         self.keys

@@ -167,6 +167,7 @@ async fn propose(
         // A later leader may have renewed the leases.
         only_in_term: term,
         by_member: true,
+        records_user: false,
         op: Some(Op::LeaseCheckpoint(LeaseCheckpointRequest { checkpoints })),
     };
     proposer.propose(entry).await

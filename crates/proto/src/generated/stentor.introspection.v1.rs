@@ -253,10 +253,10 @@ pub struct TopResponse {
     pub header: ::core::option::Option<
         super::super::super::etcdserverpb::ResponseHeader,
     >,
-    /// All keys with the prefix. If there would be only one row, its prefix is used instead, so this one may be longer than
-    /// in the request.
+    /// all keys with the requested prefix
     #[prost(message, optional, tag = "2")]
     pub total: ::core::option::Option<PrefixUsage>,
+    /// a prefix that has nearly all keys is replaced by the prefixes below it
     #[prost(message, repeated, tag = "3")]
     pub rows: ::prost::alloc::vec::Vec<PrefixUsage>,
     /// callers that wait this long before they ask again cost less than 1 % of a CPU
@@ -292,6 +292,35 @@ pub struct PrefixUsage {
     /// watchers of this member whose range lies within the prefix; always exact
     #[prost(uint64, tag = "10")]
     pub watchers: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReplicationRequest {}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReplicationResponse {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<
+        super::super::super::etcdserverpb::ResponseHeader,
+    >,
+    #[prost(message, repeated, tag = "2")]
+    pub members: ::prost::alloc::vec::Vec<MemberProgress>,
+}
+/// State of a member.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MemberProgress {
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(bool, tag = "3")]
+    pub is_leader: bool,
+    #[prost(bool, tag = "4")]
+    pub is_learner: bool,
+    /// it has answered the member that responds
+    #[prost(bool, tag = "5")]
+    pub reachable: bool,
+    /// number of committed log entries that it doesn't have; 0 if there is no reachable leader
+    #[prost(uint64, tag = "6")]
+    pub lag_entries: u64,
 }
 /// State of a watcher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
@@ -473,6 +502,36 @@ pub mod introspection_client {
                 );
             self.inner.unary(req, path, codec).await
         }
+        /// Returns the members, and how far their logs are behind the leader's. Any user may call it.
+        pub async fn replication(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReplicationRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReplicationResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/stentor.introspection.v1.Introspection/Replication",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new(
+                        "stentor.introspection.v1.Introspection",
+                        "Replication",
+                    ),
+                );
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -503,6 +562,14 @@ pub mod introspection_server {
             &self,
             request: tonic::Request<super::TopRequest>,
         ) -> std::result::Result<tonic::Response<super::TopResponse>, tonic::Status>;
+        /// Returns the members, and how far their logs are behind the leader's. Any user may call it.
+        async fn replication(
+            &self,
+            request: tonic::Request<super::ReplicationRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReplicationResponse>,
+            tonic::Status,
+        >;
     }
     #[derive(Debug)]
     pub struct IntrospectionServer<T> {
@@ -653,6 +720,51 @@ pub mod introspection_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = TopSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/stentor.introspection.v1.Introspection/Replication" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReplicationSvc<T: Introspection>(pub Arc<T>);
+                    impl<
+                        T: Introspection,
+                    > tonic::server::UnaryService<super::ReplicationRequest>
+                    for ReplicationSvc<T> {
+                        type Response = super::ReplicationResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReplicationRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Introspection>::replication(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReplicationSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

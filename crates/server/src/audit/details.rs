@@ -15,11 +15,13 @@ use stentor_proto::etcdserverpb::{
     MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
     request_op,
 };
+use stentor_proto::historypb::{BrowseRequest, ChangesRequest, DiffRequest, RangeAtRequest, VersionsRequest};
 use stentor_proto::v3electionpb::{CampaignRequest, LeaderRequest, ProclaimRequest, ResignRequest};
 use stentor_proto::v3lockpb::{LockRequest, UnlockRequest};
 
 use super::entry::Answer;
 use super::line::Line;
+use crate::rpc::history::HistoryRequest;
 
 /// Kind of access to a range of keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,6 +46,18 @@ pub(super) struct Details {
     /// True if the request changes nothing, although other requests of its method do.
     pub(super) only_reads: bool,
     facts: Line<'static>,
+}
+
+/// Returns the keys that a call of the service `History` reads.
+fn history_keys(method: &str, message: Bytes) -> Option<KeyRange> {
+    match method {
+        "Versions" => VersionsRequest::decode(message).ok()?.keys(),
+        "RangeAt" => RangeAtRequest::decode(message).ok()?.keys(),
+        "Diff" => DiffRequest::decode(message).ok()?.keys(),
+        "Changes" => ChangesRequest::decode(message).ok()?.keys(),
+        "Browse" => BrowseRequest::decode(message).ok()?.keys(),
+        _ => None,
+    }
 }
 
 impl Details {
@@ -127,6 +141,9 @@ impl Details {
             }
             "LeaseRevoke" => self.lease(decode!(LeaseRevokeRequest).id),
             "LeaseTimeToLive" => self.lease(decode!(LeaseTimeToLiveRequest).id),
+            "Versions" | "RangeAt" | "Diff" | "Changes" | "Browse" => {
+                self.operations.push((Access::Read, history_keys(method, message)?));
+            }
             _ => return self.read_administration(method, message, answer),
         }
         Some(())

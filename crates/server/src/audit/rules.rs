@@ -20,7 +20,7 @@ pub(super) enum Records {
 
 /// Methods that only read. All methods that are not listed here are always recorded: those that change something, and
 /// snapshots, which copy everything.
-const READS: [&str; 18] = [
+const READS: [&str; 26] = [
     "Range",
     "RangeStream",
     "LeaseTimeToLive",
@@ -37,6 +37,14 @@ const READS: [&str; 18] = [
     "Leader",
     "Observe",
     "Watchers",
+    "Top",
+    "Replication",
+    "Resolve",
+    "Versions",
+    "RangeAt",
+    "Diff",
+    "Changes",
+    "Browse",
     "FollowStatus",
     "Watch",
 ];

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use stentor_history::Retention;
 use stentor_node::{AutoCompaction, Quota};
 use stentor_transport::{Keepalive, Url};
 
@@ -95,6 +96,8 @@ pub(crate) fn build(values: &Values, warnings: &mut Vec<String>) -> Result<Confi
         max_concurrent_streams: bounded(values, "max-concurrent-streams")?,
         keepalive: keepalive(values),
         auto_compaction: auto_compaction(values)?,
+        history_retention: history_retention(values)?,
+        prefix_metrics: Some(values.text("prefix-metrics").to_owned()).filter(|prefix| !prefix.is_empty()),
         watch_progress_notify_interval: progress_interval(values, warnings),
         slow_watcher_time: values.duration("stentor-slow-watcher-time"),
         compaction_batch_limit: bounded(values, "compaction-batch-limit")?,
@@ -113,6 +116,14 @@ pub(crate) fn build(values: &Values, warnings: &mut Vec<String>) -> Result<Confi
         follow: None,
         name,
     })
+}
+
+fn history_retention(values: &Values) -> Result<Option<Retention>, ConfigError> {
+    let (age, quota_bytes) = (values.duration("history-retention"), values.uint("history-quota-bytes"));
+    if !age.is_zero() && quota_bytes == 0 {
+        return Err(ConfigError::Usage("--history-quota-bytes must be above 0".into()));
+    }
+    Ok((!age.is_zero()).then_some(Retention { age, quota_bytes }))
 }
 
 fn refuse_unsafe(values: &Values) -> Result<(), ConfigError> {

@@ -55,6 +55,9 @@ pub(crate) fn follow(values: &Values, is_follower: bool, mut config: Config) -> 
     if source.is_empty() {
         return Err(usage("`stentor follow` needs the cluster to follow: set --source=https://HOST:2379".into()));
     }
+    if config.history_retention.is_some() {
+        return Err(usage("a follower reads history from its source: set --history-retention there".into()));
+    }
     if values.is_given("wal-dir") || config.force_new_cluster {
         return Err(usage("`stentor follow` doesn't support --wal-dir and --force-new-cluster: remove them".into()));
     }

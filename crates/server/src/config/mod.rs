@@ -37,6 +37,7 @@ pub use follow::FollowConfig;
 #[cfg(all(feature = "binary", feature = "rocksdb"))]
 pub(crate) use memory::default_cache_bytes;
 
+use stentor_history::Retention;
 use stentor_node::{AutoCompaction, CorruptionChecks, Quota, TokenKind};
 use stentor_transport::tls_config::TlsConfig;
 use stentor_transport::{Keepalive, Url};
@@ -137,6 +138,10 @@ pub struct Config {
     pub keepalive: Keepalive,
     /// Retention of history.
     pub auto_compaction: AutoCompaction,
+    /// Limits for keeping compacted history; `None` to keep none.
+    pub history_retention: Option<Retention>,
+    /// Prefix whose largest parts are exported as metrics.
+    pub prefix_metrics: Option<String>,
     /// Interval of progress notifications; at least 100 ms.
     pub watch_progress_notify_interval: Duration,
     /// Lag above which a watcher counts as slow; 0 disables this.

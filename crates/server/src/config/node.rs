@@ -30,6 +30,8 @@ impl Config {
             max_answer_bytes: self.max_answer_bytes,
             cache_bytes: self.cache_bytes,
             auto_compaction: self.auto_compaction,
+            history_retention: self.history_retention,
+            records_users: self.audit.is_some(),
             compaction_batch_limit: self.compaction_batch_limit,
             compaction_sleep_interval: self.compaction_sleep_interval,
             corruption_checks: self.corruption_checks,

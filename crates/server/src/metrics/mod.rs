@@ -2,6 +2,7 @@
 
 mod audit;
 mod clients;
+mod prefixes;
 mod process;
 mod text;
 mod watch;
@@ -18,6 +19,7 @@ use stentor_metrics::Scope;
 
 pub use audit::AuditMetrics;
 pub use clients::ClientMetrics;
+pub use prefixes::PrefixMetrics;
 pub(crate) use text::CONTENT_TYPE;
 pub use watch::WatchMetrics;
 
@@ -52,6 +54,8 @@ pub struct Handles {
     pub follow: FollowMetrics,
     /// Records of the audit log.
     pub audit: AuditMetrics,
+    /// Usage of the largest prefixes.
+    pub prefixes: PrefixMetrics,
     /// Number of successful requests to /health.
     pub health_success: Counter,
     /// Number of failed requests to /health.
@@ -71,6 +75,7 @@ impl Metrics {
         let clients = ClientMetrics::new(&mut registry);
         let follow = FollowMetrics::new(&mut registry);
         let audit = AuditMetrics::new(&mut registry);
+        let prefixes = PrefixMetrics::new(&mut registry);
         let (health_success, health_failures) = (Counter::default(), Counter::default());
         let s = &mut Scope::new(&mut registry, "etcd_server_");
         s.add(&health_success, "health_success", "Number of successful requests to /health");
@@ -84,6 +89,7 @@ impl Metrics {
             clients,
             follow,
             audit,
+            prefixes,
             health_success,
             health_failures,
         }))

@@ -1,8 +1,11 @@
-//! Introspection service, which is specific to Stentor. It lists the slowest watchers.
+//! Introspection service, which is specific to Stentor. It lists the slowest watchers, the largest prefixes and the
+//! members.
 
+use std::cmp::Reverse;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use stentor_history::{Breakdown, Precision, Usage};
 use stentor_node::Node;
 use stentor_proto::KeyRange;
 use stentor_proto::introspectionpb::introspection_server::Introspection;
@@ -11,7 +14,9 @@ use stentor_proto::introspectionpb::{self as pb, WatchersRequest, WatchersRespon
 use tokio::sync::Mutex;
 use tonic::{Request, Response, Status};
 
+use super::history;
 use super::status::of_stopping;
+use crate::prefixes;
 use crate::watchers::{
     Order, Query, States, StreamLabel, StreamRow, Streams, Survey, WatcherRow, WatcherState, survey,
 };
@@ -22,6 +27,12 @@ const DEFAULT_ROWS: u32 = 100;
 /// Maximum number of rows.
 const MAX_ROWS: u32 = 10_000;
 
+/// Number of prefixes if the request doesn't specify any.
+const DEFAULT_PREFIXES: u32 = 20;
+
+/// Maximum number of prefixes.
+const MAX_PREFIXES: u32 = 1_000;
+
 /// Maximum number of key bytes shown per row: keys may be as large as requests, and there may be many rows.
 const KEY_BYTES: usize = 1 << 10;
 
@@ -31,12 +42,14 @@ pub struct IntrospectionService<S> {
     streams: Arc<S>,
     /// Serializes surveys, which need processor time and memory.
     turn: Mutex<()>,
+    /// Serializes measurements of prefixes, which continue if their caller is gone.
+    measuring: Arc<Mutex<()>>,
 }
 
 impl<S: Streams> IntrospectionService<S> {
     /// Creates the service for `streams`, which must observe the store of `node`.
     pub fn new(node: Arc<Node>, streams: Arc<S>) -> IntrospectionService<S> {
-        IntrospectionService { node, streams, turn: Mutex::default() }
+        IntrospectionService { node, streams, turn: Mutex::default(), measuring: Arc::default() }
     }
 }
 
@@ -51,6 +64,70 @@ impl<S: Streams + 'static> Introspection for IntrospectionService<S> {
         let survey = self.node.environment().workers.blocking(look).await.map_err(of_stopping)?;
         let header = Some(self.node.header(survey.revision));
         Ok(Response::new(WatchersResponse { header, now_unix_ms, ..answer(survey) }))
+    }
+
+    async fn top(&self, request: Request<pb::TopRequest>) -> Result<Response<pb::TopResponse>, Status> {
+        let request = request.into_inner();
+        let precision = if request.exact { Precision::Exact } else { Precision::Sampled };
+        let (node, streams, prefix) = (self.node.clone(), self.streams.clone(), request.prefix.clone());
+        let turn = self.measuring.clone().lock_owned().await;
+        let measure = move || {
+            let _turn = turn;
+            prefixes::measure(&node, &*streams, &prefix, precision)
+        };
+        let measured = self.node.environment().workers.blocking(measure).await.map_err(of_stopping)?;
+        let measured = measured.map_err(history::status)?;
+        let Breakdown { total, mut rows } = measured.breakdown;
+        rows.sort_by_key(|row| Reverse((sort_key(row, request.order()), row.bytes.value)));
+        rows.truncate(if request.limit == 0 { DEFAULT_PREFIXES } else { request.limit.min(MAX_PREFIXES) } as usize);
+        Ok(Response::new(pb::TopResponse {
+            header: Some(self.node.header(measured.revision)),
+            total: Some(prefix_usage(total)),
+            rows: rows.into_iter().map(prefix_usage).collect(),
+            refresh_ms: u64::try_from(measured.pause.as_millis()).unwrap_or(u64::MAX),
+        }))
+    }
+
+    async fn replication(
+        &self,
+        _: Request<pb::ReplicationRequest>,
+    ) -> Result<Response<pb::ReplicationResponse>, Status> {
+        let members = self.node.member_progress().await.into_iter().map(|member| pb::MemberProgress {
+            id: member.id,
+            name: member.name,
+            is_leader: member.is_leader,
+            is_learner: member.is_learner,
+            reachable: member.is_reachable,
+            lag_entries: member.lag_entries.unwrap_or(0),
+        });
+        let header = Some(self.node.header(self.node.view().revision()));
+        Ok(Response::new(pb::ReplicationResponse { header, members: members.collect() }))
+    }
+}
+
+fn sort_key(usage: &Usage, order: pb::top_request::Order) -> u64 {
+    use pb::top_request::Order;
+    match order {
+        Order::Bytes => usage.bytes.value,
+        Order::Keys => usage.keys,
+        Order::Versions => usage.versions.value,
+        Order::Writes => usage.writes_per_minute.value,
+        Order::Watchers => usage.watchers,
+    }
+}
+
+fn prefix_usage(usage: Usage) -> pb::PrefixUsage {
+    pb::PrefixUsage {
+        key: beginning(usage.key),
+        is_prefix: usage.is_prefix,
+        keys: usage.keys,
+        bytes: usage.bytes.value,
+        bytes_estimated: usage.bytes.is_estimate,
+        versions: usage.versions.value,
+        versions_estimated: usage.versions.is_estimate,
+        writes_per_minute: usage.writes_per_minute.value,
+        writes_estimated: usage.writes_per_minute.is_estimate,
+        watchers: usage.watchers,
     }
 }
 

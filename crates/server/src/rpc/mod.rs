@@ -6,6 +6,7 @@ mod caller;
 mod cluster;
 mod election;
 pub(crate) mod follow;
+pub(crate) mod history;
 mod interceptor;
 mod introspection;
 mod kv;

@@ -1,6 +1,7 @@
 //! Authentication over gRPC: logins, tokens, the permissions that each method needs, and the audit log.
 
 mod audit;
+mod history;
 mod permissions;
 mod tokens;
 

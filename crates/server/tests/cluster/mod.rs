@@ -10,6 +10,7 @@ mod stall;
 mod auth;
 mod corruption;
 mod hand_over;
+mod history;
 mod leader;
 mod learners;
 mod leases;

@@ -56,6 +56,19 @@ async fn answers_are_those_of_etcd() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn history_and_introspection_are_served_as_json() {
+    let rig = Rig::start(&[]).await;
+    rig.put("k", "old").await;
+    rig.put("k", "new").await;
+    let json = async |path, body| serde_json::from_str::<Value>(&post(&rig, path, body).await.1).unwrap();
+    let old = json("/v3/history/range", r#"{"key":"aw==","at":{"revision":2}}"#).await;
+    assert_eq!(old["versions"][0]["kv"]["value"], "b2xk", "{old}");
+    let top = json("/v3/introspection/top", "{}").await;
+    assert_eq!(top["total"]["versions"], "2", "{top}");
+    rig.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn other_methods_and_paths_are_refused() {
     let rig = Rig::start(&[]).await;
     for (request, status, body) in [

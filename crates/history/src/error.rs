@@ -1,0 +1,45 @@
+use stentor_mvcc::engine::EngineError;
+use stentor_mvcc::{ChangeId, Record};
+use stentor_proto::Revision;
+use stentor_proto::mvccpb::KeyValue;
+
+use crate::Stamp;
+
+/// Errors of reading history.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum Error {
+    /// That part of history is no longer kept.
+    #[error("history starts at revision {}: choose a later moment", oldest.revision)]
+    TooOld {
+        /// The oldest revision that can be read.
+        oldest: Stamp,
+    },
+    /// The store has not reached the revision.
+    #[error("the newest revision is {newest}: choose an earlier one")]
+    Future {
+        /// The newest revision.
+        newest: Revision,
+    },
+    /// The store or the archive can't be read.
+    #[error(transparent)]
+    Store(#[from] stentor_mvcc::Error),
+}
+
+impl From<EngineError> for Error {
+    fn from(error: EngineError) -> Error {
+        Error::Store(error.into())
+    }
+}
+
+/// Returns the error for a record that is damaged or missing.
+pub(crate) fn unreadable(at: ChangeId, cause: impl ToString) -> stentor_mvcc::Error {
+    stentor_mvcc::Error::Record { at, cause: cause.to_string() }
+}
+
+/// Decodes the pair of a record.
+///
+/// # Errors
+/// Returns an error that names the record if it is damaged.
+pub fn pair(record: &Record) -> Result<KeyValue, stentor_mvcc::Error> {
+    record.pair().map_err(|cause| unreadable(record.id, cause))
+}

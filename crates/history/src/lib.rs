@@ -1,0 +1,41 @@
+//! Reads a [`stentor_mvcc`] store by time, keeps its compacted history, and shows what fills it.
+//!
+//! - A [`Timeline`] reads history: it finds the revision of a time, the versions of a key, and differences.
+//! - An [`Archive`] copies compacted history to an engine of its own, so that timelines reach further back.
+//! - [`usage()`] measures prefixes.
+//!
+//! None of this runs during a write. Methods block while they read from disk, and the current time is an argument.
+//!
+//! ```
+//! use stentor_history::Timeline;
+//! use stentor_mvcc::{Store, engine::memory};
+//! use stentor_proto::KeyRange;
+//! use stentor_proto::etcdserverpb::PutRequest;
+//!
+//! let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
+//! for (unix_ms, value) in [(1_000, "good"), (9_000, "broken")] {
+//!     store.write(|group| {
+//!         group.begin(unix_ms, false);
+//!         group.put(&PutRequest { key: "/app/config".into(), value: value.into(), ..Default::default() })
+//!     })?;
+//! }
+//! let view = store.view();
+//! let timeline = Timeline::new(&view);
+//! let before = timeline.revision_at(5_000)?;
+//! let page = timeline.range(&KeyRange::prefix("/app/"), before, 100)?;
+//! assert_eq!(page.items[0].pair()?.value, "good");
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+
+mod archive;
+mod error;
+mod page;
+mod timeline;
+mod tree;
+mod usage;
+
+pub use archive::{Archive, ArchiveDisk, ArchiveError, MemoryDisk, Retention, Step};
+pub use error::{Error, pair};
+pub use page::{PAGE_BYTES, Page};
+pub use timeline::{Change, Difference, Stamp, Timeline, TreeEntry};
+pub use usage::{Breakdown, Figure, Precision, Usage, usage};

@@ -1,0 +1,103 @@
+//! Reads the history of a store and its archive as one.
+
+mod browse;
+mod changes;
+mod keys;
+mod range;
+mod time;
+
+use stentor_mvcc::engine::Read;
+use stentor_mvcc::{ChangeId, Record, View};
+use stentor_proto::Revision;
+
+pub use browse::TreeEntry;
+pub use changes::Change;
+pub use range::Difference;
+pub use time::Stamp;
+pub(crate) use time::oldest_in_store;
+
+use crate::Error;
+use crate::archive::format::{self, State};
+use crate::error::pair;
+
+/// The history of a store up to a [`View`]. Get one that includes compacted history from
+/// [`Archive::read`](crate::Archive::read).
+///
+/// Methods that return a [`Page`](crate::Page) take the maximum number of its items as `limit`. All methods return
+/// [`Error::Store`] if the store or the archive can't be read. The [crate](crate) has an example.
+pub struct Timeline<'a> {
+    view: &'a View,
+    /// The store has the changes from this revision on, and the archive has earlier ones.
+    compacted: Revision,
+    archive: Option<(&'a dyn Read, State)>,
+}
+
+impl<'a> Timeline<'a> {
+    /// Returns the history that the store has not compacted.
+    pub fn new(view: &'a View) -> Timeline<'a> {
+        Timeline { view, compacted: view.compacted().unwrap_or_default(), archive: None }
+    }
+
+    /// Adds the snapshot of an archive, unless there is a gap between them or it has nothing older.
+    pub(crate) fn with_archive(view: &'a View, archive: &'a dyn Read) -> Result<Timeline<'a>, Error> {
+        let timeline = Timeline::new(view);
+        let extends = |state: &State| (state.oldest.revision.next()..=state.end.revision).contains(&timeline.compacted);
+        let archive = State::load(archive)?.filter(extends).map(|state| (archive, state));
+        Ok(Timeline { archive, ..timeline })
+    }
+
+    /// Returns the oldest revision at which keys can be read.
+    ///
+    /// # Errors
+    /// Returns an error if its time can't be read.
+    pub fn oldest(&self) -> Result<Stamp, Error> {
+        match self.archive {
+            Some((_, state)) => Ok(state.oldest),
+            None => Ok(oldest_in_store(self.view)?),
+        }
+    }
+
+    /// Returns the newest revision.
+    pub fn newest(&self) -> Revision {
+        self.view.revision()
+    }
+
+    /// Checks that keys can be read at a revision.
+    fn check(&self, at: Revision) -> Result<(), Error> {
+        if at > self.newest() {
+            return Err(Error::Future { newest: self.newest() });
+        }
+        if at < self.archive.map_or(self.compacted, |(_, state)| state.oldest.revision) {
+            return Err(Error::TooOld { oldest: self.oldest()? });
+        }
+        Ok(())
+    }
+
+    /// Returns the archive, if it is needed to read at a revision.
+    fn archive_at(&self, at: Revision) -> Option<&'a dyn Read> {
+        self.archive.filter(|_| at < self.compacted).map(|(archive, _)| archive)
+    }
+
+    fn record(&self, id: ChangeId) -> Result<Record, Error> {
+        if let Some(archive) = self.archive_at(id.revision)
+            && let Some(record) = format::record(archive, id)?
+        {
+            return Ok(record);
+        }
+        Ok(self.view.record(id)?)
+    }
+
+    /// Iterates over all changes from a position on.
+    fn records_from(&self, from: ChangeId) -> Result<impl Iterator<Item = Result<Record, Error>> + use<'a>, Error> {
+        let compacted = self.compacted.into();
+        let archived = self.archive_at(from.revision).map(|archive| format::records(archive, from, compacted));
+        let stored = self.view.records_between(from.max(compacted), self.newest().next().into())?;
+        Ok(archived.transpose()?.into_iter().flatten().chain(stored).map(|record| Ok(record?)))
+    }
+}
+
+/// Returns the put that a change has replaced, or `None` if it has created its key.
+pub(crate) fn replaced(record: &Record) -> Result<Option<ChangeId>, stentor_mvcc::Error> {
+    let has_existed = record.is_delete() || pair(record)?.version > 1;
+    Ok(record.previous.filter(|_| has_existed))
+}

@@ -1,0 +1,112 @@
+//! A store with an archive and a clock that tests control.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use stentor_history::{Archive, ArchiveError, Error, MemoryDisk, Page, Retention, Step, Timeline};
+use stentor_mvcc::Store;
+use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
+use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
+use stentor_proto::{KeyRange, Revision};
+
+pub(crate) const UNLIMITED: Retention = Retention { age: Duration::MAX, quota_bytes: u64::MAX };
+
+pub(crate) struct Fixture {
+    pub(crate) store: Store,
+    pub(crate) archive: Archive,
+    pub(crate) archive_disk: MemoryDisk,
+    pub(crate) now_ms: u64,
+    store_disk: Disk,
+    retention: Retention,
+}
+
+impl Fixture {
+    pub(crate) fn new(retention: Retention) -> Fixture {
+        let fixture = Fixture::open(Disk::new(), MemoryDisk::default(), retention, 1, 1_000_000);
+        fixture.settle().unwrap();
+        fixture
+    }
+
+    fn open(store_disk: Disk, archive_disk: MemoryDisk, retention: Retention, store_id: u64, now_ms: u64) -> Fixture {
+        let store = Store::open(MemoryEngine::open(&store_disk).unwrap(), Default::default()).unwrap();
+        let archive = Archive::new(&store, store_id, Arc::new(archive_disk.clone()), retention);
+        Fixture { store, archive, archive_disk, now_ms, store_disk, retention }
+    }
+
+    /// Loses the archive's unsynced data, but none of the store's.
+    pub(crate) fn crash_as(self, store_id: u64) -> Fixture {
+        self.store.flush().unwrap();
+        self.store_disk.crash();
+        self.archive_disk.disk().crash();
+        Fixture::open(self.store_disk, self.archive_disk, self.retention, store_id, self.now_ms)
+    }
+
+    pub(crate) fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Revision {
+        let (key, value) = (Bytes::copy_from_slice(key.as_ref()), Bytes::copy_from_slice(value.as_ref()));
+        let put = PutRequest { key, value, ..Default::default() };
+        self.write(|group| group.put(&put).map(drop))
+    }
+
+    pub(crate) fn delete(&self, range: &KeyRange) -> Revision {
+        let (key, range_end) = range.to_wire();
+        self.write(|group| group.delete_range(&DeleteRangeRequest { key, range_end, prev_kv: false }).map(drop))
+    }
+
+    fn write(&self, write: impl FnOnce(&mut stentor_mvcc::Group<'_>) -> Result<(), stentor_mvcc::Error>) -> Revision {
+        let written = self.store.write(|group| {
+            group.begin(self.now_ms, false);
+            write(group).map(|()| group.revision())
+        });
+        written.unwrap()
+    }
+
+    pub(crate) fn step(&self) -> Result<Step, ArchiveError> {
+        self.archive.step(&self.store, self.now_ms)
+    }
+
+    /// Runs the archive until it is idle. Returns its size.
+    pub(crate) fn settle(&self) -> Result<u64, ArchiveError> {
+        loop {
+            if let Step::Idle { bytes, .. } = self.step()? {
+                return Ok(bytes);
+            }
+        }
+    }
+
+    /// Compacts all history, archives it, and reclaims its space. Returns the size of the archive.
+    pub(crate) fn compact(&self) -> u64 {
+        self.store.compact(self.store.view().revision()).unwrap();
+        let bytes = self.settle().unwrap();
+        self.store.finish_compactions().unwrap();
+        bytes
+    }
+
+    pub(crate) fn read<T>(&self, read: impl FnOnce(&Timeline<'_>) -> Result<T, Error>) -> Result<T, Error> {
+        self.archive.read(&self.store.view(), read)
+    }
+
+    pub(crate) fn oldest(&self) -> Revision {
+        self.read(|timeline| timeline.oldest()).unwrap().revision
+    }
+}
+
+pub(crate) fn revision(number: i64) -> Revision {
+    Revision::new(number).unwrap()
+}
+
+/// Returns the items of all pages.
+pub(crate) fn all<T, P>(first: P, page: impl Fn(P) -> Result<Page<T, P>, Error>) -> Result<Vec<T>, Error> {
+    let (mut items, mut next) = (Vec::new(), Some(first));
+    while let Some(start) = next {
+        let page = page(start)?;
+        items.extend(page.items);
+        next = page.next;
+    }
+    Ok(items)
+}
+
+/// Returns a setting of the randomized tests.
+pub(crate) fn setting(name: &str, default: u64) -> u64 {
+    std::env::var(name).map_or(default, |text| text.parse().unwrap())
+}

@@ -1,0 +1,41 @@
+//! Metrics of the archive of compacted history.
+
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+use stentor_history::Stamp;
+use stentor_metrics::Scope;
+
+/// Metrics `stentor_history_`, which stay at zero unless compacted history is kept.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct HistoryMetrics {
+    bytes: Gauge,
+    oldest_seconds: Gauge,
+    discards: Counter,
+}
+
+impl HistoryMetrics {
+    pub(super) fn new(registry: &mut Registry) -> HistoryMetrics {
+        let metrics = HistoryMetrics::default();
+        let s = &mut Scope::new(registry, "stentor_history_");
+        s.add(&metrics.bytes, "bytes", "Size of the compacted history that is kept, before compression");
+        s.add(
+            &metrics.oldest_seconds,
+            "oldest_timestamp_seconds",
+            "Time at which the kept history starts, in Unix seconds; 0 if it is complete or not kept",
+        );
+        s.add(&metrics.discards, "discards", "Number of times that the kept history was dropped; the log says why");
+        metrics
+    }
+
+    pub(crate) fn set(&self, oldest: Stamp, bytes: u64) {
+        self.bytes.set(i64::try_from(bytes).unwrap_or(i64::MAX));
+        self.oldest_seconds.set(i64::try_from(oldest.unix_ms / 1000).unwrap_or(i64::MAX));
+    }
+
+    pub(crate) fn discarded(&self) {
+        self.bytes.set(0);
+        self.oldest_seconds.set(0);
+        self.discards.inc();
+    }
+}

@@ -1,0 +1,72 @@
+//! Metrics `stentor_prefix_`: the usage of the largest prefixes.
+
+use std::fmt;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::metrics::gauge::ConstGauge;
+use prometheus_client::registry::Registry;
+use stentor_history::Usage;
+
+/// Maximum number of bytes of a prefix in a label.
+const LABEL_BYTES: usize = 256;
+
+/// Name, help text and value of each metric.
+type Gauge = (&'static str, &'static str, fn(&Usage) -> f64);
+
+const GAUGES: [Gauge; 5] = [
+    ("stentor_prefix_keys", "Number of keys with the prefix", |usage| usage.keys as f64),
+    ("stentor_prefix_bytes", "Size of the keys with the prefix and their values; may be estimated", |usage| {
+        usage.bytes.value as f64
+    }),
+    ("stentor_prefix_versions", "Number of changes of the prefix in history; may be estimated", |usage| {
+        usage.versions.value as f64
+    }),
+    ("stentor_prefix_writes_per_second", "Changes of the prefix in the last 10 seconds; may be estimated", |usage| {
+        usage.writes_per_minute.value as f64 / 60.0
+    }),
+    ("stentor_prefix_watchers", "Number of this member's watchers within the prefix", |usage| usage.watchers as f64),
+];
+
+/// Metrics of prefixes, which are missing unless `--prefix-metrics` is set. Clones share them.
+#[derive(Clone, Debug, Default)]
+pub struct PrefixMetrics(Arc<Mutex<Vec<Usage>>>);
+
+impl PrefixMetrics {
+    pub(super) fn new(registry: &mut Registry) -> PrefixMetrics {
+        let metrics = PrefixMetrics::default();
+        registry.register_collector(Box::new(metrics.clone()));
+        metrics
+    }
+
+    /// Replaces all prefixes. Very long ones are left out.
+    pub(crate) fn set(&self, mut prefixes: Vec<Usage>) {
+        prefixes.retain(|usage| usage.key.len() <= LABEL_BYTES);
+        *self.0.lock() = prefixes;
+    }
+}
+
+impl Collector for PrefixMetrics {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
+        let prefixes = self.0.lock();
+        for (name, help, value) in GAUGES.into_iter().filter(|_| !prefixes.is_empty()) {
+            let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
+            for usage in prefixes.iter() {
+                ConstGauge::new(value(usage)).encode(family.encode_family(&[("prefix", label(&usage.key))])?)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Percent-encodes the bytes that would have a meaning in the text format, or aren't printable ASCII.
+fn label(prefix: &[u8]) -> String {
+    let is_plain = |byte: u8| byte.is_ascii_graphic() && !br##""\%{}#"##.contains(&byte);
+    prefix
+        .iter()
+        .map(|&byte| if is_plain(byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") })
+        .collect()
+}

@@ -1,0 +1,269 @@
+//! History service, which is specific to Stentor. It reads keys by time.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use prost::Message;
+use stentor_history::{Error, PAGE_BYTES, Stamp, Timeline, TreeEntry};
+use stentor_mvcc::{ChangeId, Record};
+use stentor_node::{Node, store_status};
+use stentor_proto::etcdserverpb::ResponseHeader;
+use stentor_proto::historypb::{self as pb, moment};
+use stentor_proto::mvccpb::KeyValue;
+use stentor_proto::{EtcdError, KeyRange, Revision};
+use stentor_state::{Caller, auth};
+use tonic::Status;
+
+use super::raw::Answer;
+
+/// Number of items in a page if the request doesn't specify any.
+const DEFAULT_LIMIT: u32 = 1_000;
+
+/// Maximum number of items in a page.
+const MAX_LIMIT: u32 = 10_000;
+
+/// Memory that is reserved for a call, in bytes.
+const RESERVED_BYTES: u64 = 2 * PAGE_BYTES as u64;
+
+/// Request of a method of the service.
+pub(crate) trait HistoryRequest: Send + 'static {
+    /// Response of the method.
+    type Response: Message;
+
+    /// Returns the keys that the caller must be allowed to read.
+    fn keys(&self) -> Option<KeyRange>;
+
+    /// Reads the response. Blocks.
+    fn read(&self, call: &Call<'_>) -> Result<Self::Response, Error>;
+}
+
+/// Context in which a request is answered.
+pub(crate) struct Call<'a> {
+    timeline: &'a Timeline<'a>,
+    header: Option<ResponseHeader>,
+    compacted: Revision,
+    now_unix_ms: u64,
+}
+
+/// Answers a request on a blocking thread, under the same limits as other reads.
+pub(crate) async fn answer(node: &Arc<Node>, caller: Caller, request: impl HistoryRequest) -> Result<Answer, Status> {
+    let keys = request.keys();
+    if keys.as_ref().is_some_and(|keys| keys.start().is_empty()) {
+        return Err(EtcdError::EmptyKey.into());
+    }
+    // Like a watch, each method shows the changes of its range.
+    let access = keys.as_ref().map_or(auth::Request::Any, auth::Request::Watch);
+    node.authorize(&caller, &access).await?;
+    let view = node.read_history().await?;
+    view.authorize(&caller, &access)?;
+    let mut share = node.reads().admit(RESERVED_BYTES).await?;
+    let reader = node.clone();
+    let read = move |_: &_| {
+        let (header, compacted) = (Some(reader.header(view.revision())), view.compacted().unwrap_or_default());
+        let now_unix_ms = (reader.environment().wall_unix_ms)();
+        reader.with_timeline(&view, |timeline| {
+            Ok(request.read(&Call { timeline, header, compacted, now_unix_ms })?.encode_to_vec())
+        })
+    };
+    let message = node.reads().run(RESERVED_BYTES, read).await?.map_err(status)?;
+    share.shrink_to(message.len() as u64);
+    Ok(Answer::new(message, Some(share)))
+}
+
+/// Returns the status for an error of reading history.
+pub(super) fn status(error: Error) -> Status {
+    match error {
+        Error::TooOld { oldest } => {
+            let time = i64::try_from(oldest.unix_ms / 1000).ok().filter(|seconds| *seconds > 0);
+            let time = time.and_then(|seconds| jiff::Timestamp::from_second(seconds).ok());
+            Status::out_of_range(format!(
+                "stentor: history starts at revision {}{}: choose a later moment; --history-retention keeps history \
+                 longer",
+                oldest.revision,
+                time.map(|time| format!(" ({time})")).unwrap_or_default(),
+            ))
+        }
+        Error::Future { .. } => Status::out_of_range(format!("stentor: {error}")),
+        Error::Store(error) => store_status(error),
+    }
+}
+
+impl Call<'_> {
+    fn resolve(&self, moment: Option<pb::Moment>) -> Result<Stamp, Error> {
+        let revision = match moment.and_then(|moment| moment.at) {
+            None => self.timeline.newest(),
+            Some(moment::At::Revision(revision)) => match Revision::new(revision) {
+                Some(revision) if revision > Revision::ZERO => revision,
+                _ => return Err(Error::TooOld { oldest: self.timeline.oldest()? }),
+            },
+            Some(moment::At::UnixMs(unix_ms)) => self.timeline.revision_at(unix_ms)?,
+            Some(moment::At::AgoMs(ago_ms)) => self.timeline.revision_at(self.now_unix_ms.saturating_sub(ago_ms))?,
+        };
+        self.timeline.stamp(revision)
+    }
+}
+
+impl HistoryRequest for pb::ResolveRequest {
+    type Response = pb::ResolveResponse;
+
+    fn keys(&self) -> Option<KeyRange> {
+        None
+    }
+
+    fn read(&self, call: &Call<'_>) -> Result<pb::ResolveResponse, Error> {
+        Ok(pb::ResolveResponse {
+            header: call.header,
+            at: stamp(call.resolve(self.at)?),
+            oldest: stamp(call.timeline.oldest()?),
+            newest: stamp(call.resolve(None)?),
+            compact_revision: call.compacted.get(),
+            now_unix_ms: call.now_unix_ms,
+        })
+    }
+}
+
+impl HistoryRequest for pb::VersionsRequest {
+    type Response = pb::VersionsResponse;
+
+    fn keys(&self) -> Option<KeyRange> {
+        Some(KeyRange::key(self.key.clone()))
+    }
+
+    fn read(&self, call: &Call<'_>) -> Result<pb::VersionsResponse, Error> {
+        let before = Revision::new(self.before_revision).filter(|before| *before > Revision::ZERO);
+        let up_to = before.map_or(Revision::MAX, Revision::previous);
+        let page = call.timeline.versions(&self.key, up_to, limit(self.limit))?;
+        Ok(pb::VersionsResponse {
+            header: call.header,
+            versions: versions(&page.items, self.keys_only)?,
+            more: page.next.is_some(),
+            oldest: stamp(call.timeline.oldest()?),
+        })
+    }
+}
+
+impl HistoryRequest for pb::RangeAtRequest {
+    type Response = pb::RangeAtResponse;
+
+    fn keys(&self) -> Option<KeyRange> {
+        Some(range(&self.key, &self.range_end))
+    }
+
+    fn read(&self, call: &Call<'_>) -> Result<pb::RangeAtResponse, Error> {
+        let at = call.resolve(self.at)?;
+        let page = call.timeline.range(&range(&self.key, &self.range_end), at.revision, limit(self.limit))?;
+        Ok(pb::RangeAtResponse {
+            header: call.header,
+            at: stamp(at),
+            versions: versions(&page.items, self.keys_only)?,
+            next_key: page.next.unwrap_or_default(),
+        })
+    }
+}
+
+impl HistoryRequest for pb::DiffRequest {
+    type Response = pb::DiffResponse;
+
+    fn keys(&self) -> Option<KeyRange> {
+        Some(range(&self.key, &self.range_end))
+    }
+
+    fn read(&self, call: &Call<'_>) -> Result<pb::DiffResponse, Error> {
+        let (from, to) = (call.resolve(self.from)?, call.resolve(self.to)?);
+        let keys = range(&self.key, &self.range_end);
+        let page = call.timeline.diff(&keys, from.revision, to.revision, limit(self.limit))?;
+        let side = |record: &Option<Record>| record.as_ref().map(|record| version(record, self.keys_only)).transpose();
+        let differences =
+            page.items.iter().map(|d| Ok(pb::Difference { before: side(&d.before)?, after: side(&d.after)? }));
+        Ok(pb::DiffResponse {
+            header: call.header,
+            from: stamp(from),
+            to: stamp(to),
+            differences: differences.collect::<Result<_, Error>>()?,
+            next_key: page.next.unwrap_or_default(),
+        })
+    }
+}
+
+impl HistoryRequest for pb::ChangesRequest {
+    type Response = pb::ChangesResponse;
+
+    fn keys(&self) -> Option<KeyRange> {
+        Some(range(&self.key, &self.range_end))
+    }
+
+    fn read(&self, call: &Call<'_>) -> Result<pb::ChangesResponse, Error> {
+        let pb::Position { revision, sub } = self.start.unwrap_or_default();
+        let start = ChangeId { revision: Revision::new(revision).unwrap_or_default(), sub };
+        let page = call.timeline.changes(&range(&self.key, &self.range_end), start, self.prev_kv, limit(self.limit))?;
+        let changes = page.items.iter().map(|change| {
+            let replaced = change.replaced.as_ref().map(|record| version(record, self.keys_only)).transpose()?;
+            let version = Some(version(&change.record, self.keys_only)?);
+            Ok(pb::Change { version, prev_kv: replaced.and_then(|replaced| replaced.kv) })
+        });
+        let next = page.next.unwrap_or_else(|| call.timeline.newest().next().into());
+        Ok(pb::ChangesResponse {
+            header: call.header,
+            changes: changes.collect::<Result<_, Error>>()?,
+            next: Some(pb::Position { revision: next.revision.get(), sub: next.sub }),
+            more: page.next.is_some(),
+        })
+    }
+}
+
+impl HistoryRequest for pb::BrowseRequest {
+    type Response = pb::BrowseResponse;
+
+    fn keys(&self) -> Option<KeyRange> {
+        Some(KeyRange::prefix(self.prefix.clone()))
+    }
+
+    fn read(&self, call: &Call<'_>) -> Result<pb::BrowseResponse, Error> {
+        let at = call.resolve(self.at)?;
+        let page = call.timeline.browse(&self.prefix, &self.start_key, at.revision, limit(self.limit))?;
+        Ok(pb::BrowseResponse {
+            header: call.header,
+            at: stamp(at),
+            entries: page.items.into_iter().map(tree_entry).collect(),
+            next_key: page.next.unwrap_or_default(),
+        })
+    }
+}
+
+fn range(key: &Bytes, range_end: &Bytes) -> KeyRange {
+    KeyRange::from_wire(key.clone(), range_end.clone())
+}
+
+fn limit(requested: u32) -> usize {
+    (if requested == 0 { DEFAULT_LIMIT } else { requested.min(MAX_LIMIT) }) as usize
+}
+
+fn stamp(stamp: Stamp) -> Option<pb::Stamp> {
+    Some(pb::Stamp { revision: stamp.revision.get(), unix_ms: stamp.unix_ms })
+}
+
+fn versions(records: &[Record], keys_only: bool) -> Result<Vec<pb::Version>, Error> {
+    records.iter().map(|record| version(record, keys_only)).collect()
+}
+
+fn version(record: &Record, keys_only: bool) -> Result<pb::Version, Error> {
+    let pair = stentor_history::pair(record)?;
+    Ok(pb::Version {
+        deleted: record.is_delete(),
+        unix_ms: record.time_unix_ms,
+        value_bytes: pair.value.len() as u64,
+        user: record.user.as_deref().unwrap_or_default().to_owned(),
+        kv: Some(if keys_only { KeyValue { value: Bytes::new(), ..pair } } else { pair }),
+    })
+}
+
+fn tree_entry(entry: TreeEntry) -> pb::TreeEntry {
+    match entry {
+        TreeEntry::Key { key, modified } => {
+            pb::TreeEntry { key, keys: 1, mod_revision: modified.get(), ..Default::default() }
+        }
+        TreeEntry::Prefix { prefix, keys, is_exact } => {
+            pb::TreeEntry { key: prefix, is_prefix: true, keys, has_more_keys: !is_exact, mod_revision: 0 }
+        }
+    }
+}

@@ -1,0 +1,53 @@
+//! History and introspection in a cluster.
+
+use std::time::Duration;
+
+use stentor_proto::etcdserverpb::CompactionRequest;
+use stentor_proto::historypb::history_client::HistoryClient;
+use stentor_proto::historypb::moment::At;
+use stentor_proto::historypb::{Moment, VersionsRequest};
+use stentor_proto::introspectionpb::ReplicationRequest;
+use stentor_proto::introspectionpb::introspection_client::IntrospectionClient;
+
+use super::rig::Cluster;
+use crate::history::value_at;
+
+#[tokio::test(start_paused = true)]
+async fn all_members_have_the_same_history() {
+    let cluster = Cluster::start(3, &["--history-retention=1h"]).await;
+    let mut revision = 0;
+    for (member, value) in [(1, "a"), (2, "b"), (3, "c"), (1, "d")] {
+        revision = cluster.put(member, "k", value).await.unwrap();
+        tokio::time::advance(Duration::from_millis(50)).await;
+    }
+    cluster.kv(1).compact(CompactionRequest { revision, physical: false }).await.unwrap();
+    let mut histories = Vec::new();
+    for member in 1..=3 {
+        let request = VersionsRequest { key: "k".into(), ..Default::default() };
+        let versions =
+            HistoryClient::new(cluster.channel(member)).versions(request).await.unwrap().into_inner().versions;
+        let at = Some(Moment { at: Some(At::UnixMs(versions[2].unix_ms)) });
+        histories.push((value_at(cluster.channel(member), "k", at).await.unwrap(), versions));
+    }
+    assert!(histories[0].1.len() == 4 && histories.iter().all(|history| *history == histories[0]), "{histories:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn every_member_reports_one_that_is_down_and_behind() {
+    let mut cluster = Cluster::start(3, &[]).await;
+    cluster.kill(3).await;
+    let leader = cluster.until_led(&[1, 2]).await;
+    for _ in 0..5 {
+        cluster.put(leader, "k", "v").await.unwrap();
+    }
+    for asked in [1, 2] {
+        let answer = IntrospectionClient::new(cluster.channel(asked)).replication(ReplicationRequest {}).await;
+        let members = answer.unwrap().into_inner().members;
+        assert_eq!(members.len(), 3);
+        for member in members {
+            let is_up = [1, 2].iter().any(|number| cluster.id(*number) == member.id);
+            let expected = (is_up, !is_up, member.id == cluster.id(leader));
+            assert_eq!((member.reachable, member.lag_entries >= 5, member.is_leader), expected, "{member:?}");
+        }
+    }
+}

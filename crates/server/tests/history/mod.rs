@@ -1,0 +1,156 @@
+//! History by time and usage by prefix, over gRPC. `stentor-history` has the tests of the results in detail.
+
+use std::time::Duration;
+
+use stentor_proto::EtcdError;
+use stentor_proto::etcdserverpb::CompactionRequest;
+use stentor_proto::historypb::history_client::HistoryClient;
+use stentor_proto::historypb::moment::At;
+use stentor_proto::historypb::{
+    BrowseRequest, ChangesRequest, DiffRequest, Moment, Position, RangeAtRequest, ResolveRequest, VersionsRequest,
+};
+use stentor_proto::introspectionpb::introspection_client::IntrospectionClient;
+use stentor_proto::introspectionpb::{TopRequest, top_request};
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+
+use crate::harness::{Rig, Setup, get, refused, until};
+
+const RETENTION: &str = "--history-retention=1h";
+
+/// Lets time pass on the paused clock.
+async fn pass(seconds: u64) {
+    tokio::time::advance(Duration::from_secs(seconds)).await;
+}
+
+fn ago(seconds: u64) -> Option<Moment> {
+    Some(Moment { at: Some(At::AgoMs(seconds * 1_000)) })
+}
+
+/// Writes `good` ten minutes ago, at revision 2, and `broken` a minute ago.
+async fn break_config(rig: &Rig) {
+    rig.put("/app/config", "good").await;
+    pass(540).await;
+    rig.put("/app/config", "broken").await;
+    rig.put("/app/new", "1").await;
+    pass(60).await;
+}
+
+/// Compacts all history, and waits until its space is reclaimed.
+async fn compact(rig: &Rig) {
+    rig.kv().compact(CompactionRequest { revision: rig.revision(), physical: true }).await.unwrap();
+}
+
+pub(crate) async fn value_at(channel: Channel, key: &'static str, at: Option<Moment>) -> Result<String, Status> {
+    let request = RangeAtRequest { key: key.into(), at, ..Default::default() };
+    let found = HistoryClient::new(channel).range_at(request).await?.into_inner();
+    Ok(String::from_utf8(found.versions[0].kv.clone().unwrap().value.into()).unwrap())
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_method_reads_the_past() {
+    let rig = Rig::start(&[]).await;
+    break_config(&rig).await;
+    let mut history = HistoryClient::new(rig.channel());
+    let resolved = history.resolve(ResolveRequest { at: ago(300) }).await.unwrap().into_inner();
+    let revisions = [resolved.oldest, resolved.at, resolved.newest].map(|stamp| stamp.unwrap().revision);
+    assert_eq!((revisions, (resolved.now_unix_ms - resolved.at.unwrap().unix_ms) / 1_000), ([1, 2, 4], 600));
+    assert_eq!(value_at(rig.channel(), "/app/config", ago(300)).await.unwrap(), "good");
+    assert_eq!(value_at(rig.channel(), "/app/config", None).await.unwrap(), "broken");
+
+    let request = VersionsRequest { key: "/app/config".into(), limit: 1, keys_only: true, before_revision: 0 };
+    let first = history.versions(request.clone()).await.unwrap().into_inner();
+    let pair = first.versions[0].kv.clone().unwrap();
+    assert_eq!((first.more, pair.mod_revision, pair.value.len(), first.versions[0].value_bytes), (true, 3, 0, 6));
+    let second = history.versions(VersionsRequest { before_revision: 3, ..request }).await.unwrap().into_inner();
+    assert_eq!((second.more, second.versions[0].value_bytes), (false, 4));
+
+    let request = DiffRequest { key: "/app/".into(), range_end: "/app0".into(), from: ago(300), ..Default::default() };
+    let differences = history.diff(request).await.unwrap().into_inner().differences;
+    assert_eq!(differences.iter().map(|found| found.before.is_some()).collect::<Vec<_>>(), [true, false]);
+
+    let start = Some(Position { revision: 3, sub: 0 });
+    let request = ChangesRequest { key: "/app/config".into(), start, prev_kv: true, ..Default::default() };
+    let changes = history.changes(request).await.unwrap().into_inner();
+    assert_eq!(changes.changes[0].prev_kv.as_ref().unwrap().value, "good");
+    assert_eq!((changes.changes.len(), changes.more, changes.next), (1, false, Some(Position { revision: 5, sub: 0 })));
+
+    let request = BrowseRequest { prefix: "/".into(), at: ago(300), ..Default::default() };
+    let entries = history.browse(request).await.unwrap().into_inner().entries;
+    assert_eq!((&entries[0].key[..], entries[0].is_prefix, entries[0].keys), (&b"/app/"[..], true, 1));
+    refused(history.versions(VersionsRequest::default()).await, EtcdError::EmptyKey);
+    rig.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn compacted_history_is_refused_with_the_time_at_which_history_starts() {
+    let rig = Rig::start(&[]).await;
+    break_config(&rig).await;
+    compact(&rig).await;
+    let refusal = value_at(rig.channel(), "/app/config", ago(300)).await.unwrap_err();
+    assert_eq!(refusal.code(), Code::OutOfRange);
+    assert!(refusal.message().contains("history starts at revision 4 (2023-11-14T22:22:2"), "{refusal}");
+    rig.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn retained_history_is_compacted_for_etcd_calls_and_expires() {
+    let rig = Rig::start(&[RETENTION]).await;
+    break_config(&rig).await;
+    compact(&rig).await;
+    let mut old = get("/app/config");
+    old.revision = 2;
+    refused(rig.kv().range(old).await, EtcdError::Compacted);
+    assert_eq!(value_at(rig.channel(), "/app/config", ago(300)).await.unwrap(), "good");
+    let is_empty = || rig.metrics.text().contains("\nstentor_history_bytes 0\n");
+    until(|| !is_empty()).await;
+    pass(3_600).await;
+    until(is_empty).await;
+    let expired = value_at(rig.channel(), "/app/config", ago(3_900)).await;
+    assert_eq!(expired.unwrap_err().code(), Code::OutOfRange);
+    rig.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn retained_history_survives_a_crash_but_not_a_start_without_the_flag() {
+    let second = Some(Moment { at: Some(At::Revision(2)) });
+    let rig = Rig::start(&[RETENTION]).await;
+    break_config(&rig).await;
+    compact(&rig).await;
+    let rig = rig.crash().await;
+    assert_eq!(value_at(rig.channel(), "/app/config", second).await.unwrap(), "good");
+    let disks = rig.disks().clone();
+    rig.stop().await;
+    Setup::on_disks(disks.clone(), &[]).start().await.stop().await;
+    let rig = Setup::on_disks(disks, &[RETENTION]).start().await;
+    assert_eq!(value_at(rig.channel(), "/app/config", second).await.unwrap_err().code(), Code::OutOfRange);
+    rig.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_full_disk_of_the_archive_stops_neither_writes_nor_compactions() {
+    let rig = Rig::start(&[RETENTION]).await;
+    break_config(&rig).await;
+    rig.disks().archive.disk().set_full(true);
+    compact(&rig).await;
+    rig.put("/app/config", "repaired").await;
+    assert_eq!(value_at(rig.channel(), "/app/config", None).await.unwrap(), "repaired");
+    assert!(rig.metrics.text().contains("\nstentor_history_discards_total 1\n"));
+    rig.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_largest_prefixes_are_listed_and_exported() {
+    let rig = Rig::start(&["--prefix-metrics=/"]).await;
+    for (key, size) in [("/many/1", 1), ("/many/2", 1), ("/large\"/1", 1_000)] {
+        rig.put(key, vec![0; size]).await;
+    }
+    let mut introspection = IntrospectionClient::new(rig.channel());
+    for (order, first) in [(top_request::Order::Bytes, "/large\"/"), (top_request::Order::Keys, "/many/")] {
+        let request = TopRequest { order: order.into(), limit: 1, ..Default::default() };
+        let top = introspection.top(request).await.unwrap().into_inner();
+        assert_eq!((top.rows.len(), &top.rows[0].key[..], top.total.unwrap().keys), (1, first.as_bytes(), 3));
+    }
+    until(|| rig.metrics.text().contains("\nstentor_prefix_bytes{prefix=\"/large%22/\"} 1009")).await;
+    rig.stop().await;
+}
