@@ -151,6 +151,7 @@ async fn the_largest_prefixes_are_listed_and_exported() {
         let top = introspection.top(request).await.unwrap().into_inner();
         assert_eq!((top.rows.len(), &top.rows[0].key[..], top.total.unwrap().keys), (1, first.as_bytes(), 3));
     }
+    pass(15).await;
     until(|| rig.metrics.text().contains("\nstentor_prefix_bytes{prefix=\"/large%22/\"} 1009")).await;
     rig.stop().await;
 }
