@@ -74,7 +74,7 @@ pub struct Member {
     running: Running,
     metrics: Metrics,
     http_access: HttpAccess,
-    /// Endpoints of the JSON gateway; none if it is disabled.
+    /// Endpoints of the JSON gateway and the console; none if the gateway is disabled.
     gateway: Router,
     /// Cancelled when the member stops, or earlier.
     serving: CancellationToken,
@@ -144,8 +144,9 @@ impl Member {
             following,
         });
         let interceptor = rpc::interceptor(node.clone(), config.learner_serves, metrics.clone());
+        let console = config.console.map(stentor_console::router).unwrap_or_default();
         let gateway = match config.serves_json {
-            true => stentor_gateway::router::<LocalGrpc>(config.max_message_bytes())?,
+            true => stentor_gateway::router::<LocalGrpc>(config.max_message_bytes())?.merge(console),
             false => Router::new(),
         };
         let peers = peer_service(node.clone(), received, stop.clone());

@@ -57,6 +57,7 @@ pub(crate) fn build(values: &Values, warnings: &mut Vec<String>) -> Result<Confi
         listen_metrics_urls: values.listen_urls("listen-metrics-urls")?,
         http_access: access::http_access(values)?,
         serves_json: values.bool("enable-grpc-gateway"),
+        console: values.bool("ui").then(|| stentor_console::Settings { is_writable: values.bool("ui-write") }),
         client_tls,
         peer_tls,
         advertise_client_urls: values.urls("advertise-client-urls")?,

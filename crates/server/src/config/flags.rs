@@ -296,6 +296,8 @@ pub(crate) const FLAGS: &[Flag] = &[
     row(Group::Own, Acts, Duration, "history-retention", "0", "Keep compacted history this long for `stentorctl history`, `diff` and the like, such as 24h; 0 keeps none and removes what was kept"),
     row(Group::Own, Acts, Uint, "history-quota-bytes", "2147483648", "Maximum size of the compacted history that is kept, in bytes; the oldest is removed first"),
     row(Group::Own, Acts, Text, "prefix-metrics", "", "Export size, writes and watchers of the 20 largest prefixes below this one, such as /registry/; /metrics then shows their names to anyone"),
+    row(Group::Own, Acts, Bool, "ui", "true", "Serve the web console at /ui on the client ports; needs --enable-grpc-gateway"),
+    row(Group::Own, Acts, Bool, "ui-write", "false", "Let the web console change keys. Prevents only accidents: permissions are what protects data"),
     row(Group::Own, Acts, Uint, "stentor-cache-bytes", "0", "Maximum memory for caching key-value pairs, in bytes: half for pairs read individually, half for lists. 0 for 1/32 of the memory, at most 256 MiB"),
     row(Group::Own, Acts, Text, "stentor-cluster-id", "", "ID of a new cluster, in decimal or as 0x...; by default random for a single node, otherwise derived from its members"),
     row(Group::Own, Acts, Bool, "stentor-keep-log", "false", "Never truncate the write-ahead log, so that `stentorctl log dump` shows all entries. It grows without limit"),

@@ -90,7 +90,7 @@ async fn other_methods_and_paths_are_refused() {
 #[tokio::test(start_paused = true)]
 async fn the_gateway_can_be_disabled() {
     let rig = Rig::start(&["--enable-grpc-gateway=false"]).await;
-    for path in ["/v3/kv/range", "/watch?key=a"] {
+    for path in ["/v3/kv/range", "/watch?key=a", "/ui/"] {
         assert_eq!(post(&rig, path, "{}").await, (404, "404 page not found\n".to_owned()));
     }
     rig.stop().await;
