@@ -1,7 +1,8 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { addPoint, describeAlarm, rates } from "../../ui/lib/cluster.js";
+import { addPoint, describeAlarm, loadMembers, rates } from "../../ui/lib/cluster.js";
+import { CallError, Code } from "../../ui/lib/gateway.js";
 
 test("the rate is filled from history, as far as that goes back", async () => {
   const store = {
@@ -21,4 +22,13 @@ test("the rate is filled from history, as far as that goes back", async () => {
 test("alarms name their member", () => {
   assert.match(describeAlarm("memberID:7 alarm:NOSPACE", [{ id: "7", name: "a" }]), /^NOSPACE on a: /);
   assert.equal(describeAlarm("etcdserver: no leader", []), "no leader");
+});
+
+test("the members of etcd are listed without their state", async () => {
+  async function call(path) {
+    if (path !== "cluster/member/list") throw new CallError(Code.UNIMPLEMENTED, "unknown service");
+    return { members: [{ ID: "7", name: "a" }] };
+  }
+  const [{ id, isReachable, lagEntries }] = await loadMembers({ call });
+  assert.deepEqual([id, isReachable, lagEntries], ["7", null, null]);
 });

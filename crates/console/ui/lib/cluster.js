@@ -1,6 +1,7 @@
 // The state of the cluster, and its rate of writes.
 
 import { hexId } from "./format.js";
+import { Code } from "./gateway.js";
 
 /** Time span of the write rate. */
 export const RATE_WINDOW_MS = 120_000;
@@ -9,29 +10,43 @@ const BACKFILL_STEP_MS = 5000;
 
 /** Returns the state as this member sees it. Works without a quorum. */
 export async function loadCluster(gateway, signal) {
-  const [status, { members = [] }] = await Promise.all([
-    gateway.call("maintenance/status", {}, signal),
-    gateway.call("introspection/members", {}, signal),
-  ]);
-  const hasLeader = members.some((member) => member.is_leader && member.reachable);
-  const toMember = (member) => ({
-    name: member.name || hexId(member.id),
-    id: member.id,
-    isSelf: member.id === status.header.member_id,
-    isLeader: member.is_leader ?? false,
-    isLearner: member.is_learner ?? false,
-    isReachable: member.reachable ?? false,
-    // Only the leader knows the lag.
-    lagEntries: hasLeader ? Number(member.lag_entries ?? 0) : null,
-  });
-  const named = members.map(toMember).sort((a, b) => a.name.localeCompare(b.name));
+  const status = await gateway.call("maintenance/status", {}, signal);
+  const members = (await loadMembers(gateway, signal))
+    .map((member) => ({
+      ...member,
+      name: member.name || hexId(member.id),
+      isSelf: member.id === status.header.member_id,
+    }))
+    .sort((a, b) => a.name.localeCompare(b.name));
   return {
     revision: Number(status.header.revision),
     usedBytes: Number(status.dbSize ?? 0),
     quotaBytes: Number(status.dbSizeQuota ?? 0),
-    members: named,
-    alarms: (status.errors ?? []).map((error) => describeAlarm(error, named)),
+    members,
+    alarms: (status.errors ?? []).map((error) => describeAlarm(error, members)),
   };
+}
+
+/** Returns the members. `isReachable` and `lagEntries` are null if they are unknown. */
+export async function loadMembers(gateway, signal) {
+  try {
+    const { members = [] } = await gateway.call("introspection/members", {}, signal);
+    const hasLeader = members.some((member) => member.is_leader && member.reachable);
+    return members.map(({ id, name, is_leader = false, is_learner = false, reachable = false, lag_entries = 0 }) => ({
+      id,
+      name,
+      isLeader: is_leader,
+      isLearner: is_learner,
+      isReachable: reachable,
+      // Only the leader knows the lag.
+      lagEntries: hasLeader ? Number(lag_entries) : null,
+    }));
+  } catch (error) {
+    // A follower of etcd can only list the members of its source.
+    if (error.code !== Code.UNIMPLEMENTED) throw error;
+    const { members = [] } = await gateway.call("cluster/member/list", {}, signal);
+    return members.map(({ ID, name, isLearner }) => ({ id: ID, name, isLearner, isReachable: null, lagEntries: null }));
+  }
 }
 
 /** Explains one of the `errors` of a status response. */

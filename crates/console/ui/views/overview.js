@@ -48,16 +48,16 @@ function Writes({ rates }) {
 }
 
 function Member({ name, isSelf, isLeader, isLearner, isReachable, lagEntries }) {
-  const lag = lagEntries === null ? "no leader" : lagEntries > 0 ? `${count(lagEntries)} behind` : "up to date";
+  const lag = lagEntries === null ? "lag unknown" : lagEntries > 0 ? `${count(lagEntries)} behind` : "up to date";
   return html`
     <li>
-      <span class="dot ${isReachable ? "good" : "danger"}" />
+      <span class="dot ${isReachable === false ? "danger" : isReachable ? "good" : ""}" />
       <span class="name">${name}</span>
       ${isLeader && html`<span class="badge accent">leader</span>`}
       ${isLearner && html`<span class="badge">learner</span>`}
       ${isSelf && html`<span class="badge self" title="This member serves the page">connected</span>`}
       <span class="lag muted" title="Committed log entries that the member doesn't have yet">
-        ${isReachable ? lag : "unreachable"}
+        ${isReachable === false ? "unreachable" : lag}
       </span>
     </li>
   `;
