@@ -90,8 +90,8 @@ const QUICK: Counts = Counts {
     chaos_minutes: 0,
     soak_minutes: 0,
 };
-/// A fix has to land quickly, so CI adds only the runs that find most: simulated ones, and a minute of chaos.
-const CI: Counts = Counts { simulated_runs: 100, relay_runs: 60, chaos_minutes: 1, ..QUICK };
+/// A fix has to land quickly, so CI adds only the runs that find most: simulated ones, chaos, and attacks.
+const CI: Counts = Counts { simulated_runs: 100, relay_runs: 500, chaos_minutes: 1, soak_minutes: 2, ..QUICK };
 const FULL: Counts = Counts {
     cases: 200_000,
     rocksdb_cases: 5_000,
