@@ -7,8 +7,8 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 use crate::cmd::{
-    alarm, auth, check, completion, defrag, del, elect, endpoint, follow, get, lease, lock, log, make_mirror, member,
-    move_leader, put, role, snapshot, txn, user, watch, watchers,
+    alarm, auth, check, completion, defrag, del, diff, elect, endpoint, follow, get, history, lease, lock, log,
+    make_mirror, member, move_leader, put, restore_keys, role, snapshot, top, txn, user, watch, watchers,
 };
 use crate::cmd::{compaction, version};
 use crate::failure::{Exit, Failure, Result};
@@ -34,6 +34,13 @@ Examples:
   stentorctl watch hello --rev=1 -w json
   stentorctl --endpoints=10.0.0.1:2379,10.0.0.2:2379 endpoint status -w table
 
+Find out what has changed, and put it back (Stentor only):
+  stentorctl diff --from 10m                           which keys changed in the last ten minutes
+  stentorctl diff --prefix /app/ --from 10m --values   how their values changed
+  stentorctl history /app/db --diff                    every version of a key, with time and user
+  stentorctl get /app/db --at 10m                      a value as it was
+  stentorctl restore-keys --prefix /app/ --at 10m      put the keys back; asks first
+
 Each global flag can also be set by an environment variable, such as ETCDCTL_ENDPOINTS for
 --endpoints. Flags take precedence.";
 
@@ -44,6 +51,10 @@ pub(crate) enum Command {
     Del(del::Args),
     Txn(txn::Args),
     Watch(watch::Args),
+    History(history::Args),
+    Diff(diff::Args),
+    RestoreKeys(restore_keys::Args),
+    Top(top::Args),
     Watchers(watchers::Args),
     Follow(follow::Args),
     #[command(alias = "compact")]

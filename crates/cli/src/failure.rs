@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use stentor_client::ErrorKind;
 use stentor_client::raw::Error;
 use stentor_proto::EtcdError;
 
@@ -88,6 +89,7 @@ impl From<Error> for Failure {
 impl From<stentor_client::Error> for Failure {
     fn from(error: stentor_client::Error) -> Failure {
         match error.server_message() {
+            None if error.kind() == ErrorKind::Unsupported => Failure::new(Exit::BadFeature, error),
             None => Failure::new(Exit::Error, error),
             Some(message) => match EtcdError::from_text(message) {
                 Some(known) => Error::Etcd(known).into(),

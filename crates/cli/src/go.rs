@@ -121,7 +121,8 @@ pub(crate) fn quote(bytes: &[u8]) -> String {
     out
 }
 
-fn quote_char(c: char, out: &mut String) {
+/// Appends a character as it is written in a Go string.
+pub(crate) fn quote_char(c: char, out: &mut String) {
     match c {
         '"' => out.push_str("\\\""),
         '\\' => out.push_str("\\\\"),

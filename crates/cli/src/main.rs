@@ -25,16 +25,20 @@
 
 mod args;
 mod cmd;
+mod escape;
 mod failure;
 mod flags;
 mod go;
 mod json;
+mod moment;
 mod password;
 mod print;
 mod progress;
+mod screen;
 mod session;
 mod table;
 mod tls;
+mod value_diff;
 
 use failure::{Failure, Result};
 use session::Session;

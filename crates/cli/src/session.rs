@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use stentor_client::ClientBuilder;
+use stentor_client::monitoring::ClientEvent;
 use stentor_client::raw::{Client, Error};
 use stentor_proto::etcdserverpb::{RangeRequest, RangeResponse};
 use tokio::time::Instant;
@@ -72,12 +73,31 @@ pub(crate) struct Globals {
     discovery_srv_name: Option<String>,
 }
 
+impl Globals {
+    /// Returns the given flags that select the cluster and the user, without any password.
+    fn connection_flags(&self) -> Vec<String> {
+        let user = self.user.as_ref().and_then(|user| user.split(':').next());
+        let flags = [
+            ("endpoints", self.endpoints.as_ref().map(|endpoints| endpoints.join(","))),
+            ("cacert", self.cacert.clone()),
+            ("cert", self.cert.clone()),
+            ("key", self.key.clone()),
+            ("insecure-transport", self.insecure_transport.clone()),
+            ("insecure-skip-tls-verify", self.insecure_skip_tls_verify.clone()),
+            ("user", user.map(str::to_owned)),
+        ];
+        flags.into_iter().filter_map(|(name, value)| Some(format!("--{name}={}", value?))).collect()
+    }
+}
+
 /// Effective settings.
 #[derive(Clone)]
 pub(crate) struct Session {
     pub(crate) endpoints: Vec<String>,
     pub(crate) printer: Printer,
     pub(crate) command_timeout: Duration,
+    /// Flags that a suggested command needs to reach the same cluster.
+    pub(crate) connection_flags: Vec<String>,
     dial_timeout: Duration,
     keepalive: (Duration, Duration),
     credentials: Option<(String, String)>,
@@ -131,6 +151,7 @@ impl Session {
                 hex: truth(&flags.hex, "hex", "false")?,
             },
             command_timeout: time(&flags.command_timeout, "command-timeout", "5s")?,
+            connection_flags: flags.connection_flags(),
             dial_timeout: time(&flags.dial_timeout, "dial-timeout", "2s")?,
             keepalive: (
                 time(&flags.keepalive_time, "keepalive-time", "10s")?,
@@ -198,6 +219,17 @@ impl Session {
         }
         // No server was contacted yet, so the settings are invalid.
         self.builder(&self.endpoints).build().map_err(Failure::args)
+    }
+
+    /// Like [`client`](Self::client), but reports on standard error when an endpoint fails.
+    pub(crate) fn client_reporting_outages(&self) -> Result<stentor_client::Client> {
+        self.client()?;
+        let builder = self.builder(&self.endpoints).on_event(|event| {
+            if let ClientEvent::EndpointDown { reason, .. } = event {
+                eprintln!("{reason}; retrying");
+            }
+        });
+        builder.build().map_err(Failure::args)
     }
 
     /// Creates a client that has reached a server.
@@ -376,6 +408,13 @@ mod tests {
         assert!(!tls.insecure_transport && tls.insecure_skip_verify);
         // A certificate without its key.
         assert_eq!(session(Globals::default(), &env[1..2]).err().unwrap().exit, Exit::BadArgs);
+    }
+
+    #[test]
+    fn suggested_commands_have_no_password() {
+        let endpoints = Some(vec!["a:1".into(), "b:2".into()]);
+        let flags = Globals { endpoints, user: Some("root:secret".into()), ..Default::default() };
+        assert_eq!(session(flags, &[]).unwrap().connection_flags, ["--endpoints=a:1,b:2", "--user=root"]);
     }
 
     #[test]

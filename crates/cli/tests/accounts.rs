@@ -1,14 +1,13 @@
 //! Users, roles and logins.
 
 use std::fs::File;
-use std::io::{Read as _, Write as _};
+use std::io::Write as _;
 use std::process::Stdio;
 use std::time::Instant;
 
-use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use rustix::termios::{LocalModes, tcgetattr};
 
-use crate::harness::{Etcd, STEP_TIMEOUT, Tool, free_port, to_text};
+use crate::harness::{Etcd, STEP_TIMEOUT, Tool, free_port, read_until, terminal, to_text};
 use crate::members::{until_done, variable};
 use crate::steps::{compare, since, step, with_input};
 
@@ -174,30 +173,20 @@ fn logins_match_etcdctl() {
 
 /// Answers a prompt, once the terminal has stopped showing what is typed. Returns what it showed until then.
 fn answer(terminal: &mut File, prompt: &str, password: &str) -> String {
-    let mut shown = Vec::new();
-    while !String::from_utf8_lossy(&shown).ends_with(prompt) {
-        let mut byte = [0];
-        terminal.read_exact(&mut byte).unwrap_or_else(|error| panic!("{error} after {}", shown.escape_ascii()));
-        shown.extend(byte);
-    }
+    let shown = read_until(terminal, prompt);
     let deadline = Instant::now() + STEP_TIMEOUT;
     while tcgetattr(&*terminal).unwrap().local_modes.contains(LocalModes::ECHO) {
         assert!(Instant::now() < deadline, "the terminal still shows what is typed");
         std::thread::yield_now();
     }
     writeln!(terminal, "{password}").unwrap();
-    String::from_utf8(shown).unwrap()
+    shown
 }
 
 #[test]
 fn passwords_are_not_shown_while_they_are_typed() {
     let Some(server) = Etcd::start(&[]) else { return };
-    let terminal = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).unwrap();
-    grantpt(&terminal).unwrap();
-    unlockpt(&terminal).unwrap();
-    let path = ptsname(&terminal, Vec::new()).unwrap().into_string().unwrap();
-    let other_end = || Stdio::from(File::options().read(true).write(true).open(&path).unwrap());
-    let mut terminal = File::from(terminal);
+    let (mut terminal, other_end) = terminal();
     let run = |args: &[&str]| {
         let mut command = Tool::ours().command(&server.endpoint(), args);
         command.stdin(other_end()).stderr(other_end()).stdout(Stdio::piped()).spawn().unwrap()

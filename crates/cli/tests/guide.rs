@@ -1,4 +1,4 @@
-//! Runs the commands of the guide to authentication, and compares their output with the guide.
+//! Runs the commands of the guides to authentication and history, and compares their output with the guides.
 
 use std::collections::HashMap;
 use std::io::Write as _;
@@ -6,17 +6,28 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use crate::harness::{Etcd, Tool, to_text};
+use crate::history::without_times;
 
-const GUIDE: &str = include_str!("../../../docs/guides/authentication.md");
+const AUTHENTICATION: &str = include_str!("../../../docs/guides/authentication.md");
+const HISTORY: &str = include_str!("../../../docs/guides/history.md");
 
-/// Certificates that the guide assumes.
+/// Certificates that the guide to authentication assumes.
 const CERTIFICATES: &str = "
 openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=ca -keyout ca.key -out ca.crt &&
 openssl req -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=server \
     -addext subjectAltName=IP:127.0.0.1 -keyout server.key -out server.csr &&
 openssl x509 -req -in server.csr -CA ca.crt -CAkey ca.key -copy_extensions copy -out server.crt";
 
-/// A command of the guide.
+/// Changes that the guide to history assumes. The first three are older than ten minutes.
+const CONFIGURATION: &str = r#"
+stentorctl put /app/db '{"host":"db1","pool":{"size":20,"timeout":"5s"}}' &&
+stentorctl put /app/features 'search,checkout' &&
+stentorctl put /app/name shop &&
+stentorctl put /app/db '{"host":"db1","pool":{"size":2,"timeout":"5s"}}' &&
+stentorctl del /app/features &&
+stentorctl put /app/debug true"#;
+
+/// A command of a guide.
 #[derive(Debug, Default)]
 struct Example {
     command: String,
@@ -93,7 +104,7 @@ fn follow_the_guide(mut server: Etcd) {
     run(CERTIFICATES, "", directory.path(), &server);
     let mut known = HashMap::new();
     let mut compared = 0;
-    for Example { command, output } in examples(GUIDE) {
+    for Example { command, output } in examples(AUTHENTICATION) {
         if let Some(flags) = command.strip_prefix("stentor ... ") {
             server.restart_with(flags, directory.path());
             continue;
@@ -119,5 +130,20 @@ fn the_authentication_guide_works_with_etcd() {
 fn the_authentication_guide_works_with_stentor() {
     if let Some(server) = Etcd::start_stentor() {
         follow_the_guide(server);
+    }
+}
+
+#[test]
+fn the_history_guide_works() {
+    let Some(server) = Etcd::start_stentor() else { return };
+    let directory = tempfile::tempdir().unwrap();
+    run(CONFIGURATION, "", directory.path(), &server);
+    let examples = examples(HISTORY);
+    assert!(examples.len() >= 5, "the guide has only {} commands", examples.len());
+    for Example { command, output } in examples {
+        let command = command.replace(" 10m", " 4").replace("restore-keys", "restore-keys --yes");
+        let shown = run(&command, "", directory.path(), &server);
+        let output: String = output.split_inclusive('\n').filter(|line| !line.contains("[y/N]")).collect();
+        assert_eq!(without_times(&shown), without_times(&output), "{command}");
     }
 }

@@ -1,5 +1,6 @@
 //! Starts servers, runs tools, and captures their output.
 
+use std::fs::File;
 use std::hash::{BuildHasher as _, RandomState};
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -9,6 +10,8 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
 use std::sync::{Arc, LazyLock, Mutex};
 use std::time::{Duration, Instant};
+
+use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 
 /// Maximum time for any step of a test.
 pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(90);
@@ -67,7 +70,12 @@ impl Etcd {
 
     /// Starts a Stentor server.
     pub(crate) fn start_stentor() -> Option<Etcd> {
-        Etcd::start_one_of(&["STENTOR_TEST_SERVER"], &[])
+        Etcd::start_stentor_with(&[])
+    }
+
+    /// Starts a Stentor server with additional flags.
+    pub(crate) fn start_stentor_with(extra: &[&str]) -> Option<Etcd> {
+        Etcd::start_one_of(&["STENTOR_TEST_SERVER"], extra)
     }
 
     fn start_one_of(variables: &[&str], extra: &[&str]) -> Option<Etcd> {
@@ -331,6 +339,26 @@ impl Tool {
         assert_eq!(run.code, 0, "{args:?}: {run:?}");
         run.out
     }
+}
+
+/// Opens a pseudo terminal. Returns the user's end, and a function that opens the end for programs.
+pub(crate) fn terminal() -> (File, impl Fn() -> Stdio) {
+    let terminal = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).unwrap();
+    grantpt(&terminal).unwrap();
+    unlockpt(&terminal).unwrap();
+    let path = ptsname(&terminal, Vec::new()).unwrap().into_string().unwrap();
+    (File::from(terminal), move || Stdio::from(File::options().read(true).write(true).open(&path).unwrap()))
+}
+
+/// Reads from a terminal until it shows `text`. Returns all that it has shown.
+pub(crate) fn read_until(terminal: &mut File, text: &str) -> String {
+    let mut shown = Vec::new();
+    while !shown.ends_with(text.as_bytes()) {
+        let mut byte = [0];
+        terminal.read_exact(&mut byte).unwrap_or_else(|error| panic!("{error} after {}", shown.escape_ascii()));
+        shown.extend(byte);
+    }
+    to_text(&shown)
 }
 
 /// Converts bytes to text without losing information.

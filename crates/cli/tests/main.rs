@@ -12,6 +12,7 @@ mod compare;
 mod failover;
 mod guide;
 mod harness;
+mod history;
 mod locks;
 mod members;
 mod read_only;

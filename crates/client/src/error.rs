@@ -86,7 +86,8 @@ pub enum ErrorKind {
     /// A lock or leadership is not held, or was lost: its lease ended, or its key was deleted.
     LeaseLost,
     /// The keys read by a transaction of [`Client::stm`](crate::Client::stm) were changed by other clients in every
-    /// attempt. No data was written.
+    /// attempt. No data was written. Also returned if a key of a [`RestorePlan`](crate::history::RestorePlan) has
+    /// changed.
     Conflict,
     /// The transaction has more operations than the server allows.
     TooManyOps,
@@ -119,6 +120,9 @@ pub enum ErrorKind {
     Protocol,
     /// Any other error, described by its text.
     Other,
+    /// A [moment](crate::history::Moment) is before the history that the server keeps, or is a revision that the store
+    /// has not reached. The message says which moments can be read.
+    OutsideHistory,
 }
 
 impl Error {
@@ -323,6 +327,7 @@ fn kind_of_code(code: i32) -> ErrorKind {
     match code {
         3 => ErrorKind::InvalidArgument,
         7 => ErrorKind::PermissionDenied,
+        11 => ErrorKind::OutsideHistory,
         12 => ErrorKind::Unsupported,
         14 => ErrorKind::Unavailable,
         16 => ErrorKind::Unauthenticated,
@@ -390,6 +395,7 @@ impl fmt::Display for ErrorKind {
             ErrorKind::InvalidEndpoint => "no valid endpoint",
             ErrorKind::Protocol => "the server's response violates the protocol",
             ErrorKind::Other => "failed",
+            ErrorKind::OutsideHistory => "the moment is outside of the kept history",
         };
         f.write_str(text)
     }

@@ -29,6 +29,7 @@
 //! | change several keys atomically | [`txn`](Client::txn); [`stm`](Client::stm) if the new values depend on the old ones |
 //! | react to every change in a range of keys | [`list_then_watch`](Client::list_then_watch) |
 //! | continue where my program stopped | [`watch`](Client::watch) with [`after`](request::WatchBuilder::after) |
+//! | see what keys were ten minutes ago, what has changed since, or put them back | [`history`] |
 //! | keep a copy of a range in memory | [`reflect`](Client::reflect) |
 //! | always have the latest value of one key | [`follow`](Client::follow) |
 //! | read and write values of my own types, for example as JSON | a [`typed::Collection`] |
@@ -144,6 +145,7 @@
 // | `client` | the client and its configuration |
 // | `txn` | transactions |
 // | `kv` | reads and writes of keys |
+// | `history` | reads by time, and restores |
 // | `lease` | leases |
 // | `cluster` | administration of the cluster |
 // | `auth` | users, roles and permissions |
@@ -163,6 +165,7 @@ mod error;
 // Public only as the error type of `raw`.
 #[cfg_attr(not(feature = "raw"), allow(unreachable_pub, dead_code))]
 mod fault;
+pub mod history;
 mod keyspace;
 mod kv;
 mod lease;
@@ -206,8 +209,9 @@ pub use watch::{Batch, EventKind, Interruption, Prev, Watch, WatchControl, Watch
 /// # }
 /// ```
 pub mod request {
-    pub use crate::cluster::{MemberAdd, MemberList};
+    pub use crate::cluster::{MemberAdd, MemberList, Top};
     pub use crate::coordination::{Campaign, Lock, Observe, Register};
+    pub use crate::history::replay::ReplayBuilder;
     pub use crate::kv::{
         Compact, ConditionalDelete, ConditionalPut, Count, Delete, Get, ListBuilder, ListThenWatch, Put, PutAll,
         PutPrev, ReadPoint,
@@ -229,6 +233,7 @@ pub mod stm {
 /// |---|---|
 /// | list, add, change and remove members | [`member_list`], [`member_add`], [`member_promote`], [`member_update`], [`member_remove`] |
 /// | get the status of one member, free its space, or back it up (feature `backup`) | [`Client::member`], then the methods of [`Member`] |
+/// | find the prefixes with the most bytes, keys, writes or watchers | [`Member::top`](admin::Member::top) |
 /// | remove old revisions | [`compact`] |
 /// | find out why writes are refused | [`alarm_list`], [`alarm_disarm`] |
 /// | require a login | [`auth_enable`], [`auth_disable`], [`auth_status`] |
@@ -279,7 +284,10 @@ pub mod admin {
     pub use crate::auth::{Access, AuthStatus, Permission};
     #[cfg(feature = "backup")]
     pub use crate::cluster::Backup;
-    pub use crate::cluster::{Alarm, AlarmKind, HashKv, Member, MemberAdded, MemberId, MemberInfo, MemberStatus};
+    pub use crate::cluster::{
+        Alarm, AlarmKind, HashKv, Member, MemberAdded, MemberId, MemberInfo, MemberStatus, PrefixUsage, Usage,
+        UsageOrder,
+    };
 }
 
 /// Status, events and counters of a client.

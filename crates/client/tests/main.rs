@@ -5,6 +5,7 @@
 mod cancel;
 mod coordination;
 mod harness;
+mod history;
 mod interface;
 mod kv;
 mod lease;

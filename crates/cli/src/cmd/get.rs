@@ -1,11 +1,13 @@
 use std::ffi::OsString;
 
+use stentor_client::history::Moment;
 use stentor_client::raw::{Client, proto::etcdserverpb::RangeRequest, proto::etcdserverpb::RangeResponse};
 use stentor_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 
-use super::{bytes, key_range, linearizable};
+use super::{bytes, get_at, key_range, linearizable, refuse_with};
 use crate::failure::{Exit, Failure, Result};
 use crate::flags::int;
+use crate::moment;
 use crate::print::{Format, show};
 use crate::session::Session;
 
@@ -18,6 +20,7 @@ Examples:
   stentorctl get --prefix '' --keys-only
   stentorctl get a c --sort-by MODIFY --order DESCEND
   stentorctl get hello --rev 2 -w json
+  stentorctl get --prefix /app/ --at 10m
   stentorctl get --prefix '' --count-only -w fields")]
 pub(crate) struct Args {
     /// Key, or start and end of the range [KEY, RANGE_END)
@@ -35,6 +38,9 @@ pub(crate) struct Args {
     /// Read at this revision; 0 for the latest
     #[arg(long, value_parser = int, default_value = "0")]
     pub(crate) rev: i64,
+    /// Read the state at a moment: 10m (ago), 10:00, 2026-12-24T10:00 or a revision (Stentor only)
+    #[arg(long, value_name = "MOMENT", value_parser = moment::parse)]
+    at: Option<Moment>,
     /// Sort order: ASCEND or DESCEND
     #[arg(long, default_value = "", hide_default_value = true)]
     order: String,
@@ -73,6 +79,9 @@ pub(crate) struct Args {
 impl Args {
     /// Creates the request for these arguments.
     pub(crate) fn request(&self) -> Result<RangeRequest> {
+        if self.at.is_some() {
+            return Err(Failure::args("`--at` is not supported in transactions"));
+        }
         let Some(key) = self.key_and_end.first() else {
             return Err(Failure::args("get command needs one argument as key and an optional argument as range_end"));
         };
@@ -122,8 +131,12 @@ impl Args {
         }
     }
 
-    pub(crate) async fn run(self, session: &Session) -> Result<()> {
+    pub(crate) async fn run(mut self, session: &Session) -> Result<()> {
+        let at = self.at.take();
         let request = self.request()?;
+        if at.is_some() {
+            refuse_with("--at", &unsupported_by_history(&request))?;
+        }
         let format = session.printer.format;
         if self.count_only && format != Format::Fields {
             return Err(Failure::args("--count-only is only for `--write-out=fields`"));
@@ -132,10 +145,27 @@ impl Args {
             return Err(Failure::args("print-value-only is only for `--write-out=simple`"));
         }
         session.printer.refuse(Format::Table)?;
-        let client = session.connect().await?;
-        let response = if self.stream { stream(&client, request).await? } else { client.kv().range(request).await? };
+        let response = match at {
+            Some(at) => get_at::read(request, at, session).await?,
+            None if self.stream => stream(&session.connect().await?, request).await?,
+            None => session.connect().await?.kv().range(request).await?,
+        };
         show(session.printer.get(&response, self.print_value_only))
     }
+}
+
+/// Returns the flags that reads of history don't support, each with whether the request uses it.
+fn unsupported_by_history(request: &RangeRequest) -> [(&'static str, bool); 8] {
+    [
+        ("--rev", request.revision != 0),
+        ("--sort-by", request.sort_target() != SortTarget::Key),
+        ("--order", request.sort_order() != SortOrder::None),
+        ("--consistency=s", request.serializable),
+        ("--min-mod-rev", request.min_mod_revision != 0),
+        ("--max-mod-rev", request.max_mod_revision != 0),
+        ("--min-create-rev", request.min_create_revision != 0),
+        ("--max-create-rev", request.max_create_revision != 0),
+    ]
 }
 
 /// Fetches a range in chunks, and combines them to a single response.

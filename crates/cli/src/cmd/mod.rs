@@ -7,11 +7,14 @@ pub(crate) mod compaction;
 pub(crate) mod completion;
 pub(crate) mod defrag;
 pub(crate) mod del;
+pub(crate) mod diff;
 pub(crate) mod elect;
 pub(crate) mod endpoint;
 pub(crate) mod exec;
 pub(crate) mod follow;
 pub(crate) mod get;
+mod get_at;
+pub(crate) mod history;
 pub(crate) mod lease;
 pub(crate) mod lease_holder;
 pub(crate) mod lock;
@@ -21,14 +24,17 @@ pub(crate) mod member;
 pub(crate) mod mirror;
 pub(crate) mod move_leader;
 pub(crate) mod put;
+pub(crate) mod restore_keys;
 pub(crate) mod role;
 pub(crate) mod snapshot;
+pub(crate) mod top;
 pub(crate) mod txn;
 pub(crate) mod txn_grammar;
 pub(crate) mod user;
 pub(crate) mod version;
 pub(crate) mod watch;
 pub(crate) mod watch_interactive;
+mod watch_since;
 pub(crate) mod watcher;
 pub(crate) mod watchers;
 
@@ -37,7 +43,7 @@ use std::os::unix::ffi::OsStrExt as _;
 
 use bytes::Bytes;
 use stentor_client::raw::{Client, Error};
-use stentor_proto::{EtcdError, KeyRange};
+use stentor_proto::{EtcdError, KeyRange, RangeEnd};
 
 use crate::args::Command;
 use crate::failure::{Failure, Result};
@@ -55,6 +61,10 @@ pub(crate) async fn run(command: Command, session: &Session) -> Result<()> {
         Command::Del(args) => args.run(session).await,
         Command::Txn(args) => args.run(session).await,
         Command::Watch(args) => args.run(session).await,
+        Command::History(args) => args.run(session).await,
+        Command::Diff(args) => args.run(session).await,
+        Command::RestoreKeys(args) => args.run(session).await,
+        Command::Top(args) => args.run(session).await,
         Command::Watchers(args) => args.run(session).await,
         Command::Follow(args) => args.run(session).await,
         Command::Compaction(args) => args.run(session).await,
@@ -126,6 +136,36 @@ fn key_range(key: Bytes, end: Option<Bytes>, prefix: bool, from_key: bool) -> Re
         None if from_key && key.is_empty() => Ok(KeyRange::all()),
         None if from_key => Ok(KeyRange::from_key(key)),
         None => Ok(KeyRange::key(key)),
+    }
+}
+
+/// Returns the range selected by a key and `--prefix`.
+fn key_or_prefix(key: Bytes, prefix: bool) -> stentor_client::KeyRange {
+    if prefix { stentor_client::KeyRange::prefix(key) } else { stentor_client::KeyRange::key(key) }
+}
+
+/// Explains an empty result if the user has probably forgotten `--prefix`.
+fn suggest_prefix(key: Option<&OsStr>, prefix: bool) {
+    if !prefix && key.is_some_and(|key| key.as_bytes().ends_with(b"/")) {
+        eprintln!("To include the keys below this one, add --prefix.");
+    }
+}
+
+/// Converts the range of a request to the client's type.
+fn client_range(key: Bytes, range_end: Bytes) -> stentor_client::KeyRange {
+    let range = KeyRange::from_wire(key, range_end);
+    match range.end() {
+        RangeEnd::Single => stentor_client::KeyRange::key(range.start()),
+        RangeEnd::Before(end) => stentor_client::KeyRange::interval(range.start(), end),
+        RangeEnd::Unbounded => stentor_client::KeyRange::from_key(range.start()),
+    }
+}
+
+/// Fails if `flag` is combined with one of the `others`, each of which says whether it was given.
+fn refuse_with(flag: &str, others: &[(&str, bool)]) -> Result<()> {
+    match others.iter().find(|(_, given)| *given) {
+        Some((other, _)) => Err(Failure::args(format!("`{flag}` and `{other}` cannot be set at the same time"))),
+        None => Ok(()),
     }
 }
 

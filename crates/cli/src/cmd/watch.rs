@@ -1,13 +1,15 @@
 use std::ffi::OsString;
 
+use stentor_client::history::Moment;
 use stentor_proto::etcdserverpb::WatchCreateRequest;
 use tokio::sync::mpsc;
 
 use super::exec::Exec;
 use super::watcher::{self, Watcher};
-use super::{bytes, key_range, watch_interactive};
+use super::{bytes, key_range, refuse_with, watch_interactive};
 use crate::failure::{Failure, Result};
 use crate::flags::int;
+use crate::moment;
 use crate::print::Format;
 use crate::session::Session;
 
@@ -22,6 +24,7 @@ Examples:
   stentorctl watch hello
   stentorctl watch hello --rev=1 -w json
   stentorctl watch --prefix /services/ --prev-kv
+  stentorctl watch --prefix /app/ --since 10m
   stentorctl watch hello -- sh -c 'echo \"$ETCD_WATCH_KEY is $ETCD_WATCH_VALUE\"'
   stentorctl watch -i
   watch hello --rev=1
@@ -36,6 +39,9 @@ pub(crate) struct Args {
     /// First revision to watch; 0 for the next one
     #[arg(long, value_parser = int, default_value = "0")]
     rev: i64,
+    /// Begin with the changes after a moment: 10m (ago), 10:00, 2026-12-24T10:00 or a revision (Stentor only)
+    #[arg(long, value_name = "MOMENT", value_parser = moment::parse)]
+    since: Option<Moment>,
     /// Print the previous pair of each event
     #[arg(long)]
     prev_kv: bool,
@@ -67,6 +73,9 @@ impl EnvKeys {
 impl Args {
     /// Creates the watch for these arguments. Uses the environment's keys if the arguments contain none.
     pub(crate) fn watcher(self, env: &EnvKeys) -> Result<Watcher> {
+        if self.since.is_some() {
+            refuse_with("--since", &[("--rev", self.rev != 0), ("--progress-notify", self.progress_notify)])?;
+        }
         let mut keys = self.key_and_end;
         if env.key.is_some() {
             if !keys.is_empty() {
@@ -91,6 +100,7 @@ impl Args {
                 progress_notify: self.progress_notify,
                 ..Default::default()
             },
+            since: self.since,
             exec: Exec::new(&self.exec),
         })
     }
@@ -99,6 +109,7 @@ impl Args {
         session.printer.refuse(Format::Table)?;
         let env = EnvKeys::read();
         if self.interactive {
+            refuse_with("--interactive", &[("--since", self.since.is_some())])?;
             return watch_interactive::run(session, &env).await;
         }
         let (_progress, asked) = mpsc::channel(1);

@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
+use stentor_client::history::Moment;
 use stentor_client::raw::{Client, Error, WatchStream};
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use tokio::sync::mpsc;
 
 use super::exec::Exec;
+use super::watch_since;
 use crate::failure::{Exit, Failure, Result};
 use crate::print::show;
 use crate::session::Session;
@@ -16,6 +18,8 @@ use crate::session::Session;
 #[derive(Clone, Debug)]
 pub(crate) struct Watcher {
     pub(crate) request: WatchCreateRequest,
+    /// Moment after which the watch begins, instead of the start revision of the request.
+    pub(crate) since: Option<Moment>,
     pub(crate) exec: Option<Exec>,
 }
 
@@ -25,6 +29,9 @@ const MAX_PAUSE: Duration = Duration::from_secs(1);
 impl Watcher {
     /// Prints events until the server cancels the watch. Each message on `progress` requests a progress notification.
     pub(crate) async fn run(mut self, session: &Session, mut progress: mpsc::Receiver<()>) -> Result<()> {
+        if let Some(since) = self.since {
+            return watch_since::run(self, since, session).await;
+        }
         let mut endpoints = session.endpoints.clone();
         let mut pause = FIRST_PAUSE;
         loop {

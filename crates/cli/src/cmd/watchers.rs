@@ -12,6 +12,7 @@ use super::bytes;
 use crate::failure::{Exit, Failure, Result};
 use crate::go;
 use crate::print::{Format, WatcherList, show};
+use crate::screen::redraw_text;
 use crate::session::Session;
 
 /// List watchers, slowest first (Stentor only)
@@ -76,11 +77,6 @@ const MIN_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Number of terminal lines that are not rows: the summary, the header, and the line of the cursor.
 const OTHER_LINES: u16 = 4;
-
-/// Escape sequence that moves the cursor to the top left corner and clears the screen.
-const HOME: &str = "\x1b[H\x1b[J";
-/// Escape sequence that clears the rest of the line.
-const CLEAR_LINE: &str = "\x1b[K";
 
 impl Args {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
@@ -175,26 +171,9 @@ fn explain(error: Error) -> Failure {
     }
 }
 
-/// Formats the text for redrawing in place, and truncates long lines so that they don't wrap.
-fn redraw_text(text: &[u8], columns: usize) -> String {
-    let text = String::from_utf8_lossy(text);
-    let mut out = HOME.to_owned();
-    for line in text.lines() {
-        out.push_str(&console::truncate_str(line, columns, ""));
-        out.push_str(CLEAR_LINE);
-        out.push('\n');
-    }
-    out
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn long_lines_are_cut_to_the_terminal_width() {
-        assert_eq!(redraw_text(b"abcdef\ngh\n", 4), "\x1b[H\x1b[Jabcd\x1b[K\ngh\x1b[K\n");
-    }
 
     #[test]
     fn an_etcd_server_is_distinguished_from_a_failure() {

@@ -4,16 +4,19 @@ mod auth;
 mod cluster;
 mod fields;
 mod follow;
+mod history;
 mod kv;
 mod lease;
 mod members;
 mod message;
 mod snapshot;
+mod top;
 mod watch;
 mod watchers;
 
 pub(crate) use auth::range_text;
 pub(crate) use cluster::{Health, PerEndpoint, alarm_name};
+pub(crate) use history::{diff_json, pair_message, restore_json, stamp, versions_json};
 pub(crate) use members::MemberChange;
 pub(crate) use watch::event_type;
 pub(crate) use watchers::WatcherList;
@@ -74,6 +77,11 @@ impl Printer {
             return Err(Failure::new(Exit::BadFeature, message));
         }
         Ok(())
+    }
+
+    /// Like [`refuse`](Self::refuse), for several formats.
+    pub(crate) fn refuse_all(&self, unsupported: &[Format]) -> Result<()> {
+        unsupported.iter().try_for_each(|format| self.refuse(*format))
     }
 
     /// Formats a key or value for the `simple` format.

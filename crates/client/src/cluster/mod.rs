@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `members` | lists, adds, changes and removes members |
 //! | `maintenance` | calls about a single member, such as status and hashes; alarms |
+//! | `top` | the prefixes that fill the store |
 //! | `backup`, `checksum` | streams a backup, and verifies its checksum |
 
 #[cfg(feature = "backup")]
@@ -12,8 +13,10 @@ mod backup;
 mod checksum;
 mod maintenance;
 mod members;
+mod top;
 
 #[cfg(feature = "backup")]
 pub use backup::Backup;
 pub use maintenance::{Alarm, AlarmKind, HashKv, Member, MemberStatus};
 pub use members::{MemberAdd, MemberAdded, MemberId, MemberInfo, MemberList};
+pub use top::{PrefixUsage, Top, Usage, UsageOrder};

@@ -26,4 +26,5 @@ pub use list::{ListBuilder, Listing};
 pub use list_then_watch::ListThenWatch;
 pub use pages::Pages;
 pub use put_all::PutAll;
+pub(crate) use put_all::{BATCH, BATCH_BYTES, is_too_much};
 pub use read_point::ReadPoint;

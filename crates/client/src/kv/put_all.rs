@@ -28,10 +28,10 @@ pub struct PutAll {
 }
 
 /// Default limit of servers for operations in one transaction.
-const BATCH: usize = 128;
+pub(crate) const BATCH: usize = 128;
 
 /// Maximum size of the keys and values in one transaction. The default limit of servers is 1.5 MiB.
-const BATCH_BYTES: usize = 1 << 20;
+pub(crate) const BATCH_BYTES: usize = 1 << 20;
 
 impl Client {
     /// Puts any number of pairs in order, in as few transactions as possible. This is **not atomic**: other clients may
@@ -91,7 +91,8 @@ impl PutAll {
     }
 }
 
-fn is_too_much(kind: ErrorKind) -> bool {
+/// Returns whether a smaller transaction may succeed.
+pub(crate) fn is_too_much(kind: ErrorKind) -> bool {
     matches!(kind, ErrorKind::TooManyOps | ErrorKind::TooLarge)
 }
 

@@ -1,7 +1,7 @@
 use std::sync::Arc;
 
 use stentor_proto::introspectionpb::introspection_client::IntrospectionClient;
-use stentor_proto::introspectionpb::{WatchersRequest, WatchersResponse};
+use stentor_proto::introspectionpb::{TopRequest, TopResponse, WatchersRequest, WatchersResponse};
 
 use crate::raw::call::stub;
 use crate::raw::connection::Connection;
@@ -27,5 +27,19 @@ impl<'a> Introspection<'a> {
     pub async fn watchers(self, request: WatchersRequest) -> Result<WatchersResponse> {
         let mut stub = stub!(IntrospectionClient<_>, self.connection);
         self.connection.unary(request, async |r| stub.watchers(r).await).await
+    }
+
+    /// Returns the prefixes with the most bytes, keys, versions, writes or watchers. An exact request has no deadline,
+    /// since it reads every key.
+    ///
+    /// # Errors
+    /// See [`Error`](crate::raw::Error).
+    pub async fn top(self, request: TopRequest) -> Result<TopResponse> {
+        let mut stub = stub!(IntrospectionClient<_>, self.connection);
+        if !request.exact {
+            return self.connection.unary(request, async |r| stub.top(r).await).await;
+        }
+        let answer = stub.top(self.connection.request(request)).await;
+        answer.map(tonic::Response::into_inner).map_err(|status| self.connection.error(&status))
     }
 }

@@ -200,7 +200,8 @@ impl WatchEvent {
         self.kv.mod_revision()
     }
 
-    fn without(self, bytes: usize) -> WatchEvent {
+    /// Removes a prefix of this length from the keys.
+    pub(crate) fn without(self, bytes: usize) -> WatchEvent {
         let prev = match self.prev {
             Prev::Value(pair) => Prev::Value(pair.without(bytes)),
             other => other,

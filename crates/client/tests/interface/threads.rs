@@ -127,7 +127,16 @@ fn public_types_are_send_and_sync() {
         Operand<u64>,
         PutOp,
         Subject,
+        Top,
+        Usage,
+        UsageOrder,
+        PrefixUsage,
+        ReplayBuilder,
     ];
+    {
+        use stentor_client::history::{Difference, History, Moment, Replay, RestorePlan, Scan, Stamp, Version};
+        shared![Difference, History, Moment, Replay, RestorePlan, Scan<Version>, Stamp, Version];
+    }
     #[cfg(feature = "tls")]
     shared![Tls];
     #[cfg(feature = "raw")]
@@ -292,6 +301,22 @@ fn streams_are_moved(
     moved(resigns.resign());
     moved(t.get("a"));
     moved(t.stored("a"));
+}
+
+/// Like above, for history.
+#[allow(dead_code)]
+fn history_futures_are_moved(
+    (past, member): (&'static history::History, &'static Member),
+    (replay, plan): (&'static mut history::Replay, &'static mut history::RestorePlan),
+) {
+    moved(past.resolve(Revision::FIRST));
+    moved(past.oldest());
+    moved(past.versions("a").read_all());
+    moved(past.watch(KeyRange::all(), Revision::FIRST));
+    moved(past.plan_restore(KeyRange::all(), Revision::FIRST));
+    moved(replay.next());
+    moved(plan.apply());
+    moved(member.top(""));
 }
 
 /// Like above, for typed values, controllers and registrations.

@@ -1,0 +1,36 @@
+//! `get --at`: reads keys as they were at a moment.
+
+use stentor_client::history::Moment;
+use stentor_proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
+
+use super::{client_range, history};
+use crate::failure::Result;
+use crate::print::{Format, pair_message};
+use crate::session::Session;
+
+/// Answers a request without sorting and filters from history. The header has only the revision that was read.
+pub(super) async fn read(request: RangeRequest, at: Moment, session: &Session) -> Result<RangeResponse> {
+    let past = session.client()?.history();
+    let at = past.resolve(at).await?;
+    let range = client_range(request.key, request.range_end);
+    let header = Some(ResponseHeader { revision: at.revision.get(), ..Default::default() });
+    let mut response = RangeResponse { header, ..Default::default() };
+    if !request.count_only {
+        let scan = past.list(range.clone(), at);
+        let scan = if request.keys_only { scan.keys_only() } else { scan };
+        let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
+        let (versions, more) = history::first(scan, limit).await?;
+        response.kvs = versions.iter().map(|version| pair_message(&version.kv)).collect();
+        response.more = more;
+    }
+    // The count includes the keys beyond the limit. The simple format doesn't show it.
+    if request.count_only || response.more && session.printer.format != Format::Simple {
+        let mut keys = past.list(range, at).keys_only();
+        while keys.next().await.transpose()?.is_some() {
+            response.count += 1;
+        }
+    } else {
+        response.count = i64::try_from(response.kvs.len()).unwrap_or(i64::MAX);
+    }
+    Ok(response)
+}

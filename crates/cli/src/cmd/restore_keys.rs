@@ -1,0 +1,133 @@
+use std::ffi::OsString;
+use std::io::IsTerminal as _;
+use std::os::unix::ffi::OsStrExt as _;
+
+use stentor_client::Revision;
+use stentor_client::history::{Moment, RestorePlan};
+
+use super::{bytes, key_or_prefix};
+use crate::failure::{Exit, Failure, Result};
+use crate::print::{Format, restore_json, show};
+use crate::session::Session;
+use crate::{escape, moment};
+
+/// Put a key or a prefix back as it was at some time (Stentor only)
+#[derive(Debug, clap::Args)]
+#[command(after_help = format!("{DETAILS}\n\n{}\n\n{EXAMPLES}", moment::HELP))]
+pub(crate) struct Args {
+    /// Key or prefix
+    key: OsString,
+    /// Restore all keys with the prefix KEY, and delete those that were created since
+    #[arg(long)]
+    prefix: bool,
+    /// Moment of the state to restore
+    #[arg(long, value_name = "MOMENT", value_parser = moment::parse)]
+    at: Moment,
+    /// Show how the values would change
+    #[arg(long)]
+    values: bool,
+    /// Only show what would change
+    #[arg(long)]
+    dry_run: bool,
+    /// Don't ask for confirmation; required without a terminal
+    #[arg(short, long)]
+    yes: bool,
+}
+
+const DETAILS: &str = "\
+Shows what it would change, and asks for confirmation. The old values are written as new revisions, so watchers see
+them, and the restore can be undone. It is a single transaction if the server allows that: by default, up to 128 keys
+and about 1 MiB. It stops if another client changes one of the keys meanwhile. Keys with a lease belong to running
+programs, and are skipped.";
+
+const EXAMPLES: &str = "\
+Examples:
+  stentorctl restore-keys --prefix /app/ --at 10m
+  stentorctl restore-keys --prefix /app/ --at 09:30 --dry-run --values
+  stentorctl restore-keys /app/db --at 1234 --yes";
+
+impl Args {
+    pub(crate) async fn run(self, session: &Session) -> Result<()> {
+        session.printer.refuse_all(&[Format::Fields, Format::Table, Format::Protobuf])?;
+        let json = session.printer.format == Format::Json;
+        if json && !self.yes && !self.dry_run {
+            return Err(Failure::args("`--write-out=json` requires `--yes` or `--dry-run`"));
+        }
+        let range = key_or_prefix(bytes(&self.key), self.prefix);
+        let mut plan = session.client()?.history().plan_restore(range, self.at).await?;
+        if !json {
+            return self.restore_for_people(plan, session).await;
+        }
+        let revision = if self.dry_run { Ok(None) } else { apply(&mut plan).await.map(Some) };
+        show(format!("{}\n", restore_json(&plan, *revision.as_ref().unwrap_or(&None))))?;
+        revision.map(drop)
+    }
+
+    async fn restore_for_people(&self, mut plan: RestorePlan, session: &Session) -> Result<()> {
+        show(session.printer.restore_plan(&plan, self.values))?;
+        let keys = count(plan.changes().len());
+        if plan.changes().is_empty() {
+            show("Nothing to restore.\n")?;
+            super::suggest_prefix(Some(&self.key), self.prefix);
+            return Ok(());
+        }
+        if self.dry_run {
+            return show(format!("Would restore {keys}.\n"));
+        }
+        if !self.yes {
+            confirm(&format!("Restore {keys}?")).await?;
+        }
+        let undo = self.command(plan.base().revision, session);
+        match apply(&mut plan).await {
+            Ok(revision) => show(format!("Restored {keys} at revision {revision}. To undo this:\n  {undo}\n")),
+            Err(failure) => {
+                let again = self.command(plan.target().revision, session);
+                let done = plan.applied();
+                eprintln!("Stopped after {done} of {keys}. To see what is left, and continue:\n  {again}");
+                eprintln!("To go back to the state before the restore:\n  {undo}");
+                Err(failure)
+            }
+        }
+    }
+
+    /// Returns the command line that restores the same keys to a revision.
+    fn command(&self, at: Revision, session: &Session) -> String {
+        let mut words = vec!["stentorctl".to_owned()];
+        words.extend(session.connection_flags.iter().map(|flag| escape::shell(flag.as_bytes())));
+        words.push(format!("restore-keys --at {at}"));
+        words.extend(self.prefix.then(|| "--prefix".to_owned()));
+        words.extend(self.key.as_bytes().starts_with(b"-").then(|| "--".to_owned()));
+        words.push(escape::shell(self.key.as_bytes()));
+        words.join(" ")
+    }
+}
+
+/// Applies a plan. Ctrl-C is an error, so that the caller can say how far the restore got.
+async fn apply(plan: &mut RestorePlan) -> Result<Revision> {
+    tokio::select! {
+        applied = plan.apply() => Ok(applied?),
+        stopped = tokio::signal::ctrl_c() => {
+            stopped?;
+            Err(Failure::new(Exit::Interrupted, "interrupted; one more transaction may have been applied"))
+        }
+    }
+}
+
+/// Asks a question on the terminal, and fails unless the answer is yes.
+async fn confirm(question: &str) -> Result<()> {
+    if !std::io::stdin().is_terminal() {
+        return Err(Failure::args("nothing was changed: without a terminal, confirm with `--yes`"));
+    }
+    eprint!("{question} [y/N] ");
+    // On another thread, so that connections stay alive meanwhile.
+    let answer = tokio::task::spawn_blocking(|| std::io::stdin().lines().next().transpose());
+    let answer = answer.await.map_err(std::io::Error::other)??.unwrap_or_default();
+    match answer.trim().to_lowercase().as_str() {
+        "y" | "yes" => Ok(()),
+        _ => Err(Failure::new(Exit::Interrupted, "not confirmed; nothing was changed")),
+    }
+}
+
+fn count(keys: usize) -> String {
+    if keys == 1 { "1 key".to_owned() } else { format!("{keys} keys") }
+}

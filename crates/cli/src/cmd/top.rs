@@ -1,0 +1,121 @@
+use std::ffi::OsString;
+use std::io::IsTerminal as _;
+use std::time::Duration;
+
+use console::Term;
+use stentor_client::raw::{Client, Error};
+use stentor_proto::introspectionpb::TopRequest;
+use stentor_proto::introspectionpb::top_request::Order;
+
+use super::{UNIMPLEMENTED, bytes};
+use crate::failure::{Exit, Failure, Result};
+use crate::print::{Format, show};
+use crate::screen::redraw_text;
+use crate::session::Session;
+
+/// Show which prefixes have the most bytes, keys, writes or watchers (Stentor only)
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Groups the keys up to their next slash. On a terminal, the list is updated until Ctrl-C. Numbers with ~ are
+estimated from a sample. BYTES is the size of the current keys and values. VERSIONS counts the changes that were not
+compacted. WRITES/S covers the last 10 seconds. WATCHERS are those of a single server: select it with --endpoints.
+
+Examples:
+  stentorctl top
+  stentorctl top --prefix /registry/ --sort writes
+  stentorctl top --once --exact --limit 5")]
+pub(crate) struct Args {
+    /// Show only the keys with this prefix
+    #[arg(long, value_name = "PREFIX")]
+    prefix: Option<OsString>,
+    /// Sort column
+    #[arg(long, value_enum, default_value = "bytes")]
+    sort: Sort,
+    /// Maximum number of rows, up to 1,000; by default 20, or the height of the terminal
+    #[arg(long, value_name = "ROWS", value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    limit: Option<u32>,
+    /// Read every key instead of a sample; takes some seconds per million keys
+    #[arg(long)]
+    exact: bool,
+    /// Print the list once, even on a terminal
+    #[arg(long)]
+    once: bool,
+}
+
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+enum Sort {
+    Bytes,
+    Keys,
+    Versions,
+    Writes,
+    Watchers,
+}
+
+/// Minimum time between updates. The server asks for more if they are expensive.
+const MIN_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Number of terminal lines that are not rows: the header, the total, and the line of the cursor.
+const OTHER_LINES: u16 = 3;
+
+impl Args {
+    pub(crate) async fn run(self, session: &Session) -> Result<()> {
+        session.printer.refuse(Format::Fields)?;
+        let client = session.connect().await?;
+        if self.once || session.printer.format != Format::Simple || !std::io::stdout().is_terminal() {
+            let response = client.introspection().top(self.request(None)).await.map_err(explain)?;
+            return show(session.printer.top(&response));
+        }
+        tokio::select! {
+            failed = self.redraw(&client, session) => failed,
+            stopped = tokio::signal::ctrl_c() => {
+                stopped?;
+                show("\n")
+            }
+        }
+    }
+
+    fn request(&self, fits: Option<u32>) -> TopRequest {
+        let order = match self.sort {
+            Sort::Bytes => Order::Bytes,
+            Sort::Keys => Order::Keys,
+            Sort::Versions => Order::Versions,
+            Sort::Writes => Order::Writes,
+            Sort::Watchers => Order::Watchers,
+        };
+        TopRequest {
+            prefix: self.prefix.as_deref().map(bytes).unwrap_or_default(),
+            order: order.into(),
+            limit: self.limit.or(fits).unwrap_or_default(),
+            exact: self.exact,
+        }
+    }
+
+    /// Updates the list on the terminal until a permanent error.
+    async fn redraw(&self, client: &Client, session: &Session) -> Result<()> {
+        let mut interval = MIN_INTERVAL;
+        loop {
+            let (lines, columns) = Term::stdout().size();
+            let fits = lines.saturating_sub(OTHER_LINES).max(1);
+            match client.introspection().top(self.request(Some(fits.into()))).await {
+                Ok(response) => {
+                    interval = Duration::from_millis(response.refresh_ms).max(MIN_INTERVAL);
+                    show(redraw_text(&session.printer.top(&response), columns.into()))?;
+                }
+                // The client reconnects automatically.
+                Err(error) if error.is_retryable() => eprintln!("{error}; retrying"),
+                Err(error) => return Err(explain(error)),
+            }
+            tokio::time::sleep(interval).await;
+        }
+    }
+}
+
+/// Explains that etcd doesn't support this call.
+fn explain(error: Error) -> Failure {
+    match error {
+        Error::Server { code: UNIMPLEMENTED, .. } => {
+            Failure::new(Exit::BadFeature, "this server can't list its largest prefixes: only Stentor can")
+        }
+        other => other.into(),
+    }
+}

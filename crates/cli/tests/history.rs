@@ -1,0 +1,277 @@
+//! Tests the commands for history by time, and `top`. They require a Stentor server.
+
+use std::io::Write as _;
+use std::process::{Command, Stdio};
+
+use serde_json::{Value, json};
+
+use crate::harness::{Etcd, Run, Tool, read_until, terminal};
+use crate::watches::Watching;
+
+/// A server with a configuration that was good at revision 4, and is broken and compacted at revision 7.
+struct Broken(Etcd);
+
+impl Broken {
+    fn start() -> Option<Broken> {
+        let store = Broken(Etcd::start_stentor_with(&["--history-retention=24h"])?);
+        for line in [
+            r#"put /app/db {"pool":10}"#,
+            "put /app/flags on",
+            "put /app/name shop",
+            r#"put /app/db {"pool":1}"#,
+            "del /app/flags",
+            "put /app/tmp x",
+            "compaction 7 --physical",
+        ] {
+            store.ok(line);
+        }
+        Some(store)
+    }
+
+    fn run(&self, line: &str) -> Run {
+        Tool::ours().run(&self.0.endpoint(), &words(line), "")
+    }
+
+    /// Runs a command that must succeed. Returns its output without times.
+    fn ok(&self, line: &str) -> String {
+        without_times(&Tool::ours().ok(&self.0.endpoint(), &words(line)))
+    }
+
+    fn json(&self, line: &str) -> Value {
+        serde_json::from_str(&self.ok(&format!("{line} -w json"))).unwrap()
+    }
+
+    fn keys(&self) -> String {
+        self.ok("get --prefix /app/")
+    }
+}
+
+const GOOD: &str = "/app/db\n{\"pool\":10}\n/app/flags\non\n/app/name\nshop\n";
+const BROKEN: &str = "/app/db\n{\"pool\":1}\n/app/name\nshop\n/app/tmp\nx\n";
+
+fn words(line: &str) -> Vec<&str> {
+    line.split(' ').collect()
+}
+
+/// Replaces each time, such as `2026-12-24T10:00:00.000`, with `TIME`.
+pub(crate) fn without_times(text: &str) -> String {
+    const SHAPE: &str = "0000-00-00T00:00:00.000";
+    let shape = text.replace(|c: char| c.is_ascii_digit(), "0");
+    let mut text = text.to_owned();
+    for (at, _) in shape.rmatch_indices(SHAPE) {
+        text.replace_range(at..at + SHAPE.len(), "TIME");
+    }
+    text
+}
+
+#[test]
+fn history_lists_versions_and_their_changes() {
+    let Some(store) = Broken::start() else { return };
+    let expected = "\
+REVISION  TIME                        SIZE  LEASE  USER
+       6  TIME  deleted  -      -
+       3  TIME      2 B  -      -
+";
+    assert_eq!(store.ok("history /app/flags"), expected);
+    let changed = "revision 5 at TIME: changed\n    - .pool: 10\n    + .pool: 1\n";
+    assert_eq!(store.ok("history /app/db --diff --limit 1"), changed);
+    assert_eq!(
+        store.ok("history /app/db --diff"),
+        format!("{changed}revision 2 at TIME: created\n    + {{\"pool\":10}}\n")
+    );
+
+    let listed = store.json("history /app/flags --limit 1");
+    assert_eq!((&listed["versions"][0]["deleted"], &listed["more"]), (&json!(true), &json!(true)));
+    let missing = store.run("history /app/");
+    assert!(missing.code == 0 && missing.out.is_empty() && missing.err.contains("has no history"), "{missing:?}");
+}
+
+#[test]
+fn printed_times_can_be_used_as_moments_in_any_time_zone() {
+    let Some(store) = Broken::start() else { return };
+    let in_zone = |line: &str| {
+        let output = Tool::ours().command(&store.0.endpoint(), &words(line)).env("TZ", "XYZ-5:30").output().unwrap();
+        String::from_utf8(output.stdout).unwrap()
+    };
+    let listed = in_zone("history /app/tmp");
+    let time = listed.lines().nth(1).unwrap().split_whitespace().nth(1).unwrap();
+    assert_eq!(in_zone(&format!("get --prefix /app/ --at {time}")), BROKEN);
+    // East of this zone, the same time of day was earlier.
+    assert_ne!(in_zone(&format!("get --prefix /app/ --at {time}+06:00")), BROKEN);
+    assert_eq!(store.ok(&format!("get --prefix /app/ --at {time}+05:30")), BROKEN);
+}
+
+#[test]
+fn get_reads_compacted_history() {
+    let Some(store) = Broken::start() else { return };
+    assert!(store.run("get /app/db --rev 4").err.contains("compacted"));
+    assert_eq!(store.ok("get --prefix /app/ --at 4"), GOOD);
+    assert_eq!(store.ok("get --from-key /app/ --at now"), BROKEN);
+    assert_eq!(store.ok("get /app/flags --at 4 --print-value-only"), "on\n");
+    assert_eq!(store.ok("get /app/e /app/g --at 4 --keys-only"), "/app/flags\n\n");
+    assert!(store.ok("get --prefix /app/ --at 5 --count-only -w fields").ends_with("\"Count\" : 3\n"));
+
+    let (past, current) =
+        (store.json("get --prefix /app/ --limit 2 --at 7"), store.json("get --prefix /app/ --limit 2"));
+    for field in ["kvs", "more", "count"] {
+        assert_eq!(past[field], current[field], "{field}");
+    }
+    assert_eq!(store.run("get /app/db --at 99").code, 1);
+}
+
+#[test]
+fn flags_that_history_cannot_honour_are_refused() {
+    for (line, other) in [
+        ("get a --at 1m --rev 3", "--rev"),
+        ("get a --at 1m --sort-by MODIFY", "--sort-by"),
+        ("get a --at 1m --order DESCEND", "--order"),
+        ("get a --at 1m --consistency s", "--consistency=s"),
+        ("get a --at 1m --max-mod-rev 3", "--max-mod-rev"),
+        ("watch a --since 1m --rev 3", "--rev"),
+        ("watch a --since 1m --progress-notify", "--progress-notify"),
+        ("restore-keys a --at 1m -w json", "--yes"),
+    ] {
+        let run = Tool::ours().run("127.0.0.1:1", &words(line), "");
+        assert!(run.code == 128 && run.err.contains(&format!("`{other}`")), "{line}: {run:?}");
+    }
+    let run = Tool::ours().run("127.0.0.1:1", &["txn"], "\nget a --at 1m\n\n\n");
+    assert!(run.err.contains("`--at` is not supported in transactions"), "{run:?}");
+}
+
+#[test]
+fn watch_continues_from_compacted_history_to_new_changes() {
+    let Some(store) = Broken::start() else { return };
+    let args = words("watch --prefix /app/ --since 5 --prev-kv");
+    let mut watch = Watching::start(&Tool::ours(), &store.0.endpoint(), &args, &[]);
+    let past = "DELETE\n/app/flags\non\n/app/flags\n\nPUT\n/app/tmp\nx\n";
+    assert_eq!(watch.until("x\n"), past);
+    store.ok("put /app/tmp last");
+    assert_eq!(watch.until("last\n"), format!("{past}PUT\n/app/tmp\nx\n/app/tmp\nlast\n"));
+}
+
+#[test]
+fn diff_lists_added_changed_and_removed_keys() {
+    let Some(store) = Broken::start() else { return };
+    let expected = "\
+From revision 4 at TIME to revision 7 at TIME:
+changed  /app/db  (revision 5 at TIME)
+removed  /app/flags
+added    /app/tmp  (revision 7 at TIME)
+1 added, 1 changed, 1 removed
+";
+    assert_eq!(store.ok("diff --from 4"), expected);
+    assert!(store.ok("diff /app/db --from now --to 4 --values").contains("    - .pool: 1\n    + .pool: 10\n"));
+    assert!(store.run("diff /app/ --from 4").err.contains("add --prefix"));
+
+    let found = store.json("diff --prefix /app/ --from 5 --to 6");
+    assert_eq!((&found["from"]["revision"], &found["differences"][0]["change"]), (&json!(5), &json!("removed")));
+    assert_eq!(found["differences"][0]["before"]["kv"]["value"], "b24=");
+}
+
+#[test]
+fn control_characters_do_not_reach_the_terminal() {
+    let Some(store) = Broken::start() else { return };
+    store.ok("put /app/\x1b[2J {\"\u{9b}\":1}");
+    store.ok("put /app/\x1b[2J {\"\u{9b}\":\"\x7f\"}");
+    store.ok("put /app/\x1b[2J \x1b]0;title\x07\r");
+    for line in [
+        "diff --from 7 --values",
+        "history /app/\x1b[2J --diff",
+        "top --prefix /app/",
+        "restore-keys /app/\x1b[2J --at 8 --values --yes",
+    ] {
+        let shown = store.ok(line);
+        assert!(shown.contains("\\x1b") && !shown.contains(|c: char| c.is_control() && c != '\n'), "{shown:?}");
+    }
+}
+
+#[test]
+fn restore_keys_needs_confirmation_and_prints_its_undo() {
+    let Some(store) = Broken::start() else { return };
+    let lease = store.ok("lease grant 3600");
+    store.ok(&format!("put /app/lock me --lease {}", words(&lease)[1]));
+    let broken = store.keys();
+    let plan = "\
+Back to revision 4 at TIME:
+revert   /app/db
+create   /app/flags
+delete   /app/tmp
+skip     /app/lock  (has a lease)
+";
+    assert_eq!(
+        store.ok("restore-keys --prefix /app/ --at 4 --dry-run --yes"),
+        format!("{plan}Would restore 3 keys.\n")
+    );
+    assert_eq!(store.json("restore-keys --prefix /app/ --at 4 --dry-run")["applied"], 0);
+    let refused = store.run("restore-keys --prefix /app/ --at 4");
+    assert_eq!((refused.code, without_times(&refused.out).as_str(), store.keys()), (128, plan, broken.clone()));
+
+    let done = store.ok("restore-keys --prefix /app/ --at 4 --yes");
+    let undo = format!("--endpoints={} restore-keys --at 8 --prefix /app/", store.0.endpoint());
+    assert_eq!(done, format!("{plan}Restored 3 keys at revision 9. To undo this:\n  stentorctl {undo}\n"));
+    assert_eq!(store.keys().replace("/app/lock\nme\n", ""), GOOD);
+    assert!(store.ok("restore-keys --prefix /app/ --at 4").ends_with("Nothing to restore.\n"));
+
+    let undone: Value = serde_json::from_str(&Tool::ours().ok("", &words(&format!("{undo} -y -w json")))).unwrap();
+    assert_eq!((&undone["applied"], &undone["revision"], store.keys()), (&json!(3), &json!(10), broken));
+}
+
+#[test]
+fn restore_keys_asks_on_a_terminal_and_keeps_changes_made_meanwhile() {
+    let Some(store) = Broken::start() else { return };
+    let restore = |meanwhile: Option<&str>, answer: &str| {
+        let (mut terminal, other_end) = terminal();
+        let mut command = Tool::ours().command(&store.0.endpoint(), &words("restore-keys --prefix /app/ --at 4"));
+        let mut child = command.stdin(other_end()).stdout(other_end()).stderr(other_end()).spawn().unwrap();
+        drop(command);
+        read_until(&mut terminal, "Restore 3 keys? [y/N] ");
+        if let Some(line) = meanwhile {
+            store.ok(line);
+        }
+        writeln!(terminal, "{answer}").unwrap();
+        if meanwhile.is_some() {
+            let shown = read_until(&mut terminal, "Error: \"/app/tmp\" was changed after the restore was planned");
+            assert!(shown.contains("Stopped after 0 of 3 keys."), "{shown}");
+        }
+        (child.wait().unwrap().code().unwrap(), store.keys())
+    };
+    assert_eq!(restore(None, ""), (5, BROKEN.to_owned()));
+    assert_eq!(restore(Some("put /app/tmp theirs"), "y"), (1, BROKEN.replace("\nx\n", "\ntheirs\n")));
+    assert_eq!(restore(None, "y"), (0, GOOD.to_owned()));
+}
+
+#[test]
+fn top_prints_once_without_a_terminal() {
+    let Some(store) = Broken::start() else { return };
+    store.ok(&format!("put /big/1 {}", "x".repeat(1_000)));
+    let prefixes =
+        |line| store.ok(line).lines().skip(2).map(|row| words(row).pop().unwrap().to_owned()).collect::<Vec<_>>();
+    assert_eq!(prefixes("top"), ["/big/", "/app/"]);
+    assert_eq!(prefixes("top --sort keys --limit 1"), ["/app/"]);
+    let total = &store.json("top --exact --prefix /big/")["total"];
+    assert_eq!((&total["keys"], &total["bytes"]), (&json!(1), &json!(1_006)));
+}
+
+#[test]
+fn top_is_updated_on_a_terminal_until_it_is_interrupted() {
+    let Some(store) = Broken::start() else { return };
+    let (mut terminal, other_end) = terminal();
+    let mut command = Tool::ours().command(&store.0.endpoint(), &["top"]);
+    let mut child = command.stdin(Stdio::null()).stdout(other_end()).spawn().unwrap();
+    drop(command);
+    read_until(&mut terminal, "/app/tmp");
+    store.ok("put /app/later 1");
+    read_until(&mut terminal, "/app/later");
+    assert!(Command::new("kill").args(["-INT", &child.id().to_string()]).status().unwrap().success());
+    assert!(child.wait().unwrap().success());
+}
+
+#[test]
+fn etcd_is_reported_as_not_supporting_history() {
+    let Some(server) = Etcd::start(&[]) else { return };
+    for line in ["history a", "diff --from 1m", "get a --at 1m", "watch a --since 1m", "restore-keys a --at 1m", "top"]
+    {
+        let run = Tool::ours().run(&server.endpoint(), &words(line), "");
+        assert!(run.code == 4 && run.err.contains("only Stentor"), "{line}: {run:?}");
+    }
+}

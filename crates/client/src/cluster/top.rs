@@ -1,0 +1,176 @@
+//! The prefixes that fill a store.
+
+use std::fmt;
+use std::future::{Future, IntoFuture};
+use std::pin::Pin;
+use std::time::Duration;
+
+use bytes::Bytes;
+use stentor_proto::introspectionpb::introspection_client::IntrospectionClient;
+use stentor_proto::introspectionpb::top_request::Order;
+use stentor_proto::introspectionpb::{self, TopRequest};
+
+use crate::cluster::Member;
+use crate::error::Result;
+use crate::keyspace::IntoBytes;
+use crate::transport::{Purpose, Retry, stub};
+
+/// Request for the largest or busiest prefixes; see [`Member::top`]. Await it to send it.
+///
+/// # Errors
+/// Returns [`Unsupported`](crate::ErrorKind::Unsupported) if the member is etcd, and the errors of a read; see
+/// [`Get`](crate::request::Get).
+///
+/// # Cancel safety
+/// Dropping the future cancels the request, which has no side effects.
+#[derive(Clone)]
+#[must_use = "a request is sent when it is awaited"]
+pub struct Top {
+    member: Member,
+    request: TopRequest,
+}
+
+/// Field of [`PrefixUsage`] by which [`Member::top`] sorts, largest first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum UsageOrder {
+    /// Size of the keys and values.
+    Bytes,
+    /// Number of keys.
+    Keys,
+    /// Number of changes that were not compacted.
+    Versions,
+    /// Rate of changes.
+    Writes,
+    /// Number of watchers.
+    Watchers,
+}
+
+/// Result of [`Member::top`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Usage {
+    /// All keys with the prefix.
+    pub total: PrefixUsage,
+    /// The keys, grouped up to their next slash. A prefix that has nearly all keys is replaced by those below it.
+    pub rows: Vec<PrefixUsage>,
+    /// Callers that wait this long before they ask again cost the member less than 1 % of a CPU.
+    pub refresh: Duration,
+}
+
+/// Size and activity of a prefix, or of a single key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct PrefixUsage {
+    /// The prefix or key, truncated to 1,024 bytes.
+    pub key: Bytes,
+    /// False for a single key.
+    pub is_prefix: bool,
+    /// Number of existing keys.
+    pub keys: u64,
+    /// Size of the existing keys and their values.
+    pub bytes: u64,
+    /// True if `bytes` is estimated from a sample.
+    pub bytes_estimated: bool,
+    /// Number of changes that were not compacted, including those of deleted keys.
+    pub versions: u64,
+    /// True if `versions` is estimated from a sample.
+    pub versions_estimated: bool,
+    /// Number of changes per minute, over the last 10 seconds.
+    pub writes_per_minute: u64,
+    /// True if `writes_per_minute` is estimated from a sample.
+    pub writes_estimated: bool,
+    /// Number of the member's watchers whose range lies within the prefix.
+    pub watchers: u64,
+}
+
+impl Member {
+    /// Returns what fills the store: the keys with a prefix, grouped up to their next slash. By default, these are the
+    /// 20 groups with the most bytes. The namespace of the client doesn't apply. Only Stentor supports it.
+    ///
+    /// ```no_run
+    /// # async fn example(client: stentor_client::Client) -> stentor_client::Result<()> {
+    /// use stentor_client::admin::UsageOrder;
+    ///
+    /// let usage = client.member("10.0.0.1:2379")?.top("/registry/").order(UsageOrder::Writes).await?;
+    /// for row in usage.rows {
+    ///     println!("{:?}: {} writes per minute", row.key, row.writes_per_minute);
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn top(&self, prefix: impl IntoBytes) -> Top {
+        Top { member: self.clone(), request: TopRequest { prefix: prefix.into_bytes(), ..TopRequest::default() } }
+    }
+}
+
+impl Top {
+    /// Sets the sort order; [`UsageOrder::Bytes`] by default.
+    pub fn order(mut self, order: UsageOrder) -> Self {
+        self.request.set_order(match order {
+            UsageOrder::Bytes => Order::Bytes,
+            UsageOrder::Keys => Order::Keys,
+            UsageOrder::Versions => Order::Versions,
+            UsageOrder::Writes => Order::Writes,
+            UsageOrder::Watchers => Order::Watchers,
+        });
+        self
+    }
+
+    /// Sets the maximum number of rows, from 1 to 1,000; 20 by default.
+    pub fn limit(mut self, rows: usize) -> Self {
+        self.request.limit = u32::try_from(rows.max(1)).unwrap_or(u32::MAX);
+        self
+    }
+
+    /// Reads every key instead of a sample, which takes some seconds per million keys. The call timeout then limits
+    /// only the time to reach the member.
+    pub fn exact(mut self) -> Self {
+        self.request.exact = true;
+        self
+    }
+
+    async fn send(self) -> Result<Usage> {
+        let core = &self.member.core;
+        let timeouts = if self.request.exact { core.timeouts().unlimited_answer() } else { core.timeouts() };
+        let send = |channel, request| async move { stub!(IntrospectionClient<_>, channel).top(request).await };
+        let answer = core.answered_within(timeouts, Purpose::Bulk, Retry::Always, self.request, send).await?.answer;
+        Ok(Usage {
+            total: PrefixUsage::read(answer.total.unwrap_or_default()),
+            rows: answer.rows.into_iter().map(PrefixUsage::read).collect(),
+            refresh: Duration::from_millis(answer.refresh_ms),
+        })
+    }
+}
+
+impl PrefixUsage {
+    fn read(usage: introspectionpb::PrefixUsage) -> PrefixUsage {
+        PrefixUsage {
+            key: usage.key,
+            is_prefix: usage.is_prefix,
+            keys: usage.keys,
+            bytes: usage.bytes,
+            bytes_estimated: usage.bytes_estimated,
+            versions: usage.versions,
+            versions_estimated: usage.versions_estimated,
+            writes_per_minute: usage.writes_per_minute,
+            writes_estimated: usage.writes_estimated,
+            watchers: usage.watchers,
+        }
+    }
+}
+
+impl IntoFuture for Top {
+    type Output = Result<Usage>;
+    type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send>>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.send())
+    }
+}
+
+impl fmt::Debug for Top {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Top").field("prefix", &self.request.prefix).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,85 @@
+//! History by time: what keys were, what has changed, and how to put it back. Only Stentor supports it.
+//!
+//! ```no_run
+//! # async fn example(client: stentor_client::Client) -> stentor_client::Result<()> {
+//! use std::time::Duration;
+//! use stentor_client::KeyRange;
+//! use stentor_client::history::Moment;
+//!
+//! let (history, app) = (client.history(), KeyRange::prefix("/app/"));
+//! let before = history.resolve(Moment::Ago(Duration::from_secs(600))).await?;
+//!
+//! // What has changed in the last ten minutes?
+//! let mut differences = history.diff(app.clone(), before, Moment::Now);
+//! while let Some(difference) = differences.next().await {
+//!     println!("{:?}", difference?.key());
+//! }
+//!
+//! // Put it back.
+//! history.plan_restore(app, before).await?.apply().await?;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! | I want to | call |
+//! |---|---|
+//! | see every version of a key, with its time and user | [`versions`](History::versions) |
+//! | read keys as they were | [`list`](History::list) |
+//! | know which keys were added, changed or removed | [`diff`](History::diff) |
+//! | get every change since some time, and all later ones | [`watch`](History::watch) |
+//! | put keys back as they were | [`plan_restore`](History::plan_restore), then [`apply`](RestorePlan::apply) |
+//! | convert between times and revisions | [`resolve`](History::resolve) |
+//! | know how far back history goes | [`oldest`](History::oldest) |
+
+// | module | purpose |
+// |---|---|
+// | `moment` | points in history |
+// | `version` | versions of keys, and differences between them |
+// | `calls` | the calls of the history service |
+// | `feed` | a task that produces the items of a stream |
+// | `scan` | the stream that hides pages |
+// | `read` | versions, lists and differences |
+// | `replay` | past changes, followed by a watch |
+// | `restore` | puts keys back |
+
+mod calls;
+mod feed;
+mod moment;
+mod read;
+pub(crate) mod replay;
+mod restore;
+mod scan;
+mod version;
+
+pub use moment::{Moment, Stamp};
+pub use replay::Replay;
+pub use restore::RestorePlan;
+pub use scan::Scan;
+pub use version::{Difference, Version};
+
+use crate::client::Client;
+
+/// The history of a store; see [`Client::history`]. Cheap to clone.
+///
+/// All reads are linearizable, and need permission to read their whole range. They also read compacted history if the
+/// server keeps it (`--history-retention`).
+///
+/// # Errors
+/// Besides the errors of a [`Get`](crate::request::Get), all calls return:
+///
+/// - [`OutsideHistory`](crate::ErrorKind::OutsideHistory) for a moment before the kept history, or for a revision that
+///   the store has not reached.
+/// - [`Unsupported`](crate::ErrorKind::Unsupported) if the server is etcd, or follows etcd.
+/// - [`HistoryReset`](crate::ErrorKind::HistoryReset) if another cluster answers in the middle of a read.
+#[derive(Clone, Debug)]
+pub struct History {
+    client: Client,
+}
+
+impl Client {
+    /// Returns the history of the store, to read keys by time and to restore them. See the module
+    /// [`history`](crate::history) for an example.
+    pub fn history(&self) -> History {
+        History { client: self.clone() }
+    }
+}

@@ -1,0 +1,140 @@
+use stentor_proto::historypb::{DiffRequest, RangeAtRequest, ResolveRequest, VersionsRequest};
+
+use crate::error::{Error, ErrorKind, Result};
+use crate::history::calls::Calls;
+use crate::history::{Difference, History, Moment, Scan, Stamp, Version};
+use crate::keyspace::{IntoBytes, KeyRange};
+
+impl History {
+    /// Returns the revision of a moment, and the time at which that revision was made. Pass the result to several
+    /// reads to make them consistent with each other.
+    ///
+    /// # Errors
+    /// Returns the errors of [`History`].
+    ///
+    /// # Cancel safety
+    /// Dropping the future cancels the request, which has no side effects.
+    pub async fn resolve(&self, moment: impl Into<Moment>) -> Result<Stamp> {
+        let request = ResolveRequest { at: Some(moment.into().to_wire()) };
+        Stamp::read(Calls::new(&self.client).resolve(request).await?.at)
+    }
+
+    /// Returns the oldest revision that can be read. It may differ between members.
+    ///
+    /// # Errors
+    /// Returns the errors of [`History`].
+    ///
+    /// # Cancel safety
+    /// Dropping the future cancels the request, which has no side effects.
+    pub async fn oldest(&self) -> Result<Stamp> {
+        Stamp::read(Calls::new(&self.client).resolve(ResolveRequest::default()).await?.oldest)
+    }
+
+    /// Reads the kept versions of a key, newest first, including its deletions.
+    ///
+    /// ```no_run
+    /// # async fn example(client: stentor_client::Client) -> stentor_client::Result<()> {
+    /// for version in client.history().versions("/app/db").read_all().await? {
+    ///     println!("{:?} wrote {:?} at {:?}", version.user, version.kv.value_str(), version.time);
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn versions(&self, key: impl IntoBytes) -> Scan<Version> {
+        let (mut calls, key) = (Calls::new(&self.client), key.into_bytes());
+        Scan::new(move |keys_only, output| async move {
+            let namespace = calls.client.namespace().clone();
+            let mut request = VersionsRequest { key: namespace.key(key)?, keys_only, ..VersionsRequest::default() };
+            loop {
+                let page = calls.versions(request.clone()).await?;
+                let versions = read_each(page.versions, |version| Version::read(version, &namespace))?;
+                let last = versions.last().map(|version| version.kv.mod_revision());
+                output.send(versions).await?;
+                match last {
+                    _ if !page.more => return Ok(()),
+                    Some(last) => request.before_revision = last.get(),
+                    None => return Err(Error::with(ErrorKind::Protocol, "an empty page that is not the last one")),
+                }
+            }
+        })
+    }
+
+    /// Reads the keys of a range as they were at a moment, in key order.
+    ///
+    /// ```no_run
+    /// # async fn example(client: stentor_client::Client, deployed: std::time::SystemTime) -> stentor_client::Result<()> {
+    /// use stentor_client::KeyRange;
+    ///
+    /// let mut versions = client.history().list(KeyRange::prefix("/app/"), deployed);
+    /// while let Some(version) = versions.next().await {
+    ///     println!("{:?}", version?.kv);
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn list(&self, range: KeyRange, at: impl Into<Moment>) -> Scan<Version> {
+        let (mut calls, mut at) = (Calls::new(&self.client), at.into());
+        Scan::new(move |keys_only, output| async move {
+            let namespace = calls.client.namespace().clone();
+            for part in range.parts() {
+                let (key, range_end) = namespace.to_wire(&part)?;
+                let mut request = RangeAtRequest { key, range_end, keys_only, ..RangeAtRequest::default() };
+                loop {
+                    let page = calls.range_at(RangeAtRequest { at: Some(at.to_wire()), ..request.clone() }).await?;
+                    at = Stamp::read(page.at)?.into();
+                    output.send(read_each(page.versions, |version| Version::read(version, &namespace))?).await?;
+                    if page.next_key.is_empty() {
+                        break;
+                    }
+                    request.key = page.next_key;
+                }
+            }
+            Ok(())
+        })
+    }
+
+    /// Reads the keys of a range whose value or lease differs between two moments, in key order. `to` may be earlier
+    /// than `from`. A key that was changed and then changed back is left out; [`watch`](Self::watch) reports every
+    /// change.
+    ///
+    /// ```no_run
+    /// # async fn example(client: stentor_client::Client, deployed: std::time::SystemTime) -> stentor_client::Result<()> {
+    /// use stentor_client::KeyRange;
+    /// use stentor_client::history::{Difference, Moment};
+    ///
+    /// for difference in client.history().diff(KeyRange::prefix("/app/"), deployed, Moment::Now).read_all().await? {
+    ///     match difference {
+    ///         Difference::Added(new) => println!("added {:?}", new.kv),
+    ///         Difference::Changed { before, after } => println!("changed {:?} to {:?}", before.kv, after.kv),
+    ///         Difference::Removed(old) => println!("removed {:?}", old.kv),
+    ///     }
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn diff(&self, range: KeyRange, from: impl Into<Moment>, to: impl Into<Moment>) -> Scan<Difference> {
+        let (mut calls, mut from, mut to) = (Calls::new(&self.client), from.into(), to.into());
+        Scan::new(move |keys_only, output| async move {
+            let namespace = calls.client.namespace().clone();
+            for part in range.parts() {
+                let (key, range_end) = namespace.to_wire(&part)?;
+                let mut request = DiffRequest { key, range_end, keys_only, ..DiffRequest::default() };
+                loop {
+                    (request.from, request.to) = (Some(from.to_wire()), Some(to.to_wire()));
+                    let page = calls.diff(request.clone()).await?;
+                    (from, to) = (Stamp::read(page.from)?.into(), Stamp::read(page.to)?.into());
+                    output.send(read_each(page.differences, |item| Difference::read(item, &namespace))?).await?;
+                    if page.next_key.is_empty() {
+                        break;
+                    }
+                    request.key = page.next_key;
+                }
+            }
+            Ok(())
+        })
+    }
+}
+
+fn read_each<M, T>(messages: Vec<M>, read: impl Fn(M) -> Result<T>) -> Result<Vec<T>> {
+    messages.into_iter().map(read).collect()
+}

@@ -1,0 +1,178 @@
+use std::fmt;
+
+use crate::client::Client;
+use crate::error::{Error, ErrorKind, Result};
+use crate::history::{Difference, History, Moment, Stamp};
+use crate::keyspace::{KeyRange, KeyValue, Revision};
+use crate::kv::{BATCH, BATCH_BYTES, is_too_much};
+use crate::txn::{self, Op, TxnOutcome};
+
+/// The writes that put a range back as it was; see [`History::plan_restore`]. Nothing is written until it is
+/// [applied](Self::apply).
+#[must_use = "nothing is restored until the plan is applied"]
+pub struct RestorePlan {
+    client: Client,
+    base: Stamp,
+    target: Stamp,
+    changes: Vec<Difference>,
+    skipped: Vec<Difference>,
+    /// Number of changes that were written.
+    applied: usize,
+    /// Revision of the last transaction, or of `base` before the first one.
+    revision: Revision,
+}
+
+/// Upper bound of the bytes that a change adds to a transaction, besides its key and value.
+const OVERHEAD_BYTES: usize = 64;
+
+impl History {
+    /// Finds the writes that put a range back as it was at a moment. The plan holds the current and the old values of
+    /// all keys that differ in memory.
+    ///
+    /// Keys that are attached to a lease, now or at that moment, are [skipped](RestorePlan::skipped). They stand for
+    /// running programs: restoring them would register programs that have ended, or take locks from their owners.
+    ///
+    /// ```no_run
+    /// # async fn example(client: stentor_client::Client, deployed: std::time::SystemTime) -> stentor_client::Result<()> {
+    /// use stentor_client::KeyRange;
+    ///
+    /// let mut plan = client.history().plan_restore(KeyRange::prefix("/app/"), deployed).await?;
+    /// println!("restoring {} keys", plan.changes().len());
+    /// plan.apply().await?;
+    /// println!("to undo this, restore revision {}", plan.base().revision);
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// Returns the errors of [`History`].
+    ///
+    /// # Cancel safety
+    /// Dropping the future cancels the read, which has no side effects.
+    pub async fn plan_restore(&self, range: KeyRange, at: impl Into<Moment>) -> Result<RestorePlan> {
+        let target = self.resolve(at).await?;
+        let base = self.resolve(Moment::Now).await?;
+        let (skipped, changes) = self.diff(range, base, target).read_all().await?.into_iter().partition(has_lease);
+        let client = self.client.clone();
+        Ok(RestorePlan { client, base, target, changes, skipped, applied: 0, revision: base.revision })
+    }
+}
+
+impl RestorePlan {
+    /// Returns the revision whose keys are restored.
+    pub fn target(&self) -> Stamp {
+        self.target
+    }
+
+    /// Returns the newest revision when the plan was made. Restoring it undoes the plan.
+    pub fn base(&self) -> Stamp {
+        self.base
+    }
+
+    /// Returns the planned changes in key order. They lead from the [base](Self::base) to the
+    /// [target](Self::target): an [added](Difference::Added) key will be created, and a
+    /// [removed](Difference::Removed) one will be deleted.
+    pub fn changes(&self) -> &[Difference] {
+        &self.changes
+    }
+
+    /// Returns the differences that are not restored, because their keys are or were attached to a lease.
+    pub fn skipped(&self) -> &[Difference] {
+        &self.skipped
+    }
+
+    /// Returns how many of the first [changes](Self::changes) are known to be written.
+    pub fn applied(&self) -> usize {
+        self.applied
+    }
+
+    /// Writes the changes as new revisions, and returns the last one; that of the [base](Self::base) if there are no
+    /// changes.
+    ///
+    /// This is atomic if the changes fit into one transaction: up to about 1 MiB, and up to the server's
+    /// `--max-txn-ops`, which is 128 by default. Larger plans are written in several transactions, and other clients
+    /// can see the states in between.
+    ///
+    /// A key that another client has written since the plan was made is never overwritten. Keys that are not part of
+    /// the plan are neither checked nor changed.
+    ///
+    /// # Errors
+    /// Returns [`Conflict`](ErrorKind::Conflict) if a key of the plan was written by another client, and otherwise the
+    /// errors of a [`Put`](crate::request::Put). Earlier transactions stay [applied](Self::applied). To complete the
+    /// restore, make a new plan for the same [target](Self::target).
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the transaction in progress may or may not be applied.
+    pub async fn apply(&mut self) -> Result<Revision> {
+        let mut limit = usize::MAX;
+        while self.applied < self.changes.len() {
+            let rest = &self.changes[self.applied..];
+            let step = &rest[..fitting(rest, limit)];
+            match self.write(step).await {
+                Ok(outcome) if outcome.succeeded => {
+                    self.applied += step.len();
+                    self.revision = outcome.revision;
+                }
+                Ok(outcome) => return Err(conflict(step, &outcome)),
+                Err(error) if step.len() > 1 && is_too_much(error.kind()) => {
+                    limit = if step.len() > BATCH { BATCH } else { step.len() / 2 };
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(self.revision)
+    }
+
+    /// Writes changes if none of their keys has changed. Otherwise, reads the revisions of the keys.
+    async fn write(&self, step: &[Difference]) -> Result<TxnOutcome> {
+        let unchanged = |change: &Difference| txn::key(change.key()).mod_revision().eq(expected_revision(change));
+        let write = |change: &Difference| match change.after() {
+            Some(version) => Op::from(txn::put(change.key(), version.kv.value())),
+            None => Op::from(txn::delete(change.key())),
+        };
+        let read = |change: &Difference| txn::list(KeyRange::key(change.key())).keys_only();
+        let request = self.client.txn().when_all(step.iter().map(unchanged));
+        request.then_all(step.iter().map(write)).or_else_all(step.iter().map(read)).await
+    }
+}
+
+fn has_lease(difference: &Difference) -> bool {
+    difference.before().into_iter().chain(difference.after()).any(|version| version.kv.lease().is_some())
+}
+
+/// Returns the revision that the key had when the plan was made; zero if it was missing.
+fn expected_revision(change: &Difference) -> Revision {
+    change.before().map_or(Revision::ZERO, |version| version.kv.mod_revision())
+}
+
+/// Returns how many of the first changes fit into one transaction, at least one.
+fn fitting(changes: &[Difference], limit: usize) -> usize {
+    let mut bytes = 0;
+    let fits = |change: &&Difference| {
+        // The key is part of the condition and of both branches.
+        bytes += OVERHEAD_BYTES + 3 * change.key().len() + change.after().map_or(0, |after| after.kv.value().len());
+        bytes <= BATCH_BYTES
+    };
+    changes.iter().take(limit).take_while(fits).count().max(1)
+}
+
+/// Creates the error for a transaction whose condition has failed.
+fn conflict(step: &[Difference], outcome: &TxnOutcome) -> Error {
+    let changed = step
+        .iter()
+        .zip(&outcome.results)
+        .find(|(change, now)| now.pair().map_or(Revision::ZERO, KeyValue::mod_revision) != expected_revision(change));
+    let key = changed.map_or("a key".to_owned(), |(change, _)| format!("\"{}\"", change.key().escape_ascii()));
+    Error::with_only(ErrorKind::Conflict, format!("{key} was changed after the restore was planned"))
+}
+
+impl fmt::Debug for RestorePlan {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RestorePlan")
+            .field("base", &self.base)
+            .field("target", &self.target)
+            .field("changes", &self.changes.len())
+            .field("applied", &self.applied)
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,102 @@
+use std::fmt;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use futures_core::{FusedStream, Stream};
+
+use crate::error::Result;
+use crate::history::feed::{Feed, Output};
+
+/// Stream of the results of a read of [`History`](super::History). Use it as a [`Stream`], or call
+/// [`next`](Self::next) or [`read_all`](Self::read_all). An error is the last item.
+///
+/// The read starts when the first item is requested. It fetches pages of up to about 2 MiB, one page ahead of the
+/// program. All pages belong to the revisions of the first one, so later writes don't affect the result.
+#[must_use = "nothing is read until an item is requested"]
+pub struct Scan<T> {
+    /// Starts the read; `None` once it was called.
+    start: Option<Start<T>>,
+    keys_only: bool,
+    pages: Option<Feed<Vec<T>>>,
+    page: std::vec::IntoIter<T>,
+}
+
+/// The argument says whether values are left out.
+type Start<T> = Box<dyn FnOnce(bool) -> Result<Feed<Vec<T>>> + Send + Sync>;
+
+impl<T> Scan<T> {
+    /// Creates a scan of the pages that `read` sends. Its first argument says whether values are left out.
+    pub(super) fn new<F>(read: impl FnOnce(bool, Output<Vec<T>>) -> F + Send + Sync + 'static) -> Scan<T>
+    where
+        F: Future<Output = Result<()>> + Send + 'static,
+    {
+        let start = Box::new(|keys_only| Feed::spawn(|output| read(keys_only, output)));
+        Scan { start: Some(start), keys_only: false, pages: None, page: Vec::new().into_iter() }
+    }
+
+    /// Leaves out the values. Has no effect after the read has started.
+    pub fn keys_only(mut self) -> Self {
+        self.keys_only = true;
+        self
+    }
+
+    /// Returns the next item, or `None` after the last.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    pub async fn next(&mut self) -> Option<Result<T>> {
+        poll_fn(|cx| self.poll_item(cx)).await
+    }
+
+    /// Reads all remaining items into memory.
+    ///
+    /// # Errors
+    /// Returns the errors of [`History`](super::History).
+    ///
+    /// # Cancel safety
+    /// Dropping the future cancels the read, which has no side effects.
+    pub async fn read_all(mut self) -> Result<Vec<T>> {
+        let mut items = Vec::new();
+        while let Some(item) = self.next().await {
+            items.push(item?);
+        }
+        Ok(items)
+    }
+
+    fn poll_item(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<T>>> {
+        if let Some(start) = self.start.take() {
+            self.pages = Some(start(self.keys_only)?);
+        }
+        let Some(pages) = &mut self.pages else { return Poll::Ready(None) };
+        loop {
+            if let Some(item) = self.page.next() {
+                return Poll::Ready(Some(Ok(item)));
+            }
+            let Some(page) = ready!(pages.poll_next(cx)) else { return Poll::Ready(None) };
+            self.page = page?.into_iter();
+        }
+    }
+}
+
+impl<T> Unpin for Scan<T> {}
+
+impl<T> Stream for Scan<T> {
+    type Item = Result<T>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.poll_item(cx)
+    }
+}
+
+impl<T> FusedStream for Scan<T> {
+    fn is_terminated(&self) -> bool {
+        self.start.is_none() && self.pages.as_ref().is_none_or(Feed::has_ended)
+    }
+}
+
+impl<T> fmt::Debug for Scan<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Scan").field("keys_only", &self.keys_only).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,91 @@
+use std::time::SystemTime;
+
+use bytes::Bytes;
+use stentor_proto::historypb;
+
+use crate::error::{Error, ErrorKind, Result};
+use crate::history::moment::time;
+use crate::keyspace::{KeyValue, Namespace};
+
+/// A put or the deletion of a key, with its time and its user.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Version {
+    /// The pair that was written. For a deletion, it contains only the key and the revision.
+    pub kv: KeyValue,
+    /// True if the key was deleted.
+    pub deleted: bool,
+    /// Time of the change, if it is known.
+    pub time: Option<SystemTime>,
+    /// Size of the value in bytes, even with [`keys_only`](super::Scan::keys_only).
+    pub value_bytes: u64,
+    /// User who made the change. `None` unless authentication and the audit log were enabled.
+    pub user: Option<String>,
+}
+
+/// Key whose value or lease differs between two moments.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Difference {
+    /// The key exists only at the second moment.
+    Added(Version),
+    /// The key exists at both moments.
+    Changed {
+        /// Version at the first moment.
+        before: Version,
+        /// Version at the second moment.
+        after: Version,
+    },
+    /// The key exists only at the first moment.
+    Removed(Version),
+}
+
+impl Version {
+    pub(super) fn read(version: historypb::Version, namespace: &Namespace) -> Result<Version> {
+        Ok(Version {
+            kv: namespace.pair(version.kv.ok_or_else(without_key)?),
+            deleted: version.deleted,
+            time: time(version.unix_ms),
+            value_bytes: version.value_bytes,
+            user: Some(version.user).filter(|user| !user.is_empty()),
+        })
+    }
+}
+
+impl Difference {
+    pub(super) fn read(difference: historypb::Difference, namespace: &Namespace) -> Result<Difference> {
+        let read = |version| Version::read(version, namespace);
+        Ok(match (difference.before, difference.after) {
+            (None, Some(after)) => Difference::Added(read(after)?),
+            (Some(before), Some(after)) => Difference::Changed { before: read(before)?, after: read(after)? },
+            (Some(before), None) => Difference::Removed(read(before)?),
+            (None, None) => return Err(without_key()),
+        })
+    }
+
+    /// Returns the key.
+    pub fn key(&self) -> &Bytes {
+        let (Difference::Added(version) | Difference::Changed { after: version, .. } | Difference::Removed(version)) =
+            self;
+        version.kv.key()
+    }
+
+    /// Returns the version at the first moment, or `None` if the key was added.
+    pub fn before(&self) -> Option<&Version> {
+        match self {
+            Difference::Changed { before, .. } | Difference::Removed(before) => Some(before),
+            Difference::Added(_) => None,
+        }
+    }
+
+    /// Returns the version at the second moment, or `None` if the key was removed.
+    pub fn after(&self) -> Option<&Version> {
+        match self {
+            Difference::Changed { after, .. } | Difference::Added(after) => Some(after),
+            Difference::Removed(_) => None,
+        }
+    }
+}
+
+pub(super) fn without_key() -> Error {
+    Error::with(ErrorKind::Protocol, "a change without a key")
+}
