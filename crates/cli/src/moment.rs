@@ -75,7 +75,7 @@ mod tests {
     /// Parses at noon in Central Europe, which is one hour ahead of UTC in winter and two in summer.
     fn read(text: &str) -> Result<Moment, String> {
         let zone = TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").unwrap();
-        parse_at(text, &jiff::civil::date(2026, 12, 24).at(12, 0, 0, 0).to_zoned(zone).unwrap())
+        parse_at(text, &zone.to_zoned_datetime(jiff::civil::date(2026, 12, 24).at(12, 0, 0, 0)).unwrap())
     }
 
     #[test]

@@ -351,14 +351,19 @@ pub(crate) fn terminal() -> (File, impl Fn() -> Stdio) {
 }
 
 /// Reads from a terminal until it shows `text`. Returns all that it has shown.
-pub(crate) fn read_until(terminal: &mut File, text: &str) -> String {
-    let mut shown = Vec::new();
-    while !shown.ends_with(text.as_bytes()) {
-        let mut byte = [0];
-        terminal.read_exact(&mut byte).unwrap_or_else(|error| panic!("{error} after {}", shown.escape_ascii()));
-        shown.extend(byte);
-    }
-    to_text(&shown)
+pub(crate) fn read_until(terminal: &File, text: &str) -> String {
+    let (mut terminal, end) = (terminal.try_clone().unwrap(), text.as_bytes().to_vec());
+    let (send, read) = std::sync::mpsc::channel();
+    std::thread::spawn(move || {
+        let (mut shown, mut byte) = (Vec::new(), [0]);
+        while !shown.ends_with(&end) && terminal.read_exact(&mut byte).is_ok() {
+            shown.extend(byte);
+        }
+        send.send(to_text(&shown)).ok();
+    });
+    let shown = read.recv_timeout(STEP_TIMEOUT).unwrap_or_else(|_| panic!("the terminal doesn't show {text:?}"));
+    assert!(shown.ends_with(text), "no {text:?} in {shown:?}");
+    shown
 }
 
 /// Converts bytes to text without losing information.

@@ -224,13 +224,13 @@ fn restore_keys_asks_on_a_terminal_and_keeps_changes_made_meanwhile() {
         let mut command = Tool::ours().command(&store.0.endpoint(), &words("restore-keys --prefix /app/ --at 4"));
         let mut child = command.stdin(other_end()).stdout(other_end()).stderr(other_end()).spawn().unwrap();
         drop(command);
-        read_until(&mut terminal, "Restore 3 keys? [y/N] ");
+        read_until(&terminal, "Restore 3 keys? [y/N] ");
         if let Some(line) = meanwhile {
             store.ok(line);
         }
         writeln!(terminal, "{answer}").unwrap();
         if meanwhile.is_some() {
-            let shown = read_until(&mut terminal, "Error: \"/app/tmp\" was changed after the restore was planned");
+            let shown = read_until(&terminal, "Error: \"/app/tmp\" was changed after the restore was planned");
             assert!(shown.contains("Stopped after 0 of 3 keys."), "{shown}");
         }
         (child.wait().unwrap().code().unwrap(), store.keys())
@@ -255,13 +255,13 @@ fn top_prints_once_without_a_terminal() {
 #[test]
 fn top_is_updated_on_a_terminal_until_it_is_interrupted() {
     let Some(store) = Broken::start() else { return };
-    let (mut terminal, other_end) = terminal();
-    let mut command = Tool::ours().command(&store.0.endpoint(), &["top"]);
-    let mut child = command.stdin(Stdio::null()).stdout(other_end()).spawn().unwrap();
+    let (terminal, other_end) = terminal();
+    let mut command = Tool::ours().command(&store.0.endpoint(), &words("top --prefix /app/"));
+    let mut child = command.stdin(Stdio::null()).stdout(other_end()).stderr(other_end()).spawn().unwrap();
     drop(command);
-    read_until(&mut terminal, "/app/tmp");
+    read_until(&terminal, "/app/tmp");
     store.ok("put /app/later 1");
-    read_until(&mut terminal, "/app/later");
+    read_until(&terminal, "/app/later");
     assert!(Command::new("kill").args(["-INT", &child.id().to_string()]).status().unwrap().success());
     assert!(child.wait().unwrap().success());
 }

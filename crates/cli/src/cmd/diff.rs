@@ -14,6 +14,7 @@ use crate::session::Session;
 #[command(after_help = format!("{}\n\n{EXAMPLES}", moment::HELP))]
 pub(crate) struct Args {
     /// Key or prefix; all keys if it is missing
+    #[arg(id = "KEY")]
     key: Option<OsString>,
     /// Compare all keys with the prefix KEY
     #[arg(long)]

@@ -20,6 +20,7 @@ Examples:
   stentorctl restore-keys /app/db --at 42     put it back")]
 pub(crate) struct Args {
     /// The key; for all keys with a prefix, see `diff` and `watch --since`
+    #[arg(id = "KEY")]
     key: OsString,
     /// Show what each version has changed
     #[arg(long)]

@@ -16,6 +16,7 @@ use crate::{escape, moment};
 #[command(after_help = format!("{DETAILS}\n\n{}\n\n{EXAMPLES}", moment::HELP))]
 pub(crate) struct Args {
     /// Key or prefix
+    #[arg(id = "KEY")]
     key: OsString,
     /// Restore all keys with the prefix KEY, and delete those that were created since
     #[arg(long)]

@@ -160,7 +160,7 @@ async fn top_sorts_prefixes() {
     let server = TestServer::start().await;
     let client = server.client();
     client.put_all([("/big/1", "x".repeat(100)), ("/many/1", "x".into()), ("/many/2", "x".into())]).await.unwrap();
-    let member = client.member("member:2379").unwrap();
+    let member = client.member("pipe:1").unwrap();
 
     let usage = member.top("/").exact().await.unwrap();
     let rows: Vec<_> = usage.rows.iter().map(|row| (&row.key[..], row.keys, row.bytes)).collect();

@@ -37,7 +37,8 @@ fn lines(directory: &Path) -> Vec<Json> {
 }
 
 fn data(op: Op) -> bytes::Bytes {
-    let entry = LogEntry { time_unix_ms: 17, user: "alice".into(), only_in_term: 1, by_member: false, op: Some(op) };
+    let entry =
+        LogEntry { time_unix_ms: 17, user: "alice".into(), only_in_term: 1, op: Some(op), ..Default::default() };
     encode(ProposalId { member_id: 0xab, number: u64::MAX }, &entry)
 }
 
