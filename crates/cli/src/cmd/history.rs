@@ -10,7 +10,7 @@ use crate::session::Session;
 /// List the versions of a key, with time and user (Stentor only)
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Lists the newest version first, with local times. The user is known if authentication and the audit log were on.
+Lists the newest version first, with local times. The user is known if authentication and the audit log were on. \
 --diff compares JSON and YAML by path, and other text by line.
 
 Examples:

@@ -36,10 +36,10 @@ pub(crate) struct Args {
 }
 
 const DETAILS: &str = "\
-Shows what it would change, and asks for confirmation. The old values are written as new revisions, so watchers see
-them, and the restore can be undone. It is a single transaction if the server allows that: by default, up to 128 keys
-and about 1 MiB. It stops if another client changes one of the keys meanwhile. Keys with a lease belong to running
-programs, and are skipped.";
+Shows what it would change, and asks for confirmation. The old values are written as new revisions, so watchers \
+see them, and the restore can be undone. It is a single transaction if the server allows that: by default, up to 128 \
+keys and about 1 MiB. It stops if another client changes one of the keys meanwhile. Keys with a lease belong to \
+running programs, and are skipped.";
 
 const EXAMPLES: &str = "\
 Examples:

@@ -16,9 +16,10 @@ use crate::session::Session;
 /// Show which prefixes have the most bytes, keys, writes or watchers (Stentor only)
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Groups the keys up to their next slash. On a terminal, the list is updated until Ctrl-C. Numbers with ~ are
-estimated from a sample. BYTES is the size of the current keys and values. VERSIONS counts the changes that were not
-compacted. WRITES/S covers the last 10 seconds. WATCHERS are those of a single server: select it with --endpoints.
+Groups the keys up to their next slash. On a terminal, the list is updated until Ctrl-C. Numbers with ~ are \
+estimated from a sample. BYTES is the size of the current keys and values. VERSIONS counts the changes that were \
+not compacted. WRITES/S covers the last 10 seconds. WATCHERS are those of a single server: select it \
+with --endpoints.
 
 Examples:
   stentorctl top
