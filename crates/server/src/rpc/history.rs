@@ -74,8 +74,8 @@ pub(crate) async fn answer(node: &Arc<Node>, caller: Caller, request: impl Histo
 pub(super) fn status(error: Error) -> Status {
     match error {
         Error::TooOld { oldest } => {
-            let time = i64::try_from(oldest.unix_ms / 1000).ok().filter(|seconds| *seconds > 0);
-            let time = time.and_then(|seconds| jiff::Timestamp::from_second(seconds).ok());
+            let time = i64::try_from(oldest.unix_ms).ok().filter(|unix_ms| *unix_ms > 0);
+            let time = time.and_then(|unix_ms| jiff::Timestamp::from_millisecond(unix_ms).ok());
             Status::out_of_range(format!(
                 "stentor: history starts at revision {}{}: choose a later moment; --history-retention keeps history \
                  longer",
