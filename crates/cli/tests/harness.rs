@@ -1,5 +1,6 @@
 //! Starts servers, runs tools, and captures their output.
 
+use std::fs::File;
 use std::hash::{BuildHasher as _, RandomState};
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -9,6 +10,8 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
 use std::sync::{Arc, LazyLock, Mutex};
 use std::time::{Duration, Instant};
+
+use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 
 /// Maximum time for any step of a test.
 pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(90);
@@ -67,7 +70,12 @@ impl Etcd {
 
     /// Starts a Stentor server.
     pub(crate) fn start_stentor() -> Option<Etcd> {
-        Etcd::start_one_of(&["STENTOR_TEST_SERVER"], &[])
+        Etcd::start_stentor_with(&[])
+    }
+
+    /// Starts a Stentor server with additional flags.
+    pub(crate) fn start_stentor_with(extra: &[&str]) -> Option<Etcd> {
+        Etcd::start_one_of(&["STENTOR_TEST_SERVER"], extra)
     }
 
     fn start_one_of(variables: &[&str], extra: &[&str]) -> Option<Etcd> {
@@ -331,6 +339,31 @@ impl Tool {
         assert_eq!(run.code, 0, "{args:?}: {run:?}");
         run.out
     }
+}
+
+/// Opens a pseudo terminal. Returns the user's end, and a function that opens the end for programs.
+pub(crate) fn terminal() -> (File, impl Fn() -> Stdio) {
+    let terminal = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).unwrap();
+    grantpt(&terminal).unwrap();
+    unlockpt(&terminal).unwrap();
+    let path = ptsname(&terminal, Vec::new()).unwrap().into_string().unwrap();
+    (File::from(terminal), move || Stdio::from(File::options().read(true).write(true).open(&path).unwrap()))
+}
+
+/// Reads from a terminal until it shows `text`. Returns all that it has shown.
+pub(crate) fn read_until(terminal: &File, text: &str) -> String {
+    let (mut terminal, end) = (terminal.try_clone().unwrap(), text.as_bytes().to_vec());
+    let (send, read) = std::sync::mpsc::channel();
+    std::thread::spawn(move || {
+        let (mut shown, mut byte) = (Vec::new(), [0]);
+        while !shown.ends_with(&end) && terminal.read_exact(&mut byte).is_ok() {
+            shown.extend(byte);
+        }
+        send.send(to_text(&shown)).ok();
+    });
+    let shown = read.recv_timeout(STEP_TIMEOUT).unwrap_or_else(|_| panic!("the terminal doesn't show {text:?}"));
+    assert!(shown.ends_with(text), "no {text:?} in {shown:?}");
+    shown
 }
 
 /// Converts bytes to text without losing information.
