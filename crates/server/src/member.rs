@@ -16,7 +16,7 @@ use stentor_node::{Environment, Joined, Node, Running, StartError, Storage, Work
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::RangeRequest;
 use stentor_transport::{App, Interceptor, LocalGrpc, Server};
-use stentor_watch::{Hub, HubOptions};
+use stentor_watch::Hub;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
@@ -113,7 +113,7 @@ impl Member {
         let received = storage.received.clone();
         let (node, mut running) =
             Node::start(storage, &config.node(), environment, metrics.node.clone(), joined, stop)?;
-        let hub = Hub::follow(node.store().mvcc(), HubOptions::default());
+        let hub = Hub::follow(node.store().mvcc(), config.hub());
         let serving = stop.child_token();
         let watch = WatchService::new(&node, hub.clone(), config, metrics.clone(), serving.clone());
         let background = Background::new(stop.clone());

@@ -16,7 +16,7 @@ const HISTORY: Duration = Duration::from_secs(600);
 const ENTRIES_IN_MEMORY: u64 = 100;
 
 /// Default size of the cache for a copy in memory, where it saves no disk access.
-const CACHE_BYTES_IN_MEMORY: usize = 16 << 20;
+const CACHE_BYTES_IN_MEMORY: usize = 8 << 20;
 
 /// Subdirectory of the data directory with the copy of the followed cluster. It is removed when a new copy is needed,
 /// and keeps the member's data after a promotion.

@@ -1,10 +1,28 @@
 //! Settings of the member, derived from the configuration.
 
 use stentor_node::Settings;
+use stentor_watch::HubOptions;
 
 use super::Config;
 
+/// Size of each of the watchers' caches if the store is in memory, where reading history is cheap.
+const WATCH_CACHE_BYTES_IN_MEMORY: usize = 4 << 20;
+
 impl Config {
+    /// Returns the memory limits of watchers.
+    pub(crate) fn hub(&self) -> HubOptions {
+        let bytes = WATCH_CACHE_BYTES_IN_MEMORY;
+        match self.is_in_memory() {
+            true => HubOptions { recent_bytes: bytes, cache_bytes: bytes, ..HubOptions::default() },
+            false => HubOptions::default(),
+        }
+    }
+
+    /// Returns whether this is a follower without a data directory.
+    fn is_in_memory(&self) -> bool {
+        self.follow.as_ref().is_some_and(|follow| follow.directory.is_none())
+    }
+
     /// Returns the settings of the member.
     pub fn node(&self) -> Settings {
         Settings {
@@ -23,7 +41,7 @@ impl Config {
             snapshot_count: self.snapshot_count,
             snapshot_catchup_entries: self.snapshot_catchup_entries,
             keeps_log: self.keeps_log,
-            is_log_in_memory: self.follow.as_ref().is_some_and(|follow| follow.directory.is_none()),
+            is_log_in_memory: self.is_in_memory(),
             quota: self.quota,
             max_txn_ops: self.max_txn_ops,
             max_request_bytes: self.max_request_bytes,
