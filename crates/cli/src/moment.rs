@@ -1,6 +1,6 @@
 //! Moments in history as people write and read them.
 
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use jiff::civil::Time;
 use jiff::fmt::temporal::Pieces;
@@ -12,7 +12,7 @@ use stentor_client::history::Moment;
 /// Explanation for the help of each command that takes a moment.
 pub(crate) const HELP: &str = "\
 A MOMENT is one of:
-  10m, 1h30m              this long ago
+  10m, 1h30m, 2d          this long ago
   10:00, 10:00:30         today, in local time
   2026-12-24T10:00        in local time, unless it ends with Z or an offset such as +01:00
   1234                    a revision
@@ -31,7 +31,7 @@ fn parse_at(text: &str, now: &ZonedDateTime) -> Result<Moment, String> {
         let revision = Revision::new(number).filter(|revision| *revision >= Revision::FIRST);
         return revision.map(Moment::Revision).ok_or_else(|| "the first revision is 1".to_owned());
     }
-    if let Ok(duration) = stentor_proto::parse_duration(text) {
+    if let Some(duration) = duration(text) {
         return Ok(Moment::Ago(duration));
     }
     let time = if let Ok(pieces) = Pieces::parse(text) {
@@ -47,6 +47,13 @@ fn parse_at(text: &str, now: &ZonedDateTime) -> Result<Moment, String> {
         return Err("expected a duration (10m), a time (10:00 or 2026-12-24T10:00), a revision or \"now\"".to_owned());
     };
     SystemTime::try_from(time).map(Moment::Time).map_err(|error| error.to_string())
+}
+
+/// Parses a duration like Go does, which may begin with days.
+fn duration(text: &str) -> Option<Duration> {
+    let Some((days, rest)) = text.split_once('d') else { return stentor_proto::parse_duration(text).ok() };
+    let rest = if rest.is_empty() { Duration::ZERO } else { stentor_proto::parse_duration(rest).ok()? };
+    Duration::from_secs(24 * 3_600).checked_mul(days.parse().ok()?)?.checked_add(rest)
 }
 
 fn with_date(pieces: &Pieces<'_>, local: &TimeZone) -> Result<Timestamp, jiff::Error> {
@@ -68,8 +75,6 @@ pub(crate) fn local(time: SystemTime) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     /// Parses at noon in Central Europe, which is one hour ahead of UTC in winter and two in summer.
@@ -83,6 +88,7 @@ mod tests {
         assert_eq!(read("now"), Ok(Moment::Now));
         assert_eq!(read("20261224"), Ok(Moment::Revision(Revision::new(20_261_224).unwrap())));
         assert_eq!(read("1h30m"), Ok(Moment::Ago(Duration::from_secs(5_400))));
+        assert_eq!(read("1d1h"), Ok(Moment::Ago(Duration::from_secs(90_000))));
     }
 
     #[test]
@@ -103,7 +109,7 @@ mod tests {
 
     #[test]
     fn invalid_moments_are_explained() {
-        for text in ["", "yesterday", "-10m", "2d", "25:00", "10:00+02:00", "2026-13-01"] {
+        for text in ["", "yesterday", "-10m", "2x", "25:00", "10:00+02:00", "2026-13-01"] {
             assert!(read(text).unwrap_err().starts_with("expected a duration"), "{text}");
         }
         assert_eq!(read("0").unwrap_err(), "the first revision is 1");

@@ -224,7 +224,7 @@ fn restore_keys_asks_on_a_terminal_and_keeps_changes_made_meanwhile() {
         let mut command = Tool::ours().command(&store.0.endpoint(), &words("restore-keys --prefix /app/ --at 4"));
         let mut child = command.stdin(other_end()).stdout(other_end()).stderr(other_end()).spawn().unwrap();
         drop(command);
-        read_until(&terminal, "Restore 3 keys? [y/N] ");
+        read_until(&terminal, "Restore 3 keys, deleting 1? [y/N] ");
         if let Some(line) = meanwhile {
             store.ok(line);
         }
@@ -238,6 +238,26 @@ fn restore_keys_asks_on_a_terminal_and_keeps_changes_made_meanwhile() {
     assert_eq!(restore(None, ""), (5, BROKEN.to_owned()));
     assert_eq!(restore(Some("put /app/tmp theirs"), "y"), (1, BROKEN.replace("\nx\n", "\ntheirs\n")));
     assert_eq!(restore(None, "y"), (0, GOOD.to_owned()));
+}
+
+#[test]
+fn a_time_before_the_first_key_is_not_restored() {
+    let Some(store) = Broken::start() else { return };
+    assert!(store.run("diff --from 1d").err.contains("The store was empty then"));
+    let refused = store.run("restore-keys --prefix /app/ --at 1d --yes");
+    assert!(refused.code == 128 && refused.err.contains("`--at 1`") && store.keys() == BROKEN, "{refused:?}");
+    store.ok("restore-keys --prefix /app/ --at 1 --yes");
+    assert_eq!(store.keys(), "");
+}
+
+#[test]
+fn history_says_where_it_starts_after_a_compaction() {
+    let Some(server) = Etcd::start_stentor() else { return };
+    let store = Broken(server);
+    for line in ["put a 1", "put a 2", "put a 3", "compaction 4"] {
+        store.ok(line);
+    }
+    assert!(store.run("history a").err.contains("History starts at revision 4 at "));
 }
 
 #[test]

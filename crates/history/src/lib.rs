@@ -34,7 +34,7 @@ mod timeline;
 mod tree;
 mod usage;
 
-pub use archive::{Archive, ArchiveDisk, ArchiveError, MemoryDisk, Retention, Step};
+pub use archive::{Archive, ArchiveDisk, ArchiveError, MemoryDisk, Retention, Space, Step};
 pub use error::{Error, pair};
 pub use page::{PAGE_BYTES, Page};
 pub use timeline::{Change, Difference, Stamp, Timeline, TreeEntry};

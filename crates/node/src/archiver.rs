@@ -1,5 +1,6 @@
 //! Keeps the archive of compacted history up to date, and lets calls read it. See docs/history.md.
 
+use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -56,9 +57,11 @@ pub(crate) async fn run(node: Arc<Node>, stop: CancellationToken) {
     let metrics = &node.metrics.history;
     let mut compactions = node.compactions();
     let working = async {
+        let mut is_failing = false;
         loop {
             let step = archive.step(node.store.mvcc(), (node.environment.wall_unix_ms)());
             ready_for.send_replace(archive.end().unwrap_or(Revision::MAX));
+            let was_failing = mem::replace(&mut is_failing, step.is_err());
             match step {
                 Ok(Step::Worked) => yield_now().await,
                 Ok(Step::Restarted) => {
@@ -70,6 +73,7 @@ pub(crate) async fn run(node: Arc<Node>, stop: CancellationToken) {
                     // The sender lives as long as the node.
                     let _ = timeout(IDLE_PERIOD, compactions.changed()).await;
                 }
+                Err(_) if was_failing => sleep(RETRY_DELAY).await,
                 Err(error) => {
                     warn!(%error, "can't keep compacted history: it is dropped, and kept again as soon as possible");
                     metrics.discarded();

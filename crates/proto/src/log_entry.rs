@@ -9,7 +9,7 @@
 //!
 //! A member that doesn't understand an entry must stop: the others apply it, so skipping it would make the members
 //! diverge. Therefore raise the version whenever an operation, or a field that changes the effect of an entry, is added
-//! to the protocol.
+//! to the protocol. `records_user` needs no version: a member that ignores it only doesn't know who made a change.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message;
@@ -18,13 +18,12 @@ use crate::storagepb::LogEntry;
 use crate::storagepb::log_entry::Op;
 
 /// The newest version that is read.
-const VERSION: u8 = 6;
+const VERSION: u8 = 5;
 
 /// Returns the first version that supports this kind of entry. With the lowest possible version, older members can read
 /// all entries that they understand.
 fn version_of(entry: &LogEntry) -> u8 {
     match entry.op {
-        _ if entry.records_user => 6,
         Some(Op::LeaseCheckpoint(_)) => 2,
         Some(Op::Auth(_)) => 3,
         Some(Op::Followed(_)) => 4,
@@ -110,14 +109,14 @@ mod tests {
             user: "alice".into(),
             only_in_term: 4,
             by_member: true,
-            records_user: false,
+            records_user: true,
             op: Some(Op::Put(put)),
         };
         let id = ProposalId { member_id: 7, number: u64::MAX };
         let bytes = encode(id, &entry);
         assert_eq!(bytes[0], 1, "older members read it too");
         let checkpoint = LogEntry { op: Some(Op::LeaseCheckpoint(Default::default())), ..entry.clone() };
-        let newest = LogEntry { records_user: true, ..entry.clone() };
+        let newest = LogEntry { op: Some(Op::Promotion(Default::default())), ..entry.clone() };
         assert_eq!(encode(id, &newest)[0], VERSION, "an older member must stop");
         assert_eq!(split(encode(id, &checkpoint)).map(|(_, rest)| decode(rest)), Ok(Ok(checkpoint)));
         let (found, rest) = split(bytes.clone()).unwrap();

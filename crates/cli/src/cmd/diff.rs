@@ -1,7 +1,7 @@
 use std::ffi::OsString;
 
-use stentor_client::KeyRange;
 use stentor_client::history::{Difference, Moment};
+use stentor_client::{KeyRange, Revision};
 
 use super::{bytes, key_or_prefix};
 use crate::failure::Result;
@@ -65,6 +65,10 @@ impl Args {
         show(format!("{added} added, {changed} changed, {removed} removed\n"))?;
         if added + changed + removed == 0 {
             super::suggest_prefix(self.key.as_deref(), self.prefix);
+        } else if from.revision == Revision::FIRST {
+            eprintln!(
+                "The store was empty then, so all keys are new. `history KEY` shows how they have changed since."
+            );
         }
         Ok(())
     }

@@ -1,10 +1,11 @@
 use std::ffi::OsString;
 
+use stentor_client::Revision;
 use stentor_client::history::{Scan, Version};
 
 use super::bytes;
 use crate::failure::Result;
-use crate::print::{Format, show, versions_json};
+use crate::print::{Format, show, stamp, versions_json};
 use crate::session::Session;
 
 /// List the versions of a key, with time and user (Stentor only)
@@ -39,7 +40,8 @@ impl Args {
         }
         let key = bytes(&self.key);
         let limit = if self.limit == 0 { usize::MAX } else { self.limit };
-        let scan = session.client()?.history().versions(&key);
+        let history = session.client()?.history();
+        let scan = history.versions(&key);
         if printer.format == Format::Json {
             let (versions, more) = first(scan, limit).await?;
             return show(format!("{}\n", versions_json(&versions, more)));
@@ -55,6 +57,10 @@ impl Args {
         };
         if !found {
             eprintln!("The key {} has no history. For a prefix, use `stentorctl diff --prefix`.", printer.key(&key));
+        }
+        let oldest = history.oldest().await?;
+        if oldest.revision > Revision::FIRST && self.limit == 0 {
+            eprintln!("History starts at {}. Versions that were replaced before then are gone.", stamp(oldest));
         }
         Ok(())
     }

@@ -56,6 +56,12 @@ impl Args {
         }
         let range = key_or_prefix(bytes(&self.key), self.prefix);
         let mut plan = session.client()?.history().plan_restore(range, self.at).await?;
+        if plan.target().revision == Revision::FIRST && !matches!(self.at, Moment::Revision(_)) {
+            return Err(Failure::args(
+                "the store was still empty at that time, so all of these keys would be deleted. `history KEY` shows \
+                 later moments; to delete the keys anyway, use `--at 1`",
+            ));
+        }
         if !json {
             return self.restore_for_people(plan, session).await;
         }
@@ -76,7 +82,9 @@ impl Args {
             return show(format!("Would restore {keys}.\n"));
         }
         if !self.yes {
-            confirm(&format!("Restore {keys}?")).await?;
+            let deleted = plan.changes().iter().filter(|change| change.after().is_none()).count();
+            let deleting = if deleted > 0 { format!(", deleting {deleted}") } else { String::new() };
+            confirm(&format!("Restore {keys}{deleting}?")).await?;
         }
         let undo = self.command(plan.base().revision, session);
         match apply(&mut plan).await {

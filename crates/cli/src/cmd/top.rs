@@ -35,7 +35,7 @@ pub(crate) struct Args {
     /// Maximum number of rows, up to 1,000; by default 20, or the height of the terminal
     #[arg(long, value_name = "ROWS", value_parser = clap::value_parser!(u32).range(1..=1_000))]
     limit: Option<u32>,
-    /// Read every key instead of a sample; takes some seconds per million keys
+    /// Read every key instead of a sample, once; takes some seconds per million keys
     #[arg(long)]
     exact: bool,
     /// Print the list once, even on a terminal
@@ -62,7 +62,8 @@ impl Args {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
         session.printer.refuse(Format::Fields)?;
         let client = session.connect().await?;
-        if self.once || session.printer.format != Format::Simple || !std::io::stdout().is_terminal() {
+        let is_once = self.once || self.exact;
+        if is_once || session.printer.format != Format::Simple || !std::io::stdout().is_terminal() {
             let response = client.introspection().top(self.request(None)).await.map_err(explain)?;
             return show(session.printer.top(&response));
         }

@@ -6,6 +6,18 @@ use parking_lot::Mutex;
 use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
 use stentor_mvcc::engine::{Engine, EngineError};
 
+/// Free space on the disk that an archive shares with its store.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Space {
+    /// The archive may grow up to its quota.
+    #[default]
+    Enough,
+    /// The archive should stop growing.
+    Low,
+    /// The store may soon need the space that the archive takes.
+    Exhausted,
+}
+
 /// Storage for an [`Archive`](crate::Archive), such as a directory.
 pub trait ArchiveDisk: Send + Sync {
     /// Opens the engine, or creates an empty one.
@@ -20,8 +32,8 @@ pub trait ArchiveDisk: Send + Sync {
     /// Returns an error if some of it remains.
     fn remove(&self) -> Result<(), EngineError>;
 
-    /// Returns true if the store may soon need the space that the archive takes.
-    fn is_short_of_space(&self) -> bool;
+    /// Returns how much space is free.
+    fn space(&self) -> Space;
 }
 
 /// Storage for an archive in memory. Clones share it.
@@ -31,7 +43,7 @@ pub struct MemoryDisk(Arc<Mutex<Memory>>);
 #[derive(Default)]
 struct Memory {
     disk: Disk,
-    is_short_of_space: bool,
+    space: Space,
 }
 
 impl MemoryDisk {
@@ -40,9 +52,9 @@ impl MemoryDisk {
         self.0.lock().disk.clone()
     }
 
-    /// Simulates a disk that is nearly full.
-    pub fn set_short_of_space(&self, is_short: bool) {
-        self.0.lock().is_short_of_space = is_short;
+    /// Sets the free space that the disk reports.
+    pub fn set_space(&self, space: Space) {
+        self.0.lock().space = space;
     }
 }
 
@@ -56,7 +68,7 @@ impl ArchiveDisk for MemoryDisk {
         Ok(())
     }
 
-    fn is_short_of_space(&self) -> bool {
-        self.0.lock().is_short_of_space
+    fn space(&self) -> Space {
+        self.0.lock().space
     }
 }

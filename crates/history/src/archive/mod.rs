@@ -8,6 +8,7 @@
 
 mod disk;
 pub(crate) mod format;
+mod writer;
 
 use std::sync::Arc;
 use std::thread;
@@ -15,24 +16,15 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
 use stentor_mvcc::engine::{Durability, Engine, EngineError};
-use stentor_mvcc::{ChangeId, Extension, Record, Store, View};
+use stentor_mvcc::{Extension, Store, View};
 use stentor_proto::Revision;
 
-pub use disk::{ArchiveDisk, MemoryDisk};
+pub use disk::{ArchiveDisk, MemoryDisk, Space};
 use format::{State, Update};
+use writer::Writer;
 
-use crate::error::unreadable;
-use crate::timeline::{oldest_in_store, replaced};
+use crate::timeline::oldest_in_store;
 use crate::{Error, Stamp, Timeline};
-
-/// Maximum number of changes that a step copies or removes.
-const STEP_CHANGES: usize = 256;
-
-/// Size in bytes at which a step ends.
-const STEP_BYTES: usize = 4 << 20;
-
-/// Bytes of a large compaction after which they are made durable, so that the store can reclaim their space.
-const FLUSH_BYTES: usize = 32 << 20;
 
 /// Limits of an archive. The oldest changes are removed when either one is exceeded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -135,7 +127,7 @@ impl Archive {
         let step = self.try_step(&mut writer, store, now_unix_ms);
         if step.is_err() {
             store.hold_history(Revision::MAX);
-            // The first error is the one to report. If files remain, the next step finds that they have a gap.
+            // The first error is the one to report. If files remain, they are discarded once the store has a gap to them.
             let _ = self.discard(&mut writer);
         }
         step
@@ -144,7 +136,7 @@ impl Archive {
     /// Returns the first revision that is not completely in the archive, or `None` if the archive is not open. Blocks
     /// during a step.
     pub fn end(&self) -> Option<Revision> {
-        self.writer.lock().as_ref().map(|writer| writer.state.end.revision)
+        self.writer.lock().as_ref().map(|writer| writer.state().end.revision)
     }
 
     /// Reads the history of a view. It includes the archive if its [end](Archive::end) has reached the view's
@@ -165,40 +157,35 @@ impl Archive {
         store: &Store<E>,
         now_unix_ms: u64,
     ) -> Result<Step, ArchiveError> {
-        if self.disk.is_short_of_space() {
+        let space = self.disk.space();
+        if space == Space::Exhausted {
             return Err(ArchiveError::ShortOfSpace);
         }
         let Some(writer) = open else {
-            *open = Some(self.open(store)?);
+            *open = Some(self.open(store, now_unix_ms)?);
             return Ok(Step::Worked);
         };
         let view = store.view();
-        if writer.state.store_id != self.store_id || view.compaction_finished() > writer.state.end.revision {
+        if writer.state().store_id != self.store_id || view.compaction_finished() > writer.state().end.revision {
             self.discard(open)?;
             return Ok(Step::Restarted);
         }
-        let compacted = view.compacted().unwrap_or_default();
-        let age_ms = u64::try_from(self.retention.age.as_millis()).unwrap_or(u64::MAX);
-        let is_over_quota = writer.state.bytes > self.retention.quota_bytes;
-        // Copying comes before removing by age, since the store and its readers wait for it.
-        let has_worked = (is_over_quota && writer.trim(self.retention.quota_bytes, 0)?)
-            || writer.copy(&view, compacted)?
-            || writer.trim(u64::MAX, now_unix_ms.saturating_sub(age_ms))?;
-        let is_copied = writer.state.end.revision >= compacted;
-        if writer.durable < writer.state.end.revision && (is_copied || writer.unflushed_bytes >= FLUSH_BYTES) {
-            writer.flush()?;
+        let has_worked = writer.step(&view, self.retention, space, now_unix_ms)?;
+        drop(view);
+        store.hold_history(writer.durable());
+        if !has_worked {
+            writer.reclaim_if_due(now_unix_ms)?;
         }
-        store.hold_history(writer.durable);
         // Writers may be waiting for this CPU.
         thread::yield_now();
         Ok(if has_worked {
             Step::Worked
         } else {
-            Step::Idle { oldest: writer.state.oldest, bytes: writer.state.bytes }
+            Step::Idle { oldest: writer.state().oldest, bytes: writer.state().bytes }
         })
     }
 
-    fn open<E: Extension>(&self, store: &Store<E>) -> Result<Writer, ArchiveError> {
+    fn open<E: Extension>(&self, store: &Store<E>, now_unix_ms: u64) -> Result<Writer, ArchiveError> {
         // No space may be reclaimed between taking the view and holding what it has.
         store.hold_history(Revision::ZERO);
         let engine = self.disk.open()?;
@@ -214,89 +201,12 @@ impl Archive {
         };
         // The next step discards the archive of another store.
         *self.engine.write() = (state.store_id == self.store_id).then(|| engine.clone());
-        Ok(Writer { engine, state, durable: state.end.revision, unflushed_bytes: 0 })
+        Ok(Writer::new(engine, state, now_unix_ms))
     }
 
     fn discard(&self, writer: &mut Option<Writer>) -> Result<(), EngineError> {
         *writer = None;
         *self.engine.write() = None;
         self.disk.remove()
-    }
-}
-
-/// An open archive.
-struct Writer {
-    engine: Arc<dyn Engine>,
-    state: State,
-    /// All changes before this revision would survive a crash.
-    durable: Revision,
-    unflushed_bytes: usize,
-}
-
-impl Writer {
-    /// Copies some of the changes before `compacted`. Returns false if there are none.
-    fn copy(&mut self, view: &View, compacted: Revision) -> Result<bool, ArchiveError> {
-        if self.state.end.revision >= compacted {
-            return Ok(false);
-        }
-        let mut update = Update::new(State { end: compacted.into(), ..self.state });
-        for (copied, record) in view.records_between(self.state.end, compacted.into())?.enumerate() {
-            let record = record?;
-            if copied == STEP_CHANGES || update.bytes() >= STEP_BYTES {
-                update.state.end = record.id;
-                break;
-            }
-            if let Some(earlier) = replaced(&record)?.filter(|earlier| *earlier < self.state.start) {
-                update.add(&view.record(earlier)?);
-            }
-            update.add(&record);
-        }
-        self.write(update)?;
-        Ok(true)
-    }
-
-    /// Removes some of the oldest changes, if the archive is larger than `max_bytes` or they were made before
-    /// `min_unix_ms`. Returns false if there are none.
-    fn trim(&mut self, max_bytes: u64, min_unix_ms: u64) -> Result<bool, ArchiveError> {
-        let engine = &*self.engine;
-        let mut update = Update::new(self.state);
-        for record in format::records(engine, self.state.start, self.state.end)?.take(STEP_CHANGES) {
-            let record = record?;
-            if update.state.bytes <= max_bytes && record.time_unix_ms >= min_unix_ms {
-                break;
-            }
-            if let Some(earlier) = replaced(&record)? {
-                update.remove(&format::record(engine, earlier)?.ok_or_else(|| unreadable(earlier, "it is missing"))?);
-            }
-            // Otherwise the pair stays until the change that has replaced it is removed.
-            if record.is_delete() || self.newest_change(&record)? == Some(record.id) {
-                update.remove(&record);
-            }
-            update.state.start = record.id.next();
-            update.state.oldest = Stamp { revision: record.id.revision, unix_ms: record.time_unix_ms };
-        }
-        let has_removed = update.state != self.state;
-        if has_removed {
-            self.write(update)?;
-        }
-        Ok(has_removed)
-    }
-
-    /// Returns the newest archived change of a record's key.
-    fn newest_change(&self, record: &Record) -> Result<Option<ChangeId>, ArchiveError> {
-        let newest = format::changes_of(&*self.engine, record.key(), Revision::MAX)?.next().transpose()?;
-        Ok(newest.map(|change| change.id))
-    }
-
-    fn write(&mut self, update: Update) -> Result<(), EngineError> {
-        self.state = update.state;
-        self.unflushed_bytes += update.bytes();
-        self.engine.write(update.into_batch(), Durability::Buffered)
-    }
-
-    fn flush(&mut self) -> Result<(), EngineError> {
-        self.engine.flush()?;
-        (self.durable, self.unflushed_bytes) = (self.state.end.revision, 0);
-        Ok(())
     }
 }

@@ -27,7 +27,7 @@ impl Timeline<'_> {
         let index = self.view.index();
         let entry = index.entries_in(&KeyRange::key(key.to_vec())).next();
         let stored = entry.into_iter().flat_map(|entry| entry.changes().map(|change| change.id));
-        // The index may have compacted changes whose records are gone. Only the last one is certain to be kept.
+        // The index may still list compacted changes whose records are gone. The store keeps only the newest of them.
         let stored = stored.take_while(|id| id.revision >= self.compacted);
         let last_compacted = index.get(key, self.compacted.previous()).map(|found| found.change);
         let archived_up_to = up_to.min(self.compacted.previous());

@@ -62,12 +62,16 @@ impl<'a> Timeline<'a> {
         self.view.revision()
     }
 
+    fn oldest_revision(&self) -> Revision {
+        self.archive.map_or(self.compacted.max(Revision::FIRST), |(_, state)| state.oldest.revision)
+    }
+
     /// Checks that keys can be read at a revision.
     fn check(&self, at: Revision) -> Result<(), Error> {
         if at > self.newest() {
             return Err(Error::Future { newest: self.newest() });
         }
-        if at < self.archive.map_or(self.compacted, |(_, state)| state.oldest.revision) {
+        if at < self.oldest_revision() {
             return Err(Error::TooOld { oldest: self.oldest()? });
         }
         Ok(())

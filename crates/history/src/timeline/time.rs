@@ -5,7 +5,7 @@
 //! therefore visits revisions in a fixed pattern. Where an earlier time turns right, a later one does too, so the result
 //! is monotonic for any times, and the same on all members that have the same history.
 
-use stentor_mvcc::{ChangeId, View};
+use stentor_mvcc::View;
 use stentor_proto::Revision;
 
 use super::Timeline;
@@ -45,14 +45,12 @@ impl Timeline<'_> {
     }
 
     /// Returns the time of a readable revision. If it has no changes, such as a revision that a restore has skipped,
-    /// the next change counts, if there is one.
+    /// the next change counts, if there is one. An oldest revision without changes has no known time.
     fn time_of(&self, revision: Revision) -> Result<Option<u64>, Error> {
-        match self.archive {
-            _ if revision <= Revision::FIRST => Ok(Some(0)),
-            // Its changes may be gone.
-            Some((_, state)) if revision == state.oldest.revision => Ok(Some(state.oldest.unix_ms)),
-            _ => Ok(self.records_from(revision.into())?.next().transpose()?.map(|record| record.time_unix_ms)),
+        if revision <= self.oldest_revision() {
+            return Ok(Some(self.oldest()?.unix_ms));
         }
+        Ok(self.records_from(revision.into())?.next().transpose()?.map(|record| record.time_unix_ms))
     }
 }
 
@@ -61,7 +59,7 @@ pub(crate) fn oldest_in_store(view: &View) -> Result<Stamp, stentor_mvcc::Error>
     let Some(revision) = view.compacted().filter(|compacted| *compacted > Revision::FIRST) else {
         return Ok(Stamp { revision: Revision::FIRST, unix_ms: 0 });
     };
-    let first = view.history(ChangeId::from(revision), view.revision())?.next().transpose()?;
+    let first = view.history(revision, revision)?.next().transpose()?;
     Ok(Stamp { revision, unix_ms: first.map_or(0, |record| record.time_unix_ms) })
 }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use stentor_history::{ArchiveError, Error, PAGE_BYTES, Retention, Step, TreeEntry};
+use stentor_history::{ArchiveError, Error, PAGE_BYTES, Retention, Space, Step, TreeEntry};
 use stentor_mvcc::CompactionStep;
 use stentor_mvcc::engine::Family;
 use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
@@ -38,7 +38,7 @@ fn space_is_reclaimed_only_after_history_is_archived() {
 fn a_failing_archive_holds_nothing_back_and_starts_again() {
     let faults: [fn(&Fixture, bool); 2] = [
         |fixture, is_on| fixture.archive_disk.disk().set_full(is_on),
-        |fixture, is_on| fixture.archive_disk.set_short_of_space(is_on),
+        |fixture, is_on| fixture.archive_disk.set_space(if is_on { Space::Exhausted } else { Space::Enough }),
     ];
     for fault in faults {
         let fixture = with_history();
@@ -55,6 +55,34 @@ fn a_failing_archive_holds_nothing_back_and_starts_again() {
         fixture.compact();
         assert_eq!(fixture.oldest(), compacted);
     }
+}
+
+#[test]
+fn an_archive_stops_growing_while_space_is_low() {
+    let fixture = Fixture::new(UNLIMITED);
+    let write_12_mib = || {
+        for n in 0..12 {
+            fixture.put("k", vec![n; 1 << 20]);
+        }
+        fixture.compact()
+    };
+    let size = write_12_mib();
+    fixture.archive_disk.set_space(Space::Low);
+    assert!((size / 2..=size).contains(&write_12_mib()));
+    fixture.archive_disk.set_space(Space::Enough);
+    assert!(write_12_mib() > size * 3 / 2);
+}
+
+#[test]
+fn a_change_with_a_wrong_year_does_not_stop_expiry() {
+    let mut fixture = Fixture::new(Retention { age: Duration::from_secs(1), ..UNLIMITED });
+    let now_ms = fixture.now_ms;
+    for time in [now_ms, now_ms + (1 << 40), now_ms, now_ms] {
+        fixture.now_ms = time;
+        fixture.put("k", "v");
+    }
+    fixture.now_ms += 2_000;
+    assert_eq!(fixture.compact(), 0);
 }
 
 #[test]

@@ -4,7 +4,7 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use stentor_history::Error;
 
-use crate::fixture::{Fixture, UNLIMITED, setting};
+use crate::fixture::{Fixture, UNLIMITED, revision, setting};
 
 /// Returns a store whose revisions from 2 on have these times.
 fn with_times(times: impl IntoIterator<Item = u64>) -> Fixture {
@@ -49,4 +49,17 @@ fn results_are_monotonic_for_any_clock() {
             assert!(*time_of(revision).unwrap() <= time && time_of(revision + 1).is_none_or(|next| *next > time));
         }
     }
+}
+
+#[test]
+fn a_restored_state_without_a_time_lasts_until_the_next_change() {
+    let mut fixture = with_times([100]);
+    // Like a restore that skips revisions and marks them as compacted.
+    let restored = revision(1_000);
+    fixture.store.write(|group| group.follow(&[], restored)).unwrap();
+    fixture.store.compact(restored).unwrap();
+    assert_eq!(revision_at(&fixture, 200), 1_000);
+    fixture.now_ms = 300;
+    fixture.put("k", "v");
+    assert_eq!([299, 300].map(|time| revision_at(&fixture, time)), [1_000, 1_001]);
 }

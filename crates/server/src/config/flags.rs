@@ -293,7 +293,7 @@ pub(crate) const FLAGS: &[Flag] = &[
     row(Following, Acts, Text, "source-user", "", "User at --source, who needs read permission for the copied keys"),
     row(Following, Acts, Text, "source-password-file", "", "File with the password of --source-user"),
 
-    row(Group::Own, Acts, Duration, "history-retention", "0", "Keep compacted history this long for `stentorctl history`, `diff` and the like, such as 24h; 0 keeps none and removes what was kept"),
+    row(Group::Own, Acts, Duration, "history-retention", "0", "Keep compacted history this long for `stentorctl history`, `diff` and the like, such as 24h; 0 keeps none and removes what was kept. Not for followers"),
     row(Group::Own, Acts, Uint, "history-quota-bytes", "2147483648", "Maximum size of the compacted history that is kept, in bytes; the oldest is removed first"),
     row(Group::Own, Acts, Text, "prefix-metrics", "", "Export size, writes and watchers of the 20 largest prefixes below this one, such as /registry/; /metrics then shows their names to anyone"),
     row(Group::Own, Acts, Bool, "ui", "true", "Serve the web console at /ui on the client ports; needs --enable-grpc-gateway"),

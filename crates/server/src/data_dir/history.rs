@@ -5,7 +5,7 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use stentor_history::ArchiveDisk;
+use stentor_history::{ArchiveDisk, Space};
 use stentor_mvcc::engine::rocksdb::{Options, RocksDbEngine};
 use stentor_mvcc::engine::{Engine, EngineError};
 use tracing::info;
@@ -18,6 +18,9 @@ const REMOVED: &str = "history.removed";
 
 /// Free space in bytes that the archive leaves to the log and the store.
 const RESERVED_BYTES: u64 = 512 << 20;
+
+/// Free space in bytes below which the archive stops growing.
+const LOW_BYTES: u64 = 768 << 20;
 
 /// Storage for compacted history in a data directory.
 pub(super) struct HistoryDir {
@@ -53,9 +56,14 @@ impl ArchiveDisk for HistoryDir {
         self.finish_removing()
     }
 
-    fn is_short_of_space(&self) -> bool {
+    fn space(&self) -> Space {
         let free = rustix::fs::statvfs(&self.data_dir).map(|disk| disk.f_bavail.saturating_mul(disk.f_frsize));
-        free.is_ok_and(|free| free < RESERVED_BYTES)
+        match free {
+            Ok(..RESERVED_BYTES) => Space::Exhausted,
+            Ok(RESERVED_BYTES..LOW_BYTES) => Space::Low,
+            // A failed write shows a full disk as well.
+            Ok(_) | Err(_) => Space::Enough,
+        }
     }
 }
 
@@ -65,5 +73,46 @@ fn unless_missing(result: io::Result<()>) -> Result<bool, EngineError> {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
         Err(error) => Err(EngineError::Io(error.to_string())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use stentor_history::{Archive, Retention, Step};
+    use stentor_mvcc::Store;
+    use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
+    use stentor_proto::etcdserverpb::PutRequest;
+
+    use super::*;
+
+    #[test]
+    fn expired_values_are_erased_from_the_files() {
+        const SECRET: &[u8] = b"7fQ2-secret-kZp9xW4";
+        const HOUR_MS: u64 = 3_600_000;
+        let directory = tempfile::tempdir().unwrap();
+        let store = Store::open(MemoryEngine::open(&Disk::new()).unwrap(), Default::default()).unwrap();
+        let retention = Retention { age: Duration::from_millis(HOUR_MS), quota_bytes: u64::MAX };
+        let archive = Archive::new(&store, 1, Arc::new(HistoryDir::of(directory.path())), retention);
+        let run_after = |hours: u64| {
+            while !matches!(archive.step(&store, store.now() + hours * HOUR_MS).unwrap(), Step::Idle { .. }) {}
+        };
+        let has_secret = || {
+            let files = fs::read_dir(directory.path().join(HISTORY)).unwrap();
+            let mut contents = files.filter_map(|file| fs::read(file.unwrap().path()).ok());
+            contents.any(|content| content.windows(SECRET.len()).any(|bytes| bytes == SECRET))
+        };
+        run_after(0);
+        for value in [SECRET, b"replaced", b"again"] {
+            store.put(PutRequest { key: "k".into(), value: value.into(), ..Default::default() }).unwrap();
+        }
+        store.compact(store.view().revision()).unwrap();
+        run_after(0);
+        assert!(has_secret());
+        run_after(2);
+        // RocksDB deletes obsolete files in the background, and finishes that when it is closed.
+        drop(archive);
+        assert!(!has_secret());
     }
 }

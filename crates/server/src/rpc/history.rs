@@ -77,8 +77,8 @@ pub(super) fn status(error: Error) -> Status {
             let time = i64::try_from(oldest.unix_ms).ok().filter(|unix_ms| *unix_ms > 0);
             let time = time.and_then(|unix_ms| jiff::Timestamp::from_millisecond(unix_ms).ok());
             Status::out_of_range(format!(
-                "stentor: history starts at revision {}{}: choose a later moment; --history-retention keeps history \
-                 longer",
+                "stentor: history starts at revision {}{}: choose that revision or a later moment. The server's \
+                 --history-retention determines how far back it goes",
                 oldest.revision,
                 time.map(|time| format!(" ({time})")).unwrap_or_default(),
             ))
