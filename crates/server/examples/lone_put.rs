@@ -138,7 +138,7 @@ fn member(path: &Path, stop: &CancellationToken) -> Result<Member, Failure> {
     let engine = Arc::new(RocksDbEngine::open(path.join("store"), &EngineOptions::replayed())?);
     let log = Arc::new(SystemDisk::new(path.join("log"))?);
     // The member receives no stores, so this storage remains unused.
-    let storage = Storage { engine, log, ..Disks::new().storage().expect("disks in memory can be opened") };
+    let storage = Storage { engine, log, ..Disks::new().storage()? };
     let metrics = Metrics::new(config.metrics);
     Ok(Member::start(storage, &config, Environment::system(), metrics, stop)?)
 }
