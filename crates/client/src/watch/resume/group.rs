@@ -243,7 +243,12 @@ impl WatcherGroup {
 
     /// Requests a progress notification for the program, if a stream is open.
     pub(crate) fn request_progress(&mut self, now: Instant) {
-        if let StreamState::Open(open) = &mut self.stream {
+        // Servers ignore the request while a stream has no watcher. Each unanswered one would later make an answer look
+        // older than the watchers, which then can't use it.
+        let is_served = |watcher: &Watcher| matches!(watcher.phase, Phase::Creating | Phase::Active(_));
+        if let StreamState::Open(open) = &mut self.stream
+            && self.watchers.values().any(is_served)
+        {
             open.progress.asked(now);
             self.send_progress_request();
         }
