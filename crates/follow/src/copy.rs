@@ -183,6 +183,8 @@ async fn copy_all_changes(follower: &Follower) -> FollowError {
 async fn watch(follower: &Follower) -> Result<Watch, Error> {
     let seen = ReadPoint::in_cluster(follower.revision(), follower.node().identity().cluster_id);
     let watch = follower.source().client().watch(prefix::watched_keys(follower.source()).await).after(seen);
+    // Watchers of clients could keep the source from answering progress requests on a shared stream.
+    let watch = watch.own_stream();
     // etcd 3.7 took 43 s to split a response with 40,000 deletions, and nothing here limits the size of a response.
     watch.fragment(false).progress().notices().ready_timeout(None).await
 }

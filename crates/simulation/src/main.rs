@@ -21,9 +21,12 @@ mod world;
 
 use std::process::ExitCode;
 use std::time::Instant;
+use std::{fmt, io};
 
 use anyhow::{Context as _, Result};
 use clap::Parser;
+use tracing_subscriber::EnvFilter;
+use tracing_subscriber::fmt::format::Writer;
 
 use crate::jobs::Summary;
 use crate::run::{Outcome, run};
@@ -43,7 +46,7 @@ struct Args {
     /// Put two levels of relays between the cluster and its clients
     #[arg(long)]
     relays: bool,
-    /// Print the events of each run
+    /// Print the events of each run. RUST_LOG=debug also prints the logs of all hosts
     #[arg(long)]
     trace: bool,
     /// Number of processes; one per CPU by default
@@ -62,6 +65,15 @@ const MIN_SEEDS: u64 = 300;
 
 fn main() -> Result<ExitCode> {
     let args = Args::parse();
+    if let Ok(filter) = EnvFilter::try_from_default_env() {
+        let time: fn(&mut Writer<'_>) -> fmt::Result = |out| write!(out, "{:?}", turmoil::sim_elapsed());
+        tracing_subscriber::fmt()
+            .with_env_filter(filter)
+            .with_timer(time)
+            .with_ansi(false)
+            .with_writer(io::stderr)
+            .init();
+    }
     if args.part.is_some() {
         run_part(&args)?.report();
         return Ok(ExitCode::SUCCESS);

@@ -167,6 +167,14 @@ impl WatchBuilder {
         self
     }
 
+    /// Gives the watch a gRPC stream of its own. Use it if the program waits for
+    /// [progress notifications](crate::WatchControl::request_progress): servers send none while another watcher of the
+    /// stream is catching up, or starts after the newest revision.
+    pub fn own_stream(mut self) -> Self {
+        self.spec.own_stream = true;
+        self
+    }
+
     /// Sets the approximate size of the buffer in bytes; 8 MiB by default. An empty buffer accepts a response of any
     /// size.
     pub fn buffer_bytes(mut self, bytes: usize) -> Self {

@@ -238,6 +238,7 @@ impl Hub {
         let fits = |driver: &GroupDriver| {
             driver.group.len() < WATCHERS_PER_GROUP
                 && driver.distance == distance
+                && distance != Distance::Alone
                 && driver.token.is_none_or(|token| token >= newest_token)
         };
         // The oldest group with room, so that others can become empty.

@@ -475,18 +475,41 @@ fn distant_watchers_move_to_a_separate_stream() {
     }
 }
 
-/// etcd sends progress notifications and responses to create requests from two queues. A notification from before the
-/// creation of a watcher can therefore arrive after it, and doesn't cover that watcher.
-#[test]
-fn earlier_progress_notifications_do_not_advance_a_new_watcher() {
-    let (now, at) = (Instant::now(), |revision| Revision::new(revision).unwrap());
+fn new_group() -> WatcherGroup {
     let options = GroupOptions {
         backoff: Backoff::default(),
         progress: ProgressOptions::default(),
         has_credentials: false,
         can_catch_up: false,
     };
-    let mut group = WatcherGroup::new(options, Random::seeded(1));
+    WatcherGroup::new(options, Random::seeded(1))
+}
+
+/// A relay with a prefix requests progress all the time, also while its watcher waits for a leader.
+#[test]
+fn requests_before_a_watcher_exists_do_not_delay_its_progress() {
+    let (now, at) = (Instant::now(), |revision| Revision::new(revision).unwrap());
+    let (mut group, buffer) = (new_group(), Buffer::new(1000, OptionalItems::default()));
+    group.add(0, Watcher::new(Spec::new(KeyRange::all(), Start::From(at(90))), buffer.clone()), now);
+    group.opened(Endpoint::parse("a:1").unwrap(), now);
+    group.version(ServerVersion::parse("3.7.0"));
+    for _ in 0..100 {
+        group.request_progress(now);
+    }
+    let header = Some(ResponseHeader { cluster_id: 7, revision: 100, ..Default::default() });
+    group.read_done(1, at(100), 7, now);
+    group.received(WatchResponse { header, created: true, ..Default::default() }, now);
+    group.request_progress(now);
+    group.received(WatchResponse { header, watch_id: -1, ..Default::default() }, now);
+    assert_eq!(group.counters.progress_notifications, 1);
+}
+
+/// etcd sends progress notifications and responses to create requests from two queues. A notification from before the
+/// creation of a watcher can therefore arrive after it, and doesn't cover that watcher.
+#[test]
+fn earlier_progress_notifications_do_not_advance_a_new_watcher() {
+    let (now, at) = (Instant::now(), |revision| Revision::new(revision).unwrap());
+    let mut group = new_group();
     let header = |revision| Some(ResponseHeader { cluster_id: 7, revision, ..Default::default() });
     let watch = |group: &mut WatcherGroup, id: i64, start| {
         let spec = Spec::new(KeyRange::all(), start);

@@ -31,13 +31,23 @@ pub(crate) struct Spec {
     pub(crate) skip_puts: bool,
     pub(crate) skip_deletes: bool,
     pub(crate) fragment: bool,
+    pub(crate) own_stream: bool,
 }
 
 impl Spec {
     /// Creates a specification for all changes of a range.
     pub(crate) fn new(range: KeyRange, start: Start) -> Spec {
         let cluster = KnownCluster::default();
-        Spec { range, start, cluster, prev_kv: false, skip_puts: false, skip_deletes: false, fragment: true }
+        Spec {
+            range,
+            start,
+            cluster,
+            prev_kv: false,
+            skip_puts: false,
+            skip_deletes: false,
+            fragment: true,
+            own_stream: false,
+        }
     }
 }
 
@@ -62,6 +72,8 @@ pub(crate) enum Distance {
     Behind,
     /// The watcher starts at a future revision.
     Ahead,
+    /// The program wants a stream for this watcher alone, whatever its distance.
+    Alone,
 }
 
 /// Minimum number of revisions that justifies a separate stream. A server reads fewer within seconds.
@@ -166,6 +178,7 @@ impl Watcher {
         if let Start::After(revision) = spec.start {
             buffer.set_start(revision);
         }
+        let distance = if spec.own_stream { Distance::Alone } else { Distance::Near };
         Watcher {
             span: spans::watch(&spec.range),
             cluster: spec.cluster,
@@ -175,7 +188,7 @@ impl Watcher {
             seen,
             phase: Phase::NeedsRead,
             creation: Creation::default(),
-            distance: Distance::Near,
+            distance,
             partial: PartialRevision::default(),
             refreshed: false,
             outdated: 0,
