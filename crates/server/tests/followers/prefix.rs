@@ -8,8 +8,8 @@ use tokio::time::Instant;
 
 use super::{CLUSTER, FOLLOWER, Pair, SOURCE, member};
 use crate::auth::{log_in, set_up};
-use crate::harness::{Rig, get, put};
-use crate::watch::client::{HISTORY_READS, Watching, everything, from, key, metric, with_notes};
+use crate::harness::{Rig, get, put, until};
+use crate::watch::client::{HISTORY_READS, STREAMS, WATCHERS, Watching, everything, from, key, metric, with_notes};
 
 /// Starts a follower of the keys that begin with `b`, at revision 3.
 async fn pair() -> Pair {
@@ -52,6 +52,19 @@ async fn changes_of_other_keys_advance_the_revision() {
     }
     assert!(begun.elapsed() < Duration::from_millis(100), "reads must not wait for a timer");
     assert_eq!(metric(&pair.follower, HISTORY_READS), 0, "recent commits must stay in memory");
+}
+
+/// The source answers no progress request on a stream with a watcher that starts after its newest revision.
+#[tokio::test(start_paused = true)]
+async fn a_forwarded_watcher_does_not_stall_the_copy() {
+    let pair = pair().await;
+    let written = pair.source.put("a", "1").await;
+    let mut watching = Watching::open(pair.follower.channel()).await;
+    watching.watch(from(written + 1, key("a"))).await;
+    until(|| metric(&pair.source, WATCHERS) == 2).await;
+    assert_eq!(metric(&pair.source, STREAMS), 2);
+    let header = pair.follower.kv().range(get("b")).await.unwrap().into_inner().header;
+    assert_eq!((header.unwrap().revision, member(header)), (written, FOLLOWER));
 }
 
 #[tokio::test(start_paused = true)]
