@@ -2,7 +2,8 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, mpsc};
+use std::task::{Context, Waker};
 use std::time::Duration;
 
 use prost::Message as _;
@@ -286,4 +287,31 @@ fn endpoints_are_probed_after_the_probers_runtime_ends() {
     failed(runtime().block_on(async { client.get("k").await }), ErrorKind::Unavailable);
     has_leader.store(true, Ordering::Relaxed);
     assert_eq!(runtime().block_on(async { client.get("k").await }).unwrap(), None);
+}
+
+#[test]
+fn a_call_does_not_spin_while_its_runtime_shuts_down() {
+    let client = scripted::client(|_| Err(EtcdError::NoLeader.into())).build().unwrap();
+    let first = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
+    failed(first.block_on(async { client.get("k").await }), ErrorKind::Unavailable);
+    drop(first);
+
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+    let (reports, reported) = mpsc::channel();
+    let (shutdown, shutting_down) = mpsc::channel();
+    runtime.spawn(async move {
+        // Blocks, so that the task is still running when the runtime no longer accepts tasks.
+        reports.send(()).unwrap();
+        shutting_down.recv().unwrap();
+        while !tokio::spawn(std::future::pending::<()>()).is_finished() {
+            std::thread::yield_now();
+        }
+        let mut call = std::pin::pin!(async { client.get("k").await });
+        let _ = call.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+        reports.send(()).unwrap();
+    });
+    reported.recv().unwrap();
+    runtime.shutdown_background();
+    shutdown.send(()).unwrap();
+    reported.recv_timeout(TIMEOUT).expect("the call has not yielded");
 }

@@ -179,9 +179,9 @@ impl Pool {
         let mut recoveries = self.0.recoveries.subscribe();
         loop {
             recoveries.mark_unchanged();
-            while let Some(index) = self.endpoint_without_prober() {
-                self.start_prober(index);
-            }
+            // Collected first: a runtime that is shutting down drops each new prober at once.
+            let unprobed: Vec<_> = std::iter::from_fn(|| self.endpoint_without_prober()).collect();
+            unprobed.into_iter().for_each(|index| self.start_prober(index));
             let candidates = self.0.candidates(purpose, route);
             if let Some(connection) = candidates.first().and_then(|&index| self.0.open_connection(index, purpose)) {
                 return connection;
