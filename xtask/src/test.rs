@@ -74,6 +74,8 @@ const SIMULATED_RUNS: &str = "STENTOR_SIMULATED_RUNS";
 const RELAY_RUNS: &str = "STENTOR_RELAY_RUNS";
 const CHAOS_MINUTES: &str = "STENTOR_CHAOS_MINUTES";
 const SOAK_MINUTES: &str = "STENTOR_SOAK_MINUTES";
+/// These servers are not optimised, so attacks slow them down more than those of `cargo xtask soak`.
+const SOAK_SLOWDOWN: &str = "--max-slowdown=50";
 /// Default seed of chaos and soak runs without `STENTOR_SEED`.
 const CHAOS_SEED: &str = "1";
 
@@ -163,9 +165,9 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     if let Some((simulation, with_relays)) = simulation {
         steps.finish_tests("rest of the simulation", simulation)?;
         steps.finish_tests("rest of the simulation with relays", with_relays)?;
-        for (name, minutes) in [("chaos", CHAOS_MINUTES), ("soak", SOAK_MINUTES)] {
+        for (name, minutes, flag) in [("chaos", CHAOS_MINUTES, None), ("soak", SOAK_MINUTES, Some(SOAK_SLOWDOWN))] {
             if let Some(mut run) = cluster_run(name, minutes, &programs, &environment)? {
-                steps.try_tests(name, &mut run, None)?;
+                steps.try_tests(name, run.args(flag), None)?;
             }
         }
     }

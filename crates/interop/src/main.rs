@@ -98,6 +98,9 @@ struct Soak {
     /// Run only the attack with this name
     #[arg(long)]
     only: Option<String>,
+    /// Factor by which the client's p99 latency may grow during an attack
+    #[arg(long, default_value_t = 10)]
+    max_slowdown: u32,
 }
 
 #[derive(clap::Args)]
@@ -152,7 +155,9 @@ async fn run_command(command: Command) -> Result<()> {
             crash::run(&options).await.map(|report| print!("{report}"))
         }
         Command::Chaos(args) => chaos::run(&args.options()?).await,
-        Command::Soak(args) => chaos::soak::run(&args.cluster.options()?, args.only.as_deref()).await,
+        Command::Soak(args) => {
+            chaos::soak::run(&args.cluster.options()?, args.only.as_deref(), args.max_slowdown).await
+        }
         Command::Failpoints(args) => {
             let options = failpoints::Options { server: args.server, seed: args.seed };
             failpoints::run(&options).await.map(|report| print!("{report}"))

@@ -2,7 +2,7 @@
 //! after the other. A run checks that
 //!
 //! - no acknowledged write is lost, and every watch receives every event once and in order;
-//! - the client's p99 latency stays below `MAX_SLOWDOWN` times its baseline;
+//! - the client's p99 latency stays below a multiple of its baseline;
 //! - no member uses more than `MAX_MEMORY` bytes of memory, or logs more than `MAX_LOG_RATE` bytes per second;
 //! - all members work normally within `MAX_RECOVERY` of the attack's end, without a restart. A full disk may take twice
 //!   as long.
@@ -37,8 +37,6 @@ use attacker::Attacker;
 use attacks::{ATTACKS, Attack, Target, Targets};
 use steady::SteadyClient;
 
-/// Maximum factor by which the client's p99 latency may grow during an attack.
-const MAX_SLOWDOWN: u32 = 10;
 /// Lower limit for the baseline p99. The test uses disks in memory, which respond faster than any real disk.
 const MIN_BASELINE_P99: Duration = Duration::from_millis(10);
 /// Maximum memory per member in bytes: caches (350 MiB), responses in flight (512 MiB), and the rest.
@@ -75,14 +73,15 @@ const SETUP: Setup = Setup {
 };
 
 /// Runs all attacks at least once, and then repeats them for the given number of minutes. Prints the result of each.
+/// The client's p99 latency may grow by the factor `max_slowdown` during an attack.
 ///
 /// # Errors
 /// An attack has violated a guarantee, or `only` is not the name of an attack. The error lists the violations, and the
 /// run prints where the members' logs are.
-pub async fn run(options: &Options, only: Option<&str>) -> Result<()> {
+pub async fn run(options: &Options, only: Option<&str>, max_slowdown: u32) -> Result<()> {
     let attacks = selected_attacks(options, only)?;
     allow_open_files()?;
-    unless_interrupted(run_attacks(options, &attacks)).await
+    unless_interrupted(run_attacks(options, &attacks, max_slowdown)).await
 }
 
 /// Returns the selected attacks that are possible in this environment.
@@ -107,7 +106,7 @@ fn allow_open_files() -> Result<()> {
     Ok(())
 }
 
-async fn run_attacks(options: &Options, attacks: &[&'static Attack]) -> Result<()> {
+async fn run_attacks(options: &Options, attacks: &[&'static Attack], max_slowdown: u32) -> Result<()> {
     let mut rng = StdRng::seed_from_u64(options.seed);
     let until = Instant::now() + Duration::from_secs(options.minutes * 60);
     let (mut left, mut made, mut violations) = (Vec::new(), 0, Vec::new());
@@ -124,7 +123,7 @@ async fn run_attacks(options: &Options, attacks: &[&'static Attack]) -> Result<(
                 left.shuffle(&mut rng);
             }
             let Some(attack) = left.pop() else { break };
-            let outcome = attacked.run_attack(attack).await?;
+            let outcome = attacked.run_attack(attack, max_slowdown).await?;
             println!("{outcome}");
             made += 1;
             names.push(attack.name);
@@ -189,8 +188,8 @@ impl AttackedCluster<'_> {
     }
 
     /// Runs an attack for [`ATTACK_TIME`], and checks all guarantees.
-    async fn run_attack(&mut self, attack: &'static Attack) -> Result<Outcome> {
-        let limit = self.limit().await;
+    async fn run_attack(&mut self, attack: &'static Attack, max_slowdown: u32) -> Result<Outcome> {
+        let limit = self.current_baseline().await * max_slowdown;
         let targets = self.targets().await?;
         let (done, begun) = (targets.done.clone(), Instant::now());
         let logs_before = self.log_sizes()?;
@@ -241,12 +240,12 @@ impl AttackedCluster<'_> {
         Ok(Outcome { attack: attack.name, done, p99, memory, recovery, violations })
     }
 
-    /// Returns the maximum p99 latency for an attack that starts now.
-    async fn limit(&self) -> Duration {
+    /// Returns the p99 latency with which that of an attack is compared, if it starts now.
+    async fn current_baseline(&self) -> Duration {
         let begun = Instant::now();
         sleep(REST_TIME + RESPONSE_TIME).await;
         let now = self.steady.latencies(begun, REST_TIME).p99(Duration::ZERO).unwrap_or_default();
-        self.baseline.max(now).max(MIN_BASELINE_P99) * MAX_SLOWDOWN
+        self.baseline.max(now).max(MIN_BASELINE_P99)
     }
 
     async fn targets(&mut self) -> Result<Targets> {
