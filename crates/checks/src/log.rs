@@ -73,8 +73,10 @@ pub struct Log {
     pub changes: Vec<Change>,
     /// When each revision after the base was first published.
     pub published_at: Vec<Duration>,
-    /// Revisions at which history was compacted.
+    /// Compactions that a member has published. A commit with several compactions publishes only its last one.
     pub compactions: BTreeSet<i64>,
+    /// Revisions at which clients have requested a compaction, with any result.
+    pub requested_compactions: BTreeSet<i64>,
     /// The newest revision.
     pub revision: i64,
     /// The last revision before the first change. Earlier writes are ignored.
@@ -102,6 +104,7 @@ impl Log {
             changes: Vec::new(),
             published_at: Vec::new(),
             compactions: BTreeSet::new(),
+            requested_compactions: BTreeSet::new(),
             revision: base,
             base,
             begins: Vec::new(),
@@ -112,6 +115,12 @@ impl Log {
     /// The last compacted revision, or 0.
     pub fn compacted(&self) -> i64 {
         self.compactions.last().copied().unwrap_or_default()
+    }
+
+    /// Returns whether a compaction at this revision may have succeeded, even if a later one was published in its place.
+    pub fn may_have_compacted_at(&self, revision: i64) -> bool {
+        self.compactions.contains(&revision)
+            || self.requested_compactions.contains(&revision) && revision < self.compacted()
     }
 
     /// The changes of a revision.

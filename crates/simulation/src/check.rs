@@ -85,7 +85,7 @@ fn check_end(record: &Record, log: &Log, disruptions: &Disruptions, start: Optio
                 Start::After(revision) => revision + 1,
             };
             let cursor = record.position.map_or(first, |position| first.max(position + 1));
-            compact_revision.is_some_and(|at| log.compactions.contains(&at.get()) && cursor < at.get())
+            compact_revision.is_some_and(|at| log.may_have_compacted_at(at.get()) && cursor < at.get())
         }
         ErrorKind::HistoryReset => disruptions.restored_at.is_some_and(|restored| restored <= *at),
         ErrorKind::Unavailable => start.is_none() && disruptions.has_fault_between(record.requested_at, *at),

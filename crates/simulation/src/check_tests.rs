@@ -101,3 +101,22 @@ fn unjustified_ends_are_detected() {
     silent.end = Some((End::Silent, Duration::from_secs(1)));
     assert!(wrong(&silent));
 }
+
+/// A relay learns of a compaction by forwarding it, even if the members commit it together with a later one.
+#[test]
+fn a_watch_may_end_with_a_compaction_that_no_member_has_published() {
+    let mut ended = record(&[]);
+    ended.options.start = Start::From(1);
+    let compact_revision = stentor_client::Revision::new(3);
+    ended.end =
+        Some((End::Error { kind: ErrorKind::Compacted, compact_revision, text: String::new() }, Duration::ZERO));
+    let is_valid = |requested: &[i64], published: &[i64]| {
+        let mut log = log();
+        log.requested_compactions.extend(requested);
+        log.compactions.extend(published);
+        check(&ended, &log, &Disruptions::default()).is_ok()
+    };
+    assert!(is_valid(&[3, 4], &[4]));
+    assert!(!is_valid(&[4], &[4]), "a relay must not report the end of its own history");
+    assert!(!is_valid(&[2, 3], &[2]), "the compaction has failed");
+}

@@ -28,7 +28,7 @@ pub(crate) async fn run(world: World, name: String, calls: Calls, mut workload: 
         let kv = KvClient::new(channel);
         let compaction = workload.compaction(&world.lock().log);
         if let Some(revision) = compaction {
-            compact(&world, kv.clone(), revision).await;
+            compact(&world, member, kv.clone(), revision).await;
         }
         let Some((at, request)) = draw(&world, &mut workload, &format!("{name}.{number} by m{member}")) else { return };
         let answered = in_time(perform(kv, &request)).await;
@@ -79,9 +79,11 @@ fn draw(world: &World, workload: &mut Workload, name: &str) -> Option<(usize, Cl
     Some((state.history.record_request(name.to_owned(), request.clone()), request))
 }
 
-async fn compact(world: &World, mut kv: KvClient<Channel>, revision: i64) {
+async fn compact(world: &World, host: usize, mut kv: KvClient<Channel>, revision: i64) {
+    world.lock().log.requested_compactions.insert(revision);
     // The effect is visible in the stores.
     if answer(kv.compact(CompactionRequest { revision, physical: false })).await.is_ok() {
+        world.trace_event(format_args!("m{host} confirms a compaction at revision {revision}"));
         world.lock().reached.compactions += 1;
     }
 }
