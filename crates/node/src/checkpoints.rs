@@ -13,6 +13,7 @@ use tracing::{debug, warn};
 
 use crate::peers::Event;
 use crate::replication::Progress;
+use crate::settings::Settings;
 use crate::storage::Received;
 
 /// Interval at which to check whether a new checkpoint of the key index is worthwhile.
@@ -22,8 +23,32 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// entries instead, because a flush every few milliseconds would slow down all writes.
 const PAUSE_PER_ENTRY: Duration = Duration::from_micros(200);
 
+/// Minimum pause between two flushes of a store in memory.
+const PAUSE_IN_MEMORY: Duration = Duration::from_millis(100);
+
 /// Delay after an error: a full disk won't free space by itself within moments.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
+
+/// When to flush the store, and whether to save its key index.
+pub(crate) struct Schedule {
+    /// Number of applied entries after which the store is flushed.
+    flush_after: u64,
+    /// Minimum time between two flushes.
+    pause: Duration,
+    saves_index: bool,
+}
+
+impl Schedule {
+    pub(crate) fn new(settings: &Settings) -> Schedule {
+        if settings.is_in_memory {
+            // A flush is cheap here, and frees log entries of a megabyte each. No restart will read the index.
+            return Schedule { flush_after: 1, pause: PAUSE_IN_MEMORY, saves_index: false };
+        }
+        let flush_after = settings.snapshot_count;
+        let pause = PAUSE_PER_ENTRY.saturating_mul(u32::try_from(flush_after).unwrap_or(u32::MAX));
+        Schedule { flush_after, pause: pause.min(CHECK_INTERVAL), saves_index: true }
+    }
+}
 
 /// The task that flushes the store and writes checkpoints of the key index.
 pub(crate) struct Checkpoints {
@@ -32,8 +57,7 @@ pub(crate) struct Checkpoints {
     pub(crate) progress: Arc<Progress>,
     /// Queue of the driver, which deletes log entries after a flush.
     pub(crate) events: mpsc::Sender<Event>,
-    /// Number of applied entries after which the store is flushed.
-    pub(crate) flush_after: u64,
+    pub(crate) schedule: Schedule,
     /// Durations of flushes in seconds.
     pub(crate) flush_seconds: Histogram,
 }
@@ -41,8 +65,6 @@ pub(crate) struct Checkpoints {
 impl Checkpoints {
     /// Runs until stopped, concurrently with reads and writes.
     pub(crate) async fn run(self, stop: CancellationToken) {
-        let pause =
-            CHECK_INTERVAL.min(PAUSE_PER_ENTRY.saturating_mul(u32::try_from(self.flush_after).unwrap_or(u32::MAX)));
         let mut ticks = interval(CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut next_flush = Instant::now();
@@ -53,7 +75,7 @@ impl Checkpoints {
                 due = self.flush_due(next_flush) => match due.and_then(|()| self.flush()) {
                     Ok(()) => {
                         debug!(index = self.store.view().applied().index, "flushed the store");
-                        next_flush = Instant::now() + pause;
+                        next_flush = Instant::now() + self.schedule.pause;
                         // If the queue is full, the driver notices the flush at its next tick.
                         let _ = self.events.try_send(Event::Flushed);
                         Ok(())
@@ -80,7 +102,7 @@ impl Checkpoints {
         sleep_until(not_before).await;
         loop {
             // The engine also flushes by itself when its memory is full.
-            let due = self.store.persisted_position()?.index.saturating_add(self.flush_after);
+            let due = self.store.persisted_position()?.index.saturating_add(self.schedule.flush_after);
             if self.store.view().applied().index >= due {
                 return Ok(());
             }
@@ -96,7 +118,7 @@ impl Checkpoints {
     }
 
     fn checkpoint_index(&self) -> Result<(), stentor_mvcc::Error> {
-        if self.store.wants_index_checkpoint() {
+        if self.schedule.saves_index && self.store.wants_index_checkpoint() {
             self.store.checkpoint_index()?;
             debug!(revision = self.store.view().revision().get(), "saved the key index");
         }

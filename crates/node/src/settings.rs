@@ -45,8 +45,9 @@ pub struct Settings {
     pub snapshot_catchup_entries: u64,
     /// Never deletes log entries.
     pub keeps_log: bool,
-    /// The files of the log are in memory, so its segments and its cache are kept small.
-    pub is_log_in_memory: bool,
+    /// The store and the log are in memory and are lost with the process. The log is then kept small, whatever
+    /// `snapshot_count` is.
+    pub is_in_memory: bool,
     /// Space quota of the store. Writes that need more space are refused.
     pub quota: Quota,
     /// Maximum number of operations in a transaction, per level and list.
@@ -152,7 +153,7 @@ mod tests {
                 snapshot_count: 10_000,
                 snapshot_catchup_entries: 5_000,
                 keeps_log: false,
-                is_log_in_memory: false,
+                is_in_memory: false,
                 quota: Quota::Bytes(2 << 30),
                 max_txn_ops: 128,
                 max_request_bytes: 3 << 19,

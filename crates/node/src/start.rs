@@ -64,7 +64,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::archiver::{self, Archiver};
 use crate::auth::{KeyError, Passwords, Tokens};
-use crate::checkpoints::Checkpoints;
+use crate::checkpoints::{Checkpoints, Schedule};
 use crate::cluster::{self, Joined};
 use crate::environment::{Environment, Worker, Workers};
 use crate::lessor::Lessor;
@@ -256,7 +256,7 @@ impl Node {
             received,
             progress: self.replication.progress.clone(),
             events: self.replication.events.clone(),
-            flush_after: self.settings.snapshot_count,
+            schedule: Schedule::new(&self.settings),
             flush_seconds: self.metrics.disk.snap_fsync_duration.clone(),
         };
         let proposer = &self.replication.proposer;
@@ -304,7 +304,7 @@ fn open(
     let (max_txn_ops, cache_bytes) = (settings.max_txn_ops, settings.cache_bytes);
     let options = Options { durability, max_txn_ops, cache_bytes, ..Options::default() };
     let mut log_options = log::Options { keeps_purged: settings.keeps_log, ..log::Options::default() };
-    if settings.is_log_in_memory {
+    if settings.is_in_memory {
         (log_options.segment_bytes, log_options.cached_bytes) = (1 << 20, 1 << 20);
     }
     let log = Log::open(storage.log.clone(), log_options)?;

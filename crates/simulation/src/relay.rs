@@ -68,7 +68,11 @@ pub(crate) async fn run(world: &World, number: usize, relay: &Relay, mut random:
         .seed(random.next())
         .connector(|endpoint: Endpoint| async move { TcpStream::connect(endpoint.to_string()).await });
     let source = Source::new(client.build()?).with_prefix(relay.prefix);
-    let mut config = member::load_config(vec!["follow".to_owned(), format!("--source={}", endpoints.join(","))])?;
+    let mut flags = vec!["follow".to_owned(), format!("--source={}", endpoints.join(","))];
+    if relay.keeps_copy {
+        flags.extend(["--data-dir=copy", "--snapshot-count=20", "--snapshot-catchup-entries=5"].map(String::from));
+    }
+    let mut config = member::load_config(flags)?;
     while config.cluster_id.is_none() && !member::holds_data(&disks)? {
         match source.newest().await {
             Ok(newest) => config.cluster_id = Some(newest.cluster_id()),

@@ -12,9 +12,6 @@ use super::{Config, InitialClusterState};
 /// Time for which a follower keeps history by default. Older revisions are read from the followed cluster.
 const HISTORY: Duration = Duration::from_secs(600);
 
-/// Number of log entries in memory after which their space is reused.
-const ENTRIES_IN_MEMORY: u64 = 100;
-
 /// Default size of the cache for a copy in memory, where it saves no disk access.
 const CACHE_BYTES_IN_MEMORY: usize = 8 << 20;
 
@@ -104,7 +101,7 @@ pub(crate) fn follow(values: &Values, is_follower: bool, mut config: Config) -> 
         }
         None => {
             config.data_dir = PathBuf::new();
-            (config.snapshot_count, config.snapshot_catchup_entries) = (ENTRIES_IN_MEMORY, 1);
+            config.snapshot_catchup_entries = 1;
             if values.uint("stentor-cache-bytes") == 0 {
                 config.cache_bytes = config.cache_bytes.min(CACHE_BYTES_IN_MEMORY);
             }
@@ -148,7 +145,7 @@ mod tests {
     #[test]
     fn a_follower_keeps_its_copy_in_memory_or_apart_from_other_data() {
         let config = ok(&["follow", "--source=a:1"]);
-        assert_eq!((config.follow.unwrap().directory, config.snapshot_count), (None, ENTRIES_IN_MEMORY));
+        assert!(config.node().is_in_memory);
         assert_eq!(config.auto_compaction, AutoCompaction::UntilPromoted(HISTORY));
         let config = ok(&["follow", "--source=a:1", "--data-dir=/d", "--auto-compaction-retention=1h"]);
         assert_eq!(config.follow.unwrap().directory, Some("/d".into()));

@@ -41,7 +41,7 @@ impl Config {
             snapshot_count: self.snapshot_count,
             snapshot_catchup_entries: self.snapshot_catchup_entries,
             keeps_log: self.keeps_log,
-            is_log_in_memory: self.is_in_memory(),
+            is_in_memory: self.is_in_memory(),
             quota: self.quota,
             max_txn_ops: self.max_txn_ops,
             max_request_bytes: self.max_request_bytes,

@@ -304,6 +304,18 @@ async fn log_entries_are_deleted_as_soon_as_enough_are_applied() {
     assert!(log.start().index + 150 >= WRITES, "{:?}", log.start());
 }
 
+/// The entries of a follower contain up to a megabyte of changes each, so their number says little about their size.
+#[tokio::test(start_paused = true)]
+async fn a_log_in_memory_does_not_keep_a_second_copy_of_the_data() {
+    let rig = Rig::start(&["follow", "--source=source:1"]).await;
+    for n in 0..20 {
+        rig.put(&format!("{n}"), vec![b'v'; 1 << 20]).await;
+    }
+    let log: &dyn log::Disk = rig.log();
+    let file_bytes = |name: &String| log.open(name).unwrap().bytes().unwrap();
+    until(|| log.list().unwrap().iter().map(file_bytes).sum::<u64>() < 8 << 20).await;
+}
+
 #[tokio::test(start_paused = true)]
 async fn keep_log_preserves_the_files_of_deleted_entries() {
     let log = Reading::of(Arc::new(log_after_writes(&["--stentor-keep-log"]).await)).unwrap().unwrap();
