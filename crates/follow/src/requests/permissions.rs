@@ -21,7 +21,7 @@ use stentor_proto::etcdserverpb::kv_client::KvClient;
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{AuthUserListRequest, RangeRequest, RequestOp, ResponseHeader, TxnRequest};
 use stentor_proto::{EtcdError, KeyRange, Revision};
-use tokio::time::{sleep, timeout};
+use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tonic::Code;
 use tonic::transport::Channel;
 use tracing::info;
@@ -151,8 +151,11 @@ impl Permissions {
     pub(super) async fn monitor(&self) {
         let mut known = None;
         let mut has_status = true;
+        // The first check makes all streams ask again, so it runs at once, before there are any.
+        let mut ticks = interval(CHECK_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            sleep(CHECK_INTERVAL).await;
+            ticks.tick().await;
             if !self.newest_revision().await.is_err_and(|refusal| is_user_missing(&refusal)) || !has_status {
                 continue;
             }

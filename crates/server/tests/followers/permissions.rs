@@ -8,12 +8,12 @@ use stentor_proto::etcdserverpb::auth_client::AuthClient;
 use stentor_proto::etcdserverpb::kv_client::KvClient;
 use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use stentor_proto::etcdserverpb::{
-    AuthRoleGrantPermissionRequest, Compare, DefragmentRequest, RangeRequest, TxnRequest,
+    AuthRoleGrantPermissionRequest, CompactionRequest, Compare, DefragmentRequest, RangeRequest, TxnRequest,
 };
 
 use super::{CLUSTER, FOLLOWER, Pair, member};
 use crate::auth::{Token, log_in, revoke, set_up};
-use crate::harness::{Rig, get, put, refused};
+use crate::harness::{Rig, get, put, refused, revision};
 use crate::watch::client::{Watching, key};
 
 /// Starts a follower of a cluster in which `alice` may access the keys from `a` to `c`.
@@ -121,4 +121,51 @@ async fn enabling_authentication_ends_anonymous_watchers() {
     KvClient::with_interceptor(pair.source.channel(), root).put(put("a", "secret")).await.unwrap();
     assert!(watching.response().await.cancel_reason.ends_with(EtcdError::UserEmpty.text()));
     refused(pair.follower.kv().range(super::serializable("a")).await, EtcdError::UserEmpty);
+}
+
+/// Opens a stream with a watcher of `a`, and waits until its token has expired.
+async fn watch_with_expired_token() -> (Pair, Watching, i64) {
+    let source = Rig::start(&["--bcrypt-cost=4", "--auth-token-ttl=10", CLUSTER]).await;
+    set_up(source.channel()).await;
+    let pair = Pair::follow(source, |client| client.credentials("root", "root's")).await;
+    let Token(alice) = log_in(pair.follower.channel(), "alice").await;
+    let identify =
+        |request: &mut tonic::Request<_>| drop(request.metadata_mut().insert("token", alice.parse().unwrap()));
+    let mut watching = Watching::open_with(pair.follower.channel(), identify).await.unwrap();
+    let id = watching.watch(key("a")).await;
+    tokio::time::sleep(Duration::from_secs(30)).await;
+    (pair, watching, id)
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_expired_token_does_not_end_a_watch_while_permissions_are_unchanged() {
+    let (pair, mut watching, id) = watch_with_expired_token().await;
+    let root = log_in(pair.source.channel(), "root").await;
+    KvClient::with_interceptor(pair.source.channel(), root).put(put("a", "1")).await.unwrap();
+    assert_eq!(watching.events(1).await, [(id, 2)]);
+}
+
+/// The watcher has missed nothing, but could not resume after its last event.
+#[tokio::test(start_paused = true)]
+async fn a_stream_that_needs_a_new_token_reports_the_position_of_a_watcher_behind_a_compaction() {
+    for is_compacted in [false, true] {
+        let (pair, mut watching, id) = watch_with_expired_token().await;
+        let root = log_in(pair.source.channel(), "root").await;
+        let mut kv = KvClient::with_interceptor(pair.follower.channel(), root.clone());
+        for _ in 0..3 {
+            kv.put(put("other", "")).await.unwrap();
+        }
+        if is_compacted {
+            kv.compact(CompactionRequest { revision: 4, physical: false }).await.unwrap();
+        }
+        revoke(&pair.source, &root).await;
+        permissions_are_checked().await;
+        kv.put(put("a", "secret")).await.unwrap();
+        if is_compacted {
+            let notification = watching.unchecked_response().await;
+            assert_eq!((notification.watch_id, revision(notification.header)), (id, 4));
+            assert!(notification.events.is_empty() && !notification.canceled, "{notification:?}");
+        }
+        assert_eq!(watching.next().await.unwrap_err().code(), tonic::Code::Unavailable);
+    }
 }

@@ -69,6 +69,11 @@ impl Watching {
         Ok(response)
     }
 
+    /// Returns the next response without the usual checks, for one that etcd would not send.
+    pub(crate) async fn unchecked_response(&mut self) -> WatchResponse {
+        timeout(PATIENCE, self.responses.message()).await.expect("nothing came").unwrap().unwrap()
+    }
+
     /// Returns the next response. The stream must not end.
     pub(crate) async fn response(&mut self) -> WatchResponse {
         self.next().await.unwrap()

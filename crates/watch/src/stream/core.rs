@@ -270,7 +270,7 @@ impl Core {
 
     pub(super) fn request_progress(&mut self) {
         if self.remote_watchers().any(|remote| !remote.is_copied) {
-            self.progress.schedule_for_all(self.hub.tip().revision, &mut self.watchers);
+            self.progress.schedule_for(self.hub.tip().revision, &mut self.watchers, |_| true);
             self.request_remote_progress(|_| true);
         } else if !self.watchers.is_empty() || self.remote_watchers().next().is_some() {
             self.progress.request(self.hub.tip().revision);
@@ -361,12 +361,15 @@ impl Core {
                 self.output.send_message(&reply.encode(&self.options.header), out);
                 continue;
             }
+            if let Some(error) = self.output.closing() {
+                return Err(Stop::Failed(error));
+            }
             let tip = self.hub.tip();
             // This must come after reading the tip, so that the permissions are at least as new as the events.
             if permitted_up_to.replace(tip) != Some(tip) && self.enforce_permissions(shared) {
                 continue;
             }
-            match self.enforce_origin_permissions(shared) {
+            match self.enforce_origin_permissions(shared, tip) {
                 Poll::Pending => return Ok(Next::Idle),
                 Poll::Ready(Work::Done) => continue,
                 Poll::Ready(Work::Nothing) => {}

@@ -29,6 +29,8 @@ pub(super) struct Output {
     large: Option<Box<LargeResponse>>,
     /// Reason why the stream can't continue, if any.
     error: Option<StreamError>,
+    /// Error that ends the stream once the replies are sent.
+    closing: Option<StreamError>,
 }
 
 impl Output {
@@ -38,12 +40,21 @@ impl Output {
         self.error.get_or_insert(error);
     }
 
+    /// Ends the stream after the current response and the queued replies.
+    pub(super) fn close(&mut self, error: StreamError) {
+        self.closing = Some(error);
+    }
+
+    pub(super) fn closing(&self) -> Option<StreamError> {
+        self.closing
+    }
+
     pub(super) fn error(&self) -> Option<StreamError> {
         self.error
     }
 
     pub(super) fn accepts_requests(&self) -> bool {
-        self.replies.len() < MAX_REPLIES
+        self.replies.len() < MAX_REPLIES && self.closing.is_none()
     }
 
     pub(super) fn reply(&mut self, reply: Reply) {

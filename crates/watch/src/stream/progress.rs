@@ -74,11 +74,17 @@ impl Progress {
         mark_due(&mut self.due, &self.subscribers, notification, watchers);
     }
 
-    /// Schedules a notification that reports at least `revision` for every watcher, even without `progress_notify`.
-    pub(super) fn schedule_for_all(&mut self, revision: Revision, watchers: &mut Watchers) {
+    /// Schedules a notification that reports at least `revision` for the selected watchers, even without
+    /// `progress_notify`.
+    pub(super) fn schedule_for(
+        &mut self,
+        revision: Revision,
+        watchers: &mut Watchers,
+        is_selected: impl Fn(&Watcher) -> bool,
+    ) {
         self.due_at = self.due_at.max(revision);
-        let all = watchers.iter().map(|(key, _)| key).collect();
-        mark_due(&mut self.due, &all, Notification::Always, watchers);
+        let selected = watchers.iter().filter(|(_, watcher)| is_selected(watcher)).map(|(key, _)| key).collect();
+        mark_due(&mut self.due, &selected, Notification::Always, watchers);
     }
 
     /// Prevents notifications below `floor` for a watcher. There are none below the matched revision anyway.

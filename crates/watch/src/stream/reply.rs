@@ -41,7 +41,7 @@ pub(super) enum Reply {
     },
     /// Events of a remote watcher.
     Remote(Box<WatchResponse>),
-    /// Progress of a remote watcher.
+    /// Progress of a remote watcher, or of any watcher before its stream ends.
     Progress {
         id: i64,
         revision: Revision,

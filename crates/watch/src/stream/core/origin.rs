@@ -61,7 +61,7 @@ impl Core {
             }
             FeedItem::Compacted(compacted) => return self.cancel_remote(shared, id, ReadFailure::Compacted(compacted)),
             FeedItem::Failed(reason) => return self.cancel_remote(shared, id, ReadFailure::Failed(reason)),
-            FeedItem::Lost => self.output.fail(StreamError::Origin),
+            FeedItem::Lost => return self.close_with_positions(shared, tip),
         }
         let from = watcher.from;
         if remote.is_copied
@@ -89,14 +89,27 @@ impl Core {
     }
 
     /// Cancels the watchers that the origin no longer permits. Pending while it is being asked.
-    pub(super) fn enforce_origin_permissions(&mut self, shared: &Shared) -> Poll<Work> {
+    pub(super) fn enforce_origin_permissions(&mut self, shared: &Shared, tip: Tip) -> Poll<Work> {
         let Some(remote) = &mut self.remote else { return Poll::Ready(Work::Nothing) };
         remote.poll_permissions(&self.watchers).map(|refused| match refused {
             Some(refused) => self.revoke(shared, refused),
-            None => {
-                self.output.fail(StreamError::Origin);
-                Work::Done
-            }
+            None => self.close_with_positions(shared, tip),
         })
+    }
+
+    /// Ends the stream after a progress notification for each synced watcher whose last event is compacted. It has missed
+    /// nothing, but would be cancelled when it resumes after that event.
+    ///
+    /// Other watchers get none, since older Go clients of etcd resume at the reported revision instead of after it,
+    /// and would receive an event of that revision twice.
+    fn close_with_positions(&mut self, shared: &Shared, tip: Tip) -> Work {
+        self.advance_matched(shared, tip);
+        let is_behind = |watcher: &Watcher| Some(watcher.from) <= tip.compacted;
+        self.progress.schedule_for(self.synced.matched(), &mut self.watchers, is_behind);
+        while let Some((id, revision)) = self.next_notification(shared) {
+            self.output.reply(Reply::Progress { id, revision });
+        }
+        self.output.close(StreamError::Origin);
+        Work::Done
     }
 }
