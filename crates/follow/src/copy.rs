@@ -2,25 +2,22 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::FutureExt as _;
 use stentor_client::admin::AlarmKind;
 use stentor_client::request::ReadPoint;
 use stentor_client::{Batch, Error, ErrorKind, EventKind, Interruption, Watch, WatchItem};
 use stentor_node::{Halt, ProposeError};
-use stentor_proto::etcdserverpb::RangeRequest;
-use stentor_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use stentor_proto::mvccpb::Event;
 use stentor_proto::mvccpb::event::EventType;
 use stentor_proto::storagepb::Followed;
 use stentor_proto::{EtcdError, Revision};
-use stentor_state::View;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
 use crate::follower::Follower;
 use crate::list::{ENTRY_BYTES, List, entries};
 use crate::pair::to_wire;
+use crate::verify::{self, VerifyError};
 use crate::{compaction, prefix};
 
 /// Delay before a retry. The client has its own retries, so a failure that gets here needs time or an operator.
@@ -48,6 +45,13 @@ pub enum FollowError {
          --force`. To continue with that cluster, remove --data-dir or set --discard-diverged-copy"
     )]
     Diverged,
+    /// The source is compacted beyond the copy, which hides whether it was also restored. The copy was not discarded, and
+    /// can still be promoted: see [`crate::Source::keep_diverged_copy`].
+    #[error(
+        "the followed cluster has compacted changes that this follower has not copied, or was restored from a backup: a new \
+         copy is needed"
+    )]
+    Unverifiable,
     /// The first copy was interrupted by a restart.
     #[error("this follower was stopped before its first copy was complete: a new copy is needed")]
     Incomplete,
@@ -71,8 +75,8 @@ pub enum FollowError {
 impl FollowError {
     /// Returns whether the follower can continue with an empty store.
     pub fn needs_new_copy(&self) -> bool {
-        use FollowError::{Compacted, Incomplete, Outdated, Replaced, Restored};
-        matches!(self, Compacted | Replaced(_) | Restored(_) | Incomplete | Outdated)
+        use FollowError::{Compacted, Incomplete, Outdated, Replaced, Restored, Unverifiable};
+        matches!(self, Compacted | Replaced(_) | Restored(_) | Unverifiable | Incomplete | Outdated)
     }
 }
 
@@ -189,54 +193,17 @@ async fn watch(follower: &Follower) -> Result<Watch, Error> {
     watch.fragment(false).progress().notices().ready_timeout(None).await
 }
 
-/// Checks that the source still has the newest change of the copy. After a restore from a backup, its revisions continue
-/// from the backup, so they may be higher than those of the copy although the history is another one. The client notices
-/// only lower revisions and other clusters.
+/// Checks that the source was not restored from a backup. The inner error is one that a retry may fix.
 async fn check_history(follower: &Follower) -> Result<Result<(), Error>, FollowError> {
-    let (view, source) = (follower.node().view(), follower.source());
-    let revision = view.revision();
-    let Some(key) = newest_key(&view, revision).map_err(Halt::from)? else { return Ok(Ok(())) };
-    let ours = |at| view.pair_at(&key, at).map_err(Halt::from);
-    let current = ours(revision)?;
-    let deleted =
-        if current.is_none() && view.compacted() < Some(revision) { ours(revision.previous())? } else { None };
-    let is_same = async {
-        let theirs = |at| source.client().get(key.clone()).at(at);
-        if theirs(revision).await?.as_ref().map(to_wire) != current {
-            return Ok(false);
-        }
-        if current.is_some() {
-            return Ok(true);
-        }
-        // The key is also missing in a history that never had it.
-        if deleted.is_some() {
-            match theirs(revision.previous()).await {
-                Err(error) if error.kind() == ErrorKind::Compacted => {}
-                read => return Ok(read?.as_ref().map(to_wire) == deleted),
-            }
-        }
-        Ok::<_, Error>(source.client().count(source.keys()).at(revision).await? == view.keys())
-    };
-    match is_same.await {
-        Ok(true) => Ok(Ok(())),
-        Ok(false) => Err(FollowError::Restored(revision)),
+    let view = follower.node().view();
+    match verify::history(follower, &view).await {
+        Ok(()) => Ok(Ok(())),
+        Err(VerifyError::Differs(_)) => Err(FollowError::Restored(view.revision())),
         // The source can't tell any more what it had at this revision.
-        Err(error) if error.kind() == ErrorKind::Compacted => Err(FollowError::Compacted),
-        Err(error) => Ok(Err(error)),
+        Err(VerifyError::Source(error)) if error.kind() == ErrorKind::Compacted => Err(FollowError::Compacted),
+        Err(VerifyError::Source(error)) => Ok(Err(error)),
+        Err(VerifyError::Store(error)) => Err(Halt::from(error).into()),
     }
-}
-
-/// Returns the key that was changed last, or `None` if the copy is empty.
-fn newest_key(view: &View, revision: Revision) -> Result<Option<Bytes>, stentor_mvcc::Error> {
-    if let Some(record) = view.history(revision, revision)?.next() {
-        return Ok(Some(record?.key_bytes()));
-    }
-    // The revision changed keys without the prefix, or deleted keys before the copy was created.
-    let (key, range_end) = stentor_proto::KeyRange::all().to_wire();
-    let (sort_target, sort_order) = (SortTarget::Mod.into(), SortOrder::Descend.into());
-    let newest =
-        RangeRequest { key, range_end, sort_target, sort_order, limit: 1, keys_only: true, ..Default::default() };
-    Ok(view.range(&newest)?.kvs.pop().map(|pair| pair.key))
 }
 
 /// Copies changes until the watch ends. Returns the reason.

@@ -172,6 +172,11 @@ impl Follower {
         self.status.send_modify(|status| status.is_connected = is_connected);
     }
 
+    /// Records that the source has told its newest revision as of `asked_at`.
+    pub(crate) fn source_answered(&self, asked_at: Instant) {
+        self.lag.lock().source_answered(asked_at);
+    }
+
     /// Records that the source has reached a revision.
     pub(crate) fn saw(&self, revision: Revision) {
         let is_newer = self.status.send_if_modified(|status| {

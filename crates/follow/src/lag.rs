@@ -6,12 +6,16 @@ use std::time::Duration;
 use stentor_proto::Revision;
 use tokio::time::Instant;
 
+/// Time without an answer from the source after which the copy no longer counts as current. The follower asks every second.
+const SILENCE: Duration = Duration::from_secs(3);
+
 /// Distance between the copy and the source.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Lag {
     /// Number of known revisions that the copy lacks.
     pub revisions: u64,
-    /// Time since the follower learned of the oldest of them, or since it lost the source.
+    /// Time since the follower learned of the oldest of them, or since it last heard from a source that is lost or
+    /// silent.
     pub time: Duration,
 }
 
@@ -21,6 +25,8 @@ pub(crate) struct LagTracker {
     /// The last revision of each group, and the time of its first one.
     missing: VecDeque<(Revision, Instant)>,
     disconnected_at: Option<Instant>,
+    /// Time of the last question for the newest revision that the source has answered.
+    answered_at: Option<Instant>,
 }
 
 impl LagTracker {
@@ -38,12 +44,19 @@ impl LagTracker {
         self.disconnected_at = (!is_connected).then(|| self.disconnected_at.unwrap_or(now));
     }
 
+    pub(crate) fn source_answered(&mut self, asked_at: Instant) {
+        self.answered_at = Some(asked_at);
+    }
+
     /// Returns the lag of a copy at the revision `copied`.
     pub(crate) fn lag(&mut self, copied: Revision, now: Instant) -> Lag {
         while self.missing.front().is_some_and(|(revision, _)| *revision <= copied) {
             self.missing.pop_front();
         }
-        let since = self.missing.front().map(|(_, at)| *at).into_iter().chain(self.disconnected_at).min();
+        // A stalled connection looks healthy until its pings time out.
+        let silent_since = self.answered_at.filter(|at| now - *at >= SILENCE);
+        let missing_since = self.missing.front().map(|(_, at)| *at);
+        let since = [missing_since, self.disconnected_at, silent_since].into_iter().flatten().min();
         Lag {
             revisions: self.missing.back().map_or(0, |(newest, _)| newest.get().abs_diff(copied.get())),
             time: since.map_or(Duration::ZERO, |since| now - since),
@@ -74,5 +87,19 @@ mod tests {
         assert_eq!(tracker.lag(revision(100_000), at(103_000)).time, Duration::from_secs(2));
         tracker.set_connected(true, at(103_000));
         assert_eq!(tracker.lag(revision(100_000), at(104_000)), Lag::default());
+    }
+
+    #[test]
+    fn the_lag_of_a_silent_source_counts_from_its_last_answer() {
+        let (mut tracker, start) = (LagTracker::default(), Instant::now());
+        let at = |seconds| start + Duration::from_secs(seconds);
+        tracker.source_answered(start);
+        assert_eq!(tracker.lag(Revision::FIRST, at(2)), Lag::default());
+        assert_eq!(tracker.lag(Revision::FIRST, at(9)).time, Duration::from_secs(9));
+        tracker.set_connected(false, at(12));
+        assert_eq!(tracker.lag(Revision::FIRST, at(39)).time, Duration::from_secs(39));
+        tracker.set_connected(true, at(40));
+        tracker.source_answered(at(40));
+        assert_eq!(tracker.lag(Revision::FIRST, at(41)), Lag::default());
     }
 }

@@ -7,6 +7,7 @@
 //! | `follower` | the local copy: its revision and its state |
 //! | `run` | background work of each member: only the leader copies |
 //! | `list`, `copy` | create the copy from a list, and keep it up to date with a watch |
+//! | `verify` | compares the copy with the source, to notice a restore from a backup |
 //! | `prefix` | advances the revision of a copy that has only some keys |
 //! | `compaction` | applies the compactions of the source |
 //! | `requests` | decides for each call whether it is answered locally or forwarded |
@@ -27,6 +28,7 @@ mod promotion;
 pub mod requests;
 mod run;
 mod source;
+mod verify;
 
 pub use copy::FollowError;
 pub use follower::{Follower, Status};

@@ -71,11 +71,15 @@ async fn copy_as_leader(follower: &Follower, cause: &mut Option<FollowError>) ->
         if !error.needs_new_copy() {
             return error;
         }
-        if follower.source().keeps_diverged_copy()
-            && matches!(error, FollowError::Replaced(_) | FollowError::Restored(_))
-        {
-            warn!(%error, "can't continue the copy");
-            return FollowError::Diverged;
+        if follower.source().keeps_diverged_copy() {
+            match error {
+                FollowError::Replaced(_) | FollowError::Restored(_) => {
+                    warn!(%error, "can't continue the copy");
+                    return FollowError::Diverged;
+                }
+                FollowError::Compacted => return FollowError::Unverifiable,
+                _ => {}
+            }
         }
         follower.set_connected(false);
         *cause = Some(error);
@@ -94,9 +98,12 @@ async fn poll_source(follower: &Follower) -> Infallible {
     let (mut needed, mut failing_since) = (None, None);
     loop {
         sleep(INTERVAL).await;
+        let asked_at = Instant::now();
         let newest = timeout(WARNING_LAG, follower.source().newest()).await.ok().and_then(Result::ok);
         let newest = newest.filter(|newest| newest.cluster_id() == node.identity().cluster_id);
+        node.set_reaches_source(newest.is_some());
         if let Some(newest) = &newest {
+            follower.source_answered(asked_at);
             follower.saw(newest.revision());
             needed.get_or_insert(newest.revision());
         }

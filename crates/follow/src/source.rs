@@ -32,7 +32,9 @@ impl Source {
     }
 
     /// Keeps the copy if the source was restored or replaced, so that it can still be promoted. The follower then ends
-    /// with [`FollowError::Diverged`](crate::FollowError::Diverged). By default, the copy is discarded.
+    /// with [`FollowError::Diverged`](crate::FollowError::Diverged), or with
+    /// [`FollowError::Unverifiable`](crate::FollowError::Unverifiable) if it can't tell. By default, the copy is
+    /// discarded.
     #[must_use]
     pub fn keep_diverged_copy(self, keep: bool) -> Source {
         Source { keeps_diverged_copy: keep, ..self }

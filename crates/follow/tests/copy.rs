@@ -303,3 +303,66 @@ async fn a_copy_that_ends_with_a_deletion_notices_a_restored_source_and_can_be_k
         copy.end(&disks).await;
     }
 }
+
+/// `etcdutl snapshot restore --bump-revision --mark-compacted` looks like this to a follower.
+#[tokio::test(start_paused = true)]
+async fn a_copy_that_is_kept_stays_promotable_if_the_source_is_compacted_beyond_it() {
+    let source = TestServer::start().await.unwrap();
+    let disks = Disks::new();
+    let copy = Copy::start(&source, &disks).await;
+    copy.follower.ready().await;
+    copy.end(&disks).await;
+    for value in ["1", "2", "3"] {
+        source.put("k", value).await.unwrap();
+    }
+    source.compact().await.unwrap();
+    let mut copy = Copy::of(Source::new(source.client()).keep_diverged_copy(true), &disks).await;
+    let error = copy.failed().await;
+    assert!(matches!(error, FollowError::Unverifiable) && error.needs_new_copy(), "{error}");
+    assert_eq!(copy.follower.node().promotion().phase(), Phase::Following);
+    copy.end(&disks).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_copy_of_a_quiet_prefix_notices_a_restored_source() {
+    /// Starts a source with three keys and further changes. A change without a value deletes its key.
+    async fn source_with(changes: &[(&'static str, Option<&'static str>)]) -> TestServer {
+        // etcd keeps its cluster id if it is restored with the same flags.
+        let source = TestServer::start_with(&["--stentor-cluster-id=0xc1"]).await.unwrap();
+        for (key, value) in ["/p/a", "/p/b", "/p/c"].map(|key| (key, Some("old"))).iter().chain(changes) {
+            match value {
+                Some(value) => drop(source.client().put(*key, *value).await.unwrap()),
+                None => drop(source.client().delete(*key).await.unwrap()),
+            }
+        }
+        source
+    }
+    let other = ("other", Some(""));
+    // The change that is lost, and the one that gets its revision after the restore.
+    let cases = [
+        (("/p/a", None), other),
+        (("/p/a", None), ("/p/b", None)),
+        (other, ("/p/a", Some("new"))),
+        (other, ("/p/d", Some("new"))),
+        (("/p/a", Some("lost")), ("/p/a", Some("new"))),
+        (other, other),
+    ];
+    for (lost, instead) in cases {
+        let disks = Disks::new();
+        let follow =
+            async |source: &TestServer| Copy::of(Source::new(source.client()).with_prefix("/p/"), &disks).await;
+        let original = source_with(&[lost, other]).await;
+        let copy = follow(&original).await;
+        copy.follower.ready().await;
+        copy.end(&disks).await;
+        let restored = source_with(&[instead, other, other]).await;
+        let mut copy = follow(&restored).await;
+        if lost == instead {
+            copy.catch_up(&restored).await;
+        } else {
+            let error = copy.failed().await;
+            assert!(matches!(error, FollowError::Restored(_)), "{lost:?}, {instead:?}: {error}");
+        }
+        copy.end(&disks).await;
+    }
+}

@@ -11,7 +11,7 @@ mod progress;
 mod stalls;
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 use stentor_state::{Alarm, AlarmKind, Answer, Caller, Store, View};
 
@@ -74,6 +74,8 @@ pub struct Node {
     pub(crate) identity: Identity,
     /// Newest known term of the followed cluster; 0 if there is none.
     pub(crate) source_term: AtomicU64,
+    /// True if the followed cluster has answered the last periodic call.
+    pub(crate) reaches_source: AtomicBool,
     /// True if there has been no leader for three election timeouts.
     pub(crate) leaderless: watch::Sender<bool>,
     /// Held during a membership change, so that only one is made at a time.

@@ -9,6 +9,7 @@ mod incoming;
 use std::fmt::Display;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::Stream;
@@ -18,7 +19,8 @@ use stentor_proto::peerpb::peer_server::{Peer, PeerServer};
 use stentor_proto::peerpb::{
     FollowerProgress, HashKvRequest, HashKvResponse, LeaseTimeLeftRequest, LeaseTimeLeftResponse, MembersRequest,
     MembersResponse, MessagesRequest, MessagesResponse, ProgressRequest, ProgressResponse, RaftMessage,
-    RenewLeaseRequest, RenewLeaseResponse, Sender, SnapshotRequest, SnapshotResponse,
+    ReachesSourceRequest, ReachesSourceResponse, RenewLeaseRequest, RenewLeaseResponse, Sender, SnapshotRequest,
+    SnapshotResponse,
 };
 use stentor_proto::{EtcdError, Revision};
 use stentor_raft::Message;
@@ -288,5 +290,13 @@ impl Peer for PeerService {
             revision: held.revision.get(),
             applied: held.applied,
         }))
+    }
+
+    async fn reaches_source(
+        &self,
+        request: Request<ReachesSourceRequest>,
+    ) -> Result<Response<ReachesSourceResponse>, Status> {
+        self.check(request.into_inner().sender.as_ref()).await?;
+        Ok(Response::new(ReachesSourceResponse { reaches: self.node.reaches_source.load(Ordering::Relaxed) }))
     }
 }

@@ -212,6 +212,7 @@ impl Node {
             compactions,
             archiver,
             source_term: 0.into(),
+            reaches_source: false.into(),
             leaderless: watch::Sender::new(false),
             reconfiguring: tokio::sync::Mutex::default(),
             space_work: watch::Sender::new(SpaceWork { finished: store.compaction_finished(), obstacle: None }),

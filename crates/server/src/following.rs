@@ -24,6 +24,9 @@ use crate::member::Member;
 /// Name of a copy that is being removed.
 const REMOVED: &str = "copy.removed";
 
+/// Name of the last copy that was replaced without knowing whether the followed cluster still has its data.
+const PREVIOUS: &str = "node.previous";
+
 /// File next to the copy with the prefix of its keys. If it is missing, all keys were copied.
 const PREFIX: &str = "prefix";
 
@@ -169,10 +172,26 @@ fn copied_prefix(config: &Config, directory: &Path, wanted: &str) -> io::Result<
 /// Removes the copy, after its store was closed. If this is interrupted, the next start finishes it.
 pub(crate) fn remove_copy(config: &Config, follow: &FollowConfig) -> Result<(), FollowingError> {
     let Some(directory) = &follow.directory else { return Ok(()) };
-    let removed = finish_removing(directory)
-        .and_then(|()| std::fs::rename(&config.data_dir, directory.join(REMOVED)))
-        .and_then(|()| finish_removing(directory));
-    removed.map_err(FollowingError::Remove)
+    remove(directory, &config.data_dir).map_err(FollowingError::Remove)
+}
+
+/// Keeps the copy under another name, after its store was closed. It replaces the one that was kept before.
+pub(crate) fn set_copy_aside(config: &Config, follow: &FollowConfig) -> Result<(), FollowingError> {
+    let Some(directory) = &follow.directory else { return Ok(()) };
+    let previous = directory.join(PREVIOUS);
+    if previous.exists() {
+        remove(directory, &previous).map_err(FollowingError::Remove)?;
+    }
+    std::fs::rename(&config.data_dir, &previous).map_err(FollowingError::Remove)?;
+    warn!(path = %previous.display(), "kept the old copy: delete it unless the followed cluster has lost data");
+    Ok(())
+}
+
+/// Removes a copy in `directory`, so that no part of it remains under its name.
+fn remove(directory: &Path, copy: &Path) -> io::Result<()> {
+    finish_removing(directory)?;
+    std::fs::rename(copy, directory.join(REMOVED))?;
+    finish_removing(directory)
 }
 
 fn finish_removing(directory: &Path) -> io::Result<()> {

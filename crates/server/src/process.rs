@@ -11,6 +11,7 @@ use stentor_follow::requests::Requests;
 use stentor_follow::{FollowError, Follower};
 use stentor_mvcc::engine::EngineError;
 use stentor_node::{Dialer, Environment, Halt, InitialCheckError, JoinError, StartError};
+use stentor_proto::storagepb::promotion_record::Phase;
 use stentor_raft::log::LogError;
 use stentor_transport::tls::{self, Acceptor, MaybeTls, PeerConnector, TlsError, TlsListener};
 use stentor_transport::{App, ConnectionLimit, Limited, Server, SocketAcceptor, Url};
@@ -66,6 +67,9 @@ enum RunError {
     Follow(#[from] FollowError),
     #[error("{0}. Stop all members of this follower, remove their data directories, and start them again")]
     OutdatedCluster(FollowError),
+    /// The copy must stay in place, although the follower had given it up.
+    #[error("a promotion has begun while the follower was stopping to create a new copy: start it again")]
+    PromotedMeanwhile,
     /// The store is the copy of another cluster.
     #[error("the data directory contains a copy of another cluster, which only `stentor follow` can use")]
     IsCopy,
@@ -122,7 +126,11 @@ pub fn run(config: &Config, warnings: &[String]) -> ExitCode {
         match (&ended, &config.follow) {
             (Err(RunError::Follow(error)), Some(follow)) if error.needs_new_copy() => {
                 warn!(%error, "starting again with an empty store");
-                if let Err(error) = following::remove_copy(config, follow) {
+                let cleared = match error {
+                    FollowError::Unverifiable => following::set_copy_aside(config, follow),
+                    _ => following::remove_copy(config, follow),
+                };
+                if let Err(error) = cleared {
                     break Err(error.into());
                 }
             }
@@ -302,8 +310,7 @@ async fn serve(config: &Config, log: Logger) -> Result<(), RunError> {
         _ = interrupt.recv() => Ok(false),
     };
     if !matches!(takes_part, Ok(true)) {
-        end(member, server, peer_server).await;
-        return takes_part.map(drop);
+        return end(member, server, peer_server, takes_part.map(drop)).await;
     }
     let client_app = if client_http.is_empty() { member.app() } else { member.grpc_app() };
     attach(&server, client, &for_clients, &client_app, tls.as_ref())?;
@@ -330,8 +337,7 @@ async fn serve(config: &Config, log: Logger) -> Result<(), RunError> {
     member.node.checkpoint_leases(HAND_OVER_TIME).await;
     member.node.hand_over_leadership(HAND_OVER_TIME).await;
     member.set_serving(false).await;
-    end(member, server, peer_server).await;
-    ended
+    end(member, server, peer_server, ended).await
 }
 
 /// Waits until the follower can't continue its copy. Never returns if there is no follower. A panic of the copying task
@@ -356,10 +362,24 @@ async fn failed(member: &Member, config: &Config) -> RunError {
     RunError::Failed(member.node.failed().await)
 }
 
-/// Stops everything and waits for it. If the process ended while threads use the store, it could crash.
-async fn end(member: Member, server: Server, peer_server: Server) {
+/// Stops everything and waits for it. If the process ended while threads use the store, it could crash. Returns the final
+/// result of the run.
+async fn end(
+    member: Member,
+    server: Server,
+    peer_server: Server,
+    result: Result<(), RunError>,
+) -> Result<(), RunError> {
+    let node = member.node.clone();
     if !member.stop(server, peer_server).await {
         info!("aborted unfinished calls");
+    }
+    match result {
+        // Unlike a discarded copy, this one could be promoted until now.
+        Err(RunError::Follow(FollowError::Unverifiable)) if node.promotion().phase() != Phase::Following => {
+            Err(RunError::PromotedMeanwhile)
+        }
+        result => result,
     }
 }
 

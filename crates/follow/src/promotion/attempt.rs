@@ -20,6 +20,7 @@ use super::error::PromoteError;
 use super::{PromotionSettings, checks, fence, leases};
 use crate::follower::Follower;
 use crate::requests::Requests;
+use crate::verify::{self, Depth};
 
 /// File in the data directory with a backup of the source, for a forced promotion.
 const BACKUP: &str = "source-backup.db";
@@ -63,7 +64,7 @@ impl<'a> Plan<'a> {
         let version = accounts::version(&source).await?;
         let mut warnings = checks::source(follower, &source).await?;
         checks::catch_up(follower, &source).await?;
-        checks::compare(follower).await?;
+        verify::all_keys(follower, &follower.node().view(), Depth::Pairs).await?;
         let TableRows { auth, users, roles, .. } = match version {
             Version::Empty => TableRows::default(),
             // Another member may not have reached this version yet.
@@ -95,6 +96,9 @@ impl<'a> Plan<'a> {
             return Err(PromoteError::LeaseTtl);
         }
         let (follower, path) = (requests.follower(), directory.join(BACKUP));
+        if let Some(member) = follower.node().other_member_with_source().await {
+            return Err(PromoteError::SourceAnswers(member));
+        }
         let TableRows { mut leases, auth, users, roles } = match accounts::read_backup(path.clone()).await? {
             Some(rows) => rows,
             None if requests.permissions.is_open() => TableRows::default(),

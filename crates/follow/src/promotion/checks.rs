@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use stentor_client::KeyRange;
 use stentor_client::raw::{self, Client};
 use stentor_proto::Revision;
 use stentor_proto::etcdserverpb::{RangeRequest, ResponseHeader};
@@ -10,9 +9,8 @@ use stentor_proto::followpb::status_response::State;
 use tokio::time::timeout;
 
 use super::error::PromoteError;
-use super::{blocking, fence};
+use super::fence;
 use crate::follower::Follower;
-use crate::pair::to_wire;
 
 /// Maximum time for the copy to reach a revision of the source.
 const CATCH_UP_TIME: Duration = Duration::from_secs(3);
@@ -72,28 +70,4 @@ pub(super) async fn catch_up(follower: &Follower, source: &Client) -> Result<Res
     }
     timeout(CATCH_UP_TIME, follower.reached(newest)).await.map_err(|_| PromoteError::Behind)?;
     Ok(header)
-}
-
-/// Compares all keys, values, revisions and leases with the source, at the newest revision of the copy.
-pub(super) async fn compare(follower: &Follower) -> Result<(), PromoteError> {
-    let view = follower.node().view();
-    let mut pages = follower.source().client().list(KeyRange::all()).at(view.revision()).pages();
-    let mut keys = 0;
-    while let Some(page) = pages.next().await {
-        let (view, pairs): (_, Vec<_>) = (view.clone(), page?.into_iter().map(|pair| to_wire(&pair)).collect());
-        keys += pairs.len() as u64;
-        let compared = blocking(move || {
-            for theirs in pairs {
-                if view.pair_at(&theirs.key, view.revision())?.as_ref() != Some(&theirs) {
-                    return Err(PromoteError::Differs(format!("the key {}", theirs.key.escape_ascii())));
-                }
-            }
-            Ok(())
-        });
-        compared.await?;
-    }
-    if keys != view.keys() {
-        return Err(PromoteError::Differs(format!("the number of keys ({} instead of {keys})", view.keys())));
-    }
-    Ok(())
 }

@@ -5,6 +5,8 @@ use stentor_node::ProposeError;
 use stentor_proto::EtcdError;
 use tonic::Status;
 
+use crate::verify::VerifyError;
+
 /// Reason why a follower was not promoted.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum PromoteError {
@@ -22,6 +24,10 @@ pub(super) enum PromoteError {
     OwnAlarm,
     #[error("the source doesn't answer ({0}): if it is down for good, use --force")]
     Unreachable(stentor_client::Error),
+    #[error(
+        "the source still answers the member {0}: promote through that member, or try again if the source has just failed"
+    )]
+    SourceAnswers(String),
     #[error("the source is a follower itself: promote that one first")]
     SourceFollows,
     #[error(
@@ -67,6 +73,16 @@ impl From<raw::Error> for PromoteError {
         match error {
             raw::Error::Etcd(EtcdError::PermissionDenied | EtcdError::UserEmpty) => PromoteError::SourceUser,
             error => PromoteError::Call(error),
+        }
+    }
+}
+
+impl From<VerifyError> for PromoteError {
+    fn from(error: VerifyError) -> PromoteError {
+        match error {
+            VerifyError::Differs(what) => PromoteError::Differs(what),
+            VerifyError::Source(error) => error.into(),
+            VerifyError::Store(error) => error.into(),
         }
     }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use stentor_client::{Client, EventKind, KeyRange, Revision, Watch, WatchItem};
-use stentor_interop::peers::{ETCD_34, ETCD_37, ETCDCTLS, SERVER, required};
+use stentor_interop::peers::{CTL, ETCD_34, ETCD_37, ETCDCTLS, SERVER, required};
 use stentor_interop::process::Server;
 
 use crate::tool::Tool;
@@ -121,5 +121,33 @@ fn a_copy_on_disk_keeps_its_prefix() -> Result<()> {
     follower.set_variable("STENTOR_PREFIX", Some("/a/"));
     let refusal = follower.restart().err().context("the follower has started with another prefix")?;
     ensure!(refusal.to_string().contains("was created with --prefix"), "{refusal}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_copy_that_compaction_has_overtaken_is_kept_and_can_be_promoted() -> Result<()> {
+    let test = "the previous copy";
+    let (Some((mut source, mut follower)), Some(ctl)) = (start(ETCD_37, &[], test)?, required(CTL, test)) else {
+        return Ok(());
+    };
+    let connect = |server: &Server| Client::builder([server.endpoint()]).call_timeout(PATIENCE).build();
+    let (client, direct) = (connect(&follower)?, connect(&source)?);
+    for copied in ["first", "second"] {
+        client.put("k", copied).await?;
+        follower.kill();
+        direct.put("k", "missed").await?;
+        direct.compact(direct.put("k", "newest").await?).await?;
+        follower.restart()?;
+        assert_eq!(client.get("k").await?.context("no key")?.value(), "newest");
+    }
+    source.kill();
+    follower.kill();
+    let directory = follower.data_dir();
+    std::fs::remove_dir_all(directory.join("node"))?;
+    std::fs::rename(directory.join("node.previous"), directory.join("node"))?;
+    std::fs::write(directory.join("source-backup.db"), "")?;
+    follower.restart()?;
+    Tool::new(&ctl, &follower.endpoint()).run(&["follow", "promote", "--force"])?;
+    assert_eq!(client.get("k").await?.context("no key")?.value(), "second");
     Ok(())
 }

@@ -2,6 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
+use futures::future::join_all;
 use prost::Message as _;
 use stentor_proto::storagepb::promotion_record::Phase;
 use stentor_proto::storagepb::promotion_step::Step;
@@ -9,6 +10,7 @@ use stentor_proto::storagepb::{Followed, LogEntry, PromotionRecord, PromotionSte
 use stentor_proto::{EtcdError, Revision};
 use stentor_raft::{RaftStatus, Role};
 use stentor_state::{Answer, Caller};
+use tokio::time::timeout;
 
 use super::Node;
 use crate::proposals::ProposeError;
@@ -103,6 +105,23 @@ impl Node {
     /// Waits until this member has taken over from the cluster that it follows. Cancel safe.
     pub async fn promoted(&self) {
         self.wait_for_promotion(|state| state.phase() == Phase::Promoted).await;
+    }
+
+    /// Records whether the followed cluster answers this member, for [`Node::other_member_with_source`].
+    pub fn set_reaches_source(&self, reaches: bool) {
+        self.reaches_source.store(reaches, Ordering::Relaxed);
+    }
+
+    /// Returns the name of another member that reaches the followed cluster. Members that don't answer within an
+    /// election timeout are left out. Cancel safe.
+    pub async fn other_member_with_source(&self) -> Option<String> {
+        let view = self.view();
+        let others = view.members().iter().filter(|member| member.id != self.identity().member_id);
+        let answers = others.map(|member| async move {
+            let answer = timeout(self.settings.election_timeout, self.peers().reaches_source(member.id)).await;
+            matches!(answer, Ok(Ok(true))).then(|| member.name.clone())
+        });
+        join_all(answers).await.into_iter().flatten().next()
     }
 
     /// Records a term of the followed cluster.

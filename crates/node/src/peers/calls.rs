@@ -5,7 +5,8 @@ use std::time::Duration;
 use stentor_proto::Revision;
 use stentor_proto::peerpb::peer_client::PeerClient;
 use stentor_proto::peerpb::{
-    HashKvRequest, LeaseTimeLeftRequest, MembersRequest, MembersResponse, ProgressRequest, RenewLeaseRequest,
+    HashKvRequest, LeaseTimeLeftRequest, MembersRequest, MembersResponse, ProgressRequest, ReachesSourceRequest,
+    RenewLeaseRequest,
 };
 use stentor_raft::Follower;
 use tonic::Status;
@@ -78,6 +79,12 @@ impl Peers {
             revision: Revision::new(answer.revision).unwrap_or_default(),
             applied: answer.applied,
         })
+    }
+
+    /// Asks another member whether it reaches the followed cluster.
+    pub(crate) async fn reaches_source(&self, of: u64) -> Result<bool, Status> {
+        let request = ReachesSourceRequest { sender: Some(self.shared.sender(of)) };
+        Ok(self.client(of)?.reaches_source(request).await?.into_inner().reaches)
     }
 
     fn client(&self, id: u64) -> Result<PeerClient<Channel>, Status> {

@@ -67,4 +67,5 @@
     Method { service: "stentor.peer.v1.Peer", name: "LeaseTimeLeft", path: "/stentor.peer.v1.Peer/LeaseTimeLeft", client_streams: false, server_streams: false },
     Method { service: "stentor.peer.v1.Peer", name: "Progress", path: "/stentor.peer.v1.Peer/Progress", client_streams: false, server_streams: false },
     Method { service: "stentor.peer.v1.Peer", name: "HashKv", path: "/stentor.peer.v1.Peer/HashKv", client_streams: false, server_streams: false },
+    Method { service: "stentor.peer.v1.Peer", name: "ReachesSource", path: "/stentor.peer.v1.Peer/ReachesSource", client_streams: false, server_streams: false },
 ]

@@ -236,6 +236,17 @@ pub struct RaftSnapshot {
     #[prost(uint64, repeated, tag = "4")]
     pub learners: ::prost::alloc::vec::Vec<u64>,
 }
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReachesSourceRequest {
+    #[prost(message, optional, tag = "1")]
+    pub sender: ::core::option::Option<Sender>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReachesSourceResponse {
+    /// true if the followed cluster has answered the last periodic call
+    #[prost(bool, tag = "1")]
+    pub reaches: bool,
+}
 /// Generated client implementations.
 #[cfg(feature = "client")]
 pub mod peer_client {
@@ -501,6 +512,31 @@ pub mod peer_client {
                 .insert(GrpcMethod::new("stentor.peer.v1.Peer", "HashKv"));
             self.inner.unary(req, path, codec).await
         }
+        /// Returns whether the member reaches the cluster that it follows. A forced promotion checks this.
+        pub async fn reaches_source(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReachesSourceRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReachesSourceResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/stentor.peer.v1.Peer/ReachesSource",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("stentor.peer.v1.Peer", "ReachesSource"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -571,6 +607,14 @@ pub mod peer_server {
             &self,
             request: tonic::Request<super::HashKvRequest>,
         ) -> std::result::Result<tonic::Response<super::HashKvResponse>, tonic::Status>;
+        /// Returns whether the member reaches the cluster that it follows. A forced promotion checks this.
+        async fn reaches_source(
+            &self,
+            request: tonic::Request<super::ReachesSourceRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReachesSourceResponse>,
+            tonic::Status,
+        >;
     }
     #[derive(Debug)]
     pub struct PeerServer<T> {
@@ -943,6 +987,51 @@ pub mod peer_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = HashKvSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/stentor.peer.v1.Peer/ReachesSource" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReachesSourceSvc<T: Peer>(pub Arc<T>);
+                    impl<
+                        T: Peer,
+                    > tonic::server::UnaryService<super::ReachesSourceRequest>
+                    for ReachesSourceSvc<T> {
+                        type Response = super::ReachesSourceResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReachesSourceRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Peer>::reaches_source(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReachesSourceSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

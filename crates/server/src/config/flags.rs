@@ -286,7 +286,7 @@ pub(crate) const FLAGS: &[Flag] = &[
 
     row(Following, Acts, Text, "source", "", "Endpoints of the cluster to follow, separated by commas. The copy is kept in memory unless --data-dir is set"),
     row(Following, Acts, Text, "prefix", "", "Copy only the keys with this prefix. Reads and watches of other keys go to --source"),
-    row(Following, Acts, Bool, "discard-diverged-copy", "false", "If --source was restored or replaced, delete the copy in --data-dir and create a new one, instead of exiting"),
+    row(Following, Acts, Bool, "discard-diverged-copy", "false", "Delete the copy in --data-dir whenever a new one is needed, even if --source was or may have been restored from a backup"),
     row(Following, Acts, Text, "source-trusted-ca-file", "", "CA certificates for connections to --source; the system's by default"),
     row(Following, Acts, Text, "source-cert-file", "", "Client certificate for connections to --source"),
     row(Following, Acts, Text, "source-key-file", "", "Key of --source-cert-file"),

@@ -41,6 +41,8 @@ struct Options {
     user: Option<&'static str>,
     prefix: &'static str,
     is_in_memory: bool,
+    /// Name of a member that never reaches the source.
+    cut_off: Option<&'static str>,
 }
 
 /// A cluster that follows a source.
@@ -64,9 +66,11 @@ impl Standby {
     /// Starts a cluster that can't reach the source yet.
     async fn launch(source: &Rig, members: u16, options: Options) -> Standby {
         let (is_linked, directory) = (watch::Sender::new(false), tempfile::tempdir().unwrap());
-        let client = client(source, is_linked.subscribe(), options.user);
+        let [linked, cut_off] =
+            [is_linked.subscribe(), watch::channel(false).1].map(|link| client(source, link, options.user));
         let path = (!options.is_in_memory).then(|| directory.path().to_owned());
         let follow = move |member: Member, metrics: &Metrics| {
+            let client = if options.cut_off == Some(&member.node.settings().name) { &cut_off } else { &linked };
             let source = Source::new(client("source:1").build().unwrap()).with_prefix(options.prefix);
             let requests = Requests::new(Follower::new(member.node.clone(), source, metrics.follow.clone()));
             tokio::spawn(member.serving().run_until_cancelled_owned(requests.follower().clone().run()));

@@ -1,6 +1,7 @@
 //! Checks before a promotion.
 
 use stentor_proto::followpb::PromoteRequest;
+use stentor_proto::followpb::status_response::State;
 
 use super::{FLAGS, FORCE, Options, PROMOTE, Standby, is_fenced, refused_for};
 use crate::harness::Rig;
@@ -47,4 +48,19 @@ async fn at_most_one_follower_takes_over() {
     let (first, second) = (one.promote(1, PROMOTE).await, other.promote(2, PROMOTE).await);
     assert!(first.is_ok() != second.is_ok() && is_fenced(&source));
     refused_for(first.and(second), "another follower");
+}
+
+#[tokio::test(start_paused = true)]
+async fn force_is_refused_while_another_member_reaches_the_source() {
+    let source = Rig::start(&FLAGS).await;
+    let standby = Standby::launch(&source, 3, Options { cut_off: Some("m3"), ..Options::default() }).await;
+    standby.is_linked.send_replace(true);
+    standby.until_state(1, State::Following).await;
+    std::fs::write(standby.directory.path().join("source-backup.db"), "").unwrap();
+    refused_for(standby.promote(3, FORCE).await, "the source still answers the member m");
+    source.stop().await;
+    for member in [1, 2] {
+        standby.until_state(member, State::Disconnected).await;
+    }
+    assert!(standby.promote(3, FORCE).await.unwrap().forced);
 }
