@@ -53,15 +53,18 @@ pub(crate) async fn run(follower: &Follower) -> FollowError {
 /// proposes to discard the old one, which the log refuses after a promotion. Returns other errors.
 async fn copy_as_leader(follower: &Follower, cause: &mut Option<FollowError>) -> FollowError {
     let node = follower.node();
+    // Whether the copy is from an earlier run or another leader.
+    let mut had_copy = None;
     loop {
         node.leader_term_changed(None).await;
         let Some(term) = node.leader_term() else { continue };
         let copying = async {
             // The store must first contain everything that earlier leaders have copied.
-            match node.caught_up().await {
-                Ok(()) => copy::run(follower).await,
-                Err(halt) => halt.into(),
+            if let Err(halt) = node.caught_up().await {
+                return halt.into();
             }
+            had_copy.get_or_insert(node.view().compacted().is_some());
+            copy::run(follower).await
         };
         let error = tokio::select! {
             biased;
@@ -77,7 +80,13 @@ async fn copy_as_leader(follower: &Follower, cause: &mut Option<FollowError>) ->
                     warn!(%error, "can't continue the copy");
                     return FollowError::Diverged;
                 }
-                FollowError::Compacted => return FollowError::Unverifiable,
+                // A new copy that never caught up must not take the place of the previous one.
+                FollowError::Compacted if had_copy == Some(true) || follower.status().borrow().is_ready => {
+                    follower.set_connected(false);
+                    // An interrupted promotion is undone first, since only this copy knows its fence.
+                    node.wait_for_promotion(|state| state.phase() == Phase::Following).await;
+                    return FollowError::Unverifiable;
+                }
                 _ => {}
             }
         }

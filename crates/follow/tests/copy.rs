@@ -16,6 +16,7 @@ use stentor_proto::mvccpb::event::EventType;
 use stentor_proto::mvccpb::{Event, KeyValue};
 use stentor_proto::storagepb::Followed;
 use stentor_proto::storagepb::promotion_record::Phase;
+use stentor_proto::storagepb::promotion_step::Step;
 use stentor_server::config::{self, Command};
 use stentor_server::metrics::Metrics;
 use stentor_testkit::TestServer;
@@ -311,12 +312,18 @@ async fn a_copy_that_is_kept_stays_promotable_if_the_source_is_compacted_beyond_
     let disks = Disks::new();
     let copy = Copy::start(&source, &disks).await;
     copy.follower.ready().await;
+    copy.follower.node().advance_promotion(Step::Begin(7)).await.unwrap();
     copy.end(&disks).await;
     for value in ["1", "2", "3"] {
         source.put("k", value).await.unwrap();
     }
     source.compact().await.unwrap();
     let mut copy = Copy::of(Source::new(source.client()).keep_diverged_copy(true), &disks).await;
+    let ended = tokio::time::timeout(PATIENCE, &mut copy.copying).await;
+    assert!(ended.is_err(), "the copy was given up before its promotion was undone: {ended:?}");
+    for step in [Step::Abort(7), Step::Resume(7)] {
+        copy.follower.node().advance_promotion(step).await.unwrap();
+    }
     let error = copy.failed().await;
     assert!(matches!(error, FollowError::Unverifiable) && error.needs_new_copy(), "{error}");
     assert_eq!(copy.follower.node().promotion().phase(), Phase::Following);
@@ -365,4 +372,24 @@ async fn a_copy_of_a_quiet_prefix_notices_a_restored_source() {
         }
         copy.end(&disks).await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_copy_that_never_caught_up_is_not_kept() {
+    let source = TestServer::start().await.unwrap();
+    for value in ["1", "2", "3"] {
+        source.put("k", value).await.unwrap();
+    }
+    let disks = Disks::new();
+    let mut copy = Copy::of(Source::new(source.client()).keep_diverged_copy(true), &disks).await;
+    // The list of the first revision is applied, and the watch has not begun.
+    while copy.follower.node().view().compacted().is_none() {
+        tokio::task::yield_now().await;
+    }
+    source.unreachable();
+    source.compact().await.unwrap();
+    source.reachable();
+    let error = copy.failed().await;
+    assert!(matches!(error, FollowError::Compacted), "{error}");
+    copy.end(&disks).await;
 }

@@ -67,6 +67,13 @@ enum RunError {
     Follow(#[from] FollowError),
     #[error("{0}. Stop all members of this follower, remove their data directories, and start them again")]
     OutdatedCluster(FollowError),
+    #[error(
+        "the followed cluster has compacted changes that this follower has not copied, or was restored from a backup. If \
+         it has lost data, this copy may be all that is left: stop that cluster, start this follower, and run `stentorctl \
+         follow promote --force`. Otherwise, stop all members of this follower, remove their data directories, and start \
+         them again"
+    )]
+    UnverifiableCluster,
     /// The copy must stay in place, although the follower had given it up.
     #[error("a promotion has begun while the follower was stopping to create a new copy: start it again")]
     PromotedMeanwhile,
@@ -345,9 +352,10 @@ async fn serve(config: &Config, log: Logger) -> Result<(), RunError> {
 async fn copying_ended(copying: &mut JoinSet<FollowError>, member: &Member) -> RunError {
     match copying.join_next().await {
         // A member that removed its log would forget its votes.
-        Some(Ok(error)) if error.needs_new_copy() && member.node.view().members().iter().count() > 1 => {
-            RunError::OutdatedCluster(error)
-        }
+        Some(Ok(error)) if error.needs_new_copy() && member.node.view().members().iter().count() > 1 => match error {
+            FollowError::Unverifiable => RunError::UnverifiableCluster,
+            error => RunError::OutdatedCluster(error),
+        },
         Some(Ok(error)) => error.into(),
         Some(Err(panic)) => std::panic::resume_unwind(panic.into_panic()),
         None => std::future::pending().await,

@@ -97,7 +97,7 @@ impl Core {
         })
     }
 
-    /// Ends the stream after a progress notification for each synced watcher whose last event is compacted. It has missed
+    /// Ends the stream after a progress notification for each synced watcher whose cursor is compacted. It has missed
     /// nothing, but would be cancelled when it resumes after that event.
     ///
     /// Other watchers get none, since older Go clients of etcd resume at the reported revision instead of after it,
