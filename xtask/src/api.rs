@@ -32,7 +32,7 @@ const FORMAT: u64 = 57;
 const SEMVER_CHECKS: &str = "0.51.0";
 
 pub(crate) fn run(args: &Args) -> Result<()> {
-    let json = document(&machine::workspace_root())?;
+    let json = document(&machine::workspace_root(), "current-target")?;
     let format = format_of(&json)?;
     if format != FORMAT {
         println!(
@@ -70,11 +70,9 @@ fn check_compatibility(json: &Path) -> Result<()> {
         println!("SKIPPED: compatibility of {PACKAGE}: the history of this clone doesn't contain {baseline}");
         return Ok(());
     }
-    let current = json.with_file_name("current.json");
-    std::fs::copy(json, &current)?;
-    let old = document(&sources)?;
+    let old = document(&sources, "baseline-target")?;
     let mut check = Command::new(semver_checks()?);
-    check.args(["semver-checks", "--baseline-rustdoc"]).arg(old).arg("--current-rustdoc").arg(current);
+    check.args(["semver-checks", "--baseline-rustdoc"]).arg(old).arg("--current-rustdoc").arg(json);
     machine::run(&mut check).with_context(|| {
         format!("the API of {PACKAGE} is incompatible with {baseline}: raise its version, or undo the change")
     })
@@ -93,7 +91,8 @@ fn extract(revision: &str, to: &Path) -> Result<bool> {
     let mut git = Command::new("git");
     git.current_dir(machine::workspace_root()).args(["archive", "--output"]).arg(&archive);
     machine::run(git.arg(revision))?;
-    machine::run(Command::new("tar").arg("-xf").arg(&archive).arg("-C").arg(to))?;
+    // With the times of the commit, cargo would reuse the build of another baseline.
+    machine::run(Command::new("tar").arg("-xmf").arg(&archive).arg("-C").arg(to))?;
     Ok(true)
 }
 
@@ -120,9 +119,10 @@ fn api_dir() -> Result<PathBuf> {
     Ok(Path::new(target).join("api"))
 }
 
-/// Writes the documentation of the client as JSON, and returns its path.
-fn document(workspace: &Path) -> Result<PathBuf> {
-    let target = api_dir()?;
+/// Writes the documentation of the client as JSON, and returns its path. Each workspace needs its own `target`
+/// directory, since cargo mistakes the crates of one for those of another.
+fn document(workspace: &Path, target: &str) -> Result<PathBuf> {
+    let target = api_dir()?.join(target);
     let mut rustdoc = cargo::cargo();
     rustdoc.current_dir(workspace);
     rustdoc.args(["rustdoc", "--locked", "--quiet", "--lib", "--package", PACKAGE, FEATURES, PROFILE, "--target-dir"]);
