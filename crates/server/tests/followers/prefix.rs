@@ -68,6 +68,22 @@ async fn a_forwarded_watcher_does_not_stall_the_copy() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_forwarded_watcher_does_not_stall_a_watcher_that_is_catching_up() {
+    let pair = pair().await;
+    let written = pair.follower.put("b", "1").await;
+    let newest = pair.follower.put("a", "1").await;
+    pair.copy.compact(pair.copy.revision()).await.unwrap();
+    let mut forwarded = Watching::open(pair.follower.channel()).await;
+    forwarded.watch(from(newest + 1, key("a"))).await;
+    until(|| metric(&pair.source, WATCHERS) == 2).await;
+    let mut watching = Watching::open(pair.follower.channel()).await;
+    let id = watching.watch(from(written, key("b"))).await;
+    watching.until_revision(id, written).await;
+    assert_eq!(watching.settle().await, newest);
+    assert_eq!(watching.revisions(id), [written]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_stream_can_watch_keys_with_and_without_the_prefix() {
     let pair = pair().await;
     pair.source.put("a", "before").await;

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use async_stream::stream;
 use futures::stream::BoxStream;
@@ -14,7 +15,7 @@ use stentor_proto::mvccpb::{self, event::EventType};
 use stentor_proto::{KeyRange, RangeEnd, Revision};
 use stentor_watch::{Feed, FeedItem, Origin, PermissionCheck};
 use tokio::sync::Notify;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::requests::range_of;
 use crate::follower::Follower;
@@ -25,6 +26,10 @@ use crate::requests::credentials::Credentials;
 
 /// Approximate limit in bytes for the events that wait for one watcher. Beyond it, its watch at the source is paused.
 const BUFFER_BYTES: usize = 1 << 20;
+
+/// Time without events or progress after which a watcher that is catching up moves to a stream of its own. The source
+/// ignores progress requests while another watcher of the stream starts after its newest revision.
+const STALL_TIME: Duration = Duration::from_secs(3);
 
 /// The source as one caller sees it.
 pub(super) struct SourceOrigin {
@@ -78,7 +83,7 @@ impl Feed for SourceFeed {
 /// Watches the source with the follower's own credentials. The source has permitted the watcher to the caller.
 fn items(
     follower: Arc<Follower>,
-    request: WatchCreateRequest,
+    mut request: WatchCreateRequest,
     progress: Arc<Notify>,
 ) -> impl Stream<Item = FeedItem> + Send {
     stream! {
@@ -95,30 +100,48 @@ fn items(
         }
         follower.metrics.source_watches.inc();
         let is_copied = follower.source().is_copied(&range_of(&request));
-        let mut watch = match builder(&follower, &request).await {
-            Ok(watch) => watch,
-            Err(error) => {
-                yield ended(&error);
-                return;
-            }
-        };
-        loop {
-            let received = tokio::select! {
-                biased;
-                () = progress.notified() => None,
-                item = watch.next() => Some(item),
-                // Without events, only progress shows that the watcher has reached the local history.
-                () = sleep(REPEAT_INTERVAL), if is_copied => None,
-            };
-            match received {
-                None => watch.control().request_progress(),
-                Some(Some(Ok(WatchItem::Events(batch)))) => {
-                    yield FeedItem::Events(batch.into_iter().map(message).collect());
+        for has_own_stream in [false, true] {
+            let builder = builder(&follower, &request);
+            let mut watch = match if has_own_stream { builder.own_stream() } else { builder }.await {
+                Ok(watch) => watch,
+                Err(error) => {
+                    yield ended(&error);
+                    return;
                 }
-                Some(Some(Ok(WatchItem::Progress(revision)))) => yield FeedItem::Progress(revision),
-                Some(Some(Ok(_))) => {}
-                Some(Some(Err(error))) => yield ended(&error),
-                Some(None) => return,
+            };
+            let mut heard_at = Instant::now();
+            loop {
+                let received = tokio::select! {
+                    biased;
+                    () = progress.notified() => None,
+                    item = watch.next() => Some(item),
+                    // Without events, only progress shows that the watcher has reached the local history.
+                    () = sleep(REPEAT_INTERVAL), if is_copied => None,
+                };
+                let Some(item) = received else {
+                    let is_stalled = heard_at.elapsed() >= STALL_TIME && follower.status().borrow().is_connected;
+                    if is_copied && is_stalled && !has_own_stream {
+                        break;
+                    }
+                    watch.control().request_progress();
+                    continue;
+                };
+                let (item, revision) = match item {
+                    Some(Ok(WatchItem::Events(batch))) => {
+                        let revision = batch.revision();
+                        (FeedItem::Events(batch.into_iter().map(message).collect()), revision)
+                    }
+                    Some(Ok(WatchItem::Progress(revision))) => (FeedItem::Progress(revision), revision),
+                    Some(Ok(_)) => continue,
+                    Some(Err(error)) => {
+                        yield ended(&error);
+                        return;
+                    }
+                    None => return,
+                };
+                request.start_revision = request.start_revision.max(revision.next().get());
+                yield item;
+                heard_at = Instant::now();
             }
         }
     }
