@@ -91,7 +91,7 @@ fn extract(revision: &str, to: &Path) -> Result<bool> {
     let mut git = Command::new("git");
     git.current_dir(machine::workspace_root()).args(["archive", "--output"]).arg(&archive);
     machine::run(git.arg(revision))?;
-    // With the times of the commit, cargo would reuse the build of another baseline.
+    // `-m` sets modification times to now, so that cargo rebuilds after the baseline has changed.
     machine::run(Command::new("tar").arg("-xmf").arg(&archive).arg("-C").arg(to))?;
     Ok(true)
 }
@@ -120,7 +120,7 @@ fn api_dir() -> Result<PathBuf> {
 }
 
 /// Writes the documentation of the client as JSON, and returns its path. Each workspace needs its own `target`
-/// directory, since cargo mistakes the crates of one for those of another.
+/// directory, or cargo would reuse the baseline's build for the current sources.
 fn document(workspace: &Path, target: &str) -> Result<PathBuf> {
     let target = api_dir()?.join(target);
     let mut rustdoc = cargo::cargo();

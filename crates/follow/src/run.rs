@@ -53,7 +53,7 @@ pub(crate) async fn run(follower: &Follower) -> FollowError {
 /// proposes to discard the old one, which the log refuses after a promotion. Returns other errors.
 async fn copy_as_leader(follower: &Follower, cause: &mut Option<FollowError>) -> FollowError {
     let node = follower.node();
-    // Whether the copy is from an earlier run or another leader.
+    // Set in the first term as leader: true if the store already had a complete copy.
     let mut had_copy = None;
     loop {
         node.leader_term_changed(None).await;

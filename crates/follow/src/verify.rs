@@ -1,7 +1,7 @@
 //! Compares the copy with the source.
 //!
-//! After a restore from a backup, the revisions of the source continue from the backup, so they may be higher than those
-//! of the copy although the history is another one. The client notices only lower revisions and other clusters.
+//! A source that was restored from a backup reuses revision numbers for different changes. The client detects a restore
+//! only by a lower revision or a new cluster id, so it misses one after the source has passed the copy's revision.
 
 use bytes::Bytes;
 use stentor_client::ErrorKind;

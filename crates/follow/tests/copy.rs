@@ -345,7 +345,7 @@ async fn a_copy_of_a_quiet_prefix_notices_a_restored_source() {
         source
     }
     let other = ("other", Some(""));
-    // The change that is lost, and the one that gets its revision after the restore.
+    // Each case has the change that the restore loses, and the change that reuses its revision.
     let cases = [
         (("/p/a", None), other),
         (("/p/a", None), ("/p/b", None)),

@@ -175,7 +175,7 @@ pub(crate) fn remove_copy(config: &Config, follow: &FollowConfig) -> Result<(), 
     remove(directory, &config.data_dir).map_err(FollowingError::Remove)
 }
 
-/// Keeps the copy under another name, after its store was closed. It replaces the one that was kept before.
+/// Renames the copy to [`PREVIOUS`], and deletes any older copy with that name. Its store must be closed.
 pub(crate) fn set_copy_aside(config: &Config, follow: &FollowConfig) -> Result<(), FollowingError> {
     let Some(directory) = &follow.directory else { return Ok(()) };
     let previous = directory.join(PREVIOUS);

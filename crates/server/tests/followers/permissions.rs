@@ -133,6 +133,7 @@ async fn watch_with_expired_token() -> (Pair, Watching, i64) {
         |request: &mut tonic::Request<_>| drop(request.metadata_mut().insert("token", alice.parse().unwrap()));
     let mut watching = Watching::open_with(pair.follower.channel(), identify).await.unwrap();
     let id = watching.watch(key("a")).await;
+    // The clock is paused, so this takes no real time.
     tokio::time::sleep(Duration::from_secs(30)).await;
     (pair, watching, id)
 }

@@ -97,8 +97,8 @@ impl Core {
         })
     }
 
-    /// Ends the stream after a progress notification for each synced watcher whose cursor is compacted. It has missed
-    /// nothing, but would be cancelled when it resumes after that event.
+    /// Ends the stream. First sends a progress notification to each synced watcher that has been idle since before the
+    /// last compaction, so that its client resumes from a revision that still exists.
     ///
     /// Other watchers get none, since older Go clients of etcd resume at the reported revision instead of after it,
     /// and would receive an event of that revision twice.
