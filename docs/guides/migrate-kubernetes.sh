@@ -85,9 +85,9 @@ write &
 writer_pid=$!
 wait_for_writes
 
-echo "2. Three members of Stentor follow etcd"
+echo "2. Three members of Stentor start as a relay of etcd"
 for n in 1 2 3; do
-    stentor follow --source $etcd --source-trusted-ca-file ca.crt --source-cert-file tls.crt --source-key-file tls.key \
+    stentor relay --source $etcd --source-trusted-ca-file ca.crt --source-cert-file tls.crt --source-key-file tls.key \
         --name s$n --data-dir s$n --listen-client-urls $host:1101$n --advertise-client-urls $host:1101$n "${tls[@]}" \
         --listen-peer-urls http://127.0.0.1:1102$n --initial-advertise-peer-urls http://127.0.0.1:1102$n \
         --initial-cluster s1=http://127.0.0.1:11021,s2=http://127.0.0.1:11022,s3=http://127.0.0.1:11023 &>s$n.log &
@@ -100,12 +100,12 @@ wait_for_writes
 kill $old_api_pid
 wait $old_api_pid $old_watch_pid
 start_watch "$(tail -n 1 events | jq -r .object.metadata.resourceVersion)"
-stentorctl --endpoints $host:11011 follow status
+stentorctl --endpoints $host:11011 relay status
 
 echo "4. Stentor takes over"
-stentorctl --endpoints $stentor follow promote --dry-run
+stentorctl --endpoints $stentor relay promote --dry-run
 before=$(wc -l <seconds)
-stentorctl --endpoints $stentor follow promote
+stentorctl --endpoints $stentor relay promote
 wait_for_writes
 echo "Slowest request around the promotion: $(tail -n +"$before" seconds | sort -n | tail -n 1) s"
 

@@ -24,9 +24,9 @@ pub(crate) struct Args {
 enum Kind {
     /// Compare all performance goals at small sizes, within three minutes
     Quick(Servers),
-    /// Measure the ten rows of the overview and update docs/benchmarks.md: takes 18 minutes after the build
+    /// Measure the ten rows of the overview and update docs/reference/benchmarks.md: takes 18 minutes after the build
     Headline(Servers),
-    /// Run all benchmarks at full size and update docs/benchmarks.md: takes some hours
+    /// Run all benchmarks at full size and update docs/reference/benchmarks.md: takes some hours
     Full(Servers),
     /// Run the given workloads, at small sizes unless `--full` is set
     Compare(Servers),

@@ -29,7 +29,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
 }
 
 impl Args {
-    /// Returns the command that runs a cluster of three servers. `what` is the subcommand of `stentor-interop`.
+    /// Returns the command that runs a cluster of three servers. `what` is the subcommand of `stentor-e2e`.
     pub(crate) fn command(&self, what: &str) -> Result<Command> {
         let program = interop::program()?;
         let server = match &self.server {

@@ -68,7 +68,7 @@ impl Tools {
 
 fn npm() -> Command {
     let mut command = Command::new("npm");
-    command.current_dir(machine::workspace_root().join("crates/console"));
+    command.current_dir(machine::workspace_root().join("crates/internal/console"));
     command
 }
 

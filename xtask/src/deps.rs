@@ -79,7 +79,7 @@ struct Layer {
     never: &'static [&'static str],
 }
 
-/// The layers of the crates, as described in docs/architecture.md.
+/// The layers of the crates, as described in docs/design/architecture.md.
 const LAYERS: &[Layer] = &[
     Layer { package: "stentor-proto", default_features: true, never: &["tonic", "tokio", "librocksdb-sys"] },
     Layer { package: "stentor-failpoints", default_features: true, never: &["tokio", "tracing", "stentor-proto"] },
@@ -89,7 +89,6 @@ const LAYERS: &[Layer] = &[
     Layer { package: "stentor-mvcc", default_features: false, never: &["librocksdb-sys"] },
     Layer { package: "stentor-state", default_features: true, never: &["tonic", "tokio", "hyper"] },
     Layer { package: "stentor-state", default_features: false, never: &["librocksdb-sys"] },
-    Layer { package: "stentor-bbolt", default_features: true, never: &["tokio", "stentor-proto"] },
     Layer {
         package: "stentor-etcd-snapshot",
         default_features: true,
@@ -127,7 +126,7 @@ const LAYERS: &[Layer] = &[
         never: &["librocksdb-sys", "stentor-watch", "stentor-server", "clap", "aws-lc-sys"],
     },
     Layer {
-        package: "stentor-follow",
+        package: "stentor-relay",
         default_features: true,
         never: &["librocksdb-sys", "stentor-server", "clap", "aws-lc-sys"],
     },

@@ -42,7 +42,7 @@ pub(crate) struct Args {
     /// Print each request and its response
     #[arg(long)]
     trace: bool,
-    /// Only print the generated part of docs/differences.md
+    /// Only print the generated part of docs/reference/differences.md
     #[arg(long)]
     document: bool,
     /// Don't install missing tools; print the command instead
@@ -105,7 +105,7 @@ impl Args {
 
 /// Builds the program with the interop tests.
 pub(crate) fn program() -> Result<PathBuf> {
-    built("stentor-interop", &["build", "--locked", "--package=stentor-interop", "--bins", PROFILE])
+    built("stentor-e2e", &["build", "--locked", "--package=stentor-e2e", "--bins", PROFILE])
 }
 
 /// Builds the server.
@@ -119,7 +119,7 @@ fn apps(server: &Path, install: bool) -> Result<()> {
     let found = peers::find(install)?;
     found.report(false)?;
     let mut command = cargo::cargo();
-    command.args(["test", "--locked", "--package=stentor-interop", "--features=etcd-client", "--test=interop"]);
+    command.args(["test", "--locked", "--package=stentor-e2e", "--features=etcd-client", "--test=interop"]);
     command.args([PROFILE, "--"]).args(APPS);
     command.env("STENTOR_TEST_SERVER", server).envs(found.clients).env("RUSTFLAGS", simulate::RUSTFLAGS);
     machine::run(protoc::provide(&mut command)?)

@@ -1,6 +1,6 @@
 //! Runs the unmodified storage tests of the Kubernetes API server on Stentor.
 //!
-//! They start an etcd for each test through its package `embed`. The Go module `crates/interop/kubernetes` replaces
+//! They start an etcd for each test through its package `embed`. The Go module `crates/testing/e2e/kubernetes` replaces
 //! that package by one that starts the server under test.
 
 use std::path::PathBuf;
@@ -13,7 +13,7 @@ use crate::{interop, machine};
 /// Tested packages from the lowest layer up, and excluded tests. `packages.go` has the same list.
 const PACKAGES: [(&str, &str); 4] = [
     // This test ends with a watch from the compacted revision. etcd no longer has the previous value there, which
-    // Kubernetes reports as an error. Stentor still has it: see prev-kv-compacted in docs/differences.md.
+    // Kubernetes reports as an error. Stentor still has it: see prev-kv-compacted in docs/reference/differences.md.
     ("storage/etcd3", "^TestWatch$/^WatchFromZero$"),
     ("storage/storagebackend/factory", ""),
     ("storage/cacher", ""),
@@ -49,7 +49,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         // Disable Go's test cache, which ignores changes of the server.
         go.args(["test", "-count=1", "-vet=off", "-run", filter, "-skip", left_out]);
         go.arg(format!("k8s.io/apiserver/pkg/{package}"));
-        go.current_dir(machine::workspace_root().join("crates/interop/kubernetes"));
+        go.current_dir(machine::workspace_root().join("crates/testing/e2e/kubernetes"));
         // An old version of Go must fail instead of downloading another one.
         go.env("GOTOOLCHAIN", "local").env("STENTOR_TEST_SERVER", &server);
         // Continue with the other packages after a failure.

@@ -15,7 +15,7 @@ const FILES: &[&str] = &[
     "etcdserverpb/rpc.proto",
     "v3lockpb/lock.proto",
     "v3electionpb/election.proto",
-    "stentor/follow/v1/follow.proto",
+    "stentor/relay/v1/relay.proto",
     "stentor/history/v1/history.proto",
     "stentor/introspection/v1/introspection.proto",
     "stentor/storage/v1/storage.proto",

@@ -12,7 +12,7 @@
 //! | `STENTOR_CLUSTER_SEEDS` | number of simulated Raft clusters |
 //! | `STENTOR_SIMULATED_RUNS` | number of runs in a simulated network, starting with seed `STENTOR_SEED` |
 //! | `STENTOR_RELAY_RUNS` | number of such runs with two levels of relays |
-//! | `STENTOR_FOLLOWER_ROUNDS` | number of rounds of faults for followers of etcd |
+//! | `STENTOR_RELAY_ROUNDS` | number of rounds of faults for relays of etcd |
 //! | `STENTOR_CHAOS_MINUTES` | duration of the cluster test with faults; 0 disables it |
 //! | `STENTOR_SOAK_MINUTES` | duration of the cluster test with attacks; 0 disables it |
 //! | `STENTOR_FUZZ_CASES` | number of random inputs per fuzz target |
@@ -65,7 +65,7 @@ struct Counts {
     cluster_seeds: u32,
     simulated_runs: u32,
     relay_runs: u32,
-    follower_rounds: u32,
+    relay_rounds: u32,
     chaos_minutes: u32,
     soak_minutes: u32,
 }
@@ -89,7 +89,7 @@ const QUICK: Counts = Counts {
     cluster_seeds: 100,
     simulated_runs: 40,
     relay_runs: 20,
-    follower_rounds: 1,
+    relay_rounds: 1,
     chaos_minutes: 0,
     soak_minutes: 0,
 };
@@ -105,7 +105,7 @@ const FULL: Counts = Counts {
     cluster_seeds: 50_000,
     simulated_runs: 10_000,
     relay_runs: 5_000,
-    follower_rounds: 20,
+    relay_rounds: 20,
     chaos_minutes: 60,
     soak_minutes: 10,
 };
@@ -122,7 +122,7 @@ impl Counts {
             ("STENTOR_CLUSTER_SEEDS", self.cluster_seeds),
             (SIMULATED_RUNS, self.simulated_runs),
             (RELAY_RUNS, self.relay_runs),
-            ("STENTOR_FOLLOWER_ROUNDS", self.follower_rounds),
+            ("STENTOR_RELAY_ROUNDS", self.relay_rounds),
             (CHAOS_MINUTES, self.chaos_minutes),
             (SOAK_MINUTES, self.soak_minutes),
         ]
@@ -220,7 +220,7 @@ fn cluster_run(
     }
     let program = |name: &str| programs.get(name).with_context(|| format!("cargo has not built the program {name}"));
     let seed = environment.get("STENTOR_SEED").map_or(CHAOS_SEED, String::as_str);
-    let mut command = Command::new(program("stentor-interop")?);
+    let mut command = Command::new(program("stentor-e2e")?);
     command.arg(name).arg("--server").arg(program("stentor")?).args(["--minutes", minutes, "--seed", seed]);
     Ok(Some(command))
 }
@@ -228,7 +228,7 @@ fn cluster_run(
 /// Selects all packages except this one, which is built already in another profile.
 fn selection() -> Result<Command> {
     let mut command = cargo::cargo();
-    command.args(["test", "--locked", "--workspace", "--exclude=xtask", "--features=stentor-interop/etcd-client"]);
+    command.args(["test", "--locked", "--workspace", "--exclude=xtask", "--features=stentor-e2e/etcd-client"]);
     command.arg("--features=stentor-client/tls-ring,stentor-client/tls-native-roots,stentor-client/tls-webpki-roots");
     command.arg("--features=stentor-client/rustls-0_23,stentor-client/dangerous,stentor-client/json");
     protoc::provide(command.arg(PROFILE).env("RUSTFLAGS", simulate::RUSTFLAGS))?;

@@ -7,8 +7,8 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 use crate::cmd::{
-    alarm, auth, check, completion, defrag, del, diff, elect, endpoint, follow, get, history, lease, lock, log,
-    make_mirror, member, move_leader, put, restore_keys, role, snapshot, top, txn, user, watch, watchers,
+    alarm, auth, check, completion, defrag, del, diff, elect, endpoint, get, history, lease, lock, log, make_mirror,
+    member, move_leader, put, relay, restore_keys, role, snapshot, top, txn, user, watch, watchers,
 };
 use crate::cmd::{compaction, version};
 use crate::failure::{Exit, Failure, Result};
@@ -56,7 +56,7 @@ pub(crate) enum Command {
     RestoreKeys(restore_keys::Args),
     Top(top::Args),
     Watchers(watchers::Args),
-    Follow(follow::Args),
+    Relay(relay::Args),
     #[command(alias = "compact")]
     Compaction(compaction::Args),
     Lease(lease::Args),

@@ -23,7 +23,7 @@ impl Default for Settings {
 /// Passes the settings to `apply`, now and after each change, until the client is closed.
 pub(crate) async fn run(client: &Client, mut apply: impl FnMut(Settings)) -> stentor_client::Result<()> {
     // Fails if the current settings are invalid. Later, a typo is logged, and the last good settings remain.
-    let mut settings = client.json::<Settings>("/config/").follow("app").await?;
+    let mut settings = client.json::<Settings>("/config/").latest("app").await?;
     loop {
         let current = settings.borrow_and_update().as_ref().map(|settings| settings.value().clone());
         apply(current.unwrap_or_default());

@@ -24,7 +24,7 @@ pub(crate) async fn run(client: &Client, shutdown: impl Future + Send + 'static)
     let sites = client.json::<Site>("/sites/");
     let routes = client.json::<String>("/routes/");
     // A missing or invalid value means the default.
-    let scheme = client.json::<String>("/config/").follow("scheme").allow_invalid().await?;
+    let scheme = client.json::<String>("/config/").latest("scheme").allow_invalid().await?;
     let controller = sites
         .controller()
         .concurrency(16)

@@ -415,7 +415,7 @@ mod tests {
         assert!(!Fault::Etcd(EtcdError::Compacted).is_retryable());
     }
 
-    /// Checks each row of the table in docs/client.md: the reaction of a read, and whether a write may have been
+    /// Checks each row of the table in docs/reference/client.md: the reaction of a read, and whether a write may have been
     /// applied.
     #[test]
     fn retries_match_the_documentation() {

@@ -31,7 +31,7 @@
 //! | continue where my program stopped | [`watch`](Client::watch) with [`after`](request::WatchBuilder::after) |
 //! | see what keys were ten minutes ago, what has changed since, or put them back | [`history`] |
 //! | keep a copy of a range in memory | [`reflect`](Client::reflect) |
-//! | always have the latest value of one key | [`follow`](Client::follow) |
+//! | always have the latest value of one key | [`latest`](Client::latest) |
 //! | read and write values of my own types, for example as JSON | a [`typed::Collection`] |
 //! | run a function for each key whenever it changes | a [`controller`] |
 //! | let keys disappear when my program dies | [`lease`](Client::lease) |
@@ -217,7 +217,7 @@ pub mod request {
         PutPrev, ReadPoint,
     };
     pub use crate::lease::{LeaseBuilder, LeaseGrant, TimeToLive};
-    pub use crate::reflector::{Follow, ReflectBuilder, ReflectorWait};
+    pub use crate::reflector::{Latest, ReflectBuilder, ReflectorWait};
     pub use crate::txn::stm::Stm;
     pub use crate::watch::WatchBuilder;
 }

@@ -1,4 +1,4 @@
-//! Failpoints of this crate; see docs/testing.md.
+//! Failpoints of this crate; see docs/development/testing.md.
 
 stentor_failpoints::points! {
     /// A group of writes was evaluated, but not written to the engine. With a value, the engine fails.

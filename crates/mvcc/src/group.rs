@@ -216,29 +216,29 @@ impl<E: Extension> Group<'_, E> {
     /// let pair = KeyValue { key: "k".into(), create_revision: 3, mod_revision: 70, version: 5, ..Default::default() };
     /// let event = Event { kv: Some(pair.clone()), ..Default::default() };
     /// let newest = Revision::new(80).ok_or("negative")?;
-    /// store.write(|group| group.follow(&[event], newest))?;
+    /// store.write(|group| group.copy_changes(&[event], newest))?;
     /// assert_eq!((store.view().revision(), store.view().pair_at(b"k", newest)?), (newest, Some(pair)));
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     ///
     /// # Errors
     /// Returns [`Error::Bug`] if the changes are out of order or incomplete.
-    pub fn follow(&mut self, changes: &[Event], newest: Revision) -> Result<(), Error> {
+    pub fn copy_changes(&mut self, changes: &[Event], newest: Revision) -> Result<(), Error> {
         let known = self.revision;
         let mut last = ChangeId::from(known);
         for change in changes {
             let pair = change.kv.as_ref().filter(|pair| !pair.key.is_empty());
-            let pair = pair.ok_or_else(|| Error::bug("a followed change has no key"))?;
+            let pair = pair.ok_or_else(|| Error::bug("a copied change has no key"))?;
             let revision = Revision::new(pair.mod_revision).unwrap_or_default();
             if revision <= known {
                 continue;
             }
             if revision < last.revision || revision > newest {
-                let detail = format!("a followed change of revision {revision} comes after {last}, up to {newest}");
+                let detail = format!("a copied change of revision {revision} comes after {last}, up to {newest}");
                 return Err(Error::bug(detail));
             }
             last = if revision == last.revision { last.next() } else { revision.into() };
-            self.follow_change(pair, change.r#type() == EventType::Delete, last)?;
+            self.copy_change(pair, change.r#type() == EventType::Delete, last)?;
         }
         // These changes belong to complete revisions already.
         self.changes = 0;
@@ -246,7 +246,7 @@ impl<E: Extension> Group<'_, E> {
         Ok(())
     }
 
-    fn follow_change(&mut self, pair: &KeyValue, is_delete: bool, id: ChangeId) -> Result<(), Error> {
+    fn copy_change(&mut self, pair: &KeyValue, is_delete: bool, id: ChangeId) -> Result<(), Error> {
         let create = Revision::new(pair.create_revision).unwrap_or_default();
         let generation = (!is_delete).then_some(Generation { create, version: pair.version });
         let previous = self.index.replay(&pair.key, id, generation);

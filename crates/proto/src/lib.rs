@@ -43,9 +43,9 @@ mod generated {
         include!("generated/v3electionpb.rs");
     }
     pub mod stentor {
-        pub mod follow {
+        pub mod relay {
             pub mod v1 {
-                include!("generated/stentor.follow.v1.rs");
+                include!("generated/stentor.relay.v1.rs");
             }
         }
         pub mod history {
@@ -71,10 +71,10 @@ mod generated {
     }
 }
 
-pub use generated::stentor::follow::v1 as followpb;
 pub use generated::stentor::history::v1 as historypb;
 pub use generated::stentor::introspection::v1 as introspectionpb;
 pub use generated::stentor::peer::v1 as peerpb;
+pub use generated::stentor::relay::v1 as relaypb;
 pub use generated::stentor::storage::v1 as storagepb;
 pub use generated::{authpb, etcdserverpb, mvccpb, v3electionpb, v3lockpb};
 

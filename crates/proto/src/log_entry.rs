@@ -26,7 +26,7 @@ fn version_of(entry: &LogEntry) -> u8 {
     match entry.op {
         Some(Op::LeaseCheckpoint(_)) => 2,
         Some(Op::Auth(_)) => 3,
-        Some(Op::Followed(_)) => 4,
+        Some(Op::Relayed(_)) => 4,
         Some(Op::Promotion(_)) => 5,
         _ => 1,
     }

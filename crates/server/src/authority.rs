@@ -10,11 +10,11 @@ use stentor_watch::Authority;
 
 use crate::audit::WatchAudit;
 
-/// Checks the permissions of a client in the newest state of this member, or at the followed cluster if there is one.
+/// Checks the permissions of a client in the newest state of this member, or at the source if there is one.
 pub(crate) struct ClientAuthority {
     node: Arc<Node>,
     caller: Caller,
-    /// Decision of the followed cluster.
+    /// Decision of the source.
     source: Option<Arc<dyn Authority>>,
     audit: Option<WatchAudit>,
 }
@@ -24,7 +24,7 @@ impl ClientAuthority {
         ClientAuthority { node, caller, source: None, audit: None }
     }
 
-    /// Applies the permissions of the followed cluster instead. The origin of the stream ends it if this member
+    /// Applies the permissions of the source instead. The source of the stream ends it if this member
     /// requires authentication after a promotion.
     pub(crate) fn with_source(self, source: Option<Arc<dyn Authority>>) -> ClientAuthority {
         ClientAuthority { source, ..self }

@@ -14,11 +14,11 @@ mod data_dir;
 #[cfg(all(feature = "binary", feature = "rocksdb"))]
 mod descriptors;
 mod failpoints;
-#[cfg(all(feature = "binary", feature = "rocksdb"))]
-mod following;
 pub mod logging;
 #[cfg(all(feature = "binary", feature = "rocksdb"))]
 pub mod process;
+#[cfg(all(feature = "binary", feature = "rocksdb"))]
+mod relay;
 #[cfg(all(feature = "binary", feature = "rocksdb"))]
 mod systemd;
 pub mod version;

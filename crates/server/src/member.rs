@@ -9,12 +9,12 @@ use axum::Router;
 use axum::body::Body;
 use axum::routing::any;
 use futures::FutureExt;
-use stentor_follow::Promoter;
-use stentor_follow::requests::Requests;
 use stentor_gateway::SchemaError;
 use stentor_node::{Environment, Joined, Node, Running, StartError, Storage, Workers, peer_service};
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::RangeRequest;
+use stentor_relay::Promoter;
+use stentor_relay::requests::Requests;
 use stentor_transport::{App, Interceptor, LocalGrpc, Server};
 use stentor_watch::Hub;
 use tokio::sync::watch;
@@ -28,7 +28,7 @@ use crate::config::{Config, HttpAccess};
 use crate::coordination::{Background, Coordination};
 use crate::http::{self, Alarm, Probe, ProbeFuture};
 use crate::metrics::Metrics;
-use crate::rpc::follow::Following;
+use crate::rpc::relay::Relaying;
 use crate::rpc::watch::WatchService;
 use crate::watchers::Sampler;
 use crate::{prefixes, rpc, services};
@@ -113,20 +113,20 @@ impl Member {
         let received = storage.received.clone();
         let (node, mut running) =
             Node::start(storage, &config.node(), environment, metrics.node.clone(), joined, stop)?;
-        let hub = Hub::follow(node.store().mvcc(), config.hub());
+        let hub = Hub::new(node.store().mvcc(), config.hub());
         let serving = stop.child_token();
         let watch = WatchService::new(&node, hub.clone(), config, metrics.clone(), serving.clone());
         let background = Background::new(stop.clone());
         let coordination = Coordination::new(node.clone(), hub.clone(), background.clone(), serving.clone());
-        let following = Arc::<Following>::default();
+        let relay = Arc::<Relaying>::default();
         let (routes, health) =
-            services::routes(&node, config, hub.clone(), watch, coordination, following.clone(), &serving)?;
+            services::routes(&node, config, hub.clone(), watch, coordination, relay.clone(), &serving)?;
         let sampler = Sampler::new(hub.clone(), config.slow_watcher_time, metrics.clone(), node.environment().clone());
         let workers = node.environment().workers;
         // Streams are woken in the runtime that serves them.
         let waking = stop.clone().run_until_cancelled_owned(hub.clone().wake_streams()).map(|_| ());
         running.also(Workers::Tasks.spawn("waking", waking).map_err(StartError::Thread)?);
-        let checking = follow_permissions(node.permission_changes(), hub.clone());
+        let checking = track_permissions(node.permission_changes(), hub.clone());
         let checking = stop.clone().run_until_cancelled_owned(checking).map(|_| ());
         running.also(Workers::Tasks.spawn("permissions", checking).map_err(StartError::Thread)?);
         running.also(workers.spawn("watchers", sampler.run(stop.clone())).map_err(StartError::Thread)?);
@@ -141,7 +141,7 @@ impl Member {
             metrics: metrics.clone(),
             is_stopping: AtomicBool::new(false),
             stays_read_only: config.read_only_after_disk_failure,
-            following,
+            relay,
         });
         let interceptor = rpc::interceptor(node.clone(), config.learner_serves, metrics.clone());
         let console = config.console.map(stentor_console::router).unwrap_or_default();
@@ -167,20 +167,20 @@ impl Member {
         })
     }
 
-    /// Answers the calls of clients as a follower of another cluster. Call this before [`Member::with_audit_log`], which
+    /// Answers the calls of clients as a relay of another cluster. Call this before [`Member::with_audit_log`], which
     /// then also records forwarded calls.
     #[must_use]
     pub fn with_requests(self, requests: &Requests) -> Member {
-        // Set only here, since a member follows at most one cluster.
-        let _ = self.probe.following.follower.set(requests.follower().clone());
+        // Set only here, since a member has at most one source.
+        let _ = self.probe.relay.relay.set(requests.relay().clone());
         Member { routes: requests.wrap(self.routes), ..self }
     }
 
-    /// Lets clients promote this follower.
+    /// Lets clients promote this relay.
     #[must_use]
     pub fn with_promoter(self, promoter: Promoter) -> Member {
         // Set only here.
-        let _ = self.probe.following.promoter.set(promoter);
+        let _ = self.probe.relay.promoter.set(promoter);
         self
     }
 
@@ -253,7 +253,7 @@ impl Member {
 }
 
 /// Lets idle watch streams check their permissions after each change.
-async fn follow_permissions(mut changes: watch::Receiver<()>, hub: Arc<Hub>) {
+async fn track_permissions(mut changes: watch::Receiver<()>, hub: Arc<Hub>) {
     while changes.changed().await.is_ok() {
         hub.permissions_changed();
     }
@@ -267,15 +267,14 @@ struct MemberProbe {
     is_stopping: AtomicBool,
     /// If true, /livez doesn't fail when the member can't write.
     stays_read_only: bool,
-    /// Copy of another cluster, if this member follows one.
-    following: Arc<Following>,
+    /// Copy of another cluster, if this member is a relay.
+    relay: Arc<Relaying>,
 }
 
 impl MemberProbe {
-    /// Returns whether writes and linearizable reads can succeed, as far as known: a follower needs its source for them.
+    /// Returns whether writes and linearizable reads can succeed, as far as known: a relay needs its source for them.
     fn has_source(&self) -> bool {
-        self.node.is_promoted()
-            || self.following.follower.get().is_none_or(|follower| follower.status().borrow().is_connected)
+        self.node.is_promoted() || self.relay.relay.get().is_none_or(|relay| relay.status().borrow().is_connected)
     }
 }
 

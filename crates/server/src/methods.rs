@@ -2,8 +2,8 @@
 //!
 //! The methods in `proto/` are read from its file descriptors. New methods are therefore counted in the metrics, and
 //! their streams end when the server stops or loses its leader, without additional code. A new method needs a route in
-//! `services.rs`, a row in [`ACCESS`], a row in [`LEARNERS`] if learners serve it, and a rule for followers in
-//! `crates/follow`.
+//! `services.rs`, a row in [`ACCESS`], a row in [`LEARNERS`] if learners serve it, and a rule for relays in
+//! `crates/internal/relay`.
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
@@ -115,8 +115,8 @@ const ACCESS: [(&str, Access); 64] = [
     ("/stentor.history.v1.History/Diff", Access::ByService),
     ("/stentor.history.v1.History/Changes", Access::ByService),
     ("/stentor.history.v1.History/Browse", Access::ByService),
-    ("/stentor.follow.v1.Follow/FollowStatus", Access::User),
-    ("/stentor.follow.v1.Follow/FollowPromote", Access::Administrator),
+    ("/stentor.relay.v1.Relay/RelayStatus", Access::User),
+    ("/stentor.relay.v1.Relay/RelayPromote", Access::Administrator),
     ("/grpc.health.v1.Health/Check", Access::Public),
     ("/grpc.health.v1.Health/Watch", Access::Public),
     ("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", Access::Public),
@@ -178,10 +178,10 @@ mod tests {
     }
 
     #[test]
-    fn every_method_has_a_rule_for_followers() {
+    fn every_method_has_a_rule_for_relays() {
         for (service, name, _) in served() {
             let path = format!("/{service}/{name}");
-            assert!(stentor_follow::requests::handling(&path).is_some(), "{path}");
+            assert!(stentor_relay::requests::handling(&path).is_some(), "{path}");
         }
     }
 

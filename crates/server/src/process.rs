@@ -7,12 +7,12 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use sd_notify::NotifyState;
-use stentor_follow::requests::Requests;
-use stentor_follow::{FollowError, Follower};
 use stentor_mvcc::engine::EngineError;
 use stentor_node::{Dialer, Environment, Halt, InitialCheckError, JoinError, StartError};
 use stentor_proto::storagepb::promotion_record::Phase;
 use stentor_raft::log::LogError;
+use stentor_relay::requests::Requests;
+use stentor_relay::{CopyError, Relay};
 use stentor_transport::tls::{self, Acceptor, MaybeTls, PeerConnector, TlsError, TlsListener};
 use stentor_transport::{App, ConnectionLimit, Limited, Server, SocketAcceptor, Url};
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -24,10 +24,10 @@ use tracing::{error, info, warn};
 use crate::audit::AuditLog;
 use crate::config::{Config, InitialClusterState};
 use crate::data_dir::{self, DataDirError};
-use crate::following::{self, FollowingError};
 use crate::logging::{self, Logger};
 use crate::member::{Member, MemberError};
 use crate::metrics::Metrics;
+use crate::relay::{self, RelayError};
 use crate::{descriptors, systemd, version};
 
 /// Maximum time for a leader to hand over before it stops. Otherwise the followers wait for an election timeout.
@@ -62,23 +62,23 @@ enum RunError {
     #[error(transparent)]
     Descriptors(#[from] descriptors::TooFew),
     #[error(transparent)]
-    Following(#[from] FollowingError),
+    Relaying(#[from] RelayError),
     #[error(transparent)]
-    Follow(#[from] FollowError),
-    #[error("{0}. Stop all members of this follower, remove their data directories, and start them again")]
-    OutdatedCluster(FollowError),
+    Relay(#[from] CopyError),
+    #[error("{0}. Stop all members of this relay, remove their data directories, and start them again")]
+    OutdatedCluster(CopyError),
     #[error(
-        "the followed cluster has compacted changes that this follower has not copied, or was restored from a backup. If \
-         it has lost data, this copy may be all that is left: stop that cluster, start this follower, and run `stentorctl \
-         follow promote --force`. Otherwise, stop all members of this follower, remove their data directories, and start \
+        "the source has compacted changes that this relay has not copied, or was restored from a backup. If \
+         it has lost data, this copy may be all that is left: stop that cluster, start this relay, and run `stentorctl \
+         relay promote --force`. Otherwise, stop all members of this relay, remove their data directories, and start \
          them again"
     )]
     UnverifiableCluster,
-    /// The copy must stay in place, although the follower had given it up.
-    #[error("a promotion has begun while the follower was stopping to create a new copy: start it again")]
+    /// The copy must stay in place, although the relay had given it up.
+    #[error("a promotion has begun while the relay was stopping to create a new copy: start it again")]
     PromotedMeanwhile,
     /// The store is the copy of another cluster.
-    #[error("the data directory contains a copy of another cluster, which only `stentor follow` can use")]
+    #[error("the data directory contains a copy of another cluster, which only `stentor relay` can use")]
     IsCopy,
     /// A supervisor should restart the process.
     #[error("writes have failed permanently, so the server must be restarted: {0}")]
@@ -127,15 +127,15 @@ pub fn run(config: &Config, warnings: &[String]) -> ExitCode {
         error!(%error, "server failed");
         return ExitCode::FAILURE;
     }
-    let config = &*following::locate_data(config);
+    let config = &*relay::locate_data(config);
     let ended = loop {
         let ended = run_once(config, log.clone());
-        match (&ended, &config.follow) {
-            (Err(RunError::Follow(error)), Some(follow)) if error.needs_new_copy() => {
+        match (&ended, &config.relay) {
+            (Err(RunError::Relay(error)), Some(relay)) if error.needs_new_copy() => {
                 warn!(%error, "starting again with an empty store");
                 let cleared = match error {
-                    FollowError::Unverifiable => following::set_copy_aside(config, follow),
-                    _ => following::remove_copy(config, follow),
+                    CopyError::Unverifiable => relay::set_copy_aside(config, relay),
+                    _ => relay::remove_copy(config, relay),
                 };
                 if let Err(error) = cleared {
                     break Err(error.into());
@@ -238,24 +238,24 @@ async fn serve(config: &Config, log: Logger) -> Result<(), RunError> {
     if !is_existing && config.initial_cluster.len() > 1 && !data_dir::holds_data(&config.data_dir) {
         stentor_node::ensure_new(&config.node(), &environment.dialer).await?;
     }
-    let storage = match &config.follow {
-        Some(follow) => following::open(config, follow)?,
+    let storage = match &config.relay {
+        Some(relay) => relay::open(config, relay)?,
         None => data_dir::open(&config.data_dir, &config.wal_dir)?,
     };
-    let source = match &config.follow {
+    let source = match &config.relay {
         Some(_) if stentor_state::is_promoted(&*storage.engine).map_err(DataDirError::from)? => {
-            info!("this member was promoted: `follow` and the --source flags have no effect, and can be removed");
+            info!("this member was promoted: `relay` and the --source flags have no effect, and can be removed");
             None
         }
-        follow => follow.as_ref().map(following::source).transpose()?,
+        relay => relay.as_ref().map(relay::source).transpose()?,
     };
     let mut config = Cow::Borrowed(config);
     if let Some(source) = &source
         && data_dir::is_unclaimed(&storage)?
     {
-        // The responses of a follower carry the ID of the followed cluster.
+        // The responses of a relay carry the ID of the source.
         let cluster_id = tokio::select! {
-            id = following::cluster_id(source) => id,
+            id = relay::cluster_id(source) => id,
             _ = terminate.recv() => return Ok(()),
             _ = interrupt.recv() => return Ok(()),
         };
@@ -271,15 +271,15 @@ async fn serve(config: &Config, log: Logger) -> Result<(), RunError> {
     }
     let stop = CancellationToken::new();
     let mut member = Member::start_joined(storage, config, environment, metrics.clone(), joined.as_ref(), &stop)?;
-    // Copies the changes of the followed cluster, if there is one.
+    // Copies the changes of the source, if there is one.
     let mut copying = JoinSet::new();
-    let mut following = None;
-    if let Some((follow, source)) = config.follow.as_ref().zip(source) {
-        following::warn_if_exposed(config, follow);
-        let requests = Requests::new(Follower::new(member.node.clone(), source, metrics.follow.clone()));
-        copying.spawn(requests.follower().clone().run());
-        member = following::attach(member, &requests, follow);
-        following = Some(requests);
+    let mut relay = None;
+    if let Some((settings, source)) = config.relay.as_ref().zip(source) {
+        relay::warn_if_exposed(config, settings);
+        let requests = Requests::new(Relay::new(member.node.clone(), source, metrics.relay.clone()));
+        copying.spawn(requests.relay().clone().run());
+        member = relay::attach(member, &requests, settings);
+        relay = Some(requests);
     }
     if let Some(log) = &audit_log {
         member = member.with_audit_log(log);
@@ -300,10 +300,10 @@ async fn serve(config: &Config, log: Logger) -> Result<(), RunError> {
                 caught_up.await?;
             }
         }
-        match &following {
-            Some(requests) => following::ready(requests, config.wait_cluster_ready_timeout).await,
+        match &relay {
+            Some(requests) => relay::ready(requests, config.wait_cluster_ready_timeout).await,
             // Checked only now, since the log may have contained a promotion.
-            None if member.node.view().is_follower() => return Err(RunError::IsCopy),
+            None if member.node.view().is_relay() => return Err(RunError::IsCopy),
             None => {}
         }
         Ok::<_, RunError>(())
@@ -347,13 +347,13 @@ async fn serve(config: &Config, log: Logger) -> Result<(), RunError> {
     end(member, server, peer_server, ended).await
 }
 
-/// Waits until the follower can't continue its copy. Never returns if there is no follower. A panic of the copying task
+/// Waits until the relay can't continue its copy. Never returns if there is no relay. A panic of the copying task
 /// ends the process, since clients would wait for changes in vain.
-async fn copying_ended(copying: &mut JoinSet<FollowError>, member: &Member) -> RunError {
+async fn copying_ended(copying: &mut JoinSet<CopyError>, member: &Member) -> RunError {
     match copying.join_next().await {
         // A member that removed its log would forget its votes.
         Some(Ok(error)) if error.needs_new_copy() && member.node.view().members().iter().count() > 1 => match error {
-            FollowError::Unverifiable => RunError::UnverifiableCluster,
+            CopyError::Unverifiable => RunError::UnverifiableCluster,
             error => RunError::OutdatedCluster(error),
         },
         Some(Ok(error)) => error.into(),
@@ -384,7 +384,7 @@ async fn end(
     }
     match result {
         // Unlike a discarded copy, this one could be promoted until now.
-        Err(RunError::Follow(FollowError::Unverifiable)) if node.promotion().phase() != Phase::Following => {
+        Err(RunError::Relay(CopyError::Unverifiable)) if node.promotion().phase() != Phase::Relaying => {
             Err(RunError::PromotedMeanwhile)
         }
         result => result,

@@ -8,11 +8,11 @@ use stentor_proto::etcdserverpb::auth_server::AuthServer;
 use stentor_proto::etcdserverpb::cluster_server::ClusterServer;
 use stentor_proto::etcdserverpb::lease_server::LeaseServer;
 use stentor_proto::etcdserverpb::maintenance_server::MaintenanceServer;
-use stentor_proto::followpb::follow_server::FollowServer;
 use stentor_proto::historypb::{
     BrowseRequest, ChangesRequest, DiffRequest, RangeAtRequest, ResolveRequest, VersionsRequest,
 };
 use stentor_proto::introspectionpb::introspection_server::IntrospectionServer;
+use stentor_proto::relaypb::relay_server::RelayServer;
 use stentor_proto::v3electionpb::election_server::ElectionServer;
 use stentor_proto::v3lockpb::lock_server::LockServer;
 use stentor_watch::Hub;
@@ -22,7 +22,7 @@ use tonic_health::server::HealthReporter;
 
 use crate::config::Config;
 use crate::coordination::Coordination;
-use crate::rpc::follow::{FollowService, Following};
+use crate::rpc::relay::{RelayService, Relaying};
 use crate::rpc::watch::WatchService;
 use crate::rpc::{
     AuthService, ClusterService, ElectionService, IntrospectionService, KvService, LeaseService, LockService,
@@ -40,7 +40,7 @@ pub(crate) fn routes(
     hub: Arc<Hub>,
     watch: WatchService,
     coordination: Coordination,
-    following: Arc<Following>,
+    relay: Arc<Relaying>,
     stop: &CancellationToken,
 ) -> Result<(Routes, HealthReporter), tonic_reflection::server::Error> {
     let (reporter, health) = tonic_health::server::health_reporter();
@@ -58,7 +58,7 @@ pub(crate) fn routes(
     }
     let mut routes = Routes::new(health);
     routes = routes
-        .add_service(limited!(FollowServer, FollowService { node: node.clone(), hub: hub.clone(), following }))
+        .add_service(limited!(RelayServer, RelayService { node: node.clone(), hub: hub.clone(), relay }))
         .add_service(limited!(IntrospectionServer, IntrospectionService::new(node.clone(), hub)))
         .add_service(limited!(LeaseServer, LeaseService::new(node.clone(), stop.clone())))
         .add_service(limited!(ClusterServer, ClusterService::new(node.clone())))
@@ -126,7 +126,7 @@ mod tests {
         let environment = Environment { workers: Workers::Tasks, ..Environment::system() };
         let stop = CancellationToken::new();
         let member = Member::start(engine, &config, environment, Metrics::new(config.metrics), &stop).unwrap();
-        let hub = Hub::follow(member.node.store().mvcc(), Default::default());
+        let hub = Hub::new(member.node.store().mvcc(), Default::default());
         let watch = WatchService::new(&member.node, hub.clone(), &config, Metrics::new(config.metrics), stop.clone());
         let background = Background::new(stop.clone());
         let coordination = Coordination::new(member.node.clone(), hub.clone(), background, stop.clone());

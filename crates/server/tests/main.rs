@@ -10,7 +10,6 @@ mod cluster;
 mod coordination;
 mod documents;
 mod failures;
-mod followers;
 mod gateway;
 mod history;
 mod kv;
@@ -18,6 +17,7 @@ mod leases;
 #[cfg(all(feature = "binary", feature = "rocksdb"))]
 mod processes;
 mod quota;
+mod relays;
 mod replication;
 #[cfg(feature = "tls")]
 mod tls;

@@ -128,7 +128,7 @@ fn watching(hub: &Arc<Hub>, watchers: usize, key: impl Fn(usize) -> String) -> V
 
 fn empty() -> Arc<Hub> {
     let tip = Tip { revision: Revision::FIRST, compacted: None };
-    Hub::new(Arc::new(Recorded([].into())), tip, HubOptions::default())
+    Hub::with_history(Arc::new(Recorded([].into())), tip, HubOptions::default())
 }
 
 /// Encodes a change. This happens once per change, regardless of the number of watchers.
@@ -180,7 +180,7 @@ fn catch_up(bencher: Bencher<'_, '_>, cached: bool) {
     let tip = Tip { revision: Recorded(records.clone()).revision(), compacted: None };
     let bytes = if cached { 16 << 20 } else { 0 };
     let options = HubOptions { recent_bytes: 0, cache_bytes: bytes, ..HubOptions::default() };
-    let hub = Hub::new(Arc::new(Recorded(records)), tip, options);
+    let hub = Hub::with_history(Arc::new(Recorded(records)), tip, options);
     let mut sink = Sink::default();
     bencher.counter(ItemsCount::new(REVISIONS as usize)).bench_local(|| {
         let mut stream = WatchStream::open(&hub, StreamOptions::default());

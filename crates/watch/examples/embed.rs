@@ -8,7 +8,7 @@ use stentor_watch::{Hub, StreamOptions, WatchStream};
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let store = Arc::new(Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?);
-    let hub = Hub::follow(&store, Default::default());
+    let hub = Hub::new(&store, Default::default());
     let put = |value: &str| {
         store.put(PutRequest { key: "hello".into(), value: value.to_owned().into(), ..Default::default() })
     };

@@ -4,7 +4,7 @@ use stentor_mvcc::{ChangeId, Error, Extension, Record, Store, View};
 use stentor_proto::Revision;
 use stentor_proto::mvccpb::KeyValue;
 
-/// Source of the events that are no longer in memory.
+/// Provides the events that are no longer in memory.
 pub trait History: Send + Sync + 'static {
     /// Returns a view of the current history.
     fn view(&self) -> Box<dyn HistoryView>;

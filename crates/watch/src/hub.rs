@@ -53,7 +53,7 @@ pub struct Tip {
     pub compacted: Option<Revision>,
 }
 
-/// Follows a store on behalf of all watchers: keeps recent commits in memory, and wakes streams with a watcher that
+/// Observes a store on behalf of all watchers: keeps recent commits in memory, and wakes streams with a watcher that
 /// matches a commit.
 pub struct Hub {
     history: Arc<dyn History>,
@@ -84,10 +84,10 @@ pub struct Hub {
 }
 
 impl Hub {
-    /// Creates a hub that follows `store` for as long as the hub exists.
-    pub fn follow<E: Extension>(store: &Arc<Store<E>>, options: HubOptions) -> Arc<Hub> {
+    /// Creates a hub that observes `store` for as long as the hub exists.
+    pub fn new<E: Extension>(store: &Arc<Store<E>>, options: HubOptions) -> Arc<Hub> {
         let tip = Tip { revision: Revision::ZERO, compacted: None };
-        let hub = Hub::new(store.clone(), tip, options);
+        let hub = Hub::with_history(store.clone(), tip, options);
         let view = store.observe(&hub);
         // A commit may have been reported already. It is newer than the view.
         hub.recent.write().begin_after(view.revision());
@@ -100,7 +100,7 @@ impl Hub {
     }
 
     /// Creates a hub over any history. The writer must report each commit through [`Observer`].
-    pub fn new(history: Arc<dyn History>, tip: Tip, options: HubOptions) -> Arc<Hub> {
+    pub fn with_history(history: Arc<dyn History>, tip: Tip, options: HubOptions) -> Arc<Hub> {
         let mut recent = Recent::new(options.recent_bytes);
         recent.begin_after(tip.revision);
         Arc::new(Hub {
@@ -400,7 +400,7 @@ mod tests {
     #[test]
     fn streams_have_a_single_scheduled_wake_up() {
         let store = store();
-        let hub = Hub::follow(&store, HubOptions::default());
+        let hub = Hub::new(&store, HubOptions::default());
         let mut stream = WatchStream::open(&hub, StreamOptions::default());
         let ask = |stream: &mut WatchStream, start_revision| {
             stream.create(WatchCreateRequest { key: "k".into(), start_revision, ..Default::default() });
@@ -436,7 +436,7 @@ mod tests {
     fn cached_previous_values_count_towards_the_memory_limit() {
         let store = store();
         let options = HubOptions { recent_bytes: 1 << 20, ..HubOptions::default() };
-        let hub = Hub::follow(&store, options.clone());
+        let hub = Hub::new(&store, options.clone());
         let mut stream = WatchStream::open(&hub, StreamOptions::default());
         for n in 0..50 {
             store
@@ -460,7 +460,7 @@ mod tests {
     #[test]
     fn streams_are_notified_once_per_change() {
         let store = store();
-        let hub = Hub::follow(&store, HubOptions::default());
+        let hub = Hub::new(&store, HubOptions::default());
         let mut stream = WatchStream::open(&hub, StreamOptions::default());
         let mut create = |key: String, range_end: &'static str| {
             let request = WatchCreateRequest { key: key.into(), range_end: range_end.into(), ..Default::default() };
@@ -483,7 +483,7 @@ mod tests {
     #[test]
     fn every_stream_is_notified_if_the_filter_is_damaged() {
         let store = store();
-        let hub = Hub::follow(&store, HubOptions::default());
+        let hub = Hub::new(&store, HubOptions::default());
         let mut stream = WatchStream::open(&hub, StreamOptions::default());
         stream.create(WatchCreateRequest { key: "k".into(), ..Default::default() });
         assert!(stream.next_response().is_some_and(|response| response.created));

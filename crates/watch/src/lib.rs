@@ -5,10 +5,10 @@
 //! its cursors. Missed events are read again, from recent commits in memory or from history on disk. If compaction has
 //! removed them, the watcher is cancelled with the compacted revision.
 //!
-//! - [`Hub`]: follows a store, keeps its recent commits, and wakes the streams that a commit concerns.
+//! - [`Hub`]: observes a store, keeps its recent commits, and wakes the streams that a commit concerns.
 //! - [`WatchStream`]: the watchers of one client. A state machine: requests go in, responses come out.
-//! - [`History`]: the source of events that are no longer in memory. Implemented for `Store`.
-//! - [`Origin`]: the source of events that the store lacks, if it is the copy of another cluster.
+//! - [`History`]: provides the events that are no longer in memory. Implemented for `Store`.
+//! - [`Source`]: provides the events that the store lacks, if it is the copy of another cluster.
 //! - [`OpenStream`]: introspection of a stream.
 //!
 //! ```
@@ -18,7 +18,7 @@
 //! use stentor_watch::{Hub, StreamOptions, Authority, WatchStream};
 //!
 //! let store = Arc::new(Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?);
-//! let hub = Hub::follow(&store, Default::default());
+//! let hub = Hub::new(&store, Default::default());
 //! let mut stream = WatchStream::open(&hub, StreamOptions::default());
 //! stream.create(WatchCreateRequest { key: "hello".into(), ..Default::default() });
 //! assert!(stream.next_response().is_some_and(|response| response.created));
@@ -32,8 +32,8 @@
 
 mod history;
 mod hub;
-mod origin;
 mod outbox;
+mod source;
 mod stream;
 
 mod chunk;
@@ -55,9 +55,9 @@ mod watcher;
 pub use counts::{Canceled, Gauges, Sent};
 pub use history::{History, HistoryView};
 pub use hub::{Hub, HubOptions, Tip};
-pub use origin::{Feed, FeedItem, Origin, PermissionCheck};
 pub use outbox::Outbox;
 pub use read::{Read, ReadDone};
+pub use source::{Feed, FeedItem, PermissionCheck, Source};
 pub use stream::{
     Authority, HeaderFn, Next, OpenStream, StreamError, StreamOptions, StreamReport, WatchStream, WatcherReport,
     WatcherState,

@@ -38,7 +38,7 @@ fn delivery_does_not_allocate_per_watcher() {
 /// Counts the allocations from the commit of an event to its delivery to all watchers.
 fn allocations_of_an_event(watchers: usize) -> u64 {
     let store = Arc::new(Store::open(MemoryEngine::open(&Disk::new()).unwrap(), Default::default()).unwrap());
-    let hub = Hub::follow(&store, Default::default());
+    let hub = Hub::new(&store, Default::default());
     let mut stream = WatchStream::open(&hub, StreamOptions::default());
     for _ in 0..watchers {
         stream.create(WatchCreateRequest { key: "k".into(), ..Default::default() });

@@ -397,7 +397,7 @@ impl HistoryView for Unreadable {
 #[test]
 fn unreadable_history_cancels_with_the_reason() {
     let tip = Tip { revision: Revision::new(9).unwrap(), compacted: None };
-    let hub = Hub::new(Arc::new(Unreadable), tip, Default::default());
+    let hub = Hub::with_history(Arc::new(Unreadable), tip, Default::default());
     let mut stream = WatchStream::open(&hub, StreamOptions::default());
     stream.create(from(3, key("a")));
     stream.create(key("a"));
@@ -411,7 +411,7 @@ fn unreadable_history_cancels_with_the_reason() {
 #[test]
 fn unreadable_history_cancels_only_the_watchers_that_need_it() {
     let tip = |revision| Tip { revision: Revision::new(revision).unwrap(), compacted: None };
-    let hub = Hub::new(Arc::new(Unreadable), tip(9), Default::default());
+    let hub = Hub::with_history(Arc::new(Unreadable), tip(9), Default::default());
     let mut stream = WatchStream::open(&hub, StreamOptions::default());
     stream.create(key("a"));
     stream.create(from(40, key("a")));
@@ -430,7 +430,7 @@ fn unreadable_history_cancels_only_the_watchers_that_need_it() {
 #[test]
 fn unreadable_history_is_not_read_again_without_need() {
     let tip = |revision| Tip { revision: Revision::new(revision).unwrap(), compacted: None };
-    let hub = Hub::new(Arc::new(Unreadable), tip(9), Default::default());
+    let hub = Hub::with_history(Arc::new(Unreadable), tip(9), Default::default());
     let mut stream = WatchStream::open(&hub, StreamOptions::default());
     stream.create(key("a"));
     assert!(stream.next_response().is_some_and(|r| r.created));

@@ -1,6 +1,6 @@
 //! Checks everything that a client has received against the guarantees of a watch.
 //!
-//! docs/watch-tests.md defines the numbers. W10 and W12 have tests by example, in `create.rs` and `delivery.rs`.
+//! docs/development/watch-tests.md defines the numbers. W10 and W12 have tests by example, in `create.rs` and `delivery.rs`.
 
 use crate::model::Model;
 use crate::transcript::{Item, Watched, positions, revision_of};

@@ -104,7 +104,7 @@ fn hub(recent_bytes: usize) -> Arc<Hub> {
 
 fn hub_over(history: Arc<Written>, recent_bytes: usize) -> Arc<Hub> {
     let tip = Tip { revision: at(1), compacted: None };
-    Hub::new(history, tip, HubOptions { recent_bytes, ..HubOptions::default() })
+    Hub::with_history(history, tip, HubOptions { recent_bytes, ..HubOptions::default() })
 }
 
 fn report(hub: &Hub, commit: &Commit) {

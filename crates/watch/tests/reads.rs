@@ -88,7 +88,7 @@ fn changes_read(revisions: usize) -> usize {
     let changes = Arc::new(AtomicUsize::new(0));
     // Small chunks, so that many reads are needed.
     let options = HubOptions { chunk_bytes: 10_000, ..HubOptions::default() };
-    let hub = Hub::new(Arc::new(Counted { store, changes: changes.clone() }), tip, options);
+    let hub = Hub::with_history(Arc::new(Counted { store, changes: changes.clone() }), tip, options);
     let mut stream = WatchStream::open(&hub, StreamOptions::default());
     (0..WATCHERS).for_each(|n| stream.create(from(1, key(&format!("k{n}")))));
     assert_eq!(take_all(&mut stream, 1_000), revisions);
@@ -122,7 +122,7 @@ fn revisions_larger_than_memory_are_read_a_few_times() {
         let changes = Arc::new(AtomicUsize::new(0));
         let history = Counted { store: store.clone(), changes: changes.clone() };
         let options = HubOptions { recent_bytes: 0, cache_bytes, ..HubOptions::default() };
-        let hub = Hub::new(Arc::new(history), Tip { revision: deletion.next(), compacted: None }, options);
+        let hub = Hub::with_history(Arc::new(history), Tip { revision: deletion.next(), compacted: None }, options);
         let mut streams: Vec<_> = (0..3)
             .map(|_| {
                 let options = StreamOptions { fragment_bytes: 100_000, ..StreamOptions::default() };

@@ -67,7 +67,7 @@ impl Run {
     pub(crate) fn new(options: HubOptions, stream_options: StreamOptions) -> Run {
         let disk = Disk::new();
         let store = open(&disk);
-        let hub = Hub::follow(&store, options.clone());
+        let hub = Hub::new(&store, options.clone());
         Run {
             store,
             hub,
@@ -288,7 +288,7 @@ impl Run {
         self.store.flush().unwrap();
         // Release every handle to the store first.
         self.store = open(&Disk::new());
-        self.hub = Hub::follow(&self.store, self.options.clone());
+        self.hub = Hub::new(&self.store, self.options.clone());
         for client in 0..self.clients.len() {
             let stream = self.new_stream();
             self.clients[client].stream = stream;
@@ -296,7 +296,7 @@ impl Run {
             self.clients[client].connection = Connection::of_room(self.clients[client].connection.room);
         }
         self.store = open(&self.disk);
-        self.hub = Hub::follow(&self.store, self.options.clone());
+        self.hub = Hub::new(&self.store, self.options.clone());
         (0..self.clients.len()).for_each(|client| self.break_stream(client));
     }
 

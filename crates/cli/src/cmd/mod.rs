@@ -11,7 +11,6 @@ pub(crate) mod diff;
 pub(crate) mod elect;
 pub(crate) mod endpoint;
 pub(crate) mod exec;
-pub(crate) mod follow;
 pub(crate) mod get;
 mod get_at;
 pub(crate) mod history;
@@ -24,6 +23,7 @@ pub(crate) mod member;
 pub(crate) mod mirror;
 pub(crate) mod move_leader;
 pub(crate) mod put;
+pub(crate) mod relay;
 pub(crate) mod restore_keys;
 pub(crate) mod role;
 pub(crate) mod snapshot;
@@ -66,7 +66,7 @@ pub(crate) async fn run(command: Command, session: &Session) -> Result<()> {
         Command::RestoreKeys(args) => args.run(session).await,
         Command::Top(args) => args.run(session).await,
         Command::Watchers(args) => args.run(session).await,
-        Command::Follow(args) => args.run(session).await,
+        Command::Relay(args) => args.run(session).await,
         Command::Compaction(args) => args.run(session).await,
         Command::Lease(args) => args.run(session).await,
         Command::Lock(args) => args.run(session).await,

@@ -3,12 +3,12 @@
 mod auth;
 mod cluster;
 mod fields;
-mod follow;
 mod history;
 mod kv;
 mod lease;
 mod members;
 mod message;
+mod relay;
 mod snapshot;
 mod top;
 mod watch;

@@ -108,14 +108,14 @@ impl<'a, T> Controller<'a, T> {
     }
 
     /// Runs all keys again whenever the value in a channel changes, for example the configuration from
-    /// [`Client::follow`](crate::Client::follow). Can be called several times, for several channels.
+    /// [`Client::latest`](crate::Client::latest). Can be called several times, for several channels.
     ///
     /// ```no_run
     /// # #[cfg(feature = "json")]
     /// # async fn example(client: stentor_client::Client) -> stentor_client::Result<()> {
     /// use stentor_client::controller::Next;
     ///
-    /// let limit = client.json::<u32>("/config/").follow("limit").await?;
+    /// let limit = client.json::<u32>("/config/").latest("limit").await?;
     /// let controller = client.json::<u32>("/jobs/").controller().rerun_when_changed(&limit);
     /// let run = controller.run(async |job, _| {
     ///     let limit = limit.borrow().as_ref().map_or(10, |limit| *limit.value());

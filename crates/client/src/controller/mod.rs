@@ -66,7 +66,7 @@
 //!
 //! # Configuration
 //!
-//! If the handler also depends on other settings, get them with [`Client::follow`] and pass them to
+//! If the handler also depends on other settings, get them with [`Client::latest`] and pass them to
 //! [`rerun_when_changed`](Controller::rerun_when_changed): all keys are then run again after each change.
 //!
 //! # Leadership

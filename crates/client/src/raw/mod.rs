@@ -22,13 +22,13 @@ mod call;
 mod cluster;
 mod connection;
 mod error;
-mod follow;
 mod introspection;
 mod kv;
 mod lease;
 mod login;
 mod maintenance;
 mod pooled;
+mod relay;
 mod watch;
 
 use std::sync::Arc;
@@ -38,12 +38,12 @@ pub use crate::transport::Purpose;
 pub use auth::Auth;
 pub use cluster::Cluster;
 pub use error::{Error, Result};
-pub use follow::Follow;
 pub use introspection::Introspection;
 pub use kv::{Kv, RangeStream};
 pub use lease::{Lease, LeaseKeepAlive};
 pub use maintenance::{Maintenance, SnapshotStream};
 pub use pooled::PooledChannel;
+pub use relay::Relay;
 pub use stentor_proto as proto;
 pub use watch::{Watch, WatchStream};
 
@@ -129,9 +129,9 @@ impl Client {
         Introspection::new(&self.connection)
     }
 
-    /// Returns the calls on a Stentor member that follows another cluster.
-    pub fn follow(&self) -> Follow<'_> {
-        Follow { connection: &self.connection }
+    /// Returns the calls on a Stentor relay.
+    pub fn relay(&self) -> Relay<'_> {
+        Relay { connection: &self.connection }
     }
 
     /// Returns the calls on cluster membership.

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `builder`, `handle` | the public API: [`ReflectBuilder`] and [`Reflector`] |
 //! | `wait_until` | waits for a condition |
-//! | `follow` | the latest value of a single key |
+//! | `latest` | the latest value of a single key |
 //! | `subscription`, `change`, `snapshot`, `entry`, `status` | what a reflector returns |
 //! | `store` | the copy and the queues of its subscribers; free of I/O |
 //! | `relist` | merges a new list into the copy; free of I/O |
@@ -16,8 +16,8 @@ mod builder;
 mod change;
 mod change_queue;
 mod entry;
-mod follow;
 mod handle;
+mod latest;
 mod relist;
 mod shared;
 mod snapshot;
@@ -32,8 +32,8 @@ mod wait_until;
 pub use builder::ReflectBuilder;
 pub use change::{Change, Changes, SubscriptionItem};
 pub use entry::{DecodeError, Entry, Pair};
-pub use follow::Follow;
 pub use handle::{Reflector, ReflectorWait};
+pub use latest::Latest;
 pub use snapshot::Snapshot;
 pub use status::ReflectorStatus;
 pub use subscription::Subscription;

@@ -7,7 +7,7 @@ use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
 use crate::keyspace::{IntoBytes, KeyRange, KeyValue, LeaseId, Revision};
 use crate::kv::Swap;
-use crate::reflector::{DecodeError, Entry, Follow, ReflectBuilder, Snapshot};
+use crate::reflector::{DecodeError, Entry, Latest, ReflectBuilder, Snapshot};
 use crate::txn::stm::Transaction;
 use crate::txn::{delete, key};
 use crate::typed::codec::Codec;
@@ -264,10 +264,10 @@ impl<T: Send + Sync + 'static> Collection<T> {
         self.client.reflect(KeyRange::all()).decode(move |pair| codec.decode(pair.value()))
     }
 
-    /// Follows the value of one key; see [`Client::follow`].
-    pub fn follow(&self, key: impl IntoBytes) -> Follow<Entry<T>> {
+    /// Tracks the value of one key; see [`Client::latest`].
+    pub fn latest(&self, key: impl IntoBytes) -> Latest<Entry<T>> {
         let codec = self.codec.clone();
-        self.client.follow(key).decode(move |pair| codec.decode(pair.value()))
+        self.client.latest(key).decode(move |pair| codec.decode(pair.value()))
     }
 
     pub(crate) fn client(&self) -> &Client {

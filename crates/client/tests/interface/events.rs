@@ -59,7 +59,7 @@ async fn leaderships_and_invalid_values_are_logged_with_full_keys() {
     let server = TestServer::of_cluster(1).await;
     let client = server.client().namespaced("/app/");
     server.put("/app/config/größe", "typo").await;
-    let size = client.json::<u32>("config/").follow("größe").allow_invalid();
+    let size = client.json::<u32>("config/").latest("größe").allow_invalid();
     let size = soon(size).await.unwrap();
     assert!(size.borrow().is_none());
     assert!(log.contains("WARN message=can't decode a value key=\"/app/config/größe\""), "{}", log.0.lock().unwrap());

@@ -86,7 +86,7 @@ fn public_types_are_send_and_sync() {
         Change,
         Changes,
         DecodeError,
-        Follow,
+        Latest,
         ReflectorWait<'static>,
         Entry<String>,
         ReflectBuilder,
@@ -191,7 +191,7 @@ fn futures_are_moved(
     moved(client.watch(KeyRange::key("a")));
     moved(client.list_then_watch(KeyRange::key("a")));
     moved(client.close());
-    moved(client.follow("a"));
+    moved(client.latest("a"));
     moved(client.list(KeyRange::all()).newest_first());
     moved(client.lease(Duration::from_secs(1)));
     moved(client.lease_grant(Duration::from_secs(1)));
@@ -338,7 +338,7 @@ fn typed_futures_are_moved(
     moved(numbers.delete("a"));
     moved(numbers.delete_unchanged(entry));
     moved(numbers.list());
-    moved(numbers.follow("a"));
+    moved(numbers.latest("a"));
     moved(copy.wait_until(|pairs| pairs.is_empty()));
     moved(client.register("a", "1"));
     moved(registration.close());

@@ -515,7 +515,7 @@ async fn a_followed_key_keeps_its_last_good_value() {
     let member = TestServer::of_cluster(1).await;
     let client = member.other_network().client();
     let parse = |pair: &KeyValue| -> Result<u32, ParseIntError> { pair.value_str().unwrap_or_default().parse() };
-    let follow = client.follow("limit").decode(parse);
+    let follow = client.latest("limit").decode(parse);
     member.put("limit", "1O").await;
     assert_eq!(follow.clone().await.unwrap_err().kind(), ErrorKind::InvalidValue);
     let mut limit = follow.clone().allow_invalid().await.unwrap();
@@ -549,7 +549,7 @@ async fn a_followed_key_keeps_its_last_good_value() {
 async fn following_a_key_ends_with_the_last_receiver() {
     let member = TestServer::of_cluster(1).await;
     let client = member.client();
-    let value = client.follow("a").await.unwrap();
+    let value = client.latest("a").await.unwrap();
     until(|| client.status().watchers == 1).await;
     let other = value.clone();
     drop(value);

@@ -243,7 +243,7 @@ pub struct ReachesSourceRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReachesSourceResponse {
-    /// true if the followed cluster has answered the last periodic call
+    /// true if the source has answered the last periodic call
     #[prost(bool, tag = "1")]
     pub reaches: bool,
 }
@@ -512,7 +512,7 @@ pub mod peer_client {
                 .insert(GrpcMethod::new("stentor.peer.v1.Peer", "HashKv"));
             self.inner.unary(req, path, codec).await
         }
-        /// Returns whether the member reaches the cluster that it follows. A forced promotion checks this.
+        /// Returns whether the member reaches its source. A forced promotion checks this.
         pub async fn reaches_source(
             &mut self,
             request: impl tonic::IntoRequest<super::ReachesSourceRequest>,
@@ -607,7 +607,7 @@ pub mod peer_server {
             &self,
             request: tonic::Request<super::HashKvRequest>,
         ) -> std::result::Result<tonic::Response<super::HashKvResponse>, tonic::Status>;
-        /// Returns whether the member reaches the cluster that it follows. A forced promotion checks this.
+        /// Returns whether the member reaches its source. A forced promotion checks this.
         async fn reaches_source(
             &self,
             request: tonic::Request<super::ReachesSourceRequest>,

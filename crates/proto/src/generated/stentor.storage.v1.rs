@@ -53,15 +53,15 @@ pub mod log_entry {
         #[prost(message, tag = "19")]
         Auth(super::AuthChange),
         #[prost(message, tag = "20")]
-        Followed(super::Followed),
+        Relayed(super::Relayed),
         #[prost(message, tag = "21")]
         Promotion(super::PromotionStep),
     }
 }
-/// Changes made by another cluster, which this one follows. They keep their revisions. From the first such entry on, the
-/// store is a follower and refuses other changes of keys and leases.
+/// Changes made by another cluster, which this one copies. They keep their revisions. From the first such entry on, the
+/// store is a relay and refuses other changes of keys and leases.
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Followed {
+pub struct Relayed {
     /// newest revision of the store afterwards
     #[prost(int64, tag = "1")]
     pub revision: i64,
@@ -72,8 +72,8 @@ pub struct Followed {
     #[prost(int64, tag = "3")]
     pub compacted: i64,
 }
-/// Step in the promotion of a follower. It has no effect unless it fits the current phase. An attempt is identified by
-/// its fence id: the member id in the alarm that makes the followed cluster refuse writes.
+/// Step in the promotion of a relay. It has no effect unless it fits the current phase. An attempt is identified by
+/// its fence id: the member id in the alarm that makes the source refuse writes.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PromotionStep {
     #[prost(oneof = "promotion_step::Step", tags = "1, 2, 3, 4, 5")]
@@ -99,16 +99,16 @@ pub mod promotion_step {
         Discard(bool),
     }
 }
-/// State of the followed cluster that a follower needs in addition to the keys.
+/// State of the source that a relay needs in addition to the keys.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Takeover {
     /// 0 if the promotion is forced
     #[prost(fixed64, tag = "1")]
     pub fence_id: u64,
-    /// last revision of the followed cluster; ignored if the promotion is forced
+    /// last revision of the source; ignored if the promotion is forced
     #[prost(int64, tag = "2")]
     pub revision: i64,
-    /// last known term of the followed cluster
+    /// last known term of the source
     #[prost(uint64, tag = "3")]
     pub source_term: u64,
     #[prost(message, repeated, tag = "4")]
@@ -123,7 +123,7 @@ pub struct Takeover {
     #[prost(message, repeated, tag = "8")]
     pub roles: ::prost::alloc::vec::Vec<super::super::super::authpb::Role>,
 }
-/// State of the promotion of a follower.
+/// State of the promotion of a relay.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PromotionRecord {
     #[prost(enumeration = "promotion_record::Phase", tag = "1")]
@@ -131,7 +131,7 @@ pub struct PromotionRecord {
     /// identifies the latest attempt; 0 after a forced promotion
     #[prost(fixed64, tag = "2")]
     pub fence_id: u64,
-    /// last revision and term of the followed cluster, once promoted
+    /// last revision and term of the source, once promoted
     #[prost(int64, tag = "3")]
     pub revision: i64,
     #[prost(uint64, tag = "4")]
@@ -152,8 +152,8 @@ pub mod promotion_record {
     )]
     #[repr(i32)]
     pub enum Phase {
-        /// also the phase of a store that has never followed another cluster
-        Following = 0,
+        /// also the phase of a store that has never been a relay
+        Relaying = 0,
         Promoting = 1,
         Aborting = 2,
         /// final: the store has changes of its own
@@ -168,7 +168,7 @@ pub mod promotion_record {
         /// (if the ProtoBuf definition does not change) and safe for programmatic use.
         pub fn as_str_name(&self) -> &'static str {
             match self {
-                Self::Following => "FOLLOWING",
+                Self::Relaying => "RELAYING",
                 Self::Promoting => "PROMOTING",
                 Self::Aborting => "ABORTING",
                 Self::Promoted => "PROMOTED",
@@ -178,7 +178,7 @@ pub mod promotion_record {
         /// Creates an enum from field names used in the ProtoBuf definition.
         pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
             match value {
-                "FOLLOWING" => Some(Self::Following),
+                "RELAYING" => Some(Self::Relaying),
                 "PROMOTING" => Some(Self::Promoting),
                 "ABORTING" => Some(Self::Aborting),
                 "PROMOTED" => Some(Self::Promoted),

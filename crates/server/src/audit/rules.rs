@@ -45,7 +45,7 @@ const READS: [&str; 26] = [
     "Diff",
     "Changes",
     "Browse",
-    "FollowStatus",
+    "RelayStatus",
     "Watch",
 ];
 

@@ -2,7 +2,7 @@
 
 use Effect::{Acts, Ignored, Unsafe};
 use Group::{
-    Auth, Clustering, Features, Following, Logging, Member, Monitoring, Security, Tracing, Unsafe as UnsafeGroup,
+    Auth, Clustering, Features, Logging, Member, Monitoring, Relaying, Security, Tracing, Unsafe as UnsafeGroup,
 };
 use Kind::{Bool, Duration, Float, Int, Text, Uint, Urls};
 
@@ -44,7 +44,7 @@ pub(crate) enum Group {
     Tracing,
     Features,
     Unsafe,
-    Following,
+    Relaying,
     Own,
 }
 
@@ -62,7 +62,7 @@ pub(crate) struct Flag {
 impl Flag {
     /// Returns whether the flag is specific to Stentor, so that it has no `ETCD_` variable.
     pub(crate) fn is_own(&self) -> bool {
-        matches!(self.group, Group::Own | Group::Following)
+        matches!(self.group, Group::Own | Group::Relaying)
     }
 }
 
@@ -284,16 +284,16 @@ pub(crate) const FLAGS: &[Flag] = &[
     row(UnsafeGroup, Acts, Bool, "force-new-cluster", "false", "Recover from a lost quorum: turn this member into a new cluster with its data. Never restart the other members"),
     row(UnsafeGroup, Acts, Bool, "unsafe-no-fsync", "false", "Don't sync writes to disk: a crash of the machine loses acknowledged writes"),
 
-    row(Following, Acts, Text, "source", "", "Endpoints of the cluster to follow, separated by commas. The copy is kept in memory unless --data-dir is set"),
-    row(Following, Acts, Text, "prefix", "", "Copy only the keys with this prefix. Reads and watches of other keys go to --source"),
-    row(Following, Acts, Bool, "discard-diverged-copy", "false", "Delete the copy in --data-dir whenever a new one is needed, even if --source was or may have been restored from a backup"),
-    row(Following, Acts, Text, "source-trusted-ca-file", "", "CA certificates for connections to --source; the system's by default"),
-    row(Following, Acts, Text, "source-cert-file", "", "Client certificate for connections to --source"),
-    row(Following, Acts, Text, "source-key-file", "", "Key of --source-cert-file"),
-    row(Following, Acts, Text, "source-user", "", "User at --source, who needs read permission for the copied keys"),
-    row(Following, Acts, Text, "source-password-file", "", "File with the password of --source-user"),
+    row(Relaying, Acts, Text, "source", "", "Endpoints of the cluster to copy, separated by commas. The copy is kept in memory unless --data-dir is set"),
+    row(Relaying, Acts, Text, "prefix", "", "Copy only the keys with this prefix. Reads and watches of other keys go to --source"),
+    row(Relaying, Acts, Bool, "discard-diverged-copy", "false", "Delete the copy in --data-dir whenever a new one is needed, even if --source was or may have been restored from a backup"),
+    row(Relaying, Acts, Text, "source-trusted-ca-file", "", "CA certificates for connections to --source; the system's by default"),
+    row(Relaying, Acts, Text, "source-cert-file", "", "Client certificate for connections to --source"),
+    row(Relaying, Acts, Text, "source-key-file", "", "Key of --source-cert-file"),
+    row(Relaying, Acts, Text, "source-user", "", "User at --source, who needs read permission for the copied keys"),
+    row(Relaying, Acts, Text, "source-password-file", "", "File with the password of --source-user"),
 
-    row(Group::Own, Acts, Duration, "history-retention", "0", "Keep compacted history this long for `stentorctl history`, `diff` and the like, such as 24h; 0 keeps none and removes what was kept. Not for followers"),
+    row(Group::Own, Acts, Duration, "history-retention", "0", "Keep compacted history this long for `stentorctl history`, `diff` and the like, such as 24h; 0 keeps none and removes what was kept. Not for relays"),
     row(Group::Own, Acts, Uint, "history-quota-bytes", "2147483648", "Maximum size of the compacted history that is kept, in bytes; the oldest is removed first"),
     row(Group::Own, Acts, Text, "prefix-metrics", "", "Export size, writes and watchers of the 20 largest prefixes below this one, such as /registry/; /metrics then shows their names to anyone"),
     row(Group::Own, Acts, Bool, "ui", "true", "Serve the web console at /ui on the client ports; needs --enable-grpc-gateway"),

@@ -12,7 +12,7 @@ const INDENT: &str = "\n      ";
 /// Returns the whole help text.
 pub(crate) fn text() -> String {
     let mut out = String::from(
-        "Usage: stentor [FLAGS]\n       stentor follow --source=URL [FLAGS]\n\n\
+        "Usage: stentor [FLAGS]\n       stentor relay --source=URL [FLAGS]\n\n\
          An etcd-compatible key-value store that puts Watch first.\n\n\
          Write flags as --name=value, --name value, or with a single dash. If a flag is repeated, the last\n\
          value is used. Each flag can also be set by an environment variable, as STENTOR_NAME or ETCD_NAME.\n\
@@ -68,7 +68,7 @@ fn title(group: Group) -> &'static str {
         Group::Tracing => "Tracing",
         Group::Features => "Features",
         Group::Unsafe => "Unsafe",
-        Group::Following => "Following another cluster, with `stentor follow`",
+        Group::Relaying => "Relays, with `stentor relay`",
         Group::Own => "Specific to Stentor",
     }
 }

@@ -11,12 +11,12 @@ mod corruption;
 mod error;
 mod file;
 mod flags;
-pub(crate) mod follow;
 mod gates;
 mod help;
 mod log_rotation;
 mod memory;
 mod node;
+pub(crate) mod relay;
 mod suites;
 #[cfg(test)]
 mod tests;
@@ -33,9 +33,9 @@ use std::time::Duration;
 pub use access::HttpAccess;
 pub(crate) use access::origin;
 pub use error::ConfigError;
-pub use follow::FollowConfig;
 #[cfg(all(feature = "binary", feature = "rocksdb"))]
 pub(crate) use memory::default_cache_bytes;
+pub use relay::RelayConfig;
 
 use stentor_history::Retention;
 use stentor_node::{AutoCompaction, CorruptionChecks, Quota, TokenKind};
@@ -174,8 +174,8 @@ pub struct Config {
     pub unsafe_no_fsync: bool,
     /// Continues to serve reads after a disk failure, instead of ending the process.
     pub read_only_after_disk_failure: bool,
-    /// The cluster to follow, for `stentor follow`.
-    pub follow: Option<FollowConfig>,
+    /// The source, for `stentor relay`.
+    pub relay: Option<RelayConfig>,
 }
 
 /// Values of `--initial-cluster-state`.
@@ -284,8 +284,8 @@ pub fn load(
         .into_iter()
         .map(|arg| arg.into_string().map_err(|arg| ConfigError::Usage(format!("argument {arg:?} is not UTF-8"))))
         .collect::<Result<Vec<_>, _>>()?;
-    let (is_follower, args) = match args.split_first() {
-        Some((command, flags)) if command == "follow" => (true, flags),
+    let (is_relay, args) = match args.split_first() {
+        Some((command, flags)) if command == "relay" => (true, flags),
         _ => (false, &args[..]),
     };
     // Variables of other programs may not be valid text, but those for this server must be.
@@ -323,6 +323,6 @@ pub fn load(
         values.settle("advertise-client-urls");
         (values, Vec::new())
     };
-    let config = follow::follow(&values, is_follower, build::build(&values, &mut warnings)?)?;
+    let config = relay::relay(&values, is_relay, build::build(&values, &mut warnings)?)?;
     Ok(Command::Run { config: Box::new(config), warnings })
 }

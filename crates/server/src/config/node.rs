@@ -18,9 +18,9 @@ impl Config {
         }
     }
 
-    /// Returns whether this is a follower without a data directory.
+    /// Returns whether this is a relay without a data directory.
     fn is_in_memory(&self) -> bool {
-        self.follow.as_ref().is_some_and(|follow| follow.directory.is_none())
+        self.relay.as_ref().is_some_and(|relay| relay.directory.is_none())
     }
 
     /// Returns the settings of the member.

@@ -1,4 +1,4 @@
-//! Failpoints of test builds, which can stop, delay or fail the server; see docs/testing.md.
+//! Failpoints of test builds, which can stop, delay or fail the server; see docs/development/testing.md.
 
 #[cfg(all(feature = "failpoints", feature = "binary"))]
 mod control;

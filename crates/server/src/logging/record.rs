@@ -150,7 +150,7 @@ mod tests {
     #[test]
     fn log_callers_are_abbreviated() {
         assert_eq!(caller("crates/server/src/process.rs", 7), "server/process.rs:7");
-        assert_eq!(caller("crates/transport/src/tls/listener.rs", 7), "tls/listener.rs:7");
+        assert_eq!(caller("crates/internal/transport/src/tls/listener.rs", 7), "tls/listener.rs:7");
         assert_eq!(caller("build.rs", 7), "build.rs:7");
     }
 }

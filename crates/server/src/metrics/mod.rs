@@ -14,8 +14,8 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
-use stentor_follow::FollowMetrics;
 use stentor_metrics::Scope;
+use stentor_relay::RelayMetrics;
 
 pub use audit::AuditMetrics;
 pub use clients::ClientMetrics;
@@ -51,7 +51,7 @@ pub struct Handles {
     /// Requests by client version.
     pub clients: ClientMetrics,
     /// Copying of another cluster.
-    pub follow: FollowMetrics,
+    pub relay: RelayMetrics,
     /// Records of the audit log.
     pub audit: AuditMetrics,
     /// Usage of the largest prefixes.
@@ -73,7 +73,7 @@ impl Metrics {
             stentor_transport::Metrics::new(&mut registry, &methods::served(), level == MetricsLevel::Extensive);
         let watch = WatchMetrics::new(&mut registry);
         let clients = ClientMetrics::new(&mut registry);
-        let follow = FollowMetrics::new(&mut registry);
+        let relay = RelayMetrics::new(&mut registry);
         let audit = AuditMetrics::new(&mut registry);
         let prefixes = PrefixMetrics::new(&mut registry);
         let (health_success, health_failures) = (Counter::default(), Counter::default());
@@ -87,7 +87,7 @@ impl Metrics {
             transport,
             watch,
             clients,
-            follow,
+            relay,
             audit,
             prefixes,
             health_success,

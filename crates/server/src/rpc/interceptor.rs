@@ -21,7 +21,7 @@ const CLIENT_VERSION: &str = "client-api-version";
 /// Metadata key with which clients require a member that has a leader.
 const HAS_LEADER: &str = "hasleader";
 
-/// Metadata key of calls that a proxy has forwarded, such as etcd's JSON gateway or a follower: the certificate of the
+/// Metadata key of calls that a proxy has forwarded, such as etcd's JSON gateway or a relay: the certificate of the
 /// connection belongs to the proxy and doesn't identify the caller.
 const FORWARDED: &str = "grpcgateway-accept";
 

@@ -5,7 +5,6 @@ mod auth;
 mod caller;
 mod cluster;
 mod election;
-pub(crate) mod follow;
 pub(crate) mod history;
 mod interceptor;
 mod introspection;
@@ -17,6 +16,7 @@ mod maintenance;
 mod range;
 mod range_stream;
 pub(crate) mod raw;
+pub(crate) mod relay;
 mod status;
 pub mod watch;
 

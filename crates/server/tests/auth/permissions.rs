@@ -1,4 +1,4 @@
-//! Permissions that methods need. `crates/state` tests them for random requests.
+//! Permissions that methods need. `crates/internal/state` tests them for random requests.
 
 use std::future::pending;
 

@@ -1,4 +1,4 @@
-//! Checks that the tests listed in docs/watch-tests.md and docs/never.md exist.
+//! Checks that the tests listed in docs/development/watch-tests.md and docs/development/never.md exist.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -65,10 +65,12 @@ fn named_in(cell: &str) -> Vec<&str> {
 #[test]
 fn every_documented_test_exists() {
     let mut tests = BTreeSet::new();
-    for directory in ["crates/server/tests", "crates/transport/src/tests", "crates/watch", "crates/interop/tests"] {
+    for directory in
+        ["crates/server/tests", "crates/internal/transport/src/tests", "crates/watch", "crates/testing/e2e/tests"]
+    {
         tests_below(&root().join(directory), &mut tests);
     }
-    let document = document("watch-tests.md");
+    let document = document("development/watch-tests.md");
     let rows = rows(&document);
     assert!(rows.len() > 80, "{} rows", rows.len());
     for row in rows {
@@ -84,7 +86,7 @@ fn every_documented_test_exists() {
 /// Checks that each test exists in the named file, and that its name or documentation refers to the failure.
 #[test]
 fn every_known_failure_has_its_tests() {
-    let document = document("never.md");
+    let document = document("development/never.md");
     let rows = rows(&document);
     let failures: BTreeSet<_> = rows.iter().map(|row| row[0]).collect();
     assert_eq!(failures.len(), 40, "the rest is open: {failures:?}");

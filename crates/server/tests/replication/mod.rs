@@ -307,7 +307,7 @@ async fn log_entries_are_deleted_as_soon_as_enough_are_applied() {
 /// The entries of a follower contain up to a megabyte of changes each, so their number says little about their size.
 #[tokio::test(start_paused = true)]
 async fn a_log_in_memory_does_not_keep_a_second_copy_of_the_data() {
-    let rig = Rig::start(&["follow", "--source=source:1"]).await;
+    let rig = Rig::start(&["relay", "--source=source:1"]).await;
     for n in 0..20 {
         rig.put(&format!("{n}"), vec![b'v'; 1 << 20]).await;
     }

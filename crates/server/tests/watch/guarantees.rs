@@ -40,7 +40,7 @@ struct Reached {
 }
 
 /// A watcher from the perspective of its user, over all streams that it was on.
-struct Followed {
+struct Relayed {
     request: WatchCreateRequest,
     stream: usize,
     id: i64,
@@ -50,7 +50,7 @@ struct Followed {
     carried: Vec<Event>,
 }
 
-impl Followed {
+impl Relayed {
     /// Returns the next revision that the watcher needs, as clients compute it.
     fn next(&self, seen: &Seen) -> i64 {
         seen.start().max(seen.last() + 1).max(seen.noted + 1)
@@ -63,7 +63,7 @@ struct Run {
     writer: Writer,
     observer: Watching,
     streams: Vec<Watching>,
-    followed: Vec<Followed>,
+    followed: Vec<Relayed>,
     reached: Reached,
 }
 
@@ -171,7 +171,7 @@ impl Run {
             if response.created {
                 let id = response.watch_id;
                 let start = start.unwrap_or_else(|| self.streams[stream].seen(id).start());
-                self.followed.push(Followed { request, stream, id, start, carried });
+                self.followed.push(Relayed { request, stream, id, start, carried });
                 return;
             }
         }
@@ -208,7 +208,7 @@ impl Run {
         let broken = std::mem::replace(&mut self.streams[stream], Watching::open(self.rig.channel()).await);
         let (gone, others) = std::mem::take(&mut self.followed).into_iter().partition(|f| f.stream == stream);
         self.followed = others;
-        let gone: Vec<Followed> = gone;
+        let gone: Vec<Relayed> = gone;
         for mut followed in gone {
             let seen = &broken.ledger.watchers[&followed.id];
             if seen.cancel.is_some() {
@@ -227,7 +227,7 @@ impl Run {
     }
 
     /// Compares the events that a watcher has received on all its streams with the events of the observer.
-    fn check(&mut self, followed: &Followed, seen: &Seen) {
+    fn check(&mut self, followed: &Relayed, seen: &Seen) {
         let mut got = followed.carried.clone();
         got.extend(seen.events.iter().cloned());
         self.reached.events += got.len();

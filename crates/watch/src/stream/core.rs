@@ -5,7 +5,7 @@
 //! inconsistent, the stream might miss events. It then ends with [`StreamError::Internal`], and its client resumes from
 //! history.
 
-mod origin;
+mod source;
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::{Arc, Weak};
@@ -16,6 +16,7 @@ use stentor_proto::etcdserverpb::watch_request::RequestUnion;
 use stentor_proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use stentor_proto::{EtcdError, KeyRange, Revision};
 
+use super::chunks::Chunks;
 use super::encoder::{Encoder, EventRange};
 use super::ids::WatchIds;
 use super::output::Output;
@@ -23,7 +24,6 @@ use super::progress::Progress;
 use super::remote::{self, Remote};
 use super::reply::{Refusal, Reply};
 use super::report::Backlog;
-use super::source::Source;
 use super::synced::Synced;
 use super::unsynced::{Turn, Unsynced};
 use super::usage::Usage;
@@ -50,11 +50,11 @@ pub(crate) struct Core {
     pub(super) watchers: Watchers,
     pub(super) synced: Synced,
     pub(super) unsynced: Unsynced,
-    /// `None` unless the store has an origin.
+    /// `None` unless the store has a source.
     remote: Option<Box<Remote>>,
     fairness: Fairness,
     progress: Progress,
-    source: Source,
+    chunks: Chunks,
     encoder: Encoder,
     pub(super) output: Output,
     /// The hub's tip at the previous step.
@@ -94,7 +94,7 @@ impl Core {
         Core {
             hub: hub.clone(),
             permissions: options.authority.version(),
-            remote: options.origin.clone().map(|origin| Box::new(Remote::new(origin, shared.clone()))),
+            remote: options.source.clone().map(|source| Box::new(Remote::new(source, shared.clone()))),
             options,
             ids: WatchIds::default(),
             watchers: Watchers::new(hub.filter().keyed().clone()),
@@ -102,7 +102,7 @@ impl Core {
             unsynced: Unsynced::default(),
             fairness: Fairness::default(),
             progress: Progress::default(),
-            source: Source::new(hub.clone()),
+            chunks: Chunks::new(hub.clone()),
             encoder: Encoder::default(),
             output: Output::default(),
             tip,
@@ -336,7 +336,7 @@ impl Core {
     }
 
     fn release_history(&mut self) {
-        self.source.release();
+        self.chunks.release();
         self.encoder.release();
     }
 
@@ -351,10 +351,10 @@ impl Core {
             if self.output.unsent_bytes() > 0 || out.room() == 0 {
                 return Ok(Next::Full);
             }
-            if !self.output.is_between_responses() && self.source.is_reading() {
+            if !self.output.is_between_responses() && self.chunks.is_reading() {
                 return Ok(Next::Idle);
             }
-            if self.output.continue_large(&mut self.source, out)? {
+            if self.output.continue_large(&mut self.chunks, out)? {
                 continue;
             }
             if let Some(reply) = self.output.next_reply() {
@@ -369,12 +369,12 @@ impl Core {
             if permitted_up_to.replace(tip) != Some(tip) && self.enforce_permissions(shared) {
                 continue;
             }
-            match self.enforce_origin_permissions(shared, tip) {
+            match self.enforce_source_permissions(shared, tip) {
                 Poll::Pending => return Ok(Next::Idle),
                 Poll::Ready(Work::Done) => continue,
                 Poll::Ready(Work::Nothing) => {}
             }
-            if self.source.is_reading() || self.source.is_exhausted(tip) {
+            if self.chunks.is_reading() || self.chunks.is_exhausted(tip) {
                 return Ok(Next::Idle);
             }
             self.observe_tip(tip);
@@ -461,7 +461,7 @@ impl Core {
             drop(shared.inbox.take(tip.revision));
             return Ok(Work::Nothing);
         }
-        let chunk = self.source.chunk_at(first, tip.revision, Reader::Synced)?;
+        let chunk = self.chunks.chunk_at(first, tip.revision, Reader::Synced)?;
         let to = chunk.to.min(tip.revision);
         let notified = shared.inbox.take(to);
         self.synced.skip_to(to.next());
@@ -490,10 +490,10 @@ impl Core {
         let from = watcher.from.max(from);
         let selected = match self.encoder.shared(watcher, from, to) {
             Some(selected) => Ok(selected),
-            None => self.source.chunk_at(from, to, Reader::Synced).map_err(Stop::Read).and_then(|chunk| {
+            None => self.chunks.chunk_at(from, to, Reader::Synced).map_err(Stop::Read).and_then(|chunk| {
                 let (revisions, response_bytes) = ((from, to.min(chunk.to)), self.options.response_bytes);
                 let selected =
-                    self.encoder.select((key, watcher), &chunk, revisions, response_bytes, &mut self.source)?;
+                    self.encoder.select((key, watcher), &chunk, revisions, response_bytes, &mut self.chunks)?;
                 // Use the end of the batch: a chunk that ends earlier limits other watchers in the same way.
                 self.encoder.share(watcher, from, to, selected);
                 Ok(selected)
@@ -553,7 +553,7 @@ impl Core {
             Turn::Nobody => return Ok(Work::Nothing),
         };
         let from = watcher.from;
-        let chunk = match self.source.chunk_at(from, tip.revision, Reader::Unsynced(key)) {
+        let chunk = match self.chunks.chunk_at(from, tip.revision, Reader::Unsynced(key)) {
             Ok(chunk) => chunk,
             Err(read) => {
                 self.unsynced.retry_turn(key);
@@ -565,7 +565,7 @@ impl Core {
             self.unsynced.set_behind_since(key, change.time_unix_ms)?;
         }
         let response_bytes = self.options.response_bytes;
-        let selected = self.encoder.select((key, watcher), &chunk, (from, to), response_bytes, &mut self.source);
+        let selected = self.encoder.select((key, watcher), &chunk, (from, to), response_bytes, &mut self.chunks);
         let selected = selected.inspect_err(|_| self.unsynced.retry_turn(key))?;
         self.fairness.unsynced_first = false;
         if let Some(events) = selected.events {
@@ -605,29 +605,29 @@ impl Core {
     // Reads of history.
 
     pub(super) fn forget_read(&mut self) {
-        self.source.end_read();
+        self.chunks.end_read();
         self.release_history();
     }
 
     pub(super) fn read_done(&mut self, shared: &Shared, done: ReadDone) {
-        self.source.end_read();
+        self.chunks.end_read();
         match done.found {
             Found::Changes { reader, from, result } => match result {
                 Ok(Some(chunk)) => {
                     if matches!(reader, Reader::Unsynced(_)) {
                         self.unsynced.prioritize_readers_of(&chunk, &self.watchers);
                     }
-                    self.source.hold_chunk(chunk);
+                    self.chunks.hold_chunk(chunk);
                 }
-                Ok(None) => self.source.set_exhausted(self.tip),
+                Ok(None) => self.chunks.set_exhausted(self.tip),
                 Err(ReadFailure::Compacted(compacted)) => self.cancel_compacted(shared, compacted),
                 Err(ReadFailure::Failed(reason)) => self.cancel_failed(shared, reader, from, &reason),
             },
-            Found::PrevKvs { chunk, result: Ok(found), .. } => self.source.hold_prev_kvs(chunk, found),
+            Found::PrevKvs { chunk, result: Ok(found), .. } => self.chunks.hold_prev_kvs(chunk, found),
             Found::PrevKvs { watcher: Some(key), result: Err(failure), .. } => {
                 self.cancel_unreadable(shared, key, failure);
             }
-            Found::Excerpt(Ok(excerpt)) => self.source.hold_excerpt(excerpt),
+            Found::Excerpt(Ok(excerpt)) => self.chunks.hold_excerpt(excerpt),
             Found::Excerpt(Err(_)) | Found::PrevKvs { watcher: None, result: Err(_), .. } => {
                 self.output.fail(StreamError::IncompleteResponse);
             }
@@ -636,7 +636,7 @@ impl Core {
     }
 
     /// Cancels a watcher that can't get its events, and queues a response with the reason. After a compaction, it
-    /// continues at the origin if there is one.
+    /// continues at the source if there is one.
     fn cancel_unreadable(&mut self, shared: &Shared, key: WatcherKey, failure: ReadFailure) {
         let Some((id, from)) = self.watchers.get(key).map(|watcher| (watcher.id, self.cursor(watcher))) else { return };
         if matches!(failure, ReadFailure::Compacted(_)) && self.make_remote(shared, key, from, from) {

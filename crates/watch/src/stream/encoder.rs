@@ -10,9 +10,9 @@ use stentor_mvcc::ChangeId;
 use stentor_proto::Revision;
 use stentor_proto::etcdserverpb::WatchResponse;
 
+use super::chunks::Chunks;
 use super::large::LargeResponse;
 use super::output::Output;
-use super::source::Source;
 use super::{Stop, StreamOptions};
 use crate::chunk::{Chunk, Events, PrevKv, Selection};
 use crate::integrity::InternalError;
@@ -93,17 +93,17 @@ impl Encoder {
         chunk: &Arc<Chunk>,
         (from, to): (Revision, Revision),
         response_bytes: usize,
-        source: &mut Source,
+        chunks: &mut Chunks,
     ) -> Result<Selected, Stop> {
         let (options, selection) = (watcher.options, &mut self.selection);
         chunk.select(&watcher.span, (from, to), response_bytes, |record| options.pass(record), selection);
         let mut known = None;
         if options.prev_kv() {
-            let mut prev_kvs = source.prev_kvs(chunk, Events::new(chunk, &selection.positions, None)?, PIECE_BYTES);
+            let mut prev_kvs = chunks.prev_kvs(chunk, Events::new(chunk, &selection.positions, None)?, PIECE_BYTES);
             if prev_kvs.len() < selection.positions.len()
                 && !truncate_to_known(chunk, selection, &mut prev_kvs, response_bytes)?
             {
-                return Err(Stop::Read(source.read(Request::PrevKvs {
+                return Err(Stop::Read(chunks.read(Request::PrevKvs {
                     watcher: Some(key),
                     chunk: chunk.clone(),
                     positions: selection.positions.clone(),

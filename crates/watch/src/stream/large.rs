@@ -5,8 +5,8 @@
 
 use stentor_mvcc::{ChangeId, Record};
 
+use super::chunks::Chunks;
 use super::encoder::EventRange;
-use super::source::Source;
 use super::{Stop, StreamError};
 use crate::chunk::{Chunk, Events, PrevKv};
 use crate::excerpt::Remaining;
@@ -74,17 +74,17 @@ impl LargeResponse {
     }
 
     /// Encodes the next piece. Begins each fragment in `out`.
-    pub(super) fn next_piece(&mut self, source: &mut Source, out: &mut dyn Outbox) -> Result<Vec<u8>, Stop> {
+    pub(super) fn next_piece(&mut self, chunks: &mut Chunks, out: &mut dyn Outbox) -> Result<Vec<u8>, Stop> {
         let next_fragment = self.fragment_bytes.filter(|_| self.part.left == 0);
         let enough = next_fragment.unwrap_or(PIECE_BYTES) + self.offset;
-        let (chunk, end) = source.next_events(self.remaining(enough))?;
+        let (chunk, end) = chunks.next_events(self.remaining(enough))?;
         let mut positions = self.positions(&chunk, enough);
         let mut known = None;
         if self.options.prev_kv() {
-            let prev_kvs = source.prev_kvs(&chunk, Events::new(&chunk, &positions, None)?, usize::MAX);
+            let prev_kvs = chunks.prev_kvs(&chunk, Events::new(&chunk, &positions, None)?, usize::MAX);
             let bytes: usize = prev_kvs.iter().filter_map(PrevKv::pair_len).sum();
             if prev_kvs.len() < positions.len() && bytes < enough {
-                return Err(Stop::Read(source.read(Request::PrevKvs { watcher: None, chunk, positions, enough })));
+                return Err(Stop::Read(chunks.read(Request::PrevKvs { watcher: None, chunk, positions, enough })));
             }
             positions.truncate(prev_kvs.len());
             known = Some(prev_kvs);

@@ -4,13 +4,14 @@
 //!
 //! - `watchers.rs` indexes the watchers and matches changes; `slots.rs` stores them, `ids.rs` chooses their ids.
 //! - `synced.rs` and `unsynced.rs` keep track of what each watcher has received.
-//! - `source.rs` provides history, `encoder.rs` encodes responses, and `large.rs` encodes responses that don't fit into
+//! - `chunks.rs` provides history, `encoder.rs` encodes responses, and `large.rs` encodes responses that don't fit into
 //!   memory.
 //! - `progress.rs` schedules progress notifications; `reply.rs` has all other responses without events.
-//! - `remote.rs` has the watchers whose events come from the origin of a copied store.
+//! - `remote.rs` has the watchers whose events come from the source of a copied store.
 //! - `output.rs` sends one response after another.
 //! - `report.rs` and `usage.rs` are for introspection and metrics.
 
+mod chunks;
 mod core;
 mod encoder;
 mod ids;
@@ -21,7 +22,6 @@ mod remote;
 mod reply;
 mod report;
 mod slots;
-mod source;
 mod synced;
 mod unsynced;
 mod usage;
@@ -42,9 +42,9 @@ use crate::filter::StreamId;
 use crate::hub::Hub;
 use crate::inbox::Inbox;
 use crate::integrity::InternalError;
-use crate::origin::Origin;
 use crate::outbox::Outbox;
 use crate::read::{Read, ReadDone};
+use crate::source::Source;
 use crate::sync::Mutex;
 
 /// Creates the response header for a revision.
@@ -65,7 +65,7 @@ pub struct StreamOptions {
     /// Decides what the client may watch.
     pub authority: Arc<dyn Authority>,
     /// Provides the events that the store lacks, if it is the copy of another cluster.
-    pub origin: Option<Arc<dyn Origin>>,
+    pub source: Option<Arc<dyn Source>>,
 }
 
 /// Decides which ranges the client of a stream may watch.
@@ -108,7 +108,7 @@ impl Default for StreamOptions {
             response_bytes: 32 << 10,
             label: None,
             authority: Arc::new(Everything),
-            origin: None,
+            source: None,
         }
     }
 }
@@ -140,9 +140,9 @@ pub enum StreamError {
     /// The state of the stream is inconsistent, so it might miss events. This is a bug, which was logged.
     #[error("internal error of the watch stream, resume with a new one")]
     Internal,
-    /// The [`Origin`] was replaced, or no longer accepts the credentials of the stream.
-    #[error("the followed cluster can't continue this watch stream, resume with a new one")]
-    Origin,
+    /// The [`Source`] was replaced, or no longer accepts the credentials of the stream.
+    #[error("the source can't continue this watch stream, resume with a new one")]
+    Source,
 }
 
 /// Reason why a stream can't send the next response.
@@ -172,7 +172,7 @@ impl From<InternalError> for Stop {
 pub struct WatchStream {
     shared: Arc<Shared>,
     hub: Arc<Hub>,
-    /// True while events are held back until the origin has confirmed the permissions.
+    /// True while events are held back until the source has confirmed the permissions.
     awaits_permissions: bool,
 }
 
@@ -219,7 +219,7 @@ impl WatchStream {
     }
 
     /// Requests one progress notification for the whole stream. It is sent once all watchers are synced. A stream
-    /// without watchers never sends one. If only the [`Origin`] has the keys of a watcher, the watchers have no common
+    /// without watchers never sends one. If only the [`Source`] has the keys of a watcher, the watchers have no common
     /// position, and each gets a notification of its own.
     pub fn request_progress(&mut self) {
         self.shared.core.lock().request_progress();
@@ -397,7 +397,7 @@ mod tests {
     #[test]
     fn streams_that_may_miss_events_end_with_an_error() {
         let store = Arc::new(Store::open(MemoryEngine::open(&Disk::new()).unwrap(), Default::default()).unwrap());
-        let hub = Hub::follow(&store, Default::default());
+        let hub = Hub::new(&store, Default::default());
         let watch = |start_revision| {
             let mut stream = WatchStream::open(&hub, StreamOptions::default());
             stream.create(WatchCreateRequest { key: "k".into(), start_revision, ..Default::default() });

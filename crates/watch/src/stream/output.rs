@@ -9,9 +9,9 @@ use std::collections::VecDeque;
 use prost::Message;
 use stentor_proto::etcdserverpb::WatchResponse;
 
+use super::chunks::Chunks;
 use super::large::LargeResponse;
 use super::reply::Reply;
-use super::source::Source;
 use super::{Stop, StreamError};
 use crate::outbox::Outbox;
 
@@ -110,9 +110,9 @@ impl Output {
     }
 
     /// Sends the next piece of a large response. Returns false if there is none.
-    pub(super) fn continue_large(&mut self, source: &mut Source, out: &mut dyn Outbox) -> Result<bool, Stop> {
+    pub(super) fn continue_large(&mut self, chunks: &mut Chunks, out: &mut dyn Outbox) -> Result<bool, Stop> {
         let Some(large) = &mut self.large else { return Ok(false) };
-        let piece = large.next_piece(source, out)?;
+        let piece = large.next_piece(chunks, out)?;
         if large.is_over() {
             self.large = None;
         }

@@ -196,7 +196,7 @@ mod tests {
     #[test]
     fn compaction_triggers_progress_notification_under_writes() {
         let store = Arc::new(Store::open(MemoryEngine::open(&Disk::new()).unwrap(), Default::default()).unwrap());
-        let hub = Hub::follow(&store, Default::default());
+        let hub = Hub::new(&store, Default::default());
         let mut stream = WatchStream::open(&hub, StreamOptions::default());
         let request = WatchCreateRequest { key: "quiet".into(), progress_notify: true, ..Default::default() };
         stream.create(request);
@@ -218,7 +218,7 @@ mod tests {
     #[test]
     fn unsynced_watchers_get_their_progress_notification_once_synced() {
         let store = Arc::new(Store::open(MemoryEngine::open(&Disk::new()).unwrap(), Default::default()).unwrap());
-        let hub = Hub::follow(&store, Default::default());
+        let hub = Hub::new(&store, Default::default());
         let mut stream = WatchStream::open(&hub, StreamOptions::default());
         for (key, progress_notify) in [("busy", true), ("other", false)] {
             stream.create(WatchCreateRequest { key: key.into(), progress_notify, ..Default::default() });

@@ -1,4 +1,4 @@
-//! Remote watchers, which receive their events from the [`Origin`] of the store, and the permissions of that origin.
+//! Remote watchers, which receive their events from the [`Source`] of the store, and the permissions of that source.
 //!
 //! A remote watcher is in none of the stream's other parts. It keeps its id, its cursor and its reserved range while it
 //! moves between them and this one.
@@ -15,7 +15,7 @@ use stentor_proto::{EtcdError, KeyRange, Revision};
 
 use super::watchers::Watchers;
 use super::{Shared, StreamOptions};
-use crate::origin::{Feed, FeedItem, Origin, PermissionCheck};
+use crate::source::{Feed, FeedItem, PermissionCheck, Source};
 use crate::sync::Mutex;
 use crate::watcher::Watcher;
 
@@ -25,7 +25,7 @@ const EVENT_OVERHEAD_BYTES: usize = 6;
 
 /// The remote watchers of a stream.
 pub(super) struct Remote {
-    origin: Arc<dyn Origin>,
+    source: Arc<dyn Source>,
     watchers: BTreeMap<i64, RemoteWatcher>,
     woken: Arc<Woken>,
     /// Id of the watcher that was polled last. The others have their turn first.
@@ -35,7 +35,7 @@ pub(super) struct Remote {
     check: Option<PermissionCheck>,
 }
 
-/// A watcher with its source of events.
+/// A watcher with its feed of events.
 pub(super) struct RemoteWatcher {
     pub(super) watcher: Watcher,
     /// True if the local store has its keys, so that it is remote only until it has caught up.
@@ -76,14 +76,14 @@ impl Wake for FeedWaker {
 }
 
 impl Remote {
-    pub(super) fn new(origin: Arc<dyn Origin>, stream: Weak<Shared>) -> Remote {
+    pub(super) fn new(source: Arc<dyn Source>, stream: Weak<Shared>) -> Remote {
         let woken = Arc::new(Woken { ids: Mutex::default(), stream });
-        let permissions = origin.permissions_version();
-        Remote { origin, watchers: BTreeMap::new(), woken, last: 0, permissions, check: None }
+        let permissions = source.permissions_version();
+        Remote { source, watchers: BTreeMap::new(), woken, last: 0, permissions, check: None }
     }
 
     pub(super) fn is_copied(&self, range: &KeyRange) -> bool {
-        self.origin.is_copied(range)
+        self.source.is_copied(range)
     }
 
     pub(super) fn watchers(&self) -> &BTreeMap<i64, RemoteWatcher> {
@@ -93,7 +93,7 @@ impl Remote {
     /// Adds a watcher, which continues at its cursor. It gets no progress notification below `floor`.
     pub(super) fn add(&mut self, watcher: Watcher, floor: Revision) {
         let (id, is_copied) = (watcher.id, self.is_copied(&watcher.span.range()));
-        let feed = self.origin.watch(watcher.request());
+        let feed = self.source.watch(watcher.request());
         let waker = Waker::from(Arc::new(FeedWaker { id, woken: self.woken.clone() }));
         self.woken.ids.lock().insert(id);
         self.watchers.insert(id, RemoteWatcher { watcher, is_copied, floor, wants_progress: false, feed, waker });
@@ -125,7 +125,7 @@ impl Remote {
     }
 
     /// Requests progress for the selected watchers. Returns the ids and positions of those that have reached the local
-    /// revision `now` already, since the origin may have nothing newer to report.
+    /// revision `now` already, since the source may have nothing newer to report.
     pub(super) fn request_progress(
         &mut self,
         now: Revision,
@@ -143,13 +143,13 @@ impl Remote {
         reached
     }
 
-    /// Returns whether the stream waits for the origin's permissions.
+    /// Returns whether the stream waits for the source's permissions.
     pub(super) fn is_checking(&self) -> bool {
         self.check.is_some()
     }
 
     /// Checks the permissions of all watchers if they may have changed. Returns the ids of those that are refused, or
-    /// `None` if the origin can't tell.
+    /// `None` if the source can't tell.
     pub(super) fn poll_permissions(&mut self, local: &Watchers) -> Poll<Option<Vec<(i64, EtcdError)>>> {
         let all = || local.iter().map(|(_, watcher)| watcher).chain(self.watchers.values().map(|r| &r.watcher));
         loop {
@@ -163,11 +163,11 @@ impl Remote {
                     return Poll::Ready(Some(ids));
                 }
             }
-            let version = self.origin.permissions_version();
+            let version = self.source.permissions_version();
             if std::mem::replace(&mut self.permissions, version) == version {
                 return Poll::Ready(Some(Vec::new()));
             }
-            self.check = Some(self.origin.check_permissions(all().map(|watcher| watcher.span.range()).collect()));
+            self.check = Some(self.source.check_permissions(all().map(|watcher| watcher.span.range()).collect()));
         }
     }
 }

@@ -254,7 +254,7 @@ mod tests {
     #[test]
     fn reporting_a_stalled_stream_visits_each_watcher_once() {
         let store = Arc::new(Store::open(MemoryEngine::open(&Disk::new()).unwrap(), Default::default()).unwrap());
-        let hub = Hub::follow(&store, Default::default());
+        let hub = Hub::new(&store, Default::default());
         let mut stream = WatchStream::open(&hub, StreamOptions::default());
         for n in 0..10_000 {
             // Some watchers filter out puts, others start in the future.
@@ -282,7 +282,7 @@ mod tests {
     fn lag_is_unknown_after_the_store_was_replaced() {
         let open = |disk: &Disk| Store::open(MemoryEngine::open(disk).unwrap(), Default::default()).unwrap();
         let store = Arc::new(open(&Disk::new()));
-        let hub = Hub::follow(&store, Default::default());
+        let hub = Hub::new(&store, Default::default());
         let mut stream = WatchStream::open(&hub, StreamOptions::default());
         stream.create(WatchCreateRequest { key: "k".into(), ..Default::default() });
         let received = Disk::new();
@@ -295,7 +295,7 @@ mod tests {
     #[test]
     fn reporting_a_stalled_stream_costs_only_new_events() {
         let store = Arc::new(Store::open(MemoryEngine::open(&Disk::new()).unwrap(), Default::default()).unwrap());
-        let hub = Hub::follow(&store, HubOptions { recent_bytes: 100_000, ..HubOptions::default() });
+        let hub = Hub::new(&store, HubOptions { recent_bytes: 100_000, ..HubOptions::default() });
         let mut stream = WatchStream::open(&hub, StreamOptions::default());
         for key in ["a", "b", "c"] {
             for _ in 0..100 {

@@ -523,7 +523,7 @@ mod tests {
     #[test]
     fn non_matching_watchers_cost_nothing_per_change() {
         let store = Arc::new(Store::open(MemoryEngine::open(&Disk::new()).unwrap(), Default::default()).unwrap());
-        let hub = Hub::follow(&store, Default::default());
+        let hub = Hub::new(&store, Default::default());
         let mut stream = WatchStream::open(&hub, StreamOptions::default());
         for n in 0..4_000 {
             let (range_end, watch) = (["", "l", "m", "\0"][n % 4], n / 4);

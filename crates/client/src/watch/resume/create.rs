@@ -118,7 +118,7 @@ mod tests {
         }
     }
 
-    /// Checks the table of watcher responses in docs/client.md.
+    /// Checks the table of watcher responses in docs/reference/client.md.
     #[test]
     fn errors_that_end_a_watcher_match_the_documentation() {
         assert_eq!(judge(7, ""), (ErrorKind::Compacted, false));

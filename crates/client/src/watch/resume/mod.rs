@@ -4,7 +4,7 @@
 //!
 //! A group outlives its streams. When one breaks, the group requests another after a pause, reads the store once to
 //! verify that its history is still the same, and creates every watcher again at its first undelivered revision. See
-//! docs/client.md for the states.
+//! docs/reference/client.md for the states.
 //!
 //! | module | purpose |
 //! |---|---|

@@ -15,7 +15,7 @@ use axum::body::Body;
 use http::{HeaderValue, Request, Response};
 use stentor_node::Node;
 use stentor_proto::EtcdError;
-use stentor_watch::{Authority, Hub, Origin, StreamOptions, WatchStream};
+use stentor_watch::{Authority, Hub, Source, StreamOptions, WatchStream};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
@@ -86,9 +86,9 @@ impl WatchService {
         let authority = ClientAuthority::new(self.shared.node.clone(), caller).with_source(source).with_audit(audit);
         let now = (self.shared.node.environment().wall_unix_ms)();
         let label = StreamLabel::of(&request, now).text();
-        let origin = request.extensions().get::<Arc<dyn Origin>>().cloned();
+        let source = request.extensions().get::<Arc<dyn Source>>().cloned();
         let options =
-            StreamOptions { label: Some(label), authority: Arc::new(authority), origin, ..self.shared.options.clone() };
+            StreamOptions { label: Some(label), authority: Arc::new(authority), source, ..self.shared.options.clone() };
         let stream = WatchStream::open(&self.shared.hub, options);
         let requests = Requests::new(request.into_body(), self.shared.message_limit);
         Ok(Call::new(self.shared.clone(), stream, requests))

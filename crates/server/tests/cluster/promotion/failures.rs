@@ -4,10 +4,10 @@ use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::auth_client::AuthClient;
 use stentor_proto::etcdserverpb::lease_client::LeaseClient;
 use stentor_proto::etcdserverpb::{AuthRoleAddRequest, LeaseKeepAliveRequest, PutRequest};
-use stentor_proto::followpb::status_response::State;
+use stentor_proto::relaypb::status_response::State;
 use stentor_proto::storagepb::promotion_record::Phase;
 use stentor_proto::storagepb::promotion_step::Step;
-use stentor_proto::storagepb::{Followed, Takeover};
+use stentor_proto::storagepb::{Relayed, Takeover};
 use tokio::time::sleep;
 
 use super::{FLAGS, FORCE, LATENCY, Options, PROMOTE, Standby, is_fenced, refused_for};
@@ -45,7 +45,7 @@ async fn interrupt(fault: Fault, delays: u32) -> (bool, bool) {
     }
     let survivor = leader % members.len() as u16 + 1;
     standby.cluster.member(survivor).node.caught_up().await.unwrap();
-    let is_promoted = standby.until_phase(survivor, &[Phase::Following, Phase::Promoted]).await == Phase::Promoted;
+    let is_promoted = standby.until_phase(survivor, &[Phase::Relaying, Phase::Promoted]).await == Phase::Promoted;
     assert!(is_promoted == is_fenced(&source) && (is_promoted || !is_acknowledged), "{fault:?} after {delays}");
     assert_eq!(standby.cluster.put(survivor, "after", "2").await.unwrap(), 3);
     assert_eq!(source.revision(), if is_promoted { 2 } else { 3 });
@@ -82,7 +82,7 @@ async fn a_promotion_outlives_its_caller_and_is_final() {
     {
         assert_eq!(node.advance_promotion(late).await.unwrap(), state);
     }
-    node.apply_followed(Followed { revision: 9, ..Followed::default() }).await.unwrap_err();
+    node.apply_relayed(Relayed { revision: 9, ..Relayed::default() }).await.unwrap_err();
     assert_eq!(standby.cluster.put(1, "k", "v").await.unwrap(), 2);
 }
 
@@ -92,15 +92,15 @@ async fn aborted_attempts_and_discarded_copies_are_never_promoted() {
     let standby = Standby::start(&source, 1, Options::default()).await;
     let complete = |fence_id, revision| Step::Complete(Takeover { fence_id, revision, ..Takeover::default() });
     for (step, phase) in [
-        (complete(7, 1), Phase::Following),
+        (complete(7, 1), Phase::Relaying),
         (Step::Begin(7), Phase::Promoting),
         (Step::Discard(true), Phase::Promoting),
         (complete(8, 1), Phase::Promoting),
         (complete(7, 2), Phase::Promoting),
         (Step::Abort(7), Phase::Aborting),
         (complete(7, 1), Phase::Aborting),
-        (Step::Resume(7), Phase::Following),
-        (Step::Begin(7), Phase::Following),
+        (Step::Resume(7), Phase::Relaying),
+        (Step::Begin(7), Phase::Relaying),
         (Step::Discard(true), Phase::Outdated),
         (complete(0, 1), Phase::Outdated),
     ] {

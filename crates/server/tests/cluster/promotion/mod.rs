@@ -1,21 +1,21 @@
-//! Clusters that follow another one, and their promotion.
+//! Relays with several members, and their promotion.
 
 mod clients;
 mod failures;
-mod following;
 mod refusals;
+mod relay;
 
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use stentor_client::{Client, ClientBuilder};
-use stentor_follow::requests::Requests;
-use stentor_follow::{Follower, Promoter, PromotionSettings, Source};
-use stentor_proto::followpb::follow_client::FollowClient;
-use stentor_proto::followpb::status_response::State;
-use stentor_proto::followpb::{PromoteRequest, PromoteResponse, StatusRequest, StatusResponse};
+use stentor_proto::relaypb::relay_client::RelayClient;
+use stentor_proto::relaypb::status_response::State;
+use stentor_proto::relaypb::{PromoteRequest, PromoteResponse, StatusRequest, StatusResponse};
 use stentor_proto::storagepb::promotion_record::Phase;
+use stentor_relay::requests::Requests;
+use stentor_relay::{Promoter, PromotionSettings, Relay, Source};
 use stentor_server::member::Member;
 use stentor_server::metrics::Metrics;
 use tempfile::TempDir;
@@ -30,7 +30,7 @@ use crate::harness::{PATIENCE, Rig};
 
 const FLAGS: [&str; 2] = ["--stentor-cluster-id=0xc1", "--bcrypt-cost=4"];
 
-/// Simulated delay between a follower and its source, which lets tests act between the steps of a promotion.
+/// Simulated delay between a relay and its source, which lets tests act between the steps of a promotion.
 const LATENCY: Duration = Duration::from_millis(2);
 
 const PROMOTE: PromoteRequest = PromoteRequest { dry_run: false, force: false, lease_ttl_seconds: 30 };
@@ -45,7 +45,7 @@ struct Options {
     cut_off: Option<&'static str>,
 }
 
-/// A cluster that follows a source.
+/// A cluster that copies a source.
 struct Standby {
     cluster: Cluster,
     is_linked: watch::Sender<bool>,
@@ -58,7 +58,7 @@ impl Standby {
         let standby = Standby::launch(source, members, options).await;
         standby.is_linked.send_replace(true);
         for number in 1..=members {
-            standby.until_state(number, State::Following).await;
+            standby.until_state(number, State::Relaying).await;
         }
         standby
     }
@@ -69,15 +69,15 @@ impl Standby {
         let [linked, cut_off] =
             [is_linked.subscribe(), watch::channel(false).1].map(|link| client(source, link, options.user));
         let path = (!options.is_in_memory).then(|| directory.path().to_owned());
-        let follow = move |member: Member, metrics: &Metrics| {
+        let relay = move |member: Member, metrics: &Metrics| {
             let client = if options.cut_off == Some(&member.node.settings().name) { &cut_off } else { &linked };
             let source = Source::new(client("source:1").build().unwrap()).with_prefix(options.prefix);
-            let requests = Requests::new(Follower::new(member.node.clone(), source, metrics.follow.clone()));
-            tokio::spawn(member.serving().run_until_cancelled_owned(requests.follower().clone().run()));
+            let requests = Requests::new(Relay::new(member.node.clone(), source, metrics.relay.clone()));
+            tokio::spawn(member.serving().run_until_cancelled_owned(requests.relay().clone().run()));
             let settings = PromotionSettings { directory: path.clone(), client: Box::new(client.clone()) };
             member.with_requests(&requests).with_promoter(Promoter::start(requests, settings))
         };
-        Standby { cluster: Cluster::start_as(members, &FLAGS, Box::new(follow)).await, is_linked, directory }
+        Standby { cluster: Cluster::start_as(members, &FLAGS, Box::new(relay)).await, is_linked, directory }
     }
 
     fn promote(
@@ -94,12 +94,12 @@ impl Standby {
         number: u16,
         request: PromoteRequest,
     ) -> impl Future<Output = Result<PromoteResponse, Status>> + use<> {
-        let mut client = FollowClient::with_interceptor(self.cluster.channel(number), token);
-        async move { Ok(client.follow_promote(request).await?.into_inner()) }
+        let mut client = RelayClient::with_interceptor(self.cluster.channel(number), token);
+        async move { Ok(client.relay_promote(request).await?.into_inner()) }
     }
 
     async fn status(&self, number: u16) -> StatusResponse {
-        FollowClient::new(self.cluster.channel(number)).follow_status(StatusRequest {}).await.unwrap().into_inner()
+        RelayClient::new(self.cluster.channel(number)).relay_status(StatusRequest {}).await.unwrap().into_inner()
     }
 
     async fn until_state(&self, number: u16, state: State) {

@@ -1,7 +1,7 @@
 //! Checks before a promotion.
 
-use stentor_proto::followpb::PromoteRequest;
-use stentor_proto::followpb::status_response::State;
+use stentor_proto::relaypb::PromoteRequest;
+use stentor_proto::relaypb::status_response::State;
 
 use super::{FLAGS, FORCE, Options, PROMOTE, Standby, is_fenced, refused_for};
 use crate::harness::Rig;
@@ -38,7 +38,7 @@ async fn a_dry_run_changes_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn at_most_one_follower_takes_over() {
+async fn at_most_one_relay_takes_over() {
     let source = Rig::start(&FLAGS).await;
     let one = Standby::start(&source, 1, Options::default()).await;
     let other = Standby::start(&source, 3, Options::default()).await;
@@ -47,7 +47,7 @@ async fn at_most_one_follower_takes_over() {
     assert!(first.is_err() || second.is_err());
     let (first, second) = (one.promote(1, PROMOTE).await, other.promote(2, PROMOTE).await);
     assert!(first.is_ok() != second.is_ok() && is_fenced(&source));
-    refused_for(first.and(second), "another follower");
+    refused_for(first.and(second), "another relay");
 }
 
 #[tokio::test(start_paused = true)]
@@ -55,7 +55,7 @@ async fn force_is_refused_while_another_member_reaches_the_source() {
     let source = Rig::start(&FLAGS).await;
     let standby = Standby::launch(&source, 3, Options { cut_off: Some("m3"), ..Options::default() }).await;
     standby.is_linked.send_replace(true);
-    standby.until_state(1, State::Following).await;
+    standby.until_state(1, State::Relaying).await;
     std::fs::write(standby.directory.path().join("source-backup.db"), "").unwrap();
     refused_for(standby.promote(3, FORCE).await, "the source still answers the member m");
     source.stop().await;

@@ -1,0 +1,69 @@
+use stentor_client::raw::Error;
+use stentor_proto::relaypb::PromoteRequest;
+
+use super::{UNIMPLEMENTED, all_endpoints, connect_one};
+use crate::failure::{Exit, Failure, Result};
+use crate::print::{Format, show};
+use crate::session::Session;
+
+/// Inspect a relay of another cluster, or let it take over
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Command {
+    /// Show the source, the lag and the watchers of each endpoint
+    Status,
+    /// Make the source refuse writes, and continue its history in the relay
+    Promote {
+        /// Run all checks, but change nothing
+        #[arg(long)]
+        dry_run: bool,
+        /// Promote even if the source doesn't answer. Changes that were not copied are lost
+        #[arg(long)]
+        force: bool,
+        /// TTL for leases that a forced promotion knows only from their keys
+        #[arg(long, value_name = "SECONDS", default_value_t = 600, requires = "force")]
+        lease_ttl: u32,
+    },
+}
+
+impl Args {
+    pub(crate) async fn run(self, session: &Session) -> Result<()> {
+        [Format::Fields, Format::Table, Format::Protobuf].into_iter().try_for_each(|f| session.printer.refuse(f))?;
+        match self.command {
+            Command::Status => status(session).await,
+            Command::Promote { dry_run, force, lease_ttl } => {
+                let request = PromoteRequest { dry_run, force, lease_ttl_seconds: lease_ttl.into() };
+                let response = session.connect().await?.relay().promote(request).await.map_err(explain)?;
+                show(session.printer.promotion(&response, dry_run))
+            }
+        }
+    }
+}
+
+/// Prints the status of all endpoints that answer. Fails afterwards if one didn't.
+async fn status(session: &Session) -> Result<()> {
+    let (mut answers, mut result) = (Vec::new(), Ok(()));
+    for endpoint in all_endpoints(session, false).await? {
+        match async { connect_one(session, &endpoint).await?.relay().status().await }.await {
+            Ok(status) => answers.push((endpoint, status)),
+            Err(error) => result = result.and(Err(explain(error).within(&format!("no status from {endpoint}")))),
+        }
+    }
+    show(session.printer.relays(&answers))?;
+    result
+}
+
+fn explain(error: Error) -> Failure {
+    match error {
+        Error::Server { code: UNIMPLEMENTED, .. } => {
+            Failure::new(Exit::BadFeature, "this server is not Stentor: use the endpoint of a `stentor relay`")
+        }
+        Error::Server { message, .. } => Failure::new(Exit::Error, message),
+        other => other.into(),
+    }
+}

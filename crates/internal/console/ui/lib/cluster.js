@@ -1,0 +1,85 @@
+// The state of the cluster, and its rate of writes.
+
+import { hexId } from "./format.js";
+import { Code } from "./gateway.js";
+
+/** Time span of the write rate. */
+export const RATE_WINDOW_MS = 120_000;
+/** Distance between the points that are read from history, for times at which the page wasn't looking. */
+const BACKFILL_STEP_MS = 5000;
+
+/** Returns the state as this member sees it. Works without a quorum. */
+export async function loadCluster(gateway, signal) {
+  const status = await gateway.call("maintenance/status", {}, signal);
+  const members = (await loadMembers(gateway, signal))
+    .map((member) => ({
+      ...member,
+      name: member.name || hexId(member.id),
+      isSelf: member.id === status.header.member_id,
+    }))
+    .sort((a, b) => a.name.localeCompare(b.name));
+  return {
+    revision: Number(status.header.revision),
+    usedBytes: Number(status.dbSize ?? 0),
+    quotaBytes: Number(status.dbSizeQuota ?? 0),
+    members,
+    alarms: (status.errors ?? []).map((error) => describeAlarm(error, members)),
+  };
+}
+
+/** Returns the members. `isReachable` and `lagEntries` are null if they are unknown. */
+export async function loadMembers(gateway, signal) {
+  try {
+    const { members = [] } = await gateway.call("introspection/members", {}, signal);
+    const hasLeader = members.some((member) => member.is_leader && member.reachable);
+    return members.map(({ id, name, is_leader = false, is_learner = false, reachable = false, lag_entries = 0 }) => ({
+      id,
+      name,
+      isLeader: is_leader,
+      isLearner: is_learner,
+      isReachable: reachable,
+      // Only the leader knows the lag.
+      lagEntries: hasLeader ? Number(lag_entries) : null,
+    }));
+  } catch (error) {
+    // A relay of etcd can only list the members of its source.
+    if (error.code !== Code.UNIMPLEMENTED) throw error;
+    const { members = [] } = await gateway.call("cluster/member/list", {}, signal);
+    return members.map(({ ID, name, isLearner }) => ({ id: ID, name, isLearner, isReachable: null, lagEntries: null }));
+  }
+}
+
+/** Explains one of the `errors` of a status response. */
+export function describeAlarm(error, members) {
+  const [, id, alarm] = /memberID:(\d+) alarm:(\w+)/.exec(error) ?? [];
+  if (!alarm) return error.replace(/^etcdserver: /, "");
+  const name = members.find((member) => member.id === id)?.name ?? hexId(id);
+  const meaning = { NOSPACE: ": out of space, so puts are refused", CORRUPT: ": its data differs from the others" };
+  return `${alarm} on ${name}${meaning[alarm] ?? ""}`;
+}
+
+/** Adds a point `{ unixMs, revision }` to the earlier ones, and fills the time between them from history. */
+export async function addPoint(store, points, point, signal) {
+  const kept = points.filter(({ unixMs }) => unixMs >= point.unixMs - RATE_WINDOW_MS && unixMs < point.unixMs);
+  const missingMs = kept.length > 0 ? point.unixMs - kept.at(-1).unixMs - BACKFILL_STEP_MS : RATE_WINDOW_MS;
+  const older = [];
+  try {
+    for (let agoMs = BACKFILL_STEP_MS; agoMs <= missingMs; agoMs += BACKFILL_STEP_MS) {
+      const { at } = await store.resolve({ ago_ms: agoMs }, signal);
+      older.unshift({ unixMs: point.unixMs - agoMs, revision: Math.min(at.revision, point.revision) });
+      // The store didn't exist yet.
+      if (at.unixMs === 0) break;
+    }
+  } catch {
+    // History doesn't go back that far, so the chart is shorter.
+  }
+  return [...kept, ...older, point];
+}
+
+/** Returns the revisions per second up to each point but the first. */
+export function rates(points) {
+  return points.slice(1).map(({ unixMs, revision }, index) => ({
+    unixMs,
+    perSecond: (Math.max(revision - points[index].revision, 0) * 1000) / (unixMs - points[index].unixMs),
+  }));
+}

@@ -1,0 +1,569 @@
+//! The task that owns the replica and its log.
+//!
+//! It is a task, although it blocks while the disk syncs: docs/design/decisions/0006 explains why.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use stentor_invariants::bug;
+use stentor_mvcc::LogPosition;
+use stentor_proto::EtcdError;
+use stentor_raft::{Change, Committed, Membership, Message, Outputs, RaftStatus, Refused, Replica, Role};
+use stentor_state::Store;
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
+use tokio_util::sync::CancellationToken;
+use tracing::warn;
+
+use super::applier::{Applier, Progress, Work, bytes_of};
+use super::catching_up::CatchingUp;
+use super::reads::Reads;
+use crate::blocking::{BlockingMonitor, yield_to_ready_tasks};
+use crate::metrics::Metrics;
+use crate::peers::{Event, Peers, ReceivedStore};
+use crate::proposals::{Halt, MAX_PENDING, Part, Pending, Proposal, Retry, WriteHealth};
+
+/// Size in bytes at which a group of proposals is closed. Each group is written with one sync.
+const MAX_GROUP_BYTES: usize = 1 << 20;
+
+/// Maximum number of entries that wait to be applied. Beyond it, no proposals are accepted.
+const MAX_UNAPPLIED: u64 = MAX_PENDING as u64;
+
+/// Maximum number of bytes of committed entries that wait for the applier. Beyond it, no proposals are accepted.
+const MAX_UNAPPLIED_BYTES: usize = 64 << 20;
+
+/// Maximum number of waiting bytes before messages of other members are refused, too. It is much higher, since a
+/// follower that falls behind its leader's log needs the whole store.
+const MAX_WAITING_BYTES: usize = 512 << 20;
+
+/// Ticks after which a round of reads counts as lost.
+const READ_ROUND_TIMEOUT: u32 = 5;
+
+/// Maximum number of messages accepted before the replica processes them, so that they share a sync.
+const MAX_EVENTS: usize = 256;
+
+/// Size in bytes at which no more messages are accepted, since their entries are written together.
+const MAX_EVENT_BYTES: usize = 64 << 20;
+
+/// Maximum number of applied entries between two purges of the log. Each purge asks the engine which entries are on
+/// disk.
+const MAX_PURGE_STEP: u64 = 4_096;
+
+/// If a sync takes longer than this, the driver lets other tasks add proposals before the next one.
+const QUICK_SYNC: Duration = Duration::from_millis(1);
+
+/// The task that owns the replica.
+pub(crate) struct Driver {
+    pub(super) replica: Replica,
+    pub(super) proposals: mpsc::Receiver<Proposal>,
+    pub(super) reads: Reads,
+    pub(super) changes: mpsc::UnboundedReceiver<(u64, Change)>,
+    /// Position of the last received store, which contains all earlier membership changes.
+    pub(super) installed: u64,
+    /// Messages of other members and events about them.
+    pub(super) events: mpsc::Receiver<Event>,
+    pub(super) work: mpsc::UnboundedSender<Work>,
+    pub(super) peers: Arc<Peers>,
+    /// Received store, set just before its message is passed to the replica.
+    pub(super) arrived: Option<ReceivedStore>,
+    pub(super) raft_status: watch::Sender<RaftStatus>,
+    pub(super) progress: Arc<Progress>,
+    pub(super) pending: Arc<Pending>,
+    pub(super) store: Arc<Store>,
+    pub(super) heartbeat: Duration,
+    pub(super) catch_up_entries: u64,
+    pub(super) catching_up: CatchingUp,
+    /// Index after which the log should be checked for entries to delete.
+    pub(super) purge_after: u64,
+    /// True if the last group had several proposals, or if its sync took long.
+    pub(super) is_busy: bool,
+    /// Retry schedule while the log lacks disk space or file descriptors.
+    pub(super) retry: Option<Retry>,
+    pub(super) blocking_monitor: BlockingMonitor,
+    /// True once this member is about to stop. It then refuses to take over leadership.
+    pub(super) declines_leadership: bool,
+    pub(super) health: Arc<WriteHealth>,
+    pub(super) metrics: Metrics,
+}
+
+/// Next event of the driver.
+enum Input {
+    Event(Event),
+    Stop,
+    Tick,
+    Applied,
+    /// The log is due for a retry.
+    Retry,
+    Changed(u64, Change),
+    Propose(Proposal),
+    Read(super::reads::Waiter),
+}
+
+impl Driver {
+    /// Runs until the server stops and all accepted proposals are in the log, or until the log fails.
+    pub(crate) async fn run(mut self, stop: CancellationToken) {
+        if let Err(halt) = self.drive(&stop).await {
+            self.health.fail(Part::Log, &halt);
+            self.pending.fail(&halt);
+            if self.has_others() {
+                // Lets the other members continue without this one.
+                self.publish_no_leader();
+            }
+            if let Some(message) = self.replica.timeout_now_message() {
+                self.peers.send(vec![message]);
+                // If the links were closed at once, the message would be lost.
+                sleep(self.heartbeat).await;
+            }
+        }
+        self.peers.close();
+    }
+
+    /// Elects this member if it decides alone, and applies its whole log before returning. Otherwise applies only the
+    /// entries known to be committed. These may add members, so that this member no longer decides alone.
+    pub(super) fn elect_alone(&mut self, applier: &mut Applier) -> Result<(), Halt> {
+        let mut has_stood = false;
+        loop {
+            self.advance()?;
+            if let Some(halt) = self.health.obstacle() {
+                // The start fails, and a supervisor retries it.
+                return Err(halt);
+            }
+            let mut has_applied = false;
+            while let Ok(work) = applier.work.try_recv() {
+                applier.apply_next(work)?;
+                has_applied = true;
+            }
+            if has_applied {
+                continue;
+            }
+            let decides = self.replica.membership().is_only_voter(self.replica.id());
+            if has_stood || self.is_alone() || !decides {
+                return Ok(());
+            }
+            has_stood = true;
+            self.replica.campaign().map_err(Arc::new)?;
+        }
+    }
+
+    /// Applies membership changes before the replica learns that their entries were applied.
+    fn apply_changes(&mut self) {
+        while let Ok((index, change)) = self.changes.try_recv() {
+            self.apply_change(index, change);
+        }
+    }
+
+    /// Applies a membership change to the replica. An invalid change has no effect on any member.
+    fn apply_change(&mut self, index: u64, change: Change) {
+        if index <= self.installed {
+            // The change is older than a received store, which already contains it.
+            return;
+        }
+        if let Err(error) = self.replica.apply_change(change) {
+            warn!(?change, %error, "ignored an invalid membership change");
+        }
+        if self.has_others() {
+            // Must be set before other members learn of the change.
+            self.reads.alone.store(false, Ordering::SeqCst);
+        }
+    }
+
+    async fn drive(&mut self, stop: &CancellationToken) -> Result<(), Halt> {
+        let mut ticks = interval(self.heartbeat);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut stopping = false;
+        loop {
+            let input = tokio::select! {
+                biased;
+                () = stop.cancelled(), if !stopping => Input::Stop,
+                () = self.progress.reached() => Input::Applied,
+                Some((index, change)) = self.changes.recv() => Input::Changed(index, change),
+                () = due(self.retry.as_ref()), if self.retry.is_some() => Input::Retry,
+                // Ticks have priority over inputs that may always be ready.
+                _ = ticks.tick(), if !self.is_alone() => Input::Tick,
+                proposal = self.proposals.recv(), if self.takes_proposals() => match proposal {
+                    Some(proposal) => Input::Propose(proposal),
+                    None => return Ok(()),
+                },
+                Some(read) = self.reads.queue.recv() => Input::Read(read),
+                Some(event) = self.events.recv() => Input::Event(event),
+                // Accepted proposals can't be logged or applied any more.
+                () = std::future::ready(()), if stopping && !self.can_finish() => return Ok(()),
+            };
+            match input {
+                Input::Stop => {
+                    // Accepted proposals are still logged, but no new ones are accepted.
+                    self.proposals.close();
+                    // Waits for a leadership transfer, which may fail.
+                    self.replica.cancel_transfer();
+                    stopping = true;
+                }
+                Input::Tick => {
+                    self.replica.tick();
+                    self.reads.rounds.tick(READ_ROUND_TIMEOUT);
+                    self.reads.rounds.retain(|read| !read.is_closed());
+                    // The log is checked again, since more entries may be on disk by now.
+                    self.purge_after = 0;
+                }
+                Input::Applied | Input::Retry => {}
+                Input::Event(event) => self.take(event)?,
+                Input::Changed(index, change) => self.apply_change(index, change),
+                Input::Propose(proposal) => {
+                    if self.is_busy {
+                        // Lets ready tasks run before the driver blocks on the disk, so that their proposals join the
+                        // batch. This also wakes another thread, so a single writer on a fast disk skips it.
+                        yield_to_ready_tasks().await;
+                    }
+                    self.propose_group(proposal);
+                }
+                Input::Read(read) => self.reads.rounds.add(read),
+            }
+            while let Ok(read) = self.reads.queue.try_recv() {
+                self.reads.rounds.add(read);
+            }
+            // Messages of other members share the same sync, without waiting for the end of the proposals.
+            let (mut count, mut bytes) = (0, 0);
+            while count < MAX_EVENTS && bytes < MAX_EVENT_BYTES {
+                let Ok(event) = self.events.try_recv() else { break };
+                (count, bytes) = (count + 1, bytes + event.bytes());
+                self.take(event)?;
+            }
+            self.advance()?;
+            if self.reads.rounds.is_due() {
+                // The last round was answered, and more reads are waiting for the next one.
+                self.advance()?;
+            }
+            self.prepare_log().await?;
+        }
+    }
+
+    fn take(&mut self, event: Event) -> Result<(), Halt> {
+        match event {
+            // Otherwise memory would be unbounded. The leader sends its entries again. Proposals of followers are lost,
+            // as if the connection had failed.
+            Event::Message(message)
+                if (message.has_entries() || message.is_proposal())
+                    && self.progress.waiting_bytes() >= MAX_WAITING_BYTES => {}
+            // A member that can't write must not become the leader, since it would have to hand over at once.
+            Event::Message(message)
+                if message.is_timeout_now() && (self.declines_leadership || self.health.obstacle().is_some()) => {}
+            Event::Message(message) => self.step(message),
+            Event::Validate(message, answer) => {
+                // The caller may be gone.
+                let _ = answer.send(self.replica.validate(&message, self.peers.wall_unix_ms()));
+            }
+            Event::Received(message, arrived) => {
+                // Earlier outputs must be processed before this message.
+                self.advance()?;
+                if self.retry.is_some() {
+                    arrived.refuse();
+                    return Ok(());
+                }
+                self.arrived = Some(arrived.offered());
+                self.step(message);
+                self.advance()?;
+            }
+            Event::Unreachable(id) => self.replica.unreachable(id),
+            Event::SnapshotSent(id, delivered) => self.replica.snapshot_sent(id, delivered),
+            Event::Transfer(to) => self.replica.transfer_leader(to),
+            Event::DeclineLeadership => self.declines_leadership = true,
+            Event::Flushed => self.purge_after = 0,
+            Event::Followers(answer) => {
+                // The caller may be gone.
+                let _ = answer.send((self.replica.committed(), self.replica.followers()));
+            }
+        }
+        Ok(())
+    }
+
+    /// Passes a message to the replica, unless it is invalid.
+    fn step(&mut self, message: Message) {
+        let from = message.from();
+        if let Err(invalid) = self.replica.step(message, self.peers.wall_unix_ms()) {
+            self.peers.reject(from, invalid.name(), &invalid);
+        }
+    }
+
+    /// Prepares the log for later entries while the driver is idle.
+    async fn prepare_log(&mut self) -> Result<(), Halt> {
+        let is_prepared = self.retry.is_some() || self.replica.log().is_prepared();
+        if !is_prepared && self.proposals.is_empty() && self.events.is_empty() {
+            // Lets the applier and the callers it has answered run first.
+            yield_to_ready_tasks().await;
+            if self.proposals.is_empty() && self.events.is_empty() {
+                self.blocking_monitor.run(|| self.replica.prepare_log()).map_err(Arc::new)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether proposals are accepted now. They wait while there is no leader, while this member transfers
+    /// leadership, and while the applier lags. If too many wait, new ones are refused.
+    fn takes_proposals(&self) -> bool {
+        self.retry.is_none()
+            && self.has_leader()
+            && !self.replica.is_transferring_leadership()
+            && self.applies_in_time()
+    }
+
+    fn applies_in_time(&self) -> bool {
+        self.progress.waiting_bytes() < MAX_UNAPPLIED_BYTES
+            && self.replica.log().last().index.saturating_sub(self.progress.applied()) < MAX_UNAPPLIED
+    }
+
+    /// Returns true if accepted proposals can still be logged and applied.
+    fn can_finish(&self) -> bool {
+        self.retry.is_none() && self.has_leader() && !self.work.is_closed()
+    }
+
+    /// Publishes that this member is not the leader and knows none.
+    fn publish_no_leader(&self) {
+        self.raft_status.send_modify(|status| (status.leader, status.role) = (None, Role::Follower));
+    }
+
+    fn has_leader(&self) -> bool {
+        self.replica.status().leader.is_some()
+    }
+
+    fn has_others(&self) -> bool {
+        let membership = self.replica.membership();
+        membership.voters.len() + membership.learners.len() > 1
+    }
+
+    fn is_alone(&self) -> bool {
+        self.reads.alone.load(Ordering::SeqCst)
+    }
+
+    /// Proposes the queued proposals that fit into a group.
+    fn propose_group(&mut self, first: Proposal) {
+        let (mut bytes, mut count) = (0, 0);
+        let mut next = Some(first);
+        while let Some(proposal) = next {
+            // Skips proposals without a waiting caller, since they must not be applied over newer writes.
+            if self.pending.has(proposal.id) {
+                bytes += proposal.data.len();
+                count += 1;
+                self.propose(proposal);
+            }
+            next = if bytes < MAX_GROUP_BYTES { self.proposals.try_recv().ok() } else { None };
+        }
+        self.is_busy = count > 1;
+    }
+
+    fn propose(&mut self, Proposal { id, change, data }: Proposal) {
+        let proposed = match change {
+            Some(change) => self.replica.propose_change(bytes::Bytes::new(), change, data),
+            None => self.replica.propose(bytes::Bytes::new(), data),
+        };
+        match proposed {
+            Ok(()) => {}
+            Err(Refused::TooMuch) => self.pending.refuse(id, EtcdError::RequestTooManyRequests),
+            // This leader is being removed.
+            Err(Refused::NoLeader) => self.pending.refuse(id, EtcdError::LeaderChanged),
+        }
+    }
+
+    /// Lets the replica process its inputs, and handles the outputs.
+    fn advance(&mut self) -> Result<(), Halt> {
+        if self.retry.as_ref().is_some_and(|retry| Instant::now() < retry.at) {
+            // Reads with a known index only wait for the applier.
+            self.serve_reads();
+            return Ok(());
+        }
+        self.follow_applied()?;
+        if let Some(round) = self.reads.rounds.next() {
+            self.replica.read_index(round);
+        }
+        let start = Instant::now();
+        let before = self.replica.log().last();
+        let mut halt = None;
+        let mut outputs = Sink {
+            halt: &mut halt,
+            work: &self.work,
+            raft_status: &self.raft_status,
+            peers: &self.peers,
+            progress: &self.progress,
+            blocking_monitor: &self.blocking_monitor,
+            catching_up: &mut self.catching_up,
+            arrived: &mut self.arrived,
+            installed: &mut self.installed,
+            reads: &mut self.reads,
+        };
+        match self.blocking_monitor.run(|| self.replica.advance(&mut outputs)) {
+            Ok(()) => {
+                if let Some(halt) = halt {
+                    return Err(halt);
+                }
+                self.log_is_written();
+            }
+            Err(error) => return self.log_is_not_written(Halt::Log(Arc::new(error))),
+        }
+        if self.replica.log().last() != before {
+            let took = start.elapsed();
+            self.is_busy |= took > QUICK_SYNC;
+            self.metrics.disk.wal_fsync_duration.observe(took.as_secs_f64());
+            if took > 2 * self.heartbeat && self.has_others() && self.replica.status().role == Role::Leader {
+                self.metrics.server.heartbeat_send_failures.inc();
+            }
+        }
+        if self.work.is_closed() && self.has_others() {
+            // A member that can't apply entries must not lead, so the others take over.
+            return self.health.failure().map_or(Ok(()), Err);
+        }
+        self.progress.set_committed(self.replica.committed());
+        self.progress.set_log_start(self.replica.log().start().index);
+        self.metrics.server.proposals_committed.set(self.replica.committed() as i64);
+        self.serve_reads();
+        let alone = self.awaited_for_deciding_alone();
+        let is_alone = self.may_decide_alone() && alone.is_none();
+        if is_alone != self.is_alone() {
+            self.reads.alone.store(is_alone, Ordering::SeqCst);
+        }
+        let lag = (!self.applies_in_time()).then(|| {
+            let last = self.replica.log().last().index;
+            (last + 1).saturating_sub(MAX_UNAPPLIED).max(self.progress.applied() + 1)
+        });
+        self.progress
+            .set_awaited([alone, lag, self.reads.rounds.awaited(), self.replica.awaited()].into_iter().flatten().min());
+        Ok(())
+    }
+
+    fn log_is_written(&mut self) {
+        if let Some(retry) = self.retry.take() {
+            retry.succeeded(&self.health);
+            self.raft_status.send_replace(self.replica.status());
+        }
+        if let Some(refused) = self.arrived.take() {
+            // The replica did not use the received store.
+            refused.refuse();
+        }
+    }
+
+    /// Schedules a retry if the log lacked disk space or a file descriptor.
+    fn log_is_not_written(&mut self, halt: Halt) -> Result<(), Halt> {
+        if !halt.is_transient() {
+            return Err(halt);
+        }
+        self.retry = Some(Retry::schedule(self.retry.take(), Part::Log, &halt, &self.health));
+        if self.has_others() {
+            // If this member is the leader, the others elect another one.
+            self.publish_no_leader();
+        }
+        Ok(())
+    }
+
+    /// Records the applied index, and deletes log entries that are no longer needed.
+    fn follow_applied(&mut self) -> Result<(), Halt> {
+        let applied = self.progress.applied();
+        self.apply_changes();
+        if let Ok(term) = self.replica.log().term(applied) {
+            self.replica.applied(LogPosition { term, index: applied });
+        }
+        if applied < self.purge_after {
+            return Ok(());
+        }
+        self.purge_after = applied + self.catch_up_entries.clamp(1, MAX_PURGE_STEP);
+        let durable = match self.store.persisted_position().map_err(Halt::Store) {
+            // Retried later.
+            Err(halt) if halt.is_transient() => return Ok(()),
+            durable => durable?,
+        };
+        let needless = durable.index.min(applied.saturating_sub(self.catch_up_entries));
+        let (log_bytes, store_bytes) = (self.replica.log().bytes_in_use(), self.store.view().used_bytes());
+        let needless = self.catching_up.purgeable(needless, &self.replica.followers(), log_bytes, store_bytes);
+        if needless > self.replica.log().start().index {
+            self.replica.purge(needless).map_err(Arc::new)?;
+        }
+        Ok(())
+    }
+
+    fn serve_reads(&mut self) {
+        for read in self.reads.rounds.served(self.progress.applied()) {
+            // The caller may be gone.
+            let _ = read.send(());
+        }
+    }
+
+    /// Returns whether no other member can acknowledge writes. Even a learner could: it may learn that it was promoted,
+    /// and which entries are committed, before this member does.
+    fn may_decide_alone(&self) -> bool {
+        self.replica.status().role == Role::Leader && !self.has_others() && self.replica.has_committed_in_term()
+    }
+
+    /// Returns the entry that must be applied before this member decides alone: the last one that may have been
+    /// acknowledged in earlier terms. Once the member decides alone, it continues to do so until another member is
+    /// added.
+    fn awaited_for_deciding_alone(&self) -> Option<u64> {
+        let lacks_some = !self.is_alone() && self.progress.applied() < self.replica.committed();
+        (self.may_decide_alone() && lacks_some).then(|| self.replica.committed())
+    }
+}
+
+/// Waits until the next attempt is due. Cancel safe.
+async fn due(retry: Option<&Retry>) {
+    if let Some(retry) = retry {
+        sleep_until(retry.at).await;
+    }
+}
+
+/// Receives the outputs of the replica.
+struct Sink<'a> {
+    /// Set if an output can't be processed.
+    halt: &'a mut Option<Halt>,
+    work: &'a mpsc::UnboundedSender<Work>,
+    raft_status: &'a watch::Sender<RaftStatus>,
+    peers: &'a Arc<Peers>,
+    progress: &'a Progress,
+    blocking_monitor: &'a BlockingMonitor,
+    catching_up: &'a mut CatchingUp,
+    arrived: &'a mut Option<ReceivedStore>,
+    installed: &'a mut u64,
+    reads: &'a mut Reads,
+}
+
+impl Outputs for Sink<'_> {
+    fn send(&mut self, messages: Vec<Message>) {
+        self.catching_up.follow(&messages);
+        let is_one = messages.len() == 1;
+        self.peers.send(messages);
+        if is_one && self.raft_status.borrow().role == Role::Leader {
+            // Sent before this member's own disk syncs, to overlap both.
+            self.blocking_monitor.release_lifo_slot();
+        }
+    }
+
+    fn commit(&mut self, entries: Vec<Committed>) {
+        self.progress.add_waiting(bytes_of(&entries));
+        // An error means that the applier has ended. Then the member stops.
+        let _ = self.work.send(Work::Apply(entries));
+    }
+
+    fn may_read(&mut self, round: u64, index: u64) {
+        self.reads.rounds.answered(round, index);
+    }
+
+    fn status_changed(&mut self, status: RaftStatus) {
+        if status.role != Role::Leader {
+            // Must be set before a vote of this member is sent.
+            self.reads.alone.store(false, Ordering::SeqCst);
+            // The new leader sends missing data itself.
+            self.peers.stop_snapshots();
+        }
+        // A new leader doesn't know the rounds that the old one was asked for.
+        self.reads.rounds.give_up();
+        self.raft_status.send_replace(status);
+    }
+
+    fn install(&mut self, position: LogPosition, _: &Membership) {
+        let Some(arrived) = self.arrived.take() else {
+            // The entries that the present store lacks are no longer in the log.
+            bug!("the log was reset to entry {} without a store", position.index);
+            *self.halt = Some(Halt::Internal("the log was reset without a store"));
+            return;
+        };
+        *self.installed = position.index;
+        let position = LogPosition { term: position.term, index: position.index };
+        // An error means that the applier has ended. Then the member stops.
+        let _ = self.work.send(Work::Install(arrived, position));
+    }
+}

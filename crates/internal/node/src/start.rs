@@ -1,0 +1,358 @@
+//! Starts a member: opens its store and log, and starts its background tasks.
+//!
+//! # Tasks
+//!
+//! [`Node::start`] starts the following tasks, and [`Running`] owns them. All of them stop when the token given to it
+//! is cancelled. [`Running::ended`] waits for them in this order:
+//!
+//! 1. `log` ([`Driver`]) closes the proposal queue, writes the proposals that it had accepted to the log, and closes
+//!    the links to the other members.
+//! 2. `apply` ([`Applier`]) ends after the driver, once everything that was committed is applied. If it lacks disk
+//!    space, it doesn't wait for that: the log has the rest.
+//! 3. All others have nothing to finish. The engine is interrupted, so that none of them blocks for long:
+//!    - `compaction` reclaims space, `auto-compaction` compacts history by itself, and `space-alarm` disarms the alarm
+//!      once there is space again.
+//!    - `archive` copies compacted history before its space is reclaimed, if it is kept.
+//!    - `checkpoints` flushes the store and saves the key index.
+//!    - `leases` revokes expired leases, and `lease-checkpoints` records how much time the others have left.
+//!    - `leadership` reacts to leader changes, and `stalls` lets another member lead if this one can't apply writes.
+//!    - `corruption` compares the members, and `peer-metrics` measures them.
+//!    - `publish` announces the name and the client URLs of this member once, and ends.
+//!    - Tasks that the server adds with [`Running::also`].
+//!
+//! `compaction`, `archive` and `checkpoints` block for long, so each has a thread of its own ([`Workers`]). The others
+//! are tasks of the serving runtime. So are the driver and the applier, although they block on the disk: see
+//! docs/design/decisions/0006.
+//!
+//! Other tasks end with the object that they serve: a link to another member (`peers/link.rs`), a store that is being
+//! sent to one (`peers/outgoing.rs`), and a stream of messages from one (`peer_service.rs`).
+//!
+//! # Blocking and yielding
+//!
+//! All scheduler tricks are in `blocking.rs`:
+//!
+//! - `BlockingMonitor::run` marks work that may wait for a disk. If it takes more than a few milliseconds, a separate
+//!   thread wakes a worker of the runtime, since the blocked worker may be responsible for polling the network.
+//! - `BlockingMonitor::release_lifo_slot` lets another worker run the task that was woken last, before this one blocks.
+//! - `yield_to_ready_tasks` yields once to all tasks that are ready. The driver calls it before a sync under load, so
+//!   that their proposals share it, and the applier between two groups.
+//!
+//! Long computations outside of this crate yield the processor instead: see docs/design/decisions/0011.
+//!
+//! # Lock order
+//!
+//! Locks are held briefly, and only these are held while another one is taken:
+//!
+//! 1. `Node::reconfiguring`, for the whole duration of a membership change.
+//! 2. `Lessor::checkpoints`, while a lease checkpoint is proposed; then `Lessor::deadlines`.
+//! 3. `Peers::last_look`, while other members are asked; then `Peers::links`; then `Peers::snapshots` or the channel of
+//!    a link.
+//!
+//! The applier updates the lessor and the links after the store has released its locks. No lock is held while a caller
+//! waits for the store, except for the first two, which only their own operations take.
+
+use std::sync::Arc;
+use stentor_state::Store;
+
+use stentor_mvcc::engine::{self, Engine, EngineError};
+use stentor_mvcc::{Options, applied_position};
+use stentor_proto::storagepb::Identity;
+use stentor_raft::Role;
+use stentor_raft::log::{self, Log};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use crate::archiver::{self, Archiver};
+use crate::auth::{KeyError, Passwords, Tokens};
+use crate::checkpoints::{Checkpoints, Schedule};
+use crate::cluster::{self, Joined};
+use crate::environment::{Environment, Worker, Workers};
+use crate::lessor::Lessor;
+use crate::metrics::Metrics;
+use crate::node::{self, MAX_SCANS, Node, PutBytes, SpaceWork};
+use crate::proposals::{Halt, Limits, WriteHealth};
+use crate::quota::SpaceQuota;
+use crate::reads::ReadAdmission;
+use crate::replication::{self, Applier, Driver, MeasuredDisk, Parts, Replication};
+use crate::semaphore::FairSemaphore;
+use crate::settings::Settings;
+use crate::storage::{Received, Storage};
+use crate::{compactor, corruption};
+
+/// Reason why a node could not start.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    /// The store can't be opened.
+    #[error(transparent)]
+    Store(#[from] stentor_mvcc::Error),
+    /// The store received from another member can't be used.
+    #[error("can't use the store received from another member: {0}")]
+    Received(#[from] EngineError),
+    /// A thread can't be started.
+    #[error("can't start a thread: {0}")]
+    Thread(#[from] std::io::Error),
+    /// The log can't be opened.
+    #[error("can't open the log: {0}")]
+    Log(#[from] log::LogError),
+    /// The store had a log, which is missing now.
+    #[error(
+        "the log of this store is missing: put it back, restore a snapshot, or remove this member from the cluster \
+         and add it again with an empty data directory"
+    )]
+    LogMissing,
+    /// A log exists, but the store has never had one.
+    #[error(
+        "the log directory (--wal-dir) contains the log of another store, but a new or restored store starts with an \
+         empty log: move the old log away, or choose another directory"
+    )]
+    LogOfAnother,
+    /// The log belongs to a different store.
+    #[error(
+        "the log directory (--wal-dir) contains the log of another store, such as another member's or an earlier one: \
+         set it to the directory with the log of this store"
+    )]
+    LogExchanged,
+    /// The member can't continue its log.
+    #[error(transparent)]
+    Halted(#[from] Halt),
+    /// The keys for signed tokens can't be used.
+    #[error("--auth-token: {0}")]
+    Tokens(#[from] KeyError),
+}
+
+/// Background tasks of a node. They end when their token is cancelled.
+pub struct Running {
+    store: Arc<Store>,
+    /// Writes all accepted proposals to the log, then ends.
+    driver: Worker,
+    /// Applies all entries that the driver has committed, then ends.
+    applier: Worker,
+    others: Vec<Worker>,
+}
+
+impl Running {
+    /// Adds a task that [`Running::ended`] waits for.
+    pub fn also(&mut self, worker: Worker) {
+        self.others.push(worker);
+    }
+
+    /// Waits until all tasks have ended: first the driver and the applier, then the others, which are interrupted.
+    pub async fn ended(self) {
+        self.driver.ended().await;
+        self.applier.ended().await;
+        self.store.interrupt();
+        for worker in self.others {
+            worker.ended().await;
+        }
+    }
+}
+
+impl Node {
+    /// Opens the store and the log, and starts the background tasks, which run until `stop`. A member that is a cluster
+    /// of its own has applied its whole log when this returns.
+    ///
+    /// # Errors
+    /// Returns a [`StartError`] if the store or the log can't be opened, if they don't belong together, or if a thread
+    /// can't be started.
+    pub fn start(
+        storage: Storage,
+        settings: &Settings,
+        environment: Environment,
+        metrics: Metrics,
+        joined: Option<&Joined>,
+        stop: &CancellationToken,
+    ) -> Result<(Arc<Node>, Running), StartError> {
+        let log = Arc::new(MeasuredDisk::new(storage.log.clone(), metrics.clone()));
+        let (store, log, identity) = open(&Storage { log, ..storage.clone() }, settings, joined, &environment)?;
+        let lessor = Arc::new(Lessor::new(metrics.clone()));
+        let time_limit = settings.time_limit();
+        let limits =
+            Limits { max_request_bytes: settings.max_request_bytes, time_limit, slow: settings.warning_apply_duration };
+        let write_health = Arc::new(WriteHealth::default());
+        let (tokens, permissions) = (Tokens::new(&settings.tokens)?, watch::Sender::default());
+        let compactions = watch::Sender::new(store.view().compacted().unwrap_or_default());
+        let parts = Parts {
+            store: store.clone(),
+            lessor: lessor.clone(),
+            log,
+            received: storage.received.clone(),
+            identity,
+            limits,
+            durability: if settings.unsafe_no_fsync { log::Durability::Buffered } else { log::Durability::Synced },
+            heartbeat: settings.heartbeat_interval,
+            election_timeout: settings.election_timeout,
+            forces_new_cluster: settings.force_new_cluster,
+            catch_up_entries: settings.snapshot_catchup_entries,
+            compactions: compactions.clone(),
+            tokens: tokens.clone(),
+            permissions: permissions.clone(),
+            blocking_monitor: environment.workers.blocking_monitor()?,
+            health: write_health.clone(),
+            metrics: metrics.clone(),
+        };
+        let Replication { handle, driver, applier } = replication::join(parts, &environment)?;
+        if settings.force_new_cluster {
+            // Flushed so that unapplied work is not repeated after a restart.
+            store.flush()?;
+        }
+        let raft_status = *handle.raft_status.borrow();
+        if raft_status.role == Role::Leader {
+            // A single member has applied everything that was committed.
+            lessor.promote(raft_status.term, || store.view(), settings.election_timeout);
+        }
+        let put_bytes = Arc::new(PutBytes(metrics.clone()));
+        store.observe(&put_bytes);
+        metrics.server.set_id(identity.member_id);
+        let quota = SpaceQuota::new(settings.quota);
+        metrics.server.quota_backend_bytes.set(i64::try_from(quota.left(0)).unwrap_or(i64::MAX));
+        let received = storage.received;
+        let archiver = Archiver::new(&store, &identity, storage.archive, settings.history_retention);
+        let node = Arc::new(Node {
+            _put_bytes: put_bytes,
+            compactions,
+            archiver,
+            source_term: 0.into(),
+            reaches_source: false.into(),
+            leaderless: watch::Sender::new(false),
+            reconfiguring: tokio::sync::Mutex::default(),
+            space_work: watch::Sender::new(SpaceWork { finished: store.compaction_finished(), obstacle: None }),
+            reads: ReadAdmission::new(
+                environment.workers,
+                settings.max_answer_bytes,
+                time_limit,
+                store.evicted_bytes(),
+            ),
+            hashes: FairSemaphore::new(MAX_SCANS, time_limit),
+            snapshots: FairSemaphore::new(MAX_SCANS, time_limit),
+            defragmentations: FairSemaphore::new(1, time_limit),
+            passwords: Passwords::new(settings.bcrypt_cost, &environment, time_limit),
+            tokens,
+            permissions,
+            store,
+            metrics,
+            quota,
+            settings: settings.clone(),
+            lessor,
+            write_health,
+            replication: handle,
+            identity,
+            environment,
+        });
+        let running = node.run(driver, applier, received, stop)?;
+        Ok((node, running))
+    }
+
+    /// Starts the background tasks, which run until `stop`.
+    fn run(
+        self: &Arc<Node>,
+        driver: Driver,
+        applier: Applier,
+        received: Arc<dyn Received>,
+        stop: &CancellationToken,
+    ) -> Result<Running, StartError> {
+        let workers = self.environment.workers;
+        let automatic = compactor::run_automatic(self.clone(), self.settings.auto_compaction, stop.clone());
+        let checkpoints = Checkpoints {
+            store: self.store.clone(),
+            received,
+            progress: self.replication.progress.clone(),
+            events: self.replication.events.clone(),
+            schedule: Schedule::new(&self.settings),
+            flush_seconds: self.metrics.disk.snap_fsync_duration.clone(),
+        };
+        let proposer = &self.replication.proposer;
+        let comparing = corruption::run(self.clone(), self.settings.corruption_checks, stop.clone());
+        let leases = self.lessor.clone().run(proposer.clone(), self.environment.clone(), stop.clone());
+        let mut running = Running {
+            store: self.store.clone(),
+            // These are tasks although they block on the disk: docs/design/decisions/0006 explains why.
+            driver: Workers::Tasks.spawn("log", driver.run(stop.clone()))?,
+            applier: Workers::Tasks.spawn("apply", applier.run(stop.clone()))?,
+            others: vec![
+                workers.spawn("compaction", compactor::run(self.clone(), stop.clone()))?,
+                workers.spawn("checkpoints", checkpoints.run(stop.clone()))?,
+                Workers::Tasks.spawn("auto-compaction", automatic)?,
+                Workers::Tasks.spawn("leases", leases)?,
+                Workers::Tasks.spawn("corruption", comparing)?,
+                Workers::Tasks.spawn("space-alarm", self.clone().lift_space_alarm(stop.clone()))?,
+                Workers::Tasks.spawn("leadership", node::follow_leader(self.clone(), stop.clone()))?,
+                Workers::Tasks.spawn("stalls", node::watch_stalls(self.clone(), stop.clone()))?,
+                Workers::Tasks.spawn("peer-metrics", node::measure_members(self.clone(), stop.clone()))?,
+                Workers::Tasks.spawn("publish", node::publish(self.clone(), stop.clone()))?,
+            ],
+        };
+        if self.archiver.is_some() {
+            running.also(workers.spawn("archive", archiver::run(self.clone(), stop.clone()))?);
+        }
+        if self.settings.lease_checkpoints {
+            let lessor = self.lessor.clone();
+            let checkpoints = lessor.run_checkpoints(proposer.clone(), self.environment.clone(), stop.clone());
+            running.also(Workers::Tasks.spawn("lease-checkpoints", checkpoints)?);
+        }
+        Ok(running)
+    }
+}
+
+/// Opens the store and the log, and records that they belong together.
+fn open(
+    storage: &Storage,
+    settings: &Settings,
+    joined: Option<&Joined>,
+    environment: &Environment,
+) -> Result<(Arc<Store>, Log, Identity), StartError> {
+    // The log makes acknowledged writes durable, so the store needn't sync.
+    let durability = engine::Durability::Buffered;
+    let (max_txn_ops, cache_bytes) = (settings.max_txn_ops, settings.cache_bytes);
+    let options = Options { durability, max_txn_ops, cache_bytes, ..Options::default() };
+    let mut log_options = log::Options { keeps_purged: settings.keeps_log, ..log::Options::default() };
+    if settings.is_in_memory {
+        (log_options.segment_bytes, log_options.cached_bytes) = (1 << 20, 1 << 20);
+    }
+    let log = Log::open(storage.log.clone(), log_options)?;
+    let store = Arc::new(Store::open_shared(choose(storage, log.as_ref())?, options)?);
+    let mut identity = cluster::begin(&store, settings, joined, environment)?;
+    let log = with_log(log, storage.log.clone(), log_options, &store, &identity)?;
+    if identity.log_id.is_none() {
+        identity.log_id = Some(log.id());
+        store.set_identity(&identity)?;
+    }
+    Ok((store, log, identity))
+}
+
+/// Returns the store to use: a received one if the log was already reset to it, and the current one otherwise.
+fn choose(storage: &Storage, log: Option<&Log>) -> Result<Arc<dyn Engine>, StartError> {
+    // Older received stores may remain if they were in use when the process ended.
+    while let Some(received) = storage.received.find()? {
+        let applied = applied_position(&*received)?;
+        if applied.is_some() && applied == log.map(Log::start) {
+            storage.received.adopt()?;
+            return Ok(received);
+        }
+        drop(received);
+        storage.received.reject();
+    }
+    Ok(storage.engine.clone())
+}
+
+/// Returns the log that belongs to the store, or a new one that starts at the store's position.
+fn with_log(
+    log: Option<Log>,
+    disk: Arc<dyn log::Disk>,
+    options: log::Options,
+    store: &Store,
+    identity: &Identity,
+) -> Result<Log, StartError> {
+    match (log, identity.log_id) {
+        // The member ended after it had created the log. Any other log was here before a backup was restored, or
+        // belongs to another member.
+        (Some(log), None) => {
+            let is_fresh = log.start() == log.last() && log.last() == store.view().applied();
+            if is_fresh { Ok(log) } else { Err(StartError::LogOfAnother) }
+        }
+        (Some(log), Some(id)) if id != log.id() => Err(StartError::LogExchanged),
+        (Some(log), Some(_)) => Ok(log),
+        // A new log would forget this member's votes and the entries it has acknowledged.
+        (None, Some(_)) => Err(StartError::LogMissing),
+        (None, None) => Ok(Log::create(disk, store.view().applied(), options)?),
+    }
+}

@@ -1,0 +1,22 @@
+//! Failpoints of this crate; see docs/development/testing.md.
+
+stentor_failpoints::points! {
+    /// Entries or a hard state are about to be appended to the log. With a value, the append fails.
+    pub BEFORE_SAVE = "raftBeforeSave";
+    /// Entries or a hard state were appended, but no output has left the replica yet.
+    pub AFTER_SAVE = "raftAfterSave";
+    /// A leader is about to send messages.
+    pub BEFORE_LEADER_SEND = "raftBeforeLeaderSend";
+    /// A follower or candidate is about to send messages. Everything they confirm is in its log.
+    pub BEFORE_FOLLOWER_SEND = "raftBeforeFollowerSend";
+    /// The outputs of a `Ready` were processed, and the Raft library is about to be notified.
+    pub BEFORE_ADVANCE = "raftBeforeAdvance";
+    /// A snapshot was received, and the log is about to be reset to it.
+    pub BEFORE_SNAPSHOT = "raftBeforeApplySnap";
+    /// The log was reset to a snapshot that is not in use yet.
+    pub AFTER_SNAPSHOT = "raftAfterApplySnap";
+    /// Frames were written to the log file and are about to be synced.
+    pub BEFORE_SYNC = "walBeforeSync";
+    /// The frames were synced.
+    pub AFTER_SYNC = "walAfterSync";
+}

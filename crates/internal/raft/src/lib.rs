@@ -1,0 +1,26 @@
+//! The replicated log of Stentor: opaque entries in the same order on every member of a cluster.
+//!
+//! A library implements the Raft protocol. It is hidden behind this crate's own types, so that it can be replaced, and
+//! combined with a log on disk. [`Replica`] is the state machine of one member, without clock, tasks or sockets. Its
+//! driver passes in ticks, proposals and messages, then calls [`Replica::advance`], which writes the log and returns
+//! what has to be sent and applied. The crate doesn't know what entries mean.
+//!
+//! See docs/design/decisions/0009 for the choice of the library.
+
+pub mod failpoints;
+pub mod log;
+mod logger;
+mod membership;
+mod message;
+mod payload;
+mod replica;
+mod storage;
+mod validation;
+mod wire;
+
+pub use membership::{Change, Membership};
+pub use message::Message;
+pub use payload::Payload;
+pub use replica::{Committed, Follower, Options, Outputs, RaftStatus, Refused, Replica, ReplicaError, Role};
+pub use validation::InvalidMessage;
+pub use wire::WireError;

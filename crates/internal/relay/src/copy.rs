@@ -1,0 +1,334 @@
+//! Keeps the local store up to date with the source: by a list, and then by a watch that never ends.
+
+use std::time::Duration;
+
+use futures::FutureExt as _;
+use stentor_client::admin::AlarmKind;
+use stentor_client::request::ReadPoint;
+use stentor_client::{Batch, Error, ErrorKind, EventKind, Interruption, Watch, WatchItem};
+use stentor_node::{Halt, ProposeError};
+use stentor_proto::mvccpb::Event;
+use stentor_proto::mvccpb::event::EventType;
+use stentor_proto::storagepb::Relayed;
+use stentor_proto::{EtcdError, Revision};
+use tokio::time::sleep;
+use tracing::{info, warn};
+
+use crate::list::{ENTRY_BYTES, List, entries};
+use crate::pair::to_wire;
+use crate::relay::Relay;
+use crate::verify::{self, VerifyError};
+use crate::{compaction, prefix};
+
+/// Delay before a retry. The client has its own retries, so a failure that gets here needs time or an operator.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// Reason why a relay can't continue its copy.
+#[derive(Debug, thiserror::Error)]
+pub enum CopyError {
+    /// The source has compacted changes that the relay lacks.
+    #[error("the source has compacted changes that this relay has not copied: a new copy is needed")]
+    Compacted,
+    /// The source was restored from a backup, or is another cluster.
+    #[error("the source has another history than this copy, so a new copy is needed: {0}")]
+    Replaced(Error),
+    /// The source was restored from a backup, and has reached later revisions since then.
+    #[error(
+        "the source was restored from a backup: its revision {0} is not the one that this relay has copied, \
+         so a new copy is needed"
+    )]
+    Restored(Revision),
+    /// The source was restored or replaced, and the copy is kept: see [`crate::Source::keep_diverged_copy`].
+    #[error(
+        "the source was restored or replaced, so this copy may have the only remaining data, and is kept. Check \
+         --source. To continue with the copy, stop that cluster, start this relay, and run `stentorctl relay promote \
+         --force`. To continue with that cluster, remove --data-dir or set --discard-diverged-copy"
+    )]
+    Diverged,
+    /// The source is compacted beyond the copy, which hides whether it was also restored. The copy was not discarded, and
+    /// can still be promoted: see [`crate::Source::keep_diverged_copy`].
+    #[error(
+        "the source has compacted changes that this relay has not copied, or was restored from a backup: a new \
+         copy is needed"
+    )]
+    Unverifiable,
+    /// The first copy was interrupted by a restart.
+    #[error("this relay was stopped before its first copy was complete: a new copy is needed")]
+    Incomplete,
+    /// An earlier run or another member has found that the copy can't be continued.
+    #[error("the copy of the source can't be continued: a new copy is needed")]
+    Outdated,
+    /// A revision doesn't fit into a message between members.
+    #[error("revision {0} of the source is too large to replicate: raise --max-request-bytes on all members")]
+    TooLarge(i64),
+    /// The source sent a change that this version doesn't know.
+    #[error("the source sends a kind of event that this version doesn't know: run a newer version")]
+    UnknownEvent,
+    /// The local store can't be written.
+    #[error(transparent)]
+    Halted(#[from] Halt),
+    /// The local member refuses the changes, for example because it is stopping.
+    #[error("the local store refuses the changes of the source: {0}")]
+    Refused(ProposeError),
+}
+
+impl CopyError {
+    /// Returns whether the relay can continue with an empty store.
+    pub fn needs_new_copy(&self) -> bool {
+        use CopyError::{Compacted, Incomplete, Outdated, Replaced, Restored, Unverifiable};
+        matches!(self, Compacted | Replaced(_) | Restored(_) | Unverifiable | Incomplete | Outdated)
+    }
+}
+
+/// Copies all changes until an error makes that impossible.
+pub(crate) async fn run(relay: &Relay) -> CopyError {
+    let is_new = relay.node().view().compacted().is_none();
+    if is_new && let Err(error) = first_copy(relay).await {
+        return error;
+    }
+    let catching_up = async {
+        catch_up(relay).await;
+        // A connected copy has passed `check_history`. The sender lives as long as the relay.
+        let _ = relay.status().wait_for(|status| status.is_connected).await;
+        relay.set_ready();
+        match compaction::relay(relay).await {}
+    };
+    tokio::select! {
+        error = copy_all_changes(relay) => error,
+        error = catching_up => error,
+    }
+}
+
+/// Copies all keys of the source into the empty store.
+async fn first_copy(relay: &Relay) -> Result<(), CopyError> {
+    let view = relay.node().view();
+    // A single member starts again with an empty store. A cluster can't do that, so its new leader completes the copy.
+    if view.is_relay() && view.members().iter().count() == 1 {
+        return Err(CopyError::Incomplete);
+    }
+    wait_while_fenced(relay).await;
+    info!("copying all keys of the source");
+    let mut with_history = !view.is_relay();
+    let mut list = loop {
+        match List::read(relay.source(), with_history).await {
+            Ok(list) => break list,
+            // The source was compacted meanwhile. The newest revision will stay readable for longer than older ones.
+            Err(error) if error.kind() == ErrorKind::Compacted => with_history = false,
+            Err(error) => retry_after(error).await?,
+        }
+    };
+    if view.is_relay() && !list.continue_copy(&view).map_err(Halt::from)? {
+        return Err(CopyError::Incomplete);
+    }
+    drop(view);
+    let revision = list.revision.get();
+    for entry in list.into_entries() {
+        apply(relay, entry).await?;
+    }
+    relay.metrics.lists.inc();
+    info!(revision, "copied all keys, continuing with later changes");
+    Ok(())
+}
+
+/// Waits while the source has a CORRUPT alarm. Otherwise a promoted member that has lost its data directory would serve
+/// the outdated keys of its former source.
+async fn wait_while_fenced(relay: &Relay) {
+    loop {
+        match relay.source().client().alarm_list().await {
+            Ok(alarms) if alarms.iter().any(|alarm| alarm.kind == AlarmKind::Corrupt) => warn!(
+                "not copying a cluster with a CORRUPT alarm: it is damaged, or a relay has taken over from it. Check \
+                 --source and --data-dir"
+            ),
+            Err(error) if matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::DeadlineExceeded) => {
+                warn!(%error, "can't copy from the source: retrying");
+            }
+            // The relay's user may lack the permission to list alarms.
+            _ => return,
+        }
+        sleep(RETRY_DELAY).await;
+    }
+}
+
+/// Waits until the copy has everything that the source has now.
+async fn catch_up(relay: &Relay) {
+    let cluster_id = relay.node().identity().cluster_id;
+    loop {
+        match relay.source().newest().await {
+            Ok(newest) if newest.cluster_id() == cluster_id && newest.revision() >= relay.revision() => {
+                return relay.reached(newest.revision()).await;
+            }
+            // Copying changes has the same problem and reports it.
+            _ => sleep(RETRY_DELAY).await,
+        }
+    }
+}
+
+/// Copies changes, with a new watch whenever one ends.
+async fn copy_all_changes(relay: &Relay) -> CopyError {
+    loop {
+        let ended = match watch(relay).await {
+            Ok(mut watch) => tokio::select! {
+                never = prefix::request_progress(relay, watch.control()) => match never {},
+                ended = copy_changes(relay, &mut watch) => ended,
+            },
+            Err(error) => Ok(error),
+        };
+        let retry = match ended {
+            Ok(error) => retry_after(error).await,
+            Err(error) => Err(error),
+        };
+        if let Err(error) = retry {
+            return error;
+        }
+    }
+}
+
+/// Watches the changes after the local revision. Waits while the source is unavailable.
+async fn watch(relay: &Relay) -> Result<Watch, Error> {
+    let seen = ReadPoint::in_cluster(relay.revision(), relay.node().identity().cluster_id);
+    let watch = relay.source().client().watch(prefix::watched_keys(relay.source()).await).after(seen);
+    // Watchers of clients could keep the source from answering progress requests on a shared stream.
+    let watch = watch.own_stream();
+    // etcd 3.7 took 43 s to split a response with 40,000 deletions, and nothing here limits the size of a response.
+    watch.fragment(false).progress().notices().ready_timeout(None).await
+}
+
+/// Checks that the source was not restored from a backup. The inner error is one that a retry may fix.
+async fn check_history(relay: &Relay) -> Result<Result<(), Error>, CopyError> {
+    let view = relay.node().view();
+    match verify::history(relay, &view).await {
+        Ok(()) => Ok(Ok(())),
+        Err(VerifyError::Differs(_)) => Err(CopyError::Restored(view.revision())),
+        // The source can't tell any more what it had at this revision.
+        Err(VerifyError::Source(error)) if error.kind() == ErrorKind::Compacted => Err(CopyError::Compacted),
+        Err(VerifyError::Source(error)) => Ok(Err(error)),
+        Err(VerifyError::Store(error)) => Err(Halt::from(error).into()),
+    }
+}
+
+/// Copies changes until the watch ends. Returns the reason.
+async fn copy_changes(relay: &Relay, watch: &mut Watch) -> Result<Error, CopyError> {
+    if let Err(error) = check_history(relay).await? {
+        return Ok(error);
+    }
+    relay.set_connected(true);
+    let mut changes = Changes::default();
+    loop {
+        // Changes that have arrived meanwhile share a log entry.
+        let received = match changes.bytes {
+            _ if changes.revision == Revision::ZERO => Some(watch.next().await),
+            bytes if bytes < ENTRY_BYTES => watch.next().now_or_never(),
+            _ => None,
+        };
+        let Some(item) = received else {
+            changes.apply(relay).await?;
+            continue;
+        };
+        match item {
+            Some(Ok(WatchItem::Events(batch))) => {
+                relay.saw(batch.revision());
+                changes.add(batch, relay.source().prefix())?;
+            }
+            Some(Ok(WatchItem::Progress(revision))) => {
+                relay.saw(revision);
+                changes.revision = changes.revision.max(revision);
+            }
+            Some(Ok(WatchItem::Interrupted(Interruption::Broken { error, .. }))) => {
+                relay.metrics.interruptions.inc();
+                relay.set_connected(false);
+                warn!(%error, revision = relay.revision().get(), "lost the source: serving older data");
+            }
+            Some(Ok(WatchItem::Interrupted(Interruption::SlowConsumer))) => {
+                warn!(revision = relay.revision().get(), "falling behind: changes arrive faster than they are copied");
+            }
+            Some(Ok(WatchItem::Resumed { endpoint, gap })) => {
+                changes.apply(relay).await?;
+                if let Err(error) = check_history(relay).await? {
+                    return Ok(error);
+                }
+                relay.set_connected(true);
+                info!(%endpoint, gap_seconds = gap.as_secs_f64(), "copying from the source again");
+            }
+            Some(Ok(_)) => {}
+            ended => {
+                changes.apply(relay).await?;
+                relay.set_connected(false);
+                return Ok(match ended {
+                    Some(Err(error)) => error,
+                    // Only a cancelled watch ends without an error, and nothing cancels this one.
+                    _ => return Err(CopyError::Refused(EtcdError::Stopped.into())),
+                });
+            }
+        }
+    }
+}
+
+/// Changes that were received, but not applied yet.
+#[derive(Default)]
+struct Changes {
+    events: Vec<Event>,
+    /// Size of keys and values.
+    bytes: usize,
+    /// Revision up to which the changes are complete; zero if nothing was received.
+    revision: Revision,
+}
+
+impl Changes {
+    fn add(&mut self, batch: Batch, prefix: &[u8]) -> Result<(), CopyError> {
+        self.revision = batch.revision();
+        for event in batch.into_iter().filter(|event| event.kv().key().starts_with(prefix)) {
+            let kind = match event.kind() {
+                EventKind::Put => EventType::Put,
+                EventKind::Delete => EventType::Delete,
+                _ => return Err(CopyError::UnknownEvent),
+            };
+            let pair = event.into_kv();
+            self.bytes += pair.key().len() + pair.value().len();
+            self.events.push(Event { r#type: kind.into(), kv: Some(to_wire(&pair)), prev_kv: None });
+        }
+        Ok(())
+    }
+
+    async fn apply(&mut self, relay: &Relay) -> Result<(), CopyError> {
+        let Changes { events, revision, .. } = std::mem::take(self);
+        if revision <= relay.revision() {
+            return Ok(());
+        }
+        relay.metrics.events.inc_by(events.len() as u64);
+        for entry in entries(events.into_iter(), revision, Revision::ZERO) {
+            apply(relay, entry).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Applies changes to the local store. Repeats them if the result is unknown, which has no further effect.
+async fn apply(relay: &Relay, changes: Relayed) -> Result<(), CopyError> {
+    loop {
+        let error = match relay.node().apply_relayed(changes.clone()).await {
+            Ok(_) => return Ok(()),
+            Err(ProposeError::Halted(halt)) if !halt.is_transient() => return Err(halt.into()),
+            Err(error @ ProposeError::Etcd(EtcdError::Stopped | EtcdError::Corrupt)) => {
+                return Err(CopyError::Refused(error));
+            }
+            Err(ProposeError::Etcd(EtcdError::RequestTooLarge)) => return Err(CopyError::TooLarge(changes.revision)),
+            Err(error) => error,
+        };
+        warn!(%error, "can't write changes of the source: retrying");
+        sleep(RETRY_DELAY).await;
+    }
+}
+
+/// Returns after a pause if a retry can help against an error of the source.
+async fn retry_after(error: Error) -> Result<(), CopyError> {
+    match error.kind() {
+        ErrorKind::Compacted => return Err(CopyError::Compacted),
+        ErrorKind::HistoryReset => return Err(CopyError::Replaced(error)),
+        ErrorKind::PermissionDenied | ErrorKind::Unauthenticated => {
+            warn!(%error, "the source refuses this relay: its user needs read permission for its keys");
+        }
+        _ => warn!(%error, "can't copy from the source: retrying"),
+    }
+    sleep(RETRY_DELAY).await;
+    Ok(())
+}

@@ -1,0 +1,39 @@
+//! Copies an etcd or Stentor cluster, the *source*: a local member keeps a copy of its keys with the same revisions,
+//! serves reads and watches from it, and forwards everything else.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `source` | connections to the source |
+//! | `relay` | the local copy: its revision and its state |
+//! | `run` | background work of each member: only the leader copies |
+//! | `list`, `copy` | create the copy from a list, and keep it up to date with a watch |
+//! | `verify` | compares the copy with the source, to notice a restore from a backup |
+//! | `prefix` | advances the revision of a copy that has only some keys |
+//! | `compaction` | applies the compactions of the source |
+//! | `requests` | decides for each call whether it is answered locally or forwarded |
+//! | `promotion` | takes over from the source |
+//! | `lag` | measures how far the copy is behind |
+//! | `pair` | converts key-value pairs |
+//! | `metrics` | metrics of all of this |
+
+mod compaction;
+mod copy;
+mod lag;
+mod list;
+mod metrics;
+mod pair;
+mod prefix;
+mod promotion;
+mod relay;
+pub mod requests;
+mod run;
+mod source;
+mod verify;
+
+pub use copy::CopyError;
+pub use lag::Lag;
+pub use metrics::RelayMetrics;
+pub use promotion::{Promoter, PromotionSettings};
+pub use relay::{Relay, Status};
+pub use source::{Source, SourceConnection};
+pub use stentor_client::raw::Purpose;

@@ -1,0 +1,100 @@
+//! Advances the revision of a copy that has only the keys with a prefix.
+//!
+//! Changes of other keys create revisions too, of which a watch of the prefix learns only by progress notifications.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use stentor_client::raw::Purpose;
+use stentor_client::{KeyRange, WatchControl};
+use stentor_proto::EtcdError;
+use stentor_proto::etcdserverpb::StatusRequest;
+use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use tokio::time::{sleep, timeout};
+use tracing::warn;
+
+use crate::relay::Relay;
+use crate::source::Source;
+
+/// Time between progress requests while no call waits for a revision.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Time after which a progress request is repeated. etcd ignores it while a watcher of the stream is behind, and a member
+/// that is behind answers with an older revision.
+pub(crate) const REPEAT_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Maximum time for a member of the source to report its version.
+const VERSION_TIME: Duration = Duration::from_secs(5);
+
+/// Returns the keys that the copy watches. These are all keys if the source's progress notifications are unreliable.
+/// Waits while the source is unavailable.
+pub(crate) async fn watched_keys(source: &Source) -> KeyRange {
+    if source.prefix().is_empty() {
+        return source.keys();
+    }
+    match version(source).await {
+        Some(version) if !has_reliable_progress(&version) => {
+            warn!(
+                version,
+                "this etcd has unreliable progress notifications, so the relay watches all keys and needs \
+                 permission for them: upgrade to 3.4.31 or 3.5.13 to transfer only those with --prefix"
+            );
+            KeyRange::all()
+        }
+        _ => source.keys(),
+    }
+}
+
+/// Returns the version of a member, or `None` if it requires authentication for that, which only recent versions do.
+async fn version(source: &Source) -> Option<String> {
+    loop {
+        let connection = source.connection(Purpose::Call).await;
+        let mut maintenance = MaintenanceClient::new(connection.channel.clone());
+        match timeout(VERSION_TIME, maintenance.status(StatusRequest {})).await {
+            Ok(Ok(status)) => return Some(status.into_inner().version),
+            Ok(Err(status)) => match EtcdError::from_text(status.message()) {
+                Some(EtcdError::UserEmpty | EtcdError::PermissionDenied) => return None,
+                _ => drop(connection.failed(&status)),
+            },
+            Err(_) => {}
+        }
+        sleep(IDLE_INTERVAL).await;
+    }
+}
+
+/// Returns whether progress requests work. Older versions may answer ahead of events, or stop answering on a stream.
+fn has_reliable_progress(version: &str) -> bool {
+    let mut numbers = version.split(['.', '-', '+']).map(|number| number.parse::<u32>().unwrap_or(0));
+    let version = [(); 3].map(|()| numbers.next().unwrap_or(0));
+    version >= [3, 5, 13] || ([3, 4, 31]..[3, 5, 0]).contains(&version)
+}
+
+/// Requests progress notifications for the watch of the copy: at once if a call waits for a revision, and otherwise
+/// periodically. Calls that wait at the same time share a request.
+pub(crate) async fn request_progress(relay: &Relay, watch: WatchControl) -> Infallible {
+    if relay.source().prefix().is_empty() {
+        return std::future::pending().await;
+    }
+    loop {
+        let awaited = timeout(IDLE_INTERVAL, relay.awaited()).await;
+        watch.request_progress();
+        if let Ok(revision) = awaited {
+            let _ = timeout(REPEAT_INTERVAL, relay.reached(revision)).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn progress_of_old_and_unknown_versions_is_not_used() {
+        for version in ["3.4.31", "3.5.13", "3.6.0", "3.7.1-rc.0", "4.0.0"] {
+            assert!(has_reliable_progress(version), "{version}");
+        }
+        for version in ["3.3.40", "3.4.30", "3.5.0", "3.5.12", "", "unknown"] {
+            assert!(!has_reliable_progress(version), "{version}");
+        }
+    }
+}

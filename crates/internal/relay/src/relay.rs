@@ -1,0 +1,228 @@
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use stentor_mvcc::{Commit, Observer};
+use stentor_node::{Node, ProposeError};
+use stentor_proto::etcdserverpb::CompactionRequest;
+use stentor_proto::{EtcdError, Revision};
+use stentor_state::Caller;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use crate::copy::CopyError;
+use crate::lag::{Lag, LagTracker};
+use crate::metrics::RelayMetrics;
+use crate::source::Source;
+
+/// A local member that copies a source.
+///
+/// The local store has the source's keys with their original revisions. It never contains a revision partially.
+pub struct Relay {
+    node: Arc<Node>,
+    source: Source,
+    status: watch::Sender<Status>,
+    progress: Arc<Progress>,
+    /// Highest revision that a call has waited for.
+    awaited: Progress,
+    /// Highest revision at which the source is known to be compacted.
+    source_compacted: Progress,
+    lag: Mutex<LagTracker>,
+    /// Observes the store for as long as the relay lives.
+    _copied: Arc<CopiedBytes>,
+    pub(crate) metrics: RelayMetrics,
+}
+
+/// State of a relay.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Status {
+    /// True once the local store has had everything that the source had at some time since the start. It may be behind
+    /// again.
+    pub is_ready: bool,
+    /// True while changes are being received, as far as known.
+    pub is_connected: bool,
+    /// Newest revision that the source is known to have reached.
+    pub source_revision: Revision,
+}
+
+impl Relay {
+    /// Creates a relay from a local member. [`Relay::run`] copies the source's changes.
+    pub fn new(node: Arc<Node>, source: Source, metrics: RelayMetrics) -> Arc<Relay> {
+        let progress = Arc::new(Progress::default());
+        let before = node.store().mvcc().observe(&progress).revision();
+        // A commit since then has reported a higher revision.
+        progress.raise(before);
+        metrics.source_revision.set(before.get());
+        let status = watch::Sender::new(Status { source_revision: before, ..Status::default() });
+        let (awaited, source_compacted) = Default::default();
+        let mut lag = LagTracker::default();
+        lag.set_connected(false, Instant::now());
+        let copied = Arc::new(CopiedBytes { node: node.clone(), metrics: metrics.clone() });
+        node.store().mvcc().observe(&copied);
+        Arc::new(Relay {
+            lag: Mutex::new(lag),
+            _copied: copied,
+            node,
+            source,
+            status,
+            progress,
+            awaited,
+            source_compacted,
+            metrics,
+        })
+    }
+
+    /// Copies the source's changes into the local store, until that is no longer possible. Run it exactly once. It stops
+    /// when the future is dropped. After a promotion, it never returns.
+    pub async fn run(self: Arc<Self>) -> CopyError {
+        let error = crate::run::run(&self).await;
+        self.set_connected(false);
+        error
+    }
+
+    /// Returns the local member.
+    pub fn node(&self) -> &Arc<Node> {
+        &self.node
+    }
+
+    /// Returns the source.
+    pub fn source(&self) -> &Source {
+        &self.source
+    }
+
+    /// Returns the state, with notifications about its changes.
+    pub fn status(&self) -> watch::Receiver<Status> {
+        self.status.subscribe()
+    }
+
+    /// Waits until the local store has caught up with the source for the first time. Cancel safe.
+    pub async fn ready(&self) {
+        // The sender lives as long as `self`.
+        let _ = self.status.subscribe().wait_for(|status| status.is_ready).await;
+    }
+
+    /// Returns the newest revision of the local store.
+    pub fn revision(&self) -> Revision {
+        *self.progress.newest.borrow()
+    }
+
+    /// Returns how far the local store is behind the source.
+    pub fn lag(&self) -> Lag {
+        self.lag.lock().lag(self.revision(), Instant::now())
+    }
+
+    /// Returns the size in bytes of the changes that were copied since the start.
+    pub fn copied_bytes(&self) -> u64 {
+        self.metrics.copied_bytes.get()
+    }
+
+    /// Returns the oldest revision at which the local store can be read. Its history is complete from the revision
+    /// after this one, so a watch that starts at this revision or below needs the source.
+    pub fn floor(&self) -> Revision {
+        self.node.view().compacted().unwrap_or(Revision::ZERO)
+    }
+
+    /// Waits until the local store has reached a revision of the source. Callers need a deadline. Cancel safe.
+    pub async fn reached(&self, revision: Revision) {
+        self.saw(revision);
+        self.awaited.raise(revision);
+        // The sender lives as long as `self`.
+        let _ = self.progress.newest.subscribe().wait_for(|newest| *newest >= revision).await;
+    }
+
+    /// Waits until a call needs a revision that the local store has not reached, and returns it. Cancel safe.
+    pub(crate) async fn awaited(&self) -> Revision {
+        // The sender lives as long as `self`.
+        let _ = self.awaited.newest.subscribe().wait_for(|awaited| *awaited > self.revision()).await;
+        *self.awaited.newest.borrow()
+    }
+
+    /// Returns the highest revision at which the source is known to be compacted.
+    pub(crate) fn source_compacted(&self) -> Revision {
+        *self.source_compacted.newest.borrow()
+    }
+
+    /// Applies a compaction of the source, so that reads and watches of older revisions fail here as they do there.
+    pub(crate) async fn source_was_compacted(&self, revision: Revision) {
+        self.source_compacted.raise(revision);
+        if let Err(error) = self.compact(revision.min(self.revision())).await {
+            tracing::warn!(%error, %revision, "history that the source has compacted remains readable here");
+        }
+    }
+
+    /// Compacts the local history. Older revisions are then read from the source.
+    ///
+    /// # Errors
+    /// Returns a [`ProposeError`] if the local store can't be written, or has not reached the revision.
+    pub async fn compact(&self, revision: Revision) -> Result<(), ProposeError> {
+        let request = CompactionRequest { revision: revision.get(), physical: false };
+        match self.node.compact_request(&Caller::Member, request).await {
+            Ok(_) | Err(ProposeError::Etcd(EtcdError::Compacted)) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    pub(crate) fn set_ready(&self) {
+        self.status.send_modify(|status| status.is_ready = true);
+    }
+
+    pub(crate) fn set_connected(&self, is_connected: bool) {
+        self.lag.lock().set_connected(is_connected, Instant::now());
+        self.metrics.connected.set(is_connected.into());
+        self.status.send_modify(|status| status.is_connected = is_connected);
+    }
+
+    /// Records that the source has told its newest revision as of `asked_at`.
+    pub(crate) fn source_answered(&self, asked_at: Instant) {
+        self.lag.lock().source_answered(asked_at);
+    }
+
+    /// Records that the source has reached a revision.
+    pub(crate) fn saw(&self, revision: Revision) {
+        let is_newer = self.status.send_if_modified(|status| {
+            let is_newer = revision > status.source_revision;
+            status.source_revision = status.source_revision.max(revision);
+            is_newer
+        });
+        if is_newer {
+            self.lag.lock().saw(revision, self.revision(), Instant::now());
+            self.metrics.source_revision.set(revision.get());
+        }
+    }
+}
+
+/// A revision that only grows. As an observer, it is that of the local store.
+#[derive(Default)]
+struct Progress {
+    newest: watch::Sender<Revision>,
+}
+
+impl Progress {
+    fn raise(&self, revision: Revision) {
+        self.newest.send_if_modified(|newest| {
+            let is_newer = revision > *newest;
+            *newest = revision.max(*newest);
+            is_newer
+        });
+    }
+}
+
+impl Observer for Progress {
+    fn committed(&self, commit: &Commit) {
+        self.raise(commit.revision);
+    }
+}
+
+/// Counts the copied bytes on each member, whether it is the leader or not.
+struct CopiedBytes {
+    node: Arc<Node>,
+    metrics: RelayMetrics,
+}
+
+impl Observer for CopiedBytes {
+    fn committed(&self, commit: &Commit) {
+        if !self.node.is_promoted() {
+            self.metrics.copied_bytes.inc_by(commit.records.iter().map(|record| record.logical_bytes()).sum());
+        }
+    }
+}

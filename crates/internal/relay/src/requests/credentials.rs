@@ -1,0 +1,62 @@
+//! Credentials of a call, which only the source can judge.
+
+use http::header::AUTHORIZATION;
+use http::{Extensions, HeaderMap, HeaderName, HeaderValue};
+use tonic::metadata::MetadataMap;
+
+/// Metadata keys of tokens. The first one has priority.
+const TOKENS: [HeaderName; 2] = [HeaderName::from_static("token"), AUTHORIZATION];
+
+/// Metadata key that tells a server not to identify the caller by the certificate of the connection, which is the
+/// relay's. etcd introduced it for its JSON gateway.
+const IGNORE_CERTIFICATE: HeaderName = HeaderName::from_static("grpcgateway-accept");
+
+/// Token of a caller, if it has one.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Credentials(Option<(HeaderName, HeaderValue)>);
+
+impl Credentials {
+    /// Returns the credentials in the metadata of a call.
+    pub(super) fn of(headers: &HeaderMap) -> Credentials {
+        Credentials(TOKENS.into_iter().find_map(|name| Some((name.clone(), headers.get(&name)?.clone()))))
+    }
+
+    pub(super) fn is_anonymous(&self) -> bool {
+        self.0.is_none()
+    }
+
+    /// Adds the credentials to the metadata of a call to the source, which must not take the caller for the relay.
+    pub(super) fn add_to(&self, headers: &mut HeaderMap) {
+        headers.insert(IGNORE_CERTIFICATE, HeaderValue::from_static("*/*"));
+        if let Some((name, token)) = &self.0 {
+            headers.insert(name, token.clone());
+        }
+    }
+
+    /// Returns a request to the source with these credentials.
+    pub(super) fn request<M>(&self, message: M) -> tonic::Request<M> {
+        let mut headers = HeaderMap::new();
+        self.add_to(&mut headers);
+        tonic::Request::from_parts(MetadataMap::from_headers(headers), Extensions::new(), message)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn callers_are_not_taken_for_the_relay() {
+        let forwarded = |received: &[(&'static str, &'static str)]| {
+            let received =
+                received.iter().map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_static(value)));
+            let mut headers = HeaderMap::new();
+            Credentials::of(&HeaderMap::from_iter(received)).add_to(&mut headers);
+            headers.iter().map(|(name, value)| format!("{name}: {}", value.to_str().unwrap())).collect::<Vec<_>>()
+        };
+        let ignore = "grpcgateway-accept: */*";
+        assert_eq!(forwarded(&[("client-api-version", "3.6")]), [ignore]);
+        assert_eq!(forwarded(&[("authorization", "Bearer b"), ("token", "a")]), [ignore, "token: a"]);
+        assert_eq!(forwarded(&[("authorization", "Bearer b")]), [ignore, "authorization: Bearer b"]);
+    }
+}

@@ -1,0 +1,177 @@
+//! Answers ranges and read-only transactions from the local store.
+//!
+//! A linearizable read waits until the local store has reached a revision that the source confirmed after the read
+//! arrived. What the local store can't answer in time, or not at all, is forwarded.
+
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::middleware::Next;
+use bytes::Bytes;
+use http::request::Parts;
+use http::{Request, Response};
+use http_body_util::BodyExt as _;
+use stentor_client::raw::Purpose;
+use stentor_mvcc::txn;
+use stentor_proto::etcdserverpb::request_op;
+use stentor_proto::etcdserverpb::{RangeRequest, TxnRequest};
+use stentor_proto::{EtcdError, KeyRange, Revision};
+use tokio::time::timeout;
+use tonic::Status;
+
+use super::credentials::Credentials;
+use super::permissions::{MAX_RANGES, WireRange};
+use super::{Requests, forward, messages};
+
+/// Maximum time for the local store to reach the revision of a linearizable read, which is then forwarded.
+const CATCH_UP_TIME: Duration = Duration::from_secs(1);
+
+/// Ranges and consistency of a read, which determine the checks before it.
+struct Read {
+    ranges: Vec<WireRange>,
+    is_serializable: bool,
+    /// Revisions that it names explicitly.
+    revisions: Vec<Revision>,
+}
+
+impl Requests {
+    /// Answers a call of `Range` or `RangeStream`.
+    pub(super) async fn range(&self, request: Request<Body>, next: Next) -> Response<Body> {
+        let (parts, message) = match receive(request).await {
+            Ok(received) => received,
+            Err(status) => return status.into_http(),
+        };
+        let read = messages::decode::<RangeRequest>(&message).filter(|range| !range.key.is_empty()).map(|range| Read {
+            revisions: named_revision(&range).into_iter().collect(),
+            ranges: vec![(range.key, range.range_end)],
+            is_serializable: range.serializable,
+        });
+        self.read(parts, message, read, next).await
+    }
+
+    /// Answers a transaction that only reads, and forwards any other.
+    pub(super) async fn transaction(&self, request: Request<Body>, next: Next) -> Response<Body> {
+        let (parts, message) = match receive(request).await {
+            Ok(received) => received,
+            Err(status) => return status.into_http(),
+        };
+        match messages::decode::<TxnRequest>(&message) {
+            Some(request) if !txn::is_read_only(&request) => {
+                self.write(Request::from_parts(parts, Body::from(message))).await
+            }
+            request => {
+                let read = request.map(|request| Read {
+                    is_serializable: txn::is_serializable(&request),
+                    revisions: revisions(&request),
+                    ranges: ranges(request),
+                });
+                self.read(parts, message, read, next).await
+            }
+        }
+    }
+
+    /// Answers a read. `None` means that it is invalid, which the local service reports.
+    async fn read(&self, parts: Parts, message: Bytes, read: Option<Read>, next: Next) -> Response<Body> {
+        let Some(read) = read else { return next.run(Request::from_parts(parts, Body::from(message))).await };
+        let request = || Request::from_parts(parts.clone(), Body::from(message.clone()));
+        let forward = || self.forward_read(request(), read.is_serializable, next.clone());
+        if !self.relay.status().borrow().is_ready || !self.is_in_copy(&read) {
+            return forward().await;
+        }
+        match self.prepare(&Credentials::of(&parts.headers), &read).await {
+            Err(refusal) => return refusal.into_http(),
+            Ok(false) => return forward().await,
+            Ok(true) => {}
+        }
+        let response = next.clone().run(request()).await;
+        // The source may have history that was compacted here.
+        let refusal = Status::from_header_map(response.headers());
+        if refusal.is_some_and(|refusal| refusal.message() == EtcdError::Compacted.text()) {
+            return forward().await;
+        }
+        response
+    }
+
+    /// Forwards a read, unless the source is outdated because of a promotion.
+    async fn forward_read(&self, request: Request<Body>, is_serializable: bool, next: Next) -> Response<Body> {
+        let node = self.relay.node();
+        // Another member may have been promoted, and acknowledged writes since.
+        if !is_serializable && let Err(error) = node.catch_up().await {
+            return Status::from(error).into_http();
+        }
+        if node.is_promoted() {
+            return self.as_promoted(request, next).await;
+        }
+        forward::call(self.relay.source(), request, Purpose::Bulk).await
+    }
+
+    /// Returns whether the copy has the keys and the history for a read, and one question covers its permissions.
+    fn is_in_copy(&self, read: &Read) -> bool {
+        let is_copied =
+            |(key, end): &WireRange| self.relay.source().is_copied(&KeyRange::from_wire(key.clone(), end.clone()));
+        read.ranges.len() <= MAX_RANGES
+            && read.ranges.iter().all(is_copied)
+            && read.revisions.iter().all(|revision| *revision >= self.relay.floor())
+    }
+
+    /// Checks the permissions for a read, and waits until the local store can answer it. Returns false if the source has
+    /// to answer instead.
+    async fn prepare(&self, caller: &Credentials, read: &Read) -> Result<bool, Status> {
+        if read.is_serializable {
+            self.permissions.permit(caller, &read.ranges).await?;
+            return Ok(read.revisions.iter().all(|revision| *revision <= self.relay.revision()));
+        }
+        // The copy learns of compactions only after some seconds.
+        let is_kept = async {
+            let Some(oldest) = read.revisions.iter().min() else { return Ok(true) };
+            Ok(matches!(
+                timeout(CATCH_UP_TIME, Box::pin(self.relay.source().has_revision(*oldest))).await,
+                Ok(Ok(true))
+            ))
+        };
+        let (has_caught_up, is_kept) = tokio::try_join!(self.catch_up(caller, &read.ranges), is_kept)?;
+        Ok(has_caught_up && is_kept)
+    }
+
+    /// Checks the permissions for some ranges, and waits until the local store has every write that was acknowledged
+    /// before. Returns false if that takes too long.
+    pub(super) async fn catch_up(&self, caller: &Credentials, ranges: &[WireRange]) -> Result<bool, Status> {
+        let copied = self.relay.revision();
+        let newest = self.permissions.confirm(caller, ranges).await?;
+        // A lower revision means that the source was restored, which the copy has not noticed yet.
+        Ok(newest >= copied && timeout(CATCH_UP_TIME, self.relay.reached(newest)).await.is_ok())
+    }
+}
+
+fn named_revision(range: &RangeRequest) -> Option<Revision> {
+    Revision::new(range.revision).filter(|revision| *revision > Revision::ZERO)
+}
+
+/// Returns the revisions that the ranges of a transaction name, in any branch.
+fn revisions(request: &TxnRequest) -> Vec<Revision> {
+    let named = request.success.iter().chain(&request.failure).filter_map(|op| match &op.request {
+        Some(request_op::Request::RequestRange(range)) => named_revision(range),
+        _ => None,
+    });
+    named.collect()
+}
+
+/// Reads the request of a call with one message. The connection has checked its size.
+pub(super) async fn receive(request: Request<Body>) -> Result<(Parts, Bytes), Status> {
+    let (parts, body) = request.into_parts();
+    let message = body.collect().await.map_err(|error| Status::from_error(error.into()))?;
+    Ok((parts, message.to_bytes()))
+}
+
+/// Returns the ranges that a transaction reads or compares, in any branch.
+fn ranges(request: TxnRequest) -> Vec<WireRange> {
+    let compared = request.compare.into_iter().map(|compare| (compare.key, compare.range_end));
+    let read = request.success.into_iter().chain(request.failure).filter_map(|op| match op.request {
+        Some(request_op::Request::RequestRange(range)) => Some((range.key, range.range_end)),
+        _ => None,
+    });
+    let mut ranges: Vec<WireRange> = compared.chain(read).collect();
+    ranges.sort_unstable();
+    ranges.dedup();
+    ranges
+}

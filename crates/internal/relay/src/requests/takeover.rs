@@ -1,0 +1,110 @@
+//! Moves calls from the source to the local services during a promotion.
+//!
+//! The fence decides about each write of keys or leases: either the source has applied it, and it is copied, or the
+//! source has refused it, and it is repeated here. The source keeps answering all other calls, so these first check in
+//! the local log that no promotion has begun.
+
+use axum::body::Body;
+use axum::middleware::Next;
+use futures::{StreamExt as _, stream};
+use http::{Request, Response};
+use http_body_util::{BodyExt as _, BodyStream, StreamBody};
+use stentor_proto::EtcdError;
+use stentor_proto::storagepb::PromotionRecord;
+use stentor_proto::storagepb::promotion_record::Phase;
+use stentor_state::Caller;
+use tokio::time::timeout;
+use tonic::Status;
+
+use super::read::receive;
+use super::{Handling, Requests};
+
+/// The only forwarded method that needs no token.
+const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
+
+impl Requests {
+    /// Answers a call with one request, and repeats it if a promotion has kept it from taking effect.
+    pub(super) async fn across_promotion(
+        &self,
+        handling: Handling,
+        request: Request<Body>,
+        next: Next,
+    ) -> Result<Response<Body>, Status> {
+        let node = self.relay.node();
+        let (parts, message) = receive(request).await?;
+        let request = || Request::from_parts(parts.clone(), Body::from(message.clone()));
+        let is_over = |phase| !matches!(phase, Phase::Promoting | Phase::Aborting);
+        loop {
+            let before = match handling {
+                Handling::Forward | Handling::ForwardLarge => self.decided().await?,
+                // Older versions of etcd don't check the caller of these methods while they are fenced.
+                Handling::AccountChange => self.wait_for_phase(is_over).await?,
+                _ => node.promotion(),
+            };
+            if before.phase() == Phase::Promoted {
+                return Ok(self.as_promoted(request(), next).await);
+            }
+            let (response, status) = tokio::select! {
+                biased;
+                answered = async { with_status(self.as_relay(handling, request(), next.clone()).await).await } => answered,
+                // The caller's key was copied, so it keeps its place in the queue.
+                () = node.promoted(), if handling == Handling::WaitingWrite => continue,
+            };
+            let is = |error: EtcdError| status.as_ref().is_some_and(|status| status.message() == error.text());
+            if is(EtcdError::Corrupt) {
+                if self.wait_for_phase(is_over).await? != before {
+                    continue;
+                }
+            } else if is(EtcdError::UserEmpty) && node.is_promoted() {
+                continue;
+            } else if handling == Handling::AccountChange
+                && !self.decided().await.is_ok_and(|state| state.phase() != Phase::Promoted)
+            {
+                // The users may have been read before or after this change.
+                return Err(EtcdError::Timeout.into());
+            }
+            return Ok(response);
+        }
+    }
+
+    /// Passes a call to the local services after a promotion.
+    pub(super) async fn as_promoted(&self, request: Request<Body>, next: Next) -> Response<Body> {
+        // Nothing has checked the caller of a call that arrived before the users were imported.
+        let is_unchecked = request.extensions().get::<Caller>().is_none() && request.uri().path() != AUTHENTICATE;
+        if is_unchecked && self.has_own_users() {
+            return Status::from(EtcdError::InvalidAuthToken).into_http();
+        }
+        next.run(request).await
+    }
+
+    /// Returns whether the local member requires authentication, which it can do only after a promotion.
+    pub(super) fn has_own_users(&self) -> bool {
+        let node = self.relay.node();
+        node.is_promoted() && node.view().auth().is_enabled()
+    }
+
+    /// Waits until no promotion is in progress, and returns the state of the local cluster.
+    pub(super) async fn decided(&self) -> Result<PromotionRecord, Status> {
+        self.wait_for_phase(|phase| phase != Phase::Promoting).await
+    }
+
+    async fn wait_for_phase(&self, is_wanted: impl Fn(Phase) -> bool) -> Result<PromotionRecord, Status> {
+        let node = self.relay.node();
+        // Another member may have begun a promotion.
+        node.catch_up().await?;
+        let state = node.wait_for_promotion(|state| is_wanted(state.phase()));
+        timeout(node.settings().time_limit(), state).await.map_err(|_| EtcdError::NoLeader.into())
+    }
+}
+
+/// Returns the status of a response without messages. With TLS, etcd sends it after the headers instead of in them.
+async fn with_status(response: Response<Body>) -> (Response<Body>, Option<Status>) {
+    if let Some(status) = Status::from_header_map(response.headers()) {
+        return (response, Some(status));
+    }
+    let (parts, mut body) = response.into_parts();
+    let first = body.frame().await;
+    let status = first.iter().flatten().find_map(|frame| Status::from_header_map(frame.trailers_ref()?));
+    let body = StreamBody::new(stream::iter(first).chain(BodyStream::new(body)));
+    (Response::from_parts(parts, Body::new(body)), status)
+}

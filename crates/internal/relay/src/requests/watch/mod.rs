@@ -1,0 +1,39 @@
+//! Serves watches from the local store.
+//!
+//! The local watch service does almost everything. On the way to it, `requests.rs` asks the source for the permission of
+//! each new watcher, and `verdict.rs` lets the service refuse it at its place in the stream.
+//!
+//! Through `source.rs`, the service gets the events that the copy lacks: those before its history, and those of keys
+//! without the prefix.
+
+mod requests;
+mod source;
+mod verdict;
+
+use std::sync::Arc;
+
+use axum::body::Body;
+use axum::middleware::Next;
+use http::{Request, Response};
+use stentor_watch::{Authority, Source};
+
+use self::requests::WatchRequests;
+use self::source::CallerSource;
+use self::verdict::Verdict;
+use super::Requests;
+use super::credentials::Credentials;
+
+impl Requests {
+    /// Serves a watch call.
+    pub(super) async fn watch(&self, request: Request<Body>, next: Next) -> Response<Body> {
+        let (mut parts, body) = request.into_parts();
+        let verdict = Arc::<Verdict>::default();
+        let caller = Credentials::of(&parts.headers);
+        parts.extensions.insert::<Arc<dyn Authority>>(verdict.clone());
+        parts
+            .extensions
+            .insert::<Arc<dyn Source>>(Arc::new(CallerSource { layer: self.clone(), caller: caller.clone() }));
+        let requests = WatchRequests::new(self.clone(), caller, verdict, body);
+        next.run(Request::from_parts(parts, requests.into_body())).await
+    }
+}

@@ -1,0 +1,196 @@
+//! Gives a watch stream access to the source: to events that the copy lacks, and to the permissions of its caller.
+
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use async_stream::stream;
+use futures::stream::BoxStream;
+use futures::{Stream, StreamExt as _};
+use stentor_client::request::{ReadPoint, WatchBuilder};
+use stentor_client::{Error, ErrorKind, EventKind, Prev, WatchEvent, WatchItem};
+use stentor_proto::etcdserverpb::WatchCreateRequest;
+use stentor_proto::etcdserverpb::watch_create_request::FilterType;
+use stentor_proto::mvccpb::{self, event::EventType};
+use stentor_proto::{KeyRange, RangeEnd, Revision};
+use stentor_watch::{Feed, FeedItem, PermissionCheck, Source};
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep};
+
+use super::requests::range_of;
+use crate::pair::to_wire;
+use crate::prefix::REPEAT_INTERVAL;
+use crate::relay::Relay;
+use crate::requests::Requests;
+use crate::requests::credentials::Credentials;
+
+/// Approximate limit in bytes for the events that wait for one watcher. Beyond it, its watch at the source is paused.
+const BUFFER_BYTES: usize = 1 << 20;
+
+/// Time without events or progress after which a watcher that is catching up moves to a stream of its own. The source
+/// ignores progress requests while another watcher of the stream starts after its newest revision.
+const STALL_TIME: Duration = Duration::from_secs(3);
+
+/// The source as one caller sees it.
+pub(super) struct CallerSource {
+    pub(super) layer: Requests,
+    pub(super) caller: Credentials,
+}
+
+impl Source for CallerSource {
+    fn is_copied(&self, range: &KeyRange) -> bool {
+        self.layer.relay.source().is_copied(range)
+    }
+
+    fn watch(&self, request: WatchCreateRequest) -> Box<dyn Feed> {
+        let progress = Arc::new(Notify::new());
+        let items = items(self.layer.relay.clone(), request, progress.clone()).boxed();
+        Box::new(SourceFeed { items, progress })
+    }
+
+    fn permissions_version(&self) -> u64 {
+        if self.layer.has_own_users() { u64::MAX } else { self.layer.permissions.version() }
+    }
+
+    fn check_permissions(&self, ranges: Vec<KeyRange>) -> PermissionCheck {
+        let (layer, caller) = (self.layer.clone(), self.caller.clone());
+        Box::pin(async move {
+            tokio::select! {
+                biased;
+                // Only the source knows the caller's token.
+                () = layer.relay.node().promoted() => None,
+                refused = layer.permissions.refused(&caller, &ranges) => refused,
+            }
+        })
+    }
+}
+
+struct SourceFeed {
+    items: BoxStream<'static, FeedItem>,
+    progress: Arc<Notify>,
+}
+
+impl Feed for SourceFeed {
+    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<FeedItem> {
+        self.items.poll_next_unpin(cx).map(|item| item.unwrap_or(FeedItem::Lost))
+    }
+
+    fn request_progress(&mut self) {
+        self.progress.notify_one();
+    }
+}
+
+/// Watches the source with the relay's own credentials. The source has permitted the watcher to the caller.
+fn items(
+    relay: Arc<Relay>,
+    mut request: WatchCreateRequest,
+    progress: Arc<Notify>,
+) -> impl Stream<Item = FeedItem> + Send {
+    stream! {
+        let is_promoted = relay.node().is_promoted();
+        let compacted = if is_promoted { relay.floor() } else { relay.source_compacted() };
+        if request.start_revision < compacted.get() {
+            yield FeedItem::Compacted(compacted);
+            return;
+        }
+        if is_promoted {
+            // A new stream has no source, and reads the compacted revision itself.
+            yield FeedItem::Lost;
+            return;
+        }
+        relay.metrics.source_watches.inc();
+        let is_copied = relay.source().is_copied(&range_of(&request));
+        for has_own_stream in [false, true] {
+            let builder = builder(&relay, &request);
+            let mut watch = match if has_own_stream { builder.own_stream() } else { builder }.await {
+                Ok(watch) => watch,
+                Err(error) => {
+                    yield ended(&error);
+                    return;
+                }
+            };
+            let mut heard_at = Instant::now();
+            loop {
+                let received = tokio::select! {
+                    biased;
+                    () = progress.notified() => None,
+                    item = watch.next() => Some(item),
+                    // Without events, only progress shows that the watcher has reached the local history.
+                    () = sleep(REPEAT_INTERVAL), if is_copied => None,
+                };
+                let Some(item) = received else {
+                    let is_stalled = heard_at.elapsed() >= STALL_TIME && relay.status().borrow().is_connected;
+                    if is_copied && is_stalled && !has_own_stream {
+                        break;
+                    }
+                    watch.control().request_progress();
+                    continue;
+                };
+                let (item, revision) = match item {
+                    Some(Ok(WatchItem::Events(batch))) => {
+                        let revision = batch.revision();
+                        (FeedItem::Events(batch.into_iter().map(message).collect()), revision)
+                    }
+                    Some(Ok(WatchItem::Progress(revision))) => (FeedItem::Progress(revision), revision),
+                    Some(Ok(_)) => continue,
+                    Some(Err(error)) => {
+                        yield ended(&error);
+                        return;
+                    }
+                    None => return,
+                };
+                request.start_revision = request.start_revision.max(revision.next().get());
+                yield item;
+                heard_at = Instant::now();
+            }
+        }
+    }
+}
+
+fn builder(relay: &Relay, request: &WatchCreateRequest) -> WatchBuilder {
+    let range = range_of(request);
+    let start = range.start().clone();
+    let watch = relay.source().client().watch(match range.end() {
+        RangeEnd::Single => stentor_client::KeyRange::key(start),
+        RangeEnd::Before(end) => stentor_client::KeyRange::interval(start, end.clone()),
+        RangeEnd::Unbounded => stentor_client::KeyRange::from_key(start),
+    });
+    let from = Revision::new(request.start_revision).unwrap_or(Revision::FIRST);
+    let watch = match from.previous() <= relay.revision() {
+        // Fails if the source was replaced.
+        true => watch.after(ReadPoint::in_cluster(from.previous(), relay.node().identity().cluster_id)),
+        false => watch.from(from),
+    };
+    let mut watch = watch.fragment(false).progress().buffer_bytes(BUFFER_BYTES).ready_timeout(None);
+    let has = |filter: FilterType| request.filters.contains(&(filter as i32));
+    if request.prev_kv {
+        watch = watch.prev_kv();
+    }
+    if has(FilterType::Noput) {
+        watch = watch.skip_puts();
+    }
+    if has(FilterType::Nodelete) {
+        watch = watch.skip_deletes();
+    }
+    watch
+}
+
+fn ended(error: &Error) -> FeedItem {
+    match error.compact_revision() {
+        Some(compacted) => FeedItem::Compacted(compacted),
+        None if matches!(error.kind(), ErrorKind::HistoryReset | ErrorKind::Closed) => FeedItem::Lost,
+        None => FeedItem::Failed(format!("stentor: the source refuses this watch to the relay: {error}")),
+    }
+}
+
+fn message(event: WatchEvent) -> mvccpb::Event {
+    let kind = match event.kind() {
+        EventKind::Delete => EventType::Delete,
+        _ => EventType::Put,
+    };
+    let prev_kv = match event.prev() {
+        Prev::Value(pair) => Some(to_wire(pair)),
+        _ => None,
+    };
+    mvccpb::Event { r#type: kind as i32, kv: Some(to_wire(event.kv())), prev_kv }
+}

@@ -1,0 +1,150 @@
+//! Background work of a relay: the leader copies, and every member measures its lag.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use stentor_node::ProposeError;
+use stentor_proto::EtcdError;
+use stentor_proto::storagepb::promotion_record::Phase;
+use stentor_proto::storagepb::promotion_step::Step;
+use tokio::time::{Instant, sleep, timeout};
+use tracing::{info, warn};
+
+use crate::copy::{self, CopyError};
+use crate::relay::Relay;
+
+/// Time between two measurements, and before a retry.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// Lag from which a warning is logged.
+const WARNING_LAG: Duration = Duration::from_secs(5);
+
+/// Time after the first failed call to the source at which the leader lets another member copy.
+const HAND_OVER_DELAY: Duration = Duration::from_secs(10);
+
+/// Time after a promotion in which calls and watchers that use the source can finish.
+const CLOSE_DELAY: Duration = Duration::from_secs(60);
+
+/// Copies the source until that fails. Never returns after a promotion.
+pub(crate) async fn run(relay: &Relay) -> CopyError {
+    let node = relay.node();
+    let mut cause = None;
+    let last = tokio::select! {
+        biased;
+        state = node.wait_for_promotion(|state| matches!(state.phase(), Phase::Promoted | Phase::Outdated)) => state,
+        error = copy_as_leader(relay, &mut cause) => return error,
+        never = poll_source(relay) => match never {},
+        never = report_lag(relay) => match never {},
+    };
+    if last.phase() == Phase::Outdated {
+        return cause.unwrap_or(CopyError::Outdated);
+    }
+    info!(revision = last.revision, "promoted: this member is no longer a relay");
+    relay.set_ready();
+    relay.set_connected(false);
+    relay.metrics.set_lag(Default::default());
+    sleep(CLOSE_DELAY).await;
+    // This fails only for clients that have leases.
+    let _ = relay.source().client().close().await;
+    std::future::pending().await
+}
+
+/// Copies changes whenever this member is the leader. If a new copy is needed, stores the reason in `cause` and
+/// proposes to discard the old one, which the log refuses after a promotion. Returns other errors.
+async fn copy_as_leader(relay: &Relay, cause: &mut Option<CopyError>) -> CopyError {
+    let node = relay.node();
+    // Set in the first term as leader: true if the store already had a complete copy.
+    let mut had_copy = None;
+    loop {
+        node.leader_term_changed(None).await;
+        let Some(term) = node.leader_term() else { continue };
+        let copying = async {
+            // The store must first contain everything that earlier leaders have copied.
+            if let Err(halt) = node.caught_up().await {
+                return halt.into();
+            }
+            had_copy.get_or_insert(node.view().compacted().is_some());
+            copy::run(relay).await
+        };
+        let error = tokio::select! {
+            biased;
+            () = node.leader_term_changed(Some(term)) => continue,
+            error = copying => error,
+        };
+        if !error.needs_new_copy() {
+            return error;
+        }
+        if relay.source().keeps_diverged_copy() {
+            match error {
+                CopyError::Replaced(_) | CopyError::Restored(_) => {
+                    warn!(%error, "can't continue the copy");
+                    return CopyError::Diverged;
+                }
+                // A new copy that never caught up must not take the place of the previous one.
+                CopyError::Compacted if had_copy == Some(true) || relay.status().borrow().is_ready => {
+                    relay.set_connected(false);
+                    // An interrupted promotion is undone first, since only this copy knows its fence.
+                    node.wait_for_promotion(|state| state.phase() == Phase::Relaying).await;
+                    return CopyError::Unverifiable;
+                }
+                _ => {}
+            }
+        }
+        relay.set_connected(false);
+        *cause = Some(error);
+        match node.advance_promotion(Step::Discard(true)).await {
+            Err(ProposeError::Halted(halt)) if !halt.is_transient() => return halt.into(),
+            Err(error @ ProposeError::Etcd(EtcdError::Stopped)) => return CopyError::Refused(error),
+            _ => sleep(INTERVAL).await,
+        }
+    }
+}
+
+/// Asks the source for its revision, since a watch that is behind doesn't show how far. This also determines the state
+/// of the members that don't copy.
+async fn poll_source(relay: &Relay) -> Infallible {
+    let node = relay.node();
+    let (mut needed, mut failing_since) = (None, None);
+    loop {
+        sleep(INTERVAL).await;
+        let asked_at = Instant::now();
+        let newest = timeout(WARNING_LAG, relay.source().newest()).await.ok().and_then(Result::ok);
+        let newest = newest.filter(|newest| newest.cluster_id() == node.identity().cluster_id);
+        node.set_reaches_source(newest.is_some());
+        if let Some(newest) = &newest {
+            relay.source_answered(asked_at);
+            relay.saw(newest.revision());
+            needed.get_or_insert(newest.revision());
+        }
+        let is_leader = node.leader_term().is_some();
+        failing_since = (is_leader && newest.is_none()).then(|| failing_since.unwrap_or_else(Instant::now));
+        if failing_since.take_if(|since| since.elapsed() >= HAND_OVER_DELAY).is_some() {
+            // Another member may be able to reach the source.
+            node.transfer_leadership(INTERVAL).await;
+        }
+        if !is_leader {
+            relay.set_connected(newest.is_some() && node.leader().is_some());
+            if node.view().compacted().is_some() && needed.is_some_and(|needed| relay.revision() >= needed) {
+                relay.set_ready();
+            }
+        }
+    }
+}
+
+/// Updates the metrics of the lag, and logs when the copy falls behind and when it has caught up.
+async fn report_lag(relay: &Relay) -> Infallible {
+    let mut is_behind = false;
+    loop {
+        sleep(INTERVAL).await;
+        let (lag, status) = (relay.lag(), *relay.status().borrow());
+        relay.metrics.set_lag(lag);
+        let (lag_revisions, lag_ms) = (lag.revisions, lag.time.as_millis() as u64);
+        if !is_behind && status.is_ready && lag.time >= WARNING_LAG {
+            warn!(lag_revisions, lag_ms, connected = status.is_connected, "falling behind the source");
+            is_behind = true;
+        } else if is_behind && lag.time < INTERVAL {
+            info!(lag_revisions, lag_ms, "caught up with the source");
+            is_behind = false;
+        }
+    }
+}

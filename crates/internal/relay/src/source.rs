@@ -1,0 +1,100 @@
+//! Connections to the source.
+
+use bytes::Bytes;
+use stentor_client::raw::{PooledChannel, Purpose};
+use stentor_client::request::ReadPoint;
+use stentor_client::{Client, ErrorKind, KeyRange, Result};
+use stentor_proto::{RangeEnd, Revision};
+
+/// The source. Cheap to clone; clones share their connections.
+#[derive(Clone, Debug)]
+pub struct Source {
+    client: Client,
+    prefix: Bytes,
+    keeps_diverged_copy: bool,
+}
+
+/// A gRPC connection to a healthy endpoint of the source, without credentials: its `channel` is a service for HTTP
+/// requests. Report the outcome of each call with `succeeded` and `failed`, so that later calls avoid endpoints that
+/// have failed.
+pub type SourceConnection = PooledChannel;
+
+impl Source {
+    /// Creates a source from a client with the relay's own credentials.
+    pub fn new(client: Client) -> Source {
+        Source { client, prefix: Bytes::new(), keeps_diverged_copy: false }
+    }
+
+    /// Restricts the copy to the keys with a prefix. An existing copy must have been created with the same one.
+    #[must_use]
+    pub fn with_prefix(self, prefix: impl Into<Bytes>) -> Source {
+        Source { prefix: prefix.into(), ..self }
+    }
+
+    /// Keeps the copy if the source was restored or replaced, so that it can still be promoted. The relay then ends
+    /// with [`CopyError::Diverged`](crate::CopyError::Diverged), or with
+    /// [`CopyError::Unverifiable`](crate::CopyError::Unverifiable) if it can't tell. By default, the copy is
+    /// discarded.
+    #[must_use]
+    pub fn keep_diverged_copy(self, keep: bool) -> Source {
+        Source { keeps_diverged_copy: keep, ..self }
+    }
+
+    pub(crate) fn keeps_diverged_copy(&self) -> bool {
+        self.keeps_diverged_copy
+    }
+
+    /// Returns the prefix of the copied keys, which is empty if all are copied.
+    pub fn prefix(&self) -> &Bytes {
+        &self.prefix
+    }
+
+    /// Returns the keys that are copied.
+    pub(crate) fn keys(&self) -> KeyRange {
+        if self.prefix.is_empty() { KeyRange::all() } else { KeyRange::prefix(self.prefix.clone()) }
+    }
+
+    /// Returns the lowest key that is copied. The relay has the permission to read it, and it rarely exists.
+    pub(crate) fn first_key(&self) -> Bytes {
+        if self.prefix.is_empty() { Bytes::from_static(b"\0") } else { self.prefix.clone() }
+    }
+
+    /// Returns whether all keys of a range are copied.
+    pub(crate) fn is_copied(&self, range: &stentor_proto::KeyRange) -> bool {
+        let ends_inside = || match (range.end(), stentor_proto::KeyRange::prefix(self.prefix.clone()).end()) {
+            (RangeEnd::Single, _) | (_, RangeEnd::Unbounded) => true,
+            (RangeEnd::Before(end), RangeEnd::Before(limit)) => end <= limit,
+            _ => false,
+        };
+        self.prefix.is_empty() || range.start().starts_with(&self.prefix) && ends_inside()
+    }
+
+    /// Returns whether the source can be read at a revision, or has compacted it.
+    pub(crate) async fn has_revision(&self, revision: Revision) -> Result<bool> {
+        match self.client.count(KeyRange::key(self.first_key())).at(revision).await {
+            Err(error) if error.kind() == ErrorKind::Compacted => Ok(false),
+            read => read.map(|_| true),
+        }
+    }
+
+    /// Returns the client, which uses the relay's own credentials.
+    pub fn client(&self) -> &Client {
+        &self.client
+    }
+
+    /// Returns the id of the cluster and its newest revision, as of now or later.
+    ///
+    /// # Errors
+    /// Returns the errors of a list.
+    pub async fn newest(&self) -> Result<ReadPoint> {
+        let read = self.client.list(KeyRange::key(self.first_key())).keys_only().await?;
+        Ok(ReadPoint::from(&read))
+    }
+
+    /// Returns a connection for the calls of clients, which bring their own credentials. Each purpose has its own, so
+    /// that a large answer doesn't delay events. Waits while no endpoint is healthy, so callers need a deadline. Cancel
+    /// safe.
+    pub async fn connection(&self, purpose: Purpose) -> SourceConnection {
+        self.client.pooled_channel(purpose).await
+    }
+}

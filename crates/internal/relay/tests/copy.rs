@@ -1,0 +1,394 @@
+//! The copy of a source must equal it at every revision, whatever happens to the connection, the source and the
+//! relay.
+
+#![allow(clippy::unwrap_used, clippy::expect_used)]
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+use stentor_client::{Client, KeyRange, LeaseId, Revision};
+use stentor_node::{Disks, Environment, Node, Running, Workers};
+use stentor_proto::etcdserverpb::RangeRequest;
+use stentor_proto::mvccpb::event::EventType;
+use stentor_proto::mvccpb::{Event, KeyValue};
+use stentor_proto::storagepb::Relayed;
+use stentor_proto::storagepb::promotion_record::Phase;
+use stentor_proto::storagepb::promotion_step::Step;
+use stentor_relay::{CopyError, Relay, RelayMetrics, Source};
+use stentor_server::config::{self, Command};
+use stentor_server::metrics::Metrics;
+use stentor_testkit::TestServer;
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+
+/// Longer than any pause of the client. Takes no time, since the clock is paused.
+const PATIENCE: Duration = Duration::from_secs(120);
+
+/// A member that copies a source, without its services.
+struct Copy {
+    relay: Arc<Relay>,
+    copying: JoinHandle<CopyError>,
+    running: Running,
+    stop: CancellationToken,
+}
+
+impl Copy {
+    async fn start(source: &TestServer, disks: &Disks) -> Copy {
+        Copy::of(Source::new(source.client()), disks).await
+    }
+
+    async fn of(source: Source, disks: &Disks) -> Copy {
+        let Ok(Command::Run { mut config, .. }) = config::load([], []) else { panic!("the defaults are valid") };
+        config.cluster_id = Some(source.newest().await.unwrap().cluster_id());
+        let environment = Environment { workers: Workers::Tasks, ..Environment::system() };
+        let (metrics, stop) = (Metrics::new(config.metrics), CancellationToken::new());
+        let storage = disks.storage().unwrap();
+        let (node, running) =
+            Node::start(storage, &config.node(), environment, metrics.node.clone(), None, &stop).unwrap();
+        let relay = Relay::new(node, source, RelayMetrics::default());
+        let copying = tokio::spawn(relay.clone().run());
+        Copy { relay, copying, running, stop }
+    }
+
+    /// Waits until the copy has everything that the source has now.
+    async fn catch_up(&self, source: &TestServer) {
+        let reached = tokio::time::timeout(PATIENCE, self.relay.reached(source.revision())).await;
+        reached.unwrap_or_else(|_| panic!("stays at {} of {}", self.relay.revision(), source.revision()));
+    }
+
+    /// Returns the reason why the copy can't continue.
+    async fn failed(&mut self) -> CopyError {
+        tokio::time::timeout(PATIENCE, &mut self.copying).await.expect("copying continues").unwrap()
+    }
+
+    async fn end(self, disks: &Disks) {
+        self.copying.abort();
+        self.stop.cancel();
+        self.running.ended().await;
+        // Like the end of a process: a task that still has the store can't write any more.
+        disks.engine().write_back();
+        disks.engine().crash();
+    }
+
+    fn pairs(&self, revision: Revision) -> Vec<KeyValue> {
+        let (key, range_end) = (b"\0".as_ref().into(), b"\0".as_ref().into());
+        let all = RangeRequest { key, range_end, revision: revision.get(), ..RangeRequest::default() };
+        self.relay.node().view().range(&all).unwrap().kvs
+    }
+}
+
+fn key(random: &mut StdRng) -> String {
+    format!("/{}", random.random_range(0..15))
+}
+
+/// Changes the source in a random way. Returns false if it is unknown whether the change took place, or if it had no
+/// effect.
+async fn change(client: &Client, random: &mut StdRng) -> bool {
+    let lease = LeaseId::new(random.random_range(1..4)).unwrap();
+    match random.random_range(0..10) {
+        0..5 => client.put(key(random), random.random::<u32>().to_string()).await.is_ok(),
+        5 => {
+            // Fails if the lease exists.
+            let _ = client.lease_grant(Duration::from_secs(3600)).id(lease).await;
+            client.put(key(random), "leased").lease(lease).await.is_ok()
+        }
+        6 => client.lease_revoke(lease).await.is_ok(),
+        7 => client.delete_range(KeyRange::prefix("/1")).await.is_ok(),
+        8 => client.put_all([(key(random), "x"), ("/2/both".to_owned(), "y")]).await.is_ok(),
+        _ => client.delete(key(random)).await.is_ok(),
+    }
+}
+
+/// Compares all pairs at every revision that both can read.
+async fn compare(copy: &Copy, client: &Client, seed: u64) -> usize {
+    let (mut at, newest, mut compared) = (copy.relay.floor(), copy.relay.revision(), 0);
+    while at <= newest {
+        if let Ok(list) = client.list(KeyRange::all()).at(at).await {
+            let theirs: Vec<_> = list.pairs().iter().map(|pair| (pair.key().clone(), pair.value().clone())).collect();
+            let ours = copy.pairs(at);
+            let meta = |pair: &KeyValue| (pair.create_revision, pair.mod_revision, pair.version, pair.lease);
+            let source_meta = list.pairs().iter().map(|pair| {
+                let lease = pair.lease().map_or(0, |lease| lease.get());
+                (pair.create_revision().get(), pair.mod_revision().get(), pair.version() as i64, lease)
+            });
+            assert!(source_meta.eq(ours.iter().map(meta)), "seed {seed}, revision {at}");
+            assert!(ours.into_iter().map(|pair| (pair.key, pair.value)).eq(theirs), "seed {seed}, revision {at}");
+            compared += 1;
+        }
+        at = at.next();
+    }
+    compared
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_copy_equals_its_source_after_any_interruption() {
+    let mut changes = 0;
+    let (mut compared, mut cuts, mut source_restarts, mut restarts, mut compactions, mut lagging) = (0, 0, 0, 0, 0, 0);
+    for seed in 0..12 {
+        let random = &mut StdRng::seed_from_u64(seed);
+        let source = TestServer::start().await.unwrap();
+        let client = source.client();
+        for _ in 0..random.random_range(0..50) {
+            changes += usize::from(change(&client, random).await);
+        }
+        let mut disks = Disks::new();
+        let mut copy = Copy::start(&source, &disks).await;
+        for _ in 0..25 {
+            match random.random_range(0..12) {
+                0 => {
+                    source.cut();
+                    cuts += 1;
+                }
+                1 => {
+                    source.restart().await.unwrap();
+                    source_restarts += 1;
+                }
+                2 => {
+                    copy.end(&disks).await;
+                    change(&client, random).await;
+                    copy = Copy::start(&source, &disks).await;
+                    restarts += 1;
+                }
+                3 => {
+                    copy.catch_up(&source).await;
+                    // Refused if nothing has changed since the last one.
+                    compactions += u32::from(source.compact().await.is_ok());
+                }
+                _ => changes += usize::from(change(&client, random).await),
+            }
+            lagging += u32::from(copy.relay.revision() < source.revision());
+            if copy.copying.is_finished() {
+                // The first copy was interrupted.
+                let error = copy.failed().await;
+                assert!(matches!(error, CopyError::Incomplete), "{error}");
+                copy.end(&disks).await;
+                disks = Disks::new();
+                copy = Copy::start(&source, &disks).await;
+            }
+        }
+        copy.catch_up(&source).await;
+        compared += compare(&copy, &client, seed).await;
+        copy.end(&disks).await;
+    }
+    let reached = [changes, compared, cuts, source_restarts, restarts, compactions as usize, lagging as usize];
+    assert!(reached.iter().all(|count| *count > 0), "{reached:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn lost_history_needs_a_new_copy() {
+    let source = TestServer::start().await.unwrap();
+    for value in ["1", "2", "3"] {
+        source.put("k", value).await.unwrap();
+    }
+    let saved = source.save().unwrap();
+    let disks = Disks::new();
+    let copy = Copy::start(&source, &disks).await;
+    copy.relay.ready().await;
+    assert!(copy.relay.status().borrow().is_connected || copy.relay.revision() == source.revision());
+    copy.end(&disks).await;
+    source.put("k", "4").await.unwrap();
+    source.put("k", "5").await.unwrap();
+    source.put("k", "6").await.unwrap();
+    source.compact().await.unwrap();
+    let mut copy = Copy::start(&source, &disks).await;
+    let error = copy.failed().await;
+    assert!(matches!(error, CopyError::Compacted) && error.needs_new_copy(), "{error}");
+    copy.end(&disks).await;
+
+    // A new copy starts at the compacted revision.
+    let disks = Disks::new();
+    let mut copy = Copy::start(&source, &disks).await;
+    copy.catch_up(&source).await;
+    assert_eq!(copy.relay.floor(), source.revision());
+    // The source is restored from a backup while it is copied.
+    source.restore(&saved).await.unwrap();
+    let error = copy.failed().await;
+    assert!(matches!(error, CopyError::Replaced(_)) && error.needs_new_copy(), "{error}");
+    copy.end(&disks).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_restored_source_with_later_revisions_needs_a_new_copy() {
+    for kind in [EventType::Put, EventType::Delete] {
+        let source = TestServer::start().await.unwrap();
+        source.put("k", "1").await.unwrap();
+        let disks = Disks::new();
+        let mut copy = Copy::start(&source, &disks).await;
+        copy.relay.ready().await;
+        // A change that the source has lost, and its next change after the restore.
+        let lost = source.revision().next();
+        let (create_revision, mod_revision) = (lost.get(), lost.get());
+        let pair = KeyValue { key: "k".into(), create_revision, mod_revision, version: 1, ..KeyValue::default() };
+        let event = Event { r#type: kind.into(), kv: Some(pair), prev_kv: None };
+        let relayed = Relayed { revision: lost.get(), events: vec![event], compacted: 0 };
+        copy.relay.node().apply_relayed(relayed).await.unwrap();
+        source.put("new", "1").await.unwrap();
+        source.cut();
+        let error = copy.failed().await;
+        assert!(matches!(error, CopyError::Restored(at) if at == lost) && error.needs_new_copy(), "{error}");
+        copy.end(&disks).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_copy_has_older_history_and_survives_an_unreachable_source() {
+    let source = TestServer::start().await.unwrap();
+    for value in 0..20 {
+        source.put("k", value.to_string()).await.unwrap();
+    }
+    let disks = Disks::new();
+    let copy = Copy::start(&source, &disks).await;
+    copy.relay.ready().await;
+    assert_eq!((copy.relay.floor(), copy.relay.revision()), (Revision::FIRST, source.revision()));
+    assert_eq!(copy.pairs(Revision::new(5).unwrap())[0].value, "3");
+
+    source.unreachable();
+    assert_eq!(copy.pairs(Revision::ZERO)[0].value, "19");
+    source.put("k", "new").await.unwrap();
+    assert!(copy.relay.revision() < source.revision());
+    source.reachable();
+    copy.catch_up(&source).await;
+    assert_eq!(copy.pairs(Revision::ZERO)[0].value, "new");
+    copy.end(&disks).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_large_list_is_copied_in_several_entries() {
+    let source = TestServer::start().await.unwrap();
+    let client = source.client();
+    let value = vec![b'v'; 300 << 10];
+    for n in 0..10 {
+        client
+            .put_all([(format!("/{n}"), value.clone()), (format!("/{n}/same revision"), b"v".to_vec())])
+            .await
+            .unwrap();
+    }
+    source.compact().await.unwrap();
+    let disks = Disks::new();
+    let copy = Copy::start(&source, &disks).await;
+    copy.relay.ready().await;
+    assert_eq!((copy.relay.floor(), copy.relay.revision()), (source.revision(), source.revision()));
+    assert_eq!(compare(&copy, &client, 0).await, 1);
+    // The first entry of the log is the new leader's. The list of 3 MB takes several more, of about 1 MiB each.
+    assert!(copy.relay.node().committed_index() > 4, "{}", copy.relay.node().committed_index());
+    copy.end(&disks).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_copy_that_ends_with_a_deletion_notices_a_restored_source_and_can_be_kept() {
+    for is_compacted in [false, true] {
+        let source = TestServer::start().await.unwrap();
+        let disks = Disks::new();
+        let copy = Copy::start(&source, &disks).await;
+        copy.relay.ready().await;
+        // Two changes that the source has lost.
+        let lost = [(EventType::Put, 2), (EventType::Delete, 3)].map(|(kind, mod_revision)| {
+            let pair =
+                KeyValue { key: "lock".into(), create_revision: 2, mod_revision, version: 1, ..KeyValue::default() };
+            Event { r#type: kind.into(), kv: Some(pair), prev_kv: None }
+        });
+        copy.relay.node().apply_relayed(Relayed { revision: 3, events: lost.into(), compacted: 0 }).await.unwrap();
+        copy.end(&disks).await;
+        source.put("a", "").await.unwrap();
+        source.put("b", "").await.unwrap();
+        if is_compacted {
+            source.compact().await.unwrap();
+        }
+        let mut copy = Copy::of(Source::new(source.client()).keep_diverged_copy(true), &disks).await;
+        let error = copy.failed().await;
+        assert!(matches!(error, CopyError::Diverged) && !error.needs_new_copy(), "{error}");
+        assert!(!copy.relay.status().borrow().is_ready);
+        assert_eq!(copy.relay.node().promotion().phase(), Phase::Relaying);
+        copy.end(&disks).await;
+    }
+}
+
+/// `etcdutl snapshot restore --bump-revision --mark-compacted` looks like this to a relay.
+#[tokio::test(start_paused = true)]
+async fn a_copy_that_is_kept_stays_promotable_if_the_source_is_compacted_beyond_it() {
+    let source = TestServer::start().await.unwrap();
+    let disks = Disks::new();
+    let copy = Copy::start(&source, &disks).await;
+    copy.relay.ready().await;
+    copy.relay.node().advance_promotion(Step::Begin(7)).await.unwrap();
+    copy.end(&disks).await;
+    for value in ["1", "2", "3"] {
+        source.put("k", value).await.unwrap();
+    }
+    source.compact().await.unwrap();
+    let mut copy = Copy::of(Source::new(source.client()).keep_diverged_copy(true), &disks).await;
+    let ended = tokio::time::timeout(PATIENCE, &mut copy.copying).await;
+    assert!(ended.is_err(), "the copy was given up before its promotion was undone: {ended:?}");
+    for step in [Step::Abort(7), Step::Resume(7)] {
+        copy.relay.node().advance_promotion(step).await.unwrap();
+    }
+    let error = copy.failed().await;
+    assert!(matches!(error, CopyError::Unverifiable) && error.needs_new_copy(), "{error}");
+    assert_eq!(copy.relay.node().promotion().phase(), Phase::Relaying);
+    copy.end(&disks).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_copy_of_a_quiet_prefix_notices_a_restored_source() {
+    /// Starts a source with three keys and further changes. A change without a value deletes its key.
+    async fn source_with(changes: &[(&'static str, Option<&'static str>)]) -> TestServer {
+        // etcd keeps its cluster id if it is restored with the same flags.
+        let source = TestServer::start_with(&["--stentor-cluster-id=0xc1"]).await.unwrap();
+        for (key, value) in ["/p/a", "/p/b", "/p/c"].map(|key| (key, Some("old"))).iter().chain(changes) {
+            match value {
+                Some(value) => drop(source.client().put(*key, *value).await.unwrap()),
+                None => drop(source.client().delete(*key).await.unwrap()),
+            }
+        }
+        source
+    }
+    let other = ("other", Some(""));
+    // Each case has the change that the restore loses, and the change that reuses its revision.
+    let cases = [
+        (("/p/a", None), other),
+        (("/p/a", None), ("/p/b", None)),
+        (other, ("/p/a", Some("new"))),
+        (other, ("/p/d", Some("new"))),
+        (("/p/a", Some("lost")), ("/p/a", Some("new"))),
+        (other, other),
+    ];
+    for (lost, instead) in cases {
+        let disks = Disks::new();
+        let relay = async |source: &TestServer| Copy::of(Source::new(source.client()).with_prefix("/p/"), &disks).await;
+        let original = source_with(&[lost, other]).await;
+        let copy = relay(&original).await;
+        copy.relay.ready().await;
+        copy.end(&disks).await;
+        let restored = source_with(&[instead, other, other]).await;
+        let mut copy = relay(&restored).await;
+        if lost == instead {
+            copy.catch_up(&restored).await;
+        } else {
+            let error = copy.failed().await;
+            assert!(matches!(error, CopyError::Restored(_)), "{lost:?}, {instead:?}: {error}");
+        }
+        copy.end(&disks).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_copy_that_never_caught_up_is_not_kept() {
+    let source = TestServer::start().await.unwrap();
+    for value in ["1", "2", "3"] {
+        source.put("k", value).await.unwrap();
+    }
+    let disks = Disks::new();
+    let mut copy = Copy::of(Source::new(source.client()).keep_diverged_copy(true), &disks).await;
+    // The list of the first revision is applied, and the watch has not begun.
+    while copy.relay.node().view().compacted().is_none() {
+        tokio::task::yield_now().await;
+    }
+    source.unreachable();
+    source.compact().await.unwrap();
+    source.reachable();
+    let error = copy.failed().await;
+    assert!(matches!(error, CopyError::Compacted), "{error}");
+    copy.end(&disks).await;
+}

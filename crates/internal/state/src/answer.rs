@@ -1,0 +1,104 @@
+use stentor_mvcc::{Deferred, Error, ReadLimits};
+use stentor_proto::etcdserverpb::{DeleteRangeResponse, PutResponse, ResponseHeader, TxnResponse};
+use stentor_proto::storagepb::{MemberRecord, PromotionRecord};
+use stentor_proto::{EtcdError, Revision};
+
+use crate::alarm::Alarm;
+
+/// The result of a log entry: an answer, or the reason why it was refused without any effect.
+///
+/// ```
+/// use stentor_mvcc::{LogPosition, engine::memory};
+/// use stentor_proto::EtcdError;
+/// use stentor_proto::etcdserverpb::CompactionRequest;
+/// use stentor_proto::storagepb::{LogEntry, log_entry::Op};
+/// use stentor_state::{Outcome, Store};
+/// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
+/// let beyond = Op::Compact(CompactionRequest { revision: 100, ..Default::default() });
+/// let entry = LogEntry { op: Some(beyond), ..Default::default() };
+/// let outcomes: Vec<Outcome> = store.apply(&[entry], LogPosition { term: 1, index: 1 })?;
+/// assert_eq!(outcomes, [Err(EtcdError::FutureRev)]);
+/// # Ok::<(), stentor_mvcc::Error>(())
+/// ```
+pub type Outcome = Result<Answer, EtcdError>;
+
+/// The answer to a log entry. Headers contain only the revision; the server fills in the other fields.
+///
+/// Key-value pairs that only the answer needs are read later; see [`Deferred`].
+///
+/// ```
+/// use stentor_mvcc::engine::memory;
+/// use stentor_proto::Revision;
+/// use stentor_proto::etcdserverpb::LeaseGrantRequest;
+/// use stentor_proto::storagepb::log_entry::Op;
+/// use stentor_state::{Answer, Store};
+/// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
+/// let granted = store.execute(Op::LeaseGrant(LeaseGrantRequest { id: 7, ttl: 60 }))?;
+/// // A grant creates no revision.
+/// assert_eq!(granted, Answer::LeaseGrant(Revision::FIRST));
+/// # Ok::<(), stentor_mvcc::Error>(())
+/// ```
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub enum Answer {
+    /// Response to a put.
+    Put(Deferred<PutResponse>),
+    /// Response to a delete.
+    DeleteRange(Deferred<DeleteRangeResponse>),
+    /// Response to a transaction.
+    Txn(Deferred<TxnResponse>),
+    /// Response to a compaction: the store's revision.
+    Compact(Revision),
+    /// Response to a lease grant: the store's revision.
+    LeaseGrant(Revision),
+    /// Response to revoking a lease.
+    LeaseRevoke {
+        /// The revision that deleted its keys, or the store's revision if it had none.
+        revision: Revision,
+        /// Number of deleted keys.
+        deleted: u64,
+    },
+    /// Response to a checkpoint of leases.
+    LeaseCheckpoint,
+    /// Response to a change of alarms: the alarms that were raised or cleared.
+    Alarm(Vec<Alarm>),
+    /// Response to a membership change: all members.
+    Members(Vec<MemberRecord>),
+    /// Response to a change of users, roles or authentication: the store's revision.
+    Auth(Revision),
+    /// Response to changes of the source: the store's revision.
+    Relayed(Revision),
+    /// Response to a step of a promotion: the state afterwards.
+    Promotion(PromotionRecord),
+    /// The entry had no effect, because it contains an operation that this version doesn't know.
+    Nothing,
+}
+
+impl Answer {
+    /// Reads the missing pairs and returns the complete answer.
+    ///
+    /// # Errors
+    /// Returns an error if the storage engine fails.
+    pub fn read(self) -> Result<Answer, Error> {
+        Ok(match self {
+            Answer::Put(response) => Answer::Put(response.read()?.into()),
+            Answer::DeleteRange(response) => Answer::DeleteRange(response.read()?.into()),
+            Answer::Txn(response) => Answer::Txn(response.read()?.into()),
+            other => other,
+        })
+    }
+
+    /// Encodes the answer to a put, a delete or a transaction; see [`Deferred::encode_within`].
+    ///
+    /// # Errors
+    /// Returns `Canceled` if the read was cancelled, an error of the storage engine, or [`Error::Bug`] for the answer
+    /// to any other operation.
+    pub fn encode_within(&self, header: &ResponseHeader, limits: ReadLimits<'_>) -> Result<Option<Vec<u8>>, Error> {
+        match self {
+            Answer::Put(response) => response.encode_within(header, limits),
+            Answer::DeleteRange(response) => response.encode_within(header, limits),
+            Answer::Txn(response) => response.encode_within(header, limits),
+            other => Err(Error::bug(format!("there is no message for {other:?}"))),
+        }
+    }
+}

@@ -1,0 +1,109 @@
+//! Promotion of a relay, after which it continues the history of the source by itself.
+//!
+//! Each step is a log entry, so the log decides between members that complete, abort or discard at the same time. A
+//! step that doesn't fit the current phase has no effect.
+//!
+//! | step | from | to |
+//! |---|---|---|
+//! | `Begin` | `Relaying` | `Promoting` |
+//! | `Complete` | `Promoting`; if forced, `Relaying` or `Aborting` | `Promoted` |
+//! | `Abort` | `Promoting` | `Aborting` |
+//! | `Resume` | `Aborting` | `Relaying` |
+//! | `Discard` | `Relaying` | `Outdated` |
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use prost::Message as _;
+use stentor_mvcc::engine::{Engine, Family};
+use stentor_mvcc::{Error, LeaseId};
+use stentor_proto::Revision;
+use stentor_proto::storagepb::promotion_record::Phase;
+use stentor_proto::storagepb::promotion_step::Step;
+use stentor_proto::storagepb::{LeaseRecord, PromotionRecord, PromotionStep, Takeover};
+
+use crate::apply::Group;
+use crate::{Answer, Auth, lease, relayed};
+
+/// Key of the record. It is missing until the first step.
+pub(crate) const KEY: &[u8] = b"promotion";
+
+pub(crate) fn load(engine: &dyn Engine) -> Result<PromotionRecord, Error> {
+    let record = engine.get(Family::Meta, KEY)?.unwrap_or_default();
+    PromotionRecord::decode(record).map_err(|_| Error::inconsistent("the record of the promotion"))
+}
+
+/// Returns whether the store in an engine has taken over from another cluster.
+///
+/// # Errors
+/// Fails if the storage engine fails, or if a record can't be read.
+pub fn is_promoted(engine: &dyn Engine) -> Result<bool, Error> {
+    Ok(load(engine)?.phase() == Phase::Promoted)
+}
+
+/// Applies a step. The answer has the state afterwards.
+pub(crate) fn apply(group: &mut Group<'_>, step: &PromotionStep) -> Result<Answer, Error> {
+    if group.extension.is_relay
+        && let Some(step) = &step.step
+        && let Some(next) = advance(group, step)?
+    {
+        group.extension.promotion = next;
+        group.put_record(KEY, next.encode_to_vec());
+    }
+    Ok(Answer::Promotion(group.extension.promotion))
+}
+
+/// Returns the next state, or `None` if the step has no effect.
+fn advance(group: &mut Group<'_>, step: &Step) -> Result<Option<PromotionRecord>, Error> {
+    let current = group.extension.promotion;
+    let enter = |phase: Phase, fence_id| Some(PromotionRecord { phase: phase.into(), fence_id, ..current });
+    Ok(match (current.phase(), step) {
+        (Phase::Relaying, &Step::Begin(id)) if id != 0 && id != current.fence_id => enter(Phase::Promoting, id),
+        (Phase::Promoting, &Step::Abort(id)) if id == current.fence_id => enter(Phase::Aborting, id),
+        (Phase::Aborting, &Step::Resume(id)) if id == current.fence_id => enter(Phase::Relaying, id),
+        (Phase::Relaying, Step::Discard(_)) => enter(Phase::Outdated, current.fence_id),
+        (Phase::Promoting, Step::Complete(takeover))
+            if takeover.fence_id == current.fence_id && takeover.revision == group.revision().get() =>
+        {
+            complete(group, takeover)?
+        }
+        (Phase::Relaying | Phase::Aborting, Step::Complete(takeover)) if takeover.fence_id == 0 => {
+            complete(group, takeover)?
+        }
+        _ => None,
+    })
+}
+
+/// Imports leases, users and roles. Returns `None` if the copy is incomplete, or a user or role is invalid.
+fn complete(group: &mut Group<'_>, takeover: &Takeover) -> Result<Option<PromotionRecord>, Error> {
+    let (Some(floor), Some(auth)) = (group.compacted(), Auth::imported(takeover)) else { return Ok(None) };
+    let last = group.revision();
+    // The oldest revision may come from a list, which lacks deletions. Watchers must not start there.
+    if floor > Revision::FIRST {
+        // If it is the newest one as well, this adds an empty revision.
+        group.copy_changes(&[], floor.next())?;
+        group.compact(floor.next().get())?;
+    }
+    for (key, value) in auth.records() {
+        group.put_record(key, value);
+    }
+    group.extension.auth = Arc::new(auth);
+    for record in &takeover.leases {
+        lease::import(group, record);
+    }
+    // From now on, the lease of each key must exist.
+    let attached = group.attachments().iter().map(|(_, id)| id);
+    let unknown: BTreeSet<_> =
+        attached.filter(|id| group.extension.leases.get(*id).is_none()).map(LeaseId::get).collect();
+    for id in unknown {
+        lease::import(group, &LeaseRecord { id, ttl_seconds: takeover.unknown_ttl_seconds, remaining_seconds: 0 });
+    }
+    group.extension.is_relay = false;
+    group.delete_record(relayed::KEY);
+    Ok(Some(PromotionRecord {
+        phase: Phase::Promoted.into(),
+        fence_id: takeover.fence_id,
+        revision: last.get(),
+        source_term: takeover.source_term,
+    }))
+}

@@ -1,0 +1,57 @@
+//! Changes made by another cluster, which this store copies.
+//!
+//! A relay contains the keys of the other cluster with their revisions and leases. It doesn't have the leases
+//! themselves: the other cluster decides when they end. Therefore nothing else may change its keys.
+
+use stentor_mvcc::Error;
+use stentor_mvcc::engine::{Engine, Family};
+use stentor_proto::storagepb::promotion_record::Phase;
+use stentor_proto::storagepb::{Relayed, log_entry::Op};
+use stentor_proto::{EtcdError, Revision};
+
+use crate::Answer;
+use crate::apply::Group;
+
+/// Key of the record that marks a relay. It has no value.
+pub(crate) const KEY: &[u8] = b"relay";
+
+/// Returns whether the store is a relay.
+pub(crate) fn load(engine: &dyn Engine) -> Result<bool, Error> {
+    Ok(engine.get(Family::Meta, KEY)?.is_some())
+}
+
+/// Returns the error with which a relay refuses to change keys and leases by itself. It also refuses to compact an
+/// incomplete copy, since the first compaction marks the copy as complete.
+pub(crate) fn refuse(group: &Group<'_>, op: &Op) -> Option<EtcdError> {
+    let is_refused = match op {
+        Op::Put(_) | Op::DeleteRange(_) | Op::Txn(_) | Op::LeaseGrant(_) | Op::LeaseRevoke(_) => true,
+        Op::Compact(_) => group.compacted().is_none(),
+        _ => false,
+    };
+    (group.extension.is_relay && is_refused).then_some(EtcdError::NotLeader)
+}
+
+/// Applies changes of the source.
+pub(crate) fn apply(group: &mut Group<'_>, relayed: &Relayed) -> Result<Answer, Error> {
+    if group.extension.promotion.phase() == Phase::Promoted {
+        // The entry was proposed before the promotion.
+        return Err(EtcdError::NotLeader.into());
+    }
+    if !group.extension.is_relay {
+        if group.revision() > Revision::FIRST || !group.extension.leases.is_empty() {
+            return Err(Error::bug("a store with keys of its own can't become a relay"));
+        }
+        group.extension.is_relay = true;
+        group.put_record(KEY, "");
+    }
+    let newest = Revision::new(relayed.revision).unwrap_or_default();
+    group.copy_changes(&relayed.events, newest)?;
+    if relayed.compacted > 0 {
+        match group.compact(relayed.compacted) {
+            // The entry was proposed twice.
+            Ok(_) | Err(Error::Refused(EtcdError::Compacted)) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(Answer::Relayed(group.revision()))
+}

@@ -1,0 +1,114 @@
+//! Snapshots of the whole state, in the format of [`stentor_mvcc::snapshot`].
+
+use std::io::Read;
+
+use stentor_mvcc::engine::{Engine, Family};
+use stentor_mvcc::snapshot::{self, RecordAction, RestoreError, Restored, SnapshotReader};
+use stentor_mvcc::{Error, LogPosition};
+
+pub use crate::table_rows::TableRows;
+use crate::{Store, View, alarm, auth, identity, lease, member, promotion, relayed};
+
+impl Store {
+    /// Starts a snapshot of the current state for a backup, without the members of the cluster. Scans all of history
+    /// once to compute the total size. `server_version` is stored in the header.
+    ///
+    /// ```
+    /// use stentor_mvcc::engine::memory;
+    /// use stentor_state::Store;
+    /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
+    /// let snapshot = store.snapshot("example 1.0")?;
+    /// assert_eq!((snapshot.header().revision, snapshot.header().compacted_revision), (1, -1));
+    /// # Ok::<(), stentor_mvcc::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Returns an error if the storage engine fails.
+    pub fn snapshot(&self, server_version: &str) -> Result<SnapshotReader, Error> {
+        let view = self.view();
+        self.mvcc().snapshot_with(server_version, &view, view.tables().records(false))
+    }
+
+    /// Like [`Store::snapshot`], but includes the members of the cluster, for sending the snapshot to a member. Also
+    /// returns a view of the state in the snapshot. The restored store continues with the cluster's log from its
+    /// position.
+    ///
+    /// ```
+    /// use stentor_mvcc::engine::memory;
+    /// use stentor_state::Store;
+    /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
+    /// let (view, snapshot) = store.member_snapshot("example 1.0")?;
+    /// assert_eq!(snapshot.header().revision, view.revision().get());
+    /// # Ok::<(), stentor_mvcc::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Returns an error if the storage engine fails.
+    pub fn member_snapshot(&self, server_version: &str) -> Result<(View, SnapshotReader), Error> {
+        let view = self.view();
+        let snapshot = self.mvcc().snapshot_with(server_version, &view, view.tables().records(true))?;
+        Ok((view, snapshot))
+    }
+}
+
+/// Options for restoring a snapshot.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RestoreOptions {
+    /// Verify the SHA-256 at the end of the stream ([`Trailer`](snapshot::Trailer)).
+    pub trailer: bool,
+    /// Number of revisions to skip, so that revisions which clients have seen after the snapshot don't occur again.
+    pub bump_revision: u64,
+    /// Mark all history before the new revision as compacted, so that watchers of the old store notice the change.
+    pub mark_compacted: bool,
+    /// Omit alarms.
+    pub drop_alarms: bool,
+    /// Log position to continue from, instead of the snapshot's own.
+    pub applied: Option<LogPosition>,
+}
+
+/// Fills an empty engine from a snapshot; see [`stentor_mvcc::snapshot::restore`]. The engine may have an
+/// [identity](crate::set_identity) already, which it keeps.
+///
+/// ```
+/// use stentor_mvcc::engine::memory;
+/// use stentor_state::Store;
+/// use stentor_state::snapshot::{RestoreOptions, restore};
+/// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
+/// let mut snapshot = store.snapshot("example 1.0")?;
+/// let mut bytes = Vec::new();
+/// while let Some(chunk) = snapshot.next_chunk(32 << 10)? {
+///     bytes.extend_from_slice(&chunk);
+/// }
+/// let engine = memory::MemoryEngine::open(&memory::Disk::new())?;
+/// restore(&mut &bytes[..], &engine, &RestoreOptions { bump_revision: 1000, ..Default::default() })?;
+/// assert_eq!(Store::open(engine, Default::default())?.view().revision().get(), 1001);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+///
+/// # Errors
+/// Returns a [`RestoreError`] if the snapshot is invalid or the engine fails. The engine's content must not be used
+/// then.
+pub fn restore(
+    reader: &mut impl Read,
+    engine: &dyn Engine,
+    options: &RestoreOptions,
+) -> Result<Restored, RestoreError> {
+    for record in engine.scan(Family::Meta, &[], None)? {
+        if record?.0 != identity::KEY {
+            return Err(RestoreError::NotEmpty);
+        }
+    }
+    let RestoreOptions { trailer, bump_revision, mark_compacted, drop_alarms, applied } = *options;
+    let options = snapshot::RestoreOptions { trailer, bump_revision, mark_compacted, applied };
+    snapshot::restore_with(reader, engine, &options, |key| match key {
+        _ if key.starts_with(alarm::PREFIX) && drop_alarms => RecordAction::Skip,
+        _ if key == relayed::KEY || key == promotion::KEY => RecordAction::Restore,
+        _ if [lease::PREFIX, alarm::PREFIX, member::PREFIX, member::REMOVED_PREFIX, auth::PREFIX]
+            .iter()
+            .any(|prefix| key.starts_with(prefix)) =>
+        {
+            RecordAction::Restore
+        }
+        _ => RecordAction::Refuse,
+    })
+}

@@ -1,0 +1,217 @@
+use std::ops::Deref;
+use std::sync::Arc;
+
+use stentor_mvcc::engine::Engine;
+use stentor_mvcc::{Error, LogPosition, Options, check};
+use stentor_proto::Revision;
+use stentor_proto::etcdserverpb::{
+    CompactionRequest, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, TxnRequest, TxnResponse,
+};
+use stentor_proto::storagepb::{LogEntry, PromotionRecord, log_entry::Op};
+
+use crate::apply::evaluate;
+use crate::{Answer, Caller, Outcome, Tables, View};
+
+/// The state machine of a member, which applies log entries.
+///
+/// Dereferences to the underlying [`stentor_mvcc::Store`], for its maintenance: compaction, checkpoints and sizes.
+/// Entries are applied one after the other. Reads use a [`View`] and never wait for writes. All methods can be called
+/// from any thread. Methods that write or read from disk block.
+pub struct Store {
+    mvcc: Arc<stentor_mvcc::Store<Tables>>,
+    max_txn_ops: usize,
+}
+
+impl Deref for Store {
+    type Target = stentor_mvcc::Store<Tables>;
+
+    fn deref(&self) -> &stentor_mvcc::Store<Tables> {
+        &self.mvcc
+    }
+}
+
+impl Store {
+    /// Opens the store in an engine, or creates one at revision 1 if the engine is empty.
+    ///
+    /// # Errors
+    /// Fails if the storage engine fails, or if records are corrupt or contradict each other.
+    pub fn open(engine: impl Engine, options: Options) -> Result<Store, Error> {
+        Store::open_shared(Arc::new(engine), options)
+    }
+
+    /// Like [`Store::open`], for a shared engine.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Store::open`].
+    pub fn open_shared(engine: Arc<dyn Engine>, options: Options) -> Result<Store, Error> {
+        let max_txn_ops = options.max_txn_ops;
+        Ok(Store { mvcc: Arc::new(stentor_mvcc::Store::open_with(engine, options)?), max_txn_ops })
+    }
+
+    /// Returns the underlying store, for example to follow its changes. Write to it only by applying entries.
+    pub fn mvcc(&self) -> &Arc<stentor_mvcc::Store<Tables>> {
+        &self.mvcc
+    }
+
+    /// Returns a view of the current state.
+    pub fn view(&self) -> View {
+        View::new(self.mvcc.published())
+    }
+
+    /// Returns a number that changes whenever the permissions or the credentials of the caller do.
+    pub fn access_revision(&self, caller: &Caller) -> u64 {
+        self.mvcc.peek(|published| published.extension.auth.access_revision(caller))
+    }
+
+    /// Returns the state of the promotion of a relay.
+    pub fn promotion(&self) -> PromotionRecord {
+        self.mvcc.peek(|published| published.extension.promotion)
+    }
+
+    /// Applies log entries in order, as one group: in a single batch with a single sync (if the store is responsible
+    /// for durability), published together. `last` is the position of the last entry.
+    ///
+    /// Entries must have been checked with [`stentor_mvcc::check`]; they are applied without further validation.
+    ///
+    /// ```
+    /// use stentor_mvcc::{LogPosition, engine::memory};
+    /// use stentor_proto::etcdserverpb::PutRequest;
+    /// use stentor_proto::storagepb::{LogEntry, log_entry::Op};
+    /// use stentor_state::Store;
+    /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
+    /// let put = Op::Put(PutRequest { key: "k".into(), ..Default::default() });
+    /// let entry = LogEntry { time_unix_ms: 1_700_000_000_000, op: Some(put), ..LogEntry::default() };
+    /// let outcomes = store.apply(&[entry.clone(), entry], LogPosition { term: 1, index: 2 })?;
+    /// assert!(outcomes.iter().all(|outcome| outcome.is_ok()));
+    /// assert_eq!(store.view().applied().index, 2);
+    /// # Ok::<(), stentor_mvcc::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Returns an error if the store can't apply entries; the group then has no visible effect. Also returns an error
+    /// if the group was applied, but an answer can't be read. A refused entry is an outcome, not an error.
+    pub fn apply(&self, entries: &[LogEntry], last: LogPosition) -> Result<Vec<Outcome>, Error> {
+        let outcomes = self.apply_and_answer(entries, last, |_| true, |outcomes| outcomes)?;
+        let read = |outcome: Outcome| match outcome {
+            Ok(answer) => answer.read().map(Ok),
+            Err(refusal) => Ok(Err(refusal)),
+        };
+        outcomes.into_iter().map(read).collect()
+    }
+
+    /// Like [`Store::apply`], but passes the outcomes to `answer` before observers learn that the answers were sent
+    /// ([`Observer::answered`](stentor_mvcc::Observer::answered)). `answer` must not write to the store. `is_awaited`
+    /// returns whether a caller waits for the answer to an entry. Key-value pairs that only the answers need are not
+    /// read here, where they would delay other writes: the caller reads them later.
+    ///
+    /// ```
+    /// use stentor_mvcc::{LogPosition, engine::memory};
+    /// use stentor_proto::storagepb::LogEntry;
+    /// use stentor_state::Store;
+    /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
+    /// let (sender, receiver) = std::sync::mpsc::channel();
+    /// let last = LogPosition { term: 1, index: 1 };
+    /// store.apply_and_answer(&[LogEntry::default()], last, |_| true, |outcomes| sender.send(outcomes))?;
+    /// assert_eq!(receiver.recv()??.len(), 1);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Passes an error to `answer` if the store can't apply entries. The group then has no visible effect.
+    pub fn apply_and_answer<T>(
+        &self,
+        entries: &[LogEntry],
+        last: LogPosition,
+        is_awaited: impl Fn(usize) -> bool,
+        answer: impl FnOnce(Result<Vec<Outcome>, Error>) -> T,
+    ) -> T {
+        let _answering = self.mvcc.answer_guard();
+        let outcomes = self.mvcc.write(|group| {
+            group.applied = last;
+            entries.iter().enumerate().map(|(n, entry)| evaluate(group, entry, is_awaited(n))).collect()
+        });
+        answer(outcomes)
+    }
+
+    /// Applies one operation without a log, at the next log position. Needs no permissions.
+    ///
+    /// ```
+    /// use stentor_mvcc::engine::memory;
+    /// use stentor_proto::etcdserverpb::LeaseRevokeRequest;
+    /// use stentor_proto::storagepb::log_entry::Op;
+    /// use stentor_state::{Answer, Store};
+    /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
+    /// # let grant = stentor_proto::etcdserverpb::LeaseGrantRequest { id: 7, ttl: 60 };
+    /// # store.execute(Op::LeaseGrant(grant))?;
+    /// let answer = store.execute(Op::LeaseRevoke(LeaseRevokeRequest { id: 7 }))?;
+    /// assert!(matches!(answer, Answer::LeaseRevoke { deleted: 0, .. }));
+    /// # Ok::<(), stentor_mvcc::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Returns the reason why the operation was refused, or an error if the store can't apply entries. If the operation
+    /// was applied, but pairs of the answer can't be read, it returns an error as well.
+    pub fn execute(&self, op: Op) -> Result<Answer, Error> {
+        let entry = LogEntry { time_unix_ms: self.mvcc.now(), by_member: true, op: Some(op), ..LogEntry::default() };
+        let answering = self.mvcc.answer_guard();
+        let outcome = self.mvcc.write(|group| {
+            group.applied.index += 1;
+            evaluate(group, &entry, true)
+        });
+        drop(answering);
+        outcome??.read()
+    }
+
+    /// Puts a key without a log; see [`Store::execute`].
+    ///
+    /// # Errors
+    /// Returns the errors of [`check::put`] and [`Store::execute`].
+    pub fn put(&self, request: PutRequest) -> Result<PutResponse, Error> {
+        check::put(&request)?;
+        match self.execute(Op::Put(request))? {
+            Answer::Put(response) => Ok(response.into_known()),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Deletes a key or a range without a log; see [`Store::execute`].
+    ///
+    /// # Errors
+    /// Returns the errors of [`check::delete_range`] and [`Store::execute`].
+    pub fn delete_range(&self, request: DeleteRangeRequest) -> Result<DeleteRangeResponse, Error> {
+        check::delete_range(&request)?;
+        match self.execute(Op::DeleteRange(request))? {
+            Answer::DeleteRange(response) => Ok(response.into_known()),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Runs a transaction without a log; see [`Store::execute`].
+    ///
+    /// # Errors
+    /// Returns the errors of [`check::txn`] and [`Store::execute`].
+    pub fn txn(&self, request: TxnRequest) -> Result<TxnResponse, Error> {
+        check::txn(&request, self.max_txn_ops)?;
+        match self.execute(Op::Txn(request))? {
+            Answer::Txn(response) => Ok(response.into_known()),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Compacts history without a log; see [`Store::execute`]. Returns the newest revision.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Store::execute`].
+    pub fn compact(&self, revision: Revision) -> Result<Revision, Error> {
+        let request = CompactionRequest { revision: revision.get(), ..CompactionRequest::default() };
+        match self.execute(Op::Compact(request))? {
+            Answer::Compact(revision) => Ok(revision),
+            other => Err(unexpected(&other)),
+        }
+    }
+}
+
+#[cold]
+fn unexpected(answer: &Answer) -> Error {
+    Error::bug(format!("an operation was answered as another: {answer:?}"))
+}

@@ -1,0 +1,66 @@
+//! The part of the state that is not keys: leases, alarms, members and users.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use prost::Message as _;
+use stentor_mvcc::engine::{Engine, EngineError, Family, Read};
+use stentor_mvcc::{Error, Extension, LeaseId};
+use stentor_proto::storagepb::PromotionRecord;
+
+use crate::alarm::Alarms;
+use crate::{Auth, Leases, Members, alarm, auth, lease, member, promotion, relayed};
+
+/// Leases, alarms, members, users and roles. Each row is a record in [`Family::Meta`].
+///
+/// Cheap to clone.
+#[derive(Clone)]
+pub struct Tables {
+    pub(crate) leases: Leases,
+    pub(crate) alarms: Alarms,
+    pub(crate) members: Arc<Members>,
+    pub(crate) auth: Arc<Auth>,
+    /// The keys are copies of those of another cluster, which has their leases.
+    pub(crate) is_relay: bool,
+    pub(crate) promotion: PromotionRecord,
+}
+
+impl Tables {
+    /// Returns all rows as records for a snapshot.
+    pub(crate) fn records(&self, with_members: bool) -> Vec<(Vec<u8>, Vec<u8>)> {
+        let members = with_members.then(|| self.members.records());
+        let members = members.into_iter().flatten();
+        let relay = self.is_relay.then(|| (relayed::KEY.to_vec(), Vec::new()));
+        let tables = self.leases.records().chain(self.alarms.records()).chain(members).chain(self.auth.records());
+        // Like the members, a promotion belongs to one cluster.
+        let promotion = (with_members && self.promotion != PromotionRecord::default())
+            .then(|| (promotion::KEY.to_vec(), self.promotion.encode_to_vec()));
+        tables.chain(relay).chain(promotion).collect()
+    }
+}
+
+impl Extension for Tables {
+    fn load(engine: &dyn Engine) -> Result<Tables, Error> {
+        Ok(Tables {
+            leases: lease::load(engine)?,
+            alarms: alarm::load(engine)?,
+            members: Arc::new(member::members(engine)?),
+            auth: Arc::new(auth::load(engine)?),
+            is_relay: relayed::load(engine)?,
+            promotion: promotion::load(engine)?,
+        })
+    }
+
+    fn has_lease(&self, lease: LeaseId) -> bool {
+        self.is_relay || self.leases.get(lease).is_some()
+    }
+}
+
+/// Iterates over the records of the table with this key prefix.
+pub(crate) fn rows<'a>(
+    engine: &'a (impl Read + ?Sized),
+    prefix: &'static [u8],
+) -> Result<impl Iterator<Item = Result<(Bytes, Bytes), EngineError>> + 'a, EngineError> {
+    let rows = engine.scan(Family::Meta, prefix, None)?;
+    Ok(rows.take_while(move |row| !matches!(row, Ok((key, _)) if !key.starts_with(prefix))))
+}

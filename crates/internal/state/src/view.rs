@@ -1,0 +1,106 @@
+use std::ops::Deref;
+use std::sync::Arc;
+
+use stentor_mvcc::Published;
+use stentor_proto::EtcdError;
+use stentor_proto::etcdserverpb::AlarmRequest;
+
+use crate::auth::{Auth, Caller, Request};
+use crate::{Alarm, LEASE_BYTES, Leases, Members, Tables};
+
+/// An immutable view of the state at one log position. Needs no locks.
+///
+/// Dereferences to [`stentor_mvcc::View`], which reads the keys. While a view exists, compaction keeps everything that
+/// it can read, so hold it for a request, not for the life of a connection.
+///
+/// ```
+/// use stentor_mvcc::engine::memory;
+/// use stentor_proto::etcdserverpb::PutRequest;
+/// use stentor_state::Store;
+/// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
+/// store.put(PutRequest { key: "k".into(), ..Default::default() })?;
+/// let view = store.view();
+/// assert_eq!((view.revision().get(), view.keys()), (2, 1));
+/// assert!(view.leases().is_empty() && view.members().is_empty() && view.all_alarms().next().is_none());
+/// # Ok::<(), stentor_mvcc::Error>(())
+/// ```
+#[derive(Clone)]
+pub struct View {
+    published: Arc<Published<Tables>>,
+}
+
+impl Deref for View {
+    type Target = stentor_mvcc::View;
+
+    fn deref(&self) -> &stentor_mvcc::View {
+        &self.published.view
+    }
+}
+
+impl View {
+    pub(crate) fn new(published: Arc<Published<Tables>>) -> View {
+        View { published }
+    }
+
+    pub(crate) fn tables(&self) -> &Tables {
+        &self.published.extension
+    }
+
+    /// Returns the leases. Their keys are in [`attachments`](stentor_mvcc::View::attachments).
+    pub fn leases(&self) -> &Leases {
+        &self.tables().leases
+    }
+
+    /// Returns the alarms selected by a request.
+    ///
+    /// ```
+    /// use stentor_mvcc::engine::memory;
+    /// use stentor_proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
+    /// use stentor_proto::storagepb::log_entry::Op;
+    /// use stentor_state::{AlarmKind, Store};
+    /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
+    /// let (action, alarm) = (AlarmAction::Activate.into(), AlarmType::Corrupt.into());
+    /// store.execute(Op::Alarm(AlarmRequest { action, member_id: 1, alarm }))?;
+    /// // Without a kind and a member, it selects all.
+    /// let all = store.view().alarms(&AlarmRequest::default());
+    /// assert!(all.iter().map(|alarm| alarm.kind).eq([AlarmKind::Corrupt]));
+    /// # Ok::<(), stentor_mvcc::Error>(())
+    /// ```
+    pub fn alarms(&self, request: &AlarmRequest) -> Vec<Alarm> {
+        self.tables().alarms.select(request)
+    }
+
+    /// Iterates over all alarms.
+    pub fn all_alarms(&self) -> impl Iterator<Item = Alarm> + '_ {
+        self.tables().alarms.iter()
+    }
+
+    /// Returns the members of the cluster.
+    pub fn members(&self) -> &Members {
+        &self.tables().members
+    }
+
+    /// Returns the users, roles and permissions.
+    pub fn auth(&self) -> &Auth {
+        &self.tables().auth
+    }
+
+    /// Returns whether the keys are copies of those of another cluster. Only that cluster can change them.
+    pub fn is_relay(&self) -> bool {
+        self.tables().is_relay
+    }
+
+    /// Returns whether the caller may make a request, by the permissions in this view.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Auth::authorize`].
+    pub fn authorize(&self, caller: &Caller, request: &Request<'_>) -> Result<(), EtcdError> {
+        self.auth().authorize(caller, request, self.attachments())
+    }
+
+    /// Returns the number of bytes that count towards the space quota: the size of the
+    /// [keys](stentor_mvcc::View::counted_bytes), and [`LEASE_BYTES`] for each lease.
+    pub fn used_bytes(&self) -> u64 {
+        self.counted_bytes() + self.leases().len() as u64 * LEASE_BYTES
+    }
+}

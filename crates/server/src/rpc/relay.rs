@@ -1,0 +1,79 @@
+//! Relay service: reports the state of a relay, and promotes it.
+
+use std::sync::{Arc, OnceLock};
+
+use stentor_node::Node;
+use stentor_proto::relaypb::relay_server;
+use stentor_proto::relaypb::status_response::State;
+use stentor_proto::relaypb::{PromoteRequest, PromoteResponse, StatusRequest, StatusResponse};
+use stentor_proto::storagepb::PromotionRecord;
+use stentor_proto::storagepb::promotion_record::Phase;
+use stentor_relay::{Promoter, Relay};
+use stentor_watch::Hub;
+use tonic::{Request, Response, Status};
+
+/// Parts of a relay. They are set before clients are served.
+#[derive(Default)]
+pub(crate) struct Relaying {
+    pub(crate) relay: OnceLock<Arc<Relay>>,
+    pub(crate) promoter: OnceLock<Promoter>,
+}
+
+/// gRPC service `Relay`.
+pub(crate) struct RelayService {
+    pub(crate) node: Arc<Node>,
+    pub(crate) hub: Arc<Hub>,
+    pub(crate) relay: Arc<Relaying>,
+}
+
+#[tonic::async_trait]
+impl relay_server::Relay for RelayService {
+    async fn relay_status(&self, _: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
+        let (promotion, revision) = (self.node.promotion(), self.node.view().revision());
+        let own = StatusResponse {
+            header: Some(self.node.header(revision)),
+            watchers: self.hub.gauges().watchers(),
+            sent_bytes: self.hub.sent().bytes,
+            ..StatusResponse::default()
+        };
+        if promotion.phase() == Phase::Promoted {
+            let state = State::Promoted.into();
+            return Ok(Response::new(StatusResponse { state, source_revision: promotion.revision, ..own }));
+        }
+        let relay = self.relay.relay.get().ok_or_else(not_a_relay)?;
+        let (status, lag) = (*relay.status().borrow(), relay.lag());
+        let state = match promotion.phase() {
+            Phase::Promoting => State::Promoting,
+            Phase::Aborting => State::Aborting,
+            _ if !status.is_connected => State::Disconnected,
+            _ if !status.is_ready => State::Starting,
+            _ => State::Relaying,
+        };
+        Ok(Response::new(StatusResponse {
+            state: state.into(),
+            source: relay.source().client().endpoints().iter().map(ToString::to_string).collect(),
+            source_revision: status.source_revision.max(revision).get(),
+            lag_revisions: lag.revisions,
+            lag_ms: lag.time.as_millis() as u64,
+            copied_bytes: relay.copied_bytes(),
+            ..own
+        }))
+    }
+
+    async fn relay_promote(&self, request: Request<PromoteRequest>) -> Result<Response<PromoteResponse>, Status> {
+        let (metadata, _, request) = request.into_parts();
+        self.node.catch_up().await?;
+        let response = if self.node.is_promoted() {
+            let PromotionRecord { revision, fence_id, .. } = self.node.promotion();
+            PromoteResponse { already_promoted: true, revision, fence_id, ..PromoteResponse::default() }
+        } else {
+            let promoter = self.relay.promoter.get().ok_or_else(not_a_relay)?;
+            promoter.promote(request, metadata.into_headers()).await?
+        };
+        Ok(Response::new(PromoteResponse { header: Some(self.node.header(self.node.view().revision())), ..response }))
+    }
+}
+
+fn not_a_relay() -> Status {
+    Status::failed_precondition("this member is not a relay: use the endpoint of a `stentor relay`")
+}

@@ -1,0 +1,89 @@
+//! Forwarded calls, and calls while the source can't be reached.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use stentor_proto::EtcdError;
+use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use stentor_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseRevokeRequest, PutRequest, RangeRequest, StatusRequest};
+use stentor_proto::v3lockpb::LockRequest;
+use stentor_proto::v3lockpb::lock_client::LockClient;
+use tokio::time::timeout;
+
+use super::{Pair, RELAY, SOURCE, member, serializable};
+use crate::harness::{get, put, refused};
+use crate::watch::client::{Watching, key};
+
+#[tokio::test(start_paused = true)]
+async fn a_client_sees_its_own_writes() {
+    let pair = Pair::start().await;
+    let mut kv = pair.relay.kv();
+    for n in 0..20 {
+        let written = kv.put(put("a", n.to_string())).await.unwrap().into_inner();
+        assert_eq!(member(written.header), SOURCE);
+        assert_eq!(pair.read(serializable("a")).await, (Some(n.to_string()), RELAY));
+    }
+    // A write that the next read would miss is not acknowledged.
+    pair.is_copying.send_replace(false);
+    refused(kv.put(put("a", "last")).await, EtcdError::Timeout);
+}
+
+#[tokio::test(start_paused = true)]
+async fn leases_and_errors_are_those_of_the_source() {
+    let pair = Pair::start().await;
+    pair.relay.grant(7, 60).await;
+    let attached = PutRequest { lease: 7, ..put("a", "1") };
+    pair.relay.kv().put(attached).await.unwrap();
+    let mut lease = pair.relay.lease();
+    let renewals = tokio_stream::iter([7, 8].map(|id| LeaseKeepAliveRequest { id }));
+    let mut renewed = lease.lease_keep_alive(renewals).await.unwrap().into_inner();
+    for expected in [60, 0] {
+        assert_eq!(renewed.message().await.unwrap().unwrap().ttl, expected);
+    }
+    lease.lease_revoke(LeaseRevokeRequest { id: 7 }).await.unwrap();
+    assert_eq!(pair.read(serializable("a")).await, (None, RELAY));
+    refused(lease.lease_revoke(LeaseRevokeRequest { id: 7 }).await, EtcdError::LeaseNotFound);
+    refused(pair.relay.kv().put(PutRequest { lease: 7, ..put("a", "1") }).await, EtcdError::LeaseNotFound);
+    // The status is about the process that was asked.
+    let status = MaintenanceClient::new(pair.relay.channel()).status(StatusRequest {}).await.unwrap().into_inner();
+    assert_eq!(member(status.header), RELAY);
+}
+
+#[tokio::test(start_paused = true)]
+async fn locks_are_held_at_the_source() {
+    let pair = Pair::start().await;
+    pair.relay.grant(7, 60).await;
+    let request = LockRequest { name: "lock".into(), lease: 7 };
+    let locked = LockClient::new(pair.relay.channel()).lock(request).await.unwrap().into_inner();
+    let holder = RangeRequest { key: locked.key, serializable: true, ..RangeRequest::default() };
+    assert_eq!(pair.read(holder).await, (Some(String::new()), RELAY));
+    // Another client has to wait, wherever it asks.
+    let request = LockRequest { name: "lock".into(), lease: pair.source.grant(8, 60).await };
+    let mut lock = LockClient::new(pair.source.channel());
+    let mut waiting = pin!(lock.lock(request));
+    assert!(timeout(Duration::from_secs(5), &mut waiting).await.is_err());
+    pair.relay.lease().lease_revoke(LeaseRevokeRequest { id: 7 }).await.unwrap();
+    waiting.await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn watches_and_serializable_reads_go_on_without_the_source() {
+    let pair = Pair::start().await;
+    pair.source.put("a", "1").await;
+    let mut watching = Watching::open(pair.relay.channel()).await;
+    let id = watching.watch(key("a")).await;
+    assert_eq!(pair.read(get("a")).await, (Some("1".to_owned()), RELAY));
+    pair.is_linked.send_replace(false);
+    refused(pair.relay.kv().range(get("a")).await, EtcdError::NoLeader);
+    refused(pair.relay.kv().put(put("a", "2")).await, EtcdError::NoLeader);
+    assert_eq!(pair.read(serializable("a")).await, (Some("1".to_owned()), RELAY));
+    let other = watching.watch(key("b")).await;
+    let missed = pair.source.put("a", "3").await;
+    pair.is_linked.send_replace(true);
+    watching.until_revision(id, missed).await;
+    let written = pair.source.put("b", "1").await;
+    watching.until_revision(other, written).await;
+    assert_eq!(watching.revisions(id), [missed]);
+    pair.relay.kv().put(put("a", "4")).await.unwrap();
+    assert_eq!(pair.read(get("a")).await, (Some("4".to_owned()), RELAY));
+}

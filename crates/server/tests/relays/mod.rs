@@ -1,0 +1,143 @@
+//! Relays of another cluster: which calls they answer from their copy, and that the answers are those of the source.
+//!
+//! The tests decide when the relay copies changes, and when it can reach the source.
+
+mod calls;
+mod permissions;
+mod prefix;
+mod reads;
+mod watches;
+
+use std::io;
+use std::pin::pin;
+use std::sync::Arc;
+
+use stentor_client::{Client, ClientBuilder};
+use stentor_proto::etcdserverpb::{RangeRequest, ResponseHeader};
+use stentor_relay::requests::Requests;
+use stentor_relay::{Relay, RelayMetrics, Source};
+use tokio::io::copy_bidirectional;
+use tokio::sync::watch;
+
+use crate::harness::{Rig, Setup, get};
+use crate::watch::client::metric;
+
+const CLUSTER: &str = "--stentor-cluster-id=0xc1";
+/// Ids of the members, which show who has answered.
+const SOURCE: u64 = 0xa1;
+const RELAY: u64 = 0xf1;
+
+/// A cluster and its relay.
+struct Pair {
+    source: Rig,
+    relay: Rig,
+    copy: Arc<Relay>,
+    is_copying: watch::Sender<bool>,
+    is_linked: watch::Sender<bool>,
+}
+
+impl Pair {
+    async fn start() -> Pair {
+        let source = Rig::start(&[CLUSTER, "--stentor-member-id=0xa1"]).await;
+        Pair::relay(source, |client| client).await
+    }
+
+    /// Starts a relay of `source`, which connects with these credentials.
+    async fn relay(source: Rig, credentials: impl FnOnce(ClientBuilder) -> ClientBuilder) -> Pair {
+        Pair::relay_prefix(source, "", credentials).await
+    }
+
+    /// Like [`Pair::relay`], for the keys with a prefix.
+    async fn relay_prefix(
+        source: Rig,
+        prefix: &'static str,
+        credentials: impl FnOnce(ClientBuilder) -> ClientBuilder,
+    ) -> Pair {
+        let (is_linked, is_copying) = (watch::Sender::new(true), watch::Sender::new(true));
+        let (dial, link) = (source.dialer(), is_linked.clone());
+        let connect = move |_| {
+            let link = link.clone();
+            let connected = link.borrow().then(|| {
+                let (near, mut far) = tokio::io::duplex(64 << 10);
+                let (mut server, mut link) = (dial(), link.subscribe());
+                tokio::spawn(async move {
+                    tokio::select! {
+                        _ = copy_bidirectional(&mut far, &mut server) => {}
+                        _ = link.wait_for(|is_linked| !is_linked) => {}
+                    }
+                });
+                near
+            });
+            async { connected.ok_or_else(|| io::Error::from(io::ErrorKind::ConnectionRefused)) }
+        };
+        let client = credentials(Client::builder(["source:1"]).connector(connect)).build().unwrap();
+        let mut layer = None;
+        let setup = Setup::new(&[CLUSTER, "--stentor-member-id=0xf1"]);
+        let relay = setup
+            .start_as(|member| {
+                let relay =
+                    Relay::new(member.node.clone(), Source::new(client).with_prefix(prefix), RelayMetrics::default());
+                member.with_requests(layer.insert(Requests::new(relay)))
+            })
+            .await;
+        let layer = layer.unwrap();
+        let copy = layer.relay().clone();
+        tokio::spawn(copy_while(is_copying.subscribe(), copy.clone()));
+        layer.ready().await;
+        Pair { source, relay, copy, is_copying, is_linked }
+    }
+
+    /// Stops both members.
+    async fn stop(self) {
+        let Pair { source, relay, copy, is_copying, is_linked } = self;
+        // Ends the task that copies.
+        drop(is_copying);
+        drop(copy);
+        relay.stop().await;
+        source.stop().await;
+        drop(is_linked);
+    }
+
+    /// Waits until the relay has copied everything.
+    async fn caught_up(&self) {
+        self.copy.reached(self.source.member.node.view().revision()).await;
+    }
+
+    /// Reads a key at the relay. Returns its value, if it exists, and the member that has answered.
+    async fn read(&self, request: RangeRequest) -> (Option<String>, u64) {
+        let answer = self.relay.kv().range(request).await.unwrap().into_inner();
+        let value = answer.kvs.first().map(|pair| String::from_utf8(pair.value.to_vec()).unwrap());
+        (value, member(answer.header))
+    }
+
+    /// Returns the number of transactions that the source has received. The relay asks for revisions and permissions
+    /// with them.
+    fn questions(&self) -> u64 {
+        let labels = r#"{grpc_method="Txn",grpc_service="etcdserverpb.KV",grpc_type="unary"}"#;
+        metric(&self.source, &format!("grpc_server_started_total{labels}"))
+    }
+}
+
+/// Copies changes while the test allows it.
+async fn copy_while(mut is_copying: watch::Receiver<bool>, copy: Arc<Relay>) {
+    let mut run = pin!(copy.run());
+    while is_copying.wait_for(|is_copying| *is_copying).await.is_ok() {
+        tokio::select! {
+            biased;
+            paused = is_copying.wait_for(|is_copying| !is_copying) => {
+                if paused.is_err() {
+                    return;
+                }
+            }
+            error = &mut run => panic!("the copy has ended: {error}"),
+        }
+    }
+}
+
+fn member(header: Option<ResponseHeader>) -> u64 {
+    header.unwrap().member_id
+}
+
+fn serializable(key: &str) -> RangeRequest {
+    RangeRequest { serializable: true, ..get(key) }
+}

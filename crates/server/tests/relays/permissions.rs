@@ -1,0 +1,172 @@
+//! Permissions: the source decides what a client may read from the copy.
+
+use std::time::Duration;
+
+use stentor_proto::EtcdError;
+use stentor_proto::authpb::Permission;
+use stentor_proto::etcdserverpb::auth_client::AuthClient;
+use stentor_proto::etcdserverpb::kv_client::KvClient;
+use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use stentor_proto::etcdserverpb::{
+    AuthRoleGrantPermissionRequest, CompactionRequest, Compare, DefragmentRequest, RangeRequest, TxnRequest,
+};
+
+use super::{CLUSTER, Pair, RELAY, member};
+use crate::auth::{Token, log_in, revoke, set_up};
+use crate::harness::{Rig, get, put, refused, revision};
+use crate::watch::client::{Watching, key};
+
+/// Starts a relay of a cluster in which `alice` may access the keys from `a` to `c`.
+async fn pair() -> Pair {
+    let source = Rig::start(&["--bcrypt-cost=4", CLUSTER, "--stentor-member-id=0xa1"]).await;
+    set_up(source.channel()).await;
+    Pair::relay(source, |client| client.credentials("root", "root's")).await
+}
+
+#[tokio::test(start_paused = true)]
+async fn reads_need_the_permissions_of_the_source() {
+    let pair = pair().await;
+    let alice = log_in(pair.relay.channel(), "alice").await;
+    let mut kv = KvClient::with_interceptor(pair.relay.channel(), alice);
+    kv.put(put("a", "1")).await.unwrap();
+    refused(kv.put(put("x", "1")).await, EtcdError::PermissionDenied);
+    for serializable in [false, true] {
+        let range = |key| RangeRequest { serializable, ..get(key) };
+        let answer = kv.range(range("a")).await.unwrap().into_inner();
+        assert_eq!((answer.kvs.len(), member(answer.header)), (1, RELAY));
+        refused(kv.range(range("x")).await, EtcdError::PermissionDenied);
+        let beyond = RangeRequest { range_end: "d".into(), ..range("a") };
+        refused(kv.range(beyond).await, EtcdError::PermissionDenied);
+        for (token, refusal) in [("", EtcdError::UserEmpty), ("wrong", EtcdError::InvalidAuthToken)] {
+            let mut kv = KvClient::with_interceptor(pair.relay.channel(), Token(token.to_owned()));
+            refused(kv.range(range("a")).await, refusal);
+        }
+    }
+    // A comparison reveals the value too.
+    let compare = vec![Compare { key: "x".into(), ..Compare::default() }];
+    refused(kv.txn(TxnRequest { compare, ..TxnRequest::default() }).await, EtcdError::PermissionDenied);
+}
+
+#[tokio::test(start_paused = true)]
+async fn watchers_are_refused_one_by_one() {
+    let pair = pair().await;
+    let Token(alice) = log_in(pair.relay.channel(), "alice").await;
+    let identify = |request: &mut tonic::Request<_>| {
+        request.metadata_mut().insert("token", alice.parse().unwrap());
+    };
+    let mut watching = Watching::open_with(pair.relay.channel(), identify).await.unwrap();
+    for name in ["a", "x", "b"] {
+        watching.create(key(name));
+    }
+    let answers = [watching.response().await, watching.response().await, watching.response().await];
+    assert_eq!(
+        answers.each_ref().map(|answer| (answer.watch_id, answer.canceled)),
+        [(0, false), (-1, true), (1, false)]
+    );
+    assert!(answers[1].cancel_reason.ends_with(EtcdError::PermissionDenied.text()), "{:?}", answers[1]);
+    let root = log_in(pair.source.channel(), "root").await;
+    KvClient::with_interceptor(pair.source.channel(), root).put(put("b", "1")).await.unwrap();
+    assert_eq!(watching.events(1).await[0].0, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn administrators_of_the_source_administer_the_relay() {
+    let pair = pair().await;
+    for (name, is_permitted) in [("alice", false), ("root", true)] {
+        let token = log_in(pair.relay.channel(), name).await;
+        let mut maintenance = MaintenanceClient::with_interceptor(pair.relay.channel(), token);
+        let result = maintenance.defragment(DefragmentRequest {}).await;
+        if is_permitted { drop(result.unwrap()) } else { refused(result, EtcdError::PermissionDenied) }
+    }
+}
+
+/// Lets simulated time pass until the relay has checked for changed permissions.
+async fn permissions_are_checked() {
+    tokio::time::sleep(Duration::from_secs(6)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_revoked_permission_ends_only_its_watchers() {
+    let pair = pair().await;
+    let root = log_in(pair.source.channel(), "root").await;
+    let perm = Some(Permission { key: "x".into(), ..Permission::default() });
+    let mut auth = AuthClient::with_interceptor(pair.source.channel(), root.clone());
+    auth.role_grant_permission(AuthRoleGrantPermissionRequest { name: "app".to_owned(), perm }).await.unwrap();
+    let Token(alice) = log_in(pair.relay.channel(), "alice").await;
+    let identify =
+        |request: &mut tonic::Request<_>| drop(request.metadata_mut().insert("token", alice.parse().unwrap()));
+    let mut watching = Watching::open_with(pair.relay.channel(), identify).await.unwrap();
+    let (revoked, kept) = (watching.watch(key("a")).await, watching.watch(key("x")).await);
+    permissions_are_checked().await;
+    watching.settle().await;
+    revoke(&pair.source, &root).await;
+    permissions_are_checked().await;
+    let mut kv = KvClient::with_interceptor(pair.source.channel(), root);
+    kv.put(put("a", "secret")).await.unwrap();
+    kv.put(put("x", "1")).await.unwrap();
+    assert_eq!(watching.events(1).await, [(kept, 3)]);
+    let cancel = watching.seen(revoked).cancel.as_ref().unwrap();
+    assert!(cancel.cancel_reason.ends_with(EtcdError::PermissionDenied.text()), "{cancel:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn enabling_authentication_ends_anonymous_watchers() {
+    let source = Rig::start(&["--bcrypt-cost=4", CLUSTER]).await;
+    let pair = Pair::relay(source, |client| client.credentials("root", "root's")).await;
+    let mut watching = Watching::open(pair.relay.channel()).await;
+    watching.watch(key("a")).await;
+    set_up(pair.source.channel()).await;
+    permissions_are_checked().await;
+    let root = log_in(pair.source.channel(), "root").await;
+    KvClient::with_interceptor(pair.source.channel(), root).put(put("a", "secret")).await.unwrap();
+    assert!(watching.response().await.cancel_reason.ends_with(EtcdError::UserEmpty.text()));
+    refused(pair.relay.kv().range(super::serializable("a")).await, EtcdError::UserEmpty);
+}
+
+/// Opens a stream with a watcher of `a`, and waits until its token has expired.
+async fn watch_with_expired_token() -> (Pair, Watching, i64) {
+    let source = Rig::start(&["--bcrypt-cost=4", "--auth-token-ttl=10", CLUSTER]).await;
+    set_up(source.channel()).await;
+    let pair = Pair::relay(source, |client| client.credentials("root", "root's")).await;
+    let Token(alice) = log_in(pair.relay.channel(), "alice").await;
+    let identify =
+        |request: &mut tonic::Request<_>| drop(request.metadata_mut().insert("token", alice.parse().unwrap()));
+    let mut watching = Watching::open_with(pair.relay.channel(), identify).await.unwrap();
+    let id = watching.watch(key("a")).await;
+    // The clock is paused, so this takes no real time.
+    tokio::time::sleep(Duration::from_secs(30)).await;
+    (pair, watching, id)
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_expired_token_does_not_end_a_watch_while_permissions_are_unchanged() {
+    let (pair, mut watching, id) = watch_with_expired_token().await;
+    let root = log_in(pair.source.channel(), "root").await;
+    KvClient::with_interceptor(pair.source.channel(), root).put(put("a", "1")).await.unwrap();
+    assert_eq!(watching.events(1).await, [(id, 2)]);
+}
+
+/// The watcher has missed nothing, but could not resume after its last event.
+#[tokio::test(start_paused = true)]
+async fn a_stream_that_needs_a_new_token_reports_the_position_of_a_watcher_behind_a_compaction() {
+    for is_compacted in [false, true] {
+        let (pair, mut watching, id) = watch_with_expired_token().await;
+        let root = log_in(pair.source.channel(), "root").await;
+        let mut kv = KvClient::with_interceptor(pair.relay.channel(), root.clone());
+        for _ in 0..3 {
+            kv.put(put("other", "")).await.unwrap();
+        }
+        if is_compacted {
+            kv.compact(CompactionRequest { revision: 4, physical: false }).await.unwrap();
+        }
+        revoke(&pair.source, &root).await;
+        permissions_are_checked().await;
+        kv.put(put("a", "secret")).await.unwrap();
+        if is_compacted {
+            let notification = watching.unchecked_response().await;
+            assert_eq!((notification.watch_id, revision(notification.header)), (id, 4));
+            assert!(notification.events.is_empty() && !notification.canceled, "{notification:?}");
+        }
+        assert_eq!(watching.next().await.unwrap_err().code(), tonic::Code::Unavailable);
+    }
+}

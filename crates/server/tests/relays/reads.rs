@@ -1,0 +1,97 @@
+//! Reads: which ones the relay answers, and that they see every write of the source.
+
+use futures::future::join_all;
+use stentor_proto::EtcdError;
+use stentor_proto::etcdserverpb::request_op::Request;
+use stentor_proto::etcdserverpb::{CompactionRequest, RangeRequest, RequestOp, TxnRequest};
+
+use super::{Pair, RELAY, SOURCE, member, serializable};
+use crate::harness::{get, refused, until};
+
+#[tokio::test(start_paused = true)]
+async fn a_linearizable_read_waits_until_the_copy_has_every_earlier_write() {
+    let pair = Pair::start().await;
+    pair.is_copying.send_replace(false);
+    pair.source.put("a", "1").await;
+    assert_eq!(pair.read(serializable("a")).await, (None, RELAY));
+    let before = pair.questions();
+    let copied = async {
+        until(|| pair.questions() > before).await;
+        pair.is_copying.send_replace(true);
+    };
+    let (read, ()) = tokio::join!(pair.read(get("a")), copied);
+    assert_eq!(read, (Some("1".to_owned()), RELAY));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_source_answers_while_the_copy_lags() {
+    let pair = Pair::start().await;
+    pair.is_copying.send_replace(false);
+    pair.source.put("a", "1").await;
+    assert_eq!(pair.read(get("a")).await, (Some("1".to_owned()), SOURCE));
+    pair.is_copying.send_replace(true);
+    pair.caught_up().await;
+    assert_eq!(pair.read(get("a")).await, (Some("1".to_owned()), RELAY));
+}
+
+#[tokio::test(start_paused = true)]
+async fn reads_that_wait_share_one_question() {
+    let pair = Pair::start().await;
+    pair.source.put("a", "1").await;
+    let before = pair.questions();
+    let mut kv = pair.relay.kv();
+    kv.range(get("a")).await.unwrap();
+    let reads = (0..100).map(|_| {
+        let mut kv = kv.clone();
+        async move { kv.range(get("a")).await.unwrap().into_inner() }
+    });
+    for answer in join_all(reads).await {
+        assert_eq!((answer.kvs.len(), member(answer.header)), (1, RELAY));
+    }
+    let asked = pair.questions() - before;
+    assert!((2..=10).contains(&asked), "{asked} questions for 101 reads");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_transaction_that_only_reads_is_answered_by_the_relay() {
+    let pair = Pair::start().await;
+    pair.source.put("a", "1").await;
+    let operation = |request| TxnRequest { success: vec![RequestOp { request: Some(request) }], ..Default::default() };
+    let mut kv = pair.relay.kv();
+    let read = kv.txn(operation(Request::RequestRange(get("a")))).await.unwrap().into_inner();
+    assert_eq!((read.responses.len(), member(read.header)), (1, RELAY));
+    let written = kv.txn(operation(Request::RequestPut(crate::harness::put("a", "2")))).await.unwrap().into_inner();
+    assert_eq!(member(written.header), SOURCE);
+    assert_eq!(pair.read(serializable("a")).await, (Some("2".to_owned()), RELAY));
+}
+
+#[tokio::test(start_paused = true)]
+async fn history_that_was_compacted_in_the_copy_is_read_at_the_source() {
+    let pair = Pair::start().await;
+    let first = pair.source.put("a", "1").await;
+    let last = pair.source.put("a", "2").await;
+    pair.caught_up().await;
+    let old = || RangeRequest { revision: first, ..get("a") };
+    assert_eq!(pair.read(old()).await, (Some("1".to_owned()), RELAY));
+    pair.copy.compact(pair.copy.revision()).await.unwrap();
+    assert_eq!(pair.read(old()).await, (Some("1".to_owned()), SOURCE));
+    let mut kv = pair.relay.kv();
+    kv.compact(CompactionRequest { revision: last, physical: true }).await.unwrap();
+    refused(kv.range(old()).await, EtcdError::Compacted);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_compaction_at_the_source_applies_to_the_copy() {
+    let pair = Pair::start().await;
+    for n in 0..20 {
+        pair.source.put("a", n.to_string()).await;
+    }
+    pair.caught_up().await;
+    pair.source.kv().compact(CompactionRequest { revision: 13, physical: false }).await.unwrap();
+    let mut kv = pair.relay.kv();
+    refused(kv.range(RangeRequest { revision: 12, ..get("a") }).await, EtcdError::Compacted);
+    assert_eq!(pair.copy.floor().get(), 1, "a linearizable read doesn't depend on the periodic check");
+    until(|| pair.copy.floor().get() > 1).await;
+    refused(kv.range(RangeRequest { revision: 12, ..serializable("a") }).await, EtcdError::Compacted);
+    assert_eq!(pair.read(RangeRequest { revision: 13, ..get("a") }).await, (Some("11".to_owned()), RELAY));
+}

@@ -1,0 +1,291 @@
+//! Programs that read and write, use leases, compact and watch through all members, until they are stopped.
+
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use bytes::Bytes;
+use stentor_checks::history::{Answer, ClientRequest, History};
+use stentor_checks::log::Log;
+use stentor_checks::perform::perform;
+use stentor_checks::random::Random;
+use stentor_checks::workload::Workload;
+use stentor_proto::etcdserverpb::CompactionRequest;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep, timeout};
+use tonic::Status;
+
+use super::cluster::TIMEOUT;
+use super::watches::{self, Record};
+use super::{leases, members};
+use crate::client::Client;
+
+const PROGRAMS: u64 = 6;
+const LEASE_PROGRAMS: u64 = 3;
+const WATCHES: u64 = 6;
+/// Timeout for answers of a member.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum pause between requests of a program in milliseconds. Limits the size of the recorded history by time.
+const MAX_PAUSE_MS: u64 = 25;
+/// Number of recent revisions that are never compacted.
+const UNCOMPACTED_REVISIONS: i64 = 500;
+const COMPACT_EVERY: Duration = Duration::from_secs(7);
+
+/// State shared by all tasks.
+pub(super) struct Shared {
+    /// The servers that programs call.
+    pub(super) clients: Vec<Client>,
+    /// The servers that publish the history.
+    pub(super) members: Vec<Client>,
+    /// True if the programs call relays, whose source may be etcd.
+    has_relays: bool,
+    pub(super) state: Mutex<State>,
+    pub(super) reached: Reached,
+    /// The next revision expected by each member's watcher.
+    pub(super) next: Vec<AtomicI64>,
+    over: AtomicBool,
+    begun: Instant,
+}
+
+/// Requests and their answers.
+#[derive(Default)]
+pub(super) struct State {
+    pub(super) log: Log,
+    pub(super) history: History,
+    pub(super) records: Vec<Record>,
+}
+
+/// Situations reached by the load.
+#[derive(Default)]
+pub(super) struct Reached {
+    pub(super) unanswered: AtomicU64,
+    pub(super) reads: AtomicU64,
+    pub(super) serializable_reads: AtomicU64,
+    pub(super) writes: AtomicU64,
+    pub(super) refused_txns: AtomicU64,
+    pub(super) compactions: AtomicU64,
+    pub(super) renewals: AtomicU64,
+    pub(super) revocations: AtomicU64,
+    /// Broken streams that were resumed on any member.
+    pub(super) resumed: AtomicU64,
+    pub(super) progress_notifications: AtomicU64,
+    pub(super) compacted: AtomicU64,
+}
+
+/// Increments a counter.
+pub(super) fn count(counter: &AtomicU64) {
+    counter.fetch_add(1, Ordering::Relaxed);
+}
+
+/// The running load.
+pub(super) struct Load {
+    pub(super) shared: Arc<Shared>,
+    tasks: Vec<JoinHandle<Result<()>>>,
+    /// Tasks that end after receiving all events.
+    watchers: Vec<JoinHandle<Result<()>>>,
+    compacter: JoinHandle<()>,
+}
+
+/// Starts the load on a store that `log` describes.
+pub(super) fn start(members: &[Client], log: Log, seed: u64) -> Load {
+    start_through(&[], members, log, seed)
+}
+
+/// Like [`start`], but the programs call relays of the cluster, if there are any.
+pub(super) fn start_through(relays: &[Client], members: &[Client], log: Log, seed: u64) -> Load {
+    let has_relays = !relays.is_empty();
+    let mut random = Random::new(seed);
+    let shared = Arc::new(Shared {
+        clients: if has_relays { relays } else { members }.to_vec(),
+        members: members.to_vec(),
+        has_relays,
+        next: members.iter().map(|_| AtomicI64::new(log.revision + 1)).collect(),
+        state: Mutex::new(State { log, ..State::default() }),
+        reached: Reached::default(),
+        over: AtomicBool::new(false),
+        begun: Instant::now(),
+    });
+    let mut tasks = Vec::new();
+    for n in 0..PROGRAMS {
+        tasks.push(tokio::spawn(program(shared.clone(), n, random.fork())));
+    }
+    for n in 0..LEASE_PROGRAMS {
+        tasks.push(tokio::spawn(leases::use_leases(shared.clone(), n, random.fork())));
+    }
+    tasks.push(tokio::spawn(leases::keep_lease_alive(shared.clone(), random.fork())));
+    let mut watchers = Vec::new();
+    for member in 0..members.len() {
+        watchers.push(tokio::spawn(members::watch(shared.clone(), member)));
+    }
+    for n in 0..WATCHES {
+        watchers.push(tokio::spawn(watches::run(shared.clone(), n, random.fork())));
+    }
+    let compacter = tokio::spawn(compact(shared.clone(), random.fork()));
+    Load { shared, tasks, watchers, compacter }
+}
+
+impl Load {
+    /// Returns an error if a task has found a violation.
+    pub(super) async fn check(&mut self) -> Result<()> {
+        for task in self.tasks.iter_mut().chain(&mut self.watchers).filter(|task| task.is_finished()) {
+            task.await??;
+        }
+        ensure!(!self.tasks.iter().any(JoinHandle::is_finished), "a program of the load has ended");
+        Ok(())
+    }
+
+    /// Aborts all tasks, without checking their observations.
+    pub(super) fn abandon(self) {
+        self.tasks.into_iter().chain(self.watchers).for_each(|task| task.abort());
+        self.compacter.abort();
+    }
+
+    /// Stops the writers, then the watchers once they have received everything.
+    pub(super) async fn finish(self) -> Result<Arc<Shared>> {
+        self.shared.over.store(true, Ordering::SeqCst);
+        self.compacter.abort();
+        for task in self.tasks {
+            task.await??;
+        }
+        leases::check_other_leases_expire(&self.shared).await?;
+        let newest = revision_of(&self.shared.clients).await?;
+        let deadline = Instant::now() + TIMEOUT;
+        for watcher in self.watchers {
+            while !watcher.is_finished() {
+                let missing = self.shared.missing(newest);
+                if missing.is_empty() {
+                    watcher.abort();
+                    break;
+                }
+                ensure!(Instant::now() < deadline, "the newest revision is {newest}, but {}", missing.join(", "));
+                sleep(Duration::from_millis(20)).await;
+            }
+            match watcher.await {
+                Err(error) if error.is_cancelled() => {}
+                ended => ended??,
+            }
+        }
+        Ok(self.shared)
+    }
+}
+
+async fn revision_of(clients: &[Client]) -> Result<i64> {
+    let mut newest = 0;
+    for client in clients {
+        newest = newest.max(crate::crash::store::revision(&mut client.clone()).await?);
+    }
+    Ok(newest)
+}
+
+impl Shared {
+    pub(super) fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn is_over(&self) -> bool {
+        self.over.load(Ordering::SeqCst)
+    }
+
+    /// Time since the start of the load.
+    pub(super) fn now(&self) -> Duration {
+        self.begun.elapsed()
+    }
+
+    /// Returns a client of a random member.
+    pub(super) fn client(&self, random: &mut Random) -> Client {
+        let n = random.below(self.clients.len() as u64) as usize;
+        self.clients[n].clone()
+    }
+
+    /// Executes an operation and records the response if it arrives in time. `request` builds the operation from its
+    /// value, which begins with the operation's number.
+    pub(super) async fn operate(
+        &self,
+        client: &Client,
+        name: &str,
+        build: impl FnOnce(Bytes) -> ClientRequest,
+    ) -> Result<(), Status> {
+        let (at, request) = {
+            let mut state = self.lock();
+            let request = build(format!("{}.", state.history.operations.len()).into());
+            (state.history.record_request(name.to_owned(), request.clone()), request)
+        };
+        self.perform(client, at, &request).await
+    }
+
+    async fn perform(&self, client: &Client, at: usize, request: &ClientRequest) -> Result<(), Status> {
+        let answered = answer(perform(client.kv.clone(), request)).await;
+        let (revision, answer) = answered.inspect_err(|_| count(&self.reached.unanswered))?;
+        count(match (request, &answer) {
+            (ClientRequest::Read { serializable: true, .. }, _) => &self.reached.serializable_reads,
+            (ClientRequest::Read { .. }, _) => &self.reached.reads,
+            (_, Answer::Txn(Err(_))) => &self.reached.refused_txns,
+            _ => &self.reached.writes,
+        });
+        self.lock().history.record_response(at, revision, answer);
+        Ok(())
+    }
+
+    /// Returns a revision for a compaction, at least `kept` before the next one of every member's watcher; 0 if there is
+    /// none.
+    pub(super) fn compactable(&self, kept: i64) -> i64 {
+        let next = self.next.iter().map(|next| next.load(Ordering::SeqCst)).min().unwrap_or_default();
+        let log = &self.lock().log;
+        // In the events of the compacted revision itself, etcd omits previous values, and old versions omit deletions.
+        let is_safe =
+            |revision: &i64| !self.has_relays || log.at(*revision).iter().all(|change| change.before.is_none());
+        (1..=log.revision.min(next - kept)).rev().find(is_safe).unwrap_or(0)
+    }
+
+    /// Returns the watchers that have not received everything up to a revision.
+    fn missing(&self, newest: i64) -> Vec<String> {
+        let behind = |(n, next): (usize, &AtomicI64)| {
+            let next = next.load(Ordering::SeqCst);
+            (next <= newest).then(|| format!("the watcher of member {n} is waiting for revision {next}"))
+        };
+        let mut missing: Vec<_> = self.next.iter().enumerate().filter_map(behind).collect();
+        if missing.is_empty() {
+            // The log is complete only now.
+            let state = self.lock();
+            missing.extend(state.records.iter().filter_map(|record| record.missing(&state.log)));
+        }
+        missing
+    }
+}
+
+/// Returns the result of a call if it arrives in time.
+pub(super) async fn answer<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+    timeout(RESPONSE_TIMEOUT, call).await.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer")))
+}
+
+async fn program(shared: Arc<Shared>, number: u64, mut random: Random) -> Result<()> {
+    let mut workload = Workload::of_small_values(random.fork());
+    while !shared.is_over() {
+        let (at, request) = {
+            let mut state = shared.lock();
+            let request = workload.next(&state.log, state.history.operations.len());
+            (state.history.record_request(format!("p{number}"), request.clone()), request)
+        };
+        // The write may have taken effect even without a response.
+        let _ = shared.perform(&shared.client(&mut random), at, &request).await;
+        sleep(random.millis(0, MAX_PAUSE_MS)).await;
+    }
+    Ok(())
+}
+
+/// Compacts history that every member's watcher has received.
+async fn compact(shared: Arc<Shared>, mut random: Random) {
+    loop {
+        sleep(COMPACT_EVERY).await;
+        let revision = shared.compactable(UNCOMPACTED_REVISIONS);
+        if revision > 0 {
+            let request = CompactionRequest { revision, physical: false };
+            // The compaction may take effect later even without a response.
+            shared.lock().log.compactions.insert(request.revision);
+            if answer(shared.client(&mut random).kv.compact(request)).await.is_ok() {
+                count(&shared.reached.compactions);
+            }
+        }
+    }
+}

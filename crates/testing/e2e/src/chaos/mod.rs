@@ -1,0 +1,143 @@
+//! Runs a cluster of three processes on loopback under load, while members are killed, paused, stopped, disconnected
+//! and left without disk space, as determined by a seed. The checks of the simulation compare all answers and events
+//! with the history published by the members.
+
+mod cluster;
+mod disk;
+mod ending;
+mod faults;
+mod leases;
+mod links;
+mod load;
+mod members;
+mod parts;
+pub mod relays;
+pub mod soak;
+mod stream;
+mod watches;
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use rand::rngs::StdRng;
+use rand::seq::SliceRandom as _;
+use rand::{Rng, SeedableRng};
+use stentor_checks::log::Log;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::{Instant, sleep};
+
+use crate::client::Client;
+use crate::crash::Report;
+use crate::peers::skipped;
+use cluster::{Cluster, MEMBERS, Setup};
+use faults::{FAULTS, Fault};
+use parts::{Part, parts};
+
+pub use disk::enter_mount_namespace;
+
+/// A run that misses some effects continues for at most this many rounds of all faults.
+const MAX_ROUNDS: usize = 20;
+
+/// Short times and a short log, so that faults have their effects soon.
+const SETUP: Setup = Setup {
+    flags: &[
+        ("heartbeat-interval", "29"),
+        ("election-timeout", "271"),
+        ("snapshot-count", "200"),
+        ("snapshot-catchup-entries", "100"),
+        ("watch-progress-notify-interval", "300ms"),
+    ],
+    has_tls: false,
+    open_files: None,
+    // Ten times the space that a member needs.
+    disk_size: "64m",
+};
+
+/// Options of a run.
+#[derive(Clone, Debug)]
+#[allow(missing_docs)]
+pub struct Options {
+    pub server: PathBuf,
+    /// Minimum duration, at least 1. The run continues until every fault and effect has occurred.
+    pub minutes: u64,
+    pub seed: u64,
+    /// The program that provides the command [`launch`](crate::launch).
+    pub launcher: PathBuf,
+    /// Set if disks may be mounted: see [`enter_mount_namespace`]. Otherwise none is filled.
+    pub own_mounts: bool,
+}
+
+/// Runs a cluster for the given time, split into parts if it is long. Prints the seed and the reached situations of
+/// each part.
+///
+/// # Errors
+/// Acknowledged data is lost, members disagree or don't recover, or a situation was never reached. The error contains
+/// the seed and the path of the saved data and logs.
+pub async fn run(options: &Options) -> Result<()> {
+    for Part { minutes, seed } in parts(options.minutes, options.seed) {
+        println!("seed {seed}, {minutes} minutes:");
+        let part = Options { minutes, seed, ..options.clone() };
+        let report = unless_interrupted(run_part(&part)).await?;
+        print!("{report}");
+    }
+    Ok(())
+}
+
+/// Runs a future until it completes or this process receives a termination signal. All processes started by the run
+/// then end as well.
+async fn unless_interrupted<T>(run: impl Future<Output = Result<T>>) -> Result<T> {
+    let (mut end, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    tokio::select! {
+        done = run => done,
+        _ = end.recv() => bail!("ended by SIGTERM"),
+        _ = interrupt.recv() => bail!("ended by SIGINT"),
+    }
+}
+
+async fn run_part(options: &Options) -> Result<Report> {
+    let directory = tempfile::tempdir().context("cannot create a directory")?;
+    let mut cluster = Cluster::new(options, &SETUP, directory.path()).await?;
+    run_on(&mut cluster, options).await.map_err(|error| {
+        cluster.keep(directory.path());
+        let place = directory.keep();
+        error.context(format!("seed {}; data and logs are in {}", options.seed, place.display()))
+    })
+}
+
+async fn run_on(cluster: &mut Cluster, options: &Options) -> Result<Report> {
+    let mut rng = StdRng::seed_from_u64(options.seed);
+    let mut report = Report::default();
+    (0..MEMBERS).try_for_each(|n| cluster.spawn(n))?;
+    cluster.wait_until_healthy().await?;
+    let clients: Vec<Client> = cluster.members.iter().map(|member| member.client.clone()).collect();
+    let mut load = load::start(&clients, Log::new(), rng.random());
+    let faults = faults_of(options);
+    let until = Instant::now() + Duration::from_secs(options.minutes * 60);
+    for round in 0.. {
+        let mut shuffled = faults.clone();
+        shuffled.shuffle(&mut rng);
+        for fault in shuffled {
+            if round > 0 && Instant::now() >= until && ending::missing(&load.shared, cluster)?.is_empty() {
+                return ending::check(cluster, load, report).await;
+            }
+            faults::inject(cluster, &load, fault, &mut rng).await.with_context(|| format!("{fault:?}"))?;
+            cluster.wait_until_healthy().await.with_context(|| format!("after {fault:?}"))?;
+            report.add(fault.name(), 1);
+            load.check().await?;
+            sleep(Duration::from_millis(rng.random_range(200..1500))).await;
+        }
+        let missing = ending::missing(&load.shared, cluster)?;
+        ensure!(round < MAX_ROUNDS, "never reached: {}:\n{report}", missing.join(", "));
+    }
+    bail!("no rounds")
+}
+
+/// Returns the faults available in this environment.
+fn faults_of(options: &Options) -> Vec<Fault> {
+    if options.own_mounts {
+        return FAULTS.to_vec();
+    }
+    skipped("full disks: mounting a disk requires root, or user namespaces");
+    FAULTS.into_iter().filter(|fault| !matches!(fault, Fault::FullDisk(_))).collect()
+}

@@ -1,0 +1,221 @@
+//! Runs the interop tests. `cargo xtask` finds the binaries and calls this program.
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use anyhow::{Result, bail};
+use clap::{Parser, Subcommand};
+use stentor_e2e::differential::{Coverage, Options, document, run};
+use stentor_e2e::{chaos, crash, failpoints, launch};
+
+#[derive(Parser)]
+struct Cli {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// Send the same random requests to two servers and compare the responses
+    Differential(Differential),
+    /// Kill the server with SIGKILL under load, and check that it keeps acknowledged writes
+    Crash(Crash),
+    /// Inject faults into a cluster of three servers under load
+    Chaos(Chaos),
+    /// Attack a cluster of three servers while a well-behaved client uses it
+    Soak(Soak),
+    /// Crash the server at each of its failpoints
+    Failpoints(Failpoints),
+    /// Print the generated part of docs/reference/differences.md
+    Document,
+    /// Run a program that ends with its parent process
+    #[command(hide = true)]
+    Launch(Launch),
+}
+
+#[derive(clap::Args)]
+struct Differential {
+    /// Path of the reference server (etcd)
+    #[arg(long)]
+    peer: PathBuf,
+    /// Path of the server under test
+    #[arg(long)]
+    server: PathBuf,
+    /// Number of requests per seed
+    #[arg(long, default_value_t = 3000)]
+    requests: u64,
+    /// Number of seeds
+    #[arg(long, default_value_t = 1)]
+    seeds: u64,
+    /// The first seed
+    #[arg(long, default_value_t = 1)]
+    first_seed: u64,
+    /// Enable authentication, and send the requests of random users
+    #[arg(long)]
+    auth: bool,
+    /// Continue after a difference
+    #[arg(long)]
+    keep_going: bool,
+    /// Print each request and its response
+    #[arg(long)]
+    trace: bool,
+}
+
+#[derive(clap::Args)]
+struct Crash {
+    /// Path of the server under test
+    #[arg(long)]
+    server: PathBuf,
+    /// Number of rounds
+    #[arg(long, default_value_t = 10)]
+    rounds: u64,
+    /// Seed of the load, and of the time of each kill
+    #[arg(long, default_value_t = 1)]
+    seed: u64,
+}
+
+#[derive(clap::Args)]
+struct Chaos {
+    /// Path of the server under test
+    #[arg(long)]
+    server: PathBuf,
+    /// Minimum duration in minutes; longer runs are split into parts of up to an hour
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..))]
+    minutes: u64,
+    /// Seed of the load and the faults in the first part
+    #[arg(long, default_value_t = 1)]
+    seed: u64,
+    /// Set if the process has a private mount namespace
+    #[arg(long, hide = true)]
+    own_mounts: bool,
+}
+
+#[derive(clap::Args)]
+struct Soak {
+    #[command(flatten)]
+    cluster: Chaos,
+    /// Run only the attack with this name
+    #[arg(long)]
+    only: Option<String>,
+    /// Factor by which the client's p99 latency may grow during an attack
+    #[arg(long, default_value_t = 10)]
+    max_slowdown: u32,
+}
+
+#[derive(clap::Args)]
+struct Failpoints {
+    /// Path of the server under test, built with failpoints
+    #[arg(long)]
+    server: PathBuf,
+    /// Seed of the load
+    #[arg(long, default_value_t = 1)]
+    seed: u64,
+}
+
+#[derive(clap::Args)]
+struct Launch {
+    /// Process id of the parent
+    #[arg(long)]
+    parent: u32,
+    /// Limit of open files
+    #[arg(long)]
+    open_files: Option<u64>,
+    /// Program and its arguments
+    #[arg(required = true, last = true)]
+    program: Vec<OsString>,
+}
+
+fn main() -> ExitCode {
+    match begin(Cli::parse().command) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("Error: {error:#}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+/// Runs a command on a single thread, because servers end with the thread that started them.
+fn begin(command: Command) -> Result<()> {
+    if let Command::Chaos(args) | Command::Soak(Soak { cluster: args, .. }) = &command
+        && !args.own_mounts
+    {
+        let again = std::env::args_os().skip(1).chain(["--own-mounts".into()]);
+        chaos::enter_mount_namespace(again)?;
+    }
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(run_command(command))
+}
+
+async fn run_command(command: Command) -> Result<()> {
+    match command {
+        Command::Differential(args) => differential(args).await,
+        Command::Crash(args) => {
+            let options = crash::Options { server: args.server, rounds: args.rounds, seed: args.seed };
+            crash::run(&options).await.map(|report| print!("{report}"))
+        }
+        Command::Chaos(args) => chaos::run(&args.options()?).await,
+        Command::Soak(args) => {
+            chaos::soak::run(&args.cluster.options()?, args.only.as_deref(), args.max_slowdown).await
+        }
+        Command::Failpoints(args) => {
+            let options = failpoints::Options { server: args.server, seed: args.seed };
+            failpoints::run(&options).await.map(|report| print!("{report}"))
+        }
+        Command::Launch(args) => launch::launch(args.parent, args.open_files, &args.program),
+        Command::Document => {
+            print!("{}", document());
+            Ok(())
+        }
+    }
+}
+
+impl Chaos {
+    fn options(self) -> Result<chaos::Options> {
+        Ok(chaos::Options {
+            server: self.server,
+            minutes: self.minutes,
+            seed: self.seed,
+            launcher: std::env::current_exe()?,
+            own_mounts: self.own_mounts,
+        })
+    }
+}
+
+async fn differential(args: Differential) -> Result<()> {
+    let mut coverage = Coverage::default();
+    let mut found = 0;
+    for seed in args.first_seed..args.first_seed.saturating_add(args.seeds) {
+        let options = Options {
+            reference: args.peer.clone(),
+            subject: args.server.clone(),
+            seed,
+            requests: args.requests,
+            auth: args.auth,
+            keep_going: args.keep_going,
+            trace: args.trace,
+        };
+        let report = run(&options).await?;
+        coverage.merge(&report.coverage);
+        found += report.differences.len();
+        for difference in &report.differences {
+            println!("{difference}\n");
+        }
+        println!("seed {seed}: {} requests, {} differences", report.coverage.requests(), report.differences.len());
+        if report.stalled && !report.differences.is_empty() {
+            println!("seed {seed}: the machine was too busy, so leases may have expired: repeat the run");
+        }
+        if found > 0 && !args.keep_going {
+            break;
+        }
+    }
+    println!("{coverage}");
+    let missing = coverage.missing();
+    if !missing.is_empty() {
+        bail!("never reached: {}", missing.join(", "));
+    }
+    if found > 0 {
+        bail!("{found} differences");
+    }
+    Ok(())
+}

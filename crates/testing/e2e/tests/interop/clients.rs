@@ -1,0 +1,69 @@
+//! Clients with unusual requests that etcd accepts: an invalid `:authority`, and compressed messages.
+
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+use stentor_e2e::peers::{GO_CLIENT_35, GRPCIO, SERVER, required};
+use stentor_e2e::process::Server;
+
+/// Program that uses gRPC's Python library. Arguments: target, authority (may be empty), size of the value in bytes.
+const PYTHON: &str = r#"
+import sys, grpc
+
+target, authority, size = sys.argv[1], sys.argv[2], int(sys.argv[3])
+options = [("grpc.default_authority", authority)] if authority else []
+channel = grpc.insecure_channel(target, options)
+
+def length(n):
+    return bytes([n]) if n < 0x80 else bytes([n & 0x7f | 0x80]) + length(n >> 7)
+
+def call(method, request):
+    rpc = channel.unary_unary("/etcdserverpb.KV/" + method)
+    return rpc(request, timeout=60, compression=grpc.Compression.Gzip)
+
+value = b"v" * size
+call("Put", b"\x0a\x01k\x12" + length(size) + value)
+assert value in call("Range", b"\x0a\x01k")
+print("ok")
+"#;
+
+fn run(command: &mut Command) -> Result<String> {
+    let output = command.output().with_context(|| format!("cannot run {command:?}"))?;
+    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    Ok(String::from_utf8(output.stdout)?)
+}
+
+#[test]
+fn a_program_with_the_go_client_3_5_0_works() -> Result<()> {
+    let test = "programs with the Go client 3.5.0";
+    let (Some(server), Some(client)) = (required(SERVER, test), required(GO_CLIENT_35, test)) else { return Ok(()) };
+    let server = Server::start(&server, &[])?;
+    // Test one and two endpoints, with and without a scheme.
+    let endpoint = server.endpoint();
+    let bare = endpoint.trim_start_matches("http://");
+    for endpoints in [vec![&endpoint[..]], vec![bare], vec![&endpoint, bare]] {
+        assert_eq!(run(Command::new(&client).args(&endpoints))?, "got hello\nsaw hello\n", "{endpoints:?}");
+    }
+    Ok(())
+}
+
+#[test]
+fn python_clients_with_several_addresses_or_a_socket_work_and_may_compress() -> Result<()> {
+    let test = "clients with gRPC's Python library";
+    let (Some(server), Some(grpcio)) = (required(SERVER, test), required(GRPCIO, test)) else { return Ok(()) };
+    let server = Server::start(&server, &[])?;
+    let address = server.endpoint().trim_start_matches("http://").to_owned();
+    let call = |target: &str, authority: &str, size: usize| {
+        let mut python = Command::new("python3");
+        python.args(["-c", PYTHON, target, authority, &size.to_string()]);
+        run(python.env("PYTHONPATH", Path::new(&grpcio)))
+    };
+    assert_eq!(call(&format!("ipv4:{address},{address}"), "", 100)?, "ok\n");
+    assert_eq!(call(&address, "%2Frun%2Fetcd.sock", 100)?, "ok\n");
+    assert_eq!(call(&address, "", 1_000_000)?, "ok\n");
+    // The compressed message is below the size limit, but the limit applies to the decompressed one.
+    let refused = call(&address, "", 5_000_000).err().context("not refused")?.to_string();
+    ensure!(refused.contains("RESOURCE_EXHAUSTED"), "{refused}");
+    Ok(())
+}

@@ -1,0 +1,160 @@
+//! `stentorctl relay promote` with real processes, and each version of etcd as the source.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use stentor_client::{Client, KeyRange, WatchItem};
+use stentor_e2e::peers::{CTL, ETCD_37, ETCDS, SERVER, required};
+use stentor_e2e::process::Server;
+
+use crate::tool::Tool;
+
+const PATIENCE: Duration = Duration::from_secs(60);
+
+fn run(tool: &Tool, command: &str) -> Result<String> {
+    tool.run(&command.split(' ').collect::<Vec<_>>())
+}
+
+/// Checks that a command fails with a message that contains `reason`.
+fn fails(tool: &Tool, command: &str, reason: &str) -> Result<()> {
+    let output = tool.run_with(&command.split(' ').collect::<Vec<_>>(), "")?;
+    ensure!(output.code != Some(0) && output.stderr.contains(reason), "{command}: {output:?}");
+    Ok(())
+}
+
+/// Starts a relay with three members.
+fn relay_cluster(server: &Path, source: &[Server]) -> Result<Vec<Server>> {
+    let endpoints: Vec<_> = source.iter().map(Server::endpoint).collect();
+    let mut members = Server::new_cluster(server, 3, &[])?;
+    members.iter_mut().for_each(|member| member.set_source(Some(endpoints.join(","))));
+    Server::start_all(&mut members)?;
+    Ok(members)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_relay_takes_over_from_etcd_with_users_and_leases() -> Result<()> {
+    let test = "promotion of a relay";
+    let (Some(server), Some(ctl)) = (required(SERVER, test), required(CTL, test)) else { return Ok(()) };
+    let as_root = |server: &Server| Tool::new(&ctl, &server.endpoint()).with_flags(&["--user=root:r".to_owned()]);
+    let password = tempfile::NamedTempFile::new()?;
+    std::fs::write(&password, "f")?;
+    let flags = ["--source-user=relay", &format!("--source-password-file={}", password.path().display())];
+    for etcd in ETCDS.iter().filter_map(|etcd| required(etcd, test)) {
+        let mut source = Server::start(&etcd, &["--bcrypt-cost=4"])?;
+        for command in [
+            "user add root:r",
+            "user add relay:f",
+            "role add reader",
+            "role grant-permission reader read  --prefix",
+            "user grant-role relay reader",
+            "auth enable",
+        ] {
+            run(&Tool::new(&ctl, &source.endpoint()), command)?;
+        }
+        let mut relay = Server::start_relay(&server, &source.endpoint(), &flags)?;
+        let (old, new) = (as_root(&source), as_root(&relay));
+        let granted = run(&new, "lease grant 1000")?;
+        let lease = granted.split_whitespace().nth(1).context("no lease id")?;
+        run(&new, &format!("put held 1 --lease={lease}"))?;
+        fails(&new, "relay promote --dry-run", "needs the role root")?;
+        run(&new, "user grant-role relay root")?;
+        assert_eq!(new.json(&["relay", "status"])?[0]["state"], "relay");
+
+        let client = Client::builder([relay.endpoint()]).credentials("root", "r").call_timeout(PATIENCE).build()?;
+        let mut watch = client.watch(KeyRange::key("k")).await?;
+        let tool = as_root(&relay);
+        let promotion = tokio::task::spawn_blocking(move || tool.json(&["relay", "promote"]));
+        let (mut written, mut seen, mut is_last) = (Vec::new(), Vec::new(), false);
+        while !is_last {
+            is_last = promotion.is_finished();
+            written.push(client.put("k", "v").await?);
+            assert_eq!(client.get("k").await?.context("no key")?.version(), written.len() as u64);
+        }
+        let promoted = promotion.await??;
+        println!("{}: {promoted}", etcd.display());
+        while seen.len() < written.len() {
+            if let WatchItem::Events(batch) = tokio::time::timeout(PATIENCE, watch.next()).await?.context("ended")?? {
+                seen.extend(batch.iter().map(|event| event.revision()));
+            }
+        }
+        assert_eq!(seen, written);
+        assert_eq!(new.json(&["lease", "timetolive", lease])?["granted-ttl"], 1000);
+        fails(&Tool::new(&ctl, &relay.endpoint()), "--user=relay:wrong get k", "authentication failed")?;
+
+        // The fence survives a restart, and can be removed.
+        source.restart()?;
+        for command in ["put k v", "del k", "lease grant 5", &format!("lease revoke {lease}")] {
+            fails(&old, command, "corrupt cluster")?;
+        }
+        assert_eq!(old.json(&["get", "k"])?["header"]["revision"], promoted["revision"]);
+        run(&old, "alarm disarm")?;
+        run(&old, "put k old")?;
+        // The source now has another history, which would make a relay discard its copy.
+        relay.restart()?;
+        assert_eq!(client.get("k").await?.context("no key")?.version(), written.len() as u64);
+    }
+    Ok(())
+}
+
+#[test]
+fn a_promoted_cluster_restarts_with_either_command_line() -> Result<()> {
+    let test = "promotion of a cluster";
+    let [Some(server), Some(ctl), Some(etcd)] = [SERVER, CTL, ETCD_37].map(|name| required(name, test)) else {
+        return Ok(());
+    };
+    let source = Server::start_cluster(&etcd, 3, &[])?;
+    let mut members = relay_cluster(&server, &source)?;
+    let tools: Vec<Tool> = members.iter().map(|member| Tool::new(&ctl, &member.endpoint())).collect();
+    run(&tools[0], "put /a 1")?;
+    run(&tools[1], "relay promote")?;
+    drop(source);
+    run(&tools[2], "put /b 2")?;
+    members.iter_mut().for_each(Server::kill);
+    members[0].set_source(None);
+    Server::start_all(&mut members)?;
+    for tool in &tools {
+        assert_eq!(run(tool, "get --prefix /")?, "/a\n1\n/b\n2\n");
+        assert_eq!(tool.json(&["relay", "status"])?[0]["state"], "promoted");
+    }
+    Ok(())
+}
+
+#[test]
+fn a_relay_that_restarts_without_its_source_can_be_forced() -> Result<()> {
+    let test = "forced promotion";
+    let [Some(server), Some(ctl), Some(etcd)] = [SERVER, CTL, ETCD_37].map(|name| required(name, test)) else {
+        return Ok(());
+    };
+    let mut source = Server::start(&etcd, &[])?;
+    let mut relay = Server::start_relay(&server, &source.endpoint(), &[])?;
+    let tool = Tool::new(&ctl, &relay.endpoint());
+    run(&tool, "role add app")?;
+    tool.run(&["snapshot", "save", &relay.data_dir().join("source-backup.db").to_string_lossy()])?;
+    run(&tool, "put a 1")?;
+    source.kill();
+    relay.set_source(None);
+    ensure!(relay.restart().is_err(), "a copy was served without a promotion");
+    relay.set_source(Some(source.endpoint()));
+    relay.restart()?;
+    assert_eq!(tool.json(&["relay", "status"])?[0]["state"], "disconnected");
+    run(&tool, "relay promote --force")?;
+    assert_eq!(tool.json(&["put", "b", "2"])?["header"]["revision"], 3);
+    assert_eq!(run(&tool, "role list")?, "app\n");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_cluster_with_an_outdated_copy_stops_and_keeps_its_data() -> Result<()> {
+    let Some(server) = required(SERVER, "outdated cluster") else { return Ok(()) };
+    let mut source = [Server::start(&server, &[])?];
+    let mut members = relay_cluster(&server, &source)?;
+    source[0].kill();
+    std::fs::remove_dir_all(source[0].data_dir())?;
+    source[0].restart()?;
+    let ended = members.iter_mut().map(|member| Box::pin(member.ended(PATIENCE)));
+    let (status, log) = futures::future::select_all(ended).await.0?;
+    ensure!(!status.success() && log.contains("may have the only remaining data"), "{log}");
+    ensure!(members.iter().all(|member| member.data_dir().join("node/log").is_dir()));
+    Ok(())
+}

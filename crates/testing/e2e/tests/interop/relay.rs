@@ -1,0 +1,153 @@
+//! `stentor relay` in front of etcd: its clients see what clients of etcd see, whichever process is killed.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use stentor_client::{Client, EventKind, KeyRange, Revision, Watch, WatchItem};
+use stentor_e2e::peers::{CTL, ETCD_34, ETCD_37, ETCDCTLS, SERVER, required};
+use stentor_e2e::process::Server;
+
+use crate::tool::Tool;
+
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// Keeps the copy in memory, like a relay without `--data-dir`.
+const IN_MEMORY: &str = "--data-dir=";
+
+/// Starts an etcd and a relay. Returns `None` if a program is missing.
+fn start(etcd: &str, flags: &[&str], test: &str) -> Result<Option<(Server, Server)>> {
+    let (Some(server), Some(etcd)) = (required(SERVER, test), required(etcd, test)) else { return Ok(None) };
+    let source = Server::start(&etcd, &[])?;
+    let relay = Server::start_relay(&server, &source.endpoint(), flags)?;
+    Ok(Some((source, relay)))
+}
+
+#[test]
+fn etcdctl_works_through_a_relay() -> Result<()> {
+    let test = "etcdctl through a relay";
+    for etcd in [ETCD_34, ETCD_37] {
+        let Some((source, relay)) = start(etcd, &[IN_MEMORY], test)? else { continue };
+        let Some(etcdctl) = required(ETCDCTLS[3], test) else { continue };
+        let (tool, direct) = (Tool::new(&etcdctl, &relay.endpoint()), Tool::new(&etcdctl, &source.endpoint()));
+        for value in ["1", "2"] {
+            tool.prints(&["put", "a", value], "OK\n")?;
+            tool.prints(&["get", "a"], &format!("a\n{value}\n"))?;
+        }
+        // A linearizable read sees writes that were made elsewhere.
+        direct.prints(&["put", "b", "3"], "OK\n")?;
+        tool.prints(&["get", "b"], "b\n3\n")?;
+        tool.prints(&["get", "a", "--rev=2"], "a\n1\n")?;
+        assert_eq!(tool.json(&["get", "a"])?["kvs"], direct.json(&["get", "a"])?["kvs"]);
+        assert_eq!(
+            tool.json(&["get", "a"])?["header"]["cluster_id"],
+            direct.json(&["get", "a"])?["header"]["cluster_id"]
+        );
+
+        let done = tool.run_with(&["txn"], "value(\"a\") = \"2\"\n\nput c 4\nget a\n\ndel a\n\n")?;
+        assert_eq!((done.code, done.stdout.as_str()), (Some(0), "SUCCESS\n\nOK\n\na\n2\n"), "{}", done.stderr);
+        tool.prints(&["get", "c"], "c\n4\n")?;
+
+        let granted = tool.run(&["lease", "grant", "100"])?;
+        let lease = granted.split_whitespace().nth(1).context("no lease id")?.to_owned();
+        tool.prints(&["put", "held", "x", &format!("--lease={lease}")], "OK\n")?;
+        tool.prints(&["lease", "keep-alive", "--once", &lease], &format!("lease {lease} keepalived with TTL(100)\n"))?;
+        tool.prints(&["get", "held"], "held\nx\n")?;
+        tool.prints(&["lease", "revoke", &lease], &format!("lease {lease} revoked\n"))?;
+        tool.prints(&["get", "held"], "")?;
+
+        tool.prints(&["compaction", "4"], "compacted revision 4\n")?;
+        let refused = tool.run_with(&["get", "a", "--rev=2"], "")?;
+        ensure!(refused.stderr.contains("required revision has been compacted"), "{refused:?}");
+    }
+    Ok(())
+}
+
+/// An event: its revision, its kind, the key and the value.
+type Seen = (i64, EventKind, Vec<u8>, Vec<u8>);
+
+/// Takes events until `last`.
+async fn events(watch: &mut Watch, last: Revision) -> Result<Vec<Seen>> {
+    let mut seen: Vec<Seen> = Vec::new();
+    while seen.last().is_none_or(|(revision, ..)| *revision < last.get()) {
+        let item = tokio::time::timeout(PATIENCE, watch.next()).await.context("no event")?;
+        match item.context("the watch has ended")?? {
+            WatchItem::Events(batch) => seen.extend(batch.iter().map(|event| {
+                let (key, value) = (event.kv().key().to_vec(), event.kv().value().to_vec());
+                (event.revision().get(), event.kind(), key, value)
+            })),
+            other => bail!("{other:?} was not asked for"),
+        }
+    }
+    Ok(seen)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn watches_are_complete_after_kills_of_source_and_relay() -> Result<()> {
+    for flags in [&[IN_MEMORY][..], &[]] {
+        let Some((mut source, mut relay)) = start(ETCD_37, flags, "watches through a relay")? else { break };
+        let client = Client::builder([relay.endpoint()]).call_timeout(PATIENCE).build()?;
+        let direct = Client::builder([source.endpoint()]).call_timeout(PATIENCE).build()?;
+        let mut watch = client.watch(KeyRange::all()).from(Revision::FIRST.next()).await?;
+        let mut last = Revision::FIRST;
+        for round in 0..6 {
+            for n in 0..20 {
+                client.put(format!("/{}", n % 7), format!("{round} {n}")).await?;
+                last = direct.put(format!("/{}", n % 5), format!("{round} {n}, directly")).await?;
+            }
+            last = client.delete_range(KeyRange::prefix("/1")).await?.revision.max(last);
+            match round % 3 {
+                0 => source.restart()?,
+                1 => relay.restart()?,
+                _ => {
+                    // The source changes while there is no relay.
+                    relay.kill();
+                    last = direct.put("/alone", format!("{round}")).await?;
+                    relay.restart()?;
+                }
+            }
+        }
+        let mut at_source = direct.watch(KeyRange::all()).from(Revision::FIRST.next()).await?;
+        let (seen, due) = (events(&mut watch, last).await?, events(&mut at_source, last).await?);
+        assert_eq!(seen, due);
+        let (ours, theirs) = (client.list(KeyRange::all()).await?, direct.list(KeyRange::all()).await?);
+        assert_eq!(ours.pairs(), theirs.pairs());
+    }
+    Ok(())
+}
+
+#[test]
+fn a_copy_on_disk_keeps_its_prefix() -> Result<()> {
+    let Some((_source, mut relay)) = start(ETCD_37, &[], "the prefix of a copy")? else { return Ok(()) };
+    relay.set_variable("STENTOR_PREFIX", Some("/a/"));
+    let refusal = relay.restart().err().context("the relay has started with another prefix")?;
+    ensure!(refusal.to_string().contains("was created with --prefix"), "{refusal}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_copy_that_compaction_has_overtaken_is_kept_and_can_be_promoted() -> Result<()> {
+    let test = "the previous copy";
+    let (Some((mut source, mut relay)), Some(ctl)) = (start(ETCD_37, &[], test)?, required(CTL, test)) else {
+        return Ok(());
+    };
+    let connect = |server: &Server| Client::builder([server.endpoint()]).call_timeout(PATIENCE).build();
+    let (client, direct) = (connect(&relay)?, connect(&source)?);
+    for copied in ["first", "second"] {
+        client.put("k", copied).await?;
+        relay.kill();
+        direct.put("k", "missed").await?;
+        direct.compact(direct.put("k", "newest").await?).await?;
+        relay.restart()?;
+        assert_eq!(client.get("k").await?.context("no key")?.value(), "newest");
+    }
+    source.kill();
+    relay.kill();
+    let directory = relay.data_dir();
+    std::fs::remove_dir_all(directory.join("node"))?;
+    std::fs::rename(directory.join("node.previous"), directory.join("node"))?;
+    std::fs::write(directory.join("source-backup.db"), "")?;
+    relay.restart()?;
+    Tool::new(&ctl, &relay.endpoint()).run(&["relay", "promote", "--force"])?;
+    assert_eq!(client.get("k").await?.context("no key")?.value(), "second");
+    Ok(())
+}

@@ -1,0 +1,176 @@
+//! Users, roles and permissions of a real server, managed and used through the client.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use stentor_client::admin::Permission;
+use stentor_client::{Client, Error, ErrorKind, KeyRange, Secret};
+use stentor_e2e::peers::{ETCD_34, ETCD_35, ETCD_36, ETCD_37, SERVER, required};
+use stentor_e2e::process::Server;
+use stentor_e2e::proxy::Proxy;
+use stentor_e2e::stream::TIMEOUT;
+
+use crate::rig::within;
+
+const ROOT: &str = "root";
+const ROOT_PASSWORD: &str = "secret";
+
+/// Starts a server, and returns a client that logs in as root once authentication is enabled. Returns `None` if the
+/// server is missing.
+async fn start(variable: &str, test: &str) -> Result<Option<(Server, Client)>> {
+    let Some(binary) = required(variable, test) else { return Ok(None) };
+    let server = Server::start(&binary, &[])?;
+    let root = log_in(&server.endpoint(), ROOT, ROOT_PASSWORD).await?;
+    Ok(Some((server, root)))
+}
+
+async fn log_in(endpoint: &str, user: &str, password: &str) -> stentor_client::Result<Client> {
+    Client::builder([endpoint]).credentials(user, password).call_timeout(TIMEOUT).seed(1).connect().await
+}
+
+async fn enable(root: &Client) -> Result<()> {
+    root.user_add(ROOT, ROOT_PASSWORD).await?;
+    root.user_grant_role(ROOT, ROOT).await?;
+    Ok(root.auth_enable().await?)
+}
+
+fn fails<T>(result: std::result::Result<T, Error>, expected: ErrorKind) -> Result<()> {
+    let kind = result.err().map(|error| error.kind());
+    ensure!(kind.as_ref() == Some(&expected), "{kind:?} instead of {expected:?}");
+    Ok(())
+}
+
+async fn users_and_roles(variable: &str) -> Result<()> {
+    let Some((server, root)) = start(variable, "users and roles").await? else { return Ok(()) };
+    fails(root.auth_enable().await, ErrorKind::RootUserMissing)?;
+    enable(&root).await?;
+    root.auth_enable().await?;
+    match root.auth_status().await {
+        Ok(status) => ensure!(status.enabled && status.revision > 1, "{status:?}"),
+        Err(error) => ensure!(variable == ETCD_34 && error.kind() == ErrorKind::Unsupported, "{error}"),
+    }
+
+    let tasks = Permission::read_write(KeyRange::prefix("/task/"));
+    root.role_add("worker").await?;
+    root.role_grant_permission("worker", tasks.clone()).await?;
+    root.role_grant_permission("worker", Permission::read(KeyRange::segment("/config"))).await?;
+    let config = [Permission::read(KeyRange::key("/config")), Permission::read(KeyRange::prefix("/config/"))];
+    assert_eq!(root.role_get("worker").await?, [&config[..], &[tasks]].concat());
+    let in_namespace = root.namespaced("/task/").role_get("worker").await?;
+    assert_eq!(in_namespace, [Permission::read_write(KeyRange::all())]);
+    root.user_add("me", "mine").await?;
+    root.user_grant_role("me", "worker").await?;
+    assert_eq!(root.user_get("me").await?, ["worker"]);
+    assert_eq!(root.user_list().await?, ["me", ROOT]);
+    ensure!(root.role_list().await?.contains(&"worker".to_owned()));
+
+    let me = log_in(&server.endpoint(), "me", "mine").await?;
+    me.put("/task/1", "x").await?;
+    me.get("/config/a").await?;
+    fails(me.put("/config/a", "x").await, ErrorKind::PermissionDenied)?;
+    fails(me.get("/other").await, ErrorKind::PermissionDenied)?;
+    fails(me.watch(KeyRange::key("/other")).await, ErrorKind::PermissionDenied)?;
+    fails(me.user_list().await, ErrorKind::PermissionDenied)?;
+    assert_eq!(me.user_get("me").await?, ["worker"]);
+    fails(log_in(&server.endpoint(), "me", "wrong").await, ErrorKind::Unauthenticated)?;
+    let nobody = Client::builder([server.endpoint()]).call_timeout(TIMEOUT).build()?;
+    fails(nobody.get("/task/1").await, ErrorKind::Unauthenticated)?;
+
+    fails(root.user_add("me", "mine").await, ErrorKind::UserExists)?;
+    fails(root.user_add("", "mine").await, ErrorKind::InvalidArgument)?;
+    fails(root.user_add("you", "").await, ErrorKind::InvalidArgument)?;
+    fails(root.user_get("you").await, ErrorKind::UserNotFound)?;
+    fails(root.user_delete(ROOT).await, ErrorKind::InvalidArgument)?;
+    fails(root.role_add("worker").await, ErrorKind::RoleExists)?;
+    fails(root.role_get("boss").await, ErrorKind::RoleNotFound)?;
+    fails(root.user_revoke_role("me", "boss").await, ErrorKind::NotGranted)?;
+    fails(root.role_revoke_permission("worker", KeyRange::key("/task/1")).await, ErrorKind::NotGranted)?;
+
+    // A segment can be revoked after one of its parts.
+    root.role_revoke_permission("worker", KeyRange::key("/config")).await?;
+    root.role_revoke_permission("worker", KeyRange::segment("/config")).await?;
+    fails(root.role_revoke_permission("worker", KeyRange::segment("/config")).await, ErrorKind::NotGranted)?;
+    fails(me.get("/config").await, ErrorKind::PermissionDenied)?;
+    root.user_revoke_role("me", "worker").await?;
+    fails(me.get("/task/1").await, ErrorKind::PermissionDenied)?;
+    root.role_delete("worker").await?;
+    root.user_delete("me").await?;
+    root.auth_disable().await?;
+    nobody.get("/task/1").await?;
+    Ok(())
+}
+
+/// Source of credentials with a replaceable password.
+#[derive(Clone)]
+struct Vault(Arc<Mutex<String>>);
+
+impl Vault {
+    fn put(&self, password: &str) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = password.to_owned();
+    }
+
+    fn secret(&self) -> Secret {
+        Secret::password("me", &*self.0.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+}
+
+/// The password is changed on the server before the source knows, and the watch has to reconnect in between.
+async fn watches_survive_a_changed_password(variable: &str) -> Result<()> {
+    let Some((server, root)) = start(variable, "a changed password").await? else { return Ok(()) };
+    enable(&root).await?;
+    root.role_add("worker").await?;
+    root.role_grant_permission("worker", Permission::read_write(KeyRange::prefix("/task/"))).await?;
+    root.user_add("me", "old").await?;
+    root.user_grant_role("me", "worker").await?;
+    let (proxy, vault) = (Proxy::start(&server.endpoint()).await?, Vault(Arc::new(Mutex::new("old".to_owned()))));
+    let source = vault.clone();
+    let me = Client::builder([proxy.endpoint()]).credentials_from(move || std::future::ready(Ok(source.secret())));
+    let me = me.call_timeout(TIMEOUT).seed(1).connect().await?;
+    let mut events = me.watch(KeyRange::prefix("/task/")).await?.into_events();
+
+    for password in ["new", "newer"] {
+        root.user_change_password("me", password).await?;
+        proxy.cut();
+        let written = root.put("/task/1", password).await?;
+        // The old password is refused, which must not end the watch.
+        let hurried = me.with_call_timeout(Duration::from_millis(500));
+        let refused = async {
+            loop {
+                match hurried.get("/task/1").await {
+                    // The server has not checked the password yet.
+                    Err(error) if error.kind() == ErrorKind::DeadlineExceeded => {}
+                    result => break result,
+                }
+            }
+        };
+        fails(within("the refusal", refused).await?, ErrorKind::Unauthenticated)?;
+        vault.put(password);
+        let event = within("the event", events.next()).await?.context("the watch has ended")??;
+        assert_eq!((event.revision(), &event.kv().value()[..]), (written, password.as_bytes()));
+        me.put("/task/2", password).await?;
+        within("the next event", events.next()).await?.context("the watch has ended")??;
+    }
+    Ok(())
+}
+
+macro_rules! with_each_server {
+    ($($name:ident: $variable:expr),* $(,)?) => {
+        mod users_and_roles_work {
+            use super::*;
+            $(#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+            async fn $name() -> Result<()> {
+                users_and_roles($variable).await
+            })*
+        }
+        mod watches_survive_a_changed_password_of {
+            use super::*;
+            $(#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+            async fn $name() -> Result<()> {
+                watches_survive_a_changed_password($variable).await
+            })*
+        }
+    };
+}
+
+with_each_server!(stentor: SERVER, etcd_3_4: ETCD_34, etcd_3_5: ETCD_35, etcd_3_6: ETCD_36, etcd_3_7: ETCD_37);

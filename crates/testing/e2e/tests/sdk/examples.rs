@@ -1,0 +1,214 @@
+//! Runs the client's example programs while their server is killed and restarted. Each must still reach its result.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+
+use anyhow::{Context, Result, ensure};
+use stentor_client::{Client, Entry, KeyRange, Snapshot};
+use stentor_e2e::peers::{ETCD_37, SERVER};
+use tokio::sync::{mpsc, oneshot, watch};
+
+use crate::rig::{Rig, at, start, within};
+
+#[path = "../../../../client/examples/config.rs"]
+mod config;
+#[path = "../../../../client/examples/controller.rs"]
+mod controller;
+#[path = "../../../../client/examples/copy.rs"]
+mod copy;
+#[path = "../../../../client/examples/leader.rs"]
+mod leader;
+#[path = "../../../../client/examples/service.rs"]
+mod service;
+#[path = "../../../../client/examples/watches.rs"]
+mod watches;
+
+/// Defines a test with Stentor, and the same with etcd 3.7.
+macro_rules! tests {
+    ($($example:ident: $stentor:ident, $etcd:ident;)*) => {$(
+        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+        async fn $stentor() -> Result<()> {
+            let Some(mut rig) = start(SERVER, stringify!($stentor)).await? else { return Ok(()) };
+            $example(&mut rig).await
+        }
+
+        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+        async fn $etcd() -> Result<()> {
+            let Some(mut rig) = start(ETCD_37, stringify!($etcd)).await? else { return Ok(()) };
+            $example(&mut rig).await
+        }
+    )*};
+}
+
+tests! {
+    controller: the_controller_keeps_all_routes_with_stentor, the_controller_keeps_all_routes_with_etcd;
+    service: instances_see_each_other_with_stentor, instances_see_each_other_with_etcd;
+    config: settings_are_applied_in_order_with_stentor, settings_are_applied_in_order_with_etcd;
+    leader: each_invoice_is_sent_once_with_stentor, each_invoice_is_sent_once_with_etcd;
+    copy: all_keys_are_copied_with_stentor, all_keys_are_copied_with_etcd;
+    watches: each_user_gets_all_messages_with_stentor, each_user_gets_all_messages_with_etcd;
+}
+
+async fn controller(rig: &mut Rig) -> Result<()> {
+    const SITES: u16 = 60;
+    let (stop, stopped) = oneshot::channel::<()>();
+    let client = rig.client.clone();
+    let running = tokio::spawn(async move { controller::run(&client, stopped).await });
+    let sites = rig.client.json::<controller::Site>("/sites/");
+    let routes = rig.client.json::<String>("/routes/").reflect().start();
+    let mut expected = BTreeMap::new();
+    let mut put = async |name: u16, port: u16| {
+        expected.insert(format!("{name:02}"), format!("http://a:{port}"));
+        sites.put(format!("{name:02}"), &controller::Site { host: "a".to_owned(), port }).await
+    };
+    for name in 0..SITES {
+        put(name, 80).await?;
+    }
+    within("all routes", routes.wait_until(|routes| routes.len() == usize::from(SITES))).await??;
+
+    // Changes before and after the restart. The controller still processes the first ones when the server is killed.
+    for name in (0..SITES).step_by(2) {
+        put(name, 81).await?;
+    }
+    rig.kill_and_restart().await?;
+    for name in (0..SITES).step_by(3) {
+        put(name, 82).await?;
+    }
+    for name in (0..SITES).step_by(5) {
+        sites.delete(format!("{name:02}")).await?;
+        expected.remove(&format!("{name:02}"));
+    }
+    let content = |routes: &Snapshot<Entry<String>>| -> BTreeMap<_, _> {
+        routes.iter().map(|route| (text(route.pair().key()), route.value().clone())).collect()
+    };
+    within("the right routes", routes.wait_until(|routes| content(routes) == expected)).await??;
+    stop.send(()).ok().context("the controller has ended")?;
+    within("the end", running).await???;
+    Ok(())
+}
+
+async fn service(rig: &mut Rig) -> Result<()> {
+    let run = |client: Client, address: &'static str| {
+        let (show, shown) = watch::channel(Vec::new());
+        let run = async move {
+            service::run(&client, address, address, |instances| {
+                show.send_replace(instances);
+            })
+            .await
+        };
+        (tokio::spawn(run), shown)
+    };
+    let (first, mut seen_by_first) = run(rig.client.clone(), "a");
+    let (second, mut seen_by_second) = run(rig.client.clone(), "b");
+    within("two instances", seen_by_first.wait_for(|seen| *seen == ["a", "b"])).await??;
+    rig.kill_and_restart().await?;
+    let (third, mut seen_by_third) = run(rig.client.clone(), "c");
+    for seen in [&mut seen_by_first, &mut seen_by_second, &mut seen_by_third] {
+        within("three instances", seen.wait_for(|seen| *seen == ["a", "b", "c"])).await??;
+    }
+    first.abort();
+    within("two instances", seen_by_third.wait_for(|seen| *seen == ["b", "c"])).await??;
+    ensure!(!second.is_finished() && !third.is_finished(), "they run until they are stopped");
+    Ok(())
+}
+
+async fn config(rig: &mut Rig) -> Result<()> {
+    let (apply, mut applied) = mpsc::unbounded_channel();
+    let client = rig.client.clone();
+    let running = tokio::spawn(async move { config::run(&client, |settings| drop(apply.send(settings))).await });
+    let mut next = async || within("settings", applied.recv()).await?.context("it has ended");
+    assert_eq!(next().await?, config::Settings::default());
+    let settings = |limit| config::Settings { limit, greeting: "Hello".to_owned() };
+    let stored = rig.client.json("/config/");
+    stored.put("app", &settings(1)).await?;
+    assert_eq!(next().await?, settings(1));
+    rig.put("/config/app", "a typo").await?;
+    rig.kill_and_restart().await?;
+    stored.put("app", &settings(2)).await?;
+    assert_eq!(next().await?, settings(2));
+    stored.delete("app").await?;
+    assert_eq!(next().await?, config::Settings::default());
+    rig.client.close().await?;
+    within("the end", running).await???;
+    Ok(())
+}
+
+async fn leader(rig: &mut Rig) -> Result<()> {
+    const INVOICES: u32 = 300;
+    let run = |name: &'static str| {
+        let client = rig.client.clone();
+        tokio::spawn(async move { leader::run(&client, name, INVOICES).await })
+    };
+    let programs = [run("one"), run("two")];
+    let invoices = rig.client.reflect(KeyRange::prefix("/invoices/")).start();
+    within("some invoices", invoices.wait_until(|invoices| invoices.len() >= 50)).await??;
+    rig.kill_and_restart().await?;
+    for program in programs {
+        within("the end", program).await???;
+    }
+    let invoices = rig.client.list(KeyRange::prefix("/invoices/")).await?;
+    let numbers: Vec<_> = invoices.pairs().iter().map(|invoice| text(invoice.key())).collect();
+    let expected: Vec<_> = (1..=INVOICES).map(|number| format!("/invoices/{number:06}")).collect();
+    assert_eq!(numbers, expected);
+    ensure!(invoices.pairs().iter().all(|invoice| invoice.version() == 1), "an invoice was sent twice");
+    Ok(())
+}
+
+async fn copy(rig: &mut Rig) -> Result<()> {
+    const KEYS: usize = 20_000;
+    let [old, new] = ["/old/", "/new/"].map(|prefix| rig.client.namespaced(prefix));
+    old.put_all((0..KEYS).map(|n| (format!("{n:05}"), format!("value {n}")))).await?;
+    let running = tokio::spawn({
+        let (old, new) = (old.clone(), new.clone());
+        async move { copy::run(&old, &new).await }
+    });
+    let copied = new.reflect(KeyRange::all()).start();
+    within("some copies", copied.wait_until(|copied| !copied.is_empty())).await??;
+    rig.kill_and_restart().await?;
+    // Later changes are not copied.
+    old.put("00000", "changed").await?;
+    let (keys, revision) = within("the end", running).await???;
+    ensure!(keys == KEYS, "{keys} keys were copied");
+    let pairs = async |client: &Client, revision| -> Result<Vec<_>> {
+        let list = client.list(KeyRange::all());
+        let list = if let Some(revision) = revision { list.at(revision).await? } else { list.await? };
+        Ok(list.into_iter().map(|pair| pair.into_parts()).collect())
+    };
+    ensure!(pairs(&old, Some(revision)).await? == pairs(&new, None).await?, "the copy is different");
+    Ok(())
+}
+
+async fn watches(rig: &mut Rig) -> Result<()> {
+    const USERS: usize = 2000;
+    let begin = rig.put("/begin", "").await?;
+    let (deliver, mut delivered) = mpsc::unbounded_channel();
+    let client = rig.client.clone();
+    let running = tokio::spawn(async move { watches::run(&client, USERS, at(begin), deliver).await });
+    let send = async |message: &str| rig.client.put_all((0..USERS).map(|user| (inbox(user), message))).await;
+    send("1").await?;
+    send("2").await?;
+    // The first messages are still being delivered.
+    within("a message", delivered.recv()).await?.context("it has ended")?;
+    rig.kill_and_restart().await?;
+    let client = rig.client.clone();
+    client.put_all((0..USERS).map(|user| (inbox(user), "3"))).await?;
+    let mut received = vec![String::new(); USERS];
+    for _ in 1..3 * USERS {
+        let (user, message) = within("a message", delivered.recv()).await?.context("it has ended")?;
+        received[user] += &message;
+    }
+    // The first message of one user was received before the restart.
+    let complete = received.iter().filter(|messages| *messages == "123").count();
+    ensure!(complete == USERS - 1 && received.contains(&"23".to_owned()), "{complete} users got all messages in order");
+    client.close().await?;
+    ensure!(within("the end", running).await??.is_err(), "a closed client is reported");
+    Ok(())
+}
+
+fn inbox(user: impl Display) -> String {
+    format!("/inbox/{user}")
+}
+
+fn text(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).into_owned()
+}

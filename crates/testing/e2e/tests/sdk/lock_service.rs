@@ -1,0 +1,145 @@
+//! The services Lock and Election of each server, in the same queues as the locks and elections of our client.
+
+use anyhow::{Context, Result, ensure};
+use stentor_e2e::client::Client as Direct;
+use stentor_proto::EtcdError;
+use stentor_proto::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest};
+use stentor_proto::v3electionpb::{
+    CampaignRequest, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest, ResignRequest,
+};
+use stentor_proto::v3lockpb::{LockRequest, UnlockRequest};
+use tonic::{Code, Status};
+
+use crate::rig::{Rig, SERVERS, start, within};
+
+async fn lock(direct: &Direct, lease: i64) -> Result<String, Status> {
+    let answer = direct.lock.clone().lock(LockRequest { name: "/l".into(), lease }).await?.into_inner();
+    Ok(String::from_utf8_lossy(&answer.key).into_owned())
+}
+
+async fn unlock(direct: &Direct, key: &str) -> Result<(), Status> {
+    direct.lock.clone().unlock(UnlockRequest { key: key.to_owned().into() }).await.map(drop)
+}
+
+async fn campaign(direct: &Direct, lease: i64, value: &str) -> Result<LeaderKey, Status> {
+    let request = CampaignRequest { name: "/e".into(), lease, value: value.to_owned().into() };
+    let answer = direct.election.clone().campaign(request).await?.into_inner();
+    answer.leader.ok_or_else(|| Status::internal("no leader in the answer"))
+}
+
+async fn proclaim(direct: &Direct, leader: Option<LeaderKey>, value: &str) -> Result<(), Status> {
+    let request = ProclaimRequest { leader, value: value.to_owned().into() };
+    direct.election.clone().proclaim(request).await.map(drop)
+}
+
+async fn leader(direct: &Direct) -> Result<String, Status> {
+    Ok(value(direct.election.clone().leader(LeaderRequest { name: "/e".into() }).await?.into_inner()))
+}
+
+fn value(response: LeaderResponse) -> String {
+    response.kv.map(|pair| String::from_utf8_lossy(&pair.value).into_owned()).unwrap_or_default()
+}
+
+/// Checks that a call was refused with code Unknown and this text.
+fn refused<T>(result: Result<T, Status>, text: &str) -> Result<()> {
+    let status = result.err().with_context(|| format!("not refused: {text}"))?;
+    ensure!((status.code(), status.message()) == (Code::Unknown, text), "{status:?} instead of {text}");
+    Ok(())
+}
+
+async fn grant(rig: &mut Rig, ids: std::ops::RangeInclusive<i64>) -> Result<()> {
+    for id in ids {
+        rig.direct.lease.lease_grant(LeaseGrantRequest { id, ttl: 600 }).await?;
+    }
+    Ok(())
+}
+
+/// Waits until `count` keys are in the queue of the lock.
+async fn queued(rig: &Rig, count: usize) -> Result<()> {
+    let waiting = async {
+        while rig.client.list(stentor_client::KeyRange::prefix("/l/")).await?.pairs().len() != count {
+            tokio::time::sleep(std::time::Duration::from_millis(5)).await;
+        }
+        anyhow::Ok(())
+    };
+    within("keys in the queue", waiting).await?
+}
+
+async fn locks_are_shared_with_our_client(variable: &str) -> Result<()> {
+    let Some(mut rig) = start(variable, "the service Lock").await? else { return Ok(()) };
+    grant(&mut rig, 1..=3).await?;
+    refused(lock(&rig.direct, 99).await, EtcdError::LeaseNotFound.text())?;
+    refused(unlock(&rig.direct, "").await, EtcdError::EmptyKey.text())?;
+    unlock(&rig.direct, "missing").await?;
+    assert_eq!(lock(&rig.direct, 1).await?, "/l/1");
+    assert_eq!(lock(&rig.direct, 1).await?, "/l/1", "the lease holds the lock already");
+
+    // Order in the queue: the service, our client, the service.
+    let ours = tokio::spawn(rig.client.lock("/l").into_future());
+    queued(&rig, 2).await?;
+    let last = tokio::spawn({
+        let direct = rig.direct.clone();
+        async move { lock(&direct, 2).await }
+    });
+    queued(&rig, 3).await?;
+    unlock(&rig.direct, "/l/1").await?;
+    let guard = within("the lock", ours).await???;
+    ensure!(!last.is_finished(), "only one client holds the lock");
+    guard.unlock().await?;
+    assert_eq!(within("the lock", last).await???, "/l/2");
+
+    // A caller that gives up leaves the queue.
+    let given_up = tokio::spawn({
+        let direct = rig.direct.clone();
+        async move { lock(&direct, 3).await }
+    });
+    queued(&rig, 2).await?;
+    given_up.abort();
+    queued(&rig, 1).await?;
+    rig.direct.lease.lease_revoke(LeaseRevokeRequest { id: 2 }).await?;
+    assert_eq!(lock(&rig.direct, 3).await?, "/l/3");
+    Ok(())
+}
+
+async fn elections_are_shared_with_our_client(variable: &str) -> Result<()> {
+    let Some(mut rig) = start(variable, "the service Election").await? else { return Ok(()) };
+    grant(&mut rig, 1..=2).await?;
+    let direct = rig.direct.clone();
+    refused(leader(&direct).await, "election: no leader")?;
+    refused(campaign(&direct, 99, "x").await, EtcdError::LeaseNotFound.text())?;
+    refused(proclaim(&direct, None, "x").await, "\"leader\" field must be provided")?;
+    let leading = campaign(&direct, 1, "one").await?;
+    assert_eq!((&leading.name[..], &leading.key[..], leading.lease), (&b"/e"[..], &b"/e/1"[..], 1));
+    assert_eq!(campaign(&direct, 1, "uno").await?, leading, "the lease leads already");
+    assert_eq!(leader(&direct).await?, "uno");
+
+    let request = LeaderRequest { name: "/e".into() };
+    let mut leaders = direct.election.clone().observe(request).await?.into_inner();
+    let mut next = async || anyhow::Ok(value(within("a leader", leaders.message()).await??.context("it goes on")?));
+    assert_eq!(next().await?, "uno");
+    proclaim(&direct, Some(leading.clone()), "busy").await?;
+    assert_eq!(next().await?, "busy");
+    let ours = tokio::spawn(rig.client.election("/e").campaign("ours").into_future());
+    direct.election.clone().resign(ResignRequest { leader: Some(leading.clone()) }).await?;
+    let ours = within("our leadership", ours).await???;
+    assert_eq!(next().await?, "ours");
+    refused(proclaim(&direct, Some(leading), "late").await, "election: not leader")?;
+    ours.resign().await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn locks_of_the_service_are_shared_with_our_client() -> Result<()> {
+    for server in SERVERS {
+        locks_are_shared_with_our_client(server).await.with_context(|| server)?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn elections_of_the_service_are_shared_with_our_client() -> Result<()> {
+    for server in SERVERS {
+        elections_are_shared_with_our_client(server).await.with_context(|| server)?;
+    }
+    Ok(())
+}

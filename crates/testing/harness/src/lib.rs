@@ -1,0 +1,6 @@
+//! What Stentor's tests share.
+
+pub mod settings;
+mod skip;
+
+pub use skip::skip;

@@ -1,0 +1,143 @@
+//! Simulates clusters and their clients in a network with random faults, and checks everything that clients observe.
+//! Started by `cargo xtask simulate`; see docs/development/client-tests.md.
+
+mod calls;
+mod check;
+mod clock;
+mod ending;
+mod faults;
+mod jobs;
+mod leases;
+mod member;
+mod operator;
+mod programs;
+mod reached;
+mod received;
+mod relay;
+mod restore;
+mod run;
+mod watcher;
+mod world;
+
+use std::process::ExitCode;
+use std::time::Instant;
+use std::{fmt, io};
+
+use anyhow::{Context as _, Result};
+use clap::Parser;
+use tracing_subscriber::EnvFilter;
+use tracing_subscriber::fmt::format::Writer;
+
+use crate::jobs::Summary;
+use crate::run::{Outcome, run};
+
+/// Simulate clients, members and faults.
+#[derive(Parser)]
+struct Args {
+    /// Number of runs
+    #[arg(long, default_value_t = 100)]
+    seeds: u64,
+    /// Seed of the first run
+    #[arg(long, default_value_t = 0)]
+    from: u64,
+    /// Number of runs that are repeated and must behave identically
+    #[arg(long, default_value_t = 5)]
+    twice: u64,
+    /// Put two levels of relays between the cluster and its clients
+    #[arg(long)]
+    relays: bool,
+    /// Print the events of each run. RUST_LOG=debug also prints the logs of all hosts
+    #[arg(long)]
+    trace: bool,
+    /// Number of processes; one per CPU by default
+    #[arg(long)]
+    jobs: Option<u64>,
+    /// Number of this process, set by its parent
+    #[arg(long, hide = true, requires = "of")]
+    part: Option<u64>,
+    /// Number of processes, set by their parent
+    #[arg(long, hide = true, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
+    of: u64,
+}
+
+/// Minimum number of runs that must reach every situation.
+const MIN_SEEDS: u64 = 300;
+
+fn main() -> Result<ExitCode> {
+    let args = Args::parse();
+    if let Ok(filter) = EnvFilter::try_from_default_env() {
+        let time: fn(&mut Writer<'_>) -> fmt::Result = |out| write!(out, "{:?}", turmoil::sim_elapsed());
+        tracing_subscriber::fmt()
+            .with_env_filter(filter)
+            .with_timer(time)
+            .with_ansi(false)
+            .with_writer(io::stderr)
+            .init();
+    }
+    if args.part.is_some() {
+        run_part(&args)?.report();
+        return Ok(ExitCode::SUCCESS);
+    }
+    let begun = Instant::now();
+    let processors = || std::thread::available_parallelism().map_or(1, |n| n.get() as u64);
+    let jobs = args.jobs.unwrap_or_else(processors).clamp(1, args.seeds.max(1));
+    let Summary { failed, reached } = if jobs == 1 { run_part(&args)? } else { jobs::share(jobs, args.seeds)? };
+    let millis = begun.elapsed().as_millis() as u64 / args.seeds.max(1);
+    println!("{} runs, {failed} failed, {millis} ms each; reached:", args.seeds);
+    reached.rows_of(args.relays).for_each(|(name, count)| println!("  {count:>9} {name}"));
+    let missed = if args.seeds < MIN_SEEDS { Vec::new() } else { reached.missed(args.relays) };
+    if !missed.is_empty() {
+        println!("never reached: {}", missed.join(", "));
+    }
+    Ok(if failed == 0 && missed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// Runs every n-th seed.
+fn run_part(args: &Args) -> Result<Summary> {
+    let mut found = Summary::default();
+    for offset in (args.part.unwrap_or(0)..args.seeds).step_by(usize::try_from(args.of)?) {
+        let seed = args.from.saturating_add(offset);
+        let outcome = run_isolated(seed, args.relays)?;
+        if args.trace {
+            println!("{}", outcome.trace.join("\n"));
+        }
+        found.reached.add(&outcome.reached);
+        let mut wrong = outcome.wrong;
+        if offset < args.twice {
+            wrong.extend(difference(&outcome.trace, &run_isolated(seed, args.relays)?.trace));
+        }
+        if !wrong.is_empty() {
+            found.failed += 1;
+            let relays = if args.relays { " --relays" } else { "" };
+            println!(
+                "seed {seed} failed; repeat it with `cargo xtask simulate{relays} --seeds 1 --from {seed} --trace`"
+            );
+            wrong.iter().for_each(|wrong| println!("  {wrong}"));
+        }
+        if args.part.is_some() {
+            jobs::report_run();
+        }
+    }
+    Ok(found)
+}
+
+/// Isolates a run from earlier ones: tokio numbers tasks across the process, and a runtime drops its tasks in an order
+/// that depends on these numbers.
+fn run_isolated(seed: u64, with_relays: bool) -> Result<Outcome> {
+    let runtime = tokio::runtime::Builder::new_current_thread().build()?;
+    let number = || async { tokio::task::id().to_string().parse::<u64>() };
+    while runtime.block_on(async { tokio::spawn(number()).await })?.context("tokio's task ids are not numbers")? % 256
+        != 255
+    {}
+    Ok(run(seed, with_relays))
+}
+
+/// Describes where two runs of a seed diverge.
+fn difference(first: &[String], second: &[String]) -> Option<String> {
+    let first_difference = first.iter().zip(second).find(|(a, b)| a != b);
+    match first_difference {
+        Some((a, b)) => Some(format!("two runs with this seed differ:\n    {a}\n    {b}")),
+        None if first.len() != second.len() => Some("two runs with this seed differ in length".to_owned()),
+        None => None,
+    }
+}

@@ -1,0 +1,54 @@
+//! Access to the cluster of which the local store is a copy.
+
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use stentor_proto::etcdserverpb::WatchCreateRequest;
+use stentor_proto::mvccpb::Event;
+use stentor_proto::{EtcdError, KeyRange, Revision};
+
+/// A cluster with the same revisions as the local store, and possibly more keys and older history.
+///
+/// A watcher that needs events which the local store lacks is *remote*: it receives them from the source, and continues
+/// locally as soon as it can. The methods are called while the stream is locked, so they must not block.
+pub trait Source: Send + Sync {
+    /// Returns whether the local store has all keys of a range. The answer never changes.
+    fn is_copied(&self, range: &KeyRange) -> bool;
+
+    /// Starts to read events, until the feed is dropped. The request has a start revision.
+    fn watch(&self, request: WatchCreateRequest) -> Box<dyn Feed>;
+
+    /// Returns a number that changes after the client's permissions at the source may have changed.
+    fn permissions_version(&self) -> u64;
+
+    /// Asks which of these ranges the client may no longer watch. The stream sends no events until it has the answer.
+    fn check_permissions(&self, ranges: Vec<KeyRange>) -> PermissionCheck;
+}
+
+/// Future for the ranges that a [`Source`] refuses, with the reasons. `None` ends the stream, so that the client
+/// resumes with new credentials.
+pub type PermissionCheck = Pin<Box<dyn Future<Output = Option<Vec<(KeyRange, EtcdError)>>> + Send>>;
+
+/// Events of one remote watcher. Polled only while the client can take more data.
+pub trait Feed: Send {
+    /// Returns the next item, or wakes the task when there is one.
+    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<FeedItem>;
+
+    /// Requests a [`FeedItem::Progress`]. There may be none until the source has a newer revision.
+    fn request_progress(&mut self);
+}
+
+/// An item of a [`Feed`].
+#[derive(Debug)]
+pub enum FeedItem {
+    /// Events of complete revisions, in order.
+    Events(Vec<Event>),
+    /// Every event up to this revision was yielded.
+    Progress(Revision),
+    /// The source has compacted its history at this revision. Ends the watcher.
+    Compacted(Revision),
+    /// The source refuses the watcher with this message. Ends the watcher.
+    Failed(String),
+    /// The source no longer has the history of the local store. Ends the stream.
+    Lost,
+}

@@ -1,0 +1,138 @@
+//! Provides the history from which a stream's events are taken.
+//!
+//! Uses chunks in memory if possible. Otherwise the stream needs a [`Read`], and sends no events until its result
+//! arrives. Releases all history while the outbox is full, so that a slow client uses no memory for it.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use stentor_mvcc::{ChangeId, Record};
+use stentor_proto::Revision;
+
+use crate::chunk::{Chunk, Events, PrevKv};
+use crate::excerpt::{Excerpt, Remaining};
+use crate::hub::{Hub, Tip};
+use crate::outbox::EncodedEvent;
+use crate::read::{Read, Reader, Request, is_creation};
+use crate::recent::Previous;
+
+pub(super) struct Chunks {
+    hub: Arc<Hub>,
+    is_reading: bool,
+    /// The chunk that events are taken from.
+    chunk: Option<Arc<Chunk>>,
+    /// Events of the large response, if no chunk has them.
+    excerpt: Option<Excerpt>,
+    /// Previous key-value pairs from the last read.
+    prev_kvs: HashMap<ChangeId, PrevKv>,
+    /// The tip at which the last read found that history ends before the wanted revision.
+    exhausted_at: Option<Tip>,
+}
+
+impl Chunks {
+    pub(super) fn new(hub: Arc<Hub>) -> Chunks {
+        Chunks { hub, is_reading: false, chunk: None, excerpt: None, prev_kvs: HashMap::new(), exhausted_at: None }
+    }
+
+    /// Returns a chunk that covers `revision`, or the read that provides one.
+    pub(super) fn chunk_at(&mut self, revision: Revision, to: Revision, reader: Reader) -> Result<Arc<Chunk>, Read> {
+        self.chunk_in_memory(revision).ok_or_else(|| self.read(Request::Changes { reader, from: revision, to }))
+    }
+
+    /// Returns a chunk that covers `revision` if it is in memory, and holds on to it.
+    fn chunk_in_memory(&mut self, revision: Revision) -> Option<Arc<Chunk>> {
+        let held = self.chunk.take().filter(|chunk| chunk.covers(revision));
+        self.chunk = held.or_else(|| self.hub.chunk_in_memory(revision));
+        self.chunk.clone()
+    }
+
+    /// Returns a chunk with the next events of a large response, and the change up to which it is complete; or the read
+    /// that provides one.
+    pub(super) fn next_events(&mut self, remaining: Remaining) -> Result<(Arc<Chunk>, ChangeId), Read> {
+        if let Some(excerpt) = self.excerpt.as_ref().filter(|excerpt| excerpt.serves(&remaining)) {
+            return Ok((excerpt.chunk.clone(), excerpt.end));
+        }
+        self.excerpt = None;
+        match self.chunk_in_memory(remaining.from.revision) {
+            Some(chunk) => {
+                let end = chunk.to.next().into();
+                Ok((chunk, end))
+            }
+            None => Err(self.read(Request::Excerpt(remaining))),
+        }
+    }
+
+    /// Returns the previous key-value pairs of changes, up to the first one that has to be read from history. Beyond
+    /// `piece` bytes of events the size of a pair is sufficient, since those events are encoded later.
+    pub(super) fn prev_kvs(&self, chunk: &Chunk, changes: Events<'_>, piece: usize) -> Vec<PrevKv> {
+        let mut bytes = 0;
+        let known = changes.records().map_while(|record| {
+            let prev_kv = self.prev_kv(chunk, record)?;
+            bytes += EncodedEvent::len_with(record, prev_kv.pair_len());
+            (bytes > piece || !matches!(prev_kv, PrevKv::Size(_))).then_some(prev_kv)
+        });
+        known.collect()
+    }
+
+    fn prev_kv(&self, chunk: &Chunk, record: &Record) -> Option<PrevKv> {
+        if is_creation(record) {
+            return Some(PrevKv::Absent);
+        }
+        if let Some(known) = self.prev_kvs.get(&record.id).cloned().or_else(|| chunk.cached_prev_kv(record.id)) {
+            return Some(known);
+        }
+        let Previous::Known(previous) = self.hub.previous_in_memory(record) else { return None };
+        let prev_kv = previous.map_or(PrevKv::Absent, |record| PrevKv::Pair(record.encoded_pair().clone()));
+        chunk.cache_prev_kv(record.id, &prev_kv);
+        Some(prev_kv)
+    }
+
+    /// Creates a read. The stream waits for it until [`Chunks::end_read`].
+    pub(super) fn read(&mut self, request: Request) -> Read {
+        self.is_reading = true;
+        Read { hub: self.hub.clone(), chunk_bytes: self.hub.chunk_bytes(), request }
+    }
+
+    pub(super) fn is_reading(&self) -> bool {
+        self.is_reading
+    }
+
+    pub(super) fn end_read(&mut self) {
+        self.is_reading = false;
+    }
+
+    pub(super) fn hold_chunk(&mut self, chunk: Arc<Chunk>) {
+        self.chunk = Some(chunk);
+    }
+
+    pub(super) fn hold_excerpt(&mut self, excerpt: Excerpt) {
+        self.excerpt = Some(excerpt);
+    }
+
+    /// Holds previous pairs that were read for changes of `chunk`.
+    pub(super) fn hold_prev_kvs(&mut self, chunk: Arc<Chunk>, found: Vec<(ChangeId, PrevKv)>) {
+        found.iter().for_each(|(change, prev_kv)| chunk.cache_prev_kv(*change, prev_kv));
+        self.prev_kvs = found.into_iter().collect();
+        if self.excerpt.is_none() {
+            self.chunk = Some(chunk);
+        }
+    }
+
+    /// Records that history ends before a revision that the hub had reported at `tip`: an older store has just replaced
+    /// this one. The hub will report its tip.
+    pub(super) fn set_exhausted(&mut self, tip: Tip) {
+        self.exhausted_at = Some(tip);
+    }
+
+    /// Returns whether the stream has to wait for a new tip from the hub before it can read further history.
+    pub(super) fn is_exhausted(&self, tip: Tip) -> bool {
+        self.exhausted_at == Some(tip)
+    }
+
+    /// Releases everything that was read.
+    pub(super) fn release(&mut self) {
+        self.chunk = None;
+        self.excerpt = None;
+        self.prev_kvs = HashMap::new();
+    }
+}

@@ -1,0 +1,115 @@
+//! Coordinates remote watchers with the other parts of a stream.
+
+use std::task::Poll;
+
+use prost::Message as _;
+use stentor_proto::Revision;
+
+use super::{Core, Work};
+use crate::hub::Tip;
+use crate::read::ReadFailure;
+use crate::source::FeedItem;
+use crate::stream::remote::{self, RemoteWatcher};
+use crate::stream::reply::Reply;
+use crate::stream::{Shared, StreamError};
+use crate::watcher::{Notification, State, Watcher, WatcherKey};
+
+impl Core {
+    /// Returns the watchers that receive their events from the source.
+    pub(in crate::stream) fn remote_watchers(&self) -> impl Iterator<Item = &RemoteWatcher> {
+        self.remote.iter().flat_map(|remote| remote.watchers().values())
+    }
+
+    /// Returns whether no events are sent until the source has confirmed the permissions.
+    pub(in crate::stream) fn awaits_permissions(&self) -> bool {
+        self.remote.as_ref().is_some_and(|remote| remote.is_checking())
+    }
+
+    /// Lets the source serve a local watcher from `from` on. Returns false if there is no source.
+    pub(super) fn make_remote(&mut self, shared: &Shared, key: WatcherKey, from: Revision, floor: Revision) -> bool {
+        if self.remote.is_none() {
+            return false;
+        }
+        if let (Some(mut watcher), Some(remote)) = (self.detach(shared, key), &mut self.remote) {
+            (watcher.from, watcher.state, watcher.notification) = (from, State::Synced, Notification::None);
+            remote.add(watcher, floor);
+        }
+        true
+    }
+
+    /// Queues the next responses from the source. A watcher that has reached the local history continues there.
+    pub(super) fn deliver_remote(&mut self, shared: &Shared, tip: Tip) -> Work {
+        let Some(all) = &mut self.remote else { return Work::Nothing };
+        let Some((remote, item)) = all.next_item() else { return Work::Nothing };
+        let (id, watcher) = (remote.watcher.id, &mut remote.watcher);
+        match item {
+            FeedItem::Events(events) => {
+                let (count, bytes) = (events.len() as u64, events.iter().map(|event| event.encoded_len() as u64).sum());
+                watcher.count(count, bytes);
+                self.usage.sent.events += count;
+                self.usage.sent.bytes += bytes;
+                for response in remote::responses(watcher, events, &self.options) {
+                    self.output.reply(Reply::Remote(Box::new(response)));
+                }
+            }
+            FeedItem::Progress(revision) if revision < watcher.from => {}
+            FeedItem::Progress(revision) => {
+                watcher.from = revision.next();
+                if std::mem::take(&mut remote.wants_progress) {
+                    self.output.reply(Reply::Progress { id, revision });
+                }
+            }
+            FeedItem::Compacted(compacted) => return self.cancel_remote(shared, id, ReadFailure::Compacted(compacted)),
+            FeedItem::Failed(reason) => return self.cancel_remote(shared, id, ReadFailure::Failed(reason)),
+            FeedItem::Lost => return self.close_with_positions(shared, tip),
+        }
+        let from = watcher.from;
+        if remote.is_copied
+            && remote::is_in_copy(from, tip.compacted)
+            && let Some(watcher) = all.remove(id)
+        {
+            let key = self.add(shared, watcher);
+            self.start(shared, key, from, from.previous(), self.hub.announced());
+        }
+        Work::Done
+    }
+
+    fn cancel_remote(&mut self, shared: &Shared, id: i64, failure: ReadFailure) -> Work {
+        self.remove_by_id(shared, id);
+        self.report_unreadable(id, failure);
+        Work::Done
+    }
+
+    /// Requests a progress notification of its own for each selected remote watcher.
+    pub(super) fn request_remote_progress(&mut self, is_selected: impl FnMut(&mut Watcher) -> bool) {
+        let Some(remote) = &mut self.remote else { return };
+        for (id, revision) in remote.request_progress(self.hub.tip().revision, is_selected) {
+            self.output.reply(Reply::Progress { id, revision });
+        }
+    }
+
+    /// Cancels the watchers that the source no longer permits. Pending while it is being asked.
+    pub(super) fn enforce_source_permissions(&mut self, shared: &Shared, tip: Tip) -> Poll<Work> {
+        let Some(remote) = &mut self.remote else { return Poll::Ready(Work::Nothing) };
+        remote.poll_permissions(&self.watchers).map(|refused| match refused {
+            Some(refused) => self.revoke(shared, refused),
+            None => self.close_with_positions(shared, tip),
+        })
+    }
+
+    /// Ends the stream. First sends a progress notification to each synced watcher that has been idle since before the
+    /// last compaction, so that its client resumes from a revision that still exists.
+    ///
+    /// Other watchers get none, since older Go clients of etcd resume at the reported revision instead of after it,
+    /// and would receive an event of that revision twice.
+    fn close_with_positions(&mut self, shared: &Shared, tip: Tip) -> Work {
+        self.advance_matched(shared, tip);
+        let is_behind = |watcher: &Watcher| Some(watcher.from) <= tip.compacted;
+        self.progress.schedule_for(self.synced.matched(), &mut self.watchers, is_behind);
+        while let Some((id, revision)) = self.next_notification(shared) {
+            self.output.reply(Reply::Progress { id, revision });
+        }
+        self.output.close(StreamError::Source);
+        Work::Done
+    }
+}
