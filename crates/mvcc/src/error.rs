@@ -3,7 +3,7 @@ use stentor_proto::EtcdError;
 
 use crate::ChangeId;
 use crate::engine::EngineError;
-use crate::record::RecordError;
+use crate::history::record::RecordError;
 
 /// Errors of a store.
 ///

@@ -2,7 +2,7 @@
 //!
 //! Every transaction that changes something creates a new *revision*, and each of its changes has a *sub-revision*. All
 //! changes are kept as history until they are *compacted*. The store can therefore be read at any kept revision, and a
-//! follower can replay exactly what it has missed.
+//! watcher can replay exactly what it has missed.
 //!
 //! It is an embeddable store on RocksDB (feature `rocksdb`) or in memory, with a single writer, readers that never
 //! wait, transactions, background compaction, and snapshots. It is not a server or a cache, and not suitable for values
@@ -32,63 +32,43 @@
 //! # Ok::<(), stentor_mvcc::Error>(())
 //! ```
 
-mod change;
-mod record;
+pub mod engine; // Ordered bytes in RocksDB or in memory.
+mod history; // The changes in order, on disk.
+pub mod key_index; // The changes of each key, in memory.
 
-mod observer;
-mod options;
-mod store;
-mod view;
+mod read; // Views and ranges.
+mod write; // Groups of writes and transactions.
 
-pub mod check;
-mod cost;
-mod deferred;
-mod encode;
-mod pairs;
-mod read;
-mod segments;
-pub mod txn;
+pub mod snapshot; // The whole store as a stream.
+mod store; // Opening, commits and compaction.
 
 mod attachments;
-mod compaction;
-mod extension;
-mod group;
-mod hash;
-mod index_checkpoint;
-
-pub mod engine;
-pub mod failpoints;
-pub mod key_index;
-pub mod snapshot;
-
 mod error;
-mod list_cache;
+mod extension;
+pub mod failpoints;
 mod meta;
-mod open;
-mod record_cache;
-mod source;
-mod state;
-mod upkeep;
 
 pub use attachments::{Attachments, LeaseId};
-pub use change::ChangeId;
-pub use compaction::CompactionStep;
-pub use deferred::{Deferred, ReadLimits};
 pub use error::Error;
 pub use extension::{Extension, Published};
-pub use group::Group;
-pub use hash::KvHash;
-pub use list_cache::EvictedBytes;
-pub use observer::{Commit, Observer};
-pub use options::Options;
-pub use pairs::EncodedPairs;
-pub use read::RangeResult;
-pub use record::{ChangeKind, Record, RecordError};
-pub use segments::Segments;
+pub use history::change::ChangeId;
+pub use history::record::{ChangeKind, Record, RecordError};
+pub use read::hash::KvHash;
+pub use read::limits::ReadLimits;
+pub use read::list_cache::EvictedBytes;
+pub use read::pairs::EncodedPairs;
+pub use read::range::RangeResult;
+pub use read::segments::Segments;
+pub use read::view::View;
 pub use stentor_proto::LogPosition;
+pub use store::compaction::CompactionStep;
+pub use store::observer::{Commit, Observer};
+pub use store::options::Options;
+pub use store::upkeep::applied_position;
 pub use store::{AnswerGuard, Store};
-pub use upkeep::applied_position;
-pub use view::View;
+pub use write::deferred::Deferred;
+pub use write::group::Group;
+pub use write::{check, txn};
 
 /// Runs the example of the README as a test.
 #[cfg(doctest)]

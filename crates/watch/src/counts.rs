@@ -1,7 +1,5 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::stream::StreamReport;
-
 /// Number of streams, and of watchers by state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Gauges {
@@ -18,14 +16,6 @@ pub struct Gauges {
 }
 
 impl Gauges {
-    /// Adds the counts of a stream.
-    pub fn add(&mut self, report: &StreamReport) {
-        self.streams += 1;
-        self.synced += report.synced;
-        self.unsynced += report.unsynced;
-        self.victims += report.victims;
-    }
-
     /// Returns the number of watchers in all states.
     pub fn watchers(&self) -> u64 {
         self.synced + self.unsynced + self.victims

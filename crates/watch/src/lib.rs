@@ -30,26 +30,19 @@
 //! # Ok::<(), stentor_mvcc::Error>(())
 //! ```
 
-mod history;
-mod hub;
-mod outbox;
-mod source;
-mod stream;
+mod history; // Where events come from: chunks of history, on disk and in memory.
+mod hub; // What all streams share, and which of them a commit wakes.
+mod stream; // The watchers of one client, and their responses.
 
-mod chunk;
-mod chunk_cache;
-mod counts;
-mod excerpt;
-mod filter;
-mod inbox;
-mod integrity;
+// What a stream exchanges with its caller.
+mod outbox;
 mod read;
-mod recent;
-mod revision_queue;
-mod span;
+mod source;
+
+mod collections;
+mod counts;
+mod integrity;
 mod sync;
-mod tree;
-mod wake;
 mod watcher;
 
 pub use counts::{Canceled, Gauges, Sent};

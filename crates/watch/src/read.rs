@@ -6,11 +6,11 @@ use stentor_mvcc::{ChangeId, Error, Record};
 use stentor_proto::mvccpb::KeyValue;
 use stentor_proto::{EtcdError, Revision};
 
-use crate::chunk::{Builder, Chunk, Events, PrevKv};
-use crate::excerpt::{Excerpt, Remaining};
 use crate::history::HistoryView;
+use crate::history::chunk::{Builder, Chunk, Events, PrevKv};
+use crate::history::excerpt::{Excerpt, Remaining};
+use crate::history::failure::{ReadFailure, ensure_kept};
 use crate::hub::Hub;
-use crate::integrity::InternalError;
 use crate::outbox::PIECE_BYTES;
 use crate::watcher::WatcherKey;
 
@@ -52,27 +52,6 @@ pub(crate) enum Found {
     Changes { reader: Reader, from: Revision, result: Result<Option<Arc<Chunk>>, ReadFailure> },
     Excerpt(Result<Excerpt, ReadFailure>),
     PrevKvs { watcher: Option<WatcherKey>, chunk: Arc<Chunk>, result: Result<Vec<(ChangeId, PrevKv)>, ReadFailure> },
-}
-
-/// Reason for a failed read.
-#[derive(Clone, Debug)]
-pub(crate) enum ReadFailure {
-    /// Compaction at this revision has removed the event.
-    Compacted(Revision),
-    /// Reading failed, with this message.
-    Failed(String),
-}
-
-impl From<Error> for ReadFailure {
-    fn from(error: Error) -> ReadFailure {
-        ReadFailure::Failed(error.to_string())
-    }
-}
-
-impl From<InternalError> for ReadFailure {
-    fn from(_: InternalError) -> ReadFailure {
-        ReadFailure::Failed("stentor: internal error".to_owned())
-    }
 }
 
 /// Maximum number of previous pairs in a quick read.
@@ -145,15 +124,6 @@ fn read_chunk(
         if has_room { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     })?;
     Ok(builder)
-}
-
-/// Checks that history still contains the revision `from`.
-///
-/// # Errors
-/// Fails if `from` was compacted.
-pub(crate) fn ensure_kept(history: &dyn HistoryView, from: Revision) -> Result<(), ReadFailure> {
-    let compacted = history.compacted().filter(|&compacted| from < compacted);
-    compacted.map_or(Ok(()), |compacted| Err(ReadFailure::Compacted(compacted)))
 }
 
 /// Returns whether the change created its key. Then there is no previous pair, even if the key was deleted earlier in

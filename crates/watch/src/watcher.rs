@@ -3,8 +3,8 @@ use stentor_proto::Revision;
 use stentor_proto::etcdserverpb::WatchCreateRequest;
 use stentor_proto::etcdserverpb::watch_create_request::FilterType;
 
+use crate::collections::span::Span;
 use crate::counts::Sent;
-use crate::span::Span;
 
 /// Identifies a watcher within its stream. Unlike watch ids, keys are never reused: a slot's generation grows with each
 /// use.

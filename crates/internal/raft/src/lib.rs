@@ -7,6 +7,7 @@
 //!
 //! See docs/design/decisions/0009 for the choice of the library.
 
+mod error;
 pub mod failpoints;
 pub mod log;
 mod logger;
@@ -18,9 +19,10 @@ mod storage;
 mod validation;
 mod wire;
 
+pub use error::{Refused, ReplicaError};
 pub use membership::{Change, Membership};
 pub use message::Message;
 pub use payload::Payload;
-pub use replica::{Committed, Follower, Options, Outputs, RaftStatus, Refused, Replica, ReplicaError, Role};
+pub use replica::{Committed, Follower, Options, Outputs, RaftStatus, Replica, Role};
 pub use validation::InvalidMessage;
 pub use wire::WireError;

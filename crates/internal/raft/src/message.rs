@@ -2,10 +2,10 @@
 
 use raft::eraftpb;
 
+use crate::error::ReplicaError;
 use crate::log::LogPosition;
 use crate::membership::Membership;
 use crate::payload::Payload;
-use crate::replica::ReplicaError;
 use crate::storage;
 
 /// A Raft message to another member. It may be lost or reordered, and also duplicated unless it [is a

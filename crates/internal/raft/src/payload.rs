@@ -4,9 +4,9 @@ use bytes::Bytes;
 use protobuf::Message as _;
 use raft::eraftpb::ConfChange;
 
+use crate::error::ReplicaError;
 use crate::log::{Entry, EntryKind};
 use crate::membership::Change;
-use crate::replica::ReplicaError;
 
 /// Content of an entry.
 #[derive(Clone, Debug, PartialEq, Eq)]

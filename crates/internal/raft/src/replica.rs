@@ -1,6 +1,5 @@
 //! The Raft state machine of one member.
 
-mod error;
 mod held;
 mod options;
 mod outputs;
@@ -17,13 +16,13 @@ use bytes::Bytes;
 use raft::eraftpb::{Entry, MessageType};
 use raft::{Config, RawNode, ReadState, StateRole};
 
-pub use self::error::{Refused, ReplicaError};
 use self::held::Held;
 pub use self::options::Options;
 pub use self::outputs::{Committed, Follower, Outputs, RaftStatus, Role};
 use self::proposals::join_proposals;
 use self::rounds::Rounds;
 use self::steps::Step;
+use crate::error::{Refused, ReplicaError};
 use crate::log::{Durability, HardState, Log, LogError, LogPosition};
 use crate::logger::logger;
 use crate::membership::{Change, Membership};

@@ -10,8 +10,7 @@ use stentor_proto::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType, PutReque
 use stentor_proto::storagepb::log_entry::Op;
 
 use crate::Answer;
-use crate::apply::Group;
-use crate::tables::rows;
+use crate::tables::{Group, rows};
 
 /// Prefix of the keys of alarm records.
 pub(crate) const PREFIX: &[u8] = b"alarm/";

@@ -4,11 +4,8 @@ use stentor_mvcc::Error;
 use stentor_proto::storagepb::{LogEntry, log_entry::Op};
 
 use crate::auth::{Caller, Request};
-use crate::tables::Tables;
+use crate::tables::Group;
 use crate::{Answer, Outcome};
-
-/// Entries that are committed together.
-pub(crate) type Group<'a> = stentor_mvcc::Group<'a, Tables>;
 
 /// Evaluates one entry. Refusing an entry is a valid outcome: the entry then has no effect. After an error, the whole
 /// group must be discarded.

@@ -9,8 +9,7 @@ use stentor_proto::etcdserverpb::{LeaseCheckpoint, LeaseGrantRequest};
 use stentor_proto::storagepb::LeaseRecord;
 
 use crate::Answer;
-use crate::apply::Group;
-use crate::tables::rows;
+use crate::tables::{Group, rows};
 
 /// Prefix of the keys of lease records.
 pub(crate) const PREFIX: &[u8] = b"lease/";

@@ -11,8 +11,7 @@ use stentor_proto::EtcdError;
 use stentor_proto::storagepb::member_change::Change;
 use stentor_proto::storagepb::{MemberChange, MemberRecord};
 
-use crate::apply::Group;
-use crate::tables::rows;
+use crate::tables::{Group, rows};
 use crate::{Answer, Store};
 
 /// Prefix of the keys of member records.

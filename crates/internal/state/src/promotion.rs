@@ -22,7 +22,7 @@ use stentor_proto::storagepb::promotion_record::Phase;
 use stentor_proto::storagepb::promotion_step::Step;
 use stentor_proto::storagepb::{LeaseRecord, PromotionRecord, PromotionStep, Takeover};
 
-use crate::apply::Group;
+use crate::tables::Group;
 use crate::{Answer, Auth, lease, relayed};
 
 /// Key of the record. It is missing until the first step.

@@ -10,7 +10,7 @@ use stentor_proto::storagepb::{Relayed, log_entry::Op};
 use stentor_proto::{EtcdError, Revision};
 
 use crate::Answer;
-use crate::apply::Group;
+use crate::tables::Group;
 
 /// Key of the record that marks a relay. It has no value.
 pub(crate) const KEY: &[u8] = b"relay";

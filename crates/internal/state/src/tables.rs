@@ -25,6 +25,9 @@ pub struct Tables {
     pub(crate) promotion: PromotionRecord,
 }
 
+/// Entries that are committed together.
+pub(crate) type Group<'a> = stentor_mvcc::Group<'a, Tables>;
+
 impl Tables {
     /// Returns all rows as records for a snapshot.
     pub(crate) fn records(&self, with_members: bool) -> Vec<(Vec<u8>, Vec<u8>)> {

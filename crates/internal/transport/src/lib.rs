@@ -8,52 +8,33 @@
 //! This crate is independent of the store and the services. Its caller provides [`Settings`], [`Metrics`] and
 //! optionally an [`Interceptor`], which decides for each call whether to serve it.
 
-// Sources of connections.
-mod limit;
-mod listener;
-#[cfg(unix)]
-mod socket;
+mod call; // One call: routing, messages and status.
+mod connection; // The task that serves one connection.
+mod listener; // Sources of connections, and their limit.
+mod server; // Accepts connections, and shuts them down.
+mod wire; // The bytes of a connection, below the HTTP/2 library.
+
+mod metrics;
+mod settings;
+mod state;
 #[cfg(feature = "tls")]
 pub mod tls;
 pub mod tls_config;
 mod url;
 
-// A connection: its byte stream, and the tasks that serve it.
-mod authority;
-mod busy;
-mod connection;
-mod frames;
-mod inbound;
-mod io;
-mod pings;
-mod requests;
-mod server;
-mod settings;
-mod state;
-
-// A call: from its request to the end of its response.
-mod body;
-mod interceptor;
-mod local;
-mod messages;
-mod service;
-mod status;
-mod unsent;
-
-mod metrics;
 #[cfg(test)]
 mod tests;
 
-pub use frames::MESSAGE_PREFIX_BYTES;
-pub use interceptor::{Admitted, CallInfo, Interceptor, Interruption, Refusal};
-pub use limit::{ConnectionLimit, Limited, LimitedIo};
+pub use call::interceptor::{Admitted, CallInfo, Interceptor, Interruption, Refusal};
+pub use call::local::LocalGrpc;
+pub use call::service::{App, CertificateName, Encrypted, PeerAddr};
+pub use call::status::{interrupted, message_too_large};
+pub use listener::limit::{ConnectionLimit, Limited, LimitedIo};
+#[cfg(unix)]
+pub use listener::socket::{SocketAcceptor, UnixAcceptor};
 pub use listener::{Listener, TcpAcceptor};
-pub use local::LocalGrpc;
 pub use metrics::{Method, MethodKind, Metrics, code_name};
 pub use server::Server;
-pub use service::{App, CertificateName, Encrypted, PeerAddr};
 pub use settings::{Keepalive, Settings};
-#[cfg(unix)]
-pub use socket::{SocketAcceptor, UnixAcceptor};
-pub use status::{interrupted, message_too_large};
 pub use url::{Url, UrlError};
+pub use wire::frames::MESSAGE_PREFIX_BYTES;

@@ -7,12 +7,12 @@ use stentor_metrics::GaugeGuard;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::busy::BusyQueue;
+use crate::call::messages::MessageLimits;
+use crate::call::service::{App, ConnectionService, Shared};
 use crate::connection;
+use crate::connection::busy::BusyQueue;
 use crate::listener::Listener;
-use crate::messages::MessageLimits;
 use crate::metrics::Metrics;
-use crate::service::{App, ConnectionService, Shared};
 use crate::settings::Settings;
 
 /// Pause after a failed accept. If no file descriptors are left, the next attempt would fail immediately as well.

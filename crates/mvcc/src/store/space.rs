@@ -5,7 +5,7 @@ use stentor_proto::Revision;
 
 use super::Store;
 use crate::engine::{Batch, Durability, Family};
-use crate::state::State;
+use crate::read::state::State;
 use crate::{ChangeId, Error, Extension, meta};
 
 impl<E: Extension> Store<E> {

@@ -9,12 +9,12 @@ use std::sync::Arc;
 use stentor_mvcc::{ChangeId, Record};
 use stentor_proto::Revision;
 
-use crate::chunk::{Chunk, Events, PrevKv};
-use crate::excerpt::{Excerpt, Remaining};
+use crate::history::chunk::{Chunk, Events, PrevKv};
+use crate::history::excerpt::{Excerpt, Remaining};
+use crate::history::recent::Previous;
 use crate::hub::{Hub, Tip};
 use crate::outbox::EncodedEvent;
 use crate::read::{Read, Reader, Request, is_creation};
-use crate::recent::Previous;
 
 pub(super) struct Chunks {
     hub: Arc<Hub>,

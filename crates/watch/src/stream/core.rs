@@ -29,10 +29,11 @@ use super::unsynced::{Turn, Unsynced};
 use super::usage::Usage;
 use super::watchers::Watchers;
 use super::{Next, Shared, Stop, StreamError, StreamOptions};
+use crate::collections::span::Span;
+use crate::history::failure::ReadFailure;
 use crate::hub::{Hub, Tip};
 use crate::outbox::Outbox;
-use crate::read::{Found, Read, ReadDone, ReadFailure, Reader};
-use crate::span::Span;
+use crate::read::{Found, Read, ReadDone, Reader};
 use crate::watcher::{Notification, Options, State, Watcher, WatcherKey};
 
 /// Maximum number of steps per call of [`Core::fill`]. Each step handles a watcher or a response. Bounds how long other

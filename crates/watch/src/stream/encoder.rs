@@ -14,11 +14,11 @@ use super::chunks::Chunks;
 use super::large::LargeResponse;
 use super::output::Output;
 use super::{Stop, StreamOptions};
-use crate::chunk::{Chunk, Events, PrevKv, Selection};
+use crate::collections::span::Span;
+use crate::history::chunk::{Chunk, Events, PrevKv, Selection};
 use crate::integrity::InternalError;
 use crate::outbox::{EncodedEvent, Outbox, PIECE_BYTES, append_head};
 use crate::read::Request;
-use crate::span::Span;
 use crate::watcher::{Options, Watcher, WatcherKey};
 
 /// The next events of a watcher.

@@ -8,11 +8,11 @@ use stentor_mvcc::{ChangeId, Record};
 use super::chunks::Chunks;
 use super::encoder::EventRange;
 use super::{Stop, StreamError};
-use crate::chunk::{Chunk, Events, PrevKv};
-use crate::excerpt::Remaining;
+use crate::collections::span::Span;
+use crate::history::chunk::{Chunk, Events, PrevKv};
+use crate::history::excerpt::Remaining;
 use crate::outbox::{EncodedEvent, Outbox, PIECE_BYTES, append_head, head_len};
 use crate::read::Request;
-use crate::span::Span;
 use crate::watcher::{Options, Watcher};
 
 pub(super) struct LargeResponse {

@@ -10,7 +10,7 @@ use stentor_proto::Revision;
 
 use super::reply::NO_WATCHER;
 use super::watchers::Watchers;
-use crate::revision_queue::RevisionQueue;
+use crate::collections::revision_queue::RevisionQueue;
 use crate::watcher::{Notification, State, Watcher, WatcherKey};
 
 /// Progress notifications that are due, and their recipients.

@@ -11,8 +11,9 @@ use stentor_proto::{KeyRange, Revision};
 use super::Shared;
 use super::core::Core;
 use super::watchers::Watchers;
+use crate::counts::Gauges;
 use crate::hub::Hub;
-use crate::inbox::Inbox;
+use crate::hub::inbox::Inbox;
 use crate::watcher::{State, Watcher, WatcherKey};
 
 /// State of a watcher.
@@ -24,6 +25,16 @@ pub enum WatcherState {
     Unsynced,
     /// Events are ready, but its stream can't take them at the moment (backpressure).
     Victim,
+}
+
+impl Gauges {
+    /// Adds the counts of a stream.
+    pub fn add(&mut self, report: &StreamReport) {
+        self.streams += 1;
+        self.synced += report.synced;
+        self.unsynced += report.unsynced;
+        self.victims += report.victims;
+    }
 }
 
 /// Summary of a stream.

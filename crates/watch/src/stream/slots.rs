@@ -4,9 +4,9 @@
 //! its start. Indexes and rings refer to watchers by slot, and only to slots in use. A reference to an empty slot is
 //! reported, and its [`Integrity`] remembers it. The stream then ends, since it may have lost track of a watcher.
 
+use crate::collections::span::Span;
+use crate::collections::tree::Spans;
 use crate::integrity::{Integrity, InternalError};
-use crate::span::Span;
-use crate::tree::Spans;
 use crate::watcher::{Watcher, WatcherKey};
 
 /// Number of slots allocated at a time. Fixed, so that a large stream doesn't over-allocate by a factor of two.

@@ -13,7 +13,7 @@ use std::collections::hash_map::{Entry, HashMap};
 use stentor_proto::Revision;
 
 use super::watchers::Watchers;
-use crate::chunk::Chunk;
+use crate::history::chunk::Chunk;
 use crate::integrity::InternalError;
 use crate::watcher::{Watcher, WatcherKey};
 

@@ -14,11 +14,11 @@ use stentor_mvcc::Record;
 use stentor_proto::Revision;
 
 use super::slots::{Linked, Slots};
-use crate::filter::Lengths;
-use crate::inbox::Notified;
+use crate::collections::span::SpanKind;
+use crate::collections::tree::{IntervalTree, Spans as _};
+use crate::hub::filter::Lengths;
+use crate::hub::inbox::Notified;
 use crate::integrity::InternalError;
-use crate::span::SpanKind;
-use crate::tree::{IntervalTree, Spans as _};
 use crate::watcher::{Interest, State, Watcher, WatcherKey};
 
 /// Watchers with the same range that want the same kinds of change form a ring. If a change interests none of them, it
@@ -415,7 +415,7 @@ mod tests {
 
     use super::super::slots::Slot;
     use super::*;
-    use crate::span::Span;
+    use crate::collections::span::Span;
     use crate::watcher::Options;
     use crate::{Hub, StreamOptions, WatchStream};
 

@@ -18,7 +18,7 @@ use super::{
     user_record,
 };
 use crate::Answer;
-use crate::apply::Group;
+use crate::tables::Group;
 
 /// The records to write after a change.
 enum Changed {

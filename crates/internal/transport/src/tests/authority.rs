@@ -8,8 +8,8 @@ use rand::{Rng as _, SeedableRng as _};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::*;
-use crate::authority::huffman;
-use crate::frames::{self, PREFACE};
+use crate::wire::authority::huffman;
+use crate::wire::frames::{self, PREFACE};
 
 const REQUESTS: usize = 300;
 const TABLE_BYTES: usize = 4096;

@@ -6,7 +6,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::*;
-use crate::frames::PREFACE;
+use crate::wire::frames::PREFACE;
 
 /// A client may send 10,000 small puts on one connection before the server reads any of them. This is normal for a
 /// pipelining client, so the connection must stay open.

@@ -153,7 +153,7 @@ fn message(len: u8) -> Bytes {
 
 fn ok_trailers() -> HeaderMap {
     let mut trailers = HeaderMap::new();
-    status::write(&mut trailers, tonic::Code::Ok, "");
+    crate::call::status::write(&mut trailers, tonic::Code::Ok, "");
     trailers
 }
 

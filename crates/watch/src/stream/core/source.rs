@@ -6,8 +6,8 @@ use prost::Message as _;
 use stentor_proto::Revision;
 
 use super::{Core, Work};
+use crate::history::failure::ReadFailure;
 use crate::hub::Tip;
-use crate::read::ReadFailure;
 use crate::source::FeedItem;
 use crate::stream::remote::{self, RemoteWatcher};
 use crate::stream::reply::Reply;

@@ -1,0 +1,115 @@
+//! Lifecycle of a connection, and its HTTP/2 flow control: window sizes, concurrent streams and keepalive pings.
+
+pub(crate) mod busy;
+mod requests;
+
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::time::Duration;
+
+use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::server::conn::auto;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio_util::sync::CancellationToken;
+
+use crate::call::service::ConnectionService;
+use crate::connection::busy::BusyHandle;
+use crate::connection::requests::{Begun, Requests};
+use crate::settings::Settings;
+use crate::wire::io::ServerIo;
+use crate::wire::pings::PingRule;
+
+/// Maximum time until a client has sent its HTTP/2 preface and settings, or the first bytes of an HTTP/1.1 request.
+const HANDSHAKE_TIME: Duration = Duration::from_secs(10);
+/// Maximum time until an HTTP/1.1 client has sent the headers of its next request, including idle time.
+const HTTP1_HEADER_TIME: Duration = Duration::from_secs(30);
+/// Buffer size of an HTTP/1.1 connection in bytes. It also limits the request line and headers.
+const HTTP1_BUFFER: usize = 64 << 10;
+const HTTP1_HEADERS: usize = 64;
+/// Flow control window of a stream in bytes. A request of the default maximum size nearly fits.
+const STREAM_WINDOW: u32 = 1 << 20;
+/// Flow control window of a connection in bytes. h2 also derives from it how many small unread DATA frames it accepts
+/// before it closes the connection (ENHANCE_YOUR_CALM): 16 MiB allow over 30,000, and 10,000 concurrent puts are
+/// normal.
+const CONNECTION_WINDOW: u32 = 16 << 20;
+/// Maximum number of bytes that hyper buffers per stream before it applies backpressure. The default of 400 KiB would
+/// add up to a lot of untracked memory with many slow readers.
+const STREAM_SEND_BUFFER: usize = 64 << 10;
+/// Maximum size of a request's decoded headers in bytes. A token and some metadata take a few hundred.
+const HEADER_LIST_SIZE: u32 = 64 << 10;
+/// Maximum number of streams that a client may reset before the server has accepted them. With the default of 20, a
+/// client that opens and drops many watches at once would lose its connection.
+const PENDING_RESET_STREAMS: usize = 1024;
+/// Maximum number of streams that the server resets because of client errors before it closes the connection.
+const LOCAL_ERROR_RESET_STREAMS: usize = 1024;
+
+fn builder(settings: &Settings, begun: Begun) -> auto::Builder<Begun> {
+    let mut builder = auto::Builder::new(begun);
+    builder
+        .http1()
+        .timer(TokioTimer::new())
+        .header_read_timeout(HTTP1_HEADER_TIME)
+        .max_buf_size(HTTP1_BUFFER)
+        .max_headers(HTTP1_HEADERS)
+        .keep_alive(true);
+    builder
+        .http2()
+        .timer(TokioTimer::new())
+        .adaptive_window(false)
+        .initial_stream_window_size(STREAM_WINDOW)
+        .initial_connection_window_size(CONNECTION_WINDOW)
+        .max_send_buf_size(STREAM_SEND_BUFFER)
+        .max_header_list_size(HEADER_LIST_SIZE)
+        .max_pending_accept_reset_streams(PENDING_RESET_STREAMS)
+        .max_local_error_reset_streams(LOCAL_ERROR_RESET_STREAMS)
+        .max_concurrent_streams(settings.max_concurrent_streams)
+        .keep_alive_interval(settings.keepalive.interval)
+        .keep_alive_timeout(settings.keepalive.timeout);
+    builder
+}
+
+/// Serves a connection until the client disconnects or violates the protocol, or until `kill` is cancelled. After
+/// `stop` is cancelled, the connection finishes its requests and accepts no new ones.
+pub(crate) async fn run<S>(
+    stream: S,
+    service: ConnectionService,
+    settings: Settings,
+    busy: BusyHandle,
+    stop: CancellationToken,
+    kill: CancellationToken,
+) where
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
+    let state = Arc::clone(service.state());
+    let io = TokioIo::new(ServerIo::new(stream, PingRule::new(settings.keepalive.min_time), Arc::clone(&state)));
+    let begun = Begun::default();
+    let builder = builder(&settings, begun.clone());
+    let mut connection = std::pin::pin!(builder.serve_connection_with_upgrades(io, service));
+    let mut requests = Requests::new(begun, busy);
+    let mut stopping = false;
+    let mut handshake = Some(Box::pin(tokio::time::sleep(HANDSHAKE_TIME)));
+    loop {
+        tokio::select! {
+            biased;
+            () = kill.cancelled() => return,
+            result = poll_fn(|cx| requests.poll_with(connection.as_mut(), cx)) => {
+                if let Err(error) = result {
+                    tracing::debug!(%error, "connection ended");
+                }
+                return;
+            }
+            () = stop.cancelled(), if !stopping => {
+                stopping = true;
+                connection.as_mut().graceful_shutdown();
+                requests.wake_connection();
+            }
+            () = async { if let Some(due) = &mut handshake { due.await } }, if handshake.is_some() => {
+                handshake = None;
+                if !state.is_established() {
+                    tracing::debug!("connection closed: handshake timed out");
+                    return;
+                }
+            }
+        }
+    }
+}

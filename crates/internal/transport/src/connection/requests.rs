@@ -1,0 +1,242 @@
+//! Runs the requests of a connection in the connection's own task; see docs/design/decisions/0010.
+//!
+//! Each turn polls all requests that are ready, and then the connection, so that the output of the requests leaves in
+//! one write.
+
+use std::panic::AssertUnwindSafe;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU8, Ordering};
+use std::task::{Context, Poll, Wake, Waker, ready};
+
+use futures::future::{BoxFuture, FutureExt};
+use futures::stream::{FuturesUnordered, StreamExt};
+use futures::task::AtomicWaker;
+use parking_lot::Mutex;
+use tokio::task::unconstrained;
+
+use crate::connection::busy::BusyHandle;
+
+/// Maximum number of turns before the task yields to others. A call takes two or three turns, and each turn may
+/// transfer 64 KiB.
+const MAX_TURNS: usize = 4;
+
+/// Collects the requests that hyper starts on a connection.
+#[derive(Clone, Default)]
+pub(super) struct Begun(Arc<Mutex<Vec<BoxFuture<'static, ()>>>>);
+
+impl<F> hyper::rt::Executor<F> for Begun
+where
+    F: Future + Send + 'static,
+{
+    fn execute(&self, request: F) {
+        // The requests share tokio's budget of the connection's task. Without `unconstrained`, they would be polled in
+        // vain once it is used up. A panic ends only its own request, by resetting the stream.
+        let request = AssertUnwindSafe(unconstrained(request)).catch_unwind();
+        self.0.lock().push(Box::pin(request.map(drop)));
+    }
+}
+
+/// The unfinished requests of a connection.
+pub(super) struct Requests {
+    begun: Begun,
+    busy: BusyHandle,
+    running: FuturesUnordered<BoxFuture<'static, ()>>,
+    wakes: Arc<Wakes>,
+    of_connection: Waker,
+    of_requests: Waker,
+}
+
+impl Requests {
+    /// Creates the set of requests received through `begun`.
+    pub(super) fn new(begun: Begun, busy: BusyHandle) -> Requests {
+        let wakes = Arc::new(Wakes { due: AtomicU8::new(CONNECTION), task: AtomicWaker::new() });
+        let waker = |part| Waker::from(Arc::new(PartWaker { part, wakes: wakes.clone() }));
+        let (of_connection, of_requests) = (waker(CONNECTION), waker(REQUESTS));
+        Requests { begun, busy, running: FuturesUnordered::new(), wakes, of_connection, of_requests }
+    }
+
+    /// Schedules a poll of the connection, after its state was changed from outside.
+    pub(super) fn wake_connection(&self) {
+        self.of_connection.wake_by_ref();
+    }
+
+    /// Polls the connection and its requests. Ready when the connection has ended.
+    pub(super) fn poll_with<C: Future>(
+        &mut self,
+        mut connection: Pin<&mut C>,
+        cx: &mut Context<'_>,
+    ) -> Poll<C::Output> {
+        let permit = ready!(self.busy.poll_ready(cx));
+        self.wakes.begin(cx);
+        for _ in 0..MAX_TURNS {
+            // `FuturesUnordered` may stop early and ask for another poll if requests wake themselves, as they do when
+            // they send data.
+            for _ in 0..=self.running.len() {
+                if !self.wakes.take(REQUESTS) {
+                    break;
+                }
+                let mut cx = Context::from_waker(&self.of_requests);
+                while let Poll::Ready(Some(())) = self.running.poll_next_unpin(&mut cx) {}
+            }
+            if self.wakes.take(CONNECTION) {
+                let mut cx = Context::from_waker(&self.of_connection);
+                if let Poll::Ready(output) = connection.as_mut().poll(&mut cx) {
+                    return Poll::Ready(output);
+                }
+                let begun = std::mem::take(&mut *self.begun.0.lock());
+                if !begun.is_empty() {
+                    self.running.extend(begun);
+                    self.of_requests.wake_by_ref();
+                }
+            }
+            if self.wakes.end() {
+                return Poll::Pending;
+            }
+        }
+        // Yields to other threads: a busy connection would delay them by milliseconds (docs/design/decisions/0011).
+        std::thread::yield_now();
+        drop(permit);
+        self.busy.enqueue(cx);
+        Poll::Pending
+    }
+}
+
+/// Flag: the connection must be polled.
+const CONNECTION: u8 = 1;
+/// Flag: some requests must be polled.
+const REQUESTS: u8 = 2;
+/// Flag: the task is running. It will find new work without being woken.
+const RUNNING: u8 = 4;
+
+/// Pending work, and the task to wake for it. Avoids wakeups by the task itself, each of which costs a scheduler turn
+/// and often wakes another thread in vain.
+struct Wakes {
+    due: AtomicU8,
+    task: AtomicWaker,
+}
+
+impl Wakes {
+    fn begin(&self, cx: &Context<'_>) {
+        self.task.register(cx.waker());
+        self.due.fetch_or(RUNNING, Ordering::AcqRel);
+    }
+
+    fn take(&self, part: u8) -> bool {
+        self.due.fetch_and(!part, Ordering::AcqRel) & part != 0
+    }
+
+    /// Finishes the current turn unless work is pending. Later work wakes the task.
+    fn end(&self) -> bool {
+        self.due.compare_exchange(RUNNING, 0, Ordering::AcqRel, Ordering::Acquire).is_ok()
+    }
+
+    fn wake(&self, part: u8) {
+        // If work was already pending, the task was woken or is running.
+        if self.due.fetch_or(part, Ordering::AcqRel) == 0 {
+            self.task.wake();
+        }
+    }
+}
+
+struct PartWaker {
+    part: u8,
+    wakes: Arc<Wakes>,
+}
+
+impl Wake for PartWaker {
+    fn wake(self: Arc<Self>) {
+        self.wakes.wake(self.part);
+    }
+
+    fn wake_by_ref(self: &Arc<Self>) {
+        self.wakes.wake(self.part);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::poll_fn;
+    use std::sync::atomic::AtomicUsize;
+
+    use hyper::rt::Executor;
+    use tokio::sync::{Notify, mpsc, oneshot};
+
+    use super::*;
+    use crate::connection::busy::BusyQueue;
+
+    /// Simulates a connection that starts the requests it receives, and ends after all of them.
+    async fn connection(begun: Begun, mut requests: mpsc::UnboundedReceiver<oneshot::Receiver<()>>) {
+        let (running, ended) = (Arc::new(AtomicUsize::new(0)), Arc::new(Notify::new()));
+        while let Some(request) = requests.recv().await {
+            running.fetch_add(1, Ordering::SeqCst);
+            let (running, ended) = (running.clone(), ended.clone());
+            begun.execute(async move {
+                request.await.unwrap();
+                running.fetch_sub(1, Ordering::SeqCst);
+                ended.notify_one();
+            });
+        }
+        while running.load(Ordering::SeqCst) > 0 {
+            ended.notified().await;
+        }
+    }
+
+    #[tokio::test]
+    async fn other_tasks_wait_for_one_busy_connection_instead_of_all() {
+        const CONNECTIONS: usize = 20;
+        const TURNS: usize = 5 * MAX_TURNS;
+        let (queue, total) = (BusyQueue::new(), Arc::new(AtomicUsize::new(0)));
+        let mut tasks = tokio::task::JoinSet::new();
+        for _ in 0..CONNECTIONS {
+            let (total, mut turns) = (total.clone(), 0);
+            let mut connection = poll_fn(move |cx| {
+                total.fetch_add(1, Ordering::SeqCst);
+                turns += 1;
+                cx.waker().wake_by_ref();
+                if turns == TURNS { Poll::Ready(()) } else { Poll::Pending }
+            });
+            let mut requests = Requests::new(Begun::default(), queue.handle());
+            tasks.spawn(poll_fn(move |cx| requests.poll_with(Pin::new(&mut connection), cx)));
+        }
+        let mut last = None;
+        tasks.spawn(poll_fn(move |cx| {
+            let now = total.load(Ordering::SeqCst);
+            let waited = now - last.replace(now).unwrap_or(now);
+            assert!(waited <= MAX_TURNS, "waited for {waited} turns");
+            cx.waker().wake_by_ref();
+            if now == CONNECTIONS * TURNS { Poll::Ready(()) } else { Poll::Pending }
+        }));
+        tasks.join_all().await;
+    }
+
+    /// A lost wakeup would make this test wait forever.
+    #[test]
+    fn wakeups_from_other_threads_are_not_lost() {
+        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).build().unwrap();
+        for _ in 0..200 {
+            let (queue, requests) = mpsc::unbounded_channel();
+            let begun = Begun::default();
+            let serving = runtime.spawn(async move {
+                let mut connection = std::pin::pin!(connection(begun.clone(), requests));
+                let mut requests = Requests::new(begun, BusyQueue::new().handle());
+                poll_fn(|cx| requests.poll_with(connection.as_mut(), cx)).await;
+            });
+            let answering: Vec<_> = (0..2)
+                .map(|_| {
+                    let queue = queue.clone();
+                    std::thread::spawn(move || {
+                        for _ in 0..50 {
+                            let (answer, answered) = oneshot::channel();
+                            queue.send(answered).unwrap();
+                            answer.send(()).unwrap();
+                        }
+                    })
+                })
+                .collect();
+            drop(queue);
+            answering.into_iter().for_each(|thread| thread.join().unwrap());
+            runtime.block_on(serving).unwrap();
+        }
+    }
+}

@@ -1,0 +1,230 @@
+//! Byte stream between a connection and hyper: batches writes, and checks what clients send.
+
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use bytes::{Buf, BytesMut};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::Instant;
+
+use crate::state::ConnectionState;
+use crate::wire::frames::{self, FrameScanner, PREFACE};
+use crate::wire::inbound::Inbound;
+use crate::wire::pings::PingRule;
+
+/// GOAWAY frame with the error ENHANCE_YOUR_CALM and the text `too_many_pings`, which makes gRPC clients ping less
+/// often. The last stream id is the maximum, so the frame refuses none of the open streams.
+const TOO_MANY_PINGS: &[u8] = b"\0\0\x16\x07\0\0\0\0\0\x7f\xff\xff\xff\0\0\0\x0btoo_many_pings";
+
+/// Protocol of the client.
+#[derive(Debug)]
+enum Reading {
+    /// Unknown yet: the connection began with this many bytes of the HTTP/2 preface.
+    Preface(usize),
+    Http2(Inbound),
+    Http1,
+}
+
+/// Maximum number of bytes collected before they are written.
+const GATHERED_BYTES: usize = 64 << 10;
+
+/// Usual maximum size of an HTTP/2 frame.
+const MAX_FRAME_BYTES: usize = 16 << 10;
+
+/// Above this number of bytes, more data is likely to follow immediately.
+const MUCH_BYTES: usize = 8 << 10;
+
+/// Wraps an accepted stream:
+///
+/// - Batches writes. System calls are the most expensive part of delivering an event, and the HTTP/2 library makes one
+///   for each larger frame. This wrapper collects its writes, and delays the flush by one poll of the connection's task
+///   if there is much data or several streams are open, so that streams woken by the same commit can add their frames.
+/// - Counts pings, and closes the connection if there are too many.
+/// - Detects the end of the handshake.
+/// - Makes every `:authority` acceptable to the HTTP/2 library
+///   ([`AuthorityFilter`](crate::wire::authority::AuthorityFilter)).
+#[derive(Debug)]
+pub(crate) struct ServerIo<S> {
+    stream: S,
+    /// Bytes that were not written to the stream yet.
+    gathered: BytesMut,
+    /// True if a flush was delayed, so that the next one must write.
+    has_waited: bool,
+    reading: Reading,
+    writing: FrameScanner,
+    pings: PingRule,
+    /// Number of bytes of [`TOO_MANY_PINGS`] sent; `None` if the client has not sent too many pings.
+    goaway: Option<usize>,
+    state: Arc<ConnectionState>,
+}
+
+impl<S> ServerIo<S> {
+    pub(crate) fn new(stream: S, pings: PingRule, state: Arc<ConnectionState>) -> Self {
+        ServerIo {
+            stream,
+            gathered: BytesMut::new(),
+            has_waited: false,
+            reading: Reading::Preface(0),
+            writing: FrameScanner::default(),
+            pings,
+            goaway: None,
+            state,
+        }
+    }
+
+    /// Returns whether to delay a flush, so that other streams can add their frames.
+    fn delays_flush(&mut self, cx: &mut Context<'_>) -> bool {
+        let others = self.gathered.len() >= MUCH_BYTES || self.state.open_streams() > 1;
+        if self.has_waited || !others || !matches!(self.reading, Reading::Http2(_)) {
+            return false;
+        }
+        self.has_waited = true;
+        // A task that wakes itself goes to the end of the scheduler's queue. hyper flushes again when it is polled
+        // next.
+        cx.waker().wake_by_ref();
+        true
+    }
+
+    /// Processes the newly read bytes, which start at `start` in `buf`.
+    fn note_read(&mut self, buf: &mut ReadBuf<'_>, mut start: usize) {
+        if let Reading::Preface(matched) = self.reading {
+            let expected = PREFACE.get(matched..).unwrap_or_default();
+            let bytes = buf.filled().get(start..).unwrap_or_default();
+            let len = expected.len().min(bytes.len());
+            if expected.get(..len) != bytes.get(..len) {
+                self.reading = Reading::Http1;
+                return;
+            }
+            start += len;
+            self.reading = match matched + len {
+                all if all == PREFACE.len() => Reading::Http2(Inbound::default()),
+                part => Reading::Preface(part),
+            };
+        }
+        let Reading::Http2(inbound) = &mut self.reading else { return };
+        inbound.take(buf, start, |frame| {
+            // The first frame contains the client's settings, so the handshake is complete.
+            self.state.set_established();
+            if frame.kind == frames::PING
+                && frame.flags & frames::FLAG_ACK == 0
+                && self.pings.is_too_many(Instant::now(), self.state.open_streams())
+            {
+                self.goaway.get_or_insert(0);
+            }
+        });
+    }
+
+    fn note_written(&mut self, bytes: &[u8]) {
+        if matches!(self.reading, Reading::Http2(_)) {
+            self.writing.feed(bytes, |frame| {
+                if matches!(frame.kind, frames::DATA | frames::HEADERS) {
+                    self.pings.sent_data();
+                }
+            });
+        }
+    }
+}
+
+impl<S: AsyncWrite + Unpin> ServerIo<S> {
+    /// Closes the connection if the client has sent too many pings. Returns `Ready(Ok)` if the connection continues.
+    fn poll_goaway(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let Some(sent) = &mut self.goaway else { return Poll::Ready(Ok(())) };
+        if *sent == 0 && !self.writing.at_boundary() {
+            return Poll::Ready(Ok(()));
+        }
+        ready!(self.poll_drain(cx))?;
+        let Some(sent) = &mut self.goaway else { return Poll::Ready(Ok(())) };
+        while let Some(rest) = TOO_MANY_PINGS.get(*sent..).filter(|rest| !rest.is_empty()) {
+            match ready!(Pin::new(&mut self.stream).poll_write(cx, rest))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                written => *sent += written,
+            }
+        }
+        ready!(Pin::new(&mut self.stream).poll_shutdown(cx))?;
+        Poll::Ready(Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the client pings too often")))
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for ServerIo<S> {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let this = self.get_mut();
+        let before = buf.filled().len();
+        loop {
+            if let Reading::Http2(inbound) = &mut this.reading
+                && inbound.pass_on(buf)
+            {
+                return Poll::Ready(Ok(()));
+            }
+            ready!(Pin::new(&mut this.stream).poll_read(cx, buf))?;
+            if buf.filled().len() == before {
+                // The client has closed its side of the connection.
+                if let Reading::Http2(inbound) = &mut this.reading
+                    && inbound.end()
+                {
+                    continue;
+                }
+                return Poll::Ready(Ok(()));
+            }
+            if !matches!(this.reading, Reading::Http1) {
+                this.note_read(buf, before);
+            }
+            // Continues if all bytes were held back: hyper would interpret an empty read as the end of the stream.
+            if buf.filled().len() > before {
+                return Poll::Ready(Ok(()));
+            }
+        }
+    }
+}
+
+impl<S: AsyncWrite + Unpin> ServerIo<S> {
+    /// Writes all gathered bytes to the stream.
+    fn poll_drain(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while !self.gathered.is_empty() {
+            match ready!(Pin::new(&mut self.stream).poll_write(cx, &self.gathered))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                written => self.gathered.advance(written),
+            }
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for ServerIo<S> {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        let this = self.get_mut();
+        ready!(this.poll_goaway(cx))?;
+        if this.gathered.len() >= GATHERED_BYTES {
+            ready!(this.poll_drain(cx))?;
+        }
+        let taken = buf.get(..buf.len().min(GATHERED_BYTES)).unwrap_or_default();
+        if this.gathered.len() + taken.len() > MUCH_BYTES {
+            // Allocates once, instead of growing step by step.
+            this.gathered
+                .reserve((GATHERED_BYTES + MAX_FRAME_BYTES).saturating_sub(this.gathered.len()).max(taken.len()));
+        }
+        this.gathered.extend_from_slice(taken);
+        this.note_written(taken);
+        Poll::Ready(Ok(taken.len()))
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let this = self.get_mut();
+        ready!(this.poll_goaway(cx))?;
+        if this.delays_flush(cx) {
+            return Poll::Ready(Ok(()));
+        }
+        ready!(this.poll_drain(cx))?;
+        // Frees the buffer, so that an idle connection uses no memory for it.
+        this.gathered = BytesMut::new();
+        this.has_waited = false;
+        Pin::new(&mut this.stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let this = self.get_mut();
+        ready!(this.poll_drain(cx))?;
+        Pin::new(&mut this.stream).poll_shutdown(cx)
+    }
+}

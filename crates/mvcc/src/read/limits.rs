@@ -1,0 +1,86 @@
+//! Limits the size of an answer, and cancels the read for it.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use stentor_proto::{EtcdError, Revision};
+
+use crate::history::record::Record;
+use crate::key_index::IndexView;
+use crate::read::list_cache::ListCache;
+use crate::read::source::Source;
+use crate::read::state::State;
+use crate::{Attachments, ChangeId, Error};
+
+/// Limits for reading and encoding an answer.
+///
+/// ```
+/// use std::sync::atomic::AtomicBool;
+/// use stentor_mvcc::{ReadLimits, Store, engine::memory};
+/// use stentor_proto::EtcdError;
+/// use stentor_proto::etcdserverpb::{PutRequest, RangeRequest};
+/// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
+/// store.put(PutRequest { key: "k".into(), ..Default::default() })?;
+/// let cancelled = AtomicBool::new(true);
+/// let limits = ReadLimits { cancelled: Some(&cancelled), ..ReadLimits::bytes(1000) };
+/// let request = RangeRequest { key: "k".into(), ..Default::default() };
+/// let answer = store.view().range_encoded_within(&request, &Default::default(), limits);
+/// assert!(matches!(answer, Err(stentor_mvcc::Error::Refused(EtcdError::Canceled))));
+/// # Ok::<(), stentor_mvcc::Error>(())
+/// ```
+#[derive(Clone, Copy, Debug)]
+pub struct ReadLimits<'a> {
+    /// Bytes reserved for the answer before its size is known.
+    pub expected_bytes: usize,
+    /// Maximum size of the answer in bytes.
+    pub max_bytes: usize,
+    /// Reading ends with [`EtcdError::Canceled`] soon after this is set.
+    pub cancelled: Option<&'a AtomicBool>,
+}
+
+impl ReadLimits<'_> {
+    /// Allows answers of up to `max_bytes`, without cancellation.
+    pub fn bytes(max_bytes: usize) -> Self {
+        ReadLimits { expected_bytes: 0, max_bytes, cancelled: None }
+    }
+
+    /// Fails with `Canceled` if the read was cancelled.
+    fn check(&self) -> Result<(), Error> {
+        match self.cancelled {
+            Some(cancelled) if cancelled.load(Ordering::Relaxed) => Err(EtcdError::Canceled.into()),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Reads records from a state until the read is cancelled.
+pub(crate) struct Cancellable<'a> {
+    pub(crate) state: &'a State,
+    pub(crate) limits: ReadLimits<'a>,
+}
+
+impl Source for Cancellable<'_> {
+    fn index(&self) -> &IndexView {
+        self.state.index()
+    }
+
+    fn current(&self) -> Revision {
+        self.state.current()
+    }
+
+    fn compacted(&self) -> Option<Revision> {
+        self.state.compacted()
+    }
+
+    fn attachments(&self) -> &Attachments {
+        self.state.attachments()
+    }
+
+    fn records(&self, ids: &[ChangeId]) -> Result<Vec<Record>, Error> {
+        self.limits.check()?;
+        self.state.records(ids)
+    }
+
+    fn lists(&self) -> Option<&ListCache> {
+        self.state.lists()
+    }
+}

@@ -1,0 +1,73 @@
+//! The source of a read: the published state, or the state that a transaction is modifying.
+
+use bytes::Bytes;
+use stentor_proto::{EtcdError, Revision};
+
+use crate::engine::{Family, Read};
+use crate::history::record::Record;
+use crate::key_index::IndexView;
+use crate::read::list_cache::ListCache;
+use crate::{Attachments, ChangeId, Error};
+
+/// A consistent state of the store.
+pub(crate) trait Source {
+    /// Returns the key index.
+    fn index(&self) -> &IndexView;
+
+    /// Returns the newest readable revision.
+    fn current(&self) -> Revision;
+
+    /// Returns the compacted revision; reads below it are refused. `None` if nothing was compacted.
+    fn compacted(&self) -> Option<Revision>;
+
+    /// Returns the keys attached to leases.
+    fn attachments(&self) -> &Attachments;
+
+    /// Returns the records of changes in the index, in the given order.
+    fn records(&self, ids: &[ChangeId]) -> Result<Vec<Record>, Error>;
+
+    /// Returns the cache of encoded pairs, if this state may use it.
+    fn lists(&self) -> Option<&ListCache>;
+
+    /// Returns a single record.
+    fn record(&self, id: ChangeId) -> Result<Record, Error> {
+        self.records(&[id])?.pop().ok_or_else(|| Error::missing(id))
+    }
+
+    /// Returns the revision at which a request reads, or an error if it isn't readable.
+    fn readable(&self, revision: i64) -> Result<Revision, EtcdError> {
+        let Some(wanted) = Revision::new(revision).filter(|r| *r > Revision::ZERO) else {
+            return Ok(self.current());
+        };
+        if wanted > self.current() {
+            Err(EtcdError::FutureRev)
+        } else if self.compacted().is_some_and(|compacted| wanted < compacted) {
+            Err(EtcdError::Compacted)
+        } else {
+            Ok(wanted)
+        }
+    }
+}
+
+/// Reads the encoded records of changes from an engine, in the given order. `None` stands for missing ones.
+pub(crate) fn read_encoded(
+    engine: &(impl Read + ?Sized),
+    ids: &[ChangeId],
+) -> Result<impl Iterator<Item = (ChangeId, Option<Bytes>)>, Error> {
+    let keys: Vec<[u8; 12]> = ids.iter().map(|id| id.to_bytes()).collect();
+    let values = engine.get_many(Family::History, &keys)?;
+    if values.len() != ids.len() {
+        return Err(Error::bug(format!("the engine has returned {} values for {} keys", values.len(), ids.len())));
+    }
+    Ok(ids.iter().copied().zip(values))
+}
+
+/// Reads records from an engine. Missing records are an error, since the index refers to them.
+pub(crate) fn read_records(engine: &(impl Read + ?Sized), ids: &[ChangeId]) -> Result<Vec<Record>, Error> {
+    read_encoded(engine, ids)?
+        .map(|(id, value)| {
+            let value = value.ok_or_else(|| Error::missing(id))?;
+            Record::decode(id, value).map_err(|e| Error::unreadable(id, e))
+        })
+        .collect()
+}

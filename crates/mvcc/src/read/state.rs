@@ -1,0 +1,80 @@
+//! The published state, as seen by readers. Replaced as a whole after each group.
+
+use std::sync::Arc;
+
+use stentor_proto::Revision;
+
+use crate::engine::Engine;
+use crate::history::record::Record;
+use crate::history::record_cache::RecordCache;
+use crate::key_index::IndexView;
+use crate::read::list_cache::ListCache;
+use crate::read::source::{Source, read_records};
+use crate::{Attachments, ChangeId, Error, LogPosition};
+
+#[derive(Clone)]
+pub(crate) struct State {
+    pub(crate) engine: Arc<dyn Engine>,
+    pub(crate) cache: Arc<RecordCache>,
+    pub(crate) lists: Arc<ListCache>,
+    pub(crate) index: IndexView,
+    pub(crate) attachments: Attachments,
+    pub(crate) revision: Revision,
+    pub(crate) compacted: Option<Revision>,
+    /// Revision up to which all space of compactions was reclaimed.
+    pub(crate) compaction_finished: Revision,
+    pub(crate) logical_bytes: u64,
+    /// Size in bytes of records kept only for watches from the compacted revision. The next compaction removes them.
+    pub(crate) retained_bytes: u64,
+    pub(crate) applied: LogPosition,
+    /// Keeps records alive that readers may need and the next compaction may delete.
+    pub(crate) epoch: Arc<Epoch>,
+}
+
+/// The period between two compactions. Readers hold the epoch in which they started, and compaction deletes records
+/// only after all earlier epochs were dropped.
+pub(crate) struct Epoch;
+
+/// Size in bytes from which a replaced pair is cached.
+const LARGE_PAIR: usize = 64 << 10;
+
+impl State {
+    /// Returns a replaced record. Adds only large ones to the cache: watchers send them in pieces, and read them for each
+    /// piece. Others are rarely read again.
+    pub(crate) fn replaced_record(&self, id: ChangeId) -> Result<Record, Error> {
+        if let Some(record) = self.cache.get(id) {
+            return Ok(record);
+        }
+        let record = read_records(&*self.engine, &[id])?.pop().ok_or_else(|| Error::missing(id))?;
+        if record.encoded_pair().len() >= LARGE_PAIR {
+            self.cache.insert(&record);
+        }
+        Ok(record)
+    }
+}
+
+impl Source for State {
+    fn index(&self) -> &IndexView {
+        &self.index
+    }
+
+    fn current(&self) -> Revision {
+        self.revision
+    }
+
+    fn compacted(&self) -> Option<Revision> {
+        self.compacted
+    }
+
+    fn attachments(&self) -> &Attachments {
+        &self.attachments
+    }
+
+    fn records(&self, ids: &[ChangeId]) -> Result<Vec<Record>, Error> {
+        self.cache.get_or_read(ids, |ids| read_records(&*self.engine, ids))
+    }
+
+    fn lists(&self) -> Option<&ListCache> {
+        Some(&self.lists)
+    }
+}

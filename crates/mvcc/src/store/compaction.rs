@@ -1,0 +1,353 @@
+//! Reclaims the space of compacted history, in bounded steps.
+//!
+//! Accepting a compaction makes history below its revision unreadable immediately. The space is reclaimed later: a scan
+//! goes from the end of the previous compaction to the new compacted revision, and for each record deletes the change
+//! that it replaced. Tombstones are deleted as well. Both are below the compacted revision, and so are the changes that
+//! replaced them, so no read or watch can need them. Changes *at* the compacted revision don't delete anything yet: a
+//! watch from there still delivers tombstones and previous values.
+//!
+//! The only state is the position of the scan, and repeating a part has no effect, so the work can resume after a
+//! crash.
+
+use std::collections::VecDeque;
+use std::{mem, thread};
+
+use parking_lot::MutexGuard;
+use stentor_proto::Revision;
+
+use crate::engine::Family;
+use crate::read::source::read_encoded;
+use crate::{ChangeId, Error, Extension, Record, Store, View, failpoints};
+
+/// Result of a step of reclaiming space.
+///
+/// ```
+/// use stentor_mvcc::{CompactionStep, Store, engine::memory};
+/// use stentor_proto::etcdserverpb::PutRequest;
+/// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
+/// store.put(PutRequest { key: "k".into(), ..Default::default() })?;
+/// store.put(PutRequest { key: "k".into(), ..Default::default() })?;
+/// let newest = store.view().revision();
+/// store.compact(newest)?;
+/// // Only the first put lies below the compacted revision; a watch from there delivers it as the previous value.
+/// assert_eq!(store.compact_step(100)?, CompactionStep::Worked { scanned: 1, deleted: 0 });
+/// assert_eq!(store.compact_step(100)?, CompactionStep::Finished(newest));
+/// assert_eq!(store.compact_step(100)?, CompactionStep::Idle);
+/// # Ok::<(), stentor_mvcc::Error>(())
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CompactionStep {
+    /// There is nothing to do.
+    Idle,
+    /// Reads from before the compaction are still in progress, or the rest of its history is
+    /// [held](Store::hold_history). Try again later.
+    Waiting,
+    /// Some space was reclaimed, and there is more.
+    Worked {
+        /// Number of scanned records.
+        scanned: usize,
+        /// Number of deleted records.
+        deleted: usize,
+    },
+    /// Reclaimed all space of the compaction at this revision.
+    Finished(Revision),
+}
+
+/// Progress of reclaiming space.
+pub(crate) struct Compactor {
+    /// Revision of the last compaction with all of its space reclaimed.
+    finished: Revision,
+    /// Revision of the current compaction, and the next record to scan.
+    current: Option<(Revision, ChangeId)>,
+    scanned: ScannedSizes,
+    deleted_bytes: u64,
+    /// True once the space reserved for watches from the finished revision is known exactly.
+    is_counted: bool,
+    /// First revision that must not be scanned.
+    held: Revision,
+}
+
+/// Minimum amount of freed space after which the engine compacts its files.
+const RECLAIM_BYTES: u64 = 32 << 20;
+
+/// Approximate maximum bytes that a step holds in memory.
+const STEP_BYTES: usize = 8 << 20;
+
+/// Number of records in the first batch, when their size is unknown.
+const FIRST_READ: usize = 16;
+
+/// Number of records deleted while holding the write lock, so that a write waits no longer than for another write.
+const DELETED_AT_ONCE: usize = 50;
+
+/// Number of records of a revision that are read together.
+const RETAINED_AT_ONCE: usize = 1000;
+
+/// Maximum number of scanned records whose size is remembered. Each takes 24 bytes.
+const MAX_SCANNED: usize = 1 << 16;
+
+/// Sizes of the puts that a compaction has scanned last, in the order of history. Most of the records that it deletes
+/// are among them, and don't have to be read again.
+#[derive(Default)]
+struct ScannedSizes(VecDeque<(ChangeId, u64)>);
+
+impl ScannedSizes {
+    /// Leaves out tombstones, since they may be deleted before their successor is scanned.
+    fn add(&mut self, records: &[Record]) {
+        for record in records.iter().filter(|record| !record.is_delete()) {
+            if self.0.len() == MAX_SCANNED {
+                self.0.pop_front();
+            }
+            self.0.push_back((record.id, record.logical_bytes()));
+        }
+    }
+
+    fn get(&self, id: ChangeId) -> Option<u64> {
+        self.0.binary_search_by_key(&id, |(id, _)| *id).ok().map(|at| self.0[at].1)
+    }
+}
+
+impl Compactor {
+    pub(crate) fn resume_at(finished: Revision, is_counted: bool) -> Compactor {
+        let scanned = ScannedSizes::default();
+        Compactor { finished, current: None, scanned, deleted_bytes: 0, is_counted, held: Revision::MAX }
+    }
+
+    /// Starts again for other content of the store. Held history remains held.
+    pub(crate) fn restart_at(&mut self, finished: Revision, is_counted: bool) {
+        *self = Compactor { held: self.held, ..Compactor::resume_at(finished, is_counted) };
+    }
+}
+
+impl<E: Extension> Store<E> {
+    /// Reclaims some of the space of compacted history: scans at most `max_records` records. Call it repeatedly until
+    /// it returns [`CompactionStep::Idle`], pausing as needed. Writes continue between its short critical sections.
+    ///
+    /// ```
+    /// use stentor_mvcc::{CompactionStep, Store, engine::memory};
+    /// use stentor_proto::etcdserverpb::PutRequest;
+    /// let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
+    /// for _ in 0..10 {
+    ///     store.put(PutRequest { key: "k".into(), value: "v".into(), ..Default::default() })?;
+    /// }
+    /// let bytes = store.view().logical_bytes();
+    /// store.compact(store.view().revision())?;
+    /// while store.compact_step(4)? != CompactionStep::Idle {}
+    /// assert!(store.view().logical_bytes() < bytes);
+    /// # Ok::<(), stentor_mvcc::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Returns an error if the storage engine fails. The work can resume where it stopped.
+    pub fn compact_step(&self, max_records: usize) -> Result<CompactionStep, Error> {
+        let mut compactor = self.compactor.lock();
+        let view = self.view();
+        let Some(compacted) = view.compacted().filter(|c| *c > compactor.finished) else {
+            if compactor.is_counted {
+                return Ok(CompactionStep::Idle);
+            }
+            // Counts the changes that opening the store has skipped.
+            let finished = compactor.finished;
+            return self.finish_compaction(compactor, finished);
+        };
+        let start = ChangeId { revision: compactor.finished, sub: 0 };
+        let (target, from) = *compactor.current.get_or_insert((compacted, start));
+        if self.has_old_readers() {
+            return Ok(CompactionStep::Waiting);
+        }
+        let end = ChangeId::from(target.min(compactor.held)).max(from);
+        // A failed step drops the sizes: when it is repeated, some of these records are already gone.
+        let mut scanned = mem::take(&mut compactor.scanned);
+        let records = some_records(view.records_between(from, end)?, max_records.max(1))?;
+        let Some(last) = records.last() else {
+            if compactor.held < target {
+                return Ok(CompactionStep::Waiting);
+            }
+            return self.finish_compaction(compactor, target);
+        };
+        let next = ChangeId { sub: last.id.sub + 1, ..last.id };
+        let mut deleted = 0;
+        for records in records.chunks(DELETED_AT_ONCE) {
+            // Writers may be waiting for this CPU.
+            thread::yield_now();
+            scanned.add(records);
+            let obsolete = obsolete(&view, records, &scanned)?;
+            let mut keys: Vec<_> = records.iter().map(Record::key_bytes).collect();
+            // Looks up each key only once, since this is expensive for a key with many versions.
+            keys.sort_unstable();
+            keys.dedup();
+            failpoints::BEFORE_COMPACTION_STEP.hit();
+            self.drop_history(&obsolete, &keys, target)?;
+            failpoints::AFTER_COMPACTION_STEP.hit();
+            deleted += obsolete.len();
+            compactor.deleted_bytes += obsolete.iter().map(|(_, bytes)| bytes).sum::<u64>();
+        }
+        (compactor.current, compactor.scanned) = (Some((target, next)), scanned);
+        Ok(CompactionStep::Worked { scanned: records.len(), deleted })
+    }
+
+    /// Keeps the changes from revision `from` on, and the pairs that they have replaced, even if they are compacted.
+    /// This gives the caller time to copy them with [`View::records_between`]. Each call replaces the previous one,
+    /// and [`Revision::MAX`] holds nothing. Space that was reclaimed before doesn't come back.
+    ///
+    /// ```
+    /// use stentor_mvcc::{CompactionStep, Store, engine::memory};
+    /// use stentor_proto::Revision;
+    /// use stentor_proto::etcdserverpb::PutRequest;
+    /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
+    /// store.hold_history(Revision::FIRST);
+    /// store.put(PutRequest { key: "k".into(), ..Default::default() })?;
+    /// store.compact(store.view().revision())?;
+    /// assert_eq!(store.compact_step(100)?, CompactionStep::Waiting);
+    /// store.hold_history(Revision::MAX);
+    /// assert!(matches!(store.compact_step(100)?, CompactionStep::Finished(_)));
+    /// # Ok::<(), stentor_mvcc::Error>(())
+    /// ```
+    pub fn hold_history(&self, from: Revision) {
+        self.compactor.lock().held = from;
+    }
+
+    fn finish_compaction(
+        &self,
+        mut compactor: MutexGuard<'_, Compactor>,
+        target: Revision,
+    ) -> Result<CompactionStep, Error> {
+        let state = self.view();
+        let engine = &state.state().engine;
+        let retained = Retained::at(&state, target, usize::MAX)?;
+        failpoints::BEFORE_COMPACTION_FINISHED.hit();
+        self.set_compaction_finished(target, retained.bytes)?;
+        failpoints::AFTER_COMPACTION_FINISHED.hit();
+        (compactor.finished, compactor.is_counted) = (target, true);
+        compactor.current = None;
+        if compactor.deleted_bytes >= RECLAIM_BYTES.max(state.logical_bytes() / 4) {
+            compactor.deleted_bytes = 0;
+            // This can take minutes. Release the lock, so that a received store doesn't wait for it.
+            drop(compactor);
+            engine.reclaim(Family::History, Some(&ChangeId { revision: target, sub: 0 }.to_bytes()))?;
+        }
+        Ok(CompactionStep::Finished(target))
+    }
+
+    /// Reclaims all space of compacted history, for programs without a background task. Returns only after all
+    /// [`crate::View`]s from before the compaction were dropped, and none of that history is held.
+    ///
+    /// ```
+    /// use stentor_mvcc::{Store, engine::memory};
+    /// use stentor_proto::etcdserverpb::PutRequest;
+    /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
+    /// store.put(PutRequest { key: "k".into(), ..Default::default() })?;
+    /// store.compact(store.view().revision())?;
+    /// store.finish_compactions()?;
+    /// assert_eq!(Some(store.compaction_finished()), store.view().compacted());
+    /// # Ok::<(), stentor_mvcc::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Returns an error if the storage engine fails.
+    pub fn finish_compactions(&self) -> Result<(), Error> {
+        loop {
+            match self.compact_step(1000)? {
+                CompactionStep::Idle => return Ok(()),
+                CompactionStep::Waiting => std::thread::yield_now(),
+                CompactionStep::Worked { .. } | CompactionStep::Finished(_) => {}
+            }
+        }
+    }
+
+    /// Returns the revision up to which all space was reclaimed.
+    pub fn compaction_finished(&self) -> Revision {
+        self.compactor.lock().finished
+    }
+}
+
+/// Records that were replaced at the compacted revision. They are kept for watches that start there.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Retained {
+    pub(crate) bytes: u64,
+    /// True if all of these records were counted.
+    pub(crate) is_all: bool,
+}
+
+impl Retained {
+    /// Reads at most about `most` changes.
+    pub(crate) fn at(view: &View, at: Revision, most: usize) -> Result<Retained, Error> {
+        let (from, end) = (ChangeId { revision: at, sub: 0 }, ChangeId { revision: at.next(), sub: 0 });
+        let mut records = view.records_between(from, end)?;
+        let (mut bytes, mut seen) = (0, 0);
+        loop {
+            let some = some_records(records.by_ref(), RETAINED_AT_ONCE)?;
+            if some.is_empty() || seen >= most {
+                return Ok(Retained { bytes, is_all: some.is_empty() });
+            }
+            seen += some.len();
+            bytes += obsolete(view, &some, &ScannedSizes::default())?.iter().map(|(_, bytes)| bytes).sum::<u64>();
+        }
+    }
+}
+
+/// Returns up to `most` of the next records; fewer if they are large.
+fn some_records(mut records: impl Iterator<Item = Result<Record, Error>>, most: usize) -> Result<Vec<Record>, Error> {
+    let (mut some, mut bytes) = (Vec::new(), 0);
+    while some.len() < most && bytes < STEP_BYTES {
+        let Some(record) = records.next().transpose()? else { break };
+        bytes += record.encoded_pair().len();
+        some.push(record);
+    }
+    Ok(some)
+}
+
+/// Returns the changes that the records have replaced, with their sizes. Skips changes that an earlier, interrupted
+/// pass has deleted.
+fn obsolete(view: &View, records: &[Record], scanned: &ScannedSizes) -> Result<Vec<(ChangeId, u64)>, Error> {
+    let (mut obsolete, mut unknown) = (Vec::with_capacity(records.len()), Vec::new());
+    for id in records.iter().filter_map(|record| record.previous) {
+        match scanned.get(id) {
+            Some(bytes) => obsolete.push((id, bytes)),
+            None => unknown.push(id),
+        }
+    }
+    let (mut rest, mut together) = (&unknown[..], FIRST_READ);
+    while !rest.is_empty() {
+        let (ids, later) = rest.split_at(together.min(rest.len()));
+        rest = later;
+        let mut bytes = 0;
+        for (id, value) in read_encoded(&*view.state().engine, ids)? {
+            if let Some(value) = value {
+                bytes += value.len();
+                let record = Record::decode(id, value).map_err(|e| Error::unreadable(id, e))?;
+                obsolete.push((id, record.logical_bytes()));
+            }
+        }
+        // Estimate the next batch from the size of this one.
+        together = (STEP_BYTES * ids.len() / bytes.max(1)).clamp(1, together * 8);
+    }
+    obsolete.extend(records.iter().filter(|r| r.is_delete()).map(|r| (r.id, r.logical_bytes())));
+    obsolete.sort_unstable();
+    // A tombstone can also be named by its successor.
+    obsolete.dedup_by_key(|(id, _)| *id);
+    Ok(obsolete)
+}
+
+#[cfg(test)]
+mod tests {
+    use stentor_proto::etcdserverpb::PutRequest;
+
+    use super::*;
+    use crate::engine::memory::{Disk, MemoryEngine};
+
+    #[test]
+    fn scanned_records_are_deleted_without_reading_them_again() {
+        let disk = Disk::new();
+        let store = Store::open(MemoryEngine::open(&disk).unwrap(), Default::default()).unwrap();
+        let put = || store.put(PutRequest { key: "k".into(), ..Default::default() }).unwrap();
+        put();
+        let (first, bytes) = (ChangeId::from(store.view().revision()), store.view().logical_bytes());
+        put();
+        put();
+        store.compact(store.view().revision()).unwrap();
+        assert_eq!(store.compact_step(1).unwrap(), CompactionStep::Worked { scanned: 1, deleted: 0 });
+        disk.damage(Family::History, &first.to_bytes());
+        assert_eq!(store.compact_step(1).unwrap(), CompactionStep::Worked { scanned: 1, deleted: 1 });
+        assert_eq!(store.view().logical_bytes(), 2 * bytes);
+    }
+}

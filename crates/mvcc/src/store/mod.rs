@@ -1,0 +1,591 @@
+//! The store: commits groups of writes and publishes the new state. Its modules open it, and maintain it afterwards.
+
+pub(crate) mod compaction;
+pub(crate) mod index_checkpoint;
+pub(crate) mod observer;
+mod open;
+pub(crate) mod options;
+mod space;
+pub(crate) mod upkeep;
+
+use std::mem;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{self, Arc, MutexGuard, OnceLock, PoisonError, Weak};
+
+use arc_swap::ArcSwap;
+use parking_lot::Mutex;
+use stentor_proto::etcdserverpb::{
+    DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, TxnRequest, TxnResponse,
+};
+use stentor_proto::{EtcdError, Revision};
+
+use crate::engine::{Batch, Durability, Engine, EngineError, Family};
+use crate::extension::{Extension, Published};
+use crate::key_index::KeyIndex;
+use crate::read::list_cache::EvictedBytes;
+use crate::read::state::{Epoch, State};
+use crate::store::compaction::Compactor;
+use crate::store::index_checkpoint::LastCheckpoint;
+use crate::store::observer::{Commit, Observer};
+use crate::store::options::Options;
+use crate::write::group::Group;
+use crate::{Error, View, check, failpoints, meta};
+
+/// A multi-version key-value store.
+///
+/// Writes are evaluated one after the other. Reads use a [`View`] and never wait for writes. All methods can be called
+/// from any thread. Methods that write or read from disk block.
+///
+/// `E` is data that an application keeps next to the keys; see [`Extension`]. The methods for single writes, such as
+/// [`Store::put`], exist only without an extension, since it may have to check or follow each write.
+///
+/// ```
+/// use stentor_mvcc::{Store, engine::memory};
+/// use stentor_proto::etcdserverpb::PutRequest;
+/// let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
+/// let response = store.put(PutRequest { key: "hello".into(), value: "world".into(), ..Default::default() })?;
+/// assert_eq!(response.header.map(|h| h.revision), Some(2));
+/// assert_eq!(store.view().revision().get(), 2);
+/// # Ok::<(), stentor_mvcc::Error>(())
+/// ```
+pub struct Store<E = ()> {
+    published: ArcSwap<Published<E>>,
+    writer: sync::Mutex<Writer>,
+    queue: Mutex<Vec<Arc<dyn Queued>>>,
+    /// Replaced as a whole, so that it can be read without holding the lock.
+    observers: Mutex<Arc<[Weak<dyn Observer>]>>,
+    pub(crate) compactor: Mutex<Compactor>,
+    pub(crate) checkpoint: Mutex<LastCheckpoint>,
+    /// Held while a checkpoint is written, to allow only one at a time.
+    pub(crate) checkpointing: Mutex<()>,
+    /// Number of changes written or read from history. Indicates how much a checkpoint would save.
+    changes: AtomicU64,
+    evicted: EvictedBytes,
+    options: Options,
+}
+
+struct Writer {
+    index: KeyIndex,
+    /// Epochs that readers may still hold.
+    retired: Vec<Weak<Epoch>>,
+    /// The first failed write. All later writes are refused.
+    failed: Option<Error>,
+}
+
+impl Writer {
+    /// Refuses all writes after a failed one. Only a buffered write without disk space may be retried: if the engine
+    /// can't recover, the retry fails with another error.
+    fn fail(&mut self, error: EngineError, durability: Durability) -> Error {
+        let is_transient = durability == Durability::Buffered && matches!(error, EngineError::Full(_));
+        let error = Error::from(error);
+        if !is_transient {
+            self.failed = Some(error.clone());
+        }
+        error
+    }
+}
+
+/// Notifies the observers when dropped, on every exit path, that the responses to a group were returned
+/// ([`Observer::answered`]).
+#[must_use = "observers are notified when this is dropped"]
+pub struct AnswerGuard<'a>(&'a Mutex<Arc<[Weak<dyn Observer>]>>);
+
+impl Drop for AnswerGuard<'_> {
+    fn drop(&mut self) {
+        // Release the lock before calling observers, so that the next group need not wait.
+        let observers = self.0.lock().clone();
+        observers.iter().filter_map(Weak::upgrade).for_each(|observer| observer.answered());
+    }
+}
+
+/// A write that waits for the writer.
+trait Queued: Send + Sync {
+    /// Evaluates the write and keeps its response.
+    fn evaluate(&self, group: &mut Group<'_>) -> Result<(), Error>;
+
+    /// Called once the group is committed or has failed.
+    fn finish(&self, committed: &Result<(), Error>);
+}
+
+struct SingleWrite<F, R> {
+    evaluate: F,
+    response: OnceLock<Result<R, EtcdError>>,
+    committed: OnceLock<Result<(), Error>>,
+}
+
+impl<F, R> Queued for SingleWrite<F, R>
+where
+    F: Fn(&mut Group<'_>) -> Result<R, Error> + Send + Sync,
+    R: Send + Sync,
+{
+    fn evaluate(&self, group: &mut Group<'_>) -> Result<(), Error> {
+        group.applied.index += 1;
+        let response = match (self.evaluate)(group) {
+            Ok(response) => Ok(response),
+            Err(Error::Refused(error)) => Err(error),
+            Err(error) => return Err(error),
+        };
+        self.response.set(response).map_err(|_| Error::bug("a write was evaluated twice"))
+    }
+
+    fn finish(&self, committed: &Result<(), Error>) {
+        // Only the thread that took the write from the queue gets here.
+        let _ = self.committed.set(committed.clone());
+    }
+}
+
+impl Store {
+    /// Opens the store in an engine, or creates one at revision 1 if the engine is empty.
+    ///
+    /// ```
+    /// use stentor_mvcc::{Store, engine::memory};
+    /// use stentor_proto::etcdserverpb::PutRequest;
+    /// let disk = memory::Disk::new();
+    /// let store = Store::open(memory::MemoryEngine::open(&disk)?, Default::default())?;
+    /// assert_eq!(store.view().revision().get(), 1);
+    /// store.put(PutRequest { key: "k".into(), ..Default::default() })?;
+    /// drop(store);
+    /// let store = Store::open(memory::MemoryEngine::open(&disk)?, Default::default())?;
+    /// assert_eq!(store.view().revision().get(), 2);
+    /// # Ok::<(), stentor_mvcc::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Fails if the storage engine fails, or if records are corrupt or contradict each other.
+    pub fn open(engine: impl Engine, options: Options) -> Result<Store, Error> {
+        Store::open_shared(Arc::new(engine), options)
+    }
+
+    /// Like [`Store::open`], for a shared engine.
+    ///
+    /// ```
+    /// use std::sync::Arc;
+    /// use stentor_mvcc::engine::{Engine, memory};
+    /// use stentor_mvcc::Store;
+    /// let engine: Arc<dyn Engine> = Arc::new(memory::MemoryEngine::open(&memory::Disk::new())?);
+    /// let store = Store::open_shared(engine.clone(), Default::default())?;
+    /// assert_eq!(store.sizes()?, engine.sizes()?);
+    /// # Ok::<(), stentor_mvcc::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Returns the errors of [`Store::open`].
+    pub fn open_shared(engine: Arc<dyn Engine>, options: Options) -> Result<Store, Error> {
+        Store::open_with(engine, options)
+    }
+}
+
+impl<E: Extension> Store<E> {
+    /// Like [`Store::open_shared`], with an extension.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Store::open`] and [`Extension::load`].
+    pub fn open_with(engine: Arc<dyn Engine>, options: Options) -> Result<Store<E>, Error> {
+        let evicted = EvictedBytes::default();
+        let opened = open::load::<E>(engine, options.cache_bytes, evicted.clone())?;
+        Ok(Store {
+            published: ArcSwap::from_pointee(opened.published),
+            writer: sync::Mutex::new(Writer { index: opened.index, retired: Vec::new(), failed: None }),
+            queue: Mutex::default(),
+            observers: Mutex::new(Arc::new([])),
+            compactor: Mutex::new(Compactor::resume_at(opened.compaction_finished, opened.is_counted)),
+            checkpoint: Mutex::new(opened.checkpoint),
+            checkpointing: Mutex::new(()),
+            changes: AtomicU64::new(opened.changes),
+            evicted,
+            options,
+        })
+    }
+
+    /// Returns the counter of cached bytes that are in memory only because responses refer to them.
+    pub fn evicted_bytes(&self) -> &EvictedBytes {
+        &self.evicted
+    }
+
+    /// Returns a view of the current state.
+    pub fn view(&self) -> View {
+        self.published.load().view.clone()
+    }
+
+    /// Returns a view of the current state, with the extension's data as of the same commit.
+    pub fn published(&self) -> Arc<Published<E>> {
+        self.published.load_full()
+    }
+
+    /// Reads from the current state. Faster than [`Store::published`], but `read` must be short: it delays the release
+    /// of old states.
+    pub fn peek<T>(&self, read: impl FnOnce(&Published<E>) -> T) -> T {
+        read(&self.published.load())
+    }
+
+    fn publish(&self, state: State, extension: E) {
+        self.published.store(Arc::new(Published { view: View::new(Arc::new(state)), extension }));
+    }
+
+    /// Registers an observer for all following groups, until it is dropped. Returns the state just before the first
+    /// reported group.
+    ///
+    /// ```
+    /// use std::sync::Arc;
+    /// use stentor_mvcc::{Commit, Observer, Store, engine::memory};
+    /// # struct Follower;
+    /// # impl Observer for Follower {
+    /// #     fn committed(&self, _: &Commit) {}
+    /// # }
+    /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
+    /// let follower = Arc::new(Follower);
+    /// let before = store.observe(&follower);
+    /// // The first reported commit creates the revision after this one.
+    /// assert_eq!(before.revision(), store.view().revision());
+    /// # Ok::<(), stentor_mvcc::Error>(())
+    /// ```
+    pub fn observe(&self, observer: &Arc<impl Observer + 'static>) -> View {
+        let _no_group_between = self.writer();
+        let observer: Weak<dyn Observer> = Arc::<_>::downgrade(observer) as Weak<dyn Observer>;
+        let mut observers = self.observers.lock();
+        *observers = observers.iter().cloned().chain([observer]).collect();
+        drop(observers);
+        self.view()
+    }
+
+    /// Evaluates a group of writes and commits them: in a single batch with a single sync (if the store is responsible
+    /// for durability), published together. Returns what `evaluate` returned.
+    ///
+    /// ```
+    /// use stentor_mvcc::{LogPosition, Store, engine::memory};
+    /// use stentor_proto::etcdserverpb::PutRequest;
+    /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
+    /// // Apply the fifth entry of a log.
+    /// store.write(|group| {
+    ///     group.begin(1_700_000_000_000, true);
+    ///     group.put(&PutRequest { key: "k".into(), ..Default::default() })?;
+    ///     group.applied = LogPosition { term: 1, index: 5 };
+    ///     Ok(())
+    /// })?;
+    /// assert_eq!(store.view().applied().index, 5);
+    /// # Ok::<(), stentor_mvcc::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Returns the error of `evaluate`, or an error of the storage engine. The group then has no visible effect.
+    pub fn write<T>(&self, evaluate: impl FnOnce(&mut Group<'_, E>) -> Result<T, Error>) -> Result<T, Error> {
+        self.write_locked(&mut self.writer(), evaluate)
+    }
+
+    /// Returns a guard that the caller drops after it has returned the responses to the next group. Callers of
+    /// [`Store::write`] with urgent responses should take it first, so that observers postpone less urgent work until
+    /// then.
+    pub fn answer_guard(&self) -> AnswerGuard<'_> {
+        AnswerGuard(&self.observers)
+    }
+
+    /// Locks the writer. Uses the standard library's lock, which sleeps: a lock that spins and yields first can wait
+    /// for milliseconds on a busy CPU, although it is free again in no time.
+    fn writer(&self) -> MutexGuard<'_, Writer> {
+        // Ignores poisoning, since a group that panicked has changed nothing.
+        self.writer.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn write_locked<T>(
+        &self,
+        writer: &mut Writer,
+        evaluate: impl FnOnce(&mut Group<'_, E>) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        if let Some(failed) = &writer.failed {
+            return Err(failed.clone());
+        }
+        let published = self.published.load_full();
+        let base = published.view.state();
+        // Work on a copy, which is free. If the group fails or panics, the index remains unchanged.
+        let mut group = Group::new(base, published.extension.clone(), writer.index.clone());
+        let evaluated = evaluate(&mut group)?;
+        if group.is_incomplete {
+            return Err(Error::bug("a group was to be committed although one of its writes had failed"));
+        }
+        if let Err(error) = self.commit(&mut group, base) {
+            return Err(writer.fail(error, self.options.durability));
+        }
+        self.finish(writer, base, group);
+        Ok(evaluated)
+    }
+
+    /// Writes an evaluated group.
+    fn commit(&self, group: &mut Group<'_, E>, base: &State) -> Result<(), EngineError> {
+        let is_compaction = group.compacted != base.compacted;
+        if let Some(why) = failpoints::BEFORE_COMMIT.hit_value() {
+            return Err(EngineError::Io(why));
+        }
+        if is_compaction {
+            failpoints::BEFORE_COMPACTION_COMMIT.hit();
+        }
+        base.engine.write(batch_of(group, base), self.options.durability)?;
+        if is_compaction {
+            failpoints::AFTER_COMPACTION_COMMIT.hit();
+        }
+        failpoints::AFTER_COMMIT.hit();
+        Ok(())
+    }
+
+    /// Publishes a written group and notifies the observers.
+    fn finish(&self, writer: &mut Writer, base: &State, group: Group<'_, E>) {
+        let compacting = group.compacted != base.compacted;
+        let epoch = if compacting {
+            writer.retired.push(Arc::downgrade(&base.epoch));
+            Arc::new(Epoch)
+        } else {
+            base.epoch.clone()
+        };
+        let Group { extension, applied, index, attachments, revision, compacted, logical_bytes, records, .. } = group;
+        base.cache.update(&records);
+        let state = State {
+            engine: base.engine.clone(),
+            cache: base.cache.clone(),
+            lists: base.lists.clone(),
+            index: index.view(),
+            attachments,
+            revision,
+            compacted,
+            compaction_finished: base.compaction_finished,
+            logical_bytes,
+            retained_bytes: base.retained_bytes,
+            applied,
+            epoch,
+        };
+        self.publish(state, extension);
+        writer.index = index;
+        self.changes.fetch_add(records.len() as u64, Ordering::Relaxed);
+        if revision != base.revision || compacting {
+            self.notify(&Commit { records: records.into(), revision, compacted, is_replacement: false });
+        }
+    }
+
+    fn notify(&self, commit: &Commit) {
+        let observers = self.observers.lock().clone();
+        let mut is_any_gone = false;
+        for observer in observers.iter() {
+            match observer.upgrade() {
+                Some(observer) => observer.committed(commit),
+                None => is_any_gone = true,
+            }
+        }
+        if is_any_gone {
+            let mut observers = self.observers.lock();
+            *observers = observers.iter().filter(|observer| observer.strong_count() > 0).cloned().collect();
+        }
+    }
+
+    /// Changes the extension's data outside of the log: `change` also adds the changed records to a batch. The change
+    /// is durable when this returns.
+    ///
+    /// # Errors
+    /// Returns an error if the storage engine fails.
+    pub fn change_extension(&self, change: impl FnOnce(&mut E, &mut Batch)) -> Result<(), Error> {
+        let _no_group_between = self.writer();
+        let Published { view, mut extension } = Published::clone(&self.published());
+        let mut batch = Batch::default();
+        change(&mut extension, &mut batch);
+        let state = view.state();
+        state.engine.write(batch, Durability::Synced)?;
+        // This change is not in the log, so an engine without its own log must write it to disk.
+        state.engine.flush()?;
+        self.publish(State::clone(state), extension);
+        Ok(())
+    }
+
+    /// Returns the current engine of the store; see [`Store::replace`].
+    pub fn engine(&self) -> Arc<dyn Engine> {
+        self.published.load().view.state().engine.clone()
+    }
+
+    pub(crate) fn durability(&self) -> Durability {
+        self.options.durability
+    }
+
+    /// Returns the counter of changes.
+    pub(crate) fn changes(&self) -> u64 {
+        self.changes.load(Ordering::Relaxed)
+    }
+
+    /// Returns the current time of the store's [clock](Options::wall_clock), in milliseconds since the Unix epoch.
+    pub fn now(&self) -> u64 {
+        (self.options.wall_clock)()
+    }
+
+    /// Replaces the store's content by the content of another engine, for example a snapshot from another member.
+    /// Existing views keep the old content; later ones and observers see the new one.
+    ///
+    /// ```
+    /// use std::sync::Arc;
+    /// use stentor_mvcc::{Store, engine::memory};
+    /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
+    /// # let disk = memory::Disk::new();
+    /// # Store::open(memory::MemoryEngine::open(&disk)?, Default::default())?
+    /// #     .put(stentor_proto::etcdserverpb::PutRequest { key: "k".into(), ..Default::default() })?;
+    /// // The disk of another store, which has a key.
+    /// store.replace(Arc::new(memory::MemoryEngine::open(&disk)?))?;
+    /// assert_eq!((store.view().keys(), store.view().revision().get()), (1, 2));
+    /// # Ok::<(), stentor_mvcc::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Returns the errors of [`Store::open`]. The store remains unchanged.
+    pub fn replace(&self, engine: Arc<dyn Engine>) -> Result<(), Error> {
+        let _answering = self.answer_guard();
+        let opened = open::load::<E>(engine, self.options.cache_bytes, self.evicted.clone())?;
+        let mut checkpoint = self.checkpoint.lock();
+        let mut compactor = self.compactor.lock();
+        let mut writer = self.writer();
+        *checkpoint = opened.checkpoint;
+        self.changes.store(opened.changes, Ordering::Relaxed);
+        compactor.restart_at(opened.compaction_finished, opened.is_counted);
+        *writer = Writer { index: opened.index, retired: Vec::new(), failed: None };
+        let view = &opened.published.view;
+        let commit = Commit {
+            records: Arc::new([]),
+            revision: view.revision(),
+            compacted: view.compacted(),
+            is_replacement: true,
+        };
+        self.published.store(Arc::new(opened.published));
+        self.notify(&commit);
+        Ok(())
+    }
+}
+
+impl Store {
+    /// Evaluates a write and commits it. Concurrent callers share one batch and one sync.
+    fn execute<R: Clone + Send + Sync + 'static>(
+        &self,
+        write: impl Fn(&mut Group<'_>) -> Result<R, Error> + Send + Sync + 'static,
+    ) -> Result<R, Error> {
+        let time_unix_ms = self.now();
+        let evaluate = move |group: &mut Group<'_>| {
+            group.begin(time_unix_ms, true);
+            write(group)
+        };
+        let own = Arc::new(SingleWrite { evaluate, response: OnceLock::new(), committed: OnceLock::new() });
+        self.queue.lock().push(own.clone());
+        let _answering = self.answer_guard();
+        // The thread that gets the lock writes for all waiting ones.
+        let mut writer = self.writer();
+        if own.committed.get().is_none() {
+            let queued = mem::take(&mut *self.queue.lock());
+            let evaluate = |group: &mut Group<'_>| queued.iter().try_for_each(|write| write.evaluate(group));
+            let committed = self.write_locked(&mut writer, evaluate);
+            queued.iter().for_each(|write| write.finish(&committed));
+        }
+        drop(writer);
+        match (own.committed.get(), own.response.get()) {
+            (Some(Err(error)), _) => Err(error.clone()),
+            (Some(Ok(())), Some(response)) => Ok(response.clone()?),
+            // The thread that had taken this write from the queue has panicked.
+            _ => Err(Error::Bug { detail: "another write of the same group has panicked".to_owned() }),
+        }
+    }
+
+    /// Puts a key.
+    ///
+    /// ```
+    /// use stentor_mvcc::{Store, engine::memory};
+    /// use stentor_proto::etcdserverpb::PutRequest;
+    /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
+    /// let put = PutRequest { key: "k".into(), value: "1".into(), prev_kv: true, ..Default::default() };
+    /// assert_eq!(store.put(put.clone())?.prev_kv, None);
+    /// assert_eq!(store.put(put)?.prev_kv.map(|pair| pair.value), Some("1".into()));
+    /// # Ok::<(), stentor_mvcc::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Returns the errors of [`crate::check::put`], `KeyNotFound` for a put of a missing key with `ignore_value` or
+    /// `ignore_lease`, or an error of the storage engine.
+    pub fn put(&self, request: PutRequest) -> Result<PutResponse, Error> {
+        check::put(&request)?;
+        self.execute(move |group| group.put(&request))?.read()
+    }
+
+    /// Deletes a key or range.
+    ///
+    /// ```
+    /// use stentor_mvcc::{Store, engine::memory};
+    /// use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
+    /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
+    /// store.put(PutRequest { key: "/a/1".into(), ..Default::default() })?;
+    /// let all = DeleteRangeRequest { key: "/a/".into(), range_end: "/a0".into(), ..Default::default() };
+    /// assert_eq!(store.delete_range(all)?.deleted, 1);
+    /// # Ok::<(), stentor_mvcc::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Fails if the key is empty, or if the storage engine fails.
+    pub fn delete_range(&self, request: DeleteRangeRequest) -> Result<DeleteRangeResponse, Error> {
+        check::delete_range(&request)?;
+        self.execute(move |group| group.delete_range(&request))?.read()
+    }
+
+    /// Runs a transaction.
+    ///
+    /// ```
+    /// use stentor_mvcc::{Store, engine::memory};
+    /// use stentor_proto::etcdserverpb::compare::CompareTarget;
+    /// use stentor_proto::etcdserverpb::request_op::Request;
+    /// use stentor_proto::etcdserverpb::{Compare, PutRequest, RequestOp, TxnRequest};
+    /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
+    /// // Create the key unless it is there.
+    /// let put = PutRequest { key: "k".into(), value: "mine".into(), ..Default::default() };
+    /// let absent = Compare { key: "k".into(), target: CompareTarget::Create.into(), ..Default::default() };
+    /// let create = TxnRequest {
+    ///     compare: vec![absent],
+    ///     success: vec![RequestOp { request: Some(Request::RequestPut(put)) }],
+    ///     failure: vec![],
+    /// };
+    /// assert!(store.txn(create.clone())?.succeeded);
+    /// assert!(!store.txn(create)?.succeeded);
+    /// # Ok::<(), stentor_mvcc::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Returns the errors of [`crate::check::txn`], the error of the first operation that can't be served in the
+    /// current state, or an error of the storage engine.
+    pub fn txn(&self, request: TxnRequest) -> Result<TxnResponse, Error> {
+        check::txn(&request, self.options.max_txn_ops)?;
+        self.execute(move |group| group.txn(&request))?.read()
+    }
+
+    /// Makes history below `revision` unreadable immediately. [`Store::compact_step`] reclaims the space.
+    ///
+    /// ```
+    /// use stentor_mvcc::{Error, Store, engine::memory};
+    /// use stentor_proto::EtcdError;
+    /// use stentor_proto::etcdserverpb::{PutRequest, RangeRequest};
+    /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
+    /// for _ in 0..3 {
+    ///     store.put(PutRequest { key: "k".into(), ..Default::default() })?;
+    /// }
+    /// let newest = store.view().revision();
+    /// store.compact(newest)?;
+    /// let old = RangeRequest { key: "k".into(), revision: 2, ..Default::default() };
+    /// assert!(matches!(store.view().range(&old), Err(Error::Refused(EtcdError::Compacted))));
+    /// # Ok::<(), stentor_mvcc::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Fails if the revision is above the newest one or was already compacted, or if the storage engine fails.
+    pub fn compact(&self, revision: Revision) -> Result<Revision, Error> {
+        self.execute(move |group| group.compact(revision.get()))
+    }
+}
+
+/// Creates the batch that persists a group.
+fn batch_of<E>(group: &mut Group<'_, E>, base: &State) -> Batch {
+    let mut batch = mem::take(&mut group.batch);
+    for record in &group.records {
+        batch.put(Family::History, record.id.to_bytes().to_vec(), record.encode());
+    }
+    if let Some(compacted) = group.compacted.filter(|_| group.compacted != base.compacted) {
+        let compaction = meta::encode_compaction(compacted, base.compaction_finished);
+        batch.put(Family::Meta, meta::COMPACTION, compaction);
+    }
+    let progress = meta::encode_progress(group.revision, group.logical_bytes, group.applied);
+    batch.put(Family::Meta, meta::PROGRESS, progress);
+    batch
+}

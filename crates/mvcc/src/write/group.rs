@@ -1,0 +1,514 @@
+//! Evaluates a group of writes, one after the other, on a private copy of the state. The changes are then written as
+//! one batch.
+
+use std::mem;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use stentor_proto::etcdserverpb::request_op::Request;
+use stentor_proto::etcdserverpb::response_op::Response;
+use stentor_proto::etcdserverpb::{
+    DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse, ResponseHeader,
+    ResponseOp, TxnRequest, TxnResponse,
+};
+use stentor_proto::mvccpb::event::EventType;
+use stentor_proto::mvccpb::{Event, KeyValue};
+use stentor_proto::{EtcdError, KeyRange, Revision};
+
+use crate::engine::{Batch, Family};
+use crate::history::record::Record;
+use crate::key_index::{Generation, IndexView, KeyIndex};
+use crate::read::list_cache::ListCache;
+use crate::read::source::Source;
+use crate::read::state::State;
+use crate::txn::{self, ChosenBranch, revision_header};
+use crate::write::deferred::{Deferred, OperationReads, Pairs};
+use crate::{Attachments, ChangeId, Error, Extension, LeaseId, LogPosition, View, meta};
+
+/// Maximum size of a user's name in a record.
+const MAX_USER_BYTES: usize = 128;
+
+/// Writes that are committed together, by [`Store::write`](crate::Store::write).
+///
+/// Each write sees the effects of the previous writes, and creates at most one revision. A write that can't be served
+/// in the current state fails with [`Error::Refused`] and has no effect; the group can continue. After any other error,
+/// the group can't be committed.
+///
+/// Requests must have been checked with [`crate::check`]; they are evaluated without further validation.
+///
+/// ```
+/// use stentor_mvcc::{Store, engine::memory};
+/// use stentor_proto::etcdserverpb::PutRequest;
+/// let disk = memory::Disk::new();
+/// let store = Store::open(memory::MemoryEngine::open(&disk)?, Default::default())?;
+/// let before = disk.writes();
+/// store.write(|group| {
+///     for key in ["a", "b", "c"] {
+///         group.put(&PutRequest { key: key.into(), ..Default::default() })?;
+///     }
+///     Ok(())
+/// })?;
+/// assert_eq!((store.view().revision().get(), disk.writes() - before), (4, 1));
+/// # Ok::<(), stentor_mvcc::Error>(())
+/// ```
+pub struct Group<'a, E = ()> {
+    /// Data of the extension. Its changes are published together with the changes of the keys.
+    pub extension: E,
+    /// Position of the last log entry in the group. It is stored in the same batch; see [`View::applied`].
+    pub applied: LogPosition,
+    base: &'a Arc<State>,
+    pub(crate) index: KeyIndex,
+    pub(crate) attachments: Attachments,
+    /// The newest complete revision.
+    pub(crate) revision: Revision,
+    pub(crate) compacted: Option<Revision>,
+    pub(crate) logical_bytes: u64,
+    /// The changes of the group in order. Not written to the engine yet.
+    pub(crate) records: Vec<Record>,
+    /// Changes outside of history.
+    pub(crate) batch: Batch,
+    /// Wall-clock time of the current write, in milliseconds since the Unix epoch.
+    time_unix_ms: u64,
+    /// The user who makes the current write, if that is recorded.
+    user: Option<Arc<str>>,
+    /// True if the response to the current write is needed. Otherwise, no reads are recorded for it.
+    is_awaited: bool,
+    /// True if a write has failed after some of its changes were made.
+    pub(crate) is_incomplete: bool,
+    /// Number of changes made by the current write.
+    changes: u32,
+    /// Reads that complete the response to the current write.
+    deferred: Vec<OperationReads>,
+    /// Position of the current operation, as in [`OperationReads::operation`].
+    operation: usize,
+    /// Current state as seen by the ranges of the write; reset by each change.
+    seen: Option<View>,
+    /// Number of bytes that may still be read to evaluate the write.
+    read_budget: u64,
+}
+
+impl<E: Extension> Group<'_, E> {
+    pub(crate) fn new(base: &Arc<State>, extension: E, index: KeyIndex) -> Group<'_, E> {
+        Group {
+            extension,
+            applied: base.applied,
+            base,
+            index,
+            attachments: base.attachments.clone(),
+            revision: base.revision,
+            compacted: base.compacted,
+            logical_bytes: base.logical_bytes,
+            records: Vec::new(),
+            batch: Batch::default(),
+            time_unix_ms: 0,
+            user: None,
+            is_awaited: true,
+            is_incomplete: false,
+            changes: 0,
+            deferred: Vec::new(),
+            operation: 0,
+            seen: None,
+            read_budget: 0,
+        }
+    }
+
+    /// Sets the time stored with the changes of the following writes, in milliseconds since the Unix epoch (default:
+    /// 0), and whether their responses are needed (default: true). If not, reads for the response are left out.
+    pub fn begin(&mut self, time_unix_ms: u64, is_awaited: bool) {
+        self.time_unix_ms = time_unix_ms;
+        self.is_awaited = is_awaited;
+        self.user = None;
+    }
+
+    /// Stores the name of a user with the changes of the following writes, until the next [`Group::begin`]. Only its
+    /// first 128 bytes are stored, since names don't count towards [`View::logical_bytes`].
+    pub fn set_user(&mut self, name: &str) {
+        let kept = (0..=MAX_USER_BYTES).rev().find_map(|len| name.get(..len));
+        self.user = kept.map(Arc::from);
+    }
+
+    /// Returns whether a key exists.
+    pub fn contains(&self, key: &[u8]) -> bool {
+        self.index.get(key, Revision::MAX).is_some()
+    }
+
+    /// Returns the newest revision.
+    pub fn revision(&self) -> Revision {
+        self.revision
+    }
+
+    /// Returns the compacted revision, or `None` if the store was never compacted.
+    pub fn compacted(&self) -> Option<Revision> {
+        self.compacted
+    }
+
+    /// Returns the keys attached to leases.
+    pub fn attachments(&self) -> &Attachments {
+        &self.attachments
+    }
+
+    /// Puts a key.
+    ///
+    /// # Errors
+    /// Returns `LeaseNotFound` if the extension doesn't know the lease, `KeyNotFound` for a put of a missing key with
+    /// `ignore_value` or `ignore_lease`, or an error of the storage engine.
+    pub fn put(&mut self, request: &PutRequest) -> Result<Deferred<PutResponse>, Error> {
+        self.write(|group| {
+            txn::check_lease(request.lease, |lease| group.extension.has_lease(lease))?;
+            group.put_pair(request)
+        })
+    }
+
+    /// Deletes a key or a range.
+    ///
+    /// # Errors
+    /// Returns [`Error::Bug`] if an internal invariant is violated.
+    pub fn delete_range(&mut self, request: &DeleteRangeRequest) -> Result<Deferred<DeleteRangeResponse>, Error> {
+        self.write(|group| group.delete_pairs(request))
+    }
+
+    /// Runs a transaction.
+    ///
+    /// # Errors
+    /// Returns the error of the first operation that can't be served, `TooManyOps` if evaluating the transaction would
+    /// read too much, or an error of the storage engine. The transaction then has no effect.
+    pub fn txn(&mut self, request: &TxnRequest) -> Result<Deferred<TxnResponse>, Error> {
+        self.write(|group| group.run_txn(request))
+    }
+
+    /// Deletes all keys attached to a lease, in key order and in one revision. Returns that revision, or the newest one
+    /// if there are no such keys, and the number of deleted keys.
+    ///
+    /// ```
+    /// use stentor_mvcc::{LeaseId, Store, engine::memory};
+    /// use stentor_proto::etcdserverpb::PutRequest;
+    /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
+    /// for key in ["a", "b"] {
+    ///     store.put(PutRequest { key: key.into(), lease: 7, ..Default::default() })?;
+    /// }
+    /// let lease = LeaseId::new(7).ok_or("0 is no lease")?;
+    /// let (revision, deleted) = store.write(|group| group.delete_attached(lease))?;
+    /// assert_eq!((revision.get(), deleted, store.view().keys()), (4, 2, 0));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Returns [`Error::Bug`] if an internal invariant is violated.
+    pub fn delete_attached(&mut self, lease: LeaseId) -> Result<(Revision, u64), Error> {
+        let keys: Vec<Bytes> = self.attachments.keys_of(lease).cloned().collect();
+        let deleted = keys.len() as u64;
+        let done = self.write(|group| {
+            keys.into_iter().try_for_each(|key| group.delete(key))?;
+            Ok(group.current())
+        })?;
+        Ok((done.into_known(), deleted))
+    }
+
+    /// Adds changes that another store has made, as its watchers receive them: revisions, versions and leases stay the
+    /// same. The changes are in order, and each revision is complete. Revisions that this store has already are skipped,
+    /// so repeating a call has no effect. Afterwards the store is at `newest`, or a later revision that it had before.
+    ///
+    /// ```
+    /// use stentor_mvcc::{Store, engine::memory};
+    /// use stentor_proto::Revision;
+    /// use stentor_proto::mvccpb::{Event, KeyValue};
+    /// let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
+    /// let pair = KeyValue { key: "k".into(), create_revision: 3, mod_revision: 70, version: 5, ..Default::default() };
+    /// let event = Event { kv: Some(pair.clone()), ..Default::default() };
+    /// let newest = Revision::new(80).ok_or("negative")?;
+    /// store.write(|group| group.copy_changes(&[event], newest))?;
+    /// assert_eq!((store.view().revision(), store.view().pair_at(b"k", newest)?), (newest, Some(pair)));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Returns [`Error::Bug`] if the changes are out of order or incomplete.
+    pub fn copy_changes(&mut self, changes: &[Event], newest: Revision) -> Result<(), Error> {
+        let known = self.revision;
+        let mut last = ChangeId::from(known);
+        for change in changes {
+            let pair = change.kv.as_ref().filter(|pair| !pair.key.is_empty());
+            let pair = pair.ok_or_else(|| Error::bug("a copied change has no key"))?;
+            let revision = Revision::new(pair.mod_revision).unwrap_or_default();
+            if revision <= known {
+                continue;
+            }
+            if revision < last.revision || revision > newest {
+                let detail = format!("a copied change of revision {revision} comes after {last}, up to {newest}");
+                return Err(Error::bug(detail));
+            }
+            last = if revision == last.revision { last.next() } else { revision.into() };
+            self.copy_change(pair, change.r#type() == EventType::Delete, last)?;
+        }
+        // These changes belong to complete revisions already.
+        self.changes = 0;
+        self.revision = known.max(newest);
+        Ok(())
+    }
+
+    fn copy_change(&mut self, pair: &KeyValue, is_delete: bool, id: ChangeId) -> Result<(), Error> {
+        let create = Revision::new(pair.create_revision).unwrap_or_default();
+        let generation = (!is_delete).then_some(Generation { create, version: pair.version });
+        let previous = self.index.replay(&pair.key, id, generation);
+        self.attachments.attach(&pair.key, LeaseId::new(pair.lease).filter(|_| !is_delete))?;
+        self.add(match is_delete {
+            true => Record::delete(id, self.time_unix_ms, previous, pair.key.clone()),
+            false => Record::put(id, self.time_unix_ms, previous, pair),
+        });
+        Ok(())
+    }
+
+    /// Makes history below `revision` unreadable. Returns the newest revision.
+    ///
+    /// # Errors
+    /// Returns `Compacted` if this or a later revision was compacted already, and `FutureRev` if the store has not
+    /// reached the revision.
+    pub fn compact(&mut self, revision: i64) -> Result<Revision, Error> {
+        if revision <= self.compacted.map_or(-1, Revision::get) {
+            return Err(EtcdError::Compacted.into());
+        }
+        let revision = Revision::new(revision).filter(|r| *r <= self.revision).ok_or(EtcdError::FutureRev)?;
+        self.compacted = Some(revision);
+        Ok(self.revision)
+    }
+
+    /// Stores a record of the extension, in [`Family::Meta`]. The keys `progress`, `compaction` and `restoring` belong
+    /// to the store.
+    pub fn put_record(&mut self, key: impl Into<Bytes>, value: impl Into<Bytes>) {
+        let key = key.into();
+        debug_assert!(!meta::is_own(&key), "the record {key:?} belongs to the store");
+        self.batch.put(Family::Meta, key, value);
+    }
+
+    /// Deletes a record of the extension, if it exists.
+    pub fn delete_record(&mut self, key: impl Into<Bytes>) {
+        let key = key.into();
+        debug_assert!(!meta::is_own(&key), "the record {key:?} belongs to the store");
+        self.batch.delete(Family::Meta, key);
+    }
+
+    /// Evaluates one write. Pairs of the response are not read here. They can be read once the group is committed.
+    fn write<R>(&mut self, evaluate: impl FnOnce(&mut Self) -> Result<R, Error>) -> Result<Deferred<R>, Error> {
+        self.operation = 0;
+        self.seen = None;
+        self.read_budget = txn::MAX_READ_BYTES;
+        let response = evaluate(self);
+        let deferred = mem::take(&mut self.deferred);
+        if self.changes > 0 {
+            self.is_incomplete |= response.is_err();
+            if let Err(Error::Refused(error)) = response {
+                return Err(Error::bug(format!("a write refused with {error:?} has made changes")));
+            }
+            self.revision = self.revision.next();
+            self.changes = 0;
+        }
+        Ok(Deferred::new(response?, self.base, deferred))
+    }
+
+    fn run_txn(&mut self, request: &TxnRequest) -> Result<TxnResponse, Error> {
+        let mut read_budget = self.read_budget;
+        let chosen = txn::choose(self, request, &mut read_budget)?;
+        self.read_budget = read_budget;
+        txn::check(self, request, &chosen, &|lease| self.extension.has_lease(lease))?;
+        // Puts that keep the old value or lease can still fail after the checks: if the transaction itself has deleted
+        // the key (etcd overlooks this case), or if the old values are too large together. Then the transaction is
+        // rolled back.
+        let keeps_old = txn::any_put(request, &|put| put.ignore_value || put.ignore_lease);
+        let before = keeps_old.then(|| self.save());
+        let responses = self.run_branch(request, &chosen);
+        if responses.is_err()
+            && let Some(before) = before
+        {
+            self.restore(before);
+        }
+        let header = Some(revision_header(self.current()));
+        Ok(TxnResponse { header, succeeded: chosen.succeeded, responses: responses? })
+    }
+
+    fn run_branch(&mut self, request: &TxnRequest, chosen: &ChosenBranch) -> Result<Vec<ResponseOp>, Error> {
+        let mut nested = chosen.nested.iter();
+        let mut responses = Vec::new();
+        for op in txn::branch(request, chosen.succeeded) {
+            // Skips an operation that this version doesn't know.
+            let Some(op) = &op.request else { continue };
+            self.operation += 1;
+            let response = match op {
+                Request::RequestRange(range) => Response::ResponseRange(self.range(range)?),
+                Request::RequestPut(put) => Response::ResponsePut(self.put_pair(put)?),
+                Request::RequestDeleteRange(delete) => Response::ResponseDeleteRange(self.delete_pairs(delete)?),
+                Request::RequestTxn(inner) => {
+                    let chosen = nested.next().ok_or_else(txn::no_branch)?;
+                    let responses = self.run_branch(inner, chosen)?;
+                    let header = Some(ResponseHeader::default());
+                    Response::ResponseTxn(TxnResponse { header, succeeded: chosen.succeeded, responses })
+                }
+            };
+            responses.push(ResponseOp { response: Some(response) });
+        }
+        Ok(responses)
+    }
+
+    /// Records the read of a range, which was checked before, and returns what is known of its answer.
+    fn range(&mut self, range: &RangeRequest) -> Result<RangeResponse, Error> {
+        if !self.is_awaited {
+            return Ok(RangeResponse::default());
+        }
+        if let Some((response, found)) = txn::single(self, range)? {
+            self.defer(found);
+            return Ok(response);
+        }
+        let revision = self.current();
+        let view = self.seen.get_or_insert_with(|| {
+            let (index, compacted) = (self.index.view(), self.compacted);
+            View::new(Arc::new(State { index, revision, compacted, ..State::clone(self.base) }))
+        });
+        let pairs = Pairs::Range(view.clone(), range.clone());
+        self.deferred.push(OperationReads { operation: self.operation, pairs });
+        Ok(RangeResponse::default())
+    }
+
+    /// Records the read of the pairs written by `changes`, for the response to the current operation.
+    fn defer(&mut self, changes: impl IntoIterator<Item = ChangeId>) {
+        if !self.is_awaited {
+            return;
+        }
+        let changes: Vec<ChangeId> = changes.into_iter().collect();
+        if !changes.is_empty() {
+            self.deferred.push(OperationReads { operation: self.operation, pairs: Pairs::Changes(changes) });
+        }
+    }
+
+    fn put_pair(&mut self, put: &PutRequest) -> Result<PutResponse, Error> {
+        let found = self.index.get(&put.key, Revision::MAX);
+        if found.is_none() && (put.ignore_value || put.ignore_lease) {
+            return Err(EtcdError::KeyNotFound.into());
+        }
+        let value = match found {
+            Some(found) if put.ignore_value => {
+                let value = self.pair(found.change)?.value;
+                txn::charge(&mut self.read_budget, value.len())?;
+                value
+            }
+            _ => put.value.clone(),
+        };
+        if put.prev_kv {
+            self.defer(found.map(|found| found.change));
+        }
+        let lease = if put.ignore_lease { self.attachments.lease_of(&put.key) } else { LeaseId::new(put.lease) };
+        let id = self.next_change();
+        let placed = self.index.put(&put.key, id);
+        self.attachments.attach(&put.key, lease)?;
+        let pair = KeyValue {
+            key: put.key.clone(),
+            create_revision: placed.create.get(),
+            mod_revision: id.revision.get(),
+            version: placed.version,
+            value,
+            lease: lease.map_or(0, LeaseId::get),
+        };
+        self.add(Record::put(id, self.time_unix_ms, placed.previous, &pair));
+        Ok(PutResponse { header: Some(revision_header(id.revision)), prev_kv: None })
+    }
+
+    fn delete_pairs(&mut self, delete: &DeleteRangeRequest) -> Result<DeleteRangeResponse, Error> {
+        let range = KeyRange::from_wire(delete.key.clone(), delete.range_end.clone());
+        let live: Vec<(Bytes, ChangeId)> = self
+            .index
+            .range(&range, Revision::MAX)
+            .map(|(key, found)| (Bytes::copy_from_slice(key), found.change))
+            .collect();
+        if delete.prev_kv {
+            self.defer(live.iter().map(|(_, change)| *change));
+        }
+        let deleted = live.len() as i64;
+        live.into_iter().try_for_each(|(key, _)| self.delete(key))?;
+        Ok(DeleteRangeResponse { header: Some(revision_header(self.current())), deleted, prev_kvs: Vec::new() })
+    }
+
+    /// Deletes an existing key.
+    fn delete(&mut self, key: Bytes) -> Result<(), Error> {
+        let id = self.next_change();
+        let deleted = self.index.delete(&key, id);
+        let deleted = deleted.ok_or_else(|| Error::bug(format!("key {} to delete is missing", key.escape_ascii())))?;
+        self.attachments.attach(&key, None)?;
+        self.add(Record::delete(id, self.time_unix_ms, Some(deleted.change), key));
+        Ok(())
+    }
+
+    fn next_change(&self) -> ChangeId {
+        ChangeId { revision: self.revision.next(), sub: self.changes }
+    }
+
+    fn add(&mut self, mut record: Record) {
+        record.user.clone_from(&self.user);
+        self.logical_bytes += record.logical_bytes();
+        self.records.push(record);
+        self.changes += 1;
+        self.seen = None;
+    }
+
+    fn pair(&self, id: ChangeId) -> Result<KeyValue, Error> {
+        self.record(id)?.pair().map_err(|e| Error::unreadable(id, e))
+    }
+
+    fn save(&self) -> Saved {
+        Saved {
+            index: self.index.clone(),
+            attachments: self.attachments.clone(),
+            logical_bytes: self.logical_bytes,
+            records: self.records.len(),
+        }
+    }
+
+    fn restore(&mut self, saved: Saved) {
+        self.index = saved.index;
+        self.attachments = saved.attachments;
+        self.logical_bytes = saved.logical_bytes;
+        self.records.truncate(saved.records);
+        self.changes = 0;
+    }
+}
+
+/// State before a transaction that may have to be rolled back.
+struct Saved {
+    index: KeyIndex,
+    attachments: Attachments,
+    logical_bytes: u64,
+    records: usize,
+}
+
+impl<E: Extension> Source for Group<'_, E> {
+    fn index(&self) -> &IndexView {
+        &self.index
+    }
+
+    /// Returns the revision seen by reads of the current write: its own revision once it has made changes.
+    fn current(&self) -> Revision {
+        if self.changes > 0 { self.revision.next() } else { self.revision }
+    }
+
+    fn compacted(&self) -> Option<Revision> {
+        self.compacted
+    }
+
+    fn attachments(&self) -> &Attachments {
+        &self.attachments
+    }
+
+    fn records(&self, ids: &[ChangeId]) -> Result<Vec<Record>, Error> {
+        let own = |id: &ChangeId| self.records.binary_search_by_key(id, |r| r.id).ok().map(|at| &self.records[at]);
+        if self.records.is_empty() || ids.iter().all(|id| own(id).is_none()) {
+            return self.base.records(ids);
+        }
+        ids.iter()
+            .map(|id| match own(id) {
+                Some(record) => Ok(record.clone()),
+                None => self.base.record(*id),
+            })
+            .collect()
+    }
+    /// Uncommitted records must not be cached.
+    fn lists(&self) -> Option<&ListCache> {
+        None
+    }
+}

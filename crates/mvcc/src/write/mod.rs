@@ -1,0 +1,6 @@
+//! Writes: validates requests, and evaluates them in groups. The store commits the result.
+
+pub mod check;
+pub(crate) mod deferred;
+pub(crate) mod group;
+pub mod txn;

@@ -1,0 +1,352 @@
+//! Transactions: evaluates compares, chooses branches, and checks operations before they run.
+
+use std::cmp::Ordering;
+
+use stentor_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use stentor_proto::etcdserverpb::request_op::Request;
+use stentor_proto::etcdserverpb::response_op::Response;
+use stentor_proto::etcdserverpb::{
+    Compare, PutRequest, RangeRequest, RangeResponse, RequestOp, ResponseHeader, ResponseOp, TxnRequest, TxnResponse,
+};
+use stentor_proto::{EtcdError, KeyRange, Revision};
+
+use crate::key_index::Generation;
+use crate::read::encode::is_plain;
+use crate::read::range::RangeResult;
+use crate::read::source::Source;
+use crate::write::deferred::{Deferred, OperationReads, Pairs};
+use crate::{ChangeId, Error, LeaseId, View};
+
+/// The chosen branches of a transaction and its nested ones. All are chosen on the state before the transaction.
+pub(crate) struct ChosenBranch {
+    /// True if all compares of this level succeeded.
+    pub(crate) succeeded: bool,
+    /// Results for the nested transactions of the chosen branch, in order.
+    pub(crate) nested: Vec<ChosenBranch>,
+}
+
+/// Returns whether the transaction is served as a read: its top level contains only ranges.
+///
+/// ```
+/// use stentor_mvcc::txn::{is_read_only, is_serializable};
+/// use stentor_proto::etcdserverpb::TxnRequest;
+/// // A transaction without operations reads the newest state.
+/// assert!(is_read_only(&TxnRequest::default()) && !is_serializable(&TxnRequest::default()));
+/// ```
+pub fn is_read_only(request: &TxnRequest) -> bool {
+    let is_range = |op: &RequestOp| matches!(op.request, Some(Request::RequestRange(_)));
+    request.success.iter().chain(&request.failure).all(is_range)
+}
+
+/// Returns whether a read-only transaction can be served from this member's state without a read barrier: it has
+/// ranges, and all are serializable. etcd also treats a transaction without operations as serializable, so its compares
+/// may see outdated data; Stentor reads the newest state.
+///
+/// ```
+/// use stentor_mvcc::txn::is_serializable;
+/// use stentor_proto::etcdserverpb::request_op::Request;
+/// use stentor_proto::etcdserverpb::{RangeRequest, RequestOp, TxnRequest};
+/// let read = |serializable| {
+///     let range = RangeRequest { key: "k".into(), serializable, ..Default::default() };
+///     RequestOp { request: Some(Request::RequestRange(range)) }
+/// };
+/// let txn = |success| TxnRequest { success, ..Default::default() };
+/// assert!(is_serializable(&txn(vec![read(true)])));
+/// assert!(!is_serializable(&txn(vec![read(true), read(false)])));
+/// ```
+pub fn is_serializable(request: &TxnRequest) -> bool {
+    let serializable = |op: &RequestOp| matches!(&op.request, Some(Request::RequestRange(r)) if r.serializable);
+    let mut ops = request.success.iter().chain(&request.failure).peekable();
+    ops.peek().is_some() && ops.all(serializable)
+}
+
+/// Returns whether any put of a transaction, in any branch, satisfies a condition.
+///
+/// ```
+/// use stentor_mvcc::txn::any_put;
+/// use stentor_proto::etcdserverpb::request_op::Request;
+/// use stentor_proto::etcdserverpb::{PutRequest, RequestOp, TxnRequest};
+/// let put = PutRequest { key: "k".into(), ..Default::default() };
+/// let failure = vec![RequestOp { request: Some(Request::RequestPut(put)) }];
+/// let txn = TxnRequest { failure, ..Default::default() };
+/// assert!(any_put(&txn, &|put| put.key == "k") && !any_put(&txn, &|put| put.lease != 0));
+/// ```
+pub fn any_put(request: &TxnRequest, condition: &impl Fn(&PutRequest) -> bool) -> bool {
+    request.success.iter().chain(&request.failure).any(|op| match &op.request {
+        Some(Request::RequestPut(put)) => condition(put),
+        Some(Request::RequestTxn(nested)) => any_put(nested, condition),
+        _ => false,
+    })
+}
+
+/// Returns the error for a nested transaction without a chosen branch, which would be a bug.
+#[cold]
+pub(crate) fn no_branch() -> Error {
+    Error::bug("a nested transaction has no chosen branch")
+}
+
+pub(crate) fn branch(request: &TxnRequest, succeeded: bool) -> &[RequestOp] {
+    if succeeded { &request.success } else { &request.failure }
+}
+
+/// Maximum number of bytes read to evaluate a transaction: compared values, and old values kept by its puts. Other
+/// writes wait meanwhile. All members must come to the same decision, so this is not configurable.
+pub(crate) const MAX_READ_BYTES: u64 = 64 << 20;
+
+/// Cost in bytes of a compared key, even if its value is not read.
+const COMPARED_KEY_BYTES: usize = 64;
+
+/// Cost in bytes of a compared value, in addition to its length.
+const COMPARED_VALUE_BYTES: usize = 512;
+
+/// Number of values read at a time for a compare.
+const COMPARED_AT_ONCE: usize = 16;
+
+/// Subtracts `bytes` from the number that a transaction may still read, or fails with `TooManyOps`.
+pub(crate) fn charge(read_budget: &mut u64, bytes: usize) -> Result<(), EtcdError> {
+    *read_budget = read_budget.checked_sub(bytes as u64).ok_or(EtcdError::TooManyOps)?;
+    Ok(())
+}
+
+/// Evaluates the compares and chooses the branches.
+pub(crate) fn choose(source: &impl Source, request: &TxnRequest, read_budget: &mut u64) -> Result<ChosenBranch, Error> {
+    let mut succeeded = true;
+    for compare in &request.compare {
+        if !holds(source, compare, read_budget)? {
+            succeeded = false;
+            break;
+        }
+    }
+    let mut nested = Vec::new();
+    for op in branch(request, succeeded) {
+        if let Some(Request::RequestTxn(inner)) = &op.request {
+            nested.push(choose(source, inner, read_budget)?);
+        }
+    }
+    Ok(ChosenBranch { succeeded, nested })
+}
+
+/// Evaluates a compare on the current state.
+fn holds(source: &impl Source, compare: &Compare, read_budget: &mut u64) -> Result<bool, Error> {
+    let range = KeyRange::from_wire(compare.key.clone(), compare.range_end.clone());
+    let target = CompareTarget::try_from(compare.target);
+    let by_value = target == Ok(CompareTarget::Value);
+    let mut keys = source.index().range(&range, Revision::MAX).peekable();
+    if keys.peek().is_none() {
+        // A missing key has no value, so comparisons of values fail. All its other attributes are 0.
+        return Ok(!by_value && matches(compare, 0.cmp(&expected(compare))));
+    }
+    if by_value {
+        return values_hold(source, compare, keys.map(|(_, found)| found.change), read_budget);
+    }
+    for (key, found) in keys {
+        charge(read_budget, COMPARED_KEY_BYTES)?;
+        let generation = || -> Result<Generation, Error> {
+            found.newest.ok_or_else(|| Error::bug("the index has no create revision of an existing key"))
+        };
+        let ordering = match target {
+            Ok(CompareTarget::Mod) => found.change.revision.get().cmp(&expected(compare)),
+            Ok(CompareTarget::Lease) => {
+                source.attachments().lease_of(key).map_or(0, LeaseId::get).cmp(&expected(compare))
+            }
+            Ok(CompareTarget::Create) => generation()?.create.get().cmp(&expected(compare)),
+            Ok(CompareTarget::Version) => generation()?.version.cmp(&expected(compare)),
+            Ok(CompareTarget::Value) | Err(_) => Ordering::Equal,
+        };
+        if !matches(compare, ordering) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// Tests a compare of values against the values written by `changes`.
+fn values_hold(
+    source: &impl Source,
+    compare: &Compare,
+    mut changes: impl Iterator<Item = ChangeId>,
+    read_budget: &mut u64,
+) -> Result<bool, Error> {
+    let expected = match &compare.target_union {
+        Some(TargetUnion::Value(value)) => &value[..],
+        _ => &[],
+    };
+    loop {
+        let together: Vec<ChangeId> = changes.by_ref().take(COMPARED_AT_ONCE).collect();
+        if together.is_empty() {
+            return Ok(true);
+        }
+        for record in source.records(&together)? {
+            let pair = record.pair().map_err(|e| Error::unreadable(record.id, e))?;
+            charge(read_budget, COMPARED_VALUE_BYTES + pair.value.len())?;
+            if !matches(compare, pair.value[..].cmp(expected)) {
+                return Ok(false);
+            }
+        }
+    }
+}
+
+/// Returns the operand for the compare's target. Like in etcd it is 0 if it is missing or belongs to another target.
+fn expected(compare: &Compare) -> i64 {
+    use CompareTarget as T;
+    match (CompareTarget::try_from(compare.target), &compare.target_union) {
+        (Ok(T::Version), Some(TargetUnion::Version(n)))
+        | (Ok(T::Create), Some(TargetUnion::CreateRevision(n)))
+        | (Ok(T::Mod), Some(TargetUnion::ModRevision(n)))
+        | (Ok(T::Lease), Some(TargetUnion::Lease(n))) => *n,
+        _ => 0,
+    }
+}
+
+fn matches(compare: &Compare, ordering: Ordering) -> bool {
+    match CompareResult::try_from(compare.result) {
+        Ok(CompareResult::Equal) => ordering == Ordering::Equal,
+        Ok(CompareResult::Greater) => ordering == Ordering::Greater,
+        Ok(CompareResult::Less) => ordering == Ordering::Less,
+        Ok(CompareResult::NotEqual) => ordering != Ordering::Equal,
+        Err(_) => true,
+    }
+}
+
+/// Checks the puts and ranges of the chosen branches against the state before the transaction, in the order in which
+/// they will run. The first error rejects the whole transaction.
+pub(crate) fn check(
+    source: &impl Source,
+    request: &TxnRequest,
+    chosen: &ChosenBranch,
+    has_lease: &impl Fn(LeaseId) -> bool,
+) -> Result<(), Error> {
+    let mut nested = chosen.nested.iter();
+    for op in branch(request, chosen.succeeded) {
+        match &op.request {
+            Some(Request::RequestPut(put)) => check_put(source, put, has_lease)?,
+            Some(Request::RequestRange(range)) => check_range(source, range)?,
+            Some(Request::RequestTxn(inner)) => {
+                let chosen = nested.next().ok_or_else(no_branch)?;
+                check(source, inner, chosen, has_lease)?;
+            }
+            Some(Request::RequestDeleteRange(_)) | None => {}
+        }
+    }
+    Ok(())
+}
+
+fn check_put(source: &impl Source, put: &PutRequest, has_lease: impl Fn(LeaseId) -> bool) -> Result<(), Error> {
+    check_lease(put.lease, has_lease)?;
+    if (put.ignore_value || put.ignore_lease) && source.index().get(&put.key, Revision::MAX).is_none() {
+        return Err(EtcdError::KeyNotFound.into());
+    }
+    Ok(())
+}
+
+/// Checks that the lease of a put exists.
+pub(crate) fn check_lease(lease: i64, has_lease: impl Fn(LeaseId) -> bool) -> Result<(), EtcdError> {
+    match LeaseId::new(lease) {
+        Some(id) if !has_lease(id) => Err(EtcdError::LeaseNotFound),
+        _ => Ok(()),
+    }
+}
+
+fn check_range(source: &impl Source, range: &RangeRequest) -> Result<(), Error> {
+    let compacted = source.compacted().map_or(-1, Revision::get);
+    match range.revision {
+        0 => Ok(()),
+        revision if revision > source.current().get() => Err(EtcdError::FutureRev.into()),
+        // Negative revisions count as compacted here.
+        revision if revision < compacted => Err(EtcdError::Compacted.into()),
+        _ => Ok(()),
+    }
+}
+
+impl View {
+    /// Runs a read-only transaction ([`is_read_only`]).
+    ///
+    /// ```
+    /// use stentor_mvcc::{Store, engine::memory};
+    /// use stentor_proto::etcdserverpb::request_op::Request;
+    /// use stentor_proto::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest};
+    /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
+    /// store.put(PutRequest { key: "k".into(), ..Default::default() })?;
+    /// let range = RangeRequest { key: "k".into(), ..Default::default() };
+    /// let success = vec![RequestOp { request: Some(Request::RequestRange(range)) }];
+    /// let answer = store.view().txn(&TxnRequest { success, ..Default::default() })?;
+    /// assert!(answer.succeeded && answer.responses.len() == 1);
+    /// # Ok::<(), stentor_mvcc::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Returns the first error of its ranges; see [`View::range`].
+    pub fn txn(&self, request: &TxnRequest) -> Result<TxnResponse, Error> {
+        self.txn_deferred(request)?.read()
+    }
+
+    /// Evaluates a read-only transaction without reading its ranges; see [`Deferred`].
+    ///
+    /// ```
+    /// use stentor_mvcc::{Store, engine::memory};
+    /// use stentor_proto::etcdserverpb::TxnRequest;
+    /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
+    /// assert!(store.view().txn_deferred(&TxnRequest::default())?.known().succeeded);
+    /// # Ok::<(), stentor_mvcc::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Returns the first error of its ranges (see [`View::range`]), or `TooManyOps` if the transaction compares too
+    /// much data.
+    pub fn txn_deferred(&self, request: &TxnRequest) -> Result<Deferred<TxnResponse>, Error> {
+        run_read_only(self, request)
+    }
+}
+
+/// Evaluates a read-only transaction. Its ranges are read later.
+fn run_read_only(view: &View, request: &TxnRequest) -> Result<Deferred<TxnResponse>, Error> {
+    let source = &**view.state();
+    let chosen = choose(source, request, &mut { MAX_READ_BYTES })?;
+    check(source, request, &chosen, &|_| true)?;
+    let mut responses = Vec::new();
+    let mut deferred = Vec::new();
+    for op in branch(request, chosen.succeeded) {
+        let Some(Request::RequestRange(range)) = &op.request else { continue };
+        let (response, pairs) = match single(source, range)? {
+            Some((response, found)) => (response, found.map(|change| Pairs::Changes(vec![change]))),
+            None => (RangeResponse::default(), Some(Pairs::Range(view.clone(), range.clone()))),
+        };
+        responses.push(ResponseOp { response: Some(Response::ResponseRange(response)) });
+        deferred.extend(pairs.map(|pairs| OperationReads { operation: responses.len(), pairs }));
+    }
+    let header = Some(revision_header(source.current()));
+    let response = TxnResponse { header, succeeded: chosen.succeeded, responses };
+    Ok(Deferred::new(response, view.state(), deferred))
+}
+
+/// Looks up a range of a single key without options: returns the answer without the pair, and the change that wrote the
+/// pair. Returns `None` for other ranges.
+pub(crate) fn single(
+    source: &impl Source,
+    range: &RangeRequest,
+) -> Result<Option<(RangeResponse, Option<ChangeId>)>, Error> {
+    if !range.range_end.is_empty() || !is_plain(range) {
+        return Ok(None);
+    }
+    let found = source.index().get(&range.key, source.readable(range.revision)?);
+    let header = Some(revision_header(source.current()));
+    let response = RangeResponse { header, count: found.is_some().into(), ..RangeResponse::default() };
+    Ok(Some((response, found.map(|found| found.change))))
+}
+
+/// Creates a header with only a revision.
+pub(crate) fn revision_header(revision: Revision) -> ResponseHeader {
+    ResponseHeader { revision: revision.get(), ..ResponseHeader::default() }
+}
+
+impl From<RangeResult> for RangeResponse {
+    /// Sets only the revision in the header. The server fills in the other fields.
+    fn from(result: RangeResult) -> RangeResponse {
+        RangeResponse {
+            header: Some(revision_header(result.revision)),
+            kvs: result.kvs,
+            more: result.more,
+            count: result.count,
+        }
+    }
+}

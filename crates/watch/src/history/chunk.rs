@@ -1,0 +1,375 @@
+//! Consecutive revisions of history in memory, from which events are delivered.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use bytes::Bytes;
+use stentor_mvcc::{ChangeId, Record};
+use stentor_proto::Revision;
+
+use crate::collections::span::{Span, SpanKind};
+use crate::integrity::InternalError;
+use crate::sync::Mutex;
+
+/// Maximum number of revisions in a chunk. A chunk also has a limit in bytes, which only a single revision may exceed.
+const MAX_REVISIONS: usize = 4096;
+
+/// Approximate memory of a record beside its key-value pair, in bytes.
+const RECORD_OVERHEAD: usize = size_of::<Record>();
+
+/// Maximum bytes of previous key-value pairs that a chunk caches.
+const MAX_PREV_KV_BYTES: usize = 1 << 20;
+
+/// Number of non-matching records that are scanned before switching to the index by key. Lower once the index exists.
+const MAX_SCANNED: usize = 256;
+const MAX_SCANNED_IF_SORTED: usize = 16;
+
+/// Consecutive revisions with all their changes: a single commit, or a piece read from history.
+pub(crate) struct Chunk {
+    /// The first revision it covers.
+    pub(crate) from: Revision,
+    /// The last revision it covers.
+    pub(crate) to: Revision,
+    records: Arc<[Record]>,
+    bytes: usize,
+    /// Positions of the records, sorted by key, then position. Built on first use.
+    by_key: OnceLock<Vec<u32>>,
+    prev_kvs: Mutex<PrevKvCache>,
+    /// Counts the bytes in `prev_kvs` of this chunk and of related ones.
+    counter: Arc<AtomicUsize>,
+}
+
+/// The key-value pair that a change replaced, for watchers with `prev_kv`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum PrevKv {
+    /// The key didn't exist.
+    Absent,
+    /// The encoded pair.
+    Pair(Bytes),
+    /// Only the encoded size of the pair, in bytes: the pair was too large to be kept with the others.
+    Size(usize),
+}
+
+impl PrevKv {
+    /// Returns the size of the encoded pair in bytes; `None` if the key didn't exist.
+    pub(crate) fn pair_len(&self) -> Option<usize> {
+        match self {
+            PrevKv::Absent => None,
+            PrevKv::Pair(pair) => Some(pair.len()),
+            PrevKv::Size(len) => Some(*len),
+        }
+    }
+
+    /// Returns the encoded pair; `None` if the key didn't exist.
+    ///
+    /// # Errors
+    /// Fails if only the size of the pair is known, since an event without the pair would be wrong.
+    pub(crate) fn pair(&self) -> Result<Option<&[u8]>, InternalError> {
+        match self {
+            PrevKv::Absent => Ok(None),
+            PrevKv::Pair(pair) => Ok(Some(pair)),
+            PrevKv::Size(len) => {
+                Err(InternalError::report(format_args!("a previous pair of {len} bytes was not read")))
+            }
+        }
+    }
+}
+
+/// Previous key-value pairs that were looked up for one watcher, and may be needed by others.
+#[derive(Default)]
+struct PrevKvCache {
+    pairs: HashMap<ChangeId, PrevKv>,
+    bytes: usize,
+}
+
+/// Positions of the records that match a watcher.
+#[derive(Default)]
+pub(crate) struct Selection {
+    pub(crate) positions: Vec<u32>,
+    /// The selection is complete up to this revision.
+    pub(crate) to: Revision,
+}
+
+/// Selected changes of a chunk, with their previous key-value pairs if those were requested.
+#[derive(Clone, Copy)]
+pub(crate) struct Events<'a> {
+    chunk: &'a Chunk,
+    positions: &'a [u32],
+    prev_kvs: Option<&'a [PrevKv]>,
+}
+
+impl<'a> Events<'a> {
+    /// Returns the changes at ascending positions, with the previous pair of each one if requested.
+    ///
+    /// # Errors
+    /// Fails if the positions or the pairs don't belong to the changes of the chunk.
+    pub(crate) fn new(
+        chunk: &'a Chunk,
+        positions: &'a [u32],
+        prev_kvs: Option<&'a [PrevKv]>,
+    ) -> Result<Events<'a>, InternalError> {
+        let is_inside = positions.last().is_none_or(|last| (*last as usize) < chunk.records.len());
+        if !is_inside || prev_kvs.is_some_and(|prev_kvs| prev_kvs.len() != positions.len()) {
+            let (end, pairs) = (positions.last(), prev_kvs.map(<[PrevKv]>::len));
+            let changes = chunk.records.len();
+            return Err(InternalError::report(format_args!(
+                "{} positions up to {end:?} and {pairs:?} previous pairs, in a chunk of {changes} changes",
+                positions.len()
+            )));
+        }
+        Ok(Events { chunk, positions, prev_kvs })
+    }
+
+    pub(crate) fn is_empty(self) -> bool {
+        self.positions.is_empty()
+    }
+
+    pub(crate) fn iter(self) -> impl Iterator<Item = (&'a Record, Option<&'a PrevKv>)> {
+        let prev_kv = move |at: usize| self.prev_kvs.and_then(|prev_kvs| prev_kvs.get(at));
+        self.records().enumerate().map(move |(at, record)| (record, prev_kv(at)))
+    }
+
+    pub(crate) fn records(self) -> impl Iterator<Item = &'a Record> {
+        self.positions.iter().map(|at| &self.chunk.records[*at as usize])
+    }
+}
+
+impl Chunk {
+    /// Creates a chunk with all changes of revisions `from` to `to`.
+    pub(crate) fn new(from: Revision, to: Revision, records: Arc<[Record]>) -> Chunk {
+        Chunk::counted_with(Arc::default(), from, to, records)
+    }
+
+    /// Like [`Chunk::new`], but counts cached bytes in the given counter.
+    pub(crate) fn counted_with(
+        counter: Arc<AtomicUsize>,
+        from: Revision,
+        to: Revision,
+        records: Arc<[Record]>,
+    ) -> Chunk {
+        let bytes = records.iter().map(weight).sum::<usize>() + size_of::<Chunk>();
+        Chunk { from, to, records, bytes, by_key: OnceLock::new(), prev_kvs: Mutex::default(), counter }
+    }
+
+    /// Returns the record at a position, or `None` beyond the end.
+    pub(crate) fn get(&self, position: u32) -> Option<&Record> {
+        self.records.get(position as usize)
+    }
+
+    /// Returns the position of the first record at or after `id`.
+    pub(crate) fn position_of(&self, id: ChangeId) -> u32 {
+        self.records.partition_point(|r| r.id < id) as u32
+    }
+
+    /// Returns the records of revisions `from` to `to`.
+    pub(crate) fn between(&self, from: Revision, to: Revision) -> &[Record] {
+        let start = self.records.partition_point(|r| r.id.revision < from);
+        let rest = &self.records[start..];
+        &rest[..rest.partition_point(|r| r.id.revision <= to)]
+    }
+
+    pub(crate) fn covers(&self, revision: Revision) -> bool {
+        self.from <= revision && revision <= self.to
+    }
+
+    /// Returns the approximate memory of the records, in bytes.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Returns the approximate memory including cached pairs, in bytes.
+    pub(crate) fn all_bytes(&self) -> usize {
+        self.bytes + self.prev_kvs.lock().bytes
+    }
+
+    /// Selects the changes of revisions `from` to `to` that lie in `span` and satisfy `pass`. Stops after a whole
+    /// revision once the selection has reached about `enough` bytes.
+    pub(crate) fn select(
+        &self,
+        span: &Span,
+        (from, to): (Revision, Revision),
+        enough: usize,
+        pass: impl Fn(&Record) -> bool,
+        selection: &mut Selection,
+    ) {
+        selection.positions.clear();
+        selection.to = to.min(self.to);
+        let start = self.records.partition_point(|r| r.id.revision < from);
+        let few = if self.by_key.get().is_some() { MAX_SCANNED_IF_SORTED } else { MAX_SCANNED };
+        let (mut bytes, mut unwanted) = (0, 0);
+        let mut last = Revision::ZERO;
+        for (at, record) in self.records.iter().enumerate().skip(start) {
+            if record.id.revision > to {
+                return;
+            }
+            if bytes > enough && record.id.revision != last {
+                selection.to = record.id.revision.previous();
+                return;
+            }
+            if unwanted >= few {
+                self.select_by_key(span, at, to, pass, selection);
+                return self.shorten(enough, selection);
+            }
+            last = record.id.revision;
+            if span.contains(record.key()) && pass(record) {
+                bytes += record.encoded_pair().len();
+                selection.positions.push(at as u32);
+            } else {
+                unwanted += 1;
+            }
+        }
+    }
+
+    /// Truncates the selection after the first whole revisions that reach about `enough` bytes.
+    fn shorten(&self, enough: usize, selection: &mut Selection) {
+        let mut bytes = 0;
+        let mut last = Revision::ZERO;
+        for (n, record) in selection.positions.iter().map(|at| &self.records[*at as usize]).enumerate() {
+            if bytes > enough && record.id.revision != last {
+                selection.to = record.id.revision.previous();
+                selection.positions.truncate(n);
+                return;
+            }
+            last = record.id.revision;
+            bytes += record.encoded_pair().len();
+        }
+    }
+
+    fn select_by_key(
+        &self,
+        span: &Span,
+        start: usize,
+        to: Revision,
+        pass: impl Fn(&Record) -> bool,
+        selection: &mut Selection,
+    ) {
+        let end = self.records.partition_point(|r| r.id.revision <= to).max(start);
+        let by_key = self.by_key.get_or_init(|| self.sort_by_key());
+        let first = by_key.partition_point(|&at| self.key(at) < span.start());
+        let kept = selection.positions.len();
+        let inside = by_key[first..].iter().copied().take_while(|&at| match span.kind() {
+            SpanKind::Key => self.key(at) == span.start(),
+            SpanKind::Prefix | SpanKind::From | SpanKind::Interval => !span.ends_before(self.key(at)),
+        });
+        let wanted = inside.filter(|&at| (start..end).contains(&(at as usize)) && pass(&self.records[at as usize]));
+        selection.positions.extend(wanted);
+        selection.positions[kept..].sort_unstable();
+    }
+
+    fn sort_by_key(&self) -> Vec<u32> {
+        let mut positions: Vec<u32> = (0..self.records.len() as u32).collect();
+        positions.sort_by(|&a, &b| self.key(a).cmp(self.key(b)));
+        positions
+    }
+
+    /// Returns the key at a position of `by_key`.
+    fn key(&self, position: u32) -> &[u8] {
+        self.records[position as usize].key()
+    }
+
+    /// Returns the cached previous pair of a change.
+    pub(crate) fn cached_prev_kv(&self, change: ChangeId) -> Option<PrevKv> {
+        self.prev_kvs.lock().pairs.get(&change).cloned()
+    }
+
+    /// Caches the previous pair of a change for other watchers, within a limit.
+    pub(crate) fn cache_prev_kv(&self, change: ChangeId, prev_kv: &PrevKv) {
+        let bytes = prev_kv.pair_len().unwrap_or(0);
+        if matches!(prev_kv, PrevKv::Size(_)) || bytes > MAX_PREV_KV_BYTES {
+            return;
+        }
+        let mut cache = self.prev_kvs.lock();
+        if cache.bytes + bytes > MAX_PREV_KV_BYTES {
+            self.counter.fetch_sub(cache.bytes, Ordering::Relaxed);
+            *cache = PrevKvCache::default();
+        }
+        if cache.pairs.insert(change, prev_kv.clone()).is_none() {
+            cache.bytes += bytes;
+            self.counter.fetch_add(bytes, Ordering::Relaxed);
+        }
+    }
+}
+
+impl Drop for Chunk {
+    fn drop(&mut self) {
+        self.counter.fetch_sub(self.prev_kvs.lock().bytes, Ordering::Relaxed);
+    }
+}
+
+/// Builds a chunk from whole revisions.
+pub(crate) struct Builder {
+    from: Revision,
+    max_bytes: usize,
+    records: Vec<Record>,
+    bytes: usize,
+    revisions: usize,
+    /// Position and size in bytes of the revision that is being added.
+    open_at: usize,
+    open_bytes: usize,
+    open: Option<Revision>,
+    full: bool,
+}
+
+impl Builder {
+    pub(crate) fn new(from: Revision, max_bytes: usize) -> Builder {
+        Builder {
+            from,
+            max_bytes,
+            records: Vec::new(),
+            bytes: 0,
+            revisions: 0,
+            open_at: 0,
+            open_bytes: 0,
+            open: None,
+            full: false,
+        }
+    }
+
+    /// Adds the next record. Returns false if the chunk is full; then the record is not in it.
+    pub(crate) fn push(&mut self, record: Record) -> bool {
+        if self.open != Some(record.id.revision) {
+            self.close();
+            if self.bytes >= self.max_bytes || self.revisions >= MAX_REVISIONS {
+                self.full = true;
+                return false;
+            }
+            self.open = Some(record.id.revision);
+        }
+        self.open_bytes += weight(&record);
+        self.records.push(record);
+        if self.revisions > 0 && self.bytes + self.open_bytes > self.max_bytes {
+            // Leaves this revision to the next chunk, since it would exceed the limit.
+            self.records.truncate(self.open_at);
+            self.full = true;
+            return false;
+        }
+        true
+    }
+
+    /// Returns whether a single revision already exceeds the limit.
+    pub(crate) fn is_large(&self) -> bool {
+        self.revisions == 0 && self.open_bytes > self.max_bytes
+    }
+
+    fn close(&mut self) {
+        if self.open.take().is_some() {
+            self.revisions += 1;
+            self.bytes += self.open_bytes;
+        }
+        self.open_at = self.records.len();
+        self.open_bytes = 0;
+    }
+
+    /// Finishes the chunk. `end` is the last revision that was read completely, unless the chunk filled up before.
+    pub(crate) fn finish(self, end: Revision) -> Chunk {
+        let last = self.records.last().map_or(self.from.previous(), |r| r.id.revision);
+        let to = if self.full { last } else { end.max(last) };
+        Chunk::new(self.from, to, self.records.into())
+    }
+}
+
+/// Returns the approximate memory of a record, in bytes.
+pub(crate) fn weight(record: &Record) -> usize {
+    record.encoded_pair().len() + RECORD_OVERHEAD
+}

@@ -1,0 +1,92 @@
+//! Where events come from: the store's history, and the parts of it that are kept in memory.
+
+pub(crate) mod chunk;
+pub(crate) mod chunk_cache;
+pub(crate) mod excerpt;
+pub(crate) mod failure;
+pub(crate) mod recent;
+
+use std::ops::ControlFlow;
+
+use stentor_mvcc::{ChangeId, Error, Extension, Record, Store, View};
+use stentor_proto::Revision;
+use stentor_proto::mvccpb::KeyValue;
+
+/// Provides the events that are no longer in memory.
+pub trait History: Send + Sync + 'static {
+    /// Returns a view of the current history.
+    fn view(&self) -> Box<dyn HistoryView>;
+}
+
+/// A consistent view of history. While it exists, compaction keeps everything it can read.
+pub trait HistoryView: Send {
+    /// Returns the newest revision.
+    fn revision(&self) -> Revision;
+
+    /// Returns the compacted revision: history below it is gone.
+    fn compacted(&self) -> Option<Revision>;
+
+    /// Passes the changes from `from` to the end of revision `to` to `take`, in order, until `take` breaks.
+    ///
+    /// # Errors
+    /// Fails if `from` was compacted, or if history can't be read.
+    fn changes(
+        &self,
+        from: ChangeId,
+        to: Revision,
+        take: &mut dyn FnMut(Record) -> ControlFlow<()>,
+    ) -> Result<(), Error>;
+
+    /// Returns the key-value pair of a key at a revision, or `None` if it didn't exist. Reliable for pairs that were
+    /// superseded at or above the compacted revision.
+    ///
+    /// # Errors
+    /// Fails if history can't be read.
+    fn pair_at(&self, key: &[u8], at: Revision) -> Result<Option<KeyValue>, Error>;
+
+    /// Returns the key-value pair that existed at the end of the revision before a change.
+    ///
+    /// # Errors
+    /// Returns the errors of [`HistoryView::pair_at`].
+    fn pair_before(&self, change: &Record) -> Result<Option<KeyValue>, Error> {
+        self.pair_at(change.key(), change.id.revision.previous())
+    }
+}
+
+impl<E: Extension> History for Store<E> {
+    fn view(&self) -> Box<dyn HistoryView> {
+        Box::new(self.view())
+    }
+}
+
+impl HistoryView for View {
+    fn revision(&self) -> Revision {
+        View::revision(self)
+    }
+
+    fn compacted(&self) -> Option<Revision> {
+        View::compacted(self)
+    }
+
+    fn changes(
+        &self,
+        from: ChangeId,
+        to: Revision,
+        take: &mut dyn FnMut(Record) -> ControlFlow<()>,
+    ) -> Result<(), Error> {
+        for record in self.history(from, to)? {
+            if take(record?).is_break() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    fn pair_at(&self, key: &[u8], at: Revision) -> Result<Option<KeyValue>, Error> {
+        View::pair_at(self, key, at)
+    }
+
+    fn pair_before(&self, change: &Record) -> Result<Option<KeyValue>, Error> {
+        View::pair_before(self, change)
+    }
+}

@@ -1,0 +1,159 @@
+//! The newest commits, kept in memory up to a number of bytes.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use stentor_mvcc::{ChangeId, Commit, Record};
+use stentor_proto::Revision;
+
+use crate::history::chunk::Chunk;
+
+/// Maximum number of commits copied at a time. Bounds how long the lock is held, which blocks the writer.
+const MAX_TAKEN: usize = 64;
+
+/// Consecutive commits, oldest first, each as a chunk.
+pub(crate) struct Recent {
+    commits: VecDeque<Arc<Chunk>>,
+    /// Every change from this revision on is in memory.
+    oldest: Revision,
+    /// The newest reported revision.
+    newest: Revision,
+    bytes: usize,
+    /// Bytes of previous key-value pairs cached in the commits.
+    remembered: Arc<AtomicUsize>,
+    max_bytes: usize,
+}
+
+/// The previous value of a key, if it is in memory.
+pub(crate) enum Previous {
+    /// The previous change, or `None` if the key didn't exist.
+    Known(Option<Record>),
+    /// The value has to be read from history.
+    Unknown,
+}
+
+/// Position of a commit relative to the one before.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Continuity {
+    Directly,
+    /// The store was replaced. Changes between this revision and the commit exist only in history.
+    AfterGap(Revision),
+}
+
+impl Recent {
+    pub(crate) fn new(max_bytes: usize) -> Recent {
+        Recent {
+            commits: VecDeque::new(),
+            oldest: Revision::FIRST,
+            newest: Revision::ZERO,
+            bytes: 0,
+            remembered: Arc::default(),
+            max_bytes,
+        }
+    }
+
+    /// Starts after `revision`, unless newer commits were reported already.
+    pub(crate) fn begin_after(&mut self, revision: Revision) {
+        if self.newest < revision {
+            self.forget_up_to(revision);
+        }
+    }
+
+    /// Adds a commit. If it doesn't follow the previous one, because a snapshot has replaced the store, all earlier
+    /// commits are dropped.
+    pub(crate) fn push(&mut self, commit: &Commit) -> Continuity {
+        let first = commit.records.first().map_or(commit.revision.next(), |r| r.id.revision);
+        let before = self.newest;
+        // Revisions without changes are no gap.
+        let first = if commit.is_replacement { first } else { first.min(before.next()) };
+        let follows = if first == before.next() { Continuity::Directly } else { Continuity::AfterGap(before) };
+        if follows != Continuity::Directly {
+            self.forget_up_to(first.previous());
+        }
+        self.newest = commit.revision;
+        if first <= commit.revision {
+            let counter = self.remembered.clone();
+            let chunk = Chunk::counted_with(counter, first, commit.revision, commit.records.clone());
+            self.bytes += chunk.bytes();
+            self.commits.push_back(Arc::new(chunk));
+        }
+        // Keep at least one: a commit that exceeds the limit is needed until it was delivered piece by piece.
+        let least = usize::from(self.max_bytes > 0);
+        while self.bytes() > self.max_bytes
+            && self.commits.len() > least
+            && let Some(evicted) = self.commits.pop_front()
+        {
+            self.bytes -= evicted.bytes();
+            self.oldest = evicted.to.next();
+        }
+        follows
+    }
+
+    fn forget_up_to(&mut self, revision: Revision) {
+        self.commits.clear();
+        self.bytes = 0;
+        self.oldest = revision.next();
+        self.newest = revision;
+    }
+
+    /// Returns the oldest revision in memory.
+    pub(crate) fn oldest(&self) -> Revision {
+        self.oldest
+    }
+
+    /// Returns the approximate memory in bytes.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes + self.remembered.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether all changes from `from` on are in memory, and there are any.
+    pub(crate) fn reaches(&self, from: Revision) -> bool {
+        self.oldest <= from && from <= self.newest
+    }
+
+    /// Returns the newest reported revision.
+    pub(crate) fn newest(&self) -> Revision {
+        self.newest
+    }
+
+    /// Returns some commits from `from` on, if they are all in memory.
+    pub(crate) fn commits(&self, from: Revision) -> Option<Vec<Arc<Chunk>>> {
+        if !self.reaches(from) {
+            return None;
+        }
+        let first = self.commits.partition_point(|commit| commit.to < from);
+        Some(self.commits.iter().skip(first).take(MAX_TAKEN).cloned().collect())
+    }
+
+    /// Returns the commit of `revision` if it is the newest or a large one. Merging it with its successors would gain
+    /// nothing.
+    pub(crate) fn alone(&self, revision: Revision, large: usize) -> Option<Arc<Chunk>> {
+        let newest = self.commits.back()?;
+        if newest.covers(revision) {
+            return Some(newest.clone());
+        }
+        let at = self.commits.partition_point(|commit| commit.to < revision);
+        self.commits.get(at).filter(|chunk| chunk.covers(revision) && chunk.bytes() >= large).cloned()
+    }
+
+    /// Returns the state of the record's key at the end of the previous revision.
+    pub(crate) fn previous(&self, record: &Record) -> Previous {
+        let mut of = record;
+        loop {
+            let Some(id) = of.previous else { return Previous::Known(None) };
+            let Some(found) = self.find(id) else { return Previous::Unknown };
+            if id.revision < record.id.revision {
+                return Previous::Known((!found.is_delete()).then(|| found.clone()));
+            }
+            // The key was changed earlier in the same revision: continue with what that change replaced.
+            of = found;
+        }
+    }
+
+    fn find(&self, id: ChangeId) -> Option<&Record> {
+        let at = self.commits.partition_point(|commit| commit.to < id.revision);
+        let commit = self.commits.get(at)?;
+        commit.get(commit.position_of(id)).filter(|record| record.id == id)
+    }
+}

@@ -1,0 +1,551 @@
+//! Finds the streams that a changed key may concern, so that all others can stay asleep.
+//!
+//! The writing thread queries the filter for every change, so the cost must be bounded: one lookup for the
+//! key, one for each prefix length in use (at most [`MAX_LENGTHS`]), and one in an interval tree that holds few
+//! intervals per stream. The filter may return a stream that isn't matching, but never misses one; streams match their
+//! watchers exactly. If the filter is found damaged, the hub notifies every stream of every change instead.
+
+use std::collections::hash_map::Entry as MapEntry;
+use std::collections::{HashMap, HashSet};
+use std::hash::{BuildHasher, RandomState};
+use std::sync::Arc;
+
+use hashbrown::HashTable;
+use hashbrown::hash_table::Entry as Found;
+use slab::Slab;
+use stentor_proto::KeyRange;
+
+use crate::collections::span::{Span, SpanKind};
+use crate::collections::tree::{IntervalTree, Spans};
+use crate::integrity::{Integrity, InternalError};
+use crate::sync::{Mutex, RwLock};
+
+/// Maximum number of distinct prefix lengths. Further prefixes are indexed as intervals.
+const MAX_LENGTHS: usize = 64;
+
+/// Maximum number of intervals per stream. Beyond it, the stream is indexed by one interval that covers them all.
+const MAX_INTERVALS: usize = 64;
+
+const SHARDS: usize = 64;
+
+/// Keys looked up while holding the locks once. Creating a watcher waits for this long at most.
+const KEYS_AT_A_TIME: usize = 1024;
+
+/// Index of a stream in its hub.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct StreamId(pub(crate) u32);
+
+/// The watched ranges of all streams.
+pub(crate) struct Filter {
+    /// Randomly seeded per hub, so that clients can't provoke hash collisions.
+    keyed: RandomState,
+    /// Keys and prefixes, identified by their hash alone. Sharded, so that growing one table blocks few others.
+    shards: Box<[Mutex<Shard>; SHARDS]>,
+    lengths: RwLock<Lengths>,
+    intervals: RwLock<Intervals>,
+    integrity: Arc<Integrity>,
+}
+
+impl Default for Filter {
+    fn default() -> Filter {
+        let integrity = Arc::<Integrity>::default();
+        Filter {
+            keyed: RandomState::new(),
+            shards: Box::new(std::array::from_fn(|_| Mutex::default())),
+            lengths: RwLock::default(),
+            intervals: RwLock::new(Intervals::new(integrity.clone())),
+            integrity,
+        }
+    }
+}
+
+impl Filter {
+    /// Returns whether a violation was found. The filter may miss streams then.
+    pub(crate) fn is_damaged(&self) -> bool {
+        self.integrity.is_violated()
+    }
+
+    /// Returns the hash by which keys and prefixes are indexed, here and within each stream.
+    pub(crate) fn hash(&self, kind: SpanKind, bytes: &[u8]) -> u64 {
+        self.keyed.hash_one((kind, bytes))
+    }
+
+    /// Returns the hasher's random state, shared with the streams.
+    pub(crate) fn keyed(&self) -> &RandomState {
+        &self.keyed
+    }
+
+    /// Registers `span` for `stream`. A stream must register each of its ranges only once.
+    pub(crate) fn add(&self, stream: StreamId, span: &Span) {
+        match span.kind() {
+            SpanKind::Key => self.add_hashed(stream, span),
+            SpanKind::Prefix if self.lengths.write().add(span.start().len()) => self.add_hashed(stream, span),
+            SpanKind::Prefix | SpanKind::From | SpanKind::Interval => {
+                self.intervals.write().add(stream, span, &self.keyed);
+            }
+        }
+    }
+
+    /// Reverts [`Filter::add`].
+    ///
+    /// # Errors
+    /// Fails if the range was not registered. The stream may then have missed changes.
+    pub(crate) fn remove(&self, stream: StreamId, span: &Span) -> Result<(), InternalError> {
+        let is_hashed = matches!(span.kind(), SpanKind::Key | SpanKind::Prefix) && self.remove_hashed(stream, span);
+        let is_removed = match span.kind() {
+            SpanKind::Prefix if is_hashed => self.lengths.write().remove(span.start().len()),
+            _ => is_hashed || self.intervals.write().remove(stream, span),
+        };
+        if is_removed {
+            return Ok(());
+        }
+        Err(self.integrity.violated(format_args!("{:?} of {stream:?} is missing from the filter", span.range())))
+    }
+
+    fn add_hashed(&self, stream: StreamId, span: &Span) {
+        let hash = self.hash(span.kind(), span.start());
+        self.shard(hash).lock().add(hash as u32, stream, &self.integrity);
+    }
+
+    fn remove_hashed(&self, stream: StreamId, span: &Span) -> bool {
+        let hash = self.hash(span.kind(), span.start());
+        self.shard(hash).lock().remove(hash as u32, stream)
+    }
+
+    /// Selects a shard by the upper half of the hash. The tables use the lower half.
+    fn shard(&self, hash: u64) -> &Mutex<Shard> {
+        &self.shards[(hash >> 32) as usize % SHARDS]
+    }
+
+    /// Calls `found` with each stream that a change of any of `keys` may concern, possibly more than once. However many
+    /// of the keys lie in a range, its streams are reported a few times at most: deleting a prefix can remove a million
+    /// keys that a thousand streams watch.
+    pub(crate) fn matching<'k>(&self, keys: impl IntoIterator<Item = &'k [u8]>, mut found: impl FnMut(StreamId)) {
+        let mut keys = keys.into_iter().peekable();
+        let mut reported = HashSet::new();
+        while keys.peek().is_some() {
+            // Release the locks between batches, so that creating a watcher isn't blocked for long.
+            self.matching_some(keys.by_ref().take(KEYS_AT_A_TIME), &mut reported, &mut found);
+        }
+    }
+
+    fn matching_some<'k>(
+        &self,
+        keys: impl Iterator<Item = &'k [u8]>,
+        reported: &mut HashSet<u64>,
+        found: &mut impl FnMut(StreamId),
+    ) {
+        let lengths = self.lengths.read();
+        let intervals = self.intervals.read();
+        // Interval numbers are stable only while the lock is held.
+        let mut reported_intervals = HashSet::new();
+        for key in keys {
+            self.look_up(SpanKind::Key, key, reported, found);
+            for &(len, _) in &lengths.0 {
+                let Some(prefix) = key.get(..len) else { break };
+                self.look_up(SpanKind::Prefix, prefix, reported, found);
+            }
+            let stabbed = intervals.tree.stab(key, &intervals.all, &mut |item| {
+                if let Ok(interval) = intervals.all.get(item)
+                    && (interval.streams.len() == 1 || reported_intervals.insert(item))
+                {
+                    interval.streams.iter().copied().for_each(&mut *found);
+                }
+            });
+            // The filter is damaged, which the hub checks.
+            stabbed.ok();
+        }
+    }
+
+    fn look_up(&self, kind: SpanKind, bytes: &[u8], reported: &mut HashSet<u64>, found: &mut impl FnMut(StreamId)) {
+        let hash = self.hash(kind, bytes);
+        self.shard(hash).lock().find(hash as u32, || reported.insert(hash), &self.integrity, found);
+    }
+}
+
+/// Prefix lengths in use, ascending, each with its number of prefixes.
+#[derive(Default)]
+pub(crate) struct Lengths(pub(crate) Vec<(usize, usize)>);
+
+impl Lengths {
+    /// Registers a prefix of this length. Returns false if there are too many distinct lengths already.
+    pub(crate) fn add(&mut self, len: usize) -> bool {
+        match self.0.binary_search_by_key(&len, |(len, _)| *len) {
+            Ok(at) => {
+                self.0[at].1 += 1;
+                true
+            }
+            Err(at) if self.0.len() < MAX_LENGTHS => {
+                self.0.insert(at, (len, 1));
+                true
+            }
+            Err(_) => false,
+        }
+    }
+
+    /// Reverts [`Lengths::add`]. Returns false if the length is not registered.
+    pub(crate) fn remove(&mut self, len: usize) -> bool {
+        let Ok(at) = self.0.binary_search_by_key(&len, |(len, _)| *len) else { return false };
+        self.0[at].1 -= 1;
+        if self.0[at].1 == 0 {
+            self.0.remove(at);
+        }
+        true
+    }
+}
+
+/// Maps hashes to streams. Takes eight bytes for each range of each stream.
+#[derive(Default)]
+struct Shard {
+    table: HashTable<Entry>,
+    /// For each hash with several streams or ranges: the streams in order, each with its number of ranges.
+    shared: Slab<Vec<(StreamId, u32)>>,
+}
+
+struct Entry {
+    hash: u32,
+    /// The stream, if it is the only one and has a single range. With [`SHARED`] set, an index into `Shard::shared`.
+    stream: u32,
+}
+
+/// Flag in the highest bit, which no stream number reaches.
+const SHARED: u32 = 1 << 31;
+
+impl Entry {
+    /// Returns the index into `Shard::shared`, if several streams or ranges have this hash.
+    fn shared(&self) -> Option<usize> {
+        (self.stream & SHARED != 0).then_some((self.stream & !SHARED) as usize)
+    }
+}
+
+/// Expands a 32-bit hash to the 64 bits that the table uses.
+fn spread(hash: u32) -> u64 {
+    u64::from(hash).wrapping_mul(0x9e37_79b9_7f4a_7c15)
+}
+
+impl Shard {
+    fn add(&mut self, hash: u32, stream: StreamId, integrity: &Integrity) {
+        let found = self.table.entry(spread(hash), |entry| entry.hash == hash, |entry| spread(entry.hash));
+        let mut occupied = match found {
+            Found::Occupied(occupied) => occupied,
+            Found::Vacant(vacant) => {
+                vacant.insert(Entry { hash, stream: stream.0 });
+                return;
+            }
+        };
+        let entry = occupied.get_mut();
+        let index = entry.shared().unwrap_or_else(|| self.shared.insert(vec![(StreamId(entry.stream), 1)]));
+        entry.stream = SHARED | index as u32;
+        let Some(streams) = self.shared.get_mut(index) else { return missing(integrity) };
+        match streams.binary_search_by_key(&stream, |(stream, _)| *stream) {
+            Ok(at) => streams[at].1 += 1,
+            Err(at) => streams.insert(at, (stream, 1)),
+        }
+    }
+
+    /// Removes one range. Returns whether it was registered.
+    fn remove(&mut self, hash: u32, stream: StreamId) -> bool {
+        let Ok(mut occupied) = self.table.find_entry(spread(hash), |entry| entry.hash == hash) else { return false };
+        let entry = occupied.get_mut();
+        let Some(index) = entry.shared() else {
+            let is_it = entry.stream == stream.0;
+            if is_it {
+                occupied.remove();
+                self.shrink();
+            }
+            return is_it;
+        };
+        let Some(streams) = self.shared.get_mut(index) else { return false };
+        let Ok(at) = streams.binary_search_by_key(&stream, |(stream, _)| *stream) else { return false };
+        streams[at].1 -= 1;
+        if streams[at].1 == 0 {
+            streams.remove(at);
+        }
+        if let [(last, 1)] = streams[..] {
+            entry.stream = last.0;
+            self.shared.remove(index);
+        }
+        true
+    }
+
+    /// Calls `found` with the stream of this hash. If there are several, `are_wanted` decides whether to report them.
+    fn find(
+        &self,
+        hash: u32,
+        are_wanted: impl FnOnce() -> bool,
+        integrity: &Integrity,
+        found: &mut impl FnMut(StreamId),
+    ) {
+        let Some(entry) = self.table.find(spread(hash), |entry| entry.hash == hash) else { return };
+        let Some(index) = entry.shared() else { return found(StreamId(entry.stream)) };
+        let Some(streams) = self.shared.get(index) else { return missing(integrity) };
+        if are_wanted() {
+            streams.iter().for_each(|(stream, _)| found(*stream));
+        }
+    }
+
+    /// Shrinks the table after most ranges were removed.
+    fn shrink(&mut self) {
+        if self.table.capacity() > 64 && self.table.len() < self.table.capacity() / 8 {
+            self.table.shrink_to(self.table.len() * 2, |entry| spread(entry.hash));
+        }
+    }
+}
+
+#[cold]
+fn missing(integrity: &Integrity) {
+    integrity.violated(format_args!("the streams of a hash are missing from the filter"));
+}
+
+/// The ranges of all streams that are neither single keys nor prefixes.
+struct Intervals {
+    tree: IntervalTree,
+    all: AllIntervals,
+    streams: HashMap<StreamId, StreamIntervals>,
+}
+
+struct AllIntervals {
+    intervals: Slab<Interval>,
+    integrity: Arc<Integrity>,
+}
+
+struct Interval {
+    span: Span,
+    streams: Vec<StreamId>,
+}
+
+impl AllIntervals {
+    fn get(&self, item: u32) -> Result<&Interval, InternalError> {
+        self.intervals.get(item as usize).ok_or_else(|| self.dangling(item))
+    }
+
+    #[cold]
+    fn dangling(&self, item: u32) -> InternalError {
+        self.integrity.violated(format_args!("the filter refers to interval {item}, which was removed"))
+    }
+}
+
+impl Spans for AllIntervals {
+    fn span(&self, item: u32) -> Result<&Span, InternalError> {
+        self.get(item).map(|interval| &interval.span)
+    }
+
+    fn integrity(&self) -> &Integrity {
+        &self.integrity
+    }
+}
+
+/// The intervals that a stream has in the tree.
+enum StreamIntervals {
+    Each(Vec<Span>),
+    /// A single interval that covers all of the stream's ranges, and their number.
+    Cover(Span, usize),
+}
+
+impl Intervals {
+    fn new(integrity: Arc<Integrity>) -> Intervals {
+        let all = AllIntervals { intervals: Slab::new(), integrity };
+        Intervals { tree: IntervalTree::default(), all, streams: HashMap::new() }
+    }
+
+    fn add(&mut self, stream: StreamId, span: &Span, keyed: &RandomState) {
+        let span = span.clone().into_interval();
+        let own = self.streams.entry(stream).or_insert_with(|| StreamIntervals::Each(Vec::new()));
+        match own {
+            StreamIntervals::Each(spans) if spans.len() < MAX_INTERVALS => {
+                spans.push(span.clone());
+                self.put(stream, span, keyed);
+            }
+            StreamIntervals::Each(spans) => {
+                let (old, count) = (std::mem::take(spans), MAX_INTERVALS + 1);
+                let cover = old.iter().fold(span, |cover, span| union(&cover, span));
+                *own = StreamIntervals::Cover(cover.clone(), count);
+                old.iter().for_each(|span| self.take(stream, span));
+                self.put(stream, cover, keyed);
+            }
+            StreamIntervals::Cover(cover, count) => {
+                *count += 1;
+                let wider = union(cover, &span);
+                if wider != *cover {
+                    let old = std::mem::replace(cover, wider.clone());
+                    self.take(stream, &old);
+                    self.put(stream, wider, keyed);
+                }
+            }
+        }
+    }
+
+    /// Removes one range. Returns whether it was registered.
+    fn remove(&mut self, stream: StreamId, span: &Span) -> bool {
+        let span = span.clone().into_interval();
+        let MapEntry::Occupied(mut own) = self.streams.entry(stream) else { return false };
+        let gone = match own.get_mut() {
+            StreamIntervals::Each(spans) => {
+                let Some(at) = spans.iter().position(|s| *s == span) else { return false };
+                let gone = spans.swap_remove(at);
+                if spans.is_empty() {
+                    own.remove();
+                }
+                gone
+            }
+            StreamIntervals::Cover(cover, count) => {
+                *count -= 1;
+                if *count > 0 {
+                    return true;
+                }
+                let cover = cover.clone();
+                own.remove();
+                cover
+            }
+        };
+        self.take(stream, &gone);
+        true
+    }
+
+    /// Adds an interval of a stream to the tree.
+    fn put(&mut self, stream: StreamId, span: Span, keyed: &RandomState) {
+        let Ok(found) = self.tree.find(&span, &self.all) else { return };
+        if let Some(item) = found {
+            match self.all.intervals.get_mut(item as usize) {
+                Some(interval) => interval.streams.push(stream),
+                None => drop(self.all.dangling(item)),
+            }
+            return;
+        }
+        let priority = keyed.hash_one(&span) as u32;
+        let item = self.all.intervals.insert(Interval { span, streams: vec![stream] }) as u32;
+        self.tree.insert(item, priority, &self.all).ok();
+    }
+
+    /// Reverts [`Intervals::put`].
+    fn take(&mut self, stream: StreamId, span: &Span) {
+        let Ok(found) = self.tree.find(span, &self.all) else { return };
+        let registered = found.and_then(|item| {
+            let interval = self.all.intervals.get_mut(item as usize)?;
+            let at = interval.streams.iter().position(|other| *other == stream)?;
+            Some((item, interval, at))
+        });
+        let Some((item, interval, at)) = registered else {
+            self.all.integrity.violated(format_args!("an interval of {stream:?} is missing from the filter"));
+            return;
+        };
+        interval.streams.swap_remove(at);
+        if interval.streams.is_empty() && self.tree.remove(item, &self.all).is_ok() {
+            self.all.intervals.remove(item as usize);
+        }
+    }
+}
+
+/// Returns the smallest interval that contains both.
+fn union(a: &Span, b: &Span) -> Span {
+    let start = a.start().min(b.start()).to_vec();
+    let range = match (a.end(), b.end()) {
+        (Some(a), Some(b)) => KeyRange::interval(start, a.max(b).to_vec()),
+        _ => KeyRange::from_key(start),
+    };
+    Span::of(&range).into_interval()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use rand::rngs::SmallRng;
+    use rand::{Rng, SeedableRng};
+
+    use super::*;
+
+    fn streams(filter: &Filter, key: &[u8]) -> BTreeSet<u32> {
+        let mut found = BTreeSet::new();
+        filter.matching([key], |stream| {
+            found.insert(stream.0);
+        });
+        found
+    }
+
+    #[test]
+    fn filter_returns_exactly_the_matching_streams() {
+        let random = &mut SmallRng::seed_from_u64(5);
+        let text = |random: &mut SmallRng| -> Vec<u8> {
+            (0..random.random_range(1..5)).map(|_| random.random_range(b'a'..b'e')).collect()
+        };
+        let filter = Filter::default();
+        let mut all: BTreeSet<(u32, Vec<u8>)> = BTreeSet::new();
+        let mut ranges: Vec<(u32, KeyRange)> = Vec::new();
+        let mut matches = 0;
+        for step in 0..20_000 {
+            let stream = random.random_range(0..8);
+            let range = match random.random_range(0..8) {
+                0..3 => KeyRange::key(text(random)),
+                3..6 => KeyRange::prefix(text(random)),
+                6 => KeyRange::from_key(text(random)),
+                _ => KeyRange::interval(text(random), text(random)),
+            };
+            let (start, end) = range.to_wire();
+            let name = (stream, [&start[..], b"|", &end[..]].concat());
+            // A stream registers each of its ranges only once.
+            if !range.is_empty() && all.insert(name) {
+                filter.add(StreamId(stream), &Span::of(&range));
+                ranges.push((stream, range));
+            }
+            while ranges.len() > 120 || (step > 18_000 && !ranges.is_empty() && random.random()) {
+                let (stream, range) = ranges.swap_remove(random.random_range(0..ranges.len()));
+                let (start, end) = range.to_wire();
+                all.remove(&(stream, [&start[..], b"|", &end[..]].concat()));
+                filter.remove(StreamId(stream), &Span::of(&range)).unwrap();
+            }
+            let key = text(random);
+            let expected: BTreeSet<u32> =
+                ranges.iter().filter(|(_, range)| range.contains(&key)).map(|(stream, _)| *stream).collect();
+            matches += expected.len();
+            assert_eq!(streams(&filter, &key), expected);
+        }
+        assert!(matches > 10_000, "{matches}");
+        ranges.iter().for_each(|(stream, range)| filter.remove(StreamId(*stream), &Span::of(range)).unwrap());
+        assert!(filter.shards.iter().all(|shard| shard.lock().table.is_empty()));
+        assert!(filter.lengths.read().0.is_empty());
+        assert!(filter.intervals.read().streams.is_empty());
+    }
+
+    #[test]
+    fn filter_reports_streams_a_few_times_for_many_keys() {
+        const STREAMS: u32 = 500;
+        let filter = Filter::default();
+        for stream in 0..STREAMS {
+            filter.add(StreamId(stream), &Span::of(&KeyRange::prefix("k")));
+            filter.add(StreamId(stream), &Span::of(&KeyRange::interval("k1", "k9")));
+        }
+        filter.add(StreamId(STREAMS), &Span::of(&KeyRange::key("k77")));
+        let keys: Vec<_> = (0..3 * KEYS_AT_A_TIME).map(|n| format!("k{n}")).collect();
+        let (mut calls, mut found) = (0, BTreeSet::new());
+        filter.matching(keys.iter().map(String::as_bytes), |stream| {
+            calls += 1;
+            found.insert(stream.0);
+        });
+        assert!(found.into_iter().eq(0..=STREAMS));
+        assert!(calls <= (1 + 3) * STREAMS + 1, "{calls}");
+    }
+
+    #[test]
+    fn filter_lookups_are_bounded_for_any_ranges() {
+        let filter = Filter::default();
+        // 1,000 prefixes of different lengths, 1,000 nested intervals.
+        let key = "k".repeat(1_001);
+        for n in 1..=1_000 {
+            filter.add(StreamId(0), &Span::of(&KeyRange::prefix(key[..n].to_owned())));
+            filter.add(StreamId(1), &Span::of(&KeyRange::interval(format!("a{n:04}"), format!("z{:04}", 9999 - n))));
+        }
+        assert_eq!(filter.lengths.read().0.len(), MAX_LENGTHS);
+        let mut looks = 0;
+        filter.matching([key.as_bytes()], |_| looks += 1);
+        assert!(looks <= MAX_LENGTHS + 2, "{looks}");
+        for n in (1..=1_000).rev() {
+            filter.remove(StreamId(0), &Span::of(&KeyRange::prefix(key[..n].to_owned()))).unwrap();
+            filter
+                .remove(StreamId(1), &Span::of(&KeyRange::interval(format!("a{n:04}"), format!("z{:04}", 9999 - n))))
+                .unwrap();
+        }
+        assert!(streams(&filter, key.as_bytes()).is_empty());
+        assert!(filter.lengths.read().0.is_empty() && filter.intervals.read().streams.is_empty());
+    }
+}

@@ -1,0 +1,504 @@
+//! What all streams share: observes a store, and wakes the streams that a commit concerns.
+
+pub(crate) mod filter;
+pub(crate) mod inbox;
+mod wake;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+
+use slab::Slab;
+use stentor_mvcc::{Commit, Extension, Observer, Record, Store};
+use stentor_proto::Revision;
+
+use crate::counts::{Canceled, Gauges, Sent, Totals};
+use crate::history::History;
+use crate::history::chunk::{Builder, Chunk};
+use crate::history::chunk_cache::ChunkCache;
+use crate::history::recent::{Continuity, Previous, Recent};
+use crate::hub::filter::{Filter, StreamId};
+use crate::hub::wake::{ScheduledWakes, WakeQueue};
+use crate::integrity::InternalError;
+use crate::stream::{OpenStream, Shared};
+use crate::sync::{AtomicI64, AtomicRevision, Mutex, RwLock};
+
+/// Size in bytes above which a commit is delivered on its own instead of being merged with its neighbours.
+const LARGE_BYTES: usize = 32 << 10;
+
+/// Minimum number of bytes read from history at a time.
+const MIN_CHUNK_BYTES: usize = 64 << 10;
+
+/// Memory limits of a [`Hub`].
+#[derive(Clone, Debug)]
+pub struct HubOptions {
+    /// Bytes of recent commits kept in memory.
+    pub recent_bytes: usize,
+    /// Bytes of history cached for watchers that are catching up. All streams share the cache.
+    pub cache_bytes: usize,
+    /// Bytes read from history at a time; less while many streams are reading. A single revision larger than this is
+    /// read whole, by one stream at a time.
+    pub chunk_bytes: usize,
+    /// Maximum total size in bytes of watched ranges that are longer than 1 KiB each. Watches beyond it are refused
+    /// with "too many requests".
+    pub range_bytes: usize,
+}
+
+impl Default for HubOptions {
+    /// 16 MiB of recent commits, a 16 MiB cache, reads of 1 MiB, and 64 MiB of long ranges.
+    fn default() -> HubOptions {
+        HubOptions { recent_bytes: 16 << 20, cache_bytes: 16 << 20, chunk_bytes: 1 << 20, range_bytes: 64 << 20 }
+    }
+}
+
+/// The store's revisions, as last reported to the hub.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Tip {
+    /// The newest revision.
+    pub revision: Revision,
+    /// The compacted revision: history below it is gone. `None` if the store was never compacted.
+    pub compacted: Option<Revision>,
+}
+
+/// Observes a store on behalf of all watchers: keeps recent commits in memory, and wakes streams with a watcher that
+/// matches a commit.
+pub struct Hub {
+    history: Arc<dyn History>,
+    /// Locked by the writer to add a commit and by streams to take commits out, but never while reading from disk or
+    /// encoding.
+    recent: RwLock<Recent>,
+    /// Recently used history. Streams hold a chunk only while they fill an outbox.
+    pub(crate) chunks: ChunkCache,
+    filter: Filter,
+    /// The open streams, indexed by [`StreamId`].
+    streams: RwLock<Slab<Arc<Shared>>>,
+    /// Newest revision of which streams are being notified, or have been. Never below `tip`.
+    announced: AtomicRevision,
+    /// Newest revision of which all streams were notified. Only now can they see it.
+    tip: AtomicRevision,
+    /// The compacted revision, or -1 if the store was never compacted.
+    compacted: AtomicI64,
+    scheduled_wakes: ScheduledWakes,
+    wakes: WakeQueue,
+    /// Serializes reads of single revisions that are larger than a chunk.
+    pub(crate) large_reads: Mutex<()>,
+    /// Number of streams with watchers that are catching up from history.
+    pub(crate) readers: AtomicUsize,
+    pub(crate) totals: Totals,
+    /// Total size of the long ranges being watched.
+    range_bytes: AtomicUsize,
+    options: HubOptions,
+}
+
+impl Hub {
+    /// Creates a hub that observes `store` for as long as the hub exists.
+    pub fn new<E: Extension>(store: &Arc<Store<E>>, options: HubOptions) -> Arc<Hub> {
+        let tip = Tip { revision: Revision::ZERO, compacted: None };
+        let hub = Hub::with_history(store.clone(), tip, options);
+        let view = store.observe(&hub);
+        // A commit may have been reported already. It is newer than the view.
+        hub.recent.write().begin_after(view.revision());
+        if hub.tip.load() < view.revision() {
+            hub.compacted.store(view.compacted().map_or(-1, Revision::get), Ordering::SeqCst);
+            hub.announced.raise_to(view.revision());
+            hub.tip.raise_to(view.revision());
+        }
+        hub
+    }
+
+    /// Creates a hub over any history. The writer must report each commit through [`Observer`].
+    pub fn with_history(history: Arc<dyn History>, tip: Tip, options: HubOptions) -> Arc<Hub> {
+        let mut recent = Recent::new(options.recent_bytes);
+        recent.begin_after(tip.revision);
+        Arc::new(Hub {
+            history,
+            recent: RwLock::new(recent),
+            chunks: ChunkCache::new(options.cache_bytes),
+            filter: Filter::default(),
+            streams: RwLock::default(),
+            announced: AtomicRevision::new(tip.revision),
+            tip: AtomicRevision::new(tip.revision),
+            compacted: AtomicI64::new(tip.compacted.map_or(-1, Revision::get)),
+            scheduled_wakes: ScheduledWakes::default(),
+            wakes: WakeQueue::default(),
+            large_reads: Mutex::default(),
+            readers: AtomicUsize::new(0),
+            totals: Totals::default(),
+            range_bytes: AtomicUsize::new(0),
+            options,
+        })
+    }
+
+    /// Returns the newest and the compacted revision.
+    pub fn tip(&self) -> Tip {
+        Tip { revision: self.revision(), compacted: Revision::new(self.compacted.load(Ordering::SeqCst)) }
+    }
+
+    /// Returns the newest revision.
+    pub(crate) fn revision(&self) -> Revision {
+        self.tip.load()
+    }
+
+    /// Counts watchers by state, and the bytes held for them. Visits every stream.
+    pub fn gauges(&self) -> Gauges {
+        let mut gauges = Gauges { bytes: self.held_bytes(), ..Gauges::default() };
+        self.streams().iter().for_each(|stream| gauges.add(&stream.report()));
+        gauges
+    }
+
+    /// Returns the approximate bytes of recent commits and cached history.
+    pub fn held_bytes(&self) -> u64 {
+        (self.recent.read().bytes() + self.chunks.bytes()) as u64
+    }
+
+    /// Returns the events and bytes sent on all streams, including closed ones.
+    pub fn sent(&self) -> Sent {
+        self.totals.sent()
+    }
+
+    /// Returns the number of watchers cancelled, by reason.
+    pub fn canceled(&self) -> Canceled {
+        self.totals.canceled()
+    }
+
+    /// Returns all open streams, for introspection.
+    pub fn streams(&self) -> Vec<OpenStream> {
+        self.streams.read().iter().map(|(_, stream)| OpenStream(stream.clone())).collect()
+    }
+
+    pub(crate) fn open(&self, make: impl FnOnce(StreamId, u64) -> Arc<Shared>) -> Arc<Shared> {
+        static SERIAL: AtomicU64 = AtomicU64::new(1);
+        let serial = SERIAL.fetch_add(1, Ordering::Relaxed);
+        let mut streams = self.streams.write();
+        let entry = streams.vacant_entry();
+        let id = StreamId(entry.key() as u32);
+        entry.insert(make(id, serial)).clone()
+    }
+
+    /// Unregisters a stream. Its ranges must have been removed from the filter.
+    pub(crate) fn close(&self, id: StreamId) {
+        self.scheduled_wakes.cancel(id);
+        if self.streams.write().try_remove(id.0 as usize).is_none() {
+            InternalError::report(format_args!("{id:?} was closed twice"));
+        }
+    }
+
+    /// Counts a long range against the limit. Returns `false` if it would be exceeded.
+    pub(crate) fn reserve_range(&self, bytes: usize) -> bool {
+        let reserve = |taken: usize| taken.checked_add(bytes).filter(|sum| *sum <= self.options.range_bytes);
+        bytes == 0 || self.range_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, reserve).is_ok()
+    }
+
+    pub(crate) fn release_ranges(&self, bytes: usize) {
+        self.range_bytes.fetch_sub(bytes, Ordering::Relaxed);
+    }
+
+    pub(crate) fn filter(&self) -> &Filter {
+        &self.filter
+    }
+
+    /// Returns the newest revision for which notifications may already have been sent. Read it after adding a range to
+    /// the filter: the stream is notified of every later change in the range, but may have missed notifications up to
+    /// this revision.
+    pub(crate) fn announced(&self) -> Revision {
+        self.announced.load()
+    }
+
+    /// Wakes the stream once the store has reached `revision`. Only the lowest revision of a stream is kept, so it may
+    /// be woken earlier and has to check.
+    pub(crate) fn wake_at(&self, stream: &Shared, revision: Revision) {
+        self.scheduled_wakes.schedule(stream.id, revision);
+        if revision <= self.revision() {
+            stream.inbox.signal();
+            stream.inbox.wake();
+        }
+    }
+
+    /// Lets all streams check their permissions again; see [`Authority`](crate::Authority). Call it after permissions
+    /// have changed.
+    pub fn permissions_changed(&self) {
+        for (_, stream) in self.streams.read().iter() {
+            stream.inbox.signal();
+            stream.inbox.wake();
+        }
+    }
+
+    /// Wakes streams on behalf of the writing thread, for as long as the future is polled. Spawn it on the runtime that
+    /// serves the streams: waking a task from within its runtime costs a tenth of waking it from another thread.
+    pub async fn wake_streams(self: Arc<Hub>) {
+        let task = WakeTask(self);
+        task.0.wakes.begin();
+        loop {
+            let notified = task.0.wakes.next().await;
+            task.0.wake(&notified);
+        }
+    }
+
+    fn wake(&self, notified: &[StreamId]) {
+        let streams = self.streams.read();
+        // Some streams may have been closed since.
+        notified.iter().filter_map(|id| streams.get(id.0 as usize)).for_each(|stream| stream.inbox.wake());
+    }
+
+    pub(crate) fn history(&self) -> Arc<dyn History> {
+        self.history.clone()
+    }
+
+    /// Bytes to read from history at a time, so that all readers together fit the cache.
+    pub(crate) fn chunk_bytes(&self) -> usize {
+        let share = self.options.cache_bytes / (2 * self.readers.load(Ordering::Relaxed).max(1));
+        share.max(MIN_CHUNK_BYTES).min(self.options.chunk_bytes)
+    }
+
+    /// Returns a chunk that covers `revision` if it is available without reading from disk.
+    pub(crate) fn chunk_in_memory(&self, revision: Revision) -> Option<Arc<Chunk>> {
+        let (alone, oldest, newest) = {
+            let recent = self.recent.read();
+            (recent.alone(revision, LARGE_BYTES), recent.oldest(), recent.newest())
+        };
+        if alone.is_some() {
+            return alone;
+        }
+        if let Some(chunk) = self.chunks.get(revision, oldest, newest) {
+            return Some(chunk);
+        }
+        let chunk = self.merge_commits(revision)?;
+        self.chunks.insert(chunk.clone());
+        Some(chunk)
+    }
+
+    /// Merges recent commits from `revision` on into a new chunk that is not cached.
+    pub(crate) fn merge_commits(&self, revision: Revision) -> Option<Arc<Chunk>> {
+        let mut builder = Builder::new(revision, self.chunk_bytes());
+        let mut complete = None;
+        loop {
+            let from = complete.map_or(revision, Revision::next);
+            // Stops after the newest commit, or if the next ones were evicted.
+            let Some(commits) = self.recent.read().commits(from) else { break };
+            let Some(last) = commits.last().map(|chunk| chunk.to) else { break };
+            for record in commits.iter().flat_map(|chunk| chunk.between(from, last)) {
+                if !builder.push(record.clone()) {
+                    return Some(Arc::new(builder.finish(last)));
+                }
+            }
+            complete = Some(last);
+        }
+        Some(Arc::new(builder.finish(complete?)))
+    }
+
+    /// Returns the oldest revision in memory. All later ones are in memory too.
+    pub(crate) fn oldest_in_memory(&self) -> Revision {
+        self.recent.read().oldest()
+    }
+
+    pub(crate) fn previous_in_memory(&self, record: &Record) -> Previous {
+        self.recent.read().previous(record)
+    }
+
+    /// Notifies the streams that a commit may match. They can't see its revision yet.
+    fn notify(&self, commit: &Commit, streams: &Slab<Arc<Shared>>) -> Vec<StreamId> {
+        let (mut notified, mut matching) = (Vec::new(), Vec::new());
+        for records in commit.records.chunk_by(|a, b| a.id.revision == b.id.revision) {
+            // A group is never empty.
+            let [first, ..] = records else { continue };
+            self.matching(records, &mut matching);
+            if self.filter.is_damaged() {
+                // A damaged filter may miss streams, so let each stream check whether the change matches.
+                matching = streams.iter().map(|(_, stream)| stream.id).collect();
+            }
+            for stream in matching.iter().filter_map(|id| streams.get(id.0 as usize)) {
+                stream.inbox.notify(first.id.revision, first.time_unix_ms);
+            }
+            notified.append(&mut matching);
+        }
+        notified.sort_unstable();
+        notified.dedup();
+        notified
+    }
+
+    /// Collects the streams that any of the records may match, each once.
+    fn matching(&self, records: &[Record], streams: &mut Vec<StreamId>) {
+        let mut many = 1024;
+        self.filter.matching(records.iter().map(Record::key), |id| {
+            if streams.len() >= many {
+                streams.sort_unstable();
+                streams.dedup();
+                many = many.max(2 * streams.len());
+            }
+            streams.push(id);
+        });
+        streams.sort_unstable();
+        streams.dedup();
+    }
+}
+
+/// The guard of [`Hub::wake_streams`]. When it is dropped, it wakes every stream that is still due.
+struct WakeTask(Arc<Hub>);
+
+impl Drop for WakeTask {
+    fn drop(&mut self) {
+        let notified = self.0.wakes.end();
+        self.0.wake(&notified);
+    }
+}
+
+impl Observer for Hub {
+    fn committed(&self, commit: &Commit) {
+        let follows = self.recent.write().push(commit);
+        self.announced.store(commit.revision);
+        let streams = self.streams.read();
+        let notified = self.notify(commit, &streams);
+        let compacted = commit.compacted.map_or(-1, Revision::get);
+        let compacts = self.compacted.load(Ordering::SeqCst) != compacted;
+        if let Continuity::AfterGap(last) = follows {
+            self.chunks.clear();
+            let unix_ms = commit.records.first().map_or(0, |record| record.time_unix_ms);
+            for (_, stream) in streams.iter() {
+                stream.inbox.notify_all(last.next(), commit.revision, unix_ms);
+            }
+        }
+        self.compacted.store(compacted, Ordering::SeqCst);
+        self.tip.store(commit.revision);
+        let all = || streams.iter().map(|(_, stream)| stream);
+        if follows != Continuity::Directly {
+            // These requests get no response of their own.
+            all().for_each(|stream| stream.inbox.signal());
+            all().for_each(|stream| stream.inbox.wake());
+        } else if compacts {
+            all().for_each(|stream| stream.inbox.signal());
+            self.wakes.add(all().map(|stream| stream.id).collect());
+        } else {
+            self.wakes.add(notified);
+        }
+        for stream in self.scheduled_wakes.take(commit.revision) {
+            if let Some(stream) = streams.get(stream.0 as usize) {
+                stream.inbox.signal();
+                stream.inbox.wake();
+            }
+        }
+    }
+
+    fn answered(&self) {
+        let notified = self.wakes.release();
+        if !notified.is_empty() {
+            self.wake(&notified);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::panic::{AssertUnwindSafe, catch_unwind};
+    use std::task::{Context, Waker};
+
+    use stentor_mvcc::ChangeId;
+    use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
+    use stentor_proto::KeyRange;
+    use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, WatchCreateRequest};
+
+    use super::*;
+    use crate::collections::span::Span;
+    use crate::{StreamOptions, WatchStream};
+
+    fn store() -> Arc<Store> {
+        Arc::new(Store::open(MemoryEngine::open(&Disk::new()).unwrap(), Default::default()).unwrap())
+    }
+
+    #[test]
+    fn streams_have_a_single_scheduled_wake_up() {
+        let store = store();
+        let hub = Hub::new(&store, HubOptions::default());
+        let mut stream = WatchStream::open(&hub, StreamOptions::default());
+        let ask = |stream: &mut WatchStream, start_revision| {
+            stream.create(WatchCreateRequest { key: "k".into(), start_revision, ..Default::default() });
+            stream.request_progress();
+            let created = stream.next_response().unwrap();
+            assert!(created.created && stream.next_response().is_none());
+            created.watch_id
+        };
+        for n in 0..10_000 {
+            let id = ask(&mut stream, if n % 2 == 0 { 1_000_000 + n } else { 1_000_000 - n });
+            stream.cancel(id);
+            assert!(stream.next_response().is_some_and(|response| response.canceled));
+        }
+        assert_eq!(hub.scheduled_wakes.len(), 1);
+        // A stream that was woken too early schedules its next wake-up.
+        let id = ask(&mut stream, 4);
+        stream.cancel(id);
+        assert!(stream.next_response().is_some_and(|response| response.canceled));
+        ask(&mut stream, 6);
+        let cx = &mut Context::from_waker(Waker::noop());
+        let mut notes = Vec::new();
+        for _ in 2..=7 {
+            store.put(PutRequest { key: "other".into(), ..Default::default() }).unwrap();
+            while stream.poll_changed(cx).is_ready() {
+                notes.extend(std::iter::from_fn(|| stream.next_response()).filter(|response| !response.canceled));
+            }
+        }
+        let notes: Vec<_> = notes.iter().map(|note| (note.watch_id, note.header.unwrap().revision)).collect();
+        assert_eq!(notes, [(-1, 6)]);
+    }
+
+    #[test]
+    fn cached_previous_values_count_towards_the_memory_limit() {
+        let store = store();
+        let options = HubOptions { recent_bytes: 1 << 20, ..HubOptions::default() };
+        let hub = Hub::new(&store, options.clone());
+        let mut stream = WatchStream::open(&hub, StreamOptions::default());
+        for n in 0..50 {
+            store
+                .put(PutRequest { key: format!("k{n}").into(), value: vec![0; 100_000].into(), ..Default::default() })
+                .unwrap();
+        }
+        let request =
+            WatchCreateRequest { key: "k".into(), range_end: "l".into(), prev_kv: true, ..Default::default() };
+        stream.create(request);
+        assert!(stream.next_response().is_some_and(|response| response.created));
+        for n in 0..50 {
+            store.delete_range(DeleteRangeRequest { key: format!("k{n}").into(), ..Default::default() }).unwrap();
+            let event = stream.next_response().unwrap().events.remove(0);
+            assert_eq!(event.prev_kv.unwrap().value.len(), 100_000);
+            assert!(hub.recent.read().bytes() <= options.recent_bytes + 200_000);
+        }
+        let remembered = hub.recent.read().newest().get() - hub.oldest_in_memory().get();
+        assert!((5..15).contains(&remembered), "{remembered}");
+    }
+
+    #[test]
+    fn streams_are_notified_once_per_change() {
+        let store = store();
+        let hub = Hub::new(&store, HubOptions::default());
+        let mut stream = WatchStream::open(&hub, StreamOptions::default());
+        let mut create = |key: String, range_end: &'static str| {
+            let request = WatchCreateRequest { key: key.into(), range_end: range_end.into(), ..Default::default() };
+            stream.create(request);
+        };
+        for n in 0..50 {
+            create("k".repeat(n + 1), "z");
+            create("k".repeat(n + 1), "l");
+        }
+        create("k".repeat(50), "");
+        let record = |sub| {
+            let id = ChangeId { revision: Revision::FIRST.next(), sub };
+            Record::delete(id, 0, None, "k".repeat(50).into())
+        };
+        let mut streams = Vec::new();
+        hub.matching(&[record(0), record(1)], &mut streams);
+        assert_eq!(streams.len(), 1);
+    }
+
+    #[test]
+    fn every_stream_is_notified_if_the_filter_is_damaged() {
+        let store = store();
+        let hub = Hub::new(&store, HubOptions::default());
+        let mut stream = WatchStream::open(&hub, StreamOptions::default());
+        stream.create(WatchCreateRequest { key: "k".into(), ..Default::default() });
+        assert!(stream.next_response().is_some_and(|response| response.created));
+        // Lose the stream's range, and notice it when it is removed again. The report panics in debug builds.
+        let (id, span) = (StreamId(0), Span::of(&KeyRange::key("k")));
+        hub.filter.remove(id, &span).unwrap();
+        let _ = catch_unwind(AssertUnwindSafe(|| hub.filter.remove(id, &span)));
+        store.put(PutRequest { key: "k".into(), ..Default::default() }).unwrap();
+        assert_eq!(stream.next_response().map(|response| response.events.len()), Some(1));
+        hub.filter.add(id, &span);
+    }
+}
