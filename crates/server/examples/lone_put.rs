@@ -51,7 +51,7 @@ enum Way {
 impl Way {
     async fn put(&mut self, put: PutRequest) -> Result<(), Failure> {
         match self {
-            Way::Member(node) => drop(node.write(&Caller::Member, Op::Put(put)).await?),
+            Way::Member(node) => drop(node.writes.write(&Caller::Member, Op::Put(put)).await?),
             Way::Store(store) => drop(store.put(put)?),
             Way::StoreAndAppend(store, log) => {
                 let LogPosition { term, index } = log.last();

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use stentor_node::Node;
+use stentor_node::Local;
 use stentor_proto::{EtcdError, KeyRange};
 use stentor_state::Caller;
 use stentor_state::auth::Request;
@@ -12,7 +12,7 @@ use crate::audit::WatchAudit;
 
 /// Checks the permissions of a client in the newest state of this member, or at the source if there is one.
 pub(crate) struct ClientAuthority {
-    node: Arc<Node>,
+    local: Arc<Local>,
     caller: Caller,
     /// Decision of the source.
     source: Option<Arc<dyn Authority>>,
@@ -20,8 +20,8 @@ pub(crate) struct ClientAuthority {
 }
 
 impl ClientAuthority {
-    pub(crate) fn new(node: Arc<Node>, caller: Caller) -> ClientAuthority {
-        ClientAuthority { node, caller, source: None, audit: None }
+    pub(crate) fn new(local: Arc<Local>, caller: Caller) -> ClientAuthority {
+        ClientAuthority { local, caller, source: None, audit: None }
     }
 
     /// Applies the permissions of the source instead. The source of the stream ends it if this member
@@ -38,13 +38,13 @@ impl ClientAuthority {
 
 impl Authority for ClientAuthority {
     fn version(&self) -> u64 {
-        self.source.as_ref().map_or_else(|| self.node.store().access_revision(&self.caller), |source| source.version())
+        self.source.as_ref().map_or_else(|| self.local.store.access_revision(&self.caller), |source| source.version())
     }
 
     fn check(&self, range: &KeyRange) -> Result<(), EtcdError> {
         let result = match &self.source {
             Some(source) => source.check(range),
-            None => self.node.view().authorize(&self.caller, &Request::Watch(range)),
+            None => self.local.view().authorize(&self.caller, &Request::Watch(range)),
         };
         if let Some(audit) = &self.audit {
             audit.checked(range, &result);

@@ -10,7 +10,7 @@ use axum::body::Body;
 use axum::routing::any;
 use futures::FutureExt;
 use stentor_gateway::SchemaError;
-use stentor_node::{Environment, Joined, Node, Running, StartError, Storage, Workers, peer_service};
+use stentor_node::{Consistency, Environment, Joined, Node, Running, StartError, Storage, Workers, peer_service};
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::RangeRequest;
 use stentor_relay::Promoter;
@@ -115,23 +115,24 @@ impl Member {
             Node::start(storage, &config.node(), environment, metrics.node.clone(), joined, stop)?;
         let hub = Hub::new(node.store().mvcc(), config.hub());
         let serving = stop.child_token();
-        let watch = WatchService::new(&node, hub.clone(), config, metrics.clone(), serving.clone());
+        let watch = WatchService::new(&node.local, hub.clone(), config, metrics.clone(), serving.clone());
         let background = Background::new(stop.clone());
-        let coordination = Coordination::new(node.clone(), hub.clone(), background.clone(), serving.clone());
+        let coordination = Coordination::new(&node, hub.clone(), background.clone(), serving.clone());
         let relay = Arc::<Relaying>::default();
         let (routes, health) =
             services::routes(&node, config, hub.clone(), watch, coordination, relay.clone(), &serving)?;
-        let sampler = Sampler::new(hub.clone(), config.slow_watcher_time, metrics.clone(), node.environment().clone());
-        let workers = node.environment().workers;
+        let sampler =
+            Sampler::new(hub.clone(), config.slow_watcher_time, metrics.clone(), node.local.environment.clone());
+        let workers = node.local.environment.workers;
         // Streams are woken in the runtime that serves them.
         let waking = stop.clone().run_until_cancelled_owned(hub.clone().wake_streams()).map(|_| ());
         running.also(Workers::Tasks.spawn("waking", waking).map_err(StartError::Thread)?);
-        let checking = track_permissions(node.permission_changes(), hub.clone());
+        let checking = track_permissions(node.accounts.permission_changes(), hub.clone());
         let checking = stop.clone().run_until_cancelled_owned(checking).map(|_| ());
         running.also(Workers::Tasks.spawn("permissions", checking).map_err(StartError::Thread)?);
         running.also(workers.spawn("watchers", sampler.run(stop.clone())).map_err(StartError::Thread)?);
         if let Some(prefix) = config.prefix_metrics.clone() {
-            let exporting = prefixes::export(node.clone(), hub.clone(), prefix, metrics.clone(), stop.clone());
+            let exporting = prefixes::export(node.local.clone(), hub.clone(), prefix, metrics.clone(), stop.clone());
             running.also(workers.spawn("prefixes", exporting).map_err(StartError::Thread)?);
         }
         running.also(Workers::Tasks.spawn("coordination", background.ended()).map_err(StartError::Thread)?);
@@ -143,14 +144,14 @@ impl Member {
             stays_read_only: config.read_only_after_disk_failure,
             relay,
         });
-        let interceptor = rpc::interceptor(node.clone(), config.learner_serves, metrics.clone());
+        let interceptor = rpc::interceptor(&node, config.learner_serves, metrics.clone());
         let console = config.console.map(stentor_console::router).unwrap_or_default();
         let gateway = match config.serves_json {
             true => stentor_gateway::router::<LocalGrpc>(config.max_message_bytes())?.merge(console),
             false => Router::new(),
         };
         let peers = peer_service(node.clone(), received, stop.clone());
-        let peers = Routes::new(peers).into_axum_router().route("/{service}/{method}", any(refuse_client));
+        let peers = peers.into_axum_router().route("/{service}/{method}", any(refuse_client));
         let peers = Routes::from(peers);
         Ok(Member {
             node,
@@ -187,7 +188,7 @@ impl Member {
     /// Records the calls of clients in an audit log. Keep the log until all servers of the member have stopped.
     #[must_use]
     pub fn with_audit_log(self, log: &AuditLog) -> Member {
-        let interceptor = log.observe(self.interceptor, self.node.clone());
+        let interceptor = log.observe(self.interceptor, self.node.accounts.clone());
         Member { routes: log.wrap(self.routes), interceptor, ..self }
     }
 
@@ -274,7 +275,8 @@ struct MemberProbe {
 impl MemberProbe {
     /// Returns whether writes and linearizable reads can succeed, as far as known: a relay needs its source for them.
     fn has_source(&self) -> bool {
-        self.node.is_promoted() || self.relay.relay.get().is_none_or(|relay| relay.status().borrow().is_connected)
+        self.node.promotion.is_promoted()
+            || self.relay.relay.get().is_none_or(|relay| relay.status().borrow().is_connected)
     }
 }
 
@@ -291,8 +293,8 @@ impl Probe for MemberProbe {
         if self.is_stopping.load(Ordering::Relaxed) {
             return Err("stopping".to_owned());
         }
-        let is_given_up = self.node.unable_to_write_for().is_some_and(|time| time >= UNABLE_TO_WRITE_TIME);
-        match self.node.write_obstacle().filter(|_| is_given_up && !self.stays_read_only) {
+        let is_given_up = self.node.writes.unable_to_write_for().is_some_and(|time| time >= UNABLE_TO_WRITE_TIME);
+        match self.node.writes.obstacle().filter(|_| is_given_up && !self.stays_read_only) {
             Some(obstacle) => Err(obstacle.to_string()),
             None => Ok(()),
         }
@@ -307,11 +309,11 @@ impl Probe for MemberProbe {
     }
 
     fn has_leader(&self) -> bool {
-        self.node.leader().is_some() && self.has_source()
+        self.node.leadership.leader().is_some() && self.has_source()
     }
 
     fn is_learner(&self) -> bool {
-        self.node.is_learner()
+        self.node.local.is_learner()
     }
 
     fn serializable_read(&self) -> ProbeFuture<'_> {
@@ -321,13 +323,13 @@ impl Probe for MemberProbe {
     fn linearizable_read(&self) -> ProbeFuture<'_> {
         Box::pin(async {
             // Clients should use another member if this one can't write, even if it can still read.
-            if let Some(obstacle) = self.node.write_obstacle() {
+            if let Some(obstacle) = self.node.writes.obstacle() {
                 return Err(obstacle.to_string());
             }
             if !self.has_source() {
                 return Err(EtcdError::NoLeader.to_string());
             }
-            health_read(&self.node.read(false).await.map_err(|e| e.to_string())?)
+            health_read(&self.node.reads.read(Consistency::Linearizable).await.map_err(|e| e.to_string())?)
         })
     }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use stentor_history::{Breakdown, Error, Precision, usage};
-use stentor_node::Node;
+use stentor_node::Local;
 use stentor_proto::{KeyRange, Revision};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
@@ -36,31 +36,31 @@ pub(crate) struct Measurement {
 
 /// Measures the keys and watchers below a prefix. Blocks.
 pub(crate) fn measure(
-    node: &Node,
+    local: &Local,
     streams: &impl Streams,
     prefix: &[u8],
     precision: Precision,
 ) -> Result<Measurement, Error> {
-    let (begun, view) = (Instant::now(), node.view());
+    let (begun, view) = (Instant::now(), local.view());
     let watchers = |visit: &mut dyn FnMut(&KeyRange)| {
         for stream in streams.streams() {
             stream.watchers(&mut |watcher| visit(&watcher.range));
         }
     };
-    let breakdown = usage(&view, prefix, precision, (node.environment().wall_unix_ms)(), watchers)?;
+    let breakdown = usage(&view, prefix, precision, (local.environment.wall_unix_ms)(), watchers)?;
     Ok(Measurement { revision: view.revision(), breakdown, pause: MIN_PAUSE.max(begun.elapsed() * PAUSE_FACTOR) })
 }
 
 /// Updates the metrics of the largest prefixes below `prefix` until stopped. Blocks its thread while it measures.
 pub(crate) async fn export(
-    node: Arc<Node>,
+    local: Arc<Local>,
     streams: Arc<impl Streams>,
     prefix: String,
     metrics: Metrics,
     stop: CancellationToken,
 ) {
     loop {
-        let pause = match measure(&node, &*streams, prefix.as_bytes(), Precision::Sampled) {
+        let pause = match measure(&local, &*streams, prefix.as_bytes(), Precision::Sampled) {
             Ok(Measurement { breakdown: Breakdown { mut rows, .. }, pause, .. }) => {
                 // Single keys come and go, and each one would be a new time series.
                 rows.retain(|row| row.is_prefix);

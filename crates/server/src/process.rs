@@ -290,7 +290,7 @@ async fn serve(config: &Config, log: Logger) -> Result<(), RunError> {
     let taking_part = async {
         member.node.check_against_others().await?;
         attach(&peer_server, peers, &for_members, &member.peer_app(), peer_tls.as_ref())?;
-        let mut caught_up = pin!(member.node.caught_up());
+        let mut caught_up = pin!(member.node.leadership.caught_up());
         match timeout(config.wait_cluster_ready_timeout, &mut caught_up).await {
             Ok(caught_up) => caught_up?,
             Err(_) => {
@@ -310,7 +310,7 @@ async fn serve(config: &Config, log: Logger) -> Result<(), RunError> {
     };
     let takes_part = tokio::select! {
         led = taking_part => led.map(|()| true),
-        () = member.node.removed() => Ok(false),
+        () = member.node.membership.removed() => Ok(false),
         error = failed(&member, config) => Err(error),
         error = copying_ended(&mut copying, &member) => Err(error),
         _ = terminate.recv() => Ok(false),
@@ -336,13 +336,13 @@ async fn serve(config: &Config, log: Logger) -> Result<(), RunError> {
     tokio::select! {
         _ = terminate.recv() => info!(signal = "SIGTERM", "stopping"),
         _ = interrupt.recv() => info!(signal = "SIGINT", "stopping"),
-        () = member.node.removed() => {}
+        () = member.node.membership.removed() => {}
         error = failed(&member, config) => ended = Err(error),
         error = copying_ended(&mut copying, &member) => ended = Err(error),
     }
     systemd::notify(NotifyState::Stopping);
-    member.node.checkpoint_leases(HAND_OVER_TIME).await;
-    member.node.hand_over_leadership(HAND_OVER_TIME).await;
+    member.node.leases.checkpoint(HAND_OVER_TIME).await;
+    member.node.leadership.hand_over(HAND_OVER_TIME).await;
     member.set_serving(false).await;
     end(member, server, peer_server, ended).await
 }
@@ -367,7 +367,7 @@ async fn failed(member: &Member, config: &Config) -> RunError {
     if config.read_only_after_disk_failure {
         return std::future::pending().await;
     }
-    RunError::Failed(member.node.failed().await)
+    RunError::Failed(member.node.writes.failed().await)
 }
 
 /// Stops everything and waits for it. If the process ended while threads use the store, it could crash. Returns the final
@@ -378,13 +378,13 @@ async fn end(
     peer_server: Server,
     result: Result<(), RunError>,
 ) -> Result<(), RunError> {
-    let node = member.node.clone();
+    let promotion = member.node.promotion.clone();
     if !member.stop(server, peer_server).await {
         info!("aborted unfinished calls");
     }
     match result {
         // Unlike a discarded copy, this one could be promoted until now.
-        Err(RunError::Relay(CopyError::Unverifiable)) if node.promotion().phase() != Phase::Relaying => {
+        Err(RunError::Relay(CopyError::Unverifiable)) if promotion.state().phase() != Phase::Relaying => {
             Err(RunError::PromotedMeanwhile)
         }
         result => result,

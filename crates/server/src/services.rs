@@ -22,20 +22,21 @@ use tonic_health::server::HealthReporter;
 
 use crate::config::Config;
 use crate::coordination::Coordination;
+use crate::rpc::history::HistoryService;
+use crate::rpc::raw;
 use crate::rpc::relay::{RelayService, Relaying};
 use crate::rpc::watch::WatchService;
 use crate::rpc::{
     AuthService, ClusterService, ElectionService, IntrospectionService, KvService, LeaseService, LockService,
     MaintenanceService,
 };
-use crate::rpc::{history, raw};
 
 /// Returns the routes of all services, and a handle to set the status of the health service.
 ///
 /// # Errors
 /// Returns an error if the file descriptors for reflection are invalid.
 pub(crate) fn routes(
-    node: &Arc<Node>,
+    node: &Node,
     config: &Config,
     hub: Arc<Hub>,
     watch: WatchService,
@@ -56,20 +57,26 @@ pub(crate) fn routes(
             $server::new($service).max_decoding_message_size(limit).max_encoding_message_size(usize::MAX)
         };
     }
+    let (local, reads, writes) = (|| node.local.clone(), || node.reads.clone(), || node.writes.clone());
+    let relay =
+        RelayService { local: local(), reads: reads(), promotion: node.promotion.clone(), hub: hub.clone(), relay };
+    let maintenance =
+        MaintenanceService::new(local(), reads(), writes(), node.leadership.clone(), node.maintenance.clone());
     let mut routes = Routes::new(health);
     routes = routes
-        .add_service(limited!(RelayServer, RelayService { node: node.clone(), hub: hub.clone(), relay }))
-        .add_service(limited!(IntrospectionServer, IntrospectionService::new(node.clone(), hub)))
-        .add_service(limited!(LeaseServer, LeaseService::new(node.clone(), stop.clone())))
-        .add_service(limited!(ClusterServer, ClusterService::new(node.clone())))
-        .add_service(limited!(MaintenanceServer, MaintenanceService::new(node.clone())))
-        .add_service(limited!(AuthServer, AuthService::new(node.clone())))
+        .add_service(limited!(RelayServer, relay))
+        .add_service(limited!(IntrospectionServer, IntrospectionService::new(local(), node.membership.clone(), hub)))
+        .add_service(limited!(LeaseServer, LeaseService::new(local(), reads(), node.leases.clone(), stop.clone())))
+        .add_service(limited!(ClusterServer, ClusterService::new(local(), reads(), node.membership.clone())))
+        .add_service(limited!(MaintenanceServer, maintenance))
+        .add_service(limited!(AuthServer, AuthService::new(local(), reads(), node.accounts.clone())))
         .add_service(limited!(LockServer, LockService::new(coordination.clone())))
         .add_service(limited!(ElectionServer, ElectionService::new(coordination)))
         .add_service(reflection().build_v1()?)
         .add_service(reflection().build_v1alpha()?);
     // These services don't use the generated stubs, since ranges may be large and events are already encoded.
-    let kv = KvService::new(node.clone());
+    let kv = Arc::new(KvService::new(local(), reads(), writes(), node.compactor.clone()));
+    let history = HistoryService { local: local(), reads: reads(), history: node.history.clone() };
     macro_rules! raw {
         ($serve:ident, $handle:ident) => {{
             let kv = kv.clone();
@@ -80,9 +87,9 @@ pub(crate) fn routes(
     }
     macro_rules! history {
         ($request:ident) => {{
-            let node = node.clone();
+            let history = history.clone();
             axum::routing::post(async move |request| {
-                raw::serve(limit, request, async |caller, m: $request| history::answer(&node, caller, m).await).await
+                raw::serve(limit, request, async |caller, m: $request| history.answer(caller, m).await).await
             })
         }};
     }
@@ -127,9 +134,10 @@ mod tests {
         let stop = CancellationToken::new();
         let member = Member::start(engine, &config, environment, Metrics::new(config.metrics), &stop).unwrap();
         let hub = Hub::new(member.node.store().mvcc(), Default::default());
-        let watch = WatchService::new(&member.node, hub.clone(), &config, Metrics::new(config.metrics), stop.clone());
+        let watch =
+            WatchService::new(&member.node.local, hub.clone(), &config, Metrics::new(config.metrics), stop.clone());
         let background = Background::new(stop.clone());
-        let coordination = Coordination::new(member.node.clone(), hub.clone(), background, stop.clone());
+        let coordination = Coordination::new(&member.node, hub.clone(), background, stop.clone());
         let (routes, _) = routes(&member.node, &config, hub, watch, coordination, Arc::default(), &stop).unwrap();
         let is_routed = async |path: String| {
             let request = Request::post(path).header("content-type", "application/grpc").body(Body::empty()).unwrap();

@@ -5,6 +5,7 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use futures::future::BoxFuture;
 use tokio::sync::oneshot;
 
 use crate::blocking::BlockingMonitor;
@@ -48,6 +49,11 @@ pub enum Workers {
 impl Workers {
     /// Starts long-lived work, which must end by itself when it is told to. [`Worker::ended`] waits for the end.
     pub fn spawn(self, name: &str, work: impl Future<Output = ()> + Send + 'static) -> std::io::Result<Worker> {
+        self.spawn_boxed(name, Box::pin(work))
+    }
+
+    /// Not generic, so that the code of tasks, threads and runtimes is compiled only once.
+    fn spawn_boxed(self, name: &str, work: BoxFuture<'static, ()>) -> std::io::Result<Worker> {
         let (ended, has_ended) = oneshot::channel();
         let work = async move {
             work.await;
@@ -76,9 +82,19 @@ impl Workers {
     pub async fn blocking<T: Send + 'static>(self, call: impl FnOnce() -> T + Send + 'static) -> Result<T, Stopping> {
         match self {
             Workers::Tasks => Ok(call()),
-            Workers::Threads => tokio::task::spawn_blocking(call).await.map_err(|_| Stopping),
+            Workers::Threads => {
+                let (result, has_result) = oneshot::channel();
+                // The caller may be gone.
+                spawn_blocking(Box::new(move || drop(result.send(call()))));
+                has_result.await.map_err(|_| Stopping)
+            }
         }
     }
+}
+
+/// Not generic, so that the code of blocking tasks is compiled only once.
+fn spawn_blocking(call: Box<dyn FnOnce() + Send>) {
+    tokio::task::spawn_blocking(call);
 }
 
 /// Handle to long-lived work.

@@ -16,12 +16,13 @@ use stentor_invariants::bug;
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::LeaseRevokeRequest;
 use stentor_proto::storagepb::{LogEntry, log_entry::Op};
-use stentor_state::View;
+use stentor_state::{Store, View};
 use tokio::sync::{Notify, RwLock, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
+use crate::effects::{Effect, Subscriber};
 use crate::environment::Environment;
 use crate::metrics::Metrics;
 use crate::proposals::{ProposeError, Proposer};
@@ -202,7 +203,7 @@ impl Lessor {
     }
 
     /// Records that a lease was granted.
-    pub(crate) fn granted(&self, id: i64, ttl_seconds: i64) {
+    fn granted(&self, id: i64, ttl_seconds: i64) {
         let deadline = Instant::now() + seconds(ttl_seconds);
         let mut deadlines = self.deadlines.lock();
         if deadlines.term.is_none() {
@@ -217,7 +218,7 @@ impl Lessor {
     }
 
     /// Records that the leases of another cluster may have been imported. Known leases keep their deadlines.
-    pub(crate) fn imported(&self, view: &View) {
+    fn imported(&self, view: &View) {
         let (mut deadlines, now) = (self.deadlines.lock(), Instant::now());
         if deadlines.term.is_none() {
             return;
@@ -233,7 +234,7 @@ impl Lessor {
     }
 
     /// Records that a lease was revoked.
-    pub(crate) fn revoked(&self, id: i64) {
+    fn revoked(&self, id: i64) {
         self.deadlines.lock().by_id.remove(&id);
         self.ended.send_modify(|n| *n += 1);
     }
@@ -366,6 +367,20 @@ impl Lessor {
                 self.deadlines.lock().retry(id);
                 Err(error)
             }
+        }
+    }
+}
+
+impl Subscriber for Lessor {
+    fn notify(&self, effect: Effect<'_>, store: &Store) {
+        match effect {
+            Effect::LeaseGranted { id, ttl_seconds } => {
+                self.metrics.lease.ttl.observe(ttl_seconds as f64);
+                self.granted(id, ttl_seconds);
+            }
+            Effect::LeaseRevoked { id } => self.revoked(id),
+            Effect::PromotionAdvanced => self.imported(&store.view()),
+            _ => {}
         }
     }
 }

@@ -1,8 +1,11 @@
 //! A member of a cluster: its replicated state and its background tasks.
 //!
-//! [`Node::start`] opens the store and the log, and starts the background tasks. The services of the server use the
-//! member through [`Node`]: they propose writes, read at a barrier, and manage leases, members and the store. This
-//! crate knows neither those services nor the command line.
+//! [`Node::start`] opens the store and the log, and starts the background tasks. A [`Node`] has one handle for each
+//! subject, such as [`Reads`], [`Writes`] and [`Leases`], and each service of the server keeps those that it needs.
+//! This crate knows neither those services nor the command line.
+//!
+//! The body of an `async fn` is compiled in each crate that awaits it. Methods outside the paths of puts and gets
+//! therefore return boxed futures.
 //!
 //! Clock, randomness, threads, connections and disks are parameters ([`Environment`], [`Storage`]), so a member can run
 //! in a simulation, on one thread and without RocksDB.
@@ -17,8 +20,8 @@ mod settings;
 mod storage;
 
 // Limits for calls and for the store.
+mod admission;
 mod quota;
-mod reads;
 mod semaphore;
 
 // Logins and tokens.
@@ -26,21 +29,21 @@ mod auth;
 
 // The path of a write, and communication with the other members.
 mod cluster;
+mod effects;
 mod lessor;
 mod peers;
 mod proposals;
 mod replication;
 
 // The member and its background tasks.
-mod archiver;
 mod checkpoints;
-mod compactor;
 mod corruption;
 mod node;
 mod peer_service;
 mod start;
 mod status;
 
+pub use admission::{Admitted, ReadAdmission, SMALL_BYTES};
 #[cfg(feature = "jwt")]
 pub use auth::{Jwt, JwtError, JwtSettings, Key};
 pub use auth::{KeyError, TokenError, TokenKind};
@@ -52,10 +55,13 @@ pub use metrics::{
     CorruptionMetrics, DiskMetrics, FollowerMetrics, Handles, LeaseMetrics, LoginMetrics, Metrics, MvccMetrics,
     NetworkMetrics, PeerLabel, PeersLabels, RequestKind, RequestMetrics, ServerMetrics,
 };
-pub use node::{Granted, LeaderWatch, MemberProgress, Node, Snapshot};
-pub use peer_service::{PeerService, peer_service};
+pub use node::{
+    Accounts, Compactor, Consistency, Granted, History, LeaderWatch, Leadership, Leases, Local, Maintenance,
+    MemberProgress, Membership, Node, Promotion, Reads, Snapshot, SourceStatus, Writes,
+};
+pub use peer_service::peer_service;
 pub use proposals::{Halt, MAX_PENDING, ProposeError};
-pub use reads::{Admitted, ReadAdmission, SMALL_BYTES};
+pub use quota::Growth;
 pub use settings::{AutoCompaction, CorruptionChecks, Quota, Settings};
 pub use start::{Running, StartError};
 pub use status::store_status;

@@ -9,7 +9,6 @@ mod incoming;
 use std::fmt::Display;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::Stream;
@@ -28,6 +27,7 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
+use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
 use tracing::info;
 
@@ -41,15 +41,15 @@ use crate::storage::Received;
 
 /// Returns the service for the other members, which answers for `node` until `stop`. Stores that they send are stored
 /// in `received`.
-pub fn peer_service(node: Arc<Node>, received: Arc<dyn Received>, stop: CancellationToken) -> PeerServer<PeerService> {
-    let limit = node.settings.max_message_bytes();
+pub fn peer_service(node: Arc<Node>, received: Arc<dyn Received>, stop: CancellationToken) -> Routes {
+    let limit = node.local.settings.max_message_bytes();
     let service = PeerService { node, received, receiving: Arc::new(Semaphore::new(1)), stop };
-    PeerServer::new(service).max_decoding_message_size(limit).max_encoding_message_size(limit)
+    Routes::new(PeerServer::new(service).max_decoding_message_size(limit).max_encoding_message_size(limit))
 }
 
 /// gRPC service `Peer`.
 #[derive(Clone)]
-pub struct PeerService {
+struct PeerService {
     node: Arc<Node>,
     received: Arc<dyn Received>,
     /// Allows one incoming store at a time.
@@ -69,12 +69,12 @@ impl PeerService {
         if sender.to != identity.member_id {
             return Err(Status::failed_precondition("stentor: the request is for another member"));
         }
-        if self.node.store.view().members().is_removed(sender.member_id) {
+        if self.node.view().members().is_removed(sender.member_id) {
             return Err(Status::failed_precondition(REMOVED));
         }
-        if !self.node.peers().is_member(sender.member_id).await {
+        if !self.node.replication.peers.is_member(sender.member_id).await {
             let unknown = "stentor: the sender is no member of this cluster";
-            self.node.peers().reject(sender.member_id, "sender", &unknown);
+            self.node.replication.peers.reject(sender.member_id, "sender", &unknown);
             return Err(Status::permission_denied(unknown));
         }
         Ok(sender.member_id)
@@ -83,12 +83,12 @@ impl PeerService {
     /// Returns the counter of bytes received from a member. Other callers aren't counted, since they could use any id
     /// and thereby create any number of metrics.
     fn bytes_from(&self, id: u64) -> Option<Counter> {
-        let is_member = self.node.store.view().members().get(id).is_some();
-        is_member.then(|| self.node.metrics.network.incoming(id))
+        let is_member = self.node.view().members().get(id).is_some();
+        is_member.then(|| self.node.local.metrics.network.incoming(id))
     }
 
     async fn send_event(&self, event: Event) -> Result<(), Status> {
-        self.node.events().send(event).await.map_err(|_| EtcdError::Stopped.into())
+        self.node.replication.events.send(event).await.map_err(|_| EtcdError::Stopped.into())
     }
 
     fn is_for_us(&self, message: &Message, from: u64) -> bool {
@@ -97,7 +97,7 @@ impl PeerService {
 
     /// Converts and checks a received message, or returns `None` if it is rejected. The replica checks it further.
     fn checked(&self, from: u64, wire: RaftMessage) -> Option<Message> {
-        let reject = |reason, error: &dyn Display| self.node.peers().reject(from, reason, error);
+        let reject = |reason, error: &dyn Display| self.node.replication.peers.reject(from, reason, error);
         match Message::from_wire(wire) {
             Err(error) => reject("unreadable", &error),
             // Snapshots arrive in a separate call, together with the store.
@@ -118,7 +118,7 @@ impl PeerService {
         self.send_event(Event::Validate(message.clone(), answer)).await?;
         let valid = answered.await.map_err(|_| Status::from(EtcdError::Stopped))?;
         valid.map_err(|invalid| {
-            self.node.peers().reject(from, invalid.name(), &invalid);
+            self.node.replication.peers.reject(from, invalid.name(), &invalid);
             Status::invalid_argument(format!("stentor: the message is rejected: {invalid}"))
         })
     }
@@ -127,8 +127,8 @@ impl PeerService {
     async fn take(&self, from: u64, mut requests: Streaming<MessagesRequest>) -> Result<(), Status> {
         let mut received = None;
         while let Some(request) = requests.message().await? {
-            if !self.node.peers().knows(from) {
-                self.node.peers().look_up(from).await;
+            if !self.node.replication.peers.knows(from) {
+                self.node.replication.peers.look_up(from).await;
             }
             received = received.or_else(|| self.bytes_from(from));
             if let Some(received) = &received {
@@ -171,7 +171,7 @@ impl Peer for PeerService {
         let mut requests = request.into_inner();
         let first = requests.message().await?;
         let from = self.check(first.and_then(|first| first.sender).as_ref()).await?;
-        if self.node.events().is_closed() {
+        if self.node.replication.events.is_closed() {
             // The disk has failed, so no messages are processed.
             return Err(EtcdError::Stopped.into());
         }
@@ -208,14 +208,14 @@ impl Peer for PeerService {
         let disk_permit = receiving
             .try_acquire_owned()
             .map_err(|_| Status::unavailable("stentor: this member is already receiving a store"))?;
-        let _receiving = GaugeGuard::increment(&self.node.metrics.server.snapshot_apply_in_progress);
+        let _receiving = GaugeGuard::increment(&self.node.local.metrics.server.snapshot_apply_in_progress);
         info!(from = format!("{from:x}"), index = place.index, "receiving the store of another member");
         let internal = |error: &dyn std::fmt::Display| Status::internal(error.to_string());
         // This is dropped after the engine, and before another store may be received.
         let mut incoming = Incoming { received: &*self.received, is_handed_on: false };
         let engine = self.received.begin().map_err(|error| internal(&error))?;
         stentor_state::set_identity(&*engine, self.node.identity()).map_err(|error| internal(&error))?;
-        let workers = self.node.environment.workers;
+        let workers = self.node.local.environment.workers;
         let bytes = self.bytes_from(from).unwrap_or_default();
         let begun = Instant::now();
         let restored = incoming::receive(&mut requests, engine.clone(), workers, &bytes).await?;
@@ -225,11 +225,11 @@ impl Peer for PeerService {
         }
         let received = Instant::now();
         self.received.complete().map_err(|error| internal(&error))?;
-        let disk = &self.node.metrics.disk;
+        let disk = &self.node.local.metrics.disk;
         disk.snap_db_fsync_duration.observe(received.elapsed().as_secs_f64());
         disk.snap_db_save_duration.observe(begun.elapsed().as_secs_f64());
         let (done, is_done) = oneshot::channel();
-        let event = self.node.events().reserve().await.map_err(|_| Status::from(EtcdError::Stopped))?;
+        let event = self.node.replication.events.reserve().await.map_err(|_| Status::from(EtcdError::Stopped))?;
         // The log may be reset to this store from now on, so the store must not be removed.
         incoming.is_handed_on = true;
         event.send(Event::Received(message, ReceivedStore::new(engine, self.received.clone(), disk_permit, done)));
@@ -238,7 +238,7 @@ impl Peer for PeerService {
     }
 
     async fn members(&self, _: Request<MembersRequest>) -> Result<Response<MembersResponse>, Status> {
-        let (view, identity) = (self.node.store.view(), self.node.identity());
+        let (view, identity) = (self.node.view(), self.node.identity());
         Ok(Response::new(MembersResponse {
             cluster_id: identity.cluster_id,
             members: view.members().iter().cloned().collect(),
@@ -250,7 +250,7 @@ impl Peer for PeerService {
     async fn renew_lease(&self, request: Request<RenewLeaseRequest>) -> Result<Response<RenewLeaseResponse>, Status> {
         let RenewLeaseRequest { sender, id } = request.into_inner();
         self.check(sender.as_ref()).await?;
-        let ttl = self.node.renew_lease_here(id).await?;
+        let ttl = self.node.leases.renew_here(id).await?;
         Ok(Response::new(RenewLeaseResponse { ttl }))
     }
 
@@ -260,17 +260,17 @@ impl Peer for PeerService {
     ) -> Result<Response<LeaseTimeLeftResponse>, Status> {
         let LeaseTimeLeftRequest { sender, id } = request.into_inner();
         self.check(sender.as_ref()).await?;
-        let left = self.node.lease_time_left_here(id).await?;
+        let left = self.node.leases.time_left_here(id).await?;
         let milliseconds = left.map_or(-1, |left: Duration| i64::try_from(left.as_millis()).unwrap_or(i64::MAX));
         Ok(Response::new(LeaseTimeLeftResponse { milliseconds }))
     }
 
     async fn progress(&self, request: Request<ProgressRequest>) -> Result<Response<ProgressResponse>, Status> {
         self.check(request.into_inner().sender.as_ref()).await?;
-        if !self.node.is_leader() {
+        if !self.node.leadership.is_leader() {
             return Err(EtcdError::NotLeader.into());
         }
-        let (committed, followers) = self.node.followers().await?;
+        let (committed, followers) = self.node.leadership.followers().await?;
         let followers = followers
             .into_iter()
             .map(|f| FollowerProgress { id: f.id, matched: f.matched, recent: f.recent })
@@ -297,6 +297,7 @@ impl Peer for PeerService {
         request: Request<ReachesSourceRequest>,
     ) -> Result<Response<ReachesSourceResponse>, Status> {
         self.check(request.into_inner().sender.as_ref()).await?;
-        Ok(Response::new(ReachesSourceResponse { reaches: self.node.reaches_source.load(Ordering::Relaxed) }))
+        let reaches = self.node.local.source.get().is_some_and(|source| source.is_reachable());
+        Ok(Response::new(ReachesSourceResponse { reaches }))
     }
 }

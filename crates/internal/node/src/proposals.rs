@@ -3,11 +3,13 @@
 //! [`Proposer`] numbers a proposal, queues it and waits for the answer. `pending.rs` tracks the waiting proposals, and
 //! `health.rs` tracks whether this member can write at all.
 
+mod error;
 mod health;
 mod pending;
 mod proposer;
 
+pub use error::{Halt, ProposeError};
 pub(crate) use health::{Part, Retry, WriteHealth};
-pub(crate) use pending::{Pending, Waiting};
-pub use proposer::{Halt, MAX_PENDING, ProposeError};
+pub use pending::MAX_PENDING;
+pub(crate) use pending::{Applied, Pending};
 pub(crate) use proposer::{Limits, Proposal, Proposer};

@@ -2,7 +2,6 @@
 
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{PutRequest, RequestOp, TxnRequest};
-use stentor_proto::storagepb::log_entry::Op;
 use stentor_state::{LEASE_BYTES, SMALL_OVERWRITE_BYTES};
 
 use crate::settings::Quota;
@@ -16,6 +15,37 @@ const HEAD_ROOM_SHARE: u64 = 16;
 
 /// Percentage of the quota below which an alarm is disarmed automatically.
 const WELL_BELOW_PERCENT: u64 = 80;
+
+/// A write that may need more space. All others are allowed regardless of the quota.
+#[derive(Clone, Copy, Debug)]
+pub enum Growth<'a> {
+    /// A put.
+    Put(&'a PutRequest),
+    /// A transaction.
+    Txn(&'a TxnRequest),
+    /// A new lease.
+    Lease,
+}
+
+impl Growth<'_> {
+    /// Returns the space that the write may need, or `None` if it needs none.
+    fn cost(self) -> Option<u64> {
+        match self {
+            Growth::Put(put) => Some(put_cost(put)),
+            Growth::Txn(txn) => Some(txn_cost(txn)).filter(|cost| *cost > 0),
+            Growth::Lease => Some(LEASE_BYTES),
+        }
+    }
+
+    /// Returns whether only puts need space, and all of them satisfy `which`.
+    pub(crate) fn all_puts(self, which: &dyn Fn(&PutRequest) -> bool) -> bool {
+        match self {
+            Growth::Put(put) => which(put),
+            Growth::Txn(txn) => all_puts(txn, which),
+            Growth::Lease => false,
+        }
+    }
+}
 
 /// Limit for the size of history in bytes.
 #[derive(Clone, Copy, Debug)]
@@ -43,8 +73,8 @@ impl SpaceQuota {
     }
 
     /// Returns whether a write fits in addition to the used bytes.
-    pub(crate) fn fits(self, op: &Op, used: u64) -> bool {
-        match (self.limit, cost(op)) {
+    pub(crate) fn fits(self, growth: Growth<'_>, used: u64) -> bool {
+        match (self.limit, growth.cost()) {
             (Some(limit), Some(cost)) => used.saturating_add(cost) < limit,
             _ => true,
         }
@@ -52,15 +82,11 @@ impl SpaceQuota {
 
     /// Returns whether a write that exceeds the quota is small enough for the head room. The caller must check that it
     /// only overwrites existing keys.
-    pub(crate) fn fits_head_room(self, op: &Op, used: u64) -> bool {
+    pub(crate) fn fits_head_room(self, growth: Growth<'_>, used: u64) -> bool {
         let Some(limit) = self.limit else { return true };
         let small = |put: &PutRequest| !put.ignore_value && put.key.len() + put.value.len() <= SMALL_OVERWRITE_BYTES;
-        let all_small = match op {
-            Op::Put(put) => small(put),
-            Op::Txn(txn) => all_puts(txn, &small),
-            _ => false,
-        };
-        all_small && used.saturating_add(cost(op).unwrap_or(0)) < limit.saturating_add(limit / HEAD_ROOM_SHARE)
+        growth.all_puts(&small)
+            && used.saturating_add(growth.cost().unwrap_or(0)) < limit.saturating_add(limit / HEAD_ROOM_SHARE)
     }
 
     /// Returns whether so much space is free that an alarm can be disarmed.
@@ -70,22 +96,12 @@ impl SpaceQuota {
 }
 
 /// Returns whether every put of a transaction, in any branch, satisfies `which`.
-pub(crate) fn all_puts(txn: &TxnRequest, which: &impl Fn(&PutRequest) -> bool) -> bool {
+fn all_puts(txn: &TxnRequest, which: &dyn Fn(&PutRequest) -> bool) -> bool {
     txn.success.iter().chain(&txn.failure).all(|op| match &op.request {
         Some(Request::RequestPut(put)) => which(put),
         Some(Request::RequestTxn(nested)) => all_puts(nested, which),
         _ => true,
     })
-}
-
-/// Returns the space that a write may need, or `None` if it needs none.
-fn cost(op: &Op) -> Option<u64> {
-    match op {
-        Op::Put(put) => Some(put_cost(put)),
-        Op::Txn(txn) => Some(txn_cost(txn)).filter(|cost| *cost > 0),
-        Op::LeaseGrant(_) => Some(LEASE_BYTES),
-        _ => None,
-    }
 }
 
 fn put_cost(put: &PutRequest) -> u64 {
@@ -123,32 +139,32 @@ mod tests {
     fn nested_puts_count_like_others() {
         let quota = SpaceQuota::new(Quota::Bytes(10_000));
         let inner = txn(vec![Request::RequestPut(put(9_800))], vec![]);
-        let outer = Op::Txn(txn(vec![], vec![Request::RequestTxn(inner)]));
-        assert!(!quota.fits(&outer, 0));
-        assert!(quota.fits(&Op::Put(put(9_000)), 0));
-        assert!(!quota.fits(&Op::Put(put(9_000)), 1_000));
+        let outer = txn(vec![], vec![Request::RequestTxn(inner)]);
+        assert!(!quota.fits(Growth::Txn(&outer), 0));
+        assert!(quota.fits(Growth::Put(&put(9_000)), 0));
+        assert!(!quota.fits(Growth::Put(&put(9_000)), 1_000));
         let both = txn(vec![Request::RequestPut(put(5_000))], vec![Request::RequestPut(put(5_000))]);
-        assert!(quota.fits(&Op::Txn(both), 0));
+        assert!(quota.fits(Growth::Txn(&both), 0));
     }
 
     #[test]
     fn writes_that_free_space_are_always_allowed() {
         let quota = SpaceQuota::new(Quota::Bytes(1));
-        assert!(quota.fits(&Op::Txn(txn(vec![], vec![])), 100));
-        assert!(quota.fits(&Op::DeleteRange(Default::default()), 100));
-        assert!(quota.fits(&Op::Compact(Default::default()), 100));
-        assert!(!quota.fits(&Op::LeaseGrant(Default::default()), 100));
-        assert!(SpaceQuota::new(Quota::Unlimited).fits(&Op::Put(put(1 << 20)), u64::MAX));
+        assert!(quota.fits(Growth::Txn(&txn(vec![], vec![])), 100));
+        let delete = txn(vec![Request::RequestDeleteRange(Default::default())], vec![]);
+        assert!(quota.fits(Growth::Txn(&delete), 100));
+        assert!(!quota.fits(Growth::Lease, 100));
+        assert!(SpaceQuota::new(Quota::Unlimited).fits(Growth::Put(&put(1 << 20)), u64::MAX));
     }
 
     #[test]
     fn headroom_allows_a_bounded_amount_of_small_overwrites() {
         let quota = SpaceQuota::new(Quota::Bytes(16_000));
-        assert!(quota.fits_head_room(&Op::Put(put(100)), 16_000));
-        assert!(!quota.fits_head_room(&Op::Put(put(2_000)), 16_000));
+        assert!(quota.fits_head_room(Growth::Put(&put(100)), 16_000));
+        assert!(!quota.fits_head_room(Growth::Put(&put(2_000)), 16_000));
         let keeps_value = PutRequest { ignore_value: true, ..put(0) };
-        assert!(!quota.fits_head_room(&Op::Put(keeps_value), 16_000), "the kept value may have any size");
-        assert!(!quota.fits_head_room(&Op::Put(put(100)), 17_000));
+        assert!(!quota.fits_head_room(Growth::Put(&keeps_value), 16_000), "the kept value may have any size");
+        assert!(!quota.fits_head_room(Growth::Put(&put(100)), 17_000));
         assert!(quota.is_well_above(12_000) && !quota.is_well_above(13_000));
     }
 }

@@ -111,7 +111,7 @@ pub enum AutoCompaction {
     Off,
     /// Keeps the history of this period.
     Periodic(Duration),
-    /// Keeps the history of this period while the member follows another cluster, and all history after a promotion.
+    /// Keeps the history of this period while the member is a relay, and all history after a promotion.
     UntilPromoted(Duration),
     /// Keeps this number of revisions.
     Revisions(u64),

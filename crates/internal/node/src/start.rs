@@ -43,41 +43,40 @@
 //!
 //! Locks are held briefly, and only these are held while another one is taken:
 //!
-//! 1. `Node::reconfiguring`, for the whole duration of a membership change.
+//! 1. `Membership::reconfiguring`, for the whole duration of a membership change.
 //! 2. `Lessor::checkpoints`, while a lease checkpoint is proposed; then `Lessor::deadlines`.
 //! 3. `Peers::last_look`, while other members are asked; then `Peers::links`; then `Peers::snapshots` or the channel of
 //!    a link.
 //!
-//! The applier updates the lessor and the links after the store has released its locks. No lock is held while a caller
-//! waits for the store, except for the first two, which only their own operations take.
+//! The applier notifies its subscribers (`effects.rs`) after the store has released its locks. No lock is held
+//! while a caller waits for the store, except for the first two, which only their own operations take.
 
-use std::sync::Arc;
-use stentor_state::Store;
+use std::sync::{Arc, OnceLock};
 
 use stentor_mvcc::engine::{self, Engine, EngineError};
 use stentor_mvcc::{Options, applied_position};
 use stentor_proto::storagepb::Identity;
 use stentor_raft::Role;
 use stentor_raft::log::{self, Log};
-use tokio::sync::watch;
+use stentor_state::Store;
 use tokio_util::sync::CancellationToken;
 
-use crate::archiver::{self, Archiver};
 use crate::auth::{KeyError, Passwords, Tokens};
 use crate::checkpoints::{Checkpoints, Schedule};
 use crate::cluster::{self, Joined};
+use crate::corruption;
+use crate::effects::Signal;
 use crate::environment::{Environment, Worker, Workers};
 use crate::lessor::Lessor;
 use crate::metrics::Metrics;
-use crate::node::{self, MAX_SCANS, Node, PutBytes, SpaceWork};
-use crate::proposals::{Halt, Limits, WriteHealth};
-use crate::quota::SpaceQuota;
-use crate::reads::ReadAdmission;
+use crate::node::{
+    Accounts, Compactor, History, Leadership, Leases, Local, Maintenance, Membership, Node, Promotion, PutBytes, Reads,
+    Writes,
+};
+use crate::proposals::{Halt, Limits};
 use crate::replication::{self, Applier, Driver, MeasuredDisk, Parts, Replication};
-use crate::semaphore::FairSemaphore;
 use crate::settings::Settings;
 use crate::storage::{Received, Storage};
-use crate::{compactor, corruption};
 
 /// Reason why a node could not start.
 #[derive(Debug, thiserror::Error)]
@@ -168,12 +167,11 @@ impl Node {
         let time_limit = settings.time_limit();
         let limits =
             Limits { max_request_bytes: settings.max_request_bytes, time_limit, slow: settings.warning_apply_duration };
-        let write_health = Arc::new(WriteHealth::default());
-        let (tokens, permissions) = (Tokens::new(&settings.tokens)?, watch::Sender::default());
-        let compactions = watch::Sender::new(store.view().compacted().unwrap_or_default());
+        let tokens = Arc::new(Tokens::new(&settings.tokens)?);
+        let [compacted, accounts_changed, promotion_advanced] =
+            [Compactor::signal(), Accounts::signal(), Promotion::signal()].map(Arc::new);
         let parts = Parts {
             store: store.clone(),
-            lessor: lessor.clone(),
             log,
             received: storage.received.clone(),
             identity,
@@ -183,11 +181,14 @@ impl Node {
             election_timeout: settings.election_timeout,
             forces_new_cluster: settings.force_new_cluster,
             catch_up_entries: settings.snapshot_catchup_entries,
-            compactions: compactions.clone(),
-            tokens: tokens.clone(),
-            permissions: permissions.clone(),
+            subscribers: vec![
+                lessor.clone(),
+                tokens.clone(),
+                compacted.clone(),
+                accounts_changed.clone(),
+                promotion_advanced.clone(),
+            ],
             blocking_monitor: environment.workers.blocking_monitor()?,
-            health: write_health.clone(),
             metrics: metrics.clone(),
         };
         let Replication { handle, driver, applier } = replication::join(parts, &environment)?;
@@ -203,42 +204,53 @@ impl Node {
         let put_bytes = Arc::new(PutBytes(metrics.clone()));
         store.observe(&put_bytes);
         metrics.server.set_id(identity.member_id);
-        let quota = SpaceQuota::new(settings.quota);
-        metrics.server.quota_backend_bytes.set(i64::try_from(quota.left(0)).unwrap_or(i64::MAX));
-        let received = storage.received;
-        let archiver = Archiver::new(&store, &identity, storage.archive, settings.history_retention);
-        let node = Arc::new(Node {
-            _put_bytes: put_bytes,
-            compactions,
-            archiver,
-            source_term: 0.into(),
-            reaches_source: false.into(),
-            leaderless: watch::Sender::new(false),
-            reconfiguring: tokio::sync::Mutex::default(),
-            space_work: watch::Sender::new(SpaceWork { finished: store.compaction_finished(), obstacle: None }),
-            reads: ReadAdmission::new(
-                environment.workers,
-                settings.max_answer_bytes,
-                time_limit,
-                store.evicted_bytes(),
-            ),
-            hashes: FairSemaphore::new(MAX_SCANS, time_limit),
-            snapshots: FairSemaphore::new(MAX_SCANS, time_limit),
-            defragmentations: FairSemaphore::new(1, time_limit),
-            passwords: Passwords::new(settings.bcrypt_cost, &environment, time_limit),
-            tokens,
-            permissions,
+        let passwords = Passwords::new(settings.bcrypt_cost, &environment, time_limit);
+        let local = Arc::new(Local {
             store,
-            metrics,
-            quota,
-            settings: settings.clone(),
-            lessor,
-            write_health,
-            replication: handle,
             identity,
+            settings: settings.clone(),
             environment,
+            metrics,
+            raft_status: handle.raft_status.clone(),
+            source: OnceLock::new(),
         });
-        let running = node.run(driver, applier, received, stop)?;
+        let reads = Arc::new(Reads::new(local.clone(), handle.barrier.clone()));
+        let writes = Arc::new(Writes::new(local.clone(), reads.clone(), &handle));
+        let leadership = Arc::new(Leadership::new(local.clone(), &handle));
+        let node = Arc::new(Node {
+            leases: Arc::new(Leases::new(local.clone(), writes.clone(), lessor.clone(), &handle)),
+            accounts: Arc::new(Accounts {
+                local: local.clone(),
+                reads: reads.clone(),
+                writes: writes.clone(),
+                passwords,
+                tokens,
+                changed: accounts_changed,
+            }),
+            membership: Arc::new(Membership::new(
+                local.clone(),
+                reads.clone(),
+                writes.clone(),
+                leadership.clone(),
+                &handle,
+            )),
+            compactor: Arc::new(Compactor::new(local.clone(), writes.clone(), compacted.clone())),
+            history: Arc::new(History::new(local.clone(), reads.clone(), storage.archive)),
+            maintenance: Arc::new(Maintenance::new(local.clone())),
+            promotion: Arc::new(Promotion {
+                local: local.clone(),
+                writes: writes.clone(),
+                peers: handle.peers.clone(),
+                advanced: promotion_advanced,
+            }),
+            local,
+            reads,
+            writes,
+            leadership,
+            replication: handle,
+            _put_bytes: put_bytes,
+        });
+        let running = node.run(driver, applier, lessor, compacted, storage.received, stop)?;
         Ok((node, running))
     }
 
@@ -247,46 +259,49 @@ impl Node {
         self: &Arc<Node>,
         driver: Driver,
         applier: Applier,
+        lessor: Arc<Lessor>,
+        compacted: Arc<Signal>,
         received: Arc<dyn Received>,
         stop: &CancellationToken,
     ) -> Result<Running, StartError> {
-        let workers = self.environment.workers;
-        let automatic = compactor::run_automatic(self.clone(), self.settings.auto_compaction, stop.clone());
+        let Local { store, settings, environment, metrics, .. } = &*self.local;
+        let (workers, proposer) = (environment.workers, &self.replication.proposer);
+        let automatic = self.compactor.clone().run_automatic(self.leadership.clone(), stop.clone());
         let checkpoints = Checkpoints {
-            store: self.store.clone(),
+            store: store.clone(),
             received,
             progress: self.replication.progress.clone(),
             events: self.replication.events.clone(),
-            schedule: Schedule::new(&self.settings),
-            flush_seconds: self.metrics.disk.snap_fsync_duration.clone(),
+            schedule: Schedule::new(settings),
+            flush_seconds: metrics.disk.snap_fsync_duration.clone(),
         };
-        let proposer = &self.replication.proposer;
-        let comparing = corruption::run(self.clone(), self.settings.corruption_checks, stop.clone());
-        let leases = self.lessor.clone().run(proposer.clone(), self.environment.clone(), stop.clone());
+        let comparing = corruption::run(self.clone(), settings.corruption_checks, stop.clone());
+        let leases = lessor.clone().run(proposer.clone(), environment.clone(), stop.clone());
+        let space_alarm = self.compactor.clone().lift_space_alarm(lessor.clone(), stop.clone());
+        let leadership = self.leadership.clone().watch_changes(lessor.clone(), stop.clone());
         let mut running = Running {
-            store: self.store.clone(),
+            store: store.clone(),
             // These are tasks although they block on the disk: docs/design/decisions/0006 explains why.
             driver: Workers::Tasks.spawn("log", driver.run(stop.clone()))?,
             applier: Workers::Tasks.spawn("apply", applier.run(stop.clone()))?,
             others: vec![
-                workers.spawn("compaction", compactor::run(self.clone(), stop.clone()))?,
+                workers.spawn("compaction", self.compactor.clone().run(stop.clone()))?,
                 workers.spawn("checkpoints", checkpoints.run(stop.clone()))?,
                 Workers::Tasks.spawn("auto-compaction", automatic)?,
                 Workers::Tasks.spawn("leases", leases)?,
                 Workers::Tasks.spawn("corruption", comparing)?,
-                Workers::Tasks.spawn("space-alarm", self.clone().lift_space_alarm(stop.clone()))?,
-                Workers::Tasks.spawn("leadership", node::follow_leader(self.clone(), stop.clone()))?,
-                Workers::Tasks.spawn("stalls", node::watch_stalls(self.clone(), stop.clone()))?,
-                Workers::Tasks.spawn("peer-metrics", node::measure_members(self.clone(), stop.clone()))?,
-                Workers::Tasks.spawn("publish", node::publish(self.clone(), stop.clone()))?,
+                Workers::Tasks.spawn("space-alarm", space_alarm)?,
+                Workers::Tasks.spawn("leadership", leadership)?,
+                Workers::Tasks.spawn("stalls", self.leadership.clone().watch_stalls(stop.clone()))?,
+                Workers::Tasks.spawn("peer-metrics", self.membership.clone().measure_others(stop.clone()))?,
+                Workers::Tasks.spawn("publish", self.membership.clone().publish(stop.clone()))?,
             ],
         };
-        if self.archiver.is_some() {
-            running.also(workers.spawn("archive", archiver::run(self.clone(), stop.clone()))?);
+        if settings.history_retention.is_some() {
+            running.also(workers.spawn("archive", self.history.clone().run_archiver(compacted, stop.clone()))?);
         }
-        if self.settings.lease_checkpoints {
-            let lessor = self.lessor.clone();
-            let checkpoints = lessor.run_checkpoints(proposer.clone(), self.environment.clone(), stop.clone());
+        if settings.lease_checkpoints {
+            let checkpoints = lessor.run_checkpoints(proposer.clone(), environment.clone(), stop.clone());
             running.also(Workers::Tasks.spawn("lease-checkpoints", checkpoints)?);
         }
         Ok(running)

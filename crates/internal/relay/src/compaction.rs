@@ -18,7 +18,7 @@ use crate::source::Source;
 const INTERVAL: Duration = Duration::from_secs(5);
 
 /// Compacts the copy whenever the source was compacted.
-pub(crate) async fn relay(relay: &Relay) -> Infallible {
+pub(crate) async fn run(relay: &Relay) -> Infallible {
     loop {
         sleep(INTERVAL).await;
         let floor = relay.floor();

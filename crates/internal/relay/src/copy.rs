@@ -6,6 +6,7 @@ use futures::FutureExt as _;
 use stentor_client::admin::AlarmKind;
 use stentor_client::request::ReadPoint;
 use stentor_client::{Batch, Error, ErrorKind, EventKind, Interruption, Watch, WatchItem};
+use stentor_invariants::bug;
 use stentor_node::{Halt, ProposeError};
 use stentor_proto::mvccpb::Event;
 use stentor_proto::mvccpb::event::EventType;
@@ -14,7 +15,7 @@ use stentor_proto::{EtcdError, Revision};
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-use crate::list::{ENTRY_BYTES, List, entries};
+use crate::list::{ENTRY_BYTES, List, Start, entries};
 use crate::pair::to_wire;
 use crate::relay::Relay;
 use crate::verify::{self, VerifyError};
@@ -91,7 +92,7 @@ pub(crate) async fn run(relay: &Relay) -> CopyError {
         // A connected copy has passed `check_history`. The sender lives as long as the relay.
         let _ = relay.status().wait_for(|status| status.is_connected).await;
         relay.set_ready();
-        match compaction::relay(relay).await {}
+        match compaction::run(relay).await {}
     };
     tokio::select! {
         error = copy_all_changes(relay) => error,
@@ -108,12 +109,12 @@ async fn first_copy(relay: &Relay) -> Result<(), CopyError> {
     }
     wait_while_fenced(relay).await;
     info!("copying all keys of the source");
-    let mut with_history = !view.is_relay();
+    let mut start = if view.is_relay() { Start::Newest } else { Start::WithHistory };
     let mut list = loop {
-        match List::read(relay.source(), with_history).await {
+        match List::read(relay.source(), start).await {
             Ok(list) => break list,
             // The source was compacted meanwhile. The newest revision will stay readable for longer than older ones.
-            Err(error) if error.kind() == ErrorKind::Compacted => with_history = false,
+            Err(error) if error.kind() == ErrorKind::Compacted => start = Start::Newest,
             Err(error) => retry_after(error).await?,
         }
     };
@@ -255,8 +256,11 @@ async fn copy_changes(relay: &Relay, watch: &mut Watch) -> Result<Error, CopyErr
                 relay.set_connected(false);
                 return Ok(match ended {
                     Some(Err(error)) => error,
-                    // Only a cancelled watch ends without an error, and nothing cancels this one.
-                    _ => return Err(CopyError::Refused(EtcdError::Stopped.into())),
+                    _ => {
+                        // Only a cancelled watch does this, and nothing cancels this one.
+                        bug!("the watch of the source has ended without an error");
+                        return Err(Halt::Internal("the watch of the source has ended").into());
+                    }
                 });
             }
         }
@@ -305,7 +309,7 @@ impl Changes {
 /// Applies changes to the local store. Repeats them if the result is unknown, which has no further effect.
 async fn apply(relay: &Relay, changes: Relayed) -> Result<(), CopyError> {
     loop {
-        let error = match relay.node().apply_relayed(changes.clone()).await {
+        let error = match relay.node().writes.apply_relayed(changes.clone()).await {
             Ok(_) => return Ok(()),
             Err(ProposeError::Halted(halt)) if !halt.is_transient() => return Err(halt.into()),
             Err(error @ ProposeError::Etcd(EtcdError::Stopped | EtcdError::Corrupt)) => {

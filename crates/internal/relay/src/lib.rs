@@ -4,6 +4,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | `source` | connections to the source |
+//! | `contact` | the term of the source, and whether it answers |
 //! | `relay` | the local copy: its revision and its state |
 //! | `run` | background work of each member: only the leader copies |
 //! | `list`, `copy` | create the copy from a list, and keep it up to date with a watch |
@@ -17,6 +18,7 @@
 //! | `metrics` | metrics of all of this |
 
 mod compaction;
+mod contact;
 mod copy;
 mod lag;
 mod list;

@@ -22,6 +22,15 @@ pub(crate) const ENTRY_BYTES: usize = 1 << 20;
 /// watches after a restart of the relay then find what they have missed.
 const OLDER_REVISIONS: i64 = 10_000;
 
+/// Revision at which a copy starts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Start {
+    /// The newest revision of the source.
+    Newest,
+    /// An older revision, so that the history since then is copied as well.
+    WithHistory,
+}
+
 /// All pairs of the source at a revision.
 pub(crate) struct List {
     pub(crate) revision: Revision,
@@ -32,11 +41,14 @@ pub(crate) struct List {
 }
 
 impl List {
-    /// Lists the source at its newest revision, or at an older one to copy the history since then as well.
-    pub(crate) async fn read(source: &Source, with_history: bool) -> stentor_client::Result<List> {
+    /// Lists all pairs of the source.
+    pub(crate) async fn read(source: &Source, start: Start) -> stentor_client::Result<List> {
         let (client, newest) = (source.client(), source.newest().await?.revision());
         let older = Revision::new(newest.get() - OLDER_REVISIONS).unwrap_or_default().max(Revision::FIRST);
-        let from = if with_history { oldest_revision(source, older).await? } else { newest };
+        let from = match start {
+            Start::Newest => newest,
+            Start::WithHistory => oldest_revision(source, older).await?,
+        };
         let mut pages = client.list(source.keys()).at(from).pages();
         let mut pairs = Vec::new();
         while let Some(page) = pages.next().await {

@@ -2,14 +2,14 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use stentor_mvcc::{Commit, Observer};
-use stentor_node::{Node, ProposeError};
+use stentor_node::{Node, Promotion, ProposeError};
 use stentor_proto::etcdserverpb::CompactionRequest;
 use stentor_proto::{EtcdError, Revision};
 use stentor_state::Caller;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::copy::CopyError;
+use crate::contact::Contact;
 use crate::lag::{Lag, LagTracker};
 use crate::metrics::RelayMetrics;
 use crate::source::Source;
@@ -20,6 +20,7 @@ use crate::source::Source;
 pub struct Relay {
     node: Arc<Node>,
     source: Source,
+    pub(crate) contact: Arc<Contact>,
     status: watch::Sender<Status>,
     progress: Arc<Progress>,
     /// Highest revision that a call has waited for.
@@ -48,6 +49,8 @@ pub struct Status {
 impl Relay {
     /// Creates a relay from a local member. [`Relay::run`] copies the source's changes.
     pub fn new(node: Arc<Node>, source: Source, metrics: RelayMetrics) -> Arc<Relay> {
+        let contact = Arc::new(Contact::default());
+        node.local.set_source(contact.clone());
         let progress = Arc::new(Progress::default());
         let before = node.store().mvcc().observe(&progress).revision();
         // A commit since then has reported a higher revision.
@@ -57,13 +60,14 @@ impl Relay {
         let (awaited, source_compacted) = Default::default();
         let mut lag = LagTracker::default();
         lag.set_connected(false, Instant::now());
-        let copied = Arc::new(CopiedBytes { node: node.clone(), metrics: metrics.clone() });
+        let copied = Arc::new(CopiedBytes { promotion: node.promotion.clone(), metrics: metrics.clone() });
         node.store().mvcc().observe(&copied);
         Arc::new(Relay {
             lag: Mutex::new(lag),
             _copied: copied,
             node,
             source,
+            contact,
             status,
             progress,
             awaited,
@@ -72,17 +76,14 @@ impl Relay {
         })
     }
 
-    /// Copies the source's changes into the local store, until that is no longer possible. Run it exactly once. It stops
-    /// when the future is dropped. After a promotion, it never returns.
-    pub async fn run(self: Arc<Self>) -> CopyError {
-        let error = crate::run::run(&self).await;
-        self.set_connected(false);
-        error
-    }
-
     /// Returns the local member.
     pub fn node(&self) -> &Arc<Node> {
         &self.node
+    }
+
+    /// Returns the promotion of the local cluster.
+    pub(crate) fn promotion(&self) -> &Promotion {
+        &self.node.promotion
     }
 
     /// Returns the source.
@@ -156,7 +157,7 @@ impl Relay {
     /// Returns a [`ProposeError`] if the local store can't be written, or has not reached the revision.
     pub async fn compact(&self, revision: Revision) -> Result<(), ProposeError> {
         let request = CompactionRequest { revision: revision.get(), physical: false };
-        match self.node.compact_request(&Caller::Member, request).await {
+        match self.node.compactor.compact(&Caller::Member, request).await {
             Ok(_) | Err(ProposeError::Etcd(EtcdError::Compacted)) => Ok(()),
             Err(error) => Err(error),
         }
@@ -215,13 +216,13 @@ impl Observer for Progress {
 
 /// Counts the copied bytes on each member, whether it is the leader or not.
 struct CopiedBytes {
-    node: Arc<Node>,
+    promotion: Arc<Promotion>,
     metrics: RelayMetrics,
 }
 
 impl Observer for CopiedBytes {
     fn committed(&self, commit: &Commit) {
-        if !self.node.is_promoted() {
+        if !self.promotion.is_promoted() {
             self.metrics.copied_bytes.inc_by(commit.records.iter().map(|record| record.logical_bytes()).sum());
         }
     }

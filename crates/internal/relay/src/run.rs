@@ -1,8 +1,10 @@
 //! Background work of a relay: the leader copies, and every member measures its lag.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use stentor_node::ProposeError;
 use stentor_proto::EtcdError;
 use stentor_proto::storagepb::promotion_record::Phase;
@@ -25,13 +27,25 @@ const HAND_OVER_DELAY: Duration = Duration::from_secs(10);
 /// Time after a promotion in which calls and watchers that use the source can finish.
 const CLOSE_DELAY: Duration = Duration::from_secs(60);
 
+impl Relay {
+    /// Copies the source's changes into the local store, until that is no longer possible. Run it exactly once. It
+    /// stops when the future is dropped. After a promotion, it never returns.
+    pub fn run(self: Arc<Self>) -> BoxFuture<'static, CopyError> {
+        Box::pin(async move {
+            let error = run(&self).await;
+            self.set_connected(false);
+            error
+        })
+    }
+}
+
 /// Copies the source until that fails. Never returns after a promotion.
-pub(crate) async fn run(relay: &Relay) -> CopyError {
+async fn run(relay: &Relay) -> CopyError {
     let node = relay.node();
     let mut cause = None;
     let last = tokio::select! {
         biased;
-        state = node.wait_for_promotion(|state| matches!(state.phase(), Phase::Promoted | Phase::Outdated)) => state,
+        state = node.promotion.wait_for(|state| matches!(state.phase(), Phase::Promoted | Phase::Outdated)) => state,
         error = copy_as_leader(relay, &mut cause) => return error,
         never = poll_source(relay) => match never {},
         never = report_lag(relay) => match never {},
@@ -56,11 +70,11 @@ async fn copy_as_leader(relay: &Relay, cause: &mut Option<CopyError>) -> CopyErr
     // Set in the first term as leader: true if the store already had a complete copy.
     let mut had_copy = None;
     loop {
-        node.leader_term_changed(None).await;
-        let Some(term) = node.leader_term() else { continue };
+        node.leadership.leader_term_changed(None).await;
+        let Some(term) = node.leadership.leader_term() else { continue };
         let copying = async {
             // The store must first contain everything that earlier leaders have copied.
-            if let Err(halt) = node.caught_up().await {
+            if let Err(halt) = node.leadership.caught_up().await {
                 return halt.into();
             }
             had_copy.get_or_insert(node.view().compacted().is_some());
@@ -68,7 +82,7 @@ async fn copy_as_leader(relay: &Relay, cause: &mut Option<CopyError>) -> CopyErr
         };
         let error = tokio::select! {
             biased;
-            () = node.leader_term_changed(Some(term)) => continue,
+            () = node.leadership.leader_term_changed(Some(term)) => continue,
             error = copying => error,
         };
         if !error.needs_new_copy() {
@@ -84,7 +98,7 @@ async fn copy_as_leader(relay: &Relay, cause: &mut Option<CopyError>) -> CopyErr
                 CopyError::Compacted if had_copy == Some(true) || relay.status().borrow().is_ready => {
                     relay.set_connected(false);
                     // An interrupted promotion is undone first, since only this copy knows its fence.
-                    node.wait_for_promotion(|state| state.phase() == Phase::Relaying).await;
+                    node.promotion.wait_for(|state| state.phase() == Phase::Relaying).await;
                     return CopyError::Unverifiable;
                 }
                 _ => {}
@@ -92,7 +106,7 @@ async fn copy_as_leader(relay: &Relay, cause: &mut Option<CopyError>) -> CopyErr
         }
         relay.set_connected(false);
         *cause = Some(error);
-        match node.advance_promotion(Step::Discard(true)).await {
+        match node.promotion.advance(Step::Discard(true)).await {
             Err(ProposeError::Halted(halt)) if !halt.is_transient() => return halt.into(),
             Err(error @ ProposeError::Etcd(EtcdError::Stopped)) => return CopyError::Refused(error),
             _ => sleep(INTERVAL).await,
@@ -110,20 +124,20 @@ async fn poll_source(relay: &Relay) -> Infallible {
         let asked_at = Instant::now();
         let newest = timeout(WARNING_LAG, relay.source().newest()).await.ok().and_then(Result::ok);
         let newest = newest.filter(|newest| newest.cluster_id() == node.identity().cluster_id);
-        node.set_reaches_source(newest.is_some());
+        relay.contact.set_reachable(newest.is_some());
         if let Some(newest) = &newest {
             relay.source_answered(asked_at);
             relay.saw(newest.revision());
             needed.get_or_insert(newest.revision());
         }
-        let is_leader = node.leader_term().is_some();
+        let is_leader = node.leadership.leader_term().is_some();
         failing_since = (is_leader && newest.is_none()).then(|| failing_since.unwrap_or_else(Instant::now));
         if failing_since.take_if(|since| since.elapsed() >= HAND_OVER_DELAY).is_some() {
             // Another member may be able to reach the source.
-            node.transfer_leadership(INTERVAL).await;
+            node.leadership.transfer(INTERVAL).await;
         }
         if !is_leader {
-            relay.set_connected(newest.is_some() && node.leader().is_some());
+            relay.set_connected(newest.is_some() && node.leadership.leader().is_some());
             if node.view().compacted().is_some() && needed.is_some_and(|needed| relay.revision() >= needed) {
                 relay.set_ready();
             }

@@ -1,6 +1,7 @@
 //! Connections to the source.
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use stentor_client::raw::{PooledChannel, Purpose};
 use stentor_client::request::ReadPoint;
 use stentor_client::{Client, ErrorKind, KeyRange, Result};
@@ -70,11 +71,13 @@ impl Source {
     }
 
     /// Returns whether the source can be read at a revision, or has compacted it.
-    pub(crate) async fn has_revision(&self, revision: Revision) -> Result<bool> {
-        match self.client.count(KeyRange::key(self.first_key())).at(revision).await {
-            Err(error) if error.kind() == ErrorKind::Compacted => Ok(false),
-            read => read.map(|_| true),
-        }
+    pub(crate) fn has_revision(&self, revision: Revision) -> BoxFuture<'_, Result<bool>> {
+        Box::pin(async move {
+            match self.client.count(KeyRange::key(self.first_key())).at(revision).await {
+                Err(error) if error.kind() == ErrorKind::Compacted => Ok(false),
+                read => read.map(|_| true),
+            }
+        })
     }
 
     /// Returns the client, which uses the relay's own credentials.
@@ -86,9 +89,11 @@ impl Source {
     ///
     /// # Errors
     /// Returns the errors of a list.
-    pub async fn newest(&self) -> Result<ReadPoint> {
-        let read = self.client.list(KeyRange::key(self.first_key())).keys_only().await?;
-        Ok(ReadPoint::from(&read))
+    pub fn newest(&self) -> BoxFuture<'_, Result<ReadPoint>> {
+        Box::pin(async move {
+            let read = self.client.list(KeyRange::key(self.first_key())).keys_only().await?;
+            Ok(ReadPoint::from(&read))
+        })
     }
 
     /// Returns a connection for the calls of clients, which bring their own credentials. Each purpose has its own, so

@@ -64,7 +64,7 @@ pub(crate) async fn history(relay: &Relay, view: &View) -> Result<(), VerifyErro
 
 /// Compares all copied keys at the revision of `view`, page by page.
 pub(crate) async fn all_keys(relay: &Relay, view: &View, depth: Depth) -> Result<(), VerifyError> {
-    let (source, workers) = (relay.source(), relay.node().environment().workers);
+    let (source, workers) = (relay.source(), relay.node().local.environment.workers);
     let list = source.client().list(source.keys()).at(view.revision());
     let mut pages = if depth == Depth::Keys { list.keys_only() } else { list }.pages();
     let mut keys = 0;

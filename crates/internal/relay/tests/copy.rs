@@ -223,7 +223,7 @@ async fn a_restored_source_with_later_revisions_needs_a_new_copy() {
         let pair = KeyValue { key: "k".into(), create_revision, mod_revision, version: 1, ..KeyValue::default() };
         let event = Event { r#type: kind.into(), kv: Some(pair), prev_kv: None };
         let relayed = Relayed { revision: lost.get(), events: vec![event], compacted: 0 };
-        copy.relay.node().apply_relayed(relayed).await.unwrap();
+        copy.relay.node().writes.apply_relayed(relayed).await.unwrap();
         source.put("new", "1").await.unwrap();
         source.cut();
         let error = copy.failed().await;
@@ -272,7 +272,7 @@ async fn a_large_list_is_copied_in_several_entries() {
     assert_eq!((copy.relay.floor(), copy.relay.revision()), (source.revision(), source.revision()));
     assert_eq!(compare(&copy, &client, 0).await, 1);
     // The first entry of the log is the new leader's. The list of 3 MB takes several more, of about 1 MiB each.
-    assert!(copy.relay.node().committed_index() > 4, "{}", copy.relay.node().committed_index());
+    assert!(copy.relay.node().leadership.committed_index() > 4, "{}", copy.relay.node().leadership.committed_index());
     copy.end(&disks).await;
 }
 
@@ -289,7 +289,12 @@ async fn a_copy_that_ends_with_a_deletion_notices_a_restored_source_and_can_be_k
                 KeyValue { key: "lock".into(), create_revision: 2, mod_revision, version: 1, ..KeyValue::default() };
             Event { r#type: kind.into(), kv: Some(pair), prev_kv: None }
         });
-        copy.relay.node().apply_relayed(Relayed { revision: 3, events: lost.into(), compacted: 0 }).await.unwrap();
+        copy.relay
+            .node()
+            .writes
+            .apply_relayed(Relayed { revision: 3, events: lost.into(), compacted: 0 })
+            .await
+            .unwrap();
         copy.end(&disks).await;
         source.put("a", "").await.unwrap();
         source.put("b", "").await.unwrap();
@@ -300,7 +305,7 @@ async fn a_copy_that_ends_with_a_deletion_notices_a_restored_source_and_can_be_k
         let error = copy.failed().await;
         assert!(matches!(error, CopyError::Diverged) && !error.needs_new_copy(), "{error}");
         assert!(!copy.relay.status().borrow().is_ready);
-        assert_eq!(copy.relay.node().promotion().phase(), Phase::Relaying);
+        assert_eq!(copy.relay.node().promotion.state().phase(), Phase::Relaying);
         copy.end(&disks).await;
     }
 }
@@ -312,7 +317,7 @@ async fn a_copy_that_is_kept_stays_promotable_if_the_source_is_compacted_beyond_
     let disks = Disks::new();
     let copy = Copy::start(&source, &disks).await;
     copy.relay.ready().await;
-    copy.relay.node().advance_promotion(Step::Begin(7)).await.unwrap();
+    copy.relay.node().promotion.advance(Step::Begin(7)).await.unwrap();
     copy.end(&disks).await;
     for value in ["1", "2", "3"] {
         source.put("k", value).await.unwrap();
@@ -322,11 +327,11 @@ async fn a_copy_that_is_kept_stays_promotable_if_the_source_is_compacted_beyond_
     let ended = tokio::time::timeout(PATIENCE, &mut copy.copying).await;
     assert!(ended.is_err(), "the copy was given up before its promotion was undone: {ended:?}");
     for step in [Step::Abort(7), Step::Resume(7)] {
-        copy.relay.node().advance_promotion(step).await.unwrap();
+        copy.relay.node().promotion.advance(step).await.unwrap();
     }
     let error = copy.failed().await;
     assert!(matches!(error, CopyError::Unverifiable) && error.needs_new_copy(), "{error}");
-    assert_eq!(copy.relay.node().promotion().phase(), Phase::Relaying);
+    assert_eq!(copy.relay.node().promotion.state().phase(), Phase::Relaying);
     copy.end(&disks).await;
 }
 

@@ -59,6 +59,6 @@ pub use identity::{identity, set_identity};
 pub use lease::{LEASE_BYTES, Lease, Leases};
 pub use member::{Members, members};
 pub use promotion::is_promoted;
-pub use store::Store;
+pub use store::{Input, Store};
 pub use tables::Tables;
 pub use view::View;

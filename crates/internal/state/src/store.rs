@@ -12,6 +12,25 @@ use stentor_proto::storagepb::{LogEntry, PromotionRecord, log_entry::Op};
 use crate::apply::evaluate;
 use crate::{Answer, Caller, Outcome, Tables, View};
 
+/// A log entry for [`Store::apply_and_answer`], with whatever the caller needs to answer it.
+pub trait Input {
+    /// Returns the entry.
+    fn entry(&self) -> &LogEntry;
+
+    /// Returns whether a caller waits for the answer.
+    fn is_awaited(&self) -> bool;
+}
+
+impl Input for &LogEntry {
+    fn entry(&self) -> &LogEntry {
+        self
+    }
+
+    fn is_awaited(&self) -> bool {
+        true
+    }
+}
+
 /// The state machine of a member, which applies log entries.
 ///
 /// Dereferences to the underlying [`stentor_mvcc::Store`], for its maintenance: compaction, checkpoints and sizes.
@@ -91,18 +110,18 @@ impl Store {
     /// Returns an error if the store can't apply entries; the group then has no visible effect. Also returns an error
     /// if the group was applied, but an answer can't be read. A refused entry is an outcome, not an error.
     pub fn apply(&self, entries: &[LogEntry], last: LogPosition) -> Result<Vec<Outcome>, Error> {
-        let outcomes = self.apply_and_answer(entries, last, |_| true, |outcomes| outcomes)?;
-        let read = |outcome: Outcome| match outcome {
+        let outcomes = self.apply_and_answer(entries, last, |outcomes| outcomes)?;
+        let read = |(_, outcome): (_, Outcome)| match outcome {
             Ok(answer) => answer.read().map(Ok),
             Err(refusal) => Ok(Err(refusal)),
         };
         outcomes.into_iter().map(read).collect()
     }
 
-    /// Like [`Store::apply`], but passes the outcomes to `answer` before observers learn that the answers were sent
-    /// ([`Observer::answered`](stentor_mvcc::Observer::answered)). `answer` must not write to the store. `is_awaited`
-    /// returns whether a caller waits for the answer to an entry. Key-value pairs that only the answers need are not
-    /// read here, where they would delay other writes: the caller reads them later.
+    /// Like [`Store::apply`], but passes each input with its outcome to `answer`, before observers learn that the
+    /// answers were sent ([`Observer::answered`](stentor_mvcc::Observer::answered)). `answer` must not write to the
+    /// store. Key-value pairs that only the answers need are not read here, where they would delay other writes: the
+    /// caller reads them later.
     ///
     /// ```
     /// use stentor_mvcc::{LogPosition, engine::memory};
@@ -111,24 +130,24 @@ impl Store {
     /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
     /// let (sender, receiver) = std::sync::mpsc::channel();
     /// let last = LogPosition { term: 1, index: 1 };
-    /// store.apply_and_answer(&[LogEntry::default()], last, |_| true, |outcomes| sender.send(outcomes))?;
-    /// assert_eq!(receiver.recv()??.len(), 1);
+    /// store.apply_and_answer(&[LogEntry::default()], last, |outcomes| sender.send(outcomes.map(|all| all.len())))?;
+    /// assert_eq!(receiver.recv()??, 1);
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     ///
     /// # Errors
     /// Passes an error to `answer` if the store can't apply entries. The group then has no visible effect.
-    pub fn apply_and_answer<T>(
+    pub fn apply_and_answer<I: Input, T>(
         &self,
-        entries: &[LogEntry],
+        inputs: impl IntoIterator<Item = I>,
         last: LogPosition,
-        is_awaited: impl Fn(usize) -> bool,
-        answer: impl FnOnce(Result<Vec<Outcome>, Error>) -> T,
+        answer: impl FnOnce(Result<Vec<(I, Outcome)>, Error>) -> T,
     ) -> T {
         let _answering = self.mvcc.answer_guard();
         let outcomes = self.mvcc.write(|group| {
             group.applied = last;
-            entries.iter().enumerate().map(|(n, entry)| evaluate(group, entry, is_awaited(n))).collect()
+            let apply = |input: I| evaluate(group, input.entry(), input.is_awaited()).map(|outcome| (input, outcome));
+            inputs.into_iter().map(apply).collect()
         });
         answer(outcomes)
     }

@@ -23,7 +23,7 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use axum::middleware;
-use stentor_node::Node;
+use stentor_node::Accounts;
 use stentor_transport::Interceptor;
 use tonic::service::Routes;
 
@@ -79,12 +79,12 @@ impl AuditLog {
     }
 
     /// Records the calls that the interceptor refuses.
-    pub(crate) fn observe(&self, interceptor: Interceptor, node: Arc<Node>) -> Interceptor {
+    pub(crate) fn observe(&self, interceptor: Interceptor, accounts: Arc<Accounts>) -> Interceptor {
         let recorder = self.recorder.clone();
         interceptor.on_refusal(move |call, status| {
             if let Some(rule) = Rule::of(call.path) {
                 let entry = Entry {
-                    user: rpc::user(&node, call),
+                    user: rpc::user(&accounts, call),
                     outcome: Outcome::Failed(Box::new(status.clone())),
                     ..Entry::new(rule, call.extensions, Request::Unread)
                 };

@@ -119,7 +119,7 @@ impl From<Error> for Status {
 impl Coordination {
     /// Creates the locks and elections of `node`, whose store `hub` observes. Waiting calls end at `stop`; `background`
     /// then removes their keys.
-    pub(crate) fn new(node: Arc<Node>, hub: Arc<Hub>, background: Background, stop: CancellationToken) -> Coordination {
+    pub(crate) fn new(node: &Node, hub: Arc<Hub>, background: Background, stop: CancellationToken) -> Coordination {
         Coordination { store: Store::new(node, hub), background, stop }
     }
 

@@ -15,7 +15,7 @@ use super::{Coordination, Error, Holder};
 /// TTL of the lease for a caller that has none, as in etcd.
 const TTL: Duration = Duration::from_secs(60);
 
-/// Maximum time for which a write is followed after its caller has given up, to delete the key if it is created after
+/// Maximum time for which a write is awaited after its caller has given up, to delete the key if it is created after
 /// all. That happens if the next leader has the write in its log.
 const MAX_DELAY: Duration = Duration::from_secs(60);
 
@@ -94,7 +94,7 @@ impl Place {
             }
             // If the caller has given up in the meantime, a newer call of the same client may use the key. So it
             // belongs to this call only once the caller has received it.
-            Some(existing) => place.created = Revision::new(existing.create_revision).unwrap_or_default(),
+            Some(existing) => place.created = store::stored_revision(Some(existing.create_revision))?,
         }
         Ok(place)
     }
@@ -128,7 +128,7 @@ impl Place {
                 return Ok(None);
             }
             let seen = keys.revision();
-            let Some(predecessor) = predecessor(&keys, self.created) else { return Ok(Some(seen)) };
+            let Some(predecessor) = predecessor(&keys, self.created)? else { return Ok(Some(seen)) };
             drop(keys);
             let either = [&KeyRange::key(predecessor), &KeyRange::key(name.clone())];
             // If some changes are missing, the keys have to be read again as well.

@@ -2,6 +2,7 @@ use bytes::Bytes;
 use stentor_mvcc::LeaseId;
 use stentor_proto::{KeyRange, Revision};
 
+use super::Error;
 use super::store::Keys;
 
 /// The keys that wait for a lock or an election, as named by etcd's own clients: `NAME/LEASE`, with the id of the lease
@@ -35,7 +36,13 @@ impl Queue {
 ///
 /// Visits the whole queue, which takes about 50 µs for a thousand keys. A caller does this when it joins, and when the
 /// key before its own is deleted.
-pub(super) fn predecessor(keys: &Keys, created: Revision) -> Option<Bytes> {
-    let before = keys.iter().filter(|(_, other)| *other < created);
-    before.max_by_key(|(_, other)| *other).map(|(key, _)| Bytes::copy_from_slice(key))
+pub(super) fn predecessor(keys: &Keys, created: Revision) -> Result<Option<Bytes>, Error> {
+    let mut last = None;
+    for found in keys.iter() {
+        let (key, other) = found?;
+        if other < created && last.is_none_or(|(_, newest)| other >= newest) {
+            last = Some((key, other));
+        }
+    }
+    Ok(last.map(|(key, _)| Bytes::copy_from_slice(key)))
 }

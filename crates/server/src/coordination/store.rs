@@ -4,7 +4,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use stentor_invariants::bug;
 use stentor_mvcc::{LeaseId, check};
-use stentor_node::{Node, ProposeError};
+use stentor_node::{Consistency, Growth, Leases, Local, Node, ProposeError, Reads, Workers, Writes};
 use stentor_proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use stentor_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use stentor_proto::etcdserverpb::request_op::Request;
@@ -30,14 +30,24 @@ pub(super) const RETRY: Duration = Duration::from_millis(100);
 /// The store, as one caller uses it. Locks and elections access it only through this type, which checks permissions.
 #[derive(Clone)]
 pub(super) struct Store {
-    node: Arc<Node>,
+    local: Arc<Local>,
+    reads: Arc<Reads>,
+    writes: Arc<Writes>,
+    leases: Arc<Leases>,
     hub: Arc<Hub>,
     caller: Caller,
 }
 
 impl Store {
-    pub(super) fn new(node: Arc<Node>, hub: Arc<Hub>) -> Store {
-        Store { node, hub, caller: Caller::Anonymous }
+    pub(super) fn new(node: &Node, hub: Arc<Hub>) -> Store {
+        Store {
+            local: node.local.clone(),
+            reads: node.reads.clone(),
+            writes: node.writes.clone(),
+            leases: node.leases.clone(),
+            hub,
+            caller: Caller::Anonymous,
+        }
     }
 
     /// Returns the same store on behalf of another caller.
@@ -46,17 +56,17 @@ impl Store {
     }
 
     pub(super) fn header(&self, revision: Revision) -> ResponseHeader {
-        self.node.header(revision)
+        self.local.header(revision)
     }
 
     /// Reads the keys of a range as this member has them, which may lag behind the cluster.
     pub(super) fn applied(&self, range: &KeyRange) -> Result<Keys, Error> {
-        self.permitted(self.node.view(), range)
+        self.permitted(self.local.view(), range)
     }
 
     /// Reads the keys of a range, with all writes that were acknowledged before this call.
     pub(super) async fn read(&self, range: &KeyRange) -> Result<Keys, Error> {
-        self.permitted(self.node.read(false).await?, range)
+        self.permitted(self.reads.read(Consistency::Linearizable).await?, range)
     }
 
     fn permitted(&self, view: View, range: &KeyRange) -> Result<Keys, Error> {
@@ -77,7 +87,7 @@ impl Store {
 
     /// Returns the time after which a write normally fails.
     pub(super) fn time_limit(&self) -> Duration {
-        self.node.settings().time_limit()
+        self.local.settings.time_limit()
     }
 
     /// Executes the operations `then` if all conditions hold, and `otherwise` if not.
@@ -99,7 +109,7 @@ impl Store {
         otherwise: [Request; O],
     ) -> Result<Outcome, Error> {
         // The queue of a learner would end with the first read.
-        if self.node.is_learner() {
+        if self.local.is_learner() {
             return Err(EtcdError::NotSupportedForLearner.into());
         }
         let operation = |request| RequestOp { request: Some(request) };
@@ -108,10 +118,9 @@ impl Store {
             success: then.map(operation).into(),
             failure: otherwise.map(operation).into(),
         };
-        check::txn(&txn, self.node.settings().max_txn_ops)?;
-        let op = Op::Txn(txn);
-        self.node.check_space(&op).await?;
-        let answer = match self.node.write_within(limit, &self.caller, op).await? {
+        check::txn(&txn, self.local.settings.max_txn_ops)?;
+        self.writes.check_space(Growth::Txn(&txn)).await?;
+        let answer = match self.writes.write_within(limit, &self.caller, Op::Txn(txn)).await? {
             Answer::Txn(answer) => answer.read()?,
             answer => {
                 bug!("unexpected answer to a transaction: {answer:?}");
@@ -122,38 +131,36 @@ impl Store {
             Some(Response::ResponseRange(range)) => range.kvs.into_iter().next(),
             _ => None,
         });
-        let revision = answer.header.and_then(|header| Revision::new(header.revision)).unwrap_or_default();
+        let revision = stored_revision(answer.header.map(|header| header.revision))?;
         Ok(Outcome { succeeded: answer.succeeded, revision, pair })
     }
 
     /// Grants a lease and returns its id.
     pub(super) async fn grant(&self, ttl: Duration) -> Result<LeaseId, Error> {
-        let granted = self.node.grant_lease(&self.caller, 0, ttl.as_secs() as i64).await?;
-        // No lease has the id 0.
-        LeaseId::new(granted.id).ok_or_else(|| EtcdError::LeaseNotFound.into())
+        Ok(self.leases.grant(&self.caller, 0, ttl.as_secs() as i64).await?.id)
     }
 
     /// Renews a lease. Returns whether it exists.
     pub(super) async fn renew(&self, lease: LeaseId) -> Result<bool, Error> {
-        Ok(self.node.renew_lease(lease.get()).await? > 0)
+        Ok(self.leases.renew(lease.get()).await? > 0)
     }
 
     /// Revokes a lease and deletes its keys.
     pub(super) async fn revoke(&self, lease: LeaseId) -> Result<(), Error> {
-        match self.node.revoke_lease(&self.caller, lease.get()).await {
+        match self.leases.revoke(&self.caller, lease.get()).await {
             Ok(_) | Err(ProposeError::Etcd(EtcdError::LeaseNotFound)) => Ok(()),
             Err(error) => Err(error.into()),
         }
     }
 
-    /// Follows the changes after a revision, in order, of all keys in `ranges`. Skips changes of the kind `without`.
+    /// Watches the changes after a revision, in order, of all keys in `ranges`. Skips changes of the kind `without`.
     pub(super) fn changes(&self, ranges: &[&KeyRange], after: Revision, without: Option<FilterType>) -> Changes {
         let label = StreamLabel {
-            opened_unix_ms: (self.node.environment().wall_unix_ms)(),
+            opened_unix_ms: (self.local.environment.wall_unix_ms)(),
             user_agent: "Lock or Election call".to_owned(),
             ..StreamLabel::default()
         };
-        let authority = Arc::new(ClientAuthority::new(self.node.clone(), self.caller.clone()));
+        let authority = Arc::new(ClientAuthority::new(self.local.clone(), self.caller.clone()));
         let options = StreamOptions { label: Some(label.text()), authority, ..StreamOptions::default() };
         let mut stream = WatchStream::open(&self.hub, options);
         for range in ranges {
@@ -162,8 +169,16 @@ impl Store {
             let start_revision = after.next().get();
             stream.create(WatchCreateRequest { key, range_end, start_revision, filters, ..Default::default() });
         }
-        Changes { stream, node: self.node.clone() }
+        Changes { stream, workers: self.local.environment.workers }
     }
+}
+
+/// Converts a revision in an answer of the store, which is always present and valid.
+pub(super) fn stored_revision(revision: Option<i64>) -> Result<Revision, Error> {
+    revision.and_then(Revision::new).ok_or_else(|| {
+        bug!("the store has answered with revision {revision:?}");
+        ProposeError::Internal.into()
+    })
 }
 
 /// The result of a transaction.
@@ -187,10 +202,15 @@ impl Keys {
     }
 
     /// Iterates over all keys, with the revisions that created them.
-    pub(super) fn iter(&self) -> impl Iterator<Item = (&[u8], Revision)> {
-        let keys = self.view.index().range(&self.range, self.view.revision());
-        // Always known for keys that exist at the newest revision.
-        keys.filter_map(|(key, found)| Some((key, found.newest?.create)))
+    pub(super) fn iter(&self) -> impl Iterator<Item = Result<(&[u8], Revision), Error>> {
+        self.view.index().range(&self.range, self.view.revision()).map(|(key, found)| {
+            let Some(newest) = found.newest else {
+                // Skipping the key could give a lock to two callers.
+                bug!("a key at the newest revision has no newest version");
+                return Err(ProposeError::Internal.into());
+            };
+            Ok((key, newest.create))
+        })
     }
 
     /// Returns the revision that created a key, if it exists.
@@ -221,14 +241,14 @@ impl Keys {
 /// Changes of keys.
 pub(super) struct Changes {
     stream: WatchStream,
-    node: Arc<Node>,
+    workers: Workers,
 }
 
 impl Changes {
     /// Waits for the next changes. Returns `None` if some may be missing, for example because of a compaction. The
     /// caller then has to read the keys again.
     pub(super) async fn next(&mut self) -> Option<Vec<Event>> {
-        let workers = self.node.environment().workers;
+        let workers = self.workers;
         loop {
             let response = self.stream.response(|read| workers.blocking(move || read.run())).await;
             match response {

@@ -2,6 +2,7 @@
 
 use std::fmt::Write as _;
 use std::time::Duration;
+use stentor_node::Consistency;
 
 use super::probe::{Alarm, Probe, ProbeFuture};
 
@@ -65,13 +66,13 @@ pub(super) async fn run(probe: &dyn Probe, checks: &[Check]) -> (bool, String) {
     (passed, lines)
 }
 
-/// Runs the checks of /health: no active alarms except for the excluded ones, a known leader, and a read. With
-/// `serializable`, the read needs only this member, and no leader is required.
-pub(super) async fn health(probe: &dyn Probe, exclude: &[String], serializable: bool) -> Result<(), String> {
+/// Runs the checks of /health: no active alarms except for the excluded ones, a known leader, and a read. A
+/// serializable read needs only this member, so no leader is required.
+pub(super) async fn health(probe: &dyn Probe, exclude: &[String], consistency: Consistency) -> Result<(), String> {
     if let Some(alarm) = probe.alarms().iter().find(|alarm| !exclude.iter().any(|name| name == alarm.name())) {
         return Err(format!("ALARM {}", alarm.name()));
     }
-    if serializable {
+    if consistency == Consistency::Serializable {
         return in_time(probe.serializable_read()).await.map_err(|why| format!("RANGE ERROR:{why}"));
     }
     if !probe.has_leader() {

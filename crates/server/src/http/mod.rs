@@ -16,6 +16,7 @@ use axum::response::Response;
 use axum::routing::any;
 use http::header::{ALLOW, CONTENT_TYPE, HeaderName};
 use http::{HeaderValue, Method, StatusCode};
+use stentor_node::Consistency;
 
 pub use probe::{Alarm, Probe, ProbeFuture};
 
@@ -55,7 +56,7 @@ async fn health(State(context): State<Context>, method: Method, RawQuery(query):
         return not_allowed();
     }
     let query = Query::parse(query.as_deref());
-    match health::health(&*context.probe, &query.exclude, query.serializable).await {
+    match health::health(&*context.probe, &query.exclude, Consistency::from_serializable(query.serializable)).await {
         Ok(()) => {
             context.metrics.health_success.inc();
             reply(StatusCode::OK, PLAIN, r#"{"health":"true","reason":""}"#.into())

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use stentor_node::{Node, ProposeError};
+use stentor_node::{Accounts, Consistency, Local, ProposeError, Reads};
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::auth_server::Auth;
 use stentor_proto::etcdserverpb::{
@@ -27,19 +27,21 @@ use super::caller;
 /// gRPC service `Auth`.
 #[derive(Clone)]
 pub struct AuthService {
-    node: Arc<Node>,
+    local: Arc<Local>,
+    reads: Arc<Reads>,
+    accounts: Arc<Accounts>,
 }
 
 impl AuthService {
-    /// Creates the service for `node`.
-    pub fn new(node: Arc<Node>) -> AuthService {
-        AuthService { node }
+    /// Creates the service.
+    pub fn new(local: Arc<Local>, reads: Arc<Reads>, accounts: Arc<Accounts>) -> AuthService {
+        AuthService { local, reads, accounts }
     }
 
     /// Proposes a change on behalf of the caller, and returns the header of the response.
     async fn change(&self, extensions: &Extensions, change: Change) -> Result<Option<ResponseHeader>, Status> {
-        let revision = self.node.change_auth(&caller(extensions), change).await?;
-        Ok(Some(self.node.header(revision)))
+        let revision = self.accounts.change(&caller(extensions), change).await?;
+        Ok(Some(self.local.header(revision)))
     }
 }
 
@@ -65,8 +67,8 @@ impl Auth for AuthService {
         if let Caller::Unidentified(refusal) = caller(request.extensions()) {
             return Err(refusal.into());
         }
-        let view = self.node.read(false).await?;
-        let header = Some(self.node.header(view.revision()));
+        let view = self.reads.read(Consistency::Linearizable).await?;
+        let header = Some(self.local.header(view.revision()));
         let (enabled, auth_revision) = (view.auth().is_enabled(), view.auth().revision());
         Ok(Response::new(AuthStatusResponse { header, enabled, auth_revision }))
     }
@@ -77,12 +79,12 @@ impl Auth for AuthService {
     ) -> Result<Response<AuthenticateResponse>, Status> {
         let remote = request.extensions().get::<PeerAddr>().map(|peer| peer.0);
         let AuthenticateRequest { name, password } = request.into_inner();
-        let token = self.node.log_in(&name, &password).await.inspect_err(|error| {
+        let token = self.accounts.log_in(&name, &password).await.inspect_err(|error| {
             if matches!(error, ProposeError::Etcd(EtcdError::AuthFailed)) {
                 warn!(user = name, remote = remote.map(tracing::field::display), "login failed");
             }
         })?;
-        let header = Some(self.node.header(self.node.view().revision()));
+        let header = Some(self.local.current_header());
         Ok(Response::new(AuthenticateResponse { header, token }))
     }
 
@@ -91,7 +93,7 @@ impl Auth for AuthService {
         // The log contains only the hash.
         let password = std::mem::take(&mut request.password);
         if !request.options.is_some_and(|options| options.no_password) {
-            request.hashed_password = self.node.hash_password(password).await?;
+            request.hashed_password = self.accounts.hash_password(password).await?;
         }
         let header = self.change(&extensions, Change::UserAdd(request)).await?;
         Ok(Response::new(AuthUserAddResponse { header }))
@@ -99,16 +101,16 @@ impl Auth for AuthService {
 
     async fn user_get(&self, request: Request<AuthUserGetRequest>) -> Result<Response<AuthUserGetResponse>, Status> {
         let (_, extensions, AuthUserGetRequest { name }) = request.into_parts();
-        let view = self.node.read(false).await?;
+        let view = self.reads.read(Consistency::Linearizable).await?;
         view.authorize(&caller(&extensions), &Access::ShowUser(&name))?;
         let roles = view.auth().user(&name).ok_or(EtcdError::UserNotFound)?.roles().to_vec();
-        Ok(Response::new(AuthUserGetResponse { header: Some(self.node.header(view.revision())), roles }))
+        Ok(Response::new(AuthUserGetResponse { header: Some(self.local.header(view.revision())), roles }))
     }
 
     async fn user_list(&self, _: Request<AuthUserListRequest>) -> Result<Response<AuthUserListResponse>, Status> {
-        let view = self.node.read(false).await?;
+        let view = self.reads.read(Consistency::Linearizable).await?;
         let users = view.auth().user_names();
-        Ok(Response::new(AuthUserListResponse { header: Some(self.node.header(view.revision())), users }))
+        Ok(Response::new(AuthUserListResponse { header: Some(self.local.header(view.revision())), users }))
     }
 
     async fn user_delete(
@@ -125,7 +127,7 @@ impl Auth for AuthService {
         request: Request<AuthUserChangePasswordRequest>,
     ) -> Result<Response<AuthUserChangePasswordResponse>, Status> {
         let (_, extensions, mut request) = request.into_parts();
-        request.hashed_password = self.node.hash_password(std::mem::take(&mut request.password)).await?;
+        request.hashed_password = self.accounts.hash_password(std::mem::take(&mut request.password)).await?;
         let header = self.change(&extensions, Change::UserChangePassword(request)).await?;
         Ok(Response::new(AuthUserChangePasswordResponse { header }))
     }
@@ -156,16 +158,16 @@ impl Auth for AuthService {
 
     async fn role_get(&self, request: Request<AuthRoleGetRequest>) -> Result<Response<AuthRoleGetResponse>, Status> {
         let (_, extensions, AuthRoleGetRequest { role }) = request.into_parts();
-        let view = self.node.read(false).await?;
+        let view = self.reads.read(Consistency::Linearizable).await?;
         view.authorize(&caller(&extensions), &Access::ShowRole(&role))?;
         let perm = view.auth().permissions_of_role(&role).ok_or(EtcdError::RoleNotFound)?;
-        Ok(Response::new(AuthRoleGetResponse { header: Some(self.node.header(view.revision())), perm }))
+        Ok(Response::new(AuthRoleGetResponse { header: Some(self.local.header(view.revision())), perm }))
     }
 
     async fn role_list(&self, _: Request<AuthRoleListRequest>) -> Result<Response<AuthRoleListResponse>, Status> {
-        let view = self.node.read(false).await?;
+        let view = self.reads.read(Consistency::Linearizable).await?;
         let roles = view.auth().role_names().cloned().collect();
-        Ok(Response::new(AuthRoleListResponse { header: Some(self.node.header(view.revision())), roles }))
+        Ok(Response::new(AuthRoleListResponse { header: Some(self.local.header(view.revision())), roles }))
     }
 
     async fn role_delete(

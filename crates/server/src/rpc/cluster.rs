@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use stentor_node::Node;
+use stentor_node::{Consistency, Local, Membership, Reads};
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::cluster_server::Cluster;
 use stentor_proto::etcdserverpb::{
@@ -18,13 +18,15 @@ use super::caller;
 /// gRPC service `Cluster`.
 #[derive(Clone)]
 pub struct ClusterService {
-    node: Arc<Node>,
+    local: Arc<Local>,
+    reads: Arc<Reads>,
+    membership: Arc<Membership>,
 }
 
 impl ClusterService {
-    /// Creates the service for `node`.
-    pub fn new(node: Arc<Node>) -> ClusterService {
-        ClusterService { node }
+    /// Creates the service.
+    pub fn new(local: Arc<Local>, reads: Arc<Reads>, membership: Arc<Membership>) -> ClusterService {
+        ClusterService { local, reads, membership }
     }
 }
 
@@ -53,17 +55,17 @@ fn check_peer_urls(urls: Vec<String>) -> Result<Vec<String>, EtcdError> {
 #[tonic::async_trait]
 impl Cluster for ClusterService {
     async fn member_list(&self, request: Request<MemberListRequest>) -> Result<Response<MemberListResponse>, Status> {
-        let view = self.node.read(!request.into_inner().linearizable).await?;
+        let view = self.reads.read(Consistency::from_serializable(!request.into_inner().linearizable)).await?;
         let members = all_to_wire(view.members().iter().cloned().collect());
-        Ok(Response::new(MemberListResponse { header: Some(self.node.header_without_revision()), members }))
+        Ok(Response::new(MemberListResponse { header: Some(self.local.header_without_revision()), members }))
     }
 
     async fn member_add(&self, request: Request<MemberAddRequest>) -> Result<Response<MemberAddResponse>, Status> {
         let caller = caller(request.extensions());
         let MemberAddRequest { peer_ur_ls, is_learner } = request.into_inner();
-        let added = self.node.add_member(&caller, check_peer_urls(peer_ur_ls)?, is_learner).await;
+        let added = self.membership.add(&caller, check_peer_urls(peer_ur_ls)?, is_learner).await;
         let (member, members) = added?;
-        let header = Some(self.node.header_without_revision());
+        let header = Some(self.local.header_without_revision());
         Ok(Response::new(MemberAddResponse { header, member: Some(to_wire(member)), members: all_to_wire(members) }))
     }
 
@@ -71,9 +73,9 @@ impl Cluster for ClusterService {
         &self,
         request: Request<MemberRemoveRequest>,
     ) -> Result<Response<MemberRemoveResponse>, Status> {
-        let removed = self.node.remove_member(&caller(request.extensions()), request.into_inner().id).await;
+        let removed = self.membership.remove(&caller(request.extensions()), request.into_inner().id).await;
         let members = all_to_wire(removed?);
-        Ok(Response::new(MemberRemoveResponse { header: Some(self.node.header_without_revision()), members }))
+        Ok(Response::new(MemberRemoveResponse { header: Some(self.local.header_without_revision()), members }))
     }
 
     async fn member_update(
@@ -82,18 +84,18 @@ impl Cluster for ClusterService {
     ) -> Result<Response<MemberUpdateResponse>, Status> {
         let caller = caller(request.extensions());
         let MemberUpdateRequest { id, peer_ur_ls } = request.into_inner();
-        let updated = self.node.update_member(&caller, id, check_peer_urls(peer_ur_ls)?).await;
+        let updated = self.membership.update(&caller, id, check_peer_urls(peer_ur_ls)?).await;
         let members = all_to_wire(updated?);
-        Ok(Response::new(MemberUpdateResponse { header: Some(self.node.header_without_revision()), members }))
+        Ok(Response::new(MemberUpdateResponse { header: Some(self.local.header_without_revision()), members }))
     }
 
     async fn member_promote(
         &self,
         request: Request<MemberPromoteRequest>,
     ) -> Result<Response<MemberPromoteResponse>, Status> {
-        let promoted = self.node.promote_member(&caller(request.extensions()), request.into_inner().id).await;
+        let promoted = self.membership.promote(&caller(request.extensions()), request.into_inner().id).await;
         let members = all_to_wire(promoted?);
-        Ok(Response::new(MemberPromoteResponse { header: Some(self.node.header_without_revision()), members }))
+        Ok(Response::new(MemberPromoteResponse { header: Some(self.local.header_without_revision()), members }))
     }
 }
 

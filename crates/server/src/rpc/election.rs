@@ -1,4 +1,4 @@
-//! Election service: candidates queue for leadership, and observers follow the current leader.
+//! Election service: candidates queue for leadership, and observers learn of each leader.
 
 use std::pin::Pin;
 

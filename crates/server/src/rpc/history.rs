@@ -6,7 +6,7 @@ use bytes::Bytes;
 use prost::Message;
 use stentor_history::{Error, PAGE_BYTES, Stamp, Timeline, TreeEntry};
 use stentor_mvcc::{ChangeId, Record};
-use stentor_node::{Node, store_status};
+use stentor_node::{History, Local, Reads, store_status};
 use stentor_proto::etcdserverpb::ResponseHeader;
 use stentor_proto::historypb::{self as pb, moment};
 use stentor_proto::mvccpb::KeyValue;
@@ -45,29 +45,39 @@ pub(crate) struct Call<'a> {
     now_unix_ms: u64,
 }
 
-/// Answers a request on a blocking thread, under the same limits as other reads.
-pub(crate) async fn answer(node: &Arc<Node>, caller: Caller, request: impl HistoryRequest) -> Result<Answer, Status> {
-    let keys = request.keys();
-    if keys.as_ref().is_some_and(|keys| keys.start().is_empty()) {
-        return Err(EtcdError::EmptyKey.into());
+/// gRPC service `History`.
+#[derive(Clone)]
+pub(crate) struct HistoryService {
+    pub(crate) local: Arc<Local>,
+    pub(crate) reads: Arc<Reads>,
+    pub(crate) history: Arc<History>,
+}
+
+impl HistoryService {
+    /// Answers a request on a blocking thread, under the same limits as other reads.
+    pub(crate) async fn answer(&self, caller: Caller, request: impl HistoryRequest) -> Result<Answer, Status> {
+        let keys = request.keys();
+        if keys.as_ref().is_some_and(|keys| keys.start().is_empty()) {
+            return Err(EtcdError::EmptyKey.into());
+        }
+        // Like a watch, each method shows the changes of its range.
+        let access = keys.as_ref().map_or(auth::Request::Any, auth::Request::Watch);
+        self.reads.authorize(&caller, &access).await?;
+        let view = self.history.read().await?;
+        view.authorize(&caller, &access)?;
+        let mut share = self.reads.admission().admit(RESERVED_BYTES).await?;
+        let (local, history) = (self.local.clone(), self.history.clone());
+        let read = move |_: &_| {
+            let (header, compacted) = (Some(local.header(view.revision())), view.compacted().unwrap_or_default());
+            let now_unix_ms = (local.environment.wall_unix_ms)();
+            history.with_timeline(&view, |timeline| {
+                Ok(request.read(&Call { timeline, header, compacted, now_unix_ms })?.encode_to_vec())
+            })
+        };
+        let message = self.reads.admission().run(RESERVED_BYTES, read).await?.map_err(status)?;
+        share.shrink_to(message.len() as u64);
+        Ok(Answer::new(message, Some(share)))
     }
-    // Like a watch, each method shows the changes of its range.
-    let access = keys.as_ref().map_or(auth::Request::Any, auth::Request::Watch);
-    node.authorize(&caller, &access).await?;
-    let view = node.read_history().await?;
-    view.authorize(&caller, &access)?;
-    let mut share = node.reads().admit(RESERVED_BYTES).await?;
-    let reader = node.clone();
-    let read = move |_: &_| {
-        let (header, compacted) = (Some(reader.header(view.revision())), view.compacted().unwrap_or_default());
-        let now_unix_ms = (reader.environment().wall_unix_ms)();
-        reader.with_timeline(&view, |timeline| {
-            Ok(request.read(&Call { timeline, header, compacted, now_unix_ms })?.encode_to_vec())
-        })
-    };
-    let message = node.reads().run(RESERVED_BYTES, read).await?.map_err(status)?;
-    share.shrink_to(message.len() as u64);
-    Ok(Answer::new(message, Some(share)))
 }
 
 /// Returns the status for an error of reading history.

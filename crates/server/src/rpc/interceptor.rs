@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use futures::FutureExt;
 use http::HeaderMap;
-use stentor_node::{LeaderWatch, Node, TokenError};
+use stentor_node::{Accounts, LeaderWatch, Local, Node, Reads, TokenError};
 use stentor_proto::EtcdError;
 use stentor_state::Caller;
 use stentor_state::auth::Request;
@@ -30,9 +30,10 @@ const NO_LEADER: (Code, &str) = (Code::Unavailable, "etcdserver: no leader");
 
 /// Returns the interceptor for all client calls. If `node` is a learner, it serves watches and serializable reads only
 /// with `learner_serves`.
-pub(crate) fn interceptor(node: Arc<Node>, learner_serves: bool, metrics: Metrics) -> Interceptor {
-    let authentication = Authentication { node: node.clone() };
-    let availability = Availability { leader: node.leader_watch(), node, learner_serves };
+pub(crate) fn interceptor(node: &Node, learner_serves: bool, metrics: Metrics) -> Interceptor {
+    let authentication =
+        Authentication { local: node.local.clone(), reads: node.reads.clone(), accounts: node.accounts.clone() };
+    let availability = Availability { local: node.local.clone(), leader: node.leadership.watch(), learner_serves };
     Interceptor::new(move |call| {
         let version = client_version(call.headers).map_err(Status::from)?;
         if let Some(kind) = call.kind {
@@ -61,7 +62,7 @@ fn client_version(headers: &HeaderMap) -> Result<Option<&str>, EtcdError> {
 
 /// Determines which methods the member can serve at the moment.
 struct Availability {
-    node: Arc<Node>,
+    local: Arc<Local>,
     leader: LeaderWatch,
     learner_serves: bool,
 }
@@ -73,7 +74,7 @@ impl Availability {
         if asks_for_leader(headers) && !self.leader.has_leader() {
             return Err(EtcdError::NoLeader);
         }
-        if self.node.is_learner() && !methods::learner_serves(path, self.learner_serves) {
+        if self.local.is_learner() && !methods::learner_serves(path, self.learner_serves) {
             return Err(EtcdError::NotSupportedForLearner);
         }
         Ok(())
@@ -93,7 +94,9 @@ impl Availability {
 
 /// Determines the caller of a method, and checks its permission to call the method at all.
 struct Authentication {
-    node: Arc<Node>,
+    local: Arc<Local>,
+    reads: Arc<Reads>,
+    accounts: Arc<Accounts>,
 }
 
 impl Authentication {
@@ -104,11 +107,11 @@ impl Authentication {
         let Some(access) = methods::access(call.path).filter(|access| *access != Access::Public) else {
             return Ok(None);
         };
-        let view = self.node.view();
+        let view = self.local.view();
         if !view.auth().is_enabled() {
             return Ok(None);
         }
-        let caller = match identify(&self.node, call) {
+        let caller = match identify(&self.accounts, call) {
             Ok(caller) => caller,
             Err(TokenError::Invalid) => Caller::Unidentified(EtcdError::InvalidAuthToken),
             Err(TokenError::NotAppliedYet) => return Err(self.retry(EtcdError::InvalidAuthToken)),
@@ -126,9 +129,9 @@ impl Authentication {
     }
 
     fn retry(&self, refusal: EtcdError) -> Refusal {
-        let node = self.node.clone();
+        let reads = self.reads.clone();
         // If this fails, the call is refused.
-        Refusal::Retry(refusal.into(), async move { drop(node.catch_up().await) }.boxed())
+        Refusal::Retry(refusal.into(), async move { drop(reads.catch_up().await) }.boxed())
     }
 }
 
@@ -136,9 +139,9 @@ impl Authentication {
 ///
 /// # Errors
 /// Returns a [`TokenError`] if the token identifies no user.
-fn identify(node: &Node, call: CallInfo<'_>) -> Result<Caller, TokenError> {
+fn identify(accounts: &Accounts, call: CallInfo<'_>) -> Result<Caller, TokenError> {
     match token(call.headers) {
-        Some(token) => Ok(node.identify(token)?.unwrap_or_default()),
+        Some(token) => Ok(accounts.identify(token)?.unwrap_or_default()),
         None => Ok(match call.extensions.get::<CertificateName>() {
             Some(CertificateName(name)) if !name.is_empty() && !call.headers.contains_key(FORWARDED) => {
                 Caller::named(name.clone())
@@ -149,9 +152,9 @@ fn identify(node: &Node, call: CallInfo<'_>) -> Result<Caller, TokenError> {
 }
 
 /// Returns the name of the calling user, if authentication is enabled and the user is known.
-pub(crate) fn user(node: &Node, call: CallInfo<'_>) -> Option<Arc<str>> {
-    match identify(node, call) {
-        Ok(Caller::User(identity)) if node.view().auth().is_enabled() => Some(identity.name),
+pub(crate) fn user(accounts: &Accounts, call: CallInfo<'_>) -> Option<Arc<str>> {
+    match identify(accounts, call) {
+        Ok(Caller::User(identity)) if accounts.is_enabled() => Some(identity.name),
         _ => None,
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use stentor_history::{Breakdown, Precision, Usage};
-use stentor_node::Node;
+use stentor_node::{Local, Membership};
 use stentor_proto::KeyRange;
 use stentor_proto::introspectionpb::introspection_server::Introspection;
 use stentor_proto::introspectionpb::watchers_request::Order as WireOrder;
@@ -38,7 +38,8 @@ const KEY_BYTES: usize = 1 << 10;
 
 /// gRPC service `Introspection`.
 pub struct IntrospectionService<S> {
-    node: Arc<Node>,
+    local: Arc<Local>,
+    membership: Arc<Membership>,
     streams: Arc<S>,
     /// Serializes surveys, which need processor time and memory.
     turn: Mutex<()>,
@@ -47,9 +48,9 @@ pub struct IntrospectionService<S> {
 }
 
 impl<S: Streams> IntrospectionService<S> {
-    /// Creates the service for `streams`, which must observe the store of `node`.
-    pub fn new(node: Arc<Node>, streams: Arc<S>) -> IntrospectionService<S> {
-        IntrospectionService { node, streams, turn: Mutex::default(), measuring: Arc::default() }
+    /// Creates the service for `streams`, which must observe the store of `local`.
+    pub fn new(local: Arc<Local>, membership: Arc<Membership>, streams: Arc<S>) -> IntrospectionService<S> {
+        IntrospectionService { local, membership, streams, turn: Mutex::default(), measuring: Arc::default() }
     }
 }
 
@@ -57,31 +58,31 @@ impl<S: Streams> IntrospectionService<S> {
 impl<S: Streams + 'static> Introspection for IntrospectionService<S> {
     async fn watchers(&self, request: Request<WatchersRequest>) -> Result<Response<WatchersResponse>, Status> {
         let query = query(request.into_inner())?;
-        let now_unix_ms = (self.node.environment().wall_unix_ms)();
+        let now_unix_ms = (self.local.environment.wall_unix_ms)();
         let streams = self.streams.clone();
         let _turn = self.turn.lock().await;
         let look = move || survey(&*streams, &query, now_unix_ms);
-        let survey = self.node.environment().workers.blocking(look).await.map_err(of_stopping)?;
-        let header = Some(self.node.header(survey.revision));
+        let survey = self.local.environment.workers.blocking(look).await.map_err(of_stopping)?;
+        let header = Some(self.local.header(survey.revision));
         Ok(Response::new(WatchersResponse { header, now_unix_ms, ..answer(survey) }))
     }
 
     async fn top(&self, request: Request<pb::TopRequest>) -> Result<Response<pb::TopResponse>, Status> {
         let request = request.into_inner();
         let precision = if request.exact { Precision::Exact } else { Precision::Sampled };
-        let (node, streams, prefix) = (self.node.clone(), self.streams.clone(), request.prefix.clone());
+        let (local, streams, prefix) = (self.local.clone(), self.streams.clone(), request.prefix.clone());
         let turn = self.measuring.clone().lock_owned().await;
         let measure = move || {
             let _turn = turn;
-            prefixes::measure(&node, &*streams, &prefix, precision)
+            prefixes::measure(&local, &*streams, &prefix, precision)
         };
-        let measured = self.node.environment().workers.blocking(measure).await.map_err(of_stopping)?;
+        let measured = self.local.environment.workers.blocking(measure).await.map_err(of_stopping)?;
         let measured = measured.map_err(history::status)?;
         let Breakdown { total, mut rows } = measured.breakdown;
         rows.sort_by_key(|row| Reverse((sort_key(row, request.order()), row.bytes.value)));
         rows.truncate(if request.limit == 0 { DEFAULT_PREFIXES } else { request.limit.min(MAX_PREFIXES) } as usize);
         Ok(Response::new(pb::TopResponse {
-            header: Some(self.node.header(measured.revision)),
+            header: Some(self.local.header(measured.revision)),
             total: Some(prefix_usage(total)),
             rows: rows.into_iter().map(prefix_usage).collect(),
             refresh_ms: u64::try_from(measured.pause.as_millis()).unwrap_or(u64::MAX),
@@ -92,7 +93,7 @@ impl<S: Streams + 'static> Introspection for IntrospectionService<S> {
         &self,
         _: Request<pb::ReplicationRequest>,
     ) -> Result<Response<pb::ReplicationResponse>, Status> {
-        let members = self.node.member_progress().await.into_iter().map(|member| pb::MemberProgress {
+        let members = self.membership.progress().await.into_iter().map(|member| pb::MemberProgress {
             id: member.id,
             name: member.name,
             is_leader: member.is_leader,
@@ -100,7 +101,7 @@ impl<S: Streams + 'static> Introspection for IntrospectionService<S> {
             reachable: member.is_reachable,
             lag_entries: member.lag_entries.unwrap_or(0),
         });
-        let header = Some(self.node.header(self.node.view().revision()));
+        let header = Some(self.local.current_header());
         Ok(Response::new(pb::ReplicationResponse { header, members: members.collect() }))
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use futures::StreamExt as _;
 use prost::Message;
 use stentor_mvcc::{ReadLimits, check, txn};
-use stentor_node::{Node, RequestKind, SMALL_BYTES, store_status};
+use stentor_node::{Compactor, Consistency, Growth, Local, Reads, RequestKind, SMALL_BYTES, Writes, store_status};
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest,
@@ -22,20 +22,27 @@ use super::{range, range_stream, raw};
 
 /// KV service. It encodes its answers itself instead of using the generated stub, so that a large answer is in memory
 /// only once; see [`raw`].
-#[derive(Clone)]
 pub(crate) struct KvService {
-    node: Arc<Node>,
+    local: Arc<Local>,
+    reads: Arc<Reads>,
+    writes: Arc<Writes>,
+    compactor: Arc<Compactor>,
 }
 
 impl KvService {
-    /// Creates the service for `node`.
-    pub(crate) fn new(node: Arc<Node>) -> KvService {
-        KvService { node }
+    /// Creates the service.
+    pub(crate) fn new(
+        local: Arc<Local>,
+        reads: Arc<Reads>,
+        writes: Arc<Writes>,
+        compactor: Arc<Compactor>,
+    ) -> KvService {
+        KvService { local, reads, writes, compactor }
     }
 
     /// Reads a range, and returns the encoded response.
     pub(crate) async fn range_answer(&self, caller: Caller, request: RangeRequest) -> Result<raw::Answer, Status> {
-        range::read(&self.node, caller, &request).await
+        range::read(&self.local, &self.reads, caller, &request).await
     }
 
     /// Reads a range in chunks, and returns each one as an encoded response.
@@ -46,21 +53,19 @@ impl KvService {
     ) -> Result<raw::Answers, Status> {
         check::range(&request)?;
         range_stream::check(&request)?;
-        self.node.metrics().mvcc.range.inc();
-        let view = self.node.read(request.serializable).await?;
+        self.local.metrics.mvcc.range.inc();
+        let view = self.reads.read(Consistency::from_serializable(request.serializable)).await?;
         view.authorize(&caller, &Access::Range(&request))?;
-        let chunks = range_stream::Chunks::begin(self.node.clone(), request, &view).map_err(store_status)?;
+        let chunks = range_stream::Chunks::begin(self.local.clone(), self.reads.clone(), request, &view)
+            .map_err(store_status)?;
         Ok(chunks.stream().boxed())
     }
 
     /// Puts a pair, and returns the encoded response.
     pub(crate) async fn put_answer(&self, caller: Caller, request: PutRequest) -> Result<raw::Answer, Status> {
-        let op = Op::Put(request);
-        self.node.check_space(&op).await?;
-        if let Op::Put(put) = &op {
-            check::put(put)?;
-        }
-        self.write(&caller, op, 0, MAX_MESSAGE_BYTES).await
+        self.writes.check_space(Growth::Put(&request)).await?;
+        check::put(&request)?;
+        self.write(&caller, Op::Put(request), 0, MAX_MESSAGE_BYTES).await
     }
 
     /// Deletes a range, and returns the encoded response.
@@ -70,24 +75,22 @@ impl KvService {
         request: DeleteRangeRequest,
     ) -> Result<raw::Answer, Status> {
         check::delete_range(&request)?;
-        self.node.authorize(&caller, &Access::DeleteRange(&request)).await?;
-        let cost = self.node.view().delete_cost(&request);
+        self.reads.authorize(&caller, &Access::DeleteRange(&request)).await?;
+        let cost = self.local.view().delete_cost(&request);
         self.write(&caller, Op::DeleteRange(request), cost, MAX_MESSAGE_BYTES).await
     }
 
     /// Runs a transaction, and returns the encoded response.
     pub(crate) async fn txn_answer(&self, caller: Caller, request: TxnRequest) -> Result<raw::Answer, Status> {
-        let op = Op::Txn(request);
-        self.node.check_space(&op).await?;
-        let Op::Txn(request) = op else { return Err(EtcdError::KeyNotFound.into()) };
-        check::txn(&request, self.node.settings().max_txn_ops)?;
-        self.node.authorize(&caller, &Access::Txn(&request)).await?;
-        let most = self.node.reads().budget_bytes();
+        self.writes.check_space(Growth::Txn(&request)).await?;
+        check::txn(&request, self.local.settings.max_txn_ops)?;
+        self.reads.authorize(&caller, &Access::Txn(&request)).await?;
+        let most = self.reads.admission().budget_bytes();
         let cost = self.txn_cost(&request, most).await?;
         if txn::is_read_only(&request) {
             let begun = Instant::now();
             let answer = self.read_txn(caller, request, cost, most).await;
-            self.node.metrics().requests.answered(RequestKind::ReadonlyTxn, answer.is_ok(), begun.elapsed());
+            self.local.metrics.requests.answered(RequestKind::ReadonlyTxn, answer.is_ok(), begun.elapsed());
             answer
         } else {
             self.write(&caller, Op::Txn(request), cost, most).await
@@ -100,8 +103,8 @@ impl KvService {
         caller: Caller,
         request: CompactionRequest,
     ) -> Result<raw::Answer, Status> {
-        let revision = self.node.compact_request(&caller, request).await?;
-        let response = CompactionResponse { header: Some(self.node.header(revision)) };
+        let revision = self.compactor.compact(&caller, request).await?;
+        let response = CompactionResponse { header: Some(self.local.header(revision)) };
         Ok(raw::Answer::new(response.encode_to_vec(), None))
     }
 
@@ -110,22 +113,22 @@ impl KvService {
     /// # Errors
     /// Returns an error if the transaction reads more than `most` bytes, or if there is no capacity for the estimate.
     async fn txn_cost(&self, request: &TxnRequest, most: u64) -> Result<u64, Status> {
-        let view = self.node.view();
+        let view = self.local.view();
         if let Some(small) = view.txn_cost(request, SMALL_BYTES) {
             return Ok(small);
         }
         let request = request.clone();
         let cost = move |_: &_| view.txn_cost(&request, most);
-        let cost = self.node.reads().run(SMALL_BYTES, cost).await?;
+        let cost = self.reads.admission().run(SMALL_BYTES, cost).await?;
         cost.ok_or_else(|| large::reads_too_much(most))
     }
 
     /// Proposes a write and reads its answer, which needs about `cost` bytes and at most `limit`.
     async fn write(&self, caller: &Caller, op: Op, cost: u64, limit: u64) -> Result<raw::Answer, Status> {
         // Memory is reserved first, since a write can't be refused any more after it was applied.
-        let admitted = if cost > SMALL_BYTES { Some(self.node.reads().admit(cost).await?) } else { None };
-        let answer = self.node.write(caller, op).await?;
-        let header = self.node.header_without_revision();
+        let admitted = if cost > SMALL_BYTES { Some(self.reads.admission().admit(cost).await?) } else { None };
+        let answer = self.writes.write(caller, op).await?;
+        let header = self.local.header_without_revision();
         if admitted.is_none() {
             let small = answer.encode_within(&header, large::SMALL).map_err(store_status)?;
             if let Some(message) = small {
@@ -134,7 +137,7 @@ impl KvService {
         }
         let answer = Arc::new(answer);
         let read = move |limits: ReadLimits<'_>| answer.encode_within(&header, limits);
-        large::read(&self.node, cost, admitted, limit, read).await.map_err(|refusal| match refusal {
+        large::read(self.reads.admission(), cost, admitted, limit, read).await.map_err(|refusal| match refusal {
             Refusal::Store(error) => store_status(error),
             // Any other error would imply that nothing was written.
             Refusal::Admission(_) | Refusal::TooLarge(_) => EtcdError::Timeout.into(),
@@ -148,9 +151,9 @@ impl KvService {
         cost: u64,
         limit: u64,
     ) -> Result<raw::Answer, Status> {
-        let view = self.node.read(txn::is_serializable(&request)).await?;
-        let header = self.node.header_without_revision();
-        let metrics = self.node.metrics().clone();
+        let view = self.reads.read(Consistency::from_serializable(txn::is_serializable(&request))).await?;
+        let header = self.local.header_without_revision();
+        let metrics = self.local.metrics.clone();
         let read = move |view: &View, request: &TxnRequest, limits: ReadLimits<'_>| {
             view.authorize(&caller, &Access::Txn(request))?;
             let answer = view.txn_deferred(request)?;
@@ -169,8 +172,8 @@ impl KvService {
         }
         // The view is released while waiting. The one taken later can only be newer.
         drop(view);
-        let store = self.node.store().clone();
+        let store = self.local.store.clone();
         let read = move |limits: ReadLimits<'_>| read(&store.view(), &request, limits);
-        Ok(large::read(&self.node, cost, None, limit, read).await?)
+        Ok(large::read(self.reads.admission(), cost, None, limit, read).await?)
     }
 }

@@ -1,9 +1,7 @@
 //! Reads large answers under admission control.
 
-use std::sync::Arc;
-
 use stentor_mvcc::{Error, ReadLimits, Segments};
-use stentor_node::{Admitted, Node, SMALL_BYTES, store_status};
+use stentor_node::{Admitted, ReadAdmission, SMALL_BYTES, store_status};
 use stentor_proto::EtcdError;
 use tonic::Status;
 
@@ -54,7 +52,7 @@ pub(super) fn reads_too_much(limit: u64) -> Status {
 /// `read` encodes the answer within the given limits. It is called with a larger limit if the answer turns out to be
 /// larger than the estimate `bytes`, up to `limit`. The memory share is released while waiting for a larger one.
 pub(super) async fn read<M: Into<Segments> + Send + 'static>(
-    node: &Arc<Node>,
+    admission: &ReadAdmission,
     mut bytes: u64,
     mut admitted: Option<Admitted>,
     limit: u64,
@@ -67,7 +65,7 @@ pub(super) async fn read<M: Into<Segments> + Send + 'static>(
     loop {
         let mut share = match admitted.take() {
             Some(admitted) => admitted,
-            None => node.reads().admit(bytes).await.map_err(Refusal::Admission)?,
+            None => admission.admit(bytes).await.map_err(Refusal::Admission)?,
         };
         let max_bytes = share.bytes().min(limit);
         let read = read.clone();
@@ -76,7 +74,7 @@ pub(super) async fn read<M: Into<Segments> + Send + 'static>(
             let max_bytes = usize::try_from(max_bytes).unwrap_or(usize::MAX);
             read(ReadLimits { expected_bytes, max_bytes, cancelled: Some(cancelled) })
         };
-        let message = node.reads().run(bytes, within).await.map_err(Refusal::Admission)?;
+        let message = admission.run(bytes, within).await.map_err(Refusal::Admission)?;
         match message.map_err(Refusal::Store)? {
             Some(message) => {
                 let message = message.into();

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use async_stream::try_stream;
 use futures::Stream;
 use stentor_mvcc::LeaseId;
-use stentor_node::{Granted, Node};
+use stentor_node::{Consistency, Granted, Leases, Local, Reads};
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::lease_server::Lease;
 use stentor_proto::etcdserverpb::{
@@ -23,14 +23,16 @@ use super::caller;
 /// gRPC service `Lease`.
 #[derive(Clone)]
 pub struct LeaseService {
-    node: Arc<Node>,
+    local: Arc<Local>,
+    reads: Arc<Reads>,
+    leases: Arc<Leases>,
     stop: CancellationToken,
 }
 
 impl LeaseService {
-    /// Creates the service for `node`, which ends its streams at `stop`.
-    pub fn new(node: Arc<Node>, stop: CancellationToken) -> LeaseService {
-        LeaseService { node, stop }
+    /// Creates the service, which ends its streams at `stop`.
+    pub fn new(local: Arc<Local>, reads: Arc<Reads>, leases: Arc<Leases>, stop: CancellationToken) -> LeaseService {
+        LeaseService { local, reads, leases, stop }
     }
 }
 
@@ -39,9 +41,9 @@ impl Lease for LeaseService {
     async fn lease_grant(&self, request: Request<LeaseGrantRequest>) -> Result<Response<LeaseGrantResponse>, Status> {
         let caller = caller(request.extensions());
         let LeaseGrantRequest { id, ttl } = request.into_inner();
-        let Granted { id, ttl_seconds, revision } = self.node.grant_lease(&caller, id, ttl).await?;
-        let header = Some(self.node.header(revision));
-        Ok(Response::new(LeaseGrantResponse { header, id, ttl: ttl_seconds, error: String::new() }))
+        let Granted { id, ttl_seconds, revision } = self.leases.grant(&caller, id, ttl).await?;
+        let header = Some(self.local.header(revision));
+        Ok(Response::new(LeaseGrantResponse { header, id: id.get(), ttl: ttl_seconds, error: String::new() }))
     }
 
     async fn lease_revoke(
@@ -49,8 +51,8 @@ impl Lease for LeaseService {
         request: Request<LeaseRevokeRequest>,
     ) -> Result<Response<LeaseRevokeResponse>, Status> {
         let caller = caller(request.extensions());
-        let revision = self.node.revoke_lease(&caller, request.into_inner().id).await?;
-        Ok(Response::new(LeaseRevokeResponse { header: Some(self.node.header(revision)) }))
+        let revision = self.leases.revoke(&caller, request.into_inner().id).await?;
+        Ok(Response::new(LeaseRevokeResponse { header: Some(self.local.header(revision)) }))
     }
 
     type LeaseKeepAliveStream = Pin<Box<dyn Stream<Item = Result<LeaseKeepAliveResponse, Status>> + Send>>;
@@ -61,15 +63,14 @@ impl Lease for LeaseService {
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
         let caller = caller(request.extensions());
         let mut requests = request.into_inner();
-        let node = self.node.clone();
-        let stop = self.stop.clone();
+        let LeaseService { local, reads, leases, stop } = self.clone();
         let stopped = || Status::from(EtcdError::Stopped);
         let answers = try_stream! {
             while let Some(request) = stop.run_until_cancelled(requests.message()).await.ok_or_else(stopped)?? {
                 // The header is created before the renewal, so that its revision is never newer than the renewal.
-                let header = Some(node.header(node.view().revision()));
-                node.authorize(&caller, &Access::ChangeLease(request.id)).await?;
-                let renewed = stop.run_until_cancelled(node.renew_lease(request.id)).await;
+                let header = Some(local.current_header());
+                reads.authorize(&caller, &Access::ChangeLease(request.id)).await?;
+                let renewed = stop.run_until_cancelled(leases.renew(request.id)).await;
                 let ttl = renewed.ok_or_else(stopped)??;
                 yield LeaseKeepAliveResponse { header, id: request.id, ttl };
             }
@@ -83,13 +84,13 @@ impl Lease for LeaseService {
     ) -> Result<Response<LeaseTimeToLiveResponse>, Status> {
         let caller = caller(request.extensions());
         let LeaseTimeToLiveRequest { id, keys } = request.into_inner();
-        let view = self.node.read(false).await?;
+        let view = self.reads.read(Consistency::Linearizable).await?;
         if keys {
             view.authorize(&caller, &Access::ShowLease(id))?;
         }
-        let header = Some(self.node.header(view.revision()));
+        let header = Some(self.local.header(view.revision()));
         let lease = LeaseId::new(id).and_then(|id| Some((id, view.leases().get(id)?)));
-        let remaining = self.node.lease_time_left(id).await?;
+        let remaining = self.leases.time_left(id).await?;
         let response = match (lease, remaining) {
             (Some((lease_id, lease)), Some(remaining)) => LeaseTimeToLiveResponse {
                 header,
@@ -108,10 +109,10 @@ impl Lease for LeaseService {
         request: Request<LeaseLeasesRequest>,
     ) -> Result<Response<LeaseLeasesResponse>, Status> {
         let caller = caller(request.extensions());
-        let view = self.node.read(false).await?;
+        let view = self.reads.read(Consistency::Linearizable).await?;
         view.leases().iter().try_for_each(|(id, _)| view.authorize(&caller, &Access::ShowLease(id.get())))?;
         let mut leases: Vec<LeaseStatus> = view.leases().iter().map(|(id, _)| LeaseStatus { id: id.get() }).collect();
         leases.sort_unstable_by_key(|lease| lease.id);
-        Ok(Response::new(LeaseLeasesResponse { header: Some(self.node.header(view.revision())), leases }))
+        Ok(Response::new(LeaseLeasesResponse { header: Some(self.local.header(view.revision())), leases }))
     }
 }

@@ -7,10 +7,10 @@ use async_stream::try_stream;
 use bytes::Bytes;
 use futures::Stream;
 use stentor_mvcc::snapshot::Trailer;
-use stentor_node::{Node, store_status};
+use stentor_node::{Consistency, Leadership, Local, Maintenance, Reads, Writes, store_status};
 use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
 use stentor_proto::etcdserverpb::downgrade_request::DowngradeAction;
-use stentor_proto::etcdserverpb::maintenance_server::Maintenance;
+use stentor_proto::etcdserverpb::maintenance_server;
 use stentor_proto::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmResponse, DefragmentRequest, DefragmentResponse, DowngradeInfo, DowngradeRequest,
     DowngradeResponse, HashKvRequest, HashKvResponse, HashRequest, HashResponse, MoveLeaderRequest, MoveLeaderResponse,
@@ -30,13 +30,23 @@ use crate::version;
 /// gRPC service `Maintenance`.
 #[derive(Clone)]
 pub struct MaintenanceService {
-    node: Arc<Node>,
+    local: Arc<Local>,
+    reads: Arc<Reads>,
+    writes: Arc<Writes>,
+    leadership: Arc<Leadership>,
+    maintenance: Arc<Maintenance>,
 }
 
 impl MaintenanceService {
-    /// Creates the service for `node`.
-    pub fn new(node: Arc<Node>) -> MaintenanceService {
-        MaintenanceService { node }
+    /// Creates the service.
+    pub fn new(
+        local: Arc<Local>,
+        reads: Arc<Reads>,
+        writes: Arc<Writes>,
+        leadership: Arc<Leadership>,
+        maintenance: Arc<Maintenance>,
+    ) -> MaintenanceService {
+        MaintenanceService { local, reads, writes, leadership, maintenance }
     }
 }
 
@@ -57,58 +67,58 @@ fn alarm_text(alarm: &AlarmMember) -> String {
 }
 
 #[tonic::async_trait]
-impl Maintenance for MaintenanceService {
+impl maintenance_server::Maintenance for MaintenanceService {
     async fn alarm(&self, request: Request<AlarmRequest>) -> Result<Response<AlarmResponse>, Status> {
         let caller = caller(request.extensions());
         let request = request.into_inner();
         let (alarms, revision) = if request.action() == AlarmAction::Get {
-            let view = self.node.read(false).await?;
+            let view = self.reads.read(Consistency::Linearizable).await?;
             (view.alarms(&request), view.revision())
         } else {
-            let alarms = self.node.change_alarms(&caller, request).await?;
-            (alarms, self.node.view().revision())
+            let alarms = self.writes.change_alarms(&caller, request).await?;
+            (alarms, self.local.view().revision())
         };
         let alarms = alarms.into_iter().map(AlarmMember::from).collect();
-        Ok(Response::new(AlarmResponse { header: Some(self.node.header(revision)), alarms }))
+        Ok(Response::new(AlarmResponse { header: Some(self.local.header(revision)), alarms }))
     }
 
     async fn status(&self, _: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
-        let view = self.node.view();
+        let view = self.local.view();
         // Bytes that count towards the quota. All of them are in use, since defragmentation would free none. Never 0,
         // because etcdctl divides by it.
         let used_bytes = view.used_bytes().max(1) as i64;
         let mut errors: Vec<_> = view.all_alarms().map(|alarm| alarm_text(&alarm.into())).collect();
-        let leader = self.node.leader();
+        let leader = self.leadership.leader();
         if leader.is_none() {
             errors.push(EtcdError::NoLeader.to_string());
         }
         Ok(Response::new(StatusResponse {
-            header: Some(self.node.header(view.revision())),
+            header: Some(self.local.header(view.revision())),
             version: version::ETCD_VERSION.to_owned(),
             db_size: used_bytes,
             leader: leader.unwrap_or(0),
-            raft_index: self.node.committed_index(),
-            raft_term: self.node.term(),
+            raft_index: self.leadership.committed_index(),
+            raft_term: self.leadership.term(),
             raft_applied_index: view.applied().index,
             errors,
             db_size_in_use: used_bytes,
-            is_learner: self.node.is_learner(),
+            is_learner: self.local.is_learner(),
             storage_version: version::STORAGE_VERSION.to_owned(),
-            db_size_quota: self.node.quota_bytes() as i64,
+            db_size_quota: self.writes.quota_bytes() as i64,
             downgrade_info: Some(DowngradeInfo::default()),
         }))
     }
 
     async fn hash(&self, _: Request<HashRequest>) -> Result<Response<HashResponse>, Status> {
-        let (revision, hash) = self.node.hash_engine().await.map_err(store_status)?;
-        Ok(Response::new(HashResponse { header: Some(self.node.header(revision)), hash }))
+        let (revision, hash) = self.maintenance.hash_engine().await.map_err(store_status)?;
+        Ok(Response::new(HashResponse { header: Some(self.local.header(revision)), hash }))
     }
 
     async fn hash_kv(&self, request: Request<HashKvRequest>) -> Result<Response<HashKvResponse>, Status> {
-        let hash = self.node.hash_kv(request.into_inner().revision).await.map_err(store_status)?;
+        let hash = self.maintenance.hash_kv(request.into_inner().revision).await.map_err(store_status)?;
         Ok(Response::new(HashKvResponse {
             // This is the hashed revision rather than a newer one, since clients compare members by it.
-            header: Some(self.node.header(hash.revision)),
+            header: Some(self.local.header(hash.revision)),
             hash: hash.hash,
             compact_revision: hash.compacted.map_or(-1, Revision::get),
             hash_revision: hash.revision.get(),
@@ -118,7 +128,7 @@ impl Maintenance for MaintenanceService {
     type SnapshotStream = Pin<Box<dyn Stream<Item = Result<SnapshotResponse, Status>> + Send>>;
 
     async fn snapshot(&self, _: Request<SnapshotRequest>) -> Result<Response<Self::SnapshotStream>, Status> {
-        let mut snapshot = self.node.snapshot(version::STENTOR_VERSION).await.map_err(store_status)?;
+        let mut snapshot = self.maintenance.snapshot(version::STENTOR_VERSION).await.map_err(store_status)?;
         let mut remaining = snapshot.total_len();
         info!(bytes = remaining, "sending a snapshot");
         let (parts, mut taken) = mpsc::channel(1);
@@ -154,21 +164,21 @@ impl Maintenance for MaintenanceService {
 
     async fn defragment(&self, _: Request<DefragmentRequest>) -> Result<Response<DefragmentResponse>, Status> {
         info!("defragmentation started");
-        self.node.defragment().await.map_err(store_status)?;
+        self.maintenance.defragment().await.map_err(store_status)?;
         info!("defragmentation finished");
         Ok(Response::new(DefragmentResponse::default()))
     }
 
     async fn move_leader(&self, request: Request<MoveLeaderRequest>) -> Result<Response<MoveLeaderResponse>, Status> {
-        self.node.move_leader(request.into_inner().target_id).await?;
-        Ok(Response::new(MoveLeaderResponse { header: Some(self.node.header_without_revision()) }))
+        self.leadership.move_leader(request.into_inner().target_id).await?;
+        Ok(Response::new(MoveLeaderResponse { header: Some(self.local.header_without_revision()) }))
     }
 
     /// Refuses every version: no earlier release can read the data of this one.
     async fn downgrade(&self, request: Request<DowngradeRequest>) -> Result<Response<DowngradeResponse>, Status> {
         let request = request.into_inner();
         if request.action() == DowngradeAction::Cancel {
-            let header = Some(self.node.header(self.node.view().revision()));
+            let header = Some(self.local.current_header());
             return Ok(Response::new(DowngradeResponse { header, version: version::CLUSTER_VERSION.to_owned() }));
         }
         let numbers: Result<Vec<u32>, _> = request.version.split('.').map(str::parse).collect();

@@ -1,5 +1,5 @@
-//! The gRPC services. Each one validates requests, passes them to the node, and encodes the responses. The rules of the
-//! store are implemented in other crates.
+//! The gRPC services. Each one validates requests, passes them to its handles of the node, and encodes the responses.
+//! The rules of the store are implemented in other crates.
 
 mod auth;
 mod caller;

@@ -1,9 +1,7 @@
 //! Reads ranges directly into encoded responses.
 
-use std::sync::Arc;
-
 use stentor_mvcc::{ReadLimits, check};
-use stentor_node::{Node, RequestKind, SMALL_BYTES, store_status};
+use stentor_node::{Consistency, Local, Reads, RequestKind, SMALL_BYTES, store_status};
 use stentor_proto::etcdserverpb::RangeRequest;
 use stentor_state::{Caller, View, auth};
 use tokio::time::Instant;
@@ -13,23 +11,34 @@ use super::large;
 use super::raw::{Answer, MAX_MESSAGE_BYTES};
 
 /// Reads a range, and returns the encoded `RangeResponse`.
-pub(super) async fn read(node: &Arc<Node>, caller: Caller, request: &RangeRequest) -> Result<Answer, Status> {
+pub(super) async fn read(
+    local: &Local,
+    reads: &Reads,
+    caller: Caller,
+    request: &RangeRequest,
+) -> Result<Answer, Status> {
     check::range(request)?;
-    node.metrics().mvcc.range.inc();
+    local.metrics.mvcc.range.inc();
     let asked = Instant::now();
-    let view = node.read(request.serializable).await?;
+    let view = reads.read(Consistency::from_serializable(request.serializable)).await?;
     let begun = Instant::now();
-    let answer = read_from(node, view, caller, request).await;
+    let answer = read_from(local, reads, view, caller, request).await;
     let ended = Instant::now();
-    node.metrics().requests.range_read(answer.is_ok(), ended - begun);
-    node.metrics().requests.answered(RequestKind::Range, answer.is_ok(), ended - asked);
+    local.metrics.requests.range_read(answer.is_ok(), ended - begun);
+    local.metrics.requests.answered(RequestKind::Range, answer.is_ok(), ended - asked);
     answer
 }
 
 /// Reads a range from a view, or from a newer one if the answer is large.
-async fn read_from(node: &Arc<Node>, view: View, caller: Caller, request: &RangeRequest) -> Result<Answer, Status> {
+async fn read_from(
+    local: &Local,
+    reads: &Reads,
+    view: View,
+    caller: Caller,
+    request: &RangeRequest,
+) -> Result<Answer, Status> {
     view.authorize(&caller, &auth::Request::Range(request))?;
-    let header = node.header_without_revision();
+    let header = local.header_without_revision();
     let cost = view.range_cost(request);
     if cost <= SMALL_BYTES {
         let small = view.range_encoded_within(request, &header, large::SMALL).map_err(store_status)?;
@@ -38,14 +47,14 @@ async fn read_from(node: &Arc<Node>, view: View, caller: Caller, request: &Range
         }
     }
     // A single pair can't be larger than the write that created it.
-    let cost = if request.range_end.is_empty() { SMALL_BYTES + node.settings().max_request_bytes as u64 } else { cost };
+    let cost = if request.range_end.is_empty() { SMALL_BYTES + local.settings.max_request_bytes as u64 } else { cost };
     // The view is released while waiting. The one taken later can only be newer.
     drop(view);
-    let (store, request) = (node.store().clone(), request.clone());
+    let (store, request) = (local.store.clone(), request.clone());
     let read = move |limits: ReadLimits<'_>| {
         let view = store.view();
         view.authorize(&caller, &auth::Request::Range(&request))?;
         view.range_encoded_within(&request, &header, limits)
     };
-    Ok(large::read(node, cost, None, MAX_MESSAGE_BYTES, read).await?)
+    Ok(large::read(reads.admission(), cost, None, MAX_MESSAGE_BYTES, read).await?)
 }

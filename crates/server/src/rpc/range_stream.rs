@@ -7,7 +7,7 @@ use futures::Stream;
 use prost::Message;
 use prost::encoding::encode_varint;
 use stentor_mvcc::{EncodedPairs, Error, Segments};
-use stentor_node::{Admitted, Node, SMALL_BYTES, store_status};
+use stentor_node::{Admitted, Local, Reads, SMALL_BYTES, store_status};
 use stentor_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use stentor_proto::etcdserverpb::{RangeRequest, RangeResponse};
 use stentor_proto::{EtcdError, Revision};
@@ -45,7 +45,8 @@ pub(super) fn check(request: &RangeRequest) -> Result<(), Status> {
 
 /// Remaining part of a streamed range.
 pub(super) struct Chunks {
-    node: Arc<Node>,
+    local: Arc<Local>,
+    reads: Arc<Reads>,
     /// Range that has not been read yet, at the revision of the stream.
     rest: RangeRequest,
     /// Number of keys that the caller still wants, or `None` for all.
@@ -64,7 +65,12 @@ struct Chunk {
 }
 
 impl Chunks {
-    pub(super) fn begin(node: Arc<Node>, mut request: RangeRequest, view: &View) -> Result<Chunks, Error> {
+    pub(super) fn begin(
+        local: Arc<Local>,
+        reads: Arc<Reads>,
+        mut request: RangeRequest,
+        view: &View,
+    ) -> Result<Chunks, Error> {
         // This also checks whether the revision can be read.
         let count = view.range(&RangeRequest { count_only: true, ..request.clone() })?.count;
         if request.revision <= 0 {
@@ -73,7 +79,7 @@ impl Chunks {
         (request.sort_order, request.sort_target) = (0, 0);
         let limit = Some(request.limit).filter(|n| *n > 0 && !request.count_only);
         let current = view.revision();
-        Ok(Chunks { node, rest: request, limit, count, current, keys: FIRST_KEYS })
+        Ok(Chunks { local, reads, rest: request, limit, count, current, keys: FIRST_KEYS })
     }
 
     /// Returns the encoded `RangeStreamResponse` chunks, each with its share of the memory budget.
@@ -111,9 +117,9 @@ impl Chunks {
 
     async fn read(&self, request: RangeRequest) -> Result<Chunk, Status> {
         // A new view is used for each chunk, since a slow client must not delay compaction.
-        let view = self.node.view();
+        let view = self.local.view();
         // A chunk never exceeds its share of the budget, regardless of the estimate.
-        let mut bytes = view.range_cost(&request).min(self.node.settings().max_request_bytes as u64);
+        let mut bytes = view.range_cost(&request).min(self.local.settings.max_request_bytes as u64);
         let of_read = |error| match error {
             // The store can only be behind the stream if it was restored from a snapshot.
             Error::Refused(EtcdError::FutureRev) => EtcdError::Compacted.into(),
@@ -123,17 +129,17 @@ impl Chunks {
             let pairs = read_pairs(&view, &request, SMALL_BYTES as usize).map_err(of_read)?;
             let read = pairs.bytes.len() as u64;
             if read <= SMALL_BYTES {
-                return Ok(Chunk { pairs, admitted: self.node.reads().admit(read).await? });
+                return Ok(Chunk { pairs, admitted: self.reads.admission().admit(read).await? });
             }
             // A single pair is larger. It is read again once there is room, so that no memory is held while waiting.
             bytes = read;
         }
         drop(view);
-        let mut admitted = self.node.reads().admit(bytes).await?;
-        let view = self.node.view();
+        let mut admitted = self.reads.admission().admit(bytes).await?;
+        let view = self.local.view();
         let max_bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
         let read = move |_: &_| read_pairs(&view, &request, max_bytes);
-        let pairs = self.node.reads().run(bytes, read).await?.map_err(of_read)?;
+        let pairs = self.reads.admission().run(bytes, read).await?.map_err(of_read)?;
         admitted.shrink_to((pairs.bytes.len() - pairs.bytes.cached_len()) as u64);
         Ok(Chunk { pairs, admitted })
     }
@@ -141,7 +147,7 @@ impl Chunks {
     /// Encodes a chunk. The last one contains the header, the total count and whether there are more keys.
     fn answer(&self, pairs: Segments, more: Option<bool>, admitted: Option<Admitted>) -> Answer {
         let last = more.map(|more| RangeResponse {
-            header: Some(self.node.header(self.current)),
+            header: Some(self.local.header(self.current)),
             kvs: Vec::new(),
             more,
             count: self.count,
@@ -159,7 +165,7 @@ impl Chunks {
 
     /// Doubles or halves the size of the next chunk, to approach the maximum size of a request.
     fn adapt(&mut self, bytes: usize) {
-        let target = self.node.settings().max_request_bytes;
+        let target = self.local.settings.max_request_bytes;
         if bytes > target {
             self.keys = (self.keys / 2).max(1);
         } else if bytes < target / 2 {

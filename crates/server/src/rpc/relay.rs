@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, OnceLock};
 
-use stentor_node::Node;
+use stentor_node::{Local, Promotion, Reads};
 use stentor_proto::relaypb::relay_server;
 use stentor_proto::relaypb::status_response::State;
 use stentor_proto::relaypb::{PromoteRequest, PromoteResponse, StatusRequest, StatusResponse};
@@ -21,7 +21,9 @@ pub(crate) struct Relaying {
 
 /// gRPC service `Relay`.
 pub(crate) struct RelayService {
-    pub(crate) node: Arc<Node>,
+    pub(crate) local: Arc<Local>,
+    pub(crate) reads: Arc<Reads>,
+    pub(crate) promotion: Arc<Promotion>,
     pub(crate) hub: Arc<Hub>,
     pub(crate) relay: Arc<Relaying>,
 }
@@ -29,9 +31,9 @@ pub(crate) struct RelayService {
 #[tonic::async_trait]
 impl relay_server::Relay for RelayService {
     async fn relay_status(&self, _: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
-        let (promotion, revision) = (self.node.promotion(), self.node.view().revision());
+        let (promotion, revision) = (self.promotion.state(), self.local.view().revision());
         let own = StatusResponse {
-            header: Some(self.node.header(revision)),
+            header: Some(self.local.header(revision)),
             watchers: self.hub.gauges().watchers(),
             sent_bytes: self.hub.sent().bytes,
             ..StatusResponse::default()
@@ -62,15 +64,15 @@ impl relay_server::Relay for RelayService {
 
     async fn relay_promote(&self, request: Request<PromoteRequest>) -> Result<Response<PromoteResponse>, Status> {
         let (metadata, _, request) = request.into_parts();
-        self.node.catch_up().await?;
-        let response = if self.node.is_promoted() {
-            let PromotionRecord { revision, fence_id, .. } = self.node.promotion();
+        self.reads.catch_up().await?;
+        let response = if self.promotion.is_promoted() {
+            let PromotionRecord { revision, fence_id, .. } = self.promotion.state();
             PromoteResponse { already_promoted: true, revision, fence_id, ..PromoteResponse::default() }
         } else {
             let promoter = self.relay.promoter.get().ok_or_else(not_a_relay)?;
             promoter.promote(request, metadata.into_headers()).await?
         };
-        Ok(Response::new(PromoteResponse { header: Some(self.node.header(self.node.view().revision())), ..response }))
+        Ok(Response::new(PromoteResponse { header: Some(self.local.current_header()), ..response }))
     }
 }
 

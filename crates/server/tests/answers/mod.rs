@@ -55,7 +55,7 @@ async fn fill(rig: &Rig, prefix: &str, pairs: usize, bytes: usize) {
 }
 
 fn in_flight(rig: &Rig) -> u64 {
-    rig.member.node.answer_bytes_in_flight()
+    rig.member.node.reads.admission().in_flight_bytes()
 }
 
 fn ok() -> Taken {

@@ -54,7 +54,7 @@ async fn a_member_that_received_the_store_has_the_permissions() {
     let has = cluster.member(lagging).node.view().applied().index;
     set_up(cluster.channel(leader)).await;
     let alice = log_in(cluster.channel(leader), "alice").await;
-    until(|| cluster.member(leader).node.log_start() > has).await;
+    until(|| cluster.member(leader).node.leadership.log_start() > has).await;
     cluster.net.set_reachable(lagging, &others, true);
     cluster.until_level(lagging, leader).await;
     // The lagging member has not seen the login, whose entry is gone. The client logs in again.

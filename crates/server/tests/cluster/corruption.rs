@@ -74,7 +74,7 @@ async fn a_corrupt_member_is_identified_and_can_be_replaced() {
         assert_eq!(alarms(&cluster, others[0]), [id], "once");
 
         cluster.members(others[0]).member_remove(MemberRemoveRequest { id }).await.unwrap();
-        cluster.member(victim).node.removed().await;
+        cluster.member(victim).node.membership.removed().await;
         cluster.stop(victim).await;
         cluster.until_led(&others).await;
         disarm(&cluster, others[1], id).await;

@@ -46,13 +46,13 @@ async fn a_stopping_leader_hands_over() {
     let leader = cluster.until_led(&[1, 2, 3]).await;
     let others: Vec<u16> = [1, 2, 3].into_iter().filter(|number| *number != leader).collect();
     let before = tokio::time::Instant::now();
-    let term = cluster.member(leader).node.term();
+    let term = cluster.member(leader).node.leadership.term();
     cluster.stop(leader).await;
     cluster.until_led(&others).await;
     cluster.put(others[0], "k", "v").await.unwrap();
     // No election timeout was necessary.
     assert!(before.elapsed() < std::time::Duration::from_millis(271), "{:?}", before.elapsed());
-    assert_eq!(cluster.member(others[0]).node.term(), term + 1);
+    assert_eq!(cluster.member(others[0]).node.leadership.term(), term + 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -113,7 +113,7 @@ async fn a_leader_whose_disk_fails_is_replaced() {
         assert_eq!(lost.code(), tonic::Code::Internal, "{lost:?}");
         cluster.until_led(&others).await;
         cluster.put(others[0], "k2", "v").await.unwrap();
-        until(|| cluster.member(leader).node.leader().is_none()).await;
+        until(|| cluster.member(leader).node.leadership.leader().is_none()).await;
         // No more events will arrive here, so clients must not keep waiting.
         for mut watching in [asks, stays] {
             assert_eq!(watching.next().await.unwrap_err().message(), EtcdError::NoLeader.text());
@@ -139,7 +139,10 @@ async fn a_leader_without_disk_space_hands_over_and_comes_back() {
         let begun = Instant::now();
         let mut kv = cluster.kv(leader);
         let waiting = tokio::spawn(async move { kv.put(put("k2", "v")).await });
-        until(|| others.iter().any(|number| cluster.member(*number).node.leader() == Some(cluster.id(*number)))).await;
+        until(|| {
+            others.iter().any(|number| cluster.member(*number).node.leadership.leader() == Some(cluster.id(*number)))
+        })
+        .await;
         // No election timeout was necessary.
         assert!(begun.elapsed() < Duration::from_millis(271), "{:?}", begun.elapsed());
         cluster.until_led(&others).await;
@@ -149,8 +152,12 @@ async fn a_leader_without_disk_space_hands_over_and_comes_back() {
             Some("v"),
             "it was sent before it was written"
         );
-        let new_leader =
-            || others.iter().copied().find(|number| cluster.member(*number).node.leader() == Some(cluster.id(*number)));
+        let new_leader = || {
+            others
+                .iter()
+                .copied()
+                .find(|number| cluster.member(*number).node.leadership.leader() == Some(cluster.id(*number)))
+        };
         let mut maintenance = MaintenanceClient::new(cluster.channel(new_leader().unwrap()));
         let back = MoveLeaderRequest { target_id: cluster.id(leader) };
         maintenance.move_leader(back).await.unwrap_err();

@@ -152,14 +152,14 @@ async fn a_removed_member_stops_and_is_ignored() {
         let id = cluster.id(victim);
         until(|| cluster.member(others[0]).node.view().members().iter().all(|m| !m.client_urls.is_empty())).await;
         cluster.members(others[0]).member_remove(MemberRemoveRequest { id }).await.unwrap();
-        cluster.member(victim).node.removed().await;
+        cluster.member(victim).node.membership.removed().await;
         cluster.stop(victim).await;
         cluster.until_led(&others).await;
         cluster.put(others[1], "k", "v").await.unwrap();
         // The member still has its old data, but no longer belongs to the cluster. It learns this even if it was
         // offline when it was removed.
         cluster.again(victim).await;
-        cluster.member(victim).node.removed().await;
+        cluster.member(victim).node.membership.removed().await;
         assert_eq!(cluster.list(others[0], false).await.kvs.len(), 1);
     }
 }
@@ -173,7 +173,7 @@ async fn a_member_that_missed_its_removal_learns_of_it_from_the_others() {
     cluster.kill(victim).await;
     cluster.members(leader).member_remove(MemberRemoveRequest { id }).await.unwrap();
     cluster.again(victim).await;
-    cluster.member(victim).node.removed().await;
+    cluster.member(victim).node.membership.removed().await;
 }
 
 #[tokio::test(start_paused = true)]

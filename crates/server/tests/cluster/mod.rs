@@ -108,7 +108,7 @@ async fn a_lagging_member_receives_the_store_and_its_watchers_miss_nothing() {
         cluster.put(leader, &format!("k{n}"), "v").await.unwrap();
     }
     // The log no longer contains the entries that this member lacks.
-    let first = || cluster.member(leader).node.log_start();
+    let first = || cluster.member(leader).node.leadership.log_start();
     let has = cluster.member(lagging).node.view().applied().index;
     until(|| first() > has).await;
     cluster.net.set_reachable(lagging, &others, true);

@@ -26,7 +26,7 @@ async fn a_restarted_member_is_ready_after_catching_up() {
         cluster.net.set_pace(away, 50_000);
         cluster.again(away).await;
         let node = &cluster.member(away).node;
-        node.caught_up().await.unwrap();
+        node.leadership.caught_up().await.unwrap();
         assert_eq!(node.view().revision().get(), last);
         let mut watching = Watching::open(cluster.channel(away)).await;
         let id = watching.watch(client::range("k", "l")).await;
@@ -45,11 +45,11 @@ async fn a_member_without_a_majority_is_not_ready() {
         cluster.stop(number).await;
     }
     cluster.again(1).await;
-    let waiting = timeout(Duration::from_secs(30), cluster.member(1).node.caught_up()).await;
+    let waiting = timeout(Duration::from_secs(30), cluster.member(1).node.leadership.caught_up()).await;
     assert!(waiting.is_err(), "a member must not be ready without a majority");
     cluster.again(2).await;
     for number in [1, 2] {
-        cluster.member(number).node.caught_up().await.unwrap();
+        cluster.member(number).node.leadership.caught_up().await.unwrap();
         assert_eq!(cluster.member(number).node.view().revision().get(), 2);
     }
 }
@@ -62,7 +62,7 @@ async fn a_learner_can_be_promoted_as_soon_as_it_is_ready() {
     }
     cluster.net.set_pace(2, 50_000);
     let learner = cluster.grow(true).await.unwrap();
-    cluster.member(learner).node.caught_up().await.unwrap();
+    cluster.member(learner).node.leadership.caught_up().await.unwrap();
     assert_eq!(cluster.list(learner, true).await.kvs.len(), 200);
     cluster.members(1).member_promote(MemberPromoteRequest { id: cluster.id(learner) }).await.unwrap();
 }

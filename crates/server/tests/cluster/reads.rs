@@ -88,7 +88,8 @@ async fn linearizable_reads_during_a_leader_change_are_not_stale() {
             tokio::task::yield_now().await;
         }
         cluster.net.set_hears(leader, &others, false);
-        let replaced = || others.iter().all(|member| cluster.member(*member).node.leader() == Some(target_id));
+        let replaced =
+            || others.iter().all(|member| cluster.member(*member).node.leadership.leader() == Some(target_id));
         // The leader may have changed by a transfer or by an election.
         let _ = moving.await.unwrap();
         cluster.until_led(&others).await;

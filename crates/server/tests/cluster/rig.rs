@@ -181,7 +181,7 @@ impl Cluster {
     /// Shuts a member down.
     pub(crate) async fn stop(&mut self, number: u16) {
         let Running { member, server, peers, .. } = self.running.remove(&number).unwrap();
-        member.node.hand_over_leadership(HAND_OVER_TIME).await;
+        member.node.leadership.hand_over(HAND_OVER_TIME).await;
         member.stop(server, peers).await;
         self.close_disks(number);
     }
@@ -268,7 +268,7 @@ impl Cluster {
     /// Waits until these members agree on a leader among them, and returns it.
     pub(crate) async fn until_led(&self, members: &[u16]) -> u16 {
         let leader = || {
-            let leaders: Vec<_> = members.iter().map(|number| self.member(*number).node.leader()).collect();
+            let leaders: Vec<_> = members.iter().map(|number| self.member(*number).node.leadership.leader()).collect();
             let one = members.iter().copied().find(|number| leaders[0] == Some(self.id(*number)));
             one.filter(|_| leaders.iter().all(|leader| *leader == leaders[0]))
         };

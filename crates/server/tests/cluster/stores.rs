@@ -39,7 +39,7 @@ async fn one_left_behind(bytes: usize, flags: &[&str]) -> (Cluster, u16, u16, Ar
         cluster.put(leader, &format!("k{n}"), &"v".repeat(VALUE_BYTES)).await.unwrap();
     }
     let has = cluster.member(lagging).node.view().applied().index;
-    until(|| cluster.member(leader).node.log_start() > has).await;
+    until(|| cluster.member(leader).node.leadership.log_start() > has).await;
     (cluster, leader, lagging, received)
 }
 
@@ -126,7 +126,7 @@ async fn consecutive_store_transfers_succeed() {
             cluster.put(leader, &format!("k{n}"), &"v".repeat(round * 1_000)).await.unwrap();
         }
         let has = cluster.member(lagging).node.view().applied().index;
-        until(|| cluster.member(leader).node.log_start() > has).await;
+        until(|| cluster.member(leader).node.leadership.log_start() > has).await;
         cluster.net.set_reachable(lagging, &others, true);
         if round % 3 != 2 {
             // Depending on the round, this ends before, during or after the transfer.
@@ -155,7 +155,7 @@ async fn a_received_store_survives_a_restart_before_its_adoption() {
         cluster.put(leader, &format!("k{n}"), "v").await.unwrap();
     }
     let has = cluster.member(lagging).node.view().applied().index;
-    until(|| cluster.member(leader).node.log_start() > has).await;
+    until(|| cluster.member(leader).node.leadership.log_start() > has).await;
     let log = cluster.disks(lagging).log.clone();
     log.fail_sync(0, io::ErrorKind::Other);
     cluster.net.set_reachable(lagging, &others, true);

@@ -57,10 +57,13 @@ async fn a_future_watch_receives_no_old_events_from_a_received_store() {
         cluster.put(leader, &format!("k{n}"), "v").await.unwrap();
     }
     let has = cluster.member(lagging).node.view().applied().index;
-    until(|| cluster.member(leader).node.log_start() > has).await;
+    until(|| cluster.member(leader).node.leadership.log_start() > has).await;
     cluster.net.set_reachable(lagging, &others, true);
     cluster.until_level(lagging, leader).await;
-    assert!(cluster.member(lagging).node.log_start() > has, "the member must have caught up through the log");
+    assert!(
+        cluster.member(lagging).node.leadership.log_start() > has,
+        "the member must have caught up through the log"
+    );
     watching.progress();
     let mut last = 0;
     while last < 210 {

@@ -24,7 +24,7 @@ async fn life_with_restarts(
     while granted.elapsed() < limit && is_there(&rig, "k").await {
         sleep(every).await;
         if is_announced {
-            rig.member.node.checkpoint_leases(Duration::from_secs(1)).await;
+            rig.member.node.leases.checkpoint(Duration::from_secs(1)).await;
         }
         rig = rig.crash().await;
     }

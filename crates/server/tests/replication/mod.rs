@@ -71,7 +71,7 @@ async fn a_lost_store_is_rebuilt_from_the_log() {
     let applied = before.applied();
     let persisted = rig.member.node.store().persisted_position().unwrap();
     assert_eq!(persisted, LogPosition { term: 1, index: 1 }, "nothing of it is on disk yet");
-    let term = rig.member.node.term();
+    let term = rig.member.node.leadership.term();
 
     let rig = rig.crash().await;
     let after = rig.member.node.view();
@@ -81,7 +81,7 @@ async fn a_lost_store_is_rebuilt_from_the_log() {
     assert_eq!(after.all_alarms().count(), 1);
     // The election has added one entry.
     assert_eq!(after.applied(), LogPosition { term: term + 1, index: applied.index + 1 });
-    assert_eq!(rig.member.node.term(), term + 1);
+    assert_eq!(rig.member.node.leadership.term(), term + 1);
 }
 
 /// Regardless of what was on disk when the power failed, each entry is applied once.
@@ -290,7 +290,7 @@ async fn log_after_writes(flags: &[&str]) -> log::memory::Disk {
     for n in 0..WRITES {
         kv.put(put("k", format!("{n}"))).await.unwrap();
     }
-    until(|| rig.member.node.log_start() + 150 >= WRITES).await;
+    until(|| rig.member.node.leadership.log_start() + 150 >= WRITES).await;
     assert!(begun.elapsed() < Duration::from_millis(500), "it waits for a timer: {:?}", begun.elapsed());
     let log = rig.log().copy();
     let rig = rig.crash().await;

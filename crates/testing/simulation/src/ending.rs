@@ -35,7 +35,7 @@ pub(crate) fn unconverged(state: &State) -> Vec<String> {
         let view = node.view();
         Running {
             id: node.identity().member_id,
-            leader: node.leader(),
+            leader: node.leadership.leader(),
             applied: view.applied(),
             members: view.members().iter().map(|member| member.id).collect(),
             leases: view.leases().len(),
@@ -74,7 +74,7 @@ fn unconverged_members(running: &[Running]) -> Vec<String> {
 
 /// Number of terms so far.
 pub(crate) fn terms(state: &State) -> u64 {
-    state.members().map(|node| node.term()).max().unwrap_or_default()
+    state.members().map(|node| node.leadership.term()).max().unwrap_or_default()
 }
 
 /// Lists raised alarms. There should be none.

@@ -161,8 +161,9 @@ impl Faults {
     /// Mostly returns the leader, since its failure has the most effects.
     fn leader_or(&mut self, world: &World, other: usize) -> usize {
         let state = world.lock();
-        let leads =
-            |host: &Host| host.node.upgrade().is_some_and(|node| node.leader() == Some(node.identity().member_id));
+        let leads = |host: &Host| {
+            host.node.upgrade().is_some_and(|node| node.leadership.leader() == Some(node.identity().member_id))
+        };
         let leader = state.hosts.iter().position(leads);
         if self.random.one_in(4) { other } else { leader.unwrap_or(other) }
     }

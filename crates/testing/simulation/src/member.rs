@@ -134,7 +134,7 @@ async fn run_member(world: &World, number: usize, mut random: Random) -> turmoil
     peers.into_iter().for_each(|listener| peer_server.serve(listener, member.peer_app()));
     let server = Server::new(config.client_transport(), metrics.transport.clone(), member.serving());
     let serving = async {
-        if member.node.caught_up().await.is_err() {
+        if member.node.leadership.caught_up().await.is_err() {
             // The disk has failed. The member waits until it is stopped.
             std::future::pending::<()>().await;
         }
@@ -145,7 +145,7 @@ async fn run_member(world: &World, number: usize, mut random: Random) -> turmoil
     let is_removed = tokio::select! {
         () = serving => false,
         () = write_back(&disks, random) => false,
-        () = member.node.removed() => true,
+        () = member.node.membership.removed() => true,
         () = end.notified() => false,
     };
     if is_removed {
@@ -169,9 +169,9 @@ async fn run_member(world: &World, number: usize, mut random: Random) -> turmoil
 /// Hands over leadership and stops.
 async fn hand_over(world: &World, number: usize, member: &Member) {
     let node = &member.node;
-    let leads = || node.leader() == Some(node.identity().member_id);
+    let leads = || node.leadership.leader() == Some(node.identity().member_id);
     let led = leads();
-    node.hand_over_leadership(HAND_OVER_TIME).await;
+    node.leadership.hand_over(HAND_OVER_TIME).await;
     let mut state = world.lock();
     state.reached.hand_overs += u64::from(led && !leads());
     state.trace_event(now(), format_args!("m{number} has stopped gracefully; was the leader: {led}"));

@@ -110,7 +110,7 @@ impl Jwt {
     }
 
     /// Issues a token.
-    pub(super) fn issue(&self, identity: &UserIdentity, now_unix_ms: u64) -> Result<String, JwtError> {
+    pub(crate) fn issue(&self, identity: &UserIdentity, now_unix_ms: u64) -> Result<String, JwtError> {
         let key = self.signs.as_ref().ok_or(JwtError::OnlyVerifies)?;
         // Tokens are valid for at least a second, the unit of their times.
         let exp = now_unix_ms / 1000 + self.ttl.as_secs().max(1);
@@ -119,7 +119,7 @@ impl Jwt {
     }
 
     /// Returns the identity in a token that is signed correctly and has not expired.
-    pub(super) fn identify(&self, token: &str, now_unix_ms: u64) -> Option<UserIdentity> {
+    pub(crate) fn identify(&self, token: &str, now_unix_ms: u64) -> Option<UserIdentity> {
         if let Some((identity, expiry)) = self.verified.get(token) {
             return (now_unix_ms < expiry).then_some(identity);
         }

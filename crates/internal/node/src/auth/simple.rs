@@ -42,7 +42,7 @@ pub(crate) struct SimpleTokens {
 }
 
 /// A login in progress. It contains the complete token when the login was applied.
-pub(super) type SharedLogin = Arc<OnceCell<Result<String, ProposeError>>>;
+pub(crate) type SharedLogin = Arc<OnceCell<Result<String, ProposeError>>>;
 
 #[derive(Debug, Default)]
 struct Table {
@@ -65,7 +65,7 @@ impl SimpleTokens {
     }
 
     /// Returns the login in progress of a user whose password was verified as of `auth_revision`, or starts one.
-    pub(super) fn login(&self, user: &str, auth_revision: u64) -> SharedLogin {
+    pub(crate) fn login(&self, user: &str, auth_revision: u64) -> SharedLogin {
         if let Some((revision, login)) = self.logins.get(user)
             && revision == auth_revision
             && !login.initialized()
@@ -109,18 +109,18 @@ impl SimpleTokens {
 }
 
 /// Returns the random part of a new token.
-pub(super) fn random(random: &dyn Fn() -> u64) -> String {
+pub(crate) fn random(random: &dyn Fn() -> u64) -> String {
     // The remainder of a 64-bit number is uniform for all practical purposes.
     (0..LETTERS).map(|_| char::from(ALPHABET[(random() % ALPHABET.len() as u64) as usize])).collect()
 }
 
 /// Returns a complete token. `index` is that of an entry at or after the login.
-pub(super) fn with_index(letters: &str, index: u64) -> String {
+pub(crate) fn with_index(letters: &str, index: u64) -> String {
     format!("{letters}.{index}")
 }
 
 /// Returns the index in a token.
-pub(super) fn index_of(token: &str) -> Option<u64> {
+pub(crate) fn index_of(token: &str) -> Option<u64> {
     let (letters, index) = token.split_once('.')?;
     if letters.len() == LETTERS { index.parse().ok() } else { None }
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use futures::future::join_all;
 use stentor_proto::peerpb::peer_client::PeerClient;
 use stentor_proto::peerpb::{MembersRequest, MembersResponse};
@@ -58,9 +59,11 @@ pub enum JoinError {
 ///
 /// # Errors
 /// Returns a [`JoinError`] if no member answers, or if this member can't join.
-pub async fn join(settings: &Settings, dialer: &Dialer) -> Result<Joined, JoinError> {
-    let newest = ask_all(settings, dialer).await.into_iter().max_by_key(changes);
-    check(settings, newest.ok_or_else(|| no_answer(settings))?)
+pub fn join<'a>(settings: &'a Settings, dialer: &'a Dialer) -> BoxFuture<'a, Result<Joined, JoinError>> {
+    Box::pin(async move {
+        let newest = ask_all(settings, dialer).await.into_iter().max_by_key(changes);
+        check(settings, newest.ok_or_else(|| no_answer(settings))?)
+    })
 }
 
 /// Returns the error if no member answers. A member that was started with the default peer URL advertises `localhost`,
@@ -87,15 +90,17 @@ fn changes(answer: &MembersResponse) -> (usize, usize) {
 ///
 /// # Errors
 /// Returns [`JoinError::HasStarted`] if another member knows this one as started.
-pub async fn ensure_new(settings: &Settings, dialer: &Dialer) -> Result<(), JoinError> {
-    let (own, _) = several_members(settings);
-    let knows = |answer: &MembersResponse| {
-        let mut members = answer.members.iter();
-        answer.cluster_id == own.cluster_id
-            && (answer.removed.contains(&own.member_id)
-                || members.any(|member| member.id == own.member_id && has_started(member)))
-    };
-    if ask_all(settings, dialer).await.iter().any(knows) { Err(JoinError::HasStarted) } else { Ok(()) }
+pub fn ensure_new<'a>(settings: &'a Settings, dialer: &'a Dialer) -> BoxFuture<'a, Result<(), JoinError>> {
+    Box::pin(async move {
+        let (own, _) = several_members(settings);
+        let knows = |answer: &MembersResponse| {
+            let mut members = answer.members.iter();
+            answer.cluster_id == own.cluster_id
+                && (answer.removed.contains(&own.member_id)
+                    || members.any(|member| member.id == own.member_id && has_started(member)))
+        };
+        if ask_all(settings, dialer).await.iter().any(knows) { Err(JoinError::HasStarted) } else { Ok(()) }
+    })
 }
 
 /// Returns whether a member has started: only then does it announce its client URLs.

@@ -1,10 +1,11 @@
 //! Compares a starting member with the others before it serves clients.
 
+use futures::future::BoxFuture;
 use stentor_proto::Revision;
 use tracing::{info, warn};
 
+use super::ask_others;
 use super::compare::{Kind, kind_of};
-use super::{ask_others, hash_report, others};
 use crate::node::Node;
 
 /// Reason why a member must not serve its data.
@@ -33,18 +34,18 @@ impl Node {
     ///
     /// # Errors
     /// Returns an [`InitialCheckError`] if the member must not serve clients.
-    pub async fn check_against_others(&self) -> Result<(), InitialCheckError> {
-        if self.settings.corruption_checks.initial { check(self).await } else { Ok(()) }
+    pub fn check_against_others(&self) -> BoxFuture<'_, Result<(), InitialCheckError>> {
+        Box::pin(async move { if self.local.settings.corruption_checks.initial { check(self).await } else { Ok(()) } })
     }
 }
 
 async fn check(node: &Node) -> Result<(), InitialCheckError> {
     // A member that has joined without receiving data has nothing to compare.
-    if others(node).is_empty() || node.store.view().applied().index == 0 {
+    if node.local.other_members().is_empty() || node.view().applied().index == 0 {
         return Ok(());
     }
     info!("starting initial corruption check");
-    let own = hash_report(node, None).await?;
+    let own = node.maintenance.hash_report(None).await?;
     let mut differ = Vec::new();
     let mut compared = 0;
     for (id, answer) in ask_others(node, &own).await {

@@ -3,17 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use stentor_proto::Revision;
+use stentor_proto::{EtcdError, Revision};
 use stentor_state::{Alarm, AlarmKind};
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
+use super::ask_others;
 use super::compare::{Comparison, Verdict, compare};
-use super::{ask_others, hash_report, others};
 use crate::node::Node;
 use crate::peers::HashReport;
-use crate::proposals::ProposeError;
 use crate::settings::CorruptionChecks;
 
 /// Member id in an alarm that concerns no specific member.
@@ -25,7 +24,7 @@ enum CheckError {
     #[error(transparent)]
     Store(#[from] stentor_mvcc::Error),
     #[error(transparent)]
-    Barrier(#[from] ProposeError),
+    Barrier(#[from] EtcdError),
     #[error("revision {} was compacted meanwhile", .0.get())]
     Compacted(Revision),
 }
@@ -40,7 +39,7 @@ pub(crate) async fn run(node: Arc<Node>, checks: CorruptionChecks, stop: Cancell
             () = next(&mut newest) => true,
             () = next(&mut compacted) => false,
         };
-        if monitor.node.is_leader() {
+        if monitor.node.leadership.is_leader() {
             let check = async {
                 if is_newest {
                     monitor.check(None).await;
@@ -76,7 +75,7 @@ struct Monitor {
 impl Monitor {
     /// Compares the members at the compacted revision, unless this has been done already.
     async fn check_compacted(&mut self) {
-        let compacted = self.node.store.view().compacted().filter(|revision| *revision > Revision::ZERO);
+        let compacted = self.node.view().compacted().filter(|revision| *revision > Revision::ZERO);
         let Some(revision) = compacted.filter(|revision| self.compared < Some(*revision)) else { return };
         if self.check(Some(revision)).await {
             self.compared = Some(revision);
@@ -86,10 +85,10 @@ impl Monitor {
     /// Compares the members at the given or latest revision, and raises an alarm for each member that differs. Returns
     /// true if all members were compared and are equal.
     async fn check(&self, at: Option<Revision>) -> bool {
-        if others(&self.node).is_empty() {
+        if self.node.local.other_members().is_empty() {
             return false;
         }
-        let metrics = &self.node.metrics.corruption;
+        let metrics = &self.node.local.metrics.corruption;
         match self.compare(at).await {
             Ok((own, comparison)) => {
                 self.log(&own, &comparison);
@@ -100,13 +99,13 @@ impl Monitor {
                     Verdict::Corrupt(members) => {
                         metrics.different.inc();
                         for member_id in members {
-                            self.node.raise(Alarm { member_id, kind: AlarmKind::Corrupt }).await;
+                            self.node.writes.raise(Alarm { member_id, kind: AlarmKind::Corrupt }).await;
                         }
                         return false;
                     }
                     Verdict::Undecided => {
                         metrics.different.inc();
-                        self.node.raise(Alarm { member_id: NO_MEMBER, kind: AlarmKind::Corrupt }).await;
+                        self.node.writes.raise(Alarm { member_id: NO_MEMBER, kind: AlarmKind::Corrupt }).await;
                         return false;
                     }
                 };
@@ -121,14 +120,14 @@ impl Monitor {
     }
 
     async fn compare(&self, at: Option<Revision>) -> Result<(HashReport, Comparison), CheckError> {
-        let own = hash_report(&self.node, at).await?;
+        let own = self.node.maintenance.hash_report(at).await?;
         if own.hash.is_none() {
             return Err(CheckError::Compacted(own.at));
         }
         let others = ask_others(&self.node, &own).await;
         // The barrier ensures that this member has applied everything that the others had applied.
-        self.node.barrier().await?;
-        let view = self.node.store.view();
+        self.node.replication.barrier.pass().await?;
+        let view = self.node.view();
         let (compacted, revision, applied) = (view.compacted(), view.revision(), view.applied().index);
         let later = HashReport { compacted, revision, applied, ..own };
         Ok((own, compare((self.node.identity().member_id, &own), &later, others)))

@@ -8,12 +8,12 @@ use crate::metrics::Metrics;
 impl Node {
     /// Measures the gauges that are not updated with each change.
     pub fn measure(&self) {
-        let metrics = &self.metrics;
-        metrics.mvcc.db_open_read_transactions.set(self.reads.running() as i64);
-        let view = self.store.view();
+        let metrics = &self.local.metrics;
+        metrics.mvcc.db_open_read_transactions.set(self.reads.admission().running() as i64);
+        let view = self.local.view();
         metrics.corruption.set_alarms(view.all_alarms());
-        let members = view.members().iter().map(|member| (member.id, self.peers().is_active(member.id)));
-        metrics.network.set_members(self.identity.member_id, members);
+        let members = view.members().iter().map(|member| (member.id, self.replication.peers.is_active(member.id)));
+        metrics.network.set_members(self.local.identity.member_id, members);
         metrics.mvcc.keys.set(view.keys() as i64);
         metrics.mvcc.current_revision.set(view.revision().get());
         metrics.mvcc.compact_revision.set(view.compacted().map_or(-1, |revision| revision.get()));
@@ -21,11 +21,11 @@ impl Node {
         let used = view.used_bytes();
         metrics.mvcc.db_total_size_in_bytes.set(used as i64);
         metrics.mvcc.db_total_size_in_use_in_bytes.set(used as i64);
-        metrics.server.quota_bytes_left.set(i64::try_from(self.quota.left(used)).unwrap_or(i64::MAX));
-        metrics.server.is_learner.set(self.is_learner().into());
-        metrics.server.answer_bytes_in_flight.set(self.answer_bytes_in_flight() as i64);
+        metrics.server.quota_bytes_left.set(i64::try_from(self.writes.quota.left(used)).unwrap_or(i64::MAX));
+        metrics.server.is_learner.set(self.local.is_learner().into());
+        metrics.server.answer_bytes_in_flight.set(self.reads.admission().in_flight_bytes() as i64);
         // If the size can't be read, the gauge keeps its value.
-        if let Ok(sizes) = self.store.sizes() {
+        if let Ok(sizes) = self.local.store.sizes() {
             metrics.disk.store_file_bytes.set(sizes.total as i64);
         }
     }

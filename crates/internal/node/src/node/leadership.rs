@@ -1,23 +1,23 @@
-//! Reactions to leader changes: only the leader revokes leases, clients that require a leader learn when there is none,
-//! and a leader hands over before it stops.
+//! Who leads the cluster, how far this member has caught up with the leader, and transfers of leadership.
+
+mod changes;
+mod stalls;
 
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use stentor_proto::EtcdError;
 use stentor_raft::{Follower, RaftStatus, Role};
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
-use tokio_util::sync::CancellationToken;
+use tokio::time::timeout;
 use tracing::{info, warn};
 
-use super::Node;
-use crate::peers::Event;
-use crate::proposals::Halt;
-
-/// Election timeouts without a leader after which streams end if their client requires a leader.
-const LEADERLESS_AFTER: u32 = 3;
+use super::local::Local;
+use crate::peers::{Event, Peers};
+use crate::proposals::{Halt, WriteHealth};
+use crate::replication::{Barrier, Handle, Progress};
 
 /// Minimum time that a member gets to take over the leadership before the next one is asked; a tenth of the election
 /// timeout if that is longer, since it says how slow the network may be.
@@ -26,54 +26,10 @@ const TAKE_OVER_TIME: Duration = Duration::from_millis(100);
 /// Interval of log lines that say how far a member has caught up.
 const CATCH_UP_LOG_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Follows leader changes until stopped.
-pub(crate) async fn follow(node: Arc<Node>, stop: CancellationToken) {
-    // The receiver is cloned, because it must stay valid after the node is dropped.
-    let mut raft_status = node.replication.raft_status.clone();
-    let mut last = RaftStatus { leader: None, role: Role::Follower, ..*raft_status.borrow() };
-    let mut since = Instant::now();
-    loop {
-        let now = *raft_status.borrow_and_update();
-        let leader = last.leader;
-        node.log_change(last, now);
-        node.follow_metrics(leader, now.leader, now.role);
-        if now.leader.is_some() {
-            node.leaderless.send_replace(false);
-        } else if leader.is_some() {
-            since = Instant::now();
-        }
-        last = now;
-        if now.role != Role::Leader {
-            node.lessor.demote();
-        }
-        let takes_office = now.role == Role::Leader && node.lessor.term() != Some(now.term);
-        let long_ago = since + node.settings.election_timeout * LEADERLESS_AFTER;
-        tokio::select! {
-            biased;
-            () = stop.cancelled() => return,
-            changed = raft_status.changed() => if changed.is_err() {
-                // The driver has ended. If it has failed, this member will never have a leader again.
-                node.leaderless.send_if_modified(|lost| !std::mem::replace(lost, now.leader.is_none()));
-                return;
-            },
-            // The store must first contain all lease operations of earlier leaders.
-            passed = node.barrier(), if takes_office => match passed {
-                Ok(()) => node.lessor.promote(now.term, || node.store.view(), node.settings.election_timeout),
-                Err(_) => sleep(node.settings.election_timeout / 10).await,
-            },
-            () = sleep_until(long_ago), if now.leader.is_none() && !*node.leaderless.borrow() => {
-                let (reachable, all) = node.reachable_voters();
-                warn!("no leader: {reachable} of {all} members reachable, writes wait");
-                node.leaderless.send_replace(true);
-            }
-        }
-    }
-}
-
 /// Reports whether there is a leader.
 #[derive(Clone, Debug)]
 pub struct LeaderWatch {
-    raft_status: watch::Receiver<stentor_raft::RaftStatus>,
+    raft_status: watch::Receiver<RaftStatus>,
     leaderless: watch::Receiver<bool>,
 }
 
@@ -90,9 +46,7 @@ impl LeaderWatch {
             std::future::pending::<()>().await;
         }
     }
-}
 
-impl LeaderWatch {
     /// Returns once this member no longer takes part in its cluster because its disk has failed, so that callers don't
     /// wait for updates that never come. Cancel safe.
     pub async fn halted(mut self) {
@@ -104,48 +58,69 @@ impl LeaderWatch {
     }
 }
 
-impl Node {
-    /// Returns a watch for calls that require a leader.
-    pub fn leader_watch(&self) -> LeaderWatch {
-        LeaderWatch { raft_status: self.replication.raft_status.clone(), leaderless: self.leaderless.subscribe() }
+/// Reports and transfers the leadership of the cluster.
+pub struct Leadership {
+    local: Arc<Local>,
+    barrier: Barrier,
+    progress: Arc<Progress>,
+    /// Queue of the driver.
+    events: mpsc::Sender<Event>,
+    peers: Arc<Peers>,
+    health: Arc<WriteHealth>,
+    /// True if there has been no leader for three election timeouts.
+    leaderless: watch::Sender<bool>,
+}
+
+impl Leadership {
+    pub(crate) fn new(local: Arc<Local>, replication: &Handle) -> Leadership {
+        let Handle { barrier, progress, events, peers, health, .. } = replication.clone();
+        Leadership { local, barrier, progress, events, peers, health, leaderless: watch::Sender::new(false) }
     }
 
-    /// Logs a change of the leader.
-    fn log_change(&self, last: RaftStatus, now: RaftStatus) {
-        let term = now.term;
-        match LeaderChange::between(last, now) {
-            Some(LeaderChange::Leads) => info!("became leader at term {term}"),
-            Some(LeaderChange::Follows(leader)) => {
-                info!("following {} at term {term}", self.replication.peers.name_of(leader))
-            }
-            // The write failure that caused this was already logged.
-            Some(LeaderChange::LostMajority) if self.write_health.failure().is_some() => {}
-            Some(LeaderChange::LostMajority) => {
-                let (reachable, all) = self.reachable_voters();
-                warn!(
-                    "stopped leading at term {term}: no answer from a majority, {reachable} of {all} members reachable"
-                );
-            }
-            Some(LeaderChange::Replaced) => info!("stopped leading: another member stands for election at term {term}"),
-            Some(LeaderChange::StandsForElection) => info!("no leader known, standing for election"),
-            None => {}
+    /// Returns the newest term that this member knows.
+    pub fn term(&self) -> u64 {
+        self.local.raft_status.borrow().term
+    }
+
+    /// Returns the id of the leader that this member follows, which may be its own.
+    pub fn leader(&self) -> Option<u64> {
+        self.local.raft_status.borrow().leader
+    }
+
+    /// Returns whether this member is the leader, as far as it knows.
+    pub(crate) fn is_leader(&self) -> bool {
+        self.local.raft_status.borrow().role == Role::Leader
+    }
+
+    /// Returns the current term if this member is the leader.
+    pub fn leader_term(&self) -> Option<u64> {
+        leader_term(&self.local.raft_status.borrow())
+    }
+
+    /// Waits until [`Leadership::leader_term`] differs from `term`. Cancel safe.
+    pub async fn leader_term_changed(&self, term: Option<u64>) {
+        let mut status = self.local.raft_status.clone();
+        if status.wait_for(|status| leader_term(status) != term).await.is_err() {
+            // The driver has ended, which callers learn in other ways.
+            std::future::pending::<()>().await;
         }
+    }
+
+    /// Returns the index of the last log entry that this member knows to be committed.
+    pub fn committed_index(&self) -> u64 {
+        self.progress.committed()
+    }
+
+    /// Returns a watch for calls that require a leader.
+    pub fn watch(&self) -> LeaderWatch {
+        LeaderWatch { raft_status: self.local.raft_status.clone(), leaderless: self.leaderless.subscribe() }
     }
 
     /// Counts the voting members that are connected, including this one, and all voting members.
     fn reachable_voters(&self) -> (usize, usize) {
-        let view = self.store.view();
-        let reachable = view.members().voters().filter(|id| self.replication.peers.is_active(*id)).count();
+        let view = self.local.view();
+        let reachable = view.members().voters().filter(|id| self.peers.is_active(*id)).count();
         (reachable, view.members().voters().count())
-    }
-
-    fn follow_metrics(&self, before: Option<u64>, leader: Option<u64>, role: Role) {
-        let metrics = &self.metrics.server;
-        metrics.has_leader.set(leader.is_some().into());
-        metrics.is_leader.set((role == Role::Leader).into());
-        if leader.is_some() && leader != before {
-            metrics.leader_changes_seen.inc();
-        }
     }
 
     /// Returns once this member has applied every write that any member had acknowledged when this was called. Clients
@@ -154,30 +129,32 @@ impl Node {
     ///
     /// # Errors
     /// Returns the failure if this member can't continue.
-    pub async fn caught_up(&self) -> Result<(), Halt> {
-        let mut passed = pin!(self.replication.barrier.pass_eventually());
-        loop {
-            match timeout(CATCH_UP_LOG_INTERVAL, &mut passed).await {
-                Ok(Ok(())) => return Ok(()),
-                Ok(Err(_)) => match self.write_health.failure() {
-                    Some(halt) => return Err(halt),
-                    // The member is stopping, which its callers learn in other ways.
-                    None => std::future::pending::<()>().await,
-                },
-                // Without a leader, a separate log line reports that.
-                Err(_) if self.leader().is_some() => {
-                    let progress = &self.replication.progress;
-                    let (applied, committed) = (progress.applied(), progress.committed());
-                    info!("catching up before serving clients: applied {applied} of {committed} log entries");
+    pub fn caught_up(&self) -> BoxFuture<'_, Result<(), Halt>> {
+        Box::pin(async move {
+            let mut passed = pin!(self.barrier.pass_eventually());
+            loop {
+                match timeout(CATCH_UP_LOG_INTERVAL, &mut passed).await {
+                    Ok(Ok(())) => return Ok(()),
+                    Ok(Err(_)) => match self.health.failure() {
+                        Some(halt) => return Err(halt),
+                        // The member is stopping, which its callers learn in other ways.
+                        None => std::future::pending::<()>().await,
+                    },
+                    // Without a leader, a separate log line reports that.
+                    Err(_) if self.leader().is_some() => {
+                        let progress = &self.progress;
+                        let (applied, committed) = (progress.applied(), progress.committed());
+                        info!("catching up before serving clients: applied {applied} of {committed} log entries");
+                    }
+                    Err(_) => {}
                 }
-                Err(_) => {}
             }
-        }
+        })
     }
 
     /// Returns once there is a leader. Cancel safe.
-    pub(crate) async fn has_leader(&self) {
-        let mut raft_status = self.replication.raft_status.clone();
+    pub(crate) async fn wait_for_leader(&self) {
+        let mut raft_status = self.local.raft_status.clone();
         if raft_status.wait_for(|status| status.leader.is_some()).await.is_err() {
             // The driver has ended, which callers learn in other ways.
             std::future::pending::<()>().await;
@@ -186,12 +163,7 @@ impl Node {
 
     /// Returns the index of the last log entry that was deleted. The log starts after it.
     pub fn log_start(&self) -> u64 {
-        self.replication.progress.log_start()
-    }
-
-    /// Returns the queue of the driver for messages and events that concern other members.
-    pub(crate) fn events(&self) -> &mpsc::Sender<Event> {
-        &self.replication.events
+        self.progress.log_start()
     }
 
     /// Returns the commit index and the progress of the other members, or no members if this one is not the leader.
@@ -200,7 +172,7 @@ impl Node {
     /// Returns `Stopped` if the driver has ended.
     pub(crate) async fn followers(&self) -> Result<(u64, Vec<Follower>), EtcdError> {
         let (answer, answered) = oneshot::channel();
-        self.events().send(Event::Followers(answer)).await.map_err(|_| EtcdError::Stopped)?;
+        self.events.send(Event::Followers(answer)).await.map_err(|_| EtcdError::Stopped)?;
         answered.await.map_err(|_| EtcdError::Stopped)
     }
 
@@ -209,58 +181,64 @@ impl Node {
     /// # Errors
     /// Returns `NotLeader` if this member is not the leader, `BadLeaderTransferee` if `to` is not a voter, and
     /// `Timeout` if it does not take over.
-    pub async fn move_leader(&self, to: u64) -> Result<(), EtcdError> {
-        if !self.is_leader() {
-            return Err(EtcdError::NotLeader);
-        }
-        if !self.store.view().members().voters().any(|voter| voter == to) {
-            return Err(EtcdError::BadLeaderTransferee);
-        }
-        if to == self.identity.member_id {
-            return Ok(());
-        }
-        self.events().send(Event::Transfer(to)).await.map_err(|_| EtcdError::Stopped)?;
-        let mut raft_status = self.replication.raft_status.clone();
-        let taken = raft_status.wait_for(|status| status.leader == Some(to));
-        match timeout(self.settings.election_timeout, taken).await {
-            Ok(Ok(_)) => Ok(()),
-            Ok(Err(_)) => Err(EtcdError::Stopped),
-            Err(_) => Err(EtcdError::TimeoutDueToLeaderFail),
-        }
+    pub fn move_leader(&self, to: u64) -> BoxFuture<'_, Result<(), EtcdError>> {
+        Box::pin(async move {
+            if !self.is_leader() {
+                return Err(EtcdError::NotLeader);
+            }
+            if !self.local.view().members().voters().any(|voter| voter == to) {
+                return Err(EtcdError::BadLeaderTransferee);
+            }
+            if to == self.local.identity.member_id {
+                return Ok(());
+            }
+            self.events.send(Event::Transfer(to)).await.map_err(|_| EtcdError::Stopped)?;
+            let mut raft_status = self.local.raft_status.clone();
+            let taken = raft_status.wait_for(|status| status.leader == Some(to));
+            match timeout(self.local.settings.election_timeout, taken).await {
+                Ok(Ok(_)) => Ok(()),
+                Ok(Err(_)) => Err(EtcdError::Stopped),
+                Err(_) => Err(EtcdError::TimeoutDueToLeaderFail),
+            }
+        })
     }
 
     /// Hands leadership over before a shutdown, so that the others don't have to wait for an election timeout.
     /// Afterwards this member refuses to become the leader.
-    pub async fn hand_over_leadership(&self, within: Duration) {
-        // If the driver doesn't take the event, it has ended or is blocked on its disk, and can't take over leadership
-        // anyway.
-        let _ = timeout(within, self.events().send(Event::DeclineLeadership)).await;
-        self.transfer_leadership(within).await;
+    pub fn hand_over(&self, within: Duration) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            // If the driver doesn't take the event, it has ended or is blocked on its disk, and can't take over
+            // leadership anyway.
+            let _ = timeout(within, self.events.send(Event::DeclineLeadership)).await;
+            self.transfer(within).await;
+        })
     }
 
     /// Transfers leadership to another member if this one is the leader.
-    pub async fn transfer_leadership(&self, within: Duration) {
-        if !self.is_leader() || self.reachable_voters().1 == 1 {
-            return;
-        }
-        let Ok(Some(leader)) = timeout(within, self.ask_successors()).await else {
-            warn!("leadership transfer failed: writes wait for an election");
-            return;
-        };
-        info!("transferred leadership to {}", self.replication.peers.name_of(leader));
-        // Writes that were forwarded to the new leader reach it before this read does. By the time the read is
-        // answered, the other members know the new leader.
-        let _ = timeout(within, self.barrier()).await;
+    pub fn transfer(&self, within: Duration) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            if !self.is_leader() || self.reachable_voters().1 == 1 {
+                return;
+            }
+            let Ok(Some(leader)) = timeout(within, self.ask_successors()).await else {
+                warn!("leadership transfer failed: writes wait for an election");
+                return;
+            };
+            info!("transferred leadership to {}", self.peers.name_of(leader));
+            // Writes that were forwarded to the new leader reach it before this read does. By the time the read is
+            // answered, the other members know the new leader.
+            let _ = timeout(within, self.barrier.pass()).await;
+        })
     }
 
     /// Asks one member after the other to take over, and returns the new leader.
     async fn ask_successors(&self) -> Option<u64> {
-        let patience = TAKE_OVER_TIME.max(self.settings.election_timeout / 10);
-        let own = self.identity.member_id;
-        let mut raft_status = self.replication.raft_status.clone();
+        let patience = TAKE_OVER_TIME.max(self.local.settings.election_timeout / 10);
+        let own = self.local.identity.member_id;
+        let mut raft_status = self.local.raft_status.clone();
         let mut successors = self.successors().await.into_iter().peekable();
         while let Some(next) = successors.next() {
-            self.events().send(Event::Transfer(next)).await.ok()?;
+            self.events.send(Event::Transfer(next)).await.ok()?;
             let taken = async {
                 let taken = raft_status.wait_for(|status| status.leader.is_some_and(|leader| leader != own)).await;
                 taken.ok().and_then(|status| status.leader)
@@ -278,69 +256,15 @@ impl Node {
     /// Returns the voters that can take over, the most suitable one first.
     async fn successors(&self) -> Vec<u64> {
         let Ok((_, mut followers)) = self.followers().await else { return Vec::new() };
-        let view = self.store.view();
+        let view = self.local.view();
         let votes = |id| view.members().voters().any(|voter| voter == id);
-        followers.retain(|follower| votes(follower.id) && self.replication.peers.is_active(follower.id));
+        followers.retain(|follower| votes(follower.id) && self.peers.is_active(follower.id));
         // `recent` is reset regularly, and then false for all members for one heartbeat.
         followers.sort_by_key(|follower| std::cmp::Reverse((follower.recent, follower.matched)));
         followers.into_iter().map(|follower| follower.id).collect()
     }
 }
 
-/// A change of the leader that operators should know about.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum LeaderChange {
-    /// This member leads now.
-    Leads,
-    /// This member follows another leader.
-    Follows(u64),
-    /// This member stopped leading because a majority did not answer.
-    LostMajority,
-    /// This member stopped leading because another one started an election.
-    Replaced,
-    /// This member started an election because it heard from no leader.
-    StandsForElection,
-}
-
-impl LeaderChange {
-    fn between(last: RaftStatus, now: RaftStatus) -> Option<LeaderChange> {
-        let is_new = (last.leader, last.term) != (now.leader, now.term);
-        match now.leader {
-            Some(_) if !is_new => None,
-            Some(_) if now.role == Role::Leader => Some(LeaderChange::Leads),
-            Some(leader) => Some(LeaderChange::Follows(leader)),
-            None if last.role == Role::Leader && now.term == last.term => Some(LeaderChange::LostMajority),
-            None if last.role == Role::Leader => Some(LeaderChange::Replaced),
-            None if now.role == Role::Candidate && last.role != Role::Candidate => {
-                Some(LeaderChange::StandsForElection)
-            }
-            None => None,
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn every_leader_change_is_logged_once() {
-        let status = |term, leader, role| RaftStatus { term, leader, role };
-        let follower = |term, leader| status(term, leader, Role::Follower);
-        let (leader, candidate) = (status(5, Some(1), Role::Leader), status(6, None, Role::Candidate));
-        for (last, now, expected) in [
-            (follower(4, None), leader, Some(LeaderChange::Leads)),
-            (leader, leader, None),
-            (leader, follower(5, None), Some(LeaderChange::LostMajority)),
-            (leader, follower(6, None), Some(LeaderChange::Replaced)),
-            (leader, follower(6, Some(2)), Some(LeaderChange::Follows(2))),
-            (follower(6, Some(2)), follower(6, Some(2)), None),
-            (follower(6, Some(2)), follower(7, Some(2)), Some(LeaderChange::Follows(2))),
-            (follower(5, Some(2)), candidate, Some(LeaderChange::StandsForElection)),
-            (candidate, status(7, None, Role::Candidate), None),
-            (candidate, follower(7, None), None),
-        ] {
-            assert_eq!(LeaderChange::between(last, now), expected, "{last:?} to {now:?}");
-        }
-    }
+fn leader_term(status: &RaftStatus) -> Option<u64> {
+    (status.role == Role::Leader).then_some(status.term)
 }

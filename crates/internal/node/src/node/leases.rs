@@ -1,20 +1,26 @@
 //! Leases in a cluster: only the leader knows the remaining time of each lease, so the other members ask it.
 
 use std::future::Future;
+use std::sync::Arc;
 use std::time::Duration;
-use stentor_state::{Answer, Caller};
 
+use futures::future::BoxFuture;
 use stentor_mvcc::LeaseId;
 use stentor_proto::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest};
 use stentor_proto::storagepb::log_entry::Op;
 use stentor_proto::{EtcdError, Revision};
 use stentor_raft::Role;
+use stentor_state::{Answer, Caller};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::Status;
 
-use super::Node;
-use crate::lessor::MAX_TTL_SECONDS;
-use crate::proposals::ProposeError;
+use super::local::Local;
+use super::writes::Writes;
+use crate::lessor::{Lessor, MAX_TTL_SECONDS};
+use crate::peers::Peers;
+use crate::proposals::{ProposeError, Proposer};
+use crate::quota::Growth;
+use crate::replication::{Barrier, Handle};
 
 /// Delay between two attempts to reach the leader.
 const RETRY: Duration = Duration::from_millis(50);
@@ -23,7 +29,7 @@ const RETRY: Duration = Duration::from_millis(50);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Granted {
     /// Id of the lease.
-    pub id: i64,
+    pub id: LeaseId,
     /// TTL in seconds, which may be longer than requested.
     pub ttl_seconds: i64,
     /// Revision of the store afterwards.
@@ -31,12 +37,14 @@ pub struct Granted {
 }
 
 /// Returns the first free positive id, counting up from `random` and wrapping around after the largest id.
-fn free_id(random: u64, is_taken: impl Fn(LeaseId) -> bool) -> i64 {
+fn free_id(random: u64, is_taken: impl Fn(LeaseId) -> bool) -> LeaseId {
     let mut id = (random & i64::MAX as u64) as i64;
-    while LeaseId::new(id).is_none_or(&is_taken) {
-        id = id.checked_add(1).unwrap_or(1);
+    loop {
+        match LeaseId::new(id) {
+            Some(free) if !is_taken(free) => return free,
+            _ => id = id.checked_add(1).unwrap_or(1),
+        }
     }
-    id
 }
 
 /// Returns the minimum TTL in seconds: one and a half election timeouts, rounded up.
@@ -44,103 +52,137 @@ fn min_ttl_seconds(election_timeout: Duration) -> i64 {
     (election_timeout * 3 / 2).as_millis().div_ceil(1000) as i64
 }
 
-impl Node {
+/// Grants, renews and revokes leases.
+pub struct Leases {
+    local: Arc<Local>,
+    writes: Arc<Writes>,
+    lessor: Arc<Lessor>,
+    proposer: Proposer,
+    barrier: Barrier,
+    peers: Arc<Peers>,
+}
+
+impl Leases {
+    pub(crate) fn new(local: Arc<Local>, writes: Arc<Writes>, lessor: Arc<Lessor>, replication: &Handle) -> Leases {
+        let Handle { proposer, barrier, peers, .. } = replication.clone();
+        Leases { local, writes, lessor, proposer, barrier, peers }
+    }
+
     /// Grants a lease. With `id` 0, the member chooses the id.
     ///
     /// # Errors
     /// Returns `NoSpace`, `LeaseTTLTooLarge`, `LeaseExist` or another [`ProposeError`].
-    pub async fn grant_lease(&self, caller: &Caller, id: i64, ttl_seconds: i64) -> Result<Granted, ProposeError> {
-        self.check_space(&Op::LeaseGrant(LeaseGrantRequest::default())).await?;
-        let id = if id == 0 { self.free_lease_id() } else { id };
-        if ttl_seconds > MAX_TTL_SECONDS {
-            return Err(EtcdError::LeaseTTLTooLarge.into());
-        }
-        let ttl_seconds = ttl_seconds.max(min_ttl_seconds(self.settings.election_timeout));
-        match self.write(caller, Op::LeaseGrant(LeaseGrantRequest { id, ttl: ttl_seconds })).await? {
-            Answer::LeaseGrant(revision) => Ok(Granted { id, ttl_seconds, revision }),
-            answer => Err(ProposeError::unexpected(&answer)),
-        }
+    pub fn grant<'a>(
+        &'a self,
+        caller: &'a Caller,
+        id: i64,
+        ttl_seconds: i64,
+    ) -> BoxFuture<'a, Result<Granted, ProposeError>> {
+        Box::pin(async move {
+            self.writes.check_space(Growth::Lease).await?;
+            let id = LeaseId::new(id).unwrap_or_else(|| self.free_lease_id());
+            if ttl_seconds > MAX_TTL_SECONDS {
+                return Err(EtcdError::LeaseTTLTooLarge.into());
+            }
+            let ttl_seconds = ttl_seconds.max(min_ttl_seconds(self.local.settings.election_timeout));
+            match self
+                .writes
+                .write(caller, Op::LeaseGrant(LeaseGrantRequest { id: id.get(), ttl: ttl_seconds }))
+                .await?
+            {
+                Answer::LeaseGrant(revision) => Ok(Granted { id, ttl_seconds, revision }),
+                answer => Err(ProposeError::unexpected(&answer)),
+            }
+        })
     }
 
     /// Returns a random id that no lease has.
-    fn free_lease_id(&self) -> i64 {
-        let view = self.store.view();
-        free_id((self.environment.random)(), |id| view.leases().get(id).is_some())
+    fn free_lease_id(&self) -> LeaseId {
+        let view = self.local.view();
+        free_id((self.local.environment.random)(), |id| view.leases().get(id).is_some())
     }
 
     /// Revokes a lease and deletes its keys. Returns the revision of the store afterwards.
     ///
     /// # Errors
     /// Returns `LeaseNotFound` or another [`ProposeError`].
-    pub async fn revoke_lease(&self, caller: &Caller, id: i64) -> Result<Revision, ProposeError> {
-        match self.write(caller, Op::LeaseRevoke(LeaseRevokeRequest { id })).await? {
-            Answer::LeaseRevoke { revision, .. } => Ok(revision),
-            answer => Err(ProposeError::unexpected(&answer)),
-        }
+    pub fn revoke<'a>(&'a self, caller: &'a Caller, id: i64) -> BoxFuture<'a, Result<Revision, ProposeError>> {
+        Box::pin(async move {
+            match self.writes.write(caller, Op::LeaseRevoke(LeaseRevokeRequest { id })).await? {
+                Answer::LeaseRevoke { revision, .. } => Ok(revision),
+                answer => Err(ProposeError::unexpected(&answer)),
+            }
+        })
     }
 
     /// Renews a lease and returns its full TTL in seconds, or 0 if it doesn't exist.
     ///
     /// # Errors
     /// Returns `Timeout` if no leader answers in time, or the failure of this member if it can't continue.
-    pub async fn renew_lease(&self, id: i64) -> Result<i64, ProposeError> {
-        let there = |leader| self.replication.peers.renew_lease(leader, id);
-        self.by_leader(|| self.renew_lease_here(id), there).await
+    pub fn renew(&self, id: i64) -> BoxFuture<'_, Result<i64, ProposeError>> {
+        Box::pin(async move {
+            let there = |leader| self.peers.renew_lease(leader, id);
+            self.by_leader(|| self.renew_here(id), there).await
+        })
     }
 
     /// Returns the remaining time of a lease, or `None` if it doesn't exist.
     ///
     /// # Errors
-    /// Returns the errors of [`Node::renew_lease`].
-    pub async fn lease_time_left(&self, id: i64) -> Result<Option<Duration>, ProposeError> {
-        let there = |leader| self.replication.peers.lease_time_left(leader, id);
-        self.by_leader(|| self.lease_time_left_here(id), there).await
+    /// Returns the errors of [`Leases::renew`].
+    pub fn time_left(&self, id: i64) -> BoxFuture<'_, Result<Option<Duration>, ProposeError>> {
+        Box::pin(async move {
+            let there = |leader| self.peers.lease_time_left(leader, id);
+            self.by_leader(|| self.time_left_here(id), there).await
+        })
     }
 
-    /// Like [`Node::renew_lease`], but only on the leader.
+    /// Like [`Leases::renew`], but only on the leader.
     ///
     /// # Errors
-    /// Returns the errors of [`Node::renew_lease`], and `NotLeader` if this member is not the leader.
-    pub(crate) async fn renew_lease_here(&self, id: i64) -> Result<i64, ProposeError> {
-        if !self.is_there(id).await? {
+    /// Returns the errors of [`Leases::renew`], and `NotLeader` if this member is not the leader.
+    pub(crate) async fn renew_here(&self, id: i64) -> Result<i64, ProposeError> {
+        if !self.exists(id).await? {
             return Ok(0);
         }
         let ttl_seconds = self.lessor.renew(id).await?;
-        self.lessor.forget_checkpoint(id, &self.replication.proposer, &self.environment).await?;
+        self.lessor.forget_checkpoint(id, &self.proposer, &self.local.environment).await?;
         Ok(ttl_seconds.unwrap_or(0))
     }
 
     /// Records the remaining time of all leases before this member stops. Gives up after `within`.
-    pub async fn checkpoint_leases(&self, within: Duration) {
-        if self.settings.lease_checkpoints {
-            let checkpoints = self.lessor.checkpoint_all(&self.replication.proposer, &self.environment);
-            // If this fails, leases last longer, which is harmless.
-            let _ = timeout(within, checkpoints).await;
-        }
+    pub fn checkpoint(&self, within: Duration) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            if self.local.settings.lease_checkpoints {
+                let checkpoints = self.lessor.checkpoint_all(&self.proposer, &self.local.environment);
+                // If this fails, leases last longer, which is harmless.
+                let _ = timeout(within, checkpoints).await;
+            }
+        })
     }
 
-    /// Like [`Node::lease_time_left`], but only on the leader.
+    /// Like [`Leases::time_left`], but only on the leader.
     ///
     /// # Errors
-    /// Returns the errors of [`Node::lease_time_left`], and `NotLeader` if this member is not the leader.
-    pub(crate) async fn lease_time_left_here(&self, id: i64) -> Result<Option<Duration>, ProposeError> {
-        let is_there = self.is_there(id).await?;
-        Ok(self.lessor.remaining(id)?.filter(|_| is_there))
+    /// Returns the errors of [`Leases::time_left`], and `NotLeader` if this member is not the leader.
+    pub(crate) async fn time_left_here(&self, id: i64) -> Result<Option<Duration>, ProposeError> {
+        let exists = self.exists(id).await?;
+        Ok(self.lessor.remaining(id)?.filter(|_| exists))
     }
 
     /// Returns whether a lease exists. Fails unless this member is the leader, since other members may be behind.
-    async fn is_there(&self, id: i64) -> Result<bool, ProposeError> {
+    async fn exists(&self, id: i64) -> Result<bool, ProposeError> {
         self.ensure_leads()?;
-        self.barrier().await?;
+        self.barrier.pass().await?;
         // If another member has become the leader in the meantime, it may have renewed the lease.
         self.ensure_leads()?;
-        Ok(LeaseId::new(id).is_some_and(|id| self.store.view().leases().get(id).is_some()))
+        Ok(LeaseId::new(id).is_some_and(|id| self.local.view().leases().get(id).is_some()))
     }
 
     /// # Errors
     /// Returns `NotLeader` unless this member is the leader and its lessor has started the term.
     fn ensure_leads(&self) -> Result<(), EtcdError> {
-        let raft_status = *self.replication.raft_status.borrow();
+        let raft_status = *self.local.raft_status.borrow();
         let leads = raft_status.role == Role::Leader && self.lessor.term() == Some(raft_status.term);
         if leads { Ok(()) } else { Err(EtcdError::NotLeader) }
     }
@@ -152,17 +194,18 @@ impl Node {
         H: Future<Output = Result<T, ProposeError>>,
         R: Future<Output = Result<T, Status>>,
     {
-        let until = Instant::now() + self.settings.time_limit();
+        let until = Instant::now() + self.local.settings.time_limit();
         loop {
-            match self.leader() {
+            let leader = self.local.raft_status.borrow().leader;
+            match leader {
                 // The call may wait until an expired lease is revoked, however long that takes.
-                Some(leader) if leader == self.identity.member_id => match here().await {
+                Some(leader) if leader == self.local.identity.member_id => match here().await {
                     // This member has just lost leadership.
                     Err(ProposeError::Etcd(EtcdError::NotLeader)) => {}
                     done => return done,
                 },
                 Some(leader) => {
-                    let mut raft_status = self.replication.raft_status.clone();
+                    let mut raft_status = self.local.raft_status.clone();
                     tokio::select! {
                         answer = timeout_at(until, there(leader)) => if let Ok(Ok(done)) = answer {
                             return Ok(done);
@@ -187,11 +230,11 @@ mod tests {
     #[test]
     fn generated_lease_ids_are_positive_and_unused() {
         let taken = |id: LeaseId| [1, 2, 7, i64::MAX].contains(&id.get());
-        assert_eq!(free_id(5, taken), 5);
-        assert_eq!(free_id(7, taken), 8);
-        assert_eq!(free_id(0, taken), 3, "no lease has id 0");
-        assert_eq!(free_id(u64::MAX, taken), 3);
-        assert_eq!(free_id(1 << 63 | 9, taken), 9);
+        assert_eq!(free_id(5, taken).get(), 5);
+        assert_eq!(free_id(7, taken).get(), 8);
+        assert_eq!(free_id(0, taken).get(), 3, "no lease has id 0");
+        assert_eq!(free_id(u64::MAX, taken).get(), 3);
+        assert_eq!(free_id(1 << 63 | 9, taken).get(), 9);
     }
 
     #[test]

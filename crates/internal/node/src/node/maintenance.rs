@@ -1,7 +1,10 @@
 //! Operations on the whole store: hashes, snapshots and defragmentation. Only a few of each run at a time, since each
 //! holds a thread. The others wait in turn, for as long as a request may take.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use prometheus_client::metrics::histogram::Histogram;
 use stentor_metrics::GaugeGuard;
 use stentor_mvcc::snapshot::SnapshotReader;
@@ -9,9 +12,13 @@ use stentor_mvcc::{Error, KvHash};
 use stentor_proto::Revision;
 use tokio::time::Instant;
 
-use super::Node;
+use super::local::Local;
 use crate::environment::Workers;
+use crate::peers::HashReport;
 use crate::semaphore::FairSemaphore;
+
+/// Maximum number of concurrent calls that read the whole store, for each kind of call.
+const MAX_SCANS: usize = 4;
 
 /// Measures the duration of successful operations.
 struct Timed {
@@ -48,14 +55,16 @@ impl Snapshot {
     /// # Errors
     /// Returns an error if the store can't be read, and `Timeout`, `RequestTooManyRequests` or `Stopped` if the read
     /// doesn't get its turn.
-    pub async fn next_chunk(self, max_bytes: usize) -> Result<(Snapshot, Option<Bytes>), Error> {
-        let Snapshot { mut reader, semaphore, workers, timed } = self;
-        let read = move || {
-            let chunk = reader.next_chunk(max_bytes);
-            (reader, chunk)
-        };
-        let (reader, chunk) = semaphore.run(workers, read).await?;
-        Ok((Snapshot { reader, semaphore, workers, timed }, chunk?))
+    pub fn next_chunk(self, max_bytes: usize) -> BoxFuture<'static, Result<(Snapshot, Option<Bytes>), Error>> {
+        Box::pin(async move {
+            let Snapshot { mut reader, semaphore, workers, timed } = self;
+            let read = move || {
+                let chunk = reader.next_chunk(max_bytes);
+                (reader, chunk)
+            };
+            let (reader, chunk) = semaphore.run(workers, read).await?;
+            Ok((Snapshot { reader, semaphore, workers, timed }, chunk?))
+        })
     }
 
     /// Records that the snapshot was sent completely.
@@ -64,82 +73,126 @@ impl Snapshot {
     }
 }
 
-impl Node {
+/// Hashes, snapshots and defragments the store of this member.
+pub struct Maintenance {
+    local: Arc<Local>,
+    hashes: FairSemaphore,
+    /// Limits the reading of chunks, so that a slow client doesn't block others.
+    snapshots: FairSemaphore,
+    defragmentations: FairSemaphore,
+}
+
+impl Maintenance {
+    pub(crate) fn new(local: Arc<Local>) -> Maintenance {
+        let limit = |calls| FairSemaphore::new(calls, local.settings.time_limit());
+        Maintenance { hashes: limit(MAX_SCANS), snapshots: limit(MAX_SCANS), defragmentations: limit(1), local }
+    }
+
     /// Hashes everything that the engine contains, and returns the revision of the store and the hash.
     ///
     /// # Errors
     /// Returns an error if the store can't be read, and `Timeout`, `RequestTooManyRequests` or `Stopped` if the call
     /// doesn't get its turn.
-    pub async fn hash_engine(&self) -> Result<(Revision, u32), Error> {
-        let (store, histogram) = (self.store.clone(), self.metrics.mvcc.hash_duration.clone());
-        let hash = move || {
-            // The view is taken only when it is this call's turn, so that waiting calls don't hold one.
-            let (view, timed) = (store.view(), Timed::begin(&histogram));
-            let hash = view.hash_engine()?;
-            timed.done();
-            Ok((view.revision(), hash))
-        };
-        self.hashes.run(self.environment.workers, hash).await?
+    pub fn hash_engine(&self) -> BoxFuture<'_, Result<(Revision, u32), Error>> {
+        Box::pin(async move {
+            let (store, histogram) = (self.local.store.clone(), self.local.metrics.mvcc.hash_duration.clone());
+            let hash = move || {
+                // The view is taken only when it is this call's turn, so that waiting calls don't hold one.
+                let (view, timed) = (store.view(), Timed::begin(&histogram));
+                let hash = view.hash_engine()?;
+                timed.done();
+                Ok((view.revision(), hash))
+            };
+            self.hashes.run(self.local.environment.workers, hash).await?
+        })
     }
 
     /// Hashes the pairs that existed at `revision`, or at the latest revision if it is 0.
     ///
     /// # Errors
-    /// Returns `Compacted` or `FutureRev` for an invalid revision, and the errors of [`Node::hash_engine`].
-    pub async fn hash_kv(&self, revision: i64) -> Result<KvHash, Error> {
-        let (store, histogram) = (self.store.clone(), self.metrics.mvcc.hash_rev_duration.clone());
+    /// Returns `Compacted` or `FutureRev` for an invalid revision, and the errors of [`Maintenance::hash_engine`].
+    pub fn hash_kv(&self, revision: i64) -> BoxFuture<'_, Result<KvHash, Error>> {
+        Box::pin(async move {
+            let (store, histogram) = (self.local.store.clone(), self.local.metrics.mvcc.hash_rev_duration.clone());
+            let hash = move || {
+                let timed = Timed::begin(&histogram);
+                let hash = store.view().hash_kv(revision)?;
+                timed.done();
+                Ok(hash)
+            };
+            self.hashes.run(self.local.environment.workers, hash).await?
+        })
+    }
+
+    /// Hashes this member's data up to `at` (above zero), or up to its latest revision.
+    ///
+    /// # Errors
+    /// Returns an error if the store can't be read, and `Timeout` or `RequestTooManyRequests` if too many hashes are
+    /// running.
+    pub(crate) async fn hash_report(&self, at: Option<Revision>) -> Result<HashReport, Error> {
+        let (store, histogram) = (self.local.store.clone(), self.local.metrics.mvcc.hash_rev_duration.clone());
         let hash = move || {
-            let timed = Timed::begin(&histogram);
-            let hash = store.view().hash_kv(revision)?;
-            timed.done();
-            Ok(hash)
+            // The view is taken only when it is this call's turn, so that waiting calls don't hold one.
+            let (view, begun) = (store.view(), Instant::now());
+            let at = at.unwrap_or(view.revision());
+            let hash = match view.hash_history(at.get()) {
+                Ok(hash) => Some(hash.hash),
+                Err(Error::Refused(_)) => None,
+                Err(error) => return Err(error),
+            };
+            histogram.observe(begun.elapsed().as_secs_f64());
+            let (compacted, revision, applied) = (view.compacted(), view.revision(), view.applied().index);
+            Ok(HashReport { at, hash, compacted, revision, applied })
         };
-        self.hashes.run(self.environment.workers, hash).await?
+        self.hashes.run(self.local.environment.workers, hash).await?
     }
 
     /// Starts a snapshot of the store, which records `version` as its origin.
     ///
     /// # Errors
-    /// Returns the errors of [`Node::hash_engine`].
-    pub async fn snapshot(&self, version: &'static str) -> Result<Snapshot, Error> {
-        let timed = Timed::begin(&self.metrics.disk.backend_snapshot_duration);
-        let (store, semaphore, workers) = (self.store.clone(), self.snapshots.clone(), self.environment.workers);
-        let reader = semaphore.run(workers, move || store.snapshot(version)).await??;
-        Ok(Snapshot { reader, semaphore, workers, timed })
+    /// Returns the errors of [`Maintenance::hash_engine`].
+    pub fn snapshot(&self, version: &'static str) -> BoxFuture<'_, Result<Snapshot, Error>> {
+        Box::pin(async move {
+            let timed = Timed::begin(&self.local.metrics.disk.backend_snapshot_duration);
+            let (store, semaphore, workers) =
+                (self.local.store.clone(), self.snapshots.clone(), self.local.environment.workers);
+            let reader = semaphore.run(workers, move || store.snapshot(version)).await??;
+            Ok(Snapshot { reader, semaphore, workers, timed })
+        })
     }
 
     /// Returns unused disk space to the system.
     ///
     /// # Errors
-    /// Returns the errors of [`Node::hash_engine`].
-    pub async fn defragment(&self) -> Result<(), Error> {
-        let (store, disk) = (self.store.clone(), &self.metrics.disk);
-        let timed = Timed::begin(&disk.backend_defrag_duration);
-        let _running = GaugeGuard::increment(&disk.defrag_inflight);
-        self.defragmentations.run(self.environment.workers, move || store.defragment()).await??;
-        timed.done();
-        Ok(())
+    /// Returns the errors of [`Maintenance::hash_engine`].
+    pub fn defragment(&self) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move {
+            let (store, disk) = (self.local.store.clone(), &self.local.metrics.disk);
+            let timed = Timed::begin(&disk.backend_defrag_duration);
+            let _running = GaugeGuard::increment(&disk.defrag_inflight);
+            self.defragmentations.run(self.local.environment.workers, move || store.defragment()).await??;
+            timed.done();
+            Ok(())
+        })
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use stentor_proto::EtcdError;
     use tokio_util::sync::CancellationToken;
 
     use super::*;
     use crate::environment::Environment;
     use crate::metrics::tests::metrics;
-    use crate::node::MAX_SCANS;
+    use crate::node::Node;
     use crate::settings::Settings;
     use crate::storage::Disks;
 
-    fn node(stop: &CancellationToken) -> Arc<Node> {
+    fn maintenance(stop: &CancellationToken) -> Arc<Maintenance> {
         let storage = Disks::new().storage().unwrap();
         let environment = Environment { workers: Workers::Tasks, ..Environment::system() };
-        Node::start(storage, &Settings::default(), environment, metrics().1, None, stop).unwrap().0
+        Node::start(storage, &Settings::default(), environment, metrics().1, None, stop).unwrap().0.maintenance.clone()
     }
 
     /// Returns the protocol error with which a call was refused.
@@ -154,32 +207,32 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn concurrent_defragmentations_are_limited() {
         let stop = CancellationToken::new();
-        let node = node(&stop);
-        let another = node.defragmentations.acquire(1).await.unwrap();
-        assert_eq!(refusal(node.defragment().await), Some(EtcdError::Timeout));
+        let maintenance = maintenance(&stop);
+        let another = maintenance.defragmentations.acquire(1).await.unwrap();
+        assert_eq!(refusal(maintenance.defragment().await), Some(EtcdError::Timeout));
         drop(another);
-        assert_eq!(refusal(node.defragment().await), None);
+        assert_eq!(refusal(maintenance.defragment().await), None);
         stop.cancel();
     }
 
     #[tokio::test(start_paused = true)]
     async fn concurrent_reads_of_the_whole_store_are_limited() {
         let stop = CancellationToken::new();
-        let node = node(&stop);
+        let maintenance = maintenance(&stop);
         let timeout = Some(EtcdError::Timeout);
 
-        let hashing = node.hashes.acquire(MAX_SCANS).await.unwrap();
+        let hashing = maintenance.hashes.acquire(MAX_SCANS).await.unwrap();
         let begun = Instant::now();
-        assert_eq!(refusal(node.hash_kv(0).await), timeout);
-        assert_eq!(begun.elapsed(), node.settings.time_limit());
-        assert_eq!(refusal(node.hash_engine().await), timeout);
-        assert_eq!(refusal(node.snapshot("test").await), None, "snapshots have their own limit");
+        assert_eq!(refusal(maintenance.hash_kv(0).await), timeout);
+        assert_eq!(begun.elapsed(), maintenance.local.settings.time_limit());
+        assert_eq!(refusal(maintenance.hash_engine().await), timeout);
+        assert_eq!(refusal(maintenance.snapshot("test").await), None, "snapshots have their own limit");
         drop(hashing);
-        assert_eq!(refusal(node.hash_kv(0).await), None);
+        assert_eq!(refusal(maintenance.hash_kv(0).await), None);
 
-        let _reading = node.snapshots.acquire(MAX_SCANS).await.unwrap();
-        assert_eq!(refusal(node.snapshot("test").await), timeout);
-        assert_eq!(refusal(node.hash_kv(0).await), None);
+        let _reading = maintenance.snapshots.acquire(MAX_SCANS).await.unwrap();
+        assert_eq!(refusal(maintenance.snapshot("test").await), timeout);
+        assert_eq!(refusal(maintenance.hash_kv(0).await), None);
         stop.cancel();
     }
 }

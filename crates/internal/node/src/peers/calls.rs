@@ -76,7 +76,7 @@ impl Peers {
             at,
             hash: answer.hash,
             compacted: Revision::new(answer.compact_revision),
-            revision: Revision::new(answer.revision).unwrap_or_default(),
+            revision: Revision::new(answer.revision).ok_or_else(|| Status::internal("the revision is invalid"))?,
             applied: answer.applied,
         })
     }

@@ -26,7 +26,7 @@ use parking_lot::Mutex;
 use stentor_proto::peerpb::MembersResponse;
 use stentor_proto::storagepb::MemberRecord;
 use stentor_raft::Message;
-use stentor_state::Members;
+use stentor_state::{Members, Store};
 use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{debug, warn};
@@ -38,6 +38,8 @@ pub(crate) use self::shared::{Parts, REMOVED};
 use link::Link;
 use rejections::Rejections;
 use shared::Shared;
+
+use crate::effects::{Effect, Subscriber};
 
 /// Maximum time for a member to return the addresses of another one.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -67,7 +69,7 @@ impl Peers {
     }
 
     /// Maintains links to exactly these members, except this one.
-    pub(crate) fn follow(&self, members: &Members) {
+    pub(crate) fn set_members(&self, members: &Members) {
         let own = self.shared.parts.identity.member_id;
         let mut links = self.links.lock();
         links.retain(|id, link| members.get(*id).is_some_and(|member| member.peer_urls == link.urls()));
@@ -191,5 +193,17 @@ impl Peers {
     /// Returns whether the link to a member is working. This member counts as active.
     pub(crate) fn is_active(&self, id: u64) -> bool {
         id == self.shared.parts.identity.member_id || self.links.lock().get(&id).is_some_and(Link::is_active)
+    }
+}
+
+impl Subscriber for Peers {
+    fn notify(&self, effect: Effect<'_>, store: &Store) {
+        if matches!(effect, Effect::MembersChanged | Effect::StoreReplaced) {
+            let (view, parts) = (store.view(), &self.shared.parts);
+            self.set_members(view.members());
+            if view.members().is_removed(parts.identity.member_id) {
+                parts.removed.send_if_modified(|removed| !std::mem::replace(removed, true));
+            }
+        }
     }
 }

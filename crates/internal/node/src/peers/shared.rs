@@ -24,7 +24,7 @@ pub(crate) struct Parts {
     pub(crate) store: Arc<Store>,
     /// Queue of the driver.
     pub(crate) events: mpsc::Sender<Event>,
-    /// Set when another member reports that this one was removed.
+    /// Set when the store or another member reports that this one was removed.
     pub(crate) removed: watch::Sender<bool>,
     pub(crate) heartbeat: Duration,
     pub(crate) environment: Environment,

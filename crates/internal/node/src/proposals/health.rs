@@ -6,7 +6,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::{error, info};
 
-use super::proposer::Halt;
+use super::error::Halt;
 
 /// Delay before the first retry.
 const FIRST_PAUSE: Duration = Duration::from_millis(50);

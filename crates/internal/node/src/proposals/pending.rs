@@ -12,7 +12,10 @@ use stentor_proto::storagepb::LogEntry;
 use stentor_state::Outcome;
 use tokio::sync::oneshot;
 
-use super::proposer::{Halt, MAX_PENDING};
+use super::error::Halt;
+
+/// Maximum number of writes that wait for their answer. Further ones are refused with "too many requests".
+pub const MAX_PENDING: usize = 5_000;
 
 /// Result for a proposer: the answer of the store, or the reason why the member has halted.
 pub(crate) type Applied = Result<Outcome, Halt>;
@@ -80,11 +83,14 @@ impl Pending {
         self.waiting.lock().contains_key(&id.number)
     }
 
-    /// Removes the proposals with these ids and returns them in the same order, with `None` for ids that no caller
-    /// waits for.
-    pub(crate) fn take(&self, ids: impl Iterator<Item = ProposalId>) -> Vec<Option<Waiting>> {
+    /// Pairs each entry with its proposal, if a caller waits for it, and removes these proposals.
+    pub(crate) fn take<E>(&self, entries: Vec<E>, id_of: impl Fn(&E) -> ProposalId) -> Vec<(E, Option<Waiting>)> {
         let mut waiting = self.waiting.lock();
-        ids.map(|id| if id.member_id == self.member_id { waiting.remove(&id.number) } else { None }).collect()
+        let with_proposal = |entry| {
+            let id = id_of(&entry);
+            (entry, if id.member_id == self.member_id { waiting.remove(&id.number) } else { None })
+        };
+        entries.into_iter().map(with_proposal).collect()
     }
 
     /// Answers a proposal with an error, because it will not be committed.
@@ -130,7 +136,7 @@ mod tests {
         let (answer, mut failed) = oneshot::channel();
         let second = pending.wait(second, LogEntry { time_unix_ms: 5, ..LogEntry::default() }, answer).unwrap();
         let of_another = ProposalId { member_id: 8, number: second.id.number };
-        assert!(pending.take([of_another].into_iter()).iter().all(Option::is_none));
+        assert!(matches!(pending.take(vec![of_another], |id| *id)[..], [(_, None)]));
         let id = first.id;
         assert!(pending.has(id));
         drop(first);
@@ -138,6 +144,6 @@ mod tests {
         assert!(given_up.try_recv().is_err() && pending.waiting.lock().len() == 1);
         pending.fail(&Halt::Entry(LogEntryError::TooNew(9)));
         assert!(failed.try_recv().unwrap().is_err());
-        assert!(pending.take([second.id].into_iter()).iter().all(Option::is_none));
+        assert!(matches!(pending.take(vec![second.id], |id| *id)[..], [(_, None)]));
     }
 }

@@ -5,19 +5,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message;
-use stentor_invariants::bug;
 use stentor_metrics::GaugeGuard;
-use stentor_mvcc::Error;
-use stentor_mvcc::engine::EngineError;
 use stentor_proto::EtcdError;
-use stentor_proto::log_entry::{self, LogEntryError, ProposalId};
+use stentor_proto::log_entry::{self, ProposalId};
 use stentor_proto::storagepb::{LogEntry, log_entry::Op};
-use stentor_raft::log::ReadError;
-use stentor_raft::{Change, ReplicaError};
+use stentor_raft::Change;
 use stentor_state::Answer;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout};
 
+use super::error::ProposeError;
 use super::health::WriteHealth;
 use super::pending::Pending;
 use crate::cluster;
@@ -30,71 +27,6 @@ pub(crate) struct Limits {
     pub(crate) time_limit: Duration,
     /// Groups that take longer than this to apply are logged.
     pub(crate) slow: Duration,
-}
-
-/// Maximum number of writes that wait for their answer. Further ones are refused with "too many requests".
-pub const MAX_PENDING: usize = 5_000;
-
-/// Reason why a member can't write or apply entries. Unless it is [transient](Halt::is_transient), the member must be
-/// restarted. Writes that were in progress may be applied after the restart.
-#[derive(Clone, Debug, thiserror::Error)]
-pub enum Halt {
-    /// The store can't continue.
-    #[error(transparent)]
-    Store(#[from] Error),
-    /// The log can't continue.
-    #[error(transparent)]
-    Log(#[from] Arc<ReplicaError>),
-    /// The log has an entry that this version can't read.
-    #[error(transparent)]
-    Entry(#[from] LogEntryError),
-    /// An invariant of the member is violated. It stops applying entries, since continuing could lose writes.
-    #[error("internal error, please report it: {0}")]
-    Internal(&'static str),
-}
-
-impl Halt {
-    /// Returns true for a lack of disk space or file descriptors: a retry may succeed without a restart. If the store
-    /// can't recover, the retry fails with another error.
-    pub fn is_transient(&self) -> bool {
-        match self {
-            Halt::Store(Error::Engine(EngineError::Full(_) | EngineError::TooManyFiles(_))) => true,
-            Halt::Log(error) => matches!(**error, ReplicaError::Stalled(_)),
-            _ => false,
-        }
-    }
-
-    /// Returns true if stored data is damaged, so that a restart does not help either.
-    pub fn is_damage(&self) -> bool {
-        match self {
-            Halt::Store(error) => error.is_damage(),
-            Halt::Log(error) => matches!(**error, ReplicaError::Read(ReadError::Corrupt { .. })),
-            Halt::Entry(_) | Halt::Internal(_) => false,
-        }
-    }
-}
-
-/// Reason why a proposal was not answered.
-#[derive(Clone, Debug, thiserror::Error)]
-pub enum ProposeError {
-    /// Error of the protocol: the write was refused, there were too many requests, it timed out, or the member is
-    /// stopping.
-    #[error(transparent)]
-    Etcd(#[from] EtcdError),
-    /// The member can't write. After a permanent failure, only a restart shows whether the write was stored.
-    #[error(transparent)]
-    Halted(#[from] Halt),
-    /// The write was applied, but the answer doesn't match the operation.
-    #[error("internal error: see the log of this member, and report it")]
-    Internal,
-}
-
-impl ProposeError {
-    /// Reports an answer that does not belong to its operation.
-    pub(crate) fn unexpected(answer: &Answer) -> ProposeError {
-        bug!("unexpected answer to a proposal: {answer:?}");
-        ProposeError::Internal
-    }
 }
 
 /// Proposes writes.

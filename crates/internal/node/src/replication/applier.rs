@@ -2,145 +2,32 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
 use stentor_invariants::bug;
 use stentor_mvcc::LogPosition;
-use stentor_proto::Revision;
 use stentor_proto::log_entry::{self, LogEntryError, ProposalId};
-use stentor_proto::storagepb::{AuthChange, LogEntry, auth_change, log_entry::Op};
+use stentor_proto::storagepb::LogEntry;
 use stentor_raft::{Change, Committed, Payload};
-use stentor_state::{Answer, Outcome, Store};
-use tokio::sync::{Notify, mpsc, watch};
+use stentor_state::{Input, Outcome, Store};
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use crate::auth::Tokens;
+use super::progress::Progress;
 use crate::blocking::{BlockingMonitor, yield_to_ready_tasks};
+use crate::effects::{Effect, Subscriber};
 use crate::failpoints;
-use crate::lessor::Lessor;
 use crate::metrics::{Metrics, RequestKind};
-use crate::peers::{Peers, ReceivedStore};
-use crate::proposals::{Halt, Part, Pending, Retry, Waiting, WriteHealth};
+use crate::peers::ReceivedStore;
+use crate::proposals::{Applied, Halt, Part, Pending, Retry, WriteHealth};
 use crate::storage::Received;
 
 /// Bytes of entries after which a group is closed, so that a burst of large writes doesn't hold up small
 /// ones.
 const MAX_GROUP_BYTES: usize = 1 << 20;
-
-/// Wakes a task when a given entry is applied. Costs one comparison for each group of entries.
-#[derive(Debug)]
-struct Milestone {
-    index: AtomicU64,
-    reached: Notify,
-}
-
-impl Default for Milestone {
-    fn default() -> Milestone {
-        Milestone { index: AtomicU64::new(u64::MAX), reached: Notify::new() }
-    }
-}
-
-impl Milestone {
-    fn applied(&self, index: u64) {
-        if self.index.load(Ordering::SeqCst) <= index {
-            self.reached.notify_one();
-        }
-    }
-}
-
-/// Progress of the applier. Waking a task is expensive for a lone write, so it happens only for entries that a task
-/// waits for.
-#[derive(Debug)]
-pub(crate) struct Progress {
-    applied: AtomicU64,
-    /// Index of the last log entry that this member knows to be committed.
-    committed: AtomicU64,
-    /// Index of the last deleted log entry, after which the log starts.
-    log_start: AtomicU64,
-    /// Size in bytes of the committed entries that wait for the applier.
-    waiting_bytes: AtomicUsize,
-    /// Entry that the driver waits for.
-    awaited: Milestone,
-    /// Entry after which the store is flushed.
-    flush: Milestone,
-}
-
-impl Progress {
-    pub(super) fn new(applied: u64) -> Progress {
-        Progress {
-            applied: AtomicU64::new(applied),
-            committed: AtomicU64::new(applied),
-            log_start: AtomicU64::new(0),
-            waiting_bytes: AtomicUsize::new(0),
-            awaited: Milestone::default(),
-            flush: Milestone::default(),
-        }
-    }
-
-    /// Returns the index of the last log entry that this member knows to be committed.
-    pub(crate) fn committed(&self) -> u64 {
-        self.committed.load(Ordering::Relaxed)
-    }
-
-    pub(super) fn set_committed(&self, index: u64) {
-        self.committed.store(index, Ordering::Relaxed);
-    }
-
-    /// Returns the index of the last deleted log entry, after which the log starts.
-    pub(crate) fn log_start(&self) -> u64 {
-        self.log_start.load(Ordering::Relaxed)
-    }
-
-    pub(super) fn set_log_start(&self, index: u64) {
-        self.log_start.store(index, Ordering::Relaxed);
-    }
-
-    pub(super) fn waiting_bytes(&self) -> usize {
-        self.waiting_bytes.load(Ordering::Relaxed)
-    }
-
-    pub(super) fn add_waiting(&self, bytes: usize) {
-        self.waiting_bytes.fetch_add(bytes, Ordering::Relaxed);
-    }
-
-    pub(crate) fn applied(&self) -> u64 {
-        self.applied.load(Ordering::SeqCst)
-    }
-
-    /// Sets the entry that [`Progress::reached`] waits for; `None` for no entry.
-    pub(super) fn set_awaited(&self, index: Option<u64>) {
-        self.await_entry(&self.awaited, index.unwrap_or(u64::MAX));
-    }
-
-    fn await_entry(&self, milestone: &Milestone, index: u64) {
-        milestone.index.store(index, Ordering::SeqCst);
-        // The entry may have been applied just before.
-        milestone.applied(self.applied());
-    }
-
-    /// Waits until the entry set by [`Progress::set_awaited`] is applied. Cancel safe.
-    pub(super) async fn reached(&self) {
-        self.awaited.reached.notified().await;
-    }
-
-    /// Waits until the entry at `index` is applied. Only one task may wait at a time. Cancel safe.
-    pub(crate) async fn flush_due(&self, index: u64) {
-        self.await_entry(&self.flush, index);
-        while self.applied() < index {
-            self.flush.reached.notified().await;
-        }
-        self.flush.index.store(u64::MAX, Ordering::SeqCst);
-    }
-
-    fn set(&self, index: u64) {
-        self.applied.store(index, Ordering::SeqCst);
-        self.awaited.applied(index);
-        self.flush.applied(index);
-    }
-}
 
 /// Commands for the applier, executed in order.
 pub(super) enum Work {
@@ -162,19 +49,9 @@ pub(crate) struct Applier {
     pub(super) changed: mpsc::UnboundedSender<(u64, Change)>,
     pub(super) store: Arc<Store>,
     pub(super) received: Arc<dyn Received>,
-    /// Updated when the membership in the store changes.
-    pub(super) peers: Arc<Peers>,
-    /// Notified of accepted compactions.
-    pub(super) compactions: watch::Sender<Revision>,
-    pub(super) tokens: Tokens,
-    /// Notified when permissions may have changed.
-    pub(super) permissions: watch::Sender<()>,
-    /// Set when this member is removed from the cluster.
-    pub(super) removed: watch::Sender<bool>,
-    pub(super) member_id: u64,
+    pub(super) subscribers: Vec<Arc<dyn Subscriber>>,
     /// Membership changes before this index have no effect.
     pub(super) members_from: u64,
-    pub(super) lessor: Arc<Lessor>,
     pub(super) pending: Arc<Pending>,
     pub(super) progress: Arc<Progress>,
     pub(super) slow: Duration,
@@ -189,25 +66,54 @@ pub(crate) struct Applier {
     pub(super) prepared: Option<Prepared>,
 }
 
-/// Committed entries in the form that the store expects.
+/// Committed entries that are applied together.
 #[derive(Default)]
 struct Group {
-    entries: Vec<LogEntry>,
-    /// Has the same length as the next two fields.
-    ids: Vec<ProposalId>,
-    terms: Vec<u64>,
-    bodies: Vec<bytes::Bytes>,
+    entries: Vec<Encoded>,
     last: LogPosition,
     bytes: usize,
     /// Membership change, which is always the last entry of its group.
     change: Option<Change>,
 }
 
-/// Group with decoded entries.
+/// A committed entry as it is in the log.
+struct Encoded {
+    id: ProposalId,
+    term: u64,
+    body: Bytes,
+}
+
+/// A [`Group`] with decoded entries.
 pub(super) struct Prepared {
-    group: Group,
-    /// Waiting proposers, one slot for each entry.
-    waiting: Vec<Option<Waiting>>,
+    entries: Vec<Decoded>,
+    last: LogPosition,
+    change: Option<Change>,
+}
+
+/// A committed entry in the form that the store expects.
+struct Decoded {
+    entry: LogEntry,
+    /// Set while a caller on this member waits for the answer.
+    proposer: Option<oneshot::Sender<Applied>>,
+}
+
+impl Decoded {
+    fn answer(&mut self, applied: Applied) {
+        if let Some(proposer) = self.proposer.take() {
+            // The proposer may be gone.
+            let _ = proposer.send(applied);
+        }
+    }
+}
+
+impl Input for &mut Decoded {
+    fn entry(&self) -> &LogEntry {
+        &self.entry
+    }
+
+    fn is_awaited(&self) -> bool {
+        self.proposer.is_some()
+    }
 }
 
 impl Applier {
@@ -266,7 +172,7 @@ impl Applier {
                     let mut committed = committed.into_iter();
                     while let Some(mut entry) = committed.next() {
                         self.expect_next(entry.position.index)?;
-                        self.progress.waiting_bytes.fetch_sub(entry.payload.len(), Ordering::Relaxed);
+                        self.progress.remove_waiting(entry.payload.len());
                         if matches!(entry.payload, Payload::Change(..)) && entry.position.index < self.members_from {
                             entry.payload = Payload::Nothing;
                         }
@@ -321,143 +227,94 @@ impl Applier {
         self.store.replace(arrived.engine.clone())?;
         let view = self.store.view();
         info!(index = position.index, revision = view.revision().get(), "switched to the received store");
-        self.follow_members();
-        // The received store may include space to reclaim.
-        self.compactions.send_modify(|_| ());
-        self.permissions.send_modify(|_| ());
+        self.notify(Effect::StoreReplaced);
         self.metrics.server.proposals_applied.set(position.index as i64);
-        self.progress.set(position.index);
+        self.progress.set_applied(position.index);
         Ok(())
     }
 
-    fn follow_members(&self) {
-        let view = self.store.view();
-        self.peers.follow(view.members());
-        if view.members().is_removed(self.member_id) {
-            self.removed.send_if_modified(|removed| !std::mem::replace(removed, true));
+    fn notify(&self, effect: Effect<'_>) {
+        for subscriber in &self.subscribers {
+            subscriber.notify(effect, &self.store);
         }
     }
 
     /// Decodes the entries of a group, and finds the proposers that wait for answers.
-    fn prepare(&self, mut group: Group) -> Result<Prepared, Halt> {
-        let mut waiting = self.pending.take(group.ids.iter().copied());
-        for (waiting, body) in waiting.iter_mut().zip(std::mem::take(&mut group.bodies)) {
+    fn prepare(&self, Group { entries: encoded, last, change, .. }: Group) -> Result<Prepared, Halt> {
+        let mut entries = Vec::with_capacity(encoded.len());
+        for (Encoded { term, body, .. }, waiting) in self.pending.take(encoded, |encoded| encoded.id) {
             // Entries proposed by this member are still in memory; others are decoded.
-            let entry = match waiting {
-                Some(waiting) => std::mem::take(&mut waiting.entry),
-                None => log_entry::decode(body)?,
+            let (mut entry, proposer) = match waiting {
+                Some(waiting) => (waiting.entry, Some(waiting.answer)),
+                None => (log_entry::decode(body)?, None),
             };
-            group.entries.push(entry);
-        }
-        for (entry, term) in group.entries.iter_mut().zip(&group.terms) {
-            if entry.only_in_term != 0 && entry.only_in_term != *term {
+            if entry.only_in_term != 0 && entry.only_in_term != term {
                 // The proposer lost leadership before the entry was committed.
                 entry.op = None;
             }
+            entries.push(Decoded { entry, proposer });
         }
-        if group.change.is_some() {
+        if change.is_some() {
             failpoints::BEFORE_CONF_CHANGE.hit();
         }
-        Ok(Prepared { group, waiting })
+        Ok(Prepared { entries, last, change })
     }
 
     /// Applies a group and answers its proposers. Without disk space or file descriptors the group is kept for a retry.
-    fn apply(&mut self, Prepared { group, waiting }: Prepared) -> Result<(), Halt> {
+    fn apply(&mut self, mut group: Prepared) -> Result<(), Halt> {
         let start = Instant::now();
-        let store = self.store.clone();
-        let awaited: Vec<bool> = waiting.iter().map(Option::is_some).collect();
-        let is_awaited = |n: usize| awaited.get(n).copied().unwrap_or_default();
-        let applied = store.apply_and_answer(&group.entries, group.last, is_awaited, |outcomes| match outcomes {
-            Ok(outcomes) if outcomes.len() != group.entries.len() => {
-                bug!("{} outcomes of {} entries", outcomes.len(), group.entries.len());
-                Err((Halt::Internal("the store did not apply every entry"), waiting))
-            }
-            Ok(outcomes) => {
-                self.answer(start, &group, waiting, outcomes);
-                Ok(())
-            }
-            Err(error) => Err((Halt::Store(error), waiting)),
+        let applied = self.store.apply_and_answer(&mut group.entries, group.last, |outcomes| {
+            outcomes.map(|outcomes| self.answer(start, group.last, group.change, outcomes))
         });
-        let Err((halt, waiting)) = applied else { return Ok(()) };
+        let Err(halt) = applied.map_err(Halt::Store) else { return Ok(()) };
         if halt.is_transient() {
-            self.prepared = Some(Prepared { group, waiting });
+            self.prepared = Some(group);
         } else {
             // These entries may or may not survive a restart.
-            let waiting = waiting.into_iter().flatten();
-            waiting.for_each(|waiting| drop(waiting.answer.send(Err(halt.clone()))));
+            group.entries.iter_mut().for_each(|decoded| decoded.answer(Err(halt.clone())));
         }
         Err(halt)
     }
 
-    fn answer(&self, start: Instant, group: &Group, waiting: Vec<Option<Waiting>>, outcomes: Vec<Outcome>) {
-        debug_assert_eq!(
-            self.store.view().applied(),
-            group.last,
-            "the store is at a different position than the group"
-        );
-        let mut changes_members = false;
-        for (entry, outcome) in group.entries.iter().zip(&outcomes) {
+    /// Announces an applied group: to the subscribers, then to its proposers, and then to the driver.
+    fn answer(
+        &self,
+        start: Instant,
+        last: LogPosition,
+        change: Option<Change>,
+        outcomes: Vec<(&mut Decoded, Outcome)>,
+    ) {
+        debug_assert_eq!(self.store.view().applied(), last, "the store is at a different position than the group");
+        for (decoded, outcome) in &outcomes {
             if let Ok(answer) = outcome {
                 self.metrics.count_applied(answer);
-                self.follow(entry);
-                changes_members |= matches!(answer, Answer::Members(_));
+                if let Some(effect) = decoded.entry.op.as_ref().and_then(Effect::of) {
+                    self.notify(effect);
+                }
             }
-        }
-        if changes_members {
-            self.follow_members();
         }
         let took = start.elapsed();
         self.metrics.disk.backend_commit_duration.observe(took.as_secs_f64());
-        for (entry, outcome) in group.entries.iter().zip(&outcomes) {
-            if let Some(kind) = entry.op.as_ref().and_then(RequestKind::of) {
+        for (decoded, outcome) in &outcomes {
+            if let Some(kind) = decoded.entry.op.as_ref().and_then(RequestKind::of) {
                 self.metrics.requests.applied(kind, outcome.is_ok(), took);
             }
         }
-        self.metrics.server.proposals_applied.set(group.last.index as i64);
+        self.metrics.server.proposals_applied.set(last.index as i64);
         if took > self.slow {
             self.metrics.server.slow_apply.inc();
             warn!(took_ms = took.as_millis() as u64, requests = outcomes.len(), "apply request took too long");
         }
         // A membership change that the store refused must have no effect on the replica either.
-        let change = group.change.filter(|_| outcomes.last().is_some_and(Result::is_ok));
-        for (waiting, outcome) in waiting.into_iter().zip(outcomes) {
-            if let Some(waiting) = waiting {
-                // The proposer may be gone.
-                let _ = waiting.answer.send(Ok(outcome));
-            }
+        let change = change.filter(|_| outcomes.last().is_some_and(|(_, outcome)| outcome.is_ok()));
+        for (decoded, outcome) in outcomes {
+            decoded.answer(Ok(outcome));
         }
         if let Some(change) = change {
             // An error means that the driver has ended. Then the member stops.
-            let _ = self.changed.send((group.last.index, change));
+            let _ = self.changed.send((last.index, change));
         }
-        self.progress.set(group.last.index);
-    }
-
-    fn follow(&self, entry: &LogEntry) {
-        match &entry.op {
-            Some(Op::Compact(compact)) => {
-                let Some(revision) = Revision::new(compact.revision) else {
-                    bug!("history was compacted at revision {}", compact.revision);
-                    return;
-                };
-                self.compactions.send_if_modified(|last| revision > std::mem::replace(last, revision.max(*last)));
-            }
-            Some(Op::LeaseGrant(grant)) => {
-                self.metrics.lease.ttl.observe(grant.ttl as f64);
-                self.lessor.granted(grant.id, grant.ttl);
-            }
-            Some(Op::LeaseRevoke(revoke)) => self.lessor.revoked(revoke.id),
-            Some(Op::Auth(AuthChange { change: Some(auth_change::Change::Login(login)) })) => {
-                self.tokens.logged_in(login);
-            }
-            Some(Op::Promotion(_)) => {
-                self.lessor.imported(&self.store.view());
-                self.compactions.send_modify(|_| ());
-                self.permissions.send_modify(|_| ());
-            }
-            Some(Op::Auth(_)) => self.permissions.send_modify(|_| ()),
-            _ => {}
-        }
+        self.progress.set_applied(last.index);
     }
 }
 
@@ -474,9 +331,7 @@ impl Group {
         };
         self.bytes += data.len();
         let (id, body) = log_entry::split(data)?;
-        self.ids.push(id);
-        self.terms.push(committed.position.term);
-        self.bodies.push(body);
+        self.entries.push(Encoded { id, term: committed.position.term, body });
         Ok(())
     }
 }

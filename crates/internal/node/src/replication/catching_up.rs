@@ -26,7 +26,7 @@ struct Place {
 
 impl CatchingUp {
     /// Starts to track the receivers of the snapshots among these messages.
-    pub(super) fn follow(&mut self, sent: &[Message]) {
+    pub(super) fn track_snapshots(&mut self, sent: &[Message]) {
         for message in sent {
             if let Some((position, _)) = message.snapshot() {
                 self.begin(message.to(), position.index);

@@ -16,8 +16,9 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-use super::applier::{Applier, Progress, Work, bytes_of};
+use super::applier::{Applier, Work, bytes_of};
 use super::catching_up::CatchingUp;
+use super::progress::Progress;
 use super::reads::Reads;
 use crate::blocking::{BlockingMonitor, yield_to_ready_tasks};
 use crate::metrics::Metrics;
@@ -370,7 +371,7 @@ impl Driver {
             self.serve_reads();
             return Ok(());
         }
-        self.follow_applied()?;
+        self.record_applied()?;
         if let Some(round) = self.reads.rounds.next() {
             self.replica.read_index(round);
         }
@@ -453,7 +454,7 @@ impl Driver {
     }
 
     /// Records the applied index, and deletes log entries that are no longer needed.
-    fn follow_applied(&mut self) -> Result<(), Halt> {
+    fn record_applied(&mut self) -> Result<(), Halt> {
         let applied = self.progress.applied();
         self.apply_changes();
         if let Ok(term) = self.replica.log().term(applied) {
@@ -523,7 +524,7 @@ struct Sink<'a> {
 
 impl Outputs for Sink<'_> {
     fn send(&mut self, messages: Vec<Message>) {
-        self.catching_up.follow(&messages);
+        self.catching_up.track_snapshots(&messages);
         let is_one = messages.len() == 1;
         self.peers.send(messages);
         if is_one && self.raft_status.borrow().role == Role::Leader {

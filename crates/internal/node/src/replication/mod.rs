@@ -3,6 +3,7 @@
 //! - `driver.rs`: the task that owns the replica and its log. It combines proposals into groups, and writes each group
 //!   with one sync.
 //! - `applier.rs`: the task that applies committed entries to the store and answers the proposers.
+//! - `progress.rs`: how far both have come.
 //! - `reads.rs`: linearizable reads, which wait for both.
 //! - `catching_up.rs`: keeps log entries for members that were sent a snapshot.
 //!
@@ -13,29 +14,29 @@ mod applier;
 mod catching_up;
 mod driver;
 mod measured;
+mod progress;
 mod reads;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use stentor_proto::Revision;
 use stentor_proto::storagepb::Identity;
 use stentor_raft::log::{Durability, Log, LogPosition};
 use stentor_raft::{Membership, Options, RaftStatus, Replica};
 use stentor_state::Store;
 use tokio::sync::{mpsc, watch};
 
-pub(crate) use self::applier::{Applier, Progress};
+pub(crate) use self::applier::Applier;
 use self::catching_up::CatchingUp;
 pub(crate) use self::driver::Driver;
 pub(crate) use self::measured::MeasuredDisk;
+pub(crate) use self::progress::Progress;
 pub(crate) use self::reads::Barrier;
-use crate::auth::Tokens;
 use crate::blocking::BlockingMonitor;
 use crate::cluster;
+use crate::effects::Subscriber;
 use crate::environment::Environment;
-use crate::lessor::Lessor;
 use crate::metrics::Metrics;
 use crate::peers::{self, Event, Peers};
 use crate::proposals::{Halt, Limits, MAX_PENDING, Pending, Proposer, WriteHealth};
@@ -47,7 +48,6 @@ const MAX_EVENTS: usize = 4_096;
 /// Dependencies of replication.
 pub(crate) struct Parts {
     pub(crate) store: Arc<Store>,
-    pub(crate) lessor: Arc<Lessor>,
     pub(crate) log: Log,
     pub(crate) received: Arc<dyn Received>,
     pub(crate) identity: Identity,
@@ -60,14 +60,9 @@ pub(crate) struct Parts {
     pub(crate) forces_new_cluster: bool,
     /// Number of log entries that are kept for lagging members, although the store has them on disk.
     pub(crate) catch_up_entries: u64,
-    /// Notified of accepted compactions.
-    pub(crate) compactions: watch::Sender<Revision>,
-    /// Learns the tokens of all logins.
-    pub(crate) tokens: Tokens,
-    /// Notified when permissions may have changed.
-    pub(crate) permissions: watch::Sender<()>,
+    /// Notified of the effects of applied entries, in this order.
+    pub(crate) subscribers: Vec<Arc<dyn Subscriber>>,
     pub(crate) blocking_monitor: BlockingMonitor,
-    pub(crate) health: Arc<WriteHealth>,
     pub(crate) metrics: Metrics,
 }
 
@@ -87,6 +82,7 @@ pub(crate) struct Handle {
     pub(crate) progress: Arc<Progress>,
     pub(crate) events: mpsc::Sender<Event>,
     pub(crate) peers: Arc<Peers>,
+    pub(crate) health: Arc<WriteHealth>,
     /// True if this member was removed from its cluster.
     pub(crate) removed: watch::Receiver<bool>,
 }
@@ -106,12 +102,15 @@ pub(crate) fn join(parts: Parts, environment: &Environment) -> Result<Replicatio
         identity: parts.identity,
         store: parts.store.clone(),
         events: event_queue.clone(),
-        removed: removed_sender.clone(),
+        removed: removed_sender,
         heartbeat: parts.heartbeat,
         environment: environment.clone(),
         metrics: parts.metrics.clone(),
     }));
-    peers.follow(view.members());
+    peers.set_members(view.members());
+    let mut subscribers = parts.subscribers;
+    subscribers.push(peers.clone());
+    let health = Arc::new(WriteHealth::default());
     let members_from = if parts.forces_new_cluster { parts.log.last().index + 1 } else { 0 };
     let random = environment.random.clone();
     let replica = Replica::new(parts.log, options, Box::new(move || random())).map_err(Arc::new)?;
@@ -122,25 +121,19 @@ pub(crate) fn join(parts: Parts, environment: &Environment) -> Result<Replicatio
     let (changed, changes) = mpsc::unbounded_channel();
     let (reads, barrier) = reads::channel(parts.limits.time_limit, parts.metrics.clone());
     let raft_status = watch::Sender::new(replica.status());
-    let proposer = Proposer::new(queue, pending.clone(), &parts.limits, parts.health.clone(), &parts.metrics);
+    let proposer = Proposer::new(queue, pending.clone(), &parts.limits, health.clone(), &parts.metrics);
     let mut applier = Applier {
         work,
         changed,
         store: parts.store.clone(),
         received: parts.received,
-        peers: peers.clone(),
-        compactions: parts.compactions,
-        tokens: parts.tokens,
-        permissions: parts.permissions,
-        removed: removed_sender,
-        member_id,
+        subscribers,
         members_from,
-        lessor: parts.lessor,
         pending: pending.clone(),
         progress: progress.clone(),
         slow: parts.limits.slow,
         blocking_monitor: parts.blocking_monitor.clone(),
-        health: parts.health.clone(),
+        health: health.clone(),
         metrics: parts.metrics.clone(),
         backlog: VecDeque::new(),
         next_index: applied.index + 1,
@@ -153,6 +146,7 @@ pub(crate) fn join(parts: Parts, environment: &Environment) -> Result<Replicatio
         progress: progress.clone(),
         events: event_queue,
         peers: peers.clone(),
+        health: health.clone(),
         removed,
     };
     let mut driver = Driver {
@@ -177,7 +171,7 @@ pub(crate) fn join(parts: Parts, environment: &Environment) -> Result<Replicatio
         retry: None,
         blocking_monitor: parts.blocking_monitor,
         declines_leadership: false,
-        health: parts.health,
+        health,
         metrics: parts.metrics,
     };
     driver.elect_alone(&mut applier)?;

@@ -57,7 +57,7 @@ impl<'a> Plan<'a> {
             Err(error) => return Err(PromoteError::Unreachable(error)),
         }
         requests.permissions.ask_administration(caller).await.map_err(PromoteError::Caller)?;
-        if relay.node().promotion().phase() != Phase::Relaying {
+        if relay.promotion().state().phase() != Phase::Relaying {
             return Err(PromoteError::Busy);
         }
         let source = settings.connect(relay).await?;
@@ -96,7 +96,7 @@ impl<'a> Plan<'a> {
             return Err(PromoteError::LeaseTtl);
         }
         let (relay, path) = (requests.relay(), directory.join(BACKUP));
-        if let Some(member) = relay.node().other_member_with_source().await {
+        if let Some(member) = relay.promotion().other_member_with_source().await {
             return Err(PromoteError::SourceAnswers(member));
         }
         let TableRows { mut leases, auth, users, roles } = match accounts::read_backup(path.clone()).await? {
@@ -125,7 +125,7 @@ impl<'a> Plan<'a> {
         let takeover = Takeover {
             fence_id: 0,
             revision: view.revision().get(),
-            source_term: relay.node().header_term(),
+            source_term: relay.node().local.header_without_revision().raft_term,
             unknown_ttl_seconds: ttl_seconds.min(MAX_TTL_SECONDS),
             leases,
             auth,
@@ -154,11 +154,11 @@ impl<'a> Plan<'a> {
     pub(super) async fn execute(mut self) -> Result<PromoteResponse, PromoteError> {
         let (node, start) = (self.relay.node(), Instant::now());
         if self.source.is_some() {
-            self.takeover.fence_id = (node.environment().random)().max(1);
+            self.takeover.fence_id = (node.local.environment.random)().max(1);
         }
         let id = self.takeover.fence_id;
         info!(fence_id = format!("{id:x}"), forced = id == 0, "taking over from the source");
-        let completed = match timeout(node.settings().time_limit(), self.fence()).await {
+        let completed = match timeout(node.local.settings.time_limit(), self.fence()).await {
             Ok(Ok(())) => self.complete().await,
             Ok(Err(error)) => Err(error),
             Err(_) => Err(PromoteError::TooSlow),
@@ -173,7 +173,7 @@ impl<'a> Plan<'a> {
             return Err(error);
         }
         let pause_ms = start.elapsed().as_millis() as u64;
-        Ok(PromoteResponse { pause_ms, revision: node.promotion().revision, ..self.report() })
+        Ok(PromoteResponse { pause_ms, revision: node.promotion.state().revision, ..self.report() })
     }
 
     /// Makes the source refuse writes, and reads its final state.
@@ -181,7 +181,7 @@ impl<'a> Plan<'a> {
         let Some((source, version)) = &self.source else { return Ok(()) };
         let id = self.takeover.fence_id;
         let known = self.takeover.leases.iter().map(|lease| (lease.id, *lease)).collect();
-        if self.relay.node().advance_promotion(Step::Begin(id)).await?.fence_id != id {
+        if self.relay.promotion().advance(Step::Begin(id)).await?.fence_id != id {
             return Err(PromoteError::Busy);
         }
         fence::raise(source, id).await?;
@@ -202,7 +202,7 @@ impl<'a> Plan<'a> {
     }
 
     async fn complete(&self) -> Result<(), PromoteError> {
-        match self.relay.node().advance_promotion(Step::Complete(self.takeover.clone())).await {
+        match self.relay.promotion().advance(Step::Complete(self.takeover.clone())).await {
             Ok(state) if state.phase() == Phase::Promoted => Ok(()),
             Ok(_) if self.source.is_none() => Err(PromoteError::Busy),
             Ok(state) if state.phase() == Phase::Promoting => Err(PromoteError::Changed("keys")),

@@ -42,13 +42,13 @@ pub(super) async fn check(source: &Client, own: Option<u64>) -> Result<(), Promo
 pub(super) async fn undo(relay: &Relay, id: u64) -> Result<(), PromoteError> {
     let (node, source) = (relay.node(), relay.source().client());
     // The source may accept writes again only when the attempt can no longer be completed.
-    if node.advance_promotion(Step::Abort(id)).await?.phase() == Phase::Promoted {
+    if node.promotion.advance(Step::Abort(id)).await?.phase() == Phase::Promoted {
         return Ok(());
     }
     for alarm in source.alarm_list().await?.into_iter().filter(|alarm| alarm.member.get() == id) {
         source.alarm_disarm(alarm).await?;
     }
-    node.advance_promotion(Step::Resume(id)).await?;
+    node.promotion.advance(Step::Resume(id)).await?;
     info!("the promotion was aborted: the source accepts writes");
     Ok(())
 }
@@ -56,12 +56,12 @@ pub(super) async fn undo(relay: &Relay, id: u64) -> Result<(), PromoteError> {
 /// Undoes attempts that don't end in time, because their member has crashed or lost the source.
 pub(super) async fn undo_abandoned(relay: &Relay) -> Infallible {
     let node = relay.node();
-    let at_start = node.promotion();
+    let at_start = node.promotion.state();
     loop {
-        let seen = node.wait_for_promotion(|state| matches!(state.phase(), Phase::Promoting | Phase::Aborting)).await;
+        let seen = node.promotion.wait_for(|state| matches!(state.phase(), Phase::Promoting | Phase::Aborting)).await;
         let is_running = seen.phase() == Phase::Promoting && seen != at_start;
-        let patience = if is_running { node.settings().time_limit() } else { RETRY_DELAY };
-        if timeout(patience, node.wait_for_promotion(|state| state != seen)).await.is_err()
+        let patience = if is_running { node.local.settings.time_limit() } else { RETRY_DELAY };
+        if timeout(patience, node.promotion.wait_for(|state| state != seen)).await.is_err()
             && let Err(error) = undo(relay, seen.fence_id).await
         {
             warn!(%error, "can't undo a failed promotion, so the source may refuse writes: retrying");

@@ -16,6 +16,7 @@ mod leases;
 
 use std::path::PathBuf;
 
+use futures::future::BoxFuture;
 use http::HeaderMap;
 use stentor_client::ClientBuilder;
 use stentor_client::raw::{self, Purpose};
@@ -49,7 +50,7 @@ impl PromotionSettings {
     /// Connects to one healthy member of the source. etcd lists leases and creates snapshots from the state of the
     /// called member, which is known to be current only after that member has answered a write.
     async fn connect(&self, relay: &Relay) -> Result<raw::Client, PromoteError> {
-        let healthy = timeout(relay.node().settings().time_limit(), relay.source().connection(Purpose::Call));
+        let healthy = timeout(relay.node().local.settings.time_limit(), relay.source().connection(Purpose::Call));
         let healthy = healthy.await.map_err(|_| raw::Error::DeadlineExceeded)?;
         Ok(raw::Client::connect_with((self.client)(healthy.endpoint().as_str())).await?)
     }
@@ -89,10 +90,16 @@ impl Promoter {
     ///
     /// # Cancel safety
     /// Dropping the future cancels the checks. After them, the promotion continues by itself.
-    pub async fn promote(&self, request: PromoteRequest, caller: HeaderMap) -> Result<PromoteResponse, Status> {
-        let (answer, answered) = oneshot::channel();
-        self.calls.send(Call { request, caller, answer }).await.map_err(|_| EtcdError::Stopped)?;
-        Ok(answered.await.map_err(|_| EtcdError::Stopped)??)
+    pub fn promote(
+        &self,
+        request: PromoteRequest,
+        caller: HeaderMap,
+    ) -> BoxFuture<'_, Result<PromoteResponse, Status>> {
+        Box::pin(async move {
+            let (answer, answered) = oneshot::channel();
+            self.calls.send(Call { request, caller, answer }).await.map_err(|_| EtcdError::Stopped)?;
+            Ok(answered.await.map_err(|_| EtcdError::Stopped)??)
+        })
     }
 }
 

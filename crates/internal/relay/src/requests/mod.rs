@@ -27,6 +27,7 @@ use std::sync::Arc;
 use axum::body::Body;
 use axum::extract::State;
 use axum::middleware::{self, Next};
+use futures::future::BoxFuture;
 use http::{Request, Response};
 use stentor_client::raw::Purpose;
 use tokio_util::task::AbortOnDropHandle;
@@ -49,12 +50,12 @@ pub struct Requests {
 impl Requests {
     /// Creates the layer for the clients of `relay`. Call this within a runtime.
     pub fn new(relay: Arc<Relay>) -> Requests {
-        let permissions = Arc::new(Permissions::new(relay.source().clone(), relay.node().clone()));
-        let (monitored, node) = (permissions.clone(), relay.node().clone());
+        let permissions = Arc::new(Permissions::new(relay.source().clone(), relay.contact.clone()));
+        let (monitored, promotion) = (permissions.clone(), relay.node().promotion.clone());
         let monitor = AbortOnDropHandle::new(tokio::spawn(async move {
             tokio::select! {
                 () = monitored.monitor() => {}
-                () = node.promoted() => {}
+                () = promotion.promoted() => {}
             }
         }));
         Requests { relay, permissions, _monitor: Arc::new(monitor) }
@@ -62,12 +63,14 @@ impl Requests {
 
     /// Waits until all calls can be answered: the copy has caught up with the source, and it is known whether the source
     /// requires authentication. From then on, reads of the copy don't depend on the source. Cancel safe.
-    pub async fn ready(&self) {
-        self.relay.ready().await;
-        tokio::select! {
-            () = self.permissions.learned() => {}
-            () = self.relay.node().promoted() => {}
-        }
+    pub fn ready(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.relay.ready().await;
+            tokio::select! {
+                () = self.permissions.learned() => {}
+                () = self.relay.promotion().promoted() => {}
+            }
+        })
     }
 
     /// Returns the relay.
@@ -112,7 +115,7 @@ async fn answer(State(requests): State<Requests>, request: Request<Body>, next: 
     // The local services refuse methods that they don't know.
     match handling(request.uri().path()).unwrap_or(Handling::Local) {
         Handling::Local => next.run(request).await,
-        _ if requests.relay.node().is_promoted() => requests.as_promoted(request, next).await,
+        _ if requests.relay.promotion().is_promoted() => requests.as_promoted(request, next).await,
         // Streams handle a promotion by themselves.
         handling @ (Handling::Watch | Handling::ForwardRenewals | Handling::ForwardStream) => {
             requests.as_relay(handling, request, next).await

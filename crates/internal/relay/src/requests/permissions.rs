@@ -15,7 +15,7 @@ use http::HeaderMap;
 use parking_lot::Mutex;
 use stentor_client::ErrorKind;
 use stentor_client::raw::{Error as Fault, Purpose};
-use stentor_node::Node;
+use stentor_node::Consistency;
 use stentor_proto::etcdserverpb::auth_client::AuthClient;
 use stentor_proto::etcdserverpb::kv_client::KvClient;
 use stentor_proto::etcdserverpb::request_op::Request;
@@ -28,6 +28,7 @@ use tracing::info;
 
 use super::credentials::Credentials;
 use super::forward::CONNECTION_TIME;
+use crate::contact::Contact;
 use crate::source::Source;
 
 /// Time between two checks whether authentication was enabled, or permissions were changed.
@@ -47,7 +48,7 @@ pub(super) type WireRange = (Bytes, Bytes);
 
 /// Checks permissions at the source.
 pub(crate) struct Permissions {
-    node: Arc<Node>,
+    contact: Arc<Contact>,
     source: Source,
     /// Orders the arrivals of reads and the calls to the source.
     clock: AtomicU64,
@@ -64,9 +65,9 @@ struct Answer {
 }
 
 impl Permissions {
-    pub(super) fn new(source: Source, node: Arc<Node>) -> Permissions {
+    pub(super) fn new(source: Source, contact: Arc<Contact>) -> Permissions {
         Permissions {
-            node,
+            contact,
             source,
             clock: AtomicU64::new(0),
             latest: tokio::sync::Mutex::default(),
@@ -96,7 +97,7 @@ impl Permissions {
                 answer => return answer,
             }
         }
-        self.ask(caller, ranges, false).await
+        self.ask(caller, ranges, Consistency::Linearizable).await
     }
 
     /// Checks that the caller may read these ranges, without asking for the newest revision. If the source requires no
@@ -112,7 +113,7 @@ impl Permissions {
             // Authentication may have been disabled since the last call.
             return self.newest_revision().await.map(drop);
         }
-        self.ask(caller, ranges, true).await.map(drop)
+        self.ask(caller, ranges, Consistency::Serializable).await.map(drop)
     }
 
     /// Checks that the caller is an administrator of the source. Cancel safe.
@@ -228,7 +229,7 @@ impl Permissions {
         }
         let asked_at = self.clock.fetch_add(1, Ordering::SeqCst);
         let any_key = (self.source.first_key(), Bytes::new());
-        let newest = self.ask(&Credentials::default(), &[any_key], false).await;
+        let newest = self.ask(&Credentials::default(), &[any_key], Consistency::Linearizable).await;
         match &newest {
             Ok(_) => self.learn(false),
             Err(refusal) if is_user_missing(refusal) => self.learn(true),
@@ -238,19 +239,19 @@ impl Permissions {
         newest
     }
 
-    /// Asks whether the caller may read these ranges, and for the newest revision. With `is_serializable`, any member of
-    /// the source may answer from its own state.
+    /// Asks whether the caller may read these ranges, and for the newest revision. Any member of the source may answer
+    /// a serializable question from its own state.
     async fn ask(
         &self,
         caller: &Credentials,
         ranges: &[WireRange],
-        is_serializable: bool,
+        consistency: Consistency,
     ) -> Result<Revision, tonic::Status> {
         let range = |(key, range_end): &WireRange| RequestOp {
             request: Some(Request::RequestRange(RangeRequest {
                 key: key.clone(),
                 range_end: range_end.clone(),
-                serializable: is_serializable,
+                serializable: consistency == Consistency::Serializable,
                 ..RangeRequest::default()
             })),
         };
@@ -259,7 +260,7 @@ impl Permissions {
             let request = caller.request(question.clone());
             async {
                 let header = KvClient::new(channel).txn(request).await?.into_inner().header;
-                self.node.saw_source_term(header.unwrap_or_default().raft_term);
+                self.contact.saw_term(header.unwrap_or_default().raft_term);
                 revision(header)
             }
         };

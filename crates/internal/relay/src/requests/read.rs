@@ -13,6 +13,7 @@ use http::{Request, Response};
 use http_body_util::BodyExt as _;
 use stentor_client::raw::Purpose;
 use stentor_mvcc::txn;
+use stentor_node::Consistency;
 use stentor_proto::etcdserverpb::request_op;
 use stentor_proto::etcdserverpb::{RangeRequest, TxnRequest};
 use stentor_proto::{EtcdError, KeyRange, Revision};
@@ -29,7 +30,7 @@ const CATCH_UP_TIME: Duration = Duration::from_secs(1);
 /// Ranges and consistency of a read, which determine the checks before it.
 struct Read {
     ranges: Vec<WireRange>,
-    is_serializable: bool,
+    consistency: Consistency,
     /// Revisions that it names explicitly.
     revisions: Vec<Revision>,
 }
@@ -44,7 +45,7 @@ impl Requests {
         let read = messages::decode::<RangeRequest>(&message).filter(|range| !range.key.is_empty()).map(|range| Read {
             revisions: named_revision(&range).into_iter().collect(),
             ranges: vec![(range.key, range.range_end)],
-            is_serializable: range.serializable,
+            consistency: Consistency::from_serializable(range.serializable),
         });
         self.read(parts, message, read, next).await
     }
@@ -61,7 +62,7 @@ impl Requests {
             }
             request => {
                 let read = request.map(|request| Read {
-                    is_serializable: txn::is_serializable(&request),
+                    consistency: Consistency::from_serializable(txn::is_serializable(&request)),
                     revisions: revisions(&request),
                     ranges: ranges(request),
                 });
@@ -74,7 +75,7 @@ impl Requests {
     async fn read(&self, parts: Parts, message: Bytes, read: Option<Read>, next: Next) -> Response<Body> {
         let Some(read) = read else { return next.run(Request::from_parts(parts, Body::from(message))).await };
         let request = || Request::from_parts(parts.clone(), Body::from(message.clone()));
-        let forward = || self.forward_read(request(), read.is_serializable, next.clone());
+        let forward = || self.forward_read(request(), read.consistency, next.clone());
         if !self.relay.status().borrow().is_ready || !self.is_in_copy(&read) {
             return forward().await;
         }
@@ -93,13 +94,15 @@ impl Requests {
     }
 
     /// Forwards a read, unless the source is outdated because of a promotion.
-    async fn forward_read(&self, request: Request<Body>, is_serializable: bool, next: Next) -> Response<Body> {
+    async fn forward_read(&self, request: Request<Body>, consistency: Consistency, next: Next) -> Response<Body> {
         let node = self.relay.node();
         // Another member may have been promoted, and acknowledged writes since.
-        if !is_serializable && let Err(error) = node.catch_up().await {
+        if consistency == Consistency::Linearizable
+            && let Err(error) = node.reads.catch_up().await
+        {
             return Status::from(error).into_http();
         }
-        if node.is_promoted() {
+        if node.promotion.is_promoted() {
             return self.as_promoted(request, next).await;
         }
         forward::call(self.relay.source(), request, Purpose::Bulk).await
@@ -117,7 +120,7 @@ impl Requests {
     /// Checks the permissions for a read, and waits until the local store can answer it. Returns false if the source has
     /// to answer instead.
     async fn prepare(&self, caller: &Credentials, read: &Read) -> Result<bool, Status> {
-        if read.is_serializable {
+        if read.consistency == Consistency::Serializable {
             self.permissions.permit(caller, &read.ranges).await?;
             return Ok(read.revisions.iter().all(|revision| *revision <= self.relay.revision()));
         }

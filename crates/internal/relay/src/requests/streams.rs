@@ -73,7 +73,7 @@ impl Requests {
                     return;
                 }
             }
-            if layer.relay.node().is_promoted() {
+            if layer.relay.promotion().is_promoted() {
                 let requests = std::mem::take(&mut *incoming.lock()).into_body();
                 for await received in frames(layer.as_promoted(Request::from_parts(parts, requests), next).await) {
                     yield received;
@@ -97,7 +97,7 @@ impl Requests {
         stream! {
             let forwarded = stream::once(forward::call(self.relay.source(), request, purpose)).flat_map(frames);
             // Responses that arrive together share a check.
-            let mut forwarded = pin!(forwarded.take_until(self.relay.node().promoted()).ready_chunks(BATCH));
+            let mut forwarded = pin!(forwarded.take_until(self.relay.promotion().promoted()).ready_chunks(BATCH));
             let mut partial = BytesMut::new();
             while let Some(batch) = forwarded.next().await {
                 // A renewal counts only if it happened before the promotion read the leases.

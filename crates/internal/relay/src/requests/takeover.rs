@@ -39,7 +39,7 @@ impl Requests {
                 Handling::Forward | Handling::ForwardLarge => self.decided().await?,
                 // Older versions of etcd don't check the caller of these methods while they are fenced.
                 Handling::AccountChange => self.wait_for_phase(is_over).await?,
-                _ => node.promotion(),
+                _ => node.promotion.state(),
             };
             if before.phase() == Phase::Promoted {
                 return Ok(self.as_promoted(request(), next).await);
@@ -48,14 +48,14 @@ impl Requests {
                 biased;
                 answered = async { with_status(self.as_relay(handling, request(), next.clone()).await).await } => answered,
                 // The caller's key was copied, so it keeps its place in the queue.
-                () = node.promoted(), if handling == Handling::WaitingWrite => continue,
+                () = node.promotion.promoted(), if handling == Handling::WaitingWrite => continue,
             };
             let is = |error: EtcdError| status.as_ref().is_some_and(|status| status.message() == error.text());
             if is(EtcdError::Corrupt) {
                 if self.wait_for_phase(is_over).await? != before {
                     continue;
                 }
-            } else if is(EtcdError::UserEmpty) && node.is_promoted() {
+            } else if is(EtcdError::UserEmpty) && node.promotion.is_promoted() {
                 continue;
             } else if handling == Handling::AccountChange
                 && !self.decided().await.is_ok_and(|state| state.phase() != Phase::Promoted)
@@ -80,7 +80,7 @@ impl Requests {
     /// Returns whether the local member requires authentication, which it can do only after a promotion.
     pub(super) fn has_own_users(&self) -> bool {
         let node = self.relay.node();
-        node.is_promoted() && node.view().auth().is_enabled()
+        node.promotion.is_promoted() && node.view().auth().is_enabled()
     }
 
     /// Waits until no promotion is in progress, and returns the state of the local cluster.
@@ -91,9 +91,9 @@ impl Requests {
     async fn wait_for_phase(&self, is_wanted: impl Fn(Phase) -> bool) -> Result<PromotionRecord, Status> {
         let node = self.relay.node();
         // Another member may have begun a promotion.
-        node.catch_up().await?;
-        let state = node.wait_for_promotion(|state| is_wanted(state.phase()));
-        timeout(node.settings().time_limit(), state).await.map_err(|_| EtcdError::NoLeader.into())
+        node.reads.catch_up().await?;
+        let state = node.promotion.wait_for(|state| is_wanted(state.phase()));
+        timeout(node.local.settings.time_limit(), state).await.map_err(|_| EtcdError::NoLeader.into())
     }
 }
 

@@ -162,7 +162,7 @@ impl Call {
 
     fn begin_read(&mut self, read: Read) {
         self.count_read();
-        let workers = self.shared.node.environment().workers;
+        let workers = self.shared.local.environment.workers;
         self.reading = Some(Box::pin(workers.blocking(move || read.run())));
     }
 

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use http::{HeaderValue, Request, Response};
-use stentor_node::Node;
+use stentor_node::Local;
 use stentor_proto::EtcdError;
 use stentor_watch::{Authority, Hub, Source, StreamOptions, WatchStream};
 use tokio_util::sync::CancellationToken;
@@ -41,20 +41,20 @@ impl WatchService {
     /// Creates the service for the events of `hub`, until `stop` is cancelled. Use the token that stops the
     /// connections, since they poll the calls.
     pub fn new(
-        node: &Arc<Node>,
+        local: &Arc<Local>,
         hub: Arc<Hub>,
         config: &Config,
         metrics: Metrics,
         stop: CancellationToken,
     ) -> WatchService {
-        let signer = node.clone();
+        let signer = local.clone();
         let options = StreamOptions {
             header: Arc::new(move |revision| signer.header(revision)),
             fragment_bytes: config.max_request_bytes + FRAGMENT_OVERHEAD_BYTES,
             ..StreamOptions::default()
         };
         let shared = Shared {
-            node: node.clone(),
+            local: local.clone(),
             hub,
             metrics,
             options,
@@ -83,8 +83,8 @@ impl WatchService {
         }
         let (caller, audit) = (caller(request.extensions()), request.extensions().get().cloned());
         let source = request.extensions().get::<Arc<dyn Authority>>().cloned();
-        let authority = ClientAuthority::new(self.shared.node.clone(), caller).with_source(source).with_audit(audit);
-        let now = (self.shared.node.environment().wall_unix_ms)();
+        let authority = ClientAuthority::new(self.shared.local.clone(), caller).with_source(source).with_audit(audit);
+        let now = (self.shared.local.environment.wall_unix_ms)();
         let label = StreamLabel::of(&request, now).text();
         let source = request.extensions().get::<Arc<dyn Source>>().cloned();
         let options =

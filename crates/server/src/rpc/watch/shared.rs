@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use stentor_node::Node;
+use stentor_node::Local;
 use stentor_watch::{Hub, StreamOptions};
 use tokio_util::sync::CancellationToken;
 
@@ -11,7 +11,7 @@ use crate::metrics::Metrics;
 
 /// State shared by all calls.
 pub(super) struct Shared {
-    pub(super) node: Arc<Node>,
+    pub(super) local: Arc<Local>,
     pub(super) hub: Arc<Hub>,
     pub(super) metrics: Metrics,
     pub(super) options: StreamOptions,
@@ -26,6 +26,6 @@ impl Shared {
     /// streams that were opened together spread out.
     pub(super) fn tick_period(&self) -> Duration {
         let tenth = u64::try_from(self.progress_interval.as_nanos() / 10).unwrap_or(u64::MAX).max(1);
-        self.progress_interval + Duration::from_nanos((self.node.environment().random)() % tenth)
+        self.progress_interval + Duration::from_nanos((self.local.environment.random)() % tenth)
     }
 }

@@ -36,7 +36,7 @@ async fn each_write_is_applied_once_and_watches_continue() {
             let value = revisions.len().to_string();
             revisions.push(cluster.put(member, &name, &value).await.unwrap());
             assert_eq!(cluster.get(member % 3 + 1, &name).await.unwrap(), Some(value));
-            later += u32::from(cluster.member(member).node.is_promoted());
+            later += u32::from(cluster.member(member).node.promotion.is_promoted());
         }
         revisions
     };

@@ -44,7 +44,7 @@ async fn interrupt(fault: Fault, delays: u32) -> (bool, bool) {
         standby.cluster.again(leader).await;
     }
     let survivor = leader % members.len() as u16 + 1;
-    standby.cluster.member(survivor).node.caught_up().await.unwrap();
+    standby.cluster.member(survivor).node.leadership.caught_up().await.unwrap();
     let is_promoted = standby.until_phase(survivor, &[Phase::Relaying, Phase::Promoted]).await == Phase::Promoted;
     assert!(is_promoted == is_fenced(&source) && (is_promoted || !is_acknowledged), "{fault:?} after {delays}");
     assert_eq!(standby.cluster.put(survivor, "after", "2").await.unwrap(), 3);
@@ -77,12 +77,12 @@ async fn a_promotion_outlives_its_caller_and_is_final() {
     promotion.abort();
     standby.until_phase(1, &[Phase::Promoted]).await;
     let node = &standby.cluster.member(1).node;
-    let state = node.promotion();
+    let state = node.promotion.state();
     for late in [Step::Abort(state.fence_id), Step::Begin(1), Step::Discard(true), Step::Complete(Takeover::default())]
     {
-        assert_eq!(node.advance_promotion(late).await.unwrap(), state);
+        assert_eq!(node.promotion.advance(late).await.unwrap(), state);
     }
-    node.apply_relayed(Relayed { revision: 9, ..Relayed::default() }).await.unwrap_err();
+    node.writes.apply_relayed(Relayed { revision: 9, ..Relayed::default() }).await.unwrap_err();
     assert_eq!(standby.cluster.put(1, "k", "v").await.unwrap(), 2);
 }
 
@@ -104,7 +104,7 @@ async fn aborted_attempts_and_discarded_copies_are_never_promoted() {
         (Step::Discard(true), Phase::Outdated),
         (complete(0, 1), Phase::Outdated),
     ] {
-        let state = standby.cluster.member(1).node.advance_promotion(step.clone()).await.unwrap();
+        let state = standby.cluster.member(1).node.promotion.advance(step.clone()).await.unwrap();
         assert_eq!(state.phase(), phase, "{step:?}");
     }
 }

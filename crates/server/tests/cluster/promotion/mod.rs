@@ -70,7 +70,7 @@ impl Standby {
             [is_linked.subscribe(), watch::channel(false).1].map(|link| client(source, link, options.user));
         let path = (!options.is_in_memory).then(|| directory.path().to_owned());
         let relay = move |member: Member, metrics: &Metrics| {
-            let client = if options.cut_off == Some(&member.node.settings().name) { &cut_off } else { &linked };
+            let client = if options.cut_off == Some(&member.node.local.settings.name) { &cut_off } else { &linked };
             let source = Source::new(client("source:1").build().unwrap()).with_prefix(options.prefix);
             let requests = Requests::new(Relay::new(member.node.clone(), source, metrics.relay.clone()));
             tokio::spawn(member.serving().run_until_cancelled_owned(requests.relay().clone().run()));
@@ -112,7 +112,7 @@ impl Standby {
     }
 
     async fn until_phase(&self, number: u16, phases: &[Phase]) -> Phase {
-        let reached = self.cluster.member(number).node.wait_for_promotion(|state| phases.contains(&state.phase()));
+        let reached = self.cluster.member(number).node.promotion.wait_for(|state| phases.contains(&state.phase()));
         timeout(PATIENCE, reached).await.unwrap().phase()
     }
 }

@@ -33,7 +33,7 @@ async fn a_dry_run_changes_nothing() {
     let standby = Standby::start(&source, 1, Options::default()).await;
     let plan = standby.promote(1, PromoteRequest { dry_run: true, ..FORCE }).await.unwrap();
     assert_eq!((plan.revision, plan.keys, plan.leases, plan.forced), (2, 1, 1, false));
-    assert_eq!(standby.cluster.member(1).node.promotion(), Default::default());
+    assert_eq!(standby.cluster.member(1).node.promotion.state(), Default::default());
     assert!(!is_fenced(&source));
 }
 

@@ -105,7 +105,7 @@ async fn a_leader_without_the_source_lets_another_member_try() {
     let standby = Standby::start(&source, 3, Options::default()).await;
     let leader = standby.cluster.until_led(&[1, 2, 3]).await;
     standby.is_linked.send_replace(false);
-    until(|| standby.cluster.member(leader).node.leader_term().is_none()).await;
+    until(|| standby.cluster.member(leader).node.leadership.leader_term().is_none()).await;
     standby.is_linked.send_replace(true);
     standby.until_state(leader, State::Relaying).await;
     assert_eq!(standby.cluster.put(leader, "k", "v").await.unwrap(), 2);

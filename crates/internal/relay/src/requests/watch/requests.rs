@@ -90,7 +90,7 @@ impl WatchRequests {
 async fn refusal(layer: &Requests, caller: &Credentials, range: &KeyRange) -> Option<EtcdError> {
     let ranges = [range.to_wire()];
     loop {
-        if layer.relay.node().is_promoted() {
+        if layer.relay.promotion().is_promoted() {
             return None;
         }
         let version = layer.permissions.version();

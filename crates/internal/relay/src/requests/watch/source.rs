@@ -18,6 +18,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
 use super::requests::range_of;
+use crate::copy::CopyError;
 use crate::pair::to_wire;
 use crate::prefix::REPEAT_INTERVAL;
 use crate::relay::Relay;
@@ -58,7 +59,7 @@ impl Source for CallerSource {
             tokio::select! {
                 biased;
                 // Only the source knows the caller's token.
-                () = layer.relay.node().promoted() => None,
+                () = layer.relay.promotion().promoted() => None,
                 refused = layer.permissions.refused(&caller, &ranges) => refused,
             }
         })
@@ -87,7 +88,7 @@ fn items(
     progress: Arc<Notify>,
 ) -> impl Stream<Item = FeedItem> + Send {
     stream! {
-        let is_promoted = relay.node().is_promoted();
+        let is_promoted = relay.promotion().is_promoted();
         let compacted = if is_promoted { relay.floor() } else { relay.source_compacted() };
         if request.start_revision < compacted.get() {
             yield FeedItem::Compacted(compacted);
@@ -129,7 +130,11 @@ fn items(
                 let (item, revision) = match item {
                     Some(Ok(WatchItem::Events(batch))) => {
                         let revision = batch.revision();
-                        (FeedItem::Events(batch.into_iter().map(message).collect()), revision)
+                        let Some(events) = batch.into_iter().map(message).collect() else {
+                            yield FeedItem::Failed(format!("stentor: {}", CopyError::UnknownEvent));
+                            return;
+                        };
+                        (FeedItem::Events(events), revision)
                     }
                     Some(Ok(WatchItem::Progress(revision))) => (FeedItem::Progress(revision), revision),
                     Some(Ok(_)) => continue,
@@ -183,14 +188,16 @@ fn ended(error: &Error) -> FeedItem {
     }
 }
 
-fn message(event: WatchEvent) -> mvccpb::Event {
+/// Converts an event, unless its kind is unknown.
+fn message(event: WatchEvent) -> Option<mvccpb::Event> {
     let kind = match event.kind() {
         EventKind::Delete => EventType::Delete,
-        _ => EventType::Put,
+        EventKind::Put => EventType::Put,
+        _ => return None,
     };
     let prev_kv = match event.prev() {
         Prev::Value(pair) => Some(to_wire(pair)),
         _ => None,
     };
-    mvccpb::Event { r#type: kind as i32, kv: Some(to_wire(event.kv())), prev_kv }
+    Some(mvccpb::Event { r#type: kind as i32, kv: Some(to_wire(event.kv())), prev_kv })
 }

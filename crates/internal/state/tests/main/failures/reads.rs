@@ -135,7 +135,9 @@ fn apply(store: &Store, ops: Vec<Op>) -> Result<Vec<Outcome>, Error> {
     let entries: Vec<LogEntry> =
         ops.into_iter().map(|op| LogEntry { time_unix_ms: 1, op: Some(op), ..LogEntry::default() }).collect();
     let index = store.view().applied().index + entries.len() as u64;
-    store.apply_and_answer(&entries, LogPosition { term: 1, index }, |_| true, |outcomes| outcomes)
+    store.apply_and_answer(&entries, LogPosition { term: 1, index }, |outcomes| {
+        outcomes.map(|outcomes| outcomes.into_iter().map(|(_, outcome)| outcome).collect())
+    })
 }
 
 fn read(outcomes: Vec<Outcome>) -> Result<Vec<Answer>, Error> {

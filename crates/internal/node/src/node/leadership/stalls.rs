@@ -8,40 +8,42 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-use super::Node;
+use super::Leadership;
 
 /// Election timeouts without a single applied entry after which the store counts as stalled.
 const STALLED_AFTER: u32 = 10;
 
-/// Monitors the store until stopped.
-pub(crate) async fn run(node: Arc<Node>, stop: CancellationToken) {
-    let looking = async {
-        let mut last = Progress::default();
-        loop {
-            let pause = node.settings.election_timeout * STALLED_AFTER;
-            if timeout(pause, node.write_health.wait_for_exhausted_store()).await.is_ok() {
-                if node.is_leader() {
-                    node.transfer_leadership(node.settings.election_timeout).await;
+impl Leadership {
+    /// Monitors the store until stopped.
+    pub(crate) async fn watch_stalls(self: Arc<Self>, stop: CancellationToken) {
+        let looking = async {
+            let mut last = Progress::default();
+            loop {
+                let pause = self.local.settings.election_timeout * STALLED_AFTER;
+                if timeout(pause, self.health.wait_for_exhausted_store()).await.is_ok() {
+                    if self.is_leader() {
+                        self.transfer(self.local.settings.election_timeout).await;
+                    }
+                    // Retried if no other member took over.
+                    sleep(pause).await;
+                    continue;
                 }
-                // Retried if no other member took over.
-                sleep(pause).await;
-                continue;
+                let progress = &self.progress;
+                let now = Progress { applied: progress.applied(), committed: progress.committed() };
+                if now.has_stalled_since(last) && self.is_leader() {
+                    warn!(
+                        applied = now.applied,
+                        committed = now.committed,
+                        "the store has not applied any entry for {} election timeouts: transferring leadership",
+                        STALLED_AFTER
+                    );
+                    self.transfer(self.local.settings.election_timeout).await;
+                }
+                last = now;
             }
-            let progress = &node.replication.progress;
-            let now = Progress { applied: progress.applied(), committed: progress.committed() };
-            if now.has_stalled_since(last) && node.is_leader() {
-                warn!(
-                    applied = now.applied,
-                    committed = now.committed,
-                    "the store has not applied any entry for {} election timeouts: transferring leadership",
-                    STALLED_AFTER
-                );
-                node.transfer_leadership(node.settings.election_timeout).await;
-            }
-            last = now;
-        }
-    };
-    stop.run_until_cancelled(looking).await;
+        };
+        stop.run_until_cancelled(looking).await;
+    }
 }
 
 /// Progress of the store and the log.

@@ -1,0 +1,79 @@
+//! Tells the parts of a member about applied entries that change more than keys.
+//!
+//! The applier derives an [`Effect`] from each such entry and passes it to all [`Subscriber`]s. It does so in the order
+//! of the log, after the store has published the entry's group, and before any proposer of that group is answered. A
+//! client that has its answer can therefore renew its new lease or use its new token at once.
+
+use stentor_proto::storagepb::{AuthChange, Login, auth_change::Change, log_entry::Op};
+use stentor_state::Store;
+use tokio::sync::watch;
+
+/// A change of the replicated state that other parts of the member react to.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Effect<'a> {
+    LeaseGranted {
+        id: i64,
+        ttl_seconds: i64,
+    },
+    LeaseRevoked {
+        id: i64,
+    },
+    LoggedIn(&'a Login),
+    /// Users, roles or authentication were changed.
+    AccountsChanged,
+    MembersChanged,
+    Compacted,
+    /// A step of a promotion was applied. The last one imports the leases, users and roles of the source.
+    PromotionAdvanced,
+    /// The store was replaced by that of another member, so anything may have changed.
+    StoreReplaced,
+}
+
+impl Effect<'_> {
+    /// Returns the effect of an operation that has succeeded. Writes of keys have none: watchers observe the store.
+    pub(crate) fn of(op: &Op) -> Option<Effect<'_>> {
+        match op {
+            Op::LeaseGrant(grant) => Some(Effect::LeaseGranted { id: grant.id, ttl_seconds: grant.ttl }),
+            Op::LeaseRevoke(revoke) => Some(Effect::LeaseRevoked { id: revoke.id }),
+            Op::Auth(AuthChange { change: Some(Change::Login(login)) }) => Some(Effect::LoggedIn(login)),
+            Op::Auth(_) => Some(Effect::AccountsChanged),
+            Op::Member(_) => Some(Effect::MembersChanged),
+            Op::Compact(_) => Some(Effect::Compacted),
+            Op::Promotion(_) => Some(Effect::PromotionAdvanced),
+            Op::Put(_) | Op::DeleteRange(_) | Op::Txn(_) | Op::Relayed(_) | Op::LeaseCheckpoint(_) | Op::Alarm(_) => {
+                None
+            }
+        }
+    }
+}
+
+/// A part of the member that reacts to effects.
+pub(crate) trait Subscriber: Send + Sync {
+    /// Reacts to an effect, which `store` already contains. All writes wait meanwhile, so this must not block.
+    fn notify(&self, effect: Effect<'_>, store: &Store);
+}
+
+/// A subscriber that wakes tasks, which then read the store themselves.
+pub(crate) struct Signal {
+    is_relevant: fn(Effect<'_>) -> bool,
+    changed: watch::Sender<()>,
+}
+
+impl Signal {
+    pub(crate) fn new(is_relevant: fn(Effect<'_>) -> bool) -> Signal {
+        Signal { is_relevant, changed: watch::Sender::default() }
+    }
+
+    /// Returns a receiver that is notified of later effects. It is closed when the signal is dropped.
+    pub(crate) fn subscribe(&self) -> watch::Receiver<()> {
+        self.changed.subscribe()
+    }
+}
+
+impl Subscriber for Signal {
+    fn notify(&self, effect: Effect<'_>, _: &Store) {
+        if (self.is_relevant)(effect) {
+            self.changed.send_replace(());
+        }
+    }
+}

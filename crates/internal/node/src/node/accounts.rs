@@ -1,0 +1,149 @@
+//! Logins, and changes of users and roles.
+
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+use stentor_proto::storagepb::{AuthChange, Login, auth_change::Change, log_entry::Op};
+use stentor_proto::{EtcdError, Revision};
+use stentor_state::{Answer, Auth, Caller};
+use tokio::sync::watch;
+
+use super::local::Local;
+use super::reads::{Consistency, Reads};
+use super::writes::Writes;
+use crate::auth::{Passwords, TokenError, Tokens, simple};
+use crate::effects::{Effect, Signal};
+use crate::proposals::ProposeError;
+
+/// Logs users in, identifies clients by their tokens, and changes users and roles.
+pub struct Accounts {
+    pub(crate) local: Arc<Local>,
+    pub(crate) reads: Arc<Reads>,
+    pub(crate) writes: Arc<Writes>,
+    pub(crate) passwords: Passwords,
+    pub(crate) tokens: Arc<Tokens>,
+    pub(crate) changed: Arc<Signal>,
+}
+
+impl Accounts {
+    /// Returns a signal for the effects that may change permissions.
+    pub(crate) fn signal() -> Signal {
+        Signal::new(|effect| {
+            matches!(effect, Effect::AccountsChanged | Effect::PromotionAdvanced | Effect::StoreReplaced)
+        })
+    }
+
+    /// Returns whether authentication is enabled, as far as this member knows.
+    pub fn is_enabled(&self) -> bool {
+        self.local.view().auth().is_enabled()
+    }
+
+    /// Returns a receiver that is notified when users, roles or authentication were changed.
+    pub fn permission_changes(&self) -> watch::Receiver<()> {
+        self.changed.subscribe()
+    }
+
+    /// Changes users, roles or authentication. Returns the revision of the store.
+    ///
+    /// # Errors
+    /// Returns the reason why the change was refused, or another [`ProposeError`].
+    pub fn change<'a>(&'a self, caller: &'a Caller, change: Change) -> BoxFuture<'a, Result<Revision, ProposeError>> {
+        Box::pin(async move {
+            match self.writes.write(caller, Op::Auth(AuthChange { change: Some(change) })).await? {
+                Answer::Auth(revision) => Ok(revision),
+                answer => Err(ProposeError::unexpected(&answer)),
+            }
+        })
+    }
+
+    /// Verifies a password and returns a new token.
+    ///
+    /// # Errors
+    /// Returns `AuthNotEnabled`, `AuthFailed` for an unknown user or a wrong password, `RequestTooManyRequests` if too
+    /// many logins are waiting, or another [`ProposeError`].
+    pub fn log_in<'a>(&'a self, user: &'a str, password: &'a str) -> BoxFuture<'a, Result<String, ProposeError>> {
+        Box::pin(async move {
+            loop {
+                let view = self.reads.read(Consistency::Linearizable).await?;
+                let auth = view.auth().clone();
+                drop(view);
+                if !auth.is_enabled() {
+                    return Err(EtcdError::AuthNotEnabled.into());
+                }
+                let verified = self.passwords.verify(&auth, user, password).await;
+                self.local.metrics.logins.count(verified.is_ok());
+                verified?;
+                match self.issue(&auth, user).await {
+                    // The password was changed while it was verified.
+                    Err(ProposeError::Etcd(EtcdError::AuthOldRevision)) => {}
+                    issued => return issued,
+                }
+            }
+        })
+    }
+
+    /// Issues a token, after the password was verified as of `auth`.
+    async fn issue(&self, auth: &Auth, user: &str) -> Result<String, ProposeError> {
+        match &*self.tokens {
+            Tokens::Simple(tokens) => {
+                let login = tokens.login(user, auth.revision());
+                // Boxed, since thousands of clients may wait for the same login.
+                login.get_or_init(|| Box::pin(self.write_login(user, auth.revision()))).await.clone()
+            }
+            #[cfg(feature = "jwt")]
+            Tokens::Jwt(jwt) => {
+                let now_ms = (self.local.environment.wall_unix_ms)();
+                let identity =
+                    stentor_state::auth::UserIdentity { name: user.into(), issued_at: Some(auth.revision()) };
+                Ok(jwt.issue(&identity, now_ms).map_err(|error| {
+                    tracing::warn!(%error, "can't issue a token");
+                    EtcdError::InvalidAuthMgmt
+                })?)
+            }
+        }
+    }
+
+    /// Writes a login with a new random token to the log, and returns the token.
+    async fn write_login(&self, user: &str, auth_revision: u64) -> Result<String, ProposeError> {
+        let token = simple::random(&*self.local.environment.random);
+        let login = Login { user: user.to_owned(), auth_revision, token: token.clone() };
+        let change = AuthChange { change: Some(Change::Login(login)) };
+        self.writes.write(&Caller::Member, Op::Auth(change)).await?;
+        Ok(simple::with_index(&token, self.local.view().applied().index))
+    }
+
+    /// Returns the user that a token identifies, or `None` if authentication is disabled and tokens are ignored.
+    ///
+    /// # Errors
+    /// Returns a [`TokenError`] if the token is invalid or not known yet.
+    pub fn identify(&self, token: &str) -> Result<Option<Caller>, TokenError> {
+        let view = self.local.view();
+        let auth = view.auth();
+        if !auth.is_enabled() {
+            return Ok(None);
+        }
+        let identity = match &*self.tokens {
+            Tokens::Simple(tokens) => match tokens.get(token) {
+                None if simple::index_of(token).is_some_and(|index| index > view.applied().index) => {
+                    return Err(TokenError::NotAppliedYet);
+                }
+                found => found,
+            },
+            #[cfg(feature = "jwt")]
+            Tokens::Jwt(jwt) => match jwt.identify(token, (self.local.environment.wall_unix_ms)()) {
+                Some(identity) if identity.issued_at > Some(auth.revision()) => return Err(TokenError::NotAppliedYet),
+                found => found,
+            },
+        };
+        let identity = identity.filter(|identity| auth.identify(identity).is_ok());
+        identity.map(|identity| Some(Caller::User(identity))).ok_or(TokenError::Invalid)
+    }
+
+    /// Hashes a password for the log, which must not contain the password itself.
+    ///
+    /// # Errors
+    /// Returns `InvalidAuthMgmt` if the password is longer than 72 bytes, and otherwise the errors of a waiting call.
+    pub fn hash_password(&self, password: String) -> BoxFuture<'_, Result<String, ProposeError>> {
+        Box::pin(async move { Ok(self.passwords.hash(password).await?) })
+    }
+}

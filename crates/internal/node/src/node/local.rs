@@ -1,0 +1,97 @@
+//! What a member knows without asking the others.
+
+use std::sync::{Arc, OnceLock};
+
+use stentor_invariants::bug;
+use stentor_proto::Revision;
+use stentor_proto::etcdserverpb::ResponseHeader;
+use stentor_proto::storagepb::Identity;
+use stentor_proto::storagepb::promotion_record::Phase;
+use stentor_raft::RaftStatus;
+use stentor_state::{Store, View};
+use tokio::sync::watch;
+
+use crate::environment::Environment;
+use crate::metrics::Metrics;
+use crate::settings::Settings;
+
+/// What a relay knows about its source. The member passes it on to its clients and to the other members.
+pub trait SourceStatus: Send + Sync {
+    /// Returns the newest known term of the source, if any.
+    fn term(&self) -> Option<u64>;
+
+    /// Returns whether the source answers this member.
+    fn is_reachable(&self) -> bool;
+}
+
+/// The store of a member and its parameters, which all other handles share. Nothing here waits.
+pub struct Local {
+    /// The store. Write to it only through [`Writes`](crate::Writes).
+    pub store: Arc<Store>,
+    /// Ids of the cluster and the member.
+    pub identity: Identity,
+    /// Settings with which the member was started.
+    pub settings: Settings,
+    /// Clock, randomness and workers.
+    pub environment: Environment,
+    /// Metrics of the member.
+    pub metrics: Metrics,
+    pub(crate) raft_status: watch::Receiver<RaftStatus>,
+    /// Set if the member is a relay.
+    pub(crate) source: OnceLock<Arc<dyn SourceStatus>>,
+}
+
+impl Local {
+    /// Returns the current state of this member, which may lag behind the cluster; see
+    /// [`Reads::read`](crate::Reads::read).
+    pub fn view(&self) -> View {
+        self.store.view()
+    }
+
+    /// Returns whether this member is a learner.
+    pub fn is_learner(&self) -> bool {
+        self.view().members().get(self.identity.member_id).is_some_and(|member| member.is_learner)
+    }
+
+    /// Returns the ids of all other members.
+    pub(crate) fn other_members(&self) -> Vec<u64> {
+        self.view().members().iter().map(|member| member.id).filter(|id| *id != self.identity.member_id).collect()
+    }
+
+    /// Makes this member report the status of a relay's source. Call it at most once.
+    pub fn set_source(&self, source: Arc<dyn SourceStatus>) {
+        if self.source.set(source).is_err() {
+            bug!("a member was given a second source");
+        }
+    }
+
+    /// Returns a response header with this revision.
+    pub fn header(&self, revision: Revision) -> ResponseHeader {
+        ResponseHeader { revision: revision.get(), ..self.header_without_revision() }
+    }
+
+    /// Returns a response header with the current revision of this member.
+    pub fn current_header(&self) -> ResponseHeader {
+        self.header(self.view().revision())
+    }
+
+    /// Returns a response header without a revision.
+    pub fn header_without_revision(&self) -> ResponseHeader {
+        ResponseHeader {
+            cluster_id: self.identity.cluster_id,
+            member_id: self.identity.member_id,
+            revision: 0,
+            raft_term: self.header_term(),
+        }
+    }
+
+    /// Returns the term for response headers. Clients may treat a lower term than before as a sign of a stale member,
+    /// so a relay shows the term of the source, and continues above it after a promotion.
+    fn header_term(&self) -> u64 {
+        let promotion = self.store.promotion();
+        match self.source.get().and_then(|source| source.term()) {
+            Some(term) if promotion.phase() != Phase::Promoted => term,
+            _ => self.raft_status.borrow().term.saturating_add(promotion.source_term),
+        }
+    }
+}

@@ -1,0 +1,279 @@
+//! The members of the cluster: changes, and their state.
+
+mod peer_metrics;
+mod progress;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use stentor_invariants::bug;
+use stentor_proto::EtcdError;
+use stentor_proto::storagepb::member_change::Change;
+use stentor_proto::storagepb::{MemberChange, MemberRecord, log_entry::Op};
+use stentor_raft::Follower;
+use stentor_state::{Answer, Caller, Members};
+use tokio::sync::{Mutex, watch};
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tracing::{info, warn};
+
+pub use self::progress::MemberProgress;
+use super::leadership::Leadership;
+use super::local::Local;
+use super::reads::{Consistency, Reads};
+use super::writes::Writes;
+use crate::cluster::{self, may_add, may_promote, may_remove};
+use crate::peers::Peers;
+use crate::proposals::ProposeError;
+use crate::replication::{Barrier, Handle};
+
+/// Delay between two attempts to announce this member.
+const RETRY: Duration = Duration::from_millis(500);
+
+/// Election timeouts for which a removed member waits until the other members know of the removal.
+const REMOVAL_TIMEOUT: u32 = 10;
+
+/// Adds, removes and changes members.
+pub struct Membership {
+    local: Arc<Local>,
+    reads: Arc<Reads>,
+    writes: Arc<Writes>,
+    leadership: Arc<Leadership>,
+    barrier: Barrier,
+    peers: Arc<Peers>,
+    /// True if this member was removed from its cluster.
+    removed: watch::Receiver<bool>,
+    /// Held during a membership change, so that only one is made at a time.
+    reconfiguring: Mutex<()>,
+}
+
+impl Membership {
+    pub(crate) fn new(
+        local: Arc<Local>,
+        reads: Arc<Reads>,
+        writes: Arc<Writes>,
+        leadership: Arc<Leadership>,
+        replication: &Handle,
+    ) -> Membership {
+        let Handle { barrier, peers, removed, .. } = replication.clone();
+        Membership { local, reads, writes, leadership, barrier, peers, removed, reconfiguring: Mutex::default() }
+    }
+
+    /// Announces the name and the client URLs of this member once, unless the cluster knows them already.
+    pub(crate) async fn publish(self: Arc<Self>, stop: CancellationToken) {
+        let said = async {
+            loop {
+                self.leadership.wait_for_leader().await;
+                let own = self.local.identity.member_id;
+                let record = MemberRecord {
+                    id: own,
+                    name: self.local.settings.name.clone(),
+                    client_urls: self.local.settings.advertise_client_urls.iter().map(ToString::to_string).collect(),
+                    ..MemberRecord::default()
+                };
+                let known = |known: &MemberRecord| known.name == record.name && known.client_urls == record.client_urls;
+                let publishes = match self.barrier.pass().await {
+                    Ok(()) => self.local.view().members().get(own).map(|member| !known(member)),
+                    Err(_) => None,
+                };
+                match publishes {
+                    Some(false) => return,
+                    Some(true) => match self.change_record(&Caller::Member, Change::Publish(record)).await {
+                        Ok(_) => return,
+                        Err(error) => {
+                            warn!(
+                                %error,
+                                "can't publish this member's name and client URLs to the cluster yet: retrying"
+                            )
+                        }
+                    },
+                    // The store doesn't contain this member yet, or no longer does.
+                    None => {}
+                }
+                sleep(RETRY).await;
+            }
+        };
+        stop.run_until_cancelled(said).await;
+    }
+
+    /// Adds a member. Returns the new member and all members afterwards.
+    ///
+    /// # Errors
+    /// Returns the errors of [`stentor_state::Members::check`], `MemberNotEnoughStarted` or `Unhealthy` if the change
+    /// endangers the majority, or another [`ProposeError`].
+    pub fn add<'a>(
+        &'a self,
+        caller: &'a Caller,
+        peer_urls: Vec<String>,
+        is_learner: bool,
+    ) -> BoxFuture<'a, Result<(MemberRecord, Vec<MemberRecord>), ProposeError>> {
+        Box::pin(async move {
+            let find_safe = |members: &Members| {
+                let now = (self.local.environment.wall_unix_ms)() / 1000;
+                let is_taken = |id| members.get(id).is_some() || members.is_removed(id);
+                let id = cluster::new_member_id(&peer_urls, &self.local.settings.initial_cluster_token, now, is_taken);
+                let member = MemberRecord { id, peer_urls: peer_urls.clone(), is_learner, ..MemberRecord::default() };
+                let change = MemberChange {
+                    change: Some(Change::Add(member)),
+                    max_learners: self.local.settings.max_learners,
+                    ..Default::default()
+                };
+                members.check(&change)?;
+                if self.local.settings.strict_reconfig_check && !is_learner {
+                    may_add(members, |id| self.peers.is_active(id))?;
+                }
+                Ok(change)
+            };
+            let (change, members) = self.change_voters(caller, &find_safe).await?;
+            let Some(Change::Add(member)) = change else {
+                bug!("a member was added by another change: {change:?}");
+                return Err(ProposeError::Internal);
+            };
+            info!(member = format!("{:x}", member.id), is_learner, "a member was added");
+            Ok((member, members))
+        })
+    }
+
+    /// Removes a member and returns the remaining ones.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Membership::add`].
+    pub fn remove<'a>(&'a self, caller: &'a Caller, id: u64) -> BoxFuture<'a, Result<Vec<MemberRecord>, ProposeError>> {
+        Box::pin(async move {
+            let find_safe = |members: &Members| {
+                let change = MemberChange { change: Some(Change::Remove(id)), ..MemberChange::default() };
+                members.check(&change)?;
+                if self.local.settings.strict_reconfig_check {
+                    may_remove(members, id, |id| self.peers.is_active(id))?;
+                }
+                Ok(change)
+            };
+            let (_, members) = self.change_voters(caller, &find_safe).await?;
+            info!(member = format!("{id:x}"), "a member was removed");
+            Ok(members)
+        })
+    }
+
+    /// Makes a learner a voter, and returns all members.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Membership::add`], and `LearnerNotReady` if the learner has not caught up or its
+    /// progress is unknown.
+    pub fn promote<'a>(
+        &'a self,
+        caller: &'a Caller,
+        id: u64,
+    ) -> BoxFuture<'a, Result<Vec<MemberRecord>, ProposeError>> {
+        Box::pin(async move {
+            let (committed, followers) = self.progress_of_all().await?;
+            let find_safe = |members: &Members| {
+                let may = may_promote(members, id, committed, &followers, self.local.settings.strict_reconfig_check);
+                if may == Err(EtcdError::LearnerNotReady) {
+                    let learner = followers.iter().find(|follower| follower.id == id);
+                    let (matched, recent) = learner.map_or((0, false), |learner| (learner.matched, learner.recent));
+                    let member = format!("{id:x}");
+                    info!(member, matched, committed, recent, "learner can't be promoted before it has caught up");
+                }
+                may?;
+                Ok(MemberChange { change: Some(Change::Promote(id)), ..MemberChange::default() })
+            };
+            let (_, members) = self.change_voters(caller, &find_safe).await?;
+            self.local.metrics.server.learner_promote_successes.inc();
+            info!(member = format!("{id:x}"), "learner was promoted to a voter");
+            Ok(members)
+        })
+    }
+
+    /// Changes the peer URLs of a member and returns all members.
+    ///
+    /// # Errors
+    /// Returns the errors of [`stentor_state::Members::check`], or another [`ProposeError`].
+    pub fn update<'a>(
+        &'a self,
+        caller: &'a Caller,
+        id: u64,
+        peer_urls: Vec<String>,
+    ) -> BoxFuture<'a, Result<Vec<MemberRecord>, ProposeError>> {
+        Box::pin(async move {
+            let member = MemberRecord { id, peer_urls, ..MemberRecord::default() };
+            self.change_record(caller, Change::UpdatePeerUrls(member)).await
+        })
+    }
+
+    /// Returns the commit index and the progress of all members, according to the leader.
+    async fn progress_of_all(&self) -> Result<(u64, Vec<Follower>), EtcdError> {
+        let leader = self.leadership.leader().ok_or(EtcdError::NoLeader)?;
+        if leader == self.local.identity.member_id {
+            return self.leadership.followers().await;
+        }
+        let asked = timeout(self.local.settings.time_limit(), self.peers.progress(leader)).await;
+        asked.unwrap_or_else(|_| Err(EtcdError::Timeout.into())).map_err(|error| {
+            warn!(error = error.message(), "learner can't be promoted: its progress is unknown");
+            EtcdError::LearnerNotReady
+        })
+    }
+
+    /// Makes a change that affects voting. `find_safe` checks the change against the current members. If the voters
+    /// change before it is applied, which requests to other members can cause, the change is checked again.
+    async fn change_voters(
+        &self,
+        caller: &Caller,
+        find_safe: &(dyn Fn(&Members) -> Result<MemberChange, EtcdError> + Sync),
+    ) -> Result<(Option<Change>, Vec<MemberRecord>), ProposeError> {
+        let _one_at_a_time = self.reconfiguring.lock().await;
+        loop {
+            let view = self.reads.read(Consistency::Linearizable).await?;
+            let mut change = find_safe(view.members())?;
+            change.checked_with = view.members().voters().collect();
+            match self.change_members(caller, change.clone()).await {
+                Err(ProposeError::Etcd(EtcdError::Unhealthy)) => {}
+                made => return Ok((change.change, made?)),
+            }
+        }
+    }
+
+    /// Makes a change that doesn't affect voting.
+    async fn change_record(&self, caller: &Caller, change: Change) -> Result<Vec<MemberRecord>, ProposeError> {
+        self.change_members(caller, MemberChange { change: Some(change), ..MemberChange::default() }).await
+    }
+
+    async fn change_members(&self, caller: &Caller, change: MemberChange) -> Result<Vec<MemberRecord>, ProposeError> {
+        match self.writes.write(caller, Op::Member(change)).await? {
+            Answer::Members(members) => Ok(members),
+            answer => Err(ProposeError::unexpected(&answer)),
+        }
+    }
+
+    /// Returns once this member was removed from its cluster and enough of the other members know that. Until then,
+    /// they may need this member to learn of the removal. Cancel safe.
+    pub fn removed(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let mut removed = self.removed.clone();
+            if removed.wait_for(|removed| *removed).await.is_err() {
+                // The applier has ended, which callers learn in other ways.
+                std::future::pending::<()>().await;
+            }
+            warn!(
+                "this member was removed from the cluster: to bring it back, add it as a new member with an empty data \
+             directory"
+            );
+            let known = async {
+                while !self.is_removal_known().await {
+                    sleep(self.local.settings.election_timeout / 10).await;
+                }
+            };
+            // The wait is limited, since the other members may be gone permanently.
+            let _ = timeout(self.local.settings.election_timeout * REMOVAL_TIMEOUT, known).await;
+        })
+    }
+
+    async fn is_removal_known(&self) -> bool {
+        let own = self.local.identity.member_id;
+        let others: Vec<u64> = self.local.view().members().voters().filter(|id| *id != own).collect();
+        let asked = others.iter().map(|id| timeout(self.local.settings.election_timeout, self.peers.members(*id)));
+        let answers = futures::future::join_all(asked).await;
+        let known = answers.into_iter().flatten().flatten().filter(|answer| answer.removed.contains(&own)).count();
+        known > others.len() / 2
+    }
+}

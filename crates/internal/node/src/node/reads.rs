@@ -1,0 +1,87 @@
+//! Reads of the replicated state.
+
+use std::sync::Arc;
+
+use stentor_proto::EtcdError;
+use stentor_state::auth::Request;
+use stentor_state::{Caller, View};
+
+use super::local::Local;
+use crate::admission::ReadAdmission;
+use crate::proposals::ProposeError;
+use crate::replication::Barrier;
+
+/// Determines which writes a read sees.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Consistency {
+    /// Every write that any member had acknowledged before the read.
+    Linearizable,
+    /// The writes that this member has applied, which needs no other member.
+    Serializable,
+}
+
+impl Consistency {
+    /// Converts the field `serializable` of a request.
+    pub fn from_serializable(serializable: bool) -> Consistency {
+        if serializable { Consistency::Serializable } else { Consistency::Linearizable }
+    }
+}
+
+/// Provides views for reads, and limits the reads that are large.
+pub struct Reads {
+    local: Arc<Local>,
+    barrier: Barrier,
+    admission: ReadAdmission,
+}
+
+impl Reads {
+    pub(crate) fn new(local: Arc<Local>, barrier: Barrier) -> Reads {
+        let Local { store, settings, environment, .. } = &*local;
+        let admission = ReadAdmission::new(
+            environment.workers,
+            settings.max_answer_bytes,
+            settings.time_limit(),
+            store.evicted_bytes(),
+        );
+        Reads { local, barrier, admission }
+    }
+
+    /// Returns the limits for large reads.
+    pub fn admission(&self) -> &ReadAdmission {
+        &self.admission
+    }
+
+    /// Returns the state for a read. Cancel safe.
+    ///
+    /// # Errors
+    /// Returns `NotSupportedForLearner`, `Timeout` or `Stopped` if a linearizable read is not possible.
+    pub async fn read(&self, consistency: Consistency) -> Result<View, ProposeError> {
+        if consistency == Consistency::Linearizable {
+            self.catch_up().await?;
+        }
+        Ok(self.local.view())
+    }
+
+    /// Waits until this member has applied everything that was acknowledged before this call. Cancel safe.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Reads::read`].
+    pub async fn catch_up(&self) -> Result<(), ProposeError> {
+        if self.local.is_learner() {
+            return Err(EtcdError::NotSupportedForLearner.into());
+        }
+        Ok(self.barrier.pass().await?)
+    }
+
+    /// Refuses a request without permission, before it causes any work. The permissions of this member may be outdated,
+    /// so it catches up before it refuses a request. Cancel safe.
+    ///
+    /// # Errors
+    /// Returns the errors of [`View::authorize`] and [`Reads::read`].
+    pub async fn authorize(&self, caller: &Caller, request: &Request<'_>) -> Result<(), ProposeError> {
+        if self.local.view().authorize(caller, request).is_err() {
+            self.read(Consistency::Linearizable).await?.authorize(caller, request)?;
+        }
+        Ok(())
+    }
+}

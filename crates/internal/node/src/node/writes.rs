@@ -1,0 +1,183 @@
+//! Writes through the log, and what keeps a member from writing: its quota and its disk.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use prost::Message as _;
+use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
+use stentor_proto::etcdserverpb::{AlarmRequest, PutRequest};
+use stentor_proto::storagepb::{LogEntry, Relayed, log_entry::Op};
+use stentor_proto::{EtcdError, Revision};
+use stentor_raft::Role;
+use stentor_state::auth::Request;
+use stentor_state::{Alarm, AlarmKind, Answer, Caller};
+use tracing::warn;
+
+use super::local::Local;
+use super::reads::Reads;
+use crate::proposals::{Halt, ProposeError, Proposer, WriteHealth};
+use crate::quota::{Growth, SpaceQuota};
+use crate::replication::Handle;
+
+/// Space in a message between members for everything but its largest entry.
+const BATCH_BYTES: usize = 3 << 20;
+
+/// Proposes writes.
+pub struct Writes {
+    local: Arc<Local>,
+    reads: Arc<Reads>,
+    proposer: Proposer,
+    health: Arc<WriteHealth>,
+    pub(super) quota: SpaceQuota,
+}
+
+impl Writes {
+    pub(crate) fn new(local: Arc<Local>, reads: Arc<Reads>, replication: &Handle) -> Writes {
+        let quota = SpaceQuota::new(local.settings.quota);
+        local.metrics.server.quota_backend_bytes.set(i64::try_from(quota.left(0)).unwrap_or(i64::MAX));
+        Writes { local, reads, proposer: replication.proposer.clone(), health: replication.health.clone(), quota }
+    }
+
+    /// Proposes a write that has passed validation. If the answer refers to pairs that it doesn't contain, the caller
+    /// must read them afterwards. Permissions are checked now, and again when the write is applied.
+    ///
+    /// # Errors
+    /// Returns a [`ProposeError`] if the write fails or its result is unknown.
+    pub async fn write(&self, caller: &Caller, op: Op) -> Result<Answer, ProposeError> {
+        self.write_within(self.local.settings.time_limit(), caller, op).await
+    }
+
+    /// Like [`Writes::write`], but waits for `limit` before it returns `Timeout`. Use it to learn whether a write is
+    /// applied after the leader was lost.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Writes::write`].
+    pub async fn write_within(&self, limit: Duration, caller: &Caller, op: Op) -> Result<Answer, ProposeError> {
+        self.reads.authorize(caller, &Request::of_op(&op)).await?;
+        let entry = LogEntry {
+            time_unix_ms: (self.local.environment.wall_unix_ms)(),
+            user: caller.user().unwrap_or_default().to_owned(),
+            by_member: *caller == Caller::Member,
+            records_user: self.local.settings.records_users && caller.user().is_some(),
+            op: Some(op),
+            ..LogEntry::default()
+        };
+        self.proposer.propose_within(limit, entry).await
+    }
+
+    /// Applies changes of a relay's source. Returns the revision of the store. Repeating a call has no effect,
+    /// so it is safe after a timeout.
+    ///
+    /// # Errors
+    /// Returns `NotLeader` if this member is not the leader or was promoted, `RequestTooLarge` if the changes don't
+    /// fit into a message between members, or another [`ProposeError`] if the write fails or its result is unknown.
+    pub fn apply_relayed(&self, changes: Relayed) -> BoxFuture<'_, Result<Revision, ProposeError>> {
+        Box::pin(async move {
+            self.check_entry_size(changes.encoded_len())?;
+            let status = *self.local.raft_status.borrow();
+            if status.role != Role::Leader {
+                return Err(EtcdError::NotLeader.into());
+            }
+            let entry = LogEntry {
+                time_unix_ms: (self.local.environment.wall_unix_ms)(),
+                // The lists of two leaders must not be mixed.
+                only_in_term: status.term,
+                by_member: true,
+                op: Some(Op::Relayed(changes)),
+                ..LogEntry::default()
+            };
+            match self.proposer.propose(entry).await? {
+                Answer::Relayed(revision) => Ok(revision),
+                Answer::Nothing => Err(EtcdError::NotLeader.into()),
+                answer => Err(ProposeError::unexpected(&answer)),
+            }
+        })
+    }
+
+    /// Refuses an entry that the other members wouldn't accept. Only the entries of a relay can be that large.
+    pub(super) fn check_entry_size(&self, bytes: usize) -> Result<(), EtcdError> {
+        let limit = self.local.settings.max_message_bytes() - BATCH_BYTES;
+        let has_others = self.local.view().members().iter().count() > 1;
+        if has_others && bytes > limit { Err(EtcdError::RequestTooLarge) } else { Ok(()) }
+    }
+
+    /// Returns the error that keeps the member from writing, temporary or permanent.
+    pub fn obstacle(&self) -> Option<Halt> {
+        self.health.obstacle()
+    }
+
+    /// Returns the time since the member could last write, or `None` if it can write.
+    pub fn unable_to_write_for(&self) -> Option<Duration> {
+        self.health.unable_for()
+    }
+
+    /// Waits for a failure after which this member can't write until it is restarted. Cancel safe.
+    pub async fn failed(&self) -> Halt {
+        self.health.failed().await
+    }
+
+    /// Returns the space quota in bytes, or 0 if there is none.
+    pub fn quota_bytes(&self) -> u64 {
+        self.quota.bytes()
+    }
+
+    /// Refuses a write that exceeds the quota, and raises the alarm.
+    ///
+    /// # Errors
+    /// Returns `NoSpace` if the write is refused.
+    pub async fn check_space(&self, growth: Growth<'_>) -> Result<(), ProposeError> {
+        let view = self.local.view();
+        let used = view.used_bytes();
+        let overwrites = |put: &PutRequest| view.pair_at(&put.key, view.revision()).is_ok_and(|pair| pair.is_some());
+        if self.quota.fits(growth, used) || self.quota.fits_head_room(growth, used) && growth.all_puts(&overwrites) {
+            return Ok(());
+        }
+        // A write that is too large for an almost empty store is no reason to refuse others.
+        if !self.quota.is_well_above(used) {
+            self.raise(self.space_alarm()).await;
+        }
+        Err(EtcdError::NoSpace.into())
+    }
+
+    pub(super) fn space_alarm(&self) -> Alarm {
+        Alarm { member_id: self.local.identity.member_id, kind: AlarmKind::NoSpace }
+    }
+
+    /// Raises an alarm, unless it is already active.
+    pub(crate) fn raise(&self, alarm: Alarm) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            if self.local.view().all_alarms().any(|a| a == alarm) {
+                return;
+            }
+            let member = format!("{:x}", alarm.member_id);
+            warn!(member, alarm = alarm.kind.to_wire().as_str_name(), "raising an alarm");
+            self.change_alarm(AlarmAction::Activate, alarm).await;
+        })
+    }
+
+    /// Raises or clears alarms, and returns the changed ones.
+    ///
+    /// # Errors
+    /// Returns a [`ProposeError`] if the alarms can't be changed.
+    pub fn change_alarms<'a>(
+        &'a self,
+        caller: &'a Caller,
+        request: AlarmRequest,
+    ) -> BoxFuture<'a, Result<Vec<Alarm>, ProposeError>> {
+        Box::pin(async move {
+            match self.write(caller, Op::Alarm(request)).await? {
+                Answer::Alarm(alarms) => Ok(alarms),
+                answer => Err(ProposeError::unexpected(&answer)),
+            }
+        })
+    }
+
+    pub(super) async fn change_alarm(&self, action: AlarmAction, alarm: Alarm) {
+        let request =
+            AlarmRequest { action: action.into(), member_id: alarm.member_id, alarm: alarm.kind.to_wire().into() };
+        if let Err(error) = self.change_alarms(&Caller::Member, request).await {
+            warn!(%error, "can't raise or disarm an alarm");
+        }
+    }
+}

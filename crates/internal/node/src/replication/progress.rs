@@ -1,0 +1,121 @@
+//! How far the log is committed and applied.
+
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+
+use tokio::sync::Notify;
+
+/// Wakes a task when a given entry is applied. Costs one comparison for each group of entries.
+#[derive(Debug)]
+struct Milestone {
+    index: AtomicU64,
+    reached: Notify,
+}
+
+impl Default for Milestone {
+    fn default() -> Milestone {
+        Milestone { index: AtomicU64::new(u64::MAX), reached: Notify::new() }
+    }
+}
+
+impl Milestone {
+    fn applied(&self, index: u64) {
+        if self.index.load(Ordering::SeqCst) <= index {
+            self.reached.notify_one();
+        }
+    }
+}
+
+/// Progress of the applier. Waking a task is expensive for a lone write, so it happens only for entries that a task
+/// waits for.
+#[derive(Debug)]
+pub(crate) struct Progress {
+    applied: AtomicU64,
+    /// Index of the last log entry that this member knows to be committed.
+    committed: AtomicU64,
+    /// Index of the last deleted log entry, after which the log starts.
+    log_start: AtomicU64,
+    /// Size in bytes of the committed entries that wait for the applier.
+    waiting_bytes: AtomicUsize,
+    /// Entry that the driver waits for.
+    awaited: Milestone,
+    /// Entry after which the store is flushed.
+    flush: Milestone,
+}
+
+impl Progress {
+    pub(super) fn new(applied: u64) -> Progress {
+        Progress {
+            applied: AtomicU64::new(applied),
+            committed: AtomicU64::new(applied),
+            log_start: AtomicU64::new(0),
+            waiting_bytes: AtomicUsize::new(0),
+            awaited: Milestone::default(),
+            flush: Milestone::default(),
+        }
+    }
+
+    /// Returns the index of the last log entry that this member knows to be committed.
+    pub(crate) fn committed(&self) -> u64 {
+        self.committed.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn set_committed(&self, index: u64) {
+        self.committed.store(index, Ordering::Relaxed);
+    }
+
+    /// Returns the index of the last deleted log entry, after which the log starts.
+    pub(crate) fn log_start(&self) -> u64 {
+        self.log_start.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn set_log_start(&self, index: u64) {
+        self.log_start.store(index, Ordering::Relaxed);
+    }
+
+    pub(super) fn waiting_bytes(&self) -> usize {
+        self.waiting_bytes.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn add_waiting(&self, bytes: usize) {
+        self.waiting_bytes.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    pub(super) fn remove_waiting(&self, bytes: usize) {
+        self.waiting_bytes.fetch_sub(bytes, Ordering::Relaxed);
+    }
+
+    pub(crate) fn applied(&self) -> u64 {
+        self.applied.load(Ordering::SeqCst)
+    }
+
+    /// Sets the entry that [`Progress::reached`] waits for; `None` for no entry.
+    pub(super) fn set_awaited(&self, index: Option<u64>) {
+        self.await_entry(&self.awaited, index.unwrap_or(u64::MAX));
+    }
+
+    fn await_entry(&self, milestone: &Milestone, index: u64) {
+        milestone.index.store(index, Ordering::SeqCst);
+        // The entry may have been applied just before.
+        milestone.applied(self.applied());
+    }
+
+    /// Waits until the entry set by [`Progress::set_awaited`] is applied. Cancel safe.
+    pub(super) async fn reached(&self) {
+        self.awaited.reached.notified().await;
+    }
+
+    /// Waits until the entry at `index` is applied. Only one task may wait at a time. Cancel safe.
+    pub(crate) async fn flush_due(&self, index: u64) {
+        self.await_entry(&self.flush, index);
+        while self.applied() < index {
+            self.flush.reached.notified().await;
+        }
+        self.flush.index.store(u64::MAX, Ordering::SeqCst);
+    }
+
+    pub(super) fn set_applied(&self, index: u64) {
+        self.applied.store(index, Ordering::SeqCst);
+        self.awaited.applied(index);
+        self.flush.applied(index);
+    }
+}
