@@ -1,0 +1,304 @@
+//! A network link for tests, which carries connections over any byte stream and injects faults into them.
+//!
+//! This is a crate of its own because `stentor-testkit` is published and contains the server, while the harness of
+//! Stentor's own tests is not published and also runs without the server.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, DuplexStream, ReadHalf, WriteHalf};
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+/// Bytes that a link buffers in each direction of a connection.
+const BUFFER_BYTES: usize = 64 << 10;
+
+/// Bytes that a throttled link forwards at once.
+const THROTTLED_BYTES: usize = 4 << 10;
+
+/// How a link forwards data.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Mode {
+    /// Forwards data immediately.
+    #[default]
+    Open,
+    /// Forwards data after a delay.
+    Slow(Duration),
+    /// Forwards this many bytes per second, in each direction of each connection.
+    Throttled(u32),
+    /// Accepts connections, but holds their data back until the mode changes.
+    Held,
+    /// Cuts all connections and refuses new ones.
+    Down,
+}
+
+/// The path from some clients to a server. Faults apply to open connections and to new ones. Clones refer to the same
+/// link.
+#[derive(Clone, Debug, Default)]
+pub struct Link(Arc<Shared>);
+
+#[derive(Debug, Default)]
+struct Shared {
+    mode: watch::Sender<Mode>,
+    /// Notified to cut all connections.
+    cuts: watch::Sender<()>,
+    /// Bytes of responses that are left until a connection is cut.
+    cut_after: Mutex<Option<usize>>,
+    refuses: AtomicBool,
+    drops_requests: AtomicBool,
+    drops_responses: AtomicBool,
+    open: AtomicUsize,
+    accepted: AtomicU64,
+    disruptions: AtomicU64,
+}
+
+impl Link {
+    /// Sets how data is forwarded.
+    pub fn set(&self, mode: Mode) {
+        self.0.mode.send_replace(mode);
+        if mode == Mode::Down {
+            self.cut();
+        }
+    }
+
+    /// Sets whether new connections are refused. Open ones are not affected.
+    pub fn refuse_connections(&self, refuses: bool) {
+        self.0.refuses.store(refuses, Relaxed);
+    }
+
+    /// Sets whether data from clients is lost. The first bytes of a connection always arrive, so that it can open.
+    pub fn drop_requests(&self, drops: bool) {
+        self.0.drops_requests.store(drops, Relaxed);
+    }
+
+    /// Sets whether data from the server is lost. The first bytes of a connection always arrive, so that it can open.
+    pub fn drop_responses(&self, drops: bool) {
+        self.0.drops_responses.store(drops, Relaxed);
+    }
+
+    /// Cuts all connections. Clients can reconnect immediately.
+    pub fn cut(&self) {
+        self.0.cuts.send_replace(());
+    }
+
+    /// Cuts the connection that receives the last of this many further bytes from the server.
+    pub fn cut_after(&self, bytes: usize) {
+        *self.0.cut_after.lock() = Some(bytes);
+    }
+
+    /// Returns whether a cut requested by [`Link::cut_after`] is still to come.
+    pub fn will_cut(&self) -> bool {
+        self.0.cut_after.lock().is_some()
+    }
+
+    /// Ends all faults. If data was being dropped, this cuts the connections, since they can't continue after a gap.
+    pub fn heal(&self) {
+        if self.0.drops_requests.swap(false, Relaxed) | self.0.drops_responses.swap(false, Relaxed) {
+            self.cut();
+        }
+        *self.0.cut_after.lock() = None;
+        self.refuse_connections(false);
+        self.set(Mode::Open);
+    }
+
+    /// Returns the number of open connections.
+    pub fn connections(&self) -> usize {
+        self.0.open.load(Relaxed)
+    }
+
+    /// Returns the number of connections so far, without refused ones.
+    pub fn accepted(&self) -> u64 {
+        self.0.accepted.load(Relaxed)
+    }
+
+    /// Returns how often a connection was cut or refused, or data was lost or delayed.
+    pub fn disruptions(&self) -> u64 {
+        self.0.disruptions.load(Relaxed)
+    }
+
+    /// Connects to the server with `dial`, and returns the client's end of an in-memory connection to it. A task of the
+    /// current runtime carries the data.
+    ///
+    /// # Errors
+    /// The link refuses connections, or `dial` fails.
+    pub fn connect<S: Stream>(&self, dial: impl FnOnce() -> io::Result<S>) -> io::Result<DuplexStream> {
+        let admission = self.admit()?;
+        let (client, near) = tokio::io::duplex(BUFFER_BYTES);
+        tokio::spawn(admission.carry(Box::new(near), Box::new(dial()?)));
+        Ok(client)
+    }
+
+    /// Admits a connection whose two ends the caller provides.
+    ///
+    /// # Errors
+    /// The link refuses connections.
+    pub fn admit(&self) -> io::Result<Admission> {
+        // Subscribes first, so that a link that goes down meanwhile either refuses the connection or cuts it.
+        let cuts = self.0.cuts.subscribe();
+        if self.0.refuses.load(Relaxed) || *self.0.mode.borrow() == Mode::Down {
+            self.0.count_disruption();
+            return Err(io::ErrorKind::ConnectionRefused.into());
+        }
+        self.0.open.fetch_add(1, Relaxed);
+        Ok(Admission { link: self.0.clone(), cuts })
+    }
+}
+
+/// A byte stream that a link can carry.
+pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Stream for T {}
+
+/// A connection that a link has admitted. It counts as open until this is dropped.
+#[derive(Debug)]
+pub struct Admission {
+    link: Arc<Shared>,
+    cuts: watch::Receiver<()>,
+}
+
+impl Admission {
+    /// Forwards data in both directions, until one side closes the connection or it is cut.
+    pub fn carry(mut self, client: Box<dyn Stream>, server: Box<dyn Stream>) -> impl Future<Output = ()> + Send {
+        self.link.accepted.fetch_add(1, Relaxed);
+        let ((from_client, to_client), (from_server, to_server)) = (tokio::io::split(client), tokio::io::split(server));
+        async move {
+            let Admission { link, cuts } = &mut self;
+            tokio::select! {
+                biased;
+                _ = cuts.changed() => link.count_disruption(),
+                () = link.forward(from_client, to_server, Direction::Requests) => {}
+                () = link.forward(from_server, to_client, Direction::Responses) => {}
+            }
+        }
+    }
+}
+
+impl Drop for Admission {
+    fn drop(&mut self) {
+        self.link.open.fetch_sub(1, Relaxed);
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Direction {
+    Requests,
+    Responses,
+}
+
+impl Shared {
+    /// Forwards data in one direction until the connection ends.
+    async fn forward(
+        &self,
+        mut from: ReadHalf<Box<dyn Stream>>,
+        mut to: WriteHalf<Box<dyn Stream>>,
+        direction: Direction,
+    ) {
+        let drops = match direction {
+            Direction::Requests => &self.drops_requests,
+            Direction::Responses => &self.drops_responses,
+        };
+        let mut buffer = vec![0; BUFFER_BYTES];
+        let mut is_first = true;
+        loop {
+            let is_throttled = matches!(*self.mode.borrow(), Mode::Throttled(_));
+            let limit = if is_throttled { THROTTLED_BYTES } else { BUFFER_BYTES };
+            let Ok(length @ 1..) = from.read(&mut buffer[..limit]).await else { return };
+            if !std::mem::take(&mut is_first) && drops.load(Relaxed) {
+                self.count_disruption();
+                continue;
+            }
+            self.delay(length).await;
+            let cut_at = if direction == Direction::Responses { self.cut_within(length) } else { None };
+            // If the receiver has closed the connection, its last data may still be under way. The other direction
+            // delivers that, and then ends the connection.
+            let _ = to.write_all(&buffer[..cut_at.unwrap_or(length)]).await;
+            if cut_at.is_some() {
+                return self.count_disruption();
+            }
+        }
+    }
+
+    /// Waits until this many bytes may be forwarded.
+    async fn delay(&self, bytes: usize) {
+        if *self.mode.borrow() == Mode::Open {
+            return;
+        }
+        self.count_disruption();
+        let mode = self.mode.subscribe().wait_for(|mode| !matches!(mode, Mode::Held | Mode::Down)).await.map(|m| *m);
+        match mode {
+            Ok(Mode::Slow(delay)) => sleep(delay).await,
+            Ok(Mode::Throttled(rate)) => sleep(Duration::from_secs(bytes as u64) / rate).await,
+            _ => {}
+        }
+    }
+
+    /// Counts bytes of responses. Returns how many of them arrive, if the connection is to be cut then.
+    fn cut_within(&self, bytes: usize) -> Option<usize> {
+        let mut cut_after = self.cut_after.lock();
+        let left = (*cut_after)?;
+        *cut_after = (left > bytes).then(|| left - bytes);
+        (left <= bytes).then_some(left)
+    }
+
+    fn count_disruption(&self) {
+        self.disruptions.fetch_add(1, Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::{Instant, timeout};
+
+    use super::*;
+
+    /// Returns the client's and the server's end of a connection whose first bytes have passed.
+    async fn open(link: &Link) -> (DuplexStream, DuplexStream) {
+        let (far, mut server) = tokio::io::duplex(BUFFER_BYTES);
+        let mut client = link.connect(|| Ok(far)).unwrap();
+        assert!(arrives(&mut client, &mut server).await && arrives(&mut server, &mut client).await);
+        (client, server)
+    }
+
+    async fn arrives(from: &mut DuplexStream, to: &mut DuplexStream) -> bool {
+        from.write_u8(7).await.is_ok() && matches!(timeout(Duration::from_secs(60), to.read_u8()).await, Ok(Ok(7)))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn data_is_lost_in_one_direction_and_healing_cuts_the_connection() {
+        let link = Link::default();
+        let (mut client, mut server) = open(&link).await;
+        link.drop_responses(true);
+        assert!(arrives(&mut client, &mut server).await && !arrives(&mut server, &mut client).await);
+        link.heal();
+        assert!(client.read_u8().await.is_err());
+        assert_eq!((link.connections(), link.accepted(), link.disruptions()), (0, 1, 2));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn held_data_arrives_later_at_the_new_rate() {
+        let link = Link::default();
+        let (mut client, mut server) = open(&link).await;
+        link.set(Mode::Held);
+        assert!(!arrives(&mut client, &mut server).await);
+        link.set(Mode::Throttled(2));
+        let start = Instant::now();
+        assert_eq!(server.read_u8().await.unwrap(), 7);
+        assert_eq!(start.elapsed(), Duration::from_millis(500));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_connection_is_cut_after_an_exact_number_of_bytes() {
+        let link = Link::default();
+        let (mut client, mut server) = open(&link).await;
+        link.cut_after(4);
+        assert!(arrives(&mut server, &mut client).await && link.will_cut());
+        server.write_all(b"abcdef").await.unwrap();
+        let mut received = String::new();
+        client.read_to_string(&mut received).await.unwrap();
+        assert_eq!((received.as_str(), link.will_cut()), ("abc", false));
+    }
+}

@@ -1,0 +1,130 @@
+//! The interface of every kind of cluster: members in this process, Stentor's processes, and etcd's.
+
+pub mod scenarios;
+
+use std::pin::Pin;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use stentor_proto::etcdserverpb::kv_client::KvClient;
+use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use stentor_proto::etcdserverpb::{HashKvRequest, PutRequest, RangeRequest, StatusRequest, StatusResponse};
+use tokio::time::{Instant, sleep, timeout};
+use tonic::Status;
+use tonic::transport::Channel;
+
+use crate::network::Network;
+
+/// Time limit for an election, or for a member to catch up, on a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Time after which a member that doesn't report its status is considered unreachable.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The result of an asynchronous method of [`Cluster`].
+pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+
+/// A cluster under test. Members are identified by the numbers that [`Cluster::members`] returns, and methods panic if
+/// they are given another one.
+///
+/// The provided methods use only etcd's protocol.
+pub trait Cluster: Send + Sync {
+    /// Returns the numbers of all members in ascending order, including those that don't run.
+    fn members(&self) -> Vec<usize>;
+
+    /// Returns a new channel to a running member, which connects on first use. Faults of the network don't affect it.
+    fn channel(&self, member: usize) -> Channel;
+
+    /// Returns the links between the members.
+    fn network(&self) -> &Network;
+
+    /// Shuts a member down gracefully, and waits until it has ended.
+    fn stop(&mut self, member: usize) -> BoxFuture<'_, Result<()>>;
+
+    /// Ends a member without warning, and waits until it has ended.
+    fn kill(&mut self, member: usize) -> BoxFuture<'_, Result<()>>;
+
+    /// Starts a stopped or killed member on its data. Doesn't wait for a leader, since there may be no majority yet.
+    fn restart(&mut self, member: usize) -> BoxFuture<'_, Result<()>>;
+
+    /// Returns all members except one.
+    fn others(&self, member: usize) -> Vec<usize> {
+        self.members().into_iter().filter(|other| *other != member).collect()
+    }
+
+    /// Returns a client of a member's KV service.
+    fn kv(&self, member: usize) -> KvClient<Channel> {
+        KvClient::new(self.channel(member))
+    }
+
+    /// Puts a pair through a member, and returns the revision.
+    fn put(&self, member: usize, key: &str, value: &str) -> BoxFuture<'static, Result<i64, Status>> {
+        let request = PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), ..Default::default() };
+        let mut kv = self.kv(member);
+        Box::pin(async move {
+            let header = kv.put(request).await?.into_inner().header;
+            header.map(|header| header.revision).ok_or_else(|| Status::internal("the response has no header"))
+        })
+    }
+
+    /// Reads a key through a member, linearizably.
+    fn get(&self, member: usize, key: &str) -> BoxFuture<'static, Result<Option<String>, Status>> {
+        let request = RangeRequest { key: key.to_owned().into(), ..RangeRequest::default() };
+        let mut kv = self.kv(member);
+        Box::pin(async move {
+            let pairs = kv.range(request).await?.into_inner().kvs;
+            Ok(pairs.first().map(|pair| String::from_utf8_lossy(&pair.value).into_owned()))
+        })
+    }
+
+    /// Returns the status of a member.
+    fn status(&self, member: usize) -> BoxFuture<'static, Result<StatusResponse>> {
+        let mut maintenance = MaintenanceClient::new(self.channel(member));
+        Box::pin(async move { Ok(timeout(STATUS_TIMEOUT, maintenance.status(StatusRequest {})).await??.into_inner()) })
+    }
+
+    /// Waits until these members agree on a leader among them, and returns it.
+    fn leader<'a>(&'a self, among: &'a [usize]) -> BoxFuture<'a, Result<usize>> {
+        Box::pin(async move {
+            let deadline = Instant::now() + TIMEOUT;
+            loop {
+                // The id of each member, and that of its leader.
+                let mut ids = Vec::new();
+                for member in among {
+                    let status = self.status(*member).await.ok();
+                    ids.push(status.and_then(|status| Some((status.header?.member_id, status.leader))));
+                }
+                let leads = |id| ids.iter().all(|ids| ids.is_some_and(|(_, leader)| leader == id));
+                if let Some(position) = ids.iter().position(|ids| ids.is_some_and(|(id, _)| leads(id))) {
+                    return Ok(among[position]);
+                }
+                ensure!(Instant::now() < deadline, "members {among:?} don't agree on a leader: {ids:x?}");
+                sleep(POLL_INTERVAL).await;
+            }
+        })
+    }
+
+    /// Waits until all members have the same revision, and checks that they have the same history.
+    fn converge(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let deadline = Instant::now() + TIMEOUT;
+            loop {
+                let mut hashes = Vec::new();
+                for member in self.members() {
+                    let hash = MaintenanceClient::new(self.channel(member)).hash_kv(HashKvRequest::default()).await?;
+                    let hash = hash.into_inner();
+                    let revision = hash.header.context("the response has no header")?.revision;
+                    hashes.push(((revision, hash.hash_revision, hash.compact_revision), hash.hash));
+                }
+                if hashes.windows(2).all(|pair| pair[0].0 == pair[1].0) {
+                    ensure!(hashes.windows(2).all(|pair| pair[0] == pair[1]), "the histories differ: {hashes:?}");
+                    return Ok(());
+                }
+                ensure!(Instant::now() < deadline, "the revisions still differ: {hashes:?}");
+                sleep(POLL_INTERVAL).await;
+            }
+        })
+    }
+}

@@ -1,0 +1,122 @@
+//! Networks with faults. A [`Link`] carries connections in memory, a [`Proxy`] carries TCP connections over a link, and
+//! a [`Network`] has a link from each member of a cluster to each other one.
+
+mod proxy;
+mod sockets;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use anyhow::Result;
+use parking_lot::Mutex;
+pub use proxy::{Port, Proxy};
+pub use stentor_faultnet::{Link, Mode, Stream};
+
+/// The links between the members of a cluster. Clones refer to the same network.
+///
+/// A link carries the connections that one member opens to another. Members send only on connections that they have
+/// opened, so each direction can fail on its own.
+#[derive(Clone, Debug, Default)]
+pub struct Network(Arc<Mutex<State>>);
+
+#[derive(Debug, Default)]
+struct State {
+    /// Links by sender and receiver.
+    links: BTreeMap<(usize, usize), Link>,
+    /// Process ids by member.
+    processes: BTreeMap<usize, u32>,
+}
+
+impl Network {
+    /// Returns the link from one member to another.
+    pub fn link(&self, from: usize, to: usize) -> Link {
+        self.0.lock().links.entry((from, to)).or_default().clone()
+    }
+
+    /// Sets whether `one` and each of the others can reach each other.
+    pub fn set_reachable(&self, one: usize, others: &[usize], reachable: bool) {
+        for other in others {
+            self.set_receives(one, &[*other], reachable);
+            self.set_receives(*other, &[one], reachable);
+        }
+    }
+
+    /// Sets whether the others can reach `one`. The opposite direction is not affected.
+    pub fn set_receives(&self, one: usize, others: &[usize], receives: bool) {
+        others.iter().for_each(|other| self.link(*other, one).set(if receives { Mode::Open } else { Mode::Down }));
+    }
+
+    /// Ends the faults of all links.
+    pub fn heal(&self) {
+        self.0.lock().links.values().for_each(Link::heal);
+    }
+
+    /// Returns the sum of [`Link::accepted`] over all links.
+    pub fn accepted(&self) -> u64 {
+        self.0.lock().links.values().map(Link::accepted).sum()
+    }
+
+    /// Returns the sum of [`Link::disruptions`] over all links.
+    pub fn disruptions(&self) -> u64 {
+        self.0.lock().links.values().map(Link::disruptions).sum()
+    }
+
+    /// Opens a port in front of the peer URL on which a member's process listens. The member must advertise this port.
+    ///
+    /// All members use the same URL for a member, so the port asks the kernel which [registered](Network::register)
+    /// process has opened a connection, and resets those of other processes. Unlike network namespaces, this needs no
+    /// privileges.
+    ///
+    /// # Errors
+    /// The URL is invalid, or no port is free.
+    pub fn expose(&self, member: usize, peer_url: &str) -> Result<Port> {
+        let network = self.clone();
+        let route = move |client, server| {
+            let socket = sockets::client_socket(client, server)?;
+            let processes = network.0.lock().processes.clone();
+            let (from, _) = processes.into_iter().find(|(_, process)| sockets::holds(*process, &socket))?;
+            Some(network.link(from, member))
+        };
+        Port::open(peer_url, Box::new(route))
+    }
+
+    /// Records the process id of a member. Call this after each start.
+    pub fn register(&self, member: usize, process: u32) {
+        self.0.lock().processes.insert(member, process);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Read as _;
+    use std::net::{TcpListener, TcpStream};
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn a_connection_belongs_to_the_member_that_opened_it() {
+        let server = TcpListener::bind("127.0.0.1:0").unwrap();
+        let network = Network::default();
+        let port = network.expose(0, &format!("http://{}", server.local_addr().unwrap())).unwrap();
+        // The server greets each client.
+        std::thread::spawn(move || {
+            let greet = |mut client: TcpStream| std::io::Write::write_all(&mut client, b"!").map(|()| client);
+            server.incoming().flatten().map(greet).collect::<Vec<_>>()
+        });
+        let is_forwarded = || {
+            let Ok(mut client) = TcpStream::connect(port.address()) else { return false };
+            client.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+            client.read_exact(&mut [0]).is_ok()
+        };
+        assert!(!is_forwarded(), "the process is not registered yet");
+        network.register(1, std::process::id());
+        assert!(is_forwarded());
+        network.set_receives(1, &[0], false);
+        assert!(is_forwarded() && network.disruptions() == 0, "this is the other direction");
+        network.set_receives(0, &[1], false);
+        assert!(!is_forwarded() && network.disruptions() > 0);
+        network.heal();
+        assert!(is_forwarded());
+    }
+}
