@@ -4,8 +4,7 @@
 //! [`stentor_transport::Server`] serves them. The binary (`process.rs`) starts a member with the settings from its
 //! command line.
 //!
-//! The library can also run on one thread, without RocksDB and over any listener: see [`stentor_node::Environment`] and
-//! [`stentor_transport::Listener`].
+//! The library can also run on one thread, without RocksDB and over any listener: see [`embedded::Embedded`].
 
 // The process and its configuration.
 pub mod config;
@@ -27,6 +26,7 @@ pub mod version;
 pub mod audit;
 mod authority;
 mod coordination;
+pub mod embedded;
 pub mod http;
 pub mod member;
 mod methods;

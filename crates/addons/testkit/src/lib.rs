@@ -28,16 +28,14 @@
 //! The server runs on the test's own runtime. That can be single-threaded with a paused clock
 //! (`#[tokio::test(start_paused = true)]`), so that timeouts and backoff take no time.
 
-mod link;
-
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
-use link::Network;
 use parking_lot::Mutex;
 use stentor_client::{Client, ClientBuilder, IntoBytes, Revision};
+use stentor_faultnet::{Link, Mode};
 use stentor_mvcc::engine::memory::MemoryEngine;
 use stentor_mvcc::snapshot::{self, RestoreOptions};
 use stentor_node::{Disks, Environment, Workers};
@@ -46,11 +44,9 @@ use stentor_proto::etcdserverpb::lease_client::LeaseClient;
 use stentor_proto::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, LeaseRevokeRequest, PutRequest, ResponseHeader,
 };
-use stentor_server::config::{self, Command, Config};
-use stentor_server::member::Member;
-use stentor_server::metrics::Metrics;
-use stentor_transport::Server;
-use tokio_util::sync::CancellationToken;
+use stentor_server::config::Config;
+use stentor_server::embedded::Embedded;
+use stentor_transport::MemoryPort;
 use tonic::transport::{Channel, Endpoint};
 
 /// The server's address as clients see it. Nothing listens there.
@@ -84,15 +80,11 @@ pub struct SavedStore(Arc<[u8]>);
 /// An in-process server. It stops when dropped.
 pub struct TestServer {
     config: Config,
-    network: Network,
+    port: MemoryPort,
+    /// Carries the connections of clients to the port.
+    link: Link,
     disks: Mutex<Disks>,
-    running: Mutex<Option<Running>>,
-}
-
-struct Running {
-    member: Member,
-    server: Server,
-    stop: CancellationToken,
+    running: Mutex<Option<Embedded>>,
 }
 
 impl TestServer {
@@ -117,27 +109,20 @@ impl TestServer {
     /// # Errors
     /// [`TestError::Flags`], [`TestError::Start`].
     pub async fn start_with(flags: &[&str]) -> Result<TestServer, TestError> {
-        let config = match config::load(flags.iter().map(Into::into), []) {
-            Ok(Command::Run { config, .. }) => *config,
-            Ok(_) => return Err(TestError::Flags(flags.join(" "))),
-            Err(error) => return Err(TestError::Flags(error.to_string())),
-        };
-        let (network, disks) = (Network::new(), Mutex::new(Disks::new()));
-        let server = TestServer { config, network, disks, running: Mutex::new(None) };
+        let config = Config::from_flags(flags).map_err(|error| TestError::Flags(error.to_string()))?;
+        let (port, link, disks, running) = Default::default();
+        let server = TestServer { config, port, link, disks, running };
         server.run().await?;
         Ok(server)
     }
 
     async fn run(&self) -> Result<(), TestError> {
         let failed = |error: &dyn fmt::Display| TestError::Start(error.to_string());
-        let (metrics, stop) = (Metrics::new(self.config.metrics), CancellationToken::new());
         let storage = self.disks.lock().storage().map_err(|error| failed(&error))?;
-        let member = Member::start(storage, &self.config, environment(), metrics.clone(), &stop);
-        let member = member.map_err(|error| failed(&error))?;
-        let server = Server::new(self.config.client_transport(), metrics.transport.clone(), stop.clone());
-        server.serve(self.network.listen(), member.app());
-        member.set_serving(true).await;
-        *self.running.lock() = Some(Running { member, server, stop });
+        let running = Embedded::start(storage, &self.config, environment(), None).map_err(|error| failed(&error))?;
+        running.serve_clients(self.port.listen());
+        running.member.set_serving(true).await;
+        *self.running.lock() = Some(running);
         Ok(())
     }
 
@@ -149,19 +134,18 @@ impl TestServer {
 
     /// Returns a builder for a client of this server. Its random jitter is the same in every run.
     pub fn builder(&self) -> ClientBuilder {
-        let network = self.network.clone();
-        Client::builder([ADDRESS]).seed(1).connector(move |_| std::future::ready(network.connect()))
+        let (link, port) = (self.link.clone(), self.port.clone());
+        Client::builder([ADDRESS]).seed(1).connector(move |_| std::future::ready(link.connect(|| port.connect())))
     }
 
     /// Breaks every connection. Clients can reconnect immediately.
     pub fn cut(&self) {
-        self.network.cut();
+        self.link.cut();
     }
 
     /// Breaks every connection and refuses new ones until [`reachable`](Self::reachable).
     pub fn unreachable(&self) {
-        self.network.close();
-        self.network.cut();
+        self.link.set(Mode::Down);
     }
 
     /// Drops all responses until [`reachable`](Self::reachable): requests take effect, but clients never learn the
@@ -189,19 +173,19 @@ impl TestServer {
     /// }
     /// ```
     pub fn lose_answers(&self) {
-        self.network.lose_answers();
+        self.link.drop_responses(true);
     }
 
     /// Makes the server hang until [`reachable`](Self::reachable): it accepts connections, but ignores all requests.
     /// Requests sent meanwhile are lost.
     pub fn hang(&self) {
-        self.network.lose_requests();
+        self.link.drop_requests(true);
     }
 
     /// Reverts [`unreachable`](Self::unreachable), [`lose_answers`](Self::lose_answers) and [`hang`](Self::hang).
     /// Connections that lost data break.
     pub fn reachable(&self) {
-        self.network.repair();
+        self.link.heal();
     }
 
     /// Restarts the server with its stored data. Every connection breaks.
@@ -215,16 +199,10 @@ impl TestServer {
 
     /// Stops the server until [`restart`](Self::restart). Every connection breaks, and new ones are refused.
     pub async fn halt(&self) {
-        let Some(Running { member, server, stop }) = self.running.lock().take() else { return };
-        self.network.cut();
-        stop.cancel();
-        server.shutdown(STOP).await;
-        member.ended().await;
-        // Treat remaining handles to the engine like a dead process: they can't write any more, but earlier writes are
-        // kept.
-        let disks = self.disks.lock();
-        disks.engine().write_back();
-        disks.engine().crash();
+        let Some(running) = self.running.lock().take() else { return };
+        self.link.cut();
+        running.stop_within(STOP).await;
+        self.disks.lock().close();
     }
 
     /// Puts a key over a separate connection, which [`unreachable`](Self::unreachable) doesn't affect.
@@ -293,8 +271,7 @@ impl TestServer {
         let engine = MemoryEngine::open(&disks.engine()).map_err(|error| failed(&error))?;
         snapshot::restore(&mut &saved.0[..], &engine, &RestoreOptions::default()).map_err(|error| failed(&error))?;
         drop(engine);
-        disks.engine().write_back();
-        disks.engine().crash();
+        disks.close();
         *self.disks.lock() = disks;
         self.run().await
     }
@@ -313,9 +290,9 @@ impl TestServer {
         if self.running.lock().is_none() {
             return Err(TestError::Stopped);
         }
-        let network = self.network.clone();
+        let port = self.port.clone();
         let channel = Endpoint::from_static(ADDRESS).connect_with_connector_lazy(tower::service_fn(move |_| {
-            std::future::ready(network.connect_past_faults().map(TokioIo::new))
+            std::future::ready(port.connect().map(TokioIo::new))
         }));
         call(channel)
             .await
@@ -326,10 +303,7 @@ impl TestServer {
 
 impl Drop for TestServer {
     fn drop(&mut self) {
-        if let Some(running) = self.running.lock().take() {
-            running.stop.cancel();
-        }
-        self.network.cut();
+        self.link.cut();
     }
 }
 
@@ -339,9 +313,8 @@ fn environment() -> Environment {
     let (begun, begun_unix_ms) = (tokio::time::Instant::now(), (system.wall_unix_ms)());
     Environment {
         wall_unix_ms: Arc::new(move || begun_unix_ms + begun.elapsed().as_millis() as u64),
-        random: Arc::new(rand::random),
         workers: Workers::Tasks,
-        dialer: stentor_node::Dialer::system(),
+        ..system
     }
 }
 

@@ -55,7 +55,7 @@ async fn cancelled_connects_leave_no_open_connection() {
     let connect = || server.builder().credentials("root", "secret").connect();
     let closed = async || until(|| server.network.connections() == 0).await;
     let (client, drops) = dropped_everywhere(connect, closed).await;
-    assert!(drops >= 1 && server.network.dials() >= 2, "{drops} {}", server.network.dials());
+    assert!(drops >= 1 && server.network.accepted() >= 2, "{drops} {}", server.network.accepted());
     client.unwrap().put("a", "1").await.unwrap();
     closed().await;
 }

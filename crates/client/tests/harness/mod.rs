@@ -1,71 +1,67 @@
-//! Test harness: members in this process, with an in-memory engine and deterministic randomness, and clients that reach
-//! them through a simulated network. Tests pause tokio's clock, and can make connections fail or lose data.
+//! A member in this process, and clients that reach it over a link with faults. Tests pause tokio's clock.
 
-mod listener;
-mod network;
+mod route;
 
 use std::collections::HashMap;
+use std::io;
+use std::ops::Deref;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+pub(crate) use route::{Route, over};
 use stentor_client::{Client, ClientBuilder, ErrorKind, Result, Revision};
-use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
-use stentor_node::{Environment, Workers};
-use stentor_server::config::{self, Command, Config};
-use stentor_server::member::Member;
+pub(crate) use stentor_harness::in_process::until;
+use stentor_harness::in_process::{Setup, TestMember};
+use stentor_server::config::Config;
 use stentor_server::metrics::Metrics;
-use stentor_transport::{Admitted, Interceptor};
+use stentor_transport::{Admitted, App, Interceptor, MemoryPort, Server};
+use tokio::io::DuplexStream;
 use tokio_util::sync::CancellationToken;
-
-#[cfg(all(feature = "tls-ring", feature = "tls-native-roots", feature = "rustls-0_23", feature = "dangerous"))]
-pub(crate) use listener::Bytes;
-pub(crate) use listener::{Accept, TestListener};
-pub(crate) use network::{Network, over};
 
 /// Timeout for steps that depend only on timers in paused time.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(600);
 
+/// Turns a connection to the member into the one that a client gets.
+pub(crate) type Wrap = Arc<dyn Fn(DuplexStream) -> DuplexStream + Send + Sync>;
+
 /// A member with its listeners.
 pub(crate) struct TestServer {
-    pub(crate) member: Member,
-    config: Config,
-    metrics: Metrics,
-    stop: CancellationToken,
-    listener: TestListener,
-    /// Network between the member and clients, unless they use another one.
-    pub(crate) network: Network,
+    server: TestMember,
+    /// Route that clients take, unless they use another one.
+    pub(crate) network: Route,
     /// Further listeners by address.
-    listeners: Arc<Mutex<HashMap<String, TestListener>>>,
+    listeners: Arc<Mutex<HashMap<String, (TestListener, Wrap)>>>,
     /// Client with a separate, reliable connection.
     admin: Client,
 }
 
+impl Deref for TestServer {
+    type Target = TestMember;
+
+    fn deref(&self) -> &TestMember {
+        &self.server
+    }
+}
+
 impl TestServer {
     pub(crate) async fn start() -> TestServer {
-        TestServer::build(&[], 0).await
+        TestServer::with_flags(&[]).await
     }
 
     /// Starts a member with additional command line flags.
     pub(crate) async fn with_flags(flags: &[&str]) -> TestServer {
-        TestServer::build(flags, 0).await
+        TestServer::new(TestMember::start(flags).await)
     }
 
     /// Starts a member of a cluster that is identified by `number`.
     pub(crate) async fn of_cluster(number: u64) -> TestServer {
-        TestServer::build(&[], number).await
+        TestServer::new(Setup::new(&[]).with_seed(number).start().await)
     }
 
-    async fn build(flags: &[&str], number: u64) -> TestServer {
-        let config = config(flags);
-        let metrics = Metrics::new(config.metrics);
-        let stop = CancellationToken::new();
-        let engine = Arc::new(MemoryEngine::open(&Disk::new()).unwrap());
-        let member = Member::start(engine, &config, environment(number), metrics.clone(), &stop).unwrap();
-        let listener = TestListener::open(&config, &metrics, &stop, member.app(), listener::unchanged());
-        member.set_serving(true).await;
-        let (network, admin) = (Network::to(&listener), Network::to(&listener).client());
-        TestServer { member, config, metrics, stop, listener, network, listeners: Arc::default(), admin }
+    fn new(server: TestMember) -> TestServer {
+        let (network, admin) = (Route::to(server.port()), Route::to(server.port()).client());
+        TestServer { server, network, listeners: Arc::default(), admin }
     }
 
     pub(crate) fn client(&self) -> Client {
@@ -77,37 +73,31 @@ impl TestServer {
         self.network.builder()
     }
 
-    /// Returns another connection to the member.
-    pub(crate) fn other_network(&self) -> Network {
-        Network::to(&self.listener)
+    /// Returns another route to the member.
+    pub(crate) fn other_network(&self) -> Route {
+        Route::to(self.port())
     }
 
-    /// Returns a network to the member's peer port.
-    pub(crate) fn peer_network(&self) -> (Network, TestListener) {
-        let app = self.member.peer_app();
-        let listener = TestListener::open(&self.config, &self.metrics, &self.stop, app, listener::unchanged());
-        (Network::to(&listener), listener)
+    /// Returns a route to the member's peer port.
+    pub(crate) fn peer_network(&self) -> Route {
+        let port = MemoryPort::default();
+        self.serve_peers(port.listen());
+        Route::to(port)
     }
 
-    /// Returns a network to the member through a proxy, which refuses some calls by their path, such as
+    /// Returns a route to the member through a proxy, which refuses some calls by their path, such as
     /// `/etcdserverpb.KV/Put`.
-    pub(crate) fn proxy(&self, refuses: impl Fn(&str) -> bool + Send + Sync + 'static) -> (Network, TestListener) {
+    pub(crate) fn proxy(&self, refuses: impl Fn(&str) -> bool + Send + Sync + 'static) -> (Route, TestListener) {
         let interceptor = Interceptor::new(move |call| match refuses(call.path) {
             true => Err(tonic::Status::unknown("refused by a proxy").into()),
             false => Ok(Admitted::default()),
         });
-        let app = self.member.app().with_interceptor(interceptor);
-        let listener = TestListener::open(&self.config, &self.metrics, &self.stop, app, listener::unchanged());
-        (Network::to(&listener), listener)
+        let listener = self.listen(self.member.app().with_interceptor(interceptor));
+        (Route::to(listener.port()), listener)
     }
 
-    pub(crate) fn listener(&self) -> &TestListener {
-        &self.listener
-    }
-
-    /// Returns the newest revision, without a call.
-    pub(crate) fn revision(&self) -> i64 {
-        self.member.node.view().revision().get()
+    fn listen(&self, app: App) -> TestListener {
+        TestListener::open(self.config(), &self.metrics, app)
     }
 
     // Writes, through a separate and reliable connection.
@@ -128,19 +118,19 @@ impl TestServer {
 
     /// Serves under an address, `host:port`.
     pub(crate) fn open(&self, address: &str) {
-        self.open_with(address, listener::unchanged());
+        self.open_with(address, Arc::new(|pipe| pipe));
     }
 
-    /// Serves under an address, and processes its connections with `accept`.
-    pub(crate) fn open_with(&self, address: &str, accept: Accept) {
-        let listener = TestListener::open(&self.config, &self.metrics, &self.stop, self.member.app(), accept);
-        self.listeners.lock().unwrap().insert(address.to_owned(), listener);
+    /// Serves under an address, and passes its connections through `wrap`.
+    pub(crate) fn open_with(&self, address: &str, wrap: Wrap) {
+        let listener = self.listen(self.member.app());
+        self.listeners.lock().unwrap().insert(address.to_owned(), (listener, wrap));
     }
 
     /// Closes an address and its connections.
     pub(crate) async fn shut(&self, address: &str) {
-        let listener = self.listeners.lock().unwrap().remove(address).expect("it is open");
-        listener.shut().await;
+        let (listener, _) = self.listeners.lock().unwrap().remove(address).expect("it is open");
+        listener.server.shutdown(Duration::ZERO).await;
     }
 
     /// Returns a builder for a client that uses these addresses of the member.
@@ -148,17 +138,36 @@ impl TestServer {
         let listeners = self.listeners.clone();
         Client::builder(endpoints).seed(1).connector(move |endpoint| {
             let pipe = match listeners.lock().unwrap().get(endpoint.authority()) {
-                Some(listener) => listener.connect(),
-                None => Err(std::io::ErrorKind::ConnectionRefused.into()),
+                Some((listener, wrap)) => listener.port.connect().map(&**wrap),
+                None => Err(io::ErrorKind::ConnectionRefused.into()),
             };
             async { pipe }
         })
     }
 }
 
+/// A port with its own server, which serves until it is dropped.
+pub(crate) struct TestListener {
+    server: Server,
+    port: MemoryPort,
+}
+
+impl TestListener {
+    fn open(config: &Config, metrics: &Metrics, app: App) -> TestListener {
+        let server = Server::new(config.client_transport(), metrics.transport.clone(), CancellationToken::new());
+        let port = MemoryPort::default();
+        server.serve(port.listen(), app);
+        TestListener { server, port }
+    }
+
+    pub(crate) fn port(&self) -> MemoryPort {
+        self.port.clone()
+    }
+}
+
 /// Starts a server that refuses every call with this status, and counts the calls.
 pub(crate) fn refusing_server(code: &'static str, message: &'static str) -> (TestListener, Arc<AtomicU64>) {
-    let config = config(&[]);
+    let config = Config::from_flags(&[]).unwrap();
     let headers = [("content-type", "application/grpc"), ("grpc-status", code), ("grpc-message", message)];
     let calls = Arc::new(AtomicU64::new(0));
     let counted = calls.clone();
@@ -167,35 +176,8 @@ pub(crate) fn refusing_server(code: &'static str, message: &'static str) -> (Tes
         std::future::ready(headers)
     };
     let router = axum::Router::new().route("/{*call}", axum::routing::any(answer));
-    let app = stentor_transport::App::grpc_only(tonic::service::Routes::from(router));
-    let listener = TestListener::open(
-        &config,
-        &Metrics::new(config.metrics),
-        &CancellationToken::new(),
-        app,
-        listener::unchanged(),
-    );
-    (listener, calls)
-}
-
-fn config(flags: &[&str]) -> Config {
-    match config::load(flags.iter().map(Into::into), []) {
-        Ok(Command::Run { config, .. }) => *config,
-        other => panic!("{flags:?} are no flags to run with: {other:?}"),
-    }
-}
-
-/// Returns a deterministic environment.
-fn environment(number: u64) -> Environment {
-    let begun = tokio::time::Instant::now();
-    let drawn = AtomicU64::new(number << 32);
-    Environment {
-        wall_unix_ms: Arc::new(move || 1_700_000_000_000 + begun.elapsed().as_millis() as u64),
-        // An odd factor spreads the count over all bits.
-        random: Arc::new(move || (drawn.fetch_add(1, Ordering::Relaxed) + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15)),
-        workers: Workers::Tasks,
-        dialer: stentor_node::Dialer::system(),
-    }
+    let app = App::grpc_only(tonic::service::Routes::from(router));
+    (TestListener::open(&config, &Metrics::new(config.metrics), app), calls)
 }
 
 /// Checks that a call failed with this kind of error.
@@ -203,20 +185,6 @@ fn environment(number: u64) -> Environment {
 pub(crate) fn failed<T: std::fmt::Debug>(result: Result<T>, kind: ErrorKind) {
     let error = result.expect_err("it should have failed");
     assert_eq!(error.kind(), kind, "{error}");
-}
-
-/// Waits for a condition, which must be met within [`TIMEOUT`].
-#[track_caller]
-pub(crate) fn until(mut condition: impl FnMut() -> bool) -> impl Future<Output = ()> {
-    let caller = std::panic::Location::caller();
-    async move {
-        let due = tokio::time::Instant::now() + TIMEOUT;
-        while !condition() {
-            assert!(tokio::time::Instant::now() < due, "timed out at {caller}");
-            // Sleeps, since a paused clock advances only when all tasks are idle.
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-    }
 }
 
 /// Waits for a future for at most [`TIMEOUT`].

@@ -9,7 +9,7 @@ use stentor_client::admin::UsageOrder;
 use stentor_client::history::{Difference, Moment, Scan, Version};
 use stentor_client::{ErrorKind, KeyRange, KeyValue, Revision};
 
-use crate::harness::{Network, TestServer, failed, refusing_server};
+use crate::harness::{Route, TestServer, failed, refusing_server};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -143,14 +143,14 @@ async fn a_scan_ends_if_another_cluster_answers() {
     let mut list = server.client().history().list(KeyRange::all(), Moment::Now);
     list.next().await.unwrap().unwrap();
     server.network.disconnect();
-    server.network.join(other.listener());
+    server.network.join(other.port());
     failed(list.read_all().await, ErrorKind::HistoryReset);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_server_without_history_is_explained() {
     let (etcd, _) = refusing_server("12", "unknown service stentor.history.v1.History");
-    let error = Network::to(&etcd).client().history().resolve(Moment::Now).await.unwrap_err();
+    let error = Route::to(etcd.port()).client().history().resolve(Moment::Now).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unsupported);
     assert!(error.to_string().contains("only Stentor"), "{error}");
 }

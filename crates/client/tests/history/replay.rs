@@ -89,7 +89,7 @@ async fn overtaken_by_compaction(server: &TestServer) -> (Replay, Revision) {
     server.delete("a").await;
     let last = server.put("a", "4").await;
     server.compact(last).await;
-    server.network.join(server.listener());
+    server.network.join(server.port());
     (replay, last)
 }
 
@@ -118,6 +118,6 @@ async fn a_replay_outlasts_an_outage_between_pages() {
     let first = soon(replay.next()).await.unwrap().unwrap();
     server.network.disconnect();
     assert!(tokio::time::timeout(MINUTE, replay.next()).await.is_err());
-    server.network.join(server.listener());
+    server.network.join(server.port());
     assert_eq!(first.events().len() + events_until(&mut replay, written).await.len(), MANY);
 }

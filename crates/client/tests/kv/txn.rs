@@ -151,11 +151,11 @@ async fn only_a_transaction_that_writes_can_be_ambiguous() {
 
     // A read-only transaction is retried.
     server.network.drop_responses(true);
-    let dials = server.network.dials();
+    let dials = server.network.accepted();
     let read = tokio::spawn(
         client.txn().when(key("/a").exists()).then(get("/a")).or_else(list(KeyRange::key("/b"))).into_future(),
     );
-    until(|| server.network.dials() > dials).await;
+    until(|| server.network.accepted() > dials).await;
     server.network.cut();
     server.network.drop_responses(false);
     let outcome = read.await.unwrap().unwrap();

@@ -187,11 +187,11 @@ async fn renewals_use_a_separate_connection() {
     let server = TestServer::start().await;
     let client = server.client();
     client.put("/a", "1").await.unwrap();
-    assert_eq!(server.network.dials(), 1);
+    assert_eq!(server.network.accepted(), 1);
     let _lease = client.lease(TTL).await.unwrap();
     let _other = client.lease(TTL).await.unwrap();
     pass(Duration::from_secs(100)).await;
-    assert_eq!(server.network.dials(), 2);
+    assert_eq!(server.network.accepted(), 2);
 }
 
 #[test]

@@ -14,7 +14,7 @@ use stentor_client::{
     SubscriptionItem,
 };
 
-use crate::harness::{Network, TestServer, failed, refusing_server, soon, until};
+use crate::harness::{Route, TestServer, failed, refusing_server, soon, until};
 
 fn text(pair: &KeyValue) -> (String, String) {
     (pair.key_str().unwrap().to_owned(), pair.value_str().unwrap().to_owned())
@@ -154,7 +154,7 @@ async fn compaction_during_an_outage_is_resolved_by_a_difference() {
     let newest = member.delete("e").await;
     member.compact(newest).await;
     assert_eq!((copy.len(), copy.revision()), (5, before));
-    network.join(member.listener());
+    network.join(member.port());
 
     let difference = next_changes(&mut changes).await;
     assert_eq!(shape(&difference), ["-c", "-e", "~b", "+bb"]);
@@ -187,7 +187,7 @@ async fn a_disconnect_alone_requires_no_new_list() {
         network.disconnect();
         until(|| copy.status().out_of_sync.is_some()).await;
         let written = member.put("a", &round.to_string()).await;
-        network.join(member.listener());
+        network.join(member.port());
         let next = next_changes(&mut changes).await;
         assert_eq!((next.revision(), next.is_difference()), (written, false));
     }
@@ -208,7 +208,7 @@ async fn a_replaced_store_is_merged_as_a_difference() {
     soon(copy.ready()).await.unwrap();
     let (_, mut changes) = copy.subscribe();
     network.disconnect();
-    network.join(new.listener());
+    network.join(new.port());
     let difference = next_changes(&mut changes).await;
     assert_eq!(shape(&difference), ["-gone", "+new", "~other"]);
     assert_eq!((difference.revision(), copy.revision()), (newest, newest));
@@ -312,13 +312,13 @@ async fn the_reflector_converges_after_random_faults() {
                     network.disconnect();
                     breaks += 1;
                 }
-                15..17 => network.join(member.listener()),
+                15..17 => network.join(member.port()),
                 17 if subscribers.len() < 4 => {
                     let (snapshot, changes) = copy.subscribe();
                     subscribers.push((contents(&snapshot), changes));
                 }
                 _ if below(2) == 0 => {
-                    network.join(member.listener());
+                    network.join(member.port());
                     soon(copy.wait_for(newest)).await.unwrap();
                 }
                 _ => {
@@ -328,7 +328,7 @@ async fn the_reflector_converges_after_random_faults() {
                 }
             }
         }
-        network.join(member.listener());
+        network.join(member.port());
         soon(copy.wait_for(newest)).await.unwrap();
         let list = member.other_network().client().list(KeyRange::all()).await.unwrap();
         let now: BTreeMap<_, _> = list.into_iter().map(|pair| text(&pair)).collect();
@@ -428,7 +428,7 @@ async fn refusals_are_reported_and_retried() {
     let (denies, calls) = refusing_server("7", "etcdserver: permission denied");
     let member = TestServer::of_cluster(1).await;
     member.put("a", "1").await;
-    let network = Network::to(&denies);
+    let network = Route::to(denies.port());
     let copy = network.client().reflect(KeyRange::all()).start();
     for error in [soon(copy.ready()).await, soon(copy.wait_for(Revision::FIRST)).await] {
         assert_eq!(error.unwrap_err().kind(), ErrorKind::PermissionDenied);
@@ -443,7 +443,7 @@ async fn refusals_are_reported_and_retried() {
     let asked = calls.load(Ordering::Relaxed) - before;
     assert!((20..200).contains(&asked), "asked {asked} times in ten minutes");
     network.disconnect();
-    network.join(member.listener());
+    network.join(member.port());
     until(|| copy.get("a").is_some()).await;
     soon(copy.ready()).await.unwrap();
 }
@@ -453,7 +453,7 @@ async fn permanent_errors_end_the_reflector() {
     let (unknown, _) = refusing_server("12", "unknown service");
     let member = TestServer::of_cluster(1).await;
     let copies: [(Reflector, ErrorKind); 2] = [
-        (Network::to(&unknown).client().reflect(KeyRange::all()).start(), ErrorKind::Unsupported),
+        (Route::to(unknown.port()).client().reflect(KeyRange::all()).start(), ErrorKind::Unsupported),
         (member.other_network().client().reflect(KeyRange::interval("b", "a")).start(), ErrorKind::InvalidArgument),
     ];
     for (copy, kind) in copies {
@@ -499,7 +499,7 @@ async fn an_outage_counts_from_the_last_sign_of_life() {
 
 #[tokio::test(start_paused = true)]
 async fn waiting_for_a_reflector_can_be_limited() {
-    let copy = Network::disconnected().client().reflect(KeyRange::all()).start();
+    let copy = Route::default().client().reflect(KeyRange::all()).start();
     let begun = tokio::time::Instant::now();
     let error = copy.ready().within(Duration::from_secs(30)).await.unwrap_err();
     assert_eq!((error.kind(), begun.elapsed().as_secs()), (ErrorKind::DeadlineExceeded, 30));
@@ -582,7 +582,7 @@ fn waiting_ends_when_the_runtime_is_gone() {
     let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
     let first = runtime();
     let (copy, outside) = first.block_on(async {
-        let client = Network::disconnected().client();
+        let client = Route::default().client();
         (client.reflect(KeyRange::all()).start(), client.reflect(KeyRange::all()))
     });
     drop(first);

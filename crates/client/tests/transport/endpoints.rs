@@ -161,9 +161,9 @@ async fn a_pending_sync_ends_with_the_client() {
     tokio::time::sleep(interval * 2).await;
     drop(client);
     until(|| server.network.connections() == 0).await;
-    let dials = server.network.dials();
+    let dials = server.network.accepted();
     tokio::time::sleep(interval * 100).await;
-    assert_eq!(server.network.dials(), dials);
+    assert_eq!(server.network.accepted(), dials);
 }
 
 #[tokio::test(start_paused = true)]

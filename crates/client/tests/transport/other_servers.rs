@@ -70,7 +70,7 @@ async fn connect_errors_identify_other_servers() {
 #[tokio::test(start_paused = true)]
 async fn connecting_to_the_peer_port_explains_the_mistake() {
     let server = TestServer::start().await;
-    let (network, _door) = server.peer_network();
+    let network = server.peer_network();
     let error = network.builder().connect().await.unwrap_err();
     assert!(error.to_string().contains("this port is for members of the cluster"), "{error}");
     let error = network.client().get("k").await.unwrap_err();

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use stentor_client::{Client, ErrorKind, KeyRange, KeyValue, Secret};
 
-use crate::harness::{Network, TestServer, soon};
+use crate::harness::{Route, TestServer, soon};
 
 /// Panics a number of times before it works, alternately before returning the future and within it.
 #[derive(Clone)]
@@ -37,7 +37,7 @@ fn with_credentials(member: &TestServer, clumsy: Clumsy) -> Client {
 }
 
 /// Creates a client with a connector that panics in the same way.
-fn connected(network: Network, clumsy: Clumsy) -> Client {
+fn connected(network: Route, clumsy: Clumsy) -> Client {
     let builder = Client::builder(["pipe:1"]).seed(1).connector(move |_| {
         let left = clumsy.step();
         let dialled = network.dial();

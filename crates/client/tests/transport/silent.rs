@@ -112,7 +112,7 @@ async fn connecting_may_take_longer_than_a_call() {
     client.set_endpoints(["a:1"]).unwrap();
     let served = async { while client.get("k").await.is_err() {} };
     soon(served).await;
-    assert_eq!(server.network.dials(), 1);
+    assert_eq!(server.network.accepted(), 1);
 }
 
 #[tokio::test(start_paused = true)]

@@ -20,7 +20,7 @@ use stentor_client::{Client, ErrorKind, KeyRange, Tls};
 use tokio::time::Instant;
 use tokio_rustls::TlsAcceptor;
 
-use crate::harness::{Accept, Bytes, TIMEOUT, TestServer, failed};
+use crate::harness::{TIMEOUT, TestServer, Wrap, failed};
 
 /// Certificate authority.
 struct Authority {
@@ -79,8 +79,8 @@ impl Identity {
 /// Certificates presented by clients, by connection.
 type Shown = Arc<Mutex<Vec<CertificateDer<'static>>>>;
 
-/// Performs the server side of the TLS handshake. Requires client certificates if `clients` is set.
-fn acceptor(server: &Identity, clients: Option<&Authority>, shown: &Shown) -> Accept {
+/// Terminates TLS in front of a member. Requires client certificates if `clients` is set.
+fn acceptor(server: &Identity, clients: Option<&Authority>, shown: &Shown) -> Wrap {
     let provider = Arc::new(cryptography::default_provider());
     let builder = ServerConfig::builder_with_provider(provider.clone()).with_safe_default_protocol_versions().unwrap();
     let builder = match clients {
@@ -97,15 +97,17 @@ fn acceptor(server: &Identity, clients: Option<&Authority>, shown: &Shown) -> Ac
     config.alpn_protocols = vec![b"h2".to_vec()];
     let acceptor = TlsAcceptor::from(Arc::new(config));
     let shown = shown.clone();
-    Arc::new(move |pipe| {
+    Arc::new(move |mut member| {
+        let (client, pipe) = tokio::io::duplex(64 << 10);
         let (accepting, shown) = (acceptor.accept(pipe), shown.clone());
-        Box::pin(async move {
-            let stream = accepting.await?;
+        tokio::spawn(async move {
+            let mut stream = accepting.await?;
             assert_eq!(stream.get_ref().1.alpn_protocol(), Some(&b"h2"[..]));
             let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first().cloned());
             shown.lock().unwrap().extend(certificate.map(CertificateDer::into_owned));
-            Ok(Box::new(stream) as Box<dyn Bytes>)
-        })
+            tokio::io::copy_bidirectional(&mut stream, &mut member).await
+        });
+        client
     })
 }
 

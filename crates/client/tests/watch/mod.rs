@@ -15,7 +15,7 @@ use stentor_proto::etcdserverpb::{
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-use crate::harness::{Network, TestServer, failed, soon};
+use crate::harness::{Route, TestServer, failed, soon};
 use crate::transport::scripted::{self, Answer, Asked, End};
 
 /// Longer than any pause of the client.
@@ -104,7 +104,7 @@ async fn thousands_of_lists_and_watches_can_be_started_at_once() {
 /// Waiting for a turn ends when no server is available.
 #[tokio::test(start_paused = true)]
 async fn thousands_of_calls_fail_together_during_an_outage() {
-    let client = Network::disconnected().client();
+    let client = Route::default().client();
     let (begun, mut calls) = (Instant::now(), JoinSet::new());
     for _ in 0..3000 {
         calls.spawn(client.get("k").into_future());

@@ -117,6 +117,14 @@ impl Disks {
         })
     }
 
+    /// Simulates the end of the process. Everything written to the store is kept, and remaining tasks can't write to it
+    /// any more.
+    pub fn close(&self) {
+        let engine = self.engine();
+        engine.write_back();
+        engine.crash();
+    }
+
     /// Simulates a power failure. Unsynced data of the store is lost, and a random part of the unsynced data of the
     /// log.
     pub fn crash(&self, random: &mut dyn FnMut() -> u64) {

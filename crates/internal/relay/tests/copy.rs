@@ -9,7 +9,7 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use stentor_client::{Client, KeyRange, LeaseId, Revision};
-use stentor_node::{Disks, Environment, Node, Running, Workers};
+use stentor_node::{Disks, Environment, Workers};
 use stentor_proto::etcdserverpb::RangeRequest;
 use stentor_proto::mvccpb::event::EventType;
 use stentor_proto::mvccpb::{Event, KeyValue};
@@ -17,21 +17,19 @@ use stentor_proto::storagepb::Relayed;
 use stentor_proto::storagepb::promotion_record::Phase;
 use stentor_proto::storagepb::promotion_step::Step;
 use stentor_relay::{CopyError, Relay, RelayMetrics, Source};
-use stentor_server::config::{self, Command};
-use stentor_server::metrics::Metrics;
+use stentor_server::config::Config;
+use stentor_server::embedded::Embedded;
 use stentor_testkit::TestServer;
 use tokio::task::JoinHandle;
-use tokio_util::sync::CancellationToken;
 
 /// Longer than any pause of the client. Takes no time, since the clock is paused.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// A member that copies a source, without its services.
+/// A member that copies a source, and serves no clients.
 struct Copy {
     relay: Arc<Relay>,
     copying: JoinHandle<CopyError>,
-    running: Running,
-    stop: CancellationToken,
+    server: Embedded,
 }
 
 impl Copy {
@@ -40,16 +38,13 @@ impl Copy {
     }
 
     async fn of(source: Source, disks: &Disks) -> Copy {
-        let Ok(Command::Run { mut config, .. }) = config::load([], []) else { panic!("the defaults are valid") };
+        let mut config = Config::from_flags(&[]).unwrap();
         config.cluster_id = Some(source.newest().await.unwrap().cluster_id());
         let environment = Environment { workers: Workers::Tasks, ..Environment::system() };
-        let (metrics, stop) = (Metrics::new(config.metrics), CancellationToken::new());
-        let storage = disks.storage().unwrap();
-        let (node, running) =
-            Node::start(storage, &config.node(), environment, metrics.node.clone(), None, &stop).unwrap();
-        let relay = Relay::new(node, source, RelayMetrics::default());
+        let server = Embedded::start(disks.storage().unwrap(), &config, environment, None).unwrap();
+        let relay = Relay::new(server.member.node.clone(), source, RelayMetrics::default());
         let copying = tokio::spawn(relay.clone().run());
-        Copy { relay, copying, running, stop }
+        Copy { relay, copying, server }
     }
 
     /// Waits until the copy has everything that the source has now.
@@ -65,11 +60,8 @@ impl Copy {
 
     async fn end(self, disks: &Disks) {
         self.copying.abort();
-        self.stop.cancel();
-        self.running.ended().await;
-        // Like the end of a process: a task that still has the store can't write any more.
-        disks.engine().write_back();
-        disks.engine().crash();
+        self.server.abort().await;
+        disks.close();
     }
 
     fn pairs(&self, revision: Revision) -> Vec<KeyValue> {

@@ -30,6 +30,7 @@ pub use call::local::LocalGrpc;
 pub use call::service::{App, CertificateName, Encrypted, PeerAddr};
 pub use call::status::{interrupted, message_too_large};
 pub use listener::limit::{ConnectionLimit, Limited, LimitedIo};
+pub use listener::memory::{MemoryListener, MemoryPort};
 #[cfg(unix)]
 pub use listener::socket::{SocketAcceptor, UnixAcceptor};
 pub use listener::{Listener, TcpAcceptor};

@@ -271,6 +271,19 @@ pub enum LogOutput {
     File(PathBuf),
 }
 
+impl Config {
+    /// Reads the configuration from flags alone, without the environment. Ignores warnings.
+    ///
+    /// # Errors
+    /// Returns a [`ConfigError`] if the flags are invalid, or only ask for help or the version.
+    pub fn from_flags(flags: &[&str]) -> Result<Config, ConfigError> {
+        match load(flags.iter().map(Into::into), [])? {
+            Command::Run { config, .. } => Ok(*config),
+            Command::Version | Command::Help(_) => Err(ConfigError::Usage(format!("{flags:?} don't start a server"))),
+        }
+    }
+}
+
 /// Reads the configuration from the arguments after the program's name, the environment, and the configuration file if
 /// one is given.
 ///

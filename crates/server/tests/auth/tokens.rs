@@ -13,11 +13,9 @@ use stentor_proto::etcdserverpb::{
 use tokio::time::advance;
 
 use super::{Token, auth, kv, log_in, revoke, rig};
-#[cfg(feature = "tls")]
-use crate::harness::Pipes;
 use crate::harness::{Rig, get, put, refused};
 #[cfg(feature = "tls")]
-use stentor_transport::Listener;
+use stentor_transport::{Listener, MemoryListener, MemoryPort};
 
 async fn attempt(rig: &Rig, name: &str, password: &str) -> Result<(), tonic::Status> {
     let request = AuthenticateRequest { name: name.to_owned(), password: password.to_owned() };
@@ -119,7 +117,7 @@ async fn tokens_are_accepted_as_bearer_tokens() {
 
 /// Listener for clients with a certificate for `alice`.
 #[cfg(feature = "tls")]
-struct Certified(Pipes);
+struct Certified(MemoryListener);
 
 #[cfg(feature = "tls")]
 impl Listener for Certified {
@@ -139,11 +137,18 @@ impl Listener for Certified {
 }
 
 #[cfg(feature = "tls")]
+fn certified_channel(rig: &crate::harness::Rig) -> tonic::transport::Channel {
+    let port = MemoryPort::default();
+    rig.serve_clients(Certified(port.listen()));
+    stentor_harness::in_process::channel(Box::new(move || port.connect()))
+}
+
+#[cfg(feature = "tls")]
 #[tokio::test(start_paused = true)]
 async fn the_common_name_of_a_certificate_is_the_user() {
     let rig = rig(&[]).await;
     let root = log_in(rig.channel(), "root").await;
-    let channel = rig.channel_over(Certified);
+    let channel = certified_channel(&rig);
     let mut kv = KvClient::new(channel.clone());
     kv.put(put("a", "1")).await.unwrap();
     refused(kv.put(put("x", "1")).await, EtcdError::PermissionDenied);
@@ -159,6 +164,6 @@ async fn the_certificate_of_a_proxy_is_not_its_callers() {
         request.metadata_mut().insert("grpcgateway-accept", "*/*".parse().unwrap());
         Ok(request)
     };
-    let mut kv = KvClient::with_interceptor(rig.channel_over(Certified), by_proxy);
+    let mut kv = KvClient::with_interceptor(certified_channel(&rig), by_proxy);
     refused(kv.put(put("a", "1")).await, EtcdError::UserEmpty);
 }

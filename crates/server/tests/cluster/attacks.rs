@@ -1,5 +1,7 @@
 //! Attacks on the peer port by a client that speaks the protocol but is not a member.
 
+use stentor_harness::cluster::Cluster as _;
+use stentor_harness::in_process::TestCluster;
 use stentor_proto::peerpb::peer_client::PeerClient;
 use stentor_proto::peerpb::{
     HashKvRequest, MembersRequest, MessagesRequest, ProgressRequest, RaftEntry, RaftMessage, RaftSnapshot, Sender,
@@ -8,7 +10,6 @@ use stentor_proto::peerpb::{
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use super::rig::Cluster;
 use crate::harness::until;
 
 /// Message types of the Raft library.
@@ -20,28 +21,29 @@ const TRANSFER_LEADER: u32 = 13;
 
 /// Client that has asked for the members, which anyone may do, and then sends messages in their names.
 struct Attacker<'a> {
-    cluster: &'a Cluster,
+    cluster: &'a TestCluster,
     cluster_id: u64,
     term: u64,
 }
 
 impl Attacker<'_> {
-    async fn new(cluster: &Cluster) -> Attacker<'_> {
-        let answer = PeerClient::new(cluster.net.channel(99, 1)).members(MembersRequest {}).await.unwrap().into_inner();
+    async fn new(cluster: &TestCluster) -> Attacker<'_> {
+        let answer =
+            PeerClient::new(cluster.peer_channel(99, 1)).members(MembersRequest {}).await.unwrap().into_inner();
         let term = cluster.list(1, false).await.header.unwrap().raft_term;
         Attacker { cluster, cluster_id: answer.cluster_id, term }
     }
 
-    fn client(&self, to: u16) -> PeerClient<Channel> {
-        PeerClient::new(self.cluster.net.channel(99, to))
+    fn client(&self, to: usize) -> PeerClient<Channel> {
+        PeerClient::new(self.cluster.peer_channel(99, to))
     }
 
-    fn sender(&self, member_id: u64, to: u16) -> Option<Sender> {
+    fn sender(&self, member_id: u64, to: usize) -> Option<Sender> {
         Some(Sender { cluster_id: self.cluster_id, member_id, to: self.cluster.id(to) })
     }
 
     /// Sends a message with this term in the name of a member, and disconnects.
-    async fn say(&self, from: u16, to: u16, message: RaftMessage) -> Result<(), Status> {
+    async fn say(&self, from: usize, to: usize, message: RaftMessage) -> Result<(), Status> {
         let term = if message.kind == PROPOSE { 0 } else { message.term.max(self.term) };
         let message = RaftMessage { from: self.cluster.id(from), to: self.cluster.id(to), term, ..message };
         let first = MessagesRequest { sender: self.sender(message.from, to), messages: Vec::new() };
@@ -50,7 +52,7 @@ impl Attacker<'_> {
         answers.message().await.map(drop)
     }
 
-    fn rejected(&self, by: u16, reason: &str) -> f64 {
+    fn rejected(&self, by: usize, reason: &str) -> f64 {
         let name = format!("stentor_peer_rejected_messages_total{{reason=\"{reason}\"}}");
         self.cluster.metric(by, &name).unwrap_or_default()
     }
@@ -59,9 +61,9 @@ impl Attacker<'_> {
 /// Without these checks, a few such messages would stop every member, and again at each start.
 #[tokio::test(start_paused = true)]
 async fn forged_messages_do_not_stop_members() {
-    let mut cluster = Cluster::start(3, &[]).await;
+    let mut cluster = TestCluster::start(3, &[]).await;
     cluster.put(1, "k", "before").await.unwrap();
-    let leader = cluster.until_led(&[1, 2, 3]).await;
+    let leader = cluster.until_leader(&[1, 2, 3]).await;
     let attacker = Attacker::new(&cluster).await;
     let of = |kind| RaftMessage { kind, ..RaftMessage::default() };
     let entry = |data: &'static str, index, term| RaftEntry { data: data.into(), index, term, ..RaftEntry::default() };
@@ -87,23 +89,23 @@ async fn forged_messages_do_not_stop_members() {
             until(|| attacker.rejected(to, reason) > before).await;
         }
     }
-    assert_eq!(cluster.until_led(&[1, 2, 3]).await, leader, "the leader must not change");
+    assert_eq!(cluster.until_leader(&[1, 2, 3]).await, leader, "the leader must not change");
     for number in 1..=3 {
         cluster.put(number, "k", "after").await.unwrap();
     }
     for number in 1..=3 {
         cluster.kill(number).await;
-        cluster.again(number).await;
-        cluster.until_led(&[1, 2, 3]).await;
+        cluster.restart(number).await;
+        cluster.until_leader(&[1, 2, 3]).await;
         assert_eq!(cluster.get(number, "k").await.unwrap().as_deref(), Some("after"));
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_peer_port_serves_only_members() {
-    let cluster = Cluster::start(3, &[]).await;
+    let cluster = TestCluster::start(3, &[]).await;
     let attacker = Attacker::new(&cluster).await;
-    let leader = cluster.until_led(&[1, 2, 3]).await;
+    let leader = cluster.until_leader(&[1, 2, 3]).await;
     for stranger in [7, 0, cluster.id(leader)] {
         let sender = attacker.sender(stranger, leader);
         let mut client = attacker.client(leader);
@@ -125,9 +127,9 @@ async fn the_peer_port_serves_only_members() {
 /// The transfer slot and the disk space are reserved for valid stores.
 #[tokio::test(start_paused = true)]
 async fn invalid_snapshots_are_rejected_before_their_transfer() {
-    let cluster = Cluster::start(3, &[]).await;
+    let cluster = TestCluster::start(3, &[]).await;
     let attacker = Attacker::new(&cluster).await;
-    let leader = cluster.until_led(&[1, 2, 3]).await;
+    let leader = cluster.until_leader(&[1, 2, 3]).await;
     let to = leader % 3 + 1;
     let all = |number| cluster.id(number);
     let possible = RaftSnapshot { term: 1, index: 1 << 20, voters: [1, 2, 3].map(all).to_vec(), learners: Vec::new() };

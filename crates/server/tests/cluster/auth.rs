@@ -1,24 +1,25 @@
 //! Authentication in a cluster: tokens and permissions are the same on every member.
 
+use stentor_harness::cluster::Cluster as _;
+use stentor_harness::in_process::TestCluster;
 use stentor_proto::EtcdError;
 use stentor_proto::authpb::{Permission, permission::Type};
 use stentor_proto::etcdserverpb::auth_client::AuthClient;
 use stentor_proto::etcdserverpb::kv_client::KvClient;
 use stentor_proto::etcdserverpb::{AuthRoleGrantPermissionRequest, AuthUserAddRequest, AuthUserGrantRoleRequest};
 
-use super::rig::Cluster;
 use crate::auth::{Calls, Token, log_in, set_up};
 use crate::harness::{get, put, refused, until};
 
-fn kv(cluster: &Cluster, member: u16, token: &Token) -> KvClient<Calls> {
+fn kv(cluster: &TestCluster, member: usize, token: &Token) -> KvClient<Calls> {
     KvClient::with_interceptor(cluster.channel(member), token.clone())
 }
 
 /// Other members may not have applied the login or the grant when they receive the request.
 #[tokio::test(start_paused = true)]
 async fn tokens_and_permissions_apply_on_every_member_at_once() {
-    let cluster = Cluster::start(3, &["--bcrypt-cost=4"]).await;
-    let leader = cluster.until_led(&[1, 2, 3]).await;
+    let cluster = TestCluster::start(3, &["--bcrypt-cost=4"]).await;
+    let leader = cluster.until_leader(&[1, 2, 3]).await;
     set_up(cluster.channel(leader)).await;
     let root = log_in(cluster.channel(leader), "root").await;
     let mut auth = AuthClient::with_interceptor(cluster.channel(leader), root);
@@ -46,17 +47,17 @@ async fn tokens_and_permissions_apply_on_every_member_at_once() {
 #[tokio::test(start_paused = true)]
 async fn a_member_that_received_the_store_has_the_permissions() {
     let flags = ["--bcrypt-cost=4", "--snapshot-count=5", "--snapshot-catchup-entries=5"];
-    let cluster = Cluster::start(3, &flags).await;
-    let leader = cluster.until_led(&[1, 2, 3]).await;
+    let cluster = TestCluster::start(3, &flags).await;
+    let leader = cluster.until_leader(&[1, 2, 3]).await;
     let lagging = leader % 3 + 1;
-    let others: Vec<u16> = [1, 2, 3].into_iter().filter(|other| *other != lagging).collect();
-    cluster.net.set_reachable(lagging, &others, false);
+    let others = cluster.others(lagging);
+    cluster.network.set_reachable(lagging, &others, false);
     let has = cluster.member(lagging).node.view().applied().index;
     set_up(cluster.channel(leader)).await;
     let alice = log_in(cluster.channel(leader), "alice").await;
     until(|| cluster.member(leader).node.leadership.log_start() > has).await;
-    cluster.net.set_reachable(lagging, &others, true);
-    cluster.until_level(lagging, leader).await;
+    cluster.network.set_reachable(lagging, &others, true);
+    cluster.until_caught_up(lagging, leader).await;
     // The lagging member has not seen the login, whose entry is gone. The client logs in again.
     refused(kv(&cluster, lagging, &alice).range(get("a")).await, EtcdError::InvalidAuthToken);
     let alice = log_in(cluster.channel(lagging), "alice").await;

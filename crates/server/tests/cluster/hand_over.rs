@@ -1,5 +1,7 @@
 //! Effect of a leader change on writers.
 
+use stentor_harness::cluster::Cluster as _;
+use stentor_harness::in_process::TestCluster;
 use stentor_proto::etcdserverpb::MoveLeaderRequest;
 use stentor_proto::etcdserverpb::kv_client::KvClient;
 use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -8,7 +10,6 @@ use tokio::time::{Duration, Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
-use super::rig::Cluster;
 use crate::harness::put;
 
 /// Puts one key after the other until it is stopped. Returns the number of puts and the longest duration of one.
@@ -27,7 +28,7 @@ async fn write(mut kv: KvClient<Channel>, name: String, stop: CancellationToken)
 
 #[tokio::test(start_paused = true)]
 async fn leadership_transfers_do_not_lose_delay_or_repeat_writes() {
-    let cluster = Cluster::start(3, &[]).await;
+    let cluster = TestCluster::start(3, &[]).await;
     let (stop, mut writers) = (CancellationToken::new(), JoinSet::new());
     for number in [1, 2, 3] {
         for writer in 0..4 {
@@ -35,11 +36,11 @@ async fn leadership_transfers_do_not_lose_delay_or_repeat_writes() {
         }
     }
     for round in 0..60 {
-        let leader = cluster.until_led(&[1, 2, 3]).await;
+        let leader = cluster.until_leader(&[1, 2, 3]).await;
         let target_id = cluster.id((leader + round % 2) % 3 + 1);
         let moved = MaintenanceClient::new(cluster.channel(leader)).move_leader(MoveLeaderRequest { target_id }).await;
         moved.unwrap();
-        sleep(Duration::from_millis(u64::from(round % 7))).await;
+        sleep(Duration::from_millis(round as u64 % 7)).await;
     }
     stop.cancel();
     let written = finish(&mut writers).await;
@@ -49,12 +50,12 @@ async fn leadership_transfers_do_not_lose_delay_or_repeat_writes() {
 /// During a rolling restart, writes through the other members are neither lost nor delayed until a timeout.
 #[tokio::test(start_paused = true)]
 async fn stopping_leaders_do_not_lose_or_delay_writes() {
-    let mut cluster = Cluster::start(3, &[]).await;
+    let mut cluster = TestCluster::start(3, &[]).await;
     let mut written = 0;
     for round in 0..12 {
-        let leader = cluster.until_led(&[1, 2, 3]).await;
+        let leader = cluster.until_leader(&[1, 2, 3]).await;
         let (stop, mut writers) = (CancellationToken::new(), JoinSet::new());
-        for number in [1, 2, 3].into_iter().filter(|number| *number != leader) {
+        for number in cluster.others(leader) {
             for writer in 0..8 {
                 writers.spawn(write(cluster.kv(number), format!("{round}-{number}-{writer}"), stop.clone()));
             }
@@ -64,7 +65,7 @@ async fn stopping_leaders_do_not_lose_or_delay_writes() {
         sleep(Duration::from_millis(20)).await;
         stop.cancel();
         written += finish(&mut writers).await;
-        cluster.again(leader).await;
+        cluster.restart(leader).await;
     }
     has_all(&cluster, written).await;
 }
@@ -72,54 +73,54 @@ async fn stopping_leaders_do_not_lose_or_delay_writes() {
 /// During a rolling restart, some members may have just ended or be unable to take over.
 #[tokio::test(start_paused = true)]
 async fn a_stopping_leader_skips_members_that_are_down() {
-    let mut cluster = Cluster::start(5, &[]).await;
+    let mut cluster = TestCluster::start(5, &[]).await;
     for round in 0..8 {
         let all = [1, 2, 3, 4, 5];
-        let leader = cluster.until_led(&all).await;
-        let others: Vec<u16> = all.into_iter().filter(|number| *number != leader).collect();
+        let leader = cluster.until_leader(&all).await;
+        let others: Vec<usize> = all.into_iter().filter(|number| *number != leader).collect();
         let down = others[round % others.len()];
         cluster.kill(down).await;
-        let left: Vec<u16> = others.into_iter().filter(|number| *number != down).collect();
+        let left: Vec<usize> = others.into_iter().filter(|number| *number != down).collect();
         let begun = Instant::now();
         is_relieved_in_time(&mut cluster, leader, &left).await;
         // Asking a member takes at least that long if it doesn't respond.
         assert!(begun.elapsed() < Duration::from_millis(100), "a member that is down was asked");
-        cluster.again(down).await;
-        cluster.again(leader).await;
+        cluster.restart(down).await;
+        cluster.restart(leader).await;
     }
 }
 
 /// The first candidate is connected but can't be elected, because no other member hears it.
 #[tokio::test(start_paused = true)]
 async fn a_stopping_leader_tries_the_next_member() {
-    let mut cluster = Cluster::start(3, &[]).await;
+    let mut cluster = TestCluster::start(3, &[]).await;
     for round in 0..4 {
-        let leader = cluster.until_led(&[1, 2, 3]).await;
-        let others: Vec<u16> = [1, 2, 3].into_iter().filter(|number| *number != leader).collect();
+        let leader = cluster.until_leader(&[1, 2, 3]).await;
+        let others = cluster.others(leader);
         let (mute, able) = (others[round % 2], others[(round + 1) % 2]);
-        cluster.net.set_hears(leader, &[mute], false);
-        cluster.net.set_hears(able, &[mute], false);
+        cluster.network.set_receives(leader, &[mute], false);
+        cluster.network.set_receives(able, &[mute], false);
         is_relieved_in_time(&mut cluster, leader, &[able]).await;
-        cluster.net.set_hears(leader, &[mute], true);
-        cluster.net.set_hears(able, &[mute], true);
-        cluster.again(leader).await;
+        cluster.network.set_receives(leader, &[mute], true);
+        cluster.network.set_receives(able, &[mute], true);
+        cluster.restart(leader).await;
     }
 }
 
 /// Stops a leader, and checks that another member leads before an election timeout has passed.
-async fn is_relieved_in_time(cluster: &mut Cluster, leader: u16, others: &[u16]) {
+async fn is_relieved_in_time(cluster: &mut TestCluster, leader: usize, others: &[usize]) {
     let begun = Instant::now();
     cluster.stop(leader).await;
-    cluster.until_led(others).await;
+    cluster.until_leader(others).await;
     assert!(begun.elapsed() < Duration::from_millis(271), "{:?}", begun.elapsed());
 }
 
 /// The designated successor may have just ended, together with all others.
 #[tokio::test(start_paused = true)]
 async fn a_leader_without_successor_stops_anyway() {
-    let mut cluster = Cluster::start(3, &["--heartbeat-interval=1000", "--election-timeout=10000"]).await;
-    let leader = cluster.until_led(&[1, 2, 3]).await;
-    for number in [1, 2, 3].into_iter().filter(|number| *number != leader) {
+    let mut cluster = TestCluster::start(3, &["--heartbeat-interval=1000", "--election-timeout=10000"]).await;
+    let leader = cluster.until_leader(&[1, 2, 3]).await;
+    for number in cluster.others(leader) {
         cluster.kill(number).await;
     }
     let begun = Instant::now();
@@ -140,7 +141,7 @@ async fn finish(writers: &mut JoinSet<(usize, Duration)>) -> usize {
 }
 
 /// Checks that every write was applied once.
-async fn has_all(cluster: &Cluster, written: usize) {
+async fn has_all(cluster: &TestCluster, written: usize) {
     let keys = cluster.list(1, false).await.kvs;
     assert!(keys.len() == written && keys.iter().all(|pair| pair.version == 1), "{} of {written}", keys.len());
 }

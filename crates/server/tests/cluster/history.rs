@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use stentor_harness::cluster::Cluster as _;
+use stentor_harness::in_process::TestCluster;
 use stentor_proto::etcdserverpb::CompactionRequest;
 use stentor_proto::historypb::history_client::HistoryClient;
 use stentor_proto::historypb::moment::At;
@@ -9,12 +11,11 @@ use stentor_proto::historypb::{Moment, VersionsRequest};
 use stentor_proto::introspectionpb::ReplicationRequest;
 use stentor_proto::introspectionpb::introspection_client::IntrospectionClient;
 
-use super::rig::Cluster;
 use crate::history::value_at;
 
 #[tokio::test(start_paused = true)]
 async fn all_members_have_the_same_history() {
-    let cluster = Cluster::start(3, &["--history-retention=1h"]).await;
+    let cluster = TestCluster::start(3, &["--history-retention=1h"]).await;
     let mut revision = 0;
     for (member, value) in [(1, "a"), (2, "b"), (3, "c"), (1, "d")] {
         revision = cluster.put(member, "k", value).await.unwrap();
@@ -34,9 +35,9 @@ async fn all_members_have_the_same_history() {
 
 #[tokio::test(start_paused = true)]
 async fn every_member_reports_one_that_is_down_and_behind() {
-    let mut cluster = Cluster::start(3, &[]).await;
+    let mut cluster = TestCluster::start(3, &[]).await;
     cluster.kill(3).await;
-    let leader = cluster.until_led(&[1, 2]).await;
+    let leader = cluster.until_leader(&[1, 2]).await;
     for _ in 0..5 {
         cluster.put(leader, "k", "v").await.unwrap();
     }

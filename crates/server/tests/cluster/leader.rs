@@ -1,5 +1,7 @@
 //! Leader changes and their effect on clients.
 
+use stentor_harness::cluster::Cluster as _;
+use stentor_harness::in_process::TestCluster;
 use stentor_mvcc::engine::memory::Fault;
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -7,7 +9,6 @@ use stentor_proto::etcdserverpb::{MoveLeaderRequest, StatusRequest};
 use tokio::time::{Duration, Instant, sleep_until};
 use tonic::Request;
 
-use super::rig::Cluster;
 use crate::harness::{get, put, refused, until};
 use crate::watch::client::{self, Watching};
 
@@ -25,8 +26,8 @@ fn ask<T>(request: &mut Request<T>) {
 
 #[tokio::test(start_paused = true)]
 async fn leadership_moves_on_request() {
-    let cluster = Cluster::start(3, &[]).await;
-    let leader = cluster.until_led(&[1, 2, 3]).await;
+    let cluster = TestCluster::start(3, &[]).await;
+    let leader = cluster.until_leader(&[1, 2, 3]).await;
     let next = leader % 3 + 1;
     let move_to = |target_id| MoveLeaderRequest { target_id };
     let maintenance = |number| MaintenanceClient::new(cluster.channel(number));
@@ -34,7 +35,7 @@ async fn leadership_moves_on_request() {
     refused(maintenance(leader).move_leader(move_to(7)).await, EtcdError::BadLeaderTransferee);
     maintenance(leader).move_leader(move_to(cluster.id(leader))).await.unwrap();
     maintenance(leader).move_leader(move_to(cluster.id(next))).await.unwrap();
-    assert_eq!(cluster.until_led(&[1, 2, 3]).await, next);
+    assert_eq!(cluster.until_leader(&[1, 2, 3]).await, next);
     let status = maintenance(leader).status(StatusRequest {}).await.unwrap().into_inner();
     assert_eq!((status.leader, status.errors.len()), (cluster.id(next), 0));
     cluster.put(leader, "k", "v").await.unwrap();
@@ -42,13 +43,13 @@ async fn leadership_moves_on_request() {
 
 #[tokio::test(start_paused = true)]
 async fn a_stopping_leader_hands_over() {
-    let mut cluster = Cluster::start(3, &[]).await;
-    let leader = cluster.until_led(&[1, 2, 3]).await;
-    let others: Vec<u16> = [1, 2, 3].into_iter().filter(|number| *number != leader).collect();
+    let mut cluster = TestCluster::start(3, &[]).await;
+    let leader = cluster.until_leader(&[1, 2, 3]).await;
+    let others = cluster.others(leader);
     let before = tokio::time::Instant::now();
     let term = cluster.member(leader).node.leadership.term();
     cluster.stop(leader).await;
-    cluster.until_led(&others).await;
+    cluster.until_leader(&others).await;
     cluster.put(others[0], "k", "v").await.unwrap();
     // No election timeout was necessary.
     assert!(before.elapsed() < std::time::Duration::from_millis(271), "{:?}", before.elapsed());
@@ -57,10 +58,10 @@ async fn a_stopping_leader_hands_over() {
 
 #[tokio::test(start_paused = true)]
 async fn clients_that_require_a_leader_receive_an_error_without_one() {
-    let cluster = Cluster::start(3, &[]).await;
-    let leader = cluster.until_led(&[1, 2, 3]).await;
+    let cluster = TestCluster::start(3, &[]).await;
+    let leader = cluster.until_leader(&[1, 2, 3]).await;
     let alone = leader % 3 + 1;
-    let others: Vec<u16> = [1, 2, 3].into_iter().filter(|number| *number != alone).collect();
+    let others = cluster.others(alone);
     let mut asks = Watching::open_with(cluster.channel(alone), ask).await.unwrap();
     let mut stays = Watching::open(cluster.channel(alone)).await;
     let asking = asks.watch(client::range("k", "l")).await;
@@ -70,12 +71,12 @@ async fn clients_that_require_a_leader_receive_an_error_without_one() {
     let mut maintenance = MaintenanceClient::new(cluster.channel(leader));
     let next = others.iter().copied().find(|number| *number != leader).unwrap();
     maintenance.move_leader(MoveLeaderRequest { target_id: cluster.id(next) }).await.unwrap();
-    cluster.until_led(&[1, 2, 3]).await;
+    cluster.until_leader(&[1, 2, 3]).await;
     cluster.put(next, "k", "v").await.unwrap();
     asks.until_revision(asking, 2).await;
     stays.until_revision(staying, 2).await;
 
-    cluster.net.set_reachable(alone, &others, false);
+    cluster.network.set_reachable(alone, &others, false);
     let begun = tokio::time::Instant::now();
     let end = asks.next().await.unwrap_err();
     assert_eq!((end.code(), end.message()), (tonic::Code::Unavailable, EtcdError::NoLeader.text()));
@@ -87,16 +88,16 @@ async fn clients_that_require_a_leader_receive_an_error_without_one() {
 
     // Clients without this requirement continue when there is a leader again.
     cluster.put(next, "k2", "v").await.unwrap();
-    cluster.net.set_reachable(alone, &others, true);
+    cluster.network.set_reachable(alone, &others, true);
     stays.until_revision(staying, 3).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_leader_whose_disk_fails_is_replaced() {
     for fails_store in [false, true] {
-        let cluster = Cluster::start(3, &[]).await;
-        let leader = cluster.until_led(&[1, 2, 3]).await;
-        let others: Vec<u16> = [1, 2, 3].into_iter().filter(|number| *number != leader).collect();
+        let cluster = TestCluster::start(3, &[]).await;
+        let leader = cluster.until_leader(&[1, 2, 3]).await;
+        let others = cluster.others(leader);
         let mut asks = Watching::open_with(cluster.channel(leader), ask).await.unwrap();
         let mut stays = Watching::open(cluster.channel(leader)).await;
         asks.watch(client::range("k", "l")).await;
@@ -111,7 +112,7 @@ async fn a_leader_whose_disk_fails_is_replaced() {
         }
         let lost = cluster.put(leader, "k", "w").await.unwrap_err();
         assert_eq!(lost.code(), tonic::Code::Internal, "{lost:?}");
-        cluster.until_led(&others).await;
+        cluster.until_leader(&others).await;
         cluster.put(others[0], "k2", "v").await.unwrap();
         until(|| cluster.member(leader).node.leadership.leader().is_none()).await;
         // No more events will arrive here, so clients must not keep waiting.
@@ -127,9 +128,9 @@ async fn a_leader_whose_disk_fails_is_replaced() {
 #[tokio::test(start_paused = true)]
 async fn a_leader_without_disk_space_hands_over_and_comes_back() {
     for fills_store in [false, true] {
-        let cluster = Cluster::start(3, &[]).await;
-        let leader = cluster.until_led(&[1, 2, 3]).await;
-        let others: Vec<u16> = [1, 2, 3].into_iter().filter(|number| *number != leader).collect();
+        let cluster = TestCluster::start(3, &[]).await;
+        let leader = cluster.until_leader(&[1, 2, 3]).await;
+        let others = cluster.others(leader);
         cluster.put(leader, "k1", "v").await.unwrap();
         let set_full = |is_full| match fills_store {
             true => cluster.disks(leader).engine().set_full(is_full),
@@ -145,7 +146,7 @@ async fn a_leader_without_disk_space_hands_over_and_comes_back() {
         .await;
         // No election timeout was necessary.
         assert!(begun.elapsed() < Duration::from_millis(271), "{:?}", begun.elapsed());
-        cluster.until_led(&others).await;
+        cluster.until_leader(&others).await;
         cluster.put(others[0], "k3", "v").await.unwrap();
         assert_eq!(
             cluster.get(others[1], "k2").await.unwrap().as_deref(),
@@ -164,8 +165,8 @@ async fn a_leader_without_disk_space_hands_over_and_comes_back() {
 
         set_full(false);
         waiting.await.unwrap().unwrap();
-        cluster.until_level(leader, others[0]).await;
-        cluster.until_led(&[1, 2, 3]).await;
+        cluster.until_caught_up(leader, others[0]).await;
+        cluster.until_leader(&[1, 2, 3]).await;
         cluster.put(leader, "k4", "v").await.unwrap();
         assert_eq!(cluster.get(leader, "k3").await.unwrap().as_deref(), Some("v"));
         // It may lead again, so the members can run out of space one after the other.
@@ -178,16 +179,16 @@ async fn a_leader_without_disk_space_hands_over_and_comes_back() {
 #[tokio::test(start_paused = true)]
 async fn auto_compaction_continues_after_a_leader_change() {
     let begun = Instant::now();
-    let cluster = Cluster::start(3, &["--auto-compaction-retention=100s"]).await;
-    let leader = cluster.until_led(&[1, 2, 3]).await;
-    let others: Vec<u16> = [1, 2, 3].into_iter().filter(|number| *number != leader).collect();
+    let cluster = TestCluster::start(3, &["--auto-compaction-retention=100s"]).await;
+    let leader = cluster.until_leader(&[1, 2, 3]).await;
+    let others = cluster.others(leader);
     for n in 0..5 {
         cluster.put(leader, &format!("k{n}"), "v").await.unwrap();
     }
     let compacted = |number| cluster.member(number).node.view().compacted();
     // The policy is checked every ten seconds, starting immediately.
     sleep_until(begun + Duration::from_millis(99_900)).await;
-    cluster.net.set_reachable(leader, &others, false);
+    cluster.network.set_reachable(leader, &others, false);
     sleep_until(begun + Duration::from_secs(105)).await;
     assert_eq!(
         others.iter().filter_map(|number| compacted(*number)).next(),

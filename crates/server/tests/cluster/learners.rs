@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use stentor_harness::cluster::Cluster as _;
+use stentor_harness::in_process::TestCluster;
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::kv_client::KvClient;
 use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -12,15 +14,14 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
-use super::rig::Cluster;
 use crate::harness::{PATIENCE, get, prefixed, put, refused, until};
 use crate::watch::client::{self, Watching};
 
 /// Promotes a learner as soon as it has caught up.
-async fn promote(cluster: &Cluster, learner: u16) {
+async fn promote(cluster: &TestCluster, learner: usize) {
     let promote = MemberPromoteRequest { id: cluster.id(learner) };
     let due = Instant::now() + PATIENCE;
-    while let Err(not_yet) = cluster.members(1).member_promote(promote).await {
+    while let Err(not_yet) = cluster.membership(1).member_promote(promote).await {
         assert_eq!(not_yet.message(), EtcdError::LearnerNotReady.text());
         assert!(Instant::now() < due, "it does not catch up");
         sleep(Duration::from_millis(1)).await;
@@ -42,11 +43,11 @@ async fn write(mut kv: KvClient<Channel>, stop: CancellationToken) -> (Duration,
 
 #[tokio::test(start_paused = true)]
 async fn growing_by_learners_never_blocks_writes() {
-    let mut cluster = Cluster::start(1, &[]).await;
+    let mut cluster = TestCluster::start(1, &[]).await;
     let stop = CancellationToken::new();
     let writing = tokio::spawn(write(cluster.kv(1), stop.clone()));
     for _ in 0..2 {
-        let learner = cluster.grow(true).await.unwrap();
+        let learner = cluster.add_and_join(true).await.unwrap();
         promote(&cluster, learner).await;
     }
     stop.cancel();
@@ -58,34 +59,34 @@ async fn growing_by_learners_never_blocks_writes() {
     }
     // Any two members continue without the third.
     cluster.kill(1).await;
-    cluster.until_led(&[2, 3]).await;
+    cluster.until_leader(&[2, 3]).await;
     cluster.put(2, "k-without", "v").await.unwrap();
 }
 
 /// Shows why new members should join as learners.
 #[tokio::test(start_paused = true)]
 async fn adding_a_second_voter_blocks_writes_until_it_starts() {
-    let mut cluster = Cluster::start(1, &[]).await;
+    let mut cluster = TestCluster::start(1, &[]).await;
     cluster.add(false).await.unwrap();
     refused(cluster.kv(1).put(put("k", "v")).await, EtcdError::Timeout);
     let second = cluster.join(&[]).await;
-    cluster.until_led(&[1, second]).await;
+    cluster.until_leader(&[1, second]).await;
     cluster.put(1, "k", "w").await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
 async fn learners_serve_few_calls() {
-    let mut cluster = Cluster::start(1, &[]).await;
+    let mut cluster = TestCluster::start(1, &[]).await;
     cluster.put(1, "k", "v").await.unwrap();
-    let learner = cluster.grow(true).await.unwrap();
-    cluster.until_level(learner, 1).await;
+    let learner = cluster.add_and_join(true).await.unwrap();
+    cluster.until_caught_up(learner, 1).await;
     let unsupported = EtcdError::NotSupportedForLearner;
     assert_eq!(unsupported.text(), "etcdserver: rpc not supported for learner");
     refused(cluster.kv(learner).put(put("k", "w")).await, unsupported);
     refused(cluster.kv(learner).range(get("k")).await, unsupported);
     refused(cluster.kv(learner).range_stream(RangeRequest { serializable: true, ..get("k") }).await, unsupported);
     let list = MemberListRequest { linearizable: false };
-    refused(cluster.members(learner).member_list(list).await, unsupported);
+    refused(cluster.membership(learner).member_list(list).await, unsupported);
     let watch = Watching::open_with(cluster.channel(learner), |_| ()).await.map(|_| ()).unwrap_err();
     assert_eq!((watch.code() as i32, watch.message()), (unsupported.code() as i32, unsupported.text()));
     assert_eq!(cluster.list(learner, true).await.kvs.len(), 1);
@@ -101,10 +102,10 @@ async fn learners_serve_few_calls() {
 
 #[tokio::test(start_paused = true)]
 async fn learners_can_serve_watches_and_streamed_ranges() {
-    let mut cluster = Cluster::start(1, &["--stentor-learner-serves"]).await;
+    let mut cluster = TestCluster::start(1, &["--stentor-learner-serves"]).await;
     cluster.put(1, "k1", "v").await.unwrap();
-    let learner = cluster.grow(true).await.unwrap();
-    cluster.until_level(learner, 1).await;
+    let learner = cluster.add_and_join(true).await.unwrap();
+    cluster.until_caught_up(learner, 1).await;
     let mut watching = Watching::open(cluster.channel(learner)).await;
     let id = watching.watch(client::from(2, client::range("k", "l"))).await;
     cluster.put(1, "k2", "v").await.unwrap();
@@ -121,14 +122,14 @@ async fn learners_can_serve_watches_and_streamed_ranges() {
 
 #[tokio::test(start_paused = true)]
 async fn a_cluster_can_have_two_learners() {
-    let mut cluster = Cluster::start(1, &["--max-learners=2"]).await;
+    let mut cluster = TestCluster::start(1, &["--max-learners=2"]).await;
     cluster.put(1, "k1", "v").await.unwrap();
-    let learners = [cluster.grow(true).await.unwrap(), cluster.grow(true).await.unwrap()];
+    let learners = [cluster.add_and_join(true).await.unwrap(), cluster.add_and_join(true).await.unwrap()];
     let third = MemberAddRequest { peer_ur_ls: vec!["http://m9:9".to_owned()], is_learner: true };
-    refused(cluster.members(1).member_add(third).await, EtcdError::TooManyLearners);
+    refused(cluster.membership(1).member_add(third).await, EtcdError::TooManyLearners);
     cluster.put(1, "k2", "v").await.unwrap();
     for learner in learners {
-        cluster.until_level(learner, 1).await;
+        cluster.until_caught_up(learner, 1).await;
         assert_eq!(cluster.list(learner, true).await.kvs.len(), 2);
         assert_eq!(cluster.member(learner).node.view().members().learners().count(), 2);
     }
@@ -136,13 +137,13 @@ async fn a_cluster_can_have_two_learners() {
     cluster.kill(2).await;
     cluster.kill(3).await;
     cluster.put(1, "k3", "v").await.unwrap();
-    cluster.again(2).await;
-    cluster.again(3).await;
+    cluster.restart(2).await;
+    cluster.restart(3).await;
     for learner in [3, 2] {
         promote(&cluster, learner).await;
     }
     cluster.kill(1).await;
-    cluster.until_led(&learners).await;
+    cluster.until_leader(&learners).await;
     cluster.put(2, "k4", "v").await.unwrap();
     assert_eq!(cluster.list(3, false).await.kvs.len(), 4);
 }
@@ -150,17 +151,17 @@ async fn a_cluster_can_have_two_learners() {
 /// etcd 21736: other peer URLs made a learner a voter.
 #[tokio::test(start_paused = true)]
 async fn updating_peer_urls_keeps_a_learner_a_learner() {
-    let mut cluster = Cluster::start(1, &[]).await;
-    let learner = cluster.grow(true).await.unwrap();
-    cluster.until_level(learner, 1).await;
+    let mut cluster = TestCluster::start(1, &[]).await;
+    let learner = cluster.add_and_join(true).await.unwrap();
+    cluster.until_caught_up(learner, 1).await;
     let id = cluster.id(learner);
     let update = MemberUpdateRequest { id, peer_ur_ls: vec![format!("http://other:{learner}")] };
-    let answer = cluster.members(1).member_update(update).await.unwrap().into_inner();
+    let answer = cluster.membership(1).member_update(update).await.unwrap().into_inner();
     let updated = answer.members.iter().find(|member| member.id == id).unwrap();
     assert!(updated.is_learner && updated.peer_ur_ls[0].contains("other"), "{updated:?}");
     cluster.put(1, "k", "v").await.unwrap();
     for number in [1, learner] {
-        cluster.until_level(number, 1).await;
+        cluster.until_caught_up(number, 1).await;
         let view = cluster.member(number).node.view();
         let members = view.members();
         assert_eq!((members.voters().count(), members.learners().collect::<Vec<_>>()), (1, vec![id]));
@@ -168,25 +169,26 @@ async fn updating_peer_urls_keeps_a_learner_a_learner() {
     // The log also has a single voter, which decides without the learner.
     cluster.kill(learner).await;
     cluster.put(1, "k", "w").await.unwrap();
-    cluster.again(learner).await;
-    cluster.until_level(learner, 1).await;
+    cluster.restart(learner).await;
+    cluster.until_caught_up(learner, 1).await;
     refused(cluster.kv(learner).range(get("k")).await, EtcdError::NotSupportedForLearner);
 }
 
 /// etcd 21667: one member that is down kept a learner from being added.
 #[tokio::test(start_paused = true)]
 async fn a_learner_is_added_while_one_of_three_is_down() {
-    let mut cluster = Cluster::start(3, &[]).await;
-    let leader = cluster.until_led(&[1, 2, 3]).await;
+    let mut cluster = TestCluster::start(3, &[]).await;
+    let leader = cluster.until_leader(&[1, 2, 3]).await;
     let down = leader % 3 + 1;
     cluster.put(leader, "k", "v").await.unwrap();
     cluster.kill(down).await;
-    let others: Vec<u16> = [1, 2, 3].into_iter().filter(|number| *number != down).collect();
-    cluster.until_led(&others).await;
-    let learner = cluster.grow_beside(true, &[down]).await.unwrap();
-    cluster.until_level(learner, leader).await;
+    let others = cluster.others(down);
+    cluster.until_leader(&others).await;
+    cluster.add(true).await.unwrap();
+    let learner = cluster.join(&[down]).await;
+    cluster.until_caught_up(learner, leader).await;
     assert_eq!(cluster.list(learner, true).await.kvs.len(), 1);
     // Adding a voter would change the majority, so it is refused.
     let voter = MemberAddRequest { peer_ur_ls: vec!["http://m9:9".to_owned()], is_learner: false };
-    refused(cluster.members(leader).member_add(voter).await, EtcdError::Unhealthy);
+    refused(cluster.membership(leader).member_add(voter).await, EtcdError::Unhealthy);
 }

@@ -2,42 +2,43 @@
 
 use std::time::Duration;
 
+use stentor_harness::cluster::Cluster as _;
+use stentor_harness::in_process::TestCluster;
 use stentor_mvcc::LeaseId;
 use stentor_proto::etcdserverpb::lease_client::LeaseClient;
 use stentor_proto::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest, LeaseTimeToLiveRequest, PutRequest};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::Channel;
 
-use super::rig::Cluster;
 use crate::harness::{put, until};
 
 const TTL: i64 = 5;
 
-pub(super) fn leases(cluster: &Cluster, number: u16) -> LeaseClient<Channel> {
+pub(super) fn leases(cluster: &TestCluster, number: usize) -> LeaseClient<Channel> {
     LeaseClient::new(cluster.channel(number))
 }
 
-pub(super) async fn keep_alive(cluster: &Cluster, number: u16, id: i64) -> i64 {
+pub(super) async fn keep_alive(cluster: &TestCluster, number: usize, id: i64) -> i64 {
     let requests = tokio_stream::once(LeaseKeepAliveRequest { id });
     let mut answers = leases(cluster, number).lease_keep_alive(requests).await.unwrap().into_inner();
     answers.message().await.unwrap().unwrap().ttl
 }
 
-async fn time_to_live(cluster: &Cluster, number: u16, id: i64) -> i64 {
+async fn time_to_live(cluster: &TestCluster, number: usize, id: i64) -> i64 {
     let request = LeaseTimeToLiveRequest { id, keys: false };
     leases(cluster, number).lease_time_to_live(request).await.unwrap().into_inner().ttl
 }
 
-async fn with_key(cluster: &Cluster, number: u16, id: i64) {
+async fn with_key(cluster: &TestCluster, number: usize, id: i64) {
     leases(cluster, number).lease_grant(LeaseGrantRequest { id, ttl: TTL }).await.unwrap();
     cluster.kv(number).put(PutRequest { lease: id, ..put("k", "v") }).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
 async fn any_member_renews_a_lease() {
-    let cluster = Cluster::start(3, &[]).await;
+    let cluster = TestCluster::start(3, &[]).await;
     for number in [1, 2, 3] {
-        let id = i64::from(number);
+        let id = number as i64;
         leases(&cluster, number).lease_grant(LeaseGrantRequest { id, ttl: TTL }).await.unwrap();
         for by in [1, 2, 3] {
             assert_eq!(keep_alive(&cluster, by, id).await, TTL);
@@ -51,11 +52,11 @@ async fn any_member_renews_a_lease() {
 /// has not heard of it here.
 #[tokio::test(start_paused = true)]
 async fn a_new_lease_is_found_through_a_lagging_member() {
-    let cluster = Cluster::start(3, &[]).await;
-    let leader = cluster.until_led(&[1, 2, 3]).await;
+    let cluster = TestCluster::start(3, &[]).await;
+    let leader = cluster.until_leader(&[1, 2, 3]).await;
     let deaf = leader % 3 + 1;
-    let others: Vec<u16> = [1, 2, 3].into_iter().filter(|number| *number != deaf).collect();
-    cluster.net.set_hears(deaf, &others, false);
+    let others = cluster.others(deaf);
+    cluster.network.set_receives(deaf, &others, false);
     leases(&cluster, leader).lease_grant(LeaseGrantRequest { id: 7, ttl: TTL }).await.unwrap();
     assert!(cluster.member(deaf).node.view().leases().get(LeaseId::new(7).unwrap()).is_none());
     assert_eq!(keep_alive(&cluster, deaf, 7).await, TTL);
@@ -63,17 +64,17 @@ async fn a_new_lease_is_found_through_a_lagging_member() {
 
 #[tokio::test(start_paused = true)]
 async fn leases_keep_their_full_time_across_a_leader_change() {
-    let mut cluster = Cluster::start(3, &[]).await;
-    let leader = cluster.until_led(&[1, 2, 3]).await;
+    let mut cluster = TestCluster::start(3, &[]).await;
+    let leader = cluster.until_leader(&[1, 2, 3]).await;
     with_key(&cluster, leader, 7).await;
     let granted = Instant::now();
     // Afterwards the lease has little time left.
     sleep(Duration::from_millis(4_500)).await;
     cluster.kill(leader).await;
-    let left: Vec<u16> = [1, 2, 3].into_iter().filter(|number| *number != leader).collect();
-    cluster.until_led(&left).await;
+    let left = cluster.others(leader);
+    cluster.until_leader(&left).await;
     let led = Instant::now();
-    let has_key = |number: u16| cluster.member(number).node.view().keys() == 1;
+    let has_key = |number: usize| cluster.member(number).node.view().keys() == 1;
     until(|| !has_key(left[0])).await;
     let (life, since_led) = (granted.elapsed(), led.elapsed());
     assert!(life >= Duration::from_secs(5), "{life:?}");
@@ -82,35 +83,35 @@ async fn leases_keep_their_full_time_across_a_leader_change() {
 
 #[tokio::test(start_paused = true)]
 async fn a_new_leader_continues_with_the_remaining_lease_time() {
-    let mut cluster = Cluster::start(3, &[]).await;
-    let leader = cluster.until_led(&[1, 2, 3]).await;
+    let mut cluster = TestCluster::start(3, &[]).await;
+    let leader = cluster.until_leader(&[1, 2, 3]).await;
     leases(&cluster, leader).lease_grant(LeaseGrantRequest { id: 7, ttl: 60 }).await.unwrap();
     sleep(Duration::from_secs(40)).await;
     cluster.kill(leader).await;
-    let left: Vec<u16> = [1, 2, 3].into_iter().filter(|number| *number != leader).collect();
-    cluster.until_led(&left).await;
+    let left = cluster.others(leader);
+    cluster.until_leader(&left).await;
     let ttl = time_to_live(&cluster, left[0], 7).await;
     assert!((20..=31).contains(&ttl), "{ttl} s");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_former_leader_expires_no_leases() {
-    let cluster = Cluster::start(3, &[]).await;
-    let old = cluster.until_led(&[1, 2, 3]).await;
-    let others: Vec<u16> = [1, 2, 3].into_iter().filter(|number| *number != old).collect();
+    let cluster = TestCluster::start(3, &[]).await;
+    let old = cluster.until_leader(&[1, 2, 3]).await;
+    let others = cluster.others(old);
     with_key(&cluster, old, 7).await;
     sleep(Duration::from_secs(4)).await;
-    cluster.net.set_reachable(old, &others, false);
+    cluster.network.set_reachable(old, &others, false);
     // The lease has expired by the clock of the old leader, but the new leader has renewed it.
-    let new = cluster.until_led(&others).await;
+    let new = cluster.until_leader(&others).await;
     for _ in 0..4 {
         assert_eq!(keep_alive(&cluster, others[0], 7).await, TTL);
         sleep(Duration::from_secs(2)).await;
     }
-    cluster.net.set_reachable(old, &others, true);
-    cluster.until_led(&[1, 2, 3]).await;
+    cluster.network.set_reachable(old, &others, true);
+    cluster.until_leader(&[1, 2, 3]).await;
     cluster.put(old, "k2", "v").await.unwrap();
-    cluster.until_level(old, new).await;
+    cluster.until_caught_up(old, new).await;
     assert_eq!(cluster.get(old, "k").await.unwrap().as_deref(), Some("v"), "the key must still exist");
     // The lease is no longer renewed.
     until(|| cluster.member(new).node.view().keys() == 1).await;
@@ -120,18 +121,18 @@ async fn a_former_leader_expires_no_leases() {
 /// on while its log does not, and by its clock the lease is over.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_leader_with_a_stalled_disk_expires_and_renews_no_leases() {
-    let cluster = Cluster::start(3, &[]).await;
-    let old = cluster.until_led(&[1, 2, 3]).await;
-    let others: Vec<u16> = [1, 2, 3].into_iter().filter(|number| *number != old).collect();
+    let cluster = TestCluster::start(3, &[]).await;
+    let old = cluster.until_leader(&[1, 2, 3]).await;
+    let others = cluster.others(old);
     with_key(&cluster, old, 7).await;
     let granted = Instant::now();
     cluster.stall(old).set(true);
     let mut kv = cluster.kv(old);
     let stuck = tokio::spawn(async move { kv.put(put("k-stuck", "v")).await });
-    until(|| cluster.stall(old).is_felt()).await;
+    until(|| cluster.stall(old).is_blocking()).await;
     // This request goes to the old leader, which accepts it but doesn't answer.
     let early = keep_alive(&cluster, others[0], 7);
-    let (new, early) = tokio::join!(cluster.until_led(&others), early);
+    let (new, early) = tokio::join!(cluster.until_leader(&others), early);
     assert_eq!(early, TTL);
     let renewal = timeout(Duration::from_millis(500), keep_alive(&cluster, old, 7)).await;
     assert!(renewal.is_err(), "a member without a majority answered {renewal:?}");
@@ -142,9 +143,9 @@ async fn a_leader_with_a_stalled_disk_expires_and_renews_no_leases() {
     cluster.stall(old).set(false);
     // The outcome of this write is unspecified.
     let _ = stuck.await.unwrap();
-    cluster.until_led(&[1, 2, 3]).await;
+    cluster.until_leader(&[1, 2, 3]).await;
     cluster.put(old, "k2", "v").await.unwrap();
-    cluster.until_level(new, old).await;
+    cluster.until_caught_up(new, old).await;
     assert_eq!(cluster.get(old, "k").await.unwrap().as_deref(), Some("v"));
     assert!(time_to_live(&cluster, new, 7).await >= 0);
     assert!(cluster.metrics(old).node.server.heartbeat_send_failures.get() > 0);

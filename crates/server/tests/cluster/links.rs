@@ -2,21 +2,21 @@
 
 use std::time::Duration;
 
+use stentor_harness::in_process::TestCluster;
 use stentor_proto::etcdserverpb::{LeaseGrantRequest, MemberUpdateRequest};
 use tokio::time::sleep;
 
 use super::leases::{keep_alive, leases};
-use super::rig::Cluster;
 
 /// Calls to the leader use the same working URL as Raft messages.
 #[tokio::test(start_paused = true)]
 async fn members_are_reached_through_any_working_peer_url() {
-    let cluster = Cluster::start(3, &[]).await;
-    let leader = cluster.until_led(&[1, 2, 3]).await;
+    let cluster = TestCluster::start(3, &[]).await;
+    let leader = cluster.until_leader(&[1, 2, 3]).await;
     leases(&cluster, leader).lease_grant(LeaseGrantRequest { id: 7, ttl: 1_000 }).await.unwrap();
     let peer_ur_ls = vec!["http://nowhere:9".to_owned(), format!("http://m{leader}:{leader}")];
     let update = MemberUpdateRequest { id: cluster.id(leader), peer_ur_ls };
-    cluster.members(leader).member_update(update).await.unwrap();
+    cluster.membership(leader).member_update(update).await.unwrap();
     sleep(Duration::from_secs(5)).await;
     for number in [1, 2, 3] {
         assert_eq!(keep_alive(&cluster, number, 7).await, 1_000);
@@ -28,7 +28,7 @@ async fn members_are_reached_through_any_working_peer_url() {
 #[tokio::test(start_paused = true)]
 async fn links_between_members_are_long_lived() {
     const TTL: i64 = 1_000;
-    let cluster = Cluster::start(3, &[]).await;
+    let cluster = TestCluster::start(3, &[]).await;
     leases(&cluster, 1).lease_grant(LeaseGrantRequest { id: 7, ttl: TTL }).await.unwrap();
     let call_each_other = async || {
         for number in [1, 2, 3] {
@@ -38,9 +38,9 @@ async fn links_between_members_are_long_lived() {
     call_each_other().await;
     // Some connections are opened only when they are first needed.
     sleep(Duration::from_secs(60)).await;
-    let made = cluster.net.connections();
+    let made = cluster.network.accepted();
     assert!(made >= 6, "{made} connections");
     sleep(Duration::from_secs(5 * 60)).await;
     call_each_other().await;
-    assert_eq!(cluster.net.connections(), made);
+    assert_eq!(cluster.network.accepted(), made);
 }

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use stentor_harness::cluster::Cluster as _;
+use stentor_harness::in_process::TestCluster;
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use stentor_proto::etcdserverpb::{
@@ -11,34 +13,33 @@ use stentor_proto::etcdserverpb::{
 use tokio::task::JoinSet;
 use tokio::time::{Duration, Instant};
 
-use super::rig::Cluster;
 use crate::harness::{refused, until};
 
 #[tokio::test(start_paused = true)]
 async fn a_single_member_grows_to_three_under_load() {
-    let mut cluster = Cluster::start(1, &[]).await;
+    let mut cluster = TestCluster::start(1, &[]).await;
     for n in 0..20 {
         cluster.put(1, &format!("k{n}"), "v").await.unwrap();
     }
     for _ in 0..2 {
-        let number = cluster.grow(false).await.unwrap();
+        let number = cluster.add_and_join(false).await.unwrap();
         cluster.put(1, &format!("k-{number}"), "v").await.unwrap();
-        cluster.until_level(number, 1).await;
+        cluster.until_caught_up(number, 1).await;
         // A member counts as started once it has published its name.
         until(|| cluster.member(1).node.view().members().iter().all(|member| !member.name.is_empty())).await;
         cluster.put(number, &format!("k-by-{number}"), "v").await.unwrap();
     }
     assert_eq!(cluster.list(3, false).await.kvs.len(), 24);
-    let list = cluster.members(2).member_list(MemberListRequest { linearizable: true }).await.unwrap().into_inner();
+    let list = cluster.membership(2).member_list(MemberListRequest { linearizable: true }).await.unwrap().into_inner();
     let mut names: Vec<_> = list.members.iter().map(|m| (&m.name[..], &m.client_ur_ls[0][..])).collect();
     names.sort_unstable();
     assert_eq!(names, [("m1", "http://client1:1"), ("m2", "http://client2:1"), ("m3", "http://client3:1")]);
     // Any two members continue without the third.
     cluster.kill(1).await;
-    cluster.until_led(&[2, 3]).await;
+    cluster.until_leader(&[2, 3]).await;
     cluster.put(2, "k-without", "v").await.unwrap();
-    cluster.again(1).await;
-    cluster.until_led(&[1, 2, 3]).await;
+    cluster.restart(1).await;
+    cluster.until_leader(&[1, 2, 3]).await;
     assert_eq!(cluster.list(1, false).await.kvs.len(), 25);
 }
 
@@ -46,56 +47,57 @@ async fn a_single_member_grows_to_three_under_load() {
 /// acknowledged.
 #[tokio::test(start_paused = true)]
 async fn a_member_that_lost_its_data_does_not_start() {
-    let mut cluster = Cluster::start(3, &[]).await;
+    let mut cluster = TestCluster::start(3, &[]).await;
     until(|| cluster.member(1).node.view().members().iter().all(|member| !member.client_urls.is_empty())).await;
     cluster.kill(3).await;
-    assert!(!cluster.may_begin(3).await);
+    assert!(!cluster.may_start_as_new(3).await);
     cluster.kill(1).await;
-    assert!(!cluster.may_begin(3).await, "one member that knows this one is sufficient");
+    assert!(!cluster.may_start_as_new(3).await, "one member that knows this one is sufficient");
     cluster.kill(2).await;
-    assert!(cluster.may_begin(3).await, "a new cluster may start if no other member answers");
+    assert!(cluster.may_start_as_new(3).await, "a new cluster may start if no other member answers");
 }
 
 /// The member doesn't know the leader's address, and must answer the leader to receive the entry that contains it.
 #[tokio::test(start_paused = true)]
 async fn a_returning_member_catches_up_from_an_unknown_leader() {
-    let mut cluster = Cluster::start(3, &["--strict-reconfig-check=false"]).await;
-    let leader = cluster.until_led(&[1, 2, 3]).await;
+    let mut cluster = TestCluster::start(3, &["--strict-reconfig-check=false"]).await;
+    let leader = cluster.until_leader(&[1, 2, 3]).await;
     let away = leader % 3 + 1;
     cluster.kill(away).await;
-    let joined = cluster.grow_beside(false, &[away]).await.unwrap();
-    cluster.until_level(joined, leader).await;
+    cluster.add(false).await.unwrap();
+    let joined = cluster.join(&[away]).await;
+    cluster.until_caught_up(joined, leader).await;
     let mut maintenance = MaintenanceClient::new(cluster.channel(leader));
     maintenance.move_leader(MoveLeaderRequest { target_id: cluster.id(joined) }).await.unwrap();
     cluster.put(joined, "k", "v").await.unwrap();
-    cluster.again(away).await;
-    cluster.until_level(away, joined).await;
-    assert_eq!(cluster.until_led(&[1, 2, 3, joined]).await, joined);
+    cluster.restart(away).await;
+    cluster.until_caught_up(away, joined).await;
+    assert_eq!(cluster.until_leader(&[1, 2, 3, joined]).await, joined);
 }
 
 #[tokio::test(start_paused = true)]
 async fn membership_changes_that_endanger_the_majority_are_refused() {
-    let mut cluster = Cluster::start(1, &[]).await;
+    let mut cluster = TestCluster::start(1, &[]).await;
     let add = |url: &str, is_learner| MemberAddRequest { peer_ur_ls: vec![url.to_owned()], is_learner };
-    refused(cluster.members(1).member_add(add("no url", false)).await, EtcdError::MemberBadURLs);
-    refused(cluster.members(1).member_add(add("http://m1:1", false)).await, EtcdError::PeerURLExist);
+    refused(cluster.membership(1).member_add(add("no url", false)).await, EtcdError::MemberBadURLs);
+    refused(cluster.membership(1).member_add(add("http://m1:1", false)).await, EtcdError::PeerURLExist);
     let remove = MemberRemoveRequest { id: cluster.id(1) };
-    refused(cluster.members(1).member_remove(remove).await, EtcdError::MemberNotEnoughStarted);
-    refused(cluster.members(1).member_remove(MemberRemoveRequest { id: 7 }).await, EtcdError::MemberNotFound);
-    refused(cluster.members(1).member_promote(MemberPromoteRequest { id: 7 }).await, EtcdError::MemberNotFound);
+    refused(cluster.membership(1).member_remove(remove).await, EtcdError::MemberNotEnoughStarted);
+    refused(cluster.membership(1).member_remove(MemberRemoveRequest { id: 7 }).await, EtcdError::MemberNotFound);
+    refused(cluster.membership(1).member_promote(MemberPromoteRequest { id: 7 }).await, EtcdError::MemberNotFound);
     let promote = MemberPromoteRequest { id: cluster.id(1) };
-    refused(cluster.members(1).member_promote(promote).await, EtcdError::MemberNotLearner);
-    cluster.grow(true).await.unwrap();
-    refused(cluster.members(1).member_add(add("http://m9:9", true)).await, EtcdError::TooManyLearners);
+    refused(cluster.membership(1).member_promote(promote).await, EtcdError::MemberNotLearner);
+    cluster.add_and_join(true).await.unwrap();
+    refused(cluster.membership(1).member_add(add("http://m9:9", true)).await, EtcdError::TooManyLearners);
 }
 
 #[tokio::test(start_paused = true)]
 async fn concurrent_membership_changes_all_succeed() {
-    let cluster = Cluster::start(3, &["--max-learners=9"]).await;
+    let cluster = TestCluster::start(3, &["--max-learners=9"]).await;
     let begun = Instant::now();
     let mut calls = JoinSet::new();
     for n in 0..9 {
-        let (mut members, url) = (cluster.members(n % 3 + 1), format!("http://m9:{}", n + 10));
+        let (mut members, url) = (cluster.membership(n % 3 + 1), format!("http://m9:{}", n + 10));
         calls.spawn(
             async move { members.member_add(MemberAddRequest { peer_ur_ls: vec![url], is_learner: true }).await },
         );
@@ -111,11 +113,11 @@ async fn concurrent_membership_changes_all_succeed() {
 /// Two of the changes are safe. All together would leave three running members of six voters.
 #[tokio::test(start_paused = true)]
 async fn concurrent_changes_that_endanger_the_majority_are_refused() {
-    let cluster = Cluster::start(3, &[]).await;
+    let cluster = TestCluster::start(3, &[]).await;
     until(|| (1..=3).all(|n| cluster.member(n).node.view().members().iter().all(|m| !m.name.is_empty()))).await;
     let mut calls = JoinSet::new();
     for n in 1..=3 {
-        let (mut members, url) = (cluster.members(n), format!("http://m9:{}", n + 10));
+        let (mut members, url) = (cluster.membership(n), format!("http://m9:{}", n + 10));
         calls.spawn(
             async move { members.member_add(MemberAddRequest { peer_ur_ls: vec![url], is_learner: false }).await },
         );
@@ -129,14 +131,14 @@ async fn concurrent_changes_that_endanger_the_majority_are_refused() {
 /// Ids depend on URLs and the current second, and this test takes less than a second.
 #[tokio::test(start_paused = true)]
 async fn a_removed_member_can_be_added_again_immediately() {
-    let cluster = Cluster::start(1, &[]).await;
+    let cluster = TestCluster::start(1, &[]).await;
     let mut ids = BTreeSet::new();
     for _ in 0..3 {
         let add = MemberAddRequest { peer_ur_ls: vec!["http://m9:9".to_owned()], is_learner: true };
-        let added = cluster.members(1).member_add(add.clone()).await.unwrap().into_inner();
-        refused(cluster.members(1).member_add(add).await, EtcdError::PeerURLExist);
+        let added = cluster.membership(1).member_add(add.clone()).await.unwrap().into_inner();
+        refused(cluster.membership(1).member_add(add).await, EtcdError::PeerURLExist);
         let id = added.member.unwrap().id;
-        cluster.members(1).member_remove(MemberRemoveRequest { id }).await.unwrap();
+        cluster.membership(1).member_remove(MemberRemoveRequest { id }).await.unwrap();
         ids.insert(id);
     }
     assert_eq!(ids.len(), 3);
@@ -145,20 +147,20 @@ async fn a_removed_member_can_be_added_again_immediately() {
 #[tokio::test(start_paused = true)]
 async fn a_removed_member_stops_and_is_ignored() {
     for removes_leader in [false, true] {
-        let mut cluster = Cluster::start(3, &[]).await;
-        let leader = cluster.until_led(&[1, 2, 3]).await;
+        let mut cluster = TestCluster::start(3, &[]).await;
+        let leader = cluster.until_leader(&[1, 2, 3]).await;
         let victim = if removes_leader { leader } else { leader % 3 + 1 };
-        let others: Vec<u16> = [1, 2, 3].into_iter().filter(|number| *number != victim).collect();
+        let others = cluster.others(victim);
         let id = cluster.id(victim);
         until(|| cluster.member(others[0]).node.view().members().iter().all(|m| !m.client_urls.is_empty())).await;
-        cluster.members(others[0]).member_remove(MemberRemoveRequest { id }).await.unwrap();
+        cluster.membership(others[0]).member_remove(MemberRemoveRequest { id }).await.unwrap();
         cluster.member(victim).node.membership.removed().await;
         cluster.stop(victim).await;
-        cluster.until_led(&others).await;
+        cluster.until_leader(&others).await;
         cluster.put(others[1], "k", "v").await.unwrap();
         // The member still has its old data, but no longer belongs to the cluster. It learns this even if it was
         // offline when it was removed.
-        cluster.again(victim).await;
+        cluster.restart(victim).await;
         cluster.member(victim).node.membership.removed().await;
         assert_eq!(cluster.list(others[0], false).await.kvs.len(), 1);
     }
@@ -166,27 +168,27 @@ async fn a_removed_member_stops_and_is_ignored() {
 
 #[tokio::test(start_paused = true)]
 async fn a_member_that_missed_its_removal_learns_of_it_from_the_others() {
-    let mut cluster = Cluster::start(3, &["--strict-reconfig-check=false"]).await;
-    let leader = cluster.until_led(&[1, 2, 3]).await;
+    let mut cluster = TestCluster::start(3, &["--strict-reconfig-check=false"]).await;
+    let leader = cluster.until_leader(&[1, 2, 3]).await;
     let victim = leader % 3 + 1;
     let id = cluster.id(victim);
     cluster.kill(victim).await;
-    cluster.members(leader).member_remove(MemberRemoveRequest { id }).await.unwrap();
-    cluster.again(victim).await;
+    cluster.membership(leader).member_remove(MemberRemoveRequest { id }).await.unwrap();
+    cluster.restart(victim).await;
     cluster.member(victim).node.membership.removed().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn updated_peer_urls_are_used() {
-    let cluster = Cluster::start(3, &[]).await;
+    let cluster = TestCluster::start(3, &[]).await;
     let id = cluster.id(2);
     // This is the same address under another name.
     let update = MemberUpdateRequest { id, peer_ur_ls: vec!["http://other:2".to_owned()] };
-    let answer = cluster.members(3).member_update(update).await.unwrap().into_inner();
+    let answer = cluster.membership(3).member_update(update).await.unwrap().into_inner();
     let urls = answer.members.iter().find(|member| member.id == id).map(|member| &member.peer_ur_ls[..]);
     assert_eq!(urls, Some(&["http://other:2".to_owned()][..]));
     let taken = MemberUpdateRequest { id, peer_ur_ls: vec!["http://m1:1".to_owned()] };
-    refused(cluster.members(1).member_update(taken).await, EtcdError::PeerURLExist);
+    refused(cluster.membership(1).member_update(taken).await, EtcdError::PeerURLExist);
     cluster.put(2, "k", "v").await.unwrap();
     for number in [1, 2, 3] {
         assert_eq!(cluster.get(number, "k").await.unwrap().as_deref(), Some("v"));
@@ -196,15 +198,15 @@ async fn updated_peer_urls_are_used() {
 #[tokio::test(start_paused = true)]
 async fn a_surviving_member_can_become_a_new_cluster_with_all_data() {
     for loses_power in [false, true] {
-        let mut cluster = Cluster::start(1, &[]).await;
+        let mut cluster = TestCluster::start(1, &[]).await;
         cluster.put(1, "k1", "v").await.unwrap();
         for _ in 0..2 {
-            let number = cluster.grow(false).await.unwrap();
-            cluster.until_level(number, 1).await;
+            let number = cluster.add_and_join(false).await.unwrap();
+            cluster.until_caught_up(number, 1).await;
             until(|| cluster.member(1).node.view().members().iter().all(|m| !m.name.is_empty())).await;
         }
         cluster.put(3, "k2", "v").await.unwrap();
-        cluster.until_level(1, 3).await;
+        cluster.until_caught_up(1, 3).await;
         let id = cluster.id(1);
         cluster.kill(2).await;
         cluster.kill(3).await;
@@ -214,18 +216,19 @@ async fn a_surviving_member_can_become_a_new_cluster_with_all_data() {
         } else {
             cluster.stop(1).await;
         }
-        cluster.again_with(1, "--force-new-cluster").await;
-        assert_eq!(cluster.until_led(&[1]).await, 1);
+        cluster.restart_with(1, "--force-new-cluster").await;
+        assert_eq!(cluster.until_leader(&[1]).await, 1);
         cluster.put(1, "k3", "v").await.unwrap();
         cluster.kill(1).await;
-        cluster.again(1).await;
-        cluster.until_led(&[1]).await;
+        cluster.restart(1).await;
+        cluster.until_leader(&[1]).await;
         assert_eq!((cluster.id(1), cluster.list(1, false).await.kvs.len()), (id, 3));
-        let list = cluster.members(1).member_list(MemberListRequest { linearizable: true }).await.unwrap().into_inner();
+        let list =
+            cluster.membership(1).member_list(MemberListRequest { linearizable: true }).await.unwrap().into_inner();
         assert_eq!(list.members.iter().map(|member| member.id).collect::<Vec<_>>(), [id]);
         // The cluster can grow again.
-        let number = cluster.grow(false).await.unwrap();
-        cluster.until_level(number, 1).await;
+        let number = cluster.add_and_join(false).await.unwrap();
+        cluster.until_caught_up(number, 1).await;
         assert_eq!(cluster.list(number, false).await.kvs.len(), 3);
     }
 }

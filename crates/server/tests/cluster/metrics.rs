@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use stentor_harness::cluster::Cluster as _;
+use stentor_harness::in_process::TestCluster;
 use stentor_node::Received;
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::MemberPromoteRequest;
@@ -11,7 +13,6 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
-use super::rig::Cluster;
 use crate::harness::{refused, until};
 
 /// Raft's type of a message that accompanies a store.
@@ -20,7 +21,7 @@ const SNAPSHOT: u32 = 7;
 #[tokio::test(start_paused = true)]
 async fn learner_progress_is_a_metric() {
     const IS_LEARNER: &str = "etcd_server_is_learner";
-    let mut cluster = Cluster::start(1, &[]).await;
+    let mut cluster = TestCluster::start(1, &[]).await;
     for n in 0..20 {
         cluster.put(1, &format!("k{n}"), "v").await.unwrap();
     }
@@ -30,25 +31,25 @@ async fn learner_progress_is_a_metric() {
     // The member was added but has not started.
     cluster.until_metric(1, &matched, |value| value == Some(0.0)).await;
     assert!(cluster.metric(1, &missing).unwrap() >= 20.0);
-    refused(cluster.members(1).member_promote(MemberPromoteRequest { id }).await, EtcdError::LearnerNotReady);
+    refused(cluster.membership(1).member_promote(MemberPromoteRequest { id }).await, EtcdError::LearnerNotReady);
 
     let learner = cluster.join(&[]).await;
     cluster.until_metric(1, &missing, |value| value == Some(0.0)).await;
     assert!(cluster.metric(1, &matched).unwrap() >= 20.0);
     assert_eq!(cluster.metric(learner, &missing), None, "only leaders report followers");
-    assert_eq!(cluster.measured(learner, IS_LEARNER).await, Some(1.0));
-    cluster.members(1).member_promote(MemberPromoteRequest { id }).await.unwrap();
-    cluster.until_level(learner, 1).await;
+    assert_eq!(cluster.scrape(learner, IS_LEARNER).await, Some(1.0));
+    cluster.membership(1).member_promote(MemberPromoteRequest { id }).await.unwrap();
+    cluster.until_caught_up(learner, 1).await;
     for number in [1, learner] {
-        assert_eq!(cluster.measured(number, IS_LEARNER).await, Some(0.0));
+        assert_eq!(cluster.scrape(number, IS_LEARNER).await, Some(0.0));
     }
     assert_eq!(cluster.metric(1, "etcd_server_learner_promote_successes"), Some(1.0));
 }
 
 #[tokio::test(start_paused = true)]
 async fn traffic_between_members_is_counted() {
-    let mut cluster = Cluster::start(3, &[]).await;
-    let leader = cluster.until_led(&[1, 2, 3]).await;
+    let mut cluster = TestCluster::start(3, &[]).await;
+    let leader = cluster.until_leader(&[1, 2, 3]).await;
     let other = leader % 3 + 1;
     let to = |what: &str| format!("etcd_network_peer_{what}{{To=\"{:x}\"}}", cluster.id(other));
     let (sent, failed) = (to("sent_bytes_total"), to("sent_failures_total"));
@@ -56,7 +57,7 @@ async fn traffic_between_members_is_counted() {
     let received = format!("etcd_network_peer_received_bytes_total{{From=\"{:x}\"}}", cluster.id(leader));
     let before = (cluster.metric(leader, &sent).unwrap(), cluster.metric(other, &received).unwrap());
     cluster.put(leader, "k", &"v".repeat(10_000)).await.unwrap();
-    cluster.until_level(other, leader).await;
+    cluster.until_caught_up(other, leader).await;
     assert!(cluster.metric(leader, &sent).unwrap() >= before.0 + 10_000.0);
     assert!(cluster.metric(other, &received).unwrap() >= before.1 + 10_000.0);
     cluster.until_metric(leader, &answers, |value| value >= Some(2.0)).await;
@@ -68,12 +69,12 @@ async fn traffic_between_members_is_counted() {
 /// Checks the metrics and labels selected by the alerts and panels of etcd's mixin.
 #[tokio::test(start_paused = true)]
 async fn metrics_match_the_queries_of_etcds_mixin() {
-    let cluster = Cluster::start(3, &[]).await;
-    let leader = cluster.until_led(&[1, 2, 3]).await;
+    let cluster = TestCluster::start(3, &[]).await;
+    let leader = cluster.until_leader(&[1, 2, 3]).await;
     cluster.put(leader, "k", "v").await.unwrap();
     // Members ask each other every four seconds.
     sleep(Duration::from_secs(5)).await;
-    assert_eq!(cluster.measured(leader, "etcd_server_has_leader").await, Some(1.0));
+    assert_eq!(cluster.scrape(leader, "etcd_server_has_leader").await, Some(1.0));
     let text = cluster.metrics(leader).text();
     let selected: [(&str, &[&str]); 18] = [
         ("etcd_server_has_leader", &[]),
@@ -109,30 +110,30 @@ async fn metrics_match_the_queries_of_etcds_mixin() {
 
 #[tokio::test(start_paused = true)]
 async fn peer_metrics_follow_reachability() {
-    let mut cluster = Cluster::start(3, &[]).await;
-    let leader = cluster.until_led(&[1, 2, 3]).await;
+    let mut cluster = TestCluster::start(3, &[]).await;
+    let leader = cluster.until_leader(&[1, 2, 3]).await;
     let other = leader % 3 + 1;
     let (local, remote) = (cluster.id(leader), cluster.id(other));
     let series =
         |kind: &str, remote: u64| format!("etcd_network_{kind}_peers{{Local=\"{local:x}\",Remote=\"{remote:x}\"}}");
-    assert_eq!(cluster.measured(leader, &series("known", local)).await, Some(1.0));
-    assert_eq!(cluster.measured(leader, &series("known", remote)).await, Some(1.0));
-    assert_eq!(cluster.measured(leader, &series("active", remote)).await, Some(1.0));
-    assert_eq!(cluster.measured(leader, &series("active", local)).await, None);
+    assert_eq!(cluster.scrape(leader, &series("known", local)).await, Some(1.0));
+    assert_eq!(cluster.scrape(leader, &series("known", remote)).await, Some(1.0));
+    assert_eq!(cluster.scrape(leader, &series("active", remote)).await, Some(1.0));
+    assert_eq!(cluster.scrape(leader, &series("active", local)).await, None);
     cluster.kill(other).await;
     let is_lost = async {
-        while cluster.measured(leader, &series("active", remote)).await != Some(0.0) {
+        while cluster.scrape(leader, &series("active", remote)).await != Some(0.0) {
             sleep(Duration::from_millis(10)).await;
         }
     };
     timeout(Duration::from_secs(60), is_lost).await.unwrap();
-    assert_eq!(cluster.measured(leader, &series("known", remote)).await, Some(1.0));
+    assert_eq!(cluster.scrape(leader, &series("known", remote)).await, Some(1.0));
 }
 
 #[tokio::test(start_paused = true)]
 async fn store_transfers_are_visible_in_metrics() {
-    let cluster = Cluster::start(3, &[]).await;
-    let leader = cluster.until_led(&[1, 2, 3]).await;
+    let cluster = TestCluster::start(3, &[]).await;
+    let leader = cluster.until_leader(&[1, 2, 3]).await;
     let to = leader % 3 + 1;
     let receiving = || cluster.metrics(to).node.server.snapshot_apply_in_progress.get();
     let identity = cluster.member(leader).node.identity();
@@ -148,7 +149,7 @@ async fn store_transfers_are_visible_in_metrics() {
     };
     let (send, requests) = mpsc::unbounded_channel();
     send.send(SnapshotRequest { sender: Some(sender), message: Some(message), ..SnapshotRequest::default() }).unwrap();
-    let mut client = PeerClient::new(cluster.net.channel(leader, to));
+    let mut client = PeerClient::new(cluster.peer_channel(leader, to));
     let sending = tokio::spawn(async move { client.snapshot(UnboundedReceiverStream::new(requests)).await });
     until(|| receiving() == 1).await;
     // The transfer ends early.

@@ -2,12 +2,8 @@
 //! cover combinations of faults; these tests cover each feature once.
 
 mod attacks;
-mod backlog;
-mod net;
-mod rig;
-mod stall;
-
 mod auth;
+mod backlog;
 mod corruption;
 mod hand_over;
 mod history;
@@ -25,7 +21,9 @@ mod stores;
 mod watches;
 mod writes;
 
-use rig::Cluster;
+use stentor_harness::cluster::Cluster as _;
+use stentor_harness::cluster::scenarios;
+use stentor_harness::in_process::TestCluster;
 use stentor_proto::EtcdError;
 
 use crate::harness::{put, refused, until};
@@ -33,7 +31,7 @@ use crate::watch::client::{self, Watching};
 
 #[tokio::test(start_paused = true)]
 async fn members_agree_on_all_writes() {
-    let cluster = Cluster::start(3, &[]).await;
+    let cluster = TestCluster::start(3, &[]).await;
     for number in [1, 2, 3] {
         cluster.put(number, &format!("k{number}"), "v").await.unwrap();
     }
@@ -47,48 +45,53 @@ async fn members_agree_on_all_writes() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn writes_survive_the_loss_of_the_leader() {
+    scenarios::writes_survive_the_loss_of_the_leader(&mut TestCluster::start(3, &[]).await).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_isolated_leader_acknowledges_nothing_and_catches_up_later() {
-    let cluster = Cluster::start(3, &[]).await;
-    let old = cluster.until_led(&[1, 2, 3]).await;
-    let others: Vec<u16> = [1, 2, 3].into_iter().filter(|number| *number != old).collect();
+    let cluster = TestCluster::start(3, &[]).await;
+    let old = cluster.until_leader(&[1, 2, 3]).await;
+    let others = cluster.others(old);
     cluster.put(old, "k", "before").await.unwrap();
-    cluster.net.set_reachable(old, &others, false);
+    cluster.network.set_reachable(old, &others, false);
     let lost = cluster.kv(old).put(put("k", "lost")).await;
     refused(lost, EtcdError::Timeout);
-    let new = cluster.until_led(&others).await;
+    let new = cluster.until_leader(&others).await;
     cluster.put(others[0], "k", "after").await.unwrap();
     assert_eq!(cluster.get(others[1], "k").await.unwrap().as_deref(), Some("after"));
     let stale = cluster.kv(old).range(crate::harness::get("k")).await;
     refused(stale, EtcdError::Timeout);
     assert!(cluster.metrics(old).node.server.slow_read_indexes.get() > 0);
 
-    cluster.net.set_reachable(old, &others, true);
-    cluster.until_level(old, new).await;
+    cluster.network.set_reachable(old, &others, true);
+    cluster.until_caught_up(old, new).await;
     assert_eq!(cluster.get(old, "k").await.unwrap().as_deref(), Some("after"));
     assert!(cluster.hash(old) == cluster.hash(new));
 }
 
 #[tokio::test(start_paused = true)]
 async fn acknowledged_writes_survive_power_loss() {
-    let mut cluster = Cluster::start(3, &[]).await;
+    let mut cluster = TestCluster::start(3, &[]).await;
     for round in 0..6 {
-        let leader = cluster.until_led(&[1, 2, 3]).await;
+        let leader = cluster.until_leader(&[1, 2, 3]).await;
         let victim = if round % 2 == 0 { leader } else { leader % 3 + 1 };
         cluster.put(victim, &format!("k{round}"), "v").await.unwrap();
         cluster.kill(victim).await;
-        let left: Vec<u16> = [1, 2, 3].into_iter().filter(|number| *number != victim).collect();
-        cluster.until_led(&left).await;
+        let left = cluster.others(victim);
+        cluster.until_leader(&left).await;
         cluster.put(left[0], &format!("k{round}"), "w").await.unwrap();
-        cluster.again(victim).await;
+        cluster.restart(victim).await;
     }
     // Finally, kill all members at once.
     for number in [1, 2, 3] {
         cluster.kill(number).await;
     }
     for number in [1, 2, 3] {
-        cluster.again(number).await;
+        cluster.restart(number).await;
     }
-    cluster.until_led(&[1, 2, 3]).await;
+    cluster.until_leader(&[1, 2, 3]).await;
     for number in [1, 2, 3] {
         assert_eq!(cluster.list(number, false).await.kvs.len(), 6);
     }
@@ -97,13 +100,13 @@ async fn acknowledged_writes_survive_power_loss() {
 
 #[tokio::test(start_paused = true)]
 async fn a_lagging_member_receives_the_store_and_its_watchers_miss_nothing() {
-    let cluster = Cluster::start(3, &["--snapshot-count=10", "--snapshot-catchup-entries=10"]).await;
-    let leader = cluster.until_led(&[1, 2, 3]).await;
+    let cluster = TestCluster::start(3, &["--snapshot-count=10", "--snapshot-catchup-entries=10"]).await;
+    let leader = cluster.until_leader(&[1, 2, 3]).await;
     let lagging = leader % 3 + 1;
-    let others: Vec<u16> = [1, 2, 3].into_iter().filter(|number| *number != lagging).collect();
+    let others = cluster.others(lagging);
     let mut watching = Watching::open(cluster.channel(lagging)).await;
     let id = watching.watch(client::range("k", "l")).await;
-    cluster.net.set_reachable(lagging, &others, false);
+    cluster.network.set_reachable(lagging, &others, false);
     for n in 0..100 {
         cluster.put(leader, &format!("k{n}"), "v").await.unwrap();
     }
@@ -111,10 +114,10 @@ async fn a_lagging_member_receives_the_store_and_its_watchers_miss_nothing() {
     let first = || cluster.member(leader).node.leadership.log_start();
     let has = cluster.member(lagging).node.view().applied().index;
     until(|| first() > has).await;
-    cluster.net.set_reachable(lagging, &others, true);
+    cluster.network.set_reachable(lagging, &others, true);
     cluster.put(leader, "k-last", "v").await.unwrap();
     watching.until_revision(id, 102).await;
     assert_eq!(watching.revisions(id), (2..=102).collect::<Vec<_>>());
-    cluster.until_level(lagging, leader).await;
+    cluster.until_caught_up(lagging, leader).await;
     assert!(cluster.hash(lagging) == cluster.hash(leader));
 }

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use stentor_harness::cluster::Cluster as _;
+use stentor_harness::in_process::TestCluster;
 use stentor_proto::etcdserverpb::MemberPromoteRequest;
 use tokio::time::timeout;
 
-use super::rig::Cluster;
 use crate::watch::client::{self, Watching};
 
 /// A member that missed writes must not return its old state, nor deliver the missed writes to new watches.
@@ -14,8 +15,8 @@ async fn a_restarted_member_is_ready_after_catching_up() {
     let by_log: &[&str] = &[];
     let by_store = &["--snapshot-count=10", "--snapshot-catchup-entries=10"][..];
     for flags in [by_log, by_store] {
-        let mut cluster = Cluster::start(3, flags).await;
-        let leader = cluster.until_led(&[1, 2, 3]).await;
+        let mut cluster = TestCluster::start(3, flags).await;
+        let leader = cluster.until_leader(&[1, 2, 3]).await;
         let away = leader % 3 + 1;
         cluster.stop(away).await;
         let mut last = 0;
@@ -23,8 +24,8 @@ async fn a_restarted_member_is_ready_after_catching_up() {
             last = cluster.put(leader, &format!("k{n}"), &"v".repeat(1_000)).await.unwrap();
         }
         // With this rate limit, catching up takes several seconds.
-        cluster.net.set_pace(away, 50_000);
-        cluster.again(away).await;
+        cluster.throttle(away, 50_000);
+        cluster.restart(away).await;
         let node = &cluster.member(away).node;
         node.leadership.caught_up().await.unwrap();
         assert_eq!(node.view().revision().get(), last);
@@ -39,15 +40,15 @@ async fn a_restarted_member_is_ready_after_catching_up() {
 /// etcd also waits for a majority before it serves clients.
 #[tokio::test(start_paused = true)]
 async fn a_member_without_a_majority_is_not_ready() {
-    let mut cluster = Cluster::start(3, &[]).await;
+    let mut cluster = TestCluster::start(3, &[]).await;
     cluster.put(1, "k", "v").await.unwrap();
     for number in [1, 2, 3] {
         cluster.stop(number).await;
     }
-    cluster.again(1).await;
+    cluster.restart(1).await;
     let waiting = timeout(Duration::from_secs(30), cluster.member(1).node.leadership.caught_up()).await;
     assert!(waiting.is_err(), "a member must not be ready without a majority");
-    cluster.again(2).await;
+    cluster.restart(2).await;
     for number in [1, 2] {
         cluster.member(number).node.leadership.caught_up().await.unwrap();
         assert_eq!(cluster.member(number).node.view().revision().get(), 2);
@@ -56,13 +57,13 @@ async fn a_member_without_a_majority_is_not_ready() {
 
 #[tokio::test(start_paused = true)]
 async fn a_learner_can_be_promoted_as_soon_as_it_is_ready() {
-    let mut cluster = Cluster::start(1, &[]).await;
+    let mut cluster = TestCluster::start(1, &[]).await;
     for n in 0..200 {
         cluster.put(1, &format!("k{n}"), &"v".repeat(1_000)).await.unwrap();
     }
-    cluster.net.set_pace(2, 50_000);
-    let learner = cluster.grow(true).await.unwrap();
+    cluster.throttle(2, 50_000);
+    let learner = cluster.add_and_join(true).await.unwrap();
     cluster.member(learner).node.leadership.caught_up().await.unwrap();
     assert_eq!(cluster.list(learner, true).await.kvs.len(), 200);
-    cluster.members(1).member_promote(MemberPromoteRequest { id: cluster.id(learner) }).await.unwrap();
+    cluster.membership(1).member_promote(MemberPromoteRequest { id: cluster.id(learner) }).await.unwrap();
 }

@@ -4,6 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use stentor_harness::cluster::Cluster as _;
+use stentor_harness::in_process::TestCluster;
 use stentor_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use stentor_proto::etcdserverpb::kv_client::KvClient;
 use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -13,7 +15,6 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
 
-use super::rig::Cluster;
 use crate::harness::{get, put};
 
 const ROUNDS: usize = 60;
@@ -69,7 +70,7 @@ impl Number {
 /// the time.
 #[tokio::test(start_paused = true)]
 async fn linearizable_reads_during_a_leader_change_are_not_stale() {
-    let cluster = Cluster::start(3, &[]).await;
+    let cluster = TestCluster::start(3, &[]).await;
     cluster.put(1, "k", "00000000").await.unwrap();
     let (number, reads) = (Number::default(), Arc::new(AtomicU64::new(0)));
     let mut callers = JoinSet::new();
@@ -79,23 +80,23 @@ async fn linearizable_reads_during_a_leader_change_are_not_stale() {
     }
     let mut unheard = 0;
     for round in 0..ROUNDS {
-        let leader = cluster.until_led(&[1, 2, 3]).await;
-        let others: Vec<u16> = [1, 2, 3].into_iter().filter(|member| *member != leader).collect();
+        let leader = cluster.until_leader(&[1, 2, 3]).await;
+        let others = cluster.others(leader);
         let target_id = cluster.id(others[round % 2]);
         let mut maintenance = MaintenanceClient::new(cluster.channel(leader));
         let moving = tokio::spawn(async move { maintenance.move_leader(MoveLeaderRequest { target_id }).await });
         for _ in 0..round {
             tokio::task::yield_now().await;
         }
-        cluster.net.set_hears(leader, &others, false);
+        cluster.network.set_receives(leader, &others, false);
         let replaced =
             || others.iter().all(|member| cluster.member(*member).node.leadership.leader() == Some(target_id));
         // The leader may have changed by a transfer or by an election.
         let _ = moving.await.unwrap();
-        cluster.until_led(&others).await;
+        cluster.until_leader(&others).await;
         unheard += u64::from(replaced());
         sleep(Duration::from_millis(300)).await;
-        cluster.net.set_hears(leader, &others, true);
+        cluster.network.set_receives(leader, &others, true);
         // A reader ends only if it has read stale data.
         if let Some(ended) = callers.try_join_next() {
             ended.unwrap();
@@ -111,8 +112,8 @@ async fn linearizable_reads_during_a_leader_change_are_not_stale() {
 async fn linearizable_reads_are_served_under_continuous_writes() {
     const WRITERS: u64 = 64;
     const WRITES: u64 = 100;
-    let cluster = Cluster::start(3, &[]).await;
-    let leader = cluster.until_led(&[1, 2, 3]).await;
+    let cluster = TestCluster::start(3, &[]).await;
+    let leader = cluster.until_leader(&[1, 2, 3]).await;
     let written = Arc::new(AtomicU64::new(0));
     let mut writers = JoinSet::new();
     for writer in 0..WRITERS {

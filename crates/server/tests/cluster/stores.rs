@@ -5,12 +5,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use stentor_harness::cluster::Cluster as _;
+use stentor_harness::in_process::TestCluster;
 use stentor_mvcc::{Commit, Observer};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::backlog::Backlog;
-use super::rig::Cluster;
 use crate::harness::{put, until};
 
 /// Counts received stores that have replaced a member's store.
@@ -26,11 +27,11 @@ impl Observer for Received {
 
 /// Creates a cluster with a short log, and a disconnected follower that needs a store of `bytes` bytes. Returns the
 /// cluster, the leader, the follower and the receiving disk.
-async fn one_left_behind(bytes: usize, flags: &[&str]) -> (Cluster, u16, u16, Arc<Received>) {
+async fn one_left_behind(bytes: usize, flags: &[&str]) -> (TestCluster, usize, usize, Arc<Received>) {
     const VALUE_BYTES: usize = 500_000;
     let flags = [&["--snapshot-count=5", "--snapshot-catchup-entries=5"][..], flags].concat();
-    let cluster = Cluster::start(3, &flags).await;
-    let leader = cluster.until_led(&[1, 2, 3]).await;
+    let cluster = TestCluster::start(3, &flags).await;
+    let leader = cluster.until_leader(&[1, 2, 3]).await;
     let lagging = leader % 3 + 1;
     let received = Arc::new(Received::default());
     cluster.member(lagging).node.store().observe(&received);
@@ -43,19 +44,19 @@ async fn one_left_behind(bytes: usize, flags: &[&str]) -> (Cluster, u16, u16, Ar
     (cluster, leader, lagging, received)
 }
 
-fn set_reachable(cluster: &Cluster, number: u16, reachable: bool) {
-    let others: Vec<u16> = [1, 2, 3].into_iter().filter(|other| *other != number).collect();
-    cluster.net.set_reachable(number, &others, reachable);
+fn set_reachable(cluster: &TestCluster, number: usize, reachable: bool) {
+    let others = cluster.others(number);
+    cluster.network.set_reachable(number, &others, reachable);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_store_transfer_may_take_longer_than_a_minute() {
     let (cluster, leader, lagging, received) = one_left_behind(8_000_000, &[]).await;
-    cluster.net.set_pace(lagging, 100_000);
     set_reachable(&cluster, lagging, true);
+    cluster.throttle(lagging, 100_000);
     sleep(Duration::from_secs(70)).await;
     assert_eq!(received.0.load(Ordering::Relaxed), 0, "the transfer must still be running");
-    cluster.until_level(lagging, leader).await;
+    cluster.until_caught_up(lagging, leader).await;
     assert_eq!(received.0.load(Ordering::Relaxed), 1);
     assert!(cluster.hash(lagging) == cluster.hash(leader));
 }
@@ -65,7 +66,7 @@ async fn a_store_transfer_may_take_longer_than_a_minute() {
 async fn a_store_is_sent_even_if_the_leader_keeps_its_log() {
     let (cluster, leader, lagging, received) = one_left_behind(0, &["--stentor-keep-log"]).await;
     set_reachable(&cluster, lagging, true);
-    cluster.until_level(lagging, leader).await;
+    cluster.until_caught_up(lagging, leader).await;
     assert_eq!(received.0.load(Ordering::Relaxed), 1);
     assert!(cluster.hash(lagging) == cluster.hash(leader));
 }
@@ -75,7 +76,7 @@ async fn a_store_is_sent_even_if_the_leader_keeps_its_log() {
 async fn store_transfers_use_bounded_memory() {
     const VALUES: u64 = 200;
     const VALUE_BYTES: u64 = 256 << 10;
-    let mut cluster = Cluster::start(1, &["--snapshot-count=5", "--snapshot-catchup-entries=5"]).await;
+    let mut cluster = TestCluster::start(1, &["--snapshot-count=5", "--snapshot-catchup-entries=5"]).await;
     for n in 0..VALUES {
         cluster.put(1, &format!("k{n}"), &"v".repeat(VALUE_BYTES as usize)).await.unwrap();
     }
@@ -84,7 +85,7 @@ async fn store_transfers_use_bounded_memory() {
     let backlog = Backlog::new(sent);
     cluster.received = Some(Arc::new(backlog.clone()));
     let learner = cluster.join(&[]).await;
-    cluster.until_level(learner, 1).await;
+    cluster.until_caught_up(learner, 1).await;
     assert!(cluster.hash(learner) == cluster.hash(1));
     let (most, all) = (backlog.most(), VALUES * VALUE_BYTES);
     assert!((1..all / 10).contains(&most), "{most} bytes of {all} at once");
@@ -101,11 +102,11 @@ async fn one_store_transfer_is_sufficient_under_load() {
             sleep(Duration::from_millis(10)).await;
         }
     });
-    cluster.net.set_pace(lagging, 500_000);
     set_reachable(&cluster, lagging, true);
-    cluster.until_level(lagging, leader).await;
+    cluster.throttle(lagging, 500_000);
+    cluster.until_caught_up(lagging, leader).await;
     sleep(Duration::from_secs(10)).await;
-    cluster.until_level(lagging, leader).await;
+    cluster.until_caught_up(lagging, leader).await;
     assert_eq!(received.0.load(Ordering::Relaxed), 1);
     writer.shutdown().await;
 }
@@ -114,28 +115,28 @@ async fn one_store_transfer_is_sufficient_under_load() {
 /// during a transfer, and receives another store immediately.
 #[tokio::test(start_paused = true)]
 async fn consecutive_store_transfers_succeed() {
-    let cluster = Cluster::start(3, &["--snapshot-count=5", "--snapshot-catchup-entries=5"]).await;
-    let leader = cluster.until_led(&[1, 2, 3]).await;
+    let cluster = TestCluster::start(3, &["--snapshot-count=5", "--snapshot-catchup-entries=5"]).await;
+    let leader = cluster.until_leader(&[1, 2, 3]).await;
     let lagging = leader % 3 + 1;
-    let others: Vec<u16> = [1, 2, 3].into_iter().filter(|number| *number != lagging).collect();
+    let others = cluster.others(lagging);
     let received = Arc::new(Received::default());
     cluster.member(lagging).node.store().observe(&received);
     for round in 0..20 {
-        cluster.net.set_reachable(lagging, &others, false);
+        cluster.network.set_reachable(lagging, &others, false);
         for n in 0..30 {
             cluster.put(leader, &format!("k{n}"), &"v".repeat(round * 1_000)).await.unwrap();
         }
         let has = cluster.member(lagging).node.view().applied().index;
         until(|| cluster.member(leader).node.leadership.log_start() > has).await;
-        cluster.net.set_reachable(lagging, &others, true);
+        cluster.network.set_reachable(lagging, &others, true);
         if round % 3 != 2 {
             // Depending on the round, this ends before, during or after the transfer.
             sleep(Duration::from_millis(10 + 13 * round as u64)).await;
             continue;
         }
-        cluster.until_level(lagging, leader).await;
+        cluster.until_caught_up(lagging, leader).await;
     }
-    cluster.until_level(lagging, leader).await;
+    cluster.until_caught_up(lagging, leader).await;
     let received = received.0.load(Ordering::Relaxed);
     assert!(received >= 10, "{received} stores were received");
     assert!(cluster.hash(lagging) == cluster.hash(leader));
@@ -146,11 +147,11 @@ async fn consecutive_store_transfers_succeed() {
 /// start needs this store, even if the leader sends it again in the meantime.
 #[tokio::test(start_paused = true)]
 async fn a_received_store_survives_a_restart_before_its_adoption() {
-    let mut cluster = Cluster::start(3, &["--snapshot-count=5", "--snapshot-catchup-entries=5"]).await;
-    let leader = cluster.until_led(&[1, 2, 3]).await;
+    let mut cluster = TestCluster::start(3, &["--snapshot-count=5", "--snapshot-catchup-entries=5"]).await;
+    let leader = cluster.until_leader(&[1, 2, 3]).await;
     let lagging = leader % 3 + 1;
-    let others: Vec<u16> = [1, 2, 3].into_iter().filter(|number| *number != lagging).collect();
-    cluster.net.set_reachable(lagging, &others, false);
+    let others = cluster.others(lagging);
+    cluster.network.set_reachable(lagging, &others, false);
     for n in 0..30 {
         cluster.put(leader, &format!("k{n}"), "v").await.unwrap();
     }
@@ -158,12 +159,12 @@ async fn a_received_store_survives_a_restart_before_its_adoption() {
     until(|| cluster.member(leader).node.leadership.log_start() > has).await;
     let log = cluster.disks(lagging).log.clone();
     log.fail_sync(0, io::ErrorKind::Other);
-    cluster.net.set_reachable(lagging, &others, true);
+    cluster.network.set_reachable(lagging, &others, true);
     sleep(Duration::from_secs(10)).await;
     assert_eq!(log.clear_faults(), 0, "the sync has failed");
     assert_eq!(cluster.member(lagging).node.view().applied().index, has, "the store is not in use");
     cluster.stop(lagging).await;
-    cluster.again(lagging).await;
-    cluster.until_level(lagging, leader).await;
+    cluster.restart(lagging).await;
+    cluster.until_caught_up(lagging, leader).await;
     assert!(cluster.hash(lagging) == cluster.hash(leader));
 }

@@ -1,8 +1,9 @@
 //! Watches on members that are behind.
 
+use stentor_harness::cluster::Cluster as _;
+use stentor_harness::in_process::TestCluster;
 use stentor_proto::etcdserverpb::WatchCreateRequest;
 
-use super::rig::Cluster;
 use crate::harness::until;
 use crate::watch::client::{self, Watching};
 
@@ -13,15 +14,15 @@ fn from(start_revision: i64) -> WatchCreateRequest {
 /// etcd 15271: after a partition a watch went back in time, since it was resumed on a member that lagged.
 #[tokio::test(start_paused = true)]
 async fn a_watch_resumed_on_a_lagging_member_waits_for_new_events() {
-    let cluster = Cluster::start(3, &["--watch-progress-notify-interval=100ms"]).await;
-    let leader = cluster.until_led(&[1, 2, 3]).await;
+    let cluster = TestCluster::start(3, &["--watch-progress-notify-interval=100ms"]).await;
+    let leader = cluster.until_leader(&[1, 2, 3]).await;
     let behind = leader % 3 + 1;
-    let others: Vec<u16> = [1, 2, 3].into_iter().filter(|number| *number != behind).collect();
+    let others = cluster.others(behind);
     let mut watching = Watching::open(cluster.channel(leader)).await;
     let id = watching.watch(from(1)).await;
     cluster.put(leader, "k", "both").await.unwrap();
-    cluster.until_level(behind, leader).await;
-    cluster.net.set_reachable(behind, &others, false);
+    cluster.until_caught_up(behind, leader).await;
+    cluster.network.set_reachable(behind, &others, false);
     let mut last = 0;
     for n in 0..20 {
         last = cluster.put(leader, "k", &n.to_string()).await.unwrap();
@@ -35,8 +36,8 @@ async fn a_watch_resumed_on_a_lagging_member_waits_for_new_events() {
     assert!(resumed.seen(id).created_at < last, "the member must be behind");
     resumed.progress();
     tokio::time::sleep(std::time::Duration::from_secs(2)).await;
-    cluster.net.set_reachable(behind, &others, true);
-    cluster.until_level(behind, leader).await;
+    cluster.network.set_reachable(behind, &others, true);
+    cluster.until_caught_up(behind, leader).await;
     let next = cluster.put(leader, "k", "next").await.unwrap();
     resumed.until_revision(id, next).await;
     assert_eq!(resumed.revisions(id), [last + 1]);
@@ -46,20 +47,20 @@ async fn a_watch_resumed_on_a_lagging_member_waits_for_new_events() {
 #[tokio::test(start_paused = true)]
 async fn a_future_watch_receives_no_old_events_from_a_received_store() {
     let flags = ["--snapshot-count=10", "--snapshot-catchup-entries=10", "--watch-progress-notify-interval=100ms"];
-    let cluster = Cluster::start(3, &flags).await;
-    let leader = cluster.until_led(&[1, 2, 3]).await;
+    let cluster = TestCluster::start(3, &flags).await;
+    let leader = cluster.until_leader(&[1, 2, 3]).await;
     let lagging = leader % 3 + 1;
-    let others: Vec<u16> = [1, 2, 3].into_iter().filter(|number| *number != lagging).collect();
+    let others = cluster.others(lagging);
     let mut watching = Watching::open(cluster.channel(lagging)).await;
     let id = watching.watch(from(200)).await;
-    cluster.net.set_reachable(lagging, &others, false);
+    cluster.network.set_reachable(lagging, &others, false);
     for n in 0..100 {
         cluster.put(leader, &format!("k{n}"), "v").await.unwrap();
     }
     let has = cluster.member(lagging).node.view().applied().index;
     until(|| cluster.member(leader).node.leadership.log_start() > has).await;
-    cluster.net.set_reachable(lagging, &others, true);
-    cluster.until_level(lagging, leader).await;
+    cluster.network.set_reachable(lagging, &others, true);
+    cluster.until_caught_up(lagging, leader).await;
     assert!(
         cluster.member(lagging).node.leadership.log_start() > has,
         "the member must have caught up through the log"

@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
+use stentor_harness::cluster::Cluster as _;
+use stentor_harness::in_process::TestCluster;
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::kv_client::KvClient;
 use stentor_proto::etcdserverpb::request_op::Request as Op;
@@ -14,12 +16,11 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tonic::transport::Channel;
 
-use super::rig::Cluster;
 use crate::harness::{get, put, refused, until};
 
 /// Waits until these members have applied the same entries, and checks that they have the same data.
-async fn are_one(cluster: &Cluster, members: &[u16]) {
-    let view = |number: u16| cluster.member(number).node.view();
+async fn are_one(cluster: &TestCluster, members: &[usize]) {
+    let view = |number: usize| cluster.member(number).node.view();
     until(|| members.iter().all(|number| view(*number).applied() == view(members[0]).applied())).await;
     let hashes: Vec<_> = members.iter().map(|number| view(*number).hash_history(0).unwrap()).collect();
     assert!(hashes.iter().all(|hash| *hash == hashes[0]), "{hashes:?}");
@@ -35,7 +36,7 @@ fn put_and_look_back(key: &str, revision: i64) -> TxnRequest {
 /// etcd 18667: a transaction that reads a compacted revision was done in part, and not by all members alike.
 #[tokio::test(start_paused = true)]
 async fn a_transaction_at_a_compacted_revision_has_no_effect_on_any_member() {
-    let cluster = Cluster::start(3, &[]).await;
+    let cluster = TestCluster::start(3, &[]).await;
     for n in 0..10 {
         cluster.put(1, &format!("k{n}"), "v").await.unwrap();
     }
@@ -70,14 +71,14 @@ async fn a_transaction_at_a_compacted_revision_has_no_effect_on_any_member() {
 
 #[tokio::test(start_paused = true)]
 async fn a_write_abandoned_without_a_leader_is_never_applied() {
-    let mut cluster = Cluster::start(3, &[]).await;
+    let mut cluster = TestCluster::start(3, &[]).await;
     cluster.kill(2).await;
     cluster.kill(3).await;
     until(|| cluster.metric(1, "etcd_server_has_leader") == Some(0.0)).await;
     refused(cluster.kv(1).put(put("k", "old")).await, EtcdError::Timeout);
-    cluster.again(2).await;
-    cluster.again(3).await;
-    cluster.until_led(&[1, 2, 3]).await;
+    cluster.restart(2).await;
+    cluster.restart(3).await;
+    cluster.until_leader(&[1, 2, 3]).await;
     // A new proposal of member 1 would follow the old one.
     cluster.put(1, "other", "v").await.unwrap();
     assert_eq!(cluster.get(1, "k").await.unwrap(), None);
@@ -86,9 +87,9 @@ async fn a_write_abandoned_without_a_leader_is_never_applied() {
 #[tokio::test(start_paused = true)]
 async fn a_single_put_needs_one_log_sync_per_member() {
     for members in [1, 3] {
-        let cluster = Cluster::start(members, &[]).await;
+        let cluster = TestCluster::start(members, &[]).await;
         let all: Vec<_> = (1..=members).collect();
-        let leader = cluster.until_led(&all).await;
+        let leader = cluster.until_leader(&all).await;
         let syncs = || all.iter().map(|number| cluster.disks(*number).log.syncs()).collect::<Vec<_>>();
         for _ in 0..3 {
             // Paused time advances only when all tasks are idle.
@@ -104,7 +105,7 @@ async fn a_single_put_needs_one_log_sync_per_member() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn concurrent_puts_share_a_log_sync() {
     const PUTS: i64 = 100;
-    let cluster = Cluster::start(1, &[]).await;
+    let cluster = TestCluster::start(1, &[]).await;
     let log = &cluster.disks(1).log;
     let before = log.syncs();
     cluster.stall(1).set(true);
@@ -145,7 +146,7 @@ async fn write(mut kv: KvClient<Channel>, mut random: StdRng, acknowledged: Arc<
 /// all, what the others had done once.
 #[tokio::test(start_paused = true)]
 async fn members_killed_under_load_have_equal_histories() {
-    let mut cluster = Cluster::start(3, &["--snapshot-count=30", "--snapshot-catchup-entries=200"]).await;
+    let mut cluster = TestCluster::start(3, &["--snapshot-count=30", "--snapshot-catchup-entries=200"]).await;
     let mut random = StdRng::seed_from_u64(13766);
     let acknowledged = Arc::new(AtomicU64::new(0));
     for _ in 0..25 {
@@ -168,9 +169,9 @@ async fn members_killed_under_load_have_equal_histories() {
             sleep(Duration::from_millis(random.random_range(0..50))).await;
         }
         for victim in &victims {
-            cluster.again(*victim).await;
+            cluster.restart(*victim).await;
         }
-        cluster.until_led(&[1, 2, 3]).await;
+        cluster.until_leader(&[1, 2, 3]).await;
         writers.shutdown().await;
         are_one(&cluster, &[1, 2, 3]).await;
     }

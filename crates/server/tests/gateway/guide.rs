@@ -3,7 +3,7 @@
 use std::io::{BufRead as _, BufReader};
 use std::process::{Command, Stdio};
 
-use crate::serving::Serving;
+use crate::harness::Rig;
 
 const GUIDE: &str = include_str!("../../../../docs/guides/http-json.md");
 
@@ -56,11 +56,10 @@ fn run(command: &str, expected: &[&str]) {
 #[tokio::test]
 async fn the_examples_of_the_guide_work() {
     if Command::new("curl").arg("--version").output().is_err() {
-        eprintln!("SKIPPED: curl is not installed");
-        return;
+        return stentor_harness::skip("curl is not installed");
     }
-    let server = Serving::start(&[]).await;
-    let address = server.address.to_string();
+    let server = Rig::start_on_tcp(&[]).await;
+    let address = server.tcp_address().to_string();
     let examples = examples();
     assert!(examples.len() > 10, "{} examples", examples.len());
     for (command, expected) in examples {

@@ -126,7 +126,7 @@ async fn expiring_leases_do_not_block_puts() {
 async fn lease_expiry_ignores_the_wall_clock() {
     const DAY_MS: u64 = 24 * 60 * 60 * 1000;
     let ahead = Arc::new(AtomicU64::new(DAY_MS));
-    let rig = Setup::new(&[]).ahead_by(ahead.clone()).start().await;
+    let rig = Setup::new(&[]).with_clock_offset(ahead.clone()).start().await;
     let (begun, id) = (Instant::now(), rig.grant(7, 10).await);
     sleep_until(begun + Duration::from_secs(4)).await;
     ahead.store(3 * DAY_MS, Ordering::Relaxed);

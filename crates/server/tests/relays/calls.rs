@@ -3,6 +3,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
+use stentor_harness::network::Mode;
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use stentor_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseRevokeRequest, PutRequest, RangeRequest, StatusRequest};
@@ -73,13 +74,13 @@ async fn watches_and_serializable_reads_go_on_without_the_source() {
     let mut watching = Watching::open(pair.relay.channel()).await;
     let id = watching.watch(key("a")).await;
     assert_eq!(pair.read(get("a")).await, (Some("1".to_owned()), RELAY));
-    pair.is_linked.send_replace(false);
+    pair.link.set(Mode::Down);
     refused(pair.relay.kv().range(get("a")).await, EtcdError::NoLeader);
     refused(pair.relay.kv().put(put("a", "2")).await, EtcdError::NoLeader);
     assert_eq!(pair.read(serializable("a")).await, (Some("1".to_owned()), RELAY));
     let other = watching.watch(key("b")).await;
     let missed = pair.source.put("a", "3").await;
-    pair.is_linked.send_replace(true);
+    pair.link.heal();
     watching.until_revision(id, missed).await;
     let written = pair.source.put("b", "1").await;
     watching.until_revision(other, written).await;

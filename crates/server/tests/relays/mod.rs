@@ -8,15 +8,14 @@ mod prefix;
 mod reads;
 mod watches;
 
-use std::io;
 use std::pin::pin;
 use std::sync::Arc;
 
 use stentor_client::{Client, ClientBuilder};
+use stentor_harness::network::Link;
 use stentor_proto::etcdserverpb::{RangeRequest, ResponseHeader};
 use stentor_relay::requests::Requests;
 use stentor_relay::{Relay, RelayMetrics, Source};
-use tokio::io::copy_bidirectional;
 use tokio::sync::watch;
 
 use crate::harness::{Rig, Setup, get};
@@ -33,7 +32,8 @@ struct Pair {
     relay: Rig,
     copy: Arc<Relay>,
     is_copying: watch::Sender<bool>,
-    is_linked: watch::Sender<bool>,
+    /// Link from the relay to the source.
+    link: Link,
 }
 
 impl Pair {
@@ -53,28 +53,14 @@ impl Pair {
         prefix: &'static str,
         credentials: impl FnOnce(ClientBuilder) -> ClientBuilder,
     ) -> Pair {
-        let (is_linked, is_copying) = (watch::Sender::new(true), watch::Sender::new(true));
-        let (dial, link) = (source.dialer(), is_linked.clone());
-        let connect = move |_| {
-            let link = link.clone();
-            let connected = link.borrow().then(|| {
-                let (near, mut far) = tokio::io::duplex(64 << 10);
-                let (mut server, mut link) = (dial(), link.subscribe());
-                tokio::spawn(async move {
-                    tokio::select! {
-                        _ = copy_bidirectional(&mut far, &mut server) => {}
-                        _ = link.wait_for(|is_linked| !is_linked) => {}
-                    }
-                });
-                near
-            });
-            async { connected.ok_or_else(|| io::Error::from(io::ErrorKind::ConnectionRefused)) }
-        };
+        let (link, is_copying) = (Link::default(), watch::Sender::new(true));
+        let (route, port) = (link.clone(), source.port());
+        let connect = move |_| std::future::ready(route.connect(|| port.connect()));
         let client = credentials(Client::builder(["source:1"]).connector(connect)).build().unwrap();
         let mut layer = None;
         let setup = Setup::new(&[CLUSTER, "--stentor-member-id=0xf1"]);
         let relay = setup
-            .start_as(|member| {
+            .start_with(|member| {
                 let relay =
                     Relay::new(member.node.clone(), Source::new(client).with_prefix(prefix), RelayMetrics::default());
                 member.with_requests(layer.insert(Requests::new(relay)))
@@ -84,18 +70,17 @@ impl Pair {
         let copy = layer.relay().clone();
         tokio::spawn(copy_while(is_copying.subscribe(), copy.clone()));
         layer.ready().await;
-        Pair { source, relay, copy, is_copying, is_linked }
+        Pair { source, relay, copy, is_copying, link }
     }
 
     /// Stops both members.
     async fn stop(self) {
-        let Pair { source, relay, copy, is_copying, is_linked } = self;
+        let Pair { source, relay, copy, is_copying, .. } = self;
         // Ends the task that copies.
         drop(is_copying);
         drop(copy);
         relay.stop().await;
         source.stop().await;
-        drop(is_linked);
     }
 
     /// Waits until the relay has copied everything.

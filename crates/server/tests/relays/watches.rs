@@ -2,6 +2,7 @@
 
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
+use stentor_harness::network::Mode;
 use stentor_proto::etcdserverpb::WatchCreateRequest;
 use stentor_proto::etcdserverpb::request_op::Request;
 
@@ -139,13 +140,13 @@ async fn watchers_with_events_from_the_source_have_ordinary_ids() {
     let written = pair.source.put("a", "1").await;
     pair.caught_up().await;
     pair.copy.compact(pair.copy.revision()).await.unwrap();
-    pair.is_linked.send_replace(false);
+    pair.link.set(Mode::Down);
     let mut watching = Watching::open(pair.relay.channel()).await;
     let chosen = WatchCreateRequest { watch_id: 7, ..from(1, key("a")) };
     assert_eq!((watching.watch(from(1, key("a"))).await, watching.watch(chosen.clone()).await), (0, 7));
     watching.create(chosen);
     assert!(watching.response().await.cancel_reason.contains("duplicate watch ID"));
-    pair.is_linked.send_replace(true);
+    pair.link.heal();
     watching.settle().await;
     assert_eq!((watching.revisions(0), watching.revisions(7)), (vec![written], vec![written]));
 }

@@ -18,26 +18,15 @@ use stentor_proto::etcdserverpb::{AlarmRequest, AlarmType, DeleteRangeRequest, P
 use stentor_proto::log_entry::LogEntryError;
 use stentor_proto::storagepb::{Identity, MemberRecord};
 use stentor_raft::log::{self, Durability, Entry, EntryKind, HardState, Log, Reading};
-use stentor_server::config::{self, Command, Config};
-use stentor_server::member::{Member, MemberError};
-use stentor_server::metrics::Metrics;
+use stentor_server::config::Config;
+use stentor_server::embedded::Embedded;
+use stentor_server::member::MemberError;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 
-use crate::harness::{Rig, Setup, environment, put, refused, until};
+use crate::harness::{Rig, Setup, put, refused, until};
 
-fn config() -> Config {
-    match config::load([], []) {
-        Ok(Command::Run { config, .. }) => *config,
-        other => panic!("the defaults are no flags to run with: {other:?}"),
-    }
-}
-
-fn start(storage: Storage) -> Result<Member, MemberError> {
-    let config = config();
-    let (metrics, stop) = (Metrics::new(config.metrics), CancellationToken::new());
-    let environment = environment(stentor_node::Workers::Tasks);
-    Member::start(storage, &config, environment, metrics, &stop)
+fn start(storage: Storage) -> Result<Embedded, MemberError> {
+    Embedded::start(storage, &Config::from_flags(&[]).unwrap(), Setup::new(&[]).environment(), None)
 }
 
 /// Returns the error of a member that doesn't start on these disks.
@@ -210,8 +199,8 @@ async fn the_received_store_that_matches_the_log_is_used() {
     log.reset(LogPosition { term: 2, index: 1_000 }, hard_state).unwrap();
     drop(log);
     let several = Several(Mutex::new(vec![received(300), received(1_000), received(500)]));
-    let member = start(Storage { received: Arc::new(several), ..disks.storage().unwrap() }).unwrap();
-    assert_eq!(member.node.view().applied().index, 1_001, "the election's entry");
+    let server = start(Storage { received: Arc::new(several), ..disks.storage().unwrap() }).unwrap();
+    assert_eq!(server.member.node.view().applied().index, 1_001, "the election's entry");
 }
 
 /// Checks that members can decode any accepted request from the log, also after a restart.

@@ -94,8 +94,9 @@ pub(crate) async fn encrypted_pipe(rig: &Rig) -> TlsStream<DuplexStream> {
     let scene = Scene::new();
     // Members and clients share the TLS implementation.
     let Member { acceptor, connector } = scene.member("m", &[]);
-    let pipe = rig.pipe_by(|pipes| TlsListener::new(pipes, acceptor));
-    connector.connect(pipe, "a").await.unwrap()
+    let port = stentor_transport::MemoryPort::default();
+    rig.serve_clients(TlsListener::new(port.listen(), acceptor));
+    connector.connect(port.connect().unwrap(), "a").await.unwrap()
 }
 
 fn peer_tls(flags: &[String]) -> TlsConfig {

@@ -11,15 +11,14 @@ use tonic::{Code, Request};
 
 use super::client::{Watching, from, key};
 use super::raw::Connection;
-use crate::harness::Rig;
-use crate::serving::{PATIENCE, Serving};
+use crate::harness::{PATIENCE, Rig};
 
 #[tokio::test]
 async fn history_precedes_live_events() {
-    let server = Serving::start(&[]).await;
+    let server = Rig::start_on_tcp(&[]).await;
     server.put("hello", "world1").await;
     server.put("hello", "world2").await;
-    let mut watching = Watching::open(server.connect().await).await;
+    let mut watching = Watching::open(server.channel()).await;
     watching.create(from(1, key("hello")));
     let created = watching.next().await.unwrap();
     assert!(created.created && created.watch_id == 0);
@@ -33,8 +32,8 @@ async fn history_precedes_live_events() {
 
 #[tokio::test]
 async fn a_half_closed_stream_continues() {
-    let server = Serving::start(&[]).await;
-    let mut watching = Watching::open(server.connect().await).await;
+    let server = Rig::start_on_tcp(&[]).await;
+    let mut watching = Watching::open(server.channel()).await;
     watching.create(key("a"));
     watching.requests = None;
     assert!(watching.next().await.unwrap().created);
@@ -47,8 +46,8 @@ async fn a_half_closed_stream_continues() {
 
 #[tokio::test]
 async fn requests_are_answered_in_order() {
-    let server = Serving::start(&[]).await;
-    let mut watching = Watching::open(server.connect().await).await;
+    let server = Rig::start_on_tcp(&[]).await;
+    let mut watching = Watching::open(server.channel()).await;
     for _ in 0..500 {
         watching.create(key("a"));
     }
@@ -84,8 +83,8 @@ async fn shutdown_sends_final_progress_and_unavailable() {
 
 #[tokio::test]
 async fn progress_notifications_use_the_configured_interval() {
-    let server = Serving::start(&["--watch-progress-notify-interval=100ms"]).await;
-    let mut watching = Watching::open(server.connect().await).await;
+    let server = Rig::start_on_tcp(&["--watch-progress-notify-interval=100ms"]).await;
+    let mut watching = Watching::open(server.channel()).await;
     watching.create(WatchCreateRequest { progress_notify: true, ..key("quiet") });
     watching.create(key("mute"));
     assert!(watching.next().await.unwrap().created && watching.next().await.unwrap().created);
@@ -102,13 +101,13 @@ async fn progress_notifications_use_the_configured_interval() {
 
 #[tokio::test]
 async fn watch_metadata_is_validated() {
-    let server = Serving::start(&[]).await;
+    let server = Rig::start_on_tcp(&[]).await;
     let with = |name: &'static str, value: &'static [u8]| {
         move |request: &mut Request<UnboundedReceiverStream<WatchRequest>>| {
             request.metadata_mut().insert(name, AsciiMetadataValue::try_from(value).unwrap());
         }
     };
-    let channel = server.connect().await;
+    let channel = server.channel();
     let refused = Watching::open_with(channel.clone(), with("client-api-version", b"\xff\xfe")).await.err().unwrap();
     assert_eq!((refused.code(), refused.message()), (Code::InvalidArgument, "etcdserver: invalid client api version"));
     for (name, value) in
@@ -123,9 +122,9 @@ async fn watch_metadata_is_validated() {
 
 #[tokio::test]
 async fn a_stalled_client_delays_nobody_and_misses_nothing() {
-    let server = Serving::start(&[]).await;
-    let mut stalled = Watching::open(server.connect().await).await;
-    let mut reading = Watching::open(server.connect().await).await;
+    let server = Rig::start_on_tcp(&[]).await;
+    let mut stalled = Watching::open(server.channel()).await;
+    let mut reading = Watching::open(server.channel()).await;
     for watching in [&mut stalled, &mut reading] {
         watching.create(key("a"));
         assert!(watching.next().await.unwrap().created);
@@ -142,8 +141,8 @@ async fn a_stalled_client_delays_nobody_and_misses_nothing() {
 
 #[tokio::test]
 async fn etcd_18879_a_vanished_client_frees_its_watchers() {
-    let server = Serving::start(&[]).await;
-    let mut watching = Watching::open(server.connect().await).await;
+    let server = Rig::start_on_tcp(&[]).await;
+    let mut watching = Watching::open(server.channel()).await;
     for _ in 0..2_000 {
         watching.create(key("a"));
     }
@@ -151,7 +150,7 @@ async fn etcd_18879_a_vanished_client_frees_its_watchers() {
         assert!(watching.next().await.unwrap().created);
     }
     drop(watching);
-    let mut other = Watching::open(server.connect().await).await;
+    let mut other = Watching::open(server.channel()).await;
     other.create(key("b"));
     assert!(other.next().await.unwrap().created);
     let gone = async {

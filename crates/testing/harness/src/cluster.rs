@@ -5,15 +5,16 @@ pub mod scenarios;
 use std::pin::Pin;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
 use stentor_proto::etcdserverpb::kv_client::KvClient;
 use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use stentor_proto::etcdserverpb::{HashKvRequest, PutRequest, RangeRequest, StatusRequest, StatusResponse};
+use stentor_proto::etcdserverpb::{HashKvRequest, StatusRequest, StatusResponse};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 use tonic::transport::Channel;
 
 use crate::network::Network;
+use crate::requests::{get, put, revision};
 
 /// Time limit for an election, or for a member to catch up, on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -61,18 +62,13 @@ pub trait Cluster: Send + Sync {
 
     /// Puts a pair through a member, and returns the revision.
     fn put(&self, member: usize, key: &str, value: &str) -> BoxFuture<'static, Result<i64, Status>> {
-        let request = PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), ..Default::default() };
-        let mut kv = self.kv(member);
-        Box::pin(async move {
-            let header = kv.put(request).await?.into_inner().header;
-            header.map(|header| header.revision).ok_or_else(|| Status::internal("the response has no header"))
-        })
+        let (mut kv, request) = (self.kv(member), put(key, value));
+        Box::pin(async move { Ok(revision(kv.put(request).await?.into_inner().header)) })
     }
 
     /// Reads a key through a member, linearizably.
     fn get(&self, member: usize, key: &str) -> BoxFuture<'static, Result<Option<String>, Status>> {
-        let request = RangeRequest { key: key.to_owned().into(), ..RangeRequest::default() };
-        let mut kv = self.kv(member);
+        let (mut kv, request) = (self.kv(member), get(key));
         Box::pin(async move {
             let pairs = kv.range(request).await?.into_inner().kvs;
             Ok(pairs.first().map(|pair| String::from_utf8_lossy(&pair.value).into_owned()))
@@ -115,8 +111,7 @@ pub trait Cluster: Send + Sync {
                 for member in self.members() {
                     let hash = MaintenanceClient::new(self.channel(member)).hash_kv(HashKvRequest::default()).await?;
                     let hash = hash.into_inner();
-                    let revision = hash.header.context("the response has no header")?.revision;
-                    hashes.push(((revision, hash.hash_revision, hash.compact_revision), hash.hash));
+                    hashes.push(((revision(hash.header), hash.hash_revision, hash.compact_revision), hash.hash));
                 }
                 if hashes.windows(2).all(|pair| pair[0].0 == pair[1].0) {
                     ensure!(hashes.windows(2).all(|pair| pair[0] == pair[1]), "the histories differ: {hashes:?}");

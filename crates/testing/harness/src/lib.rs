@@ -2,8 +2,12 @@
 
 #[cfg(feature = "cluster")]
 pub mod cluster;
+#[cfg(feature = "in-process")]
+pub mod in_process;
 #[cfg(feature = "network")]
 pub mod network;
+#[cfg(feature = "cluster")]
+pub mod requests;
 pub mod settings;
 mod skip;
 

@@ -12,12 +12,11 @@ use stentor_checks::random::Random;
 use stentor_mvcc::engine::memory::MemoryEngine;
 use stentor_mvcc::{Commit, Observer, Options, Record};
 use stentor_node::{Dialer, Disks, Environment, JoinError, Joined, PeerIo, Storage, Target, Workers, join};
-use stentor_server::config::{self, Command, Config};
+use stentor_server::config::Config;
+use stentor_server::embedded::Embedded;
 use stentor_server::member::Member;
-use stentor_server::metrics::Metrics;
-use stentor_transport::{Listener, Server};
+use stentor_transport::Listener;
 use tokio::sync::Notify;
-use tokio_util::sync::CancellationToken;
 use turmoil::net::{TcpListener, TcpStream};
 
 use crate::received::ReceivedStorage;
@@ -101,8 +100,6 @@ async fn run_member(world: &World, number: usize, mut random: Random) -> turmoil
     } else {
         None
     };
-    let metrics = Metrics::new(config.metrics);
-    let stop = CancellationToken::new();
     let received = Arc::new(ReceivedStorage {
         world: world.clone(),
         number,
@@ -111,7 +108,8 @@ async fn run_member(world: &World, number: usize, mut random: Random) -> turmoil
         has_started: false.into(),
     });
     let storage = Storage { received: received.clone(), ..disks.storage()? };
-    let member = Member::start_joined(storage, &config, environment, metrics.clone(), joined.as_ref(), &stop)?;
+    let server = Embedded::start(storage, &config, environment, joined.as_ref())?;
+    let member = &server.member;
     if let Err(error) = member.node.check_against_others().await {
         world.lock().wrong.push(format!("m{number} refuses to serve: {error}"));
         return Ok(());
@@ -124,21 +122,19 @@ async fn run_member(world: &World, number: usize, mut random: Random) -> turmoil
     let end = Arc::new(Notify::new());
     {
         let mut state = world.lock();
-        state.count_metrics(number, Some(metrics.clone()));
+        state.count_metrics(number, Some(server.metrics.clone()));
         state.reached.wrong_clocks += u64::from(clock_error_ms != 0);
         if let Some(host) = state.hosts.get_mut(number) {
             (host.node, host.end) = (Arc::downgrade(&member.node), end.clone());
         }
     }
-    let peer_server = Server::new(config.peer_transport(), metrics.transport.clone(), stop.clone());
-    peers.into_iter().for_each(|listener| peer_server.serve(listener, member.peer_app()));
-    let server = Server::new(config.client_transport(), metrics.transport.clone(), member.serving());
+    peers.into_iter().for_each(|listener| server.serve_peers(listener));
     let serving = async {
         if member.node.leadership.caught_up().await.is_err() {
             // The disk has failed. The member waits until it is stopped.
             std::future::pending::<()>().await;
         }
-        server.serve(clients, member.app());
+        server.serve_clients(clients);
         member.set_serving(true).await;
         std::future::pending::<()>().await;
     };
@@ -151,10 +147,9 @@ async fn run_member(world: &World, number: usize, mut random: Random) -> turmoil
     if is_removed {
         world.trace_event(format_args!("m{number} was removed"));
     } else {
-        hand_over(world, number, &member).await;
+        hand_over(world, number, member).await;
     }
-    member.set_serving(false).await;
-    member.stop(server, peer_server).await;
+    server.stop().await;
     let mut state = world.lock();
     state.reached.removed_members += u64::from(is_removed);
     if let Some(host) = state.hosts.get_mut(number) {
@@ -247,11 +242,7 @@ fn config(number: usize, role: &Role, settings: Settings) -> Result<Config, Stri
 /// Parses the command line of a server, with a low limit for requests, so that responses need fragments.
 pub(crate) fn load_config(mut flags: Vec<String>) -> Result<Config, String> {
     flags.push(format!("--max-request-bytes={}", 1 << 20));
-    match config::load(flags.into_iter().map(Into::into), []) {
-        Ok(Command::Run { config, .. }) => Ok(*config),
-        Ok(_) => Err("no configuration".to_owned()),
-        Err(error) => Err(error.to_string()),
-    }
+    Config::from_flags(&flags.iter().map(String::as_str).collect::<Vec<_>>()).map_err(|error| error.to_string())
 }
 
 /// Creates the environment of a member. Every start uses a different wall clock, which must only affect displayed

@@ -11,12 +11,9 @@ use stentor_proto::etcdserverpb::RangeRequest;
 use stentor_proto::{KeyRange, Revision};
 use stentor_relay::requests::Requests;
 use stentor_relay::{CopyError, Source};
-use stentor_server::member::Member;
-use stentor_server::metrics::Metrics;
-use stentor_transport::Server;
+use stentor_server::embedded::Embedded;
 use tokio::sync::Notify;
 use tokio::time::sleep;
-use tokio_util::sync::CancellationToken;
 use turmoil::net::TcpStream;
 
 use crate::member::{self, Network};
@@ -79,20 +76,19 @@ pub(crate) async fn run(world: &World, number: usize, relay: &Relay, mut random:
             Err(_) => sleep(Duration::from_secs(1)).await,
         }
     }
-    let (metrics, stop) = (Metrics::new(config.metrics), CancellationToken::new());
     let environment = member::environment(random.next(), 0);
-    let member = Member::start(disks.storage()?, &config, environment, metrics.clone(), &stop)?;
-    let has_copy = member.node.view().compacted().is_some();
-    let copy = stentor_relay::Relay::new(member.node.clone(), source, metrics.relay.clone());
+    let server = Embedded::start(disks.storage()?, &config, environment, None)?;
+    let has_copy = server.member.node.view().compacted().is_some();
+    let copy = stentor_relay::Relay::new(server.member.node.clone(), source, server.metrics.relay.clone());
     let requests = Requests::new(copy.clone());
-    let member = member.with_requests(&requests);
+    let server = server.map(|member, _| member.with_requests(&requests));
+    let Embedded { member, metrics, .. } = &server;
     world.trace_event(format_args!("m{number} starts at revision {}: {relay:?}", copy.revision()));
     world.lock().count_metrics(number, Some(metrics.clone()));
-    let server = Server::new(config.client_transport(), metrics.transport.clone(), member.serving());
     let writing_back = member::write_back(&disks, random.fork());
     let serving = async {
         requests.ready().await;
-        server.serve(Network::for_clients().await?, member.app());
+        server.serve_clients(Network::for_clients().await?);
         member.set_serving(true).await;
         world.lock().relay_is_ready(number, &member.node, has_copy, metrics.relay.lists.get());
         loop {
@@ -112,8 +108,7 @@ pub(crate) async fn run(world: &World, number: usize, relay: &Relay, mut random:
     };
     world.trace_event(format_args!("m{number} stops at revision {}: {failure:?}", copy.revision()));
     world.lock().hosts.get_mut(number).ok_or("no such host")?.node = Weak::new();
-    member.set_serving(false).await;
-    member.stop(server, Server::new(config.peer_transport(), metrics.transport.clone(), stop)).await;
+    server.stop().await;
     match failure {
         Some(error) => world.lock().replace_copy(number, copy.revision(), error),
         None => Ok(()),

@@ -1,6 +1,7 @@
 //! Sources of connections.
 
 pub(crate) mod limit;
+pub(crate) mod memory;
 #[cfg(unix)]
 pub(crate) mod socket;
 

@@ -48,7 +48,7 @@ async fn many_small_unread_requests_are_accepted() {
 
 /// Returns how long a connection stays open after sending `sent`.
 async fn lifetime(harness: &Harness, sent: &[u8]) -> Duration {
-    let mut pipe = harness.pipe().await;
+    let mut pipe = harness.pipe();
     pipe.write_all(sent).await.unwrap();
     let begun = Instant::now();
     let mut rest = Vec::new();
@@ -120,7 +120,7 @@ async fn members_may_send_slowly_but_not_stall() {
 #[tokio::test]
 async fn endless_headers_are_refused() {
     let harness = Harness::new(app(|_| async { unary_ok() }));
-    let mut pipe = harness.pipe().await;
+    let mut pipe = harness.pipe();
     pipe.write_all(b"GET / HTTP/1.1\r\nX: ").await.unwrap();
     // Sends until the server stops reading.
     let filler = [b'a'; 4096];
@@ -148,7 +148,7 @@ async fn endless_headers_are_refused() {
 async fn streams_are_limited_as_configured() {
     let harness =
         Harness::with(app(|_| std::future::pending()), Settings { max_concurrent_streams: Some(2), ..SETTINGS });
-    let (send, connection) = h2::client::handshake(harness.pipe().await).await.unwrap();
+    let (send, connection) = h2::client::handshake(harness.pipe()).await.unwrap();
     tokio::spawn(connection);
     let mut send = send.ready().await.unwrap();
     // Waits until the client has received the server's settings.
@@ -168,7 +168,7 @@ async fn streams_are_limited_as_configured() {
 #[tokio::test(start_paused = true)]
 async fn too_many_pings_close_the_connection() {
     let harness = Harness::new(app(|_| async { unary_ok() }));
-    let (send, mut connection) = h2::client::handshake(harness.pipe().await).await.unwrap();
+    let (send, mut connection) = h2::client::handshake(harness.pipe()).await.unwrap();
     let mut pings = connection.ping_pong().unwrap();
     let connection = tokio::spawn(connection);
     let mut answered = 0;
@@ -188,7 +188,7 @@ async fn too_many_pings_close_the_connection() {
 #[tokio::test(start_paused = true)]
 async fn pings_with_a_stream_open_are_fine() {
     let harness = Harness::new(app(|_| std::future::pending()));
-    let (mut send, mut connection) = h2::client::handshake(harness.pipe().await).await.unwrap();
+    let (mut send, mut connection) = h2::client::handshake(harness.pipe()).await.unwrap();
     let mut pings = connection.ping_pong().unwrap();
     tokio::spawn(connection);
     let _open = send.send_request(grpc(WATCH), false).unwrap();

@@ -26,26 +26,6 @@ use tokio_util::sync::CancellationToken;
 use crate::metrics::MethodKind::{BidiStream, Unary};
 use crate::*;
 
-/// Listener with in-memory connections.
-struct Pipes {
-    accepted: mpsc::Receiver<DuplexStream>,
-}
-
-impl Listener for Pipes {
-    type Io = DuplexStream;
-
-    async fn accept(&mut self) -> io::Result<(DuplexStream, SocketAddr)> {
-        match self.accepted.recv().await {
-            Some(pipe) => Ok((pipe, self.local_addr())),
-            None => std::future::pending().await,
-        }
-    }
-
-    fn local_addr(&self) -> SocketAddr {
-        ([127, 0, 0, 1], 1).into()
-    }
-}
-
 /// etcd's default settings.
 const SETTINGS: Settings = Settings {
     max_concurrent_streams: None,
@@ -79,7 +59,7 @@ struct Harness {
     server: Server,
     registry: Registry,
     metrics: Arc<Metrics>,
-    connect: mpsc::Sender<DuplexStream>,
+    port: MemoryPort,
 }
 
 impl Harness {
@@ -94,15 +74,13 @@ impl Harness {
     fn by(new: impl FnOnce(Arc<Metrics>, CancellationToken) -> Server, app: App) -> Harness {
         let (registry, metrics) = metrics();
         let server = new(metrics.clone(), CancellationToken::new());
-        let (connect, accepted) = mpsc::channel(1);
-        server.serve(Pipes { accepted }, app);
-        Harness { server, registry, metrics, connect }
+        let port = MemoryPort::with_buffer(1 << 20);
+        server.serve(port.listen(), app);
+        Harness { server, registry, metrics, port }
     }
 
-    async fn pipe(&self) -> DuplexStream {
-        let (client, server) = tokio::io::duplex(1 << 20);
-        self.connect.send(server).await.unwrap();
-        client
+    fn pipe(&self) -> DuplexStream {
+        self.port.connect().unwrap()
     }
 
     /// Opens an HTTP/2 connection and drives it in a background task, which returns the error of the connection.
@@ -111,7 +89,7 @@ impl Harness {
             .initial_max_send_streams(100_000)
             // Prevents the client from closing the connection when a test leaves many small responses unread.
             .initial_connection_window_size(16 << 20)
-            .handshake(self.pipe().await)
+            .handshake(self.pipe())
             .await
             .unwrap();
         (send, tokio::spawn(connection))

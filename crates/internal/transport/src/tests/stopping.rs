@@ -55,7 +55,7 @@ async fn unfinished_calls_are_aborted_at_shutdown() {
     let (mut send, _) = harness.h2().await;
     let put = finish(send.send_request(grpc(PUT), true).unwrap().0);
     arrivals.recv().await.unwrap();
-    let idle = harness.pipe().await;
+    let idle = harness.pipe();
     let metrics = harness.metrics.clone();
     let begun = tokio::time::Instant::now();
     assert!(!harness.server.shutdown(Duration::from_secs(1)).await);

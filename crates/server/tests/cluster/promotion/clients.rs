@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures::future::join_all;
+use stentor_harness::cluster::Cluster as _;
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::kv_client::KvClient;
 use stentor_proto::etcdserverpb::lease_client::LeaseClient;
@@ -30,7 +31,7 @@ async fn each_write_is_applied_once_and_watches_continue() {
     let cluster = &standby.cluster;
     let mut watching = Watching::open(cluster.channel(2)).await;
     let id = watching.watch(everything()).await;
-    let write = async |writer: u16| {
+    let write = async |writer: usize| {
         let (member, name, mut revisions, mut later) = (writer % 3 + 1, format!("/{writer}"), Vec::new(), 0);
         while later < 3 {
             let value = revisions.len().to_string();
@@ -40,7 +41,7 @@ async fn each_write_is_applied_once_and_watches_continue() {
         }
         revisions
     };
-    let via = cluster.until_led(&[1, 2, 3]).await % 3 + 1;
+    let via = cluster.until_leader(&[1, 2, 3]).await % 3 + 1;
     let (written, promoted) = tokio::join!(join_all((0..6).map(write)), standby.promote(via, PROMOTE));
     let mut written = written.concat();
     written.sort_unstable();

@@ -1,5 +1,6 @@
 //! Failures during a promotion: afterwards, exactly one of the two clusters accepts writes.
 
+use stentor_harness::cluster::Cluster as _;
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::auth_client::AuthClient;
 use stentor_proto::etcdserverpb::lease_client::LeaseClient;
@@ -27,23 +28,23 @@ enum Fault {
 async fn interrupt(fault: Fault, delays: u32) -> (bool, bool) {
     let source = Rig::start(&FLAGS).await;
     source.put("before", "1").await;
-    let members: &[u16] = if matches!(fault, Fault::LeaderLost) { &[1, 2, 3] } else { &[1] };
-    let mut standby = Standby::start(&source, members.len() as u16, Options::default()).await;
-    let leader = standby.cluster.until_led(members).await;
+    let members: &[usize] = if matches!(fault, Fault::LeaderLost) { &[1, 2, 3] } else { &[1] };
+    let mut standby = Standby::start(&source, members.len(), Options::default()).await;
+    let leader = standby.cluster.until_leader(members).await;
     let promotion = tokio::spawn(standby.promote(leader, PROMOTE));
     standby.until_phase(leader, &[Phase::Promoting]).await;
     sleep(LATENCY * delays).await;
     match fault {
         Fault::Crash | Fault::LeaderLost => standby.cluster.kill(leader).await,
-        Fault::Partition => drop(standby.is_linked.send_replace(false)),
+        Fault::Partition => standby.set_linked(false),
     }
     let is_acknowledged = promotion.await.unwrap().is_ok();
     let was_fenced = is_fenced(&source);
-    standby.is_linked.send_replace(true);
+    standby.set_linked(true);
     if matches!(fault, Fault::Crash) {
-        standby.cluster.again(leader).await;
+        standby.cluster.restart(leader).await;
     }
-    let survivor = leader % members.len() as u16 + 1;
+    let survivor = leader % members.len() + 1;
     standby.cluster.member(survivor).node.leadership.caught_up().await.unwrap();
     let is_promoted = standby.until_phase(survivor, &[Phase::Relaying, Phase::Promoted]).await == Phase::Promoted;
     assert!(is_promoted == is_fenced(&source) && (is_promoted || !is_acknowledged), "{fault:?} after {delays}");
@@ -126,8 +127,8 @@ async fn a_member_that_missed_the_promotion_does_not_trust_the_source() {
     let source = Rig::start(&FLAGS).await;
     let id = source.grant(1, 600).await;
     let standby = Standby::start(&source, 3, Options::default()).await;
-    standby.cluster.net.set_reachable(3, &[1, 2], false);
-    standby.cluster.until_led(&[1, 2]).await;
+    standby.cluster.network.set_reachable(3, &[1, 2], false);
+    standby.cluster.until_leader(&[1, 2]).await;
     source.put("k", "old").await;
     standby.promote(1, PROMOTE).await.unwrap();
     standby.cluster.put(1, "k", "new").await.unwrap();
@@ -136,7 +137,7 @@ async fn a_member_that_missed_the_promotion_does_not_trust_the_source() {
     let mut leases = LeaseClient::new(standby.cluster.channel(3));
     let renewed = leases.lease_keep_alive(tokio_stream::once(LeaseKeepAliveRequest { id })).await;
     renewed.unwrap().into_inner().message().await.unwrap_err();
-    standby.cluster.net.set_reachable(3, &[1, 2], true);
+    standby.cluster.network.set_reachable(3, &[1, 2], true);
     standby.until_state(3, State::Promoted).await;
     assert_eq!(standby.cluster.get(3, "k").await.unwrap().unwrap(), "new");
 }
@@ -151,7 +152,7 @@ async fn a_forced_promotion_recreates_the_leases_of_keys() {
     refused_for(standby.promote(1, PROMOTE).await, "--force");
     assert!(standby.promote(1, FORCE).await.unwrap().forced);
     standby.cluster.stop(1).await;
-    standby.cluster.again(1).await;
+    standby.cluster.restart(1).await;
     assert_eq!(standby.cluster.get(1, "k").await.unwrap().unwrap(), "v");
     until(|| standby.cluster.member(1).node.view().keys() == 0).await;
 }
@@ -161,7 +162,7 @@ async fn a_forced_promotion_takes_users_from_a_backup() {
     let source = Rig::start(&FLAGS).await;
     set_up(source.channel()).await;
     let standby = Standby::start(&source, 1, Options { user: Some("root"), ..Options::default() }).await;
-    standby.is_linked.send_replace(false);
+    standby.set_linked(false);
     refused_for(standby.promote(1, FORCE).await, "source-backup.db");
     let mut snapshot = source.member.node.store().snapshot("test").unwrap();
     let backup: Vec<u8> = std::iter::from_fn(|| snapshot.next_chunk(1 << 20).unwrap()).flatten().collect();

@@ -5,11 +5,12 @@ mod failures;
 mod refusals;
 mod relay;
 
-use std::io;
-use std::sync::Arc;
 use std::time::Duration;
 
 use stentor_client::{Client, ClientBuilder};
+use stentor_harness::cluster::Cluster as _;
+use stentor_harness::in_process::TestCluster;
+use stentor_harness::network::{Link, Mode};
 use stentor_proto::relaypb::relay_client::RelayClient;
 use stentor_proto::relaypb::status_response::State;
 use stentor_proto::relaypb::{PromoteRequest, PromoteResponse, StatusRequest, StatusResponse};
@@ -19,12 +20,9 @@ use stentor_relay::{Promoter, PromotionSettings, Relay, Source};
 use stentor_server::member::Member;
 use stentor_server::metrics::Metrics;
 use tempfile::TempDir;
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, duplex, split};
-use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 
-use super::Cluster;
 use crate::auth::Token;
 use crate::harness::{PATIENCE, Rig};
 
@@ -47,16 +45,17 @@ struct Options {
 
 /// A cluster that copies a source.
 struct Standby {
-    cluster: Cluster,
-    is_linked: watch::Sender<bool>,
+    cluster: TestCluster,
+    /// Link from the members to the source.
+    link: Link,
     directory: TempDir,
 }
 
 impl Standby {
     /// Starts a cluster, and waits until all members have caught up.
-    async fn start(source: &Rig, members: u16, options: Options) -> Standby {
+    async fn start(source: &Rig, members: usize, options: Options) -> Standby {
         let standby = Standby::launch(source, members, options).await;
-        standby.is_linked.send_replace(true);
+        standby.set_linked(true);
         for number in 1..=members {
             standby.until_state(number, State::Relaying).await;
         }
@@ -64,10 +63,11 @@ impl Standby {
     }
 
     /// Starts a cluster that can't reach the source yet.
-    async fn launch(source: &Rig, members: u16, options: Options) -> Standby {
-        let (is_linked, directory) = (watch::Sender::new(false), tempfile::tempdir().unwrap());
-        let [linked, cut_off] =
-            [is_linked.subscribe(), watch::channel(false).1].map(|link| client(source, link, options.user));
+    async fn launch(source: &Rig, members: usize, options: Options) -> Standby {
+        let (links, directory) = ([Link::default(), Link::default()], tempfile::tempdir().unwrap());
+        links.iter().for_each(|link| link.set(Mode::Down));
+        let link = links[0].clone();
+        let [linked, cut_off] = links.map(|link| client(source, link, options.user));
         let path = (!options.is_in_memory).then(|| directory.path().to_owned());
         let relay = move |member: Member, metrics: &Metrics| {
             let client = if options.cut_off == Some(&member.node.local.settings.name) { &cut_off } else { &linked };
@@ -77,12 +77,17 @@ impl Standby {
             let settings = PromotionSettings { directory: path.clone(), client: Box::new(client.clone()) };
             member.with_requests(&requests).with_promoter(Promoter::start(requests, settings))
         };
-        Standby { cluster: Cluster::start_as(members, &FLAGS, Box::new(relay)).await, is_linked, directory }
+        Standby { cluster: TestCluster::start_with(members, &FLAGS, Box::new(relay)).await, link, directory }
+    }
+
+    /// Sets whether the members can reach the source.
+    fn set_linked(&self, is_linked: bool) {
+        self.link.set(if is_linked { Mode::Slow(LATENCY) } else { Mode::Down });
     }
 
     fn promote(
         &self,
-        number: u16,
+        number: usize,
         request: PromoteRequest,
     ) -> impl Future<Output = Result<PromoteResponse, Status>> + use<> {
         self.promote_as(Token(String::new()), number, request)
@@ -91,18 +96,18 @@ impl Standby {
     fn promote_as(
         &self,
         token: Token,
-        number: u16,
+        number: usize,
         request: PromoteRequest,
     ) -> impl Future<Output = Result<PromoteResponse, Status>> + use<> {
         let mut client = RelayClient::with_interceptor(self.cluster.channel(number), token);
         async move { Ok(client.relay_promote(request).await?.into_inner()) }
     }
 
-    async fn status(&self, number: u16) -> StatusResponse {
+    async fn status(&self, number: usize) -> StatusResponse {
         RelayClient::new(self.cluster.channel(number)).relay_status(StatusRequest {}).await.unwrap().into_inner()
     }
 
-    async fn until_state(&self, number: u16, state: State) {
+    async fn until_state(&self, number: usize, state: State) {
         let polling = async {
             while self.status(number).await.state() != state {
                 sleep(Duration::from_millis(200)).await;
@@ -111,34 +116,16 @@ impl Standby {
         timeout(PATIENCE, polling).await.unwrap();
     }
 
-    async fn until_phase(&self, number: u16, phases: &[Phase]) -> Phase {
+    async fn until_phase(&self, number: usize, phases: &[Phase]) -> Phase {
         let reached = self.cluster.member(number).node.promotion.wait_for(|state| phases.contains(&state.phase()));
         timeout(PATIENCE, reached).await.unwrap().phase()
     }
 }
 
-/// Returns the settings for connections to the source, which work while `link` is true.
-fn client(
-    source: &Rig,
-    link: watch::Receiver<bool>,
-    user: Option<&'static str>,
-) -> impl Fn(&str) -> ClientBuilder + Clone + use<> {
-    let dial = Arc::new(source.dialer());
-    let connect = move |_| {
-        let connected = link.borrow().then(|| {
-            let ((near, far), mut link) = (duplex(64 << 10), link.clone());
-            let ((requests, to_client), (responses, to_server)) = (split(far), split(dial()));
-            tokio::spawn(async move {
-                tokio::select! {
-                    _ = delay(requests, to_server) => {}
-                    _ = delay(responses, to_client) => {}
-                    _ = link.wait_for(|is_linked| !is_linked) => {}
-                }
-            });
-            near
-        });
-        std::future::ready(connected.ok_or_else(|| io::Error::from(io::ErrorKind::ConnectionRefused)))
-    };
+/// Returns the settings for connections to the source over a link.
+fn client(source: &Rig, link: Link, user: Option<&'static str>) -> impl Fn(&str) -> ClientBuilder + Clone + use<> {
+    let port = source.port();
+    let connect = move |_| std::future::ready(link.connect(|| port.connect()));
     move |endpoint| {
         let builder = Client::builder([endpoint]).connector(connect.clone());
         match user {
@@ -146,16 +133,6 @@ fn client(
             None => builder,
         }
     }
-}
-
-async fn delay(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin) -> io::Result<()> {
-    let mut buffer = Vec::with_capacity(64 << 10);
-    while from.read_buf(&mut buffer).await? > 0 {
-        sleep(LATENCY).await;
-        to.write_all(&buffer).await?;
-        buffer.clear();
-    }
-    Ok(())
 }
 
 fn is_fenced(source: &Rig) -> bool {

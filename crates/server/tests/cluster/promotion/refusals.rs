@@ -20,7 +20,7 @@ async fn only_a_complete_and_durable_copy_is_promoted() {
     damaged.cluster.corrupt(1, revision);
     // Empties the caches.
     damaged.cluster.stop(1).await;
-    damaged.cluster.again(1).await;
+    damaged.cluster.restart(1).await;
     refused_for(damaged.promote(1, FORCE).await, "differs from the source in the key k");
     assert!(!is_fenced(&source));
 }
@@ -54,7 +54,7 @@ async fn at_most_one_relay_takes_over() {
 async fn force_is_refused_while_another_member_reaches_the_source() {
     let source = Rig::start(&FLAGS).await;
     let standby = Standby::launch(&source, 3, Options { cut_off: Some("m3"), ..Options::default() }).await;
-    standby.is_linked.send_replace(true);
+    standby.set_linked(true);
     standby.until_state(1, State::Relaying).await;
     std::fs::write(standby.directory.path().join("source-backup.db"), "").unwrap();
     refused_for(standby.promote(3, FORCE).await, "the source still answers the member m");

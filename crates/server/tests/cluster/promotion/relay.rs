@@ -3,13 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use stentor_harness::cluster::Cluster as _;
+use stentor_harness::network::Network;
 use stentor_mvcc::{Commit, Observer};
 use stentor_proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest};
 use stentor_proto::relaypb::status_response::State;
 use tokio::time::sleep;
 
 use super::{FLAGS, Options, PROMOTE, Standby};
-use crate::cluster::net::Net;
 use crate::harness::{Rig, until};
 use crate::watch::client::{Watching, everything, from};
 
@@ -18,12 +19,12 @@ async fn each_new_leader_continues_the_copy() {
     let source = Rig::start(&FLAGS).await;
     let mut standby = Standby::start(&source, 3, Options::default()).await;
     for round in 0..4 {
-        let leader = standby.cluster.until_led(&[1, 2, 3]).await;
+        let leader = standby.cluster.until_leader(&[1, 2, 3]).await;
         source.put("before", format!("{round}")).await;
         standby.cluster.kill(leader).await;
         source.put("between", format!("{round}")).await;
         standby.cluster.put(leader % 3 + 1, "after", "").await.unwrap();
-        standby.cluster.again(leader).await;
+        standby.cluster.restart(leader).await;
     }
     for member in 1..=3 {
         let mut watching = Watching::open(standby.cluster.channel(member)).await;
@@ -34,13 +35,13 @@ async fn each_new_leader_continues_the_copy() {
     standby.promote(1, PROMOTE).await.unwrap();
     // Membership changes need members that have been connected for some time.
     sleep(Duration::from_secs(6)).await;
-    let added = standby.cluster.grow(false).await.unwrap();
+    let added = standby.cluster.add_and_join(false).await.unwrap();
     standby.until_state(added, State::Promoted).await;
     assert_eq!(standby.cluster.put(added, "own", "").await.unwrap(), 14);
 }
 
 /// Disconnects a member from the others when it applies a change.
-struct Isolate(Net, u16);
+struct Isolate(Network, usize);
 
 impl Observer for Isolate {
     fn committed(&self, _: &Commit) {
@@ -56,11 +57,11 @@ async fn a_new_leader_completes_the_first_copy() {
     }
     source.kv().compact(CompactionRequest { revision: source.revision(), physical: false }).await.unwrap();
     let mut standby = Standby::launch(&source, 3, Options::default()).await;
-    let leader = standby.cluster.until_led(&[1, 2, 3]).await;
+    let leader = standby.cluster.until_leader(&[1, 2, 3]).await;
     let (node, isolate) =
-        (&standby.cluster.member(leader).node, Arc::new(Isolate(standby.cluster.net.clone(), leader)));
+        (&standby.cluster.member(leader).node, Arc::new(Isolate(standby.cluster.network.clone(), leader)));
     node.store().observe(&isolate);
-    standby.is_linked.send_replace(true);
+    standby.set_linked(true);
     until(|| node.view().keys() > 0).await;
     assert_eq!(node.view().keys(), 3);
     standby.cluster.kill(leader).await;
@@ -75,7 +76,7 @@ async fn a_new_leader_completes_the_first_copy() {
 async fn the_status_shows_the_lag_and_the_watchers_of_each_member() {
     let source = Rig::start(&FLAGS).await;
     let standby = Standby::start(&source, 3, Options::default()).await;
-    let member = standby.cluster.until_led(&[1, 2, 3]).await % 3 + 1;
+    let member = standby.cluster.until_leader(&[1, 2, 3]).await % 3 + 1;
     let mut watching = Watching::open(standby.cluster.channel(member)).await;
     for _ in 0..5 {
         watching.watch(everything()).await;
@@ -87,7 +88,7 @@ async fn the_status_shows_the_lag_and_the_watchers_of_each_member() {
     assert_eq!((status.copied_bytes / 1000, status.sent_bytes / 1000), (10, 50));
 
     let others = [member % 3 + 1, (member + 1) % 3 + 1];
-    standby.cluster.net.set_reachable(member, &others, false);
+    standby.cluster.network.set_reachable(member, &others, false);
     source.put("k", "1").await;
     source.put("k", "2").await;
     sleep(Duration::from_secs(10)).await;
@@ -95,7 +96,7 @@ async fn the_status_shows_the_lag_and_the_watchers_of_each_member() {
     assert_eq!((status.state(), status.lag_revisions), (State::Disconnected, 2));
     assert!((8_900..=10_000).contains(&status.lag_ms), "{status:?}");
     assert_eq!(standby.cluster.metric(member, "stentor_relay_lag_revisions"), Some(2.0));
-    standby.cluster.net.set_reachable(member, &others, true);
+    standby.cluster.network.set_reachable(member, &others, true);
     standby.cluster.until_metric(member, "stentor_relay_lag_seconds", |lag| lag == Some(0.0)).await;
 }
 
@@ -103,10 +104,10 @@ async fn the_status_shows_the_lag_and_the_watchers_of_each_member() {
 async fn a_leader_without_the_source_lets_another_member_try() {
     let source = Rig::start(&FLAGS).await;
     let standby = Standby::start(&source, 3, Options::default()).await;
-    let leader = standby.cluster.until_led(&[1, 2, 3]).await;
-    standby.is_linked.send_replace(false);
+    let leader = standby.cluster.until_leader(&[1, 2, 3]).await;
+    standby.set_linked(false);
     until(|| standby.cluster.member(leader).node.leadership.leader_term().is_none()).await;
-    standby.is_linked.send_replace(true);
+    standby.set_linked(true);
     standby.until_state(leader, State::Relaying).await;
     assert_eq!(standby.cluster.put(leader, "k", "v").await.unwrap(), 2);
 }
@@ -131,7 +132,7 @@ async fn a_fenced_source_is_not_copied() {
     let promoted = Standby::start(&source, 1, Options::default()).await;
     promoted.promote(1, PROMOTE).await.unwrap();
     let late = Standby::launch(&source, 1, Options::default()).await;
-    late.is_linked.send_replace(true);
+    late.set_linked(true);
     sleep(Duration::from_secs(20)).await;
     assert_eq!(late.cluster.member(1).node.view().keys(), 0);
 }

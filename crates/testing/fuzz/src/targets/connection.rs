@@ -1,7 +1,6 @@
 //! Bytes that a client sends on a connection: HTTP/1.1, HTTP/2, gRPC and the messages.
 
 use std::io;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,12 +10,10 @@ use stentor_node::{Environment, Workers};
 use stentor_proto::etcdserverpb::{
     LeaseGrantRequest, RangeRequest, WatchCancelRequest, WatchCreateRequest, WatchRequest, watch_request,
 };
-use stentor_server::config::{self, Command};
-use stentor_server::member::Member;
-use stentor_server::metrics::Metrics;
-use stentor_transport::{Listener, Server};
-use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
-use tokio_util::sync::CancellationToken;
+use stentor_server::config::Config;
+use stentor_server::embedded::Embedded;
+use stentor_transport::MemoryPort;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::{http2, store};
 use crate::{Outcome, Target};
@@ -48,46 +45,26 @@ fn decode(bytes: &[u8]) -> Outcome {
 /// Sends the bytes to a new server and returns its response.
 async fn exchange(bytes: &[u8]) -> io::Result<Vec<u8>> {
     let failed = |e: &dyn std::fmt::Display| io::Error::other(e.to_string());
-    let Ok(Command::Run { config, .. }) = config::load([], []) else { return Err(io::Error::other("no defaults")) };
+    let config = Config::from_flags(&[]).map_err(|e| failed(&e))?;
     let disk = Disk::new();
     store::open(&disk).and_then(|store| store::fill(&store)).map_err(|e| failed(&e))?;
     let engine = Arc::new(MemoryEngine::open(&disk).map_err(|e| failed(&e))?);
-    let (metrics, stop) = (Metrics::new(config.metrics), CancellationToken::new());
     let environment = Environment {
         wall_unix_ms: Arc::new(|| 1_790_000_000_000),
         random: Arc::new(|| 0x9e37_79b9_7f4a_7c15),
         workers: Workers::Tasks,
         dialer: stentor_node::Dialer::system(),
     };
-    let member = Member::start(engine, &config, environment, metrics.clone(), &stop).map_err(|e| failed(&e))?;
-    member.set_serving(true).await;
-    let server = Server::new(config.client_transport(), metrics.transport.clone(), stop.clone());
-    let (mut client, pipe) = tokio::io::duplex(PIPE_BYTES);
-    server.serve(OnePipe(Some(pipe)), member.app());
+    let server = Embedded::start(engine.into(), &config, environment, None).map_err(|e| failed(&e))?;
+    let port = MemoryPort::with_buffer(PIPE_BYTES);
+    server.serve_clients(port.listen());
+    server.member.set_serving(true).await;
+    let mut client = port.connect()?;
     let mut answer = Vec::new();
     // The server closes the connection if it can't read the data.
     let _ = client.write_all(bytes).await;
     while let Ok(Ok(1..)) = tokio::time::timeout(IDLE_TIME, client.read_buf(&mut answer)).await {}
-    stop.cancel();
     Ok(answer)
-}
-
-/// A listener that accepts a single pipe.
-struct OnePipe(Option<DuplexStream>);
-
-impl Listener for OnePipe {
-    type Io = DuplexStream;
-
-    async fn accept(&mut self) -> io::Result<(DuplexStream, SocketAddr)> {
-        match self.0.take() {
-            Some(pipe) => Ok((pipe, self.local_addr())),
-            None => std::future::pending().await,
-        }
-    }
-
-    fn local_addr(&self) -> SocketAddr {
-        ([127, 0, 0, 1], 1).into()
-    }
 }
 
 /// Returns whether the server understood a request: a successful HTTP/1.1 response, or HTTP/2 headers.

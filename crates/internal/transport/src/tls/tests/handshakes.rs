@@ -1,19 +1,16 @@
 //! Tests of slow and silent clients during the handshake.
 
-use std::io;
-use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
-use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::super::listener::HandshakeLimits;
 use super::super::{Acceptor, PeerConnector, TlsListener};
-use crate::Listener;
 use crate::tls_config::{Allowed, CipherSuite, OwnCertificate, Protocols, TlsConfig};
+use crate::{Listener, MemoryPort};
 
 /// Duration in paused time, which advances only when all tasks are idle.
 const LONG: Duration = Duration::from_secs(3600);
@@ -33,26 +30,9 @@ pub(in crate::tls) fn own(directory: &Path) -> TlsConfig {
     }
 }
 
-struct Pipes(mpsc::UnboundedReceiver<DuplexStream>);
-
-impl Listener for Pipes {
-    type Io = DuplexStream;
-
-    async fn accept(&mut self) -> io::Result<(DuplexStream, SocketAddr)> {
-        match self.0.recv().await {
-            Some(pipe) => Ok((pipe, self.local_addr())),
-            None => std::future::pending().await,
-        }
-    }
-
-    fn local_addr(&self) -> SocketAddr {
-        ([127, 0, 0, 1], 1).into()
-    }
-}
-
 /// Listener that sends a byte to each accepted client.
 struct Scene {
-    connect: mpsc::UnboundedSender<DuplexStream>,
+    port: MemoryPort,
     connector: PeerConnector,
     _folder: tempfile::TempDir,
     _serving: JoinHandle<()>,
@@ -62,8 +42,8 @@ impl Scene {
     fn new(limits: HandshakeLimits) -> Scene {
         let folder = tempfile::tempdir().unwrap();
         let config = own(folder.path());
-        let (connect, pipes) = mpsc::unbounded_channel();
-        let mut listener = TlsListener::with_limits(Pipes(pipes), Acceptor::load(&config).unwrap(), limits);
+        let port = MemoryPort::default();
+        let mut listener = TlsListener::with_limits(port.listen(), Acceptor::load(&config).unwrap(), limits);
         let serving = tokio::spawn(async move {
             loop {
                 let (mut stream, _) = listener.accept().await.unwrap();
@@ -72,14 +52,12 @@ impl Scene {
             }
         });
         let connector = PeerConnector::load(&config).unwrap();
-        Scene { connect, connector, _folder: folder, _serving: serving }
+        Scene { port, connector, _folder: folder, _serving: serving }
     }
 
     /// Opens a connection that never sends anything.
     fn silent(&self) -> DuplexStream {
-        let (ours, theirs) = tokio::io::duplex(1 << 16);
-        self.connect.send(theirs).unwrap();
-        ours
+        self.port.connect().unwrap()
     }
 
     async fn is_taken(&self) -> bool {

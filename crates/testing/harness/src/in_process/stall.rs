@@ -5,11 +5,11 @@ use std::sync::{Arc, Condvar, Mutex};
 
 use stentor_raft::log::{Disk, File};
 
-use crate::harness::PATIENCE;
+use super::PATIENCE;
 
 /// Switch that makes syncs stall. Clones share it.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Stall(Arc<(Mutex<State>, Condvar)>);
+pub struct Stall(Arc<(Mutex<State>, Condvar)>);
 
 #[derive(Debug, Default)]
 struct State {
@@ -18,14 +18,15 @@ struct State {
 }
 
 impl Stall {
-    pub(crate) fn set(&self, stalls: bool) {
+    /// Sets whether syncs stall. A stalled sync blocks its thread.
+    pub fn set(&self, stalls: bool) {
         let (state, changed) = &*self.0;
         state.lock().unwrap().stalls = stalls;
         changed.notify_all();
     }
 
     /// Returns whether a task is waiting for a sync.
-    pub(crate) fn is_felt(&self) -> bool {
+    pub fn is_blocking(&self) -> bool {
         self.0.0.lock().unwrap().waiting > 0
     }
 
@@ -40,9 +41,9 @@ impl Stall {
 }
 
 #[derive(Debug)]
-pub(crate) struct StallingDisk {
-    pub(crate) disk: Arc<dyn Disk>,
-    pub(crate) stall: Stall,
+pub(super) struct StallingDisk {
+    pub(super) disk: Arc<dyn Disk>,
+    pub(super) stall: Stall,
 }
 
 impl StallingDisk {

@@ -1,0 +1,329 @@
+//! A cluster of members.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Result;
+use parking_lot::Mutex;
+use stentor_mvcc::engine::Engine;
+use stentor_node::{Dialer, Disks, Environment, InitialCheckError, PeerIo, Received, Storage};
+use stentor_proto::etcdserverpb::cluster_client::ClusterClient;
+use stentor_proto::etcdserverpb::{MemberAddRequest, RangeRequest, RangeResponse};
+use stentor_server::embedded::Embedded;
+use stentor_server::member::Member;
+use stentor_server::metrics::Metrics;
+use stentor_transport::MemoryPort;
+use tokio::io::DuplexStream;
+use tokio::time::{sleep, timeout};
+use tonic::Status;
+use tonic::transport::Channel;
+
+use super::stall::{Stall, StallingDisk};
+use super::{PATIENCE, Setup, TestMember, until};
+use crate::cluster::{BoxFuture, Cluster};
+use crate::network::{Mode, Network};
+use crate::requests::prefixed;
+
+/// Heartbeat interval and election timeout, which test harnesses often use.
+const TIMES: [&str; 2] = ["--heartbeat-interval=29", "--election-timeout=271"];
+
+/// Maximum time for a leader to hand over, as in the server process.
+const HAND_OVER_TIME: Duration = Duration::from_millis(500);
+
+/// Function that adapts each member before it serves.
+type Adapt = Box<dyn Fn(Member, &Metrics) -> Member + Send + Sync>;
+
+/// A [`Cluster`] in this process. Its members are numbered from 1, and each one listens on the port with its number.
+pub struct TestCluster {
+    /// Links between the members.
+    pub network: Network,
+    /// Storage for received stores of the next member that starts, instead of its disks. The member then receives them
+    /// on a separate thread, as in the server process.
+    pub received: Option<Arc<dyn Received>>,
+    flags: Vec<String>,
+    adapt: Adapt,
+    peer_ports: Arc<Mutex<BTreeMap<usize, MemoryPort>>>,
+    hosts: BTreeMap<usize, Host>,
+    running: BTreeMap<usize, Running>,
+}
+
+/// What outlives a member.
+#[derive(Clone, Default)]
+struct Host {
+    disks: Disks,
+    stall: Stall,
+}
+
+struct Running {
+    server: TestMember,
+    /// Engine of the store.
+    engine: Arc<dyn Engine>,
+}
+
+fn url(number: usize) -> String {
+    format!("http://m{number}:{number}")
+}
+
+impl TestCluster {
+    /// Starts a new cluster with additional flags. Returns when there is a leader.
+    pub fn start(members: usize, flags: &[&str]) -> BoxFuture<'static, TestCluster> {
+        TestCluster::start_with(members, flags, Box::new(|member, _| member))
+    }
+
+    /// Like [`TestCluster::start`], and lets `adapt` change each member before it serves.
+    pub fn start_with(members: usize, flags: &[&str], adapt: Adapt) -> BoxFuture<'static, TestCluster> {
+        let flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
+        let (network, peer_ports, hosts, running) = Default::default();
+        let mut cluster = TestCluster { network, received: None, flags, adapt, peer_ports, hosts, running };
+        Box::pin(async move {
+            let all: Vec<_> = (1..=members).collect();
+            for number in 1..=members {
+                cluster.run(number, &all, false).await.unwrap();
+            }
+            cluster.until_leader(&all).await;
+            cluster
+        })
+    }
+
+    fn setup(&self, number: usize, members: &[usize], joins: bool) -> Setup {
+        let all: Vec<_> = members.iter().map(|member| format!("m{member}={}", url(*member))).collect();
+        let own = [
+            format!("--name=m{number}"),
+            format!("--initial-cluster={}", all.join(",")),
+            format!("--advertise-client-urls=http://client{number}:1"),
+            format!("--initial-cluster-state={}", if joins { "existing" } else { "new" }),
+        ];
+        let flags = own.iter().map(String::as_str).chain(TIMES).chain(self.flags.iter().map(String::as_str));
+        Setup::on_disks(self.disks(number).clone(), &flags.collect::<Vec<_>>()).with_seed(number as u64)
+    }
+
+    /// Starts a member on its disks.
+    async fn run(&mut self, number: usize, members: &[usize], joins: bool) -> Result<(), InitialCheckError> {
+        let Host { disks, stall } = self.hosts.entry(number).or_default().clone();
+        let (setup, received) = (self.setup(number, members, joins), self.received.take());
+        let setup = if received.is_some() { setup.on_threads() } else { setup };
+        let environment = Environment { dialer: self.dialer(number), ..setup.environment() };
+        let joined = match joins {
+            true => Some(stentor_node::join(&setup.config.node(), &environment.dialer).await.unwrap()),
+            false => None,
+        };
+        let storage = disks.storage().unwrap();
+        let engine = storage.engine.clone();
+        let log = Arc::new(StallingDisk { disk: storage.log, stall });
+        let storage = Storage { log, received: received.unwrap_or(storage.received), ..storage };
+        let embedded = Embedded::start(storage, &setup.config, environment, joined.as_ref()).unwrap();
+        if let Err(error) = embedded.member.node.check_against_others().await {
+            embedded.abort().await;
+            disks.close();
+            return Err(error);
+        }
+        let embedded = embedded.map(&self.adapt);
+        embedded.serve_peers(self.peer_ports.lock().entry(number).or_default().listen());
+        self.running.insert(number, Running { server: setup.serve(embedded).await, engine });
+        Ok(())
+    }
+
+    /// Returns a function that opens a connection from this member to the one with the given number.
+    fn connector(&self, from: usize) -> impl Fn(usize) -> io::Result<DuplexStream> + use<> {
+        let (network, ports) = (self.network.clone(), self.peer_ports.clone());
+        move |to| network.link(from, to).connect(|| ports.lock().entry(to).or_default().connect())
+    }
+
+    fn dialer(&self, from: usize) -> Dialer {
+        let connect = self.connector(from);
+        Dialer::new(move |target| {
+            let pipe = connect(target.port.into());
+            Box::pin(async { pipe.map(|pipe| Box::new(pipe) as Box<dyn PeerIo>) })
+        })
+    }
+
+    /// Returns a channel to a member's port for other members. `from` needn't be a member.
+    pub fn peer_channel(&self, from: usize, to: usize) -> Channel {
+        let connect = self.connector(from);
+        super::channel(Box::new(move || connect(to)))
+    }
+
+    /// Opens the links to a member, with a limit of bytes per second for each connection.
+    pub fn throttle(&self, to: usize, rate: u32) {
+        self.others(to).into_iter().for_each(|from| self.network.link(from, to).set(Mode::Throttled(rate)));
+    }
+
+    /// Returns whether the other members allow this one to start as a new member.
+    pub async fn may_start_as_new(&self, number: usize) -> bool {
+        let settings = self.setup(number, &self.members(), false).config.node();
+        stentor_node::ensure_new(&settings, &self.dialer(number)).await.is_ok()
+    }
+
+    /// Adds the next member and starts it. All members must be running.
+    pub async fn add_and_join(&mut self, is_learner: bool) -> Result<usize, Status> {
+        self.add(is_learner).await?;
+        Ok(self.join(&[]).await)
+    }
+
+    /// Adds the next member through the first one without starting it, and returns its id.
+    pub async fn add(&self, is_learner: bool) -> Result<u64, Status> {
+        let add = MemberAddRequest { peer_ur_ls: vec![url(self.next())], is_learner };
+        let first = *self.running.keys().next().unwrap();
+        Ok(self.membership(first).member_add(add).await?.into_inner().member.unwrap().id)
+    }
+
+    /// Starts the member that was added last, while some members are down.
+    pub async fn join(&mut self, down: &[usize]) -> usize {
+        let number = self.next();
+        let members: Vec<_> = self.running.keys().chain(down).copied().chain([number]).collect();
+        self.run(number, &members, true).await.unwrap();
+        number
+    }
+
+    fn next(&self) -> usize {
+        self.hosts.len() + 1
+    }
+
+    /// Like [`Cluster::stop`], which can't fail here.
+    pub async fn stop(&mut self, number: usize) {
+        let Running { server, .. } = self.running.remove(&number).unwrap();
+        server.member.node.leadership.hand_over(HAND_OVER_TIME).await;
+        server.embedded.stop().await;
+        self.disks(number).close();
+    }
+
+    /// Like [`Cluster::kill`], which can't fail here. Simulates a power failure, in which unsynced data is lost.
+    pub async fn kill(&mut self, number: usize) {
+        self.running.remove(&number).unwrap().server.kill().await;
+    }
+
+    /// Like [`Cluster::restart`], for a member that must start.
+    pub async fn restart(&mut self, number: usize) {
+        self.try_restart(number).await.unwrap();
+    }
+
+    /// Like [`TestCluster::restart`], with an additional flag.
+    pub async fn restart_with(&mut self, number: usize, flag: &str) {
+        self.flags.push(flag.to_owned());
+        self.restart(number).await;
+        self.flags.pop();
+    }
+
+    /// Like [`TestCluster::restart`], for a member that may refuse to serve its data.
+    pub async fn try_restart(&mut self, number: usize) -> Result<(), InitialCheckError> {
+        self.run(number, &self.members(), false).await
+    }
+
+    /// Silently changes a value on a member's disk.
+    pub fn corrupt(&self, number: usize, revision: i64) {
+        assert!(super::corrupt(&*self.running[&number].engine, revision));
+    }
+
+    /// Returns the disks of a member.
+    pub fn disks(&self, number: usize) -> &Disks {
+        &self.hosts[&number].disks
+    }
+
+    /// Returns the switch that stalls the syncs of a member's log.
+    pub fn stall(&self, number: usize) -> &Stall {
+        &self.hosts[&number].stall
+    }
+
+    /// Returns a running member.
+    pub fn member(&self, number: usize) -> &Member {
+        &self.running[&number].server.member
+    }
+
+    /// Returns the metrics of a running member.
+    pub fn metrics(&self, number: usize) -> &Metrics {
+        &self.running[&number].server.metrics
+    }
+
+    /// Returns the value of one of a member's metrics, or `None` if it doesn't exist.
+    pub fn metric(&self, number: usize, name: &str) -> Option<f64> {
+        let text = self.metrics(number).text();
+        text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
+    }
+
+    /// Like [`TestCluster::metric`], for metrics computed on request.
+    pub async fn scrape(&self, number: usize, name: &str) -> Option<f64> {
+        self.running[&number].server.http("/metrics").await;
+        self.metric(number, name)
+    }
+
+    /// Waits until a metric meets a condition. Checks it rarely, because each check renders all metrics.
+    pub async fn until_metric(&self, number: usize, name: &str, condition: impl Fn(Option<f64>) -> bool) {
+        let is_met = async {
+            while !condition(self.metric(number, name)) {
+                sleep(Duration::from_millis(100)).await;
+            }
+        };
+        timeout(PATIENCE, is_met).await.unwrap();
+    }
+
+    /// Returns the id of a running member.
+    pub fn id(&self, number: usize) -> u64 {
+        self.member(number).node.identity().member_id
+    }
+
+    /// Like [`Cluster::leader`], but makes no calls, and notices a leader within a millisecond.
+    pub async fn until_leader(&self, members: &[usize]) -> usize {
+        let leader = || {
+            let leaders: Vec<_> = members.iter().map(|number| self.member(*number).node.leadership.leader()).collect();
+            let one = members.iter().copied().find(|number| leaders[0] == Some(self.id(*number)));
+            one.filter(|_| leaders.iter().all(|leader| *leader == leaders[0]))
+        };
+        until(|| leader().is_some()).await;
+        leader().unwrap()
+    }
+
+    /// Waits until a member has applied everything that another one has.
+    pub async fn until_caught_up(&self, number: usize, with: usize) {
+        let applied = |number| self.member(number).node.view().applied();
+        until(|| applied(number) >= applied(with)).await;
+    }
+
+    /// Returns a client of a member's Cluster service.
+    pub fn membership(&self, number: usize) -> ClusterClient<Channel> {
+        ClusterClient::new(self.channel(number))
+    }
+
+    /// Returns a member's keys that begin with `k`, by a linearizable or serializable read.
+    pub async fn list(&self, number: usize, serializable: bool) -> RangeResponse {
+        self.kv(number).range(RangeRequest { serializable, ..prefixed("k") }).await.unwrap().into_inner()
+    }
+
+    /// Returns the hash of all data that a member stores.
+    pub fn hash(&self, number: usize) -> u32 {
+        self.member(number).node.view().hash_history(0).unwrap().hash
+    }
+}
+
+impl Cluster for TestCluster {
+    fn members(&self) -> Vec<usize> {
+        self.hosts.keys().copied().collect()
+    }
+
+    fn channel(&self, member: usize) -> Channel {
+        self.running[&member].server.channel()
+    }
+
+    fn network(&self) -> &Network {
+        &self.network
+    }
+
+    fn stop(&mut self, member: usize) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            TestCluster::stop(self, member).await;
+            Ok(())
+        })
+    }
+
+    fn kill(&mut self, member: usize) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            TestCluster::kill(self, member).await;
+            Ok(())
+        })
+    }
+
+    fn restart(&mut self, member: usize) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move { Ok(self.try_restart(member).await?) })
+    }
+}

@@ -1,0 +1,261 @@
+//! A single member.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::ops::Deref;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use stentor_mvcc::engine::memory::Disk;
+use stentor_node::{Dialer, Disks, Environment, Workers};
+use stentor_proto::etcdserverpb::kv_client::KvClient;
+use stentor_proto::etcdserverpb::lease_client::LeaseClient;
+use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use stentor_proto::etcdserverpb::{LeaseGrantRequest, PutRequest, RangeResponse};
+use stentor_raft::log;
+use stentor_server::audit::AuditLog;
+use stentor_server::config::Config;
+use stentor_server::embedded::Embedded;
+use stentor_server::member::Member;
+use stentor_transport::{Listener as _, MemoryPort, TcpAcceptor};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
+use tonic::transport::{Channel, Endpoint};
+
+use super::PATIENCE;
+use crate::cluster::BoxFuture;
+use crate::requests::{prefixed, put, revision};
+
+/// Options for starting a member.
+pub struct Setup {
+    pub(super) config: Config,
+    disks: Disks,
+    workers: Workers,
+    seed: u64,
+    /// Offset of the simulated wall clock in milliseconds.
+    clock_offset_ms: Arc<AtomicU64>,
+}
+
+impl Setup {
+    /// Uses these command-line flags, and empty disks.
+    pub fn new(flags: &[&str]) -> Setup {
+        Setup::on_disks(Disks::new(), flags)
+    }
+
+    /// Uses these disks with their data.
+    pub fn on_disks(disks: Disks, flags: &[&str]) -> Setup {
+        let config = Config::from_flags(flags).unwrap();
+        Setup { config, disks, workers: Workers::Tasks, seed: 0, clock_offset_ms: Arc::default() }
+    }
+
+    /// Applies writes on separate threads, like the binary, for tests that block one of them.
+    pub fn on_threads(self) -> Setup {
+        Setup { workers: Workers::Threads, ..self }
+    }
+
+    /// Gives the member other random numbers, and therefore other ids.
+    pub fn with_seed(self, seed: u64) -> Setup {
+        Setup { seed, ..self }
+    }
+
+    /// Sets the wall clock ahead by this number of milliseconds, which may change later.
+    pub fn with_clock_offset(self, clock_offset_ms: Arc<AtomicU64>) -> Setup {
+        Setup { clock_offset_ms, ..self }
+    }
+
+    /// Returns the deterministic environment of the member.
+    pub fn environment(&self) -> Environment {
+        let (start, offset) = (tokio::time::Instant::now(), self.clock_offset_ms.clone());
+        let wall = move || 1_700_000_000_000 + start.elapsed().as_millis() as u64 + offset.load(Ordering::Relaxed);
+        Environment {
+            wall_unix_ms: Arc::new(wall),
+            random: Arc::new(random(self.seed)),
+            workers: self.workers,
+            dialer: Dialer::system(),
+        }
+    }
+
+    /// Starts the member.
+    pub fn start(self) -> BoxFuture<'static, TestMember> {
+        self.start_with(|member| member)
+    }
+
+    /// Starts the member, and lets `adapt` change it before it serves clients.
+    pub fn start_with(self, adapt: impl FnOnce(Member) -> Member) -> BoxFuture<'static, TestMember> {
+        let embedded = Embedded::start(self.disks.storage().unwrap(), &self.config, self.environment(), None).unwrap();
+        self.serve(embedded.map(|member, _| adapt(member)))
+    }
+
+    /// Serves the clients of a member that was started with this setup.
+    pub(super) fn serve(self, mut embedded: Embedded) -> BoxFuture<'static, TestMember> {
+        let audit_log = self.config.audit.as_ref().map(|audit| AuditLog::open(audit, &embedded.metrics.audit).unwrap());
+        if let Some(log) = &audit_log {
+            embedded = embedded.map(|member, _| member.with_audit_log(log));
+        }
+        let port = MemoryPort::default();
+        embedded.serve_clients(port.listen());
+        Box::pin(async {
+            embedded.member.set_serving(true).await;
+            TestMember { setup: self, embedded, audit_log, port, tcp_address: None }
+        })
+    }
+}
+
+/// Returns a deterministic source of random numbers.
+fn random(seed: u64) -> impl Fn() -> u64 {
+    let drawn = AtomicU64::new(seed << 32);
+    // An odd factor spreads the count over all bits.
+    move || (drawn.fetch_add(1, Ordering::Relaxed) + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15)
+}
+
+/// A running member that serves clients.
+pub struct TestMember {
+    setup: Setup,
+    pub(super) embedded: Embedded,
+    audit_log: Option<AuditLog>,
+    port: MemoryPort,
+    /// If set, channels connect to this address instead of the port in memory.
+    tcp_address: Option<SocketAddr>,
+}
+
+impl Deref for TestMember {
+    type Target = Embedded;
+
+    fn deref(&self) -> &Embedded {
+        &self.embedded
+    }
+}
+
+impl TestMember {
+    /// Starts a member with these command-line flags.
+    pub fn start(flags: &[&str]) -> BoxFuture<'static, TestMember> {
+        Setup::new(flags).start()
+    }
+
+    /// Starts a member that also listens on a free TCP port, which its channels use. The clock must not be paused.
+    pub async fn start_on_tcp(flags: &[&str]) -> TestMember {
+        let member = TestMember::start(flags).await;
+        let listener = TcpAcceptor::bind_to((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
+        let tcp_address = Some(listener.local_addr());
+        member.serve_clients(listener);
+        TestMember { tcp_address, ..member }
+    }
+
+    /// Returns the address of a member that was [started on TCP](TestMember::start_on_tcp).
+    pub fn tcp_address(&self) -> SocketAddr {
+        self.tcp_address.unwrap()
+    }
+
+    /// Returns the configuration.
+    pub fn config(&self) -> &Config {
+        &self.setup.config
+    }
+
+    /// Returns all disks.
+    pub fn disks(&self) -> &Disks {
+        &self.setup.disks
+    }
+
+    /// Returns the disk of the store.
+    pub fn disk(&self) -> Disk {
+        self.setup.disks.engine()
+    }
+
+    /// Returns the disk of the log.
+    pub fn log(&self) -> &log::memory::Disk {
+        &self.setup.disks.log
+    }
+
+    /// Returns the port for clients.
+    pub fn port(&self) -> MemoryPort {
+        self.port.clone()
+    }
+
+    /// Opens a new connection and returns its byte stream.
+    pub fn pipe(&self) -> DuplexStream {
+        self.port.connect().unwrap()
+    }
+
+    /// Returns a channel with its own connection, which is opened on first use.
+    pub fn channel(&self) -> Channel {
+        let port = self.port();
+        match self.tcp_address {
+            Some(address) => Endpoint::from_shared(format!("http://{address}")).unwrap().connect_lazy(),
+            None => super::channel(Box::new(move || port.connect())),
+        }
+    }
+
+    /// Returns a client of the KV service that accepts responses of any size.
+    pub fn kv(&self) -> KvClient<Channel> {
+        KvClient::new(self.channel()).max_decoding_message_size(usize::MAX)
+    }
+
+    /// Returns a client of the Lease service.
+    pub fn lease(&self) -> LeaseClient<Channel> {
+        LeaseClient::new(self.channel())
+    }
+
+    /// Returns a client of the Maintenance service.
+    pub fn maintenance(&self) -> MaintenanceClient<Channel> {
+        MaintenanceClient::new(self.channel())
+    }
+
+    /// Puts a pair and returns the revision.
+    pub fn put(&self, key: &str, value: impl Into<Vec<u8>>) -> BoxFuture<'_, i64> {
+        self.send_put(put(key, value))
+    }
+
+    fn send_put(&self, request: PutRequest) -> BoxFuture<'_, i64> {
+        Box::pin(async { revision(self.kv().put(request).await.unwrap().into_inner().header) })
+    }
+
+    /// Lists all keys with a prefix.
+    pub async fn list(&self, prefix: &str) -> RangeResponse {
+        self.kv().range(prefixed(prefix)).await.unwrap().into_inner()
+    }
+
+    /// Grants a lease and returns its id.
+    pub async fn grant(&self, id: i64, ttl: i64) -> i64 {
+        self.lease().lease_grant(LeaseGrantRequest { id, ttl }).await.unwrap().into_inner().id
+    }
+
+    /// Returns the latest revision, without a call.
+    pub fn revision(&self) -> i64 {
+        self.member.node.view().revision().get()
+    }
+
+    /// Returns the response to an HTTP request, including its headers.
+    pub async fn http(&self, path: &str) -> String {
+        let mut pipe = self.pipe();
+        let request = format!("GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
+        pipe.write_all(request.as_bytes()).await.unwrap();
+        let mut response = String::new();
+        pipe.read_to_string(&mut response).await.unwrap();
+        response
+    }
+
+    /// Shuts the member down, and closes its audit log.
+    pub async fn stop(self) {
+        self.embedded.stop_within(PATIENCE).await;
+        drop(self.audit_log);
+    }
+
+    /// Shuts the member down, and starts it again on the same disks.
+    pub async fn restart(self) -> TestMember {
+        self.embedded.stop_within(PATIENCE).await;
+        drop(self.audit_log);
+        self.setup.disks.close();
+        self.setup.start().await
+    }
+
+    /// Simulates a power failure, in which unsynced data is lost, and starts the member again.
+    pub async fn crash(self) -> TestMember {
+        self.kill().await.start().await
+    }
+
+    /// Simulates a power failure.
+    pub(super) async fn kill(self) -> Setup {
+        self.setup.disks.crash(&mut random(0));
+        self.setup.disks.log.clear_faults();
+        self.embedded.abort().await;
+        self.setup
+    }
+}
