@@ -15,6 +15,8 @@ pub(crate) enum Json {
     Str(String),
     List(Vec<Json>),
     Object(Object),
+    /// Text that is JSON already.
+    Raw(String),
 }
 
 /// The fields of an object, in order.
@@ -36,7 +38,7 @@ impl Json {
             Json::Null | Json::Bool(false) | Json::Int(0) | Json::Uint(0) => true,
             Json::Str(text) => text.is_empty(),
             Json::List(items) => items.is_empty(),
-            Json::Bool(_) | Json::Int(_) | Json::Uint(_) | Json::Object(_) => false,
+            Json::Bool(_) | Json::Int(_) | Json::Uint(_) | Json::Object(_) | Json::Raw(_) => false,
         }
     }
 }
@@ -72,6 +74,7 @@ impl fmt::Display for Json {
             Json::Str(text) => string(text, f),
             Json::List(items) => list('[', ']', items, f, |item, f| item.fmt(f)),
             Json::Object(object) => object.fmt(f),
+            Json::Raw(text) => f.write_str(text),
         }
     }
 }

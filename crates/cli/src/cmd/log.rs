@@ -5,16 +5,19 @@ use std::io::{BufWriter, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor, SerializeOptions, Value};
+use prost::Message as _;
 use rustix::fs::{FlockOperation, fcntl_lock};
 use rustix::io::Errno;
-use serde::{Serialize, Serializer};
+use stentor_json::schema::{MessageId, Schema};
+use stentor_json::to_json;
 use stentor_proto::FILE_DESCRIPTORS;
 use stentor_proto::log_entry::{LogEntryError, split};
+use stentor_proto::storagepb::LogEntry;
 use stentor_raft::log::{Entry, LogError, ReadError, Reading, SystemDisk};
 use stentor_raft::{Change, Payload, ReplicaError};
 
 use crate::failure::{Exit, Failure, Result, io_text};
+use crate::json::{Json, Object};
 
 /// Inspect the log of a stopped member
 #[derive(Debug, clap::Args)]
@@ -53,6 +56,8 @@ const LOCK: &str = "LOCK";
 const READ_BYTES: u64 = 4 << 20;
 /// Name of the protobuf message in each entry.
 const LOG_ENTRY: &str = "stentor.storage.v1.LogEntry";
+/// Type of an entry without a request.
+const EMPTY: &str = "empty";
 
 impl Args {
     pub(crate) fn run(self) -> Result<()> {
@@ -145,17 +150,15 @@ fn lock(data_dir: &Path) -> Result<Vec<File>> {
 }
 
 fn dump(reading: &Reading, out: &mut impl Write) -> std::result::Result<(), DumpError> {
-    let pool = DescriptorPool::decode(FILE_DESCRIPTORS);
-    let message = pool.ok().and_then(|pool| pool.get_message_by_name(LOG_ENTRY));
+    let schema = Schema::new(FILE_DESCRIPTORS).map_err(std::io::Error::other)?;
+    let message = schema.message_named(LOG_ENTRY);
     let message = message.ok_or_else(|| std::io::Error::other("this program has no description of log entries"))?;
     for span in reading.spans() {
         let mut next = span.first();
         while next <= span.last() {
             for entry in reading.entries(span, next, READ_BYTES)? {
                 next = entry.position.index + 1;
-                let line = line(entry, span.commit(), &message)?;
-                serde_json::to_writer(&mut *out, &line).map_err(std::io::Error::from)?;
-                out.write_all(b"\n")?;
+                writeln!(out, "{}", line(entry, span.commit(), &schema, message)?)?;
             }
         }
     }
@@ -176,105 +179,47 @@ fn summary(reading: &Reading) -> String {
     text
 }
 
-/// Log entry as printed.
-#[derive(Serialize)]
-struct Line {
-    index: u64,
-    term: u64,
-    /// True if the log records the entry as committed. The newest entries may be committed without a record of it.
-    committed: bool,
-    #[serde(rename = "type")]
-    kind: String,
-    /// True if applying the entry had no effect.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    no_effect: bool,
-    #[serde(flatten, skip_serializing_if = "Option::is_none")]
-    proposal: Option<Proposal>,
-    /// Effect on the Raft membership.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    raft_change: Option<RaftChange>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    request: Option<Request>,
-}
-
-/// Origin of the entry.
-#[derive(Serialize)]
-struct Proposal {
-    /// Member that received the client's request.
-    proposed_by: String,
-    /// Number of the proposal on that member.
-    proposal: String,
-    /// Wall clock time of that member in milliseconds since 1970.
-    time_unix_ms: u64,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    user: String,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "snake_case")]
-enum RaftChange {
-    AddVoter(String),
-    AddLearner(String),
-    Remove(String),
-}
-
-/// A request in the JSON format of etcd's gateway: original field names, bytes in base64, and 64-bit numbers as
-/// strings.
-struct Request(DynamicMessage);
-
-impl Serialize for Request {
-    fn serialize<S: Serializer>(&self, serializer: S) -> std::result::Result<S::Ok, S::Error> {
-        let options = SerializeOptions::new().use_proto_field_name(true);
-        self.0.serialize_with_options(serializer, &options)
-    }
-}
-
-fn line(entry: Entry, commit: u64, message: &MessageDescriptor) -> std::result::Result<Line, DumpError> {
+/// Returns an entry as it is printed.
+fn line(entry: Entry, commit: u64, schema: &Schema, message: MessageId) -> std::result::Result<Object, DumpError> {
     let position = entry.position;
     let (change, data) = match Payload::of(entry)? {
         Payload::Nothing => (None, None),
         Payload::Entry(data) => (None, Some(data)),
         Payload::Change(change, beside) => (Some(change), Some(beside).filter(|beside| !beside.is_empty())),
     };
-    let mut line = Line {
-        index: position.index,
-        term: position.term,
-        committed: position.index <= commit,
-        kind: "empty".to_owned(),
-        no_effect: false,
-        proposal: None,
-        raft_change: change.map(raft_change),
-        request: None,
+    let change = change.map_or(Json::Null, raft_change);
+    let line = Object::default()
+        .with("index", Json::Uint(position.index))
+        .with("term", Json::Uint(position.term))
+        // The newest entries may be committed without a record of it.
+        .with("committed", Json::Bool(position.index <= commit));
+    let Some(data) = data else { return Ok(line.with("type", Json::str(EMPTY)).with_some("raft_change", change)) };
+    let unreadable = |cause| DumpError::Entry { index: position.index, cause };
+    let malformed = |error: &dyn std::error::Error| unreadable(LogEntryError::Malformed(error.to_string()));
+    let (id, rest) = split(data).map_err(unreadable)?;
+    let decoded = LogEntry::decode(rest.clone()).map_err(|error| malformed(&error))?;
+    let (kind, request) = match to_json::convert_oneof(schema, message, &rest).map_err(|error| malformed(&error))? {
+        Some((kind, json)) => (kind, Json::Raw(String::from_utf8(json).map_err(|error| malformed(&error))?)),
+        None => (EMPTY, Json::Null),
     };
-    let Some(data) = data else { return Ok(line) };
-    let malformed = |cause| DumpError::Entry { index: position.index, cause };
-    let (id, rest) = split(data).map_err(malformed)?;
-    let decoded = DynamicMessage::decode(message.clone(), rest)
-        .map_err(|error| malformed(LogEntryError::Malformed(error.to_string())))?;
-    let number = |name| decoded.get_field_by_name(name).and_then(|value| value.as_u64()).unwrap_or_default();
-    line.proposal = Some(Proposal {
-        proposed_by: format!("{:x}", id.member_id),
-        proposal: id.number.to_string(),
-        time_unix_ms: number("time_unix_ms"),
-        user: decoded.get_field_by_name("user").and_then(|user| Some(user.as_str()?.to_owned())).unwrap_or_default(),
-    });
-    let only_in_term = number("only_in_term");
-    line.no_effect = only_in_term != 0 && only_in_term != position.term;
-    let request = decoded.fields().find(|(field, _)| field.containing_oneof().is_some());
-    if let Some((field, Value::Message(request))) = request {
-        line.kind = field.name().to_owned();
-        line.request = Some(Request(request.clone()));
-    }
-    Ok(line)
+    Ok(line
+        .with("type", Json::str(kind))
+        .with_some("no_effect", Json::Bool(decoded.only_in_term != 0 && decoded.only_in_term != position.term))
+        .with("proposed_by", Json::Str(format!("{:x}", id.member_id)))
+        .with("proposal", Json::Str(id.number.to_string()))
+        .with("time_unix_ms", Json::Uint(decoded.time_unix_ms))
+        .with_some("user", Json::Str(decoded.user))
+        .with_some("raft_change", change)
+        .with_some("request", request))
 }
 
-fn raft_change(change: Change) -> RaftChange {
-    let id = format!("{:x}", change.id());
-    match change {
-        Change::AddVoter(_) => RaftChange::AddVoter(id),
-        Change::AddLearner(_) => RaftChange::AddLearner(id),
-        Change::Remove(_) => RaftChange::Remove(id),
-    }
+fn raft_change(change: Change) -> Json {
+    let kind = match change {
+        Change::AddVoter(_) => "add_voter",
+        Change::AddLearner(_) => "add_learner",
+        Change::Remove(_) => "remove",
+    };
+    Object::default().with(kind, Json::Str(format!("{:x}", change.id()))).into()
 }
 
 #[cfg(test)]

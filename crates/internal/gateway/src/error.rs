@@ -3,9 +3,8 @@
 use axum::body::Body;
 use http::header::{CONTENT_TYPE, HeaderValue, WWW_AUTHENTICATE};
 use http::{Response, StatusCode};
+use stentor_json::to_json::string;
 use tonic::{Code, Status};
-
-use crate::to_json::string;
 
 /// Message of a call that exceeded its deadline: in gRPC, and in etcd's gateway.
 const DEADLINE: (&str, &str) = ("etcdserver: context deadline exceeded", "context deadline exceeded");

@@ -12,16 +12,16 @@ use http::request::Parts;
 use http::{Method, Request, Response, StatusCode};
 use percent_encoding::percent_decode_str;
 use stentor_invariants::bug;
+use stentor_json::from_json::{self, JsonError};
+use stentor_json::schema::{self, MessageId, Schema, SchemaError};
+use stentor_json::to_json::{self, Malformed, ObjectWriter, Style};
 use stentor_proto::FILE_DESCRIPTORS;
 use tonic::{Code, Status};
 
 use crate::bodies::BodyLimits;
 use crate::call::{self, Answers, GrpcService};
 use crate::error;
-use crate::from_json::{self, JsonError};
 use crate::paths::{PATHS, WITHOUT_CODES};
-use crate::schema::{self, MessageId, Schema, SchemaError};
-use crate::to_json::{self, Malformed, ObjectWriter, Style};
 use crate::websocket;
 
 /// Answers above this size in bytes are converted while they are sent, so that they take little memory. Their length
@@ -228,8 +228,8 @@ fn malformed_request(error: JsonError) -> Status {
     Status::invalid_argument(error.to_string())
 }
 
-fn malformed_answer(error: Malformed) -> Status {
-    Status::internal(error.to_string())
+fn malformed_answer(_: Malformed) -> Status {
+    Status::internal("the service returned an invalid response")
 }
 
 /// Converts an answer of `length` bytes as it arrives.

@@ -13,13 +13,8 @@
 mod bodies;
 mod call;
 mod error;
-mod from_json;
 mod gateway;
 mod paths;
-#[cfg(test)]
-mod round_trip;
-mod schema;
-mod to_json;
 mod watch;
 mod websocket;
 
@@ -29,7 +24,7 @@ use axum::Router;
 use axum::routing::any;
 
 pub use call::GrpcService;
-pub use schema::SchemaError;
+pub use stentor_json::schema::SchemaError;
 
 use gateway::Gateway;
 

@@ -13,6 +13,7 @@ use futures::Stream;
 use http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderName, HeaderValue};
 use http::{Method, Request, Response, StatusCode};
 use stentor_invariants::bug;
+use stentor_json::to_json::{base64, string};
 use stentor_proto::mvccpb::Event;
 use stentor_proto::mvccpb::event::EventType;
 use tokio::time::timeout;
@@ -21,7 +22,6 @@ use tonic::{Code, Status};
 use crate::call::GrpcService;
 use crate::error;
 use crate::gateway::Gateway;
-use crate::to_json::{base64, string};
 
 use changes::{Changes, ChangesItem};
 use query::{Encoding, Query};

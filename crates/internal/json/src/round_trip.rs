@@ -57,7 +57,7 @@ impl Random {
             Kind::Int32 => Value::I32(number as i32),
             Kind::Int64 => Value::I64(number as i64),
             Kind::Uint32 => Value::U32(number as u32),
-            Kind::Uint64 => Value::U64(number),
+            Kind::Uint64 | Kind::Fixed64 => Value::U64(number),
             Kind::Bytes => Value::Bytes(self.bytes().into()),
             Kind::String => Value::String(String::from_utf8_lossy(&self.bytes()).into_owned()),
             Kind::Enum(kind) => {

@@ -8,8 +8,10 @@ use crate::schema::{Field, Kind, Message, MessageId, Schema};
 
 /// White space after commas. etcd writes single answers and streams differently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Style {
+pub enum Style {
+    /// One space.
     Spaced,
+    /// None.
     Compact,
 }
 
@@ -24,11 +26,11 @@ impl Style {
 
 /// The bytes are not a protobuf message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the service returned an invalid response")]
-pub(crate) struct Malformed;
+#[error("the message is not valid protobuf")]
+pub struct Malformed;
 
 /// Appends a complete message as a JSON object.
-pub(crate) fn convert(
+pub fn convert(
     schema: &Schema,
     message: MessageId,
     wire: &[u8],
@@ -41,9 +43,28 @@ pub(crate) fn convert(
     if used == wire.len() { Ok(()) } else { Err(Malformed) }
 }
 
+/// Returns the name and the JSON of the field that is set in the oneof of a message, if that field is a message.
+pub fn convert_oneof<'s>(
+    schema: &'s Schema,
+    message: MessageId,
+    mut wire: &[u8],
+) -> Result<Option<(&'s str, Vec<u8>)>, Malformed> {
+    while let Some((number, value)) = next_field(&mut wire)? {
+        let field = schema.message(message).field_numbered(number);
+        if let (Some(Field { name, kind: Kind::Message(id), oneof: Some(_), .. }), Value::Delimited(wire)) =
+            (field, value)
+        {
+            let mut json = Vec::new();
+            convert(schema, *id, wire, Style::Compact, &mut json)?;
+            return Ok(Some((name, json)));
+        }
+    }
+    Ok(None)
+}
+
 /// Writes a message as a JSON object, as its fields arrive. Elements of a list must follow each other.
 #[derive(Debug)]
-pub(crate) struct ObjectWriter<'s> {
+pub struct ObjectWriter<'s> {
     schema: &'s Schema,
     message: &'s Message,
     style: Style,
@@ -53,18 +74,22 @@ pub(crate) struct ObjectWriter<'s> {
 }
 
 impl<'s> ObjectWriter<'s> {
-    pub(crate) fn new(schema: &'s Schema, message: MessageId, style: Style, to: &mut Vec<u8>) -> ObjectWriter<'s> {
+    /// Appends the start of the object.
+    pub fn new(schema: &'s Schema, message: MessageId, style: Style, to: &mut Vec<u8>) -> ObjectWriter<'s> {
         to.push(b'{');
         ObjectWriter { schema, message: schema.message(message), style, is_empty: true, list: None }
     }
 
     /// Appends all fields that are complete in `wire`, and returns the number of bytes that they take.
-    pub(crate) fn push(&mut self, wire: &[u8], to: &mut Vec<u8>) -> Result<usize, Malformed> {
+    pub fn push(&mut self, wire: &[u8], to: &mut Vec<u8>) -> Result<usize, Malformed> {
         let mut rest = wire;
         while let Some((number, value)) = next_field(&mut rest)? {
             match (self.message.field_numbered(number), value) {
                 (Some(field), Value::Delimited(packed)) if field.is_repeated && field.kind.is_varint() => {
                     self.packed(field, packed, to)?;
+                }
+                (Some(field), Value::Delimited(packed)) if field.is_repeated && field.kind == Kind::Fixed64 => {
+                    packed.chunks(size_of::<u64>()).try_for_each(|element| self.field(field, fixed64(element)?, to))?;
                 }
                 (Some(field), value) => self.field(field, value, to)?,
                 (None, _) => {}
@@ -73,7 +98,8 @@ impl<'s> ObjectWriter<'s> {
         Ok(wire.len() - rest.len())
     }
 
-    pub(crate) fn end(self, to: &mut Vec<u8>) {
+    /// Appends the end of the object.
+    pub fn end(self, to: &mut Vec<u8>) {
         to.extend_from_slice(if self.list.is_some() { b"]}" } else { b"}" });
     }
 
@@ -117,7 +143,9 @@ impl<'s> ObjectWriter<'s> {
             (Kind::Bool, Value::Varint(value)) => to.extend_from_slice(if value == 0 { b"false" } else { b"true" }),
             // JavaScript can't represent all integers of 64 bits, so they are strings.
             (Kind::Int64, Value::Varint(value)) => quoted(itoa::Buffer::new().format(value as i64), to),
-            (Kind::Uint64, Value::Varint(value)) => quoted(itoa::Buffer::new().format(value), to),
+            (Kind::Uint64, Value::Varint(value)) | (Kind::Fixed64, Value::Fixed64(value)) => {
+                quoted(itoa::Buffer::new().format(value), to)
+            }
             (Kind::Int32, Value::Varint(value)) => number(value as i32, to),
             (Kind::Uint32, Value::Varint(value)) => number(value as u32, to),
             (Kind::Enum(id), Value::Varint(value)) => match self.schema.enumeration(id).name(value as i32) {
@@ -127,20 +155,20 @@ impl<'s> ObjectWriter<'s> {
             (Kind::Bytes, Value::Delimited(bytes)) => base64(bytes, to),
             (Kind::String, Value::Delimited(text)) => string(&String::from_utf8_lossy(text), to),
             (Kind::Message(id), Value::Delimited(wire)) => convert(self.schema, id, wire, self.style, to)?,
-            (_, Value::Varint(_) | Value::Delimited(_) | Value::Other) => return Err(Malformed),
+            (_, Value::Varint(_) | Value::Fixed64(_) | Value::Delimited(_) | Value::Fixed32) => return Err(Malformed),
         }
         Ok(())
     }
 }
 
 /// Appends a string with the necessary escapes.
-pub(crate) fn string(text: &str, to: &mut Vec<u8>) {
+pub fn string(text: &str, to: &mut Vec<u8>) {
     // Writing a string to memory can't fail.
     drop(serde_json::to_writer(to, text));
 }
 
 /// Appends bytes as a string in base64.
-pub(crate) fn base64(bytes: &[u8], to: &mut Vec<u8>) {
+pub fn base64(bytes: &[u8], to: &mut Vec<u8>) {
     to.push(b'"');
     let start = to.len();
     to.resize(start + bytes.len().div_ceil(3) * 4, 0);
@@ -167,13 +195,14 @@ fn number(value: impl itoa::Integer, to: &mut Vec<u8>) {
 enum Value<'w> {
     Varint(u64),
     Delimited(&'w [u8]),
-    /// Fixed-length number. Only unknown fields contain them.
-    Other,
+    Fixed64(u64),
+    /// Only unknown fields have this type.
+    Fixed32,
 }
 
 impl Value<'_> {
     fn is_default(self) -> bool {
-        matches!(self, Value::Varint(0) | Value::Delimited([]))
+        matches!(self, Value::Varint(0) | Value::Fixed64(0) | Value::Delimited([]))
     }
 }
 
@@ -199,8 +228,16 @@ fn next_field<'w>(wire: &mut &'w [u8]) -> Result<Option<(u32, Value<'w>)>, Malfo
     };
     let Some((bytes, rest)) = rest.split_at_checked(length) else { return Ok(None) };
     *wire = rest;
-    let value = if wire_type == WireType::LengthDelimited { Value::Delimited(bytes) } else { Value::Other };
+    let value = match wire_type {
+        WireType::SixtyFourBit => fixed64(bytes)?,
+        WireType::ThirtyTwoBit => Value::Fixed32,
+        _ => Value::Delimited(bytes),
+    };
     Ok(Some((number, value)))
+}
+
+fn fixed64(bytes: &[u8]) -> Result<Value<'static>, Malformed> {
+    bytes.try_into().map(u64::from_le_bytes).map(Value::Fixed64).map_err(|_| Malformed)
 }
 
 /// Takes an integer from `wire`. Returns `None` if it is incomplete.

@@ -27,12 +27,20 @@ const ENGINES: [GeneralPurpose; 2] = [GeneralPurpose::new(&STANDARD, LENIENT), G
 
 /// The text is not the JSON representation of the message.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum JsonError {
+pub enum JsonError {
     /// The text ends within the object.
     #[error("unexpected EOF")]
     Incomplete,
+    /// The text is not JSON, or a value doesn't fit its field.
     #[error("proto: (line {line}:{column}): {message}")]
-    Invalid { line: usize, column: usize, message: String },
+    Invalid {
+        /// Line of the mistake, from 1.
+        line: usize,
+        /// Column of the mistake, from 1.
+        column: usize,
+        /// Description of the mistake.
+        message: String,
+    },
 }
 
 impl From<serde_json::Error> for JsonError {
@@ -52,7 +60,7 @@ impl From<serde_json::Error> for JsonError {
 /// # Errors
 /// Returns an error if the text doesn't begin with an object, or if a value doesn't fit its field. `to` then has an
 /// incomplete message.
-pub(crate) fn convert(schema: &Schema, message: MessageId, json: &[u8], to: &mut Vec<u8>) -> Result<usize, JsonError> {
+pub fn convert(schema: &Schema, message: MessageId, json: &[u8], to: &mut Vec<u8>) -> Result<usize, JsonError> {
     let mut objects = serde_json::Deserializer::from_slice(json);
     MessageWriter { schema, message: schema.message(message), to }.deserialize(&mut objects)?;
     Ok(objects.into_iter::<IgnoredAny>().byte_offset())
@@ -167,6 +175,7 @@ impl ValueWriter<'_> {
             Kind::Int64 => "int64",
             Kind::Uint32 => "uint32",
             Kind::Uint64 => "uint64",
+            Kind::Fixed64 => "fixed64",
             Kind::String => "string",
             Kind::Bytes => "bytes",
             Kind::Enum(_) => "enum",
@@ -190,17 +199,27 @@ impl ValueWriter<'_> {
         true
     }
 
+    fn fixed64(mut self, value: u64) -> bool {
+        self.key(WireType::SixtyFourBit);
+        self.to.extend_from_slice(&value.to_le_bytes());
+        true
+    }
+
     fn integer<E: Error>(self, value: i128, text: impl fmt::Display) -> Result<bool, E> {
         let is_in_range = match self.field.kind {
             _ if self.is_list() => false,
             Kind::Int32 | Kind::Enum(_) => i32::try_from(value).is_ok(),
             Kind::Int64 => i64::try_from(value).is_ok(),
             Kind::Uint32 => u32::try_from(value).is_ok(),
-            Kind::Uint64 => u64::try_from(value).is_ok(),
+            Kind::Uint64 | Kind::Fixed64 => u64::try_from(value).is_ok(),
             Kind::Bool | Kind::String | Kind::Bytes | Kind::Message(_) => false,
         };
-        // Negative numbers are encoded in two's complement with 64 bits.
-        if is_in_range { Ok(self.varint(value as u64)) } else { Err(self.invalid(text)) }
+        match self.field.kind {
+            _ if !is_in_range => Err(self.invalid(text)),
+            Kind::Fixed64 => Ok(self.fixed64(value as u64)),
+            // Negative numbers are encoded in two's complement with 64 bits.
+            _ => Ok(self.varint(value as u64)),
+        }
     }
 
     /// Parses a number in a string. Integers may have an exponent or a fraction of zero.
@@ -266,7 +285,7 @@ impl<'de> Visitor<'de> for ValueWriter<'_> {
     fn visit_str<E: Error>(mut self, text: &str) -> Result<bool, E> {
         match self.field.kind {
             _ if self.is_list() => Err(self.invalid(format_args!("{text:?}"))),
-            Kind::Int32 | Kind::Int64 | Kind::Uint32 | Kind::Uint64 => self.parse(text),
+            Kind::Int32 | Kind::Int64 | Kind::Uint32 | Kind::Uint64 | Kind::Fixed64 => self.parse(text),
             Kind::Enum(id) => match self.schema.enumeration(id).number(text) {
                 Some(number) => self.integer(number.into(), number),
                 None => Ok(false),

@@ -9,23 +9,20 @@ use prost_types::{DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, Fi
 /// Maximum number of fields of a message, so that a set of fields fits into an integer.
 const MAX_FIELDS: usize = 64;
 
-/// Packages that have no JSON representation.
-const WITHOUT_JSON: [&str; 3] = ["stentor.relay.v1", "stentor.peer.v1", "stentor.storage.v1"];
-
 /// The file descriptors can't be converted to tables.
 #[derive(Debug, thiserror::Error)]
 pub enum SchemaError {
     /// The file descriptors are damaged.
     #[error("malformed file descriptors: {0}")]
     Malformed(#[from] prost::DecodeError),
-    /// The protocol uses something that the gateway can't convert.
-    #[error("the gateway doesn't support the protocol: {0}")]
+    /// The protocol uses something that can't be converted.
+    #[error("the protocol can't be converted to JSON: {0}")]
     Unsupported(String),
 }
 
 /// Messages, enums and methods of the services.
 #[derive(Debug)]
-pub(crate) struct Schema {
+pub struct Schema {
     messages: Vec<Message>,
     enums: Vec<Enum>,
     methods: HashMap<String, Method>,
@@ -33,18 +30,23 @@ pub(crate) struct Schema {
 
 /// Identifies a message of a [`Schema`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct MessageId(usize);
+pub struct MessageId(usize);
 
 /// Identifies an enum of a [`Schema`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct EnumId(usize);
 
+/// The messages of a gRPC method.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Method {
-    pub(crate) input: MessageId,
-    pub(crate) output: MessageId,
-    pub(crate) client_streams: bool,
-    pub(crate) server_streams: bool,
+pub struct Method {
+    /// The request.
+    pub input: MessageId,
+    /// The answer.
+    pub output: MessageId,
+    /// True if the client sends any number of messages.
+    pub client_streams: bool,
+    /// True if the server sends any number of messages.
+    pub server_streams: bool,
 }
 
 #[derive(Debug)]
@@ -74,6 +76,7 @@ pub(crate) enum Kind {
     Int64,
     Uint32,
     Uint64,
+    Fixed64,
     String,
     Bytes,
     Enum(EnumId),
@@ -83,7 +86,7 @@ pub(crate) enum Kind {
 impl Kind {
     /// Returns whether the binary format stores values of this type as a varint.
     pub(crate) fn is_varint(self) -> bool {
-        !matches!(self, Kind::String | Kind::Bytes | Kind::Message(_))
+        !matches!(self, Kind::Fixed64 | Kind::String | Kind::Bytes | Kind::Message(_))
     }
 }
 
@@ -94,9 +97,11 @@ pub(crate) struct Enum {
 
 impl Schema {
     /// Builds the tables from an encoded `FileDescriptorSet`.
-    pub(crate) fn new(descriptors: &[u8]) -> Result<Schema, SchemaError> {
-        let mut files = FileDescriptorSet::decode(descriptors)?.file;
-        files.retain(|file| !WITHOUT_JSON.contains(&file.package()));
+    ///
+    /// # Errors
+    /// Returns an error if the descriptors are damaged, or use a type that is not supported.
+    pub fn new(descriptors: &[u8]) -> Result<Schema, SchemaError> {
+        let files = FileDescriptorSet::decode(descriptors)?.file;
         let mut declared = Declared::default();
         for file in &files {
             let scope = format!(".{}", file.package());
@@ -124,8 +129,13 @@ impl Schema {
     }
 
     /// Returns the method with a gRPC path such as `/etcdserverpb.KV/Range`.
-    pub(crate) fn method(&self, path: &str) -> Option<Method> {
+    pub fn method(&self, path: &str) -> Option<Method> {
         self.methods.get(path).copied()
+    }
+
+    /// Returns the message with a full name such as `etcdserverpb.PutRequest`.
+    pub fn message_named(&self, name: &str) -> Option<MessageId> {
+        self.messages.iter().position(|message| message.name == name).map(MessageId)
     }
 
     pub(crate) fn message(&self, MessageId(index): MessageId) -> &Message {
@@ -203,6 +213,7 @@ impl<'d> Declared<'d> {
             Type::Int64 => Kind::Int64,
             Type::Uint32 => Kind::Uint32,
             Type::Uint64 => Kind::Uint64,
+            Type::Fixed64 => Kind::Fixed64,
             Type::String => Kind::String,
             Type::Bytes => Kind::Bytes,
             Type::Enum => Kind::Enum(position(&self.enums, field.type_name()).map(EnumId)?),
