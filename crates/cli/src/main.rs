@@ -11,7 +11,8 @@
 //! - `member add` and other membership changes print the resulting members in `fields` and `table`. etcdctl makes the
 //!   change, and then fails.
 //! - `move-leader` finds the leader even if other endpoints don't respond.
-//! - A watch continues on another endpoint if its member has no leader. etcdctl ends it.
+//! - A watch continues on another endpoint if its member has no leader. etcdctl ends it. A watch ends with an error
+//!   if the store was replaced, for example by a backup. etcdctl continues in the other history.
 //! - `lock` and `elect` also end if another client deletes their key. `lock` reports if the lock is lost while a
 //!   command runs.
 //! - `make-mirror` continues after compaction and outages. With `--rev`, keys keep their prefix.

@@ -1,6 +1,8 @@
 //! Commands that continue when a member fails.
 
-use crate::harness::{Etcd, FaultyProxy, Tool};
+use std::time::Instant;
+
+use crate::harness::{Etcd, FaultyProxy, STEP_TIMEOUT, Tool};
 use crate::steps::granted;
 use crate::watches::Watching;
 
@@ -53,6 +55,11 @@ fn a_watch_moves_away_from_a_member_without_a_leader() {
     // This server belongs to another cluster. It only matters that it is contacted.
     let Some(healthy) = Etcd::start_stentor() else { return };
     other.kill();
+    // A watch that the member had confirmed would refuse to continue in another cluster.
+    let deadline = Instant::now() + STEP_TIMEOUT;
+    while !Tool::ours().ok(&member.endpoint(), &["endpoint", "status", "-w", "fields"]).contains("\"Leader\" : 0\n") {
+        assert!(Instant::now() < deadline, "the member still has a leader");
+    }
     let endpoints = format!("{},{}", member.endpoint(), healthy.endpoint());
     let mut watching = Watching::start(&Tool::ours(), &endpoints, &["watch", "w", "--rev=1"], &[]);
     Tool::ours().ok(&healthy.endpoint(), &["put", "w", "1"]);

@@ -39,7 +39,10 @@ fn lists_the_watchers_of_a_server() {
     let pods_row = row(&all, " \"/pods/\"... ");
     assert!(pods_row[1].starts_with("127.0.0.1:"), "{pods_row:?}");
     // Columns after the id: range, state, lag, behind, next revision, events, bytes, options.
-    assert_eq!(pods_row[2..], ["0", "\"/pods/\"...", "synced", "0", "-", "2", "0", "0", "B", "prev-kv"]);
+    assert_eq!(
+        pods_row[2..],
+        ["0", "\"/pods/\"...", "synced", "0", "-", "2", "0", "0", "B", "prev-kv,progress-notify"]
+    );
     assert_eq!(row(&all, " \"/nodes/1\" ")[4], "synced");
 
     Tool::ours().ok(&server.endpoint(), &["put", "/pods/a", "1"]);

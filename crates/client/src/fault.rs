@@ -332,7 +332,7 @@ const NOT_GRPC: &str = "grpc-status header missing, mapped from HTTP status code
 const HTTP_FAILURE: &str = "grpc-status header missing, mapped from HTTP status code 5";
 
 /// Message of the gRPC library if the connection had ended before the call, for example because its runtime shut down.
-const NOT_READY: &str = "Service was not ready";
+pub(crate) const NOT_READY: &str = "Service was not ready";
 
 /// Returns whether the status is a local failure for which the gRPC library gives no source.
 fn made_by_the_library(status: &Status) -> bool {

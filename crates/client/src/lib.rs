@@ -139,6 +139,7 @@
 // |---|---|
 // | `endpoint` | the address of a member |
 // | `fault`, `error` | the failure of one attempt, and how to react to it; the error of a call |
+// | `awaitable` | requests that are sent by awaiting them |
 // | `keyspace` | keys, values, ranges and revisions |
 // | `transport` | calls: endpoints, connections, retries, authentication |
 // | `watch` | watches that resume after interruptions |
@@ -156,6 +157,7 @@
 // | `raw` | messages of the protocol over a single connection |
 
 mod auth;
+mod awaitable;
 mod client;
 mod cluster;
 pub mod controller;

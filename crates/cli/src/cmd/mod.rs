@@ -42,6 +42,7 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
 
 use bytes::Bytes;
+use futures::future::LocalBoxFuture;
 use stentor_client::raw::{Client, Error};
 use stentor_proto::{EtcdError, KeyRange, RangeEnd};
 
@@ -53,38 +54,38 @@ use crate::session::Session;
 /// gRPC status code of a method that the server doesn't implement.
 const UNIMPLEMENTED: i32 = 12;
 
-/// Executes a command.
-pub(crate) async fn run(command: Command, session: &Session) -> Result<()> {
+/// Executes a command. Each has its own box, since one future that contains them all is very slow to optimise.
+pub(crate) fn run(command: Command, session: &Session) -> LocalBoxFuture<'_, Result<()>> {
     match command {
-        Command::Get(args) => args.run(session).await,
-        Command::Put(args) => args.run(session).await,
-        Command::Del(args) => args.run(session).await,
-        Command::Txn(args) => args.run(session).await,
-        Command::Watch(args) => args.run(session).await,
-        Command::History(args) => args.run(session).await,
-        Command::Diff(args) => args.run(session).await,
-        Command::RestoreKeys(args) => args.run(session).await,
-        Command::Top(args) => args.run(session).await,
-        Command::Watchers(args) => args.run(session).await,
-        Command::Relay(args) => args.run(session).await,
-        Command::Compaction(args) => args.run(session).await,
-        Command::Lease(args) => args.run(session).await,
-        Command::Lock(args) => args.run(session).await,
-        Command::Elect(args) => args.run(session).await,
-        Command::Endpoint(args) => args.run(session).await,
-        Command::Log(args) => args.run(),
-        Command::Member(args) => args.run(session).await,
-        Command::MoveLeader(args) => args.run(session).await,
-        Command::Snapshot(args) => args.run(session).await,
-        Command::MakeMirror(args) => args.run(session).await,
-        Command::Defrag(args) => args.run(session).await,
-        Command::Alarm(args) => args.run(session).await,
-        Command::Auth(args) => args.run(session).await,
-        Command::User(args) => args.run(session).await,
-        Command::Role(args) => args.run(session).await,
-        Command::Check(args) => args.run(session).await,
-        Command::Version(_) => version::run(),
-        Command::Completion(args) => args.run(),
+        Command::Get(args) => Box::pin(args.run(session)),
+        Command::Put(args) => Box::pin(args.run(session)),
+        Command::Del(args) => Box::pin(args.run(session)),
+        Command::Txn(args) => Box::pin(args.run(session)),
+        Command::Watch(args) => Box::pin(args.run(session)),
+        Command::History(args) => Box::pin(args.run(session)),
+        Command::Diff(args) => Box::pin(args.run(session)),
+        Command::RestoreKeys(args) => Box::pin(args.run(session)),
+        Command::Top(args) => Box::pin(args.run(session)),
+        Command::Watchers(args) => Box::pin(args.run(session)),
+        Command::Relay(args) => Box::pin(args.run(session)),
+        Command::Compaction(args) => Box::pin(args.run(session)),
+        Command::Lease(args) => Box::pin(args.run(session)),
+        Command::Lock(args) => Box::pin(args.run(session)),
+        Command::Elect(args) => Box::pin(args.run(session)),
+        Command::Endpoint(args) => Box::pin(args.run(session)),
+        Command::Log(args) => Box::pin(async { args.run() }),
+        Command::Member(args) => Box::pin(args.run(session)),
+        Command::MoveLeader(args) => Box::pin(args.run(session)),
+        Command::Snapshot(args) => Box::pin(args.run(session)),
+        Command::MakeMirror(args) => Box::pin(args.run(session)),
+        Command::Defrag(args) => Box::pin(args.run(session)),
+        Command::Alarm(args) => Box::pin(args.run(session)),
+        Command::Auth(args) => Box::pin(args.run(session)),
+        Command::User(args) => Box::pin(args.run(session)),
+        Command::Role(args) => Box::pin(args.run(session)),
+        Command::Check(args) => Box::pin(args.run(session)),
+        Command::Version(_) => Box::pin(async { version::run() }),
+        Command::Completion(args) => Box::pin(async { args.run() }),
     }
 }
 

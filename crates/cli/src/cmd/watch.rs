@@ -1,12 +1,12 @@
 use std::ffi::OsString;
 
+use bytes::Bytes;
 use stentor_client::history::Moment;
-use stentor_proto::etcdserverpb::WatchCreateRequest;
 use tokio::sync::mpsc;
 
 use super::exec::Exec;
 use super::watcher::{self, Watcher};
-use super::{bytes, key_range, refuse_with, watch_interactive};
+use super::{bytes, client_range, key_range, refuse_with, watch_interactive};
 use crate::failure::{Failure, Result};
 use crate::flags::int;
 use crate::moment;
@@ -91,15 +91,13 @@ impl Args {
             _ => return Err(Failure::args("bad number of arguments")),
         };
         let (key, range_end) = key_range(key, end, self.prefix, false)?.to_wire();
+        // Servers watch from the lowest key if none is given, but refuse the read that precedes a watch.
+        let key = if key.is_empty() { Bytes::from_static(b"\0") } else { key };
         Ok(Watcher {
-            request: WatchCreateRequest {
-                key,
-                range_end,
-                start_revision: self.rev,
-                prev_kv: self.prev_kv,
-                progress_notify: self.progress_notify,
-                ..Default::default()
-            },
+            range: client_range(key, range_end),
+            revision: self.rev,
+            prev_kv: self.prev_kv,
+            progress_notify: self.progress_notify,
             since: self.since,
             exec: Exec::new(&self.exec),
         })
@@ -113,7 +111,7 @@ impl Args {
             return watch_interactive::run(session, &env).await;
         }
         let (_progress, asked) = mpsc::channel(1);
-        self.watcher(&env)?.run(session, asked).await?;
+        self.watcher(&env)?.run(&session.client_reporting_outages()?, session, asked).await?;
         Err(watcher::canceled())
     }
 }

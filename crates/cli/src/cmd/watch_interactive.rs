@@ -23,6 +23,7 @@ enum Line {
 
 /// Reads lines while the watches run. The end of the input is an error, as in etcdctl.
 pub(crate) async fn run(session: &Session, env: &EnvKeys) -> Result<()> {
+    let client = session.client_reporting_outages()?;
     let (send, mut lines) = mpsc::channel(1);
     std::thread::spawn(move || read_lines(&send));
     let mut watches = JoinSet::new();
@@ -48,8 +49,8 @@ pub(crate) async fn run(session: &Session, env: &EnvKeys) -> Result<()> {
                 let watcher = args.watcher(env)?;
                 let (asks, asked) = mpsc::channel(1);
                 progress.push(asks);
-                let session = session.clone();
-                watches.spawn(async move { watcher.run(&session, asked).await });
+                let (client, session) = (client.clone(), session.clone());
+                watches.spawn(async move { watcher.run(&client, &session, asked).await });
             }
             Err(complaint) => eprintln!("{complaint}"),
         }
@@ -118,7 +119,7 @@ mod tests {
         let env = EnvKeys { key: Some("k".into()), range_end: Some("m".into()) };
         let Ok(Ok(Line::Watch(args))) = read("watch", &env) else { panic!("no watch") };
         let watcher = args.watcher(&env).unwrap();
-        assert_eq!((&watcher.request.key[..], &watcher.request.range_end[..]), (&b"k"[..], &b"m"[..]));
+        assert_eq!(watcher.range, stentor_client::KeyRange::interval("k", "m"));
         let Ok(Ok(Line::Watch(args))) = read("watch other", &env) else { panic!("no watch") };
         assert_eq!(args.watcher(&env).unwrap_err().exit, Exit::BadArgs);
     }

@@ -1,11 +1,9 @@
-//! A watcher that resumes at its position when the stream breaks, on another member if possible.
-
-use std::time::Duration;
+//! Prints the responses of a watch, which the client library resumes after failures.
 
 use stentor_client::history::Moment;
-use stentor_client::raw::{Client, Error, WatchStream};
+use stentor_client::{Client, Error, KeyRange, Revision, WatchItem};
 use stentor_proto::EtcdError;
-use stentor_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
+use stentor_proto::etcdserverpb::WatchResponse;
 use tokio::sync::mpsc;
 
 use super::exec::Exec;
@@ -17,134 +15,108 @@ use crate::session::Session;
 /// A watch, and an optional program to run for each event.
 #[derive(Clone, Debug)]
 pub(crate) struct Watcher {
-    pub(crate) request: WatchCreateRequest,
-    /// Moment after which the watch begins, instead of the start revision of the request.
+    pub(crate) range: KeyRange,
+    /// First revision; 0 for the next one.
+    pub(crate) revision: i64,
+    /// Moment after which the watch begins, instead of the revision.
     pub(crate) since: Option<Moment>,
+    pub(crate) prev_kv: bool,
+    pub(crate) progress_notify: bool,
     pub(crate) exec: Option<Exec>,
 }
 
-const FIRST_PAUSE: Duration = Duration::from_millis(20);
-const MAX_PAUSE: Duration = Duration::from_secs(1);
+/// Watch id of the progress notifications that answer a request.
+const ALL_WATCHERS: i64 = -1;
 
 impl Watcher {
     /// Prints events until the server cancels the watch. Each message on `progress` requests a progress notification.
-    pub(crate) async fn run(mut self, session: &Session, mut progress: mpsc::Receiver<()>) -> Result<()> {
+    pub(crate) async fn run(self, client: &Client, session: &Session, mut progress: mpsc::Receiver<()>) -> Result<()> {
         if let Some(since) = self.since {
-            return watch_since::run(self, since, session).await;
+            return watch_since::run(&self, since, client, session).await;
         }
-        let mut endpoints = session.endpoints.clone();
-        let mut pause = FIRST_PAUSE;
-        loop {
-            let error = match self.follow(session, &mut endpoints, &mut progress, &mut pause).await? {
-                End::Canceled => return Ok(()),
-                End::Broken(error) => error,
-            };
-            // Report each outage once. It ends with the next response.
-            if pause == FIRST_PAUSE {
-                eprintln!("watch interrupted: {error}; retrying");
-            }
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(MAX_PAUSE);
-        }
-    }
-
-    /// Opens a stream and prints responses until it ends.
-    async fn follow(
-        &mut self,
-        session: &Session,
-        endpoints: &mut [String],
-        progress: &mut mpsc::Receiver<()>,
-        pause: &mut Duration,
-    ) -> Result<End> {
-        let (_client, mut stream) = match self.open(session, endpoints).await {
-            Ok(open) => open,
-            Err(error) if resumable(&error) => return Ok(End::Broken(error)),
-            Err(error) => return Err(error.into()),
+        let request = client.watch(self.range.clone());
+        let request = match Revision::new(self.revision) {
+            Some(Revision::ZERO) => request,
+            Some(revision) => request.from(revision),
+            None => return show_refusal(&refusal(EtcdError::Compacted.text().to_owned()), session),
         };
-        let mut asking = true;
+        let mut watch = if self.prev_kv { request.prev_kv() } else { request }.with_responses().await?;
+        // The library requests progress notifications of its own, which are not printed.
+        let mut unanswered = 0_usize;
+        // The library may overcome a refusal with a new token, so only the last one is printed.
+        let mut refused = None;
         loop {
-            let next = tokio::select! {
-                next = stream.next() => next,
-                asked = progress.recv(), if asking => {
-                    asking = asked.is_some();
-                    // Ignore errors: the next read reports the end of the stream.
-                    if asking { stream.request_progress().await.ok(); }
+            let item = tokio::select! {
+                item = watch.next() => item,
+                Some(()) = progress.recv() => {
+                    unanswered += 1;
+                    watch.control().request_progress();
                     continue;
                 }
             };
-            let response = match next {
-                Ok(Some(response)) => response,
-                Ok(None) => return Ok(End::Broken(Error::Protocol("the server ended the stream"))),
-                Err(error) if resumable(&error) => return Ok(End::Broken(error)),
-                Err(error) => return Err(error.into()),
+            let response = match item {
+                Some(Ok(WatchItem::Response(response))) => response,
+                Some(Ok(_)) => continue,
+                Some(Err(error)) => return show_end(error, refused, session),
+                None => return Ok(()),
             };
-            *pause = FIRST_PAUSE;
-            if let Some(end) = self.take(&response, session).await? {
-                return Ok(end);
+            if response.canceled || response.compact_revision > 0 {
+                refused = Some(*response);
+            } else if !response.events.is_empty() {
+                self.show(&response, session).await?;
+            } else if self.wants_progress(&response, &mut unanswered) {
+                show(format!("progress notify: {}\n", response.header.map_or(0, |header| header.revision)))?;
+                self.show(&response, session).await?;
             }
         }
     }
 
-    async fn open(
-        &self,
-        session: &Session,
-        endpoints: &mut [String],
-    ) -> stentor_client::raw::Result<(Client, WatchStream)> {
-        let client = session.connect_in_turn(endpoints).await?;
-        // Without this option, a member that is partitioned from the others would send nothing, not even an error.
-        let stream = client.watch().require_leader().open(self.request.clone()).await?;
-        Ok((client, stream))
+    fn wants_progress(&self, notification: &WatchResponse, unanswered: &mut usize) -> bool {
+        if notification.watch_id != ALL_WATCHERS {
+            return self.progress_notify;
+        }
+        std::mem::replace(unanswered, unanswered.saturating_sub(1)) > 0
     }
 
-    /// Prints a response, and updates the revision from which to resume.
-    async fn take(&mut self, response: &WatchResponse, session: &Session) -> Result<Option<End>> {
-        let revision = response.header.as_ref().map_or(0, |h| h.revision);
-        if response.canceled || response.compact_revision > 0 {
-            eprintln!("watch was canceled ({})", reason(response));
-            show(session.printer.watch(response))?;
-            return Ok(Some(End::Canceled));
-        }
-        if response.created {
-            // Remember the start of a watch without a start revision, in case the stream breaks before the first event.
-            if self.request.start_revision == 0 {
-                self.request.start_revision = revision + 1;
-            }
-            return Ok(None);
-        }
-        if response.events.is_empty() {
-            show(format!("progress notify: {revision}\n"))?;
-        }
+    /// Prints a response, and runs the program for its events.
+    pub(super) async fn show(&self, response: &WatchResponse, session: &Session) -> Result<()> {
         show(session.printer.watch(response))?;
-        if let Some(exec) = &self.exec {
-            exec.run(response).await?;
+        match &self.exec {
+            Some(exec) => exec.run(response).await,
+            None => Ok(()),
         }
-        let seen = match response.events.last() {
-            Some(event) => event.kv.as_ref().map_or(0, |kv| kv.mod_revision),
-            None => revision,
-        };
-        self.request.start_revision = self.request.start_revision.max(seen + 1);
-        Ok(None)
     }
 }
 
-enum End {
-    Canceled,
-    Broken(Error),
-}
-
-/// Returns whether a retry can succeed. This includes streams that have ended without an error.
-fn resumable(error: &Error) -> bool {
-    error.is_retryable() || matches!(error, Error::Protocol(_))
-}
-
-fn reason(response: &WatchResponse) -> String {
-    if response.compact_revision > 0 {
-        EtcdError::Compacted.text().to_owned()
-    } else if response.cancel_reason.is_empty() {
-        EtcdError::FutureRev.text().to_owned()
-    } else {
-        response.cancel_reason.clone()
+/// Prints the refusal that has ended a watch. Returns other errors.
+fn show_end(error: Error, refused: Option<WatchResponse>, session: &Session) -> Result<()> {
+    let is_cause = |response: &WatchResponse| match error.server_message() {
+        _ if response.compact_revision > 0 => true,
+        Some(message) => response.cancel_reason.ends_with(message),
+        None => response.cancel_reason.is_empty(),
+    };
+    match (refused.filter(is_cause), error.server_message().and_then(EtcdError::from_text)) {
+        (Some(response), _) => show_refusal(&response, session),
+        // The library reads a key before it watches, so the server has refused that read instead of the watch.
+        (None, Some(denied @ (EtcdError::PermissionDenied | EtcdError::UserEmpty))) => {
+            show_refusal(&refusal(format!("rpc error: code = {:?} desc = {}", denied.code(), denied.text())), session)
+        }
+        (None, _) => Err(error.into()),
     }
+}
+
+fn refusal(cancel_reason: String) -> WatchResponse {
+    WatchResponse { created: true, canceled: true, cancel_reason, ..WatchResponse::default() }
+}
+
+fn show_refusal(response: &WatchResponse, session: &Session) -> Result<()> {
+    let reason = match response.cancel_reason.as_str() {
+        _ if response.compact_revision > 0 => EtcdError::Compacted.text(),
+        "" => EtcdError::FutureRev.text(),
+        reason => reason,
+    };
+    eprintln!("watch was canceled ({reason})");
+    show(session.printer.watch(response))
 }
 
 /// Returns the error for a watch cancelled by the server.
@@ -154,15 +126,28 @@ pub(crate) fn canceled() -> Failure {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use stentor_testkit::TestServer;
 
-    #[test]
-    fn a_watch_moves_away_from_members_that_cannot_serve_it() {
-        for error in [EtcdError::NoLeader, EtcdError::NotSupportedForLearner, EtcdError::Stopped] {
-            assert!(resumable(&Error::Etcd(error)), "{error:?}");
-        }
-        for error in [EtcdError::PermissionDenied, EtcdError::Compacted] {
-            assert!(!resumable(&Error::Etcd(error)), "{error:?}");
-        }
+    use super::*;
+    use crate::session::Globals;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_watch_ends_if_the_store_is_replaced_by_a_backup() {
+        let server = TestServer::start().await.unwrap();
+        let backup = server.save().unwrap();
+        server.put("k", "lost").await.unwrap();
+        let session = Session::new(&Globals::default(), |_| None, |_| unreachable!()).unwrap();
+        let range = KeyRange::key("k");
+        let watcher = Watcher { range, revision: 0, since: None, prev_kv: false, progress_notify: false, exec: None };
+        let (client, (progress, asked)) = (server.client(), mpsc::channel(1));
+        let replace = async {
+            // The watcher takes the first request only once the server has confirmed it.
+            progress.send(()).await.unwrap();
+            drop(progress.reserve().await.unwrap());
+            server.restore(&backup).await.unwrap();
+        };
+        let (ended, ()) = tokio::join!(watcher.run(&client, &session, asked), replace);
+        let message = ended.unwrap_err().message.unwrap();
+        assert!(message.contains("the store's history was replaced"), "{message}");
     }
 }

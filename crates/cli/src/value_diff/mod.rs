@@ -4,10 +4,12 @@ mod structure;
 #[cfg(test)]
 mod tests;
 
+use std::collections::HashMap;
 use std::hash::Hash;
 use std::time::{Duration, Instant};
 
-use similar::{Algorithm, DiffOp, DiffTag};
+use similar::algorithms::{Capture, Compact, Replace, patience};
+use similar::{DiffOp, DiffTag};
 
 /// Line of a comparison. Its text is not escaped yet.
 #[derive(Debug, PartialEq, Eq)]
@@ -82,5 +84,15 @@ fn by_line(old: &str, new: &str) -> Vec<Line> {
 
 /// Returns the edits that turn one sequence into the other.
 fn edits<T: Eq + Hash>(old: &[T], new: &[T]) -> Vec<DiffOp> {
-    similar::capture_diff_slices_deadline(Algorithm::Patience, old, new, Some(Instant::now() + TIME_LIMIT))
+    // The algorithm is large, so it is compiled only once: for the numbers of the distinct items.
+    let mut numbers = HashMap::new();
+    let mut number = |item| {
+        let next = numbers.len();
+        *numbers.entry(item).or_insert(next)
+    };
+    let (old, new): (Vec<_>, Vec<_>) = (old.iter().map(&mut number).collect(), new.iter().map(&mut number).collect());
+    let mut edits = Compact::new(Replace::new(Capture::new()), &old, &new);
+    let deadline = Some(Instant::now() + TIME_LIMIT);
+    let Ok(()) = patience::diff_deadline(&mut edits, &old, 0..old.len(), &new, 0..new.len(), deadline);
+    edits.into_inner().into_inner().into_ops()
 }

@@ -1,6 +1,5 @@
 //! Manages roles and their permissions.
 
-use stentor_proto::etcdserverpb::auth_client::AuthClient;
 use stentor_proto::etcdserverpb::{
     AuthRoleAddRequest, AuthRoleDeleteRequest, AuthRoleGetRequest, AuthRoleGrantPermissionRequest, AuthRoleListRequest,
     AuthRoleRevokePermissionRequest,
@@ -10,7 +9,7 @@ use crate::auth::permission::Permission;
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
 use crate::keyspace::KeyRange;
-use crate::transport::{Purpose, Retry, stub};
+use crate::transport::{Answered, Purpose, Retry};
 
 impl Client {
     /// Adds a role without permissions.
@@ -19,9 +18,8 @@ impl Client {
     /// Returns [`RoleExists`](ErrorKind::RoleExists), [`InvalidArgument`](ErrorKind::InvalidArgument) if the name is
     /// empty, and the errors of [`auth_disable`](Self::auth_disable).
     pub async fn role_add(&self, name: impl Into<String>) -> Result<()> {
-        let send = |channel, request| async move { stub!(AuthClient<_>, channel).role_add(request).await };
         let request = AuthRoleAddRequest { name: name.into() };
-        self.core().call(Purpose::Call, Retry::IfNotApplied, request, send).await?;
+        self.core().call(Purpose::Call, Retry::IfNotApplied, request).await?;
         Ok(())
     }
 
@@ -31,9 +29,8 @@ impl Client {
     /// Returns [`RoleNotFound`](ErrorKind::RoleNotFound), and [`PermissionDenied`](ErrorKind::PermissionDenied) if the
     /// user is no administrator and does not have the role.
     pub async fn role_get(&self, name: impl Into<String>) -> Result<Vec<Permission>> {
-        let send = |channel, request| async move { stub!(AuthClient<_>, channel).role_get(request).await };
         let request = AuthRoleGetRequest { role: name.into() };
-        let (answer, connection) = self.core().call(Purpose::Call, Retry::Always, request, send).await?;
+        let Answered { answer, connection, .. } = self.core().call(Purpose::Call, Retry::Always, request).await?;
         let permissions = answer.perm.into_iter().map(|wire| Permission::read_wire(wire, self.namespace()));
         let permissions = permissions.filter_map(std::result::Result::transpose).collect::<std::result::Result<_, _>>();
         permissions.map_err(|fault| Error::from_fault(&fault, false).at(&connection.endpoint))
@@ -44,8 +41,7 @@ impl Client {
     /// # Errors
     /// Returns [`PermissionDenied`](ErrorKind::PermissionDenied) if the user is no administrator.
     pub async fn role_list(&self) -> Result<Vec<String>> {
-        let send = |channel, request| async move { stub!(AuthClient<_>, channel).role_list(request).await };
-        let (answer, _) = self.core().call(Purpose::Call, Retry::Always, AuthRoleListRequest {}, send).await?;
+        let answer = self.core().call(Purpose::Call, Retry::Always, AuthRoleListRequest {}).await?.answer;
         Ok(answer.roles)
     }
 
@@ -55,9 +51,8 @@ impl Client {
     /// Returns [`RoleNotFound`](ErrorKind::RoleNotFound), [`InvalidArgument`](ErrorKind::InvalidArgument) for the role
     /// `root` while authentication is enabled, and the errors of [`auth_disable`](Self::auth_disable).
     pub async fn role_delete(&self, name: impl Into<String>) -> Result<()> {
-        let send = |channel, request| async move { stub!(AuthClient<_>, channel).role_delete(request).await };
         let request = AuthRoleDeleteRequest { role: name.into() };
-        self.core().call(Purpose::Call, Retry::IfNotApplied, request, send).await?;
+        self.core().call(Purpose::Call, Retry::IfNotApplied, request).await?;
         Ok(())
     }
 
@@ -66,27 +61,15 @@ impl Client {
     /// A [segment](KeyRange::segment) consists of two ranges, the key and the keys below it, which are granted one
     /// after the other.
     ///
-    /// ```no_run
-    /// # async fn example(admin: stentor_client::Client) -> stentor_client::Result<()> {
-    /// use stentor_client::KeyRange;
-    /// use stentor_client::admin::Permission;
-    ///
-    /// admin.role_grant_permission("billing", Permission::read_write(KeyRange::prefix("/billing/"))).await?;
-    /// admin.role_grant_permission("billing", Permission::read(KeyRange::key("/exchange-rates"))).await?;
-    /// # Ok(())
-    /// # }
-    /// ```
-    ///
     /// # Errors
     /// Returns [`RoleNotFound`](ErrorKind::RoleNotFound), [`InvalidArgument`](ErrorKind::InvalidArgument) if the range
     /// is empty, and the errors of [`auth_disable`](Self::auth_disable).
     pub async fn role_grant_permission(&self, role: impl Into<String>, permission: Permission) -> Result<()> {
-        let send = |channel, request| async move { stub!(AuthClient<_>, channel).role_grant_permission(request).await };
         let name = role.into();
         for range in self.namespace().range(&permission.range)?.parts() {
             let request =
                 AuthRoleGrantPermissionRequest { name: name.clone(), perm: Some(permission.access.of(&range)) };
-            self.core().call(Purpose::Call, Retry::IfNotApplied, request, send).await?;
+            self.core().call(Purpose::Call, Retry::IfNotApplied, request).await?;
         }
         Ok(())
     }
@@ -98,13 +81,11 @@ impl Client {
     /// Returns [`RoleNotFound`](ErrorKind::RoleNotFound), [`NotGranted`](ErrorKind::NotGranted) if the role has no
     /// permission for exactly this range, and the errors of [`auth_disable`](Self::auth_disable).
     pub async fn role_revoke_permission(&self, role: impl Into<String>, range: KeyRange) -> Result<()> {
-        let send =
-            |channel, request| async move { stub!(AuthClient<_>, channel).role_revoke_permission(request).await };
         let (role, mut revoked, mut missing) = (role.into(), false, None);
         for part in self.namespace().range(&range)?.parts() {
             let (key, range_end) = part.to_wire();
             let request = AuthRoleRevokePermissionRequest { role: role.clone(), key, range_end };
-            match self.core().call(Purpose::Call, Retry::IfNotApplied, request, send).await {
+            match self.core().call(Purpose::Call, Retry::IfNotApplied, request).await {
                 Ok(_) => revoked = true,
                 // An earlier call may have revoked only one part of a segment.
                 Err(error) if error.kind() == ErrorKind::NotGranted => missing = Some(error),

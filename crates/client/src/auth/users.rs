@@ -1,7 +1,6 @@
 //! Switches authentication, and manages users.
 
 use stentor_proto::authpb::UserAddOptions;
-use stentor_proto::etcdserverpb::auth_client::AuthClient;
 use stentor_proto::etcdserverpb::{
     AuthDisableRequest, AuthEnableRequest, AuthStatusRequest, AuthUserAddRequest, AuthUserChangePasswordRequest,
     AuthUserDeleteRequest, AuthUserGetRequest, AuthUserGrantRoleRequest, AuthUserListRequest,
@@ -10,7 +9,7 @@ use stentor_proto::etcdserverpb::{
 
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
-use crate::transport::{Purpose, Retry, stub};
+use crate::transport::{Purpose, Retry};
 
 /// Result of [`Client::auth_status`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,8 +60,7 @@ impl Client {
     /// # Cancel safety
     /// If the future is dropped, authentication may or may not be enabled. The same applies to all changes.
     pub async fn auth_enable(&self) -> Result<()> {
-        let send = |channel, request| async move { stub!(AuthClient<_>, channel).auth_enable(request).await };
-        self.core().call(Purpose::Call, Retry::IfNotApplied, AuthEnableRequest {}, send).await?;
+        self.core().call(Purpose::Call, Retry::IfNotApplied, AuthEnableRequest {}).await?;
         Ok(())
     }
 
@@ -72,8 +70,7 @@ impl Client {
     /// Returns [`PermissionDenied`](ErrorKind::PermissionDenied) if the user is no administrator;
     /// [`Ambiguous`](ErrorKind::Ambiguous) if it was sent, but no answer arrived. The same applies to all changes.
     pub async fn auth_disable(&self) -> Result<()> {
-        let send = |channel, request| async move { stub!(AuthClient<_>, channel).auth_disable(request).await };
-        self.core().call(Purpose::Call, Retry::IfNotApplied, AuthDisableRequest {}, send).await?;
+        self.core().call(Purpose::Call, Retry::IfNotApplied, AuthDisableRequest {}).await?;
         Ok(())
     }
 
@@ -82,8 +79,7 @@ impl Client {
     /// # Errors
     /// Returns [`Unsupported`](ErrorKind::Unsupported) from etcd 3.4, and the errors of a read.
     pub async fn auth_status(&self) -> Result<AuthStatus> {
-        let send = |channel, request| async move { stub!(AuthClient<_>, channel).auth_status(request).await };
-        let (answer, _) = self.core().call(Purpose::Call, Retry::Always, AuthStatusRequest {}, send).await?;
+        let answer = self.core().call(Purpose::Call, Retry::Always, AuthStatusRequest {}).await?.answer;
         Ok(AuthStatus { enabled: answer.enabled, revision: answer.auth_revision })
     }
 
@@ -109,8 +105,7 @@ impl Client {
     }
 
     async fn add(&self, request: AuthUserAddRequest) -> Result<()> {
-        let send = |channel, request| async move { stub!(AuthClient<_>, channel).user_add(request).await };
-        self.core().call(Purpose::Call, Retry::IfNotApplied, request, send).await?;
+        self.core().call(Purpose::Call, Retry::IfNotApplied, request).await?;
         Ok(())
     }
 
@@ -120,9 +115,8 @@ impl Client {
     /// Returns [`UserNotFound`](ErrorKind::UserNotFound), and [`PermissionDenied`](ErrorKind::PermissionDenied) if this
     /// client is neither an administrator nor this user.
     pub async fn user_get(&self, name: impl Into<String>) -> Result<Vec<String>> {
-        let send = |channel, request| async move { stub!(AuthClient<_>, channel).user_get(request).await };
         let request = AuthUserGetRequest { name: name.into() };
-        let (answer, _) = self.core().call(Purpose::Call, Retry::Always, request, send).await?;
+        let answer = self.core().call(Purpose::Call, Retry::Always, request).await?.answer;
         Ok(answer.roles)
     }
 
@@ -131,8 +125,7 @@ impl Client {
     /// # Errors
     /// Returns [`PermissionDenied`](ErrorKind::PermissionDenied) if the user is no administrator.
     pub async fn user_list(&self) -> Result<Vec<String>> {
-        let send = |channel, request| async move { stub!(AuthClient<_>, channel).user_list(request).await };
-        let (answer, _) = self.core().call(Purpose::Call, Retry::Always, AuthUserListRequest {}, send).await?;
+        let answer = self.core().call(Purpose::Call, Retry::Always, AuthUserListRequest {}).await?.answer;
         Ok(answer.users)
     }
 
@@ -142,9 +135,8 @@ impl Client {
     /// Returns [`UserNotFound`](ErrorKind::UserNotFound), [`InvalidArgument`](ErrorKind::InvalidArgument) for the user
     /// `root` while authentication is enabled, and the errors of [`auth_disable`](Self::auth_disable).
     pub async fn user_delete(&self, name: impl Into<String>) -> Result<()> {
-        let send = |channel, request| async move { stub!(AuthClient<_>, channel).user_delete(request).await };
         let request = AuthUserDeleteRequest { name: name.into() };
-        self.core().call(Purpose::Call, Retry::IfNotApplied, request, send).await?;
+        self.core().call(Purpose::Call, Retry::IfNotApplied, request).await?;
         Ok(())
     }
 
@@ -155,10 +147,9 @@ impl Client {
     /// Returns [`UserNotFound`](ErrorKind::UserNotFound), [`InvalidArgument`](ErrorKind::InvalidArgument) if the
     /// password is empty, and the errors of [`auth_disable`](Self::auth_disable).
     pub async fn user_change_password(&self, name: impl Into<String>, password: impl Into<String>) -> Result<()> {
-        let send = |channel, request| async move { stub!(AuthClient<_>, channel).user_change_password(request).await };
         let (name, password) = (name.into(), given("password", password.into())?);
         let request = AuthUserChangePasswordRequest { name, password, ..AuthUserChangePasswordRequest::default() };
-        self.core().call(Purpose::Call, Retry::IfNotApplied, request, send).await?;
+        self.core().call(Purpose::Call, Retry::IfNotApplied, request).await?;
         Ok(())
     }
 
@@ -168,9 +159,8 @@ impl Client {
     /// Returns [`UserNotFound`](ErrorKind::UserNotFound), [`RoleNotFound`](ErrorKind::RoleNotFound), and the errors of
     /// [`auth_disable`](Self::auth_disable).
     pub async fn user_grant_role(&self, user: impl Into<String>, role: impl Into<String>) -> Result<()> {
-        let send = |channel, request| async move { stub!(AuthClient<_>, channel).user_grant_role(request).await };
         let request = AuthUserGrantRoleRequest { user: user.into(), role: role.into() };
-        self.core().call(Purpose::Call, Retry::IfNotApplied, request, send).await?;
+        self.core().call(Purpose::Call, Retry::IfNotApplied, request).await?;
         Ok(())
     }
 
@@ -181,9 +171,8 @@ impl Client {
     /// have the role, [`InvalidArgument`](ErrorKind::InvalidArgument) for the role `root` of the user `root` while
     /// authentication is enabled, and the errors of [`auth_disable`](Self::auth_disable).
     pub async fn user_revoke_role(&self, user: impl Into<String>, role: impl Into<String>) -> Result<()> {
-        let send = |channel, request| async move { stub!(AuthClient<_>, channel).user_revoke_role(request).await };
         let request = AuthUserRevokeRoleRequest { name: user.into(), role: role.into() };
-        self.core().call(Purpose::Call, Retry::IfNotApplied, request, send).await?;
+        self.core().call(Purpose::Call, Retry::IfNotApplied, request).await?;
         Ok(())
     }
 }

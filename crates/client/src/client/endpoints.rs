@@ -6,16 +6,6 @@ use crate::error::{Error, ErrorKind, Result};
 
 impl Client {
     /// Returns the current endpoints, set by the program or reported by the cluster.
-    ///
-    /// ```no_run
-    /// # async fn example(client: stentor_client::Client) -> stentor_client::Result<()> {
-    /// client.set_endpoints(["10.0.0.4:2379", "10.0.0.5:2379"])?;
-    /// for endpoint in client.endpoints() {
-    ///     println!("{endpoint}");
-    /// }
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn endpoints(&self) -> Vec<Endpoint> {
         self.core().pool.endpoints().into_iter().map(|(_, endpoint)| endpoint).collect()
     }

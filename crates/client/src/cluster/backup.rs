@@ -4,26 +4,26 @@ use std::fmt;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
+use async_stream::try_stream;
 use bytes::Bytes;
 use futures_core::{FusedStream, Stream};
 use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use stentor_proto::etcdserverpb::{SnapshotRequest, SnapshotResponse};
-use tonic::Streaming;
+use tonic::{Request, Streaming};
 
 use crate::cluster::checksum::Checksum;
 use crate::cluster::maintenance::Member;
 use crate::endpoint::Endpoint;
 use crate::error::{Error, ErrorKind, Result};
 use crate::fault::Fault;
-use crate::transport::{Purpose, Retry, stub};
+use crate::transport::{Plan, Purpose, Retry, stub};
 
 /// Stream of a backup of the store, which etcd calls a snapshot; see [`Member::snapshot`].
 #[must_use = "streams do nothing unless polled"]
 pub struct Backup {
-    chunks: Streaming<SnapshotResponse>,
+    chunks: Pin<Box<dyn Stream<Item = Result<SnapshotResponse>> + Send + Sync>>,
     endpoint: Endpoint,
     remaining: Option<u64>,
-    sum: Checksum,
     ended: bool,
 }
 
@@ -53,11 +53,39 @@ impl Member {
     /// # Cancel safety
     /// Dropping the future cancels the request, which has no side effects.
     pub async fn snapshot(&self) -> Result<Backup> {
-        let send = |channel, request| async move { stub!(MaintenanceClient<_>, channel).snapshot(request).await };
-        let (request, timeouts) = (SnapshotRequest {}, self.core.timeouts().unlimited_answer());
-        let answered = self.core.answered_within(timeouts, Purpose::Bulk, Retry::Always, request, send).await?;
+        let send = |channel, head: Request<()>| async move {
+            Ok(stub!(MaintenanceClient<_>, channel).snapshot(head.map(|()| SnapshotRequest {})).await?.into_inner())
+        };
+        let timeouts = self.core.timeouts().unlimited_answer();
+        let plan = Plan::new::<SnapshotRequest>(Purpose::Bulk, Retry::Always).within(timeouts);
+        let answered = self.core.call_with(plan, send).await?;
         let endpoint = answered.connection.endpoint;
-        Ok(Backup { chunks: answered.answer, endpoint, remaining: None, sum: Checksum::default(), ended: false })
+        let chunks = Box::pin(verified(answered.answer, endpoint.clone()));
+        Ok(Backup { chunks, endpoint, remaining: None, ended: false })
+    }
+}
+
+/// Yields the chunks, and then an error if some are missing or the checksum is wrong.
+fn verified(
+    mut chunks: Streaming<SnapshotResponse>,
+    endpoint: Endpoint,
+) -> impl Stream<Item = Result<SnapshotResponse>> {
+    try_stream! {
+        let failed = |fault| Error::from_fault(&fault, false).at(&endpoint);
+        let broken = |status| failed(Fault::from_status(&status, endpoint.as_str()));
+        let (mut sum, mut is_whole) = (Checksum::default(), false);
+        while let Some(chunk) = chunks.message().await.map_err(broken)? {
+            sum.add(&chunk.blob);
+            is_whole = chunk.remaining_bytes == 0;
+            yield chunk;
+        }
+        if !is_whole {
+            let reason = "the snapshot ended before it was whole".to_owned();
+            Err(failed(Fault::Connection { endpoint: endpoint.to_string(), reason }))?;
+        } else if !sum.is_right() {
+            let text = "the snapshot doesn't match the SHA-256 checksum at its end";
+            Err(Error::with(ErrorKind::Protocol, text).at(&endpoint))?;
+        }
     }
 }
 
@@ -74,41 +102,18 @@ impl Backup {
     pub fn remaining(&self) -> Option<u64> {
         self.remaining
     }
-
-    /// Verifies the checksum at the end of the stream.
-    fn end(&self) -> Option<Result<Bytes>> {
-        if self.remaining == Some(0) {
-            let damaged =
-                || Error::with(ErrorKind::Protocol, "the snapshot doesn't match the SHA-256 checksum at its end");
-            return (!self.sum.is_right()).then(|| Err(damaged().at(&self.endpoint)));
-        }
-        let reason = "the snapshot ended before it was whole".to_owned();
-        let endpoint = self.endpoint.to_string();
-        Some(Err(Error::from_fault(&Fault::Connection { endpoint, reason }, false).at(&self.endpoint)))
-    }
 }
 
 impl Stream for Backup {
     type Item = Result<Bytes>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        if self.ended {
-            return Poll::Ready(None);
+        let chunk = ready!(self.chunks.as_mut().poll_next(cx));
+        match &chunk {
+            Some(Ok(chunk)) => self.remaining = Some(chunk.remaining_bytes),
+            Some(Err(_)) | None => self.ended = true,
         }
-        let item = match ready!(Pin::new(&mut self.chunks).poll_next(cx)) {
-            Some(Ok(chunk)) => {
-                self.remaining = Some(chunk.remaining_bytes);
-                self.sum.add(&chunk.blob);
-                Some(Ok(chunk.blob))
-            }
-            Some(Err(status)) => {
-                let fault = Fault::from_status(&status, self.endpoint.as_str());
-                Some(Err(Error::from_fault(&fault, false).at(&self.endpoint)))
-            }
-            None => self.end(),
-        };
-        self.ended = !matches!(item, Some(Ok(_)));
-        Poll::Ready(item)
+        Poll::Ready(chunk.map(|chunk| Ok(chunk?.blob)))
     }
 }
 

@@ -4,7 +4,6 @@ use std::fmt;
 use std::sync::Arc;
 
 use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
-use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use stentor_proto::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmType, DefragmentRequest, HashKvRequest, MoveLeaderRequest, StatusRequest,
     StatusResponse,
@@ -15,7 +14,7 @@ use crate::cluster::members::MemberId;
 use crate::endpoint::Endpoint;
 use crate::error::Result;
 use crate::keyspace::{Revision, revision};
-use crate::transport::{Core, Purpose, Retry, stub};
+use crate::transport::{Core, Purpose, Retry};
 
 /// Single member of a cluster, for calls about it; see [`Client::member`]. Clones share its connections.
 ///
@@ -102,14 +101,6 @@ impl Client {
     /// It connects on first use, over separate connections, and uses this client's token, which is fetched from this
     /// client's endpoints.
     ///
-    /// ```no_run
-    /// # async fn example(client: stentor_client::Client) -> stentor_client::Result<()> {
-    /// let status = client.member("10.0.0.1:2379")?.status().await?;
-    /// println!("{} at revision {}, leader {:?}", status.version, status.revision, status.leader);
-    /// # Ok(())
-    /// # }
-    /// ```
-    ///
     /// # Errors
     /// Returns [`InvalidEndpoint`](crate::ErrorKind::InvalidEndpoint) for an invalid address.
     pub fn member(&self, endpoint: &str) -> Result<Member> {
@@ -157,8 +148,7 @@ impl Client {
     }
 
     async fn alarm(&self, request: AlarmRequest) -> Result<Vec<Alarm>> {
-        let send = |channel, request| async move { stub!(MaintenanceClient<_>, channel).alarm(request).await };
-        let (answer, _) = self.core().call(Purpose::Call, Retry::Always, request, send).await?;
+        let answer = self.core().call(Purpose::Call, Retry::Always, request).await?.answer;
         Ok(answer.alarms.into_iter().map(Alarm::read).collect())
     }
 }
@@ -177,8 +167,7 @@ impl Member {
     /// # Cancel safety
     /// Dropping the future cancels the request, which has no side effects.
     pub async fn status(&self) -> Result<MemberStatus> {
-        let send = |channel, request| async move { stub!(MaintenanceClient<_>, channel).status(request).await };
-        let (answer, _) = self.core.call(Purpose::Call, Retry::Always, StatusRequest {}, send).await?;
+        let answer = self.core.call(Purpose::Call, Retry::Always, StatusRequest {}).await?.answer;
         Ok(MemberStatus::read(answer))
     }
 
@@ -202,9 +191,8 @@ impl Member {
     /// # Cancel safety
     /// Dropping the future cancels the request, which has no side effects.
     pub async fn hash_kv(&self, at: Revision) -> Result<HashKv> {
-        let send = |channel, request| async move { stub!(MaintenanceClient<_>, channel).hash_kv(request).await };
         let (request, timeouts) = (HashKvRequest { revision: at.get() }, self.core.timeouts().unlimited_answer());
-        let answered = self.core.answered_within(timeouts, Purpose::Bulk, Retry::Always, request, send).await?;
+        let answered = self.core.call_within(timeouts, Purpose::Bulk, Retry::Always, request).await?;
         let answer = answered.answer;
         Ok(HashKv {
             hash: answer.hash,
@@ -223,9 +211,8 @@ impl Member {
     /// # Cancel safety
     /// If the future is dropped, the call may or may not have been applied.
     pub async fn defragment(&self) -> Result<()> {
-        let send = |channel, request| async move { stub!(MaintenanceClient<_>, channel).defragment(request).await };
         let (request, timeouts) = (DefragmentRequest {}, self.core.timeouts().unlimited_answer());
-        self.core.answered_within(timeouts, Purpose::Bulk, Retry::IfNotApplied, request, send).await.map(|_| ())
+        self.core.call_within(timeouts, Purpose::Bulk, Retry::IfNotApplied, request).await.map(|_| ())
     }
 
     /// Transfers leadership from this member to another one.
@@ -237,9 +224,8 @@ impl Member {
     /// # Cancel safety
     /// If the future is dropped, the call may or may not have been applied.
     pub async fn move_leader(&self, to: MemberId) -> Result<()> {
-        let send = |channel, request| async move { stub!(MaintenanceClient<_>, channel).move_leader(request).await };
         let request = MoveLeaderRequest { target_id: to.get() };
-        self.core.call(Purpose::Call, Retry::IfNotApplied, request, send).await.map(|_| ())
+        self.core.call(Purpose::Call, Retry::IfNotApplied, request).await.map(|_| ())
     }
 }
 

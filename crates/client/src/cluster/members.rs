@@ -1,18 +1,16 @@
 //! Cluster membership.
 
 use std::fmt;
-use std::future::{Future, IntoFuture};
-use std::pin::Pin;
 
-use stentor_proto::etcdserverpb::cluster_client::ClusterClient;
 use stentor_proto::etcdserverpb::{
     Member as Wire, MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest,
 };
 
+use crate::awaitable::awaitable;
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::fault::Fault;
-use crate::transport::{Purpose, Retry, stub};
+use crate::transport::{Answered, Purpose, Retry};
 
 /// Id of a member.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -75,15 +73,6 @@ pub struct MemberAdd {
 
 impl Client {
     /// Lists the members of the cluster.
-    ///
-    /// ```no_run
-    /// # async fn example(client: stentor_client::Client) -> stentor_client::Result<()> {
-    /// for member in client.member_list().await? {
-    ///     println!("{} {} {:?}", member.id, member.name, member.client_urls);
-    /// }
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn member_list(&self) -> MemberList {
         MemberList { client: self.clone(), linearizable: true }
     }
@@ -113,9 +102,8 @@ impl Client {
     /// # Cancel safety
     /// If the future is dropped, the call may or may not have been applied.
     pub async fn member_remove(&self, id: MemberId) -> Result<Vec<MemberInfo>> {
-        let send = |channel, request| async move { stub!(ClusterClient<_>, channel).member_remove(request).await };
         let request = MemberRemoveRequest { id: id.get() };
-        let (answer, _) = self.core().call(Purpose::Call, Retry::IfNotApplied, request, send).await?;
+        let answer = self.core().call(Purpose::Call, Retry::IfNotApplied, request).await?.answer;
         Ok(infos(answer.members))
     }
 
@@ -131,10 +119,9 @@ impl Client {
         id: MemberId,
         peer_urls: impl IntoIterator<Item = S>,
     ) -> Result<Vec<MemberInfo>> {
-        let send = |channel, request| async move { stub!(ClusterClient<_>, channel).member_update(request).await };
         let peer_ur_ls = peer_urls.into_iter().map(Into::into).collect();
         let request = MemberUpdateRequest { id: id.get(), peer_ur_ls };
-        let (answer, _) = self.core().call(Purpose::Call, Retry::IfNotApplied, request, send).await?;
+        let answer = self.core().call(Purpose::Call, Retry::IfNotApplied, request).await?.answer;
         Ok(infos(answer.members))
     }
 
@@ -146,9 +133,8 @@ impl Client {
     /// # Cancel safety
     /// If the future is dropped, the call may or may not have been applied.
     pub async fn member_promote(&self, id: MemberId) -> Result<Vec<MemberInfo>> {
-        let send = |channel, request| async move { stub!(ClusterClient<_>, channel).member_promote(request).await };
         let request = MemberPromoteRequest { id: id.get() };
-        let (answer, _) = self.core().call(Purpose::Call, Retry::IfNotApplied, request, send).await?;
+        let answer = self.core().call(Purpose::Call, Retry::IfNotApplied, request).await?.answer;
         Ok(infos(answer.members))
     }
 }
@@ -161,9 +147,8 @@ impl MemberList {
     }
 
     async fn send(self) -> Result<Vec<MemberInfo>> {
-        let send = |channel, request| async move { stub!(ClusterClient<_>, channel).member_list(request).await };
         let request = MemberListRequest { linearizable: self.linearizable };
-        let (answer, _) = self.client.core().call(Purpose::Call, Retry::Always, request, send).await?;
+        let answer = self.client.core().call(Purpose::Call, Retry::Always, request).await?.answer;
         Ok(infos(answer.members))
     }
 }
@@ -177,9 +162,8 @@ impl MemberAdd {
     }
 
     async fn send(self) -> Result<MemberAdded> {
-        let send = |channel, request| async move { stub!(ClusterClient<_>, channel).member_add(request).await };
-        let (answer, connection) =
-            self.client.core().call(Purpose::Call, Retry::IfNotApplied, self.request, send).await?;
+        let Answered { answer, connection, .. } =
+            self.client.core().call(Purpose::Call, Retry::IfNotApplied, self.request).await?;
         let Some(member) = answer.member else {
             let fault = Fault::Protocol("the response doesn't contain the added member");
             return Err(Error::from_fault(&fault, true).at(&connection.endpoint));
@@ -230,20 +214,5 @@ impl fmt::Display for MemberId {
     }
 }
 
-impl IntoFuture for MemberList {
-    type Output = Result<Vec<MemberInfo>>;
-    type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send>>;
-
-    fn into_future(self) -> Self::IntoFuture {
-        Box::pin(self.send())
-    }
-}
-
-impl IntoFuture for MemberAdd {
-    type Output = Result<MemberAdded>;
-    type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send>>;
-
-    fn into_future(self) -> Self::IntoFuture {
-        Box::pin(self.send())
-    }
-}
+awaitable!(MemberList::send -> Vec<MemberInfo>);
+awaitable!(MemberAdd::send -> MemberAdded);

@@ -1,19 +1,17 @@
 //! The prefixes that fill a store.
 
 use std::fmt;
-use std::future::{Future, IntoFuture};
-use std::pin::Pin;
 use std::time::Duration;
 
 use bytes::Bytes;
-use stentor_proto::introspectionpb::introspection_client::IntrospectionClient;
 use stentor_proto::introspectionpb::top_request::Order;
 use stentor_proto::introspectionpb::{self, TopRequest};
 
+use crate::awaitable::awaitable;
 use crate::cluster::Member;
 use crate::error::Result;
 use crate::keyspace::IntoBytes;
-use crate::transport::{Purpose, Retry, stub};
+use crate::transport::{Purpose, Retry};
 
 /// Request for the largest or busiest prefixes; see [`Member::top`]. Await it to send it.
 ///
@@ -133,8 +131,7 @@ impl Top {
     async fn send(self) -> Result<Usage> {
         let core = &self.member.core;
         let timeouts = if self.request.exact { core.timeouts().unlimited_answer() } else { core.timeouts() };
-        let send = |channel, request| async move { stub!(IntrospectionClient<_>, channel).top(request).await };
-        let answer = core.answered_within(timeouts, Purpose::Bulk, Retry::Always, self.request, send).await?.answer;
+        let answer = core.call_within(timeouts, Purpose::Bulk, Retry::Always, self.request).await?.answer;
         Ok(Usage {
             total: PrefixUsage::read(answer.total.unwrap_or_default()),
             rows: answer.rows.into_iter().map(PrefixUsage::read).collect(),
@@ -160,14 +157,7 @@ impl PrefixUsage {
     }
 }
 
-impl IntoFuture for Top {
-    type Output = Result<Usage>;
-    type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send>>;
-
-    fn into_future(self) -> Self::IntoFuture {
-        Box::pin(self.send())
-    }
-}
+awaitable!(Top::send -> Usage);
 
 impl fmt::Debug for Top {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

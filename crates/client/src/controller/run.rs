@@ -240,8 +240,8 @@ impl<T: Send + Sync + 'static> Term<T> {
                 while let Some(run) = schedule.next_run(Instant::now()) {
                     runs.push(execute(run, self.leadership()));
                 }
-            } else if runs.is_empty() {
-                return End::Final(ending.unwrap_or(Ok(())));
+            } else if let Some(result) = ending.take_if(|_| runs.is_empty()) {
+                return End::Final(result);
             }
             tokio::select! {
                 biased;

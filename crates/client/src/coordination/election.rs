@@ -2,23 +2,24 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::future::{Future, IntoFuture, poll_fn};
+use std::future::poll_fn;
 use std::ops::Deref;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use async_stream::try_stream;
 use bytes::Bytes;
 use futures_core::{FusedStream, Stream};
 
+use crate::awaitable::awaitable;
 use crate::client::Client;
 use crate::coordination::ownership::Ownership;
 use crate::coordination::queue::{self, Session};
 use crate::error::{Error, ErrorKind, Result};
 use crate::keyspace::{IntoBytes, KeyRange, KeyValue, Revision};
 use crate::lease::Lease;
-use crate::reflector::{Changes, Subscription, SubscriptionItem};
+use crate::reflector::{Snapshot, Subscription, SubscriptionItem};
 use crate::txn::{OpResult, list, put};
 
 /// Leader election; see [`Client::election`]. Cheap to clone.
@@ -71,11 +72,7 @@ pub struct Observe(Election);
 /// intermediate leaders, but always receives the latest one.
 #[must_use = "streams do nothing unless polled"]
 pub struct Observation {
-    changes: Subscription,
-    /// Candidates by creation revision and key, since one transaction can create several. The first one leads.
-    candidates: BTreeMap<(Revision, Bytes), Arc<KeyValue>>,
-    /// Pair delivered last. The whole pair is compared: revisions alone are ambiguous if the store was replaced.
-    told: Option<Option<Arc<KeyValue>>>,
+    leaders: Pin<Box<dyn Stream<Item = Result<Option<KeyValue>>> + Send + Sync>>,
     ended: bool,
 }
 
@@ -226,30 +223,41 @@ impl Observation {
     pub async fn next(&mut self) -> Option<Result<Option<KeyValue>>> {
         poll_fn(|cx| Pin::new(&mut *self).poll_next(cx)).await
     }
+}
 
-    fn apply(&mut self, changes: &Changes) {
-        for change in changes {
-            if let Some(before) = change.before() {
-                self.candidates.remove(&queue_position(before));
-            }
-            if let Some(after) = change.after() {
-                self.candidates.insert(queue_position(after), after.clone());
-            }
-        }
-    }
-
-    /// Returns the leader if it has changed since the last call.
-    fn news(&mut self) -> Option<Option<KeyValue>> {
-        let leader = self.candidates.values().next();
-        if self.told.as_ref().is_some_and(|told| told.as_ref() == leader) {
-            return None;
-        }
-        self.told = Some(leader.cloned());
-        Some(leader.map(|leader| (**leader).clone()))
+impl Observe {
+    async fn start(self) -> Result<Observation> {
+        let copy = self.0.client.reflect(self.0.candidates()).start();
+        copy.ready().await?;
+        let (now, changes) = copy.subscribe();
+        Ok(Observation { leaders: Box::pin(leaders(&now, changes)), ended: false })
     }
 }
 
-/// Returns the position of a candidate in the order of candidates.
+/// Yields the first of the candidates, and again whenever that pair has changed.
+fn leaders(now: &Snapshot, mut changes: Subscription) -> impl Stream<Item = Result<Option<KeyValue>>> + use<> {
+    let mut candidates: BTreeMap<_, _> = now.iter().map(|pair| (queue_position(pair), pair.clone())).collect();
+    try_stream! {
+        // The whole pair is compared: revisions alone are ambiguous if the store was replaced.
+        let mut leader = candidates.values().next().cloned();
+        yield leader.as_deref().cloned();
+        while let Some(item) = changes.next().await {
+            let SubscriptionItem::Changes(changes) = item? else { continue };
+            for change in &changes {
+                if let Some(before) = change.before() {
+                    candidates.remove(&queue_position(before));
+                }
+                candidates.extend(change.after().map(|after| (queue_position(after), after.clone())));
+            }
+            if candidates.values().next() != leader.as_ref() {
+                leader = candidates.values().next().cloned();
+                yield leader.as_deref().cloned();
+            }
+        }
+    }
+}
+
+/// Returns the position of a candidate in the order of candidates. One transaction can create several.
 fn queue_position(candidate: &KeyValue) -> (Revision, Bytes) {
     (candidate.create_revision(), candidate.key().clone())
 }
@@ -258,21 +266,9 @@ impl Stream for Observation {
     type Item = Result<Option<KeyValue>>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        while !self.ended {
-            if let Some(leader) = self.news() {
-                return Poll::Ready(Some(Ok(leader)));
-            }
-            match ready!(Pin::new(&mut self.changes).poll_next(cx)) {
-                Some(Ok(SubscriptionItem::Changes(changes))) => self.apply(&changes),
-                Some(Ok(SubscriptionItem::Lagged { .. })) => {}
-                Some(Err(error)) => {
-                    self.ended = true;
-                    return Poll::Ready(Some(Err(error)));
-                }
-                None => self.ended = true,
-            }
-        }
-        Poll::Ready(None)
+        let leader = ready!(self.leaders.as_mut().poll_next(cx));
+        self.ended = !matches!(leader, Some(Ok(_)));
+        Poll::Ready(leader)
     }
 }
 
@@ -290,29 +286,8 @@ impl Deref for Leadership {
     }
 }
 
-impl IntoFuture for Campaign {
-    type Output = Result<Leadership>;
-    type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send>>;
-
-    fn into_future(self) -> Self::IntoFuture {
-        Box::pin(self.run())
-    }
-}
-
-impl IntoFuture for Observe {
-    type Output = Result<Observation>;
-    type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send>>;
-
-    fn into_future(self) -> Self::IntoFuture {
-        Box::pin(async move {
-            let copy = self.0.client.reflect(self.0.candidates()).start();
-            copy.ready().await?;
-            let (now, changes) = copy.subscribe();
-            let candidates = now.iter().map(|pair| (queue_position(pair), pair.clone())).collect();
-            Ok(Observation { changes, candidates, told: None, ended: false })
-        })
-    }
-}
+awaitable!(Campaign::run -> Leadership);
+awaitable!(Observe::start -> Observation);
 
 impl fmt::Debug for Election {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -331,6 +306,6 @@ impl fmt::Debug for Campaign {
 
 impl fmt::Debug for Observation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Observation").field("candidates", &self.candidates.len()).finish_non_exhaustive()
+        f.debug_struct("Observation").finish_non_exhaustive()
     }
 }

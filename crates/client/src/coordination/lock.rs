@@ -1,13 +1,12 @@
 //! Distributed locks.
 
 use std::fmt;
-use std::future::{Future, IntoFuture};
 use std::ops::Deref;
-use std::pin::Pin;
 use std::time::Duration;
 
 use bytes::Bytes;
 
+use crate::awaitable::awaitable;
 use crate::client::Client;
 use crate::coordination::ownership::Ownership;
 use crate::coordination::queue::Session;
@@ -127,14 +126,7 @@ impl Deref for LockGuard {
     }
 }
 
-impl IntoFuture for Lock {
-    type Output = Result<LockGuard>;
-    type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send>>;
-
-    fn into_future(self) -> Self::IntoFuture {
-        Box::pin(self.lock())
-    }
-}
+awaitable!(Lock::lock -> LockGuard);
 
 impl fmt::Debug for Lock {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -1,14 +1,13 @@
 //! Keeps a key in the store for as long as the program runs.
 
 use std::fmt;
-use std::future::{Future, IntoFuture};
-use std::pin::Pin;
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
+use crate::awaitable::awaitable;
 use crate::client::Client;
 use crate::coordination::loss::key_deleted;
 use crate::error::{Error, ErrorKind, Result};
@@ -190,14 +189,7 @@ impl Drop for Registration {
     }
 }
 
-impl IntoFuture for Register {
-    type Output = Result<Registration>;
-    type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send>>;
-
-    fn into_future(self) -> Self::IntoFuture {
-        Box::pin(self.start())
-    }
-}
+awaitable!(Register::start -> Registration);
 
 impl fmt::Debug for Register {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

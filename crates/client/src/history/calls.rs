@@ -1,4 +1,3 @@
-use stentor_proto::historypb::history_client::HistoryClient;
 use stentor_proto::historypb::{
     ChangesRequest, ChangesResponse, DiffRequest, DiffResponse, RangeAtRequest, RangeAtResponse, ResolveRequest,
     ResolveResponse, VersionsRequest, VersionsResponse,
@@ -7,7 +6,7 @@ use stentor_proto::historypb::{
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
 use crate::keyspace::{KnownCluster, revision};
-use crate::transport::{Purpose, Retry, stub};
+use crate::transport::{Answered, Purpose, Retry};
 
 /// Calls of the history service that belong to one read, so that the same cluster must answer all of them.
 pub(super) struct Calls {
@@ -18,9 +17,8 @@ pub(super) struct Calls {
 macro_rules! calls {
     ($($method:ident($request:ty) -> $response:ty, $purpose:expr;)*) => {$(
         pub(super) async fn $method(&mut self, request: $request) -> Result<$response> {
-            let send = |channel, request| async move { stub!(HistoryClient<_>, channel).$method(request).await };
             let core = self.client.core();
-            let (answer, connection) = core.call($purpose, Retry::Always, request, send).await.map_err(explain)?;
+            let Answered { answer, connection, .. } = core.call($purpose, Retry::Always, request).await.map_err(explain)?;
             let header = answer.header.unwrap_or_default();
             self.cluster.check(header.cluster_id).map_err(|error| error.at(&connection.endpoint))?;
             core.newest_revision.observe(revision(header.revision));

@@ -60,18 +60,6 @@ impl History {
     }
 
     /// Reads the keys of a range as they were at a moment, in key order.
-    ///
-    /// ```no_run
-    /// # async fn example(client: stentor_client::Client, deployed: std::time::SystemTime) -> stentor_client::Result<()> {
-    /// use stentor_client::KeyRange;
-    ///
-    /// let mut versions = client.history().list(KeyRange::prefix("/app/"), deployed);
-    /// while let Some(version) = versions.next().await {
-    ///     println!("{:?}", version?.kv);
-    /// }
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn list(&self, range: KeyRange, at: impl Into<Moment>) -> Scan<Version> {
         let (mut calls, mut at) = (Calls::new(&self.client), at.into());
         Scan::new(move |keys_only, output| async move {
@@ -96,22 +84,6 @@ impl History {
     /// Reads the keys of a range whose value or lease differs between two moments, in key order. `to` may be earlier
     /// than `from`. A key that was changed and then changed back is left out; [`watch`](Self::watch) reports every
     /// change.
-    ///
-    /// ```no_run
-    /// # async fn example(client: stentor_client::Client, deployed: std::time::SystemTime) -> stentor_client::Result<()> {
-    /// use stentor_client::KeyRange;
-    /// use stentor_client::history::{Difference, Moment};
-    ///
-    /// for difference in client.history().diff(KeyRange::prefix("/app/"), deployed, Moment::Now).read_all().await? {
-    ///     match difference {
-    ///         Difference::Added(new) => println!("added {:?}", new.kv),
-    ///         Difference::Changed { before, after } => println!("changed {:?} to {:?}", before.kv, after.kv),
-    ///         Difference::Removed(old) => println!("removed {:?}", old.kv),
-    ///     }
-    /// }
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn diff(&self, range: KeyRange, from: impl Into<Moment>, to: impl Into<Moment>) -> Scan<Difference> {
         let (mut calls, mut from, mut to) = (Calls::new(&self.client), from.into(), to.into());
         Scan::new(move |keys_only, output| async move {

@@ -1,5 +1,5 @@
 use std::fmt;
-use std::future::{IntoFuture, poll_fn};
+use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
@@ -7,6 +7,7 @@ use futures_core::{FusedStream, Stream};
 use stentor_proto::historypb::{Change, ChangesRequest, ChangesResponse, Position, ResolveRequest};
 use stentor_proto::mvccpb::{Event, event::EventType};
 
+use crate::awaitable::awaitable;
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
 use crate::history::calls::Calls;
@@ -85,14 +86,7 @@ impl ReplayBuilder {
     }
 }
 
-impl IntoFuture for ReplayBuilder {
-    type Output = Result<Replay>;
-    type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send>>;
-
-    fn into_future(self) -> Self::IntoFuture {
-        Box::pin(self.start())
-    }
-}
+awaitable!(ReplayBuilder::start -> Replay);
 
 impl Replay {
     /// Returns the next changes, or `None` after an error. Each revision of a batch is complete.

@@ -32,18 +32,6 @@ impl History {
     /// Keys that are attached to a lease, now or at that moment, are [skipped](RestorePlan::skipped). They stand for
     /// running programs: restoring them would register programs that have ended, or take locks from their owners.
     ///
-    /// ```no_run
-    /// # async fn example(client: stentor_client::Client, deployed: std::time::SystemTime) -> stentor_client::Result<()> {
-    /// use stentor_client::KeyRange;
-    ///
-    /// let mut plan = client.history().plan_restore(KeyRange::prefix("/app/"), deployed).await?;
-    /// println!("restoring {} keys", plan.changes().len());
-    /// plan.apply().await?;
-    /// println!("to undo this, restore revision {}", plan.base().revision);
-    /// # Ok(())
-    /// # }
-    /// ```
-    ///
     /// # Errors
     /// Returns the errors of [`History`].
     ///

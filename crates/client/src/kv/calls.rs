@@ -1,16 +1,14 @@
 use std::fmt;
-use std::future::{Future, IntoFuture};
-use std::pin::Pin;
 
 use stentor_proto::KeyRange as Interval;
-use stentor_proto::etcdserverpb::kv_client::KvClient;
 use stentor_proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest, PutResponse, RangeRequest};
 
+use crate::awaitable::awaitable;
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
 use crate::fault::Fault;
 use crate::keyspace::{IntoBytes, KeyRange, KeyValue, LeaseId, Revision, revision};
-use crate::transport::{Purpose, Retry, stub};
+use crate::transport::{Answered, Purpose, Retry};
 use crate::txn::{OpResult, delete_range, ignore_lease, ignore_value};
 
 /// Request for one key; see [`Client::get`]. Await it to send it.
@@ -148,30 +146,12 @@ impl Client {
     }
 
     /// Deletes all keys of a range atomically.
-    ///
-    /// ```no_run
-    /// # async fn example(client: stentor_client::Client) -> stentor_client::Result<()> {
-    /// use stentor_client::KeyRange;
-    ///
-    /// let deleted = client.delete_range(KeyRange::prefix("/session/7/")).await?;
-    /// println!("{} keys", deleted.count);
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn delete_range(&self, range: KeyRange) -> Delete {
         Delete { client: self.clone(), range, prev_kv: false }
     }
 
     /// Removes the history before a revision to free its space. Reads and watches below that revision then fail with
     /// [`Compacted`](crate::ErrorKind::Compacted).
-    ///
-    /// ```no_run
-    /// # async fn example(client: stentor_client::Client) -> stentor_client::Result<()> {
-    /// let written = client.put("/config/limit", "10").await?;
-    /// client.compact(written).physical().await?;
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn compact(&self, revision: Revision) -> Compact {
         let request = CompactionRequest { revision: revision.get(), physical: false };
         Compact { client: self.clone(), request }
@@ -196,8 +176,8 @@ impl Get {
         self.request.key = namespace.key(self.request.key)?;
         let minimum = core.newest_revision.get();
         loop {
-            let send = |channel, request| async move { stub!(KvClient<_>, channel).range(request).await };
-            let (answer, connection) = core.call(Purpose::Call, Retry::Always, self.request.clone(), send).await?;
+            let Answered { answer, connection, .. } =
+                core.call(Purpose::Call, Retry::Always, self.request.clone()).await?;
             let header = answer.header.unwrap_or_default();
             let at = revision(header.revision);
             if at >= minimum {
@@ -246,8 +226,7 @@ impl Put {
 
     async fn put(mut self) -> Result<PutResponse> {
         self.request.key = self.client.namespace().key(self.request.key)?;
-        let send = |channel, request| async move { stub!(KvClient<_>, channel).put(request).await };
-        let (answer, _) = self.client.core().call(Purpose::Call, Retry::IfNotApplied, self.request, send).await?;
+        let answer = self.client.core().call(Purpose::Call, Retry::IfNotApplied, self.request).await?.answer;
         self.client.core().newest_revision.observe(written(&answer));
         Ok(answer)
     }
@@ -296,8 +275,7 @@ impl Client {
     async fn delete_interval(&self, interval: &Interval, prev_kv: bool) -> Result<Deleted> {
         let (key, range_end) = self.namespace().to_wire(interval)?;
         let request = DeleteRangeRequest { key, range_end, prev_kv };
-        let send = |channel, request| async move { stub!(KvClient<_>, channel).delete_range(request).await };
-        let (answer, _) = self.core().call(Purpose::Call, Retry::IfNotApplied, request, send).await?;
+        let answer = self.core().call(Purpose::Call, Retry::IfNotApplied, request).await?.answer;
         let revision = revision(answer.header.map_or(0, |header| header.revision));
         self.core().newest_revision.observe(revision);
         let count = u64::try_from(answer.deleted).unwrap_or(0);
@@ -314,11 +292,10 @@ impl Compact {
     }
 
     async fn send(self) -> Result<()> {
-        let send = |channel, request| async move { stub!(KvClient<_>, channel).compact(request).await };
         let core = self.client.core();
         let timeouts = core.timeouts();
         let timeouts = if self.request.physical { timeouts.unlimited_answer() } else { timeouts };
-        match core.answered_within(timeouts, Purpose::Call, Retry::Always, self.request, send).await {
+        match core.call_within(timeouts, Purpose::Call, Retry::Always, self.request).await {
             // Compacted by an earlier attempt, or by another client in the meantime.
             Err(error) if error.attempts() > 1 && error.kind() == ErrorKind::Compacted => Ok(()),
             other => other.map(|_| ()),
@@ -326,25 +303,11 @@ impl Compact {
     }
 }
 
-/// Implements `IntoFuture` by sending the request.
-macro_rules! awaitable {
-    ($builder:ty => $output:ty) => {
-        impl IntoFuture for $builder {
-            type Output = Result<$output>;
-            type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send>>;
-
-            fn into_future(self) -> Self::IntoFuture {
-                Box::pin(self.send())
-            }
-        }
-    };
-}
-
-awaitable!(Get => Option<KeyValue>);
-awaitable!(Put => Revision);
-awaitable!(PutPrev => Written);
-awaitable!(Delete => Deleted);
-awaitable!(Compact => ());
+awaitable!(Get::send -> Option<KeyValue>);
+awaitable!(Put::send -> Revision);
+awaitable!(PutPrev::send -> Written);
+awaitable!(Delete::send -> Deleted);
+awaitable!(Compact::send -> ());
 
 impl fmt::Debug for Get {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -1,13 +1,12 @@
 //! Writes that are applied only if their key has not changed.
 
 use std::fmt;
-use std::future::{Future, IntoFuture};
-use std::pin::Pin;
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
 
+use crate::awaitable::awaitable;
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
 use crate::fault::Fault;
@@ -100,21 +99,6 @@ impl Client {
     }
 
     /// Deletes a key only if its [`mod_revision`](KeyValue::mod_revision) is still `known`.
-    ///
-    /// ```no_run
-    /// # async fn example(client: stentor_client::Client) -> stentor_client::Result<()> {
-    /// use stentor_client::Swap;
-    ///
-    /// if let Some(task) = client.get("/task/1").await? {
-    ///     println!("doing {:?}", task.value_str());
-    ///     match client.delete_unchanged("/task/1", task.mod_revision()).await? {
-    ///         Swap::Done(revision) => println!("deleted at {revision}"),
-    ///         Swap::Lost(now) => println!("the task has changed: {now:?}"),
-    ///     }
-    /// }
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn delete_unchanged(&self, key: impl IntoBytes, known: Revision) -> ConditionalDelete {
         ConditionalDelete { client: self.clone(), key: key.into_bytes(), known, retry: false }
     }
@@ -220,23 +204,8 @@ async fn swap(
     }
 }
 
-impl IntoFuture for ConditionalPut {
-    type Output = Result<Swap>;
-    type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send>>;
-
-    fn into_future(self) -> Self::IntoFuture {
-        Box::pin(self.send())
-    }
-}
-
-impl IntoFuture for ConditionalDelete {
-    type Output = Result<Swap>;
-    type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send>>;
-
-    fn into_future(self) -> Self::IntoFuture {
-        Box::pin(self.send())
-    }
-}
+awaitable!(ConditionalPut::send -> Swap);
+awaitable!(ConditionalDelete::send -> Swap);
 
 impl fmt::Debug for ConditionalPut {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

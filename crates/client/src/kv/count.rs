@@ -1,9 +1,8 @@
 use std::fmt;
-use std::future::{Future, IntoFuture};
-use std::pin::Pin;
 
 use stentor_proto::etcdserverpb::RangeRequest;
 
+use crate::awaitable::awaitable;
 use crate::client::Client;
 use crate::error::Result;
 use crate::keyspace::{KeyRange, Revision};
@@ -27,16 +26,6 @@ pub struct Count {
 
 impl Client {
     /// Counts the keys in a range without transferring them.
-    ///
-    /// ```no_run
-    /// # async fn example(client: stentor_client::Client) -> stentor_client::Result<()> {
-    /// use stentor_client::KeyRange;
-    ///
-    /// let tasks = client.count(KeyRange::prefix("/task/")).await?;
-    /// println!("{tasks} tasks");
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn count(&self, range: KeyRange) -> Count {
         Count { client: self.clone(), range, at: Revision::ZERO }
     }
@@ -63,14 +52,7 @@ impl Count {
     }
 }
 
-impl IntoFuture for Count {
-    type Output = Result<u64>;
-    type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send>>;
-
-    fn into_future(self) -> Self::IntoFuture {
-        Box::pin(self.send())
-    }
-}
+awaitable!(Count::send -> u64);
 
 impl fmt::Debug for Count {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

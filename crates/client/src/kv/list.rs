@@ -1,11 +1,10 @@
 use std::cmp::Reverse;
 use std::fmt;
-use std::future::{Future, IntoFuture};
-use std::pin::Pin;
 
 use stentor_proto::etcdserverpb::RangeRequest;
 use stentor_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 
+use crate::awaitable::awaitable;
 use crate::client::Client;
 use crate::error::Result;
 use crate::keyspace::{IntoBytes, KeyRange, KeyValue, Revision};
@@ -140,19 +139,6 @@ impl ListBuilder {
 
     /// Reads the list in pages, so that it doesn't have to fit into memory. If compaction overtakes the list, it ends
     /// with [`Compacted`](crate::ErrorKind::Compacted).
-    ///
-    /// ```no_run
-    /// # async fn example(client: stentor_client::Client) -> stentor_client::Result<()> {
-    /// use stentor_client::KeyRange;
-    ///
-    /// // A stream, too, for what takes one.
-    /// let mut pages = client.list(KeyRange::all()).pages();
-    /// while let Some(page) = pages.next().await {
-    ///     println!("{} pairs", page?.len());
-    /// }
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn pages(self) -> Pages {
         Pages::new(self.options, self.at.into())
     }
@@ -170,15 +156,6 @@ impl ListBuilder {
 
     /// Returns the pair with the last key of the range regardless of the [`limit`](Self::limit), or `None` if the range
     /// is empty.
-    ///
-    /// ```no_run
-    /// # async fn example(client: stentor_client::Client) -> stentor_client::Result<()> {
-    /// use stentor_client::KeyRange;
-    ///
-    /// let newest = client.list(KeyRange::prefix("/log/2026-")).last().await?;
-    /// # Ok(())
-    /// # }
-    /// ```
     ///
     /// Stentor reads backwards for it. etcd reads the whole range first, which takes long if that is large.
     ///
@@ -208,17 +185,6 @@ impl ListBuilder {
 
     /// Returns the pairs that were modified last, the newest first. The [`limit`](Self::limit) applies to the sorted
     /// pairs. The answer is a single message, so set a limit for large ranges.
-    ///
-    /// ```no_run
-    /// # async fn example(client: stentor_client::Client) -> stentor_client::Result<()> {
-    /// use stentor_client::KeyRange;
-    ///
-    /// for pair in client.list(KeyRange::prefix("/task/")).limit(10).newest_first().await? {
-    ///     println!("{:?} at revision {}", pair.key_str(), pair.mod_revision());
-    /// }
-    /// # Ok(())
-    /// # }
-    /// ```
     ///
     /// # Errors
     /// Returns the errors of the list.
@@ -299,14 +265,7 @@ impl<'a> IntoIterator for &'a Listing {
     }
 }
 
-impl IntoFuture for ListBuilder {
-    type Output = Result<Listing>;
-    type IntoFuture = Pin<Box<dyn Future<Output = Result<Listing>> + Send>>;
-
-    fn into_future(self) -> Self::IntoFuture {
-        Box::pin(self.read())
-    }
-}
+awaitable!(ListBuilder::read -> Listing);
 
 impl fmt::Debug for ListBuilder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -1,7 +1,6 @@
 use std::fmt;
-use std::future::{Future, IntoFuture};
-use std::pin::Pin;
 
+use crate::awaitable::awaitable;
 use crate::client::Client;
 use crate::error::{ErrorKind, Result};
 use crate::keyspace::KeyRange;
@@ -34,20 +33,6 @@ impl Client {
     /// Lists all pairs of a range, and then watches every later change, without gaps or repetitions.
     ///
     /// For a copy that stays complete even if history is compacted, see [`reflect`](Client::reflect).
-    ///
-    /// ```no_run
-    /// # async fn example(client: stentor_client::Client) -> stentor_client::Result<()> {
-    /// use stentor_client::KeyRange;
-    ///
-    /// let (services, watch) = client.list_then_watch(KeyRange::prefix("/svc/")).await?;
-    /// println!("{} services as of revision {}", services.pairs().len(), services.revision());
-    /// let mut changes = watch.into_events();
-    /// while let Some(change) = changes.next().await {
-    ///     println!("{:?}", change?);
-    /// }
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn list_then_watch(&self, range: KeyRange) -> ListThenWatch {
         ListThenWatch { list: self.list(range.clone()), watch: self.watch(range) }
     }
@@ -101,14 +86,7 @@ impl ListThenWatch {
     }
 }
 
-impl IntoFuture for ListThenWatch {
-    type Output = Result<(Listing, Watch)>;
-    type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send>>;
-
-    fn into_future(self) -> Self::IntoFuture {
-        Box::pin(self.start())
-    }
-}
+awaitable!(ListThenWatch::start -> (Listing, Watch));
 
 impl fmt::Debug for ListThenWatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -3,23 +3,22 @@
 use std::collections::VecDeque;
 use std::fmt;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::task::{Context, Poll};
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use futures_core::{FusedStream, Stream};
 use stentor_proto::KeyRange as Interval;
-use stentor_proto::etcdserverpb::kv_client::KvClient;
 use stentor_proto::etcdserverpb::{RangeRequest, RangeResponse};
 use tokio::task::JoinHandle;
-use tonic::Request;
 use tracing::Instrument as _;
 
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
 use crate::keyspace::{KeyRange, KeyValue, Revision};
 use crate::kv::read_point::ReadPoint;
-use crate::transport::{Connection, Purpose, Retry, runtime, stub};
+use crate::transport::{Answered, Plan, Purpose, Retry, grpc, runtime};
 
 /// Stream of the pages of a list; see [`ListBuilder::pages`](crate::request::ListBuilder::pages). Use it as a
 /// [`Stream`] or call [`next`](Self::next).
@@ -75,10 +74,10 @@ struct PageRequest {
     entries: usize,
 }
 
-type Answered = Result<(RangeResponse, Connection)>;
+type PageAnswer = Result<Answered<RangeResponse>>;
 
 /// Task that reads a page. It makes progress even if the program polls something else meanwhile.
-struct PageTask(JoinHandle<Answered>);
+struct PageTask(JoinHandle<PageAnswer>);
 
 /// Size of the first page, before the size of the pairs is known.
 const FIRST_PAGE_ENTRIES: usize = 100;
@@ -141,7 +140,7 @@ impl Pages {
     }
 
     /// Processes an answer and returns its page, or `None` if the request must be repeated.
-    fn take(&mut self, answered: Answered) -> Option<Result<Vec<KeyValue>>> {
+    fn take(&mut self, answered: PageAnswer) -> Option<Result<Vec<KeyValue>>> {
         let (client, entries) = (&self.options.client, self.next_entries());
         let answer = match self.point.check(client, answered) {
             // Some servers and proxies have a limit for the size of responses.
@@ -175,16 +174,16 @@ impl Pages {
 }
 
 impl PageRequest {
-    async fn send(self) -> Answered {
+    async fn send(self) -> PageAnswer {
         let (key, range_end) = self.client.namespace().to_wire(&self.part)?;
         let request = RangeRequest { key, range_end, ..self.options };
         let tries = AtomicU32::new(0);
-        let send = |channel, mut request: Request<RangeRequest>| {
+        let send = |channel, head| {
             let fewer = FEWER.saturating_pow(tries.fetch_add(1, Ordering::Relaxed));
-            request.get_mut().limit = i64::try_from((self.entries / fewer).max(1)).unwrap_or(i64::MAX);
-            async move { stub!(KvClient<_>, channel).range(request).await }
+            let limit = i64::try_from((self.entries / fewer).max(1)).unwrap_or(i64::MAX);
+            grpc::unary(channel, head, Arc::new(RangeRequest { limit, ..request.clone() }))
         };
-        self.client.core().call(Purpose::Bulk, Retry::Always, request, send).await
+        self.client.core().call_with(Plan::new::<RangeRequest>(Purpose::Bulk, Retry::Always), send).await
     }
 }
 

@@ -1,9 +1,8 @@
 use std::fmt;
-use std::future::{Future, IntoFuture};
-use std::pin::Pin;
 
 use bytes::Bytes;
 
+use crate::awaitable::awaitable;
 use crate::client::Client;
 use crate::error::{ErrorKind, Result};
 use crate::keyspace::{IntoBytes, LeaseId, Revision};
@@ -107,14 +106,7 @@ fn fitting(pairs: &[(Bytes, Bytes)], batch: usize) -> usize {
     pairs.iter().take(batch).take_while(fits).count().max(1)
 }
 
-impl IntoFuture for PutAll {
-    type Output = Result<Revision>;
-    type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send>>;
-
-    fn into_future(self) -> Self::IntoFuture {
-        Box::pin(self.send())
-    }
-}
+awaitable!(PutAll::send -> Revision);
 
 impl fmt::Debug for PutAll {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -1,14 +1,13 @@
 //! Combines several reads into one consistent read.
 
 use stentor_proto::KeyRange as Interval;
-use stentor_proto::etcdserverpb::kv_client::KvClient;
 use stentor_proto::etcdserverpb::{RangeRequest, RangeResponse};
 
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
 use crate::keyspace::{KnownCluster, Revision, revision};
 use crate::kv::{Listing, Pages};
-use crate::transport::{Connection, Purpose, Retry, stub};
+use crate::transport::{Answered, Purpose, Retry};
 
 /// Point in the history of a store: a revision, and the cluster to which it belongs. A [`Revision`] alone converts to a
 /// point of an unknown cluster. See [`WatchBuilder::after`](crate::request::WatchBuilder::after).
@@ -85,8 +84,7 @@ impl ReadPoint {
     ) -> Result<RangeResponse> {
         let (key, range_end) = client.namespace().to_wire(part)?;
         let request = RangeRequest { key, range_end, revision: self.revision.get(), ..options };
-        let send = |channel, request| async move { stub!(KvClient<_>, channel).range(request).await };
-        let answered = client.core().call(Purpose::Call, Retry::Always, request, send).await;
+        let answered = client.core().call(Purpose::Call, Retry::Always, request).await;
         self.check(client, answered)
     }
 
@@ -94,9 +92,9 @@ impl ReadPoint {
     pub(crate) fn check(
         &mut self,
         client: &Client,
-        answered: Result<(RangeResponse, Connection)>,
+        answered: Result<Answered<RangeResponse>>,
     ) -> Result<RangeResponse> {
-        let (answer, connection) = answered.map_err(|error| self.explain(error))?;
+        let Answered { answer, connection, .. } = answered.map_err(|error| self.explain(error))?;
         let header = answer.header.unwrap_or_default();
         self.cluster.check(header.cluster_id).map_err(|error| error.at(&connection.endpoint))?;
         let at = revision(header.revision);

@@ -1,8 +1,6 @@
 //! Single calls on leases.
 
 use std::fmt;
-use std::future::{Future, IntoFuture};
-use std::pin::Pin;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,13 +9,14 @@ use stentor_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
 };
 use tokio::time::Instant;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Status};
 
+use crate::awaitable::awaitable;
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::fault::Fault;
 use crate::keyspace::LeaseId;
-use crate::transport::{Core, Purpose, Retry, Timeouts, bounded, stub};
+use crate::transport::{Answered, Core, Plan, Purpose, Retry, Timeouts, bounded, stub};
 
 /// Request for a new lease; see [`Client::lease_grant`]. Await it to send it.
 ///
@@ -135,8 +134,7 @@ impl Client {
     /// # Cancel safety
     /// Dropping the future cancels the request, which has no side effects.
     pub async fn lease_list(&self) -> Result<Vec<LeaseId>> {
-        let send = |channel, request| async move { stub!(LeaseClient<_>, channel).lease_leases(request).await };
-        let (answer, _) = self.core().call(Purpose::Call, Retry::Always, LeaseLeasesRequest {}, send).await?;
+        let answer = self.core().call(Purpose::Call, Retry::Always, LeaseLeasesRequest {}).await?.answer;
         Ok(answer.leases.into_iter().filter_map(|lease| LeaseId::new(lease.id)).collect())
     }
 }
@@ -155,12 +153,8 @@ impl LeaseGrant {
     /// Grants the lease. Also returns when the answered request was sent.
     pub(super) async fn grant(self) -> Result<(Granted, Instant)> {
         let retry = if self.request.id == 0 { Retry::Always } else { Retry::IfNotApplied };
-        let send = |channel, request| async move {
-            let sent = Instant::now();
-            let answer = stub!(LeaseClient<_>, channel).lease_grant(request).await?;
-            Ok(answer.map(|answer| (answer, sent)))
-        };
-        let ((answer, sent), connection) = self.client.core().call(Purpose::Lease, retry, self.request, send).await?;
+        let Answered { answer, connection, sent, .. } =
+            self.client.core().call(Purpose::Lease, retry, self.request).await?;
         let id = LeaseId::new(answer.id).ok_or_else(|| {
             let fault = Fault::Protocol("the granted lease has no ID");
             Error::from_fault(&fault, retry == Retry::IfNotApplied).at(&connection.endpoint)
@@ -177,8 +171,7 @@ impl TimeToLive {
     }
 
     async fn send(self) -> Result<Option<LeaseInfo>> {
-        let send = |channel, request| async move { stub!(LeaseClient<_>, channel).lease_time_to_live(request).await };
-        let (answer, _) = self.client.core().call(Purpose::Call, Retry::Always, self.request, send).await?;
+        let answer = self.client.core().call(Purpose::Call, Retry::Always, self.request).await?.answer;
         // A missing lease has a TTL of -1. The remaining time of an expiring one can be negative.
         let (Some(id), true) = (LeaseId::new(answer.id), answer.granted_ttl > 0) else { return Ok(None) };
         let namespace = self.client.namespace();
@@ -203,25 +196,20 @@ impl Core {
     /// Renews a lease, with a stream that contains a single request. It can therefore go to any member, and the
     /// response can't belong to another request.
     pub(super) async fn renew(&self, lease: LeaseId, timeouts: Timeouts) -> Result<Renewed> {
-        let send = |channel, request: Request<LeaseKeepAliveRequest>| async move {
-            let sent = Instant::now();
-            let mut stub = stub!(LeaseClient<_>, channel);
-            let mut answers = stub.lease_keep_alive(request.map(tokio_stream::once)).await?.into_inner();
-            match answers.message().await? {
-                Some(answer) => Ok(Response::new((answer, sent))),
-                None => Err(Status::internal("the server ended the stream of renewals")),
-            }
-        };
         let request = LeaseKeepAliveRequest { id: lease.get() };
-        let answered = self.answered_within(timeouts, Purpose::Lease, Retry::Always, request, send).await?;
-        let (answer, sent) = answered.answer;
+        let send = |channel, head: Request<()>| async move {
+            let requests = head.map(|()| tokio_stream::once(request));
+            let mut answers = stub!(LeaseClient<_>, channel).lease_keep_alive(requests).await?.into_inner();
+            answers.message().await?.ok_or_else(|| Status::internal("the server ended the stream of renewals"))
+        };
+        let plan = Plan::new::<LeaseKeepAliveRequest>(Purpose::Lease, Retry::Always).within(timeouts);
+        let Answered { answer, sent, .. } = self.call_with(plan, send).await?;
         Ok(Renewed { ttl: from_seconds(answer.ttl), sent })
     }
 
     pub(super) async fn revoke(&self, lease: LeaseId) -> Result<()> {
-        let send = |channel, request| async move { stub!(LeaseClient<_>, channel).lease_revoke(request).await };
         let request = LeaseRevokeRequest { id: lease.get() };
-        self.call(Purpose::Lease, Retry::IfNotApplied, request, send).await.map(|_| ())
+        self.call(Purpose::Lease, Retry::IfNotApplied, request).await.map(|_| ())
     }
 }
 
@@ -236,23 +224,8 @@ fn from_seconds(ttl: i64) -> Duration {
     bounded(Duration::from_secs(u64::try_from(ttl).unwrap_or(0)))
 }
 
-impl IntoFuture for LeaseGrant {
-    type Output = Result<Granted>;
-    type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send>>;
-
-    fn into_future(self) -> Self::IntoFuture {
-        Box::pin(self.send())
-    }
-}
-
-impl IntoFuture for TimeToLive {
-    type Output = Result<Option<LeaseInfo>>;
-    type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send>>;
-
-    fn into_future(self) -> Self::IntoFuture {
-        Box::pin(self.send())
-    }
-}
+awaitable!(LeaseGrant::send -> Granted);
+awaitable!(TimeToLive::send -> Option<LeaseInfo>);
 
 impl fmt::Debug for LeaseGrant {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

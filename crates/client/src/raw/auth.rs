@@ -1,6 +1,5 @@
 use std::sync::Arc;
 
-use stentor_proto::etcdserverpb::auth_client::AuthClient;
 use stentor_proto::etcdserverpb::{
     AuthDisableRequest, AuthDisableResponse, AuthEnableRequest, AuthEnableResponse, AuthRoleAddRequest,
     AuthRoleAddResponse, AuthRoleDeleteRequest, AuthRoleDeleteResponse, AuthRoleGetRequest, AuthRoleGetResponse,
@@ -12,7 +11,6 @@ use stentor_proto::etcdserverpb::{
     AuthUserRevokeRoleResponse,
 };
 
-use crate::raw::call::stub;
 use crate::raw::connection::Connection;
 use crate::raw::error::Result;
 
@@ -27,18 +25,13 @@ impl<'a> Auth<'a> {
         Auth { connection }
     }
 
-    fn stub(self) -> AuthClient<tonic::transport::Channel> {
-        stub!(AuthClient<_>, self.connection)
-    }
-
     /// Requires authentication from now on.
     ///
     /// # Errors
     /// See [`Error`](crate::raw::Error). [`Error::may_have_applied`](crate::raw::Error::may_have_applied) returns
     /// whether the change may have been applied. The same applies to all changes.
     pub async fn enable(self) -> Result<AuthEnableResponse> {
-        let mut stub = self.stub();
-        self.connection.unary(AuthEnableRequest {}, async |r| stub.auth_enable(r).await).await
+        self.connection.unary(AuthEnableRequest {}).await
     }
 
     /// Stops requiring authentication.
@@ -46,8 +39,7 @@ impl<'a> Auth<'a> {
     /// # Errors
     /// Returns the errors of [`enable`](Self::enable).
     pub async fn disable(self) -> Result<AuthDisableResponse> {
-        let mut stub = self.stub();
-        self.connection.unary(AuthDisableRequest {}, async |r| stub.auth_disable(r).await).await
+        self.connection.unary(AuthDisableRequest {}).await
     }
 
     /// Returns whether authentication is enabled.
@@ -55,8 +47,7 @@ impl<'a> Auth<'a> {
     /// # Errors
     /// See [`Error`](crate::raw::Error). The same applies to all reads.
     pub async fn status(self) -> Result<AuthStatusResponse> {
-        let mut stub = self.stub();
-        self.connection.unary(AuthStatusRequest {}, async |r| stub.auth_status(r).await).await
+        self.connection.unary(AuthStatusRequest {}).await
     }
 
     /// Adds a user.
@@ -64,8 +55,7 @@ impl<'a> Auth<'a> {
     /// # Errors
     /// Returns the errors of [`enable`](Self::enable).
     pub async fn user_add(self, request: AuthUserAddRequest) -> Result<AuthUserAddResponse> {
-        let mut stub = self.stub();
-        self.connection.unary(request, async |r| stub.user_add(r).await).await
+        self.connection.unary(request).await
     }
 
     /// Returns the roles of a user.
@@ -73,8 +63,7 @@ impl<'a> Auth<'a> {
     /// # Errors
     /// Returns the errors of [`status`](Self::status).
     pub async fn user_get(self, request: AuthUserGetRequest) -> Result<AuthUserGetResponse> {
-        let mut stub = self.stub();
-        self.connection.unary(request, async |r| stub.user_get(r).await).await
+        self.connection.unary(request).await
     }
 
     /// Returns the names of all users.
@@ -82,8 +71,7 @@ impl<'a> Auth<'a> {
     /// # Errors
     /// Returns the errors of [`status`](Self::status).
     pub async fn user_list(self) -> Result<AuthUserListResponse> {
-        let mut stub = self.stub();
-        self.connection.unary(AuthUserListRequest {}, async |r| stub.user_list(r).await).await
+        self.connection.unary(AuthUserListRequest {}).await
     }
 
     /// Deletes a user.
@@ -91,8 +79,7 @@ impl<'a> Auth<'a> {
     /// # Errors
     /// Returns the errors of [`enable`](Self::enable).
     pub async fn user_delete(self, request: AuthUserDeleteRequest) -> Result<AuthUserDeleteResponse> {
-        let mut stub = self.stub();
-        self.connection.unary(request, async |r| stub.user_delete(r).await).await
+        self.connection.unary(request).await
     }
 
     /// Changes the password of a user.
@@ -103,8 +90,7 @@ impl<'a> Auth<'a> {
         self,
         request: AuthUserChangePasswordRequest,
     ) -> Result<AuthUserChangePasswordResponse> {
-        let mut stub = self.stub();
-        self.connection.unary(request, async |r| stub.user_change_password(r).await).await
+        self.connection.unary(request).await
     }
 
     /// Grants a role to a user.
@@ -112,8 +98,7 @@ impl<'a> Auth<'a> {
     /// # Errors
     /// Returns the errors of [`enable`](Self::enable).
     pub async fn user_grant_role(self, request: AuthUserGrantRoleRequest) -> Result<AuthUserGrantRoleResponse> {
-        let mut stub = self.stub();
-        self.connection.unary(request, async |r| stub.user_grant_role(r).await).await
+        self.connection.unary(request).await
     }
 
     /// Revokes a role from a user.
@@ -121,8 +106,7 @@ impl<'a> Auth<'a> {
     /// # Errors
     /// Returns the errors of [`enable`](Self::enable).
     pub async fn user_revoke_role(self, request: AuthUserRevokeRoleRequest) -> Result<AuthUserRevokeRoleResponse> {
-        let mut stub = self.stub();
-        self.connection.unary(request, async |r| stub.user_revoke_role(r).await).await
+        self.connection.unary(request).await
     }
 
     /// Adds a role.
@@ -130,8 +114,7 @@ impl<'a> Auth<'a> {
     /// # Errors
     /// Returns the errors of [`enable`](Self::enable).
     pub async fn role_add(self, request: AuthRoleAddRequest) -> Result<AuthRoleAddResponse> {
-        let mut stub = self.stub();
-        self.connection.unary(request, async |r| stub.role_add(r).await).await
+        self.connection.unary(request).await
     }
 
     /// Returns the permissions of a role.
@@ -139,8 +122,7 @@ impl<'a> Auth<'a> {
     /// # Errors
     /// Returns the errors of [`status`](Self::status).
     pub async fn role_get(self, request: AuthRoleGetRequest) -> Result<AuthRoleGetResponse> {
-        let mut stub = self.stub();
-        self.connection.unary(request, async |r| stub.role_get(r).await).await
+        self.connection.unary(request).await
     }
 
     /// Returns the names of all roles.
@@ -148,8 +130,7 @@ impl<'a> Auth<'a> {
     /// # Errors
     /// Returns the errors of [`status`](Self::status).
     pub async fn role_list(self) -> Result<AuthRoleListResponse> {
-        let mut stub = self.stub();
-        self.connection.unary(AuthRoleListRequest {}, async |r| stub.role_list(r).await).await
+        self.connection.unary(AuthRoleListRequest {}).await
     }
 
     /// Deletes a role, also from the users that have it.
@@ -157,8 +138,7 @@ impl<'a> Auth<'a> {
     /// # Errors
     /// Returns the errors of [`enable`](Self::enable).
     pub async fn role_delete(self, request: AuthRoleDeleteRequest) -> Result<AuthRoleDeleteResponse> {
-        let mut stub = self.stub();
-        self.connection.unary(request, async |r| stub.role_delete(r).await).await
+        self.connection.unary(request).await
     }
 
     /// Grants a permission to a role.
@@ -169,8 +149,7 @@ impl<'a> Auth<'a> {
         self,
         request: AuthRoleGrantPermissionRequest,
     ) -> Result<AuthRoleGrantPermissionResponse> {
-        let mut stub = self.stub();
-        self.connection.unary(request, async |r| stub.role_grant_permission(r).await).await
+        self.connection.unary(request).await
     }
 
     /// Revokes a permission from a role.
@@ -181,7 +160,6 @@ impl<'a> Auth<'a> {
         self,
         request: AuthRoleRevokePermissionRequest,
     ) -> Result<AuthRoleRevokePermissionResponse> {
-        let mut stub = self.stub();
-        self.connection.unary(request, async |r| stub.role_revoke_permission(r).await).await
+        self.connection.unary(request).await
     }
 }

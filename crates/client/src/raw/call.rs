@@ -1,22 +1,15 @@
-use std::future::Future;
+use std::sync::Arc;
+use std::time::Duration;
 
-use tonic::{Request, Response, Status, Streaming};
+use bytes::Bytes;
+use futures_core::future::BoxFuture;
+use tokio::time::Instant;
+use tonic::{Request, Streaming};
 
 use crate::raw::connection::Connection;
 use crate::raw::error::{Error, Result};
-
-/// etcd's responses have no size limit, so the client accepts any size.
-pub(crate) const NO_LIMIT: usize = usize::MAX;
-
-/// Makes the generated stub of a service over a connection.
-macro_rules! stub {
-    ($stub:ty, $connection:expr) => {
-        <$stub>::new($connection.channel.clone())
-            .max_decoding_message_size($crate::raw::call::NO_LIMIT)
-            .max_encoding_message_size($crate::raw::call::NO_LIMIT)
-    };
-}
-pub(crate) use stub;
+use crate::transport::grpc::{self, AnyRequest};
+use crate::transport::{Unary, until};
 
 impl Connection {
     /// Creates a request with the token.
@@ -29,20 +22,31 @@ impl Connection {
     }
 
     /// Runs a unary call with the call timeout, which is also sent to the server.
-    pub(crate) async fn unary<Q, A, F, Fut>(&self, message: Q, call: F) -> Result<A>
-    where
-        F: FnOnce(Request<Q>) -> Fut,
-        Fut: Future<Output = std::result::Result<Response<A>, Status>>,
-    {
-        let mut request = self.request(message);
-        let answer = match self.call_timeout {
-            None => call(request).await,
-            Some(timeout) => {
-                request.set_timeout(timeout);
-                tokio::time::timeout(timeout, call(request)).await.map_err(|_| Error::DeadlineExceeded)?
+    pub(crate) fn unary<Q: Unary>(&self, request: Q) -> impl Future<Output = Result<Q::Answer>> {
+        self.unary_within(self.call_timeout, request)
+    }
+
+    /// Like [`unary`](Self::unary), with another timeout or none.
+    pub(crate) async fn unary_within<Q: Unary>(&self, timeout: Option<Duration>, request: Q) -> Result<Q::Answer> {
+        let answer = self.exchange(timeout, Q::PATH, Arc::new(request)).await?;
+        grpc::decode(answer).map_err(|status| self.error(&status))
+    }
+
+    fn exchange(
+        &self,
+        timeout: Option<Duration>,
+        path: &'static str,
+        request: Arc<dyn AnyRequest>,
+    ) -> BoxFuture<'_, Result<Bytes>> {
+        Box::pin(async move {
+            let mut head = self.request(());
+            if let Some(timeout) = timeout {
+                head.set_timeout(timeout);
             }
-        };
-        answer.map(Response::into_inner).map_err(|status| self.error(&status))
+            let deadline = timeout.map(|timeout| Instant::now() + timeout);
+            let answer = until(deadline, grpc::exchange(self.channel.clone(), path, head, request)).await;
+            answer.ok_or(Error::DeadlineExceeded)?.map_err(|status| self.error(&status))
+        })
     }
 
     /// Returns the next message of a stream, or `None` at its end.

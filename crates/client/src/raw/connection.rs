@@ -2,6 +2,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_core::future::BoxFuture;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::Channel;
 use tracing::Instrument as _;
@@ -23,19 +24,20 @@ pub(crate) struct Connection {
 impl Connection {
     /// Connects to the first endpoint that answers, without authentication. If one is slow, the next is tried in
     /// parallel.
-    pub(crate) async fn open(builder: &ClientBuilder) -> Result<Connection> {
-        let (endpoints, dial) = builder.dialling()?;
-        let dial = &dial;
-        let open = |endpoint: Endpoint| async move {
-            let history = Arc::<DialHistory>::default();
-            let opened = dial.open(&endpoint, &history).instrument(spans::dial(&endpoint)).await?;
-            Ok::<_, Error>((endpoint, opened))
-        };
-        let opened = first_of(endpoints, HEAD_START, open).await;
-        let (endpoint, opened) = opened.map_err(|failure| failure.unwrap_or(Error::NoEndpoint))?;
-        let (channel, call_timeout) = (opened.channel.clone(), builder.call_timeout);
-        let connection = Connection { endpoint, channel, opened, call_timeout, token: None };
-        Ok(connection)
+    pub(crate) fn open(builder: &ClientBuilder) -> BoxFuture<'_, Result<Connection>> {
+        Box::pin(async move {
+            let (endpoints, dial) = builder.dialling()?;
+            let dial = &dial;
+            let open = |endpoint: Endpoint| async move {
+                let history = Arc::<DialHistory>::default();
+                let opened = dial.open(&endpoint, &history).instrument(spans::dial(&endpoint)).await?;
+                Ok::<_, Error>((endpoint, opened))
+            };
+            let opened = first_of(endpoints, HEAD_START, open).await;
+            let (endpoint, opened) = opened.map_err(|failure| failure.unwrap_or(Error::NoEndpoint))?;
+            let (channel, call_timeout) = (opened.channel.clone(), builder.call_timeout);
+            Ok(Connection { endpoint, channel, opened, call_timeout, token: None })
+        })
     }
 
     pub(crate) fn error(&self, status: &tonic::Status) -> Error {

@@ -1,9 +1,7 @@
 use std::sync::Arc;
 
-use stentor_proto::introspectionpb::introspection_client::IntrospectionClient;
 use stentor_proto::introspectionpb::{TopRequest, TopResponse, WatchersRequest, WatchersResponse};
 
-use crate::raw::call::stub;
 use crate::raw::connection::Connection;
 use crate::raw::error::Result;
 
@@ -25,8 +23,7 @@ impl<'a> Introspection<'a> {
     /// # Errors
     /// See [`Error`](crate::raw::Error).
     pub async fn watchers(self, request: WatchersRequest) -> Result<WatchersResponse> {
-        let mut stub = stub!(IntrospectionClient<_>, self.connection);
-        self.connection.unary(request, async |r| stub.watchers(r).await).await
+        self.connection.unary(request).await
     }
 
     /// Returns the prefixes with the most bytes, keys, versions, writes or watchers. An exact request has no deadline,
@@ -35,11 +32,6 @@ impl<'a> Introspection<'a> {
     /// # Errors
     /// See [`Error`](crate::raw::Error).
     pub async fn top(self, request: TopRequest) -> Result<TopResponse> {
-        let mut stub = stub!(IntrospectionClient<_>, self.connection);
-        if !request.exact {
-            return self.connection.unary(request, async |r| stub.top(r).await).await;
-        }
-        let answer = stub.top(self.connection.request(request)).await;
-        answer.map(tonic::Response::into_inner).map_err(|status| self.connection.error(&status))
+        self.connection.unary_within(self.connection.call_timeout.filter(|_| !request.exact), request).await
     }
 }

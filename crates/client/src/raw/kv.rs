@@ -7,9 +7,9 @@ use stentor_proto::etcdserverpb::{
 };
 use tonic::Streaming;
 
-use crate::raw::call::stub;
 use crate::raw::connection::Connection;
-use crate::raw::error::Result;
+use crate::raw::error::{Error, Result};
+use crate::transport::stub;
 
 /// Calls on keys and values; see [`Client::kv`](crate::raw::Client::kv).
 #[derive(Clone, Copy, Debug)]
@@ -29,38 +29,35 @@ impl<'a> Kv<'a> {
         Kv { connection }
     }
 
-    fn stub(self) -> KvClient<tonic::transport::Channel> {
-        stub!(KvClient<_>, self.connection)
-    }
-
     /// Reads one key or a range of keys.
     ///
     /// # Errors
-    /// See [`Error`](crate::raw::Error). The same applies to all calls of this type.
+    /// See [`Error`]. The same applies to all calls of this type.
     pub async fn range(self, request: RangeRequest) -> Result<RangeResponse> {
-        let mut stub = self.stub();
-        self.connection.unary(request, async |r| stub.range(r).await).await
+        self.connection.unary(request).await
     }
 
     /// Reads a range in chunks, all at one revision. There is no deadline.
     ///
     /// # Errors
-    /// Returns [`Error::Server`](crate::raw::Error::Server) with code 12, here or for the first chunk, if the server
+    /// Returns [`Error::Server`] with code 12, here or for the first chunk, if the server
     /// doesn't support this call.
     pub async fn range_stream(self, request: RangeRequest) -> Result<RangeStream> {
         let request = self.connection.request(request);
-        let answer = self.stub().range_stream(request).await.map_err(|s| self.connection.error(&s))?;
+        let answer = stub!(KvClient<_>, self.connection.channel.clone())
+            .range_stream(request)
+            .await
+            .map_err(|s| self.connection.error(&s))?;
         Ok(RangeStream { connection: self.connection.clone(), chunks: answer.into_inner() })
     }
 
     /// Writes one key.
     ///
     /// # Errors
-    /// See [`Error`](crate::raw::Error). [`Error::may_have_applied`](crate::raw::Error::may_have_applied) returns
+    /// See [`Error`]. [`Error::may_have_applied`] returns
     /// whether the write may have been applied. The same applies to all writes.
     pub async fn put(self, request: PutRequest) -> Result<PutResponse> {
-        let mut stub = self.stub();
-        self.connection.unary(request, async |r| stub.put(r).await).await
+        self.connection.unary(request).await
     }
 
     /// Deletes one key or a range of keys.
@@ -68,8 +65,7 @@ impl<'a> Kv<'a> {
     /// # Errors
     /// Returns the errors of [`put`](Self::put).
     pub async fn delete_range(self, request: DeleteRangeRequest) -> Result<DeleteRangeResponse> {
-        let mut stub = self.stub();
-        self.connection.unary(request, async |r| stub.delete_range(r).await).await
+        self.connection.unary(request).await
     }
 
     /// Runs a transaction: one of two lists of operations, depending on the compares.
@@ -77,8 +73,7 @@ impl<'a> Kv<'a> {
     /// # Errors
     /// Returns the errors of [`put`](Self::put).
     pub async fn txn(self, request: TxnRequest) -> Result<TxnResponse> {
-        let mut stub = self.stub();
-        self.connection.unary(request, async |r| stub.txn(r).await).await
+        self.connection.unary(request).await
     }
 
     /// Compacts history below a revision.
@@ -86,8 +81,7 @@ impl<'a> Kv<'a> {
     /// # Errors
     /// Returns the errors of [`put`](Self::put).
     pub async fn compact(self, request: CompactionRequest) -> Result<CompactionResponse> {
-        let mut stub = self.stub();
-        self.connection.unary(request, async |r| stub.compact(r).await).await
+        self.connection.unary(request).await
     }
 }
 
@@ -95,8 +89,9 @@ impl RangeStream {
     /// Returns the next chunk, or `None` after the last.
     ///
     /// # Errors
-    /// See [`Error`](crate::raw::Error).
+    /// See [`Error`].
     pub async fn next(&mut self) -> Result<Option<RangeResponse>> {
-        Ok(self.connection.next(&mut self.chunks).await?.map(|chunk| chunk.range_response.unwrap_or_default()))
+        let chunk = self.connection.next(&mut self.chunks).await?;
+        chunk.map(|chunk| chunk.range_response.ok_or(Error::Protocol("a chunk without a response"))).transpose()
     }
 }

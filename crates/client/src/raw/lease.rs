@@ -9,9 +9,9 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
-use crate::raw::call::stub;
 use crate::raw::connection::Connection;
 use crate::raw::error::{Error, Result};
+use crate::transport::stub;
 
 /// Calls on leases; see [`Client::lease`](crate::raw::Client::lease).
 #[derive(Clone, Copy, Debug)]
@@ -40,17 +40,12 @@ impl<'a> Lease<'a> {
         Lease { connection }
     }
 
-    fn stub(self) -> LeaseClient<tonic::transport::Channel> {
-        stub!(LeaseClient<_>, self.connection)
-    }
-
     /// Grants a lease. The response contains the granted TTL in seconds.
     ///
     /// # Errors
     /// See [`Error`]. The same applies to all calls of this type.
     pub async fn grant(self, request: LeaseGrantRequest) -> Result<LeaseGrantResponse> {
-        let mut stub = self.stub();
-        self.connection.unary(request, async |r| stub.lease_grant(r).await).await
+        self.connection.unary(request).await
     }
 
     /// Revokes a lease and deletes its keys.
@@ -58,8 +53,7 @@ impl<'a> Lease<'a> {
     /// # Errors
     /// Returns the errors of [`grant`](Self::grant).
     pub async fn revoke(self, request: LeaseRevokeRequest) -> Result<LeaseRevokeResponse> {
-        let mut stub = self.stub();
-        self.connection.unary(request, async |r| stub.lease_revoke(r).await).await
+        self.connection.unary(request).await
     }
 
     /// Returns the remaining time of a lease; the TTL is -1 if the lease doesn't exist.
@@ -67,8 +61,7 @@ impl<'a> Lease<'a> {
     /// # Errors
     /// Returns the errors of [`grant`](Self::grant).
     pub async fn time_to_live(self, request: LeaseTimeToLiveRequest) -> Result<LeaseTimeToLiveResponse> {
-        let mut stub = self.stub();
-        self.connection.unary(request, async |r| stub.lease_time_to_live(r).await).await
+        self.connection.unary(request).await
     }
 
     /// Returns all leases.
@@ -76,8 +69,7 @@ impl<'a> Lease<'a> {
     /// # Errors
     /// Returns the errors of [`grant`](Self::grant).
     pub async fn leases(self) -> Result<LeaseLeasesResponse> {
-        let mut stub = self.stub();
-        self.connection.unary(LeaseLeasesRequest {}, async |r| stub.lease_leases(r).await).await
+        self.connection.unary(LeaseLeasesRequest {}).await
     }
 
     /// Returns a stream for renewals. It opens with the first renewal.
@@ -114,7 +106,7 @@ impl LeaseKeepAlive {
             State::Open(answers) => answers,
             State::Ready(requests) => {
                 let request = self.connection.request(requests);
-                let mut stub = stub!(LeaseClient<_>, self.connection);
+                let mut stub = stub!(LeaseClient<_>, self.connection.channel.clone());
                 let answer = stub.lease_keep_alive(request).await.map_err(|s| self.connection.error(&s))?;
                 Box::new(answer.into_inner())
             }

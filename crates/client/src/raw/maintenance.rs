@@ -7,9 +7,9 @@ use stentor_proto::etcdserverpb::{
 };
 use tonic::Streaming;
 
-use crate::raw::call::stub;
 use crate::raw::connection::Connection;
 use crate::raw::error::Result;
+use crate::transport::stub;
 
 /// Calls on the member that the client is connected to; see
 /// [`Client::maintenance`](crate::raw::Client::maintenance).
@@ -30,17 +30,12 @@ impl<'a> Maintenance<'a> {
         Maintenance { connection }
     }
 
-    fn stub(self) -> MaintenanceClient<tonic::transport::Channel> {
-        stub!(MaintenanceClient<_>, self.connection)
-    }
-
     /// Returns the member's version, database size, leader and Raft positions.
     ///
     /// # Errors
     /// See [`Error`](crate::raw::Error). The same applies to all calls of this type.
     pub async fn status(self) -> Result<StatusResponse> {
-        let mut stub = self.stub();
-        self.connection.unary(StatusRequest {}, async |r| stub.status(r).await).await
+        self.connection.unary(StatusRequest {}).await
     }
 
     /// Returns a hash of the keys at a revision. Members with equal history have equal hashes.
@@ -48,8 +43,7 @@ impl<'a> Maintenance<'a> {
     /// # Errors
     /// Returns the errors of [`status`](Self::status).
     pub async fn hash_kv(self, request: HashKvRequest) -> Result<HashKvResponse> {
-        let mut stub = self.stub();
-        self.connection.unary(request, async |r| stub.hash_kv(r).await).await
+        self.connection.unary(request).await
     }
 
     /// Reads, raises or disarms alarms.
@@ -57,8 +51,7 @@ impl<'a> Maintenance<'a> {
     /// # Errors
     /// Returns the errors of [`status`](Self::status).
     pub async fn alarm(self, request: AlarmRequest) -> Result<AlarmResponse> {
-        let mut stub = self.stub();
-        self.connection.unary(request, async |r| stub.alarm(r).await).await
+        self.connection.unary(request).await
     }
 
     /// Returns the space of deleted history to the file system.
@@ -66,8 +59,7 @@ impl<'a> Maintenance<'a> {
     /// # Errors
     /// Returns the errors of [`status`](Self::status).
     pub async fn defragment(self) -> Result<DefragmentResponse> {
-        let mut stub = self.stub();
-        self.connection.unary(DefragmentRequest {}, async |r| stub.defragment(r).await).await
+        self.connection.unary(DefragmentRequest {}).await
     }
 
     /// Transfers leadership to another member. The connected member must be the leader.
@@ -75,8 +67,7 @@ impl<'a> Maintenance<'a> {
     /// # Errors
     /// Returns the errors of [`status`](Self::status).
     pub async fn move_leader(self, request: MoveLeaderRequest) -> Result<MoveLeaderResponse> {
-        let mut stub = self.stub();
-        self.connection.unary(request, async |r| stub.move_leader(r).await).await
+        self.connection.unary(request).await
     }
 
     /// Fetches a snapshot of the whole store. There is no deadline.
@@ -85,7 +76,10 @@ impl<'a> Maintenance<'a> {
     /// Returns the errors of [`status`](Self::status).
     pub async fn snapshot(self) -> Result<SnapshotStream> {
         let request = self.connection.request(SnapshotRequest {});
-        let answer = self.stub().snapshot(request).await.map_err(|s| self.connection.error(&s))?;
+        let answer = stub!(MaintenanceClient<_>, self.connection.channel.clone())
+            .snapshot(request)
+            .await
+            .map_err(|s| self.connection.error(&s))?;
         Ok(SnapshotStream { connection: self.connection.clone(), chunks: answer.into_inner() })
     }
 }

@@ -2,7 +2,8 @@
 //! field. Requires the feature `raw`. Excluded from semantic versioning, since the messages are generated from the
 //! protocol.
 //!
-//! Nothing is retried, and a watch ends with its stream. Most programs should use [`crate::Client`] instead.
+//! Nothing is retried. Most programs should use [`crate::Client`] instead. For the messages of a watch, see
+//! [`WatchBuilder::with_responses`](crate::request::WatchBuilder::with_responses).
 //!
 //! ```no_run
 //! use stentor_client::raw::Client;
@@ -29,7 +30,6 @@ mod login;
 mod maintenance;
 mod pooled;
 mod relay;
-mod watch;
 
 use std::sync::Arc;
 
@@ -45,7 +45,6 @@ pub use maintenance::{Maintenance, SnapshotStream};
 pub use pooled::PooledChannel;
 pub use relay::Relay;
 pub use stentor_proto as proto;
-pub use watch::{Watch, WatchStream};
 
 use crate::client::ClientBuilder;
 use connection::Connection;
@@ -112,11 +111,6 @@ impl Client {
     /// Returns the calls on leases.
     pub fn lease(&self) -> Lease<'_> {
         Lease::new(&self.connection)
-    }
-
-    /// Returns the calls on watches.
-    pub fn watch(&self) -> Watch<'_> {
-        Watch::new(&self.connection)
     }
 
     /// Returns the calls about the member: status, hashes, snapshots and alarms.

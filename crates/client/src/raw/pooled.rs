@@ -1,3 +1,4 @@
+use futures_core::future::BoxFuture;
 use tonic::transport::Channel;
 
 use crate::endpoint::Endpoint;
@@ -18,10 +19,12 @@ pub struct PooledChannel {
 impl crate::Client {
     /// Returns a connection to a healthy endpoint, and opens it if necessary. Waits while no endpoint is healthy, so
     /// callers need a deadline. Cancel safe.
-    pub async fn pooled_channel(&self, purpose: Purpose) -> PooledChannel {
-        let pool = self.core().pool.clone();
-        let connection = pool.connection(purpose, Route::default()).await;
-        PooledChannel { channel: connection.channel.clone(), connection, pool }
+    pub fn pooled_channel(&self, purpose: Purpose) -> BoxFuture<'_, PooledChannel> {
+        Box::pin(async move {
+            let pool = self.core().pool.clone();
+            let connection = pool.connection(purpose, Route::default()).await;
+            PooledChannel { channel: connection.channel.clone(), connection, pool }
+        })
     }
 }
 

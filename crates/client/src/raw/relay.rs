@@ -1,9 +1,7 @@
 use std::sync::Arc;
 
-use stentor_proto::relaypb::relay_client::RelayClient;
 use stentor_proto::relaypb::{PromoteRequest, PromoteResponse, StatusRequest, StatusResponse};
 
-use crate::raw::call::stub;
 use crate::raw::connection::Connection;
 use crate::raw::error::Result;
 
@@ -20,8 +18,7 @@ impl Relay<'_> {
     /// # Errors
     /// See [`Error`](crate::raw::Error).
     pub async fn status(self) -> Result<StatusResponse> {
-        let mut stub = stub!(RelayClient<_>, self.connection);
-        self.connection.unary(StatusRequest {}, async |r| stub.relay_status(r).await).await
+        self.connection.unary(StatusRequest {}).await
     }
 
     /// Lets the relay take over from the source. There is no deadline, since all keys are compared first.
@@ -30,7 +27,6 @@ impl Relay<'_> {
     /// # Errors
     /// See [`Error`](crate::raw::Error).
     pub async fn promote(self, request: PromoteRequest) -> Result<PromoteResponse> {
-        let answer = stub!(RelayClient<_>, self.connection).relay_promote(self.connection.request(request)).await;
-        answer.map(tonic::Response::into_inner).map_err(|status| self.connection.error(&status))
+        self.connection.unary_within(None, request).await
     }
 }

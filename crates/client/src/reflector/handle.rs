@@ -192,12 +192,6 @@ impl<V: Pair> Reflector<V> {
     }
 
     /// Returns the pairs between two keys, all at one revision.
-    ///
-    /// ```no_run
-    /// # fn example(services: stentor_client::Reflector) {
-    /// let some = services.range("/svc/a".."/svc/m");
-    /// # }
-    /// ```
     pub fn range<K: AsRef<[u8]>>(&self, range: impl RangeBounds<K>) -> Vec<Arc<V>> {
         self.shared().read().range(&range).cloned().collect()
     }

@@ -71,15 +71,6 @@ impl<V: Pair> Latest<V> {
 
     /// Starts even if the current value can't be decoded. The error is logged, and the receiver contains `None` until the
     /// value is corrected, as for a missing key.
-    ///
-    /// ```no_run
-    /// # #[cfg(feature = "json")]
-    /// # async fn example(client: stentor_client::Client) -> stentor_client::Result<()> {
-    /// let limit = client.json::<u32>("/config/").latest("limit").allow_invalid().await?;
-    /// println!("the limit is {}", limit.borrow().as_ref().map_or(100, |limit| *limit.value()));
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn allow_invalid(mut self) -> Self {
         self.allow_invalid = true;
         self

@@ -147,6 +147,8 @@ impl<V: Pair> Task<V> {
                 return self.shared.out_of_sync(None, Instant::now());
             }
             WatchItem::Resumed { .. } => {}
+            #[cfg(feature = "raw")]
+            WatchItem::Response(_) => {}
         }
         self.shared.in_sync();
     }

@@ -4,14 +4,15 @@ use std::time::{Duration, SystemTime};
 
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::AuthenticateRequest;
-use stentor_proto::etcdserverpb::auth_client::AuthClient;
 use tokio::time::Instant;
+use tonic::Request;
 
 use crate::error::{Error, ErrorKind};
 use crate::fault::{Fault, Reaction};
 use crate::transport::backoff::{Backoff, Pauses};
 use crate::transport::connection::Purpose;
 use crate::transport::credentials::{Secret, SecretKind, SecretSource};
+use crate::transport::grpc;
 use crate::transport::panics::caught;
 use crate::transport::pool::{Pool, Route};
 use crate::transport::random::Random;
@@ -245,15 +246,15 @@ async fn log_in(pool: &Pool, user: &str, password: &str) -> Result<Option<String
     loop {
         let connection = pool.connection(Purpose::Call, route).await;
         let request = AuthenticateRequest { name: user.to_owned(), password: password.to_owned() };
-        let mut stub = AuthClient::new(connection.channel.clone());
-        let answer = match tokio::time::timeout(pool.try_timeout(), stub.authenticate(request)).await {
+        let answer = grpc::unary(connection.channel.clone(), Request::new(()), Arc::new(request));
+        let answer = match tokio::time::timeout(pool.try_timeout(), answer).await {
             Ok(answer) => answer.map_err(|status| connection.fault(&status)),
             Err(_) => Err(Fault::DeadlineExceeded),
         };
         let fault = match answer {
             Ok(answer) => {
                 pool.succeeded(&connection);
-                return Ok(Some(answer.into_inner().token));
+                return Ok(Some(answer.token));
             }
             Err(Fault::Etcd(EtcdError::AuthNotEnabled)) => {
                 pool.succeeded(&connection);

@@ -1,14 +1,17 @@
 //! Unary calls: endpoint selection, retries and deadlines.
 
+use std::any::{Any, type_name};
 use std::fmt;
 use std::future::Future;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use futures_core::future::BoxFuture;
+use stentor_invariants::bug;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 use tonic::transport::Channel;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Status};
 use tracing::{Instrument as _, Span};
 
 use crate::endpoint::Endpoint;
@@ -20,24 +23,12 @@ use crate::transport::backoff::{Backoff, Pauses};
 use crate::transport::connection::{Connection, Purpose};
 use crate::transport::in_flight::InFlight;
 use crate::transport::lifetime::Lifetime;
+use crate::transport::methods::Unary;
 use crate::transport::observe::{Counter, Observer};
 use crate::transport::pool::{Pool, Route};
 use crate::transport::random::Random;
 use crate::transport::sync::EndpointSync;
-use crate::transport::{runtime, spans};
-
-/// etcd's responses have no size limit, so the client accepts any size.
-pub(crate) const NO_LIMIT: usize = usize::MAX;
-
-/// Makes the generated stub of a service over a connection.
-macro_rules! stub {
-    ($stub:ty, $channel:expr) => {
-        <$stub>::new($channel)
-            .max_decoding_message_size($crate::transport::NO_LIMIT)
-            .max_encoding_message_size($crate::transport::NO_LIMIT)
-    };
-}
-pub(crate) use stub;
+use crate::transport::{grpc, runtime, spans};
 
 /// State shared by all parts of a client. Clones share most of it, but may have different settings.
 #[derive(Clone)]
@@ -89,10 +80,35 @@ impl Timeouts {
     }
 }
 
+/// How a call is made.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Plan {
+    /// Type of the request, for the span.
+    request: &'static str,
+    purpose: Purpose,
+    retry: Retry,
+    /// `None` for a call that waits for its turn, and then has the client's timeouts.
+    timeouts: Option<Timeouts>,
+}
+
+impl Plan {
+    /// Plans a call with a request of type `Q`.
+    pub(crate) fn new<Q>(purpose: Purpose, retry: Retry) -> Plan {
+        Plan { request: type_name::<Q>(), purpose, retry, timeouts: None }
+    }
+
+    /// Gives the call its own time limits, and lets it start without queueing.
+    pub(crate) fn within(self, timeouts: Timeouts) -> Plan {
+        Plan { timeouts: Some(timeouts), ..self }
+    }
+}
+
 /// The answer to a call.
 pub(crate) struct Answered<A> {
     pub(crate) answer: A,
     pub(crate) connection: Connection,
+    /// Time at which the answered attempt was sent.
+    pub(crate) sent: Instant,
     /// True if an earlier attempt without a response may have been applied. Only for guarded calls.
     pub(crate) maybe_applied_before: bool,
 }
@@ -100,92 +116,94 @@ pub(crate) struct Answered<A> {
 /// Minimum delay before a busy server is called again.
 const BUSY_PAUSE: Duration = Duration::from_millis(100);
 
+/// The answer of any method. Its type is erased, so that the retries are compiled only once.
+type AnyAnswer = Box<dyn Any + Send>;
+
+/// Sends one attempt over a channel, with the given metadata.
+type SendAttempt<'a> =
+    dyn Fn(Channel, Request<()>) -> BoxFuture<'static, std::result::Result<AnyAnswer, Status>> + Sync + 'a;
+
 impl Core {
-    /// Runs a call with the client's timeout. `send` is called for each attempt.
+    /// Runs a unary call with the client's timeout.
     ///
     /// If the future is dropped, a write may or may not have been applied.
-    pub(crate) async fn call<Q, A, F, Fut>(
+    pub(crate) fn call<Q: Unary>(
         &self,
         purpose: Purpose,
         retry: Retry,
-        message: Q,
-        send: F,
-    ) -> Result<(A, Connection)>
-    where
-        Q: Clone,
-        F: Fn(Channel, Request<Q>) -> Fut,
-        Fut: Future<Output = std::result::Result<Response<A>, Status>>,
-    {
-        let answered = self.answered(purpose, retry, message, send).await?;
-        Ok((answered.answer, answered.connection))
+        request: Q,
+    ) -> impl Future<Output = Result<Answered<Q::Answer>>> {
+        self.unary(Plan::new::<Q>(purpose, retry), request)
     }
 
-    /// Like [`call`](Self::call), for calls that may be guarded by a condition.
-    pub(crate) async fn answered<Q, A, F, Fut>(
-        &self,
-        purpose: Purpose,
-        retry: Retry,
-        message: Q,
-        send: F,
-    ) -> Result<Answered<A>>
-    where
-        Q: Clone,
-        F: Fn(Channel, Request<Q>) -> Fut,
-        Fut: Future<Output = std::result::Result<Response<A>, Status>>,
-    {
-        runtime::current()?;
-        let _turn = self.turn(purpose, self.call_timeout).await?;
-        self.answered_within(self.timeouts(), purpose, retry, message, send).await
-    }
-
-    /// Like [`answered`](Self::answered), with a separate deadline, and without queueing.
-    pub(crate) async fn answered_within<Q, A, F, Fut>(
+    /// Like [`call`](Self::call), with a separate deadline, and without queueing.
+    pub(crate) fn call_within<Q: Unary>(
         &self,
         timeouts: Timeouts,
         purpose: Purpose,
         retry: Retry,
-        message: Q,
-        send: F,
+        request: Q,
+    ) -> impl Future<Output = Result<Answered<Q::Answer>>> {
+        self.unary(Plan::new::<Q>(purpose, retry).within(timeouts), request)
+    }
+
+    fn unary<Q: Unary>(&self, plan: Plan, request: Q) -> impl Future<Output = Result<Answered<Q::Answer>>> {
+        let request = Arc::new(request);
+        self.call_with(plan, move |channel, head| grpc::unary(channel, head, request.clone()))
+    }
+
+    /// Runs a call whose attempts are made by `send`, which receives a channel and the metadata of the request.
+    pub(crate) async fn call_with<A: Send + 'static, F>(
+        &self,
+        plan: Plan,
+        send: impl Fn(Channel, Request<()>) -> F + Sync,
     ) -> Result<Answered<A>>
     where
-        Q: Clone,
-        F: Fn(Channel, Request<Q>) -> Fut,
-        Fut: Future<Output = std::result::Result<Response<A>, Status>>,
+        F: Future<Output = std::result::Result<A, Status>> + Send + 'static,
     {
-        runtime::current()?;
-        self.lifetime.check()?;
-        let deadline = timeouts.call.map(|timeout| Instant::now() + timeout);
-        let span = spans::call::<Q>();
-        let mut attempt = Attempt::new(retry, timeouts.attempt_timeout, self.backoff.start(), span.clone());
-        self.endpoint_sync.start(self);
-        self.observer.count(Counter::Calls, 1);
-        let tries = async {
-            loop {
-                match self.within(deadline, &mut attempt, purpose, &message, &send).await {
-                    Ok((answer, connection)) => {
-                        return Ok(Answered { answer, connection, maybe_applied_before: attempt.maybe_applied_before });
-                    }
-                    Err(fault) => attempt.handle_failure(self, &fault, deadline).await?,
-                }
-            }
+        let send: &SendAttempt<'_> = &|channel, head| {
+            let answer = send(channel, head);
+            Box::pin(async move { Ok(Box::new(answer.await?) as AnyAnswer) })
         };
-        tries.instrument(span).await
+        let Answered { answer, connection, sent, maybe_applied_before } = self.attempts(plan, send).await?;
+        let answer = *answer.downcast().map_err(|_| mistyped(plan))?;
+        Ok(Answered { answer, connection, sent, maybe_applied_before })
+    }
+
+    /// Makes attempts until one is answered, or the call has failed.
+    fn attempts<'a>(&'a self, plan: Plan, send: &'a SendAttempt<'a>) -> BoxFuture<'a, Result<Answered<AnyAnswer>>> {
+        Box::pin(async move {
+            runtime::current()?;
+            let (_turn, timeouts) = match plan.timeouts {
+                None => (Some(self.turn(plan.purpose, self.call_timeout).await?), self.timeouts()),
+                Some(timeouts) => (None, timeouts),
+            };
+            self.lifetime.check()?;
+            let deadline = timeouts.call.map(|timeout| Instant::now() + timeout);
+            let span = spans::call(plan.request);
+            let mut attempt = Attempt::new(plan.retry, timeouts.attempt_timeout, self.backoff.start(), span.clone());
+            self.endpoint_sync.start(self);
+            self.observer.count(Counter::Calls, 1);
+            let attempts = async {
+                loop {
+                    match self.attempt(deadline, &mut attempt, plan.purpose, send).await {
+                        Ok(answered) => return Ok(answered),
+                        Err(fault) => attempt.handle_failure(self, &fault, deadline).await?,
+                    }
+                }
+            };
+            attempts.instrument(span).await
+        })
     }
 
     /// Makes one attempt.
-    async fn within<Q, A, F, Fut>(
+    async fn attempt(
         &self,
         deadline: Option<Instant>,
         attempt: &mut Attempt,
         purpose: Purpose,
-        message: &Q,
-        send: &F,
-    ) -> std::result::Result<(A, Connection), Fault>
-    where
-        Q: Clone,
-        F: Fn(Channel, Request<Q>) -> Fut,
-        Fut: Future<Output = std::result::Result<Response<A>, Status>>,
-    {
+        send: &SendAttempt<'_>,
+    ) -> std::result::Result<Answered<AnyAnswer>, Fault> {
         attempt.sent_to = None;
         let mut distrust = self.pool.distrust();
         let prepared = async {
@@ -203,7 +221,7 @@ impl Core {
             },
             Ok(()) = distrust.changed() => return Err(Fault::Untrusted),
         };
-        let mut request = Request::new(message.clone());
+        let mut request = Request::new(());
         token.sign(&mut request);
         attempt.token = Some(token.number);
         // The only attempt of a write may use all the time, since its outcome is unknown after a timeout.
@@ -221,9 +239,10 @@ impl Core {
             attempt.last_endpoint = Some(connection.endpoint.clone());
         }
         match until(due, send(connection.channel.clone(), request)).await {
-            Some(Ok(response)) => {
+            Some(Ok(answer)) => {
                 self.pool.succeeded(&connection);
-                Ok((response.into_inner(), connection))
+                let (sent, maybe_applied_before) = (attempt.sent_at, attempt.maybe_applied_before);
+                Ok(Answered { answer, connection, sent, maybe_applied_before })
             }
             Some(Err(status)) => Err(connection.fault(&status)),
             None => Err(Fault::DeadlineExceeded),
@@ -256,24 +275,27 @@ impl Core {
     }
 
     /// Waits until an etcd-compatible server has answered and accepted the credentials.
-    pub(crate) async fn check(&self) -> Result<()> {
-        runtime::current()?;
-        self.lifetime.check()?;
-        let deadline = self.call_timeout.map(|timeout| Instant::now() + timeout);
-        self.endpoint_sync.start(self);
-        let checked = async {
-            self.auth.token(None).await.map_err(|fault| Error::from_fault(&fault, false))?;
-            self.pool.answers().await;
-            Ok(())
-        };
-        let mut distrust = self.pool.distrust();
-        let checked = tokio::select! {
-            biased;
-            checked = until(deadline, checked) => checked,
-            Ok(()) = distrust.changed() => None,
-        };
-        checked
-            .unwrap_or_else(|| Err(self.why_unavailable().unwrap_or_else(|| Error::new(ErrorKind::DeadlineExceeded))))
+    pub(crate) fn check(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            runtime::current()?;
+            self.lifetime.check()?;
+            let deadline = self.call_timeout.map(|timeout| Instant::now() + timeout);
+            self.endpoint_sync.start(self);
+            let checked = async {
+                self.auth.token(None).await.map_err(|fault| Error::from_fault(&fault, false))?;
+                self.pool.answers().await;
+                Ok(())
+            };
+            let mut distrust = self.pool.distrust();
+            let checked = tokio::select! {
+                biased;
+                checked = until(deadline, checked) => checked,
+                Ok(()) = distrust.changed() => None,
+            };
+            checked.unwrap_or_else(|| {
+                Err(self.why_unavailable().unwrap_or_else(|| Error::new(ErrorKind::DeadlineExceeded)))
+            })
+        })
     }
 
     /// Returns the reason why no call can succeed, if there is one.
@@ -410,12 +432,17 @@ impl Drop for Attempt {
     }
 }
 
+fn mistyped(plan: Plan) -> Error {
+    bug!("the answer to {} has another type", plan.request);
+    Error::internal()
+}
+
 fn overdue(deadline: Option<Instant>) -> bool {
     deadline.is_some_and(|deadline| deadline <= Instant::now())
 }
 
 /// Runs a future until the deadline. Returns `None` if that passed first.
-async fn until<T>(deadline: Option<Instant>, future: impl Future<Output = T>) -> Option<T> {
+pub(crate) async fn until<T>(deadline: Option<Instant>, future: impl Future<Output = T>) -> Option<T> {
     match deadline {
         None => Some(future.await),
         Some(deadline) => tokio::time::timeout_at(deadline, future).await.ok(),

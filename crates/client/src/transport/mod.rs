@@ -3,6 +3,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | `call` | unary calls with their deadline and retries |
+//! | `grpc`, `methods` | one attempt of a unary call; the path and the answer of each request |
 //! | `pool/` | chooses an endpoint by its health, and holds the connections |
 //! | `connection/` | opens a connection: name resolution, TLS, HTTP/2, keepalive |
 //! | `auth`, `credentials`, `token` | fetches authentication tokens, and replaces refused ones |
@@ -13,6 +14,9 @@
 //! | `lifetime` | closing of a client |
 //! | `observe`, `spans` | events, counters and tracing spans for the program |
 //! | `duration`, `panics`, `random`, `runtime` | limits of durations, panics of the program's callbacks, jitter, the caller's runtime |
+//!
+//! An `async fn` is compiled again in each crate that awaits it, with everything that it awaits. So the large futures
+//! that programs reach are boxed by functions without type parameters, which are compiled only here.
 
 mod auth;
 mod backoff;
@@ -20,8 +24,10 @@ mod call;
 mod connection;
 mod credentials;
 mod duration;
+pub(crate) mod grpc;
 mod in_flight;
 mod lifetime;
+mod methods;
 mod observe;
 mod panics;
 mod pool;
@@ -37,7 +43,9 @@ mod token;
 pub(crate) use auth::{Auth, Source};
 pub use backoff::Backoff;
 pub(crate) use backoff::Pauses;
-pub(crate) use call::{Answered, Core, NO_LIMIT, Retry, Timeouts, stub};
+#[cfg(feature = "raw")]
+pub(crate) use call::until;
+pub(crate) use call::{Answered, Core, Plan, Retry, Timeouts};
 #[cfg_attr(not(feature = "raw"), allow(unreachable_pub))]
 pub use connection::Purpose;
 #[cfg(feature = "tls")]
@@ -51,7 +59,10 @@ pub use credentials::Secret;
 #[cfg(feature = "raw")]
 pub(crate) use credentials::SecretKind;
 pub(crate) use duration::bounded;
+pub(crate) use grpc::{NO_LIMIT, stub};
 pub(crate) use lifetime::{LeaseGuard, Lifetime};
+#[cfg(feature = "raw")]
+pub(crate) use methods::Unary;
 pub(crate) use observe::Observer;
 pub use observe::{ClientEvent, Counter, Metrics};
 pub(crate) use panics::{caught, caught_call};

@@ -8,9 +8,9 @@ use tracing::field::{Empty, display};
 use crate::endpoint::Endpoint;
 use crate::keyspace::{KeyRange, Revision};
 
-/// Creates the span of a unary call with all its attempts.
-pub(crate) fn call<Q>() -> Span {
-    let request = || std::any::type_name::<Q>().rsplit("::").next().unwrap_or_default();
+/// Creates the span of a unary call with all its attempts. `request` is the path of a type.
+pub(crate) fn call(request: &'static str) -> Span {
+    let request = || request.rsplit_once("::").map_or(request, |(_, name)| name);
     tracing::debug_span!(target: "stentor_client", "call", request = request(), endpoint = Empty, tries = Empty)
 }
 

@@ -5,21 +5,17 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use stentor_proto::etcdserverpb::MemberListRequest;
-use stentor_proto::etcdserverpb::cluster_client::ClusterClient;
 use tokio::task::JoinSet;
 
 use crate::endpoint::Endpoint;
 use crate::error::{Error, ErrorKind, Result};
-use crate::transport::call::{Core, Retry, stub};
+use crate::transport::call::{Core, Retry};
 use crate::transport::connection::Purpose;
 
 impl Core {
     pub(crate) async fn sync_endpoints(&self) -> Result<()> {
         let request = MemberListRequest { linearizable: true };
-        let call = self.call(Purpose::Call, Retry::Always, request, |channel, request| async move {
-            stub!(ClusterClient<_>, channel).member_list(request).await
-        });
-        let members = call.await?.0.members;
+        let members = self.call(Purpose::Call, Retry::Always, request).await?.answer.members;
         // A member that has not started has no name yet.
         let serving = members.iter().filter(|member| !member.is_learner && !member.name.is_empty());
         let mut endpoints = Vec::new();

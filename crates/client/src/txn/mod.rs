@@ -33,23 +33,21 @@ mod outcome;
 pub(crate) mod stm;
 
 use std::fmt;
-use std::future::{Future, IntoFuture};
-use std::pin::Pin;
 
 use stentor_proto::etcdserverpb::TxnRequest;
-use stentor_proto::etcdserverpb::kv_client::KvClient;
 
 pub use compare::{Compare, Operand, Subject, each, key};
 pub use op::{DeleteOp, GetOp, ListOp, Op, PutOp, delete, delete_range, get, list, put};
 pub(crate) use op::{ignore_lease, ignore_value};
 pub use outcome::{OpResult, TxnOutcome};
 
+use crate::awaitable::awaitable;
 use crate::client::Client;
 use crate::endpoint::Endpoint;
 use crate::error::{Error, Result};
 use crate::fault::Fault;
 use crate::keyspace::Namespace;
-use crate::transport::{Answered, Connection, Purpose, Retry, stub};
+use crate::transport::{Answered, Connection, Purpose, Retry};
 
 /// Transaction; see [`Client::txn`]. Await it to send it.
 ///
@@ -214,9 +212,8 @@ impl Txn {
     async fn send_as(self, retry: Retry) -> Result<TxnAnswer> {
         let namespace = self.client.namespace();
         let request = self.body.to_wire(namespace)?;
-        let send = |channel, request| async move { stub!(KvClient<_>, channel).txn(request).await };
-        let answered = self.client.core().answered(Purpose::Call, retry, request, send).await?;
-        let Answered { answer, connection: Connection { endpoint, .. }, maybe_applied_before } = answered;
+        let answered = self.client.core().call(Purpose::Call, retry, request).await?;
+        let Answered { answer, connection: Connection { endpoint, .. }, maybe_applied_before, .. } = answered;
         match self.body.outcome(answer, namespace) {
             Some(outcome) => {
                 self.client.core().newest_revision.observe(outcome.revision);
@@ -230,14 +227,7 @@ impl Txn {
     }
 }
 
-impl IntoFuture for Txn {
-    type Output = Result<TxnOutcome>;
-    type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send>>;
-
-    fn into_future(self) -> Self::IntoFuture {
-        Box::pin(self.send())
-    }
-}
+awaitable!(Txn::send -> TxnOutcome);
 
 impl fmt::Debug for Txn {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

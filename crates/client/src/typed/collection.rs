@@ -248,17 +248,6 @@ impl<T: Send + Sync + 'static> Collection<T> {
 
     /// Maintains a local copy of all keys; see [`Client::reflect`]. If a new value can't be decoded, the copy keeps the
     /// last good one, so that it doesn't look like a deletion; see [`ReflectBuilder::decode`].
-    ///
-    /// ```no_run
-    /// # #[cfg(feature = "json")]
-    /// # async fn example(client: stentor_client::Client) -> stentor_client::Result<()> {
-    /// let limits = client.json::<u32>("/limits/").reflect().start();
-    /// limits.ready().await?;
-    /// // Doesn't call the server.
-    /// let connections = limits.get("connections").map_or(100, |limit| *limit.value());
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn reflect(&self) -> ReflectBuilder<Entry<T>> {
         let codec = self.codec.clone();
         self.client.reflect(KeyRange::all()).decode(move |pair| codec.decode(pair.value()))

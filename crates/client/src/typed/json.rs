@@ -25,14 +25,6 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for Json {
 
 impl Client {
     /// Returns the collection of the keys with a prefix, with values in JSON. The prefix usually ends with a slash.
-    ///
-    /// ```no_run
-    /// # async fn example(client: stentor_client::Client) -> stentor_client::Result<()> {
-    /// let limits = client.json::<u32>("/limits/");
-    /// limits.put("connections", &100).await?;
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn json<T>(&self, prefix: impl IntoBytes) -> Collection<T>
     where
         T: Serialize + DeserializeOwned + Send + Sync + 'static,

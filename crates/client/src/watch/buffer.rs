@@ -5,6 +5,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use stentor_proto::etcdserverpb::WatchResponse;
+
 use crate::endpoint::Endpoint;
 use crate::error::{Error, ErrorKind};
 use crate::keyspace::Revision;
@@ -55,6 +57,7 @@ enum Entry {
     Batch(Batch, usize),
     Progress(Revision),
     Notice(WatchItem),
+    Response(Box<WatchResponse>),
     End(Option<Error>),
 }
 
@@ -135,6 +138,16 @@ impl Buffer {
 
     pub(crate) fn resumed(&self, endpoint: Endpoint, gap: Duration) {
         self.lock().notice(WatchItem::Resumed { endpoint, gap });
+    }
+
+    /// Adds a message of the server. One with events follows their batch, and is limited by that; others are limited
+    /// like notices.
+    pub(crate) fn response(&self, response: WatchResponse) {
+        let mut inner = self.lock();
+        if !response.events.is_empty() || response.canceled || inner.notices < NOTICES {
+            inner.notices += usize::from(response.events.is_empty());
+            inner.put(Entry::Response(Box::new(response)));
+        }
     }
 
     /// Adds the last item: an error, or the end requested by the program.
@@ -218,6 +231,11 @@ impl Buffer {
                 Entry::Notice(notice) => {
                     inner.notices -= 1;
                     break Some(Ok(notice));
+                }
+                Entry::Response(response) => {
+                    inner.notices -= usize::from(response.events.is_empty());
+                    #[cfg(feature = "raw")]
+                    break Some(Ok(WatchItem::Response(response)));
                 }
                 Entry::End(error) => break error.map(Err),
             }

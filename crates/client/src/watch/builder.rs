@@ -1,9 +1,8 @@
 use std::fmt;
-use std::future::{Future, IntoFuture};
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::awaitable::awaitable;
 use crate::error::{Error, ErrorKind, Result};
 use crate::keyspace::{KeyRange, Namespace, Revision};
 use crate::kv::ReadPoint;
@@ -90,23 +89,6 @@ impl WatchBuilder {
     }
 
     /// Includes the previous pair in each event; see [`WatchEvent::prev`](crate::WatchEvent::prev).
-    ///
-    /// ```no_run
-    /// # async fn example(client: stentor_client::Client) -> stentor_client::Result<()> {
-    /// use stentor_client::{EventKind, KeyRange, Prev};
-    ///
-    /// let mut changes = client.watch(KeyRange::prefix("/limit/")).prev_kv().await?.into_events();
-    /// while let Some(change) = changes.next().await {
-    ///     let change = change?;
-    ///     match (change.kind(), change.prev()) {
-    ///         (EventKind::Put, Prev::Value(old)) => println!("{:?} -> {:?}", old.value_str(), change.kv().value_str()),
-    ///         (EventKind::Put, _) => println!("new: {:?}", change.kv()),
-    ///         _ => println!("deleted: {:?}", change.kv().key_str()),
-    ///     }
-    /// }
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn prev_kv(mut self) -> Self {
         self.spec.prev_kv = true;
         self
@@ -190,18 +172,52 @@ impl WatchBuilder {
         self
     }
 
+    /// Starts a watch that also yields the server's messages as [`WatchItem::Response`](crate::WatchItem::Response),
+    /// for tools that show every field: those with new events, progress notifications, and refusals. They are not
+    /// split into fragments, and their keys include the namespace.
+    ///
+    /// Waits indefinitely until a server has confirmed or refused the watcher. A refusal is followed by its error, as
+    /// the last item of the stream.
+    ///
+    /// # Errors
+    /// Returns [`Tls`](crate::ErrorKind::Tls) as soon as every endpoint has failed because of it.
+    #[cfg(feature = "raw")]
+    pub async fn with_responses(mut self) -> Result<Watch> {
+        (self.spec.responses, self.spec.fragment, self.spec.own_stream) = (true, false, true);
+        let mut distrust = self.core.pool.distrust();
+        let watch = self.add(self.spec_in_namespace()?)?;
+        tokio::select! {
+            biased;
+            _ = watch.created() => Ok(watch),
+            Ok(()) = distrust.changed() => Err(self.unconfirmed()),
+        }
+    }
+
+    fn spec_in_namespace(&self) -> Result<Spec> {
+        Ok(Spec { range: self.namespace.range(&self.spec.range)?, ..self.spec })
+    }
+
+    /// Hands the watcher to the hub.
+    fn add(&self, spec: Spec) -> Result<Watch> {
+        let seen = ProgramRange { range: self.spec.range.clone(), prefix_len: self.namespace.len() };
+        Ok(Watch::start(self.hub.get()?, spec, seen, self.buffer_bytes, self.optional_items))
+    }
+
+    fn unconfirmed(&self) -> Error {
+        let silence = || Error::with(ErrorKind::Unavailable, "no server has confirmed the watch");
+        self.core.why_unavailable().unwrap_or_else(silence)
+    }
+
     async fn start(self) -> Result<Watch> {
         runtime::current()?;
-        let seen = ProgramRange { range: self.spec.range.clone(), prefix_len: self.namespace.len() };
-        let spec = Spec { range: self.namespace.range(&self.spec.range)?, ..self.spec };
+        let spec = self.spec_in_namespace()?;
         // Not for a watch without a timeout: it would delay others for as long as no server is available.
-        let core = self.core.clone();
         let _turn = match self.ready_timeout {
-            Some(timeout) => Some(core.turn(Purpose::Watch, Some(timeout)).await?),
+            Some(timeout) => Some(self.core.turn(Purpose::Watch, Some(timeout)).await?),
             None => None,
         };
-        let mut distrust = core.pool.distrust();
-        let watch = Watch::start(self.hub.get()?, spec, seen, self.buffer_bytes, self.optional_items);
+        let mut distrust = self.core.pool.distrust();
+        let watch = self.add(spec)?;
         let Some(timeout) = self.ready_timeout else {
             watch.created().await?;
             return Ok(watch);
@@ -212,19 +228,11 @@ impl WatchBuilder {
             Ok(()) = distrust.changed() => {}
             () = tokio::time::sleep(timeout) => {}
         }
-        let silence = || Error::with(ErrorKind::Unavailable, "no server has confirmed the watch");
-        Err(core.why_unavailable().unwrap_or_else(silence))
+        Err(self.unconfirmed())
     }
 }
 
-impl IntoFuture for WatchBuilder {
-    type Output = Result<Watch>;
-    type IntoFuture = Pin<Box<dyn Future<Output = Result<Watch>> + Send>>;
-
-    fn into_future(self) -> Self::IntoFuture {
-        Box::pin(self.start())
-    }
-}
+awaitable!(WatchBuilder::start -> Watch);
 
 impl fmt::Debug for WatchBuilder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -11,8 +11,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use stentor_invariants::bug;
 use stentor_proto::EtcdError;
-use stentor_proto::etcdserverpb::kv_client::KvClient;
-use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use stentor_proto::etcdserverpb::{RangeRequest, StatusRequest};
 use tokio::sync::mpsc;
 use tokio::task::{self, JoinError, JoinSet};
@@ -22,7 +20,7 @@ use tonic::Request;
 use crate::error::{Error, ErrorKind, Result};
 use crate::fault::{Fault, OUTDATED_PAUSE, Reaction};
 use crate::keyspace::{Revision, revision};
-use crate::transport::{Connection, Core, Purpose, Random, Retry, Route, runtime, stub};
+use crate::transport::{Connection, Core, Purpose, Random, Retry, Route, grpc, runtime};
 use crate::watch::group_driver::{GroupDriver, StreamTask};
 use crate::watch::rebalance::Rebalancer;
 use crate::watch::resume::{Action, Distance, GroupOptions, ServerVersion, Watcher, WatcherGroup, WatcherId};
@@ -454,7 +452,7 @@ impl Hub {
         let (route, refused) = (driver.route, driver.refused);
         driver.route.prefer = None;
         let task = self.tasks.spawn(async move {
-            let fault = stream::follow(&core, route, refused, queue, |report| reporter.send((id, epoch, report))).await;
+            let fault = stream::run(&core, route, refused, queue, |report| reporter.send((id, epoch, report))).await;
             if let Err(fault) = fault {
                 reporter.send((id, epoch, Report::Broke(fault))).await.ok();
             }
@@ -546,12 +544,12 @@ async fn fetch_version(core: &Core, connection: &Connection) -> Option<ServerVer
     let mut refused = None;
     for _ in 0..VERSION_TRIES {
         let token = core.auth.token(refused).await.ok()?;
-        let mut request = Request::new(StatusRequest {});
-        token.sign(&mut request);
-        let mut stub = stub!(MaintenanceClient<_>, connection.channel.clone());
-        let Ok(answer) = tokio::time::timeout(core.pool.try_timeout(), stub.status(request)).await else { continue };
+        let mut head = Request::new(());
+        token.sign(&mut head);
+        let answer = grpc::unary(connection.channel.clone(), head, Arc::new(StatusRequest {}));
+        let Ok(answer) = tokio::time::timeout(core.pool.try_timeout(), answer).await else { continue };
         match answer.map_err(|status| connection.fault(&status)) {
-            Ok(status) => return ServerVersion::parse(&status.into_inner().version),
+            Ok(status) => return ServerVersion::parse(&status.version),
             Err(Fault::Etcd(EtcdError::PermissionDenied)) => return Some(ServerVersion::HIDDEN_FROM_USERS),
             Err(fault) => match fault.reaction() {
                 Reaction::RetryWithNewToken if core.auth.has_credentials() => refused = Some(token.number),
@@ -570,8 +568,7 @@ async fn fetch_version(core: &Core, connection: &Connection) -> Option<ServerVer
 async fn read_store_revision(core: &Core, key: Bytes) -> Result<(Revision, u64)> {
     let request = RangeRequest { key, count_only: true, ..RangeRequest::default() };
     // All watchers of a stream wait for it, so it doesn't queue behind the program's calls.
-    let send = |channel, request| async move { stub!(KvClient<_>, channel).range(request).await };
-    let answered = core.answered_within(core.timeouts(), Purpose::Call, Retry::Always, request, send).await?;
+    let answered = core.call_within(core.timeouts(), Purpose::Call, Retry::Always, request).await?;
     let header = answered.answer.header.unwrap_or_default();
     Ok((revision(header.revision), header.cluster_id))
 }

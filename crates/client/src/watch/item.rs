@@ -25,6 +25,9 @@ pub enum WatchItem {
         /// Duration of the interruption.
         gap: Duration,
     },
+    /// A message of the server. Only with [`with_responses`](crate::request::WatchBuilder::with_responses).
+    #[cfg(feature = "raw")]
+    Response(Box<stentor_proto::etcdserverpb::WatchResponse>),
 }
 
 /// Reason why a [`Watch`](crate::Watch) is interrupted.

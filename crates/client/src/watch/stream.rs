@@ -30,7 +30,7 @@ pub(crate) enum Report {
 
 /// Opens a stream and reports responses until it fails or the receiver is dropped. The request channel needs room for
 /// two requests per watcher.
-pub(crate) async fn follow<E, Fut: Future<Output = Result<(), E>>>(
+pub(crate) async fn run<E, Fut: Future<Output = Result<(), E>>>(
     core: &Core,
     route: Route,
     refused: Option<u64>,

@@ -142,9 +142,9 @@ fn public_types_are_send_and_sync() {
     #[cfg(feature = "raw")]
     {
         use stentor_client::raw::{self, Cluster, Introspection, Kv, LeaseKeepAlive, Maintenance};
-        shared![raw::Client, raw::Error, raw::Lease<'static>, raw::Watch<'static>, Cluster<'static>];
+        shared![raw::Client, raw::Error, raw::Lease<'static>, Cluster<'static>];
         shared![Introspection<'static>, Kv<'static>];
-        shared![LeaseKeepAlive, Maintenance<'static>, raw::RangeStream, raw::SnapshotStream, raw::WatchStream];
+        shared![LeaseKeepAlive, Maintenance<'static>, raw::RangeStream, raw::SnapshotStream];
     }
 }
 
@@ -247,7 +247,6 @@ fn raw_futures_are_moved(
     keep_alive: &'static mut stentor_client::raw::LeaseKeepAlive,
     range: &'static mut stentor_client::raw::RangeStream,
     snapshot: &'static mut stentor_client::raw::SnapshotStream,
-    (watch, next): (&'static stentor_client::raw::WatchStream, &'static mut stentor_client::raw::WatchStream),
 ) {
     moved(stentor_client::raw::Client::connect(["a:1"]));
     moved(stentor_client::raw::Client::connect_with(Client::builder(["a:1"])));
@@ -268,14 +267,10 @@ fn raw_futures_are_moved(
     moved(client.maintenance().alarm(Default::default()));
     moved(client.maintenance().defragment());
     moved(client.maintenance().snapshot());
-    moved(client.watch().open(Default::default()));
+    moved(Client::builder(["a:1"]).build().unwrap().watch(KeyRange::all()).with_responses());
     moved(keep_alive.renew(1));
     moved(range.next());
     moved(snapshot.next());
-    moved(watch.create(Default::default()));
-    moved(watch.cancel(1));
-    moved(watch.request_progress());
-    moved(next.next());
 }
 
 /// Like above, for streams that must be opened first.

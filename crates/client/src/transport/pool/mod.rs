@@ -15,7 +15,6 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
-use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use stentor_proto::etcdserverpb::{StatusRequest, StatusResponse};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -29,6 +28,7 @@ use crate::error::{Error, ErrorKind};
 use crate::fault::{EndpointProblem, Fault, Reaction};
 use crate::transport::backoff::Backoff;
 use crate::transport::connection::{Connection, DialOptions, Dialed, Purpose};
+use crate::transport::grpc;
 use crate::transport::observe::{ClientEvent, Observer};
 use crate::transport::pool::endpoints::{Endpoints, PooledEndpoint};
 use crate::transport::pool::health::{Failed, Health};
@@ -398,13 +398,13 @@ impl Inner {
     /// Requests a member's status; `None` if it answers but requires another token or the root role.
     async fn status(&self, connection: &Connection) -> Result<Option<StatusResponse>, EndpointProblem> {
         let endpoint = &connection.endpoint;
-        let mut stub = MaintenanceClient::new(connection.channel.clone());
-        let mut request = Request::new(StatusRequest {});
+        let mut head = Request::new(());
         if let Some(token) = &*lock(&self.token) {
-            token.sign(&mut request);
+            token.sign(&mut head);
         }
-        let fault = match tokio::time::timeout(self.try_timeout, stub.status(request)).await {
-            Ok(Ok(status)) => return Ok(Some(status.into_inner())),
+        let answer = grpc::unary(connection.channel.clone(), head, Arc::new(StatusRequest {}));
+        let fault = match tokio::time::timeout(self.try_timeout, answer).await {
+            Ok(Ok(status)) => return Ok(Some(status)),
             Ok(Err(status)) => connection.fault(&status),
             Err(_) => return Err(EndpointProblem::Unreachable(format!("{endpoint}: no response in time"))),
         };

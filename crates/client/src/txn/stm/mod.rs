@@ -164,7 +164,7 @@ impl<T> Stm<'_, T> {
                 }
             }
             let ran = if transaction.is_overtaken() { None } else { Some(body(transaction.clone()).await) };
-            let ended = transaction.end();
+            let ended = transaction.end()?;
             sets = match ran {
                 _ if ended.overtaken => Sets::new(isolation),
                 Some(Ok(value)) => match commit(&client, ended.sets).await? {

@@ -128,8 +128,11 @@ impl Transaction {
     }
 
     /// Ends the run. Remaining handles have no effect afterwards.
-    pub(super) fn end(&self) -> Running {
-        self.run().take().unwrap_or(Running { sets: Sets::new(self.0.isolation), overtaken: true })
+    pub(super) fn end(&self) -> Result<Running> {
+        self.run().take().ok_or_else(|| {
+            bug!("the run of a transaction is ended twice");
+            Error::internal()
+        })
     }
 
     fn run(&self) -> MutexGuard<'_, Option<Running>> {

@@ -396,6 +396,7 @@ impl WatcherGroup {
         let current = revision(response.header.as_ref().map_or(0, |header| header.revision));
         // The id -1 stands for all watchers of the stream.
         if response.watch_id == -1 && response.events.is_empty() && !response.canceled {
+            self.watchers.values().for_each(|watcher| watcher.pass_on(&response));
             return self.progress_notified(current, cluster, now);
         }
         // Ignores responses that were sent before the server processed the cancellation of their watcher.
@@ -411,11 +412,13 @@ impl WatcherGroup {
             return self.cancelled(id, &response, now);
         }
         if response.events.is_empty() {
+            watcher.pass_on(&response);
             self.counters.progress_notifications += u64::from(watcher.progress(current));
             return;
         }
+        let copy = watcher.for_program(&response);
         match watcher.receive(response.events, response.fragment, &mut self.counters.stale_events) {
-            Delivery::Done => {}
+            Delivery::Done => copy.into_iter().for_each(|copy| watcher.buffer.response(copy)),
             Delivery::Overflow => self.pause(id, now),
             Delivery::Invalid(reason) => self.protocol_error(reason, now),
             Delivery::Failed => self.end(id, Error::internal()),
@@ -471,12 +474,15 @@ impl WatcherGroup {
         } else if let StreamState::Open(open) = &mut self.stream {
             open.ids.remove(&response.watch_id);
         }
-        self.refused(id, refusal(response), now);
+        self.refused(id, response, now);
     }
 
     /// Handles a watcher that the server refused or cancelled.
-    fn refused(&mut self, id: WatcherId, refusal: Refusal, now: Instant) {
-        let (error, outdated) = match refusal {
+    fn refused(&mut self, id: WatcherId, response: &WatchResponse, now: Instant) {
+        if let Some(watcher) = self.watchers.get(&id) {
+            watcher.pass_on(response);
+        }
+        let (error, outdated) = match refusal(response) {
             Refusal::Final(error) => return self.end(id, error),
             Refusal::Token(error) => (error, false),
             Refusal::Outdated(error) => (error, true),
@@ -597,7 +603,7 @@ impl WatcherGroup {
         match slot {
             None if refused => {}
             None => self.actions.push_back(cancel(response.watch_id)),
-            Some(id) if refused => self.refused(id, refusal(response), now),
+            Some(id) if refused => self.refused(id, response, now),
             Some(id) => {
                 if open.ids.contains_key(&response.watch_id) {
                     // Events of two watchers with the same id can't be distinguished.

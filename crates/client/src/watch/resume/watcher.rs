@@ -2,8 +2,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use stentor_invariants::bug;
-use stentor_proto::etcdserverpb::WatchCreateRequest;
 use stentor_proto::etcdserverpb::watch_create_request::FilterType;
+use stentor_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use stentor_proto::mvccpb;
 use tokio::time::Instant;
 use tracing::Span;
@@ -32,6 +32,8 @@ pub(crate) struct Spec {
     pub(crate) skip_deletes: bool,
     pub(crate) fragment: bool,
     pub(crate) own_stream: bool,
+    /// True if the program also wants the server's messages.
+    pub(crate) responses: bool,
 }
 
 impl Spec {
@@ -47,6 +49,7 @@ impl Spec {
             skip_deletes: false,
             fragment: true,
             own_stream: false,
+            responses: false,
         }
     }
 }
@@ -251,6 +254,20 @@ impl Watcher {
             self.distance = Distance::Behind;
         }
         self.distance != Distance::Near
+    }
+
+    /// Returns a response without the events that were delivered before, if the program wants it and it has news.
+    pub(crate) fn for_program(&self, response: &WatchResponse) -> Option<WatchResponse> {
+        let mut copy = self.spec.responses.then(|| response.clone())?;
+        copy.events.retain(|event| event.kv.as_ref().map(|kv| revision(kv.mod_revision)) >= self.next);
+        (response.events.is_empty() || !copy.events.is_empty()).then_some(copy)
+    }
+
+    /// Passes on a response without events, if the program wants it.
+    pub(crate) fn pass_on(&self, response: &WatchResponse) {
+        if let Some(copy) = self.for_program(response) {
+            self.buffer.response(copy);
+        }
     }
 
     /// Takes the events of a response or fragment. Only complete revisions go into the buffer.

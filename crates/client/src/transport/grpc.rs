@@ -1,0 +1,101 @@
+//! One attempt of a unary gRPC call.
+//!
+//! The generated stubs compile the whole call again for each method, in each crate that uses it. Here only the encoder
+//! and the decoder depend on the method. The few streaming methods do use their [stubs](stub).
+
+use std::sync::Arc;
+
+use bytes::{Buf as _, Bytes};
+use futures_core::future::BoxFuture;
+use http::uri::PathAndQuery;
+use prost::Message;
+use tonic::client::Grpc;
+use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
+use tonic::transport::Channel;
+use tonic::{Request, Status};
+
+use crate::fault::NOT_READY;
+use crate::transport::methods::Unary;
+
+/// etcd's responses have no size limit, so the client accepts any size.
+pub(crate) const NO_LIMIT: usize = usize::MAX;
+
+/// Makes the generated stub of a service over a channel.
+macro_rules! stub {
+    ($stub:ty, $channel:expr) => {
+        <$stub>::new($channel).max_decoding_message_size($crate::transport::NO_LIMIT)
+    };
+}
+pub(crate) use stub;
+
+/// Sends a request, and decodes the answer. `head` has the metadata.
+pub(crate) async fn unary<Q: Unary>(channel: Channel, head: Request<()>, request: Arc<Q>) -> Result<Q::Answer, Status> {
+    decode(exchange(channel, Q::PATH, head, request).await?)
+}
+
+/// Decodes the answer of an [`exchange`].
+pub(crate) fn decode<A: Message + Default>(answer: Bytes) -> Result<A, Status> {
+    A::decode(answer).map_err(|error| Status::internal(error.to_string()))
+}
+
+/// Sends a request to the method with this path, and returns the encoded answer.
+pub(crate) fn exchange(
+    channel: Channel,
+    path: &'static str,
+    head: Request<()>,
+    request: Arc<dyn AnyRequest>,
+) -> BoxFuture<'static, Result<Bytes, Status>> {
+    Box::pin(async move {
+        let mut grpc = Grpc::new(channel).max_decoding_message_size(NO_LIMIT);
+        grpc.ready().await.map_err(|error| Status::unknown(format!("{NOT_READY}: {error}")))?;
+        let answer = grpc.unary(head.map(|()| request), PathAndQuery::from_static(path), AnyCodec).await?;
+        Ok(answer.into_inner())
+    })
+}
+
+/// A request of any method.
+pub(crate) trait AnyRequest: Send + Sync {
+    fn write(&self, buffer: &mut EncodeBuf<'_>) -> Result<(), prost::EncodeError>;
+}
+
+impl<Q: Message> AnyRequest for Q {
+    fn write(&self, buffer: &mut EncodeBuf<'_>) -> Result<(), prost::EncodeError> {
+        self.encode(buffer)
+    }
+}
+
+/// Encodes any request, and leaves answers encoded.
+struct AnyCodec;
+
+impl Codec for AnyCodec {
+    type Encode = Arc<dyn AnyRequest>;
+    type Decode = Bytes;
+    type Encoder = AnyCodec;
+    type Decoder = AnyCodec;
+
+    fn encoder(&mut self) -> AnyCodec {
+        AnyCodec
+    }
+
+    fn decoder(&mut self) -> AnyCodec {
+        AnyCodec
+    }
+}
+
+impl Encoder for AnyCodec {
+    type Item = Arc<dyn AnyRequest>;
+    type Error = Status;
+
+    fn encode(&mut self, request: Self::Item, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        request.write(buffer).map_err(|error| Status::internal(error.to_string()))
+    }
+}
+
+impl Decoder for AnyCodec {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
+        Ok(Some(buffer.copy_to_bytes(buffer.remaining())))
+    }
+}

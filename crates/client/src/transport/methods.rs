@@ -1,0 +1,113 @@
+//! The unary methods that the client calls, by the types of their requests.
+
+use prost::Message;
+
+/// The request of a unary method.
+pub(crate) trait Unary: Message + 'static {
+    type Answer: Message + Default + 'static;
+
+    /// Path of the method, such as `/etcdserverpb.KV/Range`.
+    const PATH: &'static str;
+}
+
+macro_rules! methods {
+    ($($service:literal in $package:ident { $($method:ident($request:ident) -> $answer:ident;)* })*) => {
+        $($(impl Unary for stentor_proto::$package::$request {
+            type Answer = stentor_proto::$package::$answer;
+
+            const PATH: &'static str = concat!("/", $service, "/", stringify!($method));
+        })*)*
+
+        /// The path, the request and the answer of each method.
+        #[cfg(test)]
+        const METHODS: &[(&str, &str, &str)] =
+            &[$($((stentor_proto::$package::$request::PATH, stringify!($request), stringify!($answer))),*),*];
+    };
+}
+
+methods! {
+    "etcdserverpb.KV" in etcdserverpb {
+        Range(RangeRequest) -> RangeResponse;
+        Put(PutRequest) -> PutResponse;
+        DeleteRange(DeleteRangeRequest) -> DeleteRangeResponse;
+        Txn(TxnRequest) -> TxnResponse;
+        Compact(CompactionRequest) -> CompactionResponse;
+    }
+    "etcdserverpb.Lease" in etcdserverpb {
+        LeaseGrant(LeaseGrantRequest) -> LeaseGrantResponse;
+        LeaseRevoke(LeaseRevokeRequest) -> LeaseRevokeResponse;
+        LeaseTimeToLive(LeaseTimeToLiveRequest) -> LeaseTimeToLiveResponse;
+        LeaseLeases(LeaseLeasesRequest) -> LeaseLeasesResponse;
+    }
+    "etcdserverpb.Cluster" in etcdserverpb {
+        MemberAdd(MemberAddRequest) -> MemberAddResponse;
+        MemberRemove(MemberRemoveRequest) -> MemberRemoveResponse;
+        MemberUpdate(MemberUpdateRequest) -> MemberUpdateResponse;
+        MemberList(MemberListRequest) -> MemberListResponse;
+        MemberPromote(MemberPromoteRequest) -> MemberPromoteResponse;
+    }
+    "etcdserverpb.Maintenance" in etcdserverpb {
+        Alarm(AlarmRequest) -> AlarmResponse;
+        Status(StatusRequest) -> StatusResponse;
+        Defragment(DefragmentRequest) -> DefragmentResponse;
+        HashKV(HashKvRequest) -> HashKvResponse;
+        MoveLeader(MoveLeaderRequest) -> MoveLeaderResponse;
+    }
+    "etcdserverpb.Auth" in etcdserverpb {
+        AuthEnable(AuthEnableRequest) -> AuthEnableResponse;
+        AuthDisable(AuthDisableRequest) -> AuthDisableResponse;
+        AuthStatus(AuthStatusRequest) -> AuthStatusResponse;
+        Authenticate(AuthenticateRequest) -> AuthenticateResponse;
+        UserAdd(AuthUserAddRequest) -> AuthUserAddResponse;
+        UserGet(AuthUserGetRequest) -> AuthUserGetResponse;
+        UserList(AuthUserListRequest) -> AuthUserListResponse;
+        UserDelete(AuthUserDeleteRequest) -> AuthUserDeleteResponse;
+        UserChangePassword(AuthUserChangePasswordRequest) -> AuthUserChangePasswordResponse;
+        UserGrantRole(AuthUserGrantRoleRequest) -> AuthUserGrantRoleResponse;
+        UserRevokeRole(AuthUserRevokeRoleRequest) -> AuthUserRevokeRoleResponse;
+        RoleAdd(AuthRoleAddRequest) -> AuthRoleAddResponse;
+        RoleGet(AuthRoleGetRequest) -> AuthRoleGetResponse;
+        RoleList(AuthRoleListRequest) -> AuthRoleListResponse;
+        RoleDelete(AuthRoleDeleteRequest) -> AuthRoleDeleteResponse;
+        RoleGrantPermission(AuthRoleGrantPermissionRequest) -> AuthRoleGrantPermissionResponse;
+        RoleRevokePermission(AuthRoleRevokePermissionRequest) -> AuthRoleRevokePermissionResponse;
+    }
+    "stentor.history.v1.History" in historypb {
+        Resolve(ResolveRequest) -> ResolveResponse;
+        Versions(VersionsRequest) -> VersionsResponse;
+        RangeAt(RangeAtRequest) -> RangeAtResponse;
+        Diff(DiffRequest) -> DiffResponse;
+        Changes(ChangesRequest) -> ChangesResponse;
+    }
+    "stentor.introspection.v1.Introspection" in introspectionpb {
+        Watchers(WatchersRequest) -> WatchersResponse;
+        Top(TopRequest) -> TopResponse;
+    }
+    "stentor.relay.v1.Relay" in relaypb {
+        RelayStatus(StatusRequest) -> StatusResponse;
+        RelayPromote(PromoteRequest) -> PromoteResponse;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_methods_match_the_protocol() {
+        // Rust spells `HashKVRequest` as `HashKvRequest`.
+        let name = |path: &str| path.rsplit('.').next().unwrap().to_lowercase();
+        let mut declared = Vec::new();
+        for file in prost_types::FileDescriptorSet::decode(stentor_proto::FILE_DESCRIPTORS).unwrap().file {
+            for service in &file.service {
+                for method in service.method.iter().filter(|method| !method.server_streaming()) {
+                    let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
+                    declared.push((path, name(method.input_type()), name(method.output_type())));
+                }
+            }
+        }
+        for &(path, request, answer) in METHODS {
+            assert!(declared.contains(&(path.to_owned(), name(request), name(answer))), "{path}");
+        }
+    }
+}
