@@ -16,32 +16,13 @@ const PEER: &str = "3.7";
 /// Compare the performance and resource usage of Stentor and etcd.
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    #[command(subcommand)]
-    kind: Kind,
-}
-
-#[derive(clap::Subcommand)]
-enum Kind {
-    /// Compare all performance goals at small sizes, within three minutes
-    Quick(Servers),
-    /// Measure the ten rows of the overview and update docs/reference/benchmarks.md: takes 18 minutes after the build
-    Headline(Servers),
-    /// Run all benchmarks at full size and update docs/reference/benchmarks.md: takes some hours
-    Full(Servers),
-    /// Run the given workloads, at small sizes unless `--full` is set
-    Compare(Servers),
-    /// Run the watch workloads, at small sizes unless `--full` is set
-    Watch(Servers),
-    /// Run the workloads for three members, at small sizes unless `--full` is set
-    Cluster(Servers),
-}
-
-#[derive(clap::Args)]
-struct Servers {
+    /// `quick` has small sizes. `headline` and `full` take long, and update docs/reference/benchmarks.md
+    #[arg(value_parser = ["quick", "headline", "full"])]
+    suite: String,
     /// Server to measure, instead of the one built from this clone
     #[arg(long)]
     server: Option<PathBuf>,
-    /// etcd binary to compare with, instead of version 3.7
+    /// Binary to compare with, instead of etcd 3.7: another etcd, or another build of Stentor
     #[arg(long, conflicts_with = "alone")]
     peer: Option<PathBuf>,
     /// Measure only Stentor
@@ -50,40 +31,29 @@ struct Servers {
     /// Don't install missing tools; print the command instead
     #[arg(long)]
     no_install: bool,
-    /// Workloads and options of `stentor-bench`, such as `--full`, `--rounds N`, `--json FILE` or `put-100`
+    /// Rows and options of `stentor-bench`, such as `put-100`, `--rounds N` or `--json FILE`
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     rest: Vec<String>,
 }
 
 pub(crate) fn run(args: &Args) -> Result<()> {
-    let (name, args) = match &args.kind {
-        Kind::Quick(args) => ("quick", args),
-        Kind::Headline(args) => ("headline", args),
-        Kind::Full(args) => ("full", args),
-        Kind::Compare(args) => ("compare", args),
-        Kind::Watch(args) => ("watch", args),
-        Kind::Cluster(args) => ("cluster", args),
-    };
     // Check this first, since building takes minutes.
     let peer = args.peer()?;
-    let server = match &args.server {
-        Some(server) => server.clone(),
-        None => {
-            rocksdb::ensure(!args.no_install)?;
-            built("stentor", "--package=stentor-server", RELEASE_PROFILE)?
-        }
-    };
     let mut command = Command::new(built("stentor-bench", "--package=stentor-bench", "release")?);
-    command.arg(name).arg("--stentor").arg(server);
-    if let Some(peer) = peer {
-        command.arg("--etcd").arg(peer);
-    }
-    if args.server.is_none() {
+    command.arg(&args.suite).arg("--server");
+    if let Some(server) = &args.server {
+        command.arg(server);
+    } else {
+        rocksdb::ensure(!args.no_install)?;
+        command.arg(built("stentor", "--package=stentor-server", RELEASE_PROFILE)?);
         command.args(commit().iter().flat_map(|commit| ["--commit", commit]));
+        // The documents compare this clone with the usual etcd.
+        if args.suite != "quick" && args.peer.is_none() && !args.alone {
+            command.arg("--docs").arg(machine::workspace_root().join("docs/reference"));
+        }
     }
-    if matches!(name, "headline" | "full") {
-        let docs = machine::workspace_root().join("docs");
-        command.arg("--docs").arg(docs.join("benchmarks.md")).arg("--charts").arg(docs.join("benchmarks"));
+    if let Some(peer) = peer {
+        command.arg("--peer").arg(peer);
     }
     machine::run(command.args(&args.rest))
 }
@@ -100,7 +70,7 @@ fn commit() -> Option<String> {
     Some(if changed.trim().is_empty() { commit } else { format!("{commit}-dirty") })
 }
 
-impl Servers {
+impl Args {
     fn peer(&self) -> Result<Option<PathBuf>> {
         if self.alone || self.peer.is_some() {
             return Ok(self.peer.clone());

@@ -14,7 +14,7 @@ const TICK: Duration = Duration::from_millis(10);
 
 /// CPU time of a process at one moment.
 #[derive(Clone, Debug, Default)]
-pub struct Cpu {
+pub(crate) struct Cpu {
     /// CPU time of each living thread, in nanoseconds.
     threads: BTreeMap<u32, u64>,
     /// CPU time of the process including ended threads, in whole ticks.
@@ -23,10 +23,7 @@ pub struct Cpu {
 
 impl Cpu {
     /// Reads the CPU time of a process.
-    ///
-    /// # Errors
-    /// There is no such process, or this is not Linux.
-    pub fn of(pid: u32) -> Result<Cpu> {
+    pub(crate) fn of(pid: u32) -> Result<Cpu> {
         let mut threads = BTreeMap::new();
         let directory = format!("/proc/{pid}/task");
         for entry in fs::read_dir(&directory).with_context(|| format!("cannot read {directory}"))? {
@@ -45,16 +42,13 @@ impl Cpu {
     }
 
     /// Reads the CPU time of this process.
-    ///
-    /// # Errors
-    /// This is not Linux.
-    pub fn own() -> Result<Cpu> {
+    pub(crate) fn own() -> Result<Cpu> {
         Cpu::of(std::process::id())
     }
 
     /// Returns the CPU time used since `earlier`. Uses the exact per-thread times, unless ended threads have used more
     /// than the rounding error of the process time.
-    pub fn since(&self, earlier: &Cpu) -> Duration {
+    pub(crate) fn since(&self, earlier: &Cpu) -> Duration {
         let used = self.threads.iter().map(|(thread, now)| {
             let before = earlier.threads.get(thread).copied().unwrap_or(0);
             now.saturating_sub(before)
@@ -77,10 +71,7 @@ fn process_ticks(stat: &str) -> Option<u64> {
 
 /// Returns the resident memory of a process in bytes, without mapped files: the kernel can reclaim those. etcd maps its
 /// database, while Stentor's files are in the same page cache without being mapped.
-///
-/// # Errors
-/// There is no such process, or this is not Linux.
-pub fn resident(pid: u32) -> Result<u64> {
+pub(crate) fn resident(pid: u32) -> Result<u64> {
     let path = format!("/proc/{pid}/status");
     let status = fs::read_to_string(&path).with_context(|| format!("cannot read {path}"))?;
     let kilobytes = status.lines().find_map(|line| line.strip_prefix("RssAnon:"));
@@ -88,33 +79,8 @@ pub fn resident(pid: u32) -> Result<u64> {
     Ok(kilobytes.with_context(|| format!("{path} has no RssAnon"))? * 1024)
 }
 
-/// Finds the process that listens on a local port, if this user may inspect it.
-pub fn listening(port: u16) -> Option<u32> {
-    let sockets = ["tcp", "tcp6"].map(|table| fs::read_to_string(format!("/proc/net/{table}")).unwrap_or_default());
-    let inode = sockets.iter().flat_map(|table| table.lines()).find_map(|line| listener(line, port))?;
-    let link = format!("socket:[{inode}]");
-    let processes = fs::read_dir("/proc").ok()?.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
-    let holds = |pid: &u32| {
-        let files = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
-        files.into_iter().any(|file| fs::read_link(file.path()).is_ok_and(|target| target.as_os_str() == link.as_str()))
-    };
-    processes.into_iter().find(holds)
-}
-
-/// Parses a line of `/proc/net/tcp`. Returns the socket's inode if it listens on `port`.
-fn listener(line: &str, port: u16) -> Option<u64> {
-    let mut fields = line.split_whitespace().skip(1);
-    let (_, its_port) = fields.next()?.rsplit_once(':')?;
-    let listens = fields.nth(1)? == "0A";
-    let inode = fields.nth(5)?.parse().ok()?;
-    (listens && u16::from_str_radix(its_port, 16) == Ok(port)).then_some(inode)
-}
-
 /// Returns the disk usage of a directory in bytes, counted in blocks.
-///
-/// # Errors
-/// The directory can't be read.
-pub fn on_disk(directory: &Path) -> Result<u64> {
+pub(crate) fn on_disk(directory: &Path) -> Result<u64> {
     let mut sum = 0;
     for entry in fs::read_dir(directory).with_context(|| format!("cannot read {}", directory.display()))? {
         let entry = entry?;
@@ -126,10 +92,7 @@ pub fn on_disk(directory: &Path) -> Result<u64> {
 }
 
 /// Evicts the files of a directory from the page cache. No process may have them mapped.
-///
-/// # Errors
-/// A file can't be read.
-pub fn forget(directory: &Path) -> Result<()> {
+pub(crate) fn forget(directory: &Path) -> Result<()> {
     for entry in fs::read_dir(directory).with_context(|| format!("cannot read {}", directory.display()))? {
         let path = entry?.path();
         if path.is_dir() {
@@ -147,17 +110,6 @@ pub fn forget(directory: &Path) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn finds_the_listening_process() {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        assert_eq!(listening(listener.local_addr().unwrap().port()), Some(std::process::id()));
-        let line = " 1: 0100007F:094B 00000000:0000 0A 00000000:00000000 00:00000000 00000000  0  0 4711 1 0 100 0";
-        assert_eq!(super::listener(line, 2379), Some(4711));
-        assert_eq!(super::listener(line, 2380), None);
-        assert_eq!(super::listener(&line.replace(" 0A ", " 01 "), 2379), None, "connected");
-        assert_eq!(super::listener("  sl  local_address rem_address   st", 2379), None);
-    }
 
     #[test]
     fn disk_usage_includes_subdirectories() {

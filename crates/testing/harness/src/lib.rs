@@ -2,6 +2,7 @@
 
 #[cfg(feature = "cluster")]
 pub mod cluster;
+mod documents;
 #[cfg(feature = "in-process")]
 pub mod in_process;
 #[cfg(feature = "network")]
@@ -11,4 +12,5 @@ pub mod requests;
 pub mod settings;
 mod skip;
 
+pub use documents::assert_current;
 pub use skip::skip;

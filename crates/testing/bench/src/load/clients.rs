@@ -1,0 +1,323 @@
+//! Clients that send requests in a loop. They have their own thread and connections, so that readers of events never
+//! delay them.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::task::JoinSet;
+
+use super::connection::{Call, Connection, Endpoint, Protocol, Refused};
+use super::latency::{Latency, now};
+use super::work::{Check, Turn, Work};
+use super::{TIMEOUT, block_on};
+
+/// Maximum number of concurrent calls in an open loop. Further calls wait, which counts as latency.
+const IN_FLIGHT: usize = 65_536;
+/// Requests of a turn before its conflicts count as a wrong response.
+const ATTEMPTS: usize = 5;
+
+/// Determines when clients send their next request.
+#[derive(Clone, Copy)]
+pub(crate) enum Pace {
+    /// Closed loop: after the previous response.
+    Closed,
+    /// Open loop: at this total rate per second. Latency is measured from the due time, so a stall counts for every
+    /// call that it delays, not only for one ("coordinated omission").
+    Open(f64),
+}
+
+/// End of a load.
+#[derive(Clone)]
+pub(crate) enum Until {
+    Count(u64),
+    Elapsed(Duration),
+    Stopped(Arc<AtomicBool>),
+}
+
+impl Until {
+    /// Returns whether the load ends before a turn that would begin `nanos` after its start.
+    fn is_reached(&self, number: u64, nanos: u64) -> bool {
+        match self {
+            Until::Count(count) => number >= *count,
+            Until::Elapsed(time) => Duration::from_nanos(nanos) >= *time,
+            Until::Stopped(stop) => stop.load(Ordering::Relaxed),
+        }
+    }
+}
+
+/// Result of a load.
+#[derive(Default)]
+pub(crate) struct Done {
+    /// Completed turns.
+    pub(crate) calls: u64,
+    /// Turns with an incorrect response.
+    pub(crate) wrong: u64,
+    /// Turns that the server refused because it was busy.
+    pub(crate) refused: u64,
+    /// Received key-value pairs.
+    pub(crate) pairs: u64,
+    pub(crate) elapsed: Duration,
+    pub(crate) latency: Latency,
+    /// Delay between a call's due time and sending it in an open loop: the generator's share of the latency.
+    pub(crate) late: Latency,
+    /// Highest revision in a response.
+    pub(crate) revision: i64,
+}
+
+impl Done {
+    /// Turns per second.
+    pub(crate) fn rate(&self) -> f64 {
+        self.calls as f64 / self.elapsed.as_secs_f64()
+    }
+
+    /// Fails unless every response was correct and no call was refused.
+    pub(crate) fn all_right(self) -> Result<Done> {
+        ensure!(self.wrong == 0, "{} of {} responses were wrong", self.wrong, self.calls);
+        ensure!(self.refused == 0, "{} calls were refused", self.refused);
+        Ok(self)
+    }
+}
+
+struct Load {
+    work: Work,
+    pace: Pace,
+    until: Until,
+}
+
+/// Connected clients. Their thread ends when this is dropped.
+pub(crate) struct Clients {
+    loads: mpsc::UnboundedSender<(Load, oneshot::Sender<Result<Done>>)>,
+}
+
+impl Clients {
+    /// Connects gRPC clients, of which 16 share a connection.
+    pub(crate) async fn connect(endpoints: &[Endpoint], count: usize) -> Result<Clients> {
+        Clients::connect_with(endpoints, count, count.div_ceil(16), Protocol::Grpc).await
+    }
+
+    pub(crate) async fn connect_with(
+        endpoints: &[Endpoint],
+        count: usize,
+        connections: usize,
+        protocol: Protocol,
+    ) -> Result<Clients> {
+        let endpoints = endpoints.to_vec();
+        let (loads, mut incoming) = mpsc::unbounded_channel::<(Load, oneshot::Sender<Result<Done>>)>();
+        let (connected, is_connected) = oneshot::channel();
+        let serve = async move || {
+            let connections = Connection::open_many(&endpoints, connections, protocol).await?;
+            connected.send(()).ok();
+            while let Some((load, mut done)) = incoming.recv().await {
+                tokio::select! {
+                    result = Run::complete(&connections, count, load) => drop(done.send(result)),
+                    () = done.closed() => {}
+                }
+            }
+            Ok(())
+        };
+        let thread = thread::Builder::new().name("clients".into()).spawn(move || block_on(serve()))?;
+        if is_connected.await.is_err() {
+            thread.join().ok().context("the clients have panicked")??;
+        }
+        Ok(Clients { loads })
+    }
+
+    /// Starts a load. The returned future waits for its end, and dropping it cancels the load.
+    ///
+    /// A failed call is an error, unless the server was busy.
+    pub(crate) fn start(&self, work: &Work, pace: Pace, until: Until) -> impl Future<Output = Result<Done>> + use<> {
+        let (done, is_done) = oneshot::channel();
+        // If the thread has ended, dropping `done` notifies the caller.
+        self.loads.send((Load { work: work.clone(), pace, until }, done)).ok();
+        async { is_done.await.context("the clients have ended")? }
+    }
+
+    /// Runs a closed loop, in which every call must succeed.
+    pub(crate) async fn run(&self, work: &Work, until: Until) -> Result<Done> {
+        self.start(work, Pace::Closed, until).await?.all_right()
+    }
+
+    /// Runs a load for as long as `other` takes, and returns both results.
+    pub(crate) async fn during<T>(
+        &self,
+        work: &Work,
+        pace: Pace,
+        other: impl Future<Output = Result<T>>,
+    ) -> Result<(Done, T)> {
+        let stop = Arc::new(AtomicBool::new(false));
+        let load = self.start(work, pace, Until::Stopped(Arc::clone(&stop)));
+        let other = other.await;
+        stop.store(true, Ordering::Relaxed);
+        Ok((load.await?, other?))
+    }
+}
+
+/// Clients that always do the same work at the same pace, and whose calls must all succeed.
+pub(crate) struct Writers {
+    clients: Clients,
+    work: Work,
+    pace: Pace,
+}
+
+impl Writers {
+    pub(crate) async fn connect(endpoints: &[Endpoint], count: usize, work: Work, pace: Pace) -> Result<Writers> {
+        Ok(Writers { clients: Clients::connect(endpoints, count).await?, work, pace })
+    }
+
+    pub(crate) async fn run(&self, until: Until) -> Result<Done> {
+        self.clients.start(&self.work, self.pace, until).await?.all_right()
+    }
+
+    pub(crate) async fn during<T>(&self, other: impl Future<Output = Result<T>>) -> Result<(Done, T)> {
+        let (done, other) = self.clients.during(&self.work, self.pace, other).await?;
+        Ok((done.all_right()?, other))
+    }
+}
+
+/// State shared by the clients of a load.
+struct Run {
+    load: Load,
+    start: u64,
+    next: Cell<u64>,
+    done: RefCell<Done>,
+}
+
+impl Run {
+    async fn complete(connections: &[Connection], clients: usize, load: Load) -> Result<Done> {
+        let Work { method, token, .. } = &load.work;
+        let call = |connection: &Connection| Ok(connection.method(method)?.with_token(token.clone()));
+        let calls: Vec<Call> = connections.iter().map(call).collect::<Result<_>>()?;
+        let run = Rc::new(Run { load, start: now(), next: Cell::new(0), done: RefCell::default() });
+        let mut tasks = JoinSet::new();
+        let all = async {
+            match run.load.pace {
+                Pace::Closed => {
+                    for call in calls.iter().cycle().take(clients) {
+                        tasks.spawn_local(Rc::clone(&run).closed(call.clone()));
+                    }
+                }
+                Pace::Open(rate) => run.open(&calls, rate, &mut tasks).await?,
+            }
+            while let Some(ended) = tasks.join_next().await {
+                ended??;
+            }
+            Ok(())
+        };
+        let result: Result<()> = tokio::select! {
+            result = all => result,
+            result = run.stalled() => result,
+        };
+        result.context(run.load.work.method)?;
+        Ok(Done { elapsed: Duration::from_nanos(now() - run.start), ..run.done.take() })
+    }
+
+    async fn closed(self: Rc<Run>, call: Call) -> Result<()> {
+        loop {
+            let turn = Turn { number: self.next.get(), start: now() };
+            if self.load.until.is_reached(turn.number, turn.start - self.start) {
+                return Ok(());
+            }
+            self.next.set(turn.number + 1);
+            self.turn(&call, turn).await?;
+        }
+    }
+
+    /// Spawns a task for each turn when it is due.
+    async fn open(self: &Rc<Run>, calls: &[Call], rate: f64, tasks: &mut JoinSet<Result<()>>) -> Result<()> {
+        let (send, mut due) = mpsc::unbounded_channel();
+        let until = self.load.until.clone();
+        // The timers of the operating system are more precise than tokio's.
+        let keep_schedule = move || schedule(now(), rate, &until, |turn| send.send(turn).is_ok());
+        thread::Builder::new().name("schedule".into()).spawn(keep_schedule)?;
+        let room = Arc::new(Semaphore::new(IN_FLIGHT));
+        for call in calls.iter().cycle() {
+            let Some(turn) = due.recv().await else { break };
+            let (permit, run, call) = (Arc::clone(&room).acquire_owned().await?, Rc::clone(self), call.clone());
+            tasks.spawn_local(async move {
+                let _permit = permit;
+                run.done.borrow_mut().late.record(turn.start, now());
+                run.turn(&call, turn).await
+            });
+            while let Some(ended) = tasks.try_join_next() {
+                ended??;
+            }
+        }
+        Ok(())
+    }
+
+    async fn turn(&self, call: &Call, turn: Turn) -> Result<()> {
+        let Work { request, check, .. } = &self.load.work;
+        for attempt in 1..=ATTEMPTS {
+            let answer = match call.scan(request(turn)).await {
+                Err(error) if error.downcast_ref::<Refused>().is_some_and(Refused::is_busy) => {
+                    self.done.borrow_mut().refused += 1;
+                    break;
+                }
+                answer => answer?,
+            };
+            let (end, check) = (now(), check(turn, &answer));
+            if check != Check::Conflict || attempt == ATTEMPTS {
+                let mut done = self.done.borrow_mut();
+                done.latency.record(turn.start, end);
+                done.calls += 1;
+                done.wrong += u64::from(check != Check::Right);
+                done.pairs += answer.pairs;
+                done.revision = done.revision.max(answer.revision);
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails if there is no response for a long time, and never returns otherwise.
+    async fn stalled(&self) -> Result<()> {
+        let mut before = None;
+        loop {
+            tokio::time::sleep(TIMEOUT).await;
+            let responses = self.done.borrow().calls + self.done.borrow().refused;
+            if before.replace(responses) == Some(responses) {
+                bail!("no response for {TIMEOUT:?}");
+            }
+        }
+    }
+}
+
+/// Calls `send` with each turn at its due time, or as soon as possible afterwards. Ends early if `send` returns false.
+fn schedule(start: u64, rate: f64, until: &Until, mut send: impl FnMut(Turn) -> bool) {
+    for number in 0.. {
+        // Computed from the start, so that rounding errors don't accumulate.
+        let offset = (number as f64 * 1e9 / rate) as u64;
+        if until.is_reached(number, offset) {
+            return;
+        }
+        thread::sleep(Duration::from_nanos((start + offset).saturating_sub(now())));
+        if !send(Turn { number, start: start + offset }) {
+            return;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stall_neither_skips_nor_shifts_turns() {
+        let mut due = Vec::new();
+        let start = now();
+        schedule(start, 1e6, &Until::Elapsed(Duration::from_micros(100)), |turn| {
+            assert!(now() >= turn.start, "turn {} is early", turn.number);
+            // Stall until all turns are overdue.
+            while turn.number == 10 && now() < start + 200_000 {}
+            due.push(turn.start - start);
+            true
+        });
+        assert_eq!(due, (0..100).map(|number| number * 1_000).collect::<Vec<_>>());
+    }
+}

@@ -1,0 +1,268 @@
+//! Minimal clients for gRPC and for the JSON gateway, without codecs or generated code.
+
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use anyhow::{Context, Result, bail, ensure};
+use bytes::Bytes;
+use h2::client::ResponseFuture;
+use h2::{RecvStream, SendStream};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Uri, header};
+use http_body_util::{BodyExt, Full};
+use hyper::client::conn::http1;
+use hyper_util::rt::TokioIo;
+use prost::Message;
+use serde::Deserialize;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tokio::sync::Mutex;
+use tokio::task::spawn_local;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::ClientConfig;
+
+use super::scan::{Answer, Frames};
+
+/// Address of a server, and how to connect to it.
+#[derive(Clone)]
+pub(crate) struct Endpoint {
+    pub(crate) address: SocketAddr,
+    pub(crate) tls: Option<Arc<ClientConfig>>,
+    /// Token of the calling user.
+    pub(crate) token: Option<HeaderValue>,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Protocol {
+    /// gRPC with windows so large that flow control never limits a measurement.
+    Grpc,
+    /// gRPC with the initial windows of HTTP/2, like clients without settings of their own.
+    GrpcWithSmallWindows,
+    /// The JSON gateway over HTTP/1.1, with one request at a time.
+    Json,
+}
+
+/// A connection, bound to the thread that opened it.
+#[derive(Clone)]
+pub(crate) struct Connection {
+    requests: Requests,
+    endpoint: Endpoint,
+}
+
+#[derive(Clone)]
+enum Requests {
+    Grpc(h2::client::SendRequest<Bytes>),
+    Json(Rc<Mutex<http1::SendRequest<Full<Bytes>>>>),
+}
+
+impl Requests {
+    /// Spawns a task that drives the connection. Calls report its errors.
+    async fn start(socket: impl AsyncRead + AsyncWrite + Unpin + 'static, protocol: Protocol) -> Result<Requests> {
+        if protocol == Protocol::Json {
+            let (requests, connection) = http1::handshake(TokioIo::new(socket)).await?;
+            spawn_local(connection);
+            return Ok(Requests::Json(Rc::new(Mutex::new(requests))));
+        }
+        let (stream, connection) = if protocol == Protocol::Grpc { (16 << 20, 256 << 20) } else { (65_535, 65_535) };
+        let mut builder = h2::client::Builder::new();
+        builder.initial_window_size(stream).initial_connection_window_size(connection);
+        builder.max_concurrent_streams(0).enable_push(false).initial_max_send_streams(usize::MAX >> 1);
+        let (requests, connection) = builder.handshake(socket).await?;
+        spawn_local(connection);
+        Ok(Requests::Grpc(requests))
+    }
+}
+
+impl Connection {
+    pub(crate) async fn open(endpoint: &Endpoint, protocol: Protocol) -> Result<Connection> {
+        let failed = || format!("cannot connect to {}", endpoint.address);
+        let socket = TcpStream::connect(endpoint.address).await.with_context(failed)?;
+        socket.set_nodelay(true)?;
+        let requests = match &endpoint.tls {
+            None => Requests::start(socket, protocol).await?,
+            Some(config) => {
+                let alpn = if protocol == Protocol::Json { "http/1.1" } else { "h2" };
+                let connector = TlsConnector::from(Arc::clone(config));
+                let socket = connector.with_alpn(vec![alpn.into()]).connect(endpoint.address.ip().into(), socket);
+                Requests::start(socket.await.with_context(failed)?, protocol).await?
+            }
+        };
+        Ok(Connection { requests, endpoint: endpoint.clone() })
+    }
+
+    /// Opens `count` connections, spread over the endpoints.
+    pub(crate) async fn open_many(endpoints: &[Endpoint], count: usize, protocol: Protocol) -> Result<Vec<Connection>> {
+        let mut connections = Vec::new();
+        for endpoint in endpoints.iter().cycle().take(count) {
+            connections.push(Connection::open(endpoint, protocol).await?);
+        }
+        Ok(connections)
+    }
+
+    /// Prepares calls of a method, such as `KV/Put`, or of a path of the JSON gateway.
+    pub(crate) fn method(&self, name: &str) -> Result<Call> {
+        let Endpoint { address, tls, token } = &self.endpoint;
+        let mut headers = HeaderMap::new();
+        let uri = if let Requests::Json(_) = self.requests {
+            headers.insert(header::HOST, HeaderValue::from_str(&address.to_string())?);
+            name.to_owned()
+        } else {
+            headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+            headers.insert(header::TE, HeaderValue::from_static("trailers"));
+            format!("{}://{address}/etcdserverpb.{name}", if tls.is_some() { "https" } else { "http" })
+        };
+        Ok(Call { requests: self.requests.clone(), uri: uri.parse()?, headers }.with_token(token.clone()))
+    }
+}
+
+/// A method on a connection.
+#[derive(Clone)]
+pub(crate) struct Call {
+    requests: Requests,
+    uri: Uri,
+    headers: HeaderMap,
+}
+
+/// The checked part of the gateway's responses.
+#[derive(Deserialize)]
+struct JsonResponse {
+    header: JsonHeader,
+}
+
+#[derive(Deserialize)]
+struct JsonHeader {
+    revision: String,
+}
+
+impl Call {
+    /// Prepares calls of a gRPC method on a new connection.
+    pub(crate) async fn connect(endpoint: &Endpoint, method: &str) -> Result<Call> {
+        Connection::open(endpoint, Protocol::Grpc).await?.method(method)
+    }
+
+    pub(crate) fn with_token(mut self, token: Option<HeaderValue>) -> Call {
+        self.headers.extend(token.map(|token| (HeaderName::from_static("token"), token)));
+        self
+    }
+
+    fn request<T>(&self, body: T) -> Request<T> {
+        let mut request = Request::new(body);
+        *request.method_mut() = Method::POST;
+        *request.uri_mut() = self.uri.clone();
+        *request.headers_mut() = self.headers.clone();
+        request
+    }
+
+    /// Opens a stream for sending and receiving.
+    pub(crate) async fn open(&self) -> Result<(ResponseFuture, SendStream<Bytes>)> {
+        let Requests::Grpc(requests) = &self.requests else { bail!("streams need a gRPC connection") };
+        Ok(requests.clone().ready().await?.send_request(self.request(()), false)?)
+    }
+
+    /// Sends an encoded request and scans the response.
+    pub(crate) async fn scan(&self, request: Bytes) -> Result<Answer> {
+        let Requests::Json(requests) = &self.requests else { return self.unary(request, Answer::read).await };
+        let mut requests = requests.lock().await;
+        requests.ready().await?;
+        let (head, body) = requests.send_request(self.request(Full::new(request))).await?.into_parts();
+        let body = body.collect().await?.to_bytes();
+        ensure!(head.status == StatusCode::OK, "HTTP status {}: {}", head.status, String::from_utf8_lossy(&body));
+        let response: JsonResponse = serde_json::from_slice(&body)?;
+        Ok(Answer { revision: response.header.revision.parse()?, ..Answer::default() })
+    }
+
+    /// Sends a request and decodes the response. The response `()` ignores all fields.
+    pub(crate) async fn send<R: Message + Default>(&self, request: &impl Message) -> Result<R> {
+        self.unary(framed(request), |message| Ok(R::decode(message)?)).await.with_context(|| self.uri.to_string())
+    }
+
+    async fn unary<T>(&self, request: Bytes, read: impl Fn(&[u8]) -> Result<T>) -> Result<T> {
+        let (mut frames, mut response) = (Frames::default(), None);
+        let mut each = |message: &[u8]| read(message).map(|read| response = Some(read));
+        self.receive(request, |bytes| frames.push(bytes, &mut each)).await?;
+        response.context("a response without a message")
+    }
+
+    /// Sends an encoded request and passes the response to `read` in pieces of any size.
+    pub(crate) async fn receive(&self, request: Bytes, mut read: impl FnMut(&[u8]) -> Result<()>) -> Result<()> {
+        let (response, mut sender) = self.open().await?;
+        sender.send_data(request, true)?;
+        let mut body = Body::accept(response).await?;
+        while let Some(bytes) = body.next().await? {
+            read(&bytes)?;
+        }
+        Ok(())
+    }
+}
+
+/// The body of a gRPC response.
+pub(crate) struct Body(RecvStream);
+
+impl Body {
+    pub(crate) async fn accept(response: ResponseFuture) -> Result<Body> {
+        let (head, body) = response.await?.into_parts();
+        ensure!(head.status == StatusCode::OK, "HTTP status {}", head.status);
+        if head.headers.contains_key("grpc-status") {
+            check(&head.headers)?;
+        }
+        Ok(Body(body))
+    }
+
+    /// Returns the next bytes, or `None` if the call has ended successfully.
+    pub(crate) async fn next(&mut self) -> Result<Option<Bytes>> {
+        let Some(bytes) = self.0.data().await.transpose()? else {
+            check(&self.0.trailers().await?.context("a response without a status")?)?;
+            return Ok(None);
+        };
+        self.0.flow_control().release_capacity(bytes.len())?;
+        Ok(Some(bytes))
+    }
+}
+
+fn check(trailers: &HeaderMap) -> Result<(), Refused> {
+    let text = |name| trailers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    match text("grpc-status") {
+        "0" => Ok(()),
+        status => Err(Refused { status: status.to_owned(), message: text("grpc-message").to_owned() }),
+    }
+}
+
+/// A gRPC status other than OK.
+#[derive(Debug, thiserror::Error)]
+#[error("gRPC status {status}: {message}")]
+pub(crate) struct Refused {
+    status: String,
+    message: String,
+}
+
+impl Refused {
+    /// Returns whether the server is overloaded: RESOURCE_EXHAUSTED or UNAVAILABLE, or etcd's "too many requests",
+    /// which has code UNKNOWN.
+    pub(crate) fn is_busy(&self) -> bool {
+        matches!(self.status.as_str(), "8" | "14") || self.message.ends_with("too many requests")
+    }
+}
+
+/// Encodes a message with its gRPC prefix.
+pub(crate) fn framed(message: &impl Message) -> Bytes {
+    let length = message.encoded_len();
+    let mut bytes = Vec::with_capacity(5 + length);
+    bytes.push(0);
+    bytes.extend((length as u32).to_be_bytes());
+    message.encode_raw(&mut bytes);
+    bytes.into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn busy_servers_are_distinguished_from_broken_ones() {
+        let is_busy =
+            |status: &str, message: &str| Refused { status: status.into(), message: message.into() }.is_busy();
+        assert!(is_busy("8", "") && is_busy("14", "no leader") && is_busy("2", "etcdserver: too many requests"));
+        assert!(!is_busy("2", "etcdserver: corrupt"));
+        assert!(check(&HeaderMap::new()).is_err(), "no status at all");
+    }
+}

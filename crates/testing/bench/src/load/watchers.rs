@@ -1,0 +1,334 @@
+//! Watch streams on the current thread. Each response is checked and discarded.
+
+use std::cell::{Cell, Ref, RefCell};
+use std::future::poll_fn;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail, ensure};
+use bytes::{Bytes, BytesMut};
+use h2::SendStream;
+use h2::client::ResponseFuture;
+use prost::Message;
+use stentor_proto::etcdserverpb::watch_request::RequestUnion;
+use stentor_proto::etcdserverpb::{
+    RangeRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
+};
+use tokio::sync::Notify;
+use tokio::task::JoinHandle;
+use tokio::time::sleep;
+
+use super::TIMEOUT;
+use super::connection::{Body, Call, Connection, Endpoint, Protocol, framed};
+use super::keys::{Keys, after_prefix};
+use super::latency::{Latency, now};
+use super::scan::{Frames, Response};
+
+/// Size in bytes of the pieces in which create requests are sent.
+const PIECE_BYTES: usize = 60_000;
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// A progress request without a response for this time counts as unanswered.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(3);
+
+pub(crate) fn watch_key(key: Bytes) -> WatchCreateRequest {
+    WatchCreateRequest { key, ..Default::default() }
+}
+
+pub(crate) fn watch_prefix(prefix: Bytes) -> WatchCreateRequest {
+    WatchCreateRequest { range_end: after_prefix(&prefix), ..watch_key(prefix) }
+}
+
+/// Watches all of `keys` from a revision on; 0 is now.
+pub(crate) fn watch_all(keys: &Keys, start_revision: i64) -> WatchCreateRequest {
+    let RangeRequest { key, range_end, .. } = keys.all();
+    WatchCreateRequest { key, range_end, start_revision, ..Default::default() }
+}
+
+/// Kinds of watchers that each watch something else.
+#[derive(Clone, Copy)]
+pub(crate) enum Distinct {
+    Keys,
+    /// Alternately a prefix, and two adjacent prefixes: a range that is not a prefix.
+    Ranges,
+}
+
+impl Distinct {
+    pub(crate) fn watch(self, keys: &Keys, index: u64) -> WatchCreateRequest {
+        let key = keys.get(index);
+        match self {
+            Distinct::Keys => watch_key(key),
+            Distinct::Ranges if index.is_multiple_of(2) => watch_prefix(key),
+            Distinct::Ranges => WatchCreateRequest { range_end: after_prefix(&after_prefix(&key)), ..watch_key(key) },
+        }
+    }
+}
+
+/// Counts of events.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Delivery {
+    pub(crate) expected: u64,
+    pub(crate) received: u64,
+    /// Events whose revision is not above the previous event or progress notification of their watcher.
+    pub(crate) disordered: u64,
+}
+
+impl Delivery {
+    pub(crate) fn add(&mut self, other: Delivery) {
+        self.expected += other.expected;
+        self.received += other.received;
+        self.disordered += other.disordered;
+    }
+}
+
+/// Observations of a set of streams.
+#[derive(Default)]
+pub(crate) struct Seen {
+    created: u64,
+    pub(crate) events: Delivery,
+    /// Events that included the previous key-value pair.
+    pub(crate) with_prev: u64,
+    /// Whether `latency` is measured.
+    timed: bool,
+    /// Time from the start of a put to the arrival of its event.
+    pub(crate) latency: Latency,
+    /// Time from a progress request to its response.
+    pub(crate) progress: Latency,
+    /// Arrival time of the last event ([`now`]).
+    pub(crate) last_event: u64,
+    /// The first stream that broke, or whose server violated the protocol.
+    failure: Option<anyhow::Error>,
+}
+
+/// A set of watch streams that are counted together. Dropping it closes them.
+pub(crate) struct Streams {
+    seen: Rc<RefCell<Seen>>,
+    streams: Vec<Stream>,
+    connections: Vec<Connection>,
+}
+
+struct Stream {
+    sender: SendStream<Bytes>,
+    state: Rc<State>,
+    reader: JoinHandle<()>,
+}
+
+/// What a stream shares with the task that reads it.
+#[derive(Default)]
+struct State {
+    /// Last revision of each watcher, by id.
+    watchers: RefCell<Vec<i64>>,
+    /// Send times of unanswered progress requests.
+    progress_requests: RefCell<Vec<u64>>,
+    /// Maximum events per second to read.
+    pace: Cell<Option<f64>>,
+    paused: Cell<bool>,
+    resumed: Notify,
+}
+
+impl Drop for Stream {
+    fn drop(&mut self) {
+        self.reader.abort();
+        self.sender.send_reset(h2::Reason::CANCEL);
+    }
+}
+
+impl Streams {
+    /// Opens connections, spread over the endpoints, and streams without watchers, spread over the connections.
+    pub(crate) async fn open(endpoints: &[Endpoint], connections: usize, streams: usize) -> Result<Streams> {
+        Streams::open_with(endpoints, connections, streams, Protocol::Grpc).await
+    }
+
+    pub(crate) async fn open_with(
+        endpoints: &[Endpoint],
+        connections: usize,
+        streams: usize,
+        protocol: Protocol,
+    ) -> Result<Streams> {
+        let connections = Connection::open_many(endpoints, connections, protocol).await?;
+        let mut set = Streams { seen: Rc::default(), streams: Vec::new(), connections };
+        set.add(streams).await?;
+        Ok(set)
+    }
+
+    /// Opens more streams.
+    pub(crate) async fn add(&mut self, count: usize) -> Result<()> {
+        for connection in self.connections.iter().cycle().skip(self.streams.len()).take(count) {
+            let (response, sender) = connection.method("Watch/Watch")?.open().await?;
+            let state = Rc::new(State::default());
+            let (seen, its_state) = (Rc::clone(&self.seen), Rc::clone(&state));
+            let reader = tokio::task::spawn_local(async move {
+                if let Err(error) = its_state.read(response, &seen).await {
+                    seen.borrow_mut().failure.get_or_insert(error);
+                }
+            });
+            self.streams.push(Stream { sender, state, reader });
+        }
+        Ok(())
+    }
+
+    /// Creates watchers, spread over the streams, and waits for their confirmation.
+    pub(crate) async fn create(&mut self, count: usize, watch: impl Fn(u64) -> WatchCreateRequest) -> Result<()> {
+        let (streams, wanted) = (self.streams.len(), self.seen().created + count as u64);
+        let mut numbers = 0..;
+        for (index, stream) in self.streams.iter_mut().enumerate() {
+            let mut bytes = BytesMut::new();
+            for number in numbers.by_ref().take(count / streams + usize::from(index < count % streams)) {
+                bytes.extend_from_slice(&request(RequestUnion::CreateRequest(watch(number))));
+                if bytes.len() > PIECE_BYTES {
+                    send(&mut stream.sender, bytes.split().freeze()).await?;
+                }
+            }
+            send(&mut stream.sender, bytes.freeze()).await?;
+        }
+        self.wait("watchers", wanted, |seen| seen.created).await
+    }
+
+    /// Expects this number of further events, and waits until they have arrived.
+    pub(crate) async fn expect(&self, events: u64) -> Result<()> {
+        let expected = self.seen().events.expected + events;
+        self.seen.borrow_mut().events.expected = expected;
+        self.wait("events", expected, |seen| seen.events.received).await
+    }
+
+    /// Waits until a count reaches `wanted`. Fails if a stream has failed, or the count stalls.
+    async fn wait(&self, what: &str, wanted: u64, count: fn(&Seen) -> u64) -> Result<()> {
+        let (mut last, mut since) = (0, Instant::now());
+        loop {
+            let count = count(&self.seen());
+            if let Some(failure) = &self.seen().failure {
+                bail!("{failure:#} (after {count} of {wanted} {what})");
+            }
+            if count >= wanted {
+                return Ok(());
+            }
+            if count > last {
+                (last, since) = (count, Instant::now());
+            }
+            ensure!(since.elapsed() < TIMEOUT, "received only {count} of {wanted} {what}, and none for {TIMEOUT:?}");
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Sends a progress request on stream `index` modulo the number of streams.
+    pub(crate) fn request_progress(&mut self, index: usize) -> Result<()> {
+        let index = index % self.streams.len();
+        let stream = &mut self.streams[index];
+        stream.state.progress_requests.borrow_mut().push(now());
+        Ok(stream.sender.send_data(request(RequestUnion::ProgressRequest(WatchProgressRequest {})), false)?)
+    }
+
+    /// Waits some seconds for the responses to all progress requests. Returns the number of missing ones.
+    pub(crate) async fn unanswered(&self) -> u64 {
+        let count = || self.streams.iter().map(|stream| stream.state.progress_requests.borrow().len() as u64).sum();
+        let start = Instant::now();
+        while count() > 0 && start.elapsed() < PROGRESS_TIMEOUT {
+            sleep(POLL_INTERVAL).await;
+        }
+        count()
+    }
+
+    /// Stops or resumes reading on every stream.
+    pub(crate) fn pause(&self, paused: bool) {
+        for stream in &self.streams {
+            stream.state.paused.set(paused);
+            stream.state.resumed.notify_one();
+        }
+    }
+
+    /// Limits how many events each stream reads per second. The server has to keep the rest.
+    pub(crate) fn pace(&self, events_per_second: Option<f64>) {
+        self.streams.iter().for_each(|stream| stream.state.pace.set(events_per_second));
+    }
+
+    /// Measures the latency of events from now on, and forgets that of earlier ones.
+    pub(crate) fn time_events(&self) {
+        let mut seen = self.seen.borrow_mut();
+        (seen.timed, seen.latency) = (true, Latency::default());
+    }
+
+    /// Prepares calls of a method on the first connection.
+    pub(crate) fn call(&self, method: &str) -> Result<Call> {
+        self.connections.first().context("no connection")?.method(method)
+    }
+
+    /// Returns the observations so far. They must be dropped before the next `await`.
+    pub(crate) fn seen(&self) -> Ref<'_, Seen> {
+        self.seen.borrow()
+    }
+}
+
+fn request(request: RequestUnion) -> Bytes {
+    framed(&WatchRequest { request_union: Some(request) })
+}
+
+/// Sends bytes as fast as flow control permits.
+async fn send(stream: &mut SendStream<Bytes>, mut bytes: Bytes) -> Result<()> {
+    while !bytes.is_empty() {
+        stream.reserve_capacity(bytes.len());
+        let capacity = poll_fn(|cx| stream.poll_capacity(cx)).await.context("the stream has ended")??;
+        stream.send_data(bytes.split_to(capacity.min(bytes.len())), false)?;
+    }
+    Ok(())
+}
+
+impl State {
+    /// Reads the stream until it fails.
+    async fn read(&self, response: ResponseFuture, seen: &RefCell<Seen>) -> Result<()> {
+        let (mut body, mut frames) = (Body::accept(response).await?, Frames::default());
+        let (start, mut events) = (Instant::now(), 0);
+        loop {
+            while self.paused.get() {
+                self.resumed.notified().await;
+            }
+            while self.pace.get().is_some_and(|pace| events as f64 > start.elapsed().as_secs_f64() * pace) {
+                sleep(POLL_INTERVAL).await;
+            }
+            let bytes = body.next().await?.context("a watch stream ended")?;
+            let (now, mut seen) = (now(), seen.borrow_mut());
+            let before = seen.events.received;
+            frames.push(&bytes, |message| self.check(message, now, &mut seen))?;
+            events += seen.events.received - before;
+        }
+    }
+
+    /// Checks and counts a response that has arrived at time `now`.
+    fn check(&self, message: &[u8], now: u64, seen: &mut Seen) -> Result<()> {
+        let mut response = Response::read(message)?;
+        let (id, mut watchers) = (response.watch_id, self.watchers.borrow_mut());
+        ensure!(!response.canceled, "a watcher was cancelled: {:?}", WatchResponse::decode(message)?);
+        if response.created {
+            ensure!(usize::try_from(id) == Ok(watchers.len()), "a new watcher has id {id}, not {}", watchers.len());
+            watchers.push(0);
+            seen.created += 1;
+            return Ok(());
+        }
+        if id == -1 && !response.has_events() {
+            self.progress_requests.borrow_mut().drain(..).for_each(|sent| seen.progress.record(sent, now));
+            watchers.iter_mut().for_each(|last| *last = response.revision.max(*last));
+            return Ok(());
+        }
+        let last = usize::try_from(id).ok().and_then(|id| watchers.get_mut(id));
+        let last = last.with_context(|| format!("a response for watcher {id}, which doesn't exist"))?;
+        if !response.has_events() {
+            *last = response.revision.max(*last);
+        }
+        let mut deletion = None;
+        while let Some(event) = response.next_event()? {
+            seen.last_event = now;
+            seen.events.received += 1;
+            seen.with_prev += u64::from(event.has_prev);
+            // No watcher sees several puts in one revision, but the end of a lease deletes all its keys.
+            let is_joint = event.deleted && deletion == Some(event.mod_revision);
+            seen.events.disordered += u64::from(event.mod_revision <= *last && !is_joint);
+            *last = event.mod_revision;
+            deletion = event.deleted.then_some(event.mod_revision);
+            if seen.timed && !event.deleted {
+                seen.latency.record(event.timestamp, now);
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,190 @@
+//! The requests that clients send, and the checks of their responses.
+
+use std::sync::Arc;
+
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use bytes::Bytes;
+use http::HeaderValue;
+use prost::Message;
+use stentor_proto::etcdserverpb::request_op::Request;
+use stentor_proto::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest};
+
+use super::connection::framed;
+use super::keys::{Keys, pseudo_random};
+use super::scan::Answer;
+
+/// Bytes of a value, unless a row chooses another size.
+pub(crate) const VALUE_SIZE: usize = 256;
+/// Puts in each transaction of [`Work::fill`]. etcd allows 128.
+pub(crate) const PUTS_PER_FILL: u64 = 100;
+
+/// A client's turn to call the server.
+#[derive(Clone, Copy)]
+pub(crate) struct Turn {
+    /// Sequence number within the load.
+    pub(crate) number: u64,
+    /// Time at which it started, or was due in an open loop ([`super::latency::now`]).
+    pub(crate) start: u64,
+}
+
+/// Result of checking a response.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum Check {
+    Right,
+    Wrong,
+    /// A compare-and-swap has failed, and the turn needs another request.
+    Conflict,
+}
+
+impl From<bool> for Check {
+    fn from(is_right: bool) -> Check {
+        if is_right { Check::Right } else { Check::Wrong }
+    }
+}
+
+type Checker = dyn Fn(Turn, &Answer) -> Check + Send + Sync;
+
+/// A kind of call.
+#[derive(Clone)]
+pub(crate) struct Work {
+    pub(crate) method: &'static str,
+    /// Token of the calling user.
+    pub(crate) token: Option<HeaderValue>,
+    pub(crate) request: Arc<dyn Fn(Turn) -> Bytes + Send + Sync>,
+    pub(crate) check: Arc<Checker>,
+}
+
+impl Work {
+    /// Calls a gRPC method. Every response with a revision is right.
+    pub(crate) fn new<M: Message>(method: &'static str, request: impl Fn(Turn) -> M + Send + Sync + 'static) -> Work {
+        let request = Arc::new(move |turn| framed(&request(turn)));
+        Work { method, token: None, request, check: Arc::new(|_, answer| (answer.revision > 0).into()) }
+    }
+
+    pub(crate) fn checked<C: Into<Check>>(self, check: impl Fn(Turn, &Answer) -> C + Send + Sync + 'static) -> Work {
+        Work { check: Arc::new(move |turn, answer| check(turn, answer).into()), ..self }
+    }
+
+    pub(crate) fn with_token(&self, token: HeaderValue) -> Work {
+        Work { token: Some(token), ..self.clone() }
+    }
+
+    /// Puts the keys in order, again and again.
+    pub(crate) fn puts(keys: &Keys, value_size: usize) -> Work {
+        Work::puts_in_order(keys.clone(), value_size, |number| number)
+    }
+
+    pub(crate) fn random_puts(keys: &Keys, value_size: usize) -> Work {
+        Work::puts_in_order(keys.clone(), value_size, pseudo_random)
+    }
+
+    fn puts_in_order(keys: Keys, value_size: usize, order: fn(u64) -> u64) -> Work {
+        Work::new("KV/Put", move |turn| put(keys.get(order(turn.number)), value_size, turn))
+            .checked(|_, answer| answer.revision > 1)
+    }
+
+    /// Puts random keys through the JSON gateway.
+    pub(crate) fn json_puts(keys: &Keys) -> Work {
+        let (grpc, keys) = (Work::random_puts(keys, VALUE_SIZE), keys.clone());
+        let request = move |turn: Turn| {
+            let put = put(keys.get(pseudo_random(turn.number)), VALUE_SIZE, turn);
+            let [key, value] = [put.key, put.value].map(|bytes| BASE64_STANDARD.encode(bytes));
+            Bytes::from(format!(r#"{{"key":"{key}","value":"{value}"}}"#))
+        };
+        Work { method: "/v3/kv/put", request: Arc::new(request), ..grpc }
+    }
+
+    /// Puts the next [`PUTS_PER_FILL`] keys in each turn, to prepare a store.
+    pub(crate) fn fill(keys: &Keys) -> Work {
+        let keys = keys.clone();
+        let request = move |turn: Turn| {
+            let first = turn.number * PUTS_PER_FILL;
+            let put = |index| RequestOp { request: Some(Request::RequestPut(put(keys.get(index), VALUE_SIZE, turn))) };
+            let success = (first..keys.count().min(first + PUTS_PER_FILL)).map(put).collect();
+            TxnRequest { success, ..Default::default() }
+        };
+        Work::new("KV/Txn", request).checked(|_, answer| answer.succeeded)
+    }
+
+    /// Reads ranges. `range` returns the request of a turn, and `count` how many keys it must find, if that is known.
+    pub(crate) fn ranges(
+        range: impl Fn(Turn) -> RangeRequest + Clone + Send + Sync + 'static,
+        count: impl Fn(Turn) -> Option<u64> + Send + Sync + 'static,
+    ) -> Work {
+        Work::new("KV/Range", range.clone()).checked(move |turn, answer| {
+            let pairs = match range(turn) {
+                RangeRequest { count_only: true, .. } => 0,
+                RangeRequest { limit: 0, .. } => answer.count,
+                RangeRequest { limit, .. } => answer.count.min(limit.cast_unsigned()),
+            };
+            answer.revision > 0 && answer.pairs == pairs && count(turn).is_none_or(|count| count == answer.count)
+        })
+    }
+
+    /// Reads random existing keys.
+    pub(crate) fn gets(keys: &Keys, serializable: bool) -> Work {
+        let keys = keys.clone();
+        let key = move |turn: Turn| keys.get(pseudo_random(turn.number));
+        Work::new("KV/Range", move |turn| RangeRequest { key: key(turn), serializable, ..Default::default() })
+            .checked(|_, answer| (answer.pairs, answer.count) == (1, 1))
+    }
+
+    /// Reads pages of 1,000 keys that start at random keys.
+    pub(crate) fn pages(keys: &Keys) -> Work {
+        let (keys, count) = (keys.clone(), keys.count());
+        let first = move |turn: Turn| pseudo_random(turn.number) % count;
+        let page = move |turn| RangeRequest { key: keys.get(first(turn)), limit: 1_000, ..keys.all() };
+        Work::ranges(page, move |turn| Some(count - first(turn)))
+    }
+
+    /// Repeats a request whose range has `count` keys.
+    pub(crate) fn range(range: RangeRequest, count: u64) -> Work {
+        Work::ranges(move |_| range.clone(), move |_| Some(count))
+    }
+}
+
+/// Returns a put whose value starts with the time of the turn, from which watchers compute the latency of its event.
+fn put(key: Bytes, value_size: usize, turn: Turn) -> PutRequest {
+    let mut value = Vec::with_capacity(value_size);
+    value.extend(turn.start.to_le_bytes());
+    value.resize(value_size, b'v');
+    PutRequest { key, value: value.into(), ..Default::default() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TURN: Turn = Turn { number: 10, start: 0x0102_0304_0506_0708 };
+
+    fn keys() -> Keys {
+        Keys::new("k/", 1_050)
+    }
+
+    #[test]
+    fn puts_contain_their_key_and_due_time() {
+        let put = PutRequest::decode(&(Work::puts(&keys(), 64).request)(TURN)[5..]).unwrap();
+        assert_eq!(
+            (put.key, put.value.len(), &put.value[..9]),
+            (keys().get(10), 64, &[8, 7, 6, 5, 4, 3, 2, 1, b'v'][..])
+        );
+        let last = TxnRequest::decode(&(Work::fill(&keys()).request)(TURN)[5..]).unwrap();
+        assert_eq!(last.success.len(), 50, "filling puts each key once");
+    }
+
+    #[test]
+    fn incomplete_reads_are_wrong() {
+        let left = 1_050 - pseudo_random(TURN.number) % 1_050;
+        for (work, pairs, count) in [
+            (Work::gets(&keys(), false), 1, 1),
+            (Work::pages(&keys()), left.min(1_000), left),
+            (Work::range(keys().all(), 1_050), 1_050, 1_050),
+            (Work::range(RangeRequest { count_only: true, ..keys().all() }, 1_050), 0, 1_050),
+        ] {
+            let check = |pairs, count| (work.check)(TURN, &Answer { revision: 7, pairs, count, ..Answer::default() });
+            assert_eq!(check(pairs, count), Check::Right);
+            assert_eq!([check(pairs + 1, count), check(pairs, count - 1)], [Check::Wrong; 2]);
+        }
+    }
+}

@@ -1,0 +1,107 @@
+//! When, where and with which programs figures were measured.
+
+use std::fmt;
+use std::fs;
+use std::io::Write;
+use std::path::Path;
+use std::time::Instant;
+
+use anyhow::{Context, Result};
+use serde::{Deserialize, Serialize};
+use stentor_e2e::peers::Version;
+
+use crate::figures::median;
+
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Origin {
+    /// Date in UTC.
+    pub(crate) date: String,
+    /// Processors, memory, kernel and file system.
+    pub(crate) machine: String,
+    /// Median time to append 512 bytes to a file and call `fdatasync`, in microseconds.
+    pub(crate) sync_micros: f64,
+    /// Commit of Stentor's binary, if known.
+    pub(crate) commit: Option<String>,
+    /// Version of the peer, if there is one.
+    pub(crate) peer: Option<String>,
+}
+
+impl Origin {
+    /// Describes this machine, whose servers store their data in the temporary directory.
+    pub(crate) fn here(commit: Option<String>, peer: Option<&Path>) -> Result<Origin> {
+        let read = |path| fs::read_to_string(path).with_context(|| format!("cannot read {path}"));
+        let (memory, processors) = (read("/proc/meminfo")?, read("/proc/cpuinfo")?);
+        let kilobytes: f64 = field(&memory, "MemTotal").context("no MemTotal")?.trim_end_matches(" kB").parse()?;
+        let mounts = read("/proc/self/mounts")?;
+        let file_system =
+            file_system(&mounts, &std::env::temp_dir().canonicalize()?).unwrap_or("an unknown file system");
+        if matches!(file_system, "tmpfs" | "ramfs") {
+            eprintln!(
+                "warning: the servers' data is in memory, where syncs are free: set TMPDIR to a directory on a disk"
+            );
+        }
+        let machine = format!(
+            "{} CPUs ({}, {}), {:.0} GiB of memory, Linux {}, data on {file_system}",
+            std::thread::available_parallelism()?,
+            field(&processors, "model name").unwrap_or("unnamed"),
+            std::env::consts::ARCH,
+            kilobytes / f64::from(1 << 20),
+            read("/proc/sys/kernel/osrelease")?.trim(),
+        );
+        let date = jiff::Timestamp::now().strftime("%F").to_string();
+        let peer = peer.map(Version::of).transpose()?.map(|version| version.to_string());
+        Ok(Origin { date, machine, sync_micros: sync_micros()?, commit, peer })
+    }
+
+    /// Returns date and commit.
+    pub(crate) fn brief(&self) -> String {
+        self.commit.as_ref().map_or_else(|| self.date.clone(), |commit| format!("{}, {commit}", self.date))
+    }
+}
+
+impl fmt::Display for Origin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}, where 512 bytes and a sync take {:.0} us", self.brief(), self.machine, self.sync_micros)?;
+        self.peer.iter().try_for_each(|peer| write!(f, ". Compared with {peer}"))
+    }
+}
+
+/// Returns the value of the first line `name: value`.
+fn field<'a>(text: &'a str, name: &str) -> Option<&'a str> {
+    text.lines().filter_map(|line| line.split_once(':')).find(|(key, _)| key.trim() == name).map(|line| line.1.trim())
+}
+
+/// Finds the file system of a path in the table of mounts.
+fn file_system<'a>(mounts: &'a str, path: &Path) -> Option<&'a str> {
+    let mounts = mounts.lines().filter_map(|line| line.split(' ').nth(1).zip(line.split(' ').nth(2)));
+    Some(mounts.filter(|(point, _)| path.starts_with(point)).max_by_key(|(point, _)| point.len())?.1)
+}
+
+fn sync_micros() -> Result<f64> {
+    let (mut file, mut times) = (tempfile::tempfile()?, Vec::new());
+    for _ in 0..101 {
+        let start = Instant::now();
+        file.write_all(&[7; 512])?;
+        file.sync_data()?;
+        times.push(start.elapsed().as_secs_f64() * 1e6);
+    }
+    Ok(median(times))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_innermost_mount_is_used() {
+        let mounts = "dev / ext4 rw 0 0\ntmp /tmp tmpfs rw 0 0\nother /tmpx xfs rw 0 0\n";
+        assert_eq!(file_system(mounts, Path::new("/tmp/a")), Some("tmpfs"));
+        assert_eq!(file_system(mounts, Path::new("/tmpy/a")), Some("ext4"));
+    }
+
+    #[test]
+    fn describes_this_machine() {
+        let origin = Origin::here(Some("abc".into()), None).unwrap();
+        assert!(origin.sync_micros > 0.0 && origin.to_string().contains(", abc: "), "{origin}");
+    }
+}

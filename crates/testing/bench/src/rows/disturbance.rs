@@ -1,0 +1,210 @@
+//! How much watchers and compactions slow down writers. Each row compares a server with itself.
+//!
+//! Rows with several rounds change the order of their phases, so that changes of the machine affect all of them.
+
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use stentor_proto::etcdserverpb::{CompactionRequest, WatchCreateRequest};
+use tokio::time::{sleep, timeout};
+
+use super::{SHORT_REST, Size, deliver, history, history_keys, writers};
+use crate::figures::{Figures, Unit, median};
+use crate::load::clients::{Pace, Until};
+use crate::load::connection::{Call, Protocol};
+use crate::load::keys::Keys;
+use crate::load::latency::Latency;
+use crate::load::watchers::{Delivery, Distinct, Streams, watch_all, watch_key};
+use crate::target::Target;
+
+pub(super) const COMPACTING: &str = "put p99, compacting / without";
+pub(super) const WATCHED: &str = "put rate with / without";
+
+/// Measures puts at a fixed rate, first undisturbed, then from the start of a compaction until it is done, or at least
+/// as long as before.
+pub(super) async fn compaction(target: &Target, size: Size) -> Result<Figures> {
+    let (phase, revisions) = (size.long_phase(30), size.pick(500, 30_000, 1_000_000));
+    let revision = history(target, size, 64, revisions).await?;
+    let writers = writers(target, 16, &Keys::new("present/", 1_000), Pace::Open(size.or_tiny(500.0, 200.0))).await?;
+    writers.run(Until::Elapsed(size.warm_up())).await?;
+    let without = writers.run(Until::Elapsed(phase)).await?;
+    let compact = Call::connect(target.endpoint(), "KV/Compact").await?;
+    let compacting = async {
+        let start = Instant::now();
+        compact.send::<()>(&CompactionRequest { revision, physical: true }).await?;
+        let took = start.elapsed();
+        sleep(phase.saturating_sub(took)).await;
+        Ok(took)
+    };
+    let ((with, took), used) = target.measure(writers.during(compacting)).await?;
+    let mut figures = Figures::default();
+    figures.ratio(COMPACTING, with.latency.micros(99.0), without.latency.micros(99.0));
+    figures.push("compaction took", Unit::Micros, took.as_secs_f64() * 1e6);
+    figures.percentiles("put, without", &without.latency);
+    figures.percentiles("put, compacting", &with.latency);
+    figures.push("revisions compacted", Unit::Count, revisions as f64);
+    figures.usage(&used);
+    Ok(figures)
+}
+
+/// Results of all phases with the same watchers of distinct keys.
+#[derive(Default)]
+struct Phases {
+    rates: Vec<f64>,
+    puts: u64,
+    cpu: Duration,
+    put: Latency,
+    event: Latency,
+}
+
+/// Measures one writer without watchers, with a watcher of each key that it writes, and with as many of other keys.
+pub(super) async fn distinct(target: &Target, size: Size) -> Result<Figures> {
+    let (watchers, stream_count, connections) = size.or_tiny((10_000, 100, 10), (50, 5, 2));
+    let [keys, other_keys] = ["distinct/", "elsewhere/"].map(|prefix| Keys::new(prefix, watchers as u64));
+    let (writers, until) = (writers(target, 1, &keys, Pace::Closed).await?, Until::Elapsed(size.phase() / 2));
+    writers.run(until.clone()).await?;
+    let [mut without, mut with, mut others] = [(); 3].map(|()| Phases::default());
+    let mut delivery = Delivery::default();
+    for round in 0..size.pick(1, 2, 9) {
+        let mut order = [(&mut without, None, 0), (&mut with, Some(&keys), 1), (&mut others, Some(&other_keys), 0)];
+        order.rotate_left(round % 3);
+        for (phases, watched, events_per_put) in order {
+            let mut streams = Streams::open(target.endpoints(), connections, 0).await?;
+            if let Some(keys) = watched {
+                streams.add(stream_count).await?;
+                streams.create(watchers, |index| watch_key(keys.get(index))).await?;
+            }
+            target.idle_for(SHORT_REST).await?;
+            let (done, used) = deliver(target, &writers, until.clone(), &streams, events_per_put).await?;
+            phases.rates.push(done.rate());
+            phases.puts += done.calls;
+            phases.cpu += used.server();
+            phases.put.add(&done.latency);
+            phases.event.add(&streams.seen().latency);
+            delivery.add(streams.seen().events);
+        }
+    }
+    let rate = |phases: &Phases| median(phases.rates.clone());
+    let mut figures = Figures::default();
+    figures.ratio(WATCHED, rate(&with), rate(&without));
+    figures.ratio("put rate beside others / without", rate(&others), rate(&without));
+    for (name, phases) in [("with", &with), ("beside others", &others), ("without", &without)] {
+        figures.push(format!("puts per second {name}"), Unit::PerSecond, rate(phases));
+        let cpu = phases.cpu.as_secs_f64() * 1e6 / phases.puts.max(1) as f64;
+        figures.push(format!("server CPU per put {name}"), Unit::Micros, cpu);
+        figures.latency(&format!("put {name}"), &phases.put);
+    }
+    figures.latency("event", &with.event);
+    figures.push("server RSS", Unit::Bytes, target.resident()?);
+    figures.delivery(delivery);
+    Ok(figures)
+}
+
+/// Measures CPU time per put for growing numbers of watchers that match no put, first of keys, then of ranges.
+pub(super) async fn non_matching(target: &Target, size: Size) -> Result<Figures> {
+    let most = size.pick(1_000, 20_000, 1_000_000);
+    let (counts, keys) = ([0, most / 100, most / 10, most], Keys::new("other/", most as u64));
+    let writers = writers(target, 16, &Keys::new("written/", 1_000), Pace::Closed).await?;
+    writers.run(Until::Count(size.pick(100, 5_000, 40_000))).await?;
+    let (mut figures, mut delivery) = (Figures::default(), Delivery::default());
+    for (name, kind) in [("keys", Distinct::Keys), ("ranges", Distinct::Ranges)] {
+        let mut costs = counts.map(|_| Vec::new());
+        for round in 0..size.pick(1, 3, 9) {
+            // Each layer adds the difference to the next number of watchers.
+            let mut layers: Vec<Streams> = Vec::new();
+            for step in if round % 2 == 0 { [0, 1, 2, 3] } else { [3, 2, 1, 0] } {
+                layers.truncate(step);
+                while layers.len() < step {
+                    let (below, count) = (counts[layers.len()], counts[layers.len() + 1]);
+                    let mut layer = Streams::open(target.endpoints(), 1, 20).await?;
+                    layer.create(count - below, |index| kind.watch(&keys, below as u64 + index)).await?;
+                    layers.push(layer);
+                }
+                // Don't measure opening or closing a million watchers.
+                target.idle_for(SHORT_REST).await?;
+                let (done, used) = target.measure(writers.run(Until::Count(size.pick(50, 2_000, 10_000)))).await?;
+                costs[step].push((used.per(done.calls), done.latency.micros(50.0)));
+                layers.iter().for_each(|layer| delivery.add(layer.seen().events));
+            }
+        }
+        let cpu = costs.each_ref().map(|costs| median(costs.iter().map(|(cpu, _)| *cpu)));
+        figures.ratio(&format!("CPU per put, most {name} / none"), cpu[3], cpu[0]);
+        for (step, count) in counts.into_iter().enumerate() {
+            figures.push(format!("server CPU per put, {count} {name}"), Unit::Micros, cpu[step]);
+            let p50 = median(costs[step].iter().map(|(_, p50)| *p50));
+            figures.push(format!("put p50, {count} {name}"), Unit::Micros, p50);
+        }
+    }
+    figures.push("server RSS", Unit::Bytes, target.resident()?);
+    figures.delivery(delivery);
+    Ok(figures)
+}
+
+/// Measures put latency without a watcher, and with one that repeatedly replays a long history: either at a realistic
+/// client's pace, or as fast as possible, which takes a CPU of its own.
+pub(super) async fn behind(target: &Target, size: Size) -> Result<Figures> {
+    let revisions: u64 = size.pick(500, 20_000, 500_000);
+    let watch = watch_all(&history_keys(), history(target, size, 32, revisions).await? - revisions.cast_signed() + 1);
+    let writers = writers(target, 1, &Keys::new("present/", 1_000), Pace::Closed).await?;
+    writers.run(Until::Elapsed(size.warm_up())).await?;
+    let (mut none, mut fast) = (Latency::default(), Reader::default());
+    let mut paced = Reader { pace: Some(100_000.0), ..Reader::default() };
+    for round in 0..size.pick(1, 2, 8) {
+        let mut order = [None, Some(&mut paced), Some(&mut fast)];
+        order.rotate_left(round % 3);
+        for reader in order {
+            if let Some(reader) = reader {
+                let (done, ()) = writers.during(reader.replay(target, size.phase(), &watch, revisions)).await?;
+                reader.puts.add(&done.latency);
+            } else {
+                none.add(&writers.run(Until::Elapsed(size.phase())).await?.latency);
+            }
+        }
+    }
+    let (mut figures, mut delivery) = (Figures::default(), Delivery::default());
+    figures.latency("put, no reader", &none);
+    for (name, reader) in [("reader of 100,000/s", paced), ("fastest reader", fast)] {
+        figures.ratio(&format!("put p99, {name} / none"), reader.puts.micros(99.0), none.micros(99.0));
+        figures.latency(&format!("put, {name}"), &reader.puts);
+        figures.push(format!("events per second, {name}"), Unit::PerSecond, reader.events as f64 / reader.seconds);
+        delivery.add(reader.delivery);
+    }
+    figures.push("server RSS", Unit::Bytes, target.resident()?);
+    figures.delivery(delivery);
+    Ok(figures)
+}
+
+#[derive(Default)]
+struct Reader {
+    /// Maximum events per second.
+    pace: Option<f64>,
+    events: u64,
+    seconds: f64,
+    /// Events of completed replays, and the disorder of all.
+    delivery: Delivery,
+    /// Latency of puts while it reads.
+    puts: Latency,
+}
+
+impl Reader {
+    /// Replays history repeatedly until the time is over. The last replay remains incomplete.
+    async fn replay(&mut self, target: &Target, time: Duration, watch: &WatchCreateRequest, length: u64) -> Result<()> {
+        let start = Instant::now();
+        // A paced reader needs small windows, or they would absorb everything at once.
+        let protocol = if self.pace.is_some() { Protocol::GrpcWithSmallWindows } else { Protocol::Grpc };
+        while start.elapsed() < time {
+            let mut streams = Streams::open_with(target.endpoints(), 1, 1, protocol).await?;
+            streams.pace(self.pace);
+            streams.create(1, |_| watch.clone()).await?;
+            let completed = timeout(time.saturating_sub(start.elapsed()), streams.expect(length)).await;
+            let events = streams.seen().events;
+            self.events += events.received;
+            self.delivery.add(match completed {
+                Ok(result) => result.map(|()| events)?,
+                Err(_) => Delivery { disordered: events.disordered, ..Delivery::default() },
+            });
+        }
+        self.seconds += start.elapsed().as_secs_f64();
+        Ok(())
+    }
+}

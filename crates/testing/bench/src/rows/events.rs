@@ -1,0 +1,144 @@
+//! Cost and latency of delivering events as they happen.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use stentor_proto::etcdserverpb::WatchCreateRequest;
+use tokio::time::{Instant, interval};
+
+use super::{Size, deliver, writers};
+use crate::figures::{Figures, Unit};
+use crate::load::clients::{Pace, Until, Writers};
+use crate::load::keys::Keys;
+use crate::load::watchers::{Streams, watch_all, watch_key, watch_prefix};
+use crate::load::work::Work;
+use crate::target::Target;
+
+pub(super) const CPU: &str = "server CPU per event";
+
+/// Arrangement of watchers.
+struct Layout {
+    watchers: usize,
+    streams: usize,
+    connections: usize,
+}
+
+pub(super) async fn fanout_key(target: &Target, size: Size) -> Result<Figures> {
+    let streams = size.or_tiny(10, 2);
+    fanout(target, size, Layout { watchers: size.or_tiny(1_000, 20), streams, connections: streams }, 1).await
+}
+
+pub(super) async fn fanout_range(target: &Target, size: Size) -> Result<Figures> {
+    let (watchers, streams, connections) = size.or_tiny((10_000, 100, 10), (50, 5, 2));
+    fanout(target, size, Layout { watchers, streams, connections }, 100).await
+}
+
+pub(super) async fn fanout_streams(target: &Target, size: Size) -> Result<Figures> {
+    let streams = size.or_tiny(100, 5);
+    fanout(target, size, Layout { watchers: streams, streams, connections: 1 }, 1).await
+}
+
+/// Measures one writer whose puts match every watcher: of a single key, or of a range of several `keys`.
+async fn fanout(target: &Target, size: Size, layout: Layout, keys: u64) -> Result<Figures> {
+    let keys = Keys::new("fanout/", keys);
+    let watch = if keys.count() == 1 { watch_key(keys.get(0)) } else { watch_all(&keys, 0) };
+    let writers = writers(target, 1, &keys, Pace::Closed).await?;
+    writers.run(Until::Elapsed(size.warm_up())).await?;
+    let put_cost = cost_of_a_put(target, size, &writers).await?;
+    let mut streams = Streams::open(target.endpoints(), layout.connections, layout.streams).await?;
+    streams.create(layout.watchers, |_| watch.clone()).await?;
+    cost_of_events(target, size, &writers, &streams, layout.watchers as u64, put_cost).await
+}
+
+/// Measures 500 watchers of previous values on one stream, and 400 puts of 4 KB per second. Each put matches 20
+/// watchers, half by key and half by prefix.
+pub(super) async fn prev_kv(target: &Target, size: Size) -> Result<Figures> {
+    const WATCHERS: u64 = 500;
+    const MATCHING: u64 = 20;
+    let keys = Keys::new("prev/", WATCHERS / MATCHING);
+    let pace = Pace::Open(size.or_tiny(400.0, 200.0));
+    let writers = Writers::connect(target.endpoints(), 4, Work::puts(&keys, 4_096), pace).await?;
+    writers.run(Until::Count(keys.count())).await?;
+    let put_cost = cost_of_a_put(target, size, &writers).await?;
+    let mut streams = Streams::open(target.endpoints(), 1, 1).await?;
+    let watch = |index: u64| {
+        let watch = if index.is_multiple_of(2) { watch_key } else { watch_prefix };
+        WatchCreateRequest { prev_kv: true, ..watch(keys.get(index / MATCHING)) }
+    };
+    streams.create(WATCHERS as usize, watch).await?;
+    let mut figures = cost_of_events(target, size, &writers, &streams, MATCHING, put_cost).await?;
+    let seen = streams.seen();
+    figures.exactly("events without previous value", seen.events.received - seen.with_prev, 0);
+    Ok(figures)
+}
+
+/// Returns the server's CPU time per put, in microseconds.
+async fn cost_of_a_put(target: &Target, size: Size, writers: &Writers) -> Result<f64> {
+    let (done, used) = target.measure(writers.run(Until::Elapsed(size.phase()))).await?;
+    Ok(used.per(done.calls))
+}
+
+/// Measures puts that cause `fanout` events each, and that cost `put_cost` without watchers.
+async fn cost_of_events(
+    target: &Target,
+    size: Size,
+    writers: &Writers,
+    streams: &Streams,
+    fanout: u64,
+    put_cost: f64,
+) -> Result<Figures> {
+    deliver(target, writers, Until::Elapsed(size.warm_up()), streams, fanout).await?;
+    let (done, used) = deliver(target, writers, Until::Elapsed(size.phase()), streams, fanout).await?;
+    let events = done.calls * fanout;
+    let mut figures = Figures::default();
+    figures.push(CPU, Unit::Micros, used.per(events));
+    figures.push(format!("{CPU}, puts aside"), Unit::Micros, (used.per(events) - put_cost / fanout as f64).max(0.0));
+    figures.push("server CPU per put, none watching", Unit::Micros, put_cost);
+    figures.push("events per second", Unit::PerSecond, events as f64 / used.elapsed.as_secs_f64());
+    figures.puts(&done);
+    figures.latency("event", &streams.seen().latency);
+    figures.usage(&used);
+    figures.delivery(streams.seen().events);
+    Ok(figures)
+}
+
+/// Lets clients with a stream and a watcher each request progress every 100 ms during full write load, which
+/// occasionally matches their watchers.
+pub(super) async fn progress(target: &Target, size: Size) -> Result<Figures> {
+    let (clients, connections) = size.or_tiny((100, 10), (5, 2));
+    let keys = Keys::new("progress/", 1_000);
+    let writers = writers(target, 32, &keys, Pace::Closed).await?;
+    let mut streams = Streams::open(target.endpoints(), connections, clients).await?;
+    streams.create(clients, |index| watch_key(keys.get(index))).await?;
+    streams.time_events();
+    let load = async {
+        let requests = async {
+            let end = Instant::now() + size.phase() * 2;
+            let (mut ticks, mut sent) = (interval(Duration::from_millis(100) / clients as u32), 0);
+            loop {
+                ticks.tick().await;
+                if Instant::now() >= end {
+                    return Ok(sent);
+                }
+                streams.request_progress(sent)?;
+                sent += 1;
+            }
+        };
+        let (done, sent) = writers.during(requests).await?;
+        // The last responses arrive after writing has stopped, at the latest.
+        let unanswered = streams.unanswered().await;
+        let (rounds, rest) = (done.calls / keys.count(), done.calls % keys.count());
+        streams.expect(rounds * clients as u64 + rest.min(clients as u64)).await?;
+        Ok((done, sent, unanswered))
+    };
+    let ((done, sent, unanswered), used) = target.measure(load).await?;
+    let mut figures = Figures::default();
+    figures.latency("progress", &streams.seen().progress);
+    figures.puts(&done);
+    figures.latency("event", &streams.seen().latency);
+    figures.push("progress asked", Unit::Count, sent as f64);
+    figures.exactly("progress not answered", unanswered, 0);
+    figures.usage(&used);
+    figures.delivery(streams.seen().events);
+    Ok(figures)
+}

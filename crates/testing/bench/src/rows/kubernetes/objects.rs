@@ -1,0 +1,104 @@
+//! Objects of a Kubernetes API server, and the transactions that write them.
+
+use std::ops::RangeInclusive;
+use std::sync::LazyLock;
+use std::sync::atomic::{AtomicI64, Ordering};
+
+use stentor_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use stentor_proto::etcdserverpb::request_op::Request;
+use stentor_proto::etcdserverpb::{Compare, PutRequest, RangeRequest, RequestOp, TxnRequest};
+
+use crate::load::keys::{Keys, pseudo_random};
+use crate::load::scan::Answer;
+use crate::load::work::Check;
+
+/// Text for the values. It compresses about as well as Kubernetes objects: repeated words with random identifiers.
+static TEXT: LazyLock<String> = LazyLock::new(|| {
+    let word = |number: u64| {
+        let letter = |n: u64| char::from(b'a' + (pseudo_random(number * 16 + n) % 26) as u8);
+        (0..4 + number % 12).map(letter).collect::<String>()
+    };
+    let words: Vec<String> = (0..64).map(word).collect();
+    let mut text = String::new();
+    for random in (0..).map(pseudo_random) {
+        text += &words.get((random % 80) as usize).cloned().unwrap_or_else(|| format!("{random:016x}"));
+        text.push(' ');
+        if text.len() > 1 << 20 {
+            break;
+        }
+    }
+    text
+});
+
+/// The objects of a resource type, with the last revision of each one that the API server knows.
+pub(super) struct Objects {
+    pub(super) keys: Keys,
+    sizes: RangeInclusive<usize>,
+    revisions: Vec<AtomicI64>,
+    /// First lease, and number of objects that share one. Without it, objects don't expire.
+    leases: Option<(i64, u64)>,
+}
+
+impl Objects {
+    /// Describes `count` objects, none of which exists yet. Values have between the given numbers of bytes.
+    pub(super) fn new(prefix: &str, count: u64, sizes: RangeInclusive<usize>) -> Objects {
+        let keys = Keys::with_digits(prefix, count, 8);
+        let revisions = (0..keys.count()).map(|_| AtomicI64::new(0)).collect();
+        Objects { keys, sizes, revisions, leases: None }
+    }
+
+    /// Attaches each object to a lease: the first `share` objects to `first`, the others to the following ids.
+    pub(super) fn with_leases(self, first: i64, share: u64) -> Objects {
+        Objects { leases: Some((first, share)), ..self }
+    }
+
+    fn revision(&self, index: u64) -> &AtomicI64 {
+        &self.revisions[(index % self.keys.count()) as usize]
+    }
+
+    /// Returns the transaction that creates an object, or replaces the revision that the API server knows. If there is
+    /// another revision, the transaction returns it.
+    pub(super) fn write(&self, index: u64, now: u64) -> TxnRequest {
+        let key = self.keys.get(index);
+        let compare = Compare {
+            result: CompareResult::Equal.into(),
+            target: CompareTarget::Mod.into(),
+            key: key.clone(),
+            target_union: Some(TargetUnion::ModRevision(self.revision(index).load(Ordering::Relaxed))),
+            ..Default::default()
+        };
+        let random = pseudo_random(index) as usize;
+        let size = self.sizes.start() + random % (self.sizes.end() - self.sizes.start() + 1);
+        let text = &TEXT.as_bytes()[random % (TEXT.len() - size)..];
+        let value = [&now.to_le_bytes(), &text[..size - size_of::<u64>()]].concat().into();
+        let lease = self.leases.map_or(0, |(first, share)| first + (index / share).cast_signed());
+        let put = Request::RequestPut(PutRequest { key: key.clone(), value, lease, ..Default::default() });
+        let read = Request::RequestRange(RangeRequest { key, ..Default::default() });
+        let [success, failure] = [put, read].map(|request| vec![RequestOp { request: Some(request) }]);
+        TxnRequest { compare: vec![compare], success, failure }
+    }
+
+    /// Learns an object's revision from the response to [`Objects::write`].
+    pub(super) fn written(&self, index: u64, answer: &Answer) -> Check {
+        let (revision, check) =
+            if answer.succeeded { (answer.revision, Check::Right) } else { (answer.found, Check::Conflict) };
+        self.revision(index).store(revision, Ordering::Relaxed);
+        check
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn objects_are_updated_at_their_known_revision() {
+        let pods = Objects::new("/registry/pods/", 3, 100..=200);
+        let compared = || pods.write(1, 0).compare[0].target_union.clone();
+        assert_eq!(compared(), Some(TargetUnion::ModRevision(0)));
+        assert_eq!(pods.written(1, &Answer { revision: 8, succeeded: true, ..Answer::default() }), Check::Right);
+        assert_eq!(compared(), Some(TargetUnion::ModRevision(8)));
+        assert_eq!(pods.written(1, &Answer { revision: 12, found: 9, ..Answer::default() }), Check::Conflict);
+        assert_eq!(compared(), Some(TargetUnion::ModRevision(9)), "the revision of the object, not of the store");
+    }
+}

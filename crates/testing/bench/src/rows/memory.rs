@@ -1,0 +1,201 @@
+//! Memory of the server: for idle and slow clients, and at its peak under load.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use anyhow::Result;
+use stentor_proto::etcdserverpb::{CompactionRequest, WatchCreateRequest};
+use tokio::task::JoinSet;
+
+use super::{Size, deliver, fill, settled, writers};
+use crate::figures::{Figures, Unit};
+use crate::load::clients::{Pace, Until, Writers};
+use crate::load::connection::{Call, Protocol, framed};
+use crate::load::keys::Keys;
+use crate::load::watchers::{Distinct, Streams, watch_all, watch_key};
+use crate::load::work::{VALUE_SIZE, Work};
+use crate::target::Target;
+
+pub(super) const WATCHER: &str = "RSS per watcher";
+pub(super) const MILLION: &str = "RSS of 1,000,000 watchers";
+pub(super) const STREAM: &str = "RSS per idle stream";
+pub(super) const CONNECTION: &str = "RSS per idle connection";
+pub(super) const SLOW_STREAM: &str = "RSS held per slow stream";
+pub(super) const PEAK: &str = "server RSS, peak";
+pub(super) const GROWTH: &str = "server RSS, peak above idle";
+pub(super) const SLOWDOWN: &str = "put p99, beside lists / alone";
+
+/// Opens streams that have delivered events, to exclude one-time costs. Also returns the server's memory with them.
+async fn warm_streams(target: &Target, size: Size, count: usize) -> Result<(Streams, f64)> {
+    let keys = Keys::new("warm/", 1);
+    let mut streams = Streams::open(target.endpoints(), size.or_tiny(10, 2), count).await?;
+    streams.create(count, |_| watch_key(keys.get(0))).await?;
+    writers(target, 1, &keys, Pace::Closed).await?.run(Until::Count(10)).await?;
+    streams.expect(10 * count as u64).await?;
+    Ok((streams, settled(target, size).await?))
+}
+
+/// Returns the figures for `count` idle things, which have increased the server's memory from `before` to `after`.
+fn idle(name: &str, things: &str, count: usize, [before, after]: [f64; 2], streams: &Streams) -> Figures {
+    let mut figures = Figures::default();
+    figures.push(name, Unit::Bytes, (after - before) / count as f64);
+    figures.push(things, Unit::Count, count as f64);
+    figures.push("server RSS", Unit::Bytes, after);
+    figures.delivery(streams.seen().events);
+    figures
+}
+
+pub(super) async fn watchers(target: &Target, size: Size, kind: Distinct) -> Result<Figures> {
+    // etcd needs gigabytes and minutes for a million.
+    let count = size.pick(1_000, 50_000, if target.is_stentor { 1_000_000 } else { 200_000 });
+    let keys = Keys::new("idle/", count as u64);
+    let (mut streams, before) = warm_streams(target, size, size.or_tiny(100, 5)).await?;
+    let ((), used) = target.measure(streams.create(count, |index| kind.watch(&keys, index))).await?;
+    let after = settled(target, size).await?;
+    let mut figures = idle(WATCHER, "watchers", count, [before, after], &streams);
+    if count == 1_000_000 {
+        figures.push(MILLION, Unit::Bytes, after - before);
+    }
+    figures.push("server CPU per create", Unit::Micros, used.per(count as u64));
+    figures.push("creates per second", Unit::PerSecond, count as f64 / used.elapsed.as_secs_f64());
+    Ok(figures)
+}
+
+/// Streams with one idle watcher each.
+pub(super) async fn streams(target: &Target, size: Size) -> Result<Figures> {
+    let (warm, count) = (10, size.pick(50, 2_000, 10_000));
+    let keys = Keys::new("idle/", count as u64);
+    let (mut streams, before) = warm_streams(target, size, warm).await?;
+    streams.add(count).await?;
+    streams.create(warm + count, |index| watch_key(keys.get(index))).await?;
+    Ok(idle(STREAM, "streams", count, [before, settled(target, size).await?], &streams))
+}
+
+/// Connections with one idle watcher each.
+pub(super) async fn connections(target: &Target, size: Size) -> Result<Figures> {
+    let count = size.or_tiny(1_000, 20);
+    let keys = Keys::new("idle/", count as u64);
+    let (_warm, before) = warm_streams(target, size, size.or_tiny(10, 2)).await?;
+    let mut streams = Streams::open_with(target.endpoints(), count, count, Protocol::GrpcWithSmallWindows).await?;
+    streams.create(count, |index| watch_key(keys.get(index))).await?;
+    Ok(idle(CONNECTION, "connections", count, [before, settled(target, size).await?], &streams))
+}
+
+/// Writes without, then with streams that don't read, each on its own connection. At the end these resume, and must
+/// receive everything.
+pub(super) async fn slow_streams(target: &Target, size: Size) -> Result<Figures> {
+    let (slow_count, healthy_count) = (size.pick(3, 100, 400), size.or_tiny(10, 2));
+    let (keys, puts) = (Keys::new("slow/", 1_000), size.pick(200, 4_000, 100_000));
+    let writers = Writers::connect(target.endpoints(), 8, Work::puts(&keys, 1_024), Pace::Closed).await?;
+    let mut healthy = Streams::open(target.endpoints(), healthy_count, healthy_count).await?;
+    healthy.create(healthy_count, |_| watch_all(&keys, 0)).await?;
+    let write = || deliver(target, &writers, Until::Count(puts), &healthy, healthy_count as u64);
+    // Any load fills buffers and caches at first.
+    for _ in 0..3 {
+        write().await?;
+    }
+    let mut figures = Figures::default();
+    let mut growth = async |name: &str| {
+        target.idle_for(size.rest()).await?;
+        let before = target.resident()?;
+        let (done, used) = write().await?;
+        figures.latency(&format!("event {name}"), &healthy.seen().latency);
+        figures.latency(&format!("put {name}"), &done.latency);
+        figures.push(format!("server CPU per put {name}"), Unit::Micros, used.per(done.calls));
+        anyhow::Ok(used.resident - before)
+    };
+    let mut slow = Streams::open_with(target.endpoints(), slow_count, 0, Protocol::GrpcWithSmallWindows).await?;
+    let alone = growth("alone").await?;
+    slow.add(slow_count).await?;
+    slow.create(slow_count, |_| watch_all(&keys, 0)).await?;
+    slow.pause(true);
+    let beside = growth("beside slow").await?;
+    figures.push(SLOW_STREAM, Unit::Bytes, ((beside - alone) / slow_count as f64).max(0.0));
+    figures.push("server RSS", Unit::Bytes, target.resident()?);
+    slow.pause(false);
+    slow.expect(puts * slow_count as u64).await?;
+    let mut delivery = healthy.seen().events;
+    delivery.add(slow.seen().events);
+    figures.delivery(delivery);
+    Ok(figures)
+}
+
+/// Runs `work`, and returns its result with the highest resident memory of the server, which is read every 50 ms.
+async fn with_peak<T>(target: &Target, work: impl Future<Output = Result<T>>) -> Result<(T, f64)> {
+    let (mut work, mut peak) = (pin!(work), 0.0);
+    loop {
+        let result = tokio::time::timeout(Duration::from_millis(50), &mut work).await;
+        peak = target.resident()?.max(peak);
+        if let Ok(result) = result {
+            return Ok((result?, peak));
+        }
+    }
+}
+
+/// Updates keys at a fixed rate, with a watcher of previous values. Like Kubernetes, it compacts periodically, and keeps
+/// the history of the last period.
+pub(super) async fn steady_writes(target: &Target, size: Size) -> Result<Figures> {
+    let keys = Keys::new("steady/", size.or_tiny(20_000, 50));
+    let writers = Writers::connect(target.endpoints(), 16, Work::puts(&keys, 2_048), Pace::Open(2_000.0)).await?;
+    let mut streams = Streams::open(target.endpoints(), 1, 1).await?;
+    streams.create(1, |_| WatchCreateRequest { prev_kv: true, ..watch_all(&keys, 0) }).await?;
+    let compact = streams.call("KV/Compact")?;
+    let periods = async {
+        let mut compactable = None;
+        for _ in 0..size.pick(2, 3, 4) {
+            let done = writers.run(Until::Count(keys.count())).await?;
+            streams.expect(done.calls).await?;
+            if let Some(revision) = compactable.replace(done.revision) {
+                compact.send::<()>(&CompactionRequest { revision, physical: true }).await?;
+            }
+        }
+        Ok(())
+    };
+    let (((), peak), used) = target.measure(with_peak(target, periods)).await?;
+    let mut figures = Figures::default();
+    figures.push(PEAK, Unit::Bytes, peak);
+    figures.usage(&used);
+    figures.delivery(streams.seen().events);
+    Ok(figures)
+}
+
+/// Lets many clients list the same range at the same time, each on its own connection, beside puts at a fixed rate.
+pub(super) async fn concurrent_lists(target: &Target, size: Size) -> Result<Figures> {
+    let keys = Keys::new("list/", size.pick(500, 50_000, 285_000));
+    fill(target, size, &keys).await?;
+    let mut calls = Vec::new();
+    for _ in 0..size.or_tiny(100, 3) {
+        calls.push(Call::connect(target.endpoint(), "KV/Range").await?);
+    }
+    let writers = writers(target, 16, &Keys::new("present/", 1_000), Pace::Open(500.0)).await?;
+    let alone = writers.run(Until::Elapsed(size.settle())).await?;
+    let idle = target.resident()?;
+    let lists = async {
+        let mut lists = JoinSet::new();
+        for call in calls {
+            let request = framed(&keys.all());
+            // Only count the bytes: the responses would need more memory than the server.
+            lists.spawn_local(async move {
+                let mut total = 0;
+                let count = |bytes: &[u8]| {
+                    total += bytes.len();
+                    Ok(())
+                };
+                call.receive(request, count).await.map(|()| total)
+            });
+        }
+        lists.join_all().await.into_iter().collect::<Result<Vec<usize>>>()
+    };
+    let ((beside, (sizes, peak)), used) = target.measure(writers.during(with_peak(target, lists))).await?;
+    let mut figures = Figures::default();
+    figures.push(GROWTH, Unit::Bytes, (peak - idle).max(0.0));
+    figures.ratio(SLOWDOWN, beside.latency.micros(99.0), alone.latency.micros(99.0));
+    figures.percentiles("put, alone", &alone.latency);
+    figures.percentiles("put, beside lists", &beside.latency);
+    figures.push("size of a list", Unit::Bytes, sizes[0] as f64);
+    figures.push("all lists took", Unit::Micros, used.elapsed.as_secs_f64() * 1e6);
+    figures.usage(&used);
+    let least = keys.count() as usize * (keys.get(0).len() + VALUE_SIZE);
+    figures.exactly("wrong answers", sizes.iter().filter(|size| **size < least).count() as u64, 0);
+    Ok(figures)
+}

@@ -1,0 +1,136 @@
+//! Watchers at relays: processes of `stentor relay` in front of the server, which is their source.
+
+use std::time::Duration;
+
+use anyhow::Result;
+
+use super::{Size, deliver, fill, settled, writers};
+use crate::figures::{Figures, Unit};
+use crate::load::clients::{Pace, Until, Writers};
+use crate::load::keys::Keys;
+use crate::load::latency::Latency;
+use crate::load::watchers::{Delivery, Streams, watch_all, watch_key};
+use crate::target::Target;
+
+pub(super) const SHARE: &str = "source CPU for watchers, relayed over direct";
+pub(super) const ADDED: &str = "added event p50";
+pub(super) const MEMORY: &str = "relay RSS with 1,000,000 watchers";
+pub(super) const GROWTH: &str = "relay CPU per event, most relays over one";
+
+/// Puts at the source at a fixed rate, each of which matches every watcher.
+struct Puts<'a> {
+    source: &'a Target,
+    size: Size,
+    keys: Keys,
+    writers: Writers,
+    rate: f64,
+    delivery: Delivery,
+}
+
+/// Result of a measured phase. CPU times are in microseconds per put.
+struct Phase {
+    source_cpu: f64,
+    serving_cpu: f64,
+    latency: Latency,
+}
+
+impl<'a> Puts<'a> {
+    async fn connect(source: &'a Target, size: Size, rate: f64) -> Result<Puts<'a>> {
+        let keys = Keys::new("relay/", 100);
+        let writers = writers(source, 4, &keys, Pace::Open(rate)).await?;
+        Ok(Puts { source, size, keys, writers, rate, delivery: Delivery::default() })
+    }
+
+    /// Measures with this number of watchers at each process of `serving`.
+    async fn measure(&mut self, serving: &Target, watchers: usize) -> Result<Phase> {
+        let processes = serving.endpoints().len();
+        let in_total = |each: usize| each.min(watchers).max(1) * processes;
+        let mut streams = Streams::open(serving.endpoints(), in_total(10), in_total(100)).await?;
+        streams.create(watchers * processes, |_| watch_all(&self.keys, 0)).await?;
+        let write = |time: Duration| {
+            let puts = Until::Count((time.as_secs_f64() * self.rate).ceil() as u64);
+            deliver(serving, &self.writers, puts, &streams, (watchers * processes) as u64)
+        };
+        write(self.size.warm_up()).await?;
+        let ((done, at_serving), at_source) = self.source.measure(write(self.size.phase())).await?;
+        let seen = streams.seen();
+        self.delivery.add(seen.events);
+        let (source_cpu, serving_cpu) = (at_source.per(done.calls), at_serving.per(done.calls));
+        Ok(Phase { source_cpu, serving_cpu, latency: seen.latency.clone() })
+    }
+
+    fn finish(self, mut figures: Figures) -> Result<Figures> {
+        figures.push("puts per second", Unit::PerSecond, self.rate);
+        figures.push("source RSS", Unit::Bytes, self.source.resident()?);
+        figures.delivery(self.delivery);
+        Ok(figures)
+    }
+}
+
+/// CPU time of the source without watchers, with 10,000 at a relay, and with 10,000 of its own.
+pub(super) async fn cost(source: &Target, size: Size) -> Result<Figures> {
+    let watchers = size.or_tiny(10_000, 20);
+    // The rate is so low that each event needs a response of its own.
+    let mut puts = Puts::connect(source, size, 10.0).await?;
+    let alone = puts.measure(source, 0).await?.source_cpu;
+    let relayed = puts.measure(&source.start_relays(1)?, watchers).await?;
+    let direct = puts.measure(source, watchers).await?.source_cpu;
+    let mut figures = Figures::default();
+    figures.ratio(SHARE, (relayed.source_cpu - alone).max(0.0), (direct - alone).max(1.0));
+    figures.push("source CPU per put, none watching", Unit::Micros, alone);
+    figures.push("source CPU per put, relayed", Unit::Micros, relayed.source_cpu);
+    figures.push("source CPU per put, direct", Unit::Micros, direct);
+    figures.push("relay CPU per event", Unit::Micros, relayed.serving_cpu / watchers as f64);
+    figures.push("watchers", Unit::Count, watchers as f64);
+    puts.finish(figures)
+}
+
+/// Time from the start of a put to its event, directly and through a relay.
+pub(super) async fn latency(source: &Target, size: Size) -> Result<Figures> {
+    let mut puts = Puts::connect(source, size, 200.0).await?;
+    let direct = puts.measure(source, 1).await?;
+    let relayed = puts.measure(&source.start_relays(1)?, 1).await?;
+    let mut figures = Figures::default();
+    figures.latency("direct event", &direct.latency);
+    figures.latency("relayed event", &relayed.latency);
+    figures.push(ADDED, Unit::Micros, (relayed.latency.micros(50.0) - direct.latency.micros(50.0)).max(0.0));
+    figures.push("relay CPU per put", Unit::Micros, relayed.serving_cpu);
+    puts.finish(figures)
+}
+
+/// Memory of a relay with many keys and ten watchers of each, after every watcher has received an event.
+pub(super) async fn memory(source: &Target, size: Size) -> Result<Figures> {
+    let keys = Keys::new("relay/", size.pick(100, 10_000, 100_000));
+    let watchers = 10 * keys.count();
+    let relay = source.start_relays(1)?;
+    let mut streams = Streams::open(relay.endpoints(), 10, 100).await?;
+    let empty = relay.resident()?;
+    streams.create(watchers as usize, |index| watch_key(keys.get(index))).await?;
+    let idle = settled(&relay, size).await?;
+    fill(source, size, &keys).await?;
+    streams.expect(watchers).await?;
+    let mut figures = Figures::default();
+    figures.push(if size == Size::Full { MEMORY } else { "relay RSS" }, Unit::Bytes, settled(&relay, size).await?);
+    figures.push("relay RSS, empty", Unit::Bytes, empty);
+    figures.push("RSS per idle watcher", Unit::Bytes, (idle - empty) / watchers as f64);
+    figures.push("watchers", Unit::Count, watchers as f64);
+    figures.delivery(streams.seen().events);
+    Ok(figures)
+}
+
+/// CPU time per event for growing numbers of relays, each with the same number of watchers.
+pub(super) async fn scale(source: &Target, size: Size) -> Result<Figures> {
+    let watchers = size.or_tiny(2_500, 10);
+    let mut puts = Puts::connect(source, size, 10.0).await?;
+    let (mut figures, mut costs) = (Figures::default(), Vec::new());
+    for &relays in size.pick::<&[usize]>(&[1, 2], &[1, 2, 4], &[1, 2, 4, 8]) {
+        let phase = puts.measure(&source.start_relays(relays)?, watchers).await?;
+        let cost = phase.serving_cpu / (relays * watchers) as f64;
+        figures.push(format!("relay CPU per event, {relays} relays"), Unit::Micros, cost);
+        figures.push(format!("source CPU per put, {relays} relays"), Unit::Micros, phase.source_cpu);
+        costs.push(cost);
+    }
+    figures.ratio(GROWTH, costs[costs.len() - 1], costs[0]);
+    figures.push("watchers per relay", Unit::Count, watchers as f64);
+    puts.finish(figures)
+}

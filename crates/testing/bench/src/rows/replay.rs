@@ -1,0 +1,110 @@
+//! Watchers that start in the past.
+
+use anyhow::Result;
+
+use super::{Size, history, history_keys};
+use crate::figures::{Figures, Unit, median};
+use crate::load::latency::now;
+use crate::load::watchers::{Delivery, Streams, watch_all};
+use crate::target::Target;
+
+pub(super) const GROWTH: &str = "server CPU per event, longest / shortest from disk";
+
+#[derive(Clone, Copy, PartialEq)]
+enum Place {
+    Memory,
+    /// The server is restarted with an empty page cache before each replay.
+    Disk,
+}
+
+/// Replays the end of the history on some streams, each with its own connection.
+struct Replays {
+    streams: usize,
+    last_revision: i64,
+    delivery: Delivery,
+}
+
+impl Replays {
+    /// Returns the medians of the elapsed time and of the server's CPU time per event, in microseconds.
+    async fn measure(&mut self, target: &mut Target, revisions: u64, from: Place, times: u64) -> Result<(f64, f64)> {
+        let watch = watch_all(&history_keys(), self.last_revision - revisions.cast_signed() + 1);
+        let events = revisions * self.streams as u64;
+        let (mut elapsed, mut cpu) = (Vec::new(), Vec::new());
+        for _ in 0..times {
+            if from == Place::Disk {
+                target.restart_cold()?;
+            }
+            let mut streams = Streams::open(target.endpoints(), self.streams, self.streams).await?;
+            let replay = async {
+                let start = now();
+                streams.create(self.streams, |_| watch.clone()).await?;
+                streams.expect(events).await?;
+                Ok(streams.seen().last_event - start)
+            };
+            let (nanos, used) = target.measure(replay).await?;
+            elapsed.push(nanos as f64 / 1e3 / events as f64);
+            cpu.push(used.per(events));
+            self.delivery.add(streams.seen().events);
+        }
+        Ok((median(elapsed), median(cpu)))
+    }
+}
+
+/// Flushes the log into the store. Otherwise a restart would load the history into memory.
+async fn flush(target: &mut Target, size: Size) -> Result<()> {
+    target.restart_flushing()?;
+    target.idle_for(size.rest()).await
+}
+
+/// Measures many streams that replay the same revisions, from memory and from disk.
+pub(super) async fn catchup(target: &mut Target, size: Size) -> Result<Figures> {
+    let revisions = size.pick(200, 5_000, 20_000);
+    let last_revision = history(target, size, 32, revisions).await?;
+    let mut replays = Replays { streams: size.or_tiny(20, 3), last_revision, delivery: Delivery::default() };
+    let mut figures = Figures::default();
+    for (from, name, times) in
+        [(Place::Memory, "memory", size.pick(1, 3, 5)), (Place::Disk, "disk", size.pick(1, 1, 5))]
+    {
+        if from == Place::Disk {
+            flush(target, size).await?;
+        }
+        let (elapsed, cpu) = replays.measure(target, revisions, from, times).await?;
+        figures.push(format!("events per second from {name}"), Unit::PerSecond, 1e6 / elapsed);
+        figures.push(format!("server CPU per event from {name}"), Unit::Micros, cpu);
+        figures.push(format!("server RSS, from {name}"), Unit::Bytes, target.resident()?);
+    }
+    figures.delivery(replays.delivery);
+    Ok(figures)
+}
+
+/// Measures one stream that replays histories of growing length, from memory and from disk. Beyond the step from memory
+/// to disk, the cost per event must stay constant.
+pub(super) async fn length(target: &mut Target, size: Size) -> Result<Figures> {
+    let lengths = size.pick::<&[u64]>(&[100, 500], &[4_000, 40_000], &[10_000, 100_000, 1_000_000]);
+    let longest = lengths[lengths.len() - 1];
+    let mut replays = Replays { streams: 1, last_revision: 0, delivery: Delivery::default() };
+    let mut figures = Figures::default();
+    let mut push = |name: String, (elapsed, cpu)| {
+        figures.push(format!("time per event {name}"), Unit::Micros, elapsed);
+        figures.push(format!("server CPU per event {name}"), Unit::Micros, cpu);
+        cpu
+    };
+    let mut written = 0;
+    for &length in lengths {
+        replays.last_revision = history(target, size, 32, length - written).await?;
+        written = length;
+        // A short replay is too quick to measure only once.
+        let times = (longest / length / 2).clamp(3, 15);
+        push(format!("of {length}"), replays.measure(target, length, Place::Memory, times).await?);
+    }
+    flush(target, size).await?;
+    let mut costs = Vec::new();
+    for &length in lengths {
+        let measured = replays.measure(target, length, Place::Disk, size.or_tiny(3, 1)).await?;
+        costs.push(push(format!("of {length} from disk"), measured));
+    }
+    figures.ratio(GROWTH, costs[costs.len() - 1], costs[0]);
+    figures.push("server RSS", Unit::Bytes, target.resident()?);
+    figures.delivery(replays.delivery);
+    Ok(figures)
+}

@@ -1,0 +1,98 @@
+//! Runs the rows at their smallest size on real servers. Timings are ignored.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::Mutex;
+
+use stentor_e2e::peers;
+
+use super::*;
+use crate::compare::Servers;
+use crate::load::block_on;
+use crate::load::connection::Endpoint;
+use crate::origin::Origin;
+use crate::report;
+
+fn stentor() -> std::path::PathBuf {
+    peers::binary(peers::SERVER).expect("STENTOR_TEST_SERVER must name the server: use `cargo xtask test`")
+}
+
+/// Returns the faults of the server, and checks that the row has measured what its goals need.
+fn faults(row: &Row, binary: &Path) -> Vec<String> {
+    let (name, stentor) = (row.name, stentor());
+    let run = async { row.run(&mut Target::start(binary, row.setup, &stentor).await?, Size::Tiny).await };
+    let figures = block_on(run).unwrap_or_else(|error| panic!("{name}: {error:#}"));
+    for Goal(figure, _) in row.goals.iter().filter(|goal| !goal.0.contains("1,000,000")) {
+        assert!(figures.get(figure).is_some(), "{name} has no {figure}");
+    }
+    assert!(
+        figures.get("answers") != Some(0.0) && figures.0.iter().all(|f| f.value.is_finite()),
+        "{name}: {figures:?}"
+    );
+    let names: BTreeSet<_> = figures.0.iter().map(|figure| &figure.name).collect();
+    assert_eq!(names.len(), figures.0.len(), "{name} has a duplicate figure");
+    figures.faults()
+}
+
+#[test]
+fn every_row_runs() {
+    // Rows mostly wait, and the last ones longest.
+    let rows = Mutex::new(ROWS.iter().rev());
+    let next = || rows.lock().unwrap().next();
+    let run = || std::iter::from_fn(next).for_each(|row| assert_eq!(faults(row, &stentor()), [""; 0], "{}", row.name));
+    std::thread::scope(|scope| (0..8).for_each(|_| drop(scope.spawn(run))));
+}
+
+/// Covers each way to start, restart and call etcd. Its faults are tolerated: version 3.5.1 has some.
+#[test]
+fn rows_run_on_etcd() {
+    let Some(etcd) = peers::required(peers::ETCD_35, "rows_run_on_etcd") else { return };
+    std::thread::scope(|scope| {
+        for name in
+            ["kubernetes", "put-tls", "put-gateway", "get-auth", "list", "catchup", "relay-latency", "cluster-get"]
+        {
+            scope.spawn(|| faults(Row::named(name).unwrap(), &etcd));
+        }
+    });
+}
+
+#[test]
+fn comparisons_have_both_sides_and_judge_every_goal() {
+    let servers = Servers { server: Some(stentor()), peer: Some(stentor()), endpoint: None, pid: None };
+    let compare = async { Ok(servers.compare(Row::named("fanout-key")?, Size::Tiny, 2, Origin::default()).await) };
+    let outcome = block_on(compare).unwrap();
+    assert_eq!(outcome.failures, [""; 0]);
+    assert!(outcome.peer.find(events::CPU).unwrap().spread.is_some());
+    let goals = report::goals(&[outcome], ["a", "b"], Size::Full).unwrap().aligned();
+    assert!(goals.contains(events::CPU) && !goals.contains("not measured"), "{goals}");
+}
+
+#[test]
+fn running_servers_are_measured_but_never_restarted() {
+    let test = async {
+        let started = Target::start(&stentor(), Setup::Single, &stentor()).await?;
+        let mut running = Target::running(started.endpoint().address, None);
+        let figures = Row::named("put-1")?.run(&mut running, Size::Tiny).await?;
+        assert!(figures.get("put p50").is_some() && figures.get("server CPU per put").is_none());
+        assert!(Row::named("restart")?.run(&mut running, Size::Tiny).await.is_err());
+        Ok(())
+    };
+    block_on(test).unwrap();
+}
+
+#[test]
+fn wrong_responses_and_failed_calls_end_a_load() {
+    let test = async {
+        let (keys, stentor) = (Keys::new("k", 1), stentor());
+        let call = async |endpoint, work| Clients::connect(&[endpoint], 1).await?.run(&work, Until::Count(1)).await;
+        for setup in [Setup::Tls, Setup::Auth] {
+            let target = Target::start(&stentor, setup, &stentor).await?;
+            let error = call(target.endpoint().clone(), Work::gets(&keys, false)).await.err();
+            assert!(error.is_some_and(|error| error.to_string().contains("were wrong")), "the key doesn't exist");
+            let anonymous = Endpoint { tls: None, token: None, ..target.endpoint().clone() };
+            assert!(call(anonymous, Work::puts(&keys, VALUE_SIZE)).await.is_err());
+        }
+        Ok(())
+    };
+    block_on(test).unwrap();
+}
