@@ -5,7 +5,6 @@ mod invariants;
 mod model;
 mod properties;
 mod random;
-mod timings;
 
 use stentor_proto::Revision;
 
