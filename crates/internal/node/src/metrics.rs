@@ -8,6 +8,7 @@ mod requests;
 
 use std::ops::Deref;
 use std::sync::Arc;
+use std::time::Duration;
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -15,6 +16,8 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 use stentor_metrics::{Durations, Scope};
+use stentor_raft::Follower;
+use stentor_state::{Alarm, AlarmKind};
 
 pub use corruption::CorruptionMetrics;
 use history::HistoryMetrics;
@@ -73,6 +76,21 @@ impl Metrics {
             requests: RequestMetrics::new(registry),
             history: HistoryMetrics::new(registry),
         }))
+    }
+
+    /// Gives a made-up value to each metric that is missing without one, to generate the reference of all metrics.
+    #[doc(hidden)]
+    pub fn add_examples(&self) {
+        self.server.set_id(1);
+        self.corruption.set_alarms([Alarm { member_id: 1, kind: AlarmKind::Corrupt }].into_iter());
+        self.network.outgoing(2);
+        self.network.incoming(2);
+        self.network.set_members(1, [(2, true)].into_iter());
+        self.network.answered(2, Duration::ZERO);
+        self.network.rejected("example");
+        self.followers.set(0, &[Follower { id: 2, matched: 0, recent: true, needs_snapshot: false }]);
+        self.requests.answered(RequestKind::Put, true, Duration::ZERO);
+        self.requests.applied(RequestKind::Put, true, Duration::ZERO);
     }
 }
 

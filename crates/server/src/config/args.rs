@@ -68,8 +68,8 @@ fn not_a_flag(arg: &str) -> ConfigError {
     }
 }
 
-const ETCD: &str = "ETCD_";
-const STENTOR: &str = "STENTOR_";
+pub(super) const ETCD: &str = "ETCD_";
+pub(super) const STENTOR: &str = "STENTOR_";
 
 /// Reads `ETCD_` and `STENTOR_` variables into `values`. `STENTOR_` variables take precedence, and empty ones are
 /// ignored. Returns a warning for each unknown name. It is not an error, since orchestrators set variables of their
@@ -100,12 +100,12 @@ fn flag_name(variable: &str, prefix: &str) -> String {
 }
 
 /// Returns the name of the variable that stands for a flag.
-fn variable(flag: &str, prefix: &str) -> String {
+pub(super) fn variable(flag: &str, prefix: &str) -> String {
     let (prefix, name) = flag.strip_prefix(OWN_PREFIX).map_or((prefix, flag), |own| (STENTOR, own));
     format!("{prefix}{}", name.to_ascii_uppercase().replace('-', "_"))
 }
 
-fn flag_of_variable(name: &str, prefix: &str) -> Option<&'static Flag> {
+pub(super) fn flag_of_variable(name: &str, prefix: &str) -> Option<&'static Flag> {
     let rest = flag_name(name, prefix);
     if prefix == STENTOR {
         let own = format!("{OWN_PREFIX}{rest}");

@@ -26,7 +26,7 @@ pub(crate) enum Kind {
 pub(crate) enum Effect {
     /// Implemented, as described by its help text.
     Acts,
-    /// Accepted without effect, and reported in one warning.
+    /// Accepted without effect, and reported in a warning.
     Ignored,
     /// Not implemented, and unsafe to ignore: any value other than empty, false or the default is an error.
     Unsafe,
@@ -74,7 +74,7 @@ const EXPERIMENTAL_PREFIX: &str = "experimental-";
 
 /// Flags that have [`EXPERIMENTAL_PREFIX`] in etcd 3.4 to 3.6, and that have no prefix or are a feature gate in etcd
 /// 3.7.
-const ONCE_EXPERIMENTAL: &[&str] = &[
+pub(super) const ONCE_EXPERIMENTAL: &[&str] = &[
     "backend-bbolt-freelist-type",
     "bootstrap-defrag-threshold-megabytes",
     "compact-hash-check-enabled",

@@ -57,7 +57,7 @@ fn indented(text: &str) -> String {
     lines
 }
 
-fn title(group: Group) -> &'static str {
+pub(super) fn title(group: Group) -> &'static str {
     match group {
         Group::Member => "Member",
         Group::Clustering => "Clustering",

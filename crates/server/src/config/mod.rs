@@ -16,6 +16,8 @@ mod help;
 mod log_rotation;
 mod memory;
 mod node;
+#[cfg(test)]
+mod reference;
 pub(crate) mod relay;
 mod suites;
 #[cfg(test)]

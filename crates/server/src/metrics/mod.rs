@@ -4,6 +4,8 @@ mod audit;
 mod clients;
 mod prefixes;
 mod process;
+#[cfg(all(test, target_os = "linux"))]
+mod reference;
 mod text;
 mod watch;
 

@@ -1,5 +1,7 @@
 //! Checks that the tests listed in docs/development/watch-tests.md and docs/development/never.md exist.
 
+mod links;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 

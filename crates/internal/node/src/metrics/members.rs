@@ -51,6 +51,11 @@ impl NetworkMetrics {
     pub(crate) fn answered(&self, by: u64, took: Duration) {
         self.peer_round_trip_time.get_or_create(&[("To", format!("{by:x}"))]).observe(took.as_secs_f64());
     }
+
+    /// Counts a rejected message from another member.
+    pub(crate) fn rejected(&self, reason: &'static str) {
+        self.rejected_peer_messages.get_or_create(&[("reason", reason)]).inc();
+    }
 }
 
 /// Replication progress of the other members. Only the leader reports it.

@@ -33,7 +33,7 @@ impl Rejections {
 
     /// Counts one message that claims to come from `from`. `reason` is the label of the metric, and `error` is logged.
     pub(crate) fn add(&self, from: u64, reason: &'static str, error: &dyn Display) {
-        self.metrics.network.rejected_peer_messages.get_or_create(&[("reason", reason)]).inc();
+        self.metrics.network.rejected(reason);
         if let Some(suppressed) = self.suppressed(reason) {
             warn!(from = format!("{from:x}"), reason, %error, suppressed, "rejected a message from another member");
         }

@@ -3,6 +3,8 @@
 mod connections;
 mod grpc;
 
+use std::path::Path;
+
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
@@ -27,7 +29,7 @@ pub struct Metrics {
     pub(crate) unsent_answer_bytes: Gauge,
     pub(crate) unfinished_request_bytes: Gauge,
     /// Unix time at which the first certificate in a file expires.
-    pub(crate) certificate_expiry: Family<[(&'static str, String); 1], Gauge>,
+    certificate_expiry: Family<[(&'static str, String); 1], Gauge>,
 }
 
 impl Metrics {
@@ -65,5 +67,18 @@ impl Metrics {
             "Time at which the first certificate in a file expires, in Unix seconds",
         );
         metrics
+    }
+
+    /// Publishes when the first certificate in a file expires, in Unix seconds.
+    pub(crate) fn set_certificate_expiry(&self, file: &Path, seconds: u64) {
+        let label = [("file", file.display().to_string())];
+        self.certificate_expiry.get_or_create(&label).set(i64::try_from(seconds).unwrap_or(i64::MAX));
+    }
+
+    /// Gives a made-up value to each metric that is missing without one, to generate the reference of all metrics.
+    #[doc(hidden)]
+    pub fn add_examples(&self) {
+        self.connections.of("clients");
+        self.set_certificate_expiry(Path::new("example.crt"), 0);
     }
 }

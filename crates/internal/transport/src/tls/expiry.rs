@@ -72,8 +72,7 @@ impl Expiry {
 
     fn publish(&self, metrics: &Metrics) {
         let seconds = self.at.duration_since(UNIX_EPOCH).map_or(0, |at| at.as_secs());
-        let label = [("file", self.file.display().to_string())];
-        metrics.certificate_expiry.get_or_create(&label).set(i64::try_from(seconds).unwrap_or(i64::MAX));
+        metrics.set_certificate_expiry(&self.file, seconds);
     }
 
     fn warn(&self, now: SystemTime) {

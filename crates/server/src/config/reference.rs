@@ -1,0 +1,73 @@
+//! Generates docs/reference/flags.md.
+
+use std::path::Path;
+
+use super::args::{ETCD, STENTOR, flag_of_variable, variable};
+use super::flags::{Effect, FEATURE_GATES, FLAGS, Flag, GATES_THAT_ACT, Kind, ONCE_EXPERIMENTAL};
+use super::help::title;
+
+const INTRODUCTION: &str = "\
+# Flags of the server
+
+<!-- Generated from crates/server/src/config/flags.rs: STENTOR_UPDATE_DOCS=1 cargo test -p stentor-server --lib reference -->
+
+These are all flags of `stentor` and `stentor relay`, apart from `--help` and `--version`.
+[Running Stentor](../guides/operations.md) explains how to use them.
+
+- Write a flag as `--name=value`, `--name value`, or with a single dash. A boolean is `--name` or `--name=false`. If a flag is
+  repeated, the last value is used.
+- Each `ETCD_` variable also exists with the prefix `STENTOR_`. Flags take precedence over `STENTOR_` variables, and these over
+  `ETCD_` variables.
+- With `--config-file`, only that file is used. It is YAML with the names of the flags as keys, as in etcd.
+- Flags marked **no effect** are accepted for compatibility with etcd, and cause a warning at startup.
+- Flags marked **not supported** prevent the server from starting, unless they are empty or have their default.
+";
+
+fn row(flag: &Flag) -> String {
+    let Flag { name, default, help, .. } = flag;
+    let accepted = |prefix| {
+        let variable = variable(name, prefix);
+        (variable.starts_with(prefix) && flag_of_variable(&variable, prefix)?.name == *name).then_some(variable)
+    };
+    let variable = accepted(ETCD).or_else(|| accepted(STENTOR)).expect("every flag has a variable");
+    let value = match flag.kind {
+        Kind::Bool => "boolean",
+        Kind::Int | Kind::Uint | Kind::Float => "number",
+        Kind::Duration => "duration",
+        Kind::Urls => "URLs",
+        Kind::Text => "text",
+    };
+    let default = if default.is_empty() { String::new() } else { format!("`{default}`") };
+    let mark = match flag.effect {
+        Effect::Acts => "",
+        Effect::Ignored => "**No effect.** ",
+        Effect::Unsafe => "**Not supported.** ",
+    };
+    let help = help.replace('<', "\\<");
+    format!("| `--{name}`<br>`{variable}` | {value} | {default} | {mark}{help} |\n")
+}
+
+fn list<'a>(names: impl IntoIterator<Item = &'a &'a str>) -> String {
+    names.into_iter().map(|name| format!("`{name}`")).collect::<Vec<_>>().join(", ")
+}
+
+#[test]
+fn the_reference_is_current() {
+    let mut text = INTRODUCTION.to_owned();
+    for group in FLAGS.chunk_by(|a, b| a.group == b.group) {
+        text += &format!("\n## {}\n\n", title(group[0].group));
+        text += "| flag and variable | value | default | meaning |\n|---|---|---|---|\n";
+        text.extend(group.iter().map(row));
+    }
+    text += &format!(
+        "\n## Feature gates\n\nThese gates of `--feature-gates` have an effect: {}.\n\nThese are only accepted: {}.\n\
+         \n## Older names\n\nThese flags are also accepted with the prefix `--experimental-`, as in etcd 3.4 to 3.6: {}.\n",
+        list(GATES_THAT_ACT),
+        list(FEATURE_GATES.iter().filter(|gate| !GATES_THAT_ACT.contains(gate))),
+        list(ONCE_EXPERIMENTAL),
+    );
+    stentor_harness::assert_current(
+        &Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/flags.md"),
+        &text,
+    );
+}
