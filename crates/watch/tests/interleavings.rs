@@ -16,6 +16,7 @@ use shuttle::future::block_on;
 use shuttle::scheduler::RandomScheduler;
 use shuttle::sync::atomic::AtomicI64;
 use shuttle::thread;
+use stentor_harness::settings;
 use stentor_mvcc::{ChangeId, Commit, Error, Observer as _, Record};
 use stentor_proto::Revision;
 use stentor_proto::etcdserverpb::WatchCreateRequest;
@@ -165,16 +166,12 @@ async fn watch_a(hub: Arc<Hub>, start: i64) {
     assert!(stream.next_response().is_none());
 }
 
-fn number(name: &str, default: u64) -> u64 {
-    std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
-}
-
 fn schedules() -> usize {
-    number("STENTOR_SCHEDULES", 2_000) as usize
+    settings::count("STENTOR_SCHEDULES", 2_000)
 }
 
 fn explore(scenario: impl Fn() + Send + Sync + 'static) {
-    let scheduler = RandomScheduler::new_from_seed(number("STENTOR_SEED", 1), schedules());
+    let scheduler = RandomScheduler::new_from_seed(settings::seed(1), schedules());
     Runner::new(scheduler, shuttle::Config::default()).run(scenario);
 }
 

@@ -3,6 +3,8 @@
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::{Duration, Instant};
 
+use stentor_harness::settings;
+
 use crate::{Inputs, Outcome, Target};
 
 /// Default seed.
@@ -22,9 +24,9 @@ pub enum Budget {
 impl Budget {
     /// Reads `STENTOR_FUZZ_SECONDS` or `STENTOR_FUZZ_CASES`, or uses a small default.
     pub fn from_env() -> Budget {
-        match (variable("STENTOR_FUZZ_SECONDS"), variable("STENTOR_FUZZ_CASES")) {
-            (Some(seconds), _) => Budget::Time(Duration::from_secs(seconds)),
-            (None, cases) => Budget::Cases(cases.unwrap_or(CASES)),
+        match settings::count("STENTOR_FUZZ_SECONDS", 0) {
+            0 => Budget::Cases(settings::count("STENTOR_FUZZ_CASES", CASES)),
+            seconds => Budget::Time(Duration::from_secs(seconds)),
         }
     }
 
@@ -51,7 +53,7 @@ pub struct Tally {
 /// If the target panics; the input is printed first. Also if the inputs were all accepted or all refused, since that
 /// tests little.
 pub fn run(target: &Target, budget: Budget) -> Tally {
-    let seed = variable("STENTOR_SEED").unwrap_or(SEED);
+    let seed = settings::seed(SEED);
     let samples = (target.samples)();
     for sample in &samples {
         let outcome = run_input(target, sample, "a sample");
@@ -78,13 +80,6 @@ fn run_input(target: &Target, input: &[u8], which: &str) -> Outcome {
         eprintln!("{} fails on {which}: b\"{}\"", target.name, input.escape_ascii());
         resume_unwind(panic)
     })
-}
-
-fn variable(name: &str) -> Option<u64> {
-    let text = std::env::var(name).ok()?;
-    let number = text.parse();
-    assert!(number.is_ok(), "{name} is not a number: {text}");
-    number.ok()
 }
 
 #[cfg(test)]

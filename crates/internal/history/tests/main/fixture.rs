@@ -105,8 +105,3 @@ pub(crate) fn all<T, P>(first: P, page: impl Fn(P) -> Result<Page<T, P>, Error>)
     }
     Ok(items)
 }
-
-/// Returns a setting of the randomized tests.
-pub(crate) fn setting(name: &str, default: u64) -> u64 {
-    std::env::var(name).map_or(default, |text| text.parse().unwrap())
-}

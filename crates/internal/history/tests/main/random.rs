@@ -8,11 +8,12 @@ use bytes::Bytes;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
+use stentor_harness::settings;
 use stentor_history::{Change, Difference, Error, Retention, Timeline, TreeEntry};
 use stentor_mvcc::{ChangeId, Record};
 use stentor_proto::{KeyRange, Revision};
 
-use crate::fixture::{Fixture, UNLIMITED, all, revision, setting};
+use crate::fixture::{Fixture, UNLIMITED, all, revision};
 
 /// Keys that are prefixes of each other, with the bytes that the archive escapes.
 const KEYS: [&[u8]; 10] = [b"\0", b"a", b"a\0", b"a\0\xff", b"a/", b"a/b", b"a/c/d", b"a/c/e", b"a0", b"\xff\xff"];
@@ -178,8 +179,8 @@ fn run(seed: u64, reached: &mut Reached) {
 #[test]
 fn timelines_agree_with_a_model() {
     let mut reached = Reached::default();
-    let first = setting("STENTOR_SEED", 0);
-    for seed in first..first + setting("STENTOR_CASES", 1_000).div_ceil(10) {
+    let first = settings::seed(0);
+    for seed in first..first + settings::count("STENTOR_CASES", 1_000_u64).div_ceil(10) {
         run(seed, &mut reached);
     }
     let Reached { archived_reads, reads_of_trimmed_archives, reads_while_copying, refusals, crashes } = reached;

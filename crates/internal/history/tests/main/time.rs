@@ -2,9 +2,10 @@
 
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
+use stentor_harness::settings;
 use stentor_history::Error;
 
-use crate::fixture::{Fixture, UNLIMITED, revision, setting};
+use crate::fixture::{Fixture, UNLIMITED, revision};
 
 /// Returns a store whose revisions from 2 on have these times.
 fn with_times(times: impl IntoIterator<Item = u64>) -> Fixture {
@@ -38,7 +39,7 @@ fn a_time_before_the_kept_history_is_refused() {
 
 #[test]
 fn results_are_monotonic_for_any_clock() {
-    let mut random = StdRng::seed_from_u64(setting("STENTOR_SEED", 0));
+    let mut random = StdRng::seed_from_u64(settings::seed(0));
     for _ in 0..20 {
         let times: Vec<u64> = (0..random.random_range(1..200)).map(|_| random.random_range(1..100)).collect();
         let fixture = with_times(times.clone());

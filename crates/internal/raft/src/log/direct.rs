@@ -122,7 +122,7 @@ mod tests {
         let mut expected = vec![7; 1 << 20];
         file.write_all_at(&expected, 0).unwrap();
         let Some(direct) = DirectFile::open(&path) else {
-            println!("SKIPPED: direct writes, which this file system doesn't support");
+            stentor_harness::skip("this file system doesn't support direct writes");
             return;
         };
         let mut rng = StdRng::seed_from_u64(22);
@@ -144,7 +144,7 @@ mod tests {
                 end = 0;
             }
             if !direct.write(&file, &bytes, end as u64).unwrap() {
-                println!("SKIPPED: direct writes, which this file system refuses");
+                stentor_harness::skip("this file system refuses direct writes");
                 return;
             }
             expected[end..end + bytes.len()].copy_from_slice(&bytes);

@@ -17,9 +17,8 @@ mod reads;
 mod rejected;
 mod world;
 
-use std::env;
-
 use rand::Rng;
+use stentor_harness::settings;
 
 use check::Violation;
 use faults::Rates;
@@ -29,10 +28,6 @@ use world::World;
 
 /// Minimum number of seeds that must reach every situation.
 const MIN_SEEDS: u64 = 100;
-
-fn number(name: &str, default: u64) -> u64 {
-    env::var(name).map_or(default, |text| text.parse().unwrap_or_else(|error| panic!("{name}: {error}")))
-}
 
 /// Prints how to repeat a run if it fails or panics.
 struct Replay(u64);
@@ -50,7 +45,7 @@ impl Drop for Replay {
 
 #[test]
 fn clusters_keep_their_invariants() {
-    let (seeds, first) = (number("STENTOR_CLUSTER_SEEDS", 100), number("STENTOR_SEED", 1));
+    let (seeds, first) = (settings::count("STENTOR_CLUSTER_SEEDS", 100), settings::seed(1));
     let mut all = Reached::default();
     let mut longest = 0;
     for seed in first..first + seeds {
@@ -83,7 +78,7 @@ const REASONS: [InvalidMessage; 12] = [
 #[test]
 fn forged_messages_make_no_member_panic_or_fail_to_start() {
     let mut attacks = Attacks::default();
-    for seed in 1..=number("STENTOR_ATTACK_SEEDS", 200) {
+    for seed in 1..=settings::count("STENTOR_ATTACK_SEEDS", 200) {
         let _replay = Replay(seed);
         attack::run(seed, &mut attacks);
     }
@@ -94,7 +89,7 @@ fn forged_messages_make_no_member_panic_or_fail_to_start() {
 #[test]
 fn invariants_hold_and_clusters_recover_despite_forged_messages() {
     let mut attacks = Attacks::default();
-    for seed in 1..=number("STENTOR_ATTACK_SEEDS", 50) {
+    for seed in 1..=settings::count("STENTOR_ATTACK_SEEDS", 50) {
         let _replay = Replay(seed);
         let mut world = World::new(seed);
         world.is_attacked = true;

@@ -1,15 +1,9 @@
-//! Tests of the whole store, against a model and with failing disks.
+//! Tests of the state machine. The keys and their history are tested in `stentor-mvcc`.
 
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 mod auth;
-mod checkpoints;
-mod failures;
-#[cfg(feature = "rocksdb")]
-mod formats;
-mod model;
-mod property;
+mod damage;
 mod relays;
 mod snapshots;
-mod space;
-mod storage;
+mod tables;

@@ -1,256 +1,73 @@
-//! Snapshots that are truncated, corrupt, interrupted, or restored with options. Complete ones are covered by the
-//! property test.
+//! What snapshots contain besides the keys, and the bytes of everything that is stored.
 
-use std::io::{self, Read};
+use std::io::Read;
 
-use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
-use stentor_mvcc::engine::Engine;
+use stentor_mvcc::Options;
 use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
-use stentor_mvcc::snapshot::{RestoreError, Restored, Trailer};
-use stentor_mvcc::{LogPosition, Options};
-use stentor_proto::etcdserverpb::{
-    AlarmRequest, DeleteRangeRequest, LeaseCheckpoint, LeaseCheckpointRequest, LeaseGrantRequest, PutRequest,
-    RangeRequest,
-};
-use stentor_proto::snapshot::{HeaderError, read_header};
+use stentor_mvcc::snapshot::RestoreError;
+use stentor_proto::Revision;
+use stentor_proto::etcdserverpb::{AlarmRequest, DeleteRangeRequest, LeaseGrantRequest, PutRequest};
 use stentor_proto::storagepb::{Identity, log_entry::Op};
-use stentor_proto::{EtcdError, Revision};
-use stentor_state::Store;
 use stentor_state::snapshot::{RestoreOptions, restore};
-
-use crate::property::run;
+use stentor_state::{Store, set_identity};
 
 fn engine() -> MemoryEngine {
     MemoryEngine::open(&Disk::new()).unwrap()
 }
 
-/// Creates a store with every kind of data and several frames of history.
 fn filled() -> Store {
-    let options = Options { wall_clock: || 1_700_000_000_000, ..Options::default() };
-    let store = Store::open(engine(), options).unwrap();
+    let store = Store::open(engine(), Options { wall_clock: || 1_800_000_000_000, ..Options::default() }).unwrap();
     store.set_identity(&Identity { cluster_id: 1, member_id: 2, ..Identity::default() }).unwrap();
-    store.execute(Op::LeaseGrant(LeaseGrantRequest { id: 5, ttl: 60 })).unwrap();
-    let checkpoints = vec![LeaseCheckpoint { id: 5, remaining_ttl: 17 }];
-    store.execute(Op::LeaseCheckpoint(LeaseCheckpointRequest { checkpoints })).unwrap();
-    let put = |key: String, size: usize, lease| {
-        let put = PutRequest { key: key.into(), value: vec![b'v'; size].into(), lease, ..Default::default() };
-        store.put(put).unwrap();
-    };
-    for n in 0..40 {
-        put(format!("{:02}", n % 10), n * 100, if n % 3 == 0 { 5 } else { 0 });
+    store.execute(Op::LeaseGrant(LeaseGrantRequest { id: -9, ttl: 60 })).unwrap();
+    for (key, lease) in [("a", 0), ("b", 0), ("a", -9), ("c", 0)] {
+        store.put(PutRequest { key: key.into(), value: "v".into(), lease, ..Default::default() }).unwrap();
     }
-    put("large".into(), 300_000, 0);
-    store.delete_range(DeleteRangeRequest { key: "07".into(), ..Default::default() }).unwrap();
-    store.compact(Revision::new(20).unwrap()).unwrap();
-    store.execute(Op::Alarm(AlarmRequest { action: 1, member_id: 3, alarm: 2 })).unwrap();
+    store.delete_range(DeleteRangeRequest { key: "b".into(), ..Default::default() }).unwrap();
+    store.compact(Revision::new(4).unwrap()).unwrap();
+    store.execute(Op::Alarm(AlarmRequest { action: 1, member_id: 2, alarm: 1 })).unwrap();
     store
 }
 
-fn bytes(store: &Store, chunk: usize) -> Vec<u8> {
-    let mut snapshot = store.snapshot("9.8.7").unwrap();
-    let mut bytes = Vec::new();
-    while let Some(chunk) = snapshot.next_chunk(chunk).unwrap() {
-        bytes.extend_from_slice(&chunk);
-    }
-    assert_eq!(bytes.len() as u64, snapshot.total_len());
-    bytes
-}
-
-fn with_trailer(mut bytes: Vec<u8>) -> Vec<u8> {
-    let mut trailer = Trailer::default();
-    trailer.update(&bytes);
-    bytes.extend(trailer.finish());
-    bytes
-}
-
-const TRAILER: RestoreOptions =
-    RestoreOptions { trailer: true, bump_revision: 0, mark_compacted: false, drop_alarms: false, applied: None };
-
-fn restored(bytes: &[u8], options: &RestoreOptions) -> Result<(Store, Restored), RestoreError> {
-    let engine = engine();
-    let restored = restore(&mut &bytes[..], &engine, options)?;
-    Ok((Store::open(engine, Options::default()).unwrap(), restored))
+pub(crate) fn snapshot(store: &Store) -> Vec<u8> {
+    let mut snapshot = store.snapshot("0.1.0").unwrap();
+    std::iter::from_fn(|| snapshot.next_chunk(1 << 20).unwrap()).flatten().collect()
 }
 
 #[test]
-fn restored_snapshots_equal_the_original() {
-    let store = filled();
-    let snapshot = bytes(&store, 32 << 10);
-    assert_eq!(snapshot, bytes(&store, 1000), "the bytes do not depend on the chunks");
-    assert_eq!(snapshot.len() % 512, 0);
-    let head = read_header(&mut &snapshot[..]).unwrap();
-    assert_eq!((head.revision, head.compacted_revision, head.total_keys), (43, 20, 10));
-    assert_eq!((head.created_unix_ms, &head.server_version[..]), (1_700_000_000_000, "9.8.7"));
-
-    let (copy, restored) = restored(&with_trailer(snapshot), &TRAILER).unwrap();
-    assert_eq!((restored.revision, &restored.header), (43, &head));
-    let (ours, theirs) = (store.view(), copy.view());
-    for revision in 20..=43 {
-        assert_eq!(ours.hash_history(revision).unwrap(), theirs.hash_history(revision).unwrap(), "at {revision}");
-    }
-    let leases = |store: &stentor_state::View| store.leases().iter().map(|(id, l)| (id, *l)).collect::<Vec<_>>();
-    assert_eq!(leases(&ours), leases(&theirs));
-    assert!(ours.all_alarms().eq(theirs.all_alarms()));
-    assert_eq!(ours.applied(), theirs.applied());
-    assert_eq!(head.logical_bytes, theirs.logical_bytes());
-    assert_eq!(copy.identity().unwrap(), None, "the identity must not be copied");
-    drop((ours, theirs));
-    store.finish_compactions().unwrap();
-    assert_eq!(store.view().logical_bytes(), copy.view().logical_bytes(), "compacted records must be left out");
-}
-
-#[test]
-fn snapshots_have_the_state_at_their_start() {
-    let store = filled();
-    // The alarm refuses writes, so raise it last.
-    store.execute(Op::Alarm(AlarmRequest { action: 2, member_id: 3, alarm: 2 })).unwrap();
-    let before = bytes(&store, 4096);
-    let mut snapshot = store.snapshot("9.8.7").unwrap();
-    let mut now = snapshot.next_chunk(100).unwrap().unwrap().to_vec();
-    store.put(PutRequest { key: "new".into(), ..Default::default() }).unwrap();
-    store.delete_range(DeleteRangeRequest { key: "large".into(), ..Default::default() }).unwrap();
-    store.compact(store.view().revision()).unwrap();
-    while let Some(chunk) = snapshot.next_chunk(100).unwrap() {
-        assert!(store.compact_step(2).is_ok());
-        now.extend_from_slice(&chunk);
-    }
-    assert!(now == before);
-}
-
-#[test]
-fn every_corrupt_byte_of_a_snapshot_is_detected() {
-    let good = with_trailer(bytes(&filled(), 1 << 20));
-    let cases = run::cases("STENTOR_CASES", 300).clamp(1, 5_000);
-    for seed in (run::seed()..).take(cases as usize) {
-        let mut rng = StdRng::seed_from_u64(seed);
-        let mut bad = good.clone();
-        // Prefer positions near both ends, which contain lengths and totals.
-        let len = bad.len();
-        let at = match rng.random_range(0..3) {
-            0 => rng.random_range(0..200),
-            1 => rng.random_range(len - 600..len),
-            _ => rng.random_range(0..len),
-        };
-        match rng.random_range(0..5) {
-            0 => bad.truncate(at),
-            1 => drop(bad.remove(at)),
-            2 => bad.insert(at, rng.random()),
-            3 => bad.extend_from_slice(&good[at..]),
-            _ => bad[at] ^= 1 << rng.random_range(0..8),
-        }
-        if bad == good {
-            continue;
-        }
+fn the_identity_is_not_part_of_a_snapshot() {
+    let snapshot = snapshot(&filled());
+    for own in [None, Some(Identity { cluster_id: 7, member_id: 8, ..Identity::default() })] {
         let engine = engine();
-        let error = restore(&mut &bad[..], &engine, &TRAILER).expect_err("a changed snapshot was taken in");
-        let says = error.to_string();
-        assert!(says.contains("fetch it again") || says.contains("use "), "{says}");
-        let head_only = matches!(error, RestoreError::Header(_));
-        assert_eq!(Store::open(engine, Options::default()).is_ok(), head_only, "seed {seed}: {says}");
-    }
-}
-
-/// Without the trailer, frames are still verified, and nothing panics.
-#[test]
-fn frames_are_verified_without_a_trailer() {
-    let good = bytes(&filled(), 1 << 20);
-    for at in (0..300).chain((300..good.len()).step_by(3001)).chain(good.len() - 100..good.len()) {
-        let mut bad = good.clone();
-        bad[at] ^= 0x40;
-        assert!(restored(&bad, &RestoreOptions::default()).is_err(), "byte {at}");
-        assert!(restored(&good[..at], &RestoreOptions::default()).is_err(), "cut at {at}");
-    }
-    restored(&good, &RestoreOptions::default()).unwrap();
-}
-
-/// A reader that fails after some bytes.
-struct Failing<'a>(&'a [u8]);
-
-impl Read for Failing<'_> {
-    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        match self.0.read(into)? {
-            0 => Err(io::Error::other("the cable is out")),
-            len => Ok(len),
-        }
+        own.iter().for_each(|own| set_identity(&engine, own).unwrap());
+        restore(&mut &snapshot[..], &engine, &RestoreOptions::default()).unwrap();
+        let again = restore(&mut &snapshot[..], &engine, &RestoreOptions::default()).unwrap_err();
+        assert!(matches!(again, RestoreError::NotEmpty), "{again}");
+        assert_eq!(Store::open(engine, Options::default()).unwrap().identity().unwrap(), own);
     }
 }
 
 #[test]
-fn interrupted_restores_cannot_be_opened() {
-    let snapshot = bytes(&filled(), 1 << 20);
-    for kept in [snapshot.len() / 3, snapshot.len() - 100] {
-        let disk = Disk::new();
-        let engine = MemoryEngine::open(&disk).unwrap();
-        let error = restore(&mut Failing(&snapshot[..kept]), &engine, &RestoreOptions::default()).unwrap_err();
-        assert!(error.to_string().contains("the cable is out"), "{error}");
-        drop(engine);
-        for crashed in [false, true] {
-            if crashed {
-                disk.crash();
-            }
-            let engine = MemoryEngine::open(&disk).unwrap();
-            let again = restore(&mut &snapshot[..], &engine, &RestoreOptions::default()).unwrap_err();
-            assert!(matches!(again, RestoreError::NotEmpty), "{again}");
-            let error = Store::open(engine, Options::default()).err().unwrap();
-            assert!(error.to_string().contains("a restore did not come to its end"), "{error}");
-        }
-    }
+fn restores_can_drop_alarms() {
+    let engine = engine();
+    let options = RestoreOptions { drop_alarms: true, ..RestoreOptions::default() };
+    restore(&mut &snapshot(&filled())[..], &engine, &options).unwrap();
+    let view = Store::open(engine, Options::default()).unwrap().view();
+    assert_eq!((view.all_alarms().count(), view.leases().len()), (0, 1));
 }
 
+/// A snapshot has the records as they are on disk. If this test fails, existing data may have become unreadable: raise
+/// the version of the format that has changed.
 #[test]
-fn snapshots_are_restored_only_into_empty_engines() {
-    let snapshot = bytes(&filled(), 1 << 20);
-    let disk = Disk::new();
-    let store = Store::open(MemoryEngine::open(&disk).unwrap(), Options::default()).unwrap();
-    store.set_identity(&Identity { cluster_id: 7, member_id: 8, ..Identity::default() }).unwrap();
-    drop(store);
-    // The identity may be set before restoring.
-    let engine = MemoryEngine::open(&disk).unwrap();
-    restore(&mut &snapshot[..], &engine, &RestoreOptions::default()).unwrap();
-    let again = restore(&mut &snapshot[..], &engine, &RestoreOptions::default()).unwrap_err();
-    assert!(matches!(again, RestoreError::NotEmpty), "{again}");
-    engine.sync().unwrap();
-    let store = Store::open(engine, Options::default()).unwrap();
-    assert_eq!(store.identity().unwrap().map(|i| i.cluster_id), Some(7));
-}
-
-#[test]
-fn later_formats_are_refused_with_a_clear_message() {
-    let error = restored(b"STENTORSNAP2\n....", &RestoreOptions::default()).err().unwrap();
-    assert!(matches!(error, RestoreError::Header(HeaderError::TooNew { found: 2, .. })), "{error}");
-    assert!(error.to_string().contains("use the version that wrote it"), "{error}");
-}
-
-#[test]
-fn restores_can_skip_revisions_and_mark_them_compacted() {
-    let snapshot = bytes(&filled(), 1 << 20);
-    let applied = LogPosition { term: 0, index: 0 };
-    let bump = RestoreOptions {
-        bump_revision: 1000,
-        mark_compacted: true,
-        drop_alarms: true,
-        applied: Some(applied),
-        ..RestoreOptions::default()
+fn stored_formats_do_not_change_by_accident() {
+    let store = filled();
+    store.checkpoint_index().unwrap();
+    let mut checkpoint = Vec::new();
+    store.engine().load_blob("index").unwrap().unwrap().read_to_end(&mut checkpoint).unwrap();
+    // Not a CRC, which is constant over data that is followed by its own CRC.
+    let sha256 = |bytes: &[u8]| {
+        let mut trailer = stentor_mvcc::snapshot::Trailer::default();
+        trailer.update(bytes);
+        trailer.finish()[..8].iter().map(|byte| format!("{byte:02x}")).collect::<String>()
     };
-    let (store, done) = restored(&snapshot, &bump).unwrap();
-    assert_eq!((done.revision, store.view().revision().get()), (1043, 1043));
-    assert_eq!(store.view().compacted().map(Revision::get), Some(1043));
-    assert_eq!(store.view().all_alarms().count(), 0);
-    assert_eq!(store.view().applied(), applied);
-    let at = |revision| {
-        let all = RangeRequest { key: "0".into(), range_end: "z".into(), revision, ..Default::default() };
-        store.view().range(&all)
-    };
-    assert_eq!(at(0).unwrap().count, 10);
-    assert!(matches!(at(43), Err(stentor_mvcc::Error::Refused(EtcdError::Compacted))));
-    store.finish_compactions().unwrap();
-    assert_eq!(at(0).unwrap().count, 10);
-    let put = store.put(PutRequest { key: "00".into(), prev_kv: true, ..Default::default() }).unwrap();
-    assert_eq!(put.header.unwrap().revision, 1044);
-    assert_eq!(put.prev_kv.unwrap().version, 4);
-
-    let too_far = RestoreOptions { bump_revision: u64::MAX, ..RestoreOptions::default() };
-    let error = restored(&snapshot, &too_far).err().unwrap();
-    assert!(matches!(error, RestoreError::Bump { revision: 43, .. }), "{error}");
+    assert_eq!([sha256(&snapshot(&store)), sha256(&checkpoint)], ["GOLD1", "GOLD2"]);
 }

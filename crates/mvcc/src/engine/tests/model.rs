@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use stentor_harness::settings;
 
 use super::super::memory::Disk;
 use super::super::{Batch, Durability, Engine, Entry, Family, Read};
@@ -222,14 +223,10 @@ fn scan(state: &State, family: Family, from: &[u8], to: Option<&Bytes>) -> Vec<E
     entries.filter(|(key, _)| *key >= from && to.is_none_or(|to| key < to)).collect()
 }
 
-fn number(variable: &str) -> Option<u64> {
-    std::env::var(variable).ok()?.parse().ok()
-}
-
 /// Runs cases on new hosts, and requires that every action was taken.
 fn run<L: FaultyStorage>(variable: &str, cases: u64, new_storage: impl Fn() -> L, things: &[&str]) {
-    let cases = number(variable).unwrap_or(cases);
-    let first = number("STENTOR_SEED").unwrap_or(1);
+    let cases = settings::count(variable, cases);
+    let first = settings::seed(1);
     let mut counts: BTreeMap<&str, u64> = BTreeMap::new();
     for seed in first..first + cases {
         println!("seed {seed}");

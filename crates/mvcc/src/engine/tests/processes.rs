@@ -251,7 +251,7 @@ const SMALL_FILES: &str = r#"
 fn a_full_disk_is_reported(role: &str) {
     let directory = tempfile::tempdir().unwrap();
     let Some((durable, error)) = fill_disk(SMALL_DISK, role, directory.path()) else {
-        println!("SKIPPED: a disk of its own for {role}, since this system has no unprivileged mounts");
+        stentor_harness::skip("this system has no unprivileged mounts");
         return;
     };
     println!("{durable} before: {error}");
@@ -280,7 +280,7 @@ fn flushes_on_a_full_disk_are_reported() {
 fn file_size_limits_are_reported() {
     let directory = tempfile::tempdir().unwrap();
     let Some((durable, error)) = fill_disk(SMALL_FILES, "fill", directory.path()) else {
-        println!("SKIPPED: a limit on files, since this system does not let it be set");
+        stentor_harness::skip("this system can't limit the size of files");
         return;
     };
     println!("{durable} before: {error}");

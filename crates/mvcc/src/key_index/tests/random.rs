@@ -4,6 +4,7 @@
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
+use stentor_harness::settings;
 use stentor_proto::{KeyRange, Revision};
 
 use super::super::log::LogLimits;
@@ -18,8 +19,7 @@ const DEFAULT_CASES: u64 = 200;
 
 #[test]
 fn key_index_agrees_with_the_model() {
-    let number = |name, default| std::env::var(name).map_or(default, |n| n.parse::<u64>().unwrap());
-    let (cases, first) = (number("STENTOR_CASES", DEFAULT_CASES), number("STENTOR_SEED", 0));
+    let (cases, first) = (settings::count("STENTOR_CASES", DEFAULT_CASES), settings::seed(0));
     let mut seen = Seen::default();
     for seed in first..first + cases {
         let mut case = Case::new(seed);

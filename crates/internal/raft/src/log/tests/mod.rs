@@ -10,11 +10,6 @@ use rand::{Rng, SeedableRng};
 
 use super::{Durability, Entry, EntryKind, HardState, Log, LogError, LogPosition, ReadError};
 
-/// Reads a number from the environment.
-fn number(variable: &str, default: u64) -> u64 {
-    std::env::var(variable).map_or(default, |n| n.parse().unwrap_or_else(|e| panic!("{variable}: {e}")))
-}
-
 /// Expected content of a log.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Content {

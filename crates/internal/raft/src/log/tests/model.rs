@@ -6,8 +6,10 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
+use stentor_harness::settings;
+
 use super::super::{Disk, Durability, Log, LogError, LogPosition, Options, SystemDisk, memory};
-use super::{Change, ChangeGenerator, Content, number};
+use super::{Change, ChangeGenerator, Content};
 
 /// Minimum number of cases that must reach every situation.
 const ENOUGH_CASES: u64 = 100;
@@ -358,7 +360,7 @@ impl Run {
 
 #[test]
 fn memory_agrees_with_the_model() {
-    let (cases, first) = (number("STENTOR_CASES", 300), number("STENTOR_SEED", 1));
+    let (cases, first) = (settings::count("STENTOR_CASES", 300), settings::seed(1));
     let mut counts: BTreeMap<&str, u64> = BTreeMap::new();
     for seed in first..first + cases {
         println!("replay with STENTOR_CASES=1 STENTOR_SEED={seed}");
@@ -385,7 +387,7 @@ fn an_unfinished_segment_does_not_hide_later_appends() {
 
 #[test]
 fn file_system_agrees_with_the_model() {
-    let first = number("STENTOR_SEED", 1);
+    let first = settings::seed(1);
     for seed in first..first + 6 {
         println!("seed {seed}");
         let directory = tempfile::tempdir().unwrap();

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
+use stentor_harness::settings;
 use stentor_mvcc::LogPosition;
 use stentor_mvcc::engine::memory::Disk;
 use stentor_proto::authpb::{Permission, permission::Type};
@@ -21,7 +22,6 @@ use stentor_state::auth::Request;
 use stentor_state::{Answer, Store};
 
 use super::{add_role, change, grant, grant_role, permission, store_on, user};
-use crate::property::run::cases;
 
 const KEYS: [&str; 7] = ["a", "a\0", "b", "c", "d", "d\0", "e"];
 const ENDS: [&str; 9] = ["", "", "\0", "a\0", "b", "c", "d\0", "e", "f"];
@@ -160,7 +160,7 @@ fn begin(random: &mut StdRng) -> (Store, Granted) {
 #[test]
 fn requests_reach_only_permitted_keys() {
     let (mut permitted, mut refused) = (BTreeMap::new(), BTreeMap::new());
-    for case in 0..cases("STENTOR_AUTH_CASES", 3_000) {
+    for case in 0..settings::count("STENTOR_AUTH_CASES", 3_000_u64) {
         let random = &mut StdRng::seed_from_u64(case);
         let (store, granted) = begin(random);
         for _ in 0..8 {
@@ -221,7 +221,7 @@ fn requests_reach_only_permitted_keys() {
 #[test]
 fn reads_show_only_permitted_keys() {
     let (mut permitted, mut refused) = (0, 0);
-    for case in 0..cases("STENTOR_AUTH_CASES", 3_000) {
+    for case in 0..settings::count("STENTOR_AUTH_CASES", 3_000_u64) {
         let random = &mut StdRng::seed_from_u64(case);
         let (store, granted) = begin(random);
         let view = store.view();

@@ -1,0 +1,337 @@
+//! Reads that fail while a group is evaluated: the store must remain unchanged and continue.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
+
+use bytes::Bytes;
+use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
+use stentor_mvcc::engine::{Batch, BlobWriter, Durability, Engine, EngineError, Family, Read, Scan, Sizes};
+use stentor_mvcc::{CompactionStep, Error};
+use stentor_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use stentor_proto::etcdserverpb::request_op::Request;
+use stentor_proto::etcdserverpb::response_op::Response;
+use stentor_proto::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
+use stentor_proto::mvccpb::KeyValue;
+use stentor_proto::{EtcdError, Revision};
+
+use super::{content, everything, options, put};
+use crate::application::{self, Answer, Entry, Op, Outcome, Store};
+
+/// An engine in which a single read fails.
+struct Faulty {
+    engine: MemoryEngine,
+    /// Number of reads until the failure; negative if there is none.
+    left: AtomicI64,
+    panics: bool,
+}
+
+impl Faulty {
+    fn new(panics: bool) -> Arc<Faulty> {
+        let engine = MemoryEngine::open(&Disk::new()).unwrap();
+        Arc::new(Faulty { engine, left: AtomicI64::new(-1), panics })
+    }
+
+    fn read(&self) -> Result<(), EngineError> {
+        if self.left.fetch_sub(1, Ordering::SeqCst) != 0 {
+            return Ok(());
+        }
+        assert!(!self.panics, "simulated panic");
+        Err(EngineError::Io("simulated, during a read".to_owned()))
+    }
+}
+
+impl Read for Faulty {
+    fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        self.read()?;
+        self.engine.get(family, key)
+    }
+
+    fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>) -> Result<Scan<'_>, EngineError> {
+        self.read()?;
+        let scan = self.engine.scan(family, from, to)?;
+        Ok(Box::new(scan.map(|entry| self.read().and(entry))))
+    }
+}
+
+impl Engine for Faulty {
+    fn write(&self, batch: Batch, durability: Durability) -> Result<(), EngineError> {
+        self.engine.write(batch, durability)
+    }
+
+    fn sync(&self) -> Result<(), EngineError> {
+        self.engine.sync()
+    }
+
+    fn flush(&self) -> Result<(), EngineError> {
+        self.engine.flush()
+    }
+
+    fn get_persisted(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        self.engine.get_persisted(family, key)
+    }
+
+    fn view(&self) -> Box<dyn Read + '_> {
+        self.engine.view()
+    }
+
+    fn reclaim(&self, family: Family, to: Option<&[u8]>) -> Result<(), EngineError> {
+        self.engine.reclaim(family, to)
+    }
+
+    fn save_blob(&self, name: &str, write: &mut BlobWriter<'_>) -> Result<(), EngineError> {
+        self.engine.save_blob(name, write)
+    }
+
+    fn load_blob(&self, name: &str) -> Result<Option<Box<dyn std::io::Read + Send>>, EngineError> {
+        self.engine.load_blob(name)
+    }
+
+    fn sizes(&self) -> Result<Sizes, EngineError> {
+        self.engine.sizes()
+    }
+}
+
+fn op(request: Request) -> RequestOp {
+    RequestOp { request: Some(request) }
+}
+
+/// Returns a group in which every kind of operation reads from history, at least for its answer.
+fn group() -> Vec<Op> {
+    let delete = |key: &'static str, prev_kv| DeleteRangeRequest { key: key.into(), prev_kv, ..Default::default() };
+    let compare = Compare {
+        key: "b".into(),
+        range_end: "f".into(),
+        target: 3,
+        result: 0,
+        target_union: Some(TargetUnion::Value("1".into())),
+    };
+    vec![
+        Op::Put(put("z", "0")),
+        Op::Grant(9),
+        Op::Put(PutRequest { lease: 9, prev_kv: true, ..put("a", "2") }),
+        Op::Put(PutRequest { key: "b".into(), ignore_value: true, lease: 8, ..Default::default() }),
+        Op::DeleteRange(delete("c", true)),
+        Op::Txn(TxnRequest {
+            compare: vec![compare],
+            success: vec![
+                op(Request::RequestPut(put("d", "2"))),
+                op(Request::RequestRange(everything())),
+                op(Request::RequestDeleteRange(delete("e", true))),
+            ],
+            failure: vec![],
+        }),
+        Op::Compact(3),
+        Op::Revoke(8),
+    ]
+}
+
+/// Applies operations as one group. The reads for their answers are still outstanding.
+fn apply(store: &Store, ops: Vec<Op>) -> Result<Vec<Outcome>, Error> {
+    application::apply(store, &ops.into_iter().map(|op| Entry { time_unix_ms: 1, op }).collect::<Vec<_>>())
+}
+
+fn read(outcomes: Vec<Outcome>) -> Result<Vec<Answer>, Error> {
+    application::read(outcomes)?.into_iter().map(|outcome| Ok(outcome?)).collect()
+}
+
+fn execute(store: &Store, op: Op) -> Result<Answer, Error> {
+    Ok(read(apply(store, vec![op])?)?.remove(0))
+}
+
+fn filled(engine: &Arc<Faulty>) -> Store {
+    let store = Store::open_with(engine.clone(), options()).unwrap();
+    execute(&store, Op::Grant(8)).unwrap();
+    for key in ["a", "b", "c", "d", "e"] {
+        execute(&store, Op::Put(PutRequest { lease: if key < "c" { 8 } else { 0 }, ..put(key, "1") })).unwrap();
+    }
+    store
+}
+
+/// Checks for each read that its failure has no effect on the store.
+fn leaves_no_trace(panics: bool) {
+    let well = Faulty::new(false);
+    let expected = read(apply(&filled(&well), group()).unwrap()).unwrap();
+    let mut failed = 0;
+    loop {
+        let engine = Faulty::new(panics);
+        let store = filled(&engine);
+        let (before, leases) = (content(&store), store.published().extension.clone());
+        let (revision, hash) = (store.view().revision(), store.view().hash_history(0).unwrap());
+
+        engine.left.store(failed, Ordering::SeqCst);
+        match catch_unwind(AssertUnwindSafe(|| apply(&store, group()))) {
+            // Every read has failed once.
+            Ok(Ok(_)) => break,
+            Ok(Err(error)) => assert!(matches!(error, Error::Engine(EngineError::Io(_))), "{error}"),
+            Err(_) => assert!(panics),
+        }
+        engine.left.store(-1, Ordering::SeqCst);
+        failed += 1;
+
+        assert_eq!(content(&store), before);
+        assert_eq!((store.view().revision(), store.view().hash_history(0).unwrap()), (revision, hash));
+        assert_eq!(store.published().extension, leases);
+        let answers = read(apply(&store, group()).unwrap()).unwrap();
+        assert_eq!(answers, expected, "after read {failed} had failed");
+        assert_eq!(content(&store), "a=2 d=2 z=0");
+    }
+    assert!(failed >= 3, "only {failed} reads");
+}
+
+#[test]
+fn groups_with_a_failed_read_have_no_effect() {
+    leaves_no_trace(false);
+}
+
+#[test]
+fn groups_that_panic_have_no_effect() {
+    leaves_no_trace(true);
+}
+
+/// Reading a large answer must not delay other writes.
+#[test]
+fn reads_for_an_answer_do_not_delay_the_writer() {
+    let engine = Faulty::new(true);
+    let store = filled(&engine);
+    let sorted = RangeRequest { sort_order: 1, sort_target: 4, ..everything() };
+    let delete = |key: &'static str| DeleteRangeRequest { key: key.into(), prev_kv: true, ..Default::default() };
+    let ops = || {
+        let txn = vec![
+            op(Request::RequestPut(PutRequest { prev_kv: true, ..put("a", "2") })),
+            op(Request::RequestRange(sorted.clone())),
+            op(Request::RequestDeleteRange(delete("b"))),
+            op(Request::RequestRange(everything())),
+        ];
+        vec![
+            Op::Txn(TxnRequest { success: txn, ..TxnRequest::default() }),
+            Op::Put(PutRequest { prev_kv: true, ..put("a", "3") }),
+            Op::DeleteRange(delete("c")),
+        ]
+    };
+    engine.left.store(0, Ordering::SeqCst);
+    let outcomes = apply(&store, ops()).unwrap();
+    engine.left.store(-1, Ordering::SeqCst);
+    assert_eq!(content(&store), "a=3 d=1 e=1");
+
+    let answers = read(outcomes).unwrap();
+    let [Answer::Txn(txn), Answer::Put(put), Answer::DeleteRange(delete)] = &answers[..] else { panic!("{answers:?}") };
+    let line = |pairs: &[KeyValue]| {
+        let pair = |pair: &KeyValue| format!("{}={}", pair.key.escape_ascii(), pair.value.escape_ascii());
+        pairs.iter().map(pair).collect::<Vec<_>>().join(" ")
+    };
+    let read: Vec<String> = txn
+        .known()
+        .responses
+        .iter()
+        .map(|op| match op.response.as_ref().unwrap() {
+            Response::ResponsePut(put) => line(&put.prev_kv.iter().cloned().collect::<Vec<_>>()),
+            Response::ResponseRange(range) => line(&range.kvs),
+            Response::ResponseDeleteRange(delete) => line(&delete.prev_kvs),
+            Response::ResponseTxn(_) => unreachable!("there is none"),
+        })
+        .collect();
+    // An operation sees the changes before it and none after it.
+    assert_eq!(read, ["a=1", "b=1 c=1 d=1 e=1 a=2", "b=1", "a=2 c=1 d=1 e=1"]);
+    assert_eq!(put.known().prev_kv.as_ref().map(|pair| &pair.value[..]), Some(&b"2"[..]));
+    assert_eq!(line(&delete.known().prev_kvs), "c=1");
+}
+
+#[test]
+fn compaction_keeps_records_of_unread_answers() {
+    let engine = Faulty::new(false);
+    let store = filled(&engine);
+    let txn = TxnRequest {
+        success: vec![op(Request::RequestRange(everything())), op(Request::RequestPut(put("a", "2")))],
+        ..TxnRequest::default()
+    };
+    let outcomes = apply(&store, vec![Op::Txn(txn)]).unwrap();
+    for key in ["a", "b", "c", "d", "e"] {
+        execute(&store, Op::Put(put(key, "3"))).unwrap();
+    }
+    execute(&store, Op::Compact(store.view().revision().get())).unwrap();
+    assert_eq!(store.compact_step(100).unwrap(), CompactionStep::Waiting);
+    let Answer::Txn(answer) = read(outcomes).unwrap().remove(0) else { panic!("it was a transaction") };
+    let Some(Response::ResponseRange(range)) = &answer.known().responses[0].response else { panic!("{answer:?}") };
+    assert!(range.kvs.len() == 5 && range.kvs.iter().all(|pair| pair.value == "1"), "{range:?}");
+    assert_ne!(store.compact_step(100).unwrap(), CompactionStep::Waiting);
+}
+
+/// Evaluating a transaction delays other writes, so the amount of data that it may read is limited.
+#[test]
+fn reads_to_evaluate_a_transaction_are_bounded() {
+    const BYTES: usize = 4 << 20;
+    let store = filled(&Faulty::new(false));
+    let keys: Vec<String> = (0..17).map(|n| format!("large/{n:02}")).collect();
+    for key in &keys {
+        let value = vec![b'v'; BYTES].into();
+        execute(&store, Op::Put(PutRequest { key: key.clone().into(), value, ..PutRequest::default() })).unwrap();
+    }
+    let compare = |end: &str| Compare {
+        key: "large/".into(),
+        range_end: end.to_owned().into(),
+        target: CompareTarget::Value.into(),
+        result: CompareResult::NotEqual.into(),
+        target_union: Some(TargetUnion::Value("other".into())),
+    };
+    let keep = |key: &String| {
+        let keep = PutRequest { key: key.clone().into(), ignore_value: true, ..PutRequest::default() };
+        op(Request::RequestPut(keep))
+    };
+    let compares = |compare| TxnRequest { compare, ..TxnRequest::default() };
+    let keeps = |keys: &[String]| TxnRequest { success: keys.iter().map(keep).collect(), ..TxnRequest::default() };
+    let txn = |request| store.write(|group| group.txn(&request));
+    assert!(txn(compares(vec![compare("large/15")])).unwrap().known().succeeded);
+    txn(keeps(&keys[..16])).unwrap();
+    let revision = store.view().revision();
+    for refused in [compares(vec![compare("large0")]), compares(vec![compare("large/08"); 3]), keeps(&keys)] {
+        assert!(matches!(txn(refused), Err(Error::Refused(EtcdError::TooManyOps))));
+    }
+    assert_eq!(store.view().revision(), revision, "a refused transaction must have no effect");
+}
+
+#[test]
+fn reclaiming_space_continues_after_a_failed_read() {
+    let engine = Faulty::new(false);
+    let store = filled(&engine);
+    for value in ["2", "3"] {
+        execute(&store, Op::Put(put("a", value))).unwrap();
+    }
+    execute(&store, Op::Compact(store.view().revision().get())).unwrap();
+    let hash = store.view().hash_history(0).unwrap();
+    let mut failed = 0;
+    loop {
+        // Fail the next read of the step each time.
+        engine.left.store(failed, Ordering::SeqCst);
+        match store.compact_step(2) {
+            Ok(CompactionStep::Idle) => break,
+            Ok(_) => {}
+            Err(error) => assert!(matches!(error, Error::Engine(EngineError::Io(_))), "{error}"),
+        }
+        failed += 1;
+        assert!(failed < 100, "the operation never succeeds");
+    }
+    engine.left.store(-1, Ordering::SeqCst);
+    assert_eq!(store.view().hash_history(0).unwrap(), hash);
+    assert_eq!(content(&store), "a=3 b=1 c=1 d=1 e=1");
+}
+
+#[test]
+fn failed_reads_affect_no_other_reads() {
+    let engine = Faulty::new(false);
+    let store = filled(&engine);
+    let view = store.view();
+    let all = |range: &dyn Fn() -> Result<(), Error>| {
+        for read in 0..2 {
+            engine.left.store(read, Ordering::SeqCst);
+            assert!(matches!(range(), Err(Error::Engine(EngineError::Io(_)))), "read {read}");
+            range().unwrap();
+        }
+    };
+    all(&|| view.range(&everything()).map(drop));
+    all(&|| view.hash_history(0).map(drop));
+    all(&|| view.hash_kv(0).map(drop));
+    all(&|| view.history(Revision::FIRST, view.revision())?.collect::<Result<Vec<_>, _>>().map(drop));
+    all(&|| Store::open_with(engine.clone(), options()).map(drop));
+    execute(&store, Op::Put(put("f", "1"))).unwrap();
+}

@@ -1,0 +1,12 @@
+//! Tests of the whole store, against a model and with failing disks.
+
+#![allow(clippy::unwrap_used, clippy::expect_used)]
+
+mod application;
+mod checkpoints;
+mod failures;
+mod model;
+mod property;
+mod snapshots;
+mod space;
+mod storage;
