@@ -8,29 +8,16 @@
 //! | rest | [`LogEntry`] |
 //!
 //! A member that doesn't understand an entry must stop: the others apply it, so skipping it would make the members
-//! diverge. Therefore raise the version whenever an operation, or a field that changes the effect of an entry, is added
-//! to the protocol. `records_user` needs no version: a member that ignores it only doesn't know who made a change.
+//! diverge. An unknown operation is refused by itself. Raise the version when a new field changes the effect of an
+//! existing operation.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message;
 
 use crate::storagepb::LogEntry;
-use crate::storagepb::log_entry::Op;
 
-/// The newest version that is read.
-const VERSION: u8 = 5;
-
-/// Returns the first version that supports this kind of entry. With the lowest possible version, older members can read
-/// all entries that they understand.
-fn version_of(entry: &LogEntry) -> u8 {
-    match entry.op {
-        Some(Op::LeaseCheckpoint(_)) => 2,
-        Some(Op::Auth(_)) => 3,
-        Some(Op::Relayed(_)) => 4,
-        Some(Op::Promotion(_)) => 5,
-        _ => 1,
-    }
-}
+/// Version of the format.
+const VERSION: u8 = 1;
 
 /// Size of version, member and number in bytes.
 const HEAD: usize = 1 + 8 + 8;
@@ -49,8 +36,7 @@ pub struct ProposalId {
 pub enum LogEntryError {
     /// The entry was written by a newer version.
     #[error(
-        "the log has an entry of version {0}, but this version supports only versions up to {VERSION}: run a newer \
-         version"
+        "the log has an entry of version {0}, but this program supports only version {VERSION}: run a newer version"
     )]
     TooNew(u8),
     /// The entry has an operation from a newer version.
@@ -64,7 +50,7 @@ pub enum LogEntryError {
 /// Encodes an entry.
 pub fn encode(id: ProposalId, entry: &LogEntry) -> Bytes {
     let mut bytes = BytesMut::with_capacity(HEAD + entry.encoded_len());
-    bytes.put_u8(version_of(entry));
+    bytes.put_u8(VERSION);
     bytes.put_u64(id.member_id);
     bytes.put_u64(id.number);
     entry.encode_raw(&mut bytes);
@@ -77,7 +63,7 @@ pub fn encode(id: ProposalId, entry: &LogEntry) -> Bytes {
 /// [`LogEntryError`]. The member must stop, since others may be able to read the entry.
 pub fn split(mut bytes: Bytes) -> Result<(ProposalId, Bytes), LogEntryError> {
     match bytes.try_get_u8() {
-        Ok(1..=VERSION) => {}
+        Ok(VERSION) => {}
         Ok(version) if version > VERSION => return Err(LogEntryError::TooNew(version)),
         _ => return Err(LogEntryError::Malformed("no version".to_owned())),
     }
@@ -100,6 +86,7 @@ pub fn decode(rest: Bytes) -> Result<LogEntry, LogEntryError> {
 mod tests {
     use super::*;
     use crate::etcdserverpb::PutRequest;
+    use crate::storagepb::log_entry::Op;
 
     #[test]
     fn log_entries_survive_encoding_and_invalid_ones_are_refused() {
@@ -114,15 +101,11 @@ mod tests {
         };
         let id = ProposalId { member_id: 7, number: u64::MAX };
         let bytes = encode(id, &entry);
-        assert_eq!(bytes[0], 1, "older members read it too");
-        let checkpoint = LogEntry { op: Some(Op::LeaseCheckpoint(Default::default())), ..entry.clone() };
-        let newest = LogEntry { op: Some(Op::Promotion(Default::default())), ..entry.clone() };
-        assert_eq!(encode(id, &newest)[0], VERSION, "an older member must stop");
-        assert_eq!(split(encode(id, &checkpoint)).map(|(_, rest)| decode(rest)), Ok(Ok(checkpoint)));
+        assert_eq!(bytes[..HEAD], *b"\x01\0\0\0\0\0\0\0\x07\xff\xff\xff\xff\xff\xff\xff\xff");
         let (found, rest) = split(bytes.clone()).unwrap();
         assert_eq!((found, decode(rest.clone())), (id, Ok(entry)));
         assert!(matches!(decode(rest.slice(..rest.len() - 1)), Err(LogEntryError::Malformed(_))));
-        assert_eq!(split(Bytes::from_static(&[9, 1])), Err(LogEntryError::TooNew(9)));
+        assert_eq!(split(Bytes::from_static(&[2, 1])), Err(LogEntryError::TooNew(2)));
         // prost decodes an unknown operation as an empty message.
         assert_eq!(decode(Bytes::new()), Err(LogEntryError::UnknownKind));
         for cut in [0, 1, HEAD - 1] {

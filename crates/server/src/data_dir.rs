@@ -185,7 +185,7 @@ fn build(path: &Path, source: &Path, restoring: &Path) -> Result<(), DataDirErro
         mark_compacted: restore.mark_compacted,
         ..RestoreOptions::default()
     };
-    let engine = Arc::new(RocksDbEngine::open(restoring, &Options::default())?);
+    let engine = Arc::new(RocksDbEngine::open(restoring, &Options::replayed())?);
     let restored = snapshot::restore(&mut source, &*engine, &options).map_err(unreadable)?;
     let store = Store::open_shared(engine.clone(), StoreOptions::default())?;
     begin_restored(&store, &restore).map_err(|cause| DataDirError::Restored { path: path.to_path_buf(), cause })?;

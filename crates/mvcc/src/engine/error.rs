@@ -34,15 +34,17 @@ pub enum EngineError {
     /// The data was written without a write-ahead log, and needs an external log to recover.
     #[error("the data needs its separate log ({0}): open it with the program that maintains this log")]
     NeedsLog(String),
+    /// The data was written with a write-ahead log, and can't continue without it.
+    #[error("the data has its own log ({0}): open it with the program that wrote it")]
+    HasLog(String),
     /// The data was written by a later version.
     #[error(
-        "the data has format {found}, but this version supports only formats up to {supported}: use the version that \
-         wrote it"
+        "the data has format {found}, but this version supports only format {supported}: use the version that wrote it"
     )]
     TooNew {
         /// Format version of the data.
         found: u32,
-        /// Latest format version that this version supports.
+        /// Format version that this version supports.
         supported: u32,
     },
     /// An earlier write or sync failed, so this one was not attempted.

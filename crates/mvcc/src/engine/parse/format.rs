@@ -1,17 +1,29 @@
-//! The file with the format version of a data directory: a single line.
+//! The file with the format of a data directory: a single line.
 
 const PREFIX: &str = "stentor data format ";
+const WITHOUT_LOG: &str = " without a log";
 
-/// Returns the content of the file for a format version.
-pub fn line(format: u32) -> String {
-    format!("{PREFIX}{format}\n")
+/// The format of a data directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Format {
+    /// Version of the format.
+    pub version: u32,
+    /// True if the database has its own write-ahead log. Otherwise the newest writes may exist only in an external log,
+    /// and a program that ignored that log would see outdated data.
+    pub has_log: bool,
+}
+
+/// Returns the content of the file.
+pub fn line(Format { version, has_log }: Format) -> String {
+    format!("{PREFIX}{version}{}\n", if has_log { "" } else { WITHOUT_LOG })
 }
 
 /// Parses the content of the file. Returns `None` unless it is a complete, valid line.
-pub fn parse(content: &[u8]) -> Option<u32> {
-    let line = std::str::from_utf8(content).ok()?.strip_suffix('\n')?;
-    let digits = line.strip_prefix(PREFIX)?;
-    digits.bytes().all(|byte| byte.is_ascii_digit()).then(|| digits.parse().ok())?
+pub fn parse(content: &[u8]) -> Option<Format> {
+    let rest = std::str::from_utf8(content).ok()?.strip_suffix('\n')?.strip_prefix(PREFIX)?;
+    let (digits, has_log) = rest.strip_suffix(WITHOUT_LOG).map_or((rest, true), |digits| (digits, false));
+    let version = digits.bytes().all(|byte| byte.is_ascii_digit()).then(|| digits.parse().ok())??;
+    Some(Format { version, has_log })
 }
 
 #[cfg(test)]
@@ -20,9 +32,12 @@ mod tests {
 
     #[test]
     fn only_a_complete_line_is_a_valid_format() {
-        assert_eq!(parse(b"stentor data format 1\n"), Some(1));
-        assert_eq!(line(1), "stentor data format 1\n");
-        assert_eq!(parse(b"stentor data format 4294967295\n"), Some(u32::MAX));
+        for (text, version, has_log) in
+            [("stentor data format 1 without a log\n", 1, false), ("stentor data format 4294967295\n", u32::MAX, true)]
+        {
+            assert_eq!(parse(text.as_bytes()), Some(Format { version, has_log }));
+            assert_eq!(line(Format { version, has_log }), text);
+        }
         for bad in [
             &b""[..],
             b"\n",

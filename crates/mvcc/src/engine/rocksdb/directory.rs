@@ -4,19 +4,14 @@ use std::fs::{self, File, TryLockError};
 use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
 
-use super::super::parse::format;
+use super::super::parse::format::{self, Format};
 use super::super::{BlobWriter, EngineError};
 use super::errors::io_error;
 
 /// The file with the format version. Written before anything else.
 const FORMAT_FILE: &str = "FORMAT";
-/// Format of a database with its own write-ahead log.
-const WITH_LOG: u32 = 1;
-/// Format of a database without a write-ahead log: the newest writes may exist only in an external log. A program that
-/// ignored that log would see outdated data.
-const WITHOUT_LOG: u32 = 2;
-/// Latest supported format version.
-const LATEST: u32 = WITHOUT_LOG;
+/// Version of the format.
+const VERSION: u32 = 1;
 
 /// An exclusively locked data directory.
 pub(super) struct Directory {
@@ -36,8 +31,8 @@ impl Drop for Lock {
 }
 
 impl Directory {
-    /// Opens or creates a directory, checks its format, and locks it. A database with its own log (`has_log`) can be
-    /// converted to one without, but not back.
+    /// Opens or creates a directory, checks its format, and locks it. Whether the database has its own log is decided
+    /// when it is created.
     pub(super) fn open(path: &Path, has_log: bool) -> Result<Directory, EngineError> {
         create(path)?;
         let path = path.canonicalize().map_err(|e| io_error("find", path, &e))?;
@@ -50,7 +45,7 @@ impl Directory {
                     path.display()
                 )));
             }
-            write_format(&path, if has_log { WITH_LOG } else { WITHOUT_LOG })?;
+            write_format(&path, Format { version: VERSION, has_log })?;
         }
         let found = read_format(&format)?;
         if let (Some(table), false) = (&files.table, files.current) {
@@ -58,17 +53,12 @@ impl Directory {
             let path = path.display();
             return Err(EngineError::Corrupt(format!("{path} has {table} but no file CURRENT to say how to read it")));
         }
-        let mut lock = lock(&format)?;
-        match (found, has_log) {
-            (WITHOUT_LOG, true) => return Err(EngineError::NeedsLog(path.display().to_string())),
-            (WITH_LOG, false) => {
-                // This replaces the locked file.
-                write_format(&path, WITHOUT_LOG)?;
-                lock = self::lock(&format)?;
-            }
-            _ => {}
+        let lock = lock(&format)?;
+        match (found.has_log, has_log) {
+            (false, true) => Err(EngineError::NeedsLog(path.display().to_string())),
+            (true, false) => Err(EngineError::HasLog(path.display().to_string())),
+            _ => Ok(Directory { path, _lock: lock }),
         }
-        Ok(Directory { path, _lock: lock })
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -169,12 +159,12 @@ fn sync_directory(path: &Path) -> Result<(), EngineError> {
     File::open(path).and_then(|directory| directory.sync_all()).map_err(|e| io_error("sync directory", path, &e))
 }
 
-/// Writes the format version atomically.
-fn write_format(directory: &Path, number: u32) -> Result<(), EngineError> {
+/// Writes the format atomically.
+fn write_format(directory: &Path, format: Format) -> Result<(), EngineError> {
     let temporary = directory.join(format!("{FORMAT_FILE}.tmp"));
     let write = || -> io::Result<()> {
         let mut file = File::create(&temporary)?;
-        file.write_all(format::line(number).as_bytes())?;
+        file.write_all(format::line(format).as_bytes())?;
         file.sync_all()?;
         fs::rename(&temporary, directory.join(FORMAT_FILE))
     };
@@ -182,11 +172,13 @@ fn write_format(directory: &Path, number: u32) -> Result<(), EngineError> {
     sync_directory(directory)
 }
 
-fn read_format(path: &Path) -> Result<u32, EngineError> {
+fn read_format(path: &Path) -> Result<Format, EngineError> {
     let content = fs::read(path).map_err(|e| io_error("read", path, &e))?;
     match format::parse(&content) {
-        Some(found @ (WITH_LOG | WITHOUT_LOG)) => Ok(found),
-        Some(found) if found > LATEST => Err(EngineError::TooNew { found, supported: LATEST }),
+        Some(found @ Format { version: VERSION, .. }) => Ok(found),
+        Some(Format { version: found, .. }) if found > VERSION => {
+            Err(EngineError::TooNew { found, supported: VERSION })
+        }
         _ => {
             let start = String::from_utf8_lossy(content.get(..80).unwrap_or(&content)).into_owned();
             Err(EngineError::Corrupt(format!("{} says {start:?}, which is no format of ours", path.display())))

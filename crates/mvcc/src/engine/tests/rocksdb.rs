@@ -87,8 +87,9 @@ fn the_data_format_is_checked() {
     let format = directory.path().join("FORMAT");
     write_numbers(&directory.engine().unwrap(), 3);
     assert_eq!(fs::read_to_string(&format).unwrap(), "stentor data format 1\n");
-    fs::write(&format, "stentor data format 3\n").unwrap();
-    assert_eq!(directory.refusal(), EngineError::TooNew { found: 3, supported: 2 });
+    fs::write(&format, "stentor data format 2\n").unwrap();
+    assert_eq!(directory.refusal(), EngineError::TooNew { found: 2, supported: 1 });
+    assert!(directory.refusal().to_string().contains("use the version that wrote it"));
     for unreadable in ["", "stentor data format 0\n", "something else\n"] {
         fs::write(&format, unreadable).unwrap();
         assert!(matches!(directory.refusal(), EngineError::Corrupt(_)), "{unreadable:?}");
@@ -101,16 +102,15 @@ fn the_data_format_is_checked() {
     assert_eq!(keys(&directory.engine().unwrap(), History, "", None), "0000 0001 0002");
 }
 
-/// A database with its own log can be converted to an external log, but not back.
 #[test]
-fn databases_without_a_log_cannot_be_opened_with_one() {
+fn databases_keep_their_kind_of_log() {
     let mut directory = Directory::new(Options::default());
-    write_numbers(&directory.engine().unwrap(), 3);
+    drop(directory.engine().unwrap());
     directory.options = Options::replayed();
-    // The content of the log is there.
-    assert_eq!(keys(&directory.engine().unwrap(), History, "", None), "0000 0001 0002");
-    assert_eq!(fs::read_to_string(directory.path().join("FORMAT")).unwrap(), "stentor data format 2\n");
-    assert_eq!(keys(&directory.engine().unwrap(), History, "", None), "0000 0001 0002");
+    assert!(matches!(directory.refusal(), EngineError::HasLog(_)));
+
+    let mut directory = Directory::new(Options::replayed());
+    drop(directory.engine().unwrap());
     directory.options = Options::default();
     assert!(matches!(directory.refusal(), EngineError::NeedsLog(_)));
 }

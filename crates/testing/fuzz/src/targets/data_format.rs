@@ -1,6 +1,6 @@
 //! The file that stores the format version of a data directory.
 
-use stentor_mvcc::engine::parse::format;
+use stentor_mvcc::engine::parse::format::{self, Format};
 
 use crate::{Outcome, Target};
 
@@ -14,5 +14,7 @@ fn decode(bytes: &[u8]) -> Outcome {
 }
 
 fn samples() -> Vec<Vec<u8>> {
-    [1, 10, u32::MAX].map(|format| format::line(format).into_bytes()).to_vec()
+    [(1, true), (10, false), (u32::MAX, true)]
+        .map(|(version, has_log)| format::line(Format { version, has_log }).into_bytes())
+        .to_vec()
 }
