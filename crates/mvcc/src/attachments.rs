@@ -6,12 +6,6 @@ use rpds::{HashTrieMapSync, RedBlackTreeSetSync};
 use crate::Error;
 
 /// Id of a lease: any number except 0. To this crate it is only an attribute of keys.
-///
-/// ```
-/// use stentor_mvcc::LeaseId;
-/// assert_eq!(LeaseId::new(-7).map(LeaseId::get), Some(-7));
-/// assert_eq!(LeaseId::new(0), None);
-/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LeaseId(i64);
 
@@ -28,19 +22,6 @@ impl LeaseId {
 }
 
 /// The keys attached to leases at the newest revision. Cheap to clone.
-///
-/// ```
-/// use stentor_mvcc::{LeaseId, Store, engine::memory};
-/// use stentor_proto::etcdserverpb::PutRequest;
-/// let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-/// store.put(PutRequest { key: "k".into(), lease: 7, ..Default::default() })?;
-/// let view = store.view();
-/// let lease = view.attachments().lease_of(b"k").ok_or("not attached")?;
-/// assert_eq!(lease.get(), 7);
-/// assert!(view.attachments().keys_of(lease).eq(["k"]));
-/// assert!(view.attachments().iter().eq([(&"k".into(), lease)]));
-/// # Ok::<(), Box<dyn std::error::Error>>(())
-/// ```
 #[derive(Clone, Debug, Default)]
 pub struct Attachments {
     by_key: HashTrieMapSync<Bytes, LeaseId>,

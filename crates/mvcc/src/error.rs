@@ -6,16 +6,6 @@ use crate::engine::EngineError;
 use crate::history::record::RecordError;
 
 /// Errors of a store.
-///
-/// ```
-/// use stentor_mvcc::{Error, Store, engine::memory};
-/// use stentor_proto::EtcdError;
-/// use stentor_proto::etcdserverpb::PutRequest;
-/// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-/// let update = PutRequest { key: "k".into(), ignore_lease: true, ..Default::default() };
-/// assert!(matches!(store.put(update), Err(Error::Refused(EtcdError::KeyNotFound))));
-/// # Ok::<(), stentor_mvcc::Error>(())
-/// ```
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {

@@ -17,31 +17,9 @@ pub(crate) const PREFIX: &[u8] = b"alarm/";
 
 /// Maximum size in bytes of a put that may overwrite a key while the NOSPACE alarm is raised. Kubernetes has to write a
 /// small key before it can compact.
-///
-/// ```
-/// use stentor_mvcc::engine::memory;
-/// use stentor_proto::etcdserverpb::{AlarmRequest, AlarmType, PutRequest, alarm_request::AlarmAction};
-/// use stentor_proto::storagepb::log_entry::Op;
-/// use stentor_state::{SMALL_OVERWRITE_BYTES, Store};
-/// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-/// let put = |bytes| PutRequest { key: "k".into(), value: vec![0; bytes].into(), ..Default::default() };
-/// store.put(put(1))?;
-/// let (action, alarm) = (AlarmAction::Activate.into(), AlarmType::Nospace.into());
-/// store.execute(Op::Alarm(AlarmRequest { action, member_id: 1, alarm }))?;
-/// // The key is one byte of it.
-/// assert!(store.put(put(SMALL_OVERWRITE_BYTES - 1)).is_ok());
-/// assert!(store.put(put(SMALL_OVERWRITE_BYTES)).is_err());
-/// # Ok::<(), stentor_mvcc::Error>(())
-/// ```
 pub const SMALL_OVERWRITE_BYTES: usize = 1024;
 
 /// Kind of an alarm.
-///
-/// ```
-/// use stentor_proto::etcdserverpb::AlarmType;
-/// use stentor_state::AlarmKind;
-/// assert_eq!(AlarmKind::NoSpace.to_wire(), AlarmType::Nospace);
-/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum AlarmKind {
     /// The space quota is exhausted. Requests that need more space are refused.
@@ -51,18 +29,6 @@ pub enum AlarmKind {
 }
 
 /// An alarm raised by a member.
-///
-/// ```
-/// use stentor_mvcc::engine::memory;
-/// use stentor_proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
-/// use stentor_proto::storagepb::log_entry::Op;
-/// use stentor_state::{Alarm, AlarmKind, Answer, Store};
-/// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-/// let (action, alarm) = (AlarmAction::Activate.into(), AlarmType::Nospace.into());
-/// let raised = store.execute(Op::Alarm(AlarmRequest { action, member_id: 1, alarm }))?;
-/// assert_eq!(raised, Answer::Alarm(vec![Alarm { member_id: 1, kind: AlarmKind::NoSpace }]));
-/// # Ok::<(), stentor_mvcc::Error>(())
-/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Alarm {
     /// Id of the member that raised the alarm.

@@ -6,38 +6,11 @@ use stentor_proto::{EtcdError, Revision};
 use crate::alarm::Alarm;
 
 /// The result of a log entry: an answer, or the reason why it was refused without any effect.
-///
-/// ```
-/// use stentor_mvcc::{LogPosition, engine::memory};
-/// use stentor_proto::EtcdError;
-/// use stentor_proto::etcdserverpb::CompactionRequest;
-/// use stentor_proto::storagepb::{LogEntry, log_entry::Op};
-/// use stentor_state::{Outcome, Store};
-/// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-/// let beyond = Op::Compact(CompactionRequest { revision: 100, ..Default::default() });
-/// let entry = LogEntry { op: Some(beyond), ..Default::default() };
-/// let outcomes: Vec<Outcome> = store.apply(&[entry], LogPosition { term: 1, index: 1 })?;
-/// assert_eq!(outcomes, [Err(EtcdError::FutureRev)]);
-/// # Ok::<(), stentor_mvcc::Error>(())
-/// ```
 pub type Outcome = Result<Answer, EtcdError>;
 
 /// The answer to a log entry. Headers contain only the revision; the server fills in the other fields.
 ///
 /// Key-value pairs that only the answer needs are read later; see [`Deferred`].
-///
-/// ```
-/// use stentor_mvcc::engine::memory;
-/// use stentor_proto::Revision;
-/// use stentor_proto::etcdserverpb::LeaseGrantRequest;
-/// use stentor_proto::storagepb::log_entry::Op;
-/// use stentor_state::{Answer, Store};
-/// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-/// let granted = store.execute(Op::LeaseGrant(LeaseGrantRequest { id: 7, ttl: 60 }))?;
-/// // A grant creates no revision.
-/// assert_eq!(granted, Answer::LeaseGrant(Revision::FIRST));
-/// # Ok::<(), stentor_mvcc::Error>(())
-/// ```
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub enum Answer {

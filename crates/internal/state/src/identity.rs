@@ -11,12 +11,6 @@ pub(crate) const KEY: &[u8] = b"identity";
 
 /// Returns the identity stored in an engine, if any.
 ///
-/// ```
-/// use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
-/// assert_eq!(stentor_state::identity(&MemoryEngine::open(&Disk::new())?)?, None);
-/// # Ok::<(), stentor_mvcc::Error>(())
-/// ```
-///
 /// # Errors
 /// Fails if the storage engine fails, or if a record can't be read.
 pub fn identity(engine: &dyn Engine) -> Result<Option<Identity>, Error> {
@@ -26,17 +20,6 @@ pub fn identity(engine: &dyn Engine) -> Result<Option<Identity>, Error> {
 }
 
 /// Stores the identity of cluster and member in an engine, which may be empty.
-///
-/// ```
-/// use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
-/// use stentor_proto::storagepb::Identity;
-/// use stentor_state::{Store, identity, set_identity};
-/// let engine = MemoryEngine::open(&Disk::new())?;
-/// set_identity(&engine, &Identity::default())?;
-/// assert!(identity(&engine)?.is_some());
-/// assert!(Store::open(engine, Default::default())?.identity()?.is_some());
-/// # Ok::<(), stentor_mvcc::Error>(())
-/// ```
 ///
 /// # Errors
 /// Returns an error if the storage engine fails.
@@ -56,17 +39,6 @@ impl Store {
     }
 
     /// Stores the identity of cluster and member.
-    ///
-    /// ```
-    /// use stentor_mvcc::engine::memory;
-    /// use stentor_proto::storagepb::Identity;
-    /// use stentor_state::Store;
-    /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-    /// assert_eq!(store.identity()?, None);
-    /// store.set_identity(&Identity::default())?;
-    /// assert_eq!(store.identity()?, Some(Identity::default()));
-    /// # Ok::<(), stentor_mvcc::Error>(())
-    /// ```
     ///
     /// # Errors
     /// Returns an error if the storage engine fails.

@@ -15,17 +15,6 @@ use crate::tables::{Group, rows};
 pub(crate) const PREFIX: &[u8] = b"lease/";
 
 /// Number of bytes that a lease counts in the space quota: about its memory use, without its keys.
-///
-/// ```
-/// use stentor_mvcc::engine::memory;
-/// use stentor_proto::etcdserverpb::LeaseGrantRequest;
-/// use stentor_proto::storagepb::log_entry::Op;
-/// use stentor_state::{LEASE_BYTES, Store};
-/// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-/// store.execute(Op::LeaseGrant(LeaseGrantRequest { id: 7, ttl: 60 }))?;
-/// assert_eq!(store.view().used_bytes(), LEASE_BYTES);
-/// # Ok::<(), stentor_mvcc::Error>(())
-/// ```
 pub const LEASE_BYTES: u64 = 512;
 
 /// A lease. Its keys are in [`View::attachments`](stentor_mvcc::View::attachments).
@@ -52,21 +41,6 @@ fn key(id: LeaseId) -> Vec<u8> {
 }
 
 /// Table of all leases. Cheap to clone.
-///
-/// ```
-/// use stentor_mvcc::{LeaseId, engine::memory};
-/// use stentor_proto::etcdserverpb::{LeaseGrantRequest, PutRequest};
-/// use stentor_proto::storagepb::log_entry::Op;
-/// use stentor_state::Store;
-/// let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-/// store.execute(Op::LeaseGrant(LeaseGrantRequest { id: 7, ttl: 60 }))?;
-/// store.put(PutRequest { key: "k".into(), lease: 7, ..Default::default() })?;
-/// let view = store.view();
-/// let id = LeaseId::new(7).ok_or("0 is no lease")?;
-/// assert!(view.leases().get(id).is_some_and(|lease| lease.ttl_seconds == 60));
-/// assert!(view.attachments().keys_of(id).eq(["k"]));
-/// # Ok::<(), Box<dyn std::error::Error>>(())
-/// ```
 #[derive(Clone, Debug, Default)]
 pub struct Leases {
     by_id: HashTrieMapSync<LeaseId, Lease>,

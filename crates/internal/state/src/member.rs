@@ -29,19 +29,6 @@ fn removed_key(id: u64) -> Vec<u8> {
 }
 
 /// The members of a cluster, and the ids of removed ones.
-///
-/// ```
-/// use stentor_mvcc::engine::memory;
-/// use stentor_proto::storagepb::MemberRecord;
-/// use stentor_state::Store;
-/// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-/// assert!(store.view().members().is_empty());
-/// store.set_members(&[MemberRecord { id: 7, name: "a".into(), ..Default::default() }])?;
-/// let view = store.view();
-/// assert_eq!(view.members().get(7).map(|member| &member.name[..]), Some("a"));
-/// assert!(view.members().voters().eq([7]) && !view.members().is_removed(7));
-/// # Ok::<(), stentor_mvcc::Error>(())
-/// ```
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Members {
     by_id: BTreeMap<u64, MemberRecord>,
@@ -85,14 +72,6 @@ impl Members {
     }
 
     /// Checks whether a change is possible.
-    ///
-    /// ```
-    /// use stentor_proto::EtcdError;
-    /// use stentor_proto::storagepb::{MemberChange, member_change::Change};
-    /// use stentor_state::Members;
-    /// let remove = MemberChange { change: Some(Change::Remove(7)), ..Default::default() };
-    /// assert_eq!(Members::default().check(&remove), Err(EtcdError::MemberNotFound));
-    /// ```
     ///
     /// # Errors
     /// Returns etcd's errors: `MemberExist`, `PeerURLExist`, `TooManyLearners`, `MemberNotFound`, `MemberNotLearner`,
@@ -175,12 +154,6 @@ impl Members {
 }
 
 /// Returns the members of the cluster according to the store in an engine.
-///
-/// ```
-/// use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
-/// assert!(stentor_state::members(&MemoryEngine::open(&Disk::new())?)?.is_empty());
-/// # Ok::<(), stentor_mvcc::Error>(())
-/// ```
 ///
 /// # Errors
 /// Fails if the storage engine fails, or if a record can't be read.

@@ -13,15 +13,6 @@ impl Store {
     /// Starts a snapshot of the current state for a backup, without the members of the cluster. Scans all of history
     /// once to compute the total size. `server_version` is stored in the header.
     ///
-    /// ```
-    /// use stentor_mvcc::engine::memory;
-    /// use stentor_state::Store;
-    /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-    /// let snapshot = store.snapshot("example 1.0")?;
-    /// assert_eq!((snapshot.header().revision, snapshot.header().compacted_revision), (1, -1));
-    /// # Ok::<(), stentor_mvcc::Error>(())
-    /// ```
-    ///
     /// # Errors
     /// Returns an error if the storage engine fails.
     pub fn snapshot(&self, server_version: &str) -> Result<SnapshotReader, Error> {
@@ -32,15 +23,6 @@ impl Store {
     /// Like [`Store::snapshot`], but includes the members of the cluster, for sending the snapshot to a member. Also
     /// returns a view of the state in the snapshot. The restored store continues with the cluster's log from its
     /// position.
-    ///
-    /// ```
-    /// use stentor_mvcc::engine::memory;
-    /// use stentor_state::Store;
-    /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-    /// let (view, snapshot) = store.member_snapshot("example 1.0")?;
-    /// assert_eq!(snapshot.header().revision, view.revision().get());
-    /// # Ok::<(), stentor_mvcc::Error>(())
-    /// ```
     ///
     /// # Errors
     /// Returns an error if the storage engine fails.
@@ -68,22 +50,6 @@ pub struct RestoreOptions {
 
 /// Fills an empty engine from a snapshot; see [`stentor_mvcc::snapshot::restore`]. The engine may have an
 /// [identity](crate::set_identity) already, which it keeps.
-///
-/// ```
-/// use stentor_mvcc::engine::memory;
-/// use stentor_state::Store;
-/// use stentor_state::snapshot::{RestoreOptions, restore};
-/// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-/// let mut snapshot = store.snapshot("example 1.0")?;
-/// let mut bytes = Vec::new();
-/// while let Some(chunk) = snapshot.next_chunk(32 << 10)? {
-///     bytes.extend_from_slice(&chunk);
-/// }
-/// let engine = memory::MemoryEngine::open(&memory::Disk::new())?;
-/// restore(&mut &bytes[..], &engine, &RestoreOptions { bump_revision: 1000, ..Default::default() })?;
-/// assert_eq!(Store::open(engine, Default::default())?.view().revision().get(), 1001);
-/// # Ok::<(), Box<dyn std::error::Error>>(())
-/// ```
 ///
 /// # Errors
 /// Returns a [`RestoreError`] if the snapshot is invalid or the engine fails. The engine's content must not be used

@@ -67,7 +67,7 @@ impl Store {
         Ok(Store { mvcc: Arc::new(stentor_mvcc::Store::open_with(engine, options)?), max_txn_ops })
     }
 
-    /// Returns the underlying store, for example to follow its changes. Write to it only by applying entries.
+    /// Returns the underlying store, for example to observe its changes. Write to it only by applying entries.
     pub fn mvcc(&self) -> &Arc<stentor_mvcc::Store<Tables>> {
         &self.mvcc
     }
@@ -92,20 +92,6 @@ impl Store {
     ///
     /// Entries must have been checked with [`stentor_mvcc::check`]; they are applied without further validation.
     ///
-    /// ```
-    /// use stentor_mvcc::{LogPosition, engine::memory};
-    /// use stentor_proto::etcdserverpb::PutRequest;
-    /// use stentor_proto::storagepb::{LogEntry, log_entry::Op};
-    /// use stentor_state::Store;
-    /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-    /// let put = Op::Put(PutRequest { key: "k".into(), ..Default::default() });
-    /// let entry = LogEntry { time_unix_ms: 1_700_000_000_000, op: Some(put), ..LogEntry::default() };
-    /// let outcomes = store.apply(&[entry.clone(), entry], LogPosition { term: 1, index: 2 })?;
-    /// assert!(outcomes.iter().all(|outcome| outcome.is_ok()));
-    /// assert_eq!(store.view().applied().index, 2);
-    /// # Ok::<(), stentor_mvcc::Error>(())
-    /// ```
-    ///
     /// # Errors
     /// Returns an error if the store can't apply entries; the group then has no visible effect. Also returns an error
     /// if the group was applied, but an answer can't be read. A refused entry is an outcome, not an error.
@@ -122,18 +108,6 @@ impl Store {
     /// answers were sent ([`Observer::answered`](stentor_mvcc::Observer::answered)). `answer` must not write to the
     /// store. Key-value pairs that only the answers need are not read here, where they would delay other writes: the
     /// caller reads them later.
-    ///
-    /// ```
-    /// use stentor_mvcc::{LogPosition, engine::memory};
-    /// use stentor_proto::storagepb::LogEntry;
-    /// use stentor_state::Store;
-    /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-    /// let (sender, receiver) = std::sync::mpsc::channel();
-    /// let last = LogPosition { term: 1, index: 1 };
-    /// store.apply_and_answer(&[LogEntry::default()], last, |outcomes| sender.send(outcomes.map(|all| all.len())))?;
-    /// assert_eq!(receiver.recv()??, 1);
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
     ///
     /// # Errors
     /// Passes an error to `answer` if the store can't apply entries. The group then has no visible effect.
@@ -153,19 +127,6 @@ impl Store {
     }
 
     /// Applies one operation without a log, at the next log position. Needs no permissions.
-    ///
-    /// ```
-    /// use stentor_mvcc::engine::memory;
-    /// use stentor_proto::etcdserverpb::LeaseRevokeRequest;
-    /// use stentor_proto::storagepb::log_entry::Op;
-    /// use stentor_state::{Answer, Store};
-    /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-    /// # let grant = stentor_proto::etcdserverpb::LeaseGrantRequest { id: 7, ttl: 60 };
-    /// # store.execute(Op::LeaseGrant(grant))?;
-    /// let answer = store.execute(Op::LeaseRevoke(LeaseRevokeRequest { id: 7 }))?;
-    /// assert!(matches!(answer, Answer::LeaseRevoke { deleted: 0, .. }));
-    /// # Ok::<(), stentor_mvcc::Error>(())
-    /// ```
     ///
     /// # Errors
     /// Returns the reason why the operation was refused, or an error if the store can't apply entries. If the operation

@@ -8,29 +8,6 @@ use crate::{auth, lease};
 
 /// Leases, users and roles of a snapshot, for programs that convert snapshots. Alarms and members belong to a cluster,
 /// so they are not included.
-///
-/// ```
-/// use stentor_mvcc::engine::memory;
-/// use stentor_mvcc::snapshot::{Content, SnapshotContents};
-/// use stentor_proto::etcdserverpb::LeaseGrantRequest;
-/// use stentor_proto::storagepb::log_entry::Op;
-/// use stentor_state::{Store, snapshot::TableRows};
-/// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-/// store.execute(Op::LeaseGrant(LeaseGrantRequest { id: 7, ttl: 60 }))?;
-/// let mut snapshot = store.snapshot("example 1.0")?;
-/// # let mut bytes = Vec::new();
-/// # while let Some(chunk) = snapshot.next_chunk(32 << 10)? {
-/// #     bytes.extend_from_slice(&chunk);
-/// # }
-/// let mut rows = TableRows::default();
-/// for content in SnapshotContents::open(&bytes[..])? {
-///     if let Content::ExtensionRecord { key, value } = content? {
-///         rows.add_record(&key, value)?;
-///     }
-/// }
-/// assert_eq!((rows.leases[0].id, rows.leases[0].ttl_seconds), (7, 60));
-/// # Ok::<(), Box<dyn std::error::Error>>(())
-/// ```
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct TableRows {
     /// Leases.

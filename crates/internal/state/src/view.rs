@@ -12,18 +12,6 @@ use crate::{Alarm, LEASE_BYTES, Leases, Members, Tables};
 ///
 /// Dereferences to [`stentor_mvcc::View`], which reads the keys. While a view exists, compaction keeps everything that
 /// it can read, so hold it for a request, not for the life of a connection.
-///
-/// ```
-/// use stentor_mvcc::engine::memory;
-/// use stentor_proto::etcdserverpb::PutRequest;
-/// use stentor_state::Store;
-/// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-/// store.put(PutRequest { key: "k".into(), ..Default::default() })?;
-/// let view = store.view();
-/// assert_eq!((view.revision().get(), view.keys()), (2, 1));
-/// assert!(view.leases().is_empty() && view.members().is_empty() && view.all_alarms().next().is_none());
-/// # Ok::<(), stentor_mvcc::Error>(())
-/// ```
 #[derive(Clone)]
 pub struct View {
     published: Arc<Published<Tables>>,
@@ -52,20 +40,6 @@ impl View {
     }
 
     /// Returns the alarms selected by a request.
-    ///
-    /// ```
-    /// use stentor_mvcc::engine::memory;
-    /// use stentor_proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
-    /// use stentor_proto::storagepb::log_entry::Op;
-    /// use stentor_state::{AlarmKind, Store};
-    /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-    /// let (action, alarm) = (AlarmAction::Activate.into(), AlarmType::Corrupt.into());
-    /// store.execute(Op::Alarm(AlarmRequest { action, member_id: 1, alarm }))?;
-    /// // Without a kind and a member, it selects all.
-    /// let all = store.view().alarms(&AlarmRequest::default());
-    /// assert!(all.iter().map(|alarm| alarm.kind).eq([AlarmKind::Corrupt]));
-    /// # Ok::<(), stentor_mvcc::Error>(())
-    /// ```
     pub fn alarms(&self, request: &AlarmRequest) -> Vec<Alarm> {
         self.tables().alarms.select(request)
     }

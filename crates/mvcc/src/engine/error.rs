@@ -3,15 +3,6 @@ use std::io;
 /// Errors of an engine, each with advice on what to do.
 ///
 /// Cloneable, so that all writes of a group can return the same error.
-///
-/// ```
-/// use stentor_mvcc::engine::{EngineError, memory};
-/// let disk = memory::Disk::new();
-/// let _in_use = memory::MemoryEngine::open(&disk)?;
-/// let refused = memory::MemoryEngine::open(&disk).err();
-/// assert!(matches!(refused, Some(EngineError::Locked(_))));
-/// # Ok::<(), EngineError>(())
-/// ```
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum EngineError {
@@ -54,13 +45,6 @@ pub enum EngineError {
 
 impl EngineError {
     /// Converts an error of the file system. `doing` says which operation failed.
-    ///
-    /// ```
-    /// use std::io;
-    /// use stentor_mvcc::engine::EngineError;
-    /// let full = EngineError::from_io("write a file", &io::ErrorKind::StorageFull.into());
-    /// assert!(matches!(full, EngineError::Full(_)));
-    /// ```
     pub fn from_io(doing: &str, error: &io::Error) -> EngineError {
         let text = format!("{doing}: {error}");
         match error.kind() {

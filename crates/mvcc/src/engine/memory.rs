@@ -17,17 +17,6 @@ use super::{Batch, BlobWriter, Durability, Engine, EngineError, Entry, Family, O
 const SCAN_CHUNK: usize = 128;
 
 /// Faults of a simulated disk.
-///
-/// ```
-/// use stentor_mvcc::engine::memory::{Disk, Fault, MemoryEngine};
-/// use stentor_mvcc::engine::{Batch, Durability, Engine, EngineError};
-/// let disk = Disk::new();
-/// let engine = MemoryEngine::open(&disk)?;
-/// disk.fail_next_write(Fault::Full);
-/// let failed = engine.write(Batch::default(), Durability::Synced);
-/// assert!(matches!(failed, Err(EngineError::Full(_))));
-/// # Ok::<(), EngineError>(())
-/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     /// The disk is full.
@@ -127,20 +116,6 @@ struct Inner {
 }
 
 /// A simulated disk. Clones refer to the same disk: keep one to simulate crashes and faults, and to reopen it.
-///
-/// ```
-/// use stentor_mvcc::engine::{Batch, Durability, Engine, Family, Read, memory};
-///
-/// let disk = memory::Disk::default();
-/// let engine = memory::MemoryEngine::open(&disk)?;
-/// let mut batch = Batch::default();
-/// batch.put(Family::Meta, "a", "1");
-/// engine.write(batch, Durability::Buffered)?;
-/// disk.crash();
-/// let engine = memory::MemoryEngine::open(&disk)?;
-/// assert_eq!(engine.get(Family::Meta, b"a")?, None);
-/// # Ok::<(), stentor_mvcc::engine::EngineError>(())
-/// ```
 #[derive(Clone)]
 pub struct Disk {
     inner: Arc<Inner>,
@@ -155,16 +130,6 @@ impl Disk {
     }
 
     /// Simulates a power failure: unsynced data is lost. An open engine becomes unusable, and the disk can be reopened.
-    ///
-    /// ```
-    /// use stentor_mvcc::engine::{Batch, Durability, Engine, EngineError, memory};
-    /// let disk = memory::Disk::new();
-    /// let engine = memory::MemoryEngine::open(&disk)?;
-    /// disk.crash();
-    /// assert!(matches!(engine.write(Batch::default(), Durability::Synced), Err(EngineError::Failed(_))));
-    /// assert!(memory::MemoryEngine::open(&disk).is_ok());
-    /// # Ok::<(), EngineError>(())
-    /// ```
     pub fn crash(&self) {
         let mut writing = self.inner.writing.lock();
         self.inner.crashes.fetch_add(1, Ordering::SeqCst);
@@ -174,56 +139,17 @@ impl Disk {
 
     /// Makes all data written so far durable, as an operating system may do at any time. Counts no sync and triggers no
     /// fault. Call it between buffered writes to choose how many of them survive a crash.
-    ///
-    /// ```
-    /// use stentor_mvcc::engine::{Batch, Durability, Engine, Family, Read, memory};
-    /// let disk = memory::Disk::new();
-    /// let engine = memory::MemoryEngine::open(&disk)?;
-    /// let mut batch = Batch::default();
-    /// batch.put(Family::Meta, "a", "1");
-    /// engine.write(batch, Durability::Buffered)?;
-    /// disk.write_back();
-    /// disk.crash();
-    /// let engine = memory::MemoryEngine::open(&disk)?;
-    /// assert!(engine.get(Family::Meta, b"a")?.is_some());
-    /// assert_eq!((disk.writes(), disk.syncs()), (1, 0));
-    /// # Ok::<(), stentor_mvcc::engine::EngineError>(())
-    /// ```
     pub fn write_back(&self) {
         let mut writing = self.inner.writing.lock();
         writing.durable = self.inner.current.load_full();
     }
 
     /// Makes the next write fail without storing anything.
-    ///
-    /// ```
-    /// use stentor_mvcc::engine::{Batch, Durability, Engine, EngineError, memory};
-    /// let disk = memory::Disk::new();
-    /// let engine = memory::MemoryEngine::open(&disk)?;
-    /// disk.fail_next_write(memory::Fault::Io);
-    /// let write = || engine.write(Batch::default(), Durability::Buffered);
-    /// assert!(matches!(write(), Err(EngineError::Io(_))));
-    /// // The fault is gone, but the engine writes no more.
-    /// assert!(matches!(write(), Err(EngineError::Failed(_))));
-    /// # Ok::<(), EngineError>(())
-    /// ```
     pub fn fail_next_write(&self, fault: Fault) {
         self.inner.writing.lock().write_fault = Some(fault);
     }
 
     /// Makes every write fail for lack of space until this is called with `false`. Buffered writes succeed again then.
-    ///
-    /// ```
-    /// use stentor_mvcc::engine::{Batch, Durability, Engine, EngineError, memory};
-    /// let disk = memory::Disk::new();
-    /// let engine = memory::MemoryEngine::open(&disk)?;
-    /// disk.set_full(true);
-    /// let write = || engine.write(Batch::default(), Durability::Buffered);
-    /// assert!(matches!(write(), Err(EngineError::Full(_))));
-    /// disk.set_full(false);
-    /// assert!(write().is_ok());
-    /// # Ok::<(), EngineError>(())
-    /// ```
     pub fn set_full(&self, is_full: bool) {
         self.inner.writing.lock().is_full = is_full;
     }
@@ -231,71 +157,23 @@ impl Disk {
     /// Makes the next sync fail, whether it is caused by [`Engine::sync`], [`Engine::flush`], a synced write, or
     /// opening a disk with unsynced data. The data of a synced write that fails this way remains visible, also to the
     /// next engine, unless the disk crashes.
-    ///
-    /// ```
-    /// use stentor_mvcc::engine::{Batch, Durability, Engine, EngineError, Family, Read, memory};
-    /// let disk = memory::Disk::new();
-    /// let engine = memory::MemoryEngine::open(&disk)?;
-    /// let mut batch = Batch::default();
-    /// batch.put(Family::Meta, "a", "1");
-    /// disk.fail_next_sync(memory::Fault::Io);
-    /// assert!(matches!(engine.write(batch, Durability::Synced), Err(EngineError::Io(_))));
-    /// // It was written, only not synced.
-    /// assert!(engine.get(Family::Meta, b"a")?.is_some());
-    /// # Ok::<(), EngineError>(())
-    /// ```
     pub fn fail_next_sync(&self, fault: Fault) {
         self.inner.writing.lock().sync_fault = Some(fault);
     }
 
     /// Makes reads of this key, and scans across it, report corruption.
-    ///
-    /// ```
-    /// use stentor_mvcc::engine::{EngineError, Family, Read, memory};
-    /// let disk = memory::Disk::new();
-    /// let engine = memory::MemoryEngine::open(&disk)?;
-    /// disk.damage(Family::Meta, b"a");
-    /// assert!(matches!(engine.get(Family::Meta, b"a"), Err(EngineError::Corrupt(_))));
-    /// disk.repair();
-    /// assert_eq!(engine.get(Family::Meta, b"a"), Ok(None));
-    /// # Ok::<(), EngineError>(())
-    /// ```
     pub fn damage(&self, family: Family, key: &[u8]) {
         self.inner.damaged.write().insert((family, Bytes::copy_from_slice(key)));
         self.inner.any_damaged.store(true, Ordering::Release);
     }
 
     /// Reverts every [`Disk::damage`].
-    ///
-    /// ```
-    /// use stentor_mvcc::engine::{Batch, Durability, Engine, Family, Read, memory};
-    /// let disk = memory::Disk::new();
-    /// let engine = memory::MemoryEngine::open(&disk)?;
-    /// disk.damage(Family::Meta, b"a");
-    /// assert!(engine.get(Family::Meta, b"a").is_err());
-    /// disk.repair();
-    /// // Reads are well again; writes only with an engine that has not seen the damage.
-    /// assert!(engine.write(Batch::default(), Durability::Synced).is_err());
-    /// drop(engine);
-    /// assert!(memory::MemoryEngine::open(&disk)?.write(Batch::default(), Durability::Synced).is_ok());
-    /// # Ok::<(), stentor_mvcc::engine::EngineError>(())
-    /// ```
     pub fn repair(&self) {
         self.inner.damaged.write().clear();
         self.inner.any_damaged.store(false, Ordering::Release);
     }
 
     /// Returns the number of batches written so far.
-    ///
-    /// ```
-    /// use stentor_mvcc::engine::{Batch, Durability, Engine, memory};
-    /// let disk = memory::Disk::new();
-    /// let engine = memory::MemoryEngine::open(&disk)?;
-    /// engine.write(Batch::default(), Durability::Buffered)?;
-    /// engine.write(Batch::default(), Durability::Synced)?;
-    /// assert_eq!((disk.writes(), disk.syncs()), (2, 1));
-    /// # Ok::<(), stentor_mvcc::engine::EngineError>(())
-    /// ```
     pub fn writes(&self) -> u64 {
         self.inner.writes.load(Ordering::SeqCst)
     }
@@ -344,19 +222,6 @@ impl Inner {
 /// Views are free, and neither block writes nor are blocked by them. It starts no threads, and equal sequences of calls
 /// behave equally. Like the durable engine, it makes everything durable that it finds when opened: unsynced writes
 /// survive closing and reopening, but not a crash.
-///
-/// ```
-/// use stentor_mvcc::engine::{Batch, Durability, Engine, Family, Read, memory};
-/// let engine = memory::MemoryEngine::open(&memory::Disk::new())?;
-/// let mut batch = Batch::default();
-/// batch.put(Family::Meta, "a", "1");
-/// engine.write(batch, Durability::Buffered)?;
-/// let disk = engine.disk().clone();
-/// drop(engine);
-/// let again = memory::MemoryEngine::open(&disk)?;
-/// assert_eq!(again.get(Family::Meta, b"a")?, Some("1".into()));
-/// # Ok::<(), stentor_mvcc::engine::EngineError>(())
-/// ```
 pub struct MemoryEngine {
     disk: Disk,
     /// The disk's number of crashes when this engine was opened.

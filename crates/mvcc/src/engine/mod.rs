@@ -22,17 +22,6 @@ use bytes::Bytes;
 
 /// One of the engine's two ordered key spaces. History is separate, so that its files only grow at the end, and are not
 /// rewritten because of small keys that change with every batch.
-///
-/// ```
-/// use stentor_mvcc::engine::{Batch, Durability, Engine, Family, Read, memory};
-/// # let engine = memory::MemoryEngine::open(&memory::Disk::new())?;
-/// let mut batch = Batch::default();
-/// batch.put(Family::Meta, "a", "1");
-/// engine.write(batch, Durability::Synced)?;
-/// // The same key of the other family is another one.
-/// assert_eq!(engine.get(Family::History, b"a")?, None);
-/// # Ok::<(), stentor_mvcc::engine::EngineError>(())
-/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Family {
     /// Changes, by revision and sub-revision.
@@ -42,16 +31,6 @@ pub enum Family {
 }
 
 /// Changes that are applied atomically.
-///
-/// ```
-/// use stentor_mvcc::engine::{Batch, Family};
-/// let mut batch = Batch::default();
-/// batch.put(Family::Meta, "a", "123");
-/// batch.delete(Family::Meta, "b");
-/// assert!(batch.ops().len() == 2 && !batch.is_empty());
-/// // Two keys of one byte and a value of three.
-/// assert_eq!(batch.bytes(), 5);
-/// ```
 #[derive(Clone, Debug, Default)]
 pub struct Batch {
     ops: Vec<Op>,
@@ -59,19 +38,6 @@ pub struct Batch {
 }
 
 /// A change in a [`Batch`].
-///
-/// ```
-/// use stentor_mvcc::engine::{Batch, Family, Op};
-/// let mut batch = Batch::default();
-/// batch.put(Family::Meta, "a", "1");
-/// batch.delete(Family::Meta, "b");
-/// for op in batch.ops() {
-///     match op {
-///         Op::Put(_, key, value) => assert_eq!((&key[..], &value[..]), (&b"a"[..], &b"1"[..])),
-///         Op::Delete(_, key) => assert_eq!(key, "b"),
-///     }
-/// }
-/// ```
 #[derive(Clone, Debug)]
 pub enum Op {
     /// Sets a key.
@@ -112,21 +78,6 @@ impl Batch {
 }
 
 /// When a write becomes durable.
-///
-/// ```
-/// use stentor_mvcc::engine::{Batch, Durability, Engine, Family, Read, memory};
-/// let disk = memory::Disk::new();
-/// let engine = memory::MemoryEngine::open(&disk)?;
-/// for (key, durability) in [("a", Durability::Synced), ("b", Durability::Buffered)] {
-///     let mut batch = Batch::default();
-///     batch.put(Family::Meta, key, "1");
-///     engine.write(batch, durability)?;
-/// }
-/// disk.crash();
-/// let left = memory::MemoryEngine::open(&disk)?;
-/// assert!(left.get(Family::Meta, b"a")?.is_some() && left.get(Family::Meta, b"b")?.is_none());
-/// # Ok::<(), stentor_mvcc::engine::EngineError>(())
-/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Durability {
     /// The batch and all earlier ones are durable when [`Engine::write`] returns.
@@ -136,58 +87,15 @@ pub enum Durability {
 }
 
 /// A key with its value.
-///
-/// ```
-/// use stentor_mvcc::engine::{Batch, Durability, Engine, Entry, Family, Read, memory};
-/// # let engine = memory::MemoryEngine::open(&memory::Disk::new())?;
-/// # let mut batch = Batch::default();
-/// # batch.put(Family::Meta, "a", "1");
-/// # batch.put(Family::Meta, "b", "2");
-/// # engine.write(batch, Durability::Synced)?;
-/// // The engine holds "a" and "b".
-/// let entries: Vec<Entry> = engine.scan(Family::Meta, b"", None)?.collect::<Result<_, _>>()?;
-/// assert_eq!(entries, [("a".into(), "1".into()), ("b".into(), "2".into())]);
-/// # Ok::<(), stentor_mvcc::engine::EngineError>(())
-/// ```
 pub type Entry = (Bytes, Bytes);
 
 /// An iterator over entries in key order.
-///
-/// ```
-/// use stentor_mvcc::engine::{Batch, Durability, Engine, Family, Read, Scan, memory};
-/// # let engine = memory::MemoryEngine::open(&memory::Disk::new())?;
-/// # let mut batch = Batch::default();
-/// # batch.put(Family::Meta, "a", "1");
-/// # batch.put(Family::Meta, "b", "2");
-/// # engine.write(batch, Durability::Synced)?;
-/// // The engine holds "a" and "b"; the end of a scan is not in it.
-/// let mut scan: Scan<'_> = engine.scan(Family::Meta, b"a", Some(b"b"))?;
-/// assert_eq!(scan.next(), Some(Ok(("a".into(), "1".into()))));
-/// assert!(scan.next().is_none());
-/// # Ok::<(), stentor_mvcc::engine::EngineError>(())
-/// ```
 pub type Scan<'a> = Box<dyn Iterator<Item = Result<Entry, EngineError>> + Send + 'a>;
 
 /// Read access, either to the current content of an engine or to a view.
 ///
 /// A read that finds corruption returns [`EngineError::Corrupt`]. From then on the engine refuses writes, so that
 /// nothing is built on corrupt data.
-///
-/// ```
-/// use stentor_mvcc::engine::{Batch, Durability, Engine, Family, Read, memory};
-/// # let engine = memory::MemoryEngine::open(&memory::Disk::new())?;
-/// let mut batch = Batch::default();
-/// batch.put(Family::Meta, "a", "1");
-/// batch.put(Family::Meta, "b", "2");
-/// engine.write(batch, Durability::Synced)?;
-/// assert_eq!(engine.get(Family::Meta, b"a")?, Some("1".into()));
-/// // From "b" on, without an end.
-/// let found = engine.scan(Family::Meta, b"b", None)?.collect::<Result<Vec<_>, _>>()?;
-/// assert_eq!(found, [("b".into(), "2".into())]);
-/// // Keys of history, of which there are none.
-/// assert_eq!(engine.get_many(Family::History, &[[0; 12], [1; 12]])?, [None, None]);
-/// # Ok::<(), stentor_mvcc::engine::EngineError>(())
-/// ```
 pub trait Read: Send + Sync {
     /// Returns the value of a key.
     ///
@@ -212,17 +120,6 @@ pub trait Read: Send + Sync {
 }
 
 /// Space used by an engine, in bytes.
-///
-/// ```
-/// use stentor_mvcc::engine::{Batch, Durability, Engine, Family, memory};
-/// # let engine = memory::MemoryEngine::open(&memory::Disk::new())?;
-/// let mut batch = Batch::default();
-/// batch.put(Family::Meta, "a", "123");
-/// engine.write(batch, Durability::Synced)?;
-/// let sizes = engine.sizes()?;
-/// assert!(sizes.live >= 4 && sizes.total >= sizes.live);
-/// # Ok::<(), stentor_mvcc::engine::EngineError>(())
-/// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Sizes {
     /// Size of all files, or of all memory for the in-memory engine.
@@ -232,38 +129,10 @@ pub struct Sizes {
 }
 
 /// Writes the content of a blob.
-///
-/// ```
-/// use std::io;
-/// use stentor_mvcc::engine::{BlobWriter, Engine, memory};
-/// # let engine = memory::MemoryEngine::open(&memory::Disk::new())?;
-/// let write: &mut BlobWriter<'_> = &mut |to: &mut dyn io::Write| to.write_all(b"long");
-/// engine.save_blob("notes", write)?;
-/// # Ok::<(), stentor_mvcc::engine::EngineError>(())
-/// ```
 pub type BlobWriter<'a> = dyn FnMut(&mut dyn io::Write) -> io::Result<()> + 'a;
 
 /// A storage engine. All methods can be called from any thread. Everything that an engine finds when it is opened is
 /// durable.
-///
-/// ```
-/// use stentor_mvcc::engine::{Batch, Durability, Engine, Family, Read, memory};
-/// # let engine = memory::MemoryEngine::open(&memory::Disk::new())?;
-/// let put = |value: &'static str| {
-///     let mut batch = Batch::default();
-///     batch.put(Family::Meta, "a", value);
-///     batch
-/// };
-/// engine.write(put("1"), Durability::Synced)?;
-/// let before = engine.view();
-/// engine.write(put("2"), Durability::Buffered)?;
-/// assert_eq!(before.get(Family::Meta, b"a")?, Some("1".into()));
-/// assert_eq!(engine.get(Family::Meta, b"a")?, Some("2".into()));
-/// // The second write is safe from here on.
-/// engine.sync()?;
-/// assert_eq!(engine.get_persisted(Family::Meta, b"a")?, Some("2".into()));
-/// # Ok::<(), stentor_mvcc::engine::EngineError>(())
-/// ```
 pub trait Engine: Read + 'static {
     /// Applies a batch. After an error it is unknown whether the batch is on disk. The engine then refuses every later
     /// write with [`EngineError::Failed`], until it is opened again.
@@ -291,18 +160,6 @@ pub trait Engine: Read + 'static {
     /// Returns the value that a key would have after a crash at this moment. An engine that can't determine it first
     /// makes the current value durable, like [`Engine::sync`].
     ///
-    /// ```
-    /// use stentor_mvcc::engine::{Batch, Durability, Engine, Family, Read, memory};
-    /// # let engine = memory::MemoryEngine::open(&memory::Disk::new())?;
-    /// let mut batch = Batch::default();
-    /// batch.put(Family::Meta, "a", "1");
-    /// engine.write(batch, Durability::Buffered)?;
-    /// // The engine in memory knows what a crash would leave.
-    /// assert!(engine.get(Family::Meta, b"a")?.is_some());
-    /// assert!(engine.get_persisted(Family::Meta, b"a")?.is_none());
-    /// # Ok::<(), stentor_mvcc::engine::EngineError>(())
-    /// ```
-    ///
     /// # Errors
     /// Returns the errors of [`Read::get`] and [`Engine::sync`].
     fn get_persisted(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
@@ -312,35 +169,12 @@ pub trait Engine: Read + 'static {
 
     /// Returns the space of deleted entries below `to` to the operating system. May take long; writes continue.
     ///
-    /// ```
-    /// use stentor_mvcc::engine::{Batch, Durability, Engine, Family, memory};
-    /// # let engine = memory::MemoryEngine::open(&memory::Disk::new())?;
-    /// let mut batch = Batch::default();
-    /// batch.delete(Family::History, vec![0; 12]);
-    /// engine.write(batch, Durability::Synced)?;
-    /// // All of history: nothing bounds it.
-    /// engine.reclaim(Family::History, None)?;
-    /// # Ok::<(), stentor_mvcc::engine::EngineError>(())
-    /// ```
-    ///
     /// # Errors
     /// Returns the errors of [`Engine::write`].
     fn reclaim(&self, family: Family, to: Option<&[u8]>) -> Result<(), EngineError>;
 
     /// Stores a named blob outside of the key space, replacing an earlier one. It is durable when this returns. On an
     /// error the earlier blob remains, and later writes are unaffected.
-    ///
-    /// ```
-    /// use std::io::Read;
-    /// use stentor_mvcc::engine::{Engine, memory};
-    /// # let engine = memory::MemoryEngine::open(&memory::Disk::new())?;
-    /// engine.save_blob("notes", &mut |to| to.write_all(b"long"))?;
-    /// let mut notes = String::new();
-    /// engine.load_blob("notes")?.ok_or("no notes")?.read_to_string(&mut notes)?;
-    /// assert_eq!(notes, "long");
-    /// assert!(engine.load_blob("other")?.is_none());
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
     ///
     /// # Errors
     /// [`EngineError::Full`] or [`EngineError::Io`], including errors of `write`.

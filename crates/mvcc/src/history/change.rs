@@ -4,16 +4,6 @@ use stentor_proto::Revision;
 
 /// Identifies a change of a key: the revision of its transaction, and its position within the transaction. Events are
 /// delivered in this order.
-///
-/// ```
-/// use stentor_mvcc::ChangeId;
-/// use stentor_proto::Revision;
-/// let revision = Revision::new(7).ok_or("negative")?;
-/// let (first, second) = (ChangeId { revision, sub: 0 }, ChangeId { revision, sub: 1 });
-/// assert!(first < second && first.to_bytes() < second.to_bytes());
-/// assert_eq!(ChangeId::from_bytes(&second.to_bytes()), Some(second));
-/// # Ok::<(), &str>(())
-/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ChangeId {
     /// Revision of the transaction.

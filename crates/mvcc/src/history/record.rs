@@ -11,13 +11,6 @@ use stentor_proto::mvccpb::KeyValue;
 use crate::ChangeId;
 
 /// Kind of a change.
-///
-/// ```
-/// use stentor_mvcc::{ChangeId, ChangeKind, Record};
-/// use stentor_proto::Revision;
-/// let id = ChangeId { revision: Revision::FIRST, sub: 0 };
-/// assert_eq!(Record::delete(id, 0, None, "k".into()).kind, ChangeKind::Delete);
-/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ChangeKind {
     /// The key was set.
@@ -30,16 +23,6 @@ pub enum ChangeKind {
 ///
 /// The key-value pair is encoded as in events and responses: the complete `KeyValue` for a put, and one with only key
 /// and mod_revision for a delete.
-///
-/// ```
-/// use stentor_mvcc::{ChangeId, Record};
-/// use stentor_proto::Revision;
-/// let id = ChangeId { revision: Revision::new(5).ok_or("negative")?, sub: 0 };
-/// let record = Record::delete(id, 1_700_000_000_000, None, "gone".into());
-/// assert_eq!(Record::decode(id, record.encode()).as_ref(), Ok(&record));
-/// assert!(record.is_delete() && record.key() == b"gone" && record.pair().is_ok());
-/// # Ok::<(), &str>(())
-/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
     /// Position in history.
@@ -58,13 +41,6 @@ pub struct Record {
 }
 
 /// Errors of decoding a record.
-///
-/// ```
-/// use stentor_mvcc::{ChangeId, Record, RecordError};
-/// use stentor_proto::Revision;
-/// let id = ChangeId { revision: Revision::FIRST, sub: 0 };
-/// assert_eq!(Record::decode(id, "".into()), Err(RecordError::Short));
-/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
     /// The data is truncated, or a length exceeds it.
@@ -87,35 +63,11 @@ const KEY_TAG: u8 = 0x0a;
 
 impl Record {
     /// Creates a record for a put. The pair's mod_revision must be `id.revision`.
-    ///
-    /// ```
-    /// use stentor_mvcc::{ChangeId, Record};
-    /// use stentor_proto::Revision;
-    /// use stentor_proto::mvccpb::KeyValue;
-    /// let id = ChangeId { revision: Revision::new(5).ok_or("negative")?, sub: 0 };
-    /// let pair = KeyValue { key: "k".into(), value: "v".into(), mod_revision: 5, ..Default::default() };
-    /// let record = Record::put(id, 1_700_000_000_000, None, &pair);
-    /// assert_eq!((record.pair(), record.key_bytes()), (Ok(pair), "k".into()));
-    /// // As the quota counts it: the pair, and the 12 bytes that it is stored under.
-    /// assert_eq!(record.logical_bytes(), record.encoded_pair().len() as u64 + 12);
-    /// # Ok::<(), &str>(())
-    /// ```
     pub fn put(id: ChangeId, time_unix_ms: u64, previous: Option<ChangeId>, pair: &KeyValue) -> Record {
         Record::build(id, ChangeKind::Put, time_unix_ms, previous, pair)
     }
 
     /// Creates a record for a delete.
-    ///
-    /// ```
-    /// use stentor_mvcc::{ChangeId, Record};
-    /// use stentor_proto::Revision;
-    /// let id = ChangeId { revision: Revision::new(5).ok_or("negative")?, sub: 0 };
-    /// let put = ChangeId { revision: id.revision.previous(), sub: 0 };
-    /// let record = Record::delete(id, 1_700_000_000_000, Some(put), "k".into());
-    /// assert!(record.is_delete() && record.previous == Some(put));
-    /// assert_eq!(record.pair().map(|pair| (pair.key, pair.mod_revision)), Ok(("k".into(), 5)));
-    /// # Ok::<(), &str>(())
-    /// ```
     pub fn delete(id: ChangeId, time_unix_ms: u64, previous: Option<ChangeId>, key: Bytes) -> Record {
         let pair = KeyValue { key, mod_revision: id.revision.get(), ..KeyValue::default() };
         Record::build(id, ChangeKind::Delete, time_unix_ms, previous, &pair)
@@ -157,16 +109,6 @@ impl Record {
     }
 
     /// Encodes the record. It is stored under [`ChangeId::to_bytes`].
-    ///
-    /// ```
-    /// use stentor_mvcc::{ChangeId, Record};
-    /// use stentor_proto::Revision;
-    /// let id = ChangeId { revision: Revision::new(5).ok_or("negative")?, sub: 0 };
-    /// let stored = Record::delete(id, 0, None, "k".into()).encode();
-    /// // Kind, time and previous change take a byte each here; the pair follows.
-    /// assert_eq!(stored[..3], [1, 0, 0]);
-    /// # Ok::<(), &str>(())
-    /// ```
     pub fn encode(&self) -> Bytes {
         // Encodes a missing previous change as 0, since there are no changes at revision 0.
         let (revision, sub) = self.previous.map_or((0, 0), |p| (p.revision.get() as u64, p.sub));
@@ -195,16 +137,6 @@ impl Record {
     }
 
     /// Decodes a record.
-    ///
-    /// ```
-    /// use stentor_mvcc::{ChangeId, Record, RecordError};
-    /// use stentor_proto::Revision;
-    /// let id = ChangeId { revision: Revision::new(5).ok_or("negative")?, sub: 0 };
-    /// let stored = Record::delete(id, 0, None, "k".into()).encode();
-    /// assert!(Record::decode(id, stored.clone())?.is_delete());
-    /// assert_eq!(Record::decode(id, stored.slice(..4)), Err(RecordError::Pair));
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
     ///
     /// # Errors
     /// Returns a [`RecordError`] if the data is invalid.

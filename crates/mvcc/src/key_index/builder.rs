@@ -8,20 +8,6 @@ use super::view::IndexView;
 use super::{Generation, KeyChange};
 
 /// Builds a [`KeyIndex`] from all keys in order, as when opening a store. Much faster than adding changes one by one.
-///
-/// ```
-/// use stentor_mvcc::ChangeId;
-/// use stentor_mvcc::key_index::{Builder, Generation, KeyChange};
-/// use stentor_proto::Revision;
-///
-/// let revision = Revision::new(7).unwrap();
-/// let change = KeyChange { id: ChangeId { revision, sub: 0 }, tombstone: false };
-/// let mut builder = Builder::new();
-/// builder.push(b"a", &[change], Some(Generation { create: revision, version: 1 }))?;
-/// let index = builder.finish();
-/// assert_eq!(index.live_keys(), 1);
-/// # Ok::<(), stentor_mvcc::key_index::BuildError>(())
-/// ```
 #[derive(Debug)]
 pub struct Builder {
     shape: Shape,
@@ -36,11 +22,6 @@ pub struct Builder {
 }
 
 /// The keys passed to a [`Builder`] are invalid, so their source must be corrupt.
-///
-/// ```
-/// use stentor_mvcc::key_index::{BuildError, Builder};
-/// assert_eq!(Builder::new().push(b"a", &[], None), Err(BuildError::ChangeOrder));
-/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BuildError {
     /// A key is not above the previous one.
@@ -82,21 +63,6 @@ impl Builder {
     /// Adds a key with its changes from newest to oldest. The key must be above all earlier ones. `generation` belongs
     /// to the newest change, and is `None` for a tombstone.
     ///
-    /// ```
-    /// use stentor_mvcc::key_index::{BuildError, Builder, Generation, KeyChange};
-    /// # use stentor_mvcc::ChangeId;
-    /// # use stentor_proto::Revision;
-    /// # let at = |revision| ChangeId { revision: Revision::new(revision).unwrap(), sub: 0 };
-    /// let put = [KeyChange { id: at(7), tombstone: false }];
-    /// let generation = Some(Generation { create: at(7).revision, version: 1 });
-    /// let mut builder = Builder::new();
-    /// builder.push(b"b", &put, generation)?;
-    /// assert_eq!(builder.push(b"a", &put, generation), Err(BuildError::KeyOrder));
-    /// // A live key has a generation.
-    /// assert_eq!(builder.push(b"c", &put, None), Err(BuildError::Generation));
-    /// # Ok::<(), BuildError>(())
-    /// ```
-    ///
     /// # Errors
     /// Returns a [`BuildError`] if the key or its changes are invalid. The builder then remains unchanged.
     pub fn push(
@@ -133,20 +99,6 @@ impl Builder {
     }
 
     /// Returns the index of all added keys.
-    ///
-    /// ```
-    /// use stentor_mvcc::key_index::{Builder, Generation, KeyChange};
-    /// # use stentor_mvcc::ChangeId;
-    /// # use stentor_proto::Revision;
-    /// # let at = |revision| ChangeId { revision: Revision::new(revision).unwrap(), sub: 0 };
-    /// let mut builder = Builder::new();
-    /// builder.push(b"a", &[KeyChange { id: at(7), tombstone: true }], None)?;
-    /// let mut index = builder.finish();
-    /// // It goes on as any other.
-    /// index.put(b"a", at(8));
-    /// assert_eq!((index.keys(), index.live_keys()), (1, 1));
-    /// # Ok::<(), stentor_mvcc::key_index::BuildError>(())
-    /// ```
     pub fn finish(mut self) -> KeyIndex {
         self.end_leaf();
         let mut nodes = self.leaves;

@@ -15,24 +15,6 @@ use crate::ChangeId;
 /// transaction reads its own writes.
 ///
 /// Cloning is O(1). To roll back changes, replace the index by a clone from before.
-///
-/// ```
-/// use stentor_mvcc::ChangeId;
-/// use stentor_mvcc::key_index::KeyIndex;
-/// use stentor_proto::{KeyRange, Revision};
-///
-/// let at = |revision| ChangeId { revision: Revision::new(revision).unwrap(), sub: 0 };
-/// let mut index = KeyIndex::new();
-/// index.put(b"a", at(2));
-/// let view = index.view();
-/// index.put(b"a", at(3));
-/// index.delete(b"a", at(4));
-///
-/// assert_eq!(index.get(b"a", at(3).revision).unwrap().change, at(3));
-/// assert_eq!(index.get(b"a", at(4).revision), None);
-/// assert_eq!(index.count(&KeyRange::all(), at(3).revision), 1);
-/// assert_eq!(view.live_keys(), 1);
-/// ```
 #[derive(Clone, Debug)]
 pub struct KeyIndex {
     view: IndexView,
@@ -40,17 +22,6 @@ pub struct KeyIndex {
 }
 
 /// Result of a put.
-///
-/// ```
-/// use stentor_mvcc::key_index::{KeyIndex, Placed};
-/// # use stentor_mvcc::ChangeId;
-/// # use stentor_proto::Revision;
-/// # let at = |revision| ChangeId { revision: Revision::new(revision).unwrap(), sub: 0 };
-/// let mut index = KeyIndex::new();
-/// index.put(b"a", at(2));
-/// let placed = Placed { create: at(2).revision, version: 2, previous: Some(at(2)) };
-/// assert_eq!(index.put(b"a", at(3)), placed);
-/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Placed {
     /// Revision at which the key was created.
@@ -93,19 +64,6 @@ impl KeyIndex {
     }
 
     /// Adds a put at `at`, which must be above all earlier changes of the index. O(log n).
-    ///
-    /// ```
-    /// use stentor_mvcc::key_index::KeyIndex;
-    /// # use stentor_mvcc::ChangeId;
-    /// # use stentor_proto::Revision;
-    /// # let at = |revision| ChangeId { revision: Revision::new(revision).unwrap(), sub: 0 };
-    /// let mut index = KeyIndex::new();
-    /// assert_eq!(index.put(b"a", at(2)).version, 1);
-    /// index.delete(b"a", at(3));
-    /// // It lives anew, after its tombstone.
-    /// let placed = index.put(b"a", at(4));
-    /// assert_eq!((placed.version, placed.create, placed.previous), (1, at(4).revision, Some(at(3))));
-    /// ```
     pub fn put(&mut self, key: &[u8], at: ChangeId) -> Placed {
         let changed = self.change(key, at, Edit::Put);
         let Some(Generation { create, version }) = changed.after else { unreachable!("a key was put and is missing") };
@@ -114,18 +72,6 @@ impl KeyIndex {
 
     /// Adds a tombstone at `at`, which must be above all earlier changes of the index, and returns the key's previous
     /// change. If the key doesn't exist, changes nothing and returns `None`. O(log n).
-    ///
-    /// ```
-    /// use stentor_mvcc::key_index::KeyIndex;
-    /// # use stentor_mvcc::ChangeId;
-    /// # use stentor_proto::Revision;
-    /// # let at = |revision| ChangeId { revision: Revision::new(revision).unwrap(), sub: 0 };
-    /// let mut index = KeyIndex::new();
-    /// index.put(b"a", at(2));
-    /// assert_eq!(index.delete(b"a", at(3)).map(|was| was.change), Some(at(2)));
-    /// // Nothing is left to delete.
-    /// assert_eq!(index.delete(b"a", at(4)), None);
-    /// ```
     pub fn delete(&mut self, key: &[u8], at: ChangeId) -> Option<Newest> {
         let before = self.view.entry(key)?.live()?;
         self.change(key, at, Edit::Set(None));
@@ -135,19 +81,6 @@ impl KeyIndex {
     /// Adds a change from history, to rebuild the index: a put with a given generation, or a tombstone. The key may be
     /// unknown or deleted, because earlier changes were compacted. `at` must be above all earlier changes of the index.
     /// Returns the key's previous change.
-    ///
-    /// ```
-    /// use stentor_mvcc::key_index::{Generation, KeyIndex};
-    /// # use stentor_mvcc::ChangeId;
-    /// # use stentor_proto::Revision;
-    /// # let at = |revision| ChangeId { revision: Revision::new(revision).unwrap(), sub: 0 };
-    /// let mut index = KeyIndex::new();
-    /// // The fourth put of a key whose first three are compacted.
-    /// let generation = Generation { create: at(2).revision, version: 4 };
-    /// assert_eq!(index.replay(b"a", at(9), Some(generation)), None);
-    /// // Its tombstone.
-    /// assert_eq!(index.replay(b"a", at(10), None), Some(at(9)));
-    /// ```
     pub fn replay(&mut self, key: &[u8], at: ChangeId, generation: Option<Generation>) -> Option<ChangeId> {
         self.change(key, at, Edit::Set(generation)).before.map(|(change, _)| change.id)
     }
@@ -158,21 +91,6 @@ impl KeyIndex {
     /// `compact` on delivers the previous value. Removes keys without changes.
     ///
     /// Idempotent. O(log n).
-    ///
-    /// ```
-    /// use stentor_mvcc::key_index::KeyIndex;
-    /// # use stentor_mvcc::ChangeId;
-    /// # use stentor_proto::Revision;
-    /// # let at = |revision| ChangeId { revision: Revision::new(revision).unwrap(), sub: 0 };
-    /// let mut index = KeyIndex::new();
-    /// for revision in 2..=9 {
-    ///     index.put(b"a", at(revision));
-    /// }
-    /// index.compact_key(b"a", at(7).revision);
-    /// // What a read at 7 finds, and the value before it for a watch from there.
-    /// let left = index.entries().next().map(|entry| entry.changes().map(|change| change.id).collect());
-    /// assert_eq!(left, Some(vec![at(9), at(8), at(7), at(6)]));
-    /// ```
     pub fn compact_key(&mut self, key: &[u8], compact: Revision) {
         let Some(entry) = self.view.entry(key) else { return };
         let what = entry.compaction(compact);

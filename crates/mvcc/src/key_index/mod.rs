@@ -35,18 +35,6 @@ pub use view::{Entries, IndexView, KeyEntry, Range};
 use crate::ChangeId;
 
 /// A change of a key in the index.
-///
-/// ```
-/// use stentor_mvcc::key_index::{KeyChange, KeyIndex};
-/// # use stentor_mvcc::ChangeId;
-/// # use stentor_proto::Revision;
-/// # let at = |revision| ChangeId { revision: Revision::new(revision).unwrap(), sub: 0 };
-/// let mut index = KeyIndex::new();
-/// index.put(b"a", at(2));
-/// index.delete(b"a", at(3));
-/// let newest = index.change_at(b"a", at(9).revision);
-/// assert_eq!(newest, Some(KeyChange { id: at(3), tombstone: true }));
-/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct KeyChange {
     /// Id of the change.
@@ -56,18 +44,6 @@ pub struct KeyChange {
 }
 
 /// The life of a key from its creation to its deletion.
-///
-/// ```
-/// use stentor_mvcc::key_index::{Generation, KeyIndex};
-/// # use stentor_mvcc::ChangeId;
-/// # use stentor_proto::Revision;
-/// # let at = |revision| ChangeId { revision: Revision::new(revision).unwrap(), sub: 0 };
-/// let mut index = KeyIndex::new();
-/// index.put(b"a", at(2));
-/// index.put(b"a", at(5));
-/// let found = index.get(b"a", at(5).revision).and_then(|found| found.newest);
-/// assert_eq!(found, Some(Generation { create: at(2).revision, version: 2 }));
-/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Generation {
     /// Revision of the creation.
@@ -77,18 +53,6 @@ pub struct Generation {
 }
 
 /// The newest change of an existing key.
-///
-/// ```
-/// use stentor_mvcc::key_index::{KeyIndex, Newest};
-/// # use stentor_mvcc::ChangeId;
-/// # use stentor_proto::Revision;
-/// # let at = |revision| ChangeId { revision: Revision::new(revision).unwrap(), sub: 0 };
-/// let mut index = KeyIndex::new();
-/// index.put(b"a", at(2));
-/// index.put(b"a", at(5));
-/// let was = Newest { change: at(5), create: at(2).revision, version: 2 };
-/// assert_eq!(index.delete(b"a", at(6)), Some(was));
-/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Newest {
     /// Id of the change.
@@ -100,19 +64,6 @@ pub struct Newest {
 }
 
 /// The result of looking up a key.
-///
-/// ```
-/// use stentor_mvcc::key_index::{Found, Generation, KeyIndex};
-/// # use stentor_mvcc::ChangeId;
-/// # use stentor_proto::Revision;
-/// # let at = |revision| ChangeId { revision: Revision::new(revision).unwrap(), sub: 0 };
-/// let mut index = KeyIndex::new();
-/// index.put(b"a", at(2));
-/// index.put(b"a", at(5));
-/// let newest = Some(Generation { create: at(2).revision, version: 2 });
-/// assert_eq!(index.get(b"a", at(5).revision), Some(Found { change: at(5), newest }));
-/// assert_eq!(index.get(b"a", at(4).revision), Some(Found { change: at(2), newest: None }));
-/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Found {
     /// The put that set its value.

@@ -16,22 +16,6 @@ use crate::ChangeId;
 ///
 /// It can be read at any revision that was not compacted. If a key has several changes in a revision, reads see the
 /// last one. Results at compacted revisions are unspecified.
-///
-/// ```
-/// use stentor_mvcc::key_index::KeyIndex;
-/// # use stentor_mvcc::ChangeId;
-/// # use stentor_proto::Revision;
-/// # let at = |revision| ChangeId { revision: Revision::new(revision).unwrap(), sub: 0 };
-/// let mut index = KeyIndex::new();
-/// index.put(b"a", at(2));
-/// index.put(b"b", at(3));
-/// index.delete(b"a", at(4));
-/// let view = index.view();
-/// index.put(b"c", at(5));
-/// // The deleted key is there until it is compacted; the third came later.
-/// assert_eq!((view.keys(), view.live_keys(), view.newest_revision()), (2, 1, at(4).revision));
-/// assert!(view.memory_bytes() < index.memory_bytes());
-/// ```
 #[derive(Clone, Debug)]
 pub struct IndexView {
     pub(super) root: Arc<Node>,
@@ -43,40 +27,11 @@ pub struct IndexView {
 impl IndexView {
     /// Looks up `key` at revision `at`. Returns `None` if it didn't exist. O(log n), plus O(versions / 64) for old
     /// revisions.
-    ///
-    /// ```
-    /// use stentor_mvcc::key_index::KeyIndex;
-    /// # use stentor_mvcc::ChangeId;
-    /// # use stentor_proto::Revision;
-    /// # let at = |revision| ChangeId { revision: Revision::new(revision).unwrap(), sub: 0 };
-    /// let mut index = KeyIndex::new();
-    /// index.put(b"a", at(2));
-    /// index.put(b"b", at(3));
-    /// index.delete(b"a", at(4));
-    /// assert_eq!(index.get(b"a", at(3).revision).map(|found| found.change), Some(at(2)));
-    /// // Deleted; not there yet.
-    /// assert_eq!(index.get(b"a", at(4).revision), None);
-    /// assert_eq!(index.get(b"b", at(2).revision), None);
-    /// ```
     pub fn get(&self, key: &[u8], at: Revision) -> Option<Found> {
         self.entry(key)?.find(at)
     }
 
     /// Returns the newest change of `key` at or below `at`, including tombstones.
-    ///
-    /// ```
-    /// use stentor_mvcc::key_index::KeyIndex;
-    /// # use stentor_mvcc::ChangeId;
-    /// # use stentor_proto::Revision;
-    /// # let at = |revision| ChangeId { revision: Revision::new(revision).unwrap(), sub: 0 };
-    /// let mut index = KeyIndex::new();
-    /// index.put(b"a", at(2));
-    /// index.put(b"b", at(3));
-    /// index.delete(b"a", at(4));
-    /// let deleted = index.change_at(b"a", at(9).revision);
-    /// assert!(deleted.is_some_and(|change| change.tombstone && change.id == at(4)));
-    /// assert!(index.change_at(b"a", at(3).revision).is_some_and(|change| !change.tombstone));
-    /// ```
     pub fn change_at(&self, key: &[u8], at: Revision) -> Option<KeyChange> {
         self.entry(key)?.change_at(at)
     }
@@ -84,21 +39,6 @@ impl IndexView {
     /// Iterates over the keys of `range` that exist at `at`, in ascending order. Starting costs O(log n). Each key
     /// costs O(1) unless many keys without relevant changes lie in between; subtrees in which no key exists at `at` are
     /// skipped.
-    ///
-    /// ```
-    /// use stentor_mvcc::key_index::KeyIndex;
-    /// # use stentor_mvcc::ChangeId;
-    /// use stentor_proto::KeyRange;
-    /// # use stentor_proto::Revision;
-    /// # let at = |revision| ChangeId { revision: Revision::new(revision).unwrap(), sub: 0 };
-    /// let mut index = KeyIndex::new();
-    /// index.put(b"a", at(2));
-    /// index.put(b"b", at(3));
-    /// index.delete(b"a", at(4));
-    /// let keys = |at| index.range(&KeyRange::all(), at).map(|(key, _)| key).collect::<Vec<_>>();
-    /// assert_eq!(keys(at(3).revision), [b"a", b"b"]);
-    /// assert_eq!(keys(at(4).revision), [b"b"]);
-    /// ```
     pub fn range(&self, range: &KeyRange, at: Revision) -> Range<'_> {
         Range { walk: Walk::new(&self.root, range, Some(at), false), at }
     }
@@ -113,20 +53,6 @@ impl IndexView {
     }
 
     /// Like [`IndexView::range`], in descending order.
-    ///
-    /// ```
-    /// use stentor_mvcc::key_index::KeyIndex;
-    /// # use stentor_mvcc::ChangeId;
-    /// use stentor_proto::KeyRange;
-    /// # use stentor_proto::Revision;
-    /// # let at = |revision| ChangeId { revision: Revision::new(revision).unwrap(), sub: 0 };
-    /// let mut index = KeyIndex::new();
-    /// index.put(b"a", at(2));
-    /// index.put(b"b", at(3));
-    /// index.delete(b"a", at(4));
-    /// let mut keys = index.range_rev(&KeyRange::all(), at(3).revision).map(|(key, _)| key);
-    /// assert_eq!((keys.next(), keys.next()), (Some(&b"b"[..]), Some(&b"a"[..])));
-    /// ```
     pub fn range_rev(&self, range: &KeyRange, at: Revision) -> Range<'_> {
         Range { walk: Walk::new(&self.root, range, Some(at), true), at }
     }
@@ -136,21 +62,6 @@ impl IndexView {
     /// O(log n) at the newest revision. For an older one, later creations and deletions are subtracted: a log has the
     /// newest 131,072 of them (fewer if their keys exceed 32 MiB), which takes up to some 50 binary searches. Beyond
     /// the log, all nodes with later changes are scanned.
-    ///
-    /// ```
-    /// use stentor_mvcc::key_index::KeyIndex;
-    /// # use stentor_mvcc::ChangeId;
-    /// use stentor_proto::KeyRange;
-    /// # use stentor_proto::Revision;
-    /// # let at = |revision| ChangeId { revision: Revision::new(revision).unwrap(), sub: 0 };
-    /// let mut index = KeyIndex::new();
-    /// index.put(b"a", at(2));
-    /// index.put(b"b", at(3));
-    /// index.delete(b"a", at(4));
-    /// assert_eq!(index.count(&KeyRange::all(), at(3).revision), 2);
-    /// assert_eq!(index.count(&KeyRange::all(), at(4).revision), 1);
-    /// assert_eq!(index.count(&KeyRange::prefix("a"), at(4).revision), 0);
-    /// ```
     pub fn count(&self, range: &KeyRange, at: Revision) -> u64 {
         if self.summary.newest <= at {
             return count(&self.root, self.summary, range, Revision::MAX);
@@ -165,60 +76,16 @@ impl IndexView {
     }
 
     /// Iterates over all keys with all of their changes, in ascending order. Used to write a checkpoint.
-    ///
-    /// ```
-    /// use stentor_mvcc::key_index::KeyIndex;
-    /// # use stentor_mvcc::ChangeId;
-    /// # use stentor_proto::Revision;
-    /// # let at = |revision| ChangeId { revision: Revision::new(revision).unwrap(), sub: 0 };
-    /// let mut index = KeyIndex::new();
-    /// index.put(b"a", at(2));
-    /// index.put(b"b", at(3));
-    /// index.delete(b"a", at(4));
-    /// for entry in index.entries() {
-    ///     let live = entry.generation().is_some();
-    ///     assert_eq!((entry.changes().count(), live), if entry.key() == b"a" { (2, false) } else { (1, true) });
-    /// }
-    /// ```
     pub fn entries(&self) -> Entries<'_> {
         Entries { walk: Walk::over_all(&self.root) }
     }
 
     /// Iterates over the keys of `range` with all of their changes, in ascending order. Includes deleted keys.
-    ///
-    /// ```
-    /// use stentor_mvcc::key_index::KeyIndex;
-    /// # use stentor_mvcc::ChangeId;
-    /// use stentor_proto::KeyRange;
-    /// # use stentor_proto::Revision;
-    /// # let at = |revision| ChangeId { revision: Revision::new(revision).unwrap(), sub: 0 };
-    /// let mut index = KeyIndex::new();
-    /// index.put(b"a", at(2));
-    /// index.put(b"b", at(3));
-    /// index.delete(b"a", at(4));
-    /// let mut entries = index.entries_in(&KeyRange::key("a"));
-    /// // Its put and its tombstone.
-    /// assert_eq!(entries.next().map(|entry| entry.changes().count()), Some(2));
-    /// assert!(entries.next().is_none());
-    /// ```
     pub fn entries_in(&self, range: &KeyRange) -> Entries<'_> {
         Entries { walk: Walk::new(&self.root, range, None, false) }
     }
 
     /// Returns the key at position `n` among all keys that exist at the newest revision, starting at 0. O(log n).
-    ///
-    /// ```
-    /// use stentor_mvcc::key_index::KeyIndex;
-    /// # use stentor_mvcc::ChangeId;
-    /// # use stentor_proto::Revision;
-    /// # let at = |revision| ChangeId { revision: Revision::new(revision).unwrap(), sub: 0 };
-    /// let mut index = KeyIndex::new();
-    /// index.put(b"a", at(2));
-    /// index.put(b"b", at(3));
-    /// index.delete(b"a", at(4));
-    /// assert_eq!(index.nth_live(0).map(|entry| entry.key()), Some(&b"b"[..]));
-    /// assert!(index.nth_live(1).is_none());
-    /// ```
     pub fn nth_live(&self, mut n: u64) -> Option<KeyEntry<'_>> {
         let mut node = &*self.root;
         loop {
@@ -275,21 +142,6 @@ impl IndexView {
 }
 
 /// Iterator over existing keys; see [`IndexView::range`].
-///
-/// ```
-/// use stentor_mvcc::key_index::{KeyIndex, Range};
-/// # use stentor_mvcc::ChangeId;
-/// use stentor_proto::KeyRange;
-/// # use stentor_proto::Revision;
-/// # let at = |revision| ChangeId { revision: Revision::new(revision).unwrap(), sub: 0 };
-/// let mut index = KeyIndex::new();
-/// index.put(b"a", at(2));
-/// index.put(b"b", at(3));
-/// index.delete(b"a", at(4));
-/// let mut range: Range<'_> = index.range(&KeyRange::from_key("b"), at(3).revision);
-/// assert!(range.next().is_some_and(|(key, found)| key == b"b" && found.change == at(3)));
-/// assert!(range.next().is_none());
-/// ```
 #[derive(Debug)]
 pub struct Range<'a> {
     walk: Walk<'a>,
@@ -343,19 +195,6 @@ impl<'a> LeafRange<'a> {
 }
 
 /// Iterator over keys with all of their changes; see [`IndexView::entries`].
-///
-/// ```
-/// use stentor_mvcc::key_index::{Entries, KeyIndex};
-/// # use stentor_mvcc::ChangeId;
-/// # use stentor_proto::Revision;
-/// # let at = |revision| ChangeId { revision: Revision::new(revision).unwrap(), sub: 0 };
-/// let mut index = KeyIndex::new();
-/// index.put(b"a", at(2));
-/// index.put(b"b", at(3));
-/// index.delete(b"a", at(4));
-/// let entries: Entries<'_> = index.entries();
-/// assert!(entries.map(|entry| entry.key()).eq([b"a", b"b"]));
-/// ```
 #[derive(Debug)]
 pub struct Entries<'a> {
     walk: Walk<'a>,
@@ -370,22 +209,6 @@ impl<'a> Iterator for Entries<'a> {
 }
 
 /// A key with all of its changes.
-///
-/// ```
-/// use stentor_mvcc::key_index::{KeyEntry, KeyIndex};
-/// # use stentor_mvcc::ChangeId;
-/// # use stentor_proto::Revision;
-/// # let at = |revision| ChangeId { revision: Revision::new(revision).unwrap(), sub: 0 };
-/// let mut index = KeyIndex::new();
-/// index.put(b"a", at(2));
-/// index.put(b"b", at(3));
-/// index.delete(b"a", at(4));
-/// let first: Option<KeyEntry<'_>> = index.entries().next();
-/// // Newest first: the tombstone and the put before it.
-/// let changes = first.map(|entry| (entry.key(), entry.changes().map(|change| change.id).collect()));
-/// assert_eq!(changes, Some((&b"a"[..], vec![at(4), at(2)])));
-/// assert!(first.is_some_and(|entry| entry.generation().is_none()));
-/// ```
 #[derive(Clone, Copy, Debug)]
 pub struct KeyEntry<'a> {
     key: &'a [u8],

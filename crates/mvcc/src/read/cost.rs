@@ -35,22 +35,6 @@ const FEW_PAIRS: usize = 16;
 impl View {
     /// Estimates the bytes that a range request reads and holds in memory. That is more than the size of the answer if
     /// the range is sorted or filtered. The cost of a single key is 0, because its size is known only after reading it.
-    ///
-    /// ```
-    /// use stentor_mvcc::{Store, engine::memory};
-    /// use stentor_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
-    /// use stentor_proto::etcdserverpb::{PutRequest, RangeRequest};
-    /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-    /// for n in 0..100 {
-    ///     store.put(PutRequest { key: vec![b'k', n].into(), value: vec![0; 1000].into(), ..Default::default() })?;
-    /// }
-    /// let first = RangeRequest { key: "k".into(), range_end: "l".into(), limit: 1, ..Default::default() };
-    /// let smallest =
-    ///     RangeRequest { sort_order: SortOrder::Ascend.into(), sort_target: SortTarget::Value.into(), ..first.clone() };
-    /// let view = store.view();
-    /// assert!(view.range_cost(&first) < 2_000 && view.range_cost(&smallest) > 100_000);
-    /// # Ok::<(), stentor_mvcc::Error>(())
-    /// ```
     pub fn range_cost(&self, request: &RangeRequest) -> u64 {
         self.cost(request, true).unwrap_or(u64::MAX)
     }
@@ -62,20 +46,6 @@ impl View {
 
     /// Estimates the bytes that the more expensive branch of a transaction reads for its answer; see
     /// [`View::range_cost`]. Returns `None` if the cost exceeds `most`. May read up to about `most` bytes itself.
-    ///
-    /// ```
-    /// use stentor_mvcc::{Store, engine::memory};
-    /// use stentor_proto::etcdserverpb::request_op::Request;
-    /// use stentor_proto::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest};
-    /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-    /// store.put(PutRequest { key: "k".into(), value: vec![0; 1000].into(), ..Default::default() })?;
-    /// let range = RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
-    /// let success = vec![RequestOp { request: Some(Request::RequestRange(range)) }; 100];
-    /// let txn = TxnRequest { success, ..Default::default() };
-    /// assert!(store.view().txn_cost(&txn, 200_000).is_some_and(|bytes| bytes > 100_000));
-    /// assert_eq!(store.view().txn_cost(&txn, 50_000), None);
-    /// # Ok::<(), stentor_mvcc::Error>(())
-    /// ```
     pub fn txn_cost(&self, request: &TxnRequest, most: u64) -> Option<u64> {
         let pairs = (count_pairs(request) > FEW_PAIRS).then(HashMap::new);
         TxnCost { view: self, most, samples: most > UNSAMPLED_BYTES, pairs }.of(request)

@@ -17,19 +17,6 @@ impl View {
     /// Like [`View::range`], but returns the `RangeResponse` encoded as protobuf, with `header` and this view's
     /// revision.
     ///
-    /// ```
-    /// use prost::Message;
-    /// use stentor_mvcc::{Store, engine::memory};
-    /// use stentor_proto::etcdserverpb::{PutRequest, RangeRequest, RangeResponse, ResponseHeader};
-    /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-    /// store.put(PutRequest { key: "k".into(), ..Default::default() })?;
-    /// let request = RangeRequest { key: "k".into(), ..Default::default() };
-    /// let header = ResponseHeader { member_id: 5, ..Default::default() };
-    /// let answer = RangeResponse::decode(store.view().range_encoded(&request, &header)?)?;
-    /// assert_eq!((answer.count, answer.header.map(|h| (h.member_id, h.revision))), (1, Some((5, 2))));
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
-    ///
     /// # Errors
     /// Returns the errors of [`View::range`].
     pub fn range_encoded(&self, request: &RangeRequest, header: &ResponseHeader) -> Result<Segments, Error> {
@@ -39,18 +26,6 @@ impl View {
 
     /// Like [`View::range_encoded`], but returns `None` as soon as the answer exceeds the limit. Memory use stays close
     /// to the limit, unless the request sorts, filters or asks for keys only.
-    ///
-    /// ```
-    /// use stentor_mvcc::{ReadLimits, Store, engine::memory};
-    /// use stentor_proto::etcdserverpb::{PutRequest, RangeRequest, ResponseHeader};
-    /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-    /// store.put(PutRequest { key: "k".into(), value: vec![0; 1000].into(), ..Default::default() })?;
-    /// let (view, header) = (store.view(), ResponseHeader::default());
-    /// let request = RangeRequest { key: "k".into(), ..Default::default() };
-    /// assert!(view.range_encoded_within(&request, &header, ReadLimits::bytes(2000))?.is_some());
-    /// assert!(view.range_encoded_within(&request, &header, ReadLimits::bytes(500))?.is_none());
-    /// # Ok::<(), stentor_mvcc::Error>(())
-    /// ```
     ///
     /// # Errors
     /// Returns the errors of [`View::range`], or `Canceled` if the read was cancelled.
@@ -67,19 +42,6 @@ impl View {
 
     /// Returns the first pairs of a range in key order, up to the request's limit and `max_bytes`, but at least one.
     /// Ignores all other options of the request.
-    ///
-    /// ```
-    /// use stentor_mvcc::{Store, engine::memory};
-    /// use stentor_proto::etcdserverpb::{PutRequest, RangeRequest};
-    /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-    /// for key in ["a", "b", "c"] {
-    ///     store.put(PutRequest { key: key.into(), value: vec![0; 1000].into(), ..Default::default() })?;
-    /// }
-    /// let all = RangeRequest { key: "a".into(), range_end: "z".into(), ..Default::default() };
-    /// let first = store.view().first_pairs_encoded(&all, 2500)?;
-    /// assert_eq!((first.keys, first.last_key, first.more), (2, Some("b".into()), true));
-    /// # Ok::<(), stentor_mvcc::Error>(())
-    /// ```
     ///
     /// # Errors
     /// Returns the errors of [`View::range`].

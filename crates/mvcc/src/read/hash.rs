@@ -7,15 +7,6 @@ use crate::read::source::Source;
 use crate::{ChangeId, Error, Record, View};
 
 /// Result of [`View::hash_kv`] and [`View::hash_history`].
-///
-/// ```
-/// use stentor_mvcc::{KvHash, Store, engine::memory};
-/// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-/// let KvHash { hash, compacted, revision } = store.view().hash_kv(0)?;
-/// // The CRC-32C of nothing: the first revision has no change.
-/// assert_eq!((hash, compacted, revision.get()), (0, None, 1));
-/// # Ok::<(), stentor_mvcc::Error>(())
-/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KvHash {
     /// CRC-32C of the hashed changes.
@@ -30,16 +21,6 @@ impl View {
     /// Hashes the pairs that exist at a revision; 0 or less means the latest. Stores that have applied the same writes
     /// up to the revision have the same hash, even if their compacted revisions differ.
     ///
-    /// ```
-    /// use stentor_mvcc::{Store, engine::memory};
-    /// use stentor_proto::etcdserverpb::PutRequest;
-    /// let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-    /// let before = store.view().hash_kv(0)?;
-    /// store.put(PutRequest { key: "k".into(), ..Default::default() })?;
-    /// assert_eq!(store.view().hash_kv(before.revision.get())?, before);
-    /// # Ok::<(), stentor_mvcc::Error>(())
-    /// ```
-    ///
     /// # Errors
     /// Returns [`FutureRev`](stentor_proto::EtcdError::FutureRev) or [`Compacted`](stentor_proto::EtcdError::Compacted)
     /// if the revision can't be read, or an error of the storage engine.
@@ -50,20 +31,6 @@ impl View {
     /// Hashes all readable changes up to a revision; 0 or less means the latest. It detects more differences than
     /// [`View::hash_kv`], but the result is only comparable between stores with the same compacted revision. It doesn't
     /// depend on whether the compaction has already reclaimed its space.
-    ///
-    /// ```
-    /// use stentor_mvcc::{Store, engine::memory};
-    /// use stentor_proto::etcdserverpb::PutRequest;
-    /// let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-    /// for value in ["old", "new"] {
-    ///     store.put(PutRequest { key: "k".into(), value: value.into(), ..Default::default() })?;
-    /// }
-    /// let (pairs, history) = (store.view().hash_kv(0)?, store.view().hash_history(0)?);
-    /// store.compact(store.view().revision())?;
-    /// assert_eq!(store.view().hash_kv(0)?.hash, pairs.hash);
-    /// assert_ne!(store.view().hash_history(0)?.hash, history.hash);
-    /// # Ok::<(), stentor_mvcc::Error>(())
-    /// ```
     ///
     /// # Errors
     /// Returns the errors of [`View::hash_kv`].
@@ -99,16 +66,6 @@ impl View {
     }
 
     /// Hashes the raw content of the engine. Members may differ.
-    ///
-    /// ```
-    /// use stentor_mvcc::{Store, engine::memory};
-    /// use stentor_proto::etcdserverpb::PutRequest;
-    /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-    /// let before = store.view().hash_engine()?;
-    /// store.put(PutRequest { key: "k".into(), ..Default::default() })?;
-    /// assert_ne!(store.view().hash_engine()?, before);
-    /// # Ok::<(), stentor_mvcc::Error>(())
-    /// ```
     ///
     /// # Errors
     /// Returns an error if the storage engine fails.

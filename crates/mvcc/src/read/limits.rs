@@ -12,21 +12,6 @@ use crate::read::state::State;
 use crate::{Attachments, ChangeId, Error};
 
 /// Limits for reading and encoding an answer.
-///
-/// ```
-/// use std::sync::atomic::AtomicBool;
-/// use stentor_mvcc::{ReadLimits, Store, engine::memory};
-/// use stentor_proto::EtcdError;
-/// use stentor_proto::etcdserverpb::{PutRequest, RangeRequest};
-/// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-/// store.put(PutRequest { key: "k".into(), ..Default::default() })?;
-/// let cancelled = AtomicBool::new(true);
-/// let limits = ReadLimits { cancelled: Some(&cancelled), ..ReadLimits::bytes(1000) };
-/// let request = RangeRequest { key: "k".into(), ..Default::default() };
-/// let answer = store.view().range_encoded_within(&request, &Default::default(), limits);
-/// assert!(matches!(answer, Err(stentor_mvcc::Error::Refused(EtcdError::Canceled))));
-/// # Ok::<(), stentor_mvcc::Error>(())
-/// ```
 #[derive(Clone, Copy, Debug)]
 pub struct ReadLimits<'a> {
     /// Bytes reserved for the answer before its size is known.

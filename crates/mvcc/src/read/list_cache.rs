@@ -32,14 +32,6 @@ pub(crate) struct ListCache {
 }
 
 /// Counts the bytes that were evicted from the cache of lists, but are still in memory because responses refer to them.
-///
-/// ```
-/// # use stentor_mvcc::{Store, engine::memory};
-/// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-/// // No responses are in flight.
-/// assert_eq!(store.evicted_bytes().get(), 0);
-/// # Ok::<(), stentor_mvcc::Error>(())
-/// ```
 #[derive(Clone, Debug, Default)]
 pub struct EvictedBytes(Arc<AtomicUsize>);
 

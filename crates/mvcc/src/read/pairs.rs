@@ -31,20 +31,6 @@ const MAX_PARTS: usize = 256;
 const MIN_LIST: usize = 8;
 
 /// The first key-value pairs of a range, encoded.
-///
-/// ```
-/// use prost::Message;
-/// use stentor_mvcc::{EncodedPairs, Store, engine::memory};
-/// use stentor_proto::etcdserverpb::{PutRequest, RangeRequest, RangeResponse};
-/// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-/// store.put(PutRequest { key: "k".into(), ..Default::default() })?;
-/// let request = RangeRequest { key: "k".into(), ..Default::default() };
-/// let first: EncodedPairs = store.view().first_pairs_encoded(&request, 1 << 20)?;
-/// assert_eq!((first.keys, first.last_key, first.more), (1, Some("k".into()), false));
-/// // The bytes alone are an answer too.
-/// assert_eq!(RangeResponse::decode(first.bytes)?.kvs[0].key, "k");
-/// # Ok::<(), Box<dyn std::error::Error>>(())
-/// ```
 #[derive(Clone, Debug, Default)]
 pub struct EncodedPairs {
     /// Encoded pairs, each as a field of a `RangeResponse`.

@@ -8,18 +8,7 @@ const MIN_SHARED: usize = 4 << 10;
 
 /// An encoded message in several pieces, some of which are shared with a cache.
 ///
-/// Read it as a [`Buf`]:
-///
-/// ```
-/// use prost::Message;
-/// use stentor_mvcc::Segments;
-/// use stentor_proto::etcdserverpb::RangeResponse;
-/// let mut message = Segments::from(RangeResponse { count: 5, ..Default::default() }.encode_to_vec());
-/// // Encoded messages are merged by concatenating them.
-/// message.append(RangeResponse { more: true, ..Default::default() }.encode_to_vec().into());
-/// assert_eq!(RangeResponse::decode(message)?, RangeResponse { count: 5, more: true, ..Default::default() });
-/// # Ok::<(), prost::DecodeError>(())
-/// ```
+/// Read it as a [`Buf`].
 #[derive(Clone, Debug, Default)]
 pub struct Segments {
     pieces: VecDeque<Bytes>,

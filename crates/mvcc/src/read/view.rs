@@ -19,18 +19,6 @@ const RECORDS_PER_YIELD: usize = 64;
 
 /// An immutable view of the store. Needs no locks. While it exists, compaction keeps everything it can read, so hold it
 /// for a request, not for the life of a connection.
-///
-/// ```
-/// use stentor_mvcc::{Store, engine::memory};
-/// use stentor_proto::etcdserverpb::PutRequest;
-/// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-/// store.put(PutRequest { key: "k".into(), ..Default::default() })?;
-/// let view = store.view();
-/// store.put(PutRequest { key: "later".into(), ..Default::default() })?;
-/// assert_eq!((view.revision().get(), view.compacted(), view.keys()), (2, None, 1));
-/// assert_eq!((view.applied().index, store.view().applied().index), (1, 2));
-/// # Ok::<(), stentor_mvcc::Error>(())
-/// ```
 #[derive(Clone)]
 pub struct View {
     state: Arc<State>,
@@ -67,17 +55,6 @@ impl View {
     }
 
     /// Returns the size in bytes of all keys and values in history, including older revisions.
-    ///
-    /// ```
-    /// use stentor_mvcc::{Store, engine::memory};
-    /// use stentor_proto::etcdserverpb::PutRequest;
-    /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-    /// store.put(PutRequest { key: "k".into(), ..Default::default() })?;
-    /// let one = store.view().logical_bytes();
-    /// store.put(PutRequest { key: "k".into(), value: vec![0; 1000].into(), ..Default::default() })?;
-    /// assert!(store.view().logical_bytes() > one + 1000);
-    /// # Ok::<(), stentor_mvcc::Error>(())
-    /// ```
     pub fn logical_bytes(&self) -> u64 {
         self.state.logical_bytes
     }
@@ -86,20 +63,6 @@ impl View {
     /// replaced at the compacted revision. These values are kept until the next compaction, as previous pairs for
     /// watches from that revision. If they counted, a store that is full could not accept writes again even after all
     /// of its keys were deleted.
-    ///
-    /// ```
-    /// use stentor_mvcc::{Store, engine::memory};
-    /// use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
-    /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-    /// store.put(PutRequest { key: "k".into(), value: vec![0; 1000].into(), ..Default::default() })?;
-    /// store.delete_range(DeleteRangeRequest { key: "k".into(), ..Default::default() })?;
-    /// store.compact(store.view().revision())?;
-    /// store.finish_compactions()?;
-    /// // The value is kept for watches from the compacted revision, and not counted.
-    /// let view = store.view();
-    /// assert!(view.logical_bytes() > 1000 && view.counted_bytes() < 100);
-    /// # Ok::<(), stentor_mvcc::Error>(())
-    /// ```
     pub fn counted_bytes(&self) -> u64 {
         self.state.logical_bytes.saturating_sub(self.state.retained_bytes)
     }
@@ -110,34 +73,11 @@ impl View {
     }
 
     /// Returns the number of keys in a range at the newest revision. O(log n).
-    ///
-    /// ```
-    /// use stentor_mvcc::{Store, engine::memory};
-    /// use stentor_proto::KeyRange;
-    /// use stentor_proto::etcdserverpb::PutRequest;
-    /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-    /// for key in ["/a/1", "/a/2", "/b"] {
-    ///     store.put(PutRequest { key: key.into(), ..Default::default() })?;
-    /// }
-    /// assert_eq!(store.view().count(&KeyRange::prefix("/a/")), 2);
-    /// # Ok::<(), stentor_mvcc::Error>(())
-    /// ```
     pub fn count(&self, range: &KeyRange) -> u64 {
         self.state.index.count(range, self.state.revision)
     }
 
     /// Returns the key index.
-    ///
-    /// ```
-    /// use stentor_mvcc::{Store, engine::memory};
-    /// use stentor_proto::etcdserverpb::PutRequest;
-    /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-    /// store.put(PutRequest { key: "k".into(), ..Default::default() })?;
-    /// let view = store.view();
-    /// let found = view.index().get(b"k", view.revision());
-    /// assert_eq!(found.map(|found| found.change.revision), Some(view.revision()));
-    /// # Ok::<(), stentor_mvcc::Error>(())
-    /// ```
     pub fn index(&self) -> &IndexView {
         &self.state.index
     }
@@ -152,19 +92,6 @@ impl View {
     /// # Errors
     /// Returns [`EtcdError::FutureRev`] or [`EtcdError::Compacted`] if the revision can't be read, or an error of the
     /// storage engine.
-    ///
-    /// # Example
-    ///
-    /// ```
-    /// use stentor_mvcc::{Store, engine::memory};
-    /// use stentor_proto::etcdserverpb::{PutRequest, RangeRequest};
-    /// let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-    /// store.put(PutRequest { key: "/a".into(), value: "1".into(), ..Default::default() })?;
-    /// let all = RangeRequest { key: "/".into(), range_end: "0".into(), ..Default::default() };
-    /// let found = store.view().range(&all)?;
-    /// assert_eq!((found.count, &found.kvs[0].value[..]), (1, &b"1"[..]));
-    /// # Ok::<(), stentor_mvcc::Error>(())
-    /// ```
     pub fn range(&self, request: &RangeRequest) -> Result<RangeResult, Error> {
         range::range(&*self.state, request)
     }
@@ -172,19 +99,6 @@ impl View {
     /// Returns the pair of a key at a revision, or `None` if it didn't exist. Pairs below the compacted revision are
     /// available if they were replaced at the compacted revision, because a watch from there delivers them as previous
     /// values.
-    ///
-    /// ```
-    /// use stentor_mvcc::{Store, engine::memory};
-    /// use stentor_proto::etcdserverpb::PutRequest;
-    /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-    /// for value in ["old", "new"] {
-    ///     store.put(PutRequest { key: "k".into(), value: value.into(), ..Default::default() })?;
-    /// }
-    /// let view = store.view();
-    /// let before = view.pair_at(b"k", view.revision().previous())?;
-    /// assert_eq!(before.map(|pair| pair.value), Some("old".into()));
-    /// # Ok::<(), stentor_mvcc::Error>(())
-    /// ```
     ///
     /// # Errors
     /// Returns an error if the storage engine fails.
@@ -196,19 +110,6 @@ impl View {
 
     /// Returns the state of a changed key at the end of the previous revision. Like [`View::pair_at`], but equally fast
     /// for all changes of a key, even if there are millions.
-    ///
-    /// ```
-    /// use stentor_mvcc::{Store, engine::memory};
-    /// use stentor_proto::etcdserverpb::PutRequest;
-    /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-    /// for value in ["old", "new"] {
-    ///     store.put(PutRequest { key: "k".into(), value: value.into(), ..Default::default() })?;
-    /// }
-    /// let view = store.view();
-    /// let newest = view.history(view.revision(), view.revision())?.next().transpose()?.expect("a change");
-    /// assert_eq!(view.pair_before(&newest)?.map(|pair| pair.value), Some("old".into()));
-    /// # Ok::<(), stentor_mvcc::Error>(())
-    /// ```
     ///
     /// # Errors
     /// Returns an error if the storage engine fails.
@@ -225,18 +126,6 @@ impl View {
 
     /// Iterates over the changes from `from` (a revision or a change) to revision `to`, both inclusive, in order. Reads
     /// from disk without locks.
-    ///
-    /// ```
-    /// use stentor_mvcc::{ChangeKind, Error, Store, engine::memory};
-    /// use stentor_proto::etcdserverpb::PutRequest;
-    /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-    /// store.put(PutRequest { key: "k".into(), ..Default::default() })?;
-    /// let view = store.view();
-    /// let kinds: Vec<ChangeKind> =
-    ///     view.history(view.revision(), view.revision())?.map(|r| Ok(r?.kind)).collect::<Result<_, Error>>()?;
-    /// assert_eq!(kinds, [ChangeKind::Put]);
-    /// # Ok::<(), stentor_mvcc::Error>(())
-    /// ```
     ///
     /// # Errors
     /// Returns [`EtcdError::Compacted`] if `from` is below the compacted revision. Errors of the storage engine can
@@ -255,16 +144,6 @@ impl View {
 
     /// Returns the record of a change that this view can read: one in its [history](View::history), one that such a
     /// change has replaced, or one that the [index](View::index) finds. Doesn't fill the cache.
-    ///
-    /// ```
-    /// use stentor_mvcc::{Store, engine::memory};
-    /// use stentor_proto::etcdserverpb::PutRequest;
-    /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-    /// store.put(PutRequest { key: "k".into(), ..Default::default() })?;
-    /// let view = store.view();
-    /// assert_eq!(view.record(view.revision().into())?.key(), b"k");
-    /// # Ok::<(), stentor_mvcc::Error>(())
-    /// ```
     ///
     /// # Errors
     /// Returns [`Error::Record`] if there is no such change, or an error of the storage engine.

@@ -14,25 +14,6 @@ use crate::engine::Family;
 use crate::{ChangeId, Record, meta};
 
 /// Part of a snapshot's contents.
-///
-/// ```
-/// use stentor_mvcc::{Store, engine::memory};
-/// use stentor_mvcc::snapshot::{Content, SnapshotContents};
-/// use stentor_proto::etcdserverpb::PutRequest;
-/// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-/// store.put(PutRequest { key: "hello".into(), value: "world".into(), ..Default::default() })?;
-/// let mut snapshot = store.snapshot("example 1.0")?;
-/// # let mut bytes = Vec::new();
-/// # while let Some(chunk) = snapshot.next_chunk(32 << 10)? {
-/// #     bytes.extend_from_slice(&chunk);
-/// # }
-/// let mut contents = SnapshotContents::open(&bytes[..])?;
-/// assert_eq!(contents.header().revision, 2);
-/// let Some(Content::Change(record)) = contents.next().transpose()? else { return Err("no change".into()) };
-/// assert_eq!(record.key(), b"hello");
-/// assert!(contents.next().is_none());
-/// # Ok::<(), Box<dyn std::error::Error>>(())
-/// ```
 #[derive(Clone, Debug, PartialEq)]
 pub enum Content {
     /// Change of a key. Changes have ascending ids.

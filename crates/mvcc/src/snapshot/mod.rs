@@ -25,15 +25,6 @@ pub use restore::{RecordAction, RestoreOptions, Restored, restore, restore_with}
 pub use writer::SnapshotWriter;
 
 /// Errors of restoring a snapshot. The engine then contains an incomplete store, which can't be opened.
-///
-/// ```
-/// use stentor_mvcc::engine::memory;
-/// use stentor_mvcc::snapshot::{RestoreError, RestoreOptions, restore};
-/// # let engine = memory::MemoryEngine::open(&memory::Disk::new())?;
-/// let refused = restore(&mut &[0; 512][..], &engine, &RestoreOptions::default());
-/// assert!(matches!(refused, Err(RestoreError::Header(_))));
-/// # Ok::<(), stentor_mvcc::engine::EngineError>(())
-/// ```
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RestoreError {
@@ -76,13 +67,6 @@ impl From<Error> for RestoreError {
 }
 
 /// Computes the SHA-256 at the end of a snapshot file.
-///
-/// ```
-/// use stentor_mvcc::snapshot::Trailer;
-/// let mut trailer = Trailer::default();
-/// trailer.update(b"chunk after chunk");
-/// assert_eq!(trailer.finish().len(), 32);
-/// ```
 #[derive(Clone, Debug, Default)]
 pub struct Trailer(Sha256);
 

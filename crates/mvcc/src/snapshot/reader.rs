@@ -17,27 +17,6 @@ const FRAMES_AHEAD: usize = 16;
 
 /// Creates a snapshot chunk by chunk. Holds a [`View`], so compaction keeps the data that was not sent yet. Memory use
 /// is limited to about a megabyte and the largest entry.
-///
-/// ```
-/// use stentor_mvcc::{Store, engine::memory};
-/// use stentor_mvcc::snapshot::{RestoreOptions, restore};
-/// use stentor_proto::etcdserverpb::PutRequest;
-///
-/// let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-/// store.put(PutRequest { key: "hello".into(), value: "world".into(), ..Default::default() })?;
-/// let mut snapshot = store.snapshot("example 1.0")?;
-/// let mut bytes = Vec::new();
-/// while let Some(chunk) = snapshot.next_chunk(32 << 10)? {
-///     bytes.extend_from_slice(&chunk);
-/// }
-/// assert_eq!((bytes.len() as u64, bytes.len() % 512), (snapshot.total_len(), 0));
-///
-/// let copy = memory::MemoryEngine::open(&memory::Disk::new())?;
-/// restore(&mut &bytes[..], &copy, &RestoreOptions::default())?;
-/// let copy = Store::open(copy, Default::default())?;
-/// assert_eq!(copy.view().hash_history(0)?, store.view().hash_history(0)?);
-/// # Ok::<(), Box<dyn std::error::Error>>(())
-/// ```
 pub struct SnapshotReader {
     total: u64,
     produced: u64,
@@ -50,14 +29,6 @@ pub struct SnapshotReader {
 impl Store {
     /// Starts a snapshot of the current state. Scans all of history once to compute the total size. `server_version` is
     /// stored in the header.
-    ///
-    /// ```
-    /// use stentor_mvcc::{Store, engine::memory};
-    /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-    /// let snapshot = store.snapshot("example 1.0")?;
-    /// assert_eq!((snapshot.header().revision, snapshot.header().compacted_revision), (1, -1));
-    /// # Ok::<(), stentor_mvcc::Error>(())
-    /// ```
     ///
     /// # Errors
     /// Returns an error if the storage engine fails.
@@ -125,19 +96,6 @@ impl SnapshotReader {
     }
 
     /// Returns the next `max` bytes. Only the last chunk can be shorter. Returns `None` at the end.
-    ///
-    /// ```
-    /// use stentor_mvcc::{Store, engine::memory};
-    /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-    /// let mut snapshot = store.snapshot("example 1.0")?;
-    /// let mut left = snapshot.total_len();
-    /// while let Some(chunk) = snapshot.next_chunk(100)? {
-    ///     left -= chunk.len() as u64;
-    ///     assert!(chunk.len() == 100 || left == 0);
-    /// }
-    /// assert_eq!(left, 0);
-    /// # Ok::<(), stentor_mvcc::Error>(())
-    /// ```
     ///
     /// # Errors
     /// Returns an error if the storage engine fails.

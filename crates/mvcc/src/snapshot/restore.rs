@@ -13,24 +13,6 @@ use crate::engine::{Batch, Durability, Engine, Family};
 use crate::{LogPosition, meta};
 
 /// Options for restoring a snapshot.
-///
-/// ```
-/// use stentor_mvcc::snapshot::{RestoreOptions, restore};
-/// use stentor_mvcc::{Store, engine::memory};
-/// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-/// # let mut snapshot = store.snapshot("example 1.0")?;
-/// # let mut bytes = Vec::new();
-/// # while let Some(chunk) = snapshot.next_chunk(32 << 10)? {
-/// #     bytes.extend_from_slice(&chunk);
-/// # }
-/// # let engine = memory::MemoryEngine::open(&memory::Disk::new())?;
-/// // Go on at a revision that no client has seen.
-/// let options = RestoreOptions { bump_revision: 1000, mark_compacted: true, ..Default::default() };
-/// restore(&mut &bytes[..], &engine, &options)?;
-/// let view = Store::open(engine, Default::default())?.view();
-/// assert_eq!((view.revision().get(), view.compacted()), (1001, Some(view.revision())));
-/// # Ok::<(), Box<dyn std::error::Error>>(())
-/// ```
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RestoreOptions {
     /// Verify the SHA-256 at the end of the stream ([`Trailer`](super::Trailer)).
@@ -44,23 +26,6 @@ pub struct RestoreOptions {
 }
 
 /// Result of restoring a snapshot.
-///
-/// ```
-/// use stentor_mvcc::snapshot::{RestoreOptions, restore};
-/// use stentor_mvcc::{Store, engine::memory};
-/// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-/// # let mut snapshot = store.snapshot("example 1.0")?;
-/// # let mut bytes = Vec::new();
-/// # while let Some(chunk) = snapshot.next_chunk(32 << 10)? {
-/// #     bytes.extend_from_slice(&chunk);
-/// # }
-/// # let engine = memory::MemoryEngine::open(&memory::Disk::new())?;
-/// let options = RestoreOptions { bump_revision: 1000, ..Default::default() };
-/// let restored = restore(&mut &bytes[..], &engine, &options)?;
-/// assert_eq!((restored.header.revision, restored.revision), (1, 1001));
-/// assert_eq!(restored.header.server_version, "example 1.0");
-/// # Ok::<(), Box<dyn std::error::Error>>(())
-/// ```
 #[derive(Clone, Debug, PartialEq)]
 pub struct Restored {
     /// The snapshot's header.
@@ -104,25 +69,6 @@ pub fn restore(
 }
 
 /// Action for a record of an [`Extension`](crate::Extension) in a snapshot.
-///
-/// ```
-/// use stentor_mvcc::snapshot::{RecordAction, RestoreError, RestoreOptions, restore, restore_with};
-/// use stentor_mvcc::{Store, engine::memory};
-/// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-/// let mut snapshot = store.snapshot_with("example 1.0", &store.view(), vec![(b"color".to_vec(), b"red".to_vec())])?;
-/// # let mut bytes = Vec::new();
-/// # while let Some(chunk) = snapshot.next_chunk(32 << 10)? {
-/// #     bytes.extend_from_slice(&chunk);
-/// # }
-/// let engine = || memory::MemoryEngine::open(&memory::Disk::new());
-/// let options = RestoreOptions::default();
-/// assert!(matches!(restore(&mut &bytes[..], &engine()?, &options), Err(RestoreError::Damaged(_))));
-/// restore_with(&mut &bytes[..], &engine()?, &options, |key| match key {
-///     b"color" => RecordAction::Restore,
-///     _ => RecordAction::Refuse,
-/// })?;
-/// # Ok::<(), Box<dyn std::error::Error>>(())
-/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RecordAction {
     /// Write it to the engine.

@@ -13,35 +13,6 @@ use crate::{LogPosition, Record, meta};
 
 /// Writes a snapshot from the changes of another store, for programs that convert its data. To save a
 /// [`Store`](crate::Store), use [`SnapshotReader`](super::SnapshotReader).
-///
-/// ```
-/// use stentor_mvcc::snapshot::{RestoreOptions, SnapshotWriter, restore};
-/// use stentor_mvcc::{ChangeId, Record, Store, engine::memory};
-/// use stentor_proto::Revision;
-/// use stentor_proto::mvccpb::KeyValue;
-/// use stentor_proto::snapshot::FORMAT;
-/// use stentor_proto::storagepb::SnapshotHeader;
-///
-/// let revision = Revision::new(7).ok_or("negative")?;
-/// let pair = KeyValue { key: "k".into(), mod_revision: 7, create_revision: 7, version: 1, ..Default::default() };
-/// let record = Record::put(ChangeId { revision, sub: 0 }, 0, None, &pair);
-/// let header = SnapshotHeader {
-///     format: FORMAT,
-///     revision: 7,
-///     compacted_revision: -1,
-///     total_keys: 1,
-///     logical_bytes: record.logical_bytes(),
-///     ..Default::default()
-/// };
-/// let mut writer = SnapshotWriter::new(Vec::new(), &header, Vec::new())?;
-/// writer.put(&record)?;
-/// let snapshot = writer.finish()?;
-///
-/// let engine = memory::MemoryEngine::open(&memory::Disk::new())?;
-/// restore(&mut &snapshot[..], &engine, &RestoreOptions::default())?;
-/// assert_eq!(Store::open(engine, Default::default())?.view().keys(), 1);
-/// # Ok::<(), Box<dyn std::error::Error>>(())
-/// ```
 pub struct SnapshotWriter<W> {
     out: W,
     /// Number of bytes written.

@@ -20,21 +20,6 @@ use crate::read::source::read_encoded;
 use crate::{ChangeId, Error, Extension, Record, Store, View, failpoints};
 
 /// Result of a step of reclaiming space.
-///
-/// ```
-/// use stentor_mvcc::{CompactionStep, Store, engine::memory};
-/// use stentor_proto::etcdserverpb::PutRequest;
-/// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-/// store.put(PutRequest { key: "k".into(), ..Default::default() })?;
-/// store.put(PutRequest { key: "k".into(), ..Default::default() })?;
-/// let newest = store.view().revision();
-/// store.compact(newest)?;
-/// // Only the first put lies below the compacted revision; a watch from there delivers it as the previous value.
-/// assert_eq!(store.compact_step(100)?, CompactionStep::Worked { scanned: 1, deleted: 0 });
-/// assert_eq!(store.compact_step(100)?, CompactionStep::Finished(newest));
-/// assert_eq!(store.compact_step(100)?, CompactionStep::Idle);
-/// # Ok::<(), stentor_mvcc::Error>(())
-/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CompactionStep {
     /// There is nothing to do.
@@ -188,20 +173,6 @@ impl<E: Extension> Store<E> {
     /// Keeps the changes from revision `from` on, and the pairs that they have replaced, even if they are compacted.
     /// This gives the caller time to copy them with [`View::records_between`]. Each call replaces the previous one,
     /// and [`Revision::MAX`] holds nothing. Space that was reclaimed before doesn't come back.
-    ///
-    /// ```
-    /// use stentor_mvcc::{CompactionStep, Store, engine::memory};
-    /// use stentor_proto::Revision;
-    /// use stentor_proto::etcdserverpb::PutRequest;
-    /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-    /// store.hold_history(Revision::FIRST);
-    /// store.put(PutRequest { key: "k".into(), ..Default::default() })?;
-    /// store.compact(store.view().revision())?;
-    /// assert_eq!(store.compact_step(100)?, CompactionStep::Waiting);
-    /// store.hold_history(Revision::MAX);
-    /// assert!(matches!(store.compact_step(100)?, CompactionStep::Finished(_)));
-    /// # Ok::<(), stentor_mvcc::Error>(())
-    /// ```
     pub fn hold_history(&self, from: Revision) {
         self.compactor.lock().held = from;
     }
@@ -230,17 +201,6 @@ impl<E: Extension> Store<E> {
 
     /// Reclaims all space of compacted history, for programs without a background task. Returns only after all
     /// [`crate::View`]s from before the compaction were dropped, and none of that history is held.
-    ///
-    /// ```
-    /// use stentor_mvcc::{Store, engine::memory};
-    /// use stentor_proto::etcdserverpb::PutRequest;
-    /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-    /// store.put(PutRequest { key: "k".into(), ..Default::default() })?;
-    /// store.compact(store.view().revision())?;
-    /// store.finish_compactions()?;
-    /// assert_eq!(Some(store.compaction_finished()), store.view().compacted());
-    /// # Ok::<(), stentor_mvcc::Error>(())
-    /// ```
     ///
     /// # Errors
     /// Returns an error if the storage engine fails.

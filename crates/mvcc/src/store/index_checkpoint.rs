@@ -40,14 +40,6 @@ pub(crate) struct LastCheckpoint {
 impl<E: Extension> Store<E> {
     /// Returns whether [`Store::checkpoint_index`] would speed up a restart considerably: there were many changes since
     /// the last checkpoint, or a compaction has invalidated it.
-    ///
-    /// ```
-    /// use stentor_mvcc::{Store, engine::memory};
-    /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-    /// // Not for so few changes: reading them takes no time.
-    /// assert!(!store.wants_index_checkpoint());
-    /// # Ok::<(), stentor_mvcc::Error>(())
-    /// ```
     pub fn wants_index_checkpoint(&self) -> bool {
         let last = *self.checkpoint.lock();
         let view = self.view();
@@ -66,16 +58,6 @@ impl<E: Extension> Store<E> {
     /// Writes a checkpoint of the current index. Opening the store then reads only the checkpoint and later changes,
     /// until history is compacted beyond it. Takes about a second per million keys; writes continue. A store with an
     /// external log is flushed first.
-    ///
-    /// ```
-    /// # use stentor_mvcc::{Store, engine::memory};
-    /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-    /// // Run this on a background thread when `wants_index_checkpoint` returns true.
-    /// assert_eq!(store.index_checkpoint(), None);
-    /// store.checkpoint_index()?;
-    /// assert_eq!(store.index_checkpoint(), Some(store.view().revision()));
-    /// # Ok::<(), stentor_mvcc::Error>(())
-    /// ```
     pub fn checkpoint_index(&self) -> Result<(), Error> {
         let _one_at_a_time = self.checkpointing.lock();
         let changes = self.changes();

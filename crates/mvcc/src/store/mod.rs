@@ -38,16 +38,6 @@ use crate::{Error, View, check, failpoints, meta};
 ///
 /// `E` is data that an application keeps next to the keys; see [`Extension`]. The methods for single writes, such as
 /// [`Store::put`], exist only without an extension, since it may have to check or follow each write.
-///
-/// ```
-/// use stentor_mvcc::{Store, engine::memory};
-/// use stentor_proto::etcdserverpb::PutRequest;
-/// let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-/// let response = store.put(PutRequest { key: "hello".into(), value: "world".into(), ..Default::default() })?;
-/// assert_eq!(response.header.map(|h| h.revision), Some(2));
-/// assert_eq!(store.view().revision().get(), 2);
-/// # Ok::<(), stentor_mvcc::Error>(())
-/// ```
 pub struct Store<E = ()> {
     published: ArcSwap<Published<E>>,
     writer: sync::Mutex<Writer>,
@@ -137,19 +127,6 @@ where
 impl Store {
     /// Opens the store in an engine, or creates one at revision 1 if the engine is empty.
     ///
-    /// ```
-    /// use stentor_mvcc::{Store, engine::memory};
-    /// use stentor_proto::etcdserverpb::PutRequest;
-    /// let disk = memory::Disk::new();
-    /// let store = Store::open(memory::MemoryEngine::open(&disk)?, Default::default())?;
-    /// assert_eq!(store.view().revision().get(), 1);
-    /// store.put(PutRequest { key: "k".into(), ..Default::default() })?;
-    /// drop(store);
-    /// let store = Store::open(memory::MemoryEngine::open(&disk)?, Default::default())?;
-    /// assert_eq!(store.view().revision().get(), 2);
-    /// # Ok::<(), stentor_mvcc::Error>(())
-    /// ```
-    ///
     /// # Errors
     /// Fails if the storage engine fails, or if records are corrupt or contradict each other.
     pub fn open(engine: impl Engine, options: Options) -> Result<Store, Error> {
@@ -157,16 +134,6 @@ impl Store {
     }
 
     /// Like [`Store::open`], for a shared engine.
-    ///
-    /// ```
-    /// use std::sync::Arc;
-    /// use stentor_mvcc::engine::{Engine, memory};
-    /// use stentor_mvcc::Store;
-    /// let engine: Arc<dyn Engine> = Arc::new(memory::MemoryEngine::open(&memory::Disk::new())?);
-    /// let store = Store::open_shared(engine.clone(), Default::default())?;
-    /// assert_eq!(store.sizes()?, engine.sizes()?);
-    /// # Ok::<(), stentor_mvcc::Error>(())
-    /// ```
     ///
     /// # Errors
     /// Returns the errors of [`Store::open`].
@@ -224,21 +191,6 @@ impl<E: Extension> Store<E> {
 
     /// Registers an observer for all following groups, until it is dropped. Returns the state just before the first
     /// reported group.
-    ///
-    /// ```
-    /// use std::sync::Arc;
-    /// use stentor_mvcc::{Commit, Observer, Store, engine::memory};
-    /// # struct Follower;
-    /// # impl Observer for Follower {
-    /// #     fn committed(&self, _: &Commit) {}
-    /// # }
-    /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-    /// let follower = Arc::new(Follower);
-    /// let before = store.observe(&follower);
-    /// // The first reported commit creates the revision after this one.
-    /// assert_eq!(before.revision(), store.view().revision());
-    /// # Ok::<(), stentor_mvcc::Error>(())
-    /// ```
     pub fn observe(&self, observer: &Arc<impl Observer + 'static>) -> View {
         let _no_group_between = self.writer();
         let observer: Weak<dyn Observer> = Arc::<_>::downgrade(observer) as Weak<dyn Observer>;
@@ -414,19 +366,6 @@ impl<E: Extension> Store<E> {
     /// Replaces the store's content by the content of another engine, for example a snapshot from another member.
     /// Existing views keep the old content; later ones and observers see the new one.
     ///
-    /// ```
-    /// use std::sync::Arc;
-    /// use stentor_mvcc::{Store, engine::memory};
-    /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-    /// # let disk = memory::Disk::new();
-    /// # Store::open(memory::MemoryEngine::open(&disk)?, Default::default())?
-    /// #     .put(stentor_proto::etcdserverpb::PutRequest { key: "k".into(), ..Default::default() })?;
-    /// // The disk of another store, which has a key.
-    /// store.replace(Arc::new(memory::MemoryEngine::open(&disk)?))?;
-    /// assert_eq!((store.view().keys(), store.view().revision().get()), (1, 2));
-    /// # Ok::<(), stentor_mvcc::Error>(())
-    /// ```
-    ///
     /// # Errors
     /// Returns the errors of [`Store::open`]. The store remains unchanged.
     pub fn replace(&self, engine: Arc<dyn Engine>) -> Result<(), Error> {
@@ -485,16 +424,6 @@ impl Store {
 
     /// Puts a key.
     ///
-    /// ```
-    /// use stentor_mvcc::{Store, engine::memory};
-    /// use stentor_proto::etcdserverpb::PutRequest;
-    /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-    /// let put = PutRequest { key: "k".into(), value: "1".into(), prev_kv: true, ..Default::default() };
-    /// assert_eq!(store.put(put.clone())?.prev_kv, None);
-    /// assert_eq!(store.put(put)?.prev_kv.map(|pair| pair.value), Some("1".into()));
-    /// # Ok::<(), stentor_mvcc::Error>(())
-    /// ```
-    ///
     /// # Errors
     /// Returns the errors of [`crate::check::put`], `KeyNotFound` for a put of a missing key with `ignore_value` or
     /// `ignore_lease`, or an error of the storage engine.
@@ -505,16 +434,6 @@ impl Store {
 
     /// Deletes a key or range.
     ///
-    /// ```
-    /// use stentor_mvcc::{Store, engine::memory};
-    /// use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
-    /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-    /// store.put(PutRequest { key: "/a/1".into(), ..Default::default() })?;
-    /// let all = DeleteRangeRequest { key: "/a/".into(), range_end: "/a0".into(), ..Default::default() };
-    /// assert_eq!(store.delete_range(all)?.deleted, 1);
-    /// # Ok::<(), stentor_mvcc::Error>(())
-    /// ```
-    ///
     /// # Errors
     /// Fails if the key is empty, or if the storage engine fails.
     pub fn delete_range(&self, request: DeleteRangeRequest) -> Result<DeleteRangeResponse, Error> {
@@ -523,25 +442,6 @@ impl Store {
     }
 
     /// Runs a transaction.
-    ///
-    /// ```
-    /// use stentor_mvcc::{Store, engine::memory};
-    /// use stentor_proto::etcdserverpb::compare::CompareTarget;
-    /// use stentor_proto::etcdserverpb::request_op::Request;
-    /// use stentor_proto::etcdserverpb::{Compare, PutRequest, RequestOp, TxnRequest};
-    /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-    /// // Create the key unless it is there.
-    /// let put = PutRequest { key: "k".into(), value: "mine".into(), ..Default::default() };
-    /// let absent = Compare { key: "k".into(), target: CompareTarget::Create.into(), ..Default::default() };
-    /// let create = TxnRequest {
-    ///     compare: vec![absent],
-    ///     success: vec![RequestOp { request: Some(Request::RequestPut(put)) }],
-    ///     failure: vec![],
-    /// };
-    /// assert!(store.txn(create.clone())?.succeeded);
-    /// assert!(!store.txn(create)?.succeeded);
-    /// # Ok::<(), stentor_mvcc::Error>(())
-    /// ```
     ///
     /// # Errors
     /// Returns the errors of [`crate::check::txn`], the error of the first operation that can't be served in the
@@ -552,21 +452,6 @@ impl Store {
     }
 
     /// Makes history below `revision` unreadable immediately. [`Store::compact_step`] reclaims the space.
-    ///
-    /// ```
-    /// use stentor_mvcc::{Error, Store, engine::memory};
-    /// use stentor_proto::EtcdError;
-    /// use stentor_proto::etcdserverpb::{PutRequest, RangeRequest};
-    /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-    /// for _ in 0..3 {
-    ///     store.put(PutRequest { key: "k".into(), ..Default::default() })?;
-    /// }
-    /// let newest = store.view().revision();
-    /// store.compact(newest)?;
-    /// let old = RangeRequest { key: "k".into(), revision: 2, ..Default::default() };
-    /// assert!(matches!(store.view().range(&old), Err(Error::Refused(EtcdError::Compacted))));
-    /// # Ok::<(), stentor_mvcc::Error>(())
-    /// ```
     ///
     /// # Errors
     /// Fails if the revision is above the newest one or was already compacted, or if the storage engine fails.

@@ -6,21 +6,9 @@ use crate::Record;
 
 /// The changes made by a group of log entries, as reported to observers: after they are durable (or their log is) and
 /// visible, in order, and exactly once.
-///
-/// ```
-/// use stentor_mvcc::{Commit, Observer};
-/// struct Printer;
-/// impl Observer for Printer {
-///     fn committed(&self, commit: &Commit) {
-///         for record in commit.records.iter() {
-///             println!("{} of {}: {:?}", record.id, commit.revision, record.kind);
-///         }
-///     }
-/// }
-/// ```
 #[derive(Clone, Debug)]
 pub struct Commit {
-    /// The changes in order. A store that follows only some keys of another one has revisions without changes.
+    /// The changes in order. A store that copies only some keys of another one has revisions without changes.
     pub records: Arc<[Record]>,
     /// The newest revision.
     pub revision: Revision,

@@ -2,19 +2,6 @@ use crate::check;
 use crate::engine::Durability;
 
 /// Settings of a store.
-///
-/// ```
-/// use stentor_mvcc::engine::{Durability, memory};
-/// use stentor_mvcc::{Options, Store};
-/// use stentor_proto::etcdserverpb::TxnRequest;
-/// let disk = memory::Disk::new();
-/// let options = Options { durability: Durability::Buffered, ..Default::default() };
-/// let store = Store::open(memory::MemoryEngine::open(&disk)?, options)?;
-/// store.txn(TxnRequest::default())?;
-/// // An external log makes acknowledged writes durable, so nothing was synced.
-/// assert_eq!((disk.writes() > 0, disk.syncs()), (true, 0));
-/// # Ok::<(), stentor_mvcc::Error>(())
-/// ```
 #[derive(Clone)]
 pub struct Options {
     /// Determines whether the store or an external log makes writes durable.

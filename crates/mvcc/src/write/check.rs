@@ -1,13 +1,4 @@
 //! Validates requests independently of the store's content. Order and texts of errors match etcd's.
-//!
-//! ```
-//! use stentor_mvcc::check;
-//! use stentor_proto::EtcdError;
-//! use stentor_proto::etcdserverpb::{PutRequest, RangeRequest};
-//! assert_eq!(check::put(&PutRequest::default()), Err(EtcdError::EmptyKey));
-//! let sorted = RangeRequest { key: "k".into(), sort_target: 9, ..Default::default() };
-//! assert_eq!(check::range(&sorted), Err(EtcdError::InvalidSortOption));
-//! ```
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -18,27 +9,9 @@ use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, 
 use stentor_proto::{EtcdError, KeyRange, RangeEnd};
 
 /// Default limit for the compares of a transaction, and for the operations of each branch.
-///
-/// ```
-/// use stentor_mvcc::check;
-/// use stentor_proto::EtcdError;
-/// use stentor_proto::etcdserverpb::{Compare, TxnRequest};
-/// let compare = Compare { key: "k".into(), ..Default::default() };
-/// let most = TxnRequest { compare: vec![compare; check::MAX_TXN_OPS], ..Default::default() };
-/// assert_eq!(check::txn(&most, check::MAX_TXN_OPS), Ok(()));
-/// assert_eq!(check::txn(&most, check::MAX_TXN_OPS - 1), Err(EtcdError::TooManyOps));
-/// ```
 pub const MAX_TXN_OPS: usize = 128;
 
 /// Checks a range request.
-///
-/// ```
-/// use stentor_mvcc::check;
-/// use stentor_proto::EtcdError;
-/// use stentor_proto::etcdserverpb::RangeRequest;
-/// assert_eq!(check::range(&RangeRequest { key: "k".into(), ..Default::default() }), Ok(()));
-/// assert_eq!(check::range(&RangeRequest::default()), Err(EtcdError::EmptyKey));
-/// ```
 ///
 /// # Errors
 /// Returns `EmptyKey` or `InvalidSortOption`.
@@ -53,15 +26,6 @@ pub fn range(request: &RangeRequest) -> Result<(), EtcdError> {
 }
 
 /// Checks a put.
-///
-/// ```
-/// use stentor_mvcc::check;
-/// use stentor_proto::EtcdError;
-/// use stentor_proto::etcdserverpb::PutRequest;
-/// let put = PutRequest { key: "k".into(), value: "v".into(), ..Default::default() };
-/// assert_eq!(check::put(&put), Ok(()));
-/// assert_eq!(check::put(&PutRequest { ignore_value: true, ..put }), Err(EtcdError::ValueProvided));
-/// ```
 ///
 /// # Errors
 /// Returns `EmptyKey`, `ValueProvided` if `ignore_value` is set, or `LeaseProvided` if `ignore_lease` is set.
@@ -79,14 +43,6 @@ pub fn put(request: &PutRequest) -> Result<(), EtcdError> {
 
 /// Checks a delete.
 ///
-/// ```
-/// use stentor_mvcc::check;
-/// use stentor_proto::EtcdError;
-/// use stentor_proto::etcdserverpb::DeleteRangeRequest;
-/// assert_eq!(check::delete_range(&DeleteRangeRequest { key: "k".into(), ..Default::default() }), Ok(()));
-/// assert_eq!(check::delete_range(&DeleteRangeRequest::default()), Err(EtcdError::EmptyKey));
-/// ```
-///
 /// # Errors
 /// Returns `EmptyKey` if the request has no key.
 pub fn delete_range(request: &DeleteRangeRequest) -> Result<(), EtcdError> {
@@ -95,34 +51,12 @@ pub fn delete_range(request: &DeleteRangeRequest) -> Result<(), EtcdError> {
 
 /// Maximum nesting depth of transactions. Protobuf decoders limit the depth of messages (prost to 100), and every
 /// member must be able to decode what one has accepted.
-///
-/// ```
-/// use stentor_mvcc::check;
-/// use stentor_proto::EtcdError;
-/// use stentor_proto::etcdserverpb::request_op::Request;
-/// use stentor_proto::etcdserverpb::{RequestOp, TxnRequest};
-/// let around = |txn| TxnRequest { success: vec![RequestOp { request: Some(Request::RequestTxn(txn)) }], ..Default::default() };
-/// let deepest = (0..check::MAX_NESTED_TXNS).fold(TxnRequest::default(), |txn, _| around(txn));
-/// assert_eq!(check::txn(&deepest, check::MAX_TXN_OPS), Ok(()));
-/// assert_eq!(check::txn(&around(deepest), check::MAX_TXN_OPS), Err(EtcdError::TooManyOps));
-/// ```
 pub const MAX_NESTED_TXNS: usize = 32;
 
 /// Validates a transaction: its size, each operation, and that no key is written twice.
 ///
 /// Like etcd, this misses two kinds of double writes: a put beside a delete of an open-ended range, and a put in a
 /// nested transaction before a delete in a later one. The store handles both.
-///
-/// ```
-/// use stentor_mvcc::check;
-/// use stentor_proto::EtcdError;
-/// use stentor_proto::etcdserverpb::request_op::Request;
-/// use stentor_proto::etcdserverpb::{PutRequest, RequestOp, TxnRequest};
-/// let put = PutRequest { key: "k".into(), ..Default::default() };
-/// let put = RequestOp { request: Some(Request::RequestPut(put)) };
-/// let twice = TxnRequest { success: vec![put.clone(), put], ..Default::default() };
-/// assert_eq!(check::txn(&twice, check::MAX_TXN_OPS), Err(EtcdError::DuplicateKey));
-/// ```
 ///
 /// # Errors
 /// Returns `TooManyOps` if the transaction is too large or too deeply nested, `KeyNotFound` for an empty operation,

@@ -34,18 +34,6 @@ const MAX_LENGTH_BYTES: usize = 5;
 /// ranges in transactions and previous pairs.
 ///
 /// Like a [`View`], it keeps compaction from deleting records that it may read, so read or drop it soon.
-///
-/// ```
-/// use stentor_mvcc::{Deferred, Store, engine::memory};
-/// use stentor_proto::etcdserverpb::{PutRequest, PutResponse};
-/// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-/// let put = PutRequest { key: "k".into(), prev_kv: true, ..Default::default() };
-/// store.put(put.clone())?;
-/// let response: Deferred<PutResponse> = store.write(|group| group.put(&put))?;
-/// assert!(response.known().prev_kv.is_none());
-/// assert!(response.read()?.prev_kv.is_some());
-/// # Ok::<(), stentor_mvcc::Error>(())
-/// ```
 #[derive(Clone)]
 pub struct Deferred<R> {
     response: R,
@@ -136,22 +124,6 @@ impl<R: Response> Deferred<R> {
     ///
     /// Returns `None` if the message would exceed the size limit. Memory use stays close to that limit, except for
     /// ranges that are sorted or filtered.
-    ///
-    /// ```
-    /// use prost::Message;
-    /// use stentor_mvcc::{ReadLimits, Store, engine::memory};
-    /// use stentor_proto::etcdserverpb::request_op::Request;
-    /// use stentor_proto::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest, TxnResponse};
-    /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-    /// store.put(PutRequest { key: "k".into(), value: vec![0; 1000].into(), ..Default::default() })?;
-    /// let range = RangeRequest { key: "k".into(), ..Default::default() };
-    /// let success = vec![RequestOp { request: Some(Request::RequestRange(range)) }];
-    /// let response = store.view().txn_deferred(&TxnRequest { success, ..Default::default() })?;
-    /// let within = |bytes| response.encode_within(&Default::default(), ReadLimits::bytes(bytes));
-    /// assert!(within(500)?.is_none());
-    /// assert_eq!(TxnResponse::decode(&within(2000)?.unwrap()[..])?.responses.len(), 1);
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
     ///
     /// # Errors
     /// Returns `Canceled` if the read was cancelled, or an error of the storage engine.

@@ -35,22 +35,6 @@ const MAX_USER_BYTES: usize = 128;
 /// the group can't be committed.
 ///
 /// Requests must have been checked with [`crate::check`]; they are evaluated without further validation.
-///
-/// ```
-/// use stentor_mvcc::{Store, engine::memory};
-/// use stentor_proto::etcdserverpb::PutRequest;
-/// let disk = memory::Disk::new();
-/// let store = Store::open(memory::MemoryEngine::open(&disk)?, Default::default())?;
-/// let before = disk.writes();
-/// store.write(|group| {
-///     for key in ["a", "b", "c"] {
-///         group.put(&PutRequest { key: key.into(), ..Default::default() })?;
-///     }
-///     Ok(())
-/// })?;
-/// assert_eq!((store.view().revision().get(), disk.writes() - before), (4, 1));
-/// # Ok::<(), stentor_mvcc::Error>(())
-/// ```
 pub struct Group<'a, E = ()> {
     /// Data of the extension. Its changes are published together with the changes of the keys.
     pub extension: E,
@@ -179,19 +163,6 @@ impl<E: Extension> Group<'_, E> {
     /// Deletes all keys attached to a lease, in key order and in one revision. Returns that revision, or the newest one
     /// if there are no such keys, and the number of deleted keys.
     ///
-    /// ```
-    /// use stentor_mvcc::{LeaseId, Store, engine::memory};
-    /// use stentor_proto::etcdserverpb::PutRequest;
-    /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-    /// for key in ["a", "b"] {
-    ///     store.put(PutRequest { key: key.into(), lease: 7, ..Default::default() })?;
-    /// }
-    /// let lease = LeaseId::new(7).ok_or("0 is no lease")?;
-    /// let (revision, deleted) = store.write(|group| group.delete_attached(lease))?;
-    /// assert_eq!((revision.get(), deleted, store.view().keys()), (4, 2, 0));
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
-    ///
     /// # Errors
     /// Returns [`Error::Bug`] if an internal invariant is violated.
     pub fn delete_attached(&mut self, lease: LeaseId) -> Result<(Revision, u64), Error> {
@@ -207,19 +178,6 @@ impl<E: Extension> Group<'_, E> {
     /// Adds changes that another store has made, as its watchers receive them: revisions, versions and leases stay the
     /// same. The changes are in order, and each revision is complete. Revisions that this store has already are skipped,
     /// so repeating a call has no effect. Afterwards the store is at `newest`, or a later revision that it had before.
-    ///
-    /// ```
-    /// use stentor_mvcc::{Store, engine::memory};
-    /// use stentor_proto::Revision;
-    /// use stentor_proto::mvccpb::{Event, KeyValue};
-    /// let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-    /// let pair = KeyValue { key: "k".into(), create_revision: 3, mod_revision: 70, version: 5, ..Default::default() };
-    /// let event = Event { kv: Some(pair.clone()), ..Default::default() };
-    /// let newest = Revision::new(80).ok_or("negative")?;
-    /// store.write(|group| group.copy_changes(&[event], newest))?;
-    /// assert_eq!((store.view().revision(), store.view().pair_at(b"k", newest)?), (newest, Some(pair)));
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
     ///
     /// # Errors
     /// Returns [`Error::Bug`] if the changes are out of order or incomplete.

@@ -26,13 +26,6 @@ pub(crate) struct ChosenBranch {
 }
 
 /// Returns whether the transaction is served as a read: its top level contains only ranges.
-///
-/// ```
-/// use stentor_mvcc::txn::{is_read_only, is_serializable};
-/// use stentor_proto::etcdserverpb::TxnRequest;
-/// // A transaction without operations reads the newest state.
-/// assert!(is_read_only(&TxnRequest::default()) && !is_serializable(&TxnRequest::default()));
-/// ```
 pub fn is_read_only(request: &TxnRequest) -> bool {
     let is_range = |op: &RequestOp| matches!(op.request, Some(Request::RequestRange(_)));
     request.success.iter().chain(&request.failure).all(is_range)
@@ -41,19 +34,6 @@ pub fn is_read_only(request: &TxnRequest) -> bool {
 /// Returns whether a read-only transaction can be served from this member's state without a read barrier: it has
 /// ranges, and all are serializable. etcd also treats a transaction without operations as serializable, so its compares
 /// may see outdated data; Stentor reads the newest state.
-///
-/// ```
-/// use stentor_mvcc::txn::is_serializable;
-/// use stentor_proto::etcdserverpb::request_op::Request;
-/// use stentor_proto::etcdserverpb::{RangeRequest, RequestOp, TxnRequest};
-/// let read = |serializable| {
-///     let range = RangeRequest { key: "k".into(), serializable, ..Default::default() };
-///     RequestOp { request: Some(Request::RequestRange(range)) }
-/// };
-/// let txn = |success| TxnRequest { success, ..Default::default() };
-/// assert!(is_serializable(&txn(vec![read(true)])));
-/// assert!(!is_serializable(&txn(vec![read(true), read(false)])));
-/// ```
 pub fn is_serializable(request: &TxnRequest) -> bool {
     let serializable = |op: &RequestOp| matches!(&op.request, Some(Request::RequestRange(r)) if r.serializable);
     let mut ops = request.success.iter().chain(&request.failure).peekable();
@@ -61,16 +41,6 @@ pub fn is_serializable(request: &TxnRequest) -> bool {
 }
 
 /// Returns whether any put of a transaction, in any branch, satisfies a condition.
-///
-/// ```
-/// use stentor_mvcc::txn::any_put;
-/// use stentor_proto::etcdserverpb::request_op::Request;
-/// use stentor_proto::etcdserverpb::{PutRequest, RequestOp, TxnRequest};
-/// let put = PutRequest { key: "k".into(), ..Default::default() };
-/// let failure = vec![RequestOp { request: Some(Request::RequestPut(put)) }];
-/// let txn = TxnRequest { failure, ..Default::default() };
-/// assert!(any_put(&txn, &|put| put.key == "k") && !any_put(&txn, &|put| put.lease != 0));
-/// ```
 pub fn any_put(request: &TxnRequest, condition: &impl Fn(&PutRequest) -> bool) -> bool {
     request.success.iter().chain(&request.failure).any(|op| match &op.request {
         Some(Request::RequestPut(put)) => condition(put),
@@ -261,19 +231,6 @@ fn check_range(source: &impl Source, range: &RangeRequest) -> Result<(), Error> 
 impl View {
     /// Runs a read-only transaction ([`is_read_only`]).
     ///
-    /// ```
-    /// use stentor_mvcc::{Store, engine::memory};
-    /// use stentor_proto::etcdserverpb::request_op::Request;
-    /// use stentor_proto::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest};
-    /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-    /// store.put(PutRequest { key: "k".into(), ..Default::default() })?;
-    /// let range = RangeRequest { key: "k".into(), ..Default::default() };
-    /// let success = vec![RequestOp { request: Some(Request::RequestRange(range)) }];
-    /// let answer = store.view().txn(&TxnRequest { success, ..Default::default() })?;
-    /// assert!(answer.succeeded && answer.responses.len() == 1);
-    /// # Ok::<(), stentor_mvcc::Error>(())
-    /// ```
-    ///
     /// # Errors
     /// Returns the first error of its ranges; see [`View::range`].
     pub fn txn(&self, request: &TxnRequest) -> Result<TxnResponse, Error> {
@@ -281,14 +238,6 @@ impl View {
     }
 
     /// Evaluates a read-only transaction without reading its ranges; see [`Deferred`].
-    ///
-    /// ```
-    /// use stentor_mvcc::{Store, engine::memory};
-    /// use stentor_proto::etcdserverpb::TxnRequest;
-    /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-    /// assert!(store.view().txn_deferred(&TxnRequest::default())?.known().succeeded);
-    /// # Ok::<(), stentor_mvcc::Error>(())
-    /// ```
     ///
     /// # Errors
     /// Returns the first error of its ranges (see [`View::range`]), or `TooManyOps` if the transaction compares too

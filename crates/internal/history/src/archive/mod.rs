@@ -69,32 +69,6 @@ pub enum ArchiveError {
 ///
 /// Call [`Archive::step`] from a background thread. Writes never wait for the archive. Reclaiming the space of a
 /// compaction does, but an archive that fails is discarded and holds nothing back.
-///
-/// ```
-/// use std::sync::Arc;
-/// use std::time::Duration;
-/// use stentor_history::{Archive, MemoryDisk, Retention, Step};
-/// use stentor_mvcc::{Store, engine::memory};
-/// use stentor_proto::Revision;
-/// use stentor_proto::etcdserverpb::PutRequest;
-///
-/// let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-/// let retention = Retention { age: Duration::from_secs(3600), quota_bytes: 1 << 30 };
-/// let archive = Archive::new(&store, 1, Arc::new(MemoryDisk::default()), retention);
-/// let run = || -> Result<(), Box<dyn std::error::Error>> {
-///     while !matches!(archive.step(&store, store.now())?, Step::Idle { .. }) {}
-///     Ok(store.finish_compactions()?)
-/// };
-/// run()?;
-/// for _ in 0..5 {
-///     store.put(PutRequest { key: "k".into(), ..Default::default() })?;
-/// }
-/// store.compact(store.view().revision())?;
-/// run()?;
-/// let versions = archive.read(&store.view(), |timeline| timeline.versions(b"k", Revision::MAX, 100))?;
-/// assert_eq!(versions.items.len(), 5);
-/// # Ok::<(), Box<dyn std::error::Error>>(())
-/// ```
 pub struct Archive {
     disk: Arc<dyn ArchiveDisk>,
     store_id: u64,

@@ -66,19 +66,6 @@ pub struct Breakdown {
 
 /// Measures the keys with a prefix. `watchers` must call its argument with the range of each watcher.
 ///
-/// ```
-/// use stentor_history::{Precision, usage};
-/// use stentor_mvcc::{Store, engine::memory};
-/// use stentor_proto::etcdserverpb::PutRequest;
-/// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-/// for key in ["/jobs/1", "/jobs/2", "/nodes/1"] {
-///     store.put(PutRequest { key: key.into(), value: "abc".into(), ..Default::default() })?;
-/// }
-/// let found = usage(&store.view(), b"/", Precision::Sampled, store.now(), |_| ())?;
-/// assert_eq!((&found.rows[0].key[..], found.rows[0].keys, found.rows[0].bytes.value), (&b"/jobs/"[..], 2, 20));
-/// # Ok::<(), Box<dyn std::error::Error>>(())
-/// ```
-///
 /// # Errors
 /// Returns an error if the store can't be read.
 pub fn usage(

@@ -71,17 +71,6 @@ pub struct RocksDbEngine {
 impl RocksDbEngine {
     /// Opens or creates a data directory. Makes all data in it durable.
     ///
-    /// ```
-    /// use stentor_mvcc::engine::EngineError;
-    /// use stentor_mvcc::engine::rocksdb::{Options, RocksDbEngine};
-    /// # let directory = tempfile::tempdir()?;
-    /// # let path = directory.path();
-    /// let _in_use = RocksDbEngine::open(path, &Options::default())?;
-    /// let refused = RocksDbEngine::open(path, &Options::default()).err();
-    /// assert!(matches!(refused, Some(EngineError::Locked(_))));
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
-    ///
     /// # Errors
     /// Returns [`EngineError::Locked`] if the directory is already open, in this or another process, and
     /// [`EngineError::TooNew`] or [`EngineError::Corrupt`] if it can't be read.

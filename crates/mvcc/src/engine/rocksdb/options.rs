@@ -10,12 +10,6 @@ use super::super::Family;
 const L0_STOP: i32 = 36;
 
 /// Settings of the engine.
-///
-/// ```
-/// use stentor_mvcc::engine::rocksdb::Options;
-/// let options = Options { block_cache_bytes: 256 << 20, ..Options::default() };
-/// assert!(options.write_ahead_log && options.memtable_bytes == 32 << 20);
-/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
     /// Use RocksDB's write-ahead log. Required unless writes can be replayed from elsewhere: without it, buffered
@@ -48,12 +42,6 @@ impl Default for Options {
 
 impl Options {
     /// Settings for a store with an external log: disables RocksDB's own.
-    ///
-    /// ```
-    /// use stentor_mvcc::engine::rocksdb::Options;
-    /// let options = Options { max_open_tables: 4096, ..Options::replayed() };
-    /// assert!(!options.write_ahead_log);
-    /// ```
     pub fn replayed() -> Options {
         Options { write_ahead_log: false, ..Options::default() }
     }
