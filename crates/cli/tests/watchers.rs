@@ -30,7 +30,7 @@ fn lists_the_watchers_of_a_server() {
     assert_eq!(rows(&server, &[], "streams 0; watchers 0 ").len(), 1, "the head of a table alone");
     let mut pods = watch(&server, &["/pods/", "--prefix", "--prev-kv"]);
     let _node = watch(&server, &["/nodes/1"]);
-    let all = rows(&server, &[], "watchers 2 (synced 2, unsynced 0, victims 0), matching 2; none behind;");
+    let all = rows(&server, &[], "watchers 2 (synced 2, unsynced 0, blocked 0), matching 2; none behind;");
     assert!(all.len() == 3 && all[0].starts_with("STREAM  PEER "), "{all:#?}");
     let row = |rows: &[String], range: &str| {
         let row = rows.iter().find(|row| row.contains(range)).unwrap_or_else(|| panic!("no {range} in {rows:#?}"));
@@ -47,7 +47,7 @@ fn lists_the_watchers_of_a_server() {
 
     Tool::ours().ok(&server.endpoint(), &["put", "/pods/a", "1"]);
     pods.until("1\n");
-    let some = rows(&server, &["--prefix", "/pods/"], "watchers 2 (synced 2, unsynced 0, victims 0), matching 1;");
+    let some = rows(&server, &["--prefix", "/pods/"], "watchers 2 (synced 2, unsynced 0, blocked 0), matching 1;");
     assert_eq!(some.len(), 2, "{some:#?}");
     assert_eq!(row(&some, " \"/pods/\"... ")[7..9], ["3", "1"], "the next revision, and one event");
     assert_eq!(rows(&server, &["--prefix", "/services/"], "matching 0;").len(), 1);

@@ -20,12 +20,12 @@ use crate::session::Session;
 #[command(after_help = "\
 Lists the watchers of a single server: select it with --endpoints. LAG is the number of revisions that the
 watcher has not processed yet, including those without matching events. BEHIND is the time since its oldest
-pending event was committed. Unsynced watchers catch up by reading history. Victims are blocked, because their
-client doesn't read.
+pending event was committed. Unsynced watchers catch up by reading history. Blocked watchers have events that
+their client doesn't read.
 
 Examples:
   stentorctl watchers
-  stentorctl watchers --prefix /registry/pods/ --state unsynced,victim
+  stentorctl watchers --prefix /registry/pods/ --state unsynced,blocked
   stentorctl watchers --streams --order time -w table
   stentorctl watchers --follow --interval 500ms")]
 pub(crate) struct Args {
@@ -60,8 +60,8 @@ enum State {
     Synced,
     /// Catches up by reading history
     Unsynced,
-    /// Blocked because its client doesn't read
-    Victim,
+    /// Has events that its client doesn't read
+    Blocked,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -98,7 +98,7 @@ impl Args {
         let state = |state: &State| match state {
             State::Synced => WatcherState::Synced,
             State::Unsynced => WatcherState::Unsynced,
-            State::Victim => WatcherState::Victim,
+            State::Blocked => WatcherState::Blocked,
         };
         let order = match self.order {
             Order::Revisions => WireOrder::LagRevisions,

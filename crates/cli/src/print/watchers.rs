@@ -161,7 +161,7 @@ fn stream_rows(list: &WatcherList) -> Table {
         "watchers",
         "synced",
         "unsynced",
-        "victims",
+        "blocked",
         "lag",
         "behind",
         "events",
@@ -181,7 +181,7 @@ fn stream_rows(list: &WatcherList) -> Table {
             s.watchers.to_string(),
             s.synced.to_string(),
             s.unsynced.to_string(),
-            s.victims.to_string(),
+            s.blocked.to_string(),
             s.lag_revisions.to_string(),
             age(s.lag_ms),
             s.events.to_string(),
@@ -206,13 +206,13 @@ fn summary(r: &WatchersResponse) -> String {
         (revisions, ms) => format!("slowest {revisions} revisions and {} behind", age(ms)),
     };
     format!(
-        "revision {revision}{compacted}; streams {}; watchers {} (synced {}, unsynced {}, victims {}), matching {}; \
+        "revision {revision}{compacted}; streams {}; watchers {} (synced {}, unsynced {}, blocked {}), matching {}; \
          {slowest}; {} held",
         t.streams,
-        t.synced + t.unsynced + t.victims,
+        t.synced + t.unsynced + t.blocked,
         t.synced,
         t.unsynced,
-        t.victims,
+        t.blocked,
         t.matching,
         go::bytes(t.held_bytes)
     )
@@ -222,7 +222,7 @@ fn state_name(state: WatcherState) -> &'static str {
     match state {
         WatcherState::Synced => "synced",
         WatcherState::Unsynced => "unsynced",
-        WatcherState::Victim => "victim",
+        WatcherState::Blocked => "blocked",
         WatcherState::Unspecified => "unknown",
     }
 }

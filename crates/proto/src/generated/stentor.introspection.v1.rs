@@ -87,7 +87,7 @@ pub struct Totals {
     #[prost(uint64, tag = "3")]
     pub unsynced: u64,
     #[prost(uint64, tag = "4")]
-    pub victims: u64,
+    pub blocked: u64,
     /// watchers that pass the filters
     #[prost(uint64, tag = "5")]
     pub matching: u64,
@@ -163,7 +163,7 @@ pub struct Stream {
     #[prost(uint64, tag = "7")]
     pub unsynced: u64,
     #[prost(uint64, tag = "8")]
-    pub victims: u64,
+    pub blocked: u64,
     /// lowest revision that one of its watchers needs; 0 without watchers
     #[prost(int64, tag = "9")]
     pub next_revision: i64,
@@ -332,7 +332,7 @@ pub enum WatcherState {
     /// catches up from history
     Unsynced = 2,
     /// has events that its stream can't take yet
-    Victim = 3,
+    Blocked = 3,
 }
 impl WatcherState {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -344,7 +344,7 @@ impl WatcherState {
             Self::Unspecified => "WATCHER_STATE_UNSPECIFIED",
             Self::Synced => "WATCHER_STATE_SYNCED",
             Self::Unsynced => "WATCHER_STATE_UNSYNCED",
-            Self::Victim => "WATCHER_STATE_VICTIM",
+            Self::Blocked => "WATCHER_STATE_BLOCKED",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -353,7 +353,7 @@ impl WatcherState {
             "WATCHER_STATE_UNSPECIFIED" => Some(Self::Unspecified),
             "WATCHER_STATE_SYNCED" => Some(Self::Synced),
             "WATCHER_STATE_UNSYNCED" => Some(Self::Unsynced),
-            "WATCHER_STATE_VICTIM" => Some(Self::Victim),
+            "WATCHER_STATE_BLOCKED" => Some(Self::Blocked),
             _ => None,
         }
     }

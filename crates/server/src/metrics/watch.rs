@@ -38,7 +38,7 @@ pub struct WatchMetrics {
     behind: Gauge,
     synced: Gauge,
     unsynced: Gauge,
-    victims: Gauge,
+    blocked: Gauge,
     slowest_lag_revisions: Gauge,
     slowest_lag_seconds: Gauge<f64, std::sync::atomic::AtomicU64>,
     held_bytes: Gauge,
@@ -65,7 +65,7 @@ impl WatchMetrics {
             behind: Gauge::default(),
             synced: state("synced"),
             unsynced: state("unsynced"),
-            victims: state("victim"),
+            blocked: state("blocked"),
             slowest_lag_revisions: Gauge::default(),
             slowest_lag_seconds: Gauge::default(),
             held_bytes: Gauge::default(),
@@ -77,15 +77,15 @@ impl WatchMetrics {
         s.add(&metrics.watchers, "watcher_total", "Number of watchers");
         s.add(&metrics.behind, "slow_watcher_total", "Number of watchers that have not received all events yet");
         s.add(&metrics.events, "events", "Number of events sent to watchers");
-        // There is no event queue; every victim has at least one undelivered event.
+        // There is no event queue; every blocked watcher has at least one undelivered event.
         s.add(
-            &metrics.victims,
+            &metrics.blocked,
             "pending_events_total",
             "Number of watchers with pending events that their client doesn't read",
         );
         let s = &mut Scope::new(registry, "stentor_watch_");
         s.add(&metrics.streams, "streams", "Number of open watch streams");
-        s.add(&watchers, "watchers", "Number of watchers by state: synced, unsynced or victim");
+        s.add(&watchers, "watchers", "Number of watchers by state: synced, unsynced or blocked");
         s.add(
             &metrics.slow_watchers,
             "slow_watchers",
@@ -136,7 +136,7 @@ impl Metrics {
         metrics.streams.set(gauge(gauges.streams));
         metrics.synced.set(gauge(gauges.synced));
         metrics.unsynced.set(gauge(gauges.unsynced));
-        metrics.victims.set(gauge(gauges.victims));
+        metrics.blocked.set(gauge(gauges.victims));
         metrics.held_bytes.set(gauge(gauges.bytes));
         metrics.watchers.set(gauge(gauges.watchers()));
         metrics.behind.set(gauge(gauges.unsynced + gauges.victims));

@@ -138,7 +138,7 @@ fn query(request: WatchersRequest) -> Result<Query, Status> {
         match pb::WatcherState::try_from(state) {
             Ok(pb::WatcherState::Synced) => states.synced = true,
             Ok(pb::WatcherState::Unsynced) => states.unsynced = true,
-            Ok(pb::WatcherState::Victim) => states.victims = true,
+            Ok(pb::WatcherState::Blocked) => states.victims = true,
             Ok(pb::WatcherState::Unspecified) | Err(_) => {
                 return Err(Status::invalid_argument(format!("unknown watcher state {state}")));
             }
@@ -165,7 +165,7 @@ fn answer(survey: Survey) -> WatchersResponse {
             streams: totals.streams,
             synced: totals.synced,
             unsynced: totals.unsynced,
-            victims: totals.victims,
+            blocked: totals.victims,
             matching: totals.matching,
             slowest_lag_revisions: totals.slowest.revisions,
             slowest_lag_ms: totals.slowest.ms,
@@ -184,7 +184,7 @@ fn watcher(row: WatcherRow) -> pb::Watcher {
     let state = match report.state {
         WatcherState::Synced => pb::WatcherState::Synced,
         WatcherState::Unsynced => pb::WatcherState::Unsynced,
-        WatcherState::Victim => pb::WatcherState::Victim,
+        WatcherState::Victim => pb::WatcherState::Blocked,
     };
     pb::Watcher {
         stream_id,
@@ -215,7 +215,7 @@ fn stream(row: StreamRow) -> pb::Stream {
         watchers: report.watchers,
         synced: report.synced,
         unsynced: report.unsynced,
-        victims: report.victims,
+        blocked: report.victims,
         next_revision: if report.watchers == 0 { 0 } else { report.cursor.get() },
         lag_revisions: lag.revisions,
         lag_ms: lag.ms,

@@ -7,7 +7,7 @@ pub(crate) fn state_name(state: WatcherState) -> &'static str {
     match state {
         WatcherState::Synced => "synced",
         WatcherState::Unsynced => "unsynced",
-        WatcherState::Victim => "victim",
+        WatcherState::Victim => "blocked",
     }
 }
 

@@ -44,11 +44,11 @@ async fn introspection_lists_the_slowest_watchers_first() {
     let newest = rig.revision();
     assert_eq!(all.header.unwrap().revision, newest);
     let totals = all.totals.unwrap();
-    assert_eq!((totals.streams, totals.synced, totals.unsynced, totals.victims), (2, 2, 0, 1));
+    assert_eq!((totals.streams, totals.synced, totals.unsynced, totals.blocked), (2, 2, 0, 1));
     assert_eq!((totals.matching, totals.compact_revision), (3, -1));
     assert_eq!(all.watchers.len(), 3);
     let slow = &all.watchers[0];
-    assert_eq!((slow.watch_id, slow.state()), (0, WatcherState::Victim));
+    assert_eq!((slow.watch_id, slow.state()), (0, WatcherState::Blocked));
     assert_eq!((&slow.key[..], &slow.range_end[..]), (&b"a"[..], &b""[..]));
     assert!(slow.prev_kv && !slow.progress_notify && !slow.fragment);
     assert!(slow.next_revision > 2 && slow.next_revision < newest, "{slow:?}");
@@ -60,16 +60,16 @@ async fn introspection_lists_the_slowest_watchers_first() {
         assert_eq!((quiet.state(), quiet.lag_ms, quiet.events), (WatcherState::Synced, 0, 0), "{quiet:?}");
     }
     let stream = all.streams.iter().find(|stream| stream.id == slow.stream_id).unwrap();
-    assert_eq!((stream.watchers, stream.synced, stream.victims), (2, 1, 1));
+    assert_eq!((stream.watchers, stream.synced, stream.blocked), (2, 1, 1));
     assert!(!stream.peer.is_empty() && stream.events == slow.events, "{stream:?}");
 
     // Tests filters, and rows for streams instead of watchers.
-    let victims = WatchersRequest { states: vec![WatcherState::Victim as i32], ..Default::default() };
-    assert_eq!(ids(&watchers(&rig, victims).await), [(0, WatcherState::Victim)]);
+    let blocked = WatchersRequest { states: vec![WatcherState::Blocked as i32], ..Default::default() };
+    assert_eq!(ids(&watchers(&rig, blocked).await), [(0, WatcherState::Blocked)]);
     let prefix = WatchersRequest { key_prefix: "qu".into(), ..Default::default() };
     assert_eq!(ids(&watchers(&rig, prefix).await), [(1, WatcherState::Synced)]);
     let one = WatchersRequest { limit: 1, order: Order::LagTime as i32, ..Default::default() };
-    assert_eq!(ids(&watchers(&rig, one).await), [(0, WatcherState::Victim)]);
+    assert_eq!(ids(&watchers(&rig, one).await), [(0, WatcherState::Blocked)]);
     let rows = watchers(&rig, WatchersRequest { streams_only: true, ..Default::default() }).await;
     assert!(rows.watchers.is_empty() && rows.streams.len() == 2);
     assert_eq!(rows.streams[0].id, slow.stream_id);
@@ -91,7 +91,7 @@ async fn metrics_report_slow_watchers() {
     let slow = |count: u64| rig.metrics.text().contains(&format!("\nstentor_watch_slow_watchers {count}\n"));
     for line in [
         "stentor_watch_streams 1",
-        "stentor_watch_watchers{state=\"victim\"} 1",
+        "stentor_watch_watchers{state=\"blocked\"} 1",
         "stentor_watch_watchers{state=\"synced\"} 1",
         "etcd_debugging_mvcc_slow_watcher_total 1",
         "etcd_debugging_mvcc_watcher_total 2",

@@ -13,7 +13,7 @@ pub(super) fn json(r: &WatchersResponse) -> Object {
         .with("streams", Json::Uint(t.streams))
         .with("synced", Json::Uint(t.synced))
         .with("unsynced", Json::Uint(t.unsynced))
-        .with("victims", Json::Uint(t.victims))
+        .with("blocked", Json::Uint(t.blocked))
         .with("matching", Json::Uint(t.matching))
         .with("slowest_lag_revisions", Json::Uint(t.slowest_lag_revisions))
         .with("slowest_lag_ms", Json::Uint(t.slowest_lag_ms))
@@ -55,7 +55,7 @@ fn stream_json(s: &Stream) -> Json {
         .with("watchers", Json::Uint(s.watchers))
         .with("synced", Json::Uint(s.synced))
         .with("unsynced", Json::Uint(s.unsynced))
-        .with("victims", Json::Uint(s.victims))
+        .with("blocked", Json::Uint(s.blocked))
         .with("next_revision", Json::Int(s.next_revision))
         .with("lag_revisions", Json::Uint(s.lag_revisions))
         .with("lag_ms", Json::Uint(s.lag_ms))
@@ -73,7 +73,7 @@ pub(super) fn fields(r: &WatchersResponse, f: &mut Fields) {
     f.field("Streams", t.streams);
     f.field("Synced", t.synced);
     f.field("Unsynced", t.unsynced);
-    f.field("Victims", t.victims);
+    f.field("Blocked", t.blocked);
     f.field("Matching", t.matching);
     f.field("SlowestLagRevisions", t.slowest_lag_revisions);
     f.field("SlowestLagMs", t.slowest_lag_ms);

@@ -15,7 +15,7 @@ fn response() -> WatchersResponse {
         watchers: 1,
         ..Stream::default()
     };
-    let (synced, unsynced, victim) = (WatcherState::Synced, WatcherState::Unsynced, WatcherState::Victim);
+    let (synced, unsynced, blocked) = (WatcherState::Synced, WatcherState::Unsynced, WatcherState::Blocked);
     WatchersResponse {
         header: Some(ResponseHeader { cluster_id: 1, member_id: 2, revision: 1000, raft_term: 2 }),
         now_unix_ms: 1_700_000_090_000,
@@ -23,7 +23,7 @@ fn response() -> WatchersResponse {
             streams: 3,
             synced: 1,
             unsynced: 1,
-            victims: 1,
+            blocked: 1,
             matching: 3,
             slowest_lag_revisions: 900,
             slowest_lag_ms: 75_300,
@@ -52,7 +52,7 @@ fn response() -> WatchersResponse {
                 watch_id: 7,
                 key: "a\0".into(),
                 range_end: "b".into(),
-                state: victim.into(),
+                state: blocked.into(),
                 next_revision: 990,
                 lag_revisions: 11,
                 lag_ms: 75_300,
@@ -72,7 +72,7 @@ fn response() -> WatchersResponse {
         ],
         streams: vec![
             Stream {
-                victims: 1,
+                blocked: 1,
                 next_revision: 990,
                 lag_revisions: 11,
                 lag_ms: 75_300,
@@ -101,7 +101,7 @@ fn shown(format: Format, list: &WatcherList) -> String {
     String::from_utf8(Printer { format, hex: false }.watchers(list)).unwrap()
 }
 
-const SUMMARY: &str = "revision 1000, compacted 7; streams 3; watchers 3 (synced 1, unsynced 1, victims 1), matching 3; \
+const SUMMARY: &str = "revision 1000, compacted 7; streams 3; watchers 3 (synced 1, unsynced 1, blocked 1), matching 3; \
                        slowest 900 revisions and 1m15s behind; 8.4 MB held\n";
 
 #[test]
@@ -111,7 +111,7 @@ fn formats_watchers_as_tables() {
 │ STREAM │      PEER      │ ID │        RANGE         │  STATE   │ LAG │ BEHIND │ NEXT │ EVENTS │ BYTES  │         OPTIONS         │
 ├────────┼────────────────┼────┼──────────────────────┼──────────┼─────┼────────┼──────┼────────┼────────┼─────────────────────────┤
 │     12 │ 10.0.0.7:51034 │ -1 │ \"/registry/pods/\"... │ unsynced │ 900 │   4.2s │  101 │  20000 │ 5.3 MB │ prev-kv,progress-notify │
-│      3 │ 10.0.0.9:40112 │  7 │       [\"a\\x00\", \"b\") │   victim │  11 │  1m15s │  990 │      5 │   70 B │                       - │
+│      3 │ 10.0.0.9:40112 │  7 │       [\"a\\x00\", \"b\") │  blocked │  11 │  1m15s │  990 │      5 │   70 B │                       - │
 │      4 │        [::1]:5 │  0 │             \"single\" │   synced │   0 │      - │ 1001 │      0 │    0 B │                fragment │
 └────────┴────────────────┴────┴──────────────────────┴──────────┴─────┴────────┴──────┴────────┴────────┴─────────────────────────┘
 ";
@@ -123,12 +123,12 @@ fn formats_watchers_as_text() {
     let expected = "
 STREAM  PEER            ID  RANGE                 STATE     LAG  BEHIND  NEXT  EVENTS   BYTES  OPTIONS
     12  10.0.0.7:51034  -1  \"/registry/pods/\"...  unsynced  900    4.2s   101   20000  5.3 MB  prev-kv,progress-notify
-     3  10.0.0.9:40112   7  [\"a\\x00\", \"b\")        victim     11   1m15s   990       5    70 B  -
+     3  10.0.0.9:40112   7  [\"a\\x00\", \"b\")        blocked    11   1m15s   990       5    70 B  -
      4  [::1]:5          0  \"single\"              synced      0       -  1001       0     0 B  fragment
 ";
     assert_eq!(shown(Format::Simple, &WatcherList::first(response(), false)), format!("{SUMMARY}{expected}"));
     let expected = "
-STREAM  PEER            USER AGENT                   AGE  WATCHERS  SYNCED  UNSYNCED  VICTIMS  LAG  BEHIND  EVENTS   BYTES   HELD
+STREAM  PEER            USER AGENT                   AGE  WATCHERS  SYNCED  UNSYNCED  BLOCKED  LAG  BEHIND  EVENTS   BYTES   HELD
      3  10.0.0.9:40112  tonic/0.14.2               1m30s         1       0         0        1   11   1m15s       5    70 B  66 kB
      4  [::1]:5         -                          1m30s         1       1         0        0    0       -       0     0 B    0 B
     12  10.0.0.7:51034  kube-apiserver/v1.35.0 (…  1m30s         1       0         1        0  900    4.2s   20000  5.3 MB    0 B
@@ -142,7 +142,7 @@ fn formats_watchers_as_json() {
     response.watchers.truncate(2);
     response.watchers.remove(0);
     response.streams.truncate(1);
-    let expected = r#"{"header":{"cluster_id":1,"member_id":2,"revision":1000,"raft_term":2},"now_unix_ms":1700000090000,"totals":{"streams":3,"synced":1,"unsynced":1,"victims":1,"matching":3,"slowest_lag_revisions":900,"slowest_lag_ms":75300,"held_bytes":8400000,"compact_revision":7},"watchers":[{"stream_id":3,"watch_id":7,"key":"YQA=","range_end":"Yg==","state":"victim","next_revision":990,"lag_revisions":11,"lag_ms":75300,"behind_since_unix_ms":1700000014700,"events":5,"bytes":70}],"streams":[{"id":3,"peer":"10.0.0.9:40112","user_agent":"tonic/0.14.2","opened_unix_ms":1700000000000,"watchers":1,"synced":0,"unsynced":0,"victims":1,"next_revision":990,"lag_revisions":11,"lag_ms":75300,"behind_since_unix_ms":1700000014700,"events":5,"bytes":70,"held_bytes":65536}]}"#;
+    let expected = r#"{"header":{"cluster_id":1,"member_id":2,"revision":1000,"raft_term":2},"now_unix_ms":1700000090000,"totals":{"streams":3,"synced":1,"unsynced":1,"blocked":1,"matching":3,"slowest_lag_revisions":900,"slowest_lag_ms":75300,"held_bytes":8400000,"compact_revision":7},"watchers":[{"stream_id":3,"watch_id":7,"key":"YQA=","range_end":"Yg==","state":"blocked","next_revision":990,"lag_revisions":11,"lag_ms":75300,"behind_since_unix_ms":1700000014700,"events":5,"bytes":70}],"streams":[{"id":3,"peer":"10.0.0.9:40112","user_agent":"tonic/0.14.2","opened_unix_ms":1700000000000,"watchers":1,"synced":0,"unsynced":0,"blocked":1,"next_revision":990,"lag_revisions":11,"lag_ms":75300,"behind_since_unix_ms":1700000014700,"events":5,"bytes":70,"held_bytes":65536}]}"#;
     assert_eq!(shown(Format::Json, &WatcherList::first(response, false)), format!("{expected}\n"));
 }
 

@@ -152,7 +152,7 @@ test("a slow watcher stands out", async (t) => {
   watch("/reports/", "exporter/0.4", (response) => response.pause());
   await until("a blocked watcher", async () => {
     await member.put("/reports/daily", "x".repeat(500_000));
-    return (await member.call("introspection/watchers", {})).totals.victims;
+    return (await member.call("introspection/watchers", {})).totals.blocked;
   });
 
   const page = await browser.open(t, member, "#/watchers", { viewport: { width: 1200, height: 460 } });

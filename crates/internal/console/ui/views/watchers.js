@@ -17,7 +17,7 @@ const SLOW_MS = 1000;
 const STATES = {
   WATCHER_STATE_SYNCED: { label: "up to date", tone: "good", help: "Has received all events" },
   WATCHER_STATE_UNSYNCED: { label: "catching up", tone: "warning", help: "Reads older events from history" },
-  WATCHER_STATE_VICTIM: { label: "blocked", tone: "danger", help: "The client doesn't read its events fast enough" },
+  WATCHER_STATE_BLOCKED: { label: "blocked", tone: "danger", help: "The client doesn't read its events fast enough" },
 };
 
 /** `by` returns the value by which a column is sorted. Numbers are sorted from the largest one. */
@@ -35,7 +35,7 @@ const COLUMNS = {
 async function loadWatchers(gateway, { prefix, isBehind, sort }, signal) {
   const request = {
     key_prefix: btoa(prefix),
-    states: isBehind ? ["WATCHER_STATE_UNSYNCED", "WATCHER_STATE_VICTIM"] : [],
+    states: isBehind ? ["WATCHER_STATE_UNSYNCED", "WATCHER_STATE_BLOCKED"] : [],
     order: sort === "lag" ? "ORDER_LAG_REVISIONS" : "ORDER_LAG_TIME",
     limit: MAX_ROWS,
   };
@@ -63,12 +63,12 @@ async function loadWatchers(gateway, { prefix, isBehind, sort }, signal) {
       ageMs: number(now_unix_ms) - number(stream.opened_unix_ms),
     };
   };
-  const behind = number(totals.unsynced) + number(totals.victims);
+  const behind = number(totals.unsynced) + number(totals.blocked);
   return {
     rows: watchers.map(toRow),
     all: number(totals.synced) + behind,
     behind,
-    blocked: number(totals.victims),
+    blocked: number(totals.blocked),
     matching: number(totals.matching),
     streams: number(totals.streams),
     slowestMs: number(totals.slowest_lag_ms),

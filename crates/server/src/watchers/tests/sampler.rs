@@ -125,7 +125,7 @@ async fn slow_watchers_and_their_recovery_are_logged() {
     let lines = watched.lines.take();
     assert_eq!(lines.len(), 1, "{lines:?}");
     let fields = "stream=1 remote=\"10.0.0.7:1001\" user_agent=\"test/1\" slow_watchers=1 worst_watch_id=0 \
-                  worst_range=\"\\\"k\\\"\" worst_state=\"victim\" lag_ms=";
+                  worst_range=\"\\\"k\\\"\" worst_state=\"blocked\" lag_ms=";
     assert!(lines[0].starts_with(&format!("WARN watchers are slow {fields}")), "{lines:?}");
     for _ in 0..3 {
         watched.streams.set([stalled(1, 0..1, 0), stalled(2, 0..3, 0)]);
@@ -168,7 +168,7 @@ async fn watcher_metrics_exist_under_both_names() {
         ("stentor_watch_streams", "3"),
         ("stentor_watch_watchers{state=\"synced\"}", "6"),
         ("stentor_watch_watchers{state=\"unsynced\"}", "1"),
-        ("stentor_watch_watchers{state=\"victim\"}", "1"),
+        ("stentor_watch_watchers{state=\"blocked\"}", "1"),
         ("stentor_watch_slow_watchers", "0"),
         ("stentor_watch_held_bytes", "4711"),
         ("etcd_debugging_mvcc_watch_stream_total", "3"),
