@@ -82,7 +82,7 @@ async fn cancel_while_a_victim() {
     watching.until(|ledger| ledger.watchers.len() as i64 == WATCHERS).await;
     let revision = rig.put("a", vec![b'v'; 2_000]).await;
     (WATCHERS / 2..WATCHERS).for_each(|id| watching.cancel(id));
-    let cancelled = |ledger: &super::ledger::Ledger| {
+    let cancelled = |ledger: &stentor_checks::ledger::Ledger| {
         ledger.watchers.values().filter(|seen| seen.cancel.is_some()).count() as i64 == WATCHERS / 2
     };
     watching.until(cancelled).await;

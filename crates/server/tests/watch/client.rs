@@ -1,5 +1,6 @@
 //! Client of the Watch call, which checks every response.
 
+use stentor_checks::ledger::{Ledger, NOBODY, Seen};
 use stentor_proto::etcdserverpb::watch_client::WatchClient;
 use stentor_proto::etcdserverpb::watch_request::RequestUnion;
 use stentor_proto::etcdserverpb::{
@@ -12,8 +13,14 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Request, Status, Streaming};
 
-use super::ledger::{Ledger, NOBODY, Seen};
 use crate::harness::{PATIENCE, Rig};
+
+/// Checks a response of the server, and records it.
+pub(crate) fn record(ledger: &mut Ledger, response: &WatchResponse) {
+    let header = response.header.expect("every response has a header");
+    assert!(header.cluster_id != 0 && header.member_id != 0 && header.raft_term != 0, "{header:?}");
+    ledger.took(response).unwrap();
+}
 
 /// Client side of a watch stream. Dropping `requests` half-closes it.
 pub(crate) struct Watching {
@@ -40,7 +47,9 @@ impl Watching {
     }
 
     pub(crate) fn ask(&mut self, request: RequestUnion) {
-        self.ledger.sent(&request);
+        if let RequestUnion::CreateRequest(create) = &request {
+            self.ledger.requested(create.clone());
+        }
         self.send(Some(request));
     }
 
@@ -65,7 +74,7 @@ impl Watching {
     pub(crate) async fn next(&mut self) -> Result<WatchResponse, Status> {
         let next = timeout(PATIENCE, self.responses.message()).await;
         let response = next.expect("nothing came")?.expect("the stream ended without a status");
-        self.ledger.took(&response);
+        record(&mut self.ledger, &response);
         Ok(response)
     }
 

@@ -1,10 +1,10 @@
 //! Creation of watchers.
 
+use stentor_checks::ledger::NOBODY;
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
 
 use super::client::{Watching, everything, from, key, range};
-use super::ledger::NOBODY;
 use super::writes::Writer;
 use crate::harness::Rig;
 

@@ -6,18 +6,19 @@
 //! cancellation because of compaction (W9). The observer is compared with the results of reads. Each run has a seed.
 //! `STENTOR_SEED` sets the first one, and `STENTOR_CASES` divided by 200 is the number of runs, which is 20 by default.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
+use stentor_checks::ledger::{Ledger, NOBODY};
+use stentor_checks::log::{Log, Pair};
 use stentor_proto::etcdserverpb::request_op::Request;
+use stentor_proto::etcdserverpb::watch_request::RequestUnion;
 use stentor_proto::etcdserverpb::{RangeRequest, WatchCreateRequest};
-use stentor_proto::mvccpb::{Event, KeyValue};
 use tokio::time::timeout;
 
 use super::client::{Watching, everything, with_prev_kv};
-use super::ledger::{Seen, is_put, revision_of};
 use super::writes::{Writer, delete_of, put_of};
 use crate::harness::Rig;
 
@@ -39,21 +40,17 @@ struct Reached {
     refused: usize,
 }
 
-/// A watcher from the perspective of its user, over all streams that it was on.
-struct Relayed {
-    request: WatchCreateRequest,
-    stream: usize,
-    id: i64,
-    /// Start revision of the first stream.
-    start: i64,
-    /// Events received on earlier streams.
-    carried: Vec<Event>,
-}
-
-impl Relayed {
-    /// Returns the next revision that the watcher needs, as clients compute it.
-    fn next(&self, seen: &Seen) -> i64 {
-        seen.start().max(seen.last() + 1).max(seen.noted + 1)
+impl Reached {
+    fn add(&mut self, ledger: &Ledger) {
+        self.fragments += ledger.fragments;
+        self.refused += ledger.refused;
+        for seen in ledger.all() {
+            self.events += seen.events.len();
+            self.previous += seen.events.iter().filter(|event| event.prev_kv.is_some()).count();
+            self.notes += usize::from(seen.noted > 0);
+            self.cancelled += usize::from(seen.cancel.is_some());
+            self.compacted += usize::from(seen.cancel.as_ref().is_some_and(|cancel| cancel.compact_revision != 0));
+        }
     }
 }
 
@@ -63,7 +60,7 @@ struct Run {
     writer: Writer,
     observer: Watching,
     streams: Vec<Watching>,
-    followed: Vec<Relayed>,
+    compactions: BTreeSet<i64>,
     reached: Reached,
 }
 
@@ -77,7 +74,7 @@ impl Run {
             streams.push(Watching::open(rig.channel()).await);
         }
         let (writer, random) = (Writer::new(&rig), StdRng::seed_from_u64(seed));
-        Run { rig, random, writer, observer, streams, followed: Vec::new(), reached: Reached::default() }
+        Run { rig, random, writer, observer, streams, compactions: BTreeSet::new(), reached: Reached::default() }
     }
 
     async fn step(&mut self) {
@@ -156,25 +153,8 @@ impl Run {
             watch_id: 0,
             fragment: random.random_bool(0.5),
         };
-        self.follow(stream, request, None, Vec::new()).await;
-    }
-
-    /// Creates a watcher, or resumes one that began at `start`, and reads until it is confirmed.
-    async fn follow(&mut self, stream: usize, request: WatchCreateRequest, start: Option<i64>, carried: Vec<Event>) {
-        self.streams[stream].create(request.clone());
-        loop {
-            let response = self.streams[stream].response().await;
-            if response.created && response.canceled {
-                self.reached.refused += 1;
-                return;
-            }
-            if response.created {
-                let id = response.watch_id;
-                let start = start.unwrap_or_else(|| self.streams[stream].seen(id).start());
-                self.followed.push(Relayed { request, stream, id, start, carried });
-                return;
-            }
-        }
+        self.streams[stream].create(request);
+        self.streams[stream].until(|ledger| !ledger.is_creating()).await;
     }
 
     /// Reads up to `most` responses, as long as there are any.
@@ -187,7 +167,7 @@ impl Run {
     }
 
     fn cancel(&mut self, stream: usize) {
-        let here: Vec<i64> = self.followed.iter().filter(|f| f.stream == stream).map(|f| f.id).collect();
+        let here: Vec<i64> = self.streams[stream].ledger.watchers.keys().copied().collect();
         if !here.is_empty() {
             let id = here[self.random.random_range(0..here.len())];
             self.streams[stream].cancel(id);
@@ -200,53 +180,20 @@ impl Run {
         let revision = newest - self.random.random_range(0..6);
         if revision > compacted {
             self.writer.compact(revision).await;
+            self.compactions.insert(revision);
         }
     }
 
     /// Breaks a stream and resumes its watchers on another one, like a client does.
     async fn resume(&mut self, stream: usize) {
         let broken = std::mem::replace(&mut self.streams[stream], Watching::open(self.rig.channel()).await);
-        let (gone, others) = std::mem::take(&mut self.followed).into_iter().partition(|f| f.stream == stream);
-        self.followed = others;
-        let gone: Vec<Relayed> = gone;
-        for mut followed in gone {
-            let seen = &broken.ledger.watchers[&followed.id];
-            if seen.cancel.is_some() {
-                self.check(&followed, seen);
-                continue;
-            }
-            let next = followed.next(seen);
-            // An incomplete fragmented response doesn't count as received.
-            let whole = if broken.ledger.is_amid_fragments_of(followed.id) { seen.last() } else { i64::MAX };
-            followed.carried.extend(seen.events.iter().filter(|event| revision_of(event) < whole).cloned());
-            let start_revision = if whole == i64::MAX { next } else { whole };
-            let request = WatchCreateRequest { start_revision, ..followed.request };
-            self.follow(stream, request, Some(followed.start), followed.carried).await;
+        let next = &mut self.streams[stream];
+        next.ledger = broken.ledger;
+        for request in next.ledger.resume() {
+            next.send(Some(RequestUnion::CreateRequest(request)));
             self.reached.resumed += 1;
         }
-    }
-
-    /// Compares the events that a watcher has received on all its streams with the events of the observer.
-    fn check(&mut self, followed: &Relayed, seen: &Seen) {
-        let mut got = followed.carried.clone();
-        got.extend(seen.events.iter().cloned());
-        self.reached.events += got.len();
-        self.reached.previous += got.iter().filter(|event| event.prev_kv.is_some()).count();
-        self.reached.notes += usize::from(seen.noted > 0);
-        // The result must equal that of a single stream from the first start revision.
-        let owed = seen.owed_from(&self.observer.seen(0).events, followed.start);
-        match &seen.cancel {
-            None => assert!(got == owed, "{} of {} events of {:?}", got.len(), owed.len(), seen.request),
-            Some(cancel) => {
-                assert!(owed.starts_with(&got), "{:?} lost something before its cancel", seen.request);
-                self.reached.cancelled += 1;
-                if cancel.compact_revision != 0 {
-                    let next = followed.next(seen);
-                    assert!(next < cancel.compact_revision, "cancelled although {next} is not compacted: {cancel:?}");
-                    self.reached.compacted += 1;
-                }
-            }
-        }
+        next.until(|ledger| !ledger.is_creating()).await;
     }
 
     async fn finish(mut self) -> Reached {
@@ -257,56 +204,41 @@ impl Run {
         }
         self.observe().await;
         for stream in 0..STREAMS {
-            let is_live = |seen: &Seen| seen.cancel.is_none();
-            while self.streams[stream].ledger.watchers.values().any(is_live) {
+            while self.streams[stream].ledger.live().next().is_some() {
                 self.streams[stream].progress();
                 let answer = timeout(std::time::Duration::from_secs(1), self.streams[stream].next());
                 if let Ok(response) = answer.await
-                    && response.unwrap().watch_id != super::ledger::NOBODY
+                    && response.unwrap().watch_id != NOBODY
                 {
                     continue;
                 }
                 let newest = self.rig.revision();
-                let mut live = self.streams[stream].ledger.watchers.values().filter(|seen| is_live(seen));
-                if live.all(|seen| seen.noted == newest) {
+                if self.streams[stream].ledger.live().all(|(_, seen)| seen.noted == newest) {
                     break;
                 }
             }
-            self.reached.fragments += self.streams[stream].ledger.fragments;
         }
-        let streams = std::mem::take(&mut self.streams);
-        for followed in std::mem::take(&mut self.followed) {
-            self.check(&followed, &streams[followed.stream].ledger.watchers[&followed.id]);
+        let log = self.observed().await;
+        for Watching { ledger, .. } in &self.streams {
+            ledger.check(&log, true).unwrap();
+            self.reached.add(ledger);
         }
-        self.check_observer().await;
         self.reached
     }
 
-    /// Checks that the observed events match the results of reads, that each revision has events, and that previous
-    /// values are correct.
-    async fn check_observer(&mut self) {
-        let mut pairs: BTreeMap<Bytes, KeyValue> = BTreeMap::new();
-        let mut before = pairs.clone();
-        let mut revision = 1;
-        for event in &self.observer.seen(0).events {
-            let kv = event.kv.as_ref().unwrap();
-            if kv.mod_revision != revision {
-                assert_eq!(kv.mod_revision, revision + 1, "a revision without events");
-                (revision, before) = (kv.mod_revision, pairs.clone());
-            }
-            let creation = is_put(event) && kv.create_revision == kv.mod_revision;
-            let previous = before.get(&kv.key).filter(|_| !creation);
-            assert_eq!(event.prev_kv.as_ref(), previous, "previous value at {revision}");
-            if is_put(event) {
-                pairs.insert(kv.key.clone(), kv.clone())
-            } else {
-                pairs.remove(&kv.key)
-            };
-        }
-        assert_eq!(revision, self.rig.revision());
+    /// Returns the history that the observer has received, after comparing it with the content of the store.
+    async fn observed(&self) -> Log {
+        let mut log = Log::new();
+        log.publish_events(&self.observer.seen(0).events).unwrap();
+        log.compactions.clone_from(&self.compactions);
+        assert_eq!(log.revision, self.rig.revision());
+        self.observer.ledger.check(&log, true).unwrap();
         let all = RangeRequest { key: vec![0].into(), range_end: vec![0].into(), ..RangeRequest::default() };
         let found = self.rig.kv().range(all).await.unwrap().into_inner().kvs;
-        assert!(found.into_iter().eq(pairs.into_values()), "the events don't add up to the content of the store");
+        let expected = log.pairs().iter().map(|(key, pair)| (key.as_bytes(), pair.clone()));
+        let is_same = found.iter().map(|kv| (&kv.key[..], Pair::from(kv))).eq(expected);
+        assert!(is_same, "the events don't add up to the content of the store");
+        log
     }
 }
 

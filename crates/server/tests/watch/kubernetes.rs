@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use stentor_checks::ledger::{NOBODY, is_put};
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{LeaseGrantRequest, PutRequest, WatchCreateRequest, WatchResponse};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::client::{Watching, from, key, range, with_notes, with_prev_kv};
-use super::ledger::{NOBODY, is_put};
 use super::writes::{Writer, put_of};
 use crate::harness::{Rig, prefixed, revision, until};
 

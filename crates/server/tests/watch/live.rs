@@ -1,11 +1,11 @@
 //! Delivery of live events.
 
+use stentor_checks::ledger::is_put;
 use stentor_proto::etcdserverpb::LeaseGrantRequest;
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::mvccpb::{Event, KeyValue};
 
 use super::client::{Watching, everything, key, range, with_prev_kv};
-use super::ledger::is_put;
 use super::writes::{Writer, delete_of, put_of};
 use crate::harness::{Rig, until};
 

@@ -5,7 +5,6 @@
 //! takes no real time, and missing responses are detected immediately.
 
 pub(crate) mod client;
-mod ledger;
 mod raw;
 pub(crate) mod writes;
 

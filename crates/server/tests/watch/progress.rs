@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use stentor_checks::ledger::NOBODY;
 use stentor_proto::etcdserverpb::{CompactionRequest, WatchResponse};
 use tokio::time::{Instant, timeout};
 
 use super::client::{Watching, everything, from, key, with_notes};
-use super::ledger::NOBODY;
 use super::writes::Writer;
 use crate::harness::Rig;
 

@@ -4,6 +4,7 @@ use bytes::{Buf as _, Bytes, BytesMut};
 use h2::client::{ResponseFuture, SendRequest};
 use h2::{RecvStream, SendStream};
 use prost::Message;
+use stentor_checks::ledger::Ledger;
 use stentor_proto::etcdserverpb::watch_request::RequestUnion;
 use stentor_proto::etcdserverpb::{WatchCancelRequest, WatchCreateRequest, WatchRequest, WatchResponse};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -12,7 +13,6 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tonic::Status;
 
-use super::ledger::Ledger;
 use crate::harness::{PATIENCE, Rig};
 
 /// Window of the connection, which is larger than the sum of the windows of its streams.
@@ -105,7 +105,9 @@ pub(crate) struct RawWatch {
 
 impl RawWatch {
     fn ask(&mut self, request: RequestUnion) {
-        self.ledger.sent(&request);
+        if let RequestUnion::CreateRequest(create) = &request {
+            self.ledger.requested(create.clone());
+        }
         self.requests.send_data(framed(&WatchRequest { request_union: Some(request) }), false).unwrap();
     }
 
@@ -151,7 +153,7 @@ impl RawWatch {
             if let Some(length) = length.filter(|length| self.received.len() >= PREFIX_BYTES + length) {
                 let message = self.received.split_to(PREFIX_BYTES + length).split_off(PREFIX_BYTES);
                 let response = WatchResponse::decode(message.freeze()).unwrap();
-                self.ledger.took(&response);
+                super::client::record(&mut self.ledger, &response);
                 return Ok(response);
             }
             self.take().await?;

@@ -1,11 +1,11 @@
 //! Replay of history, before live events are delivered.
 
 use bytes::Bytes;
+use stentor_checks::ledger::{NOBODY, is_put, revision_of};
 use stentor_proto::etcdserverpb::WatchCreateRequest;
 use stentor_proto::etcdserverpb::request_op::Request;
 
 use super::client::{HISTORY_READS, Watching, everything, from, history, key, metric, range, with_prev_kv};
-use super::ledger::{NOBODY, is_put, revision_of};
 use super::raw::Connection;
 use super::writes::{BEYOND_MEMORY, Writer, put_of};
 use crate::harness::Rig;

@@ -429,7 +429,7 @@ async fn one_slow_among_a_thousand(place: Place) {
         );
     }
     let watching = slow.as_mut().unwrap_or(&mut fast[0]);
-    let is_through = |seen: &super::ledger::Seen| seen.request.prev_kv && seen.last() == newest;
+    let is_through = |seen: &stentor_checks::ledger::Seen| seen.request.prev_kv && seen.last() == newest;
     watching.until(|ledger| ledger.watchers.values().any(is_through)).await;
     let seen = watching.ledger.watchers.values().find(|seen| seen.request.prev_kv).unwrap();
     assert_eq!(seen.events.len(), 200);

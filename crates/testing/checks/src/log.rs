@@ -41,6 +41,7 @@ pub struct Change {
     pub key: String,
     /// `None` if the key was deleted.
     pub after: Option<Pair>,
+    /// The pair at the previous revision. `None` if there was none, or if this change creates the key.
     pub before: Option<Pair>,
 }
 
@@ -112,6 +113,11 @@ impl Log {
         }
     }
 
+    /// Creates the log of a store that has these pairs at this revision.
+    pub fn with_pairs(base: i64, pairs: BTreeMap<String, Pair>) -> Log {
+        Log { pairs, ..Log::after(base) }
+    }
+
     /// The last compacted revision, or 0.
     pub fn compacted(&self) -> i64 {
         self.compactions.last().copied().unwrap_or_default()
@@ -179,6 +185,22 @@ impl Log {
         changes.iter().try_for_each(|change| self.append(change))
     }
 
+    /// Publishes the events of complete revisions, as a watcher of all keys has received them.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Published::of_event`] and [`Log::publish`].
+    pub fn publish_events(&mut self, events: &[Event]) -> Result<(), String> {
+        let changes = events.iter().map(Published::of_event).collect::<Result<Vec<_>, _>>()?;
+        for changes in changes.chunk_by(|a, b| a.revision == b.revision) {
+            let Some(Published { revision, .. }) = changes.first() else { continue };
+            if *revision <= self.revision {
+                return Err(format!("revision {revision} arrived after {}", self.revision));
+            }
+            self.publish(*revision, changes, Duration::ZERO)?;
+        }
+        Ok(())
+    }
+
     fn append(&mut self, change: &Published) -> Result<(), String> {
         let Published { revision, key, after } = change.clone();
         let before = self.pairs.get(&key).cloned();
@@ -194,6 +216,13 @@ impl Log {
             None if before.is_none() => return Err(format!("{change:?} deletes a missing key")),
             None => drop(self.pairs.remove(&key)),
         }
+        // A transaction can put a key, and then delete it with an open-ended range.
+        let before = match before {
+            Some(pair) if pair.modified == revision => {
+                self.at(revision).iter().find(|first| first.key == key).and_then(|first| first.before.clone())
+            }
+            other => other,
+        };
         self.changes.push(Change { revision, key, after, before });
         Ok(())
     }

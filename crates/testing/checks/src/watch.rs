@@ -3,7 +3,9 @@
 
 use std::iter::Peekable;
 
-use crate::log::{Change, Log, Pair};
+use stentor_proto::mvccpb::Event;
+
+use crate::log::{Change, Log, Pair, Published};
 
 /// The keys selected by a watch.
 #[derive(Clone, Debug)]
@@ -73,6 +75,22 @@ pub struct WatchEvent {
     pub revision: i64,
     pub after: Option<Pair>,
     pub before: PreviousPair,
+}
+
+impl WatchEvent {
+    /// Converts an event of the protocol. `prev_kv` says whether the watch has requested previous pairs.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Published::of_event`].
+    pub fn of(event: &Event, prev_kv: bool) -> Result<WatchEvent, String> {
+        let Published { revision, key, after } = Published::of_event(event)?;
+        let before = match &event.prev_kv {
+            Some(kv) => PreviousPair::Pair(kv.key.to_vec(), Pair::from(kv)),
+            None if prev_kv => PreviousPair::Nothing,
+            None => PreviousPair::NotRequested,
+        };
+        Ok(WatchEvent { key: key.into(), revision, after, before })
+    }
 }
 
 /// Information about the previous pair in an event.

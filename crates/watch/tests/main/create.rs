@@ -6,14 +6,14 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Waker};
 
 use bytes::Bytes;
+use stentor_checks::ledger::revision_of;
 use stentor_mvcc::Store;
 use stentor_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use stentor_proto::{EtcdError, KeyRange};
 use stentor_watch::{Authority, HubOptions, StreamOptions};
 
 use crate::requests::{from, key, range};
-use crate::run::Run;
-use crate::transcript::{header_of, revision_of};
+use crate::run::{Run, header_of};
 
 /// Starts a client on a store at revision 4, with `a` put at 2 and 4, and `b` at 3.
 fn run() -> Run {

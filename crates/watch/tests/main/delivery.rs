@@ -4,6 +4,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::task::{Context, Waker};
 
+use stentor_checks::ledger::revision_of;
 use stentor_mvcc::engine::memory::Disk;
 use stentor_mvcc::{ChangeId, Commit, Error, Observer as _, Record};
 use stentor_proto::Revision;
@@ -13,8 +14,7 @@ use stentor_watch::{History, HistoryView, Hub, StreamOptions, Tip, WatchStream};
 
 use crate::model::Write;
 use crate::requests::{from, key, range};
-use crate::run::{Run, open};
-use crate::transcript::{Item, header_of, revision_of};
+use crate::run::{Run, header_of, open};
 
 fn all(run: &mut Run, client: usize) -> Vec<WatchResponse> {
     std::iter::from_fn(|| run.response(client)).collect()
@@ -444,10 +444,8 @@ fn created_responses_carry_the_revision_of_creation() {
     let mut run = Run::plain();
     let client = run.client();
     run.put("a", "1");
-    let number = run.create(client, from(2, key("a")));
+    run.create(client, from(2, key("a")));
     run.put("a", "2");
     run.drain(client);
-    let items = &run.watched[number].items;
-    assert!(matches!(items[0], Item::Created { header: 2 }), "{items:?}");
-    assert_eq!(run.watched[number].events().count(), 2);
+    assert_eq!((run.seen(client, 0).created_at, run.seen(client, 0).events.len()), (2, 2));
 }

@@ -4,8 +4,7 @@ use stentor_proto::etcdserverpb::WatchCreateRequest;
 use stentor_watch::HubOptions;
 
 use crate::requests::{from, key, range};
-use crate::run::Run;
-use crate::transcript::{Item, header_of, revision_of};
+use crate::run::{Run, header_of};
 
 #[test]
 fn etcd_14296_refusals_carry_no_watch_id() {
@@ -140,7 +139,7 @@ fn etcd_19179_watching_from_the_compacted_revision_misses_no_delete() {
 fn etcd_20221_future_starts_get_nothing_earlier() {
     let mut run = Run::plain();
     let client = run.client();
-    let number = run.create(client, WatchCreateRequest { progress_notify: true, ..from(8, range("a", "z")) });
+    run.create(client, WatchCreateRequest { progress_notify: true, ..from(8, range("a", "z")) });
     run.drain(client);
     for _ in 0..5 {
         run.put("a", "early");
@@ -148,10 +147,10 @@ fn etcd_20221_future_starts_get_nothing_earlier() {
         run.clients[client].stream.request_progress();
         run.drain(client);
     }
-    assert_eq!(run.watched[number].items.len(), 1, "{:?}", run.watched[number].items);
+    assert_eq!((run.seen(client, 0).events.len(), run.seen(client, 0).noted), (0, 0));
     (0..3).for_each(|_| run.put("a", "late"));
     run.drain(client);
-    assert_eq!(run.watched[number].events().map(revision_of).collect::<Vec<_>>(), [8, 9]);
+    assert_eq!(run.seen(client, 0).revisions(), [8, 9]);
     run.check(true).unwrap();
 }
 
@@ -159,7 +158,7 @@ fn etcd_20221_future_starts_get_nothing_earlier() {
 fn etcd_20262_idle_watchers_can_resume_after_compaction() {
     let mut run = Run::plain();
     let client = run.client();
-    let number = run.create(client, WatchCreateRequest { progress_notify: true, ..key("quiet") });
+    run.create(client, WatchCreateRequest { progress_notify: true, ..key("quiet") });
     run.drain(client);
     (0..20).for_each(|_| run.put("other", "x"));
     run.compact(20);
@@ -168,8 +167,8 @@ fn etcd_20262_idle_watchers_can_resume_after_compaction() {
     run.break_stream(client);
     run.put("quiet", "at last");
     run.drain(client);
-    assert!(!run.watched[number].is_over());
-    assert_eq!(run.watched[number].events().count(), 1);
+    assert!(run.seen(client, 0).cancel.is_none());
+    assert_eq!(run.seen(client, 0).events.len(), 1);
 }
 
 #[test]
@@ -177,10 +176,10 @@ fn etcd_20693_negative_starts_do_not_affect_other_watchers() {
     let mut run = Run::forgetful();
     let client = run.client();
     (0..10).for_each(|_| run.put("a", "x"));
-    let other = run.create(client, from(1, key("a")));
+    run.create(client, from(1, key("a")));
     run.create(client, from(-1, key("a")));
     run.drain(client);
-    assert_eq!(run.watched[other].events().count(), 10);
+    assert_eq!(run.seen(client, 0).events.len(), 10);
 }
 
 #[test]
@@ -198,9 +197,8 @@ fn etcd_21174_each_overtaken_watcher_is_cancelled_once() {
     run.drain(client);
     assert_eq!(run.reached.compacted, 2000);
     assert!(run.clients[client].stream.is_empty());
-    for watched in &run.watched {
-        let cancels = watched.items.iter().filter(|i| matches!(i, Item::Cancelled { compacted: 15, .. })).count();
-        assert_eq!(cancels, 1);
+    for seen in run.clients[client].ledger.all() {
+        assert_eq!(seen.cancel.as_ref().map(|cancel| cancel.compact_revision), Some(15));
     }
 }
 

@@ -4,11 +4,9 @@
 
 // The test harness.
 mod connection;
-mod guarantees;
 mod model;
 mod requests;
 mod run;
-mod transcript;
 
 // Random operations.
 mod random;

@@ -99,14 +99,14 @@ fn act(run: &mut Run, random: &mut SmallRng, wild: bool) {
         }
         80..84 => {
             let stream = &mut run.clients[client];
-            let id = stream.live.keys().copied().min().unwrap_or(7);
+            let id = stream.ledger.live().next().map_or(7, |(id, _)| id);
             stream.stream.cancel(id);
         }
         84..88 => run.clients[client].stream.request_progress(),
         88..90 => run.clients[client].stream.tick(),
         90 => run.forget_read(client),
         91..94 => {
-            let newest = run.model.revision();
+            let newest = run.log.revision;
             let back = random.random_range(0..=newest.min(if wild { 3 } else { 30 }));
             // Compact the rest of a partially sent response.
             let is_between = |run: &Run| run.clients[client].stream.is_between_responses();
@@ -140,7 +140,7 @@ fn writes(random: &mut SmallRng) -> Vec<Write> {
 }
 
 fn create(run: &Run, random: &mut SmallRng) -> WatchCreateRequest {
-    let newest = run.model.revision();
+    let newest = run.log.revision;
     let filters: &[i32] = [&[][..], &[], &[], &[], &[0], &[1], &[0, 1], &[9]][random.random_range(0..8)];
     WatchCreateRequest {
         key: KEYS[random.random_range(0..KEYS.len())].into(),

@@ -1,8 +1,9 @@
 //! Test harness: a store, its hub, and clients with watch streams, driven step by step.
 
-use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
+use stentor_checks::ledger::{Ledger, NOBODY, Seen};
+use stentor_checks::log::Log;
 use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
 use stentor_mvcc::{Group, Store};
 use stentor_proto::Revision;
@@ -10,9 +11,7 @@ use stentor_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use stentor_watch::{Hub, HubOptions, Next, Read, StreamOptions, WatchStream};
 
 use crate::connection::Connection;
-use crate::guarantees;
-use crate::model::{Model, Write, txn_of};
-use crate::transcript::{Item, Watched, header_of, revision_of};
+use crate::model::{self, Write, txn_of};
 
 /// Counts which situations a run has reached.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -39,10 +38,8 @@ pub(crate) struct Reached {
 pub(crate) struct Run {
     pub(crate) store: Arc<Store>,
     pub(crate) hub: Arc<Hub>,
-    pub(crate) model: Model,
-    pub(crate) compacted: i64,
+    pub(crate) log: Log,
     pub(crate) clients: Vec<Client>,
-    pub(crate) watched: Vec<Watched>,
     pub(crate) reached: Reached,
     pub(crate) options: HubOptions,
     stream_options: StreamOptions,
@@ -52,15 +49,11 @@ pub(crate) struct Run {
 /// A stream and what its client knows about it.
 pub(crate) struct Client {
     pub(crate) stream: WatchStream,
-    /// Create requests without a response yet, in order.
-    pending: VecDeque<usize>,
-    /// Watchers by id.
-    pub(crate) live: HashMap<i64, usize>,
+    pub(crate) ledger: Ledger,
     /// The read that the stream is waiting for.
     read: Option<Read>,
     /// The client's side of the connection.
     pub(crate) connection: Connection,
-    responses: usize,
 }
 
 impl Run {
@@ -71,10 +64,8 @@ impl Run {
         Run {
             store,
             hub,
-            model: Model::new(),
-            compacted: 0,
+            log: Log::new(),
             clients: Vec::new(),
-            watched: Vec::new(),
             reached: Reached::default(),
             options,
             stream_options,
@@ -95,11 +86,9 @@ impl Run {
     pub(crate) fn client(&mut self) -> usize {
         self.clients.push(Client {
             stream: self.new_stream(),
-            pending: VecDeque::new(),
-            live: HashMap::new(),
+            ledger: Ledger::default(),
             read: None,
             connection: Connection::default(),
-            responses: 0,
         });
         self.clients.len() - 1
     }
@@ -110,8 +99,8 @@ impl Run {
 
     pub(crate) fn write(&mut self, writes: &[Write]) {
         let answer = self.store.txn(txn_of(writes)).unwrap();
-        self.model.apply(writes);
-        assert_eq!(answer.header.unwrap().revision, self.model.revision(), "the model is wrong: {writes:?}");
+        model::apply(&mut self.log, writes);
+        assert_eq!(answer.header.unwrap().revision, self.log.revision, "the model is wrong: {writes:?}");
     }
 
     /// Applies several transactions as a single commit, as happens under load.
@@ -120,8 +109,8 @@ impl Run {
         let answering = self.store.answer_guard();
         self.store.write(commit).unwrap();
         drop(answering);
-        group.iter().for_each(|writes| self.model.apply(writes));
-        assert_eq!(self.store.view().revision().get(), self.model.revision(), "the model is wrong: {group:?}");
+        group.iter().for_each(|writes| model::apply(&mut self.log, writes));
+        assert_eq!(self.store.view().revision().get(), self.log.revision, "the model is wrong: {group:?}");
     }
 
     pub(crate) fn put(&mut self, key: &str, value: &str) {
@@ -133,19 +122,20 @@ impl Run {
     }
 
     pub(crate) fn compact(&mut self, revision: i64) {
-        if revision > self.compacted && revision <= self.model.revision() {
+        if revision > self.log.compacted() && revision <= self.log.revision {
             self.store.compact(Revision::new(revision).unwrap()).unwrap();
-            self.compacted = revision;
+            self.log.compactions.insert(revision);
         }
     }
 
-    /// Creates a watcher. Returns its index in `watched`.
-    pub(crate) fn create(&mut self, client: usize, request: WatchCreateRequest) -> usize {
-        self.watched.push(Watched::new(request.clone()));
-        let number = self.watched.len() - 1;
-        self.clients[client].pending.push_back(number);
+    pub(crate) fn create(&mut self, client: usize, request: WatchCreateRequest) {
+        self.clients[client].ledger.requested(request.clone());
         self.clients[client].stream.create(request);
-        number
+    }
+
+    /// Returns what a client has received for a watcher of its current stream.
+    pub(crate) fn seen(&self, client: usize, id: i64) -> &Seen {
+        &self.clients[client].ledger.watchers[&id]
     }
 
     /// Advances a client's stream by one step. Returns false if there was nothing to do.
@@ -160,7 +150,7 @@ impl Run {
         let got = response.is_some() || this.connection.has_moved();
         self.reached.pieces += usize::from(response.is_none() && got);
         if let Some(response) = response {
-            self.receive(client, response);
+            self.receive(client, &response);
         }
         match next {
             Next::Full | Next::More => {}
@@ -204,58 +194,28 @@ impl Run {
         self.clients[client].stream.next_response()
     }
 
-    fn receive(&mut self, client: usize, response: WatchResponse) {
-        let store_at = self.model.revision();
-        let this = &mut self.clients[client];
-        this.responses += 1;
-        let header = header_of(&response);
-        if response.created {
-            let number = this.pending.pop_front().expect("a created response without a request");
-            let watched = &mut self.watched[number];
-            if response.canceled {
-                assert_eq!(response.watch_id, -1);
-                self.reached.refused += 1;
-                watched.items.push(Item::Cancelled { compacted: 0, reason: response.cancel_reason });
-                return;
+    fn receive(&mut self, client: usize, response: &WatchResponse) {
+        let (ledger, reached) = (&mut self.clients[client].ledger, &mut self.reached);
+        ledger.took(response).unwrap();
+        assert!(header_of(response) <= self.log.revision, "{response:?} is ahead of the store");
+        match response {
+            WatchResponse { created: true, canceled, .. } => reached.refused += usize::from(*canceled),
+            WatchResponse { watch_id: NOBODY, .. } => {
+                assert!(ledger.live().next().is_some(), "a progress notification for a stream without watchers");
+                reached.stream_progress += 1;
             }
-            if !watched.is_created() {
-                let start = watched.request.start_revision;
-                watched.start = if start == 0 { header + 1 } else { start };
+            WatchResponse { canceled: true, compact_revision: 0, .. } => reached.cancelled += 1,
+            WatchResponse { canceled: true, watch_id, .. } => {
+                let seen = &ledger.watchers[watch_id];
+                reached.compacted += 1;
+                reached.compacted_while_live += usize::from(!seen.events.is_empty() || seen.noted > 0);
             }
-            watched.items.push(Item::Created { header });
-            assert_eq!(this.live.insert(response.watch_id, number), None, "the watch id is in use");
-            return;
-        }
-        if response.watch_id == -1 {
-            self.reached.stream_progress += 1;
-            assert!(!this.live.is_empty(), "a progress notification for a stream without watchers");
-            for &number in this.live.values() {
-                self.watched[number].items.push(Item::Progress { header, store_at });
+            WatchResponse { events, fragment, .. } => {
+                reached.progress += usize::from(events.is_empty());
+                reached.events += events.len();
+                reached.previous += events.iter().filter(|event| event.prev_kv.is_some()).count();
+                reached.fragments += usize::from(*fragment);
             }
-            return;
-        }
-        let number = *this.live.get(&response.watch_id).expect("a response for an unknown watch id");
-        let watched = &mut self.watched[number];
-        if response.canceled {
-            this.live.remove(&response.watch_id);
-            if response.compact_revision != 0 {
-                self.reached.compacted += 1;
-                self.reached.compacted_while_live += usize::from(watched.items.len() > 1);
-            } else {
-                self.reached.cancelled += 1;
-            }
-            let (compacted, reason) = (response.compact_revision, response.cancel_reason);
-            watched.items.push(Item::Cancelled { compacted, reason });
-        } else if response.events.is_empty() {
-            self.reached.progress += 1;
-            watched.items.push(Item::Progress { header, store_at });
-        } else {
-            self.reached.events += response.events.len();
-            self.reached.previous += response.events.iter().filter(|e| e.prev_kv.is_some()).count();
-            self.reached.fragments += usize::from(response.fragment);
-            let (events, fragment, response) = (response.events, response.fragment, this.responses);
-            assert!(events.iter().all(|e| revision_of(e) <= store_at));
-            watched.items.push(Item::Events { header, events, fragment, response });
         }
     }
 
@@ -263,23 +223,12 @@ impl Run {
     pub(crate) fn break_stream(&mut self, client: usize) {
         let stream = self.new_stream();
         let this = &mut self.clients[client];
-        let mut numbers: Vec<usize> = this.live.drain().map(|(_, number)| number).collect();
-        numbers.sort_unstable();
-        numbers.extend(this.pending.drain(..));
         this.stream = stream;
         this.read = None;
         this.connection = Connection::of_room(this.connection.room);
-        for number in numbers {
+        for request in this.ledger.resume() {
             self.reached.resumed += 1;
-            let watched = &mut self.watched[number];
-            watched.drop_incomplete();
-            let mut request = WatchCreateRequest { watch_id: 0, ..watched.request.clone() };
-            if watched.is_created() {
-                request.start_revision = watched.next();
-                watched.items.push(Item::Resumed { from: watched.next() });
-            }
-            self.clients[client].pending.push_back(number);
-            self.clients[client].stream.create(request);
+            this.stream.create(request);
         }
     }
 
@@ -306,17 +255,17 @@ impl Run {
         // The disk belongs to the new member from here on.
         self.disk.write_back();
         self.disk.crash();
-        let before = self.model.revision();
+        let before = self.log.revision;
         let old = std::mem::replace(&mut self.store, open(&self.disk));
         writes.iter().for_each(|writes| self.write(writes));
         if let Some(back) = compacted_back {
-            self.compact(self.model.revision() - back);
+            self.compact(self.log.revision - back);
         }
         self.store.flush().unwrap();
         self.store = old;
         self.store.replace(Arc::new(MemoryEngine::open(&self.disk).unwrap())).unwrap();
-        let is_watched = self.clients.iter().any(|client| !client.live.is_empty());
-        self.reached.replaced += usize::from(is_watched && self.model.revision() > before);
+        let is_watched = self.clients.iter().any(|client| client.ledger.live().next().is_some());
+        self.reached.replaced += usize::from(is_watched && self.log.revision > before);
     }
 
     pub(crate) fn count_states(&mut self) {
@@ -328,21 +277,14 @@ impl Run {
         assert_eq!(gauges.streams, self.clients.len() as u64);
     }
 
-    /// Checks every guarantee for every watcher.
+    /// Checks every guarantee for every watcher. `settled`: every stream was read to its end.
     pub(crate) fn check(&self, settled: bool) -> Result<(), String> {
-        for (number, watched) in self.watched.iter().enumerate() {
-            if !watched.is_created() {
-                continue;
-            }
-            let mut watched = watched.clone();
-            if !settled {
-                watched.drop_incomplete();
-            }
-            guarantees::check(&self.model, &watched, self.compacted, settled)
-                .map_err(|error| format!("watcher {number}: {error}\n{watched:#?}"))?;
-        }
-        Ok(())
+        self.clients.iter().try_for_each(|client| client.ledger.check(&self.log, settled))
     }
+}
+
+pub(crate) fn header_of(response: &WatchResponse) -> i64 {
+    response.header.as_ref().map_or(0, |header| header.revision)
 }
 
 pub(crate) fn open(disk: &Disk) -> Arc<Store> {

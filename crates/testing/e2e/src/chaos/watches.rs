@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use bytes::Bytes;
-use stentor_checks::log::{Log, Pair, Published};
+use stentor_checks::log::Log;
 use stentor_checks::random::Random;
-use stentor_checks::watch::{Keys, PreviousPair, Selection, WatchBatch, WatchChecker, WatchEvent};
+use stentor_checks::watch::{Keys, Selection, WatchBatch, WatchChecker, WatchEvent};
 use stentor_checks::workload::KEYS;
 use stentor_proto::etcdserverpb::watch_create_request::FilterType;
 use stentor_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
@@ -198,8 +198,8 @@ impl Record {
             self.cursor = self.cursor.max(revision + 1);
             return Ok(false);
         };
-        let events = response.events.iter().map(|event| seen(event, self.options.selection.prev_kv));
-        let events = events.collect::<Result<Vec<_>>>()?;
+        let events = response.events.iter().map(|event| WatchEvent::of(event, self.options.selection.prev_kv));
+        let events = events.collect::<Result<Vec<_>, _>>().map_err(|error| anyhow!(error))?;
         let last = last.kv.as_ref().map_or(0, |kv| kv.mod_revision);
         ensure!(last >= self.cursor, "received revision {last}, although the watch resumed from {}", self.cursor);
         ensure!(last <= revision, "received an event of revision {last} in a response of revision {revision}");
@@ -252,16 +252,6 @@ impl Record {
         }
         Ok(())
     }
-}
-
-fn seen(event: &Event, prev_kv: bool) -> Result<WatchEvent> {
-    let Published { revision, key, after } = Published::of_event(event).map_err(|error| anyhow!(error))?;
-    let before = match &event.prev_kv {
-        Some(kv) => PreviousPair::Pair(kv.key.to_vec(), Pair::from(kv)),
-        None if prev_kv => PreviousPair::Nothing,
-        None => PreviousPair::NotRequested,
-    };
-    Ok(WatchEvent { key: key.into(), revision, after, before })
 }
 
 /// Replays a member's history from the compacted revision on, and compares it with the log.

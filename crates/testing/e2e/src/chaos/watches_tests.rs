@@ -1,3 +1,4 @@
+use stentor_checks::log::Published;
 use stentor_proto::etcdserverpb::ResponseHeader;
 use stentor_proto::mvccpb::KeyValue;
 use stentor_proto::mvccpb::event::EventType;

@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use bytes::Bytes;
+use stentor_checks::log::{Log, Pair};
 use stentor_proto::etcdserverpb::{HashKvRequest, LeaseLeasesRequest, LeaseTimeToLiveRequest};
 use stentor_proto::mvccpb::event::EventType;
 use stentor_proto::mvccpb::{Event, KeyValue};
@@ -77,32 +78,15 @@ fn is_end_of_lease(changes: &BTreeSet<Change>, attached: &BTreeMap<&Bytes, i64>,
 
 /// Checks that the current pairs follow from the history, including their revisions and versions.
 pub(crate) fn index(store: &Store) -> Result<()> {
-    let mut pairs = store.base.clone();
-    for event in &store.history {
-        let new = pair(event)?;
-        let revision = revision_of(event);
-        if event.r#type == EventType::Delete as i32 {
-            ensure!(
-                pairs.remove(&new.key).is_some(),
-                "{:?} was deleted at revision {revision}, but didn't exist",
-                new.key
-            );
-            continue;
-        }
-        let (created, version) = pairs.get(&new.key).map_or((revision, 0), |old| (old.create_revision, old.version));
-        let expected = (created, version + 1);
-        ensure!(
-            (new.create_revision, new.version) == expected,
-            "{new:?}: create revision and version should be {expected:?}"
-        );
-        pairs.insert(new.key.clone(), new.clone());
+    let convert = |pairs: &BTreeMap<Bytes, KeyValue>| -> BTreeMap<String, Pair> {
+        pairs.iter().map(|(key, kv)| (String::from_utf8_lossy(key).into_owned(), kv.into())).collect()
+    };
+    let mut log = Log::with_pairs(store.compacted.max(1), convert(&store.base));
+    log.publish_events(&store.history).map_err(|error| anyhow!(error))?;
+    let found = convert(&store.pairs);
+    if let Some(key) = found.keys().chain(log.pairs().keys()).find(|key| found.get(*key) != log.pair(key)) {
+        bail!("{key:?} is {:?}, but according to the history it is {:?}", found.get(key), log.pair(key));
     }
-    let differ = |(key, pair): &(&Bytes, &KeyValue)| pairs.get(*key) != Some(pair);
-    if let Some((key, found)) = store.pairs.iter().find(differ) {
-        bail!("{key:?} is {found:?}, but according to the history it is {:?}", pairs.get(key));
-    }
-    let unread = pairs.keys().find(|key| !store.pairs.contains_key(*key));
-    ensure!(unread.is_none(), "{unread:?} is in the history, but can't be read");
     Ok(())
 }
 

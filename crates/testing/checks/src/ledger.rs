@@ -1,0 +1,379 @@
+//! Checks a Watch stream at the level of the protocol. docs/development/watch-tests.md defines the guarantees W1 to W12.
+//!
+//! A [`Ledger`] checks each response when it arrives, as far as the stream alone allows it. With a [`Log`] of what has
+//! happened, it also checks that no event is missing or wrong.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::mem;
+
+use stentor_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
+use stentor_proto::mvccpb::event::EventType;
+use stentor_proto::mvccpb::{Event, KeyValue};
+
+use crate::log::Log;
+use crate::watch::{WatchBatch, WatchChecker, WatchEvent};
+
+/// Watch id of responses that concern no watcher, or all watchers.
+pub const NOBODY: i64 = -1;
+
+macro_rules! ensure {
+    ($condition:expr, $($message:tt)+) => {
+        let holds: bool = $condition;
+        if !holds {
+            return Err(format!($($message)+));
+        }
+    };
+}
+
+/// Responses to one watcher, on all streams that it was on.
+#[derive(Debug, Default)]
+pub struct Seen {
+    /// The request that created the watcher.
+    pub request: WatchCreateRequest,
+    /// Revision in the header of the first created response.
+    pub created_at: i64,
+    /// The received events.
+    pub events: Vec<Event>,
+    /// Revisions in the headers of the responses with events.
+    pub headers: Vec<i64>,
+    /// Highest revision in a progress notification for this watcher or its stream, or 0.
+    pub noted: i64,
+    /// Cancellation, if any.
+    pub cancel: Option<WatchResponse>,
+    /// Number of events in complete responses. The others arrived in fragments, of which the last one is missing.
+    complete: usize,
+    /// Lowest revision that a progress notification on the current stream may report.
+    least_progress: i64,
+}
+
+impl Seen {
+    /// Returns the first revision for which the watcher can receive events.
+    pub fn start(&self) -> i64 {
+        if self.request.start_revision == 0 { self.created_at + 1 } else { self.request.start_revision }
+    }
+
+    /// Returns the revision of the last event, or 0.
+    pub fn last(&self) -> i64 {
+        self.events.last().map_or(0, revision_of)
+    }
+
+    /// Returns the revisions of the events.
+    pub fn revisions(&self) -> Vec<i64> {
+        self.events.iter().map(revision_of).collect()
+    }
+
+    /// Selects the events that this watcher must receive.
+    pub fn owed(&self, all: &[Event]) -> Vec<Event> {
+        let due = all.iter().filter(|event| revision_of(event) >= self.start() && self.selects_event(event));
+        let shown = due.map(|event| match self.request.prev_kv {
+            true => event.clone(),
+            false => Event { prev_kv: None, ..event.clone() },
+        });
+        shown.collect()
+    }
+
+    /// Returns the next revision that the watcher needs, as clients compute it.
+    fn next(&self) -> i64 {
+        self.start().max(self.last() + 1).max(self.noted + 1)
+    }
+
+    /// Returns whether a change matches the range and the filters of this watcher.
+    fn selects(&self, key: &[u8], is_put: bool) -> bool {
+        let least: &[u8] = if self.request.key.is_empty() { &[0] } else { &self.request.key };
+        let inside = match &self.request.range_end[..] {
+            [] => key == least,
+            [0] => key >= least,
+            end => key >= least && key < end,
+        };
+        inside && !self.request.filters.contains(&i32::from(!is_put))
+    }
+
+    fn selects_event(&self, event: &Event) -> bool {
+        event.kv.as_ref().is_some_and(|kv| self.selects(&kv.key, is_put(event)))
+    }
+
+    /// Checks a progress notification against W6 and W11.
+    fn note(&mut self, revision: i64) -> Result<(), String> {
+        ensure!(revision >= self.last(), "progress at {revision} after an event at {}", self.last());
+        ensure!(revision >= self.least_progress, "progress at {revision}, below the start at {}", self.least_progress);
+        self.noted = self.noted.max(revision);
+        Ok(())
+    }
+
+    /// Checks events against W1, W4, W6, W7, W8 and W11.
+    fn take(&mut self, response: &WatchResponse, header: i64) -> Result<(), String> {
+        ensure!(!response.fragment || self.request.fragment, "a fragment that was not requested");
+        for event in &response.events {
+            let (revision, before) = (revision_of(event), self.last());
+            let may_be_same = self.events.len() > self.complete;
+            ensure!(revision > before || may_be_same && revision == before, "revision {revision} after {before}");
+            ensure!(revision >= self.start(), "revision {revision}, below the start at {}", self.start());
+            ensure!(revision > self.noted, "revision {revision} after progress at {}", self.noted);
+            ensure!(revision <= header, "a header at {header} with an event at {revision}");
+            ensure!(self.selects_event(event), "{event:?} for {:?}", self.request);
+            self.check_pairs(event)?;
+            self.events.push(event.clone());
+        }
+        self.headers.push(header);
+        if !response.fragment {
+            self.complete = self.events.len();
+        }
+        Ok(())
+    }
+
+    fn check_pairs(&self, event: &Event) -> Result<(), String> {
+        let kv = event.kv.as_ref().ok_or("an event without a pair")?;
+        let tombstone = || KeyValue { key: kv.key.clone(), mod_revision: kv.mod_revision, ..KeyValue::default() };
+        ensure!(is_put(event) || *kv == tombstone(), "a delete with more than key and revision: {event:?}");
+        let is_creation = is_put(event) && kv.create_revision == kv.mod_revision;
+        // A key that is created and deleted in one revision has no previous pair.
+        let may_be_new = || {
+            let mut same_revision = self.events.iter().rev().take_while(|seen| revision_of(seen) == kv.mod_revision);
+            !self.selects(&kv.key, true) || same_revision.any(|seen| seen.kv.as_ref().is_some_and(|p| p.key == kv.key))
+        };
+        let is_right = match self.request.prev_kv && !is_creation {
+            true => event.prev_kv.is_some() || !is_put(event) && may_be_new(),
+            false => event.prev_kv.is_none(),
+        };
+        ensure!(is_right, "wrong previous pair of {event:?}");
+        Ok(())
+    }
+
+    /// Compares the events with the log (W2, W3, W5, W8), and checks a cancellation by compaction (W9).
+    fn check(&self, log: &Log, is_settled: bool) -> Result<(), String> {
+        let due = log.changes.iter().filter(|change| {
+            change.revision >= self.start() && self.selects(change.key.as_bytes(), change.after.is_some())
+        });
+        let mut checker = WatchChecker::new(due, self.request.prev_kv);
+        let complete = self.events.get(..self.complete).ok_or("more complete events than events")?;
+        if let Some(last) = complete.last() {
+            let events = complete.iter().map(|event| WatchEvent::of(event, self.request.prev_kv));
+            checker
+                .check_batch(&WatchBatch { revision: revision_of(last), events: events.collect::<Result<_, _>>()? })?;
+        }
+        checker.check_progress(self.noted, "a progress notification")?;
+        match &self.cancel {
+            None if is_settled => checker.check_progress(log.revision, "the settled stream"),
+            Some(cancel) if cancel.compact_revision != 0 => {
+                let (at, next) = (cancel.compact_revision, self.next());
+                ensure!(log.may_have_compacted_at(at), "cancelled by a compaction at {at} that never happened");
+                ensure!(next < at, "cancelled by a compaction at {at}, but it needed only {next}");
+                ensure!(cancel.cancel_reason.is_empty(), "a compaction with a reason: {cancel:?}");
+                Ok(())
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Responses of one client, on one stream after another.
+#[derive(Debug, Default)]
+pub struct Ledger {
+    /// The watchers of the current stream by id, including cancelled ones.
+    pub watchers: BTreeMap<i64, Seen>,
+    /// Number of fragments that were not the last of their response.
+    pub fragments: usize,
+    /// Number of refused requests to create a watcher.
+    pub refused: usize,
+    /// Requests that were not answered yet, each with the watcher that it resumes. Responses arrive in the same order.
+    creates: VecDeque<(WatchCreateRequest, Option<Seen>)>,
+    /// Cancelled watchers whose id was used again, or that were on an earlier stream.
+    ended: Vec<Seen>,
+    /// Watcher with an incomplete fragmented response.
+    fragment_of: Option<i64>,
+}
+
+impl Ledger {
+    /// Records a request to create a watcher.
+    pub fn requested(&mut self, request: WatchCreateRequest) {
+        self.creates.push_back((request, None));
+    }
+
+    /// Returns whether a request to create a watcher has no response yet.
+    pub fn is_creating(&self) -> bool {
+        !self.creates.is_empty()
+    }
+
+    /// Iterates over the watchers of the current stream that were not cancelled, with their ids.
+    pub fn live(&self) -> impl Iterator<Item = (i64, &Seen)> {
+        self.watchers.iter().filter(|(_, seen)| seen.cancel.is_none()).map(|(id, seen)| (*id, seen))
+    }
+
+    /// Iterates over all watchers that were ever created.
+    pub fn all(&self) -> impl Iterator<Item = &Seen> {
+        let resuming = self.creates.iter().filter_map(|(_, seen)| seen.as_ref());
+        self.ended.iter().chain(self.watchers.values()).chain(resuming)
+    }
+
+    /// Records that the stream has broken. Returns the requests to send on the next one, which are already recorded.
+    pub fn resume(&mut self) -> Vec<WatchCreateRequest> {
+        self.fragment_of = None;
+        let unanswered = mem::take(&mut self.creates);
+        for mut seen in mem::take(&mut self.watchers).into_values() {
+            if seen.cancel.is_some() {
+                self.ended.push(seen);
+                continue;
+            }
+            seen.events.truncate(seen.complete);
+            let request = WatchCreateRequest { start_revision: seen.next(), ..seen.request.clone() };
+            self.creates.push_back((request, Some(seen)));
+        }
+        self.creates.extend(unanswered);
+        self.creates.iter_mut().for_each(|(request, _)| request.watch_id = 0);
+        self.creates.iter().map(|(request, _)| request.clone()).collect()
+    }
+
+    /// Checks and records a response.
+    ///
+    /// # Errors
+    /// Description of the violation.
+    pub fn took(&mut self, response: &WatchResponse) -> Result<(), String> {
+        let header = response.header.ok_or("a response without a header")?.revision;
+        let (id, has_events) = (response.watch_id, !response.events.is_empty());
+        if let Some(open) = self.fragment_of {
+            ensure!(open == id && has_events, "{response:?} between fragments of {open}");
+        }
+        ensure!(!(has_events && (response.created || response.canceled)), "unexpected events in {response:?}");
+        if response.created {
+            return self.created(response, header);
+        }
+        if id == NOBODY && !has_events && !response.canceled {
+            let mut live = self.watchers.values_mut().filter(|seen| seen.cancel.is_none());
+            return live.try_for_each(|seen| seen.note(header));
+        }
+        let seen = self.watchers.get_mut(&id).filter(|seen| seen.cancel.is_none());
+        let seen = seen.ok_or_else(|| format!("{response:?} for an unknown or cancelled watcher"))?;
+        if response.canceled {
+            seen.cancel = Some(response.clone());
+            Ok(())
+        } else if has_events {
+            self.fragment_of = response.fragment.then_some(id);
+            self.fragments += usize::from(response.fragment);
+            seen.take(response, header)
+        } else {
+            ensure!(seen.request.progress_notify, "unexpected progress notification for watcher {id}");
+            seen.note(header)
+        }
+    }
+
+    fn created(&mut self, response: &WatchResponse, header: i64) -> Result<(), String> {
+        let (request, resumed) = self.creates.pop_front().ok_or("a created response without a request")?;
+        let id = response.watch_id;
+        if response.canceled {
+            ensure!(id == NOBODY, "a refusal must not have the id of a watcher");
+            ensure!(resumed.is_none(), "a resumed watcher was refused: {response:?}");
+            self.refused += 1;
+            return Ok(());
+        }
+        // Without a start revision, events up to the created revision are not expected.
+        let least_progress = if request.start_revision == 0 { header } else { request.start_revision };
+        let seen = resumed.unwrap_or(Seen { request, created_at: header, ..Seen::default() });
+        if let Some(before) = self.watchers.insert(id, Seen { least_progress, ..seen }) {
+            ensure!(before.cancel.is_some(), "id {id} was in use");
+            self.ended.push(before);
+        }
+        Ok(())
+    }
+
+    /// Compares all watchers with the log. `is_settled`: the store is idle, and the stream was read to its end.
+    ///
+    /// # Errors
+    /// Description of the first violation.
+    pub fn check(&self, log: &Log, is_settled: bool) -> Result<(), String> {
+        self.all().try_for_each(|seen| {
+            seen.check(log, is_settled).map_err(|error| format!("{error}, for {:?}", seen.request))
+        })
+    }
+}
+
+/// Returns the revision of an event, or 0 if it has no pair.
+pub fn revision_of(event: &Event) -> i64 {
+    event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
+}
+
+/// Returns whether an event is a put.
+pub fn is_put(event: &Event) -> bool {
+    event.r#type == i32::from(EventType::Put)
+}
+
+#[cfg(test)]
+mod tests {
+    use stentor_proto::etcdserverpb::ResponseHeader;
+
+    use super::*;
+
+    /// `a` is created at 2, `b` and `c` at 3.
+    fn events() -> Vec<Event> {
+        let put = |(key, at): (&'static str, i64)| {
+            let kv =
+                KeyValue { key: key.into(), create_revision: at, mod_revision: at, version: 1, ..Default::default() };
+            Event { kv: Some(kv), ..Event::default() }
+        };
+        [("a", 2), ("b", 3), ("c", 3)].map(put).to_vec()
+    }
+
+    fn response(revision: i64, events: &[Event]) -> WatchResponse {
+        let header = Some(ResponseHeader { revision, ..ResponseHeader::default() });
+        WatchResponse { header, events: events.to_vec(), ..WatchResponse::default() }
+    }
+
+    fn created() -> WatchResponse {
+        WatchResponse { created: true, ..response(1, &[]) }
+    }
+
+    /// Returns the ledger of a watcher of all keys that has received these responses.
+    fn received(responses: &[WatchResponse]) -> Result<Ledger, String> {
+        let mut ledger = Ledger::default();
+        ledger.requested(WatchCreateRequest {
+            range_end: "\0".into(),
+            progress_notify: true,
+            fragment: true,
+            ..Default::default()
+        });
+        [created()].iter().chain(responses).try_for_each(|response| ledger.took(response))?;
+        Ok(ledger)
+    }
+
+    fn log() -> Log {
+        let mut log = Log::new();
+        log.publish_events(&events()).unwrap();
+        log.compactions.insert(3);
+        log
+    }
+
+    #[test]
+    fn violations_are_detected() {
+        let e = events();
+        let check = |responses: &[WatchResponse]| received(responses)?.check(&log(), true);
+        let fragment = WatchResponse { fragment: true, ..response(3, &e[..2]) };
+        let compacted = |at| WatchResponse { canceled: true, compact_revision: at, ..response(3, &[]) };
+        check(&[fragment.clone(), response(3, &e[2..]), response(3, &[])]).unwrap();
+        check(&[compacted(3)]).unwrap();
+        for (what, responses) in [
+            ("missing", vec![response(3, &e[1..])]),
+            ("never delivered", vec![response(3, &e[..1])]),
+            ("repeated", vec![response(3, &e), response(3, &e[2..])]),
+            ("a split revision", vec![response(3, &e[..2]), response(3, &e[2..])]),
+            ("ahead of its header", vec![response(2, &e)]),
+            ("progress ahead of the events", vec![response(2, &[]), response(3, &e)]),
+            ("progress between fragments", vec![fragment.clone(), response(3, &[]), response(3, &e[2..])]),
+            ("no last fragment", vec![fragment]),
+            ("events after a cancellation", vec![compacted(3), response(3, &e)]),
+            ("a needless cancellation", vec![response(2, &e[..1]), compacted(3)]),
+            ("an invented compaction", vec![compacted(4)]),
+        ] {
+            assert!(check(&responses).is_err(), "{what}");
+        }
+    }
+
+    #[test]
+    fn watchers_resume_after_their_last_complete_response() {
+        let e = events();
+        let fragment = WatchResponse { fragment: true, ..response(3, &e[1..2]) };
+        let mut ledger = received(&[response(2, &e[..1]), fragment]).unwrap();
+        assert_eq!(ledger.resume()[0].start_revision, 3);
+        ledger.took(&created()).unwrap();
+        ledger.took(&response(3, &e[1..])).unwrap();
+        ledger.check(&log(), true).unwrap();
+    }
+}
