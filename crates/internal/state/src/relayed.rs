@@ -44,7 +44,7 @@ pub(crate) fn apply(group: &mut Group<'_>, relayed: &Relayed) -> Result<Answer, 
         group.extension.is_relay = true;
         group.put_record(KEY, "");
     }
-    let newest = Revision::new(relayed.revision).unwrap_or_default();
+    let newest = Revision::new(relayed.revision).ok_or_else(|| Error::bug("a relayed revision is negative"))?;
     group.copy_changes(&relayed.events, newest)?;
     if relayed.compacted > 0 {
         match group.compact(relayed.compacted) {

@@ -187,7 +187,7 @@ impl<E: Extension> Group<'_, E> {
         for change in changes {
             let pair = change.kv.as_ref().filter(|pair| !pair.key.is_empty());
             let pair = pair.ok_or_else(|| Error::bug("a copied change has no key"))?;
-            let revision = Revision::new(pair.mod_revision).unwrap_or_default();
+            let revision = copied_revision(pair.mod_revision)?;
             if revision <= known {
                 continue;
             }
@@ -205,7 +205,7 @@ impl<E: Extension> Group<'_, E> {
     }
 
     fn copy_change(&mut self, pair: &KeyValue, is_delete: bool, id: ChangeId) -> Result<(), Error> {
-        let create = Revision::new(pair.create_revision).unwrap_or_default();
+        let create = copied_revision(pair.create_revision)?;
         let generation = (!is_delete).then_some(Generation { create, version: pair.version });
         let previous = self.index.replay(&pair.key, id, generation);
         self.attachments.attach(&pair.key, LeaseId::new(pair.lease).filter(|_| !is_delete))?;
@@ -425,6 +425,10 @@ impl<E: Extension> Group<'_, E> {
         self.records.truncate(saved.records);
         self.changes = 0;
     }
+}
+
+fn copied_revision(number: i64) -> Result<Revision, Error> {
+    Revision::new(number).ok_or_else(|| Error::bug(format!("a copied change has the revision {number}")))
 }
 
 /// State before a transaction that may have to be rolled back.
