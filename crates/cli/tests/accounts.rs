@@ -6,8 +6,9 @@ use std::process::Stdio;
 use std::time::Instant;
 
 use rustix::termios::{LocalModes, tcgetattr};
+use stentor_harness::process::{TIMEOUT, free_url, to_text};
 
-use crate::harness::{Etcd, STEP_TIMEOUT, Tool, free_port, read_until, terminal, to_text};
+use crate::harness::{Tool, any_server, join, read_until, terminal, two_stentors};
 use crate::members::{until_done, variable};
 use crate::steps::{compare, since, step, with_input};
 
@@ -174,7 +175,7 @@ fn logins_match_etcdctl() {
 /// Answers a prompt, once the terminal has stopped showing what is typed. Returns what it showed until then.
 fn answer(terminal: &mut File, prompt: &str, password: &str) -> String {
     let shown = read_until(terminal, prompt);
-    let deadline = Instant::now() + STEP_TIMEOUT;
+    let deadline = Instant::now() + TIMEOUT;
     while tcgetattr(&*terminal).unwrap().local_modes.contains(LocalModes::ECHO) {
         assert!(Instant::now() < deadline, "the terminal still shows what is typed");
         std::thread::yield_now();
@@ -185,17 +186,17 @@ fn answer(terminal: &mut File, prompt: &str, password: &str) -> String {
 
 #[test]
 fn passwords_are_not_shown_while_they_are_typed() {
-    let Some(server) = Etcd::start(&[]) else { return };
+    let server = any_server();
     let (mut terminal, other_end) = terminal();
     let run = |args: &[&str]| {
-        let mut command = Tool::ours().command(&server.endpoint(), args);
+        let mut command = Tool::ours().command(&server.address(), args);
         command.stdin(other_end()).stderr(other_end()).stdout(Stdio::piped()).spawn().unwrap()
     };
     let adding = run(&["user", "add", "root"]);
     let mut shown = answer(&mut terminal, "Password of root: ", "hidden");
     shown += &answer(&mut terminal, "Type password of root again for confirmation: ", "hidden");
     assert_eq!(to_text(&adding.wait_with_output().unwrap().stdout), "User root created\n");
-    Tool::ours().ok(&server.endpoint(), &["auth", "enable"]);
+    Tool::ours().ok(&server.address(), &["auth", "enable"]);
     let listing = run(&["--user", "root", "user", "list"]);
     shown += &answer(&mut terminal, "Password: ", "hidden");
     assert_eq!(to_text(&listing.wait_with_output().unwrap().stdout), "root\n");
@@ -205,12 +206,12 @@ fn passwords_are_not_shown_while_they_are_typed() {
 /// Learners refuse logins.
 #[test]
 fn learners_are_queried_with_the_login_of_another_member() {
-    let Some([a, b]) = Etcd::start_two_stentors() else { return };
-    let (endpoints, port) = (format!("{},{}", a.endpoint(), b.endpoint()), free_port());
-    let urls = format!("--peer-urls=http://127.0.0.1:{port}");
+    let two = two_stentors();
+    let (endpoints, url) = (format!("{},{}", two[0].address(), two[1].address()), free_url());
+    let urls = format!("--peer-urls={url}");
     let output = until_done(&endpoints, &["member", "add", "c", "--learner", &urls]).out;
-    let Some(c) = Etcd::join_stentors("c", port, variable(&output, "ETCD_INITIAL_CLUSTER")) else { return };
-    until_done(&c.endpoint(), &["endpoint", "status"]);
+    let c = join("c", &url, variable(&output, "ETCD_INITIAL_CLUSTER"));
+    until_done(&c.address(), &["endpoint", "status"]);
     Tool::ours().ok(&endpoints, &["user", "add", "root:secret"]);
     Tool::ours().ok(&endpoints, &["auth", "enable"]);
     let status = until_done(&endpoints, &["--user=root:secret", "endpoint", "status", "--cluster", "-w", "json"]).out;

@@ -1,7 +1,9 @@
 //! Normalizes the output of tools by removing what differs between any two runs, so that the rest can be compared byte
 //! by byte.
 
-use crate::harness::{Run, Tool};
+use stentor_harness::process::Run;
+
+use crate::harness::Tool;
 
 /// Additional parts of the output to ignore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -2,10 +2,11 @@
 
 use std::collections::HashMap;
 use std::io::Write as _;
-use std::path::Path;
 use std::process::{Command, Stdio};
 
-use crate::harness::{Etcd, Tool, to_text};
+use stentor_harness::process::{Server, to_text};
+
+use crate::harness::{Tool, etcd_or_skip, stentor};
 use crate::history::without_times;
 
 const AUTHENTICATION: &str = include_str!("../../../docs/guides/authentication.md");
@@ -80,14 +81,14 @@ fn passwords(command: &str, known: &mut HashMap<String, String>) -> String {
 }
 
 /// Runs a command in a shell. Returns its output.
-fn run(command: &str, input: &str, directory: &Path, server: &Etcd) -> String {
+fn run(command: &str, input: &str, server: &Server) -> String {
     let tools = Tool::ours().path.parent().expect("a directory").display().to_string();
     let path = std::env::var("PATH").unwrap_or_default();
     let mut child = Command::new("sh")
         .args(["-c", &format!("exec 2>&1\n{command}")])
-        .current_dir(directory)
+        .current_dir(server.path(""))
         .env("PATH", format!("{tools}:{path}"))
-        .envs([("ETCDCTL_ENDPOINTS", server.endpoint().as_str()), ("ETCDCTL_COMMAND_TIMEOUT", "60s")])
+        .envs([("ETCDCTL_ENDPOINTS", server.address().as_str()), ("ETCDCTL_COMMAND_TIMEOUT", "60s")])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()
@@ -99,17 +100,20 @@ fn run(command: &str, input: &str, directory: &Path, server: &Etcd) -> String {
     text
 }
 
-fn follow_the_guide(mut server: Etcd) {
-    let directory = tempfile::tempdir().unwrap();
-    run(CERTIFICATES, "", directory.path(), &server);
+fn run_authentication_guide(mut server: Server) {
+    run(CERTIFICATES, "", &server);
     let mut known = HashMap::new();
     let mut compared = 0;
     for Example { command, output } in examples(AUTHENTICATION) {
         if let Some(flags) = command.strip_prefix("stentor ... ") {
-            server.restart_with(flags, directory.path());
+            // The flags name files in the directory of the commands.
+            server.wrapper = vec!["env".to_owned(), format!("--chdir={}", server.path("").display())];
+            server.flags.extend(flags.split(' ').map(str::to_owned));
+            server.https |= flags.contains("--cert-file");
+            server.restart().unwrap();
             continue;
         }
-        let shown = run(&command, &passwords(&command, &mut known), directory.path(), &server);
+        let shown = run(&command, &passwords(&command, &mut known), &server);
         if command.starts_with("stentorctl") {
             let without_revision = |text: &str| text.split("AuthRevision").next().unwrap_or_default().to_owned();
             assert_eq!(without_revision(&shown), without_revision(&output), "{command}");
@@ -121,28 +125,25 @@ fn follow_the_guide(mut server: Etcd) {
 
 #[test]
 fn the_authentication_guide_works_with_etcd() {
-    if let Some(server) = Etcd::start(&[]) {
-        follow_the_guide(server);
+    if let Some(server) = etcd_or_skip(&[]) {
+        run_authentication_guide(server);
     }
 }
 
 #[test]
 fn the_authentication_guide_works_with_stentor() {
-    if let Some(server) = Etcd::start_stentor() {
-        follow_the_guide(server);
-    }
+    run_authentication_guide(stentor(&[]));
 }
 
 #[test]
 fn the_history_guide_works() {
-    let Some(server) = Etcd::start_stentor() else { return };
-    let directory = tempfile::tempdir().unwrap();
-    run(CONFIGURATION, "", directory.path(), &server);
+    let server = stentor(&[]);
+    run(CONFIGURATION, "", &server);
     let examples = examples(HISTORY);
     assert!(examples.len() >= 5, "the guide has only {} commands", examples.len());
     for Example { command, output } in examples {
         let command = command.replace(" 10m", " 4").replace("restore-keys", "restore-keys --yes");
-        let shown = run(&command, "", directory.path(), &server);
+        let shown = run(&command, "", &server);
         let output: String = output.split_inclusive('\n').filter(|line| !line.contains("[y/N]")).collect();
         assert_eq!(without_times(&shown), without_times(&output), "{command}");
     }

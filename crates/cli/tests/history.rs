@@ -1,19 +1,19 @@
-//! Tests the commands for history by time, and `top`. They require a Stentor server.
+//! Tests the commands for history by time, and `top`.
 
 use std::io::Write as _;
 use std::process::{Command, Stdio};
 
 use serde_json::{Value, json};
+use stentor_harness::process::{Run, Server};
 
-use crate::harness::{Etcd, Run, Tool, read_until, terminal};
-use crate::watches::Watching;
+use crate::harness::{Tool, etcd_or_skip, read_until, stentor, terminal};
 
 /// A server with a configuration that was good at revision 4, and is broken and compacted at revision 7.
-struct Broken(Etcd);
+struct Broken(Server);
 
 impl Broken {
-    fn start() -> Option<Broken> {
-        let store = Broken(Etcd::start_stentor_with(&["--history-retention=24h"])?);
+    fn start() -> Broken {
+        let store = Broken(stentor(&["--history-retention=24h"]));
         for line in [
             r#"put /app/db {"pool":10}"#,
             "put /app/flags on",
@@ -25,16 +25,16 @@ impl Broken {
         ] {
             store.ok(line);
         }
-        Some(store)
+        store
     }
 
     fn run(&self, line: &str) -> Run {
-        Tool::ours().run(&self.0.endpoint(), &words(line), "")
+        Tool::ours().run(&self.0.address(), &words(line), "")
     }
 
     /// Runs a command that must succeed. Returns its output without times.
     fn ok(&self, line: &str) -> String {
-        without_times(&Tool::ours().ok(&self.0.endpoint(), &words(line)))
+        without_times(&Tool::ours().ok(&self.0.address(), &words(line)))
     }
 
     fn json(&self, line: &str) -> Value {
@@ -66,7 +66,7 @@ pub(crate) fn without_times(text: &str) -> String {
 
 #[test]
 fn history_lists_versions_and_their_changes() {
-    let Some(store) = Broken::start() else { return };
+    let store = Broken::start();
     let expected = "\
 REVISION  TIME                        SIZE  LEASE  USER
        6  TIME  deleted  -      -
@@ -88,9 +88,9 @@ REVISION  TIME                        SIZE  LEASE  USER
 
 #[test]
 fn printed_times_can_be_used_as_moments_in_any_time_zone() {
-    let Some(store) = Broken::start() else { return };
+    let store = Broken::start();
     let in_zone = |line: &str| {
-        let output = Tool::ours().command(&store.0.endpoint(), &words(line)).env("TZ", "XYZ-5:30").output().unwrap();
+        let output = Tool::ours().command(&store.0.address(), &words(line)).env("TZ", "XYZ-5:30").output().unwrap();
         String::from_utf8(output.stdout).unwrap()
     };
     let listed = in_zone("history /app/tmp");
@@ -103,7 +103,7 @@ fn printed_times_can_be_used_as_moments_in_any_time_zone() {
 
 #[test]
 fn get_reads_compacted_history() {
-    let Some(store) = Broken::start() else { return };
+    let store = Broken::start();
     assert!(store.run("get /app/db --rev 4").err.contains("compacted"));
     assert_eq!(store.ok("get --prefix /app/ --at 4"), GOOD);
     assert_eq!(store.ok("get --from-key /app/ --at now"), BROKEN);
@@ -140,9 +140,9 @@ fn flags_that_history_cannot_honour_are_refused() {
 
 #[test]
 fn watch_continues_from_compacted_history_to_new_changes() {
-    let Some(store) = Broken::start() else { return };
+    let store = Broken::start();
     let args = words("watch --prefix /app/ --since 5 --prev-kv");
-    let mut watch = Watching::start(&Tool::ours(), &store.0.endpoint(), &args, &[]);
+    let mut watch = Tool::ours().start(&store.0.address(), &args);
     let past = "DELETE\n/app/flags\non\n/app/flags\n\nPUT\n/app/tmp\nx\n";
     assert_eq!(watch.until("x\n"), past);
     store.ok("put /app/tmp last");
@@ -151,7 +151,7 @@ fn watch_continues_from_compacted_history_to_new_changes() {
 
 #[test]
 fn diff_lists_added_changed_and_removed_keys() {
-    let Some(store) = Broken::start() else { return };
+    let store = Broken::start();
     let expected = "\
 From revision 4 at TIME to revision 7 at TIME:
 changed  /app/db  (revision 5 at TIME)
@@ -170,7 +170,7 @@ added    /app/tmp  (revision 7 at TIME)
 
 #[test]
 fn control_characters_do_not_reach_the_terminal() {
-    let Some(store) = Broken::start() else { return };
+    let store = Broken::start();
     store.ok("put /app/\x1b[2J {\"\u{9b}\":1}");
     store.ok("put /app/\x1b[2J {\"\u{9b}\":\"\x7f\"}");
     store.ok("put /app/\x1b[2J \x1b]0;title\x07\r");
@@ -187,7 +187,7 @@ fn control_characters_do_not_reach_the_terminal() {
 
 #[test]
 fn restore_keys_needs_confirmation_and_prints_its_undo() {
-    let Some(store) = Broken::start() else { return };
+    let store = Broken::start();
     let lease = store.ok("lease grant 3600");
     store.ok(&format!("put /app/lock me --lease {}", words(&lease)[1]));
     let broken = store.keys();
@@ -207,7 +207,7 @@ skip     /app/lock  (has a lease)
     assert_eq!((refused.code, without_times(&refused.out).as_str(), store.keys()), (128, plan, broken.clone()));
 
     let done = store.ok("restore-keys --prefix /app/ --at 4 --yes");
-    let undo = format!("--endpoints={} restore-keys --at 8 --prefix /app/", store.0.endpoint());
+    let undo = format!("--endpoints={} restore-keys --at 8 --prefix /app/", store.0.address());
     assert_eq!(done, format!("{plan}Restored 3 keys at revision 9. To undo this:\n  stentorctl {undo}\n"));
     assert_eq!(store.keys().replace("/app/lock\nme\n", ""), GOOD);
     assert!(store.ok("restore-keys --prefix /app/ --at 4").ends_with("Nothing to restore.\n"));
@@ -218,10 +218,10 @@ skip     /app/lock  (has a lease)
 
 #[test]
 fn restore_keys_asks_on_a_terminal_and_keeps_changes_made_meanwhile() {
-    let Some(store) = Broken::start() else { return };
+    let store = Broken::start();
     let restore = |meanwhile: Option<&str>, answer: &str| {
         let (mut terminal, other_end) = terminal();
-        let mut command = Tool::ours().command(&store.0.endpoint(), &words("restore-keys --prefix /app/ --at 4"));
+        let mut command = Tool::ours().command(&store.0.address(), &words("restore-keys --prefix /app/ --at 4"));
         let mut child = command.stdin(other_end()).stdout(other_end()).stderr(other_end()).spawn().unwrap();
         drop(command);
         read_until(&terminal, "Restore 3 keys, deleting 1? [y/N] ");
@@ -242,7 +242,7 @@ fn restore_keys_asks_on_a_terminal_and_keeps_changes_made_meanwhile() {
 
 #[test]
 fn a_time_before_the_first_key_is_not_restored() {
-    let Some(store) = Broken::start() else { return };
+    let store = Broken::start();
     assert!(store.run("diff --from 1d").err.contains("The store was empty then"));
     let refused = store.run("restore-keys --prefix /app/ --at 1d --yes");
     assert!(refused.code == 128 && refused.err.contains("`--at 1`") && store.keys() == BROKEN, "{refused:?}");
@@ -252,7 +252,7 @@ fn a_time_before_the_first_key_is_not_restored() {
 
 #[test]
 fn history_says_where_it_starts_after_a_compaction() {
-    let Some(server) = Etcd::start_stentor() else { return };
+    let server = stentor(&[]);
     let store = Broken(server);
     for line in ["put a 1", "put a 2", "put a 3", "compaction 4"] {
         store.ok(line);
@@ -262,7 +262,7 @@ fn history_says_where_it_starts_after_a_compaction() {
 
 #[test]
 fn top_prints_once_without_a_terminal() {
-    let Some(store) = Broken::start() else { return };
+    let store = Broken::start();
     store.ok(&format!("put /big/1 {}", "x".repeat(1_000)));
     let prefixes =
         |line| store.ok(line).lines().skip(2).map(|row| words(row).pop().unwrap().to_owned()).collect::<Vec<_>>();
@@ -274,9 +274,9 @@ fn top_prints_once_without_a_terminal() {
 
 #[test]
 fn top_is_updated_on_a_terminal_until_it_is_interrupted() {
-    let Some(store) = Broken::start() else { return };
+    let store = Broken::start();
     let (terminal, other_end) = terminal();
-    let mut command = Tool::ours().command(&store.0.endpoint(), &words("top --prefix /app/"));
+    let mut command = Tool::ours().command(&store.0.address(), &words("top --prefix /app/"));
     let mut child = command.stdin(Stdio::null()).stdout(other_end()).stderr(other_end()).spawn().unwrap();
     drop(command);
     read_until(&terminal, "/app/tmp");
@@ -288,10 +288,10 @@ fn top_is_updated_on_a_terminal_until_it_is_interrupted() {
 
 #[test]
 fn etcd_is_reported_as_not_supporting_history() {
-    let Some(server) = Etcd::start(&[]) else { return };
+    let Some(server) = etcd_or_skip(&[]) else { return };
     for line in ["history a", "diff --from 1m", "get a --at 1m", "watch a --since 1m", "restore-keys a --at 1m", "top"]
     {
-        let run = Tool::ours().run(&server.endpoint(), &words(line), "");
+        let run = Tool::ours().run(&server.address(), &words(line), "");
         assert!(run.code == 4 && run.err.contains("only Stentor"), "{line}: {run:?}");
     }
 }

@@ -2,7 +2,9 @@
 
 use std::time::Instant;
 
-use crate::harness::{Etcd, Run, STEP_TIMEOUT, Tool, free_port};
+use stentor_harness::process::{Run, TIMEOUT, free_url};
+
+use crate::harness::{Tool, join, stentor, two_stentors};
 use crate::steps::added;
 
 /// Repeats a command until it succeeds, since the cluster may not be ready for the change.
@@ -11,7 +13,7 @@ pub(crate) fn until_done(endpoints: &str, args: &[&str]) -> Run {
 }
 
 fn until(endpoints: &str, args: &[&str], done: impl Fn(&Run) -> bool) -> Run {
-    let deadline = Instant::now() + STEP_TIMEOUT;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let run = Tool::ours().run(endpoints, args, "");
         if done(&run) {
@@ -30,19 +32,19 @@ pub(crate) fn variable<'a>(out: &'a str, name: &str) -> &'a str {
 
 #[test]
 fn a_member_can_join_lead_and_leave() {
-    let Some([a, b]) = Etcd::start_two_stentors() else { return };
-    let endpoints = format!("{},{}", a.endpoint(), b.endpoint());
-    let port = free_port();
-    let urls = format!("--peer-urls=http://127.0.0.1:{port}");
+    let two = two_stentors();
+    let endpoints = format!("{},{}", two[0].address(), two[1].address());
+    let url = free_url();
+    let urls = format!("--peer-urls={url}");
     let output = until_done(&endpoints, &["member", "add", "c", "--learner", &urls]).out;
     let id = added(&output).unwrap();
     assert_eq!(variable(&output, "ETCD_NAME"), "c");
     assert_eq!(variable(&output, "ETCD_INITIAL_CLUSTER_STATE"), "existing");
 
     // The printed environment is sufficient to start the new member.
-    let Some(c) = Etcd::join_stentors("c", port, variable(&output, "ETCD_INITIAL_CLUSTER")) else { return };
+    let c = join("c", &url, variable(&output, "ETCD_INITIAL_CLUSTER"));
     until_done(&endpoints, &["member", "promote", &id]);
-    let all = format!("{endpoints},{}", c.endpoint());
+    let all = format!("{endpoints},{}", c.address());
     let moved = until_done(&all, &["move-leader", &id]).out;
     assert!(moved.starts_with("Leadership transferred from ") && moved.ends_with(&format!(" to {id}\n")), "{moved}");
 
@@ -59,8 +61,8 @@ fn a_member_can_join_lead_and_leave() {
 
 #[test]
 fn adding_a_member_warns_of_members_with_loopback_peer_urls() {
-    let Some(server) = Etcd::start_stentor() else { return };
+    let server = stentor(&[]);
     let add = ["member", "add", "b", "--learner", "--peer-urls=http://10.0.0.2:2380"];
-    let run = until_done(&server.endpoint(), &add);
+    let run = until_done(&server.address(), &add);
     assert!(run.err.contains("--peer-urls=URL"), "{run:?}");
 }

@@ -3,13 +3,15 @@
 
 use std::time::Instant;
 
-use crate::compare::{Ignored, normal};
-use crate::harness::{Etcd, Run, STEP_TIMEOUT, Tool, available_etcdctls};
+use stentor_harness::process::{Run, Server, TIMEOUT};
 
-fn compare_tools(server: &Etcd, theirs: &Tool, line: &str, leave: Ignored) {
+use crate::compare::{Ignored, normal};
+use crate::harness::{Tool, available_etcdctls, etcd_or_skip};
+
+fn compare_tools(server: &Server, theirs: &Tool, line: &str, leave: Ignored) {
     let args: Vec<&str> = line.split(' ').collect();
-    let run = |tool: &Tool| -> Run { normal(tool, &tool.run(&server.endpoint(), &args, ""), server.port, leave) };
-    let deadline = Instant::now() + STEP_TIMEOUT;
+    let run = |tool: &Tool| -> Run { normal(tool, &tool.run(&server.address(), &args, ""), server.port, leave) };
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let (ours, expected) = (run(&Tool::ours()), run(theirs));
         if ours == expected {
@@ -17,7 +19,7 @@ fn compare_tools(server: &Etcd, theirs: &Tool, line: &str, leave: Ignored) {
         }
         assert!(
             Instant::now() < deadline,
-            "`{line}` beside {:?}\nours: {ours:#?}\netcdctl: {expected:#?}",
+            "`{line}` compared with {:?}\nours: {ours:#?}\netcdctl: {expected:#?}",
             theirs.path
         );
     }
@@ -25,8 +27,8 @@ fn compare_tools(server: &Etcd, theirs: &Tool, line: &str, leave: Ignored) {
 
 #[test]
 fn members_and_endpoints() {
-    let Some(server) = Etcd::start(&[]) else { return };
-    Tool::ours().ok(&server.endpoint(), &["put", "a", "1"]);
+    let Some(server) = etcd_or_skip(&[]) else { return };
+    Tool::ours().ok(&server.address(), &["put", "a", "1"]);
     for theirs in available_etcdctls() {
         for line in
             ["member list", "member list -w json", "member list -w protobuf", "alarm list", "alarm list -w json"]
@@ -61,11 +63,11 @@ fn members_and_endpoints() {
 
 #[test]
 fn alarm_output_matches_etcdctl() {
-    let Some(server) = Etcd::start(&["--quota-backend-bytes=200000"]) else { return };
+    let Some(server) = etcd_or_skip(&["--quota-backend-bytes=200000"]) else { return };
     let value = "v".repeat(100_000);
     // The server updates its size only periodically.
-    let deadline = Instant::now() + STEP_TIMEOUT;
-    let puts = std::iter::repeat_with(|| Tool::ours().run(&server.endpoint(), &["put", "k", &value], ""));
+    let deadline = Instant::now() + TIMEOUT;
+    let puts = std::iter::repeat_with(|| Tool::ours().run(&server.address(), &["put", "k", &value], ""));
     let refused = puts.take_while(|_| Instant::now() < deadline).find(|run| run.code != 0);
     assert_eq!(refused.map(|r| r.err).as_deref(), Some("Error: etcdserver: mvcc: database space exceeded\n"));
     for theirs in available_etcdctls() {
@@ -89,6 +91,6 @@ fn alarm_output_matches_etcdctl() {
             compare_tools(&server, &theirs, "alarm list --hex -w fields", Ignored::Nothing);
         }
     }
-    assert!(Tool::ours().ok(&server.endpoint(), &["alarm", "disarm"]).ends_with(" alarm:NOSPACE \n"));
-    assert_eq!(Tool::ours().ok(&server.endpoint(), &["alarm", "list"]), "");
+    assert!(Tool::ours().ok(&server.address(), &["alarm", "disarm"]).ends_with(" alarm:NOSPACE \n"));
+    assert_eq!(Tool::ours().ok(&server.address(), &["alarm", "list"]), "");
 }

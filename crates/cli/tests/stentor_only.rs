@@ -5,10 +5,11 @@ use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::Instant;
 
-use crate::harness::{Etcd, STEP_TIMEOUT, Tool, available_etcdctls};
-use crate::watches::Watching;
+use stentor_harness::process::{Run, Signal, TIMEOUT};
 
-fn ours(endpoint: &str, line: &str) -> crate::harness::Run {
+use crate::harness::{Tool, any_server, etcd_or_skip};
+
+fn ours(endpoint: &str, line: &str) -> Run {
     Tool::ours().run(endpoint, &line.split(' ').collect::<Vec<_>>(), "")
 }
 
@@ -16,7 +17,7 @@ fn ours(endpoint: &str, line: &str) -> crate::harness::Run {
 pub(crate) const UNREACHABLE: &str = "127.0.0.1:1";
 
 /// Runs a command with increasing timeouts until `came` accepts the result.
-fn run_with_timeouts(endpoint: &str, line: &str, came: impl Fn(&crate::harness::Run) -> bool) -> crate::harness::Run {
+fn run_with_timeouts(endpoint: &str, line: &str, came: impl Fn(&Run) -> bool) -> Run {
     let mut run = None;
     for milliseconds in [300, 1_000, 5_000, 20_000] {
         let done = ours(endpoint, &format!("{line} --command-timeout={milliseconds}ms"));
@@ -83,27 +84,27 @@ fn help_and_completions_need_no_server() {
 
 #[test]
 fn an_unsupported_output_format_prevents_the_operation() {
-    let Some(server) = Etcd::start(&[]) else { return };
-    assert_eq!(ours(&server.endpoint(), "put a 1 -w table").code, 4);
-    assert_eq!(ours(&server.endpoint(), "get a").out, "");
+    let server = any_server();
+    assert_eq!(ours(&server.address(), "put a 1 -w table").code, 4);
+    assert_eq!(ours(&server.address(), "get a").out, "");
 }
 
 #[test]
 fn the_first_responsive_endpoint_is_used() {
-    let Some(server) = Etcd::start(&[]) else { return };
-    let endpoints = format!("{UNREACHABLE},{}", server.endpoint());
+    let server = any_server();
+    let endpoints = format!("{UNREACHABLE},{}", server.address());
     assert_eq!(ours(&endpoints, "put a 1").out, "OK\n");
-    let status = run_with_timeouts(&endpoints, "endpoint status -w json", |run| run.out.contains(&server.endpoint()));
+    let status = run_with_timeouts(&endpoints, "endpoint status -w json", |run| run.out.contains(&server.address()));
     assert_eq!(status.code, 1);
     assert!(status.err.contains("Failed to get the status of endpoint"), "{status:?}");
 }
 
 #[test]
 fn a_silent_first_endpoint_is_skipped() {
-    let Some(server) = Etcd::start(&[]) else { return };
+    let server = any_server();
     // The kernel accepts connections for this listener, but nothing responds.
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
-    let endpoints = format!("{},{}", silent.local_addr().unwrap(), server.endpoint());
+    let endpoints = format!("{},{}", silent.local_addr().unwrap(), server.address());
     assert_eq!(ours(&endpoints, "put a 1").out, "OK\n");
     assert_eq!(ours(&endpoints, "get a").out, "a\n1\n");
     assert_eq!(ours(&endpoints, "lease list").out, "found 0 leases\n");
@@ -111,8 +112,8 @@ fn a_silent_first_endpoint_is_skipped() {
 
 #[test]
 fn tls_settings_are_ignored_for_http_endpoints() {
-    let Some(server) = Etcd::start(&[]) else { return };
-    let endpoint = format!("http://{}", server.endpoint());
+    let server = any_server();
+    let endpoint = server.endpoint();
     let mut get = Tool::ours().command(&endpoint, &["put", "a", "1"]);
     let put = get.env("ETCDCTL_CACERT", "/nowhere/ca.pem").output().unwrap();
     assert_eq!(String::from_utf8(put.stdout).unwrap(), "OK\n");
@@ -120,9 +121,9 @@ fn tls_settings_are_ignored_for_http_endpoints() {
 
 #[test]
 fn listing_watchers_of_etcd_explains_that_it_is_unsupported() {
-    let Some(server) = Etcd::start(&[]) else { return };
+    let Some(server) = etcd_or_skip(&[]) else { return };
     for line in ["watchers", "watchers --follow", "watchers --streams -w json"] {
-        let run = ours(&server.endpoint(), line);
+        let run = ours(&server.address(), line);
         assert_eq!((run.code, run.out.as_str()), (4, ""), "{run:?}");
         assert!(run.err.starts_with("Error: this server can't list its watchers: only Stentor can."), "{run:?}");
     }
@@ -130,26 +131,25 @@ fn listing_watchers_of_etcd_explains_that_it_is_unsupported() {
 
 #[test]
 fn a_watch_survives_a_server_restart() {
-    let Some(mut server) = Etcd::start(&[]) else { return };
-    let endpoint = server.endpoint();
-    let mut watching = Watching::start(&Tool::ours(), &endpoint, &["watch", "w", "--prefix", "--rev=1"], &[]);
+    let mut server = any_server();
+    let endpoint = server.address();
+    let mut watching = Tool::ours().start(&endpoint, &["watch", "w", "--prefix", "--rev=1"]);
     ours(&endpoint, "put w1 before");
     watching.until("before\n");
-    server.kill();
-    server.restart();
+    server.restart().unwrap();
     ours(&endpoint, "put w2 after");
     assert_eq!(watching.until("after\n"), "PUT\nw1\nbefore\nPUT\nw2\nafter\n");
 }
 
 #[test]
 fn a_failing_command_ends_its_watch() {
-    let Some(server) = Etcd::start(&[]) else { return };
-    ours(&server.endpoint(), "put w 1");
+    let server = any_server();
+    ours(&server.address(), "put w 1");
     for (command, cause) in [
         ("false", "command [\"false\"] error (exit status 1)\n"),
         ("/nonexistent", "command [\"/nonexistent\"] error (fork/exec /nonexistent: no such file or directory)\n"),
     ] {
-        let run = ours(&server.endpoint(), &format!("watch w --rev=1 -- {command}"));
+        let run = ours(&server.address(), &format!("watch w --rev=1 -- {command}"));
         assert_eq!((run.code, run.out.as_str(), run.err.as_str()), (1, "PUT\nw\n1\n", cause));
     }
 }
@@ -182,14 +182,13 @@ fn a_snapshot_that_times_out_leaves_no_file() {
 fn an_interrupted_snapshot_leaves_no_file() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("db.snap");
-    let saving =
-        Watching::start(&Tool::ours(), &start_silent_server(), &["snapshot", "save", file.to_str().unwrap()], &[]);
-    let deadline = Instant::now() + STEP_TIMEOUT;
+    let saving = Tool::ours().start(&start_silent_server(), &["snapshot", "save", file.to_str().unwrap()]);
+    let deadline = Instant::now() + TIMEOUT;
     while std::fs::read_dir(dir.path()).unwrap().count() == 0 {
         assert!(Instant::now() < deadline, "the command has not created a file");
         std::thread::yield_now();
     }
-    saving.signal("INT");
+    saving.signal(Signal::INT);
     let run = saving.end();
     assert_eq!((run.code, run.err.as_str()), (5, "Error: interrupted\n"), "{run:?}");
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
@@ -197,12 +196,12 @@ fn an_interrupted_snapshot_leaves_no_file() {
 
 #[test]
 fn snapshots_are_complete_private_and_verified() {
-    let Some(server) = Etcd::start(&[]) else { return };
-    ours(&server.endpoint(), "put a 1");
+    let Some(server) = etcd_or_skip(&[]) else { return };
+    ours(&server.address(), "put a 1");
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("db.snap");
     let name = file.display();
-    let saved = ours(&server.endpoint(), &format!("snapshot save {name}"));
+    let saved = ours(&server.address(), &format!("snapshot save {name}"));
     assert_eq!(saved.code, 0, "{saved:?}");
     assert!(saved.out.starts_with(&format!("Snapshot saved at {name}\n")), "{saved:?}");
     let meta = std::fs::metadata(&file).unwrap();
@@ -220,19 +219,19 @@ fn snapshots_are_complete_private_and_verified() {
     bytes[5000] ^= 1;
     std::fs::write(&file, bytes).unwrap();
     assert!(ours("", &format!("snapshot status {name}")).err.contains("damaged"));
-    let two = ours(&format!("{},127.0.0.1:1", server.endpoint()), &format!("snapshot save {name}"));
+    let two = ours(&format!("{},127.0.0.1:1", server.address()), &format!("snapshot save {name}"));
     assert_eq!(two.code, 5);
     assert!(two.err.contains("one selected node"), "{two:?}");
 }
 
 #[test]
 fn a_mirror_follows_its_source() {
-    let (Some(source), Some(destination)) = (Etcd::start(&[]), Etcd::start(&[])) else { return };
-    let (here, there) = (source.endpoint(), destination.endpoint());
+    let (source, destination) = (any_server(), any_server());
+    let (here, there) = (source.address(), destination.address());
     ours(&here, "put /a/1 before");
     let mirror = ["make-mirror", "--prefix=/a/", "--dest-prefix=/b/", &there];
-    let _mirroring = Watching::start(&Tool::ours(), &here, &mirror, &[]);
-    let mut watching = Watching::start(&Tool::ours(), &there, &["watch", "", "--prefix", "--rev=1"], &[]);
+    let _mirroring = Tool::ours().start(&here, &mirror);
+    let mut watching = Tool::ours().start(&there, &["watch", "", "--prefix", "--rev=1"]);
     watching.until("/b/1\nbefore\n");
     ours(&here, "put /a/2 after");
     watching.until("/b/2\nafter\n");
@@ -242,12 +241,11 @@ fn a_mirror_follows_its_source() {
 
 #[test]
 fn passwords_authenticate_with_the_server() {
-    let Some(server) = Etcd::start(&[]) else { return };
-    let endpoint = server.endpoint();
+    let server = any_server();
+    let endpoint = server.address();
     assert_eq!(ours(&endpoint, "get a --user root:x").code, 0, "users are ignored if authentication is disabled");
-    let Some(etcdctl) = available_etcdctls().pop() else { return };
     for line in ["user add root:x", "user grant-role root root", "auth enable"] {
-        etcdctl.ok(&endpoint, &line.split(' ').collect::<Vec<_>>());
+        Tool::ours().ok(&endpoint, &line.split(' ').collect::<Vec<_>>());
     }
     assert_eq!(ours(&endpoint, "put a 1 --user root:x").out, "OK\n");
     assert_eq!(ours(&endpoint, "get a --user root --password x").out, "a\n1\n");
@@ -259,8 +257,8 @@ fn passwords_authenticate_with_the_server() {
 
 #[test]
 fn performance_checks_write_report_and_clean_up() {
-    let Some(server) = Etcd::start(&[]) else { return };
-    let endpoint = server.endpoint();
+    let server = any_server();
+    let endpoint = server.address();
     let perf = ours(&endpoint, "check perf --duration=2s --auto-compact --auto-defrag");
     let lines: Vec<&str> = perf.out.lines().collect();
     let verdict = if perf.code == 0 { "PASS" } else { "FAIL" };

@@ -1,7 +1,10 @@
 //! Runs the same sequence of commands with etcdctl and stentorctl, on a new server each.
 
+use stentor_harness::process::Server;
+use stentor_harness::programs::Release;
+
 use crate::compare::{Ignored, normal};
-use crate::harness::{Etcd, Tool, available_etcdctls};
+use crate::harness::{Tool, any_server, available_etcdctls};
 
 /// Command to run.
 pub(crate) struct Step {
@@ -34,14 +37,17 @@ pub(crate) fn compare(steps: &[Step]) {
 }
 
 fn compare_but(leave: Ignored, steps: &[Step]) {
+    if Release::all_or_skip().is_empty() {
+        return;
+    }
     for theirs in available_etcdctls() {
-        let (Some(a), Some(b)) = (Etcd::start(&[]), Etcd::start(&[])) else { return };
+        let (a, b) = (any_server(), any_server());
         let (mut id_a, mut id_b) = (String::new(), String::new());
         for step in steps {
-            let run = |tool: &Tool, server: &Etcd, id: &mut String| {
+            let run = |tool: &Tool, server: &Server, id: &mut String| {
                 let words = words(step.args, id);
                 let args: Vec<&str> = words.iter().map(String::as_str).collect();
-                let mut run = tool.run(&server.endpoint(), &args, step.input);
+                let mut run = tool.run(&server.address(), &args, step.input);
                 if let Some(new) = granted(&run.out).or_else(|| added(&run.out)) {
                     *id = new;
                 }

@@ -3,19 +3,19 @@
 use std::time::Instant;
 
 use serde_json::Value;
+use stentor_harness::process::{Running, Server, TIMEOUT};
 
-use crate::harness::{Etcd, STEP_TIMEOUT, Tool};
-use crate::watches::Watching;
+use crate::harness::{Tool, stentor};
 
-fn watch(server: &Etcd, args: &[&str]) -> Watching {
-    Watching::start(&Tool::ours(), &server.endpoint(), &[&["watch"], args].concat(), &[])
+fn watch(server: &Server, args: &[&str]) -> Running {
+    Tool::ours().start(&server.address(), &[&["watch"], args].concat())
 }
 
 /// Repeats the command until the first line of its output contains `summary`. Returns the following lines.
-fn rows(server: &Etcd, args: &[&str], summary: &str) -> Vec<String> {
-    let deadline = Instant::now() + STEP_TIMEOUT;
+fn rows(server: &Server, args: &[&str], summary: &str) -> Vec<String> {
+    let deadline = Instant::now() + TIMEOUT;
     loop {
-        let out = Tool::ours().ok(&server.endpoint(), &[&["watchers"], args].concat());
+        let out = Tool::ours().ok(&server.address(), &[&["watchers"], args].concat());
         let mut lines = out.lines();
         if lines.next().is_some_and(|first| first.contains(summary)) {
             return lines.filter(|line| !line.is_empty()).map(str::to_owned).collect();
@@ -26,7 +26,7 @@ fn rows(server: &Etcd, args: &[&str], summary: &str) -> Vec<String> {
 
 #[test]
 fn lists_the_watchers_of_a_server() {
-    let Some(server) = Etcd::start_stentor() else { return };
+    let server = stentor(&[]);
     assert_eq!(rows(&server, &[], "streams 0; watchers 0 ").len(), 1, "the head of a table alone");
     let mut pods = watch(&server, &["/pods/", "--prefix", "--prev-kv"]);
     let _node = watch(&server, &["/nodes/1"]);
@@ -45,7 +45,7 @@ fn lists_the_watchers_of_a_server() {
     );
     assert_eq!(row(&all, " \"/nodes/1\" ")[4], "synced");
 
-    Tool::ours().ok(&server.endpoint(), &["put", "/pods/a", "1"]);
+    Tool::ours().ok(&server.address(), &["put", "/pods/a", "1"]);
     pods.until("1\n");
     let some = rows(&server, &["--prefix", "/pods/"], "watchers 2 (synced 2, unsynced 0, blocked 0), matching 1;");
     assert_eq!(some.len(), 2, "{some:#?}");
@@ -55,11 +55,11 @@ fn lists_the_watchers_of_a_server() {
 
 #[test]
 fn a_live_json_view_prints_a_line_per_survey() {
-    let Some(server) = Etcd::start_stentor() else { return };
+    let server = stentor(&[]);
     let args = ["watchers", "--follow", "--interval=100ms", "-w", "json"];
-    let mut follow = Watching::start(&Tool::ours(), &server.endpoint(), &args, &[]);
+    let mut follow = Tool::ours().start(&server.address(), &args);
     let mut look = |what: &str, is_it: &dyn Fn(&[Value]) -> bool| {
-        follow.line(what, |line| {
+        follow.find_line(what, |line| {
             let look: Value = serde_json::from_str(line).unwrap();
             let watchers = look["watchers"].as_array().unwrap();
             assert_eq!(look["totals"]["matching"], watchers.len());
@@ -70,7 +70,7 @@ fn a_live_json_view_prints_a_line_per_survey() {
     let mut watching = watch(&server, &["a"]);
     let there = look("watcher", &|watchers| !watchers.is_empty());
     assert_eq!((&there[0]["key"], &there[0]["state"]), (&"YQ==".into(), &"synced".into()), "{there:?}");
-    Tool::ours().ok(&server.endpoint(), &["put", "a", "1"]);
+    Tool::ours().ok(&server.address(), &["put", "a", "1"]);
     watching.until("1\n");
     look("event sent", &|watchers| watchers.iter().any(|watcher| watcher["events"] == 1));
     drop(watching);

@@ -1,4 +1,5 @@
-//! Tests of the server in this process, with the in-memory engine, through its public interfaces.
+//! Tests of the server through its public interfaces. All but `processes` run it in this process, with the in-memory
+//! engine.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 mod harness;

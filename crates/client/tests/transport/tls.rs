@@ -1,11 +1,9 @@
 //! Tests of certificate verification and client certificates.
 
-use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use rcgen::{BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair};
 // Provider used by the servers of these tests.
 #[cfg(feature = "tls-aws-lc")]
 use rustls::crypto::aws_lc_rs as cryptography;
@@ -17,63 +15,14 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::WebPkiClientVerifier;
 use rustls::{RootCertStore, ServerConfig};
 use stentor_client::{Client, ErrorKind, KeyRange, Tls};
+use stentor_harness::ca::{Authority, Files, Identity};
 use tokio::time::Instant;
 use tokio_rustls::TlsAcceptor;
 
 use crate::harness::{TIMEOUT, TestServer, Wrap, failed};
 
-/// Certificate authority.
-struct Authority {
-    pem: String,
-    issuer: Issuer<'static, KeyPair>,
-}
-
-/// A certificate and its key in PEM.
-struct Identity {
-    certificate: String,
-    key: String,
-}
-
-impl Authority {
-    fn new() -> Authority {
-        let mut params = CertificateParams::new([]).unwrap();
-        // Gives each authority a unique name, since authorities are identified by name.
-        static MADE: AtomicUsize = AtomicUsize::new(0);
-        let name = format!("authority {}", MADE.fetch_add(1, Ordering::Relaxed));
-        params.distinguished_name.push(DnType::CommonName, name);
-        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        let key = KeyPair::generate().unwrap();
-        let pem = params.self_signed(&key).unwrap().pem();
-        Authority { pem, issuer: Issuer::new(params, key) }
-    }
-
-    fn sign(&self, name: &str, purpose: ExtendedKeyUsagePurpose) -> Identity {
-        let mut params = CertificateParams::new([name.to_owned()]).unwrap();
-        params.distinguished_name.push(DnType::CommonName, name);
-        params.extended_key_usages = vec![purpose];
-        let key = KeyPair::generate().unwrap();
-        let certificate = params.signed_by(&key, &self.issuer).unwrap().pem();
-        Identity { certificate, key: key.serialize_pem() }
-    }
-
-    fn server(&self, name: &str) -> Identity {
-        self.sign(name, ExtendedKeyUsagePurpose::ServerAuth)
-    }
-
-    fn client(&self, name: &str) -> Identity {
-        self.sign(name, ExtendedKeyUsagePurpose::ClientAuth)
-    }
-}
-
-impl Identity {
-    fn chain(&self) -> Vec<CertificateDer<'static>> {
-        vec![CertificateDer::from_pem_slice(self.certificate.as_bytes()).unwrap()]
-    }
-
-    fn write(&self, certificate: &Path, key: &Path) {
-        std::fs::write(certificate, &self.certificate).unwrap();
-        std::fs::write(key, &self.key).unwrap();
-    }
+fn chain(identity: &Identity) -> Vec<CertificateDer<'static>> {
+    vec![CertificateDer::from_pem_slice(identity.certificate.as_bytes()).unwrap()]
 }
 
 /// Certificates presented by clients, by connection.
@@ -93,7 +42,7 @@ fn acceptor(server: &Identity, clients: Option<&Authority>, shown: &Shown) -> Wr
         }
     };
     let key = PrivateKeyDer::from_pem_slice(server.key.as_bytes()).unwrap();
-    let mut config = builder.with_single_cert(server.chain(), key).unwrap();
+    let mut config = builder.with_single_cert(chain(server), key).unwrap();
     config.alpn_protocols = vec![b"h2".to_vec()];
     let acceptor = TlsAcceptor::from(Arc::new(config));
     let shown = shown.clone();
@@ -121,7 +70,7 @@ struct Scene {
 impl Scene {
     async fn new(clients: Option<&Authority>) -> Scene {
         let scene = Scene { server: TestServer::start().await, authority: Authority::new(), shown: Shown::default() };
-        scene.server.open_with("a:1", acceptor(&scene.authority.server("a"), clients, &scene.shown));
+        scene.server.open_with("a:1", acceptor(&scene.authority.sign("a", &["a"]), clients, &scene.shown));
         scene
     }
 
@@ -158,26 +107,18 @@ async fn servers_with_another_authority_or_name_are_refused() {
     let error = scene.call(scene.trust().server_name("b")).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Tls, "{error}");
     // The address doesn't match the name in the certificate.
-    scene.server.open_with("10.0.0.1:1", acceptor(&scene.authority.server("a"), None, &scene.shown));
+    scene.server.open_with("10.0.0.1:1", acceptor(&scene.authority.sign("a", &["a"]), None, &scene.shown));
     let by_address = || scene.server.by_address(&["https://10.0.0.1:1"]);
     let error = by_address().tls(scene.trust()).connect().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Tls, "{error}");
     by_address().tls(scene.trust().server_name("a")).connect().await.unwrap();
 }
 
-/// Creates a certificate like `openssl req -x509`: for a server, but with the CA flag.
-fn of_its_own(until: i32) -> Identity {
-    let mut params = CertificateParams::new(["a".to_owned()]).unwrap();
-    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    params.not_after = rcgen::date_time_ymd(until, 1, 1);
-    let key = KeyPair::generate().unwrap();
-    Identity { certificate: params.self_signed(&key).unwrap().pem(), key: key.serialize_pem() }
-}
-
 #[tokio::test(start_paused = true)]
 async fn directly_trusted_certificates_are_accepted() {
     let scene = Scene::new(None).await;
-    let (own, expired) = (of_its_own(2200), of_its_own(2001));
+    let (own, expired) =
+        (Identity::self_signed_with_ca_flag(&["a"], 2200), Identity::self_signed_with_ca_flag(&["a"], 2001));
     for (address, server) in [("a:1", &own), ("b:1", &own), ("a:2", &expired)] {
         scene.server.open_with(address, acceptor(server, None, &scene.shown));
     }
@@ -190,7 +131,7 @@ async fn directly_trusted_certificates_are_accepted() {
     assert!(error.contains("not valid for name"), "{error}");
     let error = connect("a:2", &expired).await.unwrap_err();
     assert!(error.contains("expired"), "{error}");
-    let error = connect("a:1", &of_its_own(2200)).await.unwrap_err();
+    let error = connect("a:1", &Identity::self_signed_with_ca_flag(&["a"], 2200)).await.unwrap_err();
     assert!(error.contains("TLS failed"), "{error}");
 }
 
@@ -198,10 +139,10 @@ async fn directly_trusted_certificates_are_accepted() {
 #[tokio::test(start_paused = true)]
 async fn p521_keys_need_aws_lc() {
     let scene = Scene::new(None).await;
-    let mut params = CertificateParams::new(["a".to_owned()]).unwrap();
-    params.distinguished_name.push(DnType::OrganizationName, "etcd");
-    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P521_SHA512).unwrap();
-    let server = Identity { certificate: params.self_signed(&key).unwrap().pem(), key: key.serialize_pem() };
+    let mut params = rcgen::CertificateParams::new(["a".to_owned()]).unwrap();
+    params.distinguished_name.push(rcgen::DnType::OrganizationName, "etcd");
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P521_SHA512).unwrap();
+    let server = Identity::self_signed(&params, &key);
     scene.server.open_with("a:1", acceptor(&server, None, &scene.shown));
     let with = |provider: CryptoProvider| Tls::new().ca_pem(server.certificate.clone()).provider(provider.into());
     scene.connect(with(cryptography::default_provider())).await.unwrap();
@@ -223,7 +164,9 @@ async fn connecting_with_tls_to_a_plain_server_explains_the_mistake() {
 async fn tls_errors_are_reported_immediately() {
     let scene = Scene::new(None).await;
     scene.server.open("plain:1");
-    scene.server.open_with("expired:1", acceptor(&of_its_own(2001), None, &scene.shown));
+    scene
+        .server
+        .open_with("expired:1", acceptor(&Identity::self_signed_with_ca_flag(&["a"], 2001), None, &scene.shown));
     let servers = |endpoints: &[&str]| scene.server.by_address(endpoints).tls(scene.trust().server_name("b"));
     for endpoints in [&["a:1"][..], &["plain:1"], &["expired:1"], &["a:1", "plain:1", "expired:1"]] {
         let begun = Instant::now();
@@ -248,12 +191,12 @@ async fn tls_errors_are_reported_immediately() {
 #[tokio::test(start_paused = true)]
 async fn calls_recover_once_the_server_has_a_valid_certificate() {
     let scene = Scene::new(None).await;
-    scene.server.open_with("a:1", acceptor(&scene.authority.server("b"), None, &scene.shown));
+    scene.server.open_with("a:1", acceptor(&scene.authority.sign("b", &["b"]), None, &scene.shown));
     let client = scene.server.by_address(&["a:1"]).tls(scene.trust()).build().unwrap();
     for _ in 0..10 {
         failed(client.get("k").await, ErrorKind::Tls);
     }
-    scene.server.open_with("a:1", acceptor(&scene.authority.server("a"), None, &scene.shown));
+    scene.server.open_with("a:1", acceptor(&scene.authority.sign("a", &["a"]), None, &scene.shown));
     client.get("k").await.unwrap();
 }
 
@@ -267,10 +210,10 @@ async fn accepting_any_certificate_connects() {
 async fn client_certificates_are_required_and_verified() {
     let clients = Authority::new();
     let scene = Scene::new(Some(&clients)).await;
-    let me = clients.client("me");
+    let me = clients.sign("me", &[]);
     scene.call(scene.trust().identity_pem(&me.certificate, &me.key)).await.unwrap();
-    assert_eq!(*scene.shown.lock().unwrap(), me.chain());
-    let stranger = Authority::new().client("me");
+    assert_eq!(*scene.shown.lock().unwrap(), chain(&me));
+    let stranger = Authority::new().sign("me", &[]);
     for tls in [scene.trust(), scene.trust().identity_pem(stranger.certificate, stranger.key)] {
         let error = scene.call(tls).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Tls, "{error}");
@@ -283,28 +226,27 @@ async fn replaced_certificates_are_used_for_new_connections() {
     let clients = Authority::new();
     let scene = Scene::new(Some(&clients)).await;
     let dir = tempfile::tempdir().unwrap();
-    let (certificate, key) = (dir.path().join("me.pem"), dir.path().join("me.key"));
-    let (old, new) = (clients.client("old"), clients.client("new"));
-    old.write(&certificate, &key);
+    let (old, new) = (clients.sign("old", &[]), clients.sign("new", &[]));
+    let Files { certificate, key } = old.write(dir.path(), "me");
     let client = scene.connect(scene.trust().identity_files(&certificate, &key)).await.unwrap();
-    new.write(&certificate, &key);
+    new.write(dir.path(), "me");
     client.put("k", "v").await.unwrap();
-    assert_eq!(*scene.shown.lock().unwrap(), old.chain(), "an open connection stays");
+    assert_eq!(*scene.shown.lock().unwrap(), chain(&old), "an open connection stays");
     reconnect(&scene, &clients).await;
     client.get("k").await.unwrap();
-    assert_eq!(scene.shown.lock().unwrap().last(), new.chain().first());
+    assert_eq!(scene.shown.lock().unwrap().last(), chain(&new).first());
 
     // The previous certificate remains in use while its replacement is incomplete.
     std::fs::write(&certificate, "-----BEGIN CERT").unwrap();
     reconnect(&scene, &clients).await;
     client.get("k").await.unwrap();
-    assert_eq!(scene.shown.lock().unwrap().last(), new.chain().first());
+    assert_eq!(scene.shown.lock().unwrap().last(), chain(&new).first());
 }
 
 /// Ends all connections and serves again.
 async fn reconnect(scene: &Scene, clients: &Authority) {
     scene.server.shut("a:1").await;
-    scene.server.open_with("a:1", acceptor(&scene.authority.server("a"), Some(clients), &scene.shown));
+    scene.server.open_with("a:1", acceptor(&scene.authority.sign("a", &["a"]), Some(clients), &scene.shown));
 }
 
 /// Returns ring as the provider, with a counter of its requests for random data.
@@ -344,7 +286,7 @@ async fn raw_connections_use_the_same_tls_settings() {
     let clients = Authority::new();
     let scene = Scene::new(Some(&clients)).await;
     let connect = |tls: Tls| raw::Client::connect_with(scene.server.by_address(&["https://a:1"]).tls(tls));
-    let me = clients.client("me");
+    let me = clients.sign("me", &[]);
     let known = connect(scene.trust().identity_pem(me.certificate, me.key)).await.unwrap();
     let put = PutRequest { key: "k".into(), value: "v".into(), ..PutRequest::default() };
     known.kv().put(put).await.unwrap();
@@ -370,8 +312,11 @@ fn invalid_tls_settings_are_refused_when_building() {
         (Tls::new(), "no trusted CA"),
         (Tls::new().ca_pem("nothing"), "no certificate"),
         (Tls::new().ca_file("/nonexistent/ca.pem"), "/nonexistent/ca.pem"),
-        (trusting().identity_pem(authority.client("a").certificate, "nothing"), "key"),
-        (trusting().identity_pem(authority.client("a").certificate, authority.client("b").key), "certificate or key"),
+        (trusting().identity_pem(authority.sign("a", &[]).certificate, "nothing"), "key"),
+        (
+            trusting().identity_pem(authority.sign("a", &[]).certificate, authority.sign("b", &[]).key),
+            "certificate or key",
+        ),
     ] {
         let error = build(tls);
         assert_eq!(error.kind(), ErrorKind::Tls);

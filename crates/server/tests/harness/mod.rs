@@ -1,9 +1,6 @@
 //! The parts of `stentor-harness` that most tests use.
 
 #[cfg(all(feature = "binary", feature = "rocksdb"))]
-pub(crate) mod ports;
-
-#[cfg(all(feature = "binary", feature = "rocksdb"))]
 pub(crate) use stentor_harness::in_process::corrupt;
 pub(crate) use stentor_harness::in_process::{PATIENCE, Setup, TestMember as Rig, until};
 pub(crate) use stentor_harness::requests::{get, prefixed, put, refused, revision};

@@ -2,10 +2,7 @@
 
 use std::sync::Arc;
 
-use rcgen::{
-    BasicConstraints, CertificateParams, DnType, IsCa, KeyPair, PKCS_ECDSA_P384_SHA384, PKCS_ECDSA_P521_SHA512,
-    SerialNumber, date_time_ymd,
-};
+use rcgen::{PKCS_ECDSA_P384_SHA384, PKCS_ECDSA_P521_SHA512};
 use rustls::ClientConfig;
 use rustls::crypto::aws_lc_rs;
 use rustls::pki_types::pem::PemObject as _;
@@ -17,18 +14,6 @@ use super::*;
 /// Certificate without extensions, which `openssl x509 -req` created by default for a long time.
 const VERSION_1: &str = include_str!("version1.pem");
 
-/// Creates a self-signed certificate with the CA flag, like `openssl req -x509`, valid until this year.
-fn of_its_own(hosts: &[&str], until: i32) -> Identity {
-    let hosts: Vec<_> = hosts.iter().map(ToString::to_string).collect();
-    let mut params = CertificateParams::new(hosts).unwrap();
-    params.distinguished_name.push(DnType::CommonName, format!("own until {until}"));
-    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    params.not_after = date_time_ymd(until, 1, 1);
-    let key = KeyPair::generate().unwrap();
-    let certificate = params.self_signed(&key).unwrap().pem();
-    Identity { certificate, key: key.serialize_pem(), serial: SerialNumber::from(0) }
-}
-
 /// Creates a member with this certificate that trusts only the same certificate.
 fn trusting_itself(scene: &Scene, identity: &Identity, name: &str) -> Member {
     scene.write(&format!("{name}-ca.crt"), &identity.certificate);
@@ -39,7 +24,7 @@ fn trusting_itself(scene: &Scene, identity: &Identity, name: &str) -> Member {
 #[tokio::test]
 async fn a_directly_trusted_certificate_needs_no_issuer() {
     let scene = Scene::new();
-    let shared = trusting_itself(&scene, &of_its_own(&["a", HERE], 2200), "shared");
+    let shared = trusting_itself(&scene, &Identity::self_signed_with_ca_flag(&["a", HERE], 2200), "shared");
     assert_eq!(shared.connect(&shared).await, (Ok(()), Ok(())));
     assert_refused_here(shared.connect_as(&shared, "b", HERE).await, "not valid for name");
 
@@ -53,7 +38,7 @@ async fn a_directly_trusted_certificate_needs_no_issuer() {
 #[tokio::test]
 async fn a_directly_trusted_certificate_can_expire() {
     let scene = Scene::new();
-    let expired = trusting_itself(&scene, &of_its_own(&["a", HERE], 2001), "expired");
+    let expired = trusting_itself(&scene, &Identity::self_signed_with_ca_flag(&["a", HERE], 2001), "expired");
     assert_refused_here(expired.connect(&expired).await, "expired");
 }
 

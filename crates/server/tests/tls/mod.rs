@@ -1,6 +1,6 @@
 //! Encrypted connections between members and with clients.
 
-pub(crate) mod authority;
+pub(crate) mod clients;
 mod go;
 mod loading;
 mod members;
@@ -8,13 +8,14 @@ mod reloading;
 
 use std::path::{Path, PathBuf};
 
+use stentor_harness::ca::{Authority, Identity};
 use stentor_server::config::{self, Command};
 use stentor_transport::tls::{Acceptor, PeerConnector, TlsError, TlsListener};
 use stentor_transport::tls_config::TlsConfig;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 use tokio_rustls::client::TlsStream;
 
-use self::authority::{Authority, Identity, client};
+use self::clients::client;
 use crate::harness::Rig;
 
 /// Address from which connections appear to come.
@@ -81,7 +82,7 @@ impl Member {
 
     /// Connects to another member, with this host in the URL and from this address.
     async fn connect_as(&self, other: &Member, host: &str, from: &str) -> Ends {
-        shake(&other.acceptor, &self.connector, host, from).await
+        handshake(&other.acceptor, &self.connector, host, from).await
     }
 
     async fn connect(&self, other: &Member) -> Ends {
@@ -106,7 +107,7 @@ fn peer_tls(flags: &[String]) -> TlsConfig {
 }
 
 /// Performs a handshake followed by a message. Only then does the connecting side know that it is trusted.
-async fn shake(acceptor: &Acceptor, connector: &PeerConnector, host: &str, from: &str) -> Ends {
+async fn handshake(acceptor: &Acceptor, connector: &PeerConnector, host: &str, from: &str) -> Ends {
     let (ours, theirs) = tokio::io::duplex(1 << 16);
     let from = (from.parse::<std::net::IpAddr>().unwrap(), 1).into();
     let accepting = async {

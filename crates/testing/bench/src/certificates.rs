@@ -3,13 +3,14 @@
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
-use rcgen::{BasicConstraints, CertificateParams, DistinguishedName, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair};
+use stentor_harness::ca::Authority;
 use tempfile::TempDir;
 use tokio_rustls::rustls::crypto::aws_lc_rs::cipher_suite::{
     TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256, TLS13_AES_128_GCM_SHA256,
 };
 use tokio_rustls::rustls::crypto::{CryptoProvider, aws_lc_rs};
-use tokio_rustls::rustls::pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
+use tokio_rustls::rustls::pki_types::pem::PemObject as _;
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
 /// A server certificate, a client certificate, and the authority that signed both.
@@ -23,27 +24,14 @@ impl Certificates {
     /// Creates a new authority and both certificates.
     pub(crate) fn new() -> Result<Certificates> {
         let directory = tempfile::tempdir().context("cannot create a directory for certificates")?;
-        let write = |name: &str, pem: String| std::fs::write(directory.path().join(name), pem);
-        let mut authority = CertificateParams::new([])?;
-        authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        let key = KeyPair::generate()?;
-        let certificate = authority.self_signed(&key)?;
-        write("authority.crt", certificate.pem())?;
+        let authority = Authority::new();
         let mut roots = RootCertStore::empty();
-        roots.add(certificate.der().clone())?;
-        let issuer = Issuer::new(authority, key);
-
-        let mut params = CertificateParams::new(["127.0.0.1".to_owned()])?;
+        roots.add(CertificateDer::from_pem_file(authority.write(directory.path(), "authority"))?)?;
         // etcd's gateway uses the server certificate as a client, which must not have a common name: it would be a user.
-        params.distinguished_name = DistinguishedName::new();
-        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        let server_key = KeyPair::generate()?;
-        write("server.crt", params.signed_by(&server_key, &issuer)?.pem())?;
-        write("server.key", server_key.serialize_pem())?;
-
-        let client_key = KeyPair::generate()?;
-        let certificate = params.signed_by(&client_key, &issuer)?.der().clone();
-        let key = PrivateKeyDer::from(PrivatePkcs8KeyDer::from(client_key.serialize_der()));
+        let [server, client] = [(); 2].map(|()| authority.sign("", &["127.0.0.1"]));
+        server.write(directory.path(), "server");
+        let certificate = CertificateDer::from_pem_slice(client.certificate.as_bytes())?;
+        let key = PrivateKeyDer::from_pem_slice(client.key.as_bytes())?;
         // One cipher, so that all servers use the same. etcd 3.5 doesn't support TLS 1.3.
         let cipher_suites = vec![TLS13_AES_128_GCM_SHA256, TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256];
         let provider = CryptoProvider { cipher_suites, ..aws_lc_rs::default_provider() };

@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
-use stentor_e2e::peers::Version;
+use stentor_harness::programs::Version;
 
 use crate::figures::median;
 

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use stentor_e2e::peers::Version;
-use stentor_e2e::process::Server;
+use stentor_harness::process::Server;
+use stentor_harness::programs::Version;
 
 use crate::account::{self, Cpu};
 use crate::certificates::Certificates;
@@ -63,7 +63,7 @@ impl Target {
         let flags: Vec<&str> = tls_flags.iter().map(String::as_str).chain([QUOTA]).collect();
         let mut target = Target::of_servers(match setup {
             Setup::Single | Setup::Auth => vec![Server::start(binary, &flags)?],
-            Setup::Tls => vec![Server::start_https(binary, &flags)?],
+            Setup::Tls => vec![Server::start_with(binary, &flags, |server| server.https = true)?],
             Setup::Cluster => Server::start_cluster(binary, 3, &flags)?,
         })?;
         target.endpoints[0].tls = certificates.as_ref().map(Certificates::client);

@@ -1,8 +1,8 @@
 //! Compares Stentor with real etcd servers ([`differential`]), runs etcd's tools and clients against Stentor (the
 //! tests), and tests kill -9 under load ([`crash`]), at each failpoint ([`failpoints`]), and with random faults in a
-//! cluster of three ([`chaos`]) and on links ([`proxy`]).
+//! cluster of three ([`chaos`]).
 //!
-//! Apart from the protocol and the checks shared with the simulation, this crate doesn't use Stentor's crates: a server
+//! Apart from the protocol, the harness and the checks shared with the simulation, this crate doesn't use Stentor's crates: a server
 //! is any binary with etcd's flags. Therefore every test can be verified by running it against etcd itself.
 
 pub mod chaos;
@@ -10,8 +10,4 @@ pub mod client;
 pub mod crash;
 pub mod differential;
 pub mod failpoints;
-pub mod launch;
-pub mod peers;
-pub mod process;
-pub mod proxy;
 pub mod stream;

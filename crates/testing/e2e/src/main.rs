@@ -1,13 +1,12 @@
 //! Runs the interop tests. `cargo xtask` finds the binaries and calls this program.
 
-use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Result, bail};
 use clap::{Parser, Subcommand};
 use stentor_e2e::differential::{Coverage, Options, document, run};
-use stentor_e2e::{chaos, crash, failpoints, launch};
+use stentor_e2e::{chaos, crash, failpoints};
 
 #[derive(Parser)]
 struct Cli {
@@ -29,9 +28,6 @@ enum Command {
     Failpoints(Failpoints),
     /// Print the generated part of docs/reference/differences.md
     Document,
-    /// Run a program that ends with its parent process
-    #[command(hide = true)]
-    Launch(Launch),
 }
 
 #[derive(clap::Args)]
@@ -83,6 +79,9 @@ struct Chaos {
     /// Minimum duration in minutes; longer runs are split into parts of up to an hour
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..))]
     minutes: u64,
+    /// Minimum duration in seconds instead. Below a minute, faults and attacks are brief
+    #[arg(long, conflicts_with = "minutes", value_parser = clap::value_parser!(u64).range(1..))]
+    seconds: Option<u64>,
     /// Seed of the load and the faults in the first part
     #[arg(long, default_value_t = 1)]
     seed: u64,
@@ -113,19 +112,6 @@ struct Failpoints {
     seed: u64,
 }
 
-#[derive(clap::Args)]
-struct Launch {
-    /// Process id of the parent
-    #[arg(long)]
-    parent: u32,
-    /// Limit of open files
-    #[arg(long)]
-    open_files: Option<u64>,
-    /// Program and its arguments
-    #[arg(required = true, last = true)]
-    program: Vec<OsString>,
-}
-
 fn main() -> ExitCode {
     match begin(Cli::parse().command) {
         Ok(()) => ExitCode::SUCCESS,
@@ -154,15 +140,12 @@ async fn run_command(command: Command) -> Result<()> {
             let options = crash::Options { server: args.server, rounds: args.rounds, seed: args.seed };
             crash::run(&options).await.map(|report| print!("{report}"))
         }
-        Command::Chaos(args) => chaos::run(&args.options()?).await,
-        Command::Soak(args) => {
-            chaos::soak::run(&args.cluster.options()?, args.only.as_deref(), args.max_slowdown).await
-        }
+        Command::Chaos(args) => chaos::run(&args.options()).await,
+        Command::Soak(args) => chaos::soak::run(&args.cluster.options(), args.only.as_deref(), args.max_slowdown).await,
         Command::Failpoints(args) => {
             let options = failpoints::Options { server: args.server, seed: args.seed };
             failpoints::run(&options).await.map(|report| print!("{report}"))
         }
-        Command::Launch(args) => launch::launch(args.parent, args.open_files, &args.program),
         Command::Document => {
             print!("{}", document());
             Ok(())
@@ -171,14 +154,13 @@ async fn run_command(command: Command) -> Result<()> {
 }
 
 impl Chaos {
-    fn options(self) -> Result<chaos::Options> {
-        Ok(chaos::Options {
+    fn options(self) -> chaos::Options {
+        chaos::Options {
             server: self.server,
-            minutes: self.minutes,
+            seconds: self.seconds.unwrap_or(self.minutes.saturating_mul(60)),
             seed: self.seed,
-            launcher: std::env::current_exe()?,
             own_mounts: self.own_mounts,
-        })
+        }
     }
 }
 

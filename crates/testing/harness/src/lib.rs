@@ -1,5 +1,7 @@
 //! What Stentor's tests share.
 
+#[cfg(feature = "ca")]
+pub mod ca;
 #[cfg(feature = "cluster")]
 pub mod cluster;
 mod documents;
@@ -7,6 +9,10 @@ mod documents;
 pub mod in_process;
 #[cfg(feature = "network")]
 pub mod network;
+#[cfg(feature = "process")]
+pub mod process;
+#[cfg(feature = "process")]
+pub mod programs;
 #[cfg(feature = "cluster")]
 pub mod requests;
 pub mod settings;

@@ -1,29 +1,44 @@
 //! Clusters with encrypted connections.
 
-use super::Three;
+use stentor_harness::ca::Authority;
+use stentor_harness::cluster::Cluster as _;
+use stentor_harness::process::Processes;
+
+use super::{ALL, put_until_done, unstarted_three};
 use crate::harness::prefixed;
-use crate::tls::authority::{Authority, client};
+use crate::processes::tls::channel;
+use crate::tls::clients::client;
+
+/// Creates a cluster with `https` URLs between the members, without starting it.
+fn with_encrypted_peers(flags: &[&str]) -> Processes {
+    let mut three = unstarted_three(flags);
+    for peer in three.servers.iter_mut().flat_map(|server| &mut server.peer) {
+        for urls in [&mut peer.listen_url, &mut peer.url, &mut peer.cluster] {
+            *urls = urls.replace("http:", "https:");
+        }
+    }
+    three
+}
 
 /// Writes through any member survive when one is killed, and exist on that member too after its restart.
-async fn outlives_a_kill(mut three: Three) {
+async fn survives_a_kill(mut three: Processes) {
     for member in 0..3 {
-        three.put(member, &format!("k{member}"), "v").await;
+        put_until_done(&mut three.kv(member), &format!("k{member}"), "v").await;
     }
-    let leader = three.leader(0).await;
-    three.kill(leader).await;
-    three.put((leader + 1) % 3, "k-after", "v").await;
+    let leader = three.leader(ALL).await.unwrap();
+    three[leader].restart().unwrap();
+    put_until_done(&mut three.kv((leader + 1) % 3), "k-after", "v").await;
     for member in 0..3 {
-        let found = three.members[member].kv().await.range(prefixed("k")).await.unwrap().into_inner();
+        let found = three.kv(member).range(prefixed("k")).await.unwrap().into_inner();
         assert_eq!(found.kvs.len(), 4, "by member {member}");
     }
-    three.are_one().await;
+    three.converge().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cluster_with_certificates_of_an_authority() {
     let (folder, authority) = (tempfile::tempdir().unwrap(), Authority::new());
-    let ca = folder.path().join("ca.crt");
-    std::fs::write(&ca, &authority.pem).unwrap();
+    let ca = authority.write(folder.path(), "ca");
     let files = authority.sign("member", &["127.0.0.1"]).write(folder.path(), "member");
     let flags = ["", "peer-"].map(|who| {
         [
@@ -35,13 +50,15 @@ async fn cluster_with_certificates_of_an_authority() {
     });
     let flags: Vec<_> = flags.iter().flatten().map(String::as_str).collect();
     let known = client(&authority.pem, Some(&authority.sign("client", &[])), b"h2");
-    let three = Three::start_by("https", Some(known), &flags).await;
-    outlives_a_kill(three).await;
+    let mut three = with_encrypted_peers(&flags);
+    three.servers.iter_mut().for_each(|server| server.https = true);
+    three.connect = Box::new(move |server| channel(server.port, known.clone()));
+    survives_a_kill(three.start().unwrap()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cluster_with_generated_certificates() {
-    let three = Three::start_by("https", None, &["--peer-auto-tls"]).await;
-    assert!((0..3).all(|member| three.data(member).as_ref().join("fixtures/peer/cert.pem").is_file()));
-    outlives_a_kill(three).await;
+    let three = with_encrypted_peers(&["--peer-auto-tls"]).start().unwrap();
+    assert!((0..3).all(|member| three[member].data_dir().join("fixtures/peer/cert.pem").is_file()));
+    survives_a_kill(three).await;
 }

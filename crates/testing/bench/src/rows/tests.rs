@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Mutex;
 
-use stentor_e2e::peers;
+use stentor_harness::programs;
 
 use super::*;
 use crate::compare::Servers;
@@ -14,7 +14,7 @@ use crate::origin::Origin;
 use crate::report;
 
 fn stentor() -> std::path::PathBuf {
-    peers::binary(peers::SERVER).expect("STENTOR_TEST_SERVER must name the server: use `cargo xtask test`")
+    programs::stentor().to_owned()
 }
 
 /// Returns the faults of the server, and checks that the row has measured what its goals need.
@@ -46,7 +46,7 @@ fn every_row_runs() {
 /// Covers each way to start, restart and call etcd. Its faults are tolerated: version 3.5.1 has some.
 #[test]
 fn rows_run_on_etcd() {
-    let Some(etcd) = peers::required(peers::ETCD_35, "rows_run_on_etcd") else { return };
+    let Some(etcd) = programs::third_party_or_skip("STENTOR_TEST_ETCD_35") else { return };
     std::thread::scope(|scope| {
         for name in
             ["kubernetes", "put-tls", "put-gateway", "get-auth", "list", "catchup", "relay-latency", "cluster-get"]

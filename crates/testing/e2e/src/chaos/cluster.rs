@@ -1,23 +1,19 @@
 //! Three server processes, the links between them, and their disks.
 
 use std::collections::BTreeMap;
-use std::fs::{File, OpenOptions};
-use std::path::{Path, PathBuf};
-use std::process::{Child, Stdio};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
-use rustix::process::{Pid, Signal, kill_process};
-use stentor_proto::etcdserverpb::{RangeRequest, StatusRequest};
+use anyhow::{Context, Result, ensure};
+use stentor_harness::cluster::Cluster as _;
+use stentor_harness::process::{ENDS_WITH_PARENT, Processes, free_port};
+use stentor_proto::etcdserverpb::RangeRequest;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Options;
 use super::disk::Disk;
-use super::links::Links;
 use crate::client::Client;
-use crate::launch;
-use crate::process::free_port;
 
 /// Number of members.
 pub(super) const MEMBERS: usize = 3;
@@ -32,7 +28,7 @@ const FULL_DISK_MESSAGES: [&str; 3] = ["no space left", "no room on the disk", "
 /// Options for starting members.
 pub(super) struct Setup {
     /// Flags in addition to names, addresses and directories.
-    pub(super) flags: &'static [(&'static str, &'static str)],
+    pub(super) flags: &'static [&'static str],
     /// Serves clients with TLS on an additional port, with a generated certificate.
     pub(super) has_tls: bool,
     /// Limit of open files; `None` keeps the limit of this process.
@@ -51,91 +47,62 @@ pub(super) struct Member {
     pub(super) tls_endpoint: Option<String>,
     /// Actual peer address, behind the proxy.
     pub(super) peer_endpoint: String,
-    arguments: Vec<String>,
-    open_files: Option<u64>,
-    log: PathBuf,
-    child: Option<Child>,
     disk: Option<Arc<Disk>>,
 }
 
 /// Cluster of three members.
 pub(super) struct Cluster {
+    /// Dropped first, before their disks.
+    pub(super) processes: Processes,
     pub(super) members: Vec<Member>,
-    pub(super) links: Links,
     /// Observed leaders by term.
     pub(super) leaders: BTreeMap<u64, u64>,
-    server: PathBuf,
-    launcher: PathBuf,
 }
 
 impl Cluster {
-    /// Creates the cluster with data and logs in `directory`, without starting it.
-    pub(super) async fn new(options: &Options, setup: &Setup, directory: &Path) -> Result<Cluster> {
-        let listen = || Ok(format!("http://127.0.0.1:{}", free_port()?));
-        let listens = (0..MEMBERS).map(|_| listen()).collect::<Result<Vec<_>>>()?;
-        let links = Links::start(&listens).await?;
-        let initial: Vec<_> = (0..MEMBERS).map(|n| format!("m{n}={}", links.endpoint(n))).collect();
-        let initial = initial.join(",");
+    /// Creates the cluster with data in `directory`, without starting it.
+    pub(super) fn new(options: &Options, setup: &Setup, directory: &Path) -> Result<Cluster> {
+        let mut processes = Processes::new(&options.server, MEMBERS, setup.flags)?.with_network()?;
         let mut members = Vec::new();
-        for (n, listen) in listens.into_iter().enumerate() {
-            let name = format!("m{n}");
-            let at = directory.join(&name);
-            let disk = match options.own_mounts {
-                true => Some(Arc::new(Disk::mount(&at, setup.disk_size)?)),
-                false => None,
-            };
-            let client = format!("http://127.0.0.1:{}", free_port()?);
-            let tls_client = match setup.has_tls {
-                true => Some(format!("https://127.0.0.1:{}", free_port()?)),
-                false => None,
-            };
-            let client_urls: Vec<_> = [Some(client.clone()), tls_client.clone()].into_iter().flatten().collect();
-            let own = [
-                ("name", name.clone()),
-                ("data-dir", at.join("data").display().to_string()),
-                ("listen-client-urls", client_urls.join(",")),
-                ("advertise-client-urls", client.clone()),
-                ("listen-peer-urls", listen.clone()),
-                ("initial-advertise-peer-urls", links.endpoint(n)),
-                ("initial-cluster", initial.clone()),
-                ("auto-tls", setup.has_tls.to_string()),
-            ];
-            let own = own.into_iter().map(|(flag, value)| format!("--{flag}={value}"));
-            let flags = setup.flags.iter().map(|(flag, value)| format!("--{flag}={value}"));
+        for server in &mut processes.servers {
+            let (peer, endpoint) = (server.peer.clone().context("no peer URL")?, server.endpoint());
+            let at = directory.join(&peer.name);
+            let disk = options.own_mounts.then(|| Disk::mount(&at, setup.disk_size)).transpose()?.map(Arc::new);
+            server.set_data_dir(at.join("data"));
+            server.wrapper = ENDS_WITH_PARENT.map(String::from).into();
+            if let Some(limit) = setup.open_files {
+                // This sets the hard limit as well, so that the server can't raise its own limit.
+                server.wrapper.extend(["prlimit".to_owned(), format!("--nofile={limit}")]);
+            }
+            let tls_endpoint = setup.has_tls.then(|| format!("https://127.0.0.1:{}", free_port()));
+            if let Some(url) = &tls_endpoint {
+                server.flags.extend([format!("--listen-client-urls={endpoint},{url}"), "--auto-tls".to_owned()]);
+            }
+            let client = Client::lazy(&endpoint)?;
             members.push(Member {
-                client: Client::lazy(&client)?,
-                endpoint: client,
-                tls_endpoint: tls_client,
-                peer_endpoint: listen,
-                arguments: own.chain(flags).collect(),
-                open_files: setup.open_files,
-                log: directory.join(format!("{name}.log")),
-                child: None,
+                name: peer.name,
+                client,
+                endpoint,
+                tls_endpoint,
+                peer_endpoint: peer.listen_url,
                 disk,
-                name,
             });
         }
-        let (server, launcher) = (options.server.clone(), options.launcher.clone());
-        Ok(Cluster { members, links, leaders: BTreeMap::new(), server, launcher })
+        Ok(Cluster { processes, members, leaders: BTreeMap::new() })
     }
 
-    /// Starts a member on its existing data, without waiting for it.
-    pub(super) fn spawn(&mut self, member: usize) -> Result<()> {
-        let place = self.members.get_mut(member).context("no such member")?;
-        let process = place.spawn(&self.launcher, &self.server)?;
-        self.links.register(member, process);
-        Ok(())
+    /// Starts all members, and waits until they are healthy.
+    pub(super) async fn start(&mut self) -> Result<()> {
+        (0..MEMBERS).try_for_each(|member| self.processes.spawn(member))?;
+        self.wait_until_healthy().await
     }
 
-    /// Sends SIGKILL and waits for the end of the process.
-    pub(super) fn kill(&mut self, member: usize) {
-        self.members.get_mut(member).into_iter().for_each(Member::kill);
-    }
-
-    /// Stops all members, and copies the data that would otherwise be deleted at the end of the run.
+    /// Stops all members, and copies the logs and data that would otherwise be deleted at the end of the run.
     pub(super) fn keep(&mut self, directory: &Path) {
-        for member in &mut self.members {
-            member.kill();
+        for (member, server) in self.members.iter().zip(&mut self.processes.servers) {
+            server.kill();
+            // Best effort: this must not hide the actual failure.
+            let _ = std::fs::copy(server.log_file(), directory.join(format!("{}.log", member.name)));
             if let Some(disk) = &member.disk {
                 disk.keep(&directory.join(format!("{}.kept", member.name)));
             }
@@ -145,131 +112,66 @@ impl Cluster {
     /// Waits until every member answers a linearizable read.
     pub(super) async fn wait_until_healthy(&mut self) -> Result<()> {
         let deadline = Instant::now() + TIMEOUT;
-        for member in &mut self.members {
-            while !answers(&member.client).await {
-                member.is_alive()?;
-                ensure!(Instant::now() < deadline, "{} doesn't respond {TIMEOUT:?} after the last fault", member.name);
+        for member in 0..MEMBERS {
+            while !answers(&self.members[member].client).await {
+                self.is_alive(member)?;
+                ensure!(Instant::now() < deadline, "m{member} doesn't respond {TIMEOUT:?} after the last fault");
                 sleep(POLL_INTERVAL).await;
             }
         }
-        self.leader().await?;
+        self.leader().await.map(drop)
+    }
+
+    /// Returns the leader, and records its term. All members must be reachable.
+    pub(super) async fn leader(&mut self) -> Result<usize> {
+        let leader = self.processes.leader(&self.processes.members()).await?;
+        if let Ok(status) = self.processes.status(leader).await
+            && status.leader != 0
+        {
+            self.leaders.insert(status.raft_term, status.leader);
+        }
+        Ok(leader)
+    }
+
+    /// Returns an error if the process of a member is not running.
+    pub(super) fn is_alive(&mut self, member: usize) -> Result<()> {
+        let ended = self.processes[member].exit_status()?;
+        ensure!(ended.is_none(), "m{member} has ended unexpectedly: {ended:?}");
         Ok(())
     }
 
-    /// Returns the leader.
-    pub(super) async fn leader(&mut self) -> Result<usize> {
-        let deadline = Instant::now() + TIMEOUT;
-        while Instant::now() < deadline {
-            for (n, member) in self.members.iter().enumerate() {
-                let mut client = member.client.maintenance.clone();
-                let Ok(Ok(status)) = timeout(Duration::from_secs(1), client.status(StatusRequest {})).await else {
-                    continue;
-                };
-                let status = status.into_inner();
-                if status.leader != 0 && status.header.is_some_and(|header| header.member_id == status.leader) {
-                    self.leaders.insert(status.raft_term, status.leader);
-                    return Ok(n);
-                }
-            }
-            sleep(POLL_INTERVAL).await;
-        }
-        bail!("no leader for {TIMEOUT:?}")
-    }
-
-    /// Counts the matching log lines of all members.
+    /// Counts the matching log lines of all members, in all their starts.
     pub(super) fn logged(&self, what: &str) -> Result<u64> {
         let mut count = 0;
-        for member in &self.members {
-            let log = std::fs::read_to_string(&member.log)?;
+        for server in &self.processes.servers {
+            let log = std::fs::read_to_string(server.log_file())?;
             count += log.lines().filter(|line| line.contains(what)).count() as u64;
         }
         Ok(count)
     }
-}
 
-impl Member {
-    /// Starts the process and returns its id.
-    fn spawn(&mut self, launcher: &Path, server: &Path) -> Result<u32> {
-        let log: File = OpenOptions::new().create(true).append(true).open(&self.log)?;
-        let mut command = launch::command(launcher, server, self.open_files);
-        for (name, _) in std::env::vars_os() {
-            let text = name.to_string_lossy();
-            if text.starts_with("ETCD") || text.starts_with("STENTOR_") {
-                command.env_remove(&name);
-            }
-        }
-        command.args(&self.arguments).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-        let child = command.spawn().with_context(|| format!("cannot start {}", launcher.display()))?;
-        Ok(self.child.insert(child).id())
-    }
-
-    /// Sends SIGKILL and waits for the end of the process.
-    fn kill(&mut self) {
-        if let Some(mut child) = self.child.take() {
-            // Both fail only if the process has already ended.
-            let _ = child.kill();
-            let _ = child.wait();
-        }
-    }
-
-    /// Sends a signal.
-    pub(super) fn signal(&self, signal: Signal) -> Result<()> {
-        let child = self.child.as_ref().context("the process is not running")?;
-        let process = Pid::from_child(child);
-        kill_process(process, signal).with_context(|| format!("cannot send {signal:?} to {}", self.name))
-    }
-
-    /// Waits for a graceful stop.
-    pub(super) async fn wait_for_exit(&mut self) -> Result<()> {
-        let deadline = Instant::now() + TIMEOUT;
-        let mut child = self.child.take().context("the process is not running")?;
-        while Instant::now() < deadline {
-            if let Some(status) = child.try_wait()? {
-                ensure!(status.success(), "{} ended with {status} after SIGTERM", self.name);
-                return Ok(());
-            }
-            sleep(POLL_INTERVAL).await;
-        }
-        self.child = Some(child);
-        bail!("{} is still running {TIMEOUT:?} after SIGTERM", self.name)
-    }
-
-    /// Returns an error if the process is not running.
-    pub(super) fn is_alive(&mut self) -> Result<()> {
-        let ended = self.child.as_mut().context("the process is not running")?.try_wait()?;
-        ensure!(ended.is_none(), "{} has ended unexpectedly: {ended:?}", self.name);
-        Ok(())
-    }
-
-    /// Returns the disk of the member.
-    pub(super) fn disk(&self) -> Result<&Arc<Disk>> {
-        self.disk.as_ref().context("the member has no private disk")
-    }
-
-    /// Returns the physical memory used by the process, in bytes.
-    pub(super) fn memory(&self) -> Result<u64> {
-        let process = self.child.as_ref().context("the process is not running")?.id();
+    /// Returns the physical memory used by a member, in bytes.
+    pub(super) fn memory(&self, member: usize) -> Result<u64> {
+        let process = self.processes[member].pid().context("the process is not running")?;
         let status = std::fs::read_to_string(format!("/proc/{process}/status"))?;
-        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-        let kib = line
-            .and_then(|line| line.split_whitespace().next())
-            .context("the memory usage of the process is unavailable")?;
-        Ok(kib.parse::<u64>()? << 10)
+        let kib = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.split_whitespace().next());
+        Ok(kib.context("the memory usage of the process is unavailable")?.parse::<u64>()? << 10)
     }
 
-    /// Returns the size of the log file, in bytes.
-    pub(super) fn log_size(&self) -> Result<u64> {
-        Ok(std::fs::metadata(&self.log)?.len())
-    }
-
-    /// Returns how often the member has logged that its disk is full.
-    pub(super) fn full_disk_reports(&self) -> Result<usize> {
-        let log = std::fs::read_to_string(&self.log)?;
+    /// Returns how often a member has logged that its disk is full, since its latest start.
+    pub(super) fn full_disk_reports(&self, member: usize) -> usize {
         let halts = |line: &&str| {
             STOPPED_MESSAGES.iter().any(|halt| line.contains(halt))
                 && FULL_DISK_MESSAGES.iter().any(|no| line.contains(no))
         };
-        Ok(log.lines().filter(halts).count())
+        self.processes[member].log().lines().filter(halts).count()
+    }
+}
+
+impl Member {
+    /// Returns the disk of the member.
+    pub(super) fn disk(&self) -> Result<&Arc<Disk>> {
+        self.disk.as_ref().context("the member has no private disk")
     }
 }
 
@@ -278,10 +180,4 @@ pub(super) async fn answers(client: &Client) -> bool {
     let mut client = client.kv.clone();
     let range = RangeRequest { key: bytes::Bytes::from_static(b"none"), ..RangeRequest::default() };
     matches!(timeout(Duration::from_secs(2), client.range(range)).await, Ok(Ok(_)))
-}
-
-impl Drop for Member {
-    fn drop(&mut self) {
-        self.kill();
-    }
 }

@@ -2,32 +2,25 @@
 //! run.
 
 use std::ffi::OsString;
-use std::fs::{self, OpenOptions};
-use std::io::{ErrorKind, Write as _};
+use std::fs;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
+use stentor_harness::process::disk;
 
-/// Name of the file that fills the disk.
-const FILLER: &str = "filler";
-/// Commands that create a private mount namespace, as root or with a user namespace.
-const UNSHARE: [&[&str]; 2] =
-    [&["--mount", "--propagation", "private"], &["--mount", "--propagation", "private", "--user", "--map-root-user"]];
-
-/// Re-executes this program with `arguments` in a private mount namespace, so that its mounts end with it. Returns if
-/// that is not permitted.
+/// Re-executes this program with `arguments` in a private mount namespace, so that its mounts end with it. If that is
+/// not permitted, reports full disks as skipped and returns.
 pub fn enter_mount_namespace(arguments: impl IntoIterator<Item = OsString>) -> Result<()> {
-    let directory = tempfile::tempdir()?;
-    let can_mount = |flags: &&&[&str]| {
-        let mut command = Command::new("unshare");
-        command.args(**flags).args(["mount", "-t", "tmpfs", "stentor-chaos"]).arg(directory.path());
-        command.stderr(Stdio::null()).status().is_ok_and(|status| status.success())
+    let flags = match disk::unshare_flags() {
+        Ok(flags) => flags,
+        Err(error) => {
+            stentor_harness::skip(&format!("full disks: {error:#}"));
+            return Ok(());
+        }
     };
-    let Some(flags) = UNSHARE.iter().find(can_mount) else { return Ok(()) };
-    directory.close()?;
-    let failed = Command::new("unshare").args(*flags).arg(std::env::current_exe()?).args(arguments).exec();
+    let failed = Command::new("unshare").args(flags).arg(std::env::current_exe()?).args(arguments).exec();
     Err(failed).context("cannot start unshare")
 }
 
@@ -46,23 +39,12 @@ impl Disk {
 
     /// Fills the disk completely, including space freed since the last call.
     pub(super) fn fill(&self) -> Result<()> {
-        let mut filler = OpenOptions::new().create(true).append(true).open(self.0.join(FILLER))?;
-        let mut piece = &[0; 256 << 10][..];
-        while !piece.is_empty() {
-            match filler.write(piece) {
-                Ok(1..) => {}
-                // A smaller piece may still fit.
-                Err(error) if error.kind() == ErrorKind::StorageFull => piece = &piece[..piece.len() / 2],
-                Ok(_) => piece = &[],
-                Err(error) => return Err(error).context("cannot fill the disk"),
-            }
-        }
-        Ok(())
+        disk::fill(&self.0).context("cannot fill the disk")
     }
 
     /// Frees the space.
     pub(super) fn free(&self) -> Result<()> {
-        fs::remove_file(self.0.join(FILLER)).context("cannot free the disk")
+        disk::free(&self.0).context("cannot free the disk")
     }
 
     /// Copies the content to a place that outlives the run.

@@ -7,6 +7,7 @@ use stentor_checks::history::{Checked, Keys, Pairs};
 use stentor_checks::log::Log;
 use stentor_checks::perform::{pairs, range};
 use stentor_checks::workload::ROOT;
+use stentor_harness::cluster::Cluster as _;
 use stentor_proto::etcdserverpb::{HashKvRequest, RangeRequest};
 
 use super::cluster::{Cluster, TIMEOUT};
@@ -37,7 +38,7 @@ pub(super) fn load_effects(shared: &Shared) -> Vec<(&'static str, u64)> {
 fn count_effects(shared: &Shared, cluster: &Cluster) -> Result<Vec<(&'static str, u64)>> {
     let mut effects = load_effects(shared);
     effects.extend([
-        ("messages dropped or delayed by links", cluster.links.disruptions()),
+        ("messages dropped or delayed by links", cluster.processes.network().disruptions()),
         ("leader changes", cluster.leaders.len().saturating_sub(1) as u64),
         ("snapshots received", cluster.logged("switched to the received store")?),
         ("handed over", cluster.logged("transferred leadership to")?),

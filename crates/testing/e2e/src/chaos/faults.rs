@@ -5,13 +5,14 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use rand::Rng;
 use rand::rngs::StdRng;
-use rustix::process::Signal;
 use stentor_checks::history::ClientRequest;
+use stentor_harness::cluster::Cluster as _;
+use stentor_harness::network::Mode;
+use stentor_harness::process::Signal;
 use tokio::time::{Instant, sleep};
 
 use super::cluster::{Cluster, MEMBERS, TIMEOUT};
 use super::load::Load;
-use crate::proxy::Mode;
 
 /// Delay of each packet on a slow link.
 const SLOW_LINK: Mode = Mode::Slow(Duration::from_millis(40));
@@ -63,7 +64,7 @@ pub(super) const FAULTS: [Fault; 20] = [
     Fault::Pause(FaultTarget::Leader),
     Fault::Pause(FaultTarget::Other),
     Fault::Stop,
-    Fault::OneWay(Mode::Refusing),
+    Fault::OneWay(Mode::Down),
     Fault::OneWay(Mode::Held),
     Fault::OneWay(SLOW_LINK),
     Fault::DisconnectPair,
@@ -88,7 +89,7 @@ impl Fault {
             Fault::Pause(FaultTarget::Leader) => "pauses of the leader",
             Fault::Pause(_) => "pauses of a follower",
             Fault::Stop => "graceful stops of the leader",
-            Fault::OneWay(Mode::Refusing) => "one direction of a link cut",
+            Fault::OneWay(Mode::Down) => "one direction of a link cut",
             Fault::OneWay(Mode::Held) => "one direction of a link stalled",
             Fault::OneWay(_) => "one direction of a link slow",
             Fault::DisconnectPair => "leader and a follower disconnected",
@@ -118,11 +119,16 @@ impl Fault {
 }
 
 /// Injects a fault for some time, then ends it.
-pub(super) async fn inject(cluster: &mut Cluster, load: &Load, fault: Fault, rng: &mut StdRng) -> Result<()> {
+pub(super) async fn inject(
+    cluster: &mut Cluster,
+    load: &Load,
+    fault: Fault,
+    lasts: Duration,
+    rng: &mut StdRng,
+) -> Result<()> {
     let leader = cluster.leader().await?;
     let other = (leader + rng.random_range(1..MEMBERS)) % MEMBERS;
     let pick = |target| if matches!(target, FaultTarget::Leader) { leader } else { other };
-    let lasts = Duration::from_millis(rng.random_range(500..5000));
     match fault {
         Fault::Kill(target) => {
             let target = match target {
@@ -130,20 +136,20 @@ pub(super) async fn inject(cluster: &mut Cluster, load: &Load, fault: Fault, rng
                 FaultTarget::Two => vec![leader, other],
                 FaultTarget::All => (0..MEMBERS).collect(),
             };
-            target.iter().for_each(|n| cluster.kill(*n));
+            target.iter().for_each(|n| cluster.processes[*n].kill());
             sleep(lasts).await;
-            target.iter().try_for_each(|n| cluster.spawn(*n))?;
+            target.iter().try_for_each(|n| cluster.processes.spawn(*n))?;
         }
         Fault::Pause(target) => {
-            let member = &cluster.members[pick(target)];
+            let member = &cluster.processes[pick(target)];
             member.signal(Signal::STOP)?;
             sleep(lasts).await;
             member.signal(Signal::CONT)?;
         }
         Fault::Stop => {
-            cluster.members[leader].signal(Signal::TERM)?;
-            cluster.members[leader].wait_for_exit().await?;
-            cluster.spawn(leader)?;
+            let status = cluster.processes[leader].stop().await?;
+            ensure!(status.success(), "m{leader} has ended with {status} after SIGTERM");
+            cluster.processes.spawn(leader)?;
         }
         Fault::FullDisk(target) => fill_disk(cluster, load, pick(target)).await?,
         Fault::OneWay(_)
@@ -152,19 +158,20 @@ pub(super) async fn inject(cluster: &mut Cluster, load: &Load, fault: Fault, rng
         | Fault::DropIncoming(_)
         | Fault::Isolate(_)
         | Fault::DisconnectAll => {
-            let before = cluster.links.disruptions();
+            let network = cluster.processes.network();
+            let before = network.disruptions();
             let between = if rng.random() { (leader, other) } else { (other, leader) };
             for (from, to, mode) in directions(fault, between, pick) {
-                cluster.links.set(from, to, mode);
+                network.link(from, to).set(mode);
             }
             sleep(lasts).await;
             // These faults involve the leader, so they must have an effect.
             let deadline = Instant::now() + TIMEOUT;
-            while fault.affects_links() && cluster.links.disruptions() == before {
+            while fault.affects_links() && network.disruptions() == before {
                 ensure!(Instant::now() < deadline, "the fault has affected no message for {TIMEOUT:?}");
                 sleep(RETRY_INTERVAL).await;
             }
-            cluster.links.heal();
+            network.heal();
         }
     }
     Ok(())
@@ -185,7 +192,7 @@ fn directions(
         Fault::Isolate(target) => [link.0, link.1].contains(&pick(target)),
         _ => true,
     };
-    let mode = if let Fault::OneWay(mode) = fault { mode } else { Mode::Refusing };
+    let mode = if let Fault::OneWay(mode) = fault { mode } else { Mode::Down };
     all.filter(is_affected).map(|(from, to)| (from, to, mode)).collect()
 }
 
@@ -193,10 +200,10 @@ fn directions(
 /// again, it must accept writes without a restart.
 async fn fill_disk(cluster: &mut Cluster, load: &Load, target: usize) -> Result<()> {
     let put = |value| ClientRequest::Put { key: "/full".to_owned(), value, lease: 0 };
-    let reports_before = cluster.members[target].full_disk_reports()?;
+    let reports_before = cluster.full_disk_reports(target);
     let deadline = Instant::now() + TIMEOUT;
-    while cluster.members[target].full_disk_reports()? == reports_before {
-        cluster.members[target].is_alive()?;
+    while cluster.full_disk_reports(target) == reports_before {
+        cluster.is_alive(target)?;
         ensure!(Instant::now() < deadline, "the member hasn't reported its full disk for {TIMEOUT:?}");
         cluster.members[target].disk()?.fill()?;
         sleep(RETRY_INTERVAL).await;
@@ -221,7 +228,7 @@ async fn fill_disk(cluster: &mut Cluster, load: &Load, target: usize) -> Result<
     cluster.members[target].disk()?.free()?;
     let deadline = Instant::now() + TIMEOUT;
     while let Err(error) = load.shared.operate(&cluster.members[target].client, "after full", put).await {
-        cluster.members[target].is_alive()?;
+        cluster.is_alive(target)?;
         ensure!(
             Instant::now() < deadline,
             "the member still refuses writes {TIMEOUT:?} after its disk has free space: {error}"

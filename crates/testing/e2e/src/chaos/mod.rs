@@ -7,7 +7,6 @@ mod disk;
 mod ending;
 mod faults;
 mod leases;
-mod links;
 mod load;
 mod members;
 mod parts;
@@ -29,8 +28,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::client::Client;
 use crate::crash::Report;
-use crate::peers::skipped;
-use cluster::{Cluster, MEMBERS, Setup};
+use cluster::{Cluster, Setup};
 use faults::{FAULTS, Fault};
 use parts::{Part, parts};
 
@@ -42,11 +40,11 @@ const MAX_ROUNDS: usize = 20;
 /// Short times and a short log, so that faults have their effects soon.
 const SETUP: Setup = Setup {
     flags: &[
-        ("heartbeat-interval", "29"),
-        ("election-timeout", "271"),
-        ("snapshot-count", "200"),
-        ("snapshot-catchup-entries", "100"),
-        ("watch-progress-notify-interval", "300ms"),
+        "--heartbeat-interval=29",
+        "--election-timeout=271",
+        "--snapshot-count=200",
+        "--snapshot-catchup-entries=100",
+        "--watch-progress-notify-interval=300ms",
     ],
     has_tls: false,
     open_files: None,
@@ -59,13 +57,18 @@ const SETUP: Setup = Setup {
 #[allow(missing_docs)]
 pub struct Options {
     pub server: PathBuf,
-    /// Minimum duration, at least 1. The run continues until every fault and effect has occurred.
-    pub minutes: u64,
+    /// Minimum duration, at least 1 s. The run continues until every fault and effect has occurred.
+    pub seconds: u64,
     pub seed: u64,
-    /// The program that provides the command [`launch`](crate::launch).
-    pub launcher: PathBuf,
     /// Set if disks may be mounted: see [`enter_mount_namespace`]. Otherwise none is filled.
     pub own_mounts: bool,
+}
+
+impl Options {
+    /// Returns whether faults and attacks must be brief, for all of them to fit into about this time.
+    fn is_short(&self) -> bool {
+        self.seconds < 60
+    }
 }
 
 /// Runs a cluster for the given time, split into parts if it is long. Prints the seed and the reached situations of
@@ -75,9 +78,9 @@ pub struct Options {
 /// Acknowledged data is lost, members disagree or don't recover, or a situation was never reached. The error contains
 /// the seed and the path of the saved data and logs.
 pub async fn run(options: &Options) -> Result<()> {
-    for Part { minutes, seed } in parts(options.minutes, options.seed) {
-        println!("seed {seed}, {minutes} minutes:");
-        let part = Options { minutes, seed, ..options.clone() };
+    for Part { seconds, seed } in parts(options.seconds, options.seed) {
+        println!("seed {seed}, {seconds} seconds:");
+        let part = Options { seconds, seed, ..options.clone() };
         let report = unless_interrupted(run_part(&part)).await?;
         print!("{report}");
     }
@@ -97,7 +100,7 @@ async fn unless_interrupted<T>(run: impl Future<Output = Result<T>>) -> Result<T
 
 async fn run_part(options: &Options) -> Result<Report> {
     let directory = tempfile::tempdir().context("cannot create a directory")?;
-    let mut cluster = Cluster::new(options, &SETUP, directory.path()).await?;
+    let mut cluster = Cluster::new(options, &SETUP, directory.path())?;
     run_on(&mut cluster, options).await.map_err(|error| {
         cluster.keep(directory.path());
         let place = directory.keep();
@@ -108,36 +111,30 @@ async fn run_part(options: &Options) -> Result<Report> {
 async fn run_on(cluster: &mut Cluster, options: &Options) -> Result<Report> {
     let mut rng = StdRng::seed_from_u64(options.seed);
     let mut report = Report::default();
-    (0..MEMBERS).try_for_each(|n| cluster.spawn(n))?;
-    cluster.wait_until_healthy().await?;
+    cluster.start().await?;
     let clients: Vec<Client> = cluster.members.iter().map(|member| member.client.clone()).collect();
     let mut load = load::start(&clients, Log::new(), rng.random());
-    let faults = faults_of(options);
-    let until = Instant::now() + Duration::from_secs(options.minutes * 60);
+    let is_possible = |fault: &Fault| options.own_mounts || !matches!(fault, Fault::FullDisk(_));
+    let faults: Vec<_> = FAULTS.into_iter().filter(is_possible).collect();
+    let until = Instant::now() + Duration::from_secs(options.seconds);
     for round in 0.. {
+        // Milliseconds. If brief faults miss an effect, the next round has long ones.
+        let (lasts, rest) = if round == 0 && options.is_short() { (300..900, 50..200) } else { (500..5000, 200..1500) };
         let mut shuffled = faults.clone();
         shuffled.shuffle(&mut rng);
         for fault in shuffled {
             if round > 0 && Instant::now() >= until && ending::missing(&load.shared, cluster)?.is_empty() {
                 return ending::check(cluster, load, report).await;
             }
-            faults::inject(cluster, &load, fault, &mut rng).await.with_context(|| format!("{fault:?}"))?;
+            let lasts = Duration::from_millis(rng.random_range(lasts.clone()));
+            faults::inject(cluster, &load, fault, lasts, &mut rng).await.with_context(|| format!("{fault:?}"))?;
             cluster.wait_until_healthy().await.with_context(|| format!("after {fault:?}"))?;
             report.add(fault.name(), 1);
             load.check().await?;
-            sleep(Duration::from_millis(rng.random_range(200..1500))).await;
+            sleep(Duration::from_millis(rng.random_range(rest.clone()))).await;
         }
         let missing = ending::missing(&load.shared, cluster)?;
-        ensure!(round < MAX_ROUNDS, "never reached: {}:\n{report}", missing.join(", "));
+        ensure!(missing.is_empty() || round < MAX_ROUNDS, "never reached: {}:\n{report}", missing.join(", "));
     }
     bail!("no rounds")
-}
-
-/// Returns the faults available in this environment.
-fn faults_of(options: &Options) -> Vec<Fault> {
-    if options.own_mounts {
-        return FAULTS.to_vec();
-    }
-    skipped("full disks: mounting a disk requires root, or user namespaces");
-    FAULTS.into_iter().filter(|fault| !matches!(fault, Fault::FullDisk(_))).collect()
 }

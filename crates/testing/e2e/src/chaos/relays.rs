@@ -1,13 +1,16 @@
 //! Runs the load through relays of a cluster, while relays and members are killed, links fail, and history is
 //! compacted. All answers and events are compared with the history that the members publish.
 //!
-//! One relay keeps its copy on disk, a second one follows it in memory, and a third one has only a prefix.
+//! One relay keeps its copy on disk, a second one copies it in memory, and a third one has only a prefix.
 
 use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
 use stentor_checks::log::Log;
 use stentor_checks::random::Random;
+use stentor_harness::network::{Mode, Proxy};
+use stentor_harness::process::Server;
+use stentor_harness::programs::Version;
 use stentor_proto::etcdserverpb::CompactionRequest;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -18,9 +21,6 @@ use super::load::{self, Load, Shared, answer};
 use super::{MAX_ROUNDS, ending};
 use crate::client::Client;
 use crate::crash::{Report, store};
-use crate::peers::Version;
-use crate::process::Server;
-use crate::proxy::{Mode, Proxy};
 
 /// Positions of the relays.
 const ON_DISK: usize = 0;
@@ -46,14 +46,14 @@ enum Fault {
 
 const FAULTS: [Fault; 9] = [
     Fault::KillRelay(ON_DISK),
-    Fault::Partition(SECOND_LEVEL, Mode::Refusing),
+    Fault::Partition(SECOND_LEVEL, Mode::Down),
     Fault::KillRelay(WITH_PREFIX),
     Fault::KillMember,
     Fault::CompactPast(ON_DISK),
     Fault::Partition(ON_DISK, Mode::Held),
     Fault::CompactPast(WITH_PREFIX),
     Fault::KillRelay(SECOND_LEVEL),
-    Fault::Partition(WITH_PREFIX, Mode::Refusing),
+    Fault::Partition(WITH_PREFIX, Mode::Down),
 ];
 
 /// A relay with a proxy for each endpoint of its source.
@@ -72,23 +72,22 @@ struct Run {
     warm_restarts: usize,
 }
 
-/// Injects every fault at least `rounds` times. `source` is the binary of the source. Needs a runtime with
-/// several threads, since the proxies must run while a server is being started.
+/// Injects every fault at least `rounds` times. `source` is the binary of the source.
 ///
 /// # Errors
 /// A guarantee is violated, a server doesn't recover, or a situation was never reached.
 pub async fn run(stentor: &Path, source: &Path, rounds: usize, seed: u64) -> Result<Report> {
     let members = Server::start_cluster(source, MEMBERS, &[])?;
     let cluster: Vec<_> = members.iter().map(Server::endpoint).collect();
-    let on_disk = Relay::start(stentor, &cluster, &[]).await?;
+    let on_disk = Relay::start(stentor, &cluster, &[])?;
     let in_memory = ["--data-dir=", "--auto-compaction-retention=1s"];
-    let second_level = Relay::start(stentor, &[on_disk.server.endpoint()], &in_memory).await?;
-    let relays = vec![on_disk, second_level, Relay::start(stentor, &cluster, &["--prefix=/a/"]).await?];
+    let second_level = Relay::start(stentor, &[on_disk.server.endpoint()], &in_memory)?;
+    let relays = vec![on_disk, second_level, Relay::start(stentor, &cluster, &["--prefix=/a/"])?];
     let (version, random) = (Version::of(source)?, Random::new(seed));
     let mut run = Run { members, relays, version, random, report: Report::default(), warm_restarts: 0 };
     run.check(rounds).await.with_context(|| {
         let logs: Vec<_> = run.relays.iter().map(|relay| relay.server.log_tail()).collect();
-        format!("relay {version} with seed {seed}; the logs of the relays end with:\n{}", logs.join("\n\n"))
+        format!("relays of {version} with seed {seed}; the logs of the relays end with:\n{}", logs.join("\n\n"))
     })?;
     Ok(run.report)
 }
@@ -137,7 +136,7 @@ impl Run {
                 let position = self.relays[n].revision().await?;
                 self.relays[n].server.kill();
                 writes(shared, REVISIONS_PER_FAULT).await?;
-                self.relays[n].server.begin()?;
+                self.relays[n].server.spawn()?;
                 self.recover(shared).await?;
                 if n != SECOND_LEVEL && shared.lock().log.compacted() <= position {
                     ensure!(self.relays[n].lists().await? == 0, "the relay had a copy, but has listed all keys");
@@ -148,11 +147,11 @@ impl Run {
             Fault::KillMember => {
                 let member = &mut self.members[self.random.below(MEMBERS as u64) as usize];
                 match self.version.is_etcd_before(SURVIVES_KILLS) {
-                    true => member.stop(TIMEOUT).await?,
+                    true => member.stop().await.map(drop)?,
                     false => member.kill(),
                 }
                 writes(shared, REVISIONS_PER_FAULT).await?;
-                member.begin()?;
+                member.spawn()?;
                 self.recover(shared).await?;
                 self.report.add("restarted members", 1);
             }
@@ -164,7 +163,7 @@ impl Run {
                 self.report.add("partitions", 1);
             }
             Fault::CompactPast(n) => {
-                self.relays[n].set_links(Mode::Refusing);
+                self.relays[n].set_links(Mode::Down);
                 // The relay may still apply changes that it has received, but none beyond this revision.
                 let position = store::revision(&mut shared.members[0].clone()).await? + REVISIONS_PER_FAULT;
                 until("a compaction", async || {
@@ -201,24 +200,16 @@ impl Run {
 }
 
 impl Relay {
-    async fn start(stentor: &Path, source: &[String], flags: &[&str]) -> Result<Relay> {
-        let mut links = Vec::new();
-        for endpoint in source {
-            links.push(Proxy::start(endpoint).await?);
-        }
+    fn start(stentor: &Path, source: &[String], flags: &[&str]) -> Result<Relay> {
+        let links = source.iter().map(|endpoint| Proxy::start(endpoint)).collect::<Result<Vec<_>>>()?;
         let source = links.iter().map(Proxy::endpoint).collect::<Vec<_>>().join(",");
         let flags = [flags, &["--watch-progress-notify-interval=300ms"]].concat();
-        let server = tokio::task::block_in_place(|| Server::start_relay(stentor, &source, &flags))?;
+        let server = Server::start_relay(stentor, &source, &flags)?;
         Ok(Relay { server, links })
     }
 
     fn set_links(&self, mode: Mode) {
-        for link in &self.links {
-            link.set(mode);
-            if matches!(mode, Mode::Refusing) {
-                link.cut();
-            }
-        }
+        self.links.iter().for_each(|link| link.set(mode));
     }
 
     async fn revision(&self) -> Result<i64> {
@@ -231,7 +222,7 @@ impl Relay {
     }
 
     async fn metric(&self, name: &str) -> Result<i64> {
-        let mut socket = TcpStream::connect(self.server.endpoint().trim_start_matches("http://")).await?;
+        let mut socket = TcpStream::connect(self.server.address()).await?;
         socket.write_all(b"GET /metrics HTTP/1.0\r\nHost: 127.0.0.1\r\n\r\n").await?;
         let mut text = String::new();
         tokio::time::timeout(TIMEOUT, socket.read_to_string(&mut text)).await??;

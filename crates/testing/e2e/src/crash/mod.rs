@@ -18,9 +18,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
+use stentor_harness::process::Server;
 
 use crate::client::Client;
-use crate::process::Server;
 use busy::{KillDuring, RepeatedOperation};
 use journal::Journal;
 use load::Observations;

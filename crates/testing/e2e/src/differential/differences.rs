@@ -1,5 +1,6 @@
 //! Known, intentional differences with their reasons. A part of docs/reference/differences.md is generated from this table.
 
+use stentor_harness::programs::Version;
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::{HashKvResponse, TxnRequest};
 use stentor_proto::mvccpb::Event;
@@ -9,7 +10,6 @@ use super::answer::Answer;
 use super::auth::AuthRequest;
 use super::normalize::for_ranges;
 use super::request::Request;
-use crate::peers::Version;
 use crate::stream::revision_of;
 
 /// etcd's error for a login of a user without a password.

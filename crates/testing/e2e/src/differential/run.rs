@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use stentor_harness::programs::Version;
 use stentor_proto::mvccpb::Event;
 use stentor_proto::mvccpb::event::EventType;
 
@@ -20,7 +21,6 @@ use super::report::{Difference, compare_debug};
 use super::request::Request;
 use super::side::{STREAMS, Side};
 use super::watcher::Watcher;
-use crate::peers::Version;
 use crate::stream::revision_of;
 
 /// Number of requests between comparisons of all watchers.

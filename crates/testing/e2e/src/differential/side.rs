@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
 use bytes::Bytes;
+use stentor_harness::process::Server;
+use stentor_harness::programs::Version;
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::request_op::Request as Op;
 use stentor_proto::etcdserverpb::{
@@ -23,8 +25,6 @@ use super::auth::{AuthContent, AuthRequest};
 use super::credentials::{Credentials, Tokens};
 use super::request::Request;
 use crate::client::Client;
-use crate::peers::Version;
-use crate::process::Server;
 use crate::stream::{Stream, TIMEOUT};
 
 /// Polling interval for an expiring lease.

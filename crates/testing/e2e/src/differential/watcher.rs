@@ -1,13 +1,13 @@
 //! Computes the expected events of a watcher from its request and the history.
 
 use bytes::Bytes;
+use stentor_harness::programs::Version;
 use stentor_proto::etcdserverpb::WatchCreateRequest;
 use stentor_proto::mvccpb::Event;
 use stentor_proto::mvccpb::event::EventType;
 
 use super::coverage::Coverage;
 use super::differences::{Replay, may_miss};
-use crate::peers::Version;
 use crate::stream::revision_of;
 
 /// An active watcher of a run.

@@ -5,8 +5,7 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-
-use crate::process::{Server, free_port};
+use stentor_harness::process::{Server, free_port};
 
 /// Time limit for reading and writing.
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -17,7 +16,7 @@ pub(super) struct Control(String);
 impl Control {
     /// Makes `server` serve its failpoints from its next start on.
     pub(super) fn of(server: &mut Server) -> Result<Control> {
-        let address = format!("127.0.0.1:{}", free_port()?);
+        let address = format!("127.0.0.1:{}", free_port());
         server.set_variable("GOFAIL_HTTP", Some(&address));
         Ok(Control(address))
     }

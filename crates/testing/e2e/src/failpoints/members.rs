@@ -5,13 +5,13 @@ use std::time::Instant;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
+use stentor_harness::process::Server;
 use stentor_proto::etcdserverpb::{PutRequest, RangeRequest, StatusRequest};
 
 use super::control::Control;
 use super::{FAILPOINT_TIMEOUT, Options, Work, check_end, work_for};
 use crate::client::Client;
 use crate::crash::Report;
-use crate::process::Server;
 
 /// Keep a short log, so that lagging members need a snapshot.
 const FLAGS: [&str; 2] = ["--snapshot-count=50", "--snapshot-catchup-entries=20"];
@@ -56,8 +56,7 @@ impl Cluster {
         let follower = self.follower().await?;
         self.controls[follower].set(point, "panic")?;
         self.write(WRITES).await?;
-        let (status, log) = self.servers[follower].ended(FAILPOINT_TIMEOUT).await?;
-        check_end(point, status, &log)?;
+        check_end(point, &mut self.servers[follower]).await?;
         self.servers[follower].restart()?;
         Ok(follower)
     }
@@ -70,15 +69,14 @@ impl Cluster {
             self.servers[follower].kill();
             self.write(WRITES).await?;
             self.servers[follower].set_variable("GOFAIL_FAILPOINTS", Some(&format!("{point}=panic")));
-            self.servers[follower].begin()?;
+            self.servers[follower].spawn()?;
             // The member has either ended or caught up, if the log of the others still contained the missing entries.
             if !self.catches_up(follower).await? {
                 break;
             }
             ensure!(Instant::now() < deadline, "the member has caught up from the log, without a snapshot");
         }
-        let (status, log) = self.servers[follower].ended(FAILPOINT_TIMEOUT).await?;
-        check_end(point, status, &log)?;
+        check_end(point, &mut self.servers[follower]).await?;
         self.servers[follower].set_variable("GOFAIL_FAILPOINTS", None);
         self.servers[follower].restart()?;
         Ok(follower)
@@ -91,7 +89,7 @@ impl Cluster {
         let (key, value) = (key.clone(), value.clone());
         let mut client = Client::lazy(&self.servers[member].endpoint())?;
         while Instant::now() < deadline {
-            if self.servers[member].has_ended()? {
+            if self.servers[member].exit_status()?.is_some() {
                 return Ok(false);
             }
             let range = RangeRequest { key: key.clone(), ..RangeRequest::default() };

@@ -10,10 +10,10 @@ mod slow;
 
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::PathBuf;
-use std::process::ExitStatus;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use stentor_harness::process::Server;
 
 use crate::crash::Report;
 
@@ -45,7 +45,7 @@ enum Work {
     /// Adding and removing learners.
     Members,
     /// Writes in a cluster, on a follower.
-    Follow,
+    Replicate,
     /// A member of a cluster has missed so much that it needs the whole store.
     Lag,
 }
@@ -56,7 +56,7 @@ fn work_for(point: &str) -> Work {
         "defragBeforeCopy" => Work::Defragment,
         "beforeRangeStreamChunk" => Work::Stream,
         "beforeApplyOneConfChange" => Work::Members,
-        "raftBeforeFollowerSend" => Work::Follow,
+        "raftBeforeFollowerSend" => Work::Replicate,
         "raftBeforeApplySnap" | "raftAfterApplySnap" | "applyBeforeOpenSnapshot" => Work::Lag,
         compaction if compaction.starts_with("compact") => Work::Compact,
         _ => Work::Writes,
@@ -74,8 +74,9 @@ pub async fn run(options: &Options) -> Result<Report> {
     Ok(report)
 }
 
-/// Checks that the process ended at this failpoint.
-fn check_end(point: &str, status: ExitStatus, log: &str) -> Result<()> {
+/// Waits until the process has ended, and checks that it did so at this failpoint.
+async fn check_end(point: &str, server: &mut Server) -> Result<()> {
+    let (status, log) = (server.ended().await?, server.log_tail());
     let reports_failpoint = |line: &str| line.contains("a failpoint ends the process") && line.contains(point);
     let ended_there = status.signal() == Some(SIGABRT) && log.lines().any(reports_failpoint);
     ensure!(ended_there, "the process has ended with {status}, but not at {point}; the end of its log:\n{log}");

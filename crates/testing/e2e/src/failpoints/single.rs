@@ -4,17 +4,17 @@ use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
+use stentor_harness::process::Server;
 use stentor_proto::etcdserverpb::{
     CompactionRequest, DefragmentRequest, MemberAddRequest, MemberListRequest, MemberRemoveRequest, RangeRequest,
 };
 use tonic::{Code, Status};
 
 use super::control::Control;
-use super::{FAILPOINT_TIMEOUT, Options, Work, check_end, work_for};
+use super::{Options, Work, check_end, work_for};
 use crate::client::Client;
 use crate::crash::journal::Journal;
 use crate::crash::{Report, after, load, store};
-use crate::process::Server;
 
 /// Number of revisions written before a failpoint is enabled.
 const MIN_REVISIONS: i64 = 50;
@@ -35,7 +35,7 @@ pub(super) async fn run(options: &Options, report: &mut Report) -> Result<Vec<St
     let mut journal = Journal::default();
     load::fill(&mut Client::connect(&server.endpoint()).await?, &mut journal).await?;
     let (alone, rest): (Vec<_>, Vec<_>) =
-        points.into_iter().partition(|point| !matches!(work_for(point), Work::Follow | Work::Lag));
+        points.into_iter().partition(|point| !matches!(work_for(point), Work::Replicate | Work::Lag));
     for (round, point) in (0..).zip(&alone) {
         one(&mut server, &control, &mut journal, report, (round, rng.random(), point))
             .await
@@ -59,8 +59,7 @@ async fn one(
     while store::revision(&mut client).await? < before + MIN_REVISIONS {}
     control.set(point, "panic")?;
     let work = tokio::spawn(read_until_end(client, work_for(point)));
-    let (status, log) = server.ended(FAILPOINT_TIMEOUT).await?;
-    check_end(point, status, &log)?;
+    check_end(point, server).await?;
     let compacted = work.await?;
     after(server, journal, report, load.finish().await?, compacted).await?;
     remove_learners(&mut Client::connect(&server.endpoint()).await?).await
@@ -76,7 +75,7 @@ async fn read_until_end(mut client: Client, work: Work) -> i64 {
             Work::Stream => stream(&mut client).await,
             Work::Members => change_members(&mut client).await,
             // The load is sufficient.
-            Work::Writes | Work::Follow | Work::Lag => return 0,
+            Work::Writes | Work::Replicate | Work::Lag => return 0,
         };
         if let Err(status) = done
             && matches!(status.code(), Code::Unavailable | Code::Unknown | Code::Internal | Code::Cancelled)

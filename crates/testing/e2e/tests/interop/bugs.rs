@@ -6,9 +6,9 @@ use std::collections::BTreeSet;
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use stentor_e2e::client::Client;
-use stentor_e2e::peers::{SERVER, required};
-use stentor_e2e::process::Server;
 use stentor_e2e::stream::{Stream, revision_of};
+use stentor_harness::process::Server;
+use stentor_harness::programs;
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::request_op::Request as Op;
 use stentor_proto::etcdserverpb::{
@@ -23,10 +23,9 @@ struct TestServer {
     server: Server,
 }
 
-async fn start(test: &str, flags: &[&str]) -> Result<Option<TestServer>> {
-    let Some(binary) = required(SERVER, test) else { return Ok(None) };
-    let server = Server::start(&binary, flags)?;
-    Ok(Some(TestServer { client: Client::connect(&server.endpoint()).await?, server }))
+async fn start(flags: &[&str]) -> Result<TestServer> {
+    let server = Server::start(programs::stentor(), flags)?;
+    Ok(TestServer { client: Client::connect(&server.endpoint()).await?, server })
 }
 
 fn put_of(key: &str, value: &str) -> PutRequest {
@@ -77,7 +76,7 @@ impl TestServer {
 
 #[tokio::test]
 async fn etcd_14370_an_acknowledged_write_survives_kill_9() -> Result<()> {
-    let Some(mut tested) = start("etcd 14370", &[]).await? else { return Ok(()) };
+    let mut tested = start(&[]).await?;
     for round in 0..5 {
         let value = format!("value {round}");
         tested.put("key", &value).await?;
@@ -91,7 +90,7 @@ async fn etcd_14370_an_acknowledged_write_survives_kill_9() -> Result<()> {
 
 #[tokio::test]
 async fn etcd_14296_a_refused_watch_carries_id_minus_1() -> Result<()> {
-    let Some(tested) = start("etcd 14296", &[]).await? else { return Ok(()) };
+    let tested = start(&[]).await?;
     let (mut stream, id) = tested.watch(watch_of("a", 0)).await?;
     assert_eq!(id, 0);
     let empty = WatchCreateRequest { range_end: Bytes::from_static(b"a"), ..watch_of("b", 0) };
@@ -110,7 +109,7 @@ async fn etcd_14296_a_refused_watch_carries_id_minus_1() -> Result<()> {
 
 #[tokio::test]
 async fn etcd_17247_each_change_is_one_event() -> Result<()> {
-    let Some(mut tested) = start("etcd 17247", &[]).await? else { return Ok(()) };
+    let mut tested = start(&[]).await?;
     let all = WatchCreateRequest { range_end: Bytes::from_static(b"\0"), ..watch_of("\0", 0) };
     let (mut live, id) = tested.watch(all.clone()).await?;
     for round in 0..20 {
@@ -133,7 +132,7 @@ async fn etcd_17247_each_change_is_one_event() -> Result<()> {
 
 #[tokio::test]
 async fn etcd_17557_an_empty_replay_reports_progress() -> Result<()> {
-    let Some(mut tested) = start("etcd 17557", &[]).await? else { return Ok(()) };
+    let mut tested = start(&[]).await?;
     let mut last = 0;
     for n in 0..50 {
         last = tested.put("busy", &n.to_string()).await?;
@@ -144,7 +143,7 @@ async fn etcd_17557_an_empty_replay_reports_progress() -> Result<()> {
 
 #[tokio::test]
 async fn etcd_18089_19179_compaction_at_a_delete_keeps_it() -> Result<()> {
-    let Some(mut tested) = start("etcd 18089 and 19179", &[]).await? else { return Ok(()) };
+    let mut tested = start(&[]).await?;
     tested.put("a", "1").await?;
     let deleted = tested.delete("a").await?;
     tested.put("b", "1").await?;
@@ -157,7 +156,7 @@ async fn etcd_18089_19179_compaction_at_a_delete_keeps_it() -> Result<()> {
 
 #[tokio::test]
 async fn etcd_18667_a_transaction_at_a_compacted_revision_has_no_effect() -> Result<()> {
-    let Some(mut tested) = start("etcd 18667", &[]).await? else { return Ok(()) };
+    let mut tested = start(&[]).await?;
     for n in 0..5 {
         tested.put("a", &n.to_string()).await?;
     }
@@ -178,7 +177,7 @@ async fn etcd_18667_a_transaction_at_a_compacted_revision_has_no_effect() -> Res
 
 #[tokio::test]
 async fn etcd_20221_a_watch_of_the_future_gets_nothing_from_before() -> Result<()> {
-    let Some(mut tested) = start("etcd 20221", &[]).await? else { return Ok(()) };
+    let mut tested = start(&[]).await?;
     let now = tested.put("a", "0").await?;
     let (mut stream, id) = tested.watch(watch_of("a", now + 10)).await?;
     stream.progress().await?;
@@ -200,7 +199,7 @@ async fn etcd_20221_a_watch_of_the_future_gets_nothing_from_before() -> Result<(
 
 #[tokio::test]
 async fn etcd_15220_progress_never_overtakes_an_event() -> Result<()> {
-    let Some(mut tested) = start("etcd 15220", &[]).await? else { return Ok(()) };
+    let mut tested = start(&[]).await?;
     let (mut stream, id) = tested.watch(watch_of("a", 0)).await?;
     let mut last = 0;
     for n in 0..200 {
@@ -226,7 +225,7 @@ async fn etcd_15220_progress_never_overtakes_an_event() -> Result<()> {
 
 #[tokio::test]
 async fn etcd_20693_a_negative_start_harms_no_other_watcher() -> Result<()> {
-    let Some(mut tested) = start("etcd 20693", &[]).await? else { return Ok(()) };
+    let mut tested = start(&[]).await?;
     let mut last = 0;
     for n in 0..100 {
         last = tested.put("a", &n.to_string()).await?;
@@ -248,7 +247,7 @@ async fn etcd_20693_a_negative_start_harms_no_other_watcher() -> Result<()> {
 #[tokio::test]
 async fn etcd_21174_compaction_cancels_each_watcher_once() -> Result<()> {
     const WATCHERS: usize = 2000;
-    let Some(mut tested) = start("etcd 21174", &[]).await? else { return Ok(()) };
+    let mut tested = start(&[]).await?;
     for n in 0..20 {
         tested.put("a", &n.to_string()).await?;
     }
@@ -280,7 +279,7 @@ async fn etcd_21174_compaction_cancels_each_watcher_once() -> Result<()> {
 
 #[tokio::test]
 async fn etcd_20590_no_keep_alive_succeeds_after_the_revoke() -> Result<()> {
-    let Some(mut tested) = start("etcd 20590", &[]).await? else { return Ok(()) };
+    let mut tested = start(&[]).await?;
     for _ in 0..20 {
         let grant = LeaseGrantRequest { ttl: 60, id: 0 };
         let id = tested.client.lease.lease_grant(grant).await?.into_inner().id;
@@ -311,7 +310,7 @@ async fn etcd_20590_no_keep_alive_succeeds_after_the_revoke() -> Result<()> {
 
 #[tokio::test]
 async fn etcd_22139_nested_puts_count_against_the_quota() -> Result<()> {
-    let Some(mut tested) = start("etcd 22139", &["--quota-backend-bytes", "400000"]).await? else { return Ok(()) };
+    let mut tested = start(&["--quota-backend-bytes", "400000"]).await?;
     let value = "x".repeat(100_000);
     let mut refused = None;
     for n in 0..40 {
@@ -327,7 +326,7 @@ async fn etcd_22139_nested_puts_count_against_the_quota() -> Result<()> {
 
 #[tokio::test]
 async fn etcd_18879_a_vanished_client_delays_nobody() -> Result<()> {
-    let Some(mut tested) = start("etcd 18879", &[]).await? else { return Ok(()) };
+    let mut tested = start(&[]).await?;
     for n in 0..20 {
         tested.put("a", &n.to_string()).await?;
     }
@@ -347,7 +346,7 @@ async fn etcd_18879_a_vanished_client_delays_nobody() -> Result<()> {
 /// Found by the differential test, without an etcd issue: etcd loses the put, and panics on the next read.
 #[tokio::test]
 async fn compaction_keeps_a_put_that_follows_a_delete_in_one_revision() -> Result<()> {
-    let Some(mut tested) = start("delete and put in one revision", &[]).await? else { return Ok(()) };
+    let mut tested = start(&[]).await?;
     tested.put("k", "1").await?;
     let from_key =
         DeleteRangeRequest { key: Bytes::from_static(b"k"), range_end: Bytes::from_static(b"\0"), prev_kv: false };
@@ -367,7 +366,7 @@ async fn compaction_keeps_a_put_that_follows_a_delete_in_one_revision() -> Resul
 /// transaction, applies the put after the delete, and panics.
 #[tokio::test]
 async fn ignore_value_after_a_delete_does_not_crash_the_server() -> Result<()> {
-    let Some(mut tested) = start("ignore_value after a delete", &[]).await? else { return Ok(()) };
+    let mut tested = start(&[]).await?;
     tested.put("k", "1").await?;
     let from_key =
         DeleteRangeRequest { key: Bytes::from_static(b"k"), range_end: Bytes::from_static(b"\0"), prev_kv: false };

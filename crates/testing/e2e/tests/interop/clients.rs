@@ -1,11 +1,10 @@
 //! Clients with unusual requests that etcd accepts: an invalid `:authority`, and compressed messages.
 
-use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use stentor_e2e::peers::{GO_CLIENT_35, GRPCIO, SERVER, required};
-use stentor_e2e::process::Server;
+use stentor_harness::process::Server;
+use stentor_harness::programs::{self, third_party_or_skip};
 
 /// Program that uses gRPC's Python library. Arguments: target, authority (may be empty), size of the value in bytes.
 const PYTHON: &str = r#"
@@ -36,9 +35,8 @@ fn run(command: &mut Command) -> Result<String> {
 
 #[test]
 fn a_program_with_the_go_client_3_5_0_works() -> Result<()> {
-    let test = "programs with the Go client 3.5.0";
-    let (Some(server), Some(client)) = (required(SERVER, test), required(GO_CLIENT_35, test)) else { return Ok(()) };
-    let server = Server::start(&server, &[])?;
+    let Some(client) = third_party_or_skip("STENTOR_TEST_GO_CLIENT_35") else { return Ok(()) };
+    let server = Server::start(programs::stentor(), &[])?;
     // Test one and two endpoints, with and without a scheme.
     let endpoint = server.endpoint();
     let bare = endpoint.trim_start_matches("http://");
@@ -50,14 +48,13 @@ fn a_program_with_the_go_client_3_5_0_works() -> Result<()> {
 
 #[test]
 fn python_clients_with_several_addresses_or_a_socket_work_and_may_compress() -> Result<()> {
-    let test = "clients with gRPC's Python library";
-    let (Some(server), Some(grpcio)) = (required(SERVER, test), required(GRPCIO, test)) else { return Ok(()) };
-    let server = Server::start(&server, &[])?;
-    let address = server.endpoint().trim_start_matches("http://").to_owned();
+    let Some(grpcio) = third_party_or_skip("STENTOR_TEST_GRPCIO") else { return Ok(()) };
+    let server = Server::start(programs::stentor(), &[])?;
+    let address = server.address();
     let call = |target: &str, authority: &str, size: usize| {
         let mut python = Command::new("python3");
         python.args(["-c", PYTHON, target, authority, &size.to_string()]);
-        run(python.env("PYTHONPATH", Path::new(&grpcio)))
+        run(python.env("PYTHONPATH", &grpcio))
     };
     assert_eq!(call(&format!("ipv4:{address},{address}"), "", 100)?, "ok\n");
     assert_eq!(call(&address, "%2Frun%2Fetcd.sock", 100)?, "ok\n");

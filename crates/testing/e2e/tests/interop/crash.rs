@@ -6,14 +6,15 @@
 
 use anyhow::Result;
 use stentor_e2e::crash::{Options, run};
-use stentor_e2e::peers::{SERVER, number, required};
+use stentor_harness::programs;
+use stentor_harness::settings::{count, seed};
 
 /// Covers etcd issues 13766, 14370, 14685 and 17780.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn acknowledged_writes_survive_random_kills() -> Result<()> {
-    let Some(server) = required(SERVER, "kill -9 under load") else { return Ok(()) };
-    let rounds = number("STENTOR_CRASH_ROUNDS", 10);
-    let report = run(&Options { server, rounds, seed: number("STENTOR_SEED", 1) }).await?;
+    let server = programs::stentor().to_owned();
+    let rounds = count("STENTOR_CRASH_ROUNDS", 10);
+    let report = run(&Options { server, rounds, seed: seed(1) }).await?;
     assert_eq!(report.count("rounds"), rounds);
     let mut reached = vec!["acknowledged writes", "unacknowledged writes", "events of history checked", "leases found"];
     if rounds >= 10 {

@@ -1,18 +1,18 @@
 //! Sends the same random requests to etcd and Stentor. `STENTOR_INTEROP_REQUESTS` sets the number of requests per etcd
 //! version (default 3,000), `STENTOR_SEED` the seed.
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use stentor_e2e::differential::{Options, document, document_matches, run};
-use stentor_e2e::peers::{ETCD_35, ETCD_36, ETCD_37, SERVER, number, required};
+use stentor_harness::programs::{self, Release};
+use stentor_harness::settings::{count, seed};
 
 /// Maximum number of runs if the machine stalls, because leases may then expire at different times.
 const ATTEMPTS: usize = 5;
 
-async fn against(variable: &str, test: &str, auth: bool) -> Result<()> {
-    let (Some(subject), Some(reference)) = (required(SERVER, test), required(variable, test)) else { return Ok(()) };
-    let requests = number("STENTOR_INTEROP_REQUESTS", 3000);
-    let seed = number("STENTOR_SEED", 1);
-    let options = Options { reference, subject, seed, requests, auth, keep_going: false, trace: false };
+async fn against(reference: Release, auth: bool) -> Result<()> {
+    let (subject, reference) = (programs::stentor().to_owned(), reference.etcd);
+    let requests = count("STENTOR_INTEROP_REQUESTS", 3000);
+    let options = Options { reference, subject, seed: seed(1), requests, auth, keep_going: false, trace: false };
     let mut report = run(&options).await?;
     for _ in 1..ATTEMPTS {
         if report.differences.is_empty() || !report.stalled {
@@ -28,23 +28,17 @@ async fn against(variable: &str, test: &str, auth: bool) -> Result<()> {
 }
 
 #[tokio::test]
-async fn answers_and_events_match_etcd_3_5() -> Result<()> {
-    against(ETCD_35, "differential test against etcd 3.5", false).await
+async fn answers_and_events_match_etcd() -> Result<()> {
+    for release in Release::since_or_skip(35) {
+        against(release.clone(), false).await.with_context(|| format!("{release:?}"))?;
+    }
+    Ok(())
 }
 
 #[tokio::test]
-async fn answers_and_events_match_etcd_3_6() -> Result<()> {
-    against(ETCD_36, "differential test against etcd 3.6", false).await
-}
-
-#[tokio::test]
-async fn answers_and_events_match_etcd_3_7() -> Result<()> {
-    against(ETCD_37, "differential test against etcd 3.7", false).await
-}
-
-#[tokio::test]
-async fn answers_and_events_match_etcd_3_7_with_authentication() -> Result<()> {
-    against(ETCD_37, "differential test with authentication", true).await
+async fn answers_and_events_match_etcd_with_authentication() -> Result<()> {
+    let Some(release) = Release::since_or_skip(35).pop() else { return Ok(()) };
+    against(release, true).await
 }
 
 #[test]

@@ -1,23 +1,24 @@
 //! Tests the server with the unmodified crate etcd-client.
 
+use std::path::Path;
+
 use anyhow::{Context, Result, ensure};
 use etcd_client::{
     Client, Compare, CompareOp, DeleteOptions, EventType, GetOptions, LeaseTimeToLiveOptions, LockOptions,
     ProclaimOptions, PutOptions, ResignOptions, Txn, TxnOp, WatchOptions, WatchStream,
 };
-use stentor_e2e::peers::{ETCD_37, SERVER, required};
-use stentor_e2e::process::Server;
+use stentor_harness::process::Server;
+use stentor_harness::programs;
 
-async fn start(test: &str) -> Result<Option<(Server, Client)>> {
-    let Some(binary) = required(SERVER, test) else { return Ok(None) };
-    let server = Server::start(&binary, &[])?;
+async fn start() -> Result<(Server, Client)> {
+    let server = Server::start(programs::stentor(), &[])?;
     let client = Client::connect([server.endpoint()], None).await?;
-    Ok(Some((server, client)))
+    Ok((server, client))
 }
 
 #[tokio::test]
 async fn keys_are_written_read_and_deleted() -> Result<()> {
-    let Some((_server, mut client)) = start("etcd-client: keys").await? else { return Ok(()) };
+    let (_server, mut client) = start().await?;
     client.put("a", "1", None).await?;
     let put = client.put("a", "2", Some(PutOptions::new().with_prev_key())).await?;
     assert_eq!(put.prev_key().context("no previous pair")?.value(), b"1");
@@ -35,7 +36,7 @@ async fn keys_are_written_read_and_deleted() -> Result<()> {
 
 #[tokio::test]
 async fn transactions_execute_the_matching_branch() -> Result<()> {
-    let Some((_server, mut client)) = start("etcd-client: transactions").await? else { return Ok(()) };
+    let (_server, mut client) = start().await?;
     client.put("a", "1", None).await?;
     let txn = Txn::new()
         .when([Compare::value("a", CompareOp::Equal, "1")])
@@ -50,7 +51,7 @@ async fn transactions_execute_the_matching_branch() -> Result<()> {
 
 #[tokio::test]
 async fn leases_are_granted_renewed_and_revoked() -> Result<()> {
-    let Some((_server, mut client)) = start("etcd-client: leases").await? else { return Ok(()) };
+    let (_server, mut client) = start().await?;
     let id = client.lease_grant(60, None).await?.id();
     client.put("held", "x", Some(PutOptions::new().with_lease(id))).await?;
     let (mut keeper, mut answers) = client.lease_keep_alive(id).await?;
@@ -66,32 +67,30 @@ async fn leases_are_granted_renewed_and_revoked() -> Result<()> {
     Ok(())
 }
 
-#[tokio::test]
-async fn locks_and_elections_work_as_on_etcd() -> Result<()> {
-    for server in [SERVER, ETCD_37] {
-        let Some(binary) = required(server, "etcd-client: locks and elections") else { continue };
-        let server = Server::start(&binary, &[])?;
-        let mut client = Client::connect([server.endpoint()], None).await?;
-        let (one, two) = (client.lease_grant(60, None).await?.id(), client.lease_grant(60, None).await?.id());
-        let held = client.lock("l", Some(LockOptions::new().with_lease(one))).await?.key().to_vec();
-        assert_eq!(held, format!("l/{one:x}").into_bytes());
-        let mut other = client.clone();
-        let waiting = tokio::spawn(async move { other.lock("l", Some(LockOptions::new().with_lease(two))).await });
-        client.unlock(held).await?;
-        assert_eq!(waiting.await??.key(), format!("l/{two:x}").as_bytes());
+async fn locks_and_elections_work(binary: &Path) -> Result<()> {
+    let server = Server::start(binary, &[])?;
+    let mut client = Client::connect([server.endpoint()], None).await?;
+    let (one, two) = (client.lease_grant(60, None).await?.id(), client.lease_grant(60, None).await?.id());
+    let held = client.lock("l", Some(LockOptions::new().with_lease(one))).await?.key().to_vec();
+    assert_eq!(held, format!("l/{one:x}").into_bytes());
+    let mut other = client.clone();
+    let waiting = tokio::spawn(async move { other.lock("l", Some(LockOptions::new().with_lease(two))).await });
+    client.unlock(held).await?;
+    assert_eq!(waiting.await??.key(), format!("l/{two:x}").as_bytes());
 
-        let mut campaign = client.campaign("e", "one", one).await?;
-        let leader = campaign.take_leader().context("no leader")?;
-        let mut leaders = client.observe("e").await?;
-        client.proclaim("uno", Some(ProclaimOptions::new().with_leader(leader.clone()))).await?;
-        let observed = leaders.message().await?.context("the stream ended")?;
-        ensure!([&b"one"[..], b"uno"].contains(&observed.kv().context("no leader")?.value()), "{observed:?}");
-        client.resign(Some(ResignOptions::new().with_leader(leader))).await?;
-        let error = client.leader("e").await.err().context("there is no leader")?;
-        ensure!(error.to_string().contains("election: no leader"), "{error}");
-    }
+    let mut campaign = client.campaign("e", "one", one).await?;
+    let leader = campaign.take_leader().context("no leader")?;
+    let mut leaders = client.observe("e").await?;
+    client.proclaim("uno", Some(ProclaimOptions::new().with_leader(leader.clone()))).await?;
+    let observed = leaders.message().await?.context("the stream ended")?;
+    ensure!([&b"one"[..], b"uno"].contains(&observed.kv().context("no leader")?.value()), "{observed:?}");
+    client.resign(Some(ResignOptions::new().with_leader(leader))).await?;
+    let error = client.leader("e").await.err().context("there is no leader")?;
+    ensure!(error.to_string().contains("election: no leader"), "{error}");
     Ok(())
 }
+
+with_each_server!(locks_and_elections_work since 35);
 
 /// Returns the revisions of the next `count` events, which must be puts of the key `hello`.
 async fn revisions(watch: &mut WatchStream, count: usize) -> Result<Vec<i64>> {
@@ -110,7 +109,7 @@ async fn revisions(watch: &mut WatchStream, count: usize) -> Result<Vec<i64>> {
 
 #[tokio::test]
 async fn watches_resume_after_kill_9() -> Result<()> {
-    let Some((mut server, mut client)) = start("etcd-client: watch").await? else { return Ok(()) };
+    let (mut server, mut client) = start().await?;
     client.put("hello", "world1", None).await?;
     client.put("hello", "world2", None).await?;
     let mut watch = client.watch("hello", Some(WatchOptions::new().with_start_revision(1))).await?;
@@ -130,7 +129,7 @@ async fn watches_resume_after_kill_9() -> Result<()> {
 
 #[tokio::test]
 async fn maintenance_calls_succeed() -> Result<()> {
-    let Some((_server, mut client)) = start("etcd-client: maintenance").await? else { return Ok(()) };
+    let (_server, mut client) = start().await?;
     client.put("a", "1", None).await?;
     let status = client.status().await?;
     ensure!(status.version().starts_with("3.") && status.db_size() > 0 && status.leader() != 0, "{status:?}");

@@ -4,16 +4,15 @@ use anyhow::{Context, Result, ensure};
 use etcd_client::{
     Client, ConnectOptions, Error, GetOptions, Permission, PermissionType, RoleRevokePermissionOptions, UserAddOptions,
 };
-use stentor_e2e::peers::{SERVER, required};
-use stentor_e2e::process::Server;
+use stentor_harness::process::Server;
+use stentor_harness::programs;
 use stentor_proto::EtcdError;
 
 /// Starts a server and connects without a user.
-async fn start(test: &str) -> Result<Option<(Server, Client)>> {
-    let Some(binary) = required(SERVER, test) else { return Ok(None) };
-    let server = Server::start(&binary, &["--bcrypt-cost=4"])?;
+async fn start() -> Result<(Server, Client)> {
+    let server = Server::start(programs::stentor(), &["--bcrypt-cost=4"])?;
     let client = Client::connect([server.endpoint()], None).await?;
-    Ok(Some((server, client)))
+    Ok((server, client))
 }
 
 async fn connect_as(server: &Server, user: &str, password: &str) -> Result<Client, Error> {
@@ -36,7 +35,7 @@ fn refused<T>(result: Result<T, Error>, error: EtcdError) -> Result<()> {
 
 #[tokio::test]
 async fn authentication_is_enabled_and_disabled() -> Result<()> {
-    let Some((server, mut client)) = start("etcd-client: authentication").await? else { return Ok(()) };
+    let (server, mut client) = start().await?;
     refused(client.auth_enable().await, EtcdError::RootUserNotExist)?;
     client.user_add("root", "secret", None).await?;
     refused(client.auth_enable().await, EtcdError::RootRoleNotExist)?;
@@ -54,7 +53,7 @@ async fn authentication_is_enabled_and_disabled() -> Result<()> {
 
 #[tokio::test]
 async fn roles_are_managed() -> Result<()> {
-    let Some((server, mut client)) = start("etcd-client: roles").await? else { return Ok(()) };
+    let (server, mut client) = start().await?;
     let mut root = enable(&server, &mut client).await?;
     root.role_add("r1").await?;
     root.role_add("r2").await?;
@@ -85,7 +84,7 @@ async fn roles_are_managed() -> Result<()> {
 
 #[tokio::test]
 async fn users_are_managed() -> Result<()> {
-    let Some((server, mut client)) = start("etcd-client: users").await? else { return Ok(()) };
+    let (server, mut client) = start().await?;
     let mut root = enable(&server, &mut client).await?;
     root.user_add("ann", "one", None).await?;
     root.user_add("ben", "", Some(UserAddOptions::new().with_no_pwd())).await?;
@@ -111,7 +110,7 @@ async fn users_are_managed() -> Result<()> {
 
 #[tokio::test]
 async fn users_access_only_permitted_keys() -> Result<()> {
-    let Some((server, mut client)) = start("etcd-client: permissions").await? else { return Ok(()) };
+    let (server, mut client) = start().await?;
     let mut root = enable(&server, &mut client).await?;
     root.user_add("ann", "one", None).await?;
     root.role_add("r1").await?;

@@ -2,21 +2,17 @@
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
-use stentor_e2e::peers::{CTL, ETCDCTLS, SERVER, required, skipped};
-use stentor_e2e::process::Server;
+use stentor_harness::process::Server;
+use stentor_harness::programs::{self, Release};
 
-use crate::tool::Tool;
+use super::tool::{Tool, all_tools};
 
-/// Runs `check` with a new server and a tool. Reports a skipped test if either program is missing.
-fn with(variable: &str, test: &str, check: fn(&Tool, &Server) -> Result<()>) -> Result<()> {
-    let test = format!("{test} with {variable}");
-    let (Some(server), Some(tool)) = (required(SERVER, &test), required(variable, &test)) else { return Ok(()) };
-    let server = Server::start(&server, &[])?;
-    check(&Tool::new(&tool, &server.endpoint()), &server).with_context(|| test)
-}
-
-fn with_each(test: &str, check: fn(&Tool, &Server) -> Result<()>) -> Result<()> {
-    ETCDCTLS.iter().chain([&CTL]).try_for_each(|variable| with(variable, test, check))
+/// Runs `check` with each tool, on a new server each.
+fn with_each(check: fn(&Tool, &Server) -> Result<()>) -> Result<()> {
+    all_tools().iter().try_for_each(|tool| {
+        let server = Server::start(programs::stentor(), &[])?;
+        check(&Tool::new(tool, &server.endpoint()), &server).with_context(|| tool.display().to_string())
+    })
 }
 
 fn number(value: &Value, path: &str) -> Result<i64> {
@@ -25,7 +21,7 @@ fn number(value: &Value, path: &str) -> Result<i64> {
 
 #[test]
 fn keys_are_written_read_and_deleted() -> Result<()> {
-    with_each("keys", |tool, _| {
+    with_each(|tool, _| {
         tool.prints(&["put", "a", "1"], "OK\n")?;
         tool.prints(&["put", "a", "2", "--prev-kv"], "OK\na\n1\n")?;
         tool.prints(&["put", "b", "3"], "OK\n")?;
@@ -39,28 +35,28 @@ fn keys_are_written_read_and_deleted() -> Result<()> {
         ensure!(count.contains("\"Count\" : 2"), "{count}");
         tool.prints(&["del", "a", "z"], "2\n")?;
         tool.prints(&["del", "a"], "0\n")?;
-        let refused = tool.run_with(&["get", "a", "--rev=999"], "")?;
-        assert_eq!(refused.code, Some(1));
-        ensure!(refused.stderr.contains("required revision is a future revision"), "{refused:?}");
+        let refused = tool.run_with(&["get", "a", "--rev=999"], "");
+        assert_eq!(refused.code, 1);
+        ensure!(refused.err.contains("required revision is a future revision"), "{refused:?}");
         Ok(())
     })
 }
 
 #[test]
 fn transactions_execute_the_matching_branch() -> Result<()> {
-    with_each("transactions", |tool, _| {
+    with_each(|tool, _| {
         tool.prints(&["put", "a", "1"], "OK\n")?;
-        let done = tool.run_with(&["txn"], "value(\"a\") = \"1\"\n\nput b 2\nget a\n\ndel a\n\n")?;
-        assert_eq!((done.code, done.stdout.as_str()), (Some(0), "SUCCESS\n\nOK\n\na\n1\n"), "{}", done.stderr);
-        let done = tool.run_with(&["txn"], "version(\"a\") > \"5\"\n\nput b 2\n\ndel a\nget b\n\n")?;
-        assert_eq!((done.code, done.stdout.as_str()), (Some(0), "FAILURE\n\n1\n\nb\n2\n"), "{}", done.stderr);
+        let done = tool.run_with(&["txn"], "value(\"a\") = \"1\"\n\nput b 2\nget a\n\ndel a\n\n");
+        assert_eq!((done.code, done.out.as_str()), (0, "SUCCESS\n\nOK\n\na\n1\n"), "{}", done.err);
+        let done = tool.run_with(&["txn"], "version(\"a\") > \"5\"\n\nput b 2\n\ndel a\nget b\n\n");
+        assert_eq!((done.code, done.out.as_str()), (0, "FAILURE\n\n1\n\nb\n2\n"), "{}", done.err);
         Ok(())
     })
 }
 
 #[test]
 fn leases_are_granted_renewed_and_revoked() -> Result<()> {
-    with_each("leases", |tool, _| {
+    with_each(|tool, _| {
         let granted = tool.run(&["lease", "grant", "100"])?;
         let id = granted.split_whitespace().nth(1).context("no lease id")?.to_owned();
         assert_eq!(granted, format!("lease {id} granted with TTL(100s)\n"));
@@ -71,37 +67,37 @@ fn leases_are_granted_renewed_and_revoked() -> Result<()> {
         tool.prints(&["lease", "list"], &format!("found 1 leases\n{id}\n"))?;
         tool.prints(&["lease", "revoke", &id], &format!("lease {id} revoked\n"))?;
         tool.prints(&["get", "held"], "")?;
-        let gone = tool.run_with(&["lease", "revoke", &id], "")?;
-        assert_eq!(gone.code, Some(1));
-        ensure!(gone.stderr.contains("requested lease not found"), "{gone:?}");
+        let gone = tool.run_with(&["lease", "revoke", &id], "");
+        assert_eq!(gone.code, 1);
+        ensure!(gone.err.contains("requested lease not found"), "{gone:?}");
         Ok(())
     })
 }
 
 #[test]
 fn compacted_revisions_are_unavailable() -> Result<()> {
-    with_each("compaction", |tool, _| {
+    with_each(|tool, _| {
         for value in ["1", "2", "3"] {
             tool.prints(&["put", "a", value], "OK\n")?;
         }
         tool.prints(&["compaction", "3"], "compacted revision 3\n")?;
         tool.prints(&["compaction", "--physical", "4"], "compacted revision 4\n")?;
-        let refused = tool.run_with(&["get", "a", "--rev=2"], "")?;
-        assert_eq!(refused.code, Some(1));
-        ensure!(refused.stderr.contains("required revision has been compacted"), "{refused:?}");
-        let watch = tool.run_with(&["watch", "a", "--rev=2"], "")?;
-        ensure!(watch.code != Some(0) && watch.stderr.contains("required revision has been compacted"), "{watch:?}");
+        let refused = tool.run_with(&["get", "a", "--rev=2"], "");
+        assert_eq!(refused.code, 1);
+        ensure!(refused.err.contains("required revision has been compacted"), "{refused:?}");
+        let watch = tool.run_with(&["watch", "a", "--rev=2"], "");
+        ensure!(watch.code != 0 && watch.err.contains("required revision has been compacted"), "{watch:?}");
         Ok(())
     })
 }
 
 #[test]
 fn endpoints_and_members_report_their_state() -> Result<()> {
-    with_each("endpoints and members", |tool, server| {
+    with_each(|tool, server| {
         tool.prints(&["put", "a", "1"], "OK\n")?;
-        let health = tool.run_with(&["endpoint", "health"], "")?;
-        assert_eq!(health.code, Some(0), "{health:?}");
-        ensure!(format!("{}{}", health.stdout, health.stderr).contains("is healthy: successfully committed proposal"));
+        let health = tool.run_with(&["endpoint", "health"], "");
+        assert_eq!(health.code, 0, "{health:?}");
+        ensure!(format!("{}{}", health.out, health.err).contains("is healthy: successfully committed proposal"));
         let status = tool.json(&["endpoint", "status"])?;
         assert_eq!(number(&status, "/0/Status/header/revision")?, 2);
         ensure!(number(&status, "/0/Status/dbSize")? > 0, "{status}");
@@ -110,18 +106,18 @@ fn endpoints_and_members_report_their_state() -> Result<()> {
         let hash = tool.json(&["endpoint", "hashkv"])?;
         ensure!(number(&hash, "/0/HashKV/hash")? != 0, "{hash}");
         let members = tool.json(&["member", "list"])?;
-        assert_eq!(members.pointer("/members/0/name"), Some(&json!("interop")));
+        assert_eq!(members.pointer("/members/0/name"), Some(&json!("default")));
         assert_eq!(members.pointer("/members/0/clientURLs"), Some(&json!([server.endpoint()])));
         let listed = tool.run(&["member", "list"])?;
         assert_eq!(listed.lines().count(), 1);
-        ensure!(listed.contains(", started, interop, "), "{listed}");
+        ensure!(listed.contains(", started, default, "), "{listed}");
         Ok(())
     })
 }
 
 #[test]
 fn defragmentation_and_snapshots_succeed() -> Result<()> {
-    with_each("maintenance", |tool, server| {
+    with_each(|tool, server| {
         tool.prints(&["put", "a", "1"], "OK\n")?;
         tool.prints(&["alarm", "list"], "")?;
         tool.prints(&["alarm", "disarm"], "")?;
@@ -141,7 +137,7 @@ fn defragmentation_and_snapshots_succeed() -> Result<()> {
 
 #[test]
 fn users_have_the_permissions_of_their_roles() -> Result<()> {
-    with_each("users and roles", |tool, _| {
+    with_each(|tool, _| {
         tool.prints(&["user", "add", "root:secret"], "User root created\n")?;
         tool.prints(&["user", "grant-role", "root", "root"], "Role root is granted to user root\n")?;
         tool.prints(&["role", "add", "worker"], "Role worker created\n")?;
@@ -159,8 +155,8 @@ fn users_have_the_permissions_of_their_roles() -> Result<()> {
             (&["--user=me:wrong", "get", "/task/1"], "authentication failed, invalid user ID or password"),
             (&["get", "/task/1"], "user name is empty"),
         ] {
-            let refused = tool.run_with(arguments, "")?;
-            ensure!(refused.code != Some(0) && refused.stderr.contains(message), "{arguments:?}: {refused:?}");
+            let refused = tool.run_with(arguments, "");
+            ensure!(refused.code != 0 && refused.err.contains(message), "{arguments:?}: {refused:?}");
         }
         tool.prints(&["--user=root:secret", "user", "get", "me"], "User: me\nRoles: worker\n")?;
         tool.prints(&["--user=root:secret", "user", "delete", "me"], "User me deleted\n")?;
@@ -169,16 +165,13 @@ fn users_have_the_permissions_of_their_roles() -> Result<()> {
     })
 }
 
-/// Takes a minute, so it runs only if `STENTOR_TEST_CHECK_PERF` is set.
 #[test]
+#[ignore = "takes a minute"]
 fn performance_checks_remove_their_keys() -> Result<()> {
-    if std::env::var_os("STENTOR_TEST_CHECK_PERF").is_none() {
-        skipped("etcdctl check perf takes a minute: set STENTOR_TEST_CHECK_PERF to run it");
-        return Ok(());
-    }
-    with(ETCDCTLS[1], "check perf", |tool, _| {
-        let mut perf = tool.start(&["check", "perf", "--load=s"])?;
-        perf.wait_for_end(std::time::Duration::from_secs(120))?;
-        tool.prints(&["get", "/etcdctl-check-perf/", "--prefix", "--keys-only"], "")
-    })
+    let Some(release) = Release::newest_or_skip() else { return Ok(()) };
+    let server = Server::start(programs::stentor(), &[])?;
+    let tool = Tool::new(&release.etcdctl, &server.endpoint());
+    // Its verdict depends on the machine.
+    tool.run_with(&["check", "perf", "--load=s"], "");
+    tool.prints(&["get", "/etcdctl-check-perf/", "--prefix", "--keys-only"], "")
 }

@@ -7,10 +7,10 @@ use anyhow::{Context, Result, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
-use stentor_e2e::peers::{CTL, SERVER, required};
-use stentor_e2e::process::Server;
+use stentor_harness::process::Server;
+use stentor_harness::programs;
 
-use crate::tool::Tool;
+use super::tool::Tool;
 
 /// Returns all files below a directory with their contents.
 fn contents(directory: &Path) -> Result<BTreeMap<PathBuf, Vec<u8>>> {
@@ -37,10 +37,8 @@ fn text(value: &Value) -> Result<String> {
 
 #[test]
 fn the_log_contains_acknowledged_writes_once_and_in_order() -> Result<()> {
-    let test = "log dump after kill -9";
-    let (Some(binary), Some(ctl)) = (required(SERVER, test), required(CTL, test)) else { return Ok(()) };
-    let mut server = Server::start(&binary, &["--stentor-keep-log"])?;
-    let ctl = Tool::new(&ctl, &server.endpoint());
+    let mut server = Server::start(programs::stentor(), &["--stentor-keep-log"])?;
+    let ctl = Tool::new(programs::stentorctl(), &server.endpoint());
     let data = server.data_dir();
     let mut expected: Vec<(String, String)> = Vec::new();
     for n in 0..20 {
@@ -48,16 +46,16 @@ fn the_log_contains_acknowledged_writes_once_and_in_order() -> Result<()> {
         ctl.prints(&["put", &key, &value], "OK\n")?;
         expected.push((key, value));
     }
-    let txn = ctl.run_with(&["txn"], "mod(\"k0\") > \"0\"\n\nput k0 again\n\ndel k1\n\n")?;
-    ensure!(txn.code == Some(0), "{txn:?}");
+    let txn = ctl.run_with(&["txn"], "mod(\"k0\") > \"0\"\n\nput k0 again\n\ndel k1\n\n");
+    ensure!(txn.code == 0, "{txn:?}");
     ctl.prints(&["del", "k2"], "1\n")?;
     let granted = ctl.run(&["lease", "grant", "1000"])?;
     let lease = granted.split_whitespace().nth(1).context("no lease id")?.to_owned();
     ctl.prints(&["lease", "revoke", &lease], &format!("lease {lease} revoked\n"))?;
     ctl.prints(&["compaction", "5"], "compacted revision 5\n")?;
 
-    let refused = ctl.run_with(&["log", "dump", "--data-dir", &data.to_string_lossy()], "")?;
-    ensure!(refused.code == Some(1) && refused.stderr.contains("in use by a running server"), "{refused:?}");
+    let refused = ctl.run_with(&["log", "dump", "--data-dir", &data.to_string_lossy()], "");
+    ensure!(refused.code == 1 && refused.err.contains("in use by a running server"), "{refused:?}");
 
     server.kill();
     let before = contents(&data)?;
@@ -85,7 +83,7 @@ fn the_log_contains_acknowledged_writes_once_and_in_order() -> Result<()> {
     // Corruption in the middle of the log must be reported with its position. The tool must not treat it as the end of
     // the log.
     let log = data.join("log");
-    let copy = server.data_dir().with_file_name("damaged");
+    let copy = server.path("damaged");
     std::fs::create_dir_all(&copy)?;
     for (path, mut bytes) in contents(&log)? {
         if let Some(at) = bytes.windows(2).position(|pair| pair == b"v5") {
@@ -94,8 +92,8 @@ fn the_log_contains_acknowledged_writes_once_and_in_order() -> Result<()> {
         std::fs::write(copy.join(path.file_name().context("no name")?), bytes)?;
     }
     let (data, copy) = (data.to_string_lossy(), copy.to_string_lossy());
-    let damaged = ctl.run_with(&["log", "dump", "--data-dir", &data, "--wal-dir", &copy], "")?;
-    ensure!(damaged.code == Some(1) && damaged.stderr.contains("the log is damaged: "), "{damaged:?}");
+    let damaged = ctl.run_with(&["log", "dump", "--data-dir", &data, "--wal-dir", &copy], "");
+    ensure!(damaged.code == 1 && damaged.err.contains("the log is damaged: "), "{damaged:?}");
 
     server.restart()?;
     ctl.prints(&["get", "k0", "--print-value-only"], "again\n")

@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use stentor_e2e::peers::{CTL, ETCD_34, ETCD_35, ETCD_36, ETCD_37, ETCDCTLS, ETCDUTL_36, ETCDUTL_37, SERVER, required};
-use stentor_e2e::process::Server;
+use stentor_harness::process::{Peer, Server};
+use stentor_harness::programs::{self, Release};
 
-use crate::tool::Tool;
+use super::tool::Tool;
 
 /// Maximum time until a lease has less than its full TTL.
 const COUNTDOWN: Duration = Duration::from_secs(90);
@@ -31,17 +31,17 @@ struct Content {
 
 fn content(ctl: &Tool, compacted: i64, newest: i64) -> Result<Content> {
     let at = |revision: i64| -> Result<Result<Value, String>> {
-        let output = ctl.run_with(&["get", "", "--prefix", &format!("--rev={revision}"), "-w", "json"], "")?;
-        if output.code != Some(0) {
-            return Ok(Err(output.stderr));
+        let output = ctl.run_with(&["get", "", "--prefix", &format!("--rev={revision}"), "-w", "json"], "");
+        if output.code != 0 {
+            return Ok(Err(output.err));
         }
-        let range: Value = serde_json::from_str(&output.stdout)?;
+        let range: Value = serde_json::from_str(&output.out)?;
         Ok(Ok(range["kvs"].clone()))
     };
-    let watch = ctl.start(&["watch", "", "--prefix", &format!("--rev={compacted}")])?;
+    let mut watch = ctl.start(&["watch", "", "--prefix", &format!("--rev={compacted}")]);
     let mut events = Vec::new();
     while events.last().is_none_or(|line| line != LAST) {
-        events.push(watch.line()?);
+        events.push(watch.line());
     }
     let mut ids = leases(ctl)?;
     ids.sort();
@@ -72,8 +72,8 @@ fn fill(ctl: &Tool) -> Result<()> {
     ctl.prints(&["put", "a", "2"], "OK\n")?;
     ctl.prints(&["put", "b", "1"], "OK\n")?;
     ctl.prints(&["del", "b"], "1\n")?;
-    let txn = ctl.run_with(&["txn"], "\nput c 1\nput d 1\n\n\n")?;
-    ensure!(txn.code == Some(0), "{txn:?}");
+    let txn = ctl.run_with(&["txn"], "\nput c 1\nput d 1\n\n\n");
+    ensure!(txn.code == 0, "{txn:?}");
     for ttl in ["5000", "6000"] {
         let granted = ctl.run(&["lease", "grant", ttl])?;
         let lease = granted.split_whitespace().nth(1).context("no lease id")?;
@@ -104,8 +104,8 @@ fn check_logins(ctl: impl Fn(&str) -> Tool) -> Result<()> {
         ("reader:password", ["put", "a", "3"], "permission denied"),
         ("reader:secret", ["get", "a", "b"], "authentication failed"),
     ] {
-        let refused = ctl(user).run_with(&command, "")?;
-        ensure!(refused.code != Some(0) && refused.stderr.contains(error), "{user} {command:?}: {refused:?}");
+        let refused = ctl(user).run_with(&command, "");
+        ensure!(refused.code != 0 && refused.err.contains(error), "{user} {command:?}: {refused:?}");
     }
     Ok(())
 }
@@ -126,44 +126,40 @@ fn check_countdown(ctl: &Tool) -> Result<()> {
 
 /// Restores a snapshot into a new server, which is not started yet. `restorer` may be a tool of etcd or Stentor.
 fn restored(server: &Path, restorer: &Tool, file: &Path, flags: &[&str]) -> Result<Server> {
-    let server = Server::new_cluster(server, 1, &[])?.pop().context("no server")?;
-    let ((name, cluster), data) = (server.place(), server.data_dir());
-    let (_, url) = cluster.split_once('=').context("no URL")?;
+    let server = Server::new(server, &[])?;
+    let (Peer { name, url, cluster, .. }, data) = (server.peer.as_ref().context("no peer URL")?, server.data_dir());
     let (file, data) = (file.to_string_lossy(), data.to_string_lossy());
     let place = ["--name", name, "--initial-cluster", cluster, "--initial-advertise-peer-urls", url];
     restorer.run(&[&["snapshot", "restore", &file, "--data-dir", &data], &place[..], flags].concat())?;
     Ok(server)
 }
 
-/// Moves data from a version of etcd to Stentor and back. `etcdutl` is the tool that restores snapshots in this version.
-fn moved(etcd: &str, etcdctl: &str, etcdutl: &str) -> Result<()> {
-    let test = format!("moving data from {etcd} and back");
-    let (Some(stentor), Some(ctl)) = (required(SERVER, &test), required(CTL, &test)) else { return Ok(()) };
-    let (Some(etcd), Some(etcdctl)) = (required(etcd, &test), required(etcdctl, &test)) else { return Ok(()) };
-    let Some(etcdutl) = required(etcdutl, &test) else { return Ok(()) };
+fn move_and_back(release: &Release) -> Result<()> {
+    let (stentor, ctl, Release { etcd, etcdctl, .. }) = (programs::stentor(), programs::stentorctl(), release);
+    let etcdutl = release.restorer().context("the variable for etcdutl is not set")?;
     let user = |server: &Server, user: &str| {
-        Tool::new(&ctl, &server.endpoint()).with_flags(&["--user".to_owned(), user.to_owned()])
+        Tool::new(ctl, &server.endpoint()).with_flags(&["--user".to_owned(), user.to_owned()])
     };
     let root = |server: &Server| user(server, "root:secret");
     let directory = tempfile::tempdir()?;
     let file = |name: &str| directory.path().join(name);
     let (from_etcd, from_stentor, for_etcd) = (file("from-etcd.db"), file("from-stentor.snap"), file("for-etcd.db"));
 
-    let old = Server::start(&etcd, &[])?;
-    fill(&Tool::new(&ctl, &old.endpoint()))?;
+    let old = Server::start(etcd, &[])?;
+    fill(&Tool::new(ctl, &old.endpoint()))?;
     let newest = 10;
     let expected = content(&root(&old), 3, newest)?;
     ensure!(expected.revisions.iter().filter(|revision| revision.is_ok()).count() == 8, "{expected:?}");
     ensure!(expected.leases.len() == 2 && expected.events.contains(&"DELETE".to_owned()), "{expected:?}");
     let flags = ["--user".to_owned(), "root:secret".to_owned()];
-    let saver = Tool::new(&etcdctl, &old.endpoint()).with_flags(&flags);
+    let saver = Tool::new(etcdctl, &old.endpoint()).with_flags(&flags);
     saver.run(&["snapshot", "save", &from_etcd.to_string_lossy()])?;
     drop(old);
 
-    let offline = Tool::offline(&ctl);
+    let offline = Tool::offline(ctl);
     let status = offline.json(&["snapshot", "status", &from_etcd.to_string_lossy()])?;
     ensure!(status["revision"] == newest && status["totalKey"] == 6, "{status}");
-    let mut new = restored(&stentor, &offline, &from_etcd, &["--bump-revision=0"])?;
+    let mut new = restored(stentor, &offline, &from_etcd, &["--bump-revision=0"])?;
     new.restart()?;
     assert_eq!(content(&root(&new), 3, newest)?, expected);
     check_logins(|name| user(&new, name))?;
@@ -172,11 +168,11 @@ fn moved(etcd: &str, etcdctl: &str, etcdutl: &str) -> Result<()> {
     drop(new);
 
     offline.run(&["snapshot", "export", &from_stentor.to_string_lossy(), &for_etcd.to_string_lossy()])?;
-    let mut back = restored(&etcd, &Tool::offline(&etcdutl), &for_etcd, &[])?;
+    let mut back = restored(etcd, &Tool::offline(&etcdutl), &for_etcd, &[])?;
     // The database file of a member has no hash.
     let database = back.data_dir().join("member/snap/db");
-    ensure!(restored(&stentor, &offline, &database, &[]).is_err(), "the missing hash was ignored");
-    let mut copy = restored(&stentor, &offline, &database, &["--bump-revision=0", "--skip-hash-check"])?;
+    ensure!(restored(stentor, &offline, &database, &[]).is_err(), "the missing hash was ignored");
+    let mut copy = restored(stentor, &offline, &database, &["--bump-revision=0", "--skip-hash-check"])?;
     back.restart()?;
     assert_eq!(content(&root(&back), 3, newest)?, expected);
     check_logins(|name| user(&back, name))?;
@@ -188,21 +184,6 @@ fn moved(etcd: &str, etcdctl: &str, etcdutl: &str) -> Result<()> {
 }
 
 #[test]
-fn data_moves_from_etcd_3_4_and_back() -> Result<()> {
-    moved(ETCD_34, ETCDCTLS[0], ETCDCTLS[0])
-}
-
-#[test]
-fn data_moves_from_etcd_3_5_and_back() -> Result<()> {
-    moved(ETCD_35, ETCDCTLS[1], ETCDCTLS[1])
-}
-
-#[test]
-fn data_moves_from_etcd_3_6_and_back() -> Result<()> {
-    moved(ETCD_36, ETCDCTLS[2], ETCDUTL_36)
-}
-
-#[test]
-fn data_moves_from_etcd_3_7_and_back() -> Result<()> {
-    moved(ETCD_37, ETCDCTLS[3], ETCDUTL_37)
+fn data_moves_from_etcd_and_back() -> Result<()> {
+    Release::all_or_skip().iter().try_for_each(|release| move_and_back(release).with_context(|| format!("{release:?}")))
 }

@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use serde_json::json;
 use stentor_e2e::client::Client;
-use stentor_e2e::peers::{PATRONI, POSTGRESQL, SERVER, required, skipped};
-use stentor_e2e::process::{Server, free_port};
-use stentor_e2e::{launch, stream};
+use stentor_e2e::stream;
+use stentor_harness::process::{ENDS_WITH_PARENT, Server, free_port};
+use stentor_harness::programs::{self, third_party_or_skip};
 use stentor_proto::EtcdError;
 use stentor_proto::authpb::Permission;
 use stentor_proto::authpb::permission::Type;
@@ -54,7 +54,7 @@ impl Node {
     /// Starts a new member of the PostgreSQL cluster.
     fn start(name: &str, etcd: &str, packages: &Path, postgresql: &Path) -> Result<Node> {
         let directory = tempfile::tempdir()?;
-        let (api_port, port) = (free_port()?, free_port()?);
+        let (api_port, port) = (free_port(), free_port());
         let (api, address) = (format!("127.0.0.1:{api_port}"), format!("127.0.0.1:{port}"));
         let configuration = json!({
             "scope": "demo",
@@ -91,8 +91,9 @@ impl Node {
 
     fn restart(&mut self) -> Result<()> {
         let mut log = File::options().create(true).append(true).open(self.directory.path().join("log"))?;
-        let program = Path::new(env!("CARGO_BIN_EXE_stentor-e2e"));
-        let mut command = launch::command(program, Path::new("unshare"), None);
+        let [program, flag] = ENDS_WITH_PARENT;
+        let mut command = Command::new(program);
+        command.args([flag, "unshare"]);
         command.args(UNSHARE).args(["python3", "-m", "patroni"]).arg(self.directory.path().join("patroni.yml"));
         command.env("PYTHONPATH", &self.packages).stdin(Stdio::null()).stdout(Stdio::null());
         let mut process = command.stderr(Stdio::piped()).spawn()?;
@@ -185,19 +186,17 @@ async fn enable_authentication(client: &mut Client) -> Result<()> {
 
 #[tokio::test]
 async fn patroni_replaces_a_failed_postgresql_with_authentication() -> Result<()> {
-    let test = "Patroni with PostgreSQL";
-    let Some(server) = required(SERVER, test) else { return Ok(()) };
-    let (Some(packages), Some(postgresql)) = (required(PATRONI, test), required(POSTGRESQL, test)) else {
-        return Ok(());
-    };
-    if !Command::new("unshare").args(UNSHARE).arg("true").output().is_ok_and(|output| output.status.success()) {
-        skipped("Patroni with PostgreSQL: this system doesn't permit to create namespaces with `unshare`");
+    let Some(packages) = third_party_or_skip("STENTOR_TEST_PATRONI") else { return Ok(()) };
+    let Some(postgresql) = third_party_or_skip("STENTOR_TEST_POSTGRESQL") else { return Ok(()) };
+    let namespaces = Command::new("unshare").args(UNSHARE).arg("true").output().context("cannot run unshare")?;
+    if !namespaces.status.success() {
+        stentor_harness::skip(String::from_utf8_lossy(&namespaces.stderr).trim());
         return Ok(());
     }
-    let mut server = Server::start(&server, &[])?;
+    let mut server = Server::start(programs::stentor(), &[])?;
     enable_authentication(&mut Client::connect(&server.endpoint()).await?).await?;
-    let endpoint = server.endpoint();
-    let start = |name| Node::start(name, endpoint.trim_start_matches("http://"), &packages, &postgresql);
+    let address = server.address();
+    let start = |name| Node::start(name, &address, &packages, &postgresql);
     let mut nodes = [start("first")?, start("second")?];
 
     until("one node leads", &nodes, async || nodes[0].is("primary").await || nodes[1].is("primary").await).await?;
@@ -209,7 +208,7 @@ async fn patroni_replaces_a_failed_postgresql_with_authentication() -> Result<()
     until("the replica has the row", &nodes, async || count(&nodes[replica]) == "1").await?;
 
     // The server forgets its tokens, so Patroni has to log in again.
-    server.stop(stream::TIMEOUT).await?;
+    server.stop().await?;
     server.restart()?;
 
     nodes[leader].kill()?;

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use stentor_client::{Client, KeyRange, WatchItem};
-use stentor_e2e::peers::{CTL, ETCD_37, ETCDS, SERVER, required};
-use stentor_e2e::process::Server;
+use stentor_harness::process::Server;
+use stentor_harness::programs::{self, Release};
 
-use crate::tool::Tool;
+use super::tool::Tool;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -18,8 +18,8 @@ fn run(tool: &Tool, command: &str) -> Result<String> {
 
 /// Checks that a command fails with a message that contains `reason`.
 fn fails(tool: &Tool, command: &str, reason: &str) -> Result<()> {
-    let output = tool.run_with(&command.split(' ').collect::<Vec<_>>(), "")?;
-    ensure!(output.code != Some(0) && output.stderr.contains(reason), "{command}: {output:?}");
+    let output = tool.run_with(&command.split(' ').collect::<Vec<_>>(), "");
+    ensure!(output.code != 0 && output.err.contains(reason), "{command}: {output:?}");
     Ok(())
 }
 
@@ -27,20 +27,19 @@ fn fails(tool: &Tool, command: &str, reason: &str) -> Result<()> {
 fn relay_cluster(server: &Path, source: &[Server]) -> Result<Vec<Server>> {
     let endpoints: Vec<_> = source.iter().map(Server::endpoint).collect();
     let mut members = Server::new_cluster(server, 3, &[])?;
-    members.iter_mut().for_each(|member| member.set_source(Some(endpoints.join(","))));
+    members.iter_mut().for_each(|member| member.source = Some(endpoints.join(",")));
     Server::start_all(&mut members)?;
     Ok(members)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_relay_takes_over_from_etcd_with_users_and_leases() -> Result<()> {
-    let test = "promotion of a relay";
-    let (Some(server), Some(ctl)) = (required(SERVER, test), required(CTL, test)) else { return Ok(()) };
-    let as_root = |server: &Server| Tool::new(&ctl, &server.endpoint()).with_flags(&["--user=root:r".to_owned()]);
+    let (server, ctl) = (programs::stentor(), programs::stentorctl());
+    let as_root = |server: &Server| Tool::new(ctl, &server.endpoint()).with_flags(&["--user=root:r".to_owned()]);
     let password = tempfile::NamedTempFile::new()?;
     std::fs::write(&password, "f")?;
     let flags = ["--source-user=relay", &format!("--source-password-file={}", password.path().display())];
-    for etcd in ETCDS.iter().filter_map(|etcd| required(etcd, test)) {
+    for Release { etcd, .. } in Release::all_or_skip() {
         let mut source = Server::start(&etcd, &["--bcrypt-cost=4"])?;
         for command in [
             "user add root:r",
@@ -50,9 +49,9 @@ async fn a_relay_takes_over_from_etcd_with_users_and_leases() -> Result<()> {
             "user grant-role relay reader",
             "auth enable",
         ] {
-            run(&Tool::new(&ctl, &source.endpoint()), command)?;
+            run(&Tool::new(ctl, &source.endpoint()), command)?;
         }
-        let mut relay = Server::start_relay(&server, &source.endpoint(), &flags)?;
+        let mut relay = Server::start_relay(server, &source.endpoint(), &flags)?;
         let (old, new) = (as_root(&source), as_root(&relay));
         let granted = run(&new, "lease grant 1000")?;
         let lease = granted.split_whitespace().nth(1).context("no lease id")?;
@@ -80,7 +79,7 @@ async fn a_relay_takes_over_from_etcd_with_users_and_leases() -> Result<()> {
         }
         assert_eq!(seen, written);
         assert_eq!(new.json(&["lease", "timetolive", lease])?["granted-ttl"], 1000);
-        fails(&Tool::new(&ctl, &relay.endpoint()), "--user=relay:wrong get k", "authentication failed")?;
+        fails(&Tool::new(ctl, &relay.endpoint()), "--user=relay:wrong get k", "authentication failed")?;
 
         // The fence survives a restart, and can be removed.
         source.restart()?;
@@ -99,19 +98,17 @@ async fn a_relay_takes_over_from_etcd_with_users_and_leases() -> Result<()> {
 
 #[test]
 fn a_promoted_cluster_restarts_with_either_command_line() -> Result<()> {
-    let test = "promotion of a cluster";
-    let [Some(server), Some(ctl), Some(etcd)] = [SERVER, CTL, ETCD_37].map(|name| required(name, test)) else {
-        return Ok(());
-    };
+    let Some(Release { etcd, .. }) = Release::newest_or_skip() else { return Ok(()) };
+    let (server, ctl) = (programs::stentor(), programs::stentorctl());
     let source = Server::start_cluster(&etcd, 3, &[])?;
-    let mut members = relay_cluster(&server, &source)?;
-    let tools: Vec<Tool> = members.iter().map(|member| Tool::new(&ctl, &member.endpoint())).collect();
+    let mut members = relay_cluster(server, &source)?;
+    let tools: Vec<Tool> = members.iter().map(|member| Tool::new(ctl, &member.endpoint())).collect();
     run(&tools[0], "put /a 1")?;
     run(&tools[1], "relay promote")?;
     drop(source);
     run(&tools[2], "put /b 2")?;
     members.iter_mut().for_each(Server::kill);
-    members[0].set_source(None);
+    members[0].source = None;
     Server::start_all(&mut members)?;
     for tool in &tools {
         assert_eq!(run(tool, "get --prefix /")?, "/a\n1\n/b\n2\n");
@@ -122,20 +119,18 @@ fn a_promoted_cluster_restarts_with_either_command_line() -> Result<()> {
 
 #[test]
 fn a_relay_that_restarts_without_its_source_can_be_forced() -> Result<()> {
-    let test = "forced promotion";
-    let [Some(server), Some(ctl), Some(etcd)] = [SERVER, CTL, ETCD_37].map(|name| required(name, test)) else {
-        return Ok(());
-    };
+    let Some(Release { etcd, .. }) = Release::newest_or_skip() else { return Ok(()) };
+    let (server, ctl) = (programs::stentor(), programs::stentorctl());
     let mut source = Server::start(&etcd, &[])?;
-    let mut relay = Server::start_relay(&server, &source.endpoint(), &[])?;
-    let tool = Tool::new(&ctl, &relay.endpoint());
+    let mut relay = Server::start_relay(server, &source.endpoint(), &[])?;
+    let tool = Tool::new(ctl, &relay.endpoint());
     run(&tool, "role add app")?;
     tool.run(&["snapshot", "save", &relay.data_dir().join("source-backup.db").to_string_lossy()])?;
     run(&tool, "put a 1")?;
     source.kill();
-    relay.set_source(None);
+    relay.source = None;
     ensure!(relay.restart().is_err(), "a copy was served without a promotion");
-    relay.set_source(Some(source.endpoint()));
+    relay.source = Some(source.endpoint());
     relay.restart()?;
     assert_eq!(tool.json(&["relay", "status"])?[0]["state"], "disconnected");
     run(&tool, "relay promote --force")?;
@@ -146,14 +141,16 @@ fn a_relay_that_restarts_without_its_source_can_be_forced() -> Result<()> {
 
 #[tokio::test]
 async fn a_cluster_with_an_outdated_copy_stops_and_keeps_its_data() -> Result<()> {
-    let Some(server) = required(SERVER, "outdated cluster") else { return Ok(()) };
-    let mut source = [Server::start(&server, &[])?];
-    let mut members = relay_cluster(&server, &source)?;
+    let server = programs::stentor();
+    let mut source = [Server::start(server, &[])?];
+    let mut members = relay_cluster(server, &source)?;
     source[0].kill();
     std::fs::remove_dir_all(source[0].data_dir())?;
     source[0].restart()?;
-    let ended = members.iter_mut().map(|member| Box::pin(member.ended(PATIENCE)));
-    let (status, log) = futures::future::select_all(ended).await.0?;
+    let ended = members.iter_mut().map(|member| Box::pin(member.ended()));
+    let (status, first, rest) = futures::future::select_all(ended).await;
+    drop(rest);
+    let (status, log) = (status?, members[first].log_tail());
     ensure!(!status.success() && log.contains("may have the only remaining data"), "{log}");
     ensure!(members.iter().all(|member| member.data_dir().join("node/log").is_dir()));
     Ok(())

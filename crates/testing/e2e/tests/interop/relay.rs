@@ -1,33 +1,31 @@
 //! `stentor relay` in front of etcd: its clients see what clients of etcd see, whichever process is killed.
 
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use stentor_client::{Client, EventKind, KeyRange, Revision, Watch, WatchItem};
-use stentor_e2e::peers::{CTL, ETCD_34, ETCD_37, ETCDCTLS, SERVER, required};
-use stentor_e2e::process::Server;
+use stentor_harness::process::Server;
+use stentor_harness::programs::{self, Release};
 
-use crate::tool::Tool;
+use super::tool::Tool;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Keeps the copy in memory, like a relay without `--data-dir`.
 const IN_MEMORY: &str = "--data-dir=";
 
-/// Starts an etcd and a relay. Returns `None` if a program is missing.
-fn start(etcd: &str, flags: &[&str], test: &str) -> Result<Option<(Server, Server)>> {
-    let (Some(server), Some(etcd)) = (required(SERVER, test), required(etcd, test)) else { return Ok(None) };
-    let source = Server::start(&etcd, &[])?;
-    let relay = Server::start_relay(&server, &source.endpoint(), flags)?;
-    Ok(Some((source, relay)))
+/// Starts a source and its relay.
+fn start(source: &Path, flags: &[&str]) -> Result<(Server, Server)> {
+    let source = Server::start(source, &[])?;
+    let relay = Server::start_relay(programs::stentor(), &source.endpoint(), flags)?;
+    Ok((source, relay))
 }
 
 #[test]
 fn etcdctl_works_through_a_relay() -> Result<()> {
-    let test = "etcdctl through a relay";
-    for etcd in [ETCD_34, ETCD_37] {
-        let Some((source, relay)) = start(etcd, &[IN_MEMORY], test)? else { continue };
-        let Some(etcdctl) = required(ETCDCTLS[3], test) else { continue };
+    for Release { etcd, etcdctl, .. } in Release::all_or_skip() {
+        let (source, relay) = start(&etcd, &[IN_MEMORY])?;
         let (tool, direct) = (Tool::new(&etcdctl, &relay.endpoint()), Tool::new(&etcdctl, &source.endpoint()));
         for value in ["1", "2"] {
             tool.prints(&["put", "a", value], "OK\n")?;
@@ -43,8 +41,8 @@ fn etcdctl_works_through_a_relay() -> Result<()> {
             direct.json(&["get", "a"])?["header"]["cluster_id"]
         );
 
-        let done = tool.run_with(&["txn"], "value(\"a\") = \"2\"\n\nput c 4\nget a\n\ndel a\n\n")?;
-        assert_eq!((done.code, done.stdout.as_str()), (Some(0), "SUCCESS\n\nOK\n\na\n2\n"), "{}", done.stderr);
+        let done = tool.run_with(&["txn"], "value(\"a\") = \"2\"\n\nput c 4\nget a\n\ndel a\n\n");
+        assert_eq!((done.code, done.out.as_str()), (0, "SUCCESS\n\nOK\n\na\n2\n"), "{}", done.err);
         tool.prints(&["get", "c"], "c\n4\n")?;
 
         let granted = tool.run(&["lease", "grant", "100"])?;
@@ -56,8 +54,8 @@ fn etcdctl_works_through_a_relay() -> Result<()> {
         tool.prints(&["get", "held"], "")?;
 
         tool.prints(&["compaction", "4"], "compacted revision 4\n")?;
-        let refused = tool.run_with(&["get", "a", "--rev=2"], "")?;
-        ensure!(refused.stderr.contains("required revision has been compacted"), "{refused:?}");
+        let refused = tool.run_with(&["get", "a", "--rev=2"], "");
+        ensure!(refused.err.contains("required revision has been compacted"), "{refused:?}");
     }
     Ok(())
 }
@@ -84,7 +82,7 @@ async fn events(watch: &mut Watch, last: Revision) -> Result<Vec<Seen>> {
 #[tokio::test(flavor = "multi_thread")]
 async fn watches_are_complete_after_kills_of_source_and_relay() -> Result<()> {
     for flags in [&[IN_MEMORY][..], &[]] {
-        let Some((mut source, mut relay)) = start(ETCD_37, flags, "watches through a relay")? else { break };
+        let (mut source, mut relay) = start(&programs::etcd_or_stentor(), flags)?;
         let client = Client::builder([relay.endpoint()]).call_timeout(PATIENCE).build()?;
         let direct = Client::builder([source.endpoint()]).call_timeout(PATIENCE).build()?;
         let mut watch = client.watch(KeyRange::all()).from(Revision::FIRST.next()).await?;
@@ -117,7 +115,7 @@ async fn watches_are_complete_after_kills_of_source_and_relay() -> Result<()> {
 
 #[test]
 fn a_copy_on_disk_keeps_its_prefix() -> Result<()> {
-    let Some((_source, mut relay)) = start(ETCD_37, &[], "the prefix of a copy")? else { return Ok(()) };
+    let (_source, mut relay) = start(&programs::etcd_or_stentor(), &[])?;
     relay.set_variable("STENTOR_PREFIX", Some("/a/"));
     let refusal = relay.restart().err().context("the relay has started with another prefix")?;
     ensure!(refusal.to_string().contains("was created with --prefix"), "{refusal}");
@@ -126,10 +124,7 @@ fn a_copy_on_disk_keeps_its_prefix() -> Result<()> {
 
 #[tokio::test]
 async fn a_copy_that_compaction_has_overtaken_is_kept_and_can_be_promoted() -> Result<()> {
-    let test = "the previous copy";
-    let (Some((mut source, mut relay)), Some(ctl)) = (start(ETCD_37, &[], test)?, required(CTL, test)) else {
-        return Ok(());
-    };
+    let (mut source, mut relay) = start(&programs::etcd_or_stentor(), &[])?;
     let connect = |server: &Server| Client::builder([server.endpoint()]).call_timeout(PATIENCE).build();
     let (client, direct) = (connect(&relay)?, connect(&source)?);
     for copied in ["first", "second"] {
@@ -147,7 +142,7 @@ async fn a_copy_that_compaction_has_overtaken_is_kept_and_can_be_promoted() -> R
     std::fs::rename(directory.join("node.previous"), directory.join("node"))?;
     std::fs::write(directory.join("source-backup.db"), "")?;
     relay.restart()?;
-    Tool::new(&ctl, &relay.endpoint()).run(&["relay", "promote", "--force"])?;
+    Tool::new(programs::stentorctl(), &relay.endpoint()).run(&["relay", "promote", "--force"])?;
     assert_eq!(client.get("k").await?.context("no key")?.value(), "second");
     Ok(())
 }

@@ -2,22 +2,13 @@
 
 use anyhow::Result;
 use stentor_e2e::chaos::relays;
-use stentor_e2e::peers::{ETCD_35, ETCD_37, SERVER, number, required};
+use stentor_harness::programs::{self, Release};
+use stentor_harness::settings::{count, seed};
 
-async fn check(etcd: &str) -> Result<()> {
-    let test = "relays with faults";
-    let (Some(server), Some(etcd)) = (required(SERVER, test), required(etcd, test)) else { return Ok(()) };
-    let rounds = number("STENTOR_RELAY_ROUNDS", 1).try_into()?;
-    print!("{}", relays::run(&server, &etcd, rounds, number("STENTOR_SEED", 1)).await?);
+#[tokio::test(flavor = "multi_thread")]
+async fn relays_of_etcd_keep_their_guarantees() -> Result<()> {
+    for release in Release::since_or_skip(35) {
+        print!("{}", relays::run(programs::stentor(), &release.etcd, count("STENTOR_RELAY_ROUNDS", 1), seed(1)).await?);
+    }
     Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn relays_of_etcd_3_5_keep_their_guarantees() -> Result<()> {
-    check(ETCD_35).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn relays_of_etcd_3_7_keep_their_guarantees() -> Result<()> {
-    check(ETCD_37).await
 }

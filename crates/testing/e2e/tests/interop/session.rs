@@ -1,17 +1,19 @@
 //! Runs the session from the README with every tool that it names, and again after `kill -9`.
 
+use std::path::Path;
+
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
-use stentor_e2e::peers::{CTL, ETCDCTLS, SERVER, required};
-use stentor_e2e::process::Server;
+use stentor_harness::process::{Running, Server};
+use stentor_harness::programs;
 
-use crate::tool::{Running, Tool};
+use super::tool::{Tool, all_tools};
 
 /// Returns the next events printed by a watch: key, create revision, revision, version and value.
-fn events(watch: &Running, count: usize) -> Result<Vec<Value>> {
+fn events(watch: &mut Running, count: usize) -> Result<Vec<Value>> {
     let mut events = Vec::new();
     while events.len() < count {
-        let line = watch.line()?;
+        let line = watch.line();
         let response: Value = serde_json::from_str(&line).with_context(|| format!("not JSON: {line:?}"))?;
         for event in response.get("Events").and_then(Value::as_array).into_iter().flatten() {
             ensure!(event.get("type").is_none(), "not a PUT: {line}");
@@ -23,52 +25,30 @@ fn events(watch: &Running, count: usize) -> Result<Vec<Value>> {
     Ok(events)
 }
 
-fn session(variable: &str) -> Result<()> {
-    let test = "the README's session";
-    let (Some(server), Some(tool)) = (required(SERVER, test), required(variable, test)) else { return Ok(()) };
-    let mut server = Server::start(&server, &[])?;
-    let tool = Tool::new(&tool, &server.endpoint());
+fn session(tool: &Path) -> Result<()> {
+    let mut server = Server::start(programs::stentor(), &[])?;
+    let tool = Tool::new(tool, &server.endpoint());
     tool.prints(&["put", "hello", "world1"], "OK\n")?;
     tool.prints(&["put", "hello", "world2"], "OK\n")?;
     let one = json!(["aGVsbG8=", 2, 2, 1, "d29ybGQx"]);
     let two = json!(["aGVsbG8=", 2, 3, 2, "d29ybGQy"]);
     let three = json!(["aGVsbG8=", 2, 4, 3, "d29ybGQz"]);
-    let watch = tool.start(&["watch", "hello", "--rev=1", "-w", "json"])?;
-    assert_eq!(events(&watch, 2)?, [one.clone(), two.clone()]);
+    let mut watch = tool.start(&["watch", "hello", "--rev=1", "-w", "json"]);
+    assert_eq!(events(&mut watch, 2)?, [one.clone(), two.clone()]);
     tool.prints(&["put", "hello", "world3"], "OK\n")?;
-    assert_eq!(events(&watch, 1)?.first(), Some(&three));
+    assert_eq!(events(&mut watch, 1)?.first(), Some(&three));
     drop(watch);
 
     server.kill();
     server.restart()?;
-    let watch = tool.start(&["watch", "hello", "--rev=1", "-w", "json"])?;
-    assert_eq!(events(&watch, 3)?, [one, two, three]);
+    let mut watch = tool.start(&["watch", "hello", "--rev=1", "-w", "json"]);
+    assert_eq!(events(&mut watch, 3)?, [one, two, three]);
     tool.prints(&["put", "hello", "world4"], "OK\n")?;
-    assert_eq!(events(&watch, 1)?, [json!(["aGVsbG8=", 2, 5, 4, "d29ybGQ0"])]);
+    assert_eq!(events(&mut watch, 1)?, [json!(["aGVsbG8=", 2, 5, 4, "d29ybGQ0"])]);
     Ok(())
 }
 
 #[test]
-fn the_readme_session_works_with_etcdctl_3_4() -> Result<()> {
-    session(ETCDCTLS[0])
-}
-
-#[test]
-fn the_readme_session_works_with_etcdctl_3_5() -> Result<()> {
-    session(ETCDCTLS[1])
-}
-
-#[test]
-fn the_readme_session_works_with_etcdctl_3_6() -> Result<()> {
-    session(ETCDCTLS[2])
-}
-
-#[test]
-fn the_readme_session_works_with_etcdctl_3_7() -> Result<()> {
-    session(ETCDCTLS[3])
-}
-
-#[test]
-fn the_readme_session_works_with_stentorctl() -> Result<()> {
-    session(CTL)
+fn the_readme_session_works_with_each_tool() -> Result<()> {
+    all_tools().iter().try_for_each(|tool| session(tool).with_context(|| tool.display().to_string()))
 }

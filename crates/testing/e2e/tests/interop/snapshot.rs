@@ -1,11 +1,13 @@
 //! Saves a snapshot with each tool and restores it into a server.
 
+use std::path::Path;
+
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use stentor_e2e::peers::{CTL, ETCDCTLS, SERVER, required};
-use stentor_e2e::process::Server;
+use stentor_harness::process::{Peer, Server};
+use stentor_harness::programs;
 
-use crate::tool::Tool;
+use super::tool::{Tool, all_tools};
 
 /// Content that must be equal on the original and the restored server.
 #[derive(Debug, PartialEq)]
@@ -38,12 +40,9 @@ fn ids(ctl: &Tool) -> Result<[Value; 2]> {
     Ok([field(&status, "/0/Status/header/cluster_id")?, field(&status, "/0/Status/header/member_id")?])
 }
 
-fn saved_with(variable: &str) -> Result<()> {
-    let test = format!("a snapshot saved with {variable}");
-    let (Some(server), Some(saver)) = (required(SERVER, &test), required(variable, &test)) else { return Ok(()) };
-    let Some(ctl) = required(CTL, &test) else { return Ok(()) };
-    let mut server = Server::start(&server, &[])?;
-    let (saver, ctl) = (Tool::new(&saver, &server.endpoint()), Tool::new(&ctl, &server.endpoint()));
+fn saved_with(saver: &Path) -> Result<()> {
+    let mut server = Server::start(programs::stentor(), &[])?;
+    let (saver, ctl) = (Tool::new(saver, &server.endpoint()), Tool::new(programs::stentorctl(), &server.endpoint()));
     ctl.prints(&["put", "a", "1"], "OK\n")?;
     ctl.prints(&["put", "a", "2"], "OK\n")?;
     ctl.prints(&["compaction", "3"], "compacted revision 3\n")?;
@@ -54,7 +53,7 @@ fn saved_with(variable: &str) -> Result<()> {
     ctl.prints(&["put", "held", "x", &format!("--lease={lease}")], "OK\n")?;
     let (before, ids_before) = (content(&ctl)?, ids(&ctl)?);
 
-    let (data, file) = (server.data_dir(), server.data_dir().with_file_name("snapshot.db"));
+    let (data, file) = (server.data_dir(), server.path("snapshot.db"));
     let path = file.to_string_lossy();
     saver.run(&["snapshot", "save", &path])?;
     let status = ctl.json(&["snapshot", "status", &path])?;
@@ -70,13 +69,13 @@ fn saved_with(variable: &str) -> Result<()> {
     ensure!(ids_before.iter().zip(&ids_after).all(|(old, new)| old != new), "{ids_before:?}, then {ids_after:?}");
 
     // History was restored and continues.
-    let watch = ctl.start(&["watch", "", "--prefix", "--rev=3"])?;
+    let mut watch = ctl.start(&["watch", "", "--prefix", "--rev=3"]);
     for line in ["PUT", "a", "2", "PUT", "b", "1", "DELETE", "b", "", "PUT", "held", "x"] {
-        assert_eq!(watch.line()?, line);
+        assert_eq!(watch.line(), line);
     }
     ctl.prints(&["put", "a", "3"], "OK\n")?;
     for line in ["PUT", "a", "3"] {
-        assert_eq!(watch.line()?, line);
+        assert_eq!(watch.line(), line);
     }
     drop(watch);
     ctl.prints(&["lease", "revoke", &lease], &format!("lease {lease} revoked\n"))?;
@@ -92,20 +91,19 @@ fn saved_with(variable: &str) -> Result<()> {
 /// Restoring increases revisions by default, so that relays of the old cluster notice the restore.
 #[test]
 fn snapshots_restore_a_cluster_of_three() -> Result<()> {
-    let test = "into_a_cluster_of_three";
-    let (Some(binary), Some(ctl)) = (required(SERVER, test), required(CTL, test)) else { return Ok(()) };
-    let mut old = Server::start(&binary, &[])?;
-    let at = |server: &Server| Tool::new(&ctl, &server.endpoint());
+    let (binary, ctl) = (programs::stentor(), programs::stentorctl());
+    let mut old = Server::start(binary, &[])?;
+    let at = |server: &Server| Tool::new(ctl, &server.endpoint());
     at(&old).prints(&["put", "a", "1"], "OK\n")?;
     let old_ids = ids(&at(&old))?;
-    let file = old.data_dir().with_file_name("snapshot.db");
+    let file = old.path("snapshot.db");
     at(&old).run(&["snapshot", "save", &file.to_string_lossy()])?;
     at(&old).prints(&["put", "a", "2"], "OK\n")?;
     old.kill();
 
-    let mut members = Server::new_cluster(&binary, 3, &[])?;
+    let mut members = Server::new_cluster(binary, 3, &[])?;
     for member in &members {
-        let ((name, cluster), data) = (member.place(), member.data_dir());
+        let (Peer { name, cluster, .. }, data) = (member.peer.as_ref().context("no peer URL")?, member.data_dir());
         let flags = ["--name", name, "--initial-cluster", cluster, "--data-dir", &data.to_string_lossy()];
         at(member).run(&[&["snapshot", "restore", &file.to_string_lossy()][..], &flags].concat())?;
     }
@@ -123,8 +121,8 @@ fn snapshots_restore_a_cluster_of_three() -> Result<()> {
     ensure!(new_ids[0][1] != new_ids[1][1] && new_ids[1][1] != new_ids[2][1], "{new_ids:?}");
 
     // A client that has seen the second put of the old cluster learns that its history is gone.
-    let output = at(&members[2]).run_with(&["watch", "a", "--rev=4"], "")?;
-    ensure!(output.code != Some(0) && output.stderr.contains("compacted"), "{output:?}");
+    let output = at(&members[2]).run_with(&["watch", "a", "--rev=4"], "");
+    ensure!(output.code != 0 && output.err.contains("compacted"), "{output:?}");
     // The restored data survives a restart.
     members.iter_mut().for_each(Server::kill);
     Server::start_all(&mut members)?;
@@ -133,26 +131,6 @@ fn snapshots_restore_a_cluster_of_three() -> Result<()> {
 }
 
 #[test]
-fn snapshots_are_restored_with_stentorctl() -> Result<()> {
-    saved_with(CTL)
-}
-
-#[test]
-fn snapshots_are_restored_with_etcdctl_3_4() -> Result<()> {
-    saved_with(ETCDCTLS[0])
-}
-
-#[test]
-fn snapshots_are_restored_with_etcdctl_3_5() -> Result<()> {
-    saved_with(ETCDCTLS[1])
-}
-
-#[test]
-fn snapshots_are_restored_with_etcdctl_3_6() -> Result<()> {
-    saved_with(ETCDCTLS[2])
-}
-
-#[test]
-fn snapshots_are_restored_with_etcdctl_3_7() -> Result<()> {
-    saved_with(ETCDCTLS[3])
+fn snapshots_of_each_tool_are_restored() -> Result<()> {
+    all_tools().iter().try_for_each(|tool| saved_with(tool).with_context(|| tool.display().to_string()))
 }

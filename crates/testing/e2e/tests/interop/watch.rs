@@ -6,8 +6,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use stentor_e2e::client::Client;
-use stentor_e2e::peers::{ETCD_35, ETCD_36, ETCD_37, SERVER, required};
-use stentor_e2e::process::Server;
+use stentor_harness::process::Server;
+use stentor_harness::programs::{self, Release};
 use stentor_proto::etcdserverpb::request_op::Request as Op;
 use stentor_proto::etcdserverpb::watch_request::RequestUnion;
 use stentor_proto::etcdserverpb::{
@@ -317,7 +317,7 @@ async fn periodic_progress(side: &mut Side) -> Result<()> {
 /// Returns the responses of a server in all cases, each on an empty store.
 async fn all(binary: &Path) -> Result<Vec<(&'static str, Vec<String>)>> {
     let mut all = Vec::new();
-    macro_rules! say {
+    macro_rules! run {
         ($($scenario:ident),*) => {$({
             let server = Server::start(binary, &["--watch-progress-notify-interval=100ms", "--unsafe-no-fsync"]);
             // etcd versions before 3.6 know this flag only by its experimental name.
@@ -331,32 +331,17 @@ async fn all(binary: &Path) -> Result<Vec<(&'static str, Vec<String>)>> {
             all.push((name, side.recorded));
         })*};
     }
-    say!(half_closed, ids_cancels_and_refusals, ranges, changes, compaction, filters, fragments, periodic_progress);
+    run!(half_closed, ids_cancels_and_refusals, ranges, changes, compaction, filters, fragments, periodic_progress);
     Ok(all)
 }
 
-async fn compare_with(variable: &str) -> Result<()> {
-    let test = format!("watches beside {variable}");
-    let (Some(server), Some(etcd)) = (required(SERVER, &test), required(variable, &test)) else { return Ok(()) };
-    let (ours, theirs) = (all(&server).await?, all(&etcd).await?);
-    for ((name, ours), (_, theirs)) in ours.iter().zip(&theirs) {
-        assert_eq!(ours, theirs, "{name}: left is Stentor, right is {}", etcd.display());
+#[tokio::test]
+async fn watch_responses_match_etcd() -> Result<()> {
+    let ours = all(programs::stentor()).await?;
+    for Release { etcd, .. } in Release::since_or_skip(35) {
+        for ((name, ours), (_, theirs)) in ours.iter().zip(&all(&etcd).await?) {
+            assert_eq!(ours, theirs, "{name}: left is Stentor, right is {}", etcd.display());
+        }
     }
-    assert_eq!(ours.len(), theirs.len());
     Ok(())
-}
-
-#[tokio::test]
-async fn watch_responses_match_etcd_3_5() -> Result<()> {
-    compare_with(ETCD_35).await
-}
-
-#[tokio::test]
-async fn watch_responses_match_etcd_3_6() -> Result<()> {
-    compare_with(ETCD_36).await
-}
-
-#[tokio::test]
-async fn watch_responses_match_etcd_3_7() -> Result<()> {
-    compare_with(ETCD_37).await
 }

@@ -1,28 +1,27 @@
 //! Users, roles and permissions of a real server, managed and used through the client.
 
+use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use stentor_client::admin::Permission;
 use stentor_client::{Client, Error, ErrorKind, KeyRange, Secret};
-use stentor_e2e::peers::{ETCD_34, ETCD_35, ETCD_36, ETCD_37, SERVER, required};
-use stentor_e2e::process::Server;
-use stentor_e2e::proxy::Proxy;
 use stentor_e2e::stream::TIMEOUT;
+use stentor_harness::network::Proxy;
+use stentor_harness::process::Server;
+use stentor_harness::programs::Version;
 
-use crate::rig::within;
+use super::rig::within;
 
 const ROOT: &str = "root";
 const ROOT_PASSWORD: &str = "secret";
 
-/// Starts a server, and returns a client that logs in as root once authentication is enabled. Returns `None` if the
-/// server is missing.
-async fn start(variable: &str, test: &str) -> Result<Option<(Server, Client)>> {
-    let Some(binary) = required(variable, test) else { return Ok(None) };
-    let server = Server::start(&binary, &[])?;
+/// Starts a server, and returns a client that logs in as root once authentication is enabled.
+async fn start(binary: &Path) -> Result<(Server, Client)> {
+    let server = Server::start(binary, &[])?;
     let root = log_in(&server.endpoint(), ROOT, ROOT_PASSWORD).await?;
-    Ok(Some((server, root)))
+    Ok((server, root))
 }
 
 async fn log_in(endpoint: &str, user: &str, password: &str) -> stentor_client::Result<Client> {
@@ -41,14 +40,16 @@ fn fails<T>(result: std::result::Result<T, Error>, expected: ErrorKind) -> Resul
     Ok(())
 }
 
-async fn users_and_roles(variable: &str) -> Result<()> {
-    let Some((server, root)) = start(variable, "users and roles").await? else { return Ok(()) };
+async fn users_and_roles_work(binary: &Path) -> Result<()> {
+    let (server, root) = start(binary).await?;
     fails(root.auth_enable().await, ErrorKind::RootUserMissing)?;
     enable(&root).await?;
     root.auth_enable().await?;
     match root.auth_status().await {
         Ok(status) => ensure!(status.enabled && status.revision > 1, "{status:?}"),
-        Err(error) => ensure!(variable == ETCD_34 && error.kind() == ErrorKind::Unsupported, "{error}"),
+        Err(error) => {
+            ensure!(Version::of(binary)?.is_etcd_before((3, 5, 0)) && error.kind() == ErrorKind::Unsupported, "{error}")
+        }
     }
 
     let tasks = Permission::read_write(KeyRange::prefix("/task/"));
@@ -116,14 +117,14 @@ impl Vault {
 }
 
 /// The password is changed on the server before the source knows, and the watch has to reconnect in between.
-async fn watches_survive_a_changed_password(variable: &str) -> Result<()> {
-    let Some((server, root)) = start(variable, "a changed password").await? else { return Ok(()) };
+async fn watches_survive_a_changed_password(binary: &Path) -> Result<()> {
+    let (server, root) = start(binary).await?;
     enable(&root).await?;
     root.role_add("worker").await?;
     root.role_grant_permission("worker", Permission::read_write(KeyRange::prefix("/task/"))).await?;
     root.user_add("me", "old").await?;
     root.user_grant_role("me", "worker").await?;
-    let (proxy, vault) = (Proxy::start(&server.endpoint()).await?, Vault(Arc::new(Mutex::new("old".to_owned()))));
+    let (proxy, vault) = (Proxy::start(&server.endpoint())?, Vault(Arc::new(Mutex::new("old".to_owned()))));
     let source = vault.clone();
     let me = Client::builder([proxy.endpoint()]).credentials_from(move || std::future::ready(Ok(source.secret())));
     let me = me.call_timeout(TIMEOUT).seed(1).connect().await?;
@@ -154,23 +155,4 @@ async fn watches_survive_a_changed_password(variable: &str) -> Result<()> {
     Ok(())
 }
 
-macro_rules! with_each_server {
-    ($($name:ident: $variable:expr),* $(,)?) => {
-        mod users_and_roles_work {
-            use super::*;
-            $(#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-            async fn $name() -> Result<()> {
-                users_and_roles($variable).await
-            })*
-        }
-        mod watches_survive_a_changed_password_of {
-            use super::*;
-            $(#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-            async fn $name() -> Result<()> {
-                watches_survive_a_changed_password($variable).await
-            })*
-        }
-    };
-}
-
-with_each_server!(stentor: SERVER, etcd_3_4: ETCD_34, etcd_3_5: ETCD_35, etcd_3_6: ETCD_36, etcd_3_7: ETCD_37);
+with_each_server!(users_and_roles_work, watches_survive_a_changed_password);

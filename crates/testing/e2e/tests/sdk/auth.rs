@@ -1,10 +1,11 @@
 //! Watches survive when a server with authentication loses its tokens.
 
+use std::path::Path;
+
 use anyhow::{Context, Result, ensure};
 use stentor_client::{Client, KeyRange, Revision, WatchEvents};
-use stentor_e2e::peers::{ETCD_34, ETCD_35, ETCD_36, ETCD_37, SERVER, required};
-use stentor_e2e::process::Server;
 use stentor_e2e::stream::TIMEOUT;
+use stentor_harness::process::Server;
 use stentor_proto::etcdserverpb::auth_client::AuthClient;
 use stentor_proto::etcdserverpb::{
     AuthEnableRequest, AuthUserAddRequest, AuthUserChangePasswordRequest, AuthUserGrantRoleRequest, AuthenticateRequest,
@@ -12,7 +13,7 @@ use stentor_proto::etcdserverpb::{
 use tonic::Request;
 use tonic::transport::Channel;
 
-use crate::rig::within;
+use super::rig::within;
 
 const USER: &str = "root";
 const PASSWORD: &str = "secret";
@@ -22,7 +23,7 @@ async fn connect(server: &Server) -> Result<AuthClient<Channel>> {
     AuthClient::connect(server.endpoint()).await.context("cannot connect")
 }
 
-async fn turn_on(server: &Server) -> Result<()> {
+async fn enable(server: &Server) -> Result<()> {
     let mut auth = connect(server).await?;
     let (name, password) = (USER.to_owned(), PASSWORD.to_owned());
     auth.user_add(AuthUserAddRequest { name, password, ..AuthUserAddRequest::default() }).await?;
@@ -62,10 +63,9 @@ async fn writes_arrive(client: &Client, watches: &mut [WatchEvents]) -> Result<(
     Ok(())
 }
 
-async fn survives_lost_tokens(variable: &str) -> Result<()> {
-    let Some(binary) = required(variable, "watches with an expired token") else { return Ok(()) };
-    let mut server = Server::start(&binary, &[])?;
-    turn_on(&server).await?;
+async fn watches_survive_lost_tokens(binary: &Path) -> Result<()> {
+    let mut server = Server::start(binary, &[])?;
+    enable(&server).await?;
     let client = Client::builder([server.endpoint()]).credentials(USER, PASSWORD).call_timeout(TIMEOUT).seed(1);
     let client = client.connect().await?;
     let mut watches = vec![client.watch(KeyRange::key("/a")).await?.into_events()];
@@ -74,7 +74,7 @@ async fn survives_lost_tokens(variable: &str) -> Result<()> {
         if by_restart {
             // Tokens exist only in memory. Stop gracefully, since etcd 3.5.1 may lose writes when killed (etcd issue
             // 13766).
-            server.stop(TIMEOUT).await?;
+            server.stop().await?;
             server.restart()?;
         } else {
             change_password(&server).await?;
@@ -86,27 +86,4 @@ async fn survives_lost_tokens(variable: &str) -> Result<()> {
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn watches_survive_lost_tokens_of_etcd_3_4() -> Result<()> {
-    survives_lost_tokens(ETCD_34).await
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn watches_survive_lost_tokens_of_etcd_3_5() -> Result<()> {
-    survives_lost_tokens(ETCD_35).await
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn watches_survive_lost_tokens_of_etcd_3_6() -> Result<()> {
-    survives_lost_tokens(ETCD_36).await
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn watches_survive_lost_tokens_of_etcd_3_7() -> Result<()> {
-    survives_lost_tokens(ETCD_37).await
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn watches_survive_lost_tokens_of_stentor() -> Result<()> {
-    survives_lost_tokens(SERVER).await
-}
+with_each_server!(watches_survive_lost_tokens);

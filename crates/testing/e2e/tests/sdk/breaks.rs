@@ -1,15 +1,17 @@
 //! Watches resume after every kind of failure.
 
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use stentor_client::KeyRange;
-use stentor_e2e::peers::{ETCD_34, ETCD_35, ETCD_36, ETCD_37, SERVER};
-use stentor_e2e::proxy::Mode;
+use stentor_harness::network::Mode;
+use stentor_harness::programs::Version;
+use stentor_harness::settings::seed;
 
-use crate::rig::{Follower, Rig, at, start, until};
+use super::rig::{Reader, Rig, at, until};
 
 /// Number of consecutive faults, each after a few writes.
 const ROUNDS: usize = 12;
@@ -33,7 +35,7 @@ enum Fault {
 
 const FAULTS: [Fault; 6] = [Fault::Cut, Fault::CutWithin, Fault::Slow, Fault::Refused, Fault::Killed, Fault::Swapped];
 
-async fn follow_all(rig: &Rig, from: i64) -> Result<Vec<Follower>> {
+async fn watch_all(rig: &Rig, from: i64) -> Result<Vec<Reader>> {
     let ranges = [
         KeyRange::key("/task/10.0.0.1"),
         KeyRange::segment("/task/10.0.0.1"),
@@ -42,17 +44,17 @@ async fn follow_all(rig: &Rig, from: i64) -> Result<Vec<Follower>> {
         KeyRange::from_key("/task/10.0.0.10"),
         KeyRange::all(),
     ];
-    let mut followers = Vec::new();
+    let mut readers = Vec::new();
     for (number, range) in ranges.into_iter().enumerate() {
         let watch = rig.client.watch(range).prev_kv().notices().progress();
         // Start now, at a past revision, and after a revision.
-        followers.push(match number % 3 {
-            0 => Follower::new(watch.await?, from),
-            1 => Follower::new(watch.from(at(2)).await?, 1),
-            _ => Follower::new(watch.after(at(from - 1)).await?, from - 1),
+        readers.push(match number % 3 {
+            0 => Reader::new(watch.await?, from),
+            1 => Reader::new(watch.from(at(2)).await?, 1),
+            _ => Reader::new(watch.after(at(from - 1)).await?, from - 1),
         });
     }
-    Ok(followers)
+    Ok(readers)
 }
 
 async fn write(rig: &mut Rig, random: &mut StdRng) -> Result<i64> {
@@ -84,7 +86,7 @@ async fn inject(rig: &mut Rig, fault: Fault, random: &mut StdRng) -> Result<()> 
             while rig.proxies.iter().all(|proxy| proxy.will_cut()) {
                 write(rig, random).await?;
             }
-            rig.proxies.iter().for_each(|proxy| proxy.cut_after(u64::MAX));
+            rig.proxies.iter().for_each(|proxy| proxy.heal());
         }
         Fault::Slow => {
             rig.proxies.iter().for_each(|proxy| proxy.set(Mode::Slow(Duration::from_millis(20))));
@@ -93,69 +95,48 @@ async fn inject(rig: &mut Rig, fault: Fault, random: &mut StdRng) -> Result<()> 
             write(rig, random).await?;
         }
         Fault::Refused => {
-            rig.proxies.iter().for_each(|proxy| proxy.set(Mode::Refusing));
+            rig.proxies.iter().for_each(|proxy| proxy.set(Mode::Down));
             until("no connection", || rig.proxies.iter().all(|proxy| proxy.connections() == 0)).await?;
             write(rig, random).await?;
         }
         Fault::Killed => rig.kill_and_restart().await?,
         Fault::Swapped => {
-            rig.proxies[0].set(Mode::Refusing);
+            rig.proxies[0].set(Mode::Down);
             write(rig, random).await?;
             rig.proxies[1].cut();
             write(rig, random).await?;
             rig.proxies[0].set(Mode::Open);
-            rig.proxies[1].set(Mode::Refusing);
+            rig.proxies[1].set(Mode::Down);
         }
     }
     Ok(())
 }
 
-async fn check_watches_under_faults(variable: &str, seed: u64) -> Result<()> {
-    let Some(mut rig) = start(variable, "watches across faults").await? else { return Ok(()) };
-    let random = &mut StdRng::seed_from_u64(seed);
+async fn watches_survive_faults(binary: &Path) -> Result<()> {
+    let mut rig = Rig::start(binary).await?;
+    // Each release gets other writes and cuts.
+    let (_, minor, _) = Version::of(binary)?.number;
+    let random = &mut StdRng::seed_from_u64(seed(1).wrapping_add(minor.into()));
     let from = write(&mut rig, random).await?;
-    let mut followers = follow_all(&rig, from).await?;
+    let mut readers = watch_all(&rig, from).await?;
     for round in 0..ROUNDS {
         let fault = FAULTS[round % FAULTS.len()];
-        let resumed: Vec<_> = followers.iter().map(Follower::resumes).collect();
+        let resumed: Vec<_> = readers.iter().map(Reader::resumes).collect();
         inject(&mut rig, fault, random).await?;
         rig.proxies.iter().for_each(|proxy| proxy.set(Mode::Open));
         let last = write(&mut rig, random).await?;
         let history = rig.history(last).await?;
-        for (follower, before) in followers.iter_mut().zip(resumed) {
-            follower.wait_for_history(&history).await?;
+        for (reader, before) in readers.iter_mut().zip(resumed) {
+            reader.wait_for_history(&history).await?;
             if !matches!(fault, Fault::CutWithin | Fault::Swapped) {
-                follower.until("a resume", |progress| progress.resumes > before).await?;
+                reader.until("a resume", |progress| progress.resumes > before).await?;
             }
-            follower.check(&history)?;
+            reader.check(&history)?;
         }
     }
-    let resumes: u64 = followers.iter().map(Follower::resumes).sum();
-    ensure!(resumes >= (followers.len() * ROUNDS / 2) as u64, "only {resumes} resumes");
+    let resumes: u64 = readers.iter().map(Reader::resumes).sum();
+    ensure!(resumes >= (readers.len() * ROUNDS / 2) as u64, "only {resumes} resumes");
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn watches_survive_faults_of_stentor() -> Result<()> {
-    check_watches_under_faults(SERVER, 1).await
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn watches_survive_faults_of_etcd_3_4() -> Result<()> {
-    check_watches_under_faults(ETCD_34, 2).await
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn watches_survive_faults_of_etcd_3_5() -> Result<()> {
-    check_watches_under_faults(ETCD_35, 3).await
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn watches_survive_faults_of_etcd_3_6() -> Result<()> {
-    check_watches_under_faults(ETCD_36, 5).await
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn watches_survive_faults_of_etcd_3_7() -> Result<()> {
-    check_watches_under_faults(ETCD_37, 4).await
-}
+with_each_server!(watches_survive_faults);

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
+use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use stentor_client::{Client, Entry, KeyRange, Snapshot};
-use stentor_e2e::peers::{ETCD_37, SERVER};
 use tokio::sync::{mpsc, oneshot, watch};
 
-use crate::rig::{Rig, at, start, within};
+use super::rig::{Rig, at, within};
 
 #[path = "../../../../client/examples/config.rs"]
 mod config;
@@ -23,34 +23,19 @@ mod service;
 #[path = "../../../../client/examples/watches.rs"]
 mod watches;
 
-/// Defines a test with Stentor, and the same with etcd 3.7.
-macro_rules! tests {
-    ($($example:ident: $stentor:ident, $etcd:ident;)*) => {$(
-        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-        async fn $stentor() -> Result<()> {
-            let Some(mut rig) = start(SERVER, stringify!($stentor)).await? else { return Ok(()) };
-            $example(&mut rig).await
-        }
+// Where the server is killed while it writes, etcd 3.5.1 may lose data (etcd issues 13766 and 14370).
+with_each_server!(
+    the_controller_keeps_all_routes since 36,
+    instances_see_each_other since 35,
+    settings_are_applied_in_order since 35,
+    each_invoice_is_sent_once since 36,
+    all_keys_are_copied since 36,
+    each_user_gets_all_messages since 35,
+);
 
-        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-        async fn $etcd() -> Result<()> {
-            let Some(mut rig) = start(ETCD_37, stringify!($etcd)).await? else { return Ok(()) };
-            $example(&mut rig).await
-        }
-    )*};
-}
-
-tests! {
-    controller: the_controller_keeps_all_routes_with_stentor, the_controller_keeps_all_routes_with_etcd;
-    service: instances_see_each_other_with_stentor, instances_see_each_other_with_etcd;
-    config: settings_are_applied_in_order_with_stentor, settings_are_applied_in_order_with_etcd;
-    leader: each_invoice_is_sent_once_with_stentor, each_invoice_is_sent_once_with_etcd;
-    copy: all_keys_are_copied_with_stentor, all_keys_are_copied_with_etcd;
-    watches: each_user_gets_all_messages_with_stentor, each_user_gets_all_messages_with_etcd;
-}
-
-async fn controller(rig: &mut Rig) -> Result<()> {
+async fn the_controller_keeps_all_routes(binary: &Path) -> Result<()> {
     const SITES: u16 = 60;
+    let mut rig = Rig::start(binary).await?;
     let (stop, stopped) = oneshot::channel::<()>();
     let client = rig.client.clone();
     let running = tokio::spawn(async move { controller::run(&client, stopped).await });
@@ -87,7 +72,8 @@ async fn controller(rig: &mut Rig) -> Result<()> {
     Ok(())
 }
 
-async fn service(rig: &mut Rig) -> Result<()> {
+async fn instances_see_each_other(binary: &Path) -> Result<()> {
+    let mut rig = Rig::start(binary).await?;
     let run = |client: Client, address: &'static str| {
         let (show, shown) = watch::channel(Vec::new());
         let run = async move {
@@ -112,7 +98,8 @@ async fn service(rig: &mut Rig) -> Result<()> {
     Ok(())
 }
 
-async fn config(rig: &mut Rig) -> Result<()> {
+async fn settings_are_applied_in_order(binary: &Path) -> Result<()> {
+    let mut rig = Rig::start(binary).await?;
     let (apply, mut applied) = mpsc::unbounded_channel();
     let client = rig.client.clone();
     let running = tokio::spawn(async move { config::run(&client, |settings| drop(apply.send(settings))).await });
@@ -133,8 +120,9 @@ async fn config(rig: &mut Rig) -> Result<()> {
     Ok(())
 }
 
-async fn leader(rig: &mut Rig) -> Result<()> {
+async fn each_invoice_is_sent_once(binary: &Path) -> Result<()> {
     const INVOICES: u32 = 300;
+    let mut rig = Rig::start(binary).await?;
     let run = |name: &'static str| {
         let client = rig.client.clone();
         tokio::spawn(async move { leader::run(&client, name, INVOICES).await })
@@ -154,8 +142,9 @@ async fn leader(rig: &mut Rig) -> Result<()> {
     Ok(())
 }
 
-async fn copy(rig: &mut Rig) -> Result<()> {
+async fn all_keys_are_copied(binary: &Path) -> Result<()> {
     const KEYS: usize = 20_000;
+    let mut rig = Rig::start(binary).await?;
     let [old, new] = ["/old/", "/new/"].map(|prefix| rig.client.namespaced(prefix));
     old.put_all((0..KEYS).map(|n| (format!("{n:05}"), format!("value {n}")))).await?;
     let running = tokio::spawn({
@@ -178,8 +167,9 @@ async fn copy(rig: &mut Rig) -> Result<()> {
     Ok(())
 }
 
-async fn watches(rig: &mut Rig) -> Result<()> {
+async fn each_user_gets_all_messages(binary: &Path) -> Result<()> {
     const USERS: usize = 2000;
+    let mut rig = Rig::start(binary).await?;
     let begin = rig.put("/begin", "").await?;
     let (deliver, mut delivered) = mpsc::unbounded_channel();
     let client = rig.client.clone();

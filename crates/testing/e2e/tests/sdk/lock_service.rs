@@ -1,5 +1,7 @@
 //! The services Lock and Election of each server, in the same queues as the locks and elections of our client.
 
+use std::path::Path;
+
 use anyhow::{Context, Result, ensure};
 use stentor_e2e::client::Client as Direct;
 use stentor_proto::EtcdError;
@@ -10,7 +12,7 @@ use stentor_proto::v3electionpb::{
 use stentor_proto::v3lockpb::{LockRequest, UnlockRequest};
 use tonic::{Code, Status};
 
-use crate::rig::{Rig, SERVERS, start, within};
+use super::rig::{Rig, within};
 
 async fn lock(direct: &Direct, lease: i64) -> Result<String, Status> {
     let answer = direct.lock.clone().lock(LockRequest { name: "/l".into(), lease }).await?.into_inner();
@@ -65,8 +67,8 @@ async fn queued(rig: &Rig, count: usize) -> Result<()> {
     within("keys in the queue", waiting).await?
 }
 
-async fn locks_are_shared_with_our_client(variable: &str) -> Result<()> {
-    let Some(mut rig) = start(variable, "the service Lock").await? else { return Ok(()) };
+async fn locks_are_shared_with_our_client(binary: &Path) -> Result<()> {
+    let mut rig = Rig::start(binary).await?;
     grant(&mut rig, 1..=3).await?;
     refused(lock(&rig.direct, 99).await, EtcdError::LeaseNotFound.text())?;
     refused(unlock(&rig.direct, "").await, EtcdError::EmptyKey.text())?;
@@ -101,8 +103,8 @@ async fn locks_are_shared_with_our_client(variable: &str) -> Result<()> {
     Ok(())
 }
 
-async fn elections_are_shared_with_our_client(variable: &str) -> Result<()> {
-    let Some(mut rig) = start(variable, "the service Election").await? else { return Ok(()) };
+async fn elections_are_shared_with_our_client(binary: &Path) -> Result<()> {
+    let mut rig = Rig::start(binary).await?;
     grant(&mut rig, 1..=2).await?;
     let direct = rig.direct.clone();
     refused(leader(&direct).await, "election: no leader")?;
@@ -128,18 +130,4 @@ async fn elections_are_shared_with_our_client(variable: &str) -> Result<()> {
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn locks_of_the_service_are_shared_with_our_client() -> Result<()> {
-    for server in SERVERS {
-        locks_are_shared_with_our_client(server).await.with_context(|| server)?;
-    }
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn elections_of_the_service_are_shared_with_our_client() -> Result<()> {
-    for server in SERVERS {
-        elections_are_shared_with_our_client(server).await.with_context(|| server)?;
-    }
-    Ok(())
-}
+with_each_server!(locks_are_shared_with_our_client, elections_are_shared_with_our_client);

@@ -1,57 +1,20 @@
 //! Locks and elections of the client on each server, and in the same queue as etcdctl.
 
-use std::io::{BufRead as _, BufReader};
-use std::process::{Child, Command, Stdio};
+use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use stentor_client::stm::Isolation;
 use stentor_client::txn::put;
 use stentor_client::{Client, KeyRange, Observation, OwnershipLoss};
-use stentor_e2e::peers::{ETCDCTLS, required};
-use tokio::sync::mpsc;
+use stentor_harness::process::{Running, Signal, ctl_command};
+use stentor_harness::programs::{self, Release};
 
-use crate::rig::{Rig, SERVERS, start, within};
+use super::rig::{Rig, within};
 
-/// A running etcdctl.
-struct Ctl {
-    child: Child,
-    lines: mpsc::UnboundedReceiver<String>,
-}
-
-impl Ctl {
-    fn start(binary: &std::path::Path, rig: &Rig, arguments: &[&str]) -> Result<Ctl> {
-        let endpoint = rig.server.endpoint();
-        let mut command = Command::new(binary);
-        command.args(["--endpoints", endpoint.trim_start_matches("http://")]).args(arguments);
-        command.env("ETCDCTL_API", "3").stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
-        let mut child = command.spawn()?;
-        let output = child.stdout.take().context("no standard output")?;
-        let (tell, lines) = mpsc::unbounded_channel();
-        std::thread::spawn(move || {
-            BufReader::new(output).lines().map_while(Result::ok).try_for_each(|line| tell.send(line))
-        });
-        Ok(Ctl { child, lines })
-    }
-
-    async fn line(&mut self) -> Result<String> {
-        within("a line of etcdctl", self.lines.recv()).await?.context("etcdctl has ended")
-    }
-
-    /// Sends SIGINT, like Ctrl-C. etcdctl then releases its lock or leadership.
-    async fn interrupt(mut self) -> Result<()> {
-        let killed = Command::new("kill").args(["-INT", &self.child.id().to_string()]).status()?;
-        ensure!(killed.success(), "no etcdctl to interrupt");
-        while within("the end of etcdctl", self.lines.recv()).await?.is_some() {}
-        Ok(())
-    }
-}
-
-impl Drop for Ctl {
-    fn drop(&mut self) {
-        // Both calls fail only if the process has already ended.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
+/// Sends SIGINT, like Ctrl-C. etcdctl then releases its lock or leadership.
+fn interrupt(etcdctl: Running) {
+    etcdctl.signal(Signal::INT);
+    etcdctl.end();
 }
 
 /// Waits until `count` keys are in the queue.
@@ -76,8 +39,8 @@ async fn leader(leaders: &mut Observation) -> Result<Option<String>> {
 }
 
 /// Uses only our client, across a restart of the server.
-async fn locks_are_exclusive(variable: &str) -> Result<()> {
-    let Some(mut rig) = start(variable, "locks").await? else { return Ok(()) };
+async fn locks_are_exclusive(binary: &Path) -> Result<()> {
+    let mut rig = Rig::start(binary).await?;
     let other = Client::connect([rig.server.endpoint()]).await?;
     let guard = rig.client.lock("/l").await?;
     ensure!(other.lock("/l").try_lock().await?.is_none(), "the lock is held");
@@ -117,22 +80,24 @@ async fn locks_are_exclusive(variable: &str) -> Result<()> {
 }
 
 /// Uses our client and etcdctl in the same queue.
-async fn locks_are_shared_with_etcdctl(server: &str, ctl: &str) -> Result<()> {
-    let test = format!("locks with {ctl}");
-    let (Some(binary), Some(rig)) = (required(ctl, &test), start(server, &test).await?) else { return Ok(()) };
+async fn share_with_etcdctl(server: &Path, etcdctl: &Path) -> Result<()> {
+    let rig = Rig::start(server).await?;
+    let start = |arguments: &[&str]| {
+        Running::start(ctl_command(etcdctl).args(["--endpoints", &rig.server.address()]).args(arguments))
+    };
     let client = &rig.client;
 
     // Order in the queue: ours, theirs, ours.
     let guard = client.lock("/l").await?;
-    let mut theirs = Ctl::start(&binary, &rig, &["lock", "/l"])?;
+    let mut theirs = start(&["lock", "/l"]);
     let queue = queued(client, "/l/", 2).await?;
     let last = tokio::spawn(client.lock("/l").into_future());
     queued(client, "/l/", 3).await?;
     guard.unlock().await?;
-    assert_eq!(theirs.line().await?, queue[1], "etcdctl holds the lock");
+    assert_eq!(theirs.line(), queue[1], "etcdctl holds the lock");
     ensure!(!last.is_finished(), "only one client holds the lock");
     ensure!(client.lock("/l").try_lock().await?.is_none());
-    theirs.interrupt().await?;
+    interrupt(theirs);
     let guard = within("the lock", last).await???;
     assert_eq!(queued(client, "/l/", 1).await?, [std::str::from_utf8(guard.key())?]);
 
@@ -141,44 +106,32 @@ async fn locks_are_shared_with_etcdctl(server: &str, ctl: &str) -> Result<()> {
     assert_eq!(leader(&mut leaders).await?, None);
     let ours = election.campaign("ours").await?;
     assert_eq!(leader(&mut leaders).await?.as_deref(), Some("ours"));
-    let mut seer = Ctl::start(&binary, &rig, &["elect", "-l", "/e"])?;
-    assert_eq!((seer.line().await?, seer.line().await?), (std::str::from_utf8(ours.key())?.into(), "ours".into()));
-    let mut theirs = Ctl::start(&binary, &rig, &["elect", "/e", "theirs"])?;
+    let mut observer = start(&["elect", "-l", "/e"]);
+    assert_eq!((observer.line(), observer.line()), (std::str::from_utf8(ours.key())?.into(), "ours".into()));
+    let mut theirs = start(&["elect", "/e", "theirs"]);
     queued(client, "/e/", 2).await?;
     ours.proclaim("ours, busy").await?;
     assert_eq!(leader(&mut leaders).await?.as_deref(), Some("ours, busy"));
-    seer.line().await?;
-    assert_eq!(seer.line().await?, "ours, busy");
+    observer.line();
+    assert_eq!(observer.line(), "ours, busy");
     ours.resign().await?;
-    let key = theirs.line().await?;
-    assert_eq!(theirs.line().await?, "theirs");
+    let key = theirs.line();
+    assert_eq!(theirs.line(), "theirs");
     assert_eq!(leader(&mut leaders).await?.as_deref(), Some("theirs"));
     assert_eq!(election.leader().await?.context("they lead")?.key_str(), Some(&key[..]));
-    theirs.interrupt().await?;
+    interrupt(theirs);
     assert_eq!(leader(&mut leaders).await?, None);
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn locks_are_exclusive_on_each_server() -> Result<()> {
-    for server in SERVERS {
-        locks_are_exclusive(server).await.with_context(|| server)?;
-    }
-    Ok(())
-}
+with_each_server!(locks_are_exclusive);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn locks_are_shared_with_etcdctl_of_stentor() -> Result<()> {
-    for ctl in ETCDCTLS {
-        locks_are_shared_with_etcdctl(SERVERS[0], ctl).await.with_context(|| ctl)?;
-    }
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn locks_are_shared_with_etcdctl_of_etcd() -> Result<()> {
-    for (server, ctl) in SERVERS.into_iter().skip(1).zip(ETCDCTLS) {
-        locks_are_shared_with_etcdctl(server, ctl).await.with_context(|| ctl)?;
+async fn locks_are_shared_with_etcdctl() -> Result<()> {
+    for Release { etcd, etcdctl, .. } in Release::all_or_skip() {
+        for server in [programs::stentor(), &etcd] {
+            share_with_etcdctl(server, &etcdctl).await.with_context(|| format!("{etcdctl:?} with {server:?}"))?;
+        }
     }
     Ok(())
 }

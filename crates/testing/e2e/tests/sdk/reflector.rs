@@ -1,18 +1,18 @@
 //! Compares a reflector's copy with the store after restarts and compaction.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use stentor_client::{KeyRange, KeyValue, Reflector, Revision, Snapshot, Subscription, SubscriptionItem};
-use stentor_e2e::peers::{ETCD_34, ETCD_35, ETCD_36, ETCD_37, SERVER};
 use tokio::task::JoinHandle;
 
-use crate::rig::{Rig, at, start, within};
+use super::rig::{Rig, at, within};
 
 type Pairs = BTreeMap<Vec<u8>, (Vec<u8>, Revision)>;
 
 /// Applies all changes to the initial content until a revision is reached.
-fn kept_up(snapshot: &Snapshot, mut changes: Subscription, until: i64) -> JoinHandle<Result<(Pairs, u64)>> {
+fn apply_changes(snapshot: &Snapshot, mut changes: Subscription, until: i64) -> JoinHandle<Result<(Pairs, u64)>> {
     let mut pairs: Pairs = snapshot.iter().map(|pair| entry(pair)).collect();
     tokio::spawn(async move {
         let mut differences = 0;
@@ -50,8 +50,8 @@ async fn wait_for(copy: &Reflector, revision: i64) -> Result<()> {
     Ok(within("the copy", copy.wait_for(at(revision))).await??)
 }
 
-async fn matches_the_store(variable: &str) -> Result<()> {
-    let Some(mut rig) = start(variable, "a copy of a range").await? else { return Ok(()) };
+async fn reflectors_match_the_store(binary: &Path) -> Result<()> {
+    let mut rig = Rig::start(binary).await?;
     for number in 0..50 {
         rig.put(&format!("/r/{number}"), "0").await?;
     }
@@ -61,8 +61,8 @@ async fn matches_the_store(variable: &str) -> Result<()> {
     let (snapshot, changes) = copy.subscribe();
     ensure!(snapshot.len() == 50, "{snapshot:?}");
     let seen = rig.put("/r/0", "1").await?;
-    let lasts = seen + 200;
-    let follower = kept_up(&snapshot, changes, lasts);
+    let end_of_gap = seen + 200;
+    let reader = apply_changes(&snapshot, changes, end_of_gap);
     wait_for(&copy, seen).await?;
 
     // The reflector resumes its watch after a restart.
@@ -77,15 +77,15 @@ async fn matches_the_store(variable: &str) -> Result<()> {
         rig.delete("/r/2").await?;
         rig.put("/r/3", "2").await?;
         rig.put("/r/newer", "1").await?;
-        while last < lasts {
+        while last < end_of_gap {
             last = rig.put("/r/4", "3").await?;
         }
         rig.compact(last).await
     })
     .await?;
-    let (pairs, differences) = within("the changes", follower).await???;
+    let (pairs, differences) = within("the changes", reader).await???;
     // Subscribers are notified before the status changes.
-    wait_for(&copy, lasts).await?;
+    wait_for(&copy, end_of_gap).await?;
     ensure!(copy.status().lists == 2 && differences == 1, "{differences} differences, {:?}", copy.status());
     let stored = listed(&rig).await?;
     ensure!(pairs == stored, "the changes lead to {pairs:?} instead of {stored:?}");
@@ -93,34 +93,11 @@ async fn matches_the_store(variable: &str) -> Result<()> {
     let (snapshot, late) = copy.subscribe();
     ensure!(snapshot.iter().map(|pair| entry(pair)).collect::<Pairs>() == stored, "{snapshot:?}");
     let end = rig.put("/r/0", "end").await?;
-    let (pairs, _) = within("a change", kept_up(&snapshot, late, end)).await???;
+    let (pairs, _) = within("a change", apply_changes(&snapshot, late, end)).await???;
     ensure!(pairs == listed(&rig).await?, "after the last change");
     let read = within("a read", copy.get_linearizable("/r/0")).await??.context("it is there")?;
     ensure!(read.value() == "end", "{read:?}");
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn reflectors_match_the_store_of_stentor() -> Result<()> {
-    matches_the_store(SERVER).await
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn reflectors_match_the_store_of_etcd_3_4() -> Result<()> {
-    matches_the_store(ETCD_34).await
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn reflectors_match_the_store_of_etcd_3_5() -> Result<()> {
-    matches_the_store(ETCD_35).await
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn reflectors_match_the_store_of_etcd_3_6() -> Result<()> {
-    matches_the_store(ETCD_36).await
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn reflectors_match_the_store_of_etcd_3_7() -> Result<()> {
-    matches_the_store(ETCD_37).await
-}
+with_each_server!(reflectors_match_the_store);

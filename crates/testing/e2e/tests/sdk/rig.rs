@@ -8,17 +8,13 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use stentor_client::{Client, Error, EventKind, KeyRange, Prev, Revision, Watch, WatchEvent, WatchItem};
 use stentor_e2e::client::Client as Direct;
-use stentor_e2e::peers::{ETCD_34, ETCD_35, ETCD_36, ETCD_37, SERVER, required};
-use stentor_e2e::process::Server;
-use stentor_e2e::proxy::Proxy;
 use stentor_e2e::stream::{Stream, TIMEOUT};
+use stentor_harness::network::Proxy;
+use stentor_harness::process::Server;
 use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, WatchCreateRequest};
 use stentor_proto::mvccpb;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
-
-/// Environment variables of the servers to test with.
-pub(crate) const SERVERS: [&str; 5] = [SERVER, ETCD_34, ETCD_35, ETCD_36, ETCD_37];
 
 pub(crate) struct Rig {
     pub(crate) server: Server,
@@ -27,16 +23,10 @@ pub(crate) struct Rig {
     pub(crate) direct: Direct,
 }
 
-/// Returns `None` and reports the skipped test if the server is not available.
-pub(crate) async fn start(variable: &str, test: &str) -> Result<Option<Rig>> {
-    let Some(binary) = required(variable, test) else { return Ok(None) };
-    Rig::start(&binary).await.map(Some)
-}
-
 impl Rig {
-    async fn start(binary: &Path) -> Result<Rig> {
+    pub(crate) async fn start(binary: &Path) -> Result<Rig> {
         let server = Server::start(binary, &[])?;
-        let proxies = [Proxy::start(&server.endpoint()).await?, Proxy::start(&server.endpoint()).await?];
+        let proxies = [Proxy::start(&server.endpoint())?, Proxy::start(&server.endpoint())?];
         let client =
             Client::builder(proxies.iter().map(Proxy::endpoint)).call_timeout(TIMEOUT).seed(1).connect().await?;
         let direct = Direct::connect(&server.endpoint()).await?;
@@ -77,12 +67,12 @@ impl Rig {
         let created = stream.answer().await?;
         ensure!(created.created, "{created:?}");
         stream.await_revision(created.watch_id, last).await?;
-        stream.events(created.watch_id).iter().map(ComparedEvent::of_the_store).collect()
+        stream.events(created.watch_id).iter().map(ComparedEvent::from_store).collect()
     }
 }
 
 /// A watch that is read by its own task.
-pub(crate) struct Follower {
+pub(crate) struct Reader {
     range: KeyRange,
     after: i64,
     progress: watch::Receiver<Progress>,
@@ -97,9 +87,9 @@ pub(crate) struct Progress {
     pub(crate) ended: bool,
 }
 
-impl Follower {
+impl Reader {
     /// Reads a watch with `notices` and `progress` that starts after a revision.
-    pub(crate) fn new(mut watch: Watch, after: i64) -> Follower {
+    pub(crate) fn new(mut watch: Watch, after: i64) -> Reader {
         let events = Arc::new(Mutex::new(Vec::new()));
         let (report, progress) = watch::channel(Progress::default());
         let (range, seen) = (watch.range().clone(), events.clone());
@@ -123,7 +113,7 @@ impl Follower {
             report.send_modify(|progress| progress.ended = true);
             error
         });
-        Follower { range, after, progress, events, reading }
+        Reader { range, after, progress, events, reading }
     }
 
     /// Waits until a condition holds.
@@ -159,7 +149,7 @@ impl Follower {
     /// Compares the received events with history: the same events in the same order, with the right previous values.
     pub(crate) fn check(&self, history: &[ComparedEvent]) -> Result<usize> {
         let due: Vec<_> = self.due(history).collect();
-        let came: Vec<_> = lock(&self.events).iter().map(ComparedEvent::of_the_client).collect();
+        let came: Vec<_> = lock(&self.events).iter().map(ComparedEvent::from_client).collect();
         let revisions: BTreeSet<_> = came.iter().map(|seen| seen.revision).collect();
         ensure!(came.iter().eq(due.iter().copied()), "{:?}: {came:#?} came instead of {due:#?}", self.range);
         Ok(revisions.len())
@@ -177,7 +167,7 @@ pub(crate) struct ComparedEvent {
 }
 
 impl ComparedEvent {
-    fn of_the_store(event: &mvccpb::Event) -> Result<ComparedEvent> {
+    fn from_store(event: &mvccpb::Event) -> Result<ComparedEvent> {
         let kv = event.kv.as_ref().context("an event without a pair")?;
         Ok(ComparedEvent {
             revision: kv.mod_revision,
@@ -188,7 +178,7 @@ impl ComparedEvent {
         })
     }
 
-    fn of_the_client(event: &WatchEvent) -> ComparedEvent {
+    fn from_client(event: &WatchEvent) -> ComparedEvent {
         ComparedEvent {
             revision: event.revision().get(),
             delete: event.kind() == EventKind::Delete,

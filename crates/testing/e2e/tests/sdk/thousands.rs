@@ -5,9 +5,9 @@ use std::time::Instant;
 use anyhow::{Result, ensure};
 use futures::future::try_join_all;
 use stentor_client::KeyRange;
-use stentor_e2e::proxy::Proxy;
+use stentor_harness::programs;
 
-use crate::rig::{Follower, Rig, SERVERS, at, start};
+use super::rig::{Reader, Rig, at};
 
 const WATCHES: usize = 10_000;
 /// Maximum number of connections for all watches.
@@ -18,34 +18,34 @@ const RECONNECTS: u64 = 2 * CONNECTIONS as u64;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ten_thousand_watches_survive_a_restart() -> Result<()> {
-    let Some(mut rig) = start(SERVERS[0], "ten thousand watches").await? else { return Ok(()) };
+    let mut rig = Rig::start(programs::stentor()).await?;
     let begin = rig.put("/w", "0").await?;
     let client = &rig.client;
     // Starts them at once, so that the client has to queue them.
     let start = async |number| {
         let range = KeyRange::interval("/w", format!("/x{number}"));
         let watch = client.watch(range).after(at(begin)).prev_kv().notices().progress().await?;
-        anyhow::Ok(Follower::new(watch, begin))
+        anyhow::Ok(Reader::new(watch, begin))
     };
-    let mut followers = try_join_all((0..WATCHES).map(start)).await?;
+    let mut readers = try_join_all((0..WATCHES).map(start)).await?;
     let connections: usize = rig.proxies.iter().map(|proxy| proxy.connections()).sum();
     ensure!(connections <= CONNECTIONS, "{connections} connections");
 
-    let accepted = |rig: &Rig| rig.proxies.iter().map(Proxy::accepted).sum::<u64>();
+    let accepted = |rig: &Rig| rig.proxies.iter().map(|proxy| proxy.accepted()).sum::<u64>();
     let before = accepted(&rig);
     rig.kill_and_restart().await?;
     let ready = Instant::now();
-    for follower in &mut followers {
-        follower.until("a resume", |progress| progress.resumes > 0).await?;
+    for reader in &mut readers {
+        reader.until("a resume", |progress| progress.resumes > 0).await?;
     }
     let (elapsed, reconnects) = (ready.elapsed(), accepted(&rig) - before);
     println!("{WATCHES} watches resumed within {elapsed:?} of the server's return, over {reconnects} new connections");
     ensure!(reconnects <= RECONNECTS, "{reconnects} connections for {WATCHES} watches to resume");
     let last = rig.put("/w", "1").await?;
     let history = rig.history(last).await?;
-    for follower in &mut followers {
-        follower.wait_for_history(&history).await?;
-        ensure!(follower.check(&history)? == 1, "one change");
+    for reader in &mut readers {
+        reader.wait_for_history(&history).await?;
+        ensure!(reader.check(&history)? == 1, "one change");
     }
     Ok(())
 }

@@ -32,7 +32,6 @@ use super::load::{self, Load};
 use super::{Options, ending, unless_interrupted};
 use crate::client::Client;
 use crate::crash::Report;
-use crate::peers::skipped;
 use attacker::Attacker;
 use attacks::{ATTACKS, Attack, Target, Targets};
 use steady::SteadyClient;
@@ -46,12 +45,21 @@ const MAX_LOG_RATE: u64 = 20_000;
 /// Maximum time from the end of an attack until all members work normally.
 const MAX_RECOVERY: Duration = Duration::from_secs(5);
 
-/// Duration of the baseline measurement before the first attack.
-const BASELINE_TIME: Duration = Duration::from_secs(8);
-const ATTACK_TIME: Duration = Duration::from_secs(5);
-/// Duration of the baseline measurement before each further attack, since other programs may have started on the
-/// machine.
-const REST_TIME: Duration = Duration::from_secs(2);
+/// Durations of the periods of a run.
+#[derive(Clone, Copy)]
+struct Periods {
+    /// The baseline measurement before the first attack.
+    baseline: Duration,
+    /// The baseline measurement before each attack, since other programs may have started on the machine.
+    rest: Duration,
+    attack: Duration,
+}
+
+const LONG: Periods =
+    Periods { baseline: Duration::from_secs(8), rest: Duration::from_secs(2), attack: Duration::from_secs(5) };
+const BRIEF: Periods =
+    Periods { baseline: Duration::from_secs(2), rest: Duration::from_millis(500), attack: Duration::from_secs(2) };
+
 /// Time for the last operations of a period to complete.
 const RESPONSE_TIME: Duration = Duration::from_millis(500);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -62,9 +70,9 @@ const OPEN_FILES: u64 = 512;
 const SETUP: Setup = Setup {
     flags: &[
         // Write the store to disk often, so that a full disk has an effect within a second.
-        ("snapshot-count", "200"),
-        ("snapshot-catchup-entries", "100"),
-        ("watch-progress-notify-interval", "300ms"),
+        "--snapshot-count=200",
+        "--snapshot-catchup-entries=100",
+        "--watch-progress-notify-interval=300ms",
     ],
     has_tls: true,
     open_files: Some(OPEN_FILES),
@@ -72,7 +80,7 @@ const SETUP: Setup = Setup {
     disk_size: "384m",
 };
 
-/// Runs all attacks at least once, and then repeats them for the given number of minutes. Prints the result of each.
+/// Runs all attacks at least once, and then repeats them for the given time. Prints the result of each.
 /// The client's p99 latency may grow by the factor `max_slowdown` during an attack.
 ///
 /// # Errors
@@ -91,7 +99,6 @@ fn selected_attacks(options: &Options, only: Option<&str>) -> Result<Vec<&'stati
         ATTACKS.iter().filter(|attack| only.is_none_or(|only| only == attack.name)).collect();
     ensure!(!selected_attacks.is_empty(), "unknown attack; available attacks: {}", names());
     if !options.own_mounts {
-        skipped("full disks: mounting a disk requires root, or user namespaces");
         selected_attacks.retain(|attack| !attack.needs_disk);
     }
     Ok(selected_attacks)
@@ -108,14 +115,15 @@ fn allow_open_files() -> Result<()> {
 
 async fn run_attacks(options: &Options, attacks: &[&'static Attack], max_slowdown: u32) -> Result<()> {
     let mut rng = StdRng::seed_from_u64(options.seed);
-    let until = Instant::now() + Duration::from_secs(options.minutes * 60);
+    let until = Instant::now() + Duration::from_secs(options.seconds);
+    let periods = if options.is_short() { BRIEF } else { LONG };
     let (mut left, mut made, mut violations) = (Vec::new(), 0, Vec::new());
     let is_over =
         |made, violations: &[String]| made >= attacks.len() && (!violations.is_empty() || Instant::now() >= until);
     while !is_over(made, &violations) {
         let directory = tempfile::tempdir().context("cannot create a directory")?;
-        let mut cluster = Cluster::new(options, &SETUP, directory.path()).await?;
-        let mut attacked = AttackedCluster::start(&mut cluster, rng.random()).await?;
+        let mut cluster = Cluster::new(options, &SETUP, directory.path())?;
+        let mut attacked = AttackedCluster::start(&mut cluster, periods, rng.random()).await?;
         let (mut names, violations_before, mut has_recovered) = (Vec::new(), violations.len(), true);
         while has_recovered && !is_over(made, &violations) {
             if left.is_empty() {
@@ -138,9 +146,9 @@ async fn run_attacks(options: &Options, attacks: &[&'static Attack], max_slowdow
                 Err(error) => violations.push(format!("after {}: {error:#}", names.join(", "))),
             }
         }
-        drop(cluster);
         if violations.len() > violations_before {
-            println!("logs: {}", directory.keep().display());
+            cluster.keep(directory.path());
+            println!("data and logs: {}", directory.keep().display());
         }
     }
     ensure!(violations.is_empty(), "seed {}, violated guarantees:\n{}", options.seed, violations.join("\n"));
@@ -152,6 +160,7 @@ struct AttackedCluster<'a> {
     cluster: &'a mut Cluster,
     load: Load,
     steady: SteadyClient,
+    periods: Periods,
     /// p99 latency of the client before the first attack.
     baseline: Duration,
 }
@@ -170,9 +179,8 @@ struct Outcome {
 }
 
 impl AttackedCluster<'_> {
-    async fn start(cluster: &mut Cluster, seed: u64) -> Result<AttackedCluster<'_>> {
-        (0..MEMBERS).try_for_each(|n| cluster.spawn(n))?;
-        cluster.wait_until_healthy().await?;
+    async fn start(cluster: &mut Cluster, periods: Periods, seed: u64) -> Result<AttackedCluster<'_>> {
+        cluster.start().await?;
         let clients: Vec<Client> = cluster.members.iter().map(|member| member.client.clone()).collect();
         let base = bulk::fill(&clients).await.context("cannot fill the store")?;
         // Wait until every member has applied these writes, so that no watch starts before them.
@@ -180,14 +188,14 @@ impl AttackedCluster<'_> {
         let load = load::start(&clients, Log::after(base), seed);
         let steady = SteadyClient::start(&load.shared, cluster)?;
         let begun = Instant::now();
-        sleep(BASELINE_TIME + RESPONSE_TIME).await;
+        sleep(periods.baseline + RESPONSE_TIME).await;
         let baseline =
-            steady.latencies(begun, BASELINE_TIME).p99(Duration::ZERO).context("the client gets no responses")?;
+            steady.latencies(begun, periods.baseline).p99(Duration::ZERO).context("the client gets no responses")?;
         println!("baseline p99 {baseline:.1?}");
-        Ok(AttackedCluster { cluster, load, steady, baseline })
+        Ok(AttackedCluster { cluster, load, steady, periods, baseline })
     }
 
-    /// Runs an attack for [`ATTACK_TIME`], and checks all guarantees.
+    /// Runs an attack, and checks all guarantees.
     async fn run_attack(&mut self, attack: &'static Attack, max_slowdown: u32) -> Result<Outcome> {
         let limit = self.current_baseline().await * max_slowdown;
         let targets = self.targets().await?;
@@ -195,7 +203,9 @@ impl AttackedCluster<'_> {
         let logs_before = self.log_sizes()?;
         let mut attacker = Attacker::start(attack, targets)?;
         let (mut memory, mut violations) = (0, Vec::new());
-        while begun.elapsed() < ATTACK_TIME && !attacker.has_ended() {
+        // A full disk needs its time in any run.
+        let lasts = if attack.needs_disk { LONG.attack } else { self.periods.attack };
+        while begun.elapsed() < lasts && !attacker.has_ended() {
             sleep(POLL_INTERVAL).await;
             let Ok(most) = self.memory() else { break };
             memory = memory.max(most);
@@ -243,8 +253,8 @@ impl AttackedCluster<'_> {
     /// Returns the p99 latency with which that of an attack is compared, if it starts now.
     async fn current_baseline(&self) -> Duration {
         let begun = Instant::now();
-        sleep(REST_TIME + RESPONSE_TIME).await;
-        let now = self.steady.latencies(begun, REST_TIME).p99(Duration::ZERO).unwrap_or_default();
+        sleep(self.periods.rest + RESPONSE_TIME).await;
+        let now = self.steady.latencies(begun, self.periods.rest).p99(Duration::ZERO).unwrap_or_default();
         self.baseline.max(now).max(MIN_BASELINE_P99)
     }
 
@@ -256,12 +266,12 @@ impl AttackedCluster<'_> {
 
     /// Returns the highest memory usage of any member, in bytes.
     fn memory(&self) -> Result<u64> {
-        let each = self.cluster.members.iter().map(|member| member.memory()).collect::<Result<Vec<_>>>()?;
+        let each = (0..MEMBERS).map(|member| self.cluster.memory(member)).collect::<Result<Vec<_>>>()?;
         Ok(each.into_iter().max().unwrap_or_default())
     }
 
     fn log_sizes(&self) -> Result<Vec<u64>> {
-        self.cluster.members.iter().map(|member| member.log_size()).collect()
+        self.cluster.processes.servers.iter().map(|server| Ok(server.log_file().metadata()?.len())).collect()
     }
 
     /// Waits until every member accepts writes on new connections and all watchers have received them. Returns the time
@@ -289,15 +299,15 @@ impl AttackedCluster<'_> {
 
 /// Waits until all members work normally. Meanwhile `missing` describes the remaining problem.
 async fn recover(cluster: &mut Cluster, load: &Load, missing: &mut String) -> Result<()> {
-    for member in &mut cluster.members {
-        *missing = format!("{} accepts no writes", member.name);
+    for member in 0..MEMBERS {
+        *missing = format!("m{member} accepts no writes");
         let put = |value| ClientRequest::Put { key: "/c".to_owned(), value, lease: 0 };
         loop {
-            member.is_alive()?;
-            let client = Client::lazy(&member.endpoint)?;
+            cluster.is_alive(member)?;
+            let client = Client::lazy(&cluster.members[member].endpoint)?;
             match load.shared.operate(&client, "recovery", put).await {
                 Ok(()) => break,
-                Err(error) => *missing = format!("{} accepts no writes ({})", member.name, error.message()),
+                Err(error) => *missing = format!("m{member} accepts no writes ({})", error.message()),
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -337,13 +347,10 @@ impl fmt::Display for Outcome {
 
 #[cfg(test)]
 mod tests {
-    use std::path::PathBuf;
-
     use super::*;
 
     fn options(own_mounts: bool) -> Options {
-        let none = PathBuf::from("/none");
-        Options { server: none.clone(), minutes: 1, seed: 1, launcher: none, own_mounts }
+        Options { server: "/none".into(), seconds: 1, seed: 1, own_mounts }
     }
 
     #[test]

@@ -3,19 +3,23 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::os::unix::net::UnixStream;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use rustls::{ClientConfig, ClientConnection, StreamOwned};
+use stentor_harness::ca::{Authority, Identity};
+use stentor_harness::process::{Server, free_port};
 use stentor_proto::etcdserverpb::PutRequest;
 use stentor_proto::etcdserverpb::kv_client::KvClient;
+use tonic::transport::{Channel, Endpoint};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
-use super::authority::{Authority, Identity, channel, client};
-use super::resources::{by_shell, may_open};
-use super::{PATIENCE, READY, Running, free_port, get, output, parse};
+use super::resources::{FEW_FILES, IDLE, allow_connections_or_skip, prepare_with_shell};
+use super::{http_get, output, refusal, stop, unstarted};
+use crate::harness::PATIENCE;
+use crate::tls::clients::client;
 
 const HERE: &str = "127.0.0.1";
 const FAILED: &str = "TLS handshake failed";
@@ -33,17 +37,12 @@ impl Scene {
     fn new() -> Scene {
         let folder = tempfile::tempdir().unwrap();
         let authority = Authority::new();
-        let ca = folder.path().join("ca.crt");
-        std::fs::write(&ca, &authority.pem).unwrap();
+        let ca = authority.write(folder.path(), "ca");
         let files = authority.sign("server", &[HERE, "localhost"]).write(folder.path(), "server");
         let server =
             [format!("--cert-file={}", files.certificate.display()), format!("--key-file={}", files.key.display())];
         let strict = [format!("--trusted-ca-file={}", ca.display()), "--client-cert-auth=true".to_owned()];
         Scene { folder, authority, server, strict }
-    }
-
-    fn data(&self) -> PathBuf {
-        self.folder.path().join("data")
     }
 
     fn client(&self) -> Identity {
@@ -66,33 +65,39 @@ fn https(port: u16, client: Arc<ClientConfig>, path: &str) -> std::io::Result<St
     ask(TcpStream::connect((HERE, port)).unwrap(), client, path)
 }
 
+/// Returns a gRPC channel with TLS to a port of this machine, which connects on first use.
+pub(super) fn channel(port: u16, client: Arc<ClientConfig>) -> Channel {
+    let connector = tower::service_fn(move |_: http::Uri| {
+        let client = Arc::clone(&client);
+        async move {
+            let stream = tokio::net::TcpStream::connect((HERE, port)).await?;
+            let stream = tokio_rustls::TlsConnector::from(client).connect(HERE.try_into().unwrap(), stream).await?;
+            assert_eq!(stream.get_ref().1.alpn_protocol(), Some(&b"h2"[..]));
+            Ok::<_, std::io::Error>(hyper_util::rt::TokioIo::new(stream))
+        }
+    });
+    Endpoint::from_static("http://x").connect_with_connector_lazy(connector)
+}
+
 /// Returns whether the server accepts gRPC calls with TLS.
 async fn serves(port: u16, client: Arc<ClientConfig>) -> bool {
-    let Ok(channel) = channel(port, client).await else { return false };
-    HealthClient::new(channel).check(HealthCheckRequest::default()).await.is_ok_and(|it| it.into_inner().status == 1)
+    HealthClient::new(channel(port, client))
+        .check(HealthCheckRequest::default())
+        .await
+        .is_ok_and(|it| it.into_inner().status == 1)
 }
 
-/// Starts the server with these listen URLs instead of the default ones.
-fn start(data: &Path, port: u16, listen: &str, more: &[&[String]]) -> Running {
-    let mut flags = vec![format!("--listen-client-urls={listen}"), format!("--advertise-client-urls={listen}")];
-    flags.extend(more.concat());
-    let flags: Vec<_> = flags.iter().map(String::as_str).collect();
-    Running::start(data, port, &flags)
+/// Creates a server with these URLs for clients, without starting it.
+fn listening_on(urls: &str, flags: &[&[String]]) -> Server {
+    let mut server = unstarted(&[&format!("--listen-client-urls={urls}"), &format!("--advertise-client-urls={urls}")]);
+    server.flags.extend(flags.concat());
+    server
 }
 
-fn ready(data: &Path, port: u16, listen: &str, more: &[&[String]]) -> Running {
-    let mut running = start(data, port, listen, more);
-    running.wait_for(READY);
-    running
-}
-
-/// Returns the reason why the server refused to start.
-fn refusal(mut running: Running) -> String {
-    assert_eq!(running.child.wait().unwrap().code(), Some(1));
-    let errors: Vec<_> =
-        running.lines.iter().map(|line| parse(&line)).filter(|line| line["level"] == "error").collect();
-    assert_eq!(errors.len(), 1, "{errors:?}");
-    errors[0].to_string()
+fn start(urls: &str, flags: &[&[String]]) -> Server {
+    let mut server = listening_on(urls, flags);
+    server.restart().unwrap();
+    server
 }
 
 #[tokio::test]
@@ -104,7 +109,7 @@ async fn every_endpoint_requires_tls_and_certificates() {
         format!("--listen-metrics-urls=https://{HERE}:{metrics_port}"),
     ];
     let url = format!("https://{HERE}:{port}");
-    let running = ready(&scene.data(), port, &url, &[&scene.server, &scene.strict, &more]);
+    let mut server = start(&url, &[&scene.server, &scene.strict, &more]);
     let identity = scene.client();
     let known = |alpn: &[u8]| client(&scene.authority.pem, Some(&identity), alpn);
     let unknown = |alpn: &[u8]| client(&scene.authority.pem, None, alpn);
@@ -122,8 +127,7 @@ async fn every_endpoint_requires_tls_and_certificates() {
     // The remaining data may be answered with a reset of the connection.
     let _ = plain.read_to_end(&mut answer);
     assert!(!answer.starts_with(b"HTTP"), "{answer:?}");
-    let (code, _, log) = running.stop();
-    assert_eq!(code, Some(0), "{log:#?}");
+    let log = stop(&mut server).await;
     assert!(log.iter().all(|line| line["level"] == "info"), "{log:#?}");
     // The gRPC client may have made several attempts.
     let failed: Vec<_> = log.iter().filter(|line| line["msg"] == FAILED).collect();
@@ -145,13 +149,13 @@ async fn allowed_clients_are_enforced() {
         "--client-cert-allowed-hostname=x.example,good.example".to_owned(),
     ];
     let port = free_port();
-    let running = ready(&scene.data(), port, &format!("https://{HERE}:{port}"), &[&scene.server, &scene.strict, &more]);
+    let mut server = start(&format!("https://{HERE}:{port}"), &[&scene.server, &scene.strict, &more]);
     assert!(serves(port, good.0.clone()).await);
     assert!(!serves(port, revoked.0).await && !serves(port, other.0).await);
     // The list is replaced while the server is running.
     std::fs::write(&crl, scene.authority.revoke(&[&good.1]).1).unwrap();
     assert!(!serves(port, good.0).await);
-    let (_, _, log) = running.stop();
+    let log = stop(&mut server).await;
     for why in ["Revoked", "none of its host names"] {
         assert!(log.iter().any(|line| line["msg"] == FAILED && line["error"].to_string().contains(why)), "{log:#?}");
     }
@@ -179,21 +183,23 @@ async fn revoked_certificates_are_refused_on_every_port() {
         format!("--peer-crl-file={}", crl.display()),
     ];
     let url = format!("https://{HERE}:{port}");
-    let running = ready(&scene.data(), port, &url, &[&scene.server, &scene.strict, &more]);
+    let mut server = start(&url, &[&scene.server, &scene.strict, &more]);
     let with = |identity, alpn: &[u8]| client(&scene.authority.pem, Some(identity), alpn);
     assert!(serves(port, with(&good, b"h2")).await && !serves(port, with(&revoked, b"h2")).await);
     for port in [http_port, metrics_port] {
         assert!(https(port, with(&good, b"http/1.1"), "/health").is_ok(), "{port}");
         assert!(https(port, with(&revoked, b"http/1.1"), "/health").is_err(), "{port}");
     }
-    assert!(takes(peer_port, with(&good, b"h2")).await && !takes(peer_port, with(&revoked, b"h2")).await);
-    let (_, _, log) = running.stop();
+    assert!(
+        answers_peers(peer_port, with(&good, b"h2")).await && !answers_peers(peer_port, with(&revoked, b"h2")).await
+    );
+    let log = stop(&mut server).await;
     let refused = |line: &&serde_json::Value| line["msg"] == FAILED && line["error"].to_string().contains("Revoked");
     assert!(log.iter().filter(refused).count() >= 4, "{log:#?}");
 }
 
 /// Returns whether the server accepts a connection and uses HTTP/2 on it.
-async fn takes(port: u16, client: Arc<ClientConfig>) -> bool {
+async fn answers_peers(port: u16, client: Arc<ClientConfig>) -> bool {
     let stream = tokio::net::TcpStream::connect((HERE, port)).await.unwrap();
     let connector = tokio_rustls::TlsConnector::from(client);
     let Ok(stream) = connector.connect(HERE.try_into().unwrap(), stream).await else { return false };
@@ -211,27 +217,27 @@ async fn takes(port: u16, client: Arc<ClientConfig>) -> bool {
 async fn silent_clients_do_not_delay_others() {
     let scene = Scene::new();
     let port = free_port();
-    let running = ready(&scene.data(), port, &format!("https://{HERE}:{port}"), &[&scene.server]);
+    let mut server = start(&format!("https://{HERE}:{port}"), &[&scene.server]);
     let silent: Vec<_> = (0..50).map(|_| TcpStream::connect((HERE, port)).unwrap()).collect();
     assert!(serves(port, client(&scene.authority.pem, None, b"h2")).await);
     drop(silent);
-    assert_eq!(running.stop().0, Some(0));
+    stop(&mut server).await;
 }
 
 #[tokio::test]
 async fn generated_certificates_are_reused() {
-    let folder = tempfile::tempdir().unwrap();
-    let port = free_port();
-    let made = || std::fs::read_to_string(folder.path().join("fixtures/client/cert.pem")).unwrap();
+    let mut server = unstarted(&["--auto-tls"]);
+    server.https = true;
+    let (port, file) = (server.port, server.data_dir().join("fixtures/client/cert.pem"));
+    let made = || std::fs::read_to_string(&file).unwrap();
     let mut seen = Vec::new();
     for _ in 0..2 {
-        let running = ready(folder.path(), port, &format!("https://{HERE}:{port}"), &[&["--auto-tls".to_owned()]]);
+        server.restart().unwrap();
         seen.push(made());
         // A client that trusts the generated certificate can verify the server.
         assert!(serves(port, client(&made(), None, b"h2")).await);
         assert!(!serves(port, client(&Authority::new().pem, None, b"h2")).await);
-        let (code, _, log) = running.stop();
-        assert_eq!(code, Some(0), "{log:#?}");
+        let log = stop(&mut server).await;
         assert!(log.iter().all(|line| line["level"] == "info"), "{log:#?}");
     }
     assert_eq!(seen[0], seen[1]);
@@ -242,11 +248,11 @@ async fn plain_and_encrypted_ports_can_coexist() {
     let scene = Scene::new();
     let (port, secure_port) = (free_port(), free_port());
     let urls = format!("http://{HERE}:{port},https://{HERE}:{secure_port}");
-    let running = ready(&scene.data(), port, &urls, &[&scene.server, &scene.strict]);
+    let mut server = start(&urls, &[&scene.server, &scene.strict]);
     let identity = scene.client();
-    assert!(get(port, "/health").contains("true"));
+    assert!(http_get(port, "/health").contains("true"));
     assert!(serves(secure_port, client(&scene.authority.pem, Some(&identity), b"h2")).await);
-    let (_, _, log) = running.stop();
+    let log = stop(&mut server).await;
     let warned: Vec<_> = log.iter().filter(|line| line["level"] == "warn").collect();
     assert!(
         warned.len() == 1 && warned[0].to_string().contains(&format!("http://{HERE}:{port} is neither")),
@@ -254,15 +260,15 @@ async fn plain_and_encrypted_ports_can_coexist() {
     );
 }
 
-#[test]
-fn unix_sockets_work_with_and_without_tls() {
+#[tokio::test]
+async fn unix_sockets_work_with_and_without_tls() {
     let scene = Scene::new();
     let (plain, secure) = (scene.folder.path().join("plain.sock"), scene.folder.path().join("secure.sock"));
     let urls = format!("unix://{},unixs://{}", plain.display(), secure.display());
-    let port = free_port();
+    let mut server = listening_on(&urls, &[&scene.server]);
     let hello = b"GET /health HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n";
     for round in 0..2 {
-        let mut running = ready(&scene.data(), port, &urls, &[&scene.server]);
+        server.restart().unwrap();
         let mut stream = UnixStream::connect(&plain).unwrap();
         stream.write_all(hello).unwrap();
         let mut answer = String::new();
@@ -271,21 +277,19 @@ fn unix_sockets_work_with_and_without_tls() {
         let trusting = client(&scene.authority.pem, None, b"http/1.1");
         let answer = ask(UnixStream::connect(&secure).unwrap(), trusting, "/health").unwrap();
         assert!(answer.contains(r#"{"health":"true""#), "{answer}");
-        let second = start(&scene.folder.path().join("other"), port, &urls, &[&scene.server]);
-        assert!(refusal(second).contains("can't listen on unix://"));
+        let second = refusal(&mut listening_on(&urls, &[&scene.server])).await;
+        assert!(second.to_string().contains("can't listen on unix://"));
         if round == 0 {
             // Remains of a killed process don't prevent the next start.
-            running.child.kill().unwrap();
-            running.child.wait().unwrap();
+            server.kill();
             assert!(plain.exists());
         } else {
-            assert_eq!(running.stop().0, Some(0));
+            stop(&mut server).await;
             assert!(!plain.exists() && !secure.exists());
         }
     }
     std::fs::write(&plain, "not a socket").unwrap();
-    let refused = start(&scene.data(), port, &urls, &[&scene.server]);
-    assert!(refusal(refused).contains("can't listen on unix://"));
+    assert!(refusal(&mut server).await.to_string().contains("can't listen on unix://"));
     assert_eq!(std::fs::read_to_string(&plain).unwrap(), "not a socket");
 }
 
@@ -293,15 +297,12 @@ fn unix_sockets_work_with_and_without_tls() {
 fn expiring(folder: &Path, days: u64) -> [String; 2] {
     let mut params = rcgen::CertificateParams::new([HERE.to_owned()]).unwrap();
     params.not_after = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(days * 24 * 60 * 60);
-    let key = rcgen::KeyPair::generate().unwrap();
-    let paths = ["server.crt", "server.key"].map(|name| folder.join(name));
-    std::fs::write(&paths[0], params.self_signed(&key).unwrap().pem()).unwrap();
-    std::fs::write(&paths[1], key.serialize_pem()).unwrap();
-    [format!("--cert-file={}", paths[0].display()), format!("--key-file={}", paths[1].display())]
+    let files = Identity::self_signed(&params, &rcgen::KeyPair::generate().unwrap()).write(folder, "server");
+    [format!("--cert-file={}", files.certificate.display()), format!("--key-file={}", files.key.display())]
 }
 
-#[test]
-fn expiring_certificates_are_logged() {
+#[tokio::test]
+async fn expiring_certificates_are_logged() {
     let today = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() / (24 * 60 * 60);
     for (days, level, msg) in [
         (today - 1, "error", "the certificate of this member has expired: replace it"),
@@ -311,20 +312,19 @@ fn expiring_certificates_are_logged() {
         let folder = tempfile::tempdir().unwrap();
         let port = free_port();
         let flags = expiring(folder.path(), days);
-        let mut running = ready(&folder.path().join("data"), port, &format!("https://{HERE}:{port}"), &[&flags]);
+        let mut server = start(&format!("https://{HERE}:{port}"), &[&flags]);
         if !msg.is_empty() {
-            running.wait_for(msg);
+            server.wait_for_log(msg).unwrap();
         }
-        let (code, _, log) = running.stop();
-        assert_eq!(code, Some(0), "{log:#?}");
+        let log = stop(&mut server).await;
         let warned: Vec<_> = log.iter().filter(|line| line["level"] != "info").collect();
         assert_eq!(warned.len(), usize::from(!level.is_empty()), "{warned:#?}");
         assert!(warned.iter().all(|line| line["level"] == level && line["msg"] == msg), "{warned:#?}");
     }
 }
 
-#[test]
-fn invalid_tls_files_prevent_the_start() {
+#[tokio::test]
+async fn invalid_tls_files_prevent_the_start() {
     let scene = Scene::new();
     let port = free_port();
     let url = format!("https://{HERE}:{port}");
@@ -334,8 +334,7 @@ fn invalid_tls_files_prevent_the_start() {
         (format!("--key-file={}", other.key.display()), "it is not the key of"),
         (format!("--trusted-ca-file={}", other.key.display()), "no certificate"),
     ] {
-        let running = start(&scene.data(), port, &url, &[&scene.server, &[flag]]);
-        let why = refusal(running);
+        let why = refusal(&mut listening_on(&url, &[&scene.server, &[flag]])).await.to_string();
         assert!(why.contains(says), "{why}");
     }
     // Errors in the flags are reported before the log is set up.
@@ -356,37 +355,31 @@ async fn a_single_member_starts_without_a_peer_authority() {
         format!("--peer-cert-file={}", peer.certificate.display()),
         format!("--peer-key-file={}", peer.key.display()),
     ];
-    let running = ready(&scene.data(), port, &format!("http://{HERE}:{port}"), &[&more]);
-    let (_, _, log) = running.stop();
+    let mut server = start(&format!("http://{HERE}:{port}"), &[&more]);
+    let log = stop(&mut server).await;
     let warns = |line: &serde_json::Value| {
         line["level"] == "warn" && line["error"].to_string().contains("set --peer-trusted-ca-file")
     };
     assert!(log.iter().any(warns), "{log:#?}");
 }
 
-/// Number of clients without a certificate, more than the server can have connections.
-const STRANGERS: usize = 1_100;
-
 #[tokio::test]
 async fn clients_without_a_certificate_do_not_stop_writes() {
-    if !may_open(STRANGERS) {
-        println!("SKIPPED: {STRANGERS} connections, since this system lets a process have too few files");
+    if !allow_connections_or_skip() {
         return;
     }
     let scene = Scene::new();
     let port = free_port();
-    let listen = format!("https://{HERE}:{port}");
-    let flags = [format!("--listen-client-urls={listen}"), format!("--advertise-client-urls={listen}")];
-    let flags: Vec<_> = [&flags, &scene.server, &scene.strict].into_iter().flatten().map(String::as_str).collect();
-    let limited = by_shell("ulimit -n 1024; exec \"$@\"");
-    let mut running = Running::start_by(limited, &scene.data(), port, &flags);
-    running.wait_for(READY);
+    let mut server = listening_on(&format!("https://{HERE}:{port}"), &[&scene.server, &scene.strict]);
+    prepare_with_shell(&mut server, FEW_FILES);
+    server.restart().unwrap();
     let identity = scene.client();
     let known = || client(&scene.authority.pem, Some(&identity), b"h2");
     let put = |key: String| PutRequest { key: key.into(), value: vec![7; 1 << 20].into(), ..PutRequest::default() };
-    let mut before = KvClient::new(channel(port, known()).await.unwrap());
+    let mut before = KvClient::new(channel(port, known()));
+    before.put(put("before".to_owned())).await.unwrap();
     // These clients begin a handshake and never complete it.
-    let strangers: Vec<_> = (0..STRANGERS)
+    let strangers: Vec<_> = (0..IDLE)
         .map(|_| {
             let mut stream = TcpStream::connect((HERE, port)).unwrap();
             // The server may have closed it already.
@@ -399,13 +392,9 @@ async fn clients_without_a_certificate_do_not_stop_writes() {
     }
     drop(strangers);
     let due = Instant::now() + PATIENCE;
-    let after = loop {
-        match channel(port, known()).await {
-            Ok(channel) => break channel,
-            Err(error) => assert!(Instant::now() < due, "new clients are not served: {error}"),
-        }
+    while let Err(error) = KvClient::new(channel(port, known())).put(put("after".to_owned())).await {
+        assert!(Instant::now() < due, "new clients are not served: {error}");
         tokio::time::sleep(Duration::from_millis(50)).await;
-    };
-    KvClient::new(after).put(put("after".to_owned())).await.unwrap();
-    assert_eq!(running.stop().0, Some(0));
+    }
+    stop(&mut server).await;
 }

@@ -1,0 +1,79 @@
+//! Log files: rotation, reopening, and protection against clients that cause many log lines.
+
+use std::fs;
+use std::io::Write as _;
+use std::net::TcpStream;
+use std::path::Path;
+use std::time::Instant;
+
+use stentor_harness::process::{READY, Server, Signal, free_port};
+
+use super::{http_get, stop, unstarted};
+use crate::harness::PATIENCE;
+
+/// Waits until a file contains a text.
+fn wait_for(server: &mut Server, log: &Path, text: &str) {
+    let due = Instant::now() + PATIENCE;
+    while !fs::read_to_string(log).unwrap_or_default().contains(text) {
+        let is_alive = server.exit_status().unwrap().is_none();
+        assert!(Instant::now() < due && is_alive, "no {text:?} in {}", log.display());
+        std::thread::yield_now();
+    }
+}
+
+#[tokio::test]
+async fn log_outputs_are_respected() {
+    let mut server = unstarted(&["--log-format=console", "--max-wals=3"]);
+    let log = server.path("log");
+    server.flags.push(format!("--log-outputs={}", log.display()));
+    server.spawn().unwrap();
+    wait_for(&mut server, &log, READY);
+    assert_eq!(stop(&mut server).await.len(), 0);
+    let text = fs::read_to_string(&log).unwrap();
+    assert_eq!(text.matches("--max-wals has no effect").count(), 1, "{text}");
+    assert!(!text.contains('\u{1b}') && !text.starts_with('{'));
+}
+
+#[tokio::test]
+async fn log_files_are_reopened_on_sighup() {
+    let mut server = unstarted(&[]);
+    let [log, moved, audit, moved_audit] = ["log", "log.1", "audit", "audit.1"].map(|name| server.path(name));
+    server.flags = vec![format!("--log-outputs={}", log.display()), format!("--audit-log={}", audit.display())];
+    server.spawn().unwrap();
+    wait_for(&mut server, &log, READY);
+    wait_for(&mut server, &audit, "opened");
+    fs::rename(&log, &moved).unwrap();
+    fs::rename(&audit, &moved_audit).unwrap();
+    server.signal(Signal::HUP).unwrap();
+    wait_for(&mut server, &log, "reopened log files");
+    assert!(http_get(server.port, "/health").contains("true"));
+    stop(&mut server).await;
+    assert!(fs::read_to_string(&log).unwrap().contains("stopped"));
+    assert!(fs::read_to_string(&audit).unwrap().contains("closed"));
+    assert!(!fs::read_to_string(&moved_audit).unwrap().contains("closed"));
+}
+
+#[test]
+fn rotation_needs_a_log_file() {
+    let refused = super::output(&["--enable-log-rotation"]);
+    assert_eq!(refused.status.code(), Some(2));
+    assert!(String::from_utf8(refused.stderr).unwrap().contains("--log-outputs"));
+}
+
+/// 500 failures cause only a few log lines, which contain their number.
+#[tokio::test]
+async fn failed_handshakes_do_not_fill_the_log() {
+    let (mut server, tls_port) = (unstarted(&["--auto-tls"]), free_port());
+    server.flags.push(format!("--listen-client-urls={},https://127.0.0.1:{tls_port}", server.endpoint()));
+    server.restart().unwrap();
+    for _ in 0..500 {
+        let mut connection = TcpStream::connect(("127.0.0.1", tls_port)).unwrap();
+        connection.write_all(b"GET / HTTP/1.1\r\n\r\n").unwrap();
+        let _ = std::io::Read::read(&mut connection, &mut [0; 64]);
+    }
+    server.wait_for_log("repeated lines were suppressed").unwrap();
+    let lines = server.logged(r#""msg":"TLS handshake failed""#);
+    // Two counting periods may have started in the meantime.
+    assert!((1..=30).contains(&lines), "{lines}");
+    stop(&mut server).await;
+}

@@ -1,0 +1,176 @@
+//! Startup, flags, HTTP endpoints and shutdown.
+
+use std::io::{BufRead as _, BufReader};
+use std::process::Stdio;
+use std::time::Instant;
+
+use rustix::process::{Pid, kill_process};
+use stentor_harness::process::{READY, Signal, free_port};
+
+use super::{STOP_ATTEMPTS, STOP_TIME, channel, http, http_get, output, refusal, start, stop, unstarted};
+
+#[tokio::test]
+async fn the_server_starts_serves_and_stops() {
+    let metrics_port = free_port();
+    let metrics_url = format!("--listen-metrics-urls=http://127.0.0.1:{metrics_port}");
+    let mut server = unstarted(&["--name=first", "--initial-cluster-state=new", &metrics_url]);
+    server.set_data_dir(server.path("not/yet/there"));
+    // The server must not need any environment variables.
+    server.wrapper = vec!["env".to_owned(), "-i".to_owned()];
+    let (mut round, mut quick) = (0, false);
+    while round < 2 || !quick {
+        assert!(round < STOP_ATTEMPTS, "a stop takes more than {STOP_TIME:?}");
+        // Later rounds immediately reuse the port and the flags.
+        let begun = Instant::now();
+        server.restart().unwrap();
+        let start_time = begun.elapsed();
+        assert!(http_get(server.port, "/health").ends_with(r#"{"health":"true","reason":""}"#));
+        assert!(http_get(server.port, "/version").contains("\"etcdserver\":\"3.7."));
+        assert!(http_get(server.port, "/readyz?verbose").ends_with("ok\n"));
+        assert!(http_get(server.port, "/nosuch").starts_with("HTTP/1.1 404"));
+        assert!(http_get(server.port, "/metrics").contains("\netcd_server_has_leader 1\n"));
+        assert!(http_get(metrics_port, "/livez").ends_with("\r\n\r\nok\n"));
+        assert!(http_get(metrics_port, "/metrics").contains("\nprocess_resident_memory_bytes "));
+        let begun = Instant::now();
+        let log = stop(&mut server).await;
+        // On a busy machine, a stop may take as long as the start before it.
+        quick |= begun.elapsed() < STOP_TIME.max(start_time);
+        assert_eq!(log.iter().filter(|line| line["msg"] == READY).count(), 1);
+        assert!(log.iter().all(|line| line["level"] == "info"), "round {round}: {log:#?}");
+        round += 1;
+    }
+}
+
+#[tokio::test]
+async fn grpc_health_and_shutdown_of_streams() {
+    let mut server = start(&[]);
+    let mut health = tonic_health::pb::health_client::HealthClient::new(channel(&server).await);
+    let everything = tonic_health::pb::HealthCheckRequest { service: String::new() };
+    assert_eq!(health.check(everything.clone()).await.unwrap().into_inner().status, 1, "SERVING");
+    let mut stream = health.watch(everything).await.unwrap().into_inner();
+    assert_eq!(stream.message().await.unwrap().unwrap().status, 1);
+    let stopping = tokio::spawn(async move { stop(&mut server).await });
+    let end = loop {
+        match stream.message().await {
+            Ok(Some(change)) => assert_eq!(change.status, 2, "NOT_SERVING"),
+            end => break end,
+        }
+    };
+    assert_eq!(end.unwrap_err().code(), tonic::Code::Unavailable);
+    stopping.await.unwrap();
+}
+
+/// HAProxy's `option httpchk` sends such requests.
+#[test]
+fn options_over_http_1_0_returns_200() {
+    let server = start(&[]);
+    let answer = http(server.port, "OPTIONS / HTTP/1.0").to_lowercase();
+    assert!(answer.starts_with("http/1.0 200") && answer.contains("\naccess-control-allow-origin: *\r"), "{answer}");
+}
+
+#[test]
+fn metrics_ports_accept_any_host_name() {
+    let metrics_port = free_port();
+    let metrics_url = format!("--listen-metrics-urls=http://127.0.0.1:{metrics_port}");
+    let server = start(&["--host-whitelist=a.example", &metrics_url]);
+    let from = |port, host| http(port, &format!("GET /health HTTP/1.1\r\nHost: {host}\r\nConnection: close"));
+    assert!(from(server.port, "a.example:2379").starts_with("HTTP/1.1 200"));
+    assert!(from(server.port, "evil.example").starts_with("HTTP/1.1 421"));
+    assert!(from(metrics_port, "evil.example").starts_with("HTTP/1.1 200"));
+}
+
+/// If there are URLs for HTTP only, the others serve gRPC only.
+#[tokio::test]
+async fn http_can_have_a_separate_port() {
+    let http_port = free_port();
+    let url = format!("--listen-client-http-urls=http://127.0.0.1:{http_port}");
+    let mut server = start(&[&url]);
+    assert!(http_get(http_port, "/health").contains("true"));
+    assert!(http_get(http_port, "/version").contains("3.7."));
+    assert!(http_get(server.port, "/health").starts_with("HTTP/1.1 404"));
+    for (port, served) in [(server.port, true), (http_port, false)] {
+        let endpoint = tonic::transport::Endpoint::try_from(format!("http://127.0.0.1:{port}")).unwrap();
+        let mut health = tonic_health::pb::health_client::HealthClient::new(endpoint.connect().await.unwrap());
+        let everything = tonic_health::pb::HealthCheckRequest { service: String::new() };
+        assert_eq!(health.check(everything).await.is_ok(), served, "port {port}");
+    }
+    stop(&mut server).await;
+}
+
+#[tokio::test]
+async fn an_existing_cluster_needs_its_data() {
+    let mut server = unstarted(&["--initial-cluster-state=existing"]);
+    let error = refusal(&mut server).await.to_string();
+    assert!(error.contains("can't join the cluster"), "{error}");
+    assert!(!server.data_dir().exists(), "the data directory must not be created");
+    // Existing data is used.
+    for flags in [Vec::new(), server.flags.clone()] {
+        server.flags = flags;
+        server.restart().unwrap();
+        stop(&mut server).await;
+    }
+}
+
+#[tokio::test]
+async fn a_second_process_on_a_data_directory_exits() {
+    let (first, mut second) = (start(&[]), unstarted(&[]));
+    second.set_data_dir(first.data_dir());
+    refusal(&mut second).await;
+    assert!(http_get(first.port, "/health").contains("true"));
+}
+
+#[tokio::test]
+async fn an_address_in_use_is_named() {
+    let taken = std::net::TcpListener::bind(("127.0.0.1", 0)).unwrap();
+    let mut server = unstarted(&[]);
+    server.port = taken.local_addr().unwrap().port();
+    let error = refusal(&mut server).await.to_string();
+    assert!(error.contains(&format!("can't listen on {}", server.endpoint())), "{error}");
+}
+
+#[test]
+fn prints_help_version_and_errors_with_exit_status() {
+    let version = output(&["--version"]);
+    assert!(version.status.success() && version.stderr.is_empty());
+    let text = String::from_utf8(version.stdout).unwrap();
+    let number = text.lines().next().unwrap().strip_prefix("etcd Version: 3.7.").unwrap();
+    number.parse::<u32>().unwrap();
+
+    for (args, code) in [(&["--nosuch=1"][..], 2), (&["--max-txn-ops", "many"], 2), (&["--cert-file=a"], 1)] {
+        let refused = output(args);
+        assert_eq!(refused.status.code(), Some(code), "{args:?}");
+        assert!(refused.stdout.is_empty());
+        let text = String::from_utf8(refused.stderr).unwrap();
+        assert_eq!(text.lines().count(), 1, "{text}");
+    }
+}
+
+#[test]
+fn a_closed_log_pipe_does_not_stop_the_server() {
+    let server = unstarted(&["--log-level=debug"]);
+    let mut child = server.command().stderr(Stdio::piped()).spawn().unwrap();
+    // This closes the pipe.
+    let is_ready = BufReader::new(child.stderr.take().unwrap()).lines().any(|line| line.unwrap().contains(READY));
+    let is_healthy = is_ready && (0..50).all(|_| http_get(server.port, "/health").contains("true"));
+    kill_process(Pid::from_child(&child), Signal::TERM).unwrap();
+    assert_eq!((is_healthy, child.wait().unwrap().code()), (true, Some(0)));
+}
+
+/// The log of writes can be on a separate disk. Without it, the server refuses to start with the store.
+#[tokio::test]
+async fn a_store_requires_its_own_log() {
+    let mut server = unstarted(&[]);
+    let elsewhere = format!("--wal-dir={}", server.path("log").display());
+    server.flags.push(elsewhere);
+    for _ in 0..2 {
+        server.restart().unwrap();
+        stop(&mut server).await;
+    }
+    assert!(std::fs::read_dir(server.path("log")).unwrap().count() > 0 && !server.data_dir().join("log").exists());
+    let flags = std::mem::take(&mut server.flags);
+    let error = refusal(&mut server).await.to_string();
+    assert!(error.contains("the log of this store is missing"), "{error}");
+    server.flags = flags;
+    server.restart().unwrap();
+    stop(&mut server).await;
+}
