@@ -23,7 +23,7 @@ use stentor_testkit::TestServer;
 use tokio::task::JoinHandle;
 
 /// Longer than any pause of the client. Takes no time, since the clock is paused.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A member that copies a source, and serves no clients.
 struct Copy {
@@ -49,13 +49,13 @@ impl Copy {
 
     /// Waits until the copy has everything that the source has now.
     async fn catch_up(&self, source: &TestServer) {
-        let reached = tokio::time::timeout(PATIENCE, self.relay.reached(source.revision())).await;
+        let reached = tokio::time::timeout(TIMEOUT, self.relay.reached(source.revision())).await;
         reached.unwrap_or_else(|_| panic!("stays at {} of {}", self.relay.revision(), source.revision()));
     }
 
     /// Returns the reason why the copy can't continue.
     async fn failed(&mut self) -> CopyError {
-        tokio::time::timeout(PATIENCE, &mut self.copying).await.expect("copying continues").unwrap()
+        tokio::time::timeout(TIMEOUT, &mut self.copying).await.expect("copying continues").unwrap()
     }
 
     async fn end(self, disks: &Disks) {
@@ -316,7 +316,7 @@ async fn a_copy_that_is_kept_stays_promotable_if_the_source_is_compacted_beyond_
     }
     source.compact().await.unwrap();
     let mut copy = Copy::of(Source::new(source.client()).keep_diverged_copy(true), &disks).await;
-    let ended = tokio::time::timeout(PATIENCE, &mut copy.copying).await;
+    let ended = tokio::time::timeout(TIMEOUT, &mut copy.copying).await;
     assert!(ended.is_err(), "the copy was given up before its promotion was undone: {ended:?}");
     for step in [Step::Abort(7), Step::Resume(7)] {
         copy.relay.node().promotion.advance(step).await.unwrap();

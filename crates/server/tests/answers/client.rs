@@ -6,7 +6,7 @@ use h2::client::ResponseFuture;
 use prost::Message;
 use tokio::task::JoinHandle;
 
-use crate::harness::Rig;
+use crate::harness::TestMember;
 
 pub(super) const RANGE: &str = "/etcdserverpb.KV/Range";
 pub(super) const RANGE_STREAM: &str = "/etcdserverpb.KV/RangeStream";
@@ -38,8 +38,8 @@ pub(super) enum Taken {
 
 impl SlowCall {
     /// Sends the request, and reads nothing yet.
-    pub(super) async fn begin(rig: &Rig, path: &str, request: &impl Message) -> SlowCall {
-        let (send, connection) = h2::client::handshake(rig.pipe()).await.unwrap();
+    pub(super) async fn begin(server: &TestMember, path: &str, request: &impl Message) -> SlowCall {
+        let (send, connection) = h2::client::handshake(server.pipe()).await.unwrap();
         let connection = tokio::spawn(async move { drop(connection.await) });
         let mut send = send.ready().await.unwrap();
         let head = http::Request::post(format!("http://test{path}")).header("content-type", "application/grpc");

@@ -22,8 +22,8 @@ use stentor_proto::etcdserverpb::{
 use tempfile::TempDir;
 
 use super::permissions::{next, watch};
-use super::{Token, auth, kv, log_in, revoke, rig};
-use crate::harness::{Rig, get, prefixed, put, refused};
+use super::{Token, auth, kv, log_in, revoke, start_member};
+use crate::harness::{TestMember, get, prefixed, put, refused};
 
 /// Directory with an audit log.
 struct Log(TempDir);
@@ -42,8 +42,8 @@ impl Log {
     }
 
     /// Stops the member, and returns the records of calls with the fields that are the same in each run.
-    async fn records(&self, rig: Rig) -> Vec<Value> {
-        rig.stop().await;
+    async fn records(&self, server: TestMember) -> Vec<Value> {
+        server.stop().await;
         let text = fs::read_to_string(self.path()).unwrap();
         let mut records: Vec<_> = text.lines().map(|line| stable(serde_json::from_str(line).unwrap())).collect();
         assert_eq!(records.remove(0), json!({"event": "opened"}));
@@ -74,13 +74,13 @@ fn ops(requests: Vec<Op>) -> Vec<RequestOp> {
 #[tokio::test(start_paused = true)]
 async fn writes_and_logins_are_recorded_with_their_user() {
     let log = Log::new();
-    let rig = rig(&[&log.flag()]).await;
-    let alice = log_in(rig.channel(), "alice").await;
-    kv(&rig, &alice).put(put("a/1", "1")).await.unwrap();
-    kv(&rig, &alice).range(get("a/1")).await.unwrap();
+    let server = start_member(&[&log.flag()]).await;
+    let alice = log_in(server.channel(), "alice").await;
+    kv(&server, &alice).put(put("a/1", "1")).await.unwrap();
+    kv(&server, &alice).range(get("a/1")).await.unwrap();
     let delete = DeleteRangeRequest { key: "a/".into(), range_end: "a0".into(), prev_kv: false };
-    kv(&rig, &alice).delete_range(delete).await.unwrap();
-    let records = after_set_up(log.records(rig).await);
+    kv(&server, &alice).delete_range(delete).await.unwrap();
+    let records = after_set_up(log.records(server).await);
     let want = [
         json!({"method": "/etcdserverpb.Auth/Authenticate", "result": "OK", "revision": 1, "account": "alice"}),
         json!({"method": "/etcdserverpb.KV/Put", "user": "alice", "result": "OK", "revision": 2,
@@ -95,36 +95,36 @@ async fn writes_and_logins_are_recorded_with_their_user() {
 #[tokio::test(start_paused = true)]
 async fn refused_calls_are_recorded_even_if_they_only_read() {
     let log = Log::new();
-    let rig = rig(&[&log.flag()]).await;
-    let (root, alice) = (log_in(rig.channel(), "root").await, log_in(rig.channel(), "alice").await);
-    let mut lease = LeaseClient::with_interceptor(rig.channel(), root.clone());
+    let server = start_member(&[&log.flag()]).await;
+    let (root, alice) = (log_in(server.channel(), "root").await, log_in(server.channel(), "alice").await);
+    let mut lease = LeaseClient::with_interceptor(server.channel(), root.clone());
     for id in [1, 2] {
         lease.lease_grant(LeaseGrantRequest { id, ttl: 60 }).await.unwrap();
     }
-    kv(&rig, &root).put(PutRequest { lease: 2, ..put("x", "1") }).await.unwrap();
-    let begun = rig.revision();
+    kv(&server, &root).put(PutRequest { lease: 2, ..put("x", "1") }).await.unwrap();
+    let begun = server.revision();
 
     let login = AuthenticateRequest { name: "alice".to_owned(), password: "wrong".to_owned() };
-    refused(AuthClient::new(rig.channel()).authenticate(login).await, EtcdError::AuthFailed);
-    refused(kv(&rig, &alice).range(prefixed("x")).await, EtcdError::PermissionDenied);
-    refused(kv(&rig, &alice).put(put("x", "2")).await, EtcdError::PermissionDenied);
+    refused(AuthClient::new(server.channel()).authenticate(login).await, EtcdError::AuthFailed);
+    refused(kv(&server, &alice).range(prefixed("x")).await, EtcdError::PermissionDenied);
+    refused(kv(&server, &alice).put(put("x", "2")).await, EtcdError::PermissionDenied);
     // These are refused before the service is called.
-    refused(kv(&rig, &alice).compact(CompactionRequest::default()).await, EtcdError::PermissionDenied);
-    refused(kv(&rig, &Token(String::new())).range(get("a")).await, EtcdError::UserEmpty);
-    refused(kv(&rig, &Token("abcdefghijklmnop.1".to_owned())).put(put("a", "")).await, EtcdError::InvalidAuthToken);
+    refused(kv(&server, &alice).compact(CompactionRequest::default()).await, EtcdError::PermissionDenied);
+    refused(kv(&server, &Token(String::new())).range(get("a")).await, EtcdError::UserEmpty);
+    refused(kv(&server, &Token("abcdefghijklmnop.1".to_owned())).put(put("a", "")).await, EtcdError::InvalidAuthToken);
     // A refusal ends only this watcher.
-    assert!(next(&mut watch(&rig, &alice, vec![("x", "")]).await).await.unwrap().canceled);
+    assert!(next(&mut watch(&server, &alice, vec![("x", "")]).await).await.unwrap().canceled);
     // The first renewal succeeds.
     let renewals = futures::stream::iter([1, 2].map(|id| LeaseKeepAliveRequest { id }));
-    let mut lease = LeaseClient::with_interceptor(rig.channel(), alice.clone());
+    let mut lease = LeaseClient::with_interceptor(server.channel(), alice.clone());
     let mut renewed = lease.lease_keep_alive(renewals).await.unwrap().into_inner();
     renewed.message().await.unwrap().unwrap();
     renewed.message().await.unwrap_err();
     // A failure that is no refusal.
-    refused(kv(&rig, &alice).range(RangeRequest { revision: 99, ..get("a") }).await, EtcdError::FutureRev);
-    assert_eq!(rig.revision(), begun);
+    refused(kv(&server, &alice).range(RangeRequest { revision: 99, ..get("a") }).await, EtcdError::FutureRev);
+    assert_eq!(server.revision(), begun);
 
-    let mut records = after_set_up(log.records(rig).await);
+    let mut records = after_set_up(log.records(server).await);
     records.retain(|record| record["result"] != "OK");
     let record = |method: &str, user: &str, error: EtcdError, details: Value| {
         let (result, error) = (format!("{:?}", error.code()), error.text());
@@ -153,15 +153,15 @@ async fn refused_calls_are_recorded_even_if_they_only_read() {
 #[tokio::test(start_paused = true)]
 async fn reads_are_recorded_if_requested() {
     let log = Log::new();
-    let rig = rig(&[&log.flag(), "--audit-log-reads"]).await;
-    let root = log_in(rig.channel(), "root").await;
-    kv(&rig, &root).range(RangeRequest { revision: 1, ..prefixed("a") }).await.unwrap();
-    kv(&rig, &root).range_stream(get("a")).await.unwrap().into_inner().message().await.unwrap();
-    let mut watching = watch(&rig, &root, vec![("a", ""), ("b", "\0")]).await;
+    let server = start_member(&[&log.flag(), "--audit-log-reads"]).await;
+    let root = log_in(server.channel(), "root").await;
+    kv(&server, &root).range(RangeRequest { revision: 1, ..prefixed("a") }).await.unwrap();
+    kv(&server, &root).range_stream(get("a")).await.unwrap().into_inner().message().await.unwrap();
+    let mut watching = watch(&server, &root, vec![("a", ""), ("b", "\0")]).await;
     assert!(next(&mut watching).await.unwrap().created && next(&mut watching).await.unwrap().created);
     drop(watching);
-    auth(&rig, &root).user_list(AuthUserListRequest {}).await.unwrap();
-    let records = after_set_up(log.records(rig).await).split_off(1);
+    auth(&server, &root).user_list(AuthUserListRequest {}).await.unwrap();
+    let records = after_set_up(log.records(server).await).split_off(1);
     let record = |method: &str, details: Value| {
         let mut record = json!({"method": format!("/etcdserverpb.{method}"), "user": "root", "result": "OK"});
         record.as_object_mut().unwrap().extend(details.as_object().unwrap().clone());
@@ -180,13 +180,13 @@ async fn reads_are_recorded_if_requested() {
 #[tokio::test(start_paused = true)]
 async fn watchers_that_lose_their_permission_are_recorded() {
     let log = Log::new();
-    let rig = rig(&[&log.flag()]).await;
-    let (root, alice) = (log_in(rig.channel(), "root").await, log_in(rig.channel(), "alice").await);
-    let mut watching = watch(&rig, &alice, vec![("a", "")]).await;
+    let server = start_member(&[&log.flag()]).await;
+    let (root, alice) = (log_in(server.channel(), "root").await, log_in(server.channel(), "alice").await);
+    let mut watching = watch(&server, &alice, vec![("a", "")]).await;
     assert!(next(&mut watching).await.unwrap().created);
-    revoke(&rig, &root).await;
+    revoke(&server, &root).await;
     assert!(next(&mut watching).await.unwrap().canceled);
-    let records = log.records(rig).await;
+    let records = log.records(server).await;
     let [revoked, ended] = &records[records.len() - 2..] else { panic!("{records:?}") };
     assert_eq!(revoked["method"], "/etcdserverpb.Auth/RoleRevokePermission");
     assert_eq!((&revoked["role"], &revoked["keys"]), (&json!("app"), &json!([{"from": "a", "to": "c"}])));
@@ -197,22 +197,26 @@ async fn watchers_that_lose_their_permission_are_recorded() {
 #[tokio::test(start_paused = true)]
 async fn only_operations_on_selected_prefixes_are_recorded() {
     let log = Log::new();
-    let rig = Rig::start(&[&log.flag(), "--audit-log-prefixes=a/,b%2C/"]).await;
+    let server = TestMember::start(&[&log.flag(), "--audit-log-prefixes=a/,b%2C/"]).await;
     for key in ["a/1", "a", "b,/1", "c/1"] {
-        rig.put(key, "1").await;
+        server.put(key, "1").await;
     }
     let put_op = |key| Op::RequestPut(put(key, "1"));
     let both = TxnRequest { success: ops(vec![put_op("c/2"), put_op("a/2"), put_op("b,/2")]), ..Default::default() };
     let other = TxnRequest { success: ops(vec![put_op("c/3")]), ..Default::default() };
     let read = TxnRequest { success: ops(vec![Op::RequestRange(get("a/1"))]), ..Default::default() };
     for txn in [both, other, read] {
-        rig.kv().txn(txn).await.unwrap();
+        server.kv().txn(txn).await.unwrap();
     }
     // This range has keys with and without the prefix.
-    rig.kv().delete_range(DeleteRangeRequest { key: "a".into(), range_end: "z".into(), prev_kv: false }).await.unwrap();
+    server
+        .kv()
+        .delete_range(DeleteRangeRequest { key: "a".into(), range_end: "z".into(), prev_kv: false })
+        .await
+        .unwrap();
     // Calls that access no keys are always recorded.
-    let id = rig.grant(0, 60).await;
-    let records = log.records(rig).await;
+    let id = server.grant(0, 60).await;
+    let records = log.records(server).await;
     let keys: Vec<_> = records.iter().map(|record| (&record["put"], &record["delete"], &record["lease"])).collect();
     let none = Value::Null;
     let want = [
@@ -228,20 +232,20 @@ async fn only_operations_on_selected_prefixes_are_recorded() {
 #[tokio::test(start_paused = true)]
 async fn snapshots_and_maintenance_are_recorded() {
     let log = Log::new();
-    let rig = Rig::start(&[&log.flag()]).await;
-    let revision = rig.put("a", "1").await;
-    let mut snapshot = rig.maintenance().snapshot(SnapshotRequest {}).await.unwrap().into_inner();
+    let server = TestMember::start(&[&log.flag()]).await;
+    let revision = server.put("a", "1").await;
+    let mut snapshot = server.maintenance().snapshot(SnapshotRequest {}).await.unwrap().into_inner();
     while snapshot.message().await.unwrap().is_some() {}
-    rig.kv().compact(CompactionRequest { revision, physical: false }).await.unwrap();
-    rig.lease().lease_revoke(LeaseRevokeRequest { id: 0x1f }).await.unwrap_err();
+    server.kv().compact(CompactionRequest { revision, physical: false }).await.unwrap();
+    server.lease().lease_revoke(LeaseRevokeRequest { id: 0x1f }).await.unwrap_err();
     // This stream is open until the server stops.
     let renewals = futures::stream::iter([LeaseKeepAliveRequest { id: 1 }]).chain(futures::stream::pending());
-    let mut renewed = rig.lease().lease_keep_alive(renewals).await.unwrap().into_inner();
+    let mut renewed = server.lease().lease_keep_alive(renewals).await.unwrap().into_inner();
     renewed.message().await.unwrap().unwrap();
     // These only read.
-    MaintenanceClient::new(rig.channel()).status(StatusRequest {}).await.unwrap();
-    ClusterClient::new(rig.channel()).member_list(MemberListRequest::default()).await.unwrap();
-    let records = log.records(rig).await;
+    MaintenanceClient::new(server.channel()).status(StatusRequest {}).await.unwrap();
+    ClusterClient::new(server.channel()).member_list(MemberListRequest::default()).await.unwrap();
+    let records = log.records(server).await;
     let methods: Vec<_> = records.iter().map(|record| record["method"].as_str().unwrap()).collect();
     let want = ["KV/Put", "Maintenance/Snapshot", "KV/Compact", "Lease/LeaseRevoke"];
     assert_eq!(methods, want.map(|method| format!("/etcdserverpb.{method}")));
@@ -252,16 +256,16 @@ async fn snapshots_and_maintenance_are_recorded() {
 #[tokio::test(start_paused = true)]
 async fn the_log_has_no_values_passwords_or_tokens() {
     let log = Log::new();
-    let rig = rig(&[&log.flag(), "--audit-log-reads"]).await;
-    let alice = log_in(rig.channel(), "alice").await;
+    let server = start_member(&[&log.flag(), "--audit-log-reads"]).await;
+    let alice = log_in(server.channel(), "alice").await;
     let value = "a-secret-value";
-    kv(&rig, &alice).put(PutRequest { prev_kv: true, ..put("a", value) }).await.unwrap();
+    kv(&server, &alice).put(PutRequest { prev_kv: true, ..put("a", value) }).await.unwrap();
     let txn = TxnRequest { success: ops(vec![Op::RequestPut(put("a", value))]), ..Default::default() };
-    kv(&rig, &alice).txn(txn).await.unwrap();
-    kv(&rig, &alice).range(get("a")).await.unwrap();
+    kv(&server, &alice).txn(txn).await.unwrap();
+    kv(&server, &alice).range(get("a")).await.unwrap();
     let login = AuthenticateRequest { name: "alice".to_owned(), password: "a-wrong-password".to_owned() };
-    AuthClient::new(rig.channel()).authenticate(login).await.unwrap_err();
-    let calls = log.records(rig).await.len();
+    AuthClient::new(server.channel()).authenticate(login).await.unwrap_err();
+    let calls = log.records(server).await.len();
     let text = fs::read_to_string(log.path()).unwrap();
     for secret in [value, "alice's", "root's", "a-wrong-password", &alice.0] {
         assert!(!text.contains(secret), "{secret} is in {text}");
@@ -270,8 +274,8 @@ async fn the_log_has_no_values_passwords_or_tokens() {
 }
 
 /// Returns the value of a counter.
-async fn counter(rig: &Rig, name: &str) -> u64 {
-    let metrics = rig.http("/metrics").await;
+async fn counter(server: &TestMember, name: &str) -> u64 {
+    let metrics = server.http("/metrics").await;
     let line = metrics.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
     line.unwrap_or_else(|| panic!("no {name} in {metrics}")).parse().unwrap()
 }
@@ -283,30 +287,30 @@ async fn a_stalled_disk_does_not_delay_writes() {
     // This pipe has no reader, so writing to it blocks when it is full.
     assert!(Command::new("mkfifo").arg(log.path()).status().unwrap().success());
     let pipe = OpenOptions::new().read(true).write(true).open(log.path()).unwrap();
-    let rig = Rig::start(&[&log.flag()]).await;
+    let server = TestMember::start(&[&log.flag()]).await;
     let key = "k".repeat(500);
     for _ in 0..PUTS {
-        rig.put(&key, "1").await;
+        server.put(&key, "1").await;
     }
-    assert!(counter(&rig, "stentor_audit_records_total").await < PUTS as u64);
-    assert_eq!(counter(&rig, "stentor_audit_dropped_records_total").await, 0);
+    assert!(counter(&server, "stentor_audit_records_total").await < PUTS as u64);
+    assert_eq!(counter(&server, "stentor_audit_dropped_records_total").await, 0);
     // When the disk works again, nothing is missing.
     let reading = std::thread::spawn(move || {
         let lines = BufReader::new(pipe).lines().map(Result::unwrap);
         lines.take_while(|line| !line.contains("closed")).filter(|line| line.contains(&key)).count()
     });
-    rig.stop().await;
+    server.stop().await;
     assert_eq!(reading.join().unwrap(), PUTS);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_full_disk_does_not_affect_writes_and_losses_are_counted() {
-    let rig = Rig::start(&["--audit-log=/dev/full"]).await;
+    let server = TestMember::start(&["--audit-log=/dev/full"]).await;
     for _ in 0..3 {
-        rig.put("a", "1").await;
+        server.put("a", "1").await;
     }
-    let metrics = rig.metrics.clone();
-    rig.stop().await;
+    let metrics = server.metrics.clone();
+    server.stop().await;
     assert_eq!((metrics.audit.records.get(), metrics.audit.dropped.get()), (0, 3));
 }
 

@@ -5,11 +5,11 @@ use stentor_proto::historypb::history_client::HistoryClient;
 use stentor_proto::historypb::{BrowseRequest, ChangesRequest, DiffRequest, RangeAtRequest, VersionsRequest};
 use tonic::Status;
 
-use super::{Calls, Token, kv, log_in, rig};
-use crate::harness::{Rig, put};
+use super::{Calls, Token, kv, log_in, start_member};
+use crate::harness::{TestMember, put};
 
-fn history(rig: &Rig, token: &Token) -> HistoryClient<Calls> {
-    HistoryClient::with_interceptor(rig.channel(), token.clone())
+fn history(server: &TestMember, token: &Token) -> HistoryClient<Calls> {
+    HistoryClient::with_interceptor(server.channel(), token.clone())
 }
 
 /// Calls each method that reads keys, for the prefix `key`, which ends at `end`.
@@ -30,15 +30,15 @@ async fn read(mut history: HistoryClient<Calls>, key: &'static str, end: &'stati
 
 #[tokio::test(start_paused = true)]
 async fn history_needs_permission_for_the_whole_range() {
-    let rig = rig(&[]).await;
-    let alice = log_in(rig.channel(), "alice").await;
+    let server = start_member(&[]).await;
+    let alice = log_in(server.channel(), "alice").await;
     let denied = Status::from(EtcdError::PermissionDenied);
     let is_denied = |result: Result<(), Status>| result.is_err_and(|status| status.message() == denied.message());
-    assert!(read(history(&rig, &alice), "b", "c").await.iter().all(Result::is_ok));
-    assert_eq!(read(history(&rig, &alice), "c", "d").await.map(is_denied), [true; 5]);
-    assert_eq!(read(history(&rig, &alice), "b", "d").await.map(is_denied), [false, true, true, true, false]);
-    assert!(read(history(&rig, &Token(String::new())), "b", "c").await.iter().all(Result::is_err));
-    rig.stop().await;
+    assert!(read(history(&server, &alice), "b", "c").await.iter().all(Result::is_ok));
+    assert_eq!(read(history(&server, &alice), "c", "d").await.map(is_denied), [true; 5]);
+    assert_eq!(read(history(&server, &alice), "b", "d").await.map(is_denied), [false, true, true, true, false]);
+    assert!(read(history(&server, &Token(String::new())), "b", "c").await.iter().all(Result::is_err));
+    server.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -47,15 +47,15 @@ async fn versions_name_their_users_only_with_an_audit_log() {
     let path = directory.path().join("audit.log");
     let flag = format!("--audit-log={}", path.display());
     for (flags, expected) in [(&[][..], ["", ""]), (&[&flag[..], "--audit-log-reads"][..], ["root", "alice"])] {
-        let rig = rig(flags).await;
+        let server = start_member(flags).await;
         for user in ["alice", "root"] {
-            kv(&rig, &log_in(rig.channel(), user).await).put(put("b", user)).await.unwrap();
+            kv(&server, &log_in(server.channel(), user).await).put(put("b", user)).await.unwrap();
         }
-        let rig = rig.crash().await;
+        let server = server.crash().await;
         let request = VersionsRequest { key: "b".into(), ..Default::default() };
-        let found = history(&rig, &log_in(rig.channel(), "alice").await).versions(request).await.unwrap();
+        let found = history(&server, &log_in(server.channel(), "alice").await).versions(request).await.unwrap();
         assert_eq!(found.get_ref().versions.iter().map(|version| &version.user).collect::<Vec<_>>(), expected);
-        rig.stop().await;
+        server.stop().await;
     }
     let log = std::fs::read_to_string(path).unwrap();
     assert!(log.lines().any(|line| line.contains("History/Versions") && line.contains(r#""read":[{"key":"b"}]"#)));

@@ -17,7 +17,7 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
-use crate::harness::Rig;
+use crate::harness::TestMember;
 
 /// Sends a token with each call.
 #[derive(Clone, Debug)]
@@ -36,10 +36,10 @@ pub(crate) type Calls = InterceptedService<Channel, Token>;
 
 /// Starts a member on which authentication is enabled. `root` may do everything; `alice` has the role `app`, which may
 /// read and write the keys from `a` to `c`.
-async fn rig(flags: &[&str]) -> Rig {
-    let rig = Rig::start(&[&["--bcrypt-cost=4"], flags].concat()).await;
-    set_up(rig.channel()).await;
-    rig
+async fn start_member(flags: &[&str]) -> TestMember {
+    let server = TestMember::start(&[&["--bcrypt-cost=4"], flags].concat()).await;
+    set_up(server.channel()).await;
+    server
 }
 
 /// Creates the users and enables authentication.
@@ -66,16 +66,16 @@ pub(crate) async fn log_in(channel: Channel, name: &str) -> Token {
     Token(AuthClient::new(channel).authenticate(request).await.unwrap().into_inner().token)
 }
 
-fn kv(rig: &Rig, token: &Token) -> KvClient<Calls> {
-    KvClient::with_interceptor(rig.channel(), token.clone())
+fn kv(server: &TestMember, token: &Token) -> KvClient<Calls> {
+    KvClient::with_interceptor(server.channel(), token.clone())
 }
 
-fn auth(rig: &Rig, token: &Token) -> AuthClient<Calls> {
-    AuthClient::with_interceptor(rig.channel(), token.clone())
+fn auth(server: &TestMember, token: &Token) -> AuthClient<Calls> {
+    AuthClient::with_interceptor(server.channel(), token.clone())
 }
 
 /// Takes the permissions of `alice` away.
-pub(crate) async fn revoke(rig: &Rig, root: &Token) {
+pub(crate) async fn revoke(server: &TestMember, root: &Token) {
     let revoked = AuthRoleRevokePermissionRequest { role: "app".to_owned(), key: "a".into(), range_end: "c".into() };
-    auth(rig, root).role_revoke_permission(revoked).await.unwrap();
+    auth(server, root).role_revoke_permission(revoked).await.unwrap();
 }

@@ -22,8 +22,8 @@ use stentor_proto::v3lockpb::lock_client::LockClient;
 use stentor_proto::v3lockpb::{LockRequest, UnlockRequest};
 use tonic::{Status, Streaming};
 
-use super::{Token, auth, kv, log_in, revoke, rig};
-use crate::harness::{Rig, get, prefixed, put, refused};
+use super::{Token, auth, kv, log_in, revoke, start_member};
+use crate::harness::{TestMember, get, prefixed, put, refused};
 
 /// Checks that every call is refused with an error.
 macro_rules! all_refused {
@@ -34,14 +34,14 @@ macro_rules! all_refused {
 
 #[tokio::test(start_paused = true)]
 async fn administration_needs_the_role_root() {
-    let rig = rig(&[]).await;
-    let alice = log_in(rig.channel(), "alice").await;
+    let server = start_member(&[]).await;
+    let alice = log_in(server.channel(), "alice").await;
     for (token, error) in [(alice, EtcdError::PermissionDenied), (Token(String::new()), EtcdError::UserEmpty)] {
-        let mut maintenance = MaintenanceClient::with_interceptor(rig.channel(), token.clone());
-        let mut cluster = ClusterClient::with_interceptor(rig.channel(), token.clone());
-        let mut auth = auth(&rig, &token);
+        let mut maintenance = MaintenanceClient::with_interceptor(server.channel(), token.clone());
+        let mut cluster = ClusterClient::with_interceptor(server.channel(), token.clone());
+        let mut auth = auth(&server, &token);
         all_refused![error;
-            kv(&rig, &token).compact(CompactionRequest::default()),
+            kv(&server, &token).compact(CompactionRequest::default()),
             maintenance.alarm(AlarmRequest { action: 1, member_id: 1, alarm: 1 }),
             maintenance.defragment(DefragmentRequest::default()),
             maintenance.hash(HashRequest::default()),
@@ -62,34 +62,34 @@ async fn administration_needs_the_role_root() {
 
 #[tokio::test(start_paused = true)]
 async fn every_user_may_see_the_cluster_and_itself() {
-    let rig = rig(&[]).await;
-    let alice = log_in(rig.channel(), "alice").await;
-    let mut maintenance = MaintenanceClient::with_interceptor(rig.channel(), alice.clone());
+    let server = start_member(&[]).await;
+    let alice = log_in(server.channel(), "alice").await;
+    let mut maintenance = MaintenanceClient::with_interceptor(server.channel(), alice.clone());
     maintenance.status(StatusRequest {}).await.unwrap();
     maintenance.alarm(AlarmRequest::default()).await.unwrap();
-    let mut cluster = ClusterClient::with_interceptor(rig.channel(), alice.clone());
+    let mut cluster = ClusterClient::with_interceptor(server.channel(), alice.clone());
     cluster.member_list(MemberListRequest::default()).await.unwrap();
-    let mut auth = auth(&rig, &alice);
+    let mut auth = auth(&server, &alice);
     let own = auth.user_get(AuthUserGetRequest { name: "alice".to_owned() }).await.unwrap().into_inner();
     assert_eq!(own.roles, ["app"]);
     assert_eq!(auth.role_get(AuthRoleGetRequest { role: "app".to_owned() }).await.unwrap().into_inner().perm.len(), 1);
     // Clients without a token can find out that they need one.
-    let mut anonymous = super::auth(&rig, &Token(String::new()));
+    let mut anonymous = super::auth(&server, &Token(String::new()));
     assert!(anonymous.auth_status(AuthStatusRequest {}).await.unwrap().into_inner().enabled);
-    refused(rig.maintenance().status(StatusRequest {}).await, EtcdError::UserEmpty);
+    refused(server.maintenance().status(StatusRequest {}).await, EtcdError::UserEmpty);
 }
 
 #[tokio::test(start_paused = true)]
 async fn leases_need_permission_for_their_keys() {
-    let rig = rig(&[]).await;
-    let (root, alice) = (log_in(rig.channel(), "root").await, log_in(rig.channel(), "alice").await);
-    let mut lease = LeaseClient::with_interceptor(rig.channel(), alice.clone());
+    let server = start_member(&[]).await;
+    let (root, alice) = (log_in(server.channel(), "root").await, log_in(server.channel(), "alice").await);
+    let mut lease = LeaseClient::with_interceptor(server.channel(), alice.clone());
     for id in [1, 2] {
         lease.lease_grant(LeaseGrantRequest { id, ttl: 60 }).await.unwrap();
     }
-    kv(&rig, &alice).put(PutRequest { lease: 1, ..put("a", "1") }).await.unwrap();
-    kv(&rig, &root).put(PutRequest { lease: 2, ..put("secret", "1") }).await.unwrap();
-    refused(kv(&rig, &alice).put(PutRequest { lease: 2, ..put("a", "1") }).await, EtcdError::PermissionDenied);
+    kv(&server, &alice).put(PutRequest { lease: 1, ..put("a", "1") }).await.unwrap();
+    kv(&server, &root).put(PutRequest { lease: 2, ..put("secret", "1") }).await.unwrap();
+    refused(kv(&server, &alice).put(PutRequest { lease: 2, ..put("a", "1") }).await, EtcdError::PermissionDenied);
     let time = |id, keys| LeaseTimeToLiveRequest { id, keys };
     lease.lease_time_to_live(time(1, true)).await.unwrap();
     lease.lease_time_to_live(time(2, false)).await.unwrap();
@@ -113,9 +113,9 @@ async fn leases_need_permission_for_their_keys() {
 
 #[tokio::test(start_paused = true)]
 async fn keys_need_permission() {
-    let rig = rig(&[]).await;
-    let alice = log_in(rig.channel(), "alice").await;
-    let mut kv = kv(&rig, &alice);
+    let server = start_member(&[]).await;
+    let alice = log_in(server.channel(), "alice").await;
+    let mut kv = kv(&server, &alice);
     kv.put(PutRequest { prev_kv: true, ..put("b", "1") }).await.unwrap();
     kv.range(RangeRequest { range_end: "c".into(), ..get("a") }).await.unwrap();
     kv.range_stream(prefixed("a")).await.unwrap();
@@ -127,16 +127,16 @@ async fn keys_need_permission() {
         kv.range_stream(prefixed("c")),
     ];
     // The server refuses large reads as well, which it serves on another thread.
-    let root = log_in(rig.channel(), "root").await;
+    let root = log_in(server.channel(), "root").await;
     for n in 0..100 {
-        super::kv(&rig, &root).put(put(&format!("c{n}"), vec![0; 10_000])).await.unwrap();
+        super::kv(&server, &root).put(put(&format!("c{n}"), vec![0; 10_000])).await.unwrap();
     }
     refused(kv.range(prefixed("c")).await, EtcdError::PermissionDenied);
 }
 
 /// Watches ranges on one stream.
 pub(super) async fn watch(
-    rig: &Rig,
+    server: &TestMember,
     token: &Token,
     ranges: Vec<(&'static str, &'static str)>,
 ) -> Streaming<WatchResponse> {
@@ -147,7 +147,7 @@ pub(super) async fn watch(
         }
         pending::<()>().await;
     };
-    WatchClient::with_interceptor(rig.channel(), token.clone()).watch(requests).await.unwrap().into_inner()
+    WatchClient::with_interceptor(server.channel(), token.clone()).watch(requests).await.unwrap().into_inner()
 }
 
 /// The Go client compares the reason with the whole text of its gRPC library.
@@ -163,39 +163,39 @@ pub(super) async fn next(watching: &mut Streaming<WatchResponse>) -> Result<Watc
 /// GHSA-xg4h-6gfc-h4m8: the permission for one key was enough to watch from this key on.
 #[tokio::test(start_paused = true)]
 async fn refused_watchers_learn_the_reason() {
-    let rig = rig(&[]).await;
-    let alice = log_in(rig.channel(), "alice").await;
+    let server = start_member(&[]).await;
+    let alice = log_in(server.channel(), "alice").await;
     let invalid = Token("abcdefghijklmnop.1".to_owned());
     for (token, reason) in [
         (invalid, EtcdError::InvalidAuthToken),
         (Token(String::new()), EtcdError::UserEmpty),
         (alice.clone(), EtcdError::PermissionDenied),
     ] {
-        let response = next(&mut watch(&rig, &token, vec![("a", "\0")]).await).await.unwrap();
+        let response = next(&mut watch(&server, &token, vec![("a", "\0")]).await).await.unwrap();
         assert!(response.created && response.canceled && response.watch_id == -1, "{response:?}");
         assert_eq!(response.cancel_reason, grpc_text(reason));
     }
     // The stream's other watchers continue.
-    let mut watching = watch(&rig, &alice, vec![("x", ""), ("a", "")]).await;
+    let mut watching = watch(&server, &alice, vec![("x", ""), ("a", "")]).await;
     assert!(next(&mut watching).await.unwrap().canceled && !next(&mut watching).await.unwrap().canceled);
-    kv(&rig, &alice).put(put("a", "1")).await.unwrap();
+    kv(&server, &alice).put(put("a", "1")).await.unwrap();
     assert_eq!(next(&mut watching).await.unwrap().events.len(), 1);
 }
 
 /// etcd checks permissions only when a watcher is created, so it would receive events forever.
 #[tokio::test(start_paused = true)]
 async fn a_watcher_gets_no_event_after_its_permission_was_revoked() {
-    let rig = rig(&[]).await;
-    let (root, alice) = (log_in(rig.channel(), "root").await, log_in(rig.channel(), "alice").await);
-    let mut watching = watch(&rig, &alice, vec![("a", "")]).await;
-    let mut other = watch(&rig, &root, vec![("a", "")]).await;
+    let server = start_member(&[]).await;
+    let (root, alice) = (log_in(server.channel(), "root").await, log_in(server.channel(), "alice").await);
+    let mut watching = watch(&server, &alice, vec![("a", "")]).await;
+    let mut other = watch(&server, &root, vec![("a", "")]).await;
     assert!(next(&mut watching).await.unwrap().created && next(&mut other).await.unwrap().created);
-    kv(&rig, &alice).put(put("a", "1")).await.unwrap();
+    kv(&server, &alice).put(put("a", "1")).await.unwrap();
     assert_eq!(next(&mut watching).await.unwrap().events.len(), 1);
-    revoke(&rig, &root).await;
+    revoke(&server, &root).await;
     let canceled = next(&mut watching).await.unwrap();
     assert_eq!((canceled.canceled, canceled.cancel_reason), (true, grpc_text(EtcdError::PermissionDenied)));
-    kv(&rig, &root).put(put("a", "2")).await.unwrap();
+    kv(&server, &root).put(put("a", "2")).await.unwrap();
     for _ in 0..2 {
         assert_eq!(next(&mut other).await.unwrap().events.len(), 1);
     }
@@ -204,13 +204,13 @@ async fn a_watcher_gets_no_event_after_its_permission_was_revoked() {
 /// The lock needs the permissions of the keys in its queue.
 #[tokio::test(start_paused = true)]
 async fn locks_and_elections_need_permission_for_their_keys() {
-    let rig = rig(&[]).await;
-    let alice = log_in(rig.channel(), "alice").await;
-    let mut locks = LockClient::with_interceptor(rig.channel(), alice.clone());
+    let server = start_member(&[]).await;
+    let alice = log_in(server.channel(), "alice").await;
+    let mut locks = LockClient::with_interceptor(server.channel(), alice.clone());
     let lock = |name: &str| LockRequest { name: name.to_owned().into(), lease: 0 };
     let key = locks.lock(lock("a")).await.unwrap().into_inner().key;
     locks.unlock(UnlockRequest { key }).await.unwrap();
-    let mut elections = ElectionClient::with_interceptor(rig.channel(), alice);
+    let mut elections = ElectionClient::with_interceptor(server.channel(), alice);
     for refusal in [
         locks.lock(lock("x")).await.map(drop),
         locks.unlock(UnlockRequest { key: "x/1".into() }).await.map(drop),

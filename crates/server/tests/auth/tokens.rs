@@ -12,106 +12,106 @@ use stentor_proto::etcdserverpb::{
 };
 use tokio::time::advance;
 
-use super::{Token, auth, kv, log_in, revoke, rig};
-use crate::harness::{Rig, get, put, refused};
+use super::{Token, auth, kv, log_in, revoke, start_member};
+use crate::harness::{TestMember, get, put, refused};
 #[cfg(feature = "tls")]
 use stentor_transport::{Listener, MemoryListener, MemoryPort};
 
-async fn attempt(rig: &Rig, name: &str, password: &str) -> Result<(), tonic::Status> {
+async fn attempt(server: &TestMember, name: &str, password: &str) -> Result<(), tonic::Status> {
     let request = AuthenticateRequest { name: name.to_owned(), password: password.to_owned() };
-    AuthClient::new(rig.channel()).authenticate(request).await.map(drop)
+    AuthClient::new(server.channel()).authenticate(request).await.map(drop)
 }
 
 #[tokio::test(start_paused = true)]
 async fn failed_logins_reveal_nothing_and_are_counted() {
-    let rig = rig(&[]).await;
-    let root = log_in(rig.channel(), "root").await;
+    let server = start_member(&[]).await;
+    let root = log_in(server.channel(), "root").await;
     let options = Some(UserAddOptions { no_password: true });
     let by_certificate = AuthUserAddRequest { name: "bob".to_owned(), options, ..Default::default() };
-    auth(&rig, &root).user_add(by_certificate).await.unwrap();
+    auth(&server, &root).user_add(by_certificate).await.unwrap();
     for (name, password) in [("alice", "wrong"), ("alice", ""), ("nobody", "alice's"), ("bob", ""), ("", "")] {
-        let status = attempt(&rig, name, password).await.unwrap_err();
+        let status = attempt(&server, name, password).await.unwrap_err();
         assert_eq!(status.message(), EtcdError::AuthFailed.text(), "{name} {password}");
     }
-    let metrics = rig.http("/metrics").await;
+    let metrics = server.http("/metrics").await;
     assert!(metrics.contains("stentor_failed_logins_total 5"), "{metrics}");
     assert!(metrics.contains("stentor_logins_total 1"), "{metrics}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn repeated_failures_of_a_user_are_slowed_down() {
-    let rig = rig(&[]).await;
+    let server = start_member(&[]).await;
     let mut slowest = Duration::ZERO;
     for _ in 0..15 {
         let begun = tokio::time::Instant::now();
-        attempt(&rig, "alice", "wrong").await.unwrap_err();
+        attempt(&server, "alice", "wrong").await.unwrap_err();
         slowest = slowest.max(begun.elapsed());
     }
     assert!(slowest >= Duration::from_secs(5), "{slowest:?}");
     // Tokens of other users are not affected.
     let begun = tokio::time::Instant::now();
-    log_in(rig.channel(), "root").await;
+    log_in(server.channel(), "root").await;
     assert!(begun.elapsed() < Duration::from_secs(1));
 }
 
 #[tokio::test(start_paused = true)]
 async fn tokens_expire_when_they_are_not_used() {
-    let rig = rig(&["--auth-token-ttl=60"]).await;
-    let alice = log_in(rig.channel(), "alice").await;
+    let server = start_member(&["--auth-token-ttl=60"]).await;
+    let alice = log_in(server.channel(), "alice").await;
     for _ in 0..3 {
         advance(Duration::from_secs(59)).await;
-        kv(&rig, &alice).put(put("a", "1")).await.unwrap();
+        kv(&server, &alice).put(put("a", "1")).await.unwrap();
     }
     advance(Duration::from_secs(61)).await;
-    refused(kv(&rig, &alice).range(get("a")).await, EtcdError::InvalidAuthToken);
+    refused(kv(&server, &alice).range(get("a")).await, EtcdError::InvalidAuthToken);
 }
 
 /// etcd 13300 and 12088: a change of any user or role made all signed tokens invalid.
 #[tokio::test(start_paused = true)]
 async fn changes_of_users_and_roles_leave_other_tokens_valid() {
-    let rig = rig(&[]).await;
-    let (root, alice) = (log_in(rig.channel(), "root").await, log_in(rig.channel(), "alice").await);
+    let server = start_member(&[]).await;
+    let (root, alice) = (log_in(server.channel(), "root").await, log_in(server.channel(), "alice").await);
     let new = AuthUserAddRequest { name: "bob".to_owned(), password: "bob's".to_owned(), ..Default::default() };
-    auth(&rig, &root).user_add(new).await.unwrap();
-    let bob = log_in(rig.channel(), "bob").await;
+    auth(&server, &root).user_add(new).await.unwrap();
+    let bob = log_in(server.channel(), "bob").await;
     let password = AuthUserChangePasswordRequest {
         name: "bob".to_owned(),
         password: "bob's new one".to_owned(),
         ..Default::default()
     };
-    auth(&rig, &root).user_change_password(password).await.unwrap();
-    refused(kv(&rig, &bob).range(get("a")).await, EtcdError::InvalidAuthToken);
-    kv(&rig, &alice).put(put("a", "1")).await.unwrap();
+    auth(&server, &root).user_change_password(password).await.unwrap();
+    refused(kv(&server, &bob).range(get("a")).await, EtcdError::InvalidAuthToken);
+    kv(&server, &alice).put(put("a", "1")).await.unwrap();
     // New permissions apply to the same token.
-    revoke(&rig, &root).await;
-    refused(kv(&rig, &alice).put(put("a", "1")).await, EtcdError::PermissionDenied);
-    auth(&rig, &root).user_delete(AuthUserDeleteRequest { name: "alice".to_owned() }).await.unwrap();
-    refused(kv(&rig, &alice).put(put("a", "1")).await, EtcdError::InvalidAuthToken);
+    revoke(&server, &root).await;
+    refused(kv(&server, &alice).put(put("a", "1")).await, EtcdError::PermissionDenied);
+    auth(&server, &root).user_delete(AuthUserDeleteRequest { name: "alice".to_owned() }).await.unwrap();
+    refused(kv(&server, &alice).put(put("a", "1")).await, EtcdError::InvalidAuthToken);
 }
 
 #[tokio::test(start_paused = true)]
 async fn disabling_authentication_ends_all_tokens() {
-    let rig = rig(&[]).await;
-    let root = log_in(rig.channel(), "root").await;
-    auth(&rig, &root).auth_disable(AuthDisableRequest {}).await.unwrap();
+    let server = start_member(&[]).await;
+    let root = log_in(server.channel(), "root").await;
+    auth(&server, &root).auth_disable(AuthDisableRequest {}).await.unwrap();
     // Tokens are ignored, and logins fail.
-    rig.kv().put(put("z", "1")).await.unwrap();
-    kv(&rig, &Token("invalid".to_owned())).put(put("z", "1")).await.unwrap();
-    assert_eq!(attempt(&rig, "root", "root's").await.unwrap_err().message(), EtcdError::AuthNotEnabled.text());
-    AuthClient::new(rig.channel()).auth_enable(AuthEnableRequest {}).await.unwrap();
-    refused(kv(&rig, &root).range(get("a")).await, EtcdError::InvalidAuthToken);
+    server.kv().put(put("z", "1")).await.unwrap();
+    kv(&server, &Token("invalid".to_owned())).put(put("z", "1")).await.unwrap();
+    assert_eq!(attempt(&server, "root", "root's").await.unwrap_err().message(), EtcdError::AuthNotEnabled.text());
+    AuthClient::new(server.channel()).auth_enable(AuthEnableRequest {}).await.unwrap();
+    refused(kv(&server, &root).range(get("a")).await, EtcdError::InvalidAuthToken);
 }
 
 #[tokio::test(start_paused = true)]
 async fn tokens_are_accepted_as_bearer_tokens() {
-    let rig = rig(&[]).await;
-    let Token(token) = log_in(rig.channel(), "alice").await;
+    let server = start_member(&[]).await;
+    let Token(token) = log_in(server.channel(), "alice").await;
     for value in [format!("Bearer {token}"), token] {
         let with_token = move |mut request: tonic::Request<()>| {
             request.metadata_mut().insert("authorization", value.parse().unwrap());
             Ok(request)
         };
-        KvClient::with_interceptor(rig.channel(), with_token).put(put("a", "1")).await.unwrap();
+        KvClient::with_interceptor(server.channel(), with_token).put(put("a", "1")).await.unwrap();
     }
 }
 
@@ -137,18 +137,18 @@ impl Listener for Certified {
 }
 
 #[cfg(feature = "tls")]
-fn certified_channel(rig: &crate::harness::Rig) -> tonic::transport::Channel {
+fn certified_channel(server: &crate::harness::TestMember) -> tonic::transport::Channel {
     let port = MemoryPort::default();
-    rig.serve_clients(Certified(port.listen()));
+    server.serve_clients(Certified(port.listen()));
     stentor_harness::in_process::channel(Box::new(move || port.connect()))
 }
 
 #[cfg(feature = "tls")]
 #[tokio::test(start_paused = true)]
 async fn the_common_name_of_a_certificate_is_the_user() {
-    let rig = rig(&[]).await;
-    let root = log_in(rig.channel(), "root").await;
-    let channel = certified_channel(&rig);
+    let server = start_member(&[]).await;
+    let root = log_in(server.channel(), "root").await;
+    let channel = certified_channel(&server);
     let mut kv = KvClient::new(channel.clone());
     kv.put(put("a", "1")).await.unwrap();
     refused(kv.put(put("x", "1")).await, EtcdError::PermissionDenied);
@@ -159,11 +159,11 @@ async fn the_common_name_of_a_certificate_is_the_user() {
 #[cfg(feature = "tls")]
 #[tokio::test(start_paused = true)]
 async fn the_certificate_of_a_proxy_is_not_its_callers() {
-    let rig = rig(&[]).await;
+    let server = start_member(&[]).await;
     let by_proxy = |mut request: tonic::Request<()>| {
         request.metadata_mut().insert("grpcgateway-accept", "*/*".parse().unwrap());
         Ok(request)
     };
-    let mut kv = KvClient::with_interceptor(certified_channel(&rig), by_proxy);
+    let mut kv = KvClient::with_interceptor(certified_channel(&server), by_proxy);
     refused(kv.put(put("a", "1")).await, EtcdError::UserEmpty);
 }

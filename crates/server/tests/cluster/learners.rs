@@ -14,13 +14,13 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
-use crate::harness::{PATIENCE, get, prefixed, put, refused, until};
+use crate::harness::{TIMEOUT, get, prefixed, put, refused, until};
 use crate::watch::client::{self, Watching};
 
 /// Promotes a learner as soon as it has caught up.
 async fn promote(cluster: &TestCluster, learner: usize) {
     let promote = MemberPromoteRequest { id: cluster.id(learner) };
-    let due = Instant::now() + PATIENCE;
+    let due = Instant::now() + TIMEOUT;
     while let Err(not_yet) = cluster.membership(1).member_promote(promote).await {
         assert_eq!(not_yet.message(), EtcdError::LearnerNotReady.text());
         assert!(Instant::now() < due, "it does not catch up");

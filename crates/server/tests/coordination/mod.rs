@@ -14,7 +14,7 @@ use tokio::task::JoinHandle;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::harness::{Rig, until};
+use crate::harness::{TestMember, until};
 
 /// The answer to a call that waits in a queue: the caller's key.
 type Waiting = JoinHandle<Result<String, Status>>;
@@ -30,31 +30,31 @@ async fn lock(channel: Channel, name: &str, lease: i64) -> Result<String, Status
 }
 
 /// Calls Lock, and returns when the caller has joined the queue.
-async fn wait_for_lock(rig: &Rig, name: &str, lease: i64) -> Waiting {
-    let before = queue(rig, name).len();
+async fn wait_for_lock(server: &TestMember, name: &str, lease: i64) -> Waiting {
+    let before = queue(server, name).len();
     let waiting = tokio::spawn({
-        let (channel, name) = (rig.channel(), name.to_owned());
+        let (channel, name) = (server.channel(), name.to_owned());
         async move { lock(channel, &name, lease).await }
     });
-    until(|| queue(rig, name).len() > before).await;
+    until(|| queue(server, name).len() > before).await;
     waiting
 }
 
-async fn unlock(rig: &Rig, key: &str) {
-    LockClient::new(rig.channel()).unlock(UnlockRequest { key: key.to_owned().into() }).await.unwrap();
+async fn unlock(server: &TestMember, key: &str) {
+    LockClient::new(server.channel()).unlock(UnlockRequest { key: key.to_owned().into() }).await.unwrap();
 }
 
-async fn revoke(rig: &Rig, id: i64) {
-    rig.lease().lease_revoke(LeaseRevokeRequest { id }).await.unwrap();
+async fn revoke(server: &TestMember, id: i64) {
+    server.lease().lease_revoke(LeaseRevokeRequest { id }).await.unwrap();
 }
 
 /// Returns the keys of a queue, the oldest first.
-fn queue(rig: &Rig, name: &str) -> Vec<String> {
-    pairs(rig, name).iter().map(|pair| text(&pair.key)).collect()
+fn queue(server: &TestMember, name: &str) -> Vec<String> {
+    pairs(server, name).iter().map(|pair| text(&pair.key)).collect()
 }
 
-fn pairs(rig: &Rig, name: &str) -> Vec<KeyValue> {
-    let mut pairs = rig.member.node.view().range(&crate::harness::prefixed(&format!("{name}/"))).unwrap().kvs;
+fn pairs(server: &TestMember, name: &str) -> Vec<KeyValue> {
+    let mut pairs = server.member.node.view().range(&crate::harness::prefixed(&format!("{name}/"))).unwrap().kvs;
     pairs.sort_by_key(|pair| pair.create_revision);
     pairs
 }

@@ -9,7 +9,7 @@ use stentor_proto::etcdserverpb::{AlarmRequest, CompactionRequest, DeleteRangeRe
 use tokio::time::timeout;
 use tonic::Code;
 
-use crate::harness::{PATIENCE, Rig, get, prefixed, put};
+use crate::harness::{TIMEOUT, TestMember, get, prefixed, put};
 
 /// Kind of disk failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,11 +23,11 @@ enum Failing {
 }
 
 impl Failing {
-    fn fail(self, rig: &Rig) {
+    fn fail(self, server: &TestMember) {
         match self {
-            Failing::Log(kind) => rig.log().fail_write(0, kind),
-            Failing::LogSync(kind) => rig.log().fail_sync(0, kind),
-            Failing::Store(fault) => rig.disk().fail_next_write(fault),
+            Failing::Log(kind) => server.log().fail_write(0, kind),
+            Failing::LogSync(kind) => server.log().fail_sync(0, kind),
+            Failing::Store(fault) => server.disk().fail_next_write(fault),
         }
     }
 
@@ -60,12 +60,12 @@ const ALL: [Failing; 4] = [
 #[tokio::test(start_paused = true)]
 async fn after_a_disk_failure_reads_continue_and_a_restart_keeps_acknowledged_writes() {
     for failing in ALL {
-        let rig = Rig::start(&[]).await;
+        let server = TestMember::start(&[]).await;
         for n in 0..20 {
-            rig.put(&format!("k{n:02}"), "v").await;
+            server.put(&format!("k{n:02}"), "v").await;
         }
-        failing.fail(&rig);
-        let mut kv = rig.kv();
+        failing.fail(&server);
+        let mut kv = server.kv();
         let first = kv.put(put("k00", "lost")).await.unwrap_err();
         let code = first.code();
         assert!(matches!(code, Code::Internal | Code::ResourceExhausted), "{failing:?}: {first:?}");
@@ -79,47 +79,47 @@ async fn after_a_disk_failure_reads_continue_and_a_restart_keeps_acknowledged_wr
         kv.delete_range(DeleteRangeRequest { key: "k01".into(), ..Default::default() }).await.unwrap_err();
         kv.compact(CompactionRequest { revision: 5, physical: false }).await.unwrap_err();
         let physical = kv.compact(CompactionRequest { revision: 5, physical: true });
-        timeout(PATIENCE, physical).await.expect("a physical one is answered too").unwrap_err();
+        timeout(TIMEOUT, physical).await.expect("a physical one is answered too").unwrap_err();
 
         // Reads return the previous state, with a matching revision.
         let list = kv.range(prefixed("k")).await.unwrap().into_inner();
         assert_eq!((list.count, list.header.unwrap().revision), (20, 21));
         assert_eq!(list.kvs[0].value, "v");
-        rig.maintenance().status(StatusRequest {}).await.unwrap();
-        rig.maintenance().hash_kv(HashKvRequest { revision: 0 }).await.unwrap();
-        rig.maintenance().alarm(AlarmRequest::default()).await.unwrap();
+        server.maintenance().status(StatusRequest {}).await.unwrap();
+        server.maintenance().hash_kv(HashKvRequest { revision: 0 }).await.unwrap();
+        server.maintenance().alarm(AlarmRequest::default()).await.unwrap();
 
-        let rig = rig.crash().await;
+        let server = server.crash().await;
         // Unacknowledged writes are either complete or missing, and no later ones exist.
-        let list = rig.list("k").await;
+        let list = server.list("k").await;
         let kept = list.kvs[0].value == "lost";
         assert!(failing.fate() == Fate::Unknown || (failing.fate() == Fate::Kept) == kept, "{failing:?}: {kept}");
         let now = 21 + i64::from(kept);
         assert_eq!((list.count, list.header.unwrap().revision), (20, now), "{failing:?}");
         assert!(list.kvs[1..].iter().all(|pair| pair.value == "v"));
-        assert_eq!(rig.put("k00", "again").await, now + 1);
+        assert_eq!(server.put("k00", "again").await, now + 1);
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn disk_failures_affect_health_but_not_liveness() {
     for failing in ALL {
-        let rig = Rig::start(&[]).await;
-        assert!(rig.http("/readyz").await.ends_with("\r\n\r\nok\n"));
-        failing.fail(&rig);
-        rig.kv().put(put("k", "")).await.unwrap_err();
-        let ready = rig.http("/readyz").await;
+        let server = TestMember::start(&[]).await;
+        assert!(server.http("/readyz").await.ends_with("\r\n\r\nok\n"));
+        failing.fail(&server);
+        server.kv().put(put("k", "")).await.unwrap_err();
+        let ready = server.http("/readyz").await;
         assert!(ready.starts_with("HTTP/1.1 503"), "{ready}");
         assert!(ready.contains("[-]linearizable_read failed: ") && ready.contains("restart"), "{ready}");
-        let health = rig.http("/health").await;
+        let health = server.http("/health").await;
         assert!(health.starts_with("HTTP/1.1 503") && health.contains("restart"), "{health}");
-        assert!(rig.http("/livez").await.ends_with("\r\n\r\nok\n"));
-        assert!(rig.http("/readyz/serializable_read").await.ends_with("\r\n\r\nok\n"));
+        assert!(server.http("/livez").await.ends_with("\r\n\r\nok\n"));
+        assert!(server.http("/readyz/serializable_read").await.ends_with("\r\n\r\nok\n"));
         // A second attempt doesn't clear the failure.
-        rig.kv().put(put("k", "")).await.unwrap_err();
-        assert!(rig.http("/health").await.starts_with("HTTP/1.1 503"));
-        let rig = rig.crash().await;
-        assert!(rig.http("/health").await.ends_with(r#"{"health":"true","reason":""}"#));
+        server.kv().put(put("k", "")).await.unwrap_err();
+        assert!(server.http("/health").await.starts_with("HTTP/1.1 503"));
+        let server = server.crash().await;
+        assert!(server.http("/health").await.ends_with(r#"{"health":"true","reason":""}"#));
     }
 }
 
@@ -131,10 +131,10 @@ enum Part {
 }
 
 impl Part {
-    fn set_full(self, rig: &Rig, is_full: bool) {
+    fn set_full(self, server: &TestMember, is_full: bool) {
         match self {
-            Part::Log => rig.log().set_full(is_full),
-            Part::Store => rig.disk().set_full(is_full),
+            Part::Log => server.log().set_full(is_full),
+            Part::Store => server.disk().set_full(is_full),
         }
     }
 }
@@ -142,26 +142,26 @@ impl Part {
 #[tokio::test(start_paused = true)]
 async fn writes_resume_after_a_full_disk_is_freed() {
     for part in [Part::Log, Part::Store] {
-        let rig = Rig::start(&[]).await;
-        rig.put("ka", "before").await;
-        part.set_full(&rig, true);
-        let mut kv = rig.kv();
+        let server = TestMember::start(&[]).await;
+        server.put("ka", "before").await;
+        part.set_full(&server, true);
+        let mut kv = server.kv();
         let waiting = tokio::spawn(async move { kv.put(put("kb", "waited")).await });
-        until_ready(&rig, false).await;
+        until_ready(&server, false).await;
         // New writes are rejected immediately, and reads continue.
         let begun = tokio::time::Instant::now();
-        let refused = rig.kv().put(put("kc", "refused")).await.unwrap_err();
+        let refused = server.kv().put(put("kc", "refused")).await.unwrap_err();
         assert_eq!(refused.code(), Code::ResourceExhausted, "{part:?}: {refused:?}");
         assert!(begun.elapsed() < Duration::from_millis(100), "{part:?}: {:?}", begun.elapsed());
-        assert_eq!(rig.list("ka").await.count, 1);
-        assert!(rig.http("/livez").await.starts_with("HTTP/1.1 200"));
+        assert_eq!(server.list("ka").await.count, 1);
+        assert!(server.http("/livez").await.starts_with("HTTP/1.1 200"));
 
-        part.set_full(&rig, false);
+        part.set_full(&server, false);
         waiting.await.unwrap().unwrap_or_else(|error| panic!("{part:?}: {error:?}"));
-        until_ready(&rig, true).await;
-        assert_eq!((rig.put("kc", "after").await, rig.list("k").await.count), (4, 3), "{part:?}");
-        let rig = rig.crash().await;
-        assert_eq!((rig.revision(), rig.list("k").await.count), (4, 3), "{part:?}");
+        until_ready(&server, true).await;
+        assert_eq!((server.put("kc", "after").await, server.list("k").await.count), (4, 3), "{part:?}");
+        let server = server.crash().await;
+        assert_eq!((server.revision(), server.list("k").await.count), (4, 3), "{part:?}");
     }
 }
 
@@ -169,19 +169,19 @@ async fn writes_resume_after_a_full_disk_is_freed() {
 async fn liveness_fails_after_a_minute_without_writes() {
     for (flags, stays) in [(&[][..], false), (&["--stentor-read-only-after-disk-failure"][..], true)] {
         for part in [Part::Log, Part::Store] {
-            let rig = Rig::start(flags).await;
-            part.set_full(&rig, true);
-            let timed_out = rig.kv().put(put("a", "")).await.unwrap_err();
+            let server = TestMember::start(flags).await;
+            part.set_full(&server, true);
+            let timed_out = server.kv().put(put("a", "")).await.unwrap_err();
             assert_eq!(timed_out.message(), EtcdError::Timeout.text(), "{part:?}");
-            assert!(rig.http("/livez").await.starts_with("HTTP/1.1 200"));
+            assert!(server.http("/livez").await.starts_with("HTTP/1.1 200"));
             tokio::time::sleep(Duration::from_secs(60)).await;
-            let alive = rig.http("/livez").await;
+            let alive = server.http("/livez").await;
             assert_eq!(alive.starts_with("HTTP/1.1 200"), stays, "{part:?}: {alive}");
-            part.set_full(&rig, false);
-            until_ready(&rig, true).await;
-            assert!(rig.http("/livez").await.starts_with("HTTP/1.1 200"));
+            part.set_full(&server, false);
+            until_ready(&server, true).await;
+            assert!(server.http("/livez").await.starts_with("HTTP/1.1 200"));
             // The write that had timed out was accepted and is applied now.
-            assert_eq!(rig.list("a").await.count, 1);
+            assert_eq!(server.list("a").await.count, 1);
         }
     }
 }
@@ -190,21 +190,21 @@ async fn liveness_fails_after_a_minute_without_writes() {
 #[tokio::test(start_paused = true)]
 async fn a_member_without_disk_space_stops_in_time() {
     for part in [Part::Log, Part::Store] {
-        let rig = Rig::start(&[]).await;
-        part.set_full(&rig, true);
-        let mut kv = rig.kv();
+        let server = TestMember::start(&[]).await;
+        part.set_full(&server, true);
+        let mut kv = server.kv();
         let waiting = tokio::spawn(async move { kv.put(put("a", "")).await });
-        until_ready(&rig, false).await;
+        until_ready(&server, false).await;
         let begun = tokio::time::Instant::now();
-        rig.stop().await;
+        server.stop().await;
         assert!(begun.elapsed() < Duration::from_secs(2), "{part:?}: {:?}", begun.elapsed());
         waiting.await.unwrap().unwrap_err();
     }
 }
 
-async fn until_ready(rig: &Rig, is_ready: bool) {
-    let due = tokio::time::Instant::now() + PATIENCE;
-    while rig.http("/readyz").await.starts_with("HTTP/1.1 200") != is_ready {
+async fn until_ready(server: &TestMember, is_ready: bool) {
+    let due = tokio::time::Instant::now() + TIMEOUT;
+    while server.http("/readyz").await.starts_with("HTTP/1.1 200") != is_ready {
         assert!(tokio::time::Instant::now() < due, "/readyz does not change");
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
@@ -213,35 +213,35 @@ async fn until_ready(rig: &Rig, is_ready: bool) {
 /// Checks that all writes of a failed batch receive the error.
 #[tokio::test(start_paused = true)]
 async fn every_write_of_a_failed_batch_returns_an_error() {
-    let rig = Rig::start(&[]).await;
-    rig.put("before", "").await;
-    let kv = rig.kv();
-    rig.log().fail_write(0, ErrorKind::Other);
+    let server = TestMember::start(&[]).await;
+    server.put("before", "").await;
+    let kv = server.kv();
+    server.log().fail_write(0, ErrorKind::Other);
     let writes = (0..200).map(|n| {
         let mut kv = kv.clone();
         async move { kv.put(put(&format!("{n}"), "")).await }
     });
-    let answers = timeout(PATIENCE, futures::future::join_all(writes)).await.unwrap();
+    let answers = timeout(TIMEOUT, futures::future::join_all(writes)).await.unwrap();
     assert!(answers.iter().all(Result::is_err));
-    let rig = rig.crash().await;
-    assert_eq!(rig.revision(), 2);
+    let server = server.crash().await;
+    assert_eq!(server.revision(), 2);
 }
 
 /// The disk fails while a compaction reclaims space. Its callers receive an error, and no data is lost.
 #[tokio::test(start_paused = true)]
 async fn a_failing_physical_compaction_returns_an_error() {
-    let rig = Rig::start(&["--compaction-batch-limit=10"]).await;
+    let server = TestMember::start(&["--compaction-batch-limit=10"]).await;
     for n in 0..200 {
-        rig.put("k", format!("{n}")).await;
+        server.put("k", format!("{n}")).await;
     }
-    let now = rig.revision();
-    let mut kv = rig.kv();
+    let now = server.revision();
+    let mut kv = server.kv();
     let physical = tokio::spawn(async move { kv.compact(CompactionRequest { revision: now, physical: true }).await });
-    crate::harness::until(|| rig.member.node.view().compacted().is_some_and(|r| r.get() == now)).await;
-    rig.disk().fail_next_write(Fault::Io);
+    crate::harness::until(|| server.member.node.view().compacted().is_some_and(|r| r.get() == now)).await;
+    server.disk().fail_next_write(Fault::Io);
     let told = timeout(Duration::from_secs(60), physical).await.expect("waits for ever").unwrap().unwrap_err();
     assert!(told.message().contains("restart"), "{told:?}");
-    let rig = rig.crash().await;
-    assert_eq!(rig.kv().range(get("k")).await.unwrap().into_inner().kvs[0].value, "199");
-    crate::harness::until(|| rig.member.node.store().compaction_finished().get() == now).await;
+    let server = server.crash().await;
+    assert_eq!(server.kv().range(get("k")).await.unwrap().into_inner().kvs[0].value, "199");
+    crate::harness::until(|| server.member.node.store().compaction_finished().get() == now).await;
 }

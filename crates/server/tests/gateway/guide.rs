@@ -3,7 +3,7 @@
 use std::io::{BufRead as _, BufReader};
 use std::process::{Command, Stdio};
 
-use crate::harness::Rig;
+use crate::harness::TestMember;
 
 const GUIDE: &str = include_str!("../../../../docs/guides/http-json.md");
 
@@ -58,7 +58,7 @@ async fn the_examples_of_the_guide_work() {
     if Command::new("curl").arg("--version").output().is_err() {
         return stentor_harness::skip("curl is not installed");
     }
-    let server = Rig::start_on_tcp(&[]).await;
+    let server = TestMember::start_on_tcp(&[]).await;
     let address = server.tcp_address().to_string();
     let examples = examples();
     assert!(examples.len() > 10, "{} examples", examples.len());

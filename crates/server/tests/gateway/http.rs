@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 use tokio::time::timeout;
 
-use crate::harness::{PATIENCE, Rig};
+use crate::harness::{TIMEOUT, TestMember};
 
 /// A response with a body that may still arrive. Dropping it closes the connection.
 pub(super) struct Response {
@@ -18,8 +18,8 @@ pub(super) struct Response {
 
 impl Response {
     /// Sends a request and waits for the headers of its response.
-    pub(super) async fn to(rig: &Rig, request: &str, headers: &[(&str, &str)], body: &str) -> Response {
-        let mut pipe = rig.pipe();
+    pub(super) async fn to(server: &TestMember, request: &str, headers: &[(&str, &str)], body: &str) -> Response {
+        let mut pipe = server.pipe();
         let headers: String = headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
         let length = body.len();
         let text = format!("{request} HTTP/1.1\r\nHost: x\r\n{headers}Content-Length: {length}\r\n\r\n{body}");
@@ -35,7 +35,7 @@ impl Response {
     }
 
     async fn more(&mut self) {
-        let read = timeout(PATIENCE, self.pipe.read_buf(&mut self.received)).await.expect("no answer");
+        let read = timeout(TIMEOUT, self.pipe.read_buf(&mut self.received)).await.expect("no answer");
         assert_ne!(read.unwrap(), 0, "the connection was closed");
     }
 
@@ -82,7 +82,7 @@ impl Response {
 }
 
 /// Posts JSON, and returns the status and the body of the response.
-pub(super) async fn post(rig: &Rig, path: &str, body: &str) -> (u16, String) {
-    let mut response = Response::to(rig, &format!("POST {path}"), &[], body).await;
+pub(super) async fn post(server: &TestMember, path: &str, body: &str) -> (u16, String) {
+    let mut response = Response::to(server, &format!("POST {path}"), &[], body).await;
     (response.status, response.body().await)
 }

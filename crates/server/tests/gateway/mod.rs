@@ -8,7 +8,7 @@ mod watch;
 
 use serde_json::Value;
 
-use crate::harness::{Rig, put};
+use crate::harness::{TestMember, put};
 use http::{Response, post};
 
 /// Replaces the ids of cluster and member.
@@ -29,12 +29,12 @@ fn is_malformed(answer: &str) -> bool {
 /// read.
 #[tokio::test(start_paused = true)]
 async fn answers_are_those_of_etcd() {
-    let rig = Rig::start(&[]).await;
+    let server = TestMember::start(&[]).await;
     let (mut answers, mut errors) = (0, 0);
     for case in include_str!("etcd-3.7.txt").split("\n\n").skip(1) {
         let (request, expected) = case.split_once('\n').unwrap();
         let (path, body) = request.strip_prefix("POST ").unwrap().split_once(' ').unwrap();
-        let (status, answer) = post(&rig, path, body).await;
+        let (status, answer) = post(&server, path, body).await;
         let lines: Vec<_> = expected.lines().map(|line| line.split_once(' ').unwrap()).collect();
         assert_eq!(lines[0].0.parse(), Ok(status), "{request}\n{answer}");
         if status == 200 {
@@ -52,25 +52,25 @@ async fn answers_are_those_of_etcd() {
         }
     }
     assert!(answers > 60 && errors > 40, "{answers} answers and {errors} errors");
-    rig.stop().await;
+    server.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn history_and_introspection_are_served_as_json() {
-    let rig = Rig::start(&[]).await;
-    rig.put("k", "old").await;
-    rig.put("k", "new").await;
-    let json = async |path, body| serde_json::from_str::<Value>(&post(&rig, path, body).await.1).unwrap();
+    let server = TestMember::start(&[]).await;
+    server.put("k", "old").await;
+    server.put("k", "new").await;
+    let json = async |path, body| serde_json::from_str::<Value>(&post(&server, path, body).await.1).unwrap();
     let old = json("/v3/history/range", r#"{"key":"aw==","at":{"revision":2}}"#).await;
     assert_eq!(old["versions"][0]["kv"]["value"], "b2xk", "{old}");
     let top = json("/v3/introspection/top", "{}").await;
     assert_eq!(top["total"]["versions"], "2", "{top}");
-    rig.stop().await;
+    server.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn other_methods_and_paths_are_refused() {
-    let rig = Rig::start(&[]).await;
+    let server = TestMember::start(&[]).await;
     for (request, status, body) in [
         ("GET /v3/kv/range", 501, r#"{"error":"Method Not Allowed", "code":12, "message":"Method Not Allowed"}"#),
         ("PUT /v3/kv/range", 501, r#"{"error":"Method Not Allowed", "code":12, "message":"Method Not Allowed"}"#),
@@ -78,39 +78,39 @@ async fn other_methods_and_paths_are_refused() {
         ("POST /v3alpha/kv/range", 404, "404 page not found\n"),
         ("OPTIONS /v3/kv/range", 200, ""),
     ] {
-        let mut response = Response::to(&rig, request, &[], "").await;
+        let mut response = Response::to(&server, request, &[], "").await;
         assert_eq!((response.status, &response.body().await[..]), (status, body), "{request}");
         assert_eq!(response.headers["access-control-allow-origin"], "*", "{request}");
     }
-    let moved = Response::to(&rig, "POST /v3//kv/range", &[], "{}").await;
+    let moved = Response::to(&server, "POST /v3//kv/range", &[], "{}").await;
     assert_eq!((moved.status, &moved.headers["location"][..]), (307, "/v3/kv/range"));
-    rig.stop().await;
+    server.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_gateway_can_be_disabled() {
-    let rig = Rig::start(&["--enable-grpc-gateway=false"]).await;
+    let server = TestMember::start(&["--enable-grpc-gateway=false"]).await;
     for path in ["/v3/kv/range", "/watch?key=a", "/ui/"] {
-        assert_eq!(post(&rig, path, "{}").await, (404, "404 page not found\n".to_owned()));
+        assert_eq!(post(&server, path, "{}").await, (404, "404 page not found\n".to_owned()));
     }
-    rig.stop().await;
+    server.stop().await;
 }
 
 /// JSON requests are counted and limited like gRPC calls.
 #[tokio::test(start_paused = true)]
 async fn calls_pass_the_interceptor_metrics_and_limits() {
-    let rig = Rig::start(&["--max-request-bytes=1000"]).await;
+    let server = TestMember::start(&["--max-request-bytes=1000"]).await;
     let too_large = format!(r#"{{"key":"YQ==","value":"{}"}}"#, "A".repeat(4000));
-    let (status, body) = post(&rig, "/v3/kv/put", &too_large).await;
+    let (status, body) = post(&server, "/v3/kv/put", &too_large).await;
     assert!(status == 400 && body.contains("etcdserver: request is too large"), "{status} {body}");
     let far_too_large = format!(r#"{{"key":"YQ==","value":"{}"}}"#, "A".repeat(1_000_000));
-    let (status, body) = post(&rig, "/v3/kv/put", &far_too_large).await;
+    let (status, body) = post(&server, "/v3/kv/put", &far_too_large).await;
     assert!(status == 429 && body.contains("grpc: received message larger than max (750"), "{status} {body}");
-    let (status, body) = post(&rig, "/v3/kv/put", &" ".repeat(5_000_000)).await;
+    let (status, body) = post(&server, "/v3/kv/put", &" ".repeat(5_000_000)).await;
     assert!(status == 429 && body.contains("the body is larger than"), "{status} {body}");
     let version = [("Grpc-Metadata-Client-Api-Version", "3.7"), ("Grpc-Timeout", "5S")];
-    assert_eq!(Response::to(&rig, "POST /v3/kv/range", &version, r#"{"key":"YQ=="}"#).await.status, 200);
-    let metrics = rig.http("/metrics").await;
+    assert_eq!(Response::to(&server, "POST /v3/kv/range", &version, r#"{"key":"YQ=="}"#).await.status, 200);
+    let metrics = server.http("/metrics").await;
     let handled = |method: &str, code: &str| {
         let labels =
             format!(r#"grpc_code="{code}",grpc_method="{method}",grpc_service="etcdserverpb.KV",grpc_type="unary""#);
@@ -118,22 +118,22 @@ async fn calls_pass_the_interceptor_metrics_and_limits() {
     };
     assert!(handled("Put", "InvalidArgument") && handled("Put", "ResourceExhausted"));
     assert!(handled("Range", "OK"));
-    rig.stop().await;
+    server.stop().await;
 }
 
 /// A large answer is converted while it is sent, so its length is unknown.
 #[tokio::test(start_paused = true)]
 async fn large_answers_are_complete() {
-    let rig = Rig::start(&[]).await;
+    let server = TestMember::start(&[]).await;
     let value = "v".repeat(300_000);
     for number in 0..10 {
-        rig.kv().put(put(&format!("k{number}"), value.clone())).await.unwrap();
+        server.kv().put(put(&format!("k{number}"), value.clone())).await.unwrap();
     }
-    let mut response = Response::to(&rig, "POST /v3/kv/range", &[], r#"{"key":"aw==","range_end":"bA=="}"#).await;
+    let mut response = Response::to(&server, "POST /v3/kv/range", &[], r#"{"key":"aw==","range_end":"bA=="}"#).await;
     assert_eq!(response.headers["transfer-encoding"], "chunked");
     let answer: Value = serde_json::from_str(&response.body().await).unwrap();
     assert_eq!((&answer["count"], answer["kvs"].as_array().unwrap().len()), (&"10".into(), 10));
     let encoded = "dnZ2".repeat(100_000);
     assert!(answer["kvs"].as_array().unwrap().iter().all(|pair| pair["value"] == encoded.as_str()));
-    rig.stop().await;
+    server.stop().await;
 }

@@ -11,15 +11,15 @@ use tokio_tungstenite::{WebSocketStream, client_async};
 
 use super::http::{Response, post};
 use super::without_ids;
-use crate::harness::{PATIENCE, Rig};
+use crate::harness::{TIMEOUT, TestMember};
 
 const WATCH_A: &str = r#"{"create_request":{"key":"YQ=="}}"#;
 
 /// Waits until the member has this many watchers, according to its metrics.
-async fn until_watchers(rig: &Rig, number: usize) {
+async fn until_watchers(server: &TestMember, number: usize) {
     let line = format!("\netcd_debugging_mvcc_watcher_total {number}\n");
-    timeout(PATIENCE, async {
-        while !rig.http("/metrics").await.contains(&line) {
+    timeout(TIMEOUT, async {
+        while !server.http("/metrics").await.contains(&line) {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     })
@@ -29,72 +29,72 @@ async fn until_watchers(rig: &Rig, number: usize) {
 
 #[tokio::test(start_paused = true)]
 async fn each_object_is_one_chunk() {
-    let rig = Rig::start(&[]).await;
-    let mut watch = Response::to(&rig, "POST /v3/watch", &[], WATCH_A).await;
+    let server = TestMember::start(&[]).await;
+    let mut watch = Response::to(&server, "POST /v3/watch", &[], WATCH_A).await;
     assert_eq!(watch.status, 200);
     let created = r#"{"result":{"header":{IDS,"revision":"1","raft_term":"2"},"created":true}}"#;
     assert_eq!(without_ids(&watch.chunk().await), format!("{created}\n"));
     for revision in 2..5 {
-        rig.put("a", "1").await;
+        server.put("a", "1").await;
         let chunk = watch.chunk().await;
         assert!(chunk.ends_with("}]}}\n") && chunk.contains(&format!(r#""mod_revision":"{revision}""#)), "{chunk}");
     }
     // Large objects are not split.
-    rig.put("a", "1".repeat(1_000_000)).await;
+    server.put("a", "1".repeat(1_000_000)).await;
     assert!(watch.chunk().await.ends_with("}]}}\n"));
-    rig.stop().await;
+    server.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_client_that_leaves_ends_its_watch() {
-    let rig = Rig::start(&[]).await;
-    let mut watch = Response::to(&rig, "POST /v3/watch", &[], WATCH_A).await;
+    let server = TestMember::start(&[]).await;
+    let mut watch = Response::to(&server, "POST /v3/watch", &[], WATCH_A).await;
     watch.chunk().await;
-    until_watchers(&rig, 1).await;
+    until_watchers(&server, 1).await;
     drop(watch);
-    until_watchers(&rig, 0).await;
-    rig.stop().await;
+    until_watchers(&server, 0).await;
+    server.stop().await;
 }
 
 /// The response has not begun, so only the connection shows that the client has left.
 #[tokio::test(start_paused = true)]
 async fn a_client_that_stops_polling_ends_its_watch() {
-    let rig = Rig::start(&[]).await;
-    let mut pipe = rig.pipe();
+    let server = TestMember::start(&[]).await;
+    let mut pipe = server.pipe();
     pipe.write_all(b"GET /watch?key=a&wait=true HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
-    until_watchers(&rig, 1).await;
+    until_watchers(&server, 1).await;
     drop(pipe);
-    until_watchers(&rig, 0).await;
-    rig.stop().await;
+    until_watchers(&server, 0).await;
+    server.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_deadline_ends_a_stream_with_an_error() {
-    let rig = Rig::start(&[]).await;
-    let mut watch = Response::to(&rig, "POST /v3/watch", &[("Grpc-Timeout", "1S")], WATCH_A).await;
+    let server = TestMember::start(&[]).await;
+    let mut watch = Response::to(&server, "POST /v3/watch", &[("Grpc-Timeout", "1S")], WATCH_A).await;
     watch.chunk().await;
     // Patroni reads `grpc_code` and `http_code`, which etcd sent until 3.6.
     let error = r#"{"error":{"code":4,"message":"context deadline exceeded","grpc_code":4,"http_code":504,"http_status":"Gateway Timeout"}}"#;
     assert_eq!(watch.body().await, format!("{error}\n"));
-    rig.stop().await;
+    server.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn malformed_requests_are_answered() {
-    let rig = Rig::start(&[]).await;
+    let server = TestMember::start(&[]).await;
     for (path, body) in [("/v3/watch", r#"{"create_request":{"key":5}}"#), ("/v3/lease/keepalive", "{")] {
-        let (status, body) = post(&rig, path, body).await;
+        let (status, body) = post(&server, path, body).await;
         assert!(status == 400 && body.contains(r#""code":3"#), "{status} {body}");
     }
-    rig.stop().await;
+    server.stop().await;
 }
 
-async fn websocket(rig: &Rig, path: &str, protocols: &str) -> WebSocketStream<DuplexStream> {
+async fn websocket(server: &TestMember, path: &str, protocols: &str) -> WebSocketStream<DuplexStream> {
     let mut request = format!("ws://x{path}").into_client_request().unwrap();
     if !protocols.is_empty() {
         request.headers_mut().insert("sec-websocket-protocol", protocols.parse().unwrap());
     }
-    let (socket, response) = client_async(request, rig.pipe()).await.unwrap();
+    let (socket, response) = client_async(request, server.pipe()).await.unwrap();
     assert_eq!(response.headers().contains_key("sec-websocket-protocol"), !protocols.is_empty());
     socket
 }
@@ -105,45 +105,45 @@ async fn text(socket: &mut WebSocketStream<DuplexStream>) -> String {
 
 #[tokio::test(start_paused = true)]
 async fn websockets_carry_requests_and_answers() {
-    let rig = Rig::start(&[]).await;
-    let mut socket = websocket(&rig, "/v3/watch", "Bearer, token").await;
+    let server = TestMember::start(&[]).await;
+    let mut socket = websocket(&server, "/v3/watch", "Bearer, token").await;
     for (id, watch_id) in ["", r#""watch_id":"1","#].iter().enumerate() {
         socket.send(Message::text(WATCH_A)).await.unwrap();
         let created =
             format!(r#"{{"result":{{"header":{{IDS,"revision":"1","raft_term":"2"}},{watch_id}"created":true}}}}"#);
         assert_eq!(text(&mut socket).await, created, "{id}");
     }
-    rig.put("a", "1").await;
+    server.put("a", "1").await;
     assert!(text(&mut socket).await.contains(r#""mod_revision":"2""#));
-    until_watchers(&rig, 2).await;
+    until_watchers(&server, 2).await;
     socket.close(None).await.unwrap();
     // The event of the second watcher comes first.
     let last = socket.by_ref().map(Result::unwrap).fold(None, async |_, message| Some(message)).await;
     assert!(matches!(last, Some(Message::Close(_))), "{last:?}");
-    until_watchers(&rig, 0).await;
-    rig.stop().await;
+    until_watchers(&server, 0).await;
+    server.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn websockets_close_after_an_error() {
-    let rig = Rig::start(&[]).await;
+    let server = TestMember::start(&[]).await;
     for (path, request, code) in [("/v3/nope", "{}", 5), ("/v3/kv/range", "{}", 12), ("/v3/watch", "{", 3)] {
-        let mut socket = websocket(&rig, path, "").await;
+        let mut socket = websocket(&server, path, "").await;
         // The server may have closed the connection already.
         let _ = socket.send(Message::text(request)).await;
         assert!(text(&mut socket).await.contains(&format!(r#""code":{code},"#)), "{path}");
         assert!(matches!(socket.next().await, Some(Ok(Message::Close(_)))), "{path}");
     }
-    rig.stop().await;
+    server.stop().await;
 }
 
 /// The shutdown waits for the tasks of WebSockets, which outlive their HTTP connections.
 #[tokio::test(start_paused = true)]
 async fn websockets_end_with_the_server() {
-    let rig = Rig::start(&[]).await;
-    let mut socket = websocket(&rig, "/v3/watch", "").await;
+    let server = TestMember::start(&[]).await;
+    let mut socket = websocket(&server, "/v3/watch", "").await;
     socket.send(Message::text(WATCH_A)).await.unwrap();
     text(&mut socket).await;
-    rig.stop().await;
+    server.stop().await;
     assert!(text(&mut socket).await.contains("etcdserver: server stopped"));
 }

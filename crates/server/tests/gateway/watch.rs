@@ -3,88 +3,88 @@
 use stentor_proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest, RequestOp, TxnRequest, request_op};
 
 use super::http::Response;
-use crate::harness::{Rig, put};
+use crate::harness::{TestMember, put};
 
-async fn events(rig: &Rig, query: &str, last: Option<&str>) -> Response {
+async fn events(server: &TestMember, query: &str, last: Option<&str>) -> Response {
     let headers: Vec<_> = last.map(|id| ("Last-Event-ID", id)).into_iter().collect();
-    let response = Response::to(rig, &format!("GET /watch?{query}"), &headers, "").await;
+    let response = Response::to(server, &format!("GET /watch?{query}"), &headers, "").await;
     assert_eq!((response.status, &response.headers["content-type"][..]), (200, "text/event-stream"));
     response
 }
 
-async fn poll(rig: &Rig, query: &str) -> (u16, String) {
-    let mut response = Response::to(rig, &format!("GET /watch?wait=true&{query}"), &[], "").await;
+async fn poll(server: &TestMember, query: &str) -> (u16, String) {
+    let mut response = Response::to(server, &format!("GET /watch?wait=true&{query}"), &[], "").await;
     (response.status, response.body().await)
 }
 
-async fn put_both(rig: &Rig) {
+async fn put_both(server: &TestMember) {
     let put = |key| RequestOp { request: Some(request_op::Request::RequestPut(put(key, "v"))) };
     let both = TxnRequest { success: vec![put("k/1"), put("k/2")], ..TxnRequest::default() };
-    rig.kv().txn(both).await.unwrap();
+    server.kv().txn(both).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_revision_is_one_event_with_its_number_as_id() {
-    let rig = Rig::start(&[]).await;
-    let mut events = events(&rig, "prefix=k/", None).await;
+    let server = TestMember::start(&[]).await;
+    let mut events = events(&server, "prefix=k/", None).await;
     // An id without data is no event, but the browser resumes after it.
     assert_eq!(events.chunk().await, "id: 1\n\n");
-    put_both(&rig).await;
+    put_both(&server).await;
     let both =
         r#"{"type":"put","key":"k/1","value":"v","version":1},{"type":"put","key":"k/2","value":"v","version":1}"#;
     assert_eq!(events.chunk().await, format!("id: 2\ndata: {{\"revision\":2,\"changes\":[{both}]}}\n\n"));
     let delete = DeleteRangeRequest { key: "k/1".into(), ..DeleteRangeRequest::default() };
-    rig.kv().delete_range(delete).await.unwrap();
+    server.kv().delete_range(delete).await.unwrap();
     let deleted = r#"{"revision":3,"changes":[{"type":"delete","key":"k/1"}]}"#;
     assert_eq!(events.chunk().await, format!("id: 3\ndata: {deleted}\n\n"));
     // Comments keep proxies from closing an idle connection.
     assert_eq!(events.chunk().await, ": \n\n");
-    rig.stop().await;
+    server.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_browser_resumes_without_a_gap() {
-    let rig = Rig::start(&[]).await;
+    let server = TestMember::start(&[]).await;
     for value in ["1", "2", "3"] {
-        rig.put("k", value).await;
+        server.put("k", value).await;
     }
     // The browser sends the first revision again, which no longer applies.
-    let mut events = events(&rig, "key=k&rev=1", Some("2")).await;
+    let mut events = events(&server, "key=k&rev=1", Some("2")).await;
     for revision in 3..5 {
         let event = events.chunk().await;
         assert!(event.starts_with(&format!("id: {revision}\ndata: {{\"revision\":{revision},")), "{event}");
     }
-    rig.stop().await;
+    server.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn compacted_revisions_are_reported() {
-    let rig = Rig::start(&[]).await;
+    let server = TestMember::start(&[]).await;
     for value in ["1", "2", "3", "4"] {
-        rig.put("k", value).await;
+        server.put("k", value).await;
     }
-    rig.kv().compact(CompactionRequest { revision: 4, physical: true }).await.unwrap();
+    server.kv().compact(CompactionRequest { revision: 4, physical: true }).await.unwrap();
     let compacted = r#"{"compacted":true,"wanted_revision":2,"available_revision":4}"#;
-    let mut events = events(&rig, "key=k", Some("1")).await;
+    let mut events = events(&server, "key=k", Some("1")).await;
     assert_eq!(events.chunk().await, format!("id: 3\nevent: compacted\ndata: {compacted}\n\n"));
     for revision in 4..6 {
         let event = events.chunk().await;
         assert!(event.starts_with(&format!("id: {revision}\ndata: ")), "{event}");
     }
-    assert_eq!(poll(&rig, "key=k&rev=2").await, (410, format!("{compacted}\n")));
-    rig.stop().await;
+    assert_eq!(poll(&server, "key=k&rev=2").await, (410, format!("{compacted}\n")));
+    server.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_poll_returns_the_first_change() {
-    let rig = Rig::start(&[]).await;
-    let (answer, _) = tokio::join!(poll(&rig, "key=k&rev=2&encoding=base64"), rig.put("k", "v"));
+    let server = TestMember::start(&[]).await;
+    let (answer, _) = tokio::join!(poll(&server, "key=k&rev=2&encoding=base64"), server.put("k", "v"));
     let change = r#"{"type":"put","key":"aw==","value":"dg==","version":1}"#;
     assert_eq!(answer, (200, format!("{{\"revision\":2,\"changes\":[{change}]}}\n")));
-    rig.put("k", b"\xff".to_vec()).await;
-    let (_, binary) = poll(&rig, "key=k&rev=3").await;
+    server.put("k", b"\xff".to_vec()).await;
+    let (_, binary) = poll(&server, "key=k&rev=3").await;
     assert!(binary.contains(r#""key":"k","value_base64":"/w==""#), "{binary}");
-    let (status, error) = poll(&rig, "key=k&revision=3").await;
+    let (status, error) = poll(&server, "key=k&revision=3").await;
     assert!(status == 400 && error.contains("unknown parameter"), "{status} {error}");
-    rig.stop().await;
+    server.stop().await;
 }

@@ -14,7 +14,7 @@ use stentor_proto::introspectionpb::{TopRequest, top_request};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::harness::{Rig, Setup, get, refused, until};
+use crate::harness::{Setup, TestMember, get, refused, until};
 
 const RETENTION: &str = "--history-retention=1h";
 
@@ -28,17 +28,17 @@ fn ago(seconds: u64) -> Option<Moment> {
 }
 
 /// Writes `good` ten minutes ago, at revision 2, and `broken` a minute ago.
-async fn break_config(rig: &Rig) {
-    rig.put("/app/config", "good").await;
+async fn break_config(server: &TestMember) {
+    server.put("/app/config", "good").await;
     pass(540).await;
-    rig.put("/app/config", "broken").await;
-    rig.put("/app/new", "1").await;
+    server.put("/app/config", "broken").await;
+    server.put("/app/new", "1").await;
     pass(60).await;
 }
 
 /// Compacts all history, and waits until its space is reclaimed.
-async fn compact(rig: &Rig) {
-    rig.kv().compact(CompactionRequest { revision: rig.revision(), physical: true }).await.unwrap();
+async fn compact(server: &TestMember) {
+    server.kv().compact(CompactionRequest { revision: server.revision(), physical: true }).await.unwrap();
 }
 
 pub(crate) async fn value_at(channel: Channel, key: &'static str, at: Option<Moment>) -> Result<String, Status> {
@@ -49,14 +49,14 @@ pub(crate) async fn value_at(channel: Channel, key: &'static str, at: Option<Mom
 
 #[tokio::test(start_paused = true)]
 async fn each_method_reads_the_past() {
-    let rig = Rig::start(&[]).await;
-    break_config(&rig).await;
-    let mut history = HistoryClient::new(rig.channel());
+    let server = TestMember::start(&[]).await;
+    break_config(&server).await;
+    let mut history = HistoryClient::new(server.channel());
     let resolved = history.resolve(ResolveRequest { at: ago(300) }).await.unwrap().into_inner();
     let revisions = [resolved.oldest, resolved.at, resolved.newest].map(|stamp| stamp.unwrap().revision);
     assert_eq!((revisions, (resolved.now_unix_ms - resolved.at.unwrap().unix_ms) / 1_000), ([1, 2, 4], 600));
-    assert_eq!(value_at(rig.channel(), "/app/config", ago(300)).await.unwrap(), "good");
-    assert_eq!(value_at(rig.channel(), "/app/config", None).await.unwrap(), "broken");
+    assert_eq!(value_at(server.channel(), "/app/config", ago(300)).await.unwrap(), "good");
+    assert_eq!(value_at(server.channel(), "/app/config", None).await.unwrap(), "broken");
 
     let request = VersionsRequest { key: "/app/config".into(), limit: 1, keys_only: true, before_revision: 0 };
     let first = history.versions(request.clone()).await.unwrap().into_inner();
@@ -79,79 +79,79 @@ async fn each_method_reads_the_past() {
     let entries = history.browse(request).await.unwrap().into_inner().entries;
     assert_eq!((&entries[0].key[..], entries[0].is_prefix, entries[0].keys), (&b"/app/"[..], true, 1));
     refused(history.versions(VersionsRequest::default()).await, EtcdError::EmptyKey);
-    rig.stop().await;
+    server.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn compacted_history_is_refused_with_the_time_at_which_history_starts() {
-    let rig = Rig::start(&[]).await;
-    break_config(&rig).await;
-    compact(&rig).await;
-    let refusal = value_at(rig.channel(), "/app/config", ago(300)).await.unwrap_err();
+    let server = TestMember::start(&[]).await;
+    break_config(&server).await;
+    compact(&server).await;
+    let refusal = value_at(server.channel(), "/app/config", ago(300)).await.unwrap_err();
     assert_eq!(refusal.code(), Code::OutOfRange);
     assert!(refusal.message().contains("history starts at revision 4 (2023-11-14T22:22:2"), "{refusal}");
-    rig.stop().await;
+    server.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn retained_history_is_compacted_for_etcd_calls_and_expires() {
-    let rig = Rig::start(&[RETENTION]).await;
-    break_config(&rig).await;
-    compact(&rig).await;
+    let server = TestMember::start(&[RETENTION]).await;
+    break_config(&server).await;
+    compact(&server).await;
     let mut old = get("/app/config");
     old.revision = 2;
-    refused(rig.kv().range(old).await, EtcdError::Compacted);
-    assert_eq!(value_at(rig.channel(), "/app/config", ago(300)).await.unwrap(), "good");
-    let is_empty = || rig.metrics.text().contains("\nstentor_history_bytes 0\n");
+    refused(server.kv().range(old).await, EtcdError::Compacted);
+    assert_eq!(value_at(server.channel(), "/app/config", ago(300)).await.unwrap(), "good");
+    let is_empty = || server.metrics.text().contains("\nstentor_history_bytes 0\n");
     until(|| !is_empty()).await;
     pass(3_600).await;
     until(is_empty).await;
-    let expired = value_at(rig.channel(), "/app/config", ago(3_900)).await;
+    let expired = value_at(server.channel(), "/app/config", ago(3_900)).await;
     assert_eq!(expired.unwrap_err().code(), Code::OutOfRange);
-    rig.stop().await;
+    server.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn retained_history_survives_a_crash_but_not_a_start_without_the_flag() {
     let second = Some(Moment { at: Some(At::Revision(2)) });
-    let rig = Rig::start(&[RETENTION]).await;
-    break_config(&rig).await;
-    compact(&rig).await;
-    let rig = rig.crash().await;
-    assert_eq!(value_at(rig.channel(), "/app/config", second).await.unwrap(), "good");
-    let disks = rig.disks().clone();
-    rig.stop().await;
+    let server = TestMember::start(&[RETENTION]).await;
+    break_config(&server).await;
+    compact(&server).await;
+    let server = server.crash().await;
+    assert_eq!(value_at(server.channel(), "/app/config", second).await.unwrap(), "good");
+    let disks = server.disks().clone();
+    server.stop().await;
     Setup::on_disks(disks.clone(), &[]).start().await.stop().await;
-    let rig = Setup::on_disks(disks, &[RETENTION]).start().await;
-    assert_eq!(value_at(rig.channel(), "/app/config", second).await.unwrap_err().code(), Code::OutOfRange);
-    rig.stop().await;
+    let server = Setup::on_disks(disks, &[RETENTION]).start().await;
+    assert_eq!(value_at(server.channel(), "/app/config", second).await.unwrap_err().code(), Code::OutOfRange);
+    server.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_full_disk_of_the_archive_stops_neither_writes_nor_compactions() {
-    let rig = Rig::start(&[RETENTION]).await;
-    break_config(&rig).await;
-    rig.disks().archive.disk().set_full(true);
-    compact(&rig).await;
-    rig.put("/app/config", "repaired").await;
-    assert_eq!(value_at(rig.channel(), "/app/config", None).await.unwrap(), "repaired");
-    assert!(rig.metrics.text().contains("\nstentor_history_discards_total 1\n"));
-    rig.stop().await;
+    let server = TestMember::start(&[RETENTION]).await;
+    break_config(&server).await;
+    server.disks().archive.disk().set_full(true);
+    compact(&server).await;
+    server.put("/app/config", "repaired").await;
+    assert_eq!(value_at(server.channel(), "/app/config", None).await.unwrap(), "repaired");
+    assert!(server.metrics.text().contains("\nstentor_history_discards_total 1\n"));
+    server.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_largest_prefixes_are_listed_and_exported() {
-    let rig = Rig::start(&["--prefix-metrics=/"]).await;
+    let server = TestMember::start(&["--prefix-metrics=/"]).await;
     for (key, size) in [("/many/1", 1), ("/many/2", 1), ("/large\"/1", 1_000)] {
-        rig.put(key, vec![0; size]).await;
+        server.put(key, vec![0; size]).await;
     }
-    let mut introspection = IntrospectionClient::new(rig.channel());
+    let mut introspection = IntrospectionClient::new(server.channel());
     for (order, first) in [(top_request::Order::Bytes, "/large\"/"), (top_request::Order::Keys, "/many/")] {
         let request = TopRequest { order: order.into(), limit: 1, ..Default::default() };
         let top = introspection.top(request).await.unwrap().into_inner();
         assert_eq!((top.rows.len(), &top.rows[0].key[..], top.total.unwrap().keys), (1, first.as_bytes(), 3));
     }
     pass(15).await;
-    until(|| rig.metrics.text().contains("\nstentor_prefix_bytes{prefix=\"/large%22/\"} 1009")).await;
-    rig.stop().await;
+    until(|| server.metrics.text().contains("\nstentor_prefix_bytes{prefix=\"/large%22/\"} 1009")).await;
+    server.stop().await;
 }

@@ -5,87 +5,87 @@ use std::time::Duration;
 use stentor_proto::etcdserverpb::{CompactionRequest, DefragmentRequest, HashKvRequest, HashKvResponse, StatusRequest};
 
 use super::delete;
-use crate::harness::{Rig, put, until};
+use crate::harness::{TestMember, put, until};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
-async fn hash(rig: &Rig, revision: i64) -> HashKvResponse {
-    rig.maintenance().hash_kv(HashKvRequest { revision }).await.unwrap().into_inner()
+async fn hash(server: &TestMember, revision: i64) -> HashKvResponse {
+    server.maintenance().hash_kv(HashKvRequest { revision }).await.unwrap().into_inner()
 }
 
-async fn in_use(rig: &Rig) -> i64 {
-    rig.maintenance().status(StatusRequest {}).await.unwrap().into_inner().db_size_in_use
+async fn in_use(server: &TestMember) -> i64 {
+    server.maintenance().status(StatusRequest {}).await.unwrap().into_inner().db_size_in_use
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_physical_compaction_returns_after_freeing_the_space() {
-    let rig = Rig::start(&["--compaction-batch-limit=10"]).await;
+    let server = TestMember::start(&["--compaction-batch-limit=10"]).await;
     for _ in 0..50 {
         for n in 0..10 {
-            rig.put(&format!("k{n}"), vec![b'v'; 1000]).await;
+            server.put(&format!("k{n}"), vec![b'v'; 1000]).await;
         }
     }
-    let before = in_use(&rig).await;
+    let before = in_use(&server).await;
     assert!(before > 500 * 1000);
-    let mut kv = rig.kv();
-    let half = rig.revision() / 2;
+    let mut kv = server.kv();
+    let half = server.revision() / 2;
     kv.compact(CompactionRequest { revision: half, physical: false }).await.unwrap();
-    let finished = rig.member.node.store().compaction_finished().get();
+    let finished = server.member.node.store().compaction_finished().get();
     assert!(finished < half, "answered before the space work: {finished}");
-    let all = rig.revision();
+    let all = server.revision();
     let answer = kv.compact(CompactionRequest { revision: all, physical: true }).await.unwrap().into_inner();
     assert_eq!(answer.header.unwrap().revision, all);
-    assert_eq!(rig.member.node.store().compaction_finished().get(), all);
-    let after = in_use(&rig).await;
+    assert_eq!(server.member.node.store().compaction_finished().get(), all);
+    let after = in_use(&server).await;
     assert!(after < 12 * 1100, "{after} bytes left of {before}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_interrupted_compaction_continues_after_a_crash() {
-    let rig = Rig::start(&["--compaction-batch-limit=10"]).await;
+    let server = TestMember::start(&["--compaction-batch-limit=10"]).await;
     for _ in 0..200 {
-        rig.put("k", vec![b'v'; 1000]).await;
+        server.put("k", vec![b'v'; 1000]).await;
     }
-    let now = rig.revision();
-    rig.kv().compact(CompactionRequest { revision: now, physical: false }).await.unwrap();
-    assert!(rig.member.node.store().compaction_finished().get() < now);
-    let rig = rig.crash().await;
-    assert_eq!(rig.revision(), now);
-    until(|| rig.member.node.store().compaction_finished().get() == now).await;
-    let left = in_use(&rig).await;
+    let now = server.revision();
+    server.kv().compact(CompactionRequest { revision: now, physical: false }).await.unwrap();
+    assert!(server.member.node.store().compaction_finished().get() < now);
+    let server = server.crash().await;
+    assert_eq!(server.revision(), now);
+    until(|| server.member.node.store().compaction_finished().get() == now).await;
+    let left = in_use(&server).await;
     // The previous pair for a watch from the compacted revision is kept.
     assert!(left < 2100, "{left} bytes left");
 }
 
 #[tokio::test(start_paused = true)]
 async fn hashes_at_a_revision_are_the_same_before_and_after_compaction() {
-    let rig = Rig::start(&["--compaction-batch-limit=10"]).await;
-    assert_eq!(hash(&rig, 0).await.compact_revision, -1);
+    let server = TestMember::start(&["--compaction-batch-limit=10"]).await;
+    assert_eq!(hash(&server, 0).await.compact_revision, -1);
     for n in 0..100 {
-        rig.put(&format!("k{}", n % 7), format!("{n}")).await;
+        server.put(&format!("k{}", n % 7), format!("{n}")).await;
     }
-    rig.kv().delete_range(delete("k3")).await.unwrap();
-    let at = rig.revision();
-    rig.put("k4", "after").await;
-    let before = hash(&rig, at).await;
+    server.kv().delete_range(delete("k3")).await.unwrap();
+    let at = server.revision();
+    server.put("k4", "after").await;
+    let before = hash(&server, at).await;
     assert_eq!((before.hash_revision, before.header.unwrap().revision), (at, at));
-    assert_ne!(hash(&rig, 0).await.hash, before.hash);
-    assert_ne!(hash(&rig, at - 1).await.hash, before.hash);
+    assert_ne!(hash(&server, 0).await.hash, before.hash);
+    assert_ne!(hash(&server, at - 1).await.hash, before.hash);
 
     // The hash is the same before and after space is reclaimed, and after a defragmentation.
-    rig.kv().compact(CompactionRequest { revision: at, physical: false }).await.unwrap();
-    let compacted = hash(&rig, at).await;
+    server.kv().compact(CompactionRequest { revision: at, physical: false }).await.unwrap();
+    let compacted = hash(&server, at).await;
     assert_eq!((compacted.hash, compacted.compact_revision), (before.hash, at));
-    assert!(rig.member.node.store().compaction_finished().get() < at);
-    until(|| rig.member.node.store().compaction_finished().get() == at).await;
-    assert_eq!(hash(&rig, at).await, compacted);
-    rig.maintenance().defragment(DefragmentRequest {}).await.unwrap();
-    assert_eq!(hash(&rig, at).await, compacted);
-    let rig = rig.crash().await;
-    assert_eq!(hash(&rig, at).await.hash, compacted.hash);
+    assert!(server.member.node.store().compaction_finished().get() < at);
+    until(|| server.member.node.store().compaction_finished().get() == at).await;
+    assert_eq!(hash(&server, at).await, compacted);
+    server.maintenance().defragment(DefragmentRequest {}).await.unwrap();
+    assert_eq!(hash(&server, at).await, compacted);
+    let server = server.crash().await;
+    assert_eq!(hash(&server, at).await.hash, compacted.hash);
 
     // The hash depends only on the history, so another member with the same history has the same hash.
-    let other = Rig::start(&[]).await;
+    let other = TestMember::start(&[]).await;
     for n in 0..100 {
         other.put(&format!("k{}", n % 7), format!("{n}")).await;
     }
@@ -98,13 +98,13 @@ async fn hashes_at_a_revision_are_the_same_before_and_after_compaction() {
 
 #[tokio::test(start_paused = true)]
 async fn compaction_steps_respect_the_configured_interval() {
-    let rig = Rig::start(&["--compaction-batch-limit=10", "--compaction-sleep-interval=1h"]).await;
+    let server = TestMember::start(&["--compaction-batch-limit=10", "--compaction-sleep-interval=1h"]).await;
     for _ in 0..101 {
-        rig.put("k", "v").await;
+        server.put("k", "v").await;
     }
-    let (begun, all) = (tokio::time::Instant::now(), rig.revision());
-    rig.kv().compact(CompactionRequest { revision: all, physical: false }).await.unwrap();
-    while rig.member.node.store().compaction_finished().get() < all {
+    let (begun, all) = (tokio::time::Instant::now(), server.revision());
+    server.kv().compact(CompactionRequest { revision: all, physical: false }).await.unwrap();
+    while server.member.node.store().compaction_finished().get() < all {
         assert!(begun.elapsed() < HOUR * 100);
         tokio::time::sleep(HOUR / 10).await;
     }
@@ -114,11 +114,11 @@ async fn compaction_steps_respect_the_configured_interval() {
 
 #[tokio::test(start_paused = true)]
 async fn periodic_compaction_keeps_the_configured_history() {
-    let rig = Rig::start(&["--auto-compaction-retention=2h"]).await;
+    let server = TestMember::start(&["--auto-compaction-retention=2h"]).await;
     let begun = tokio::time::Instant::now();
     for minute in 0..300 {
-        assert_eq!(rig.put("k", "v").await, i64::from(minute) + 2, "one a minute");
-        let compacted = hash(&rig, 0).await.compact_revision;
+        assert_eq!(server.put("k", "v").await, i64::from(minute) + 2, "one a minute");
+        let compacted = hash(&server, 0).await.compact_revision;
         if minute < 120 {
             assert_eq!(compacted, -1, "minute {minute}");
         } else if minute > 126 {
@@ -132,11 +132,11 @@ async fn periodic_compaction_keeps_the_configured_history() {
 
 #[tokio::test(start_paused = true)]
 async fn revision_compaction_keeps_the_configured_history() {
-    let rig = Rig::start(&["--auto-compaction-mode=revision", "--auto-compaction-retention=100"]).await;
+    let server = TestMember::start(&["--auto-compaction-mode=revision", "--auto-compaction-retention=100"]).await;
     for _ in 0..250 {
-        rig.put("k", "v").await;
+        server.put("k", "v").await;
     }
-    assert_eq!(hash(&rig, 0).await.compact_revision, -1);
+    assert_eq!(hash(&server, 0).await.compact_revision, -1);
     tokio::time::sleep(Duration::from_secs(301)).await;
-    assert_eq!(hash(&rig, 0).await.compact_revision, rig.revision() - 100);
+    assert_eq!(hash(&server, 0).await.compact_revision, server.revision() - 100);
 }

@@ -7,12 +7,12 @@ use stentor_proto::etcdserverpb::{
 };
 
 use super::{always, delete, op, version_is};
-use crate::harness::{Rig, get, put, refused};
+use crate::harness::{TestMember, get, put, refused};
 
 #[tokio::test(start_paused = true)]
 async fn errors_of_puts_match_etcd() {
-    let rig = Rig::start(&[]).await;
-    let mut kv = rig.kv();
+    let server = TestMember::start(&[]).await;
+    let mut kv = server.kv();
     let value = |ignore_value, ignore_lease| PutRequest { lease: 5, ignore_value, ignore_lease, ..put("k", "v") };
     let bare = |ignore_value, ignore_lease| PutRequest { ignore_value, ignore_lease, ..put("k", "") };
     // The key is checked first, then the value, then the lease, and finally the data in the store.
@@ -23,16 +23,16 @@ async fn errors_of_puts_match_etcd() {
     refused(kv.put(PutRequest { lease: 5, ..bare(true, false) }).await, EtcdError::LeaseNotFound);
     refused(kv.put(bare(true, false)).await, EtcdError::KeyNotFound);
     refused(kv.put(bare(false, true)).await, EtcdError::KeyNotFound);
-    assert_eq!(rig.revision(), 1);
+    assert_eq!(server.revision(), 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn errors_of_ranges_and_deletes_match_etcd() {
-    let rig = Rig::start(&[]).await;
+    let server = TestMember::start(&[]).await;
     for n in 2..=5 {
-        assert_eq!(rig.put("k", format!("{n}")).await, n);
+        assert_eq!(server.put("k", format!("{n}")).await, n);
     }
-    let mut kv = rig.kv();
+    let mut kv = server.kv();
     kv.compact(CompactionRequest { revision: 4, physical: false }).await.unwrap();
     refused(kv.delete_range(delete("")).await, EtcdError::EmptyKey);
     let unsorted = RangeRequest { sort_order: 7, revision: 99, ..get("") };
@@ -53,11 +53,11 @@ async fn errors_of_ranges_and_deletes_match_etcd() {
 
 #[tokio::test(start_paused = true)]
 async fn errors_of_transactions_match_etcd() {
-    let rig = Rig::start(&["--max-txn-ops=4"]).await;
-    rig.put("k", "v").await;
-    rig.put("l", "v").await;
-    rig.kv().compact(CompactionRequest { revision: 3, physical: false }).await.unwrap();
-    let mut kv = rig.kv();
+    let server = TestMember::start(&["--max-txn-ops=4"]).await;
+    server.put("k", "v").await;
+    server.put("l", "v").await;
+    server.kv().compact(CompactionRequest { revision: 3, physical: false }).await.unwrap();
+    let mut kv = server.kv();
     let range = |revision| Request::RequestRange(RangeRequest { revision, ..get("k") });
     let put_of = |key: &str| Request::RequestPut(put(key, "v"));
     let empty = RequestOp { request: None };
@@ -91,7 +91,7 @@ async fn errors_of_transactions_match_etcd() {
     refused(kv.txn(always(vec![ignoring])).await, EtcdError::ValueProvided);
 
     // Errors that depend on the store: only the executed branch matters, and a failed transaction has no effect.
-    let before = rig.revision();
+    let before = server.revision();
     let later = |request| always(vec![put_of("trace"), request]);
     refused(kv.txn(later(range(before + 9))).await, EtcdError::FutureRev);
     refused(kv.txn(later(range(2))).await, EtcdError::Compacted);
@@ -106,20 +106,20 @@ async fn errors_of_transactions_match_etcd() {
     refused(kv.txn(always(vec![leased.clone(), range(2)])).await, EtcdError::LeaseNotFound);
     let nested = Request::RequestTxn(always(vec![range(before + 9)]));
     refused(kv.txn(always(vec![nested, leased.clone()])).await, EtcdError::FutureRev);
-    assert_eq!((rig.revision(), rig.list("trace").await.count), (before, 0));
+    assert_eq!((server.revision(), server.list("trace").await.count), (before, 0));
     let other_branch = TxnRequest { failure: vec![op(leased), op(range(2))], ..later(range(0)) };
     assert_eq!(kv.txn(other_branch).await.unwrap().into_inner().header.unwrap().revision, before + 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn errors_of_compactions_hashes_and_leases_match_etcd() {
-    let rig = Rig::start(&[]).await;
-    let mut kv = rig.kv();
+    let server = TestMember::start(&[]).await;
+    let mut kv = server.kv();
     let compact = |revision| CompactionRequest { revision, physical: false };
     refused(kv.compact(compact(-1)).await, EtcdError::Compacted);
     refused(kv.compact(compact(2)).await, EtcdError::FutureRev);
     for n in 2..=4 {
-        assert_eq!(rig.put("k", "").await, n);
+        assert_eq!(server.put("k", "").await, n);
     }
     // A store that was never compacted can be compacted at 0 once.
     assert_eq!(kv.compact(compact(0)).await.unwrap().into_inner().header.unwrap().revision, 4);
@@ -129,8 +129,8 @@ async fn errors_of_compactions_hashes_and_leases_match_etcd() {
     refused(kv.compact(compact(2)).await, EtcdError::Compacted);
     kv.compact(compact(4)).await.unwrap();
     refused(kv.compact(compact(5)).await, EtcdError::FutureRev);
-    let mut maintenance = rig.maintenance();
+    let mut maintenance = server.maintenance();
     refused(maintenance.hash_kv(HashKvRequest { revision: 5 }).await, EtcdError::FutureRev);
     refused(maintenance.hash_kv(HashKvRequest { revision: 3 }).await, EtcdError::Compacted);
-    refused(rig.lease().lease_revoke(LeaseRevokeRequest { id: 1 }).await, EtcdError::LeaseNotFound);
+    refused(server.lease().lease_revoke(LeaseRevokeRequest { id: 1 }).await, EtcdError::LeaseNotFound);
 }

@@ -11,13 +11,13 @@ use stentor_proto::etcdserverpb::{
 };
 
 use super::{always, delete};
-use crate::harness::{Rig, get, prefixed, put};
+use crate::harness::{TestMember, get, prefixed, put};
 
 #[tokio::test(start_paused = true)]
 async fn headers_contain_cluster_member_term_and_revision() {
-    let rig = Rig::start(&["--stentor-cluster-id=0xc1", "--stentor-member-id=0xa1"]).await;
+    let server = TestMember::start(&["--stentor-cluster-id=0xc1", "--stentor-member-id=0xa1"]).await;
     let header = |revision| Some(ResponseHeader { cluster_id: 0xc1, member_id: 0xa1, revision, raft_term: 2 });
-    let mut kv = rig.kv();
+    let mut kv = server.kv();
     assert_eq!(kv.range(get("a")).await.unwrap().into_inner().header, header(1));
     assert_eq!(kv.put(put("a", "1")).await.unwrap().into_inner().header, header(2));
     assert_eq!(kv.put(put("b", "1")).await.unwrap().into_inner().header, header(3));
@@ -31,37 +31,37 @@ async fn headers_contain_cluster_member_term_and_revision() {
     assert_eq!((deleted.header, deleted.prev_kvs.len()), (header(4), 1));
     let read = kv.txn(always(vec![Request::RequestRange(get("a"))])).await.unwrap().into_inner();
     assert_eq!(read.header, header(4));
-    let status = rig.maintenance().status(StatusRequest {}).await.unwrap().into_inner();
+    let status = server.maintenance().status(StatusRequest {}).await.unwrap().into_inner();
     assert_eq!((status.header, status.storage_version.as_str()), (header(4), "3.7.0"));
-    assert_eq!(rig.maintenance().alarm(AlarmRequest::default()).await.unwrap().into_inner().header, header(4));
-    let hash = rig.maintenance().hash_kv(HashKvRequest { revision: 2 }).await.unwrap().into_inner();
+    assert_eq!(server.maintenance().alarm(AlarmRequest::default()).await.unwrap().into_inner().header, header(4));
+    let hash = server.maintenance().hash_kv(HashKvRequest { revision: 2 }).await.unwrap().into_inner();
     assert_eq!(hash.header, header(2), "the revision hashed");
-    assert_eq!(rig.maintenance().defragment(DefragmentRequest {}).await.unwrap().into_inner().header, None);
-    let auth = AuthClient::new(rig.channel()).auth_status(AuthStatusRequest {}).await.unwrap().into_inner();
+    assert_eq!(server.maintenance().defragment(DefragmentRequest {}).await.unwrap().into_inner().header, None);
+    let auth = AuthClient::new(server.channel()).auth_status(AuthStatusRequest {}).await.unwrap().into_inner();
     assert_eq!((auth.header, auth.enabled, auth.auth_revision), (header(4), false, 1));
     for linearizable in [false, true] {
-        let mut cluster = ClusterClient::new(rig.channel());
+        let mut cluster = ClusterClient::new(server.channel());
         let list = cluster.member_list(MemberListRequest { linearizable }).await.unwrap().into_inner();
         assert_eq!(list.header, header(0));
         assert_eq!(list.members[0].id, 0xa1);
     }
     // The ids remain the same, and the term increases.
-    let rig = rig.restart().await;
-    let after = rig.kv().range(get("a")).await.unwrap().into_inner().header.unwrap();
+    let server = server.restart().await;
+    let after = server.kv().range(get("a")).await.unwrap().into_inner().header.unwrap();
     assert_eq!((after.cluster_id, after.member_id, after.revision), (0xc1, 0xa1, 4));
     let term = after.raft_term;
     assert!(term >= 2);
-    rig.put("c", "").await;
-    let rig = rig.crash().await;
-    let after = rig.kv().range(get("a")).await.unwrap().into_inner().header.unwrap();
+    server.put("c", "").await;
+    let server = server.crash().await;
+    let after = server.kv().range(get("a")).await.unwrap().into_inner().header.unwrap();
     assert!(after.raft_term > term && after.revision == 5);
 }
 
 #[tokio::test(start_paused = true)]
 async fn downgrades_are_refused_with_etcds_errors() {
-    let rig = Rig::start(&[]).await;
+    let server = TestMember::start(&[]).await;
     let downgrade = async |action: DowngradeAction, version: &str| {
-        rig.maintenance().downgrade(DowngradeRequest { action: action.into(), version: version.into() }).await
+        server.maintenance().downgrade(DowngradeRequest { action: action.into(), version: version.into() }).await
     };
     for action in [DowngradeAction::Validate, DowngradeAction::Enable] {
         for version in ["3.6", "3.6.0"] {
@@ -80,19 +80,19 @@ async fn downgrades_are_refused_with_etcds_errors() {
 
 #[tokio::test(start_paused = true)]
 async fn generated_ids_survive_restarts() {
-    let rig = Rig::start(&[]).await;
-    let before = rig.list("a").await.header.unwrap();
+    let server = TestMember::start(&[]).await;
+    let before = server.list("a").await.header.unwrap();
     assert!(before.cluster_id != 0 && before.member_id != 0 && before.cluster_id != before.member_id);
-    let rig = rig.crash().await;
-    let after = rig.list("a").await.header.unwrap();
+    let server = server.crash().await;
+    let after = server.list("a").await.header.unwrap();
     assert_eq!((after.cluster_id, after.member_id), (before.cluster_id, before.member_id));
 }
 
 /// Responses within a transaction contain only the revision. The header of a nested transaction is empty.
 #[tokio::test(start_paused = true)]
 async fn inner_headers_of_a_transaction() {
-    let rig = Rig::start(&[]).await;
-    rig.put("a", "1").await;
+    let server = TestMember::start(&[]).await;
+    server.put("a", "1").await;
     let nested = always(vec![Request::RequestPut(put("c", "1")), Request::RequestRange(get("c"))]);
     let txn = always(vec![
         Request::RequestRange(get("a")),
@@ -100,7 +100,7 @@ async fn inner_headers_of_a_transaction() {
         Request::RequestDeleteRange(delete("a")),
         Request::RequestTxn(nested),
     ]);
-    let answer = rig.kv().txn(txn).await.unwrap().into_inner();
+    let answer = server.kv().txn(txn).await.unwrap().into_inner();
     assert_eq!(answer.header.unwrap().revision, 3);
     assert!(answer.succeeded);
     let inner = |response: &Response| match response {

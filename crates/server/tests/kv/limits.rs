@@ -6,7 +6,7 @@ use stentor_proto::etcdserverpb::{DeleteRangeRequest, RangeRequest, TxnRequest};
 use tonic::{Code, Response, Status};
 
 use super::always;
-use crate::harness::{Rig, get, put, refused};
+use crate::harness::{TestMember, get, put, refused};
 
 const OVERHEAD: usize = 512 << 10;
 
@@ -22,11 +22,11 @@ fn too_large<T: std::fmt::Debug>(result: Result<Response<T>, Status>, found: usi
 async fn a_message_above_the_limit_is_refused_by_grpc() {
     use prost::Message as _;
     for (flags, max_request) in [(&[][..], 1_572_864), (&["--max-request-bytes=1000"][..], 1000)] {
-        let rig = Rig::start(flags).await;
+        let server = TestMember::start(flags).await;
         let limit = max_request + OVERHEAD;
         for more in [1, 100_000] {
             let key = "k".repeat(limit + more);
-            let mut kv = rig.kv();
+            let mut kv = server.kv();
             // This covers a method with a generated stub, and all methods with a custom implementation.
             let request = put(&key, "");
             too_large(kv.put(request.clone()).await, request.encoded_len(), limit);
@@ -39,15 +39,15 @@ async fn a_message_above_the_limit_is_refused_by_grpc() {
             too_large(kv.txn(request.clone()).await, request.encoded_len(), limit);
         }
         // There is no additional limit for reads just below this size.
-        let none = rig.kv().range(RangeRequest { ..get(&"k".repeat(limit - 100)) }).await.unwrap().into_inner();
+        let none = server.kv().range(RangeRequest { ..get(&"k".repeat(limit - 100)) }).await.unwrap().into_inner();
         assert_eq!(none.count, 0);
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_write_above_the_limit_is_refused_by_the_server() {
-    let rig = Rig::start(&["--max-request-bytes=10000"]).await;
-    let mut kv = rig.kv();
+    let server = TestMember::start(&["--max-request-bytes=10000"]).await;
+    let mut kv = server.kv();
     kv.put(put("fits", vec![b'v'; 9_900])).await.unwrap();
     refused(kv.put(put("k", vec![b'v'; 10_000])).await, EtcdError::RequestTooLarge);
     let halves = always(vec![
@@ -57,12 +57,12 @@ async fn a_write_above_the_limit_is_refused_by_the_server() {
     refused(kv.txn(halves).await, EtcdError::RequestTooLarge);
     let long = DeleteRangeRequest { key: "k".repeat(10_000).into(), ..DeleteRangeRequest::default() };
     refused(kv.delete_range(long).await, EtcdError::RequestTooLarge);
-    assert_eq!(rig.revision(), 2);
+    assert_eq!(server.revision(), 2);
     // The limit applies only to writes, and responses have none.
     for n in 0..20 {
-        rig.put(&format!("many/{n:02}"), vec![b'v'; 9_000]).await;
+        server.put(&format!("many/{n:02}"), vec![b'v'; 9_000]).await;
     }
-    assert_eq!(rig.list("many/").await.kvs.len(), 20);
+    assert_eq!(server.list("many/").await.kvs.len(), 20);
     let read = always(vec![Request::RequestRange(get(&"k".repeat(20_000)))]);
     assert!(kv.txn(read).await.unwrap().into_inner().succeeded);
 }

@@ -5,11 +5,11 @@ use stentor_proto::etcdserverpb::{
     CompactionRequest, DefragmentRequest, HashKvRequest, HashRequest, LeaseGrantRequest, SnapshotRequest,
 };
 
-use crate::harness::{Rig, refused};
+use crate::harness::{TestMember, refused};
 
 /// Returns the value of a time series without labels.
-async fn value(rig: &Rig, name: &str) -> f64 {
-    let text = rig.http("/metrics").await;
+async fn value(server: &TestMember, name: &str) -> f64 {
+    let text = server.http("/metrics").await;
     let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
     line.unwrap_or_else(|| panic!("{name} is missing in {text}")).parse().unwrap()
 }
@@ -17,21 +17,21 @@ async fn value(rig: &Rig, name: &str) -> f64 {
 #[tokio::test(start_paused = true)]
 async fn metrics_of_space_are_right_after_a_compaction_without_another_write() {
     const QUOTA: f64 = 1_000_000.0;
-    let rig = Rig::start(&["--quota-backend-bytes=1000000"]).await;
+    let server = TestMember::start(&["--quota-backend-bytes=1000000"]).await;
     for _ in 0..100 {
-        rig.put("k", vec![b'v'; 1000]).await;
+        server.put("k", vec![b'v'; 1000]).await;
     }
-    for (all, most) in [(rig.revision() - 50, 60_000.0), (rig.revision(), 3_000.0)] {
-        rig.kv().compact(CompactionRequest { revision: all, physical: true }).await.unwrap();
-        let used = value(&rig, "etcd_mvcc_db_total_size_in_use_in_bytes").await;
+    for (all, most) in [(server.revision() - 50, 60_000.0), (server.revision(), 3_000.0)] {
+        server.kv().compact(CompactionRequest { revision: all, physical: true }).await.unwrap();
+        let used = value(&server, "etcd_mvcc_db_total_size_in_use_in_bytes").await;
         assert!((1_000.0..most).contains(&used), "{used}");
-        assert_eq!(value(&rig, "stentor_quota_bytes_left").await, QUOTA - used);
-        assert_eq!(value(&rig, "etcd_debugging_mvcc_compact_revision").await, all as f64);
+        assert_eq!(value(&server, "stentor_quota_bytes_left").await, QUOTA - used);
+        assert_eq!(value(&server, "etcd_debugging_mvcc_compact_revision").await, all as f64);
         // The alert etcdDatabaseQuotaLowSpace divides these two metrics.
-        assert_eq!(value(&rig, "etcd_mvcc_db_total_size_in_bytes").await, used);
-        assert_eq!(value(&rig, "etcd_server_quota_backend_bytes").await, QUOTA);
+        assert_eq!(value(&server, "etcd_mvcc_db_total_size_in_bytes").await, used);
+        assert_eq!(value(&server, "etcd_server_quota_backend_bytes").await, QUOTA);
     }
-    let unlimited = Rig::start(&["--quota-backend-bytes=-1"]).await;
+    let unlimited = TestMember::start(&["--quota-backend-bytes=-1"]).await;
     for name in ["etcd_server_quota_backend_bytes", "stentor_quota_bytes_left"] {
         assert!(value(&unlimited, name).await > 1e18, "alerts compare the used space with this value");
     }
@@ -39,11 +39,11 @@ async fn metrics_of_space_are_right_after_a_compaction_without_another_write() {
 
 #[tokio::test(start_paused = true)]
 async fn requests_are_measured_by_what_they_do() {
-    let rig = Rig::start(&[]).await;
-    rig.put("k", "v").await;
-    rig.list("k").await;
-    rig.grant(1, 100).await;
-    refused(rig.lease().lease_grant(LeaseGrantRequest { id: 1, ttl: 100 }).await, EtcdError::LeaseExist);
+    let server = TestMember::start(&[]).await;
+    server.put("k", "v").await;
+    server.list("k").await;
+    server.grant(1, 100).await;
+    refused(server.lease().lease_grant(LeaseGrantRequest { id: 1, ttl: 100 }).await, EtcdError::LeaseExist);
     for (series, count) in [
         (r#"etcd_server_request_duration_seconds_count{type="Put",success="true"}"#, 1.0),
         (r#"etcd_server_request_duration_seconds_count{type="Range",success="true"}"#, 1.0),
@@ -54,15 +54,15 @@ async fn requests_are_measured_by_what_they_do() {
         (r#"etcd_server_client_requests_total{type="unary",client_api_version="unknown"}"#, 4.0),
         (r#"etcd_debugging_lease_ttl_total_bucket{le="128.0"}"#, 1.0),
     ] {
-        assert_eq!(value(&rig, series).await, count, "{series}");
+        assert_eq!(value(&server, series).await, count, "{series}");
     }
-    assert!(value(&rig, "etcd_disk_wal_write_bytes_total").await > 100.0);
-    assert!(value(&rig, "etcd_disk_wal_write_duration_seconds_count").await > 2.0);
+    assert!(value(&server, "etcd_disk_wal_write_bytes_total").await > 100.0);
+    assert!(value(&server, "etcd_disk_wal_write_duration_seconds_count").await > 2.0);
 }
 
 #[tokio::test(start_paused = true)]
 async fn every_metric_of_the_disk_and_the_store_moves() {
-    let rig = Rig::start(&[]).await;
+    let server = TestMember::start(&[]).await;
     // An election also writes to the log and to the store.
     let groups = ["etcd_disk_wal_fsync_duration_seconds_count", "etcd_disk_backend_commit_duration_seconds_count"];
     let moved = [
@@ -74,27 +74,27 @@ async fn every_metric_of_the_disk_and_the_store_moves() {
         "etcd_debugging_mvcc_total_put_size_in_bytes",
     ];
     for name in moved {
-        assert_eq!(value(&rig, name).await, 0.0, "{name}");
+        assert_eq!(value(&server, name).await, 0.0, "{name}");
     }
-    let before = [value(&rig, groups[0]).await, value(&rig, groups[1]).await];
-    rig.put("k", vec![b'v'; 1000]).await;
+    let before = [value(&server, groups[0]).await, value(&server, groups[1]).await];
+    server.put("k", vec![b'v'; 1000]).await;
     for (name, before) in groups.into_iter().zip(before) {
-        assert_eq!(value(&rig, name).await, before + 1.0, "{name}: one a group");
+        assert_eq!(value(&server, name).await, before + 1.0, "{name}: one a group");
     }
-    let put = value(&rig, "etcd_debugging_mvcc_total_put_size_in_bytes").await;
+    let put = value(&server, "etcd_debugging_mvcc_total_put_size_in_bytes").await;
     assert!((1001.0..1100.0).contains(&put), "{put}");
-    rig.kv().compact(CompactionRequest { revision: 2, physical: true }).await.unwrap();
-    let mut maintenance = rig.maintenance();
+    server.kv().compact(CompactionRequest { revision: 2, physical: true }).await.unwrap();
+    let mut maintenance = server.maintenance();
     maintenance.hash(HashRequest {}).await.unwrap();
     maintenance.hash_kv(HashKvRequest { revision: 0 }).await.unwrap();
     maintenance.defragment(DefragmentRequest {}).await.unwrap();
     let mut snapshot = maintenance.snapshot(SnapshotRequest {}).await.unwrap().into_inner();
     while snapshot.message().await.unwrap().is_some() {}
     for name in moved {
-        assert!(value(&rig, name).await > 0.0, "{name}");
+        assert!(value(&server, name).await > 0.0, "{name}");
     }
-    assert!(value(&rig, "etcd_debugging_mvcc_db_compaction_last").await >= 1_700_000_000.0);
+    assert!(value(&server, "etcd_debugging_mvcc_db_compaction_last").await >= 1_700_000_000.0);
     for idle in ["etcd_disk_defrag_inflight", "etcd_mvcc_db_open_read_transactions"] {
-        assert_eq!(value(&rig, idle).await, 0.0, "{idle}");
+        assert_eq!(value(&server, idle).await, 0.0, "{idle}");
     }
 }

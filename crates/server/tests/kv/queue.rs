@@ -10,7 +10,7 @@ use stentor_mvcc::{Commit, Observer};
 use stentor_node::MAX_PENDING;
 use stentor_proto::EtcdError;
 
-use crate::harness::{PATIENCE, Setup, get, put, refused};
+use crate::harness::{Setup, TIMEOUT, get, put, refused};
 
 /// Blocks the task that applies writes, and its thread, until it is dropped.
 struct Hold {
@@ -19,32 +19,32 @@ struct Hold {
 
 impl Observer for Hold {
     fn committed(&self, _: &Commit) {
-        let _ = self.open.lock().recv_timeout(PATIENCE);
+        let _ = self.open.lock().recv_timeout(TIMEOUT);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_beyond_the_queue_are_refused_immediately() {
     const REFUSED: usize = 500;
-    let rig = Setup::new(&["--election-timeout=50000"]).on_threads().start().await;
+    let server = Setup::new(&["--election-timeout=50000"]).on_threads().start().await;
     let (open, opened) = blocking::channel();
     let hold = Arc::new(Hold { open: Mutex::new(opened) });
-    rig.member.node.store().observe(&hold);
-    let kv = rig.kv();
+    server.member.node.store().observe(&hold);
+    let kv = server.kv();
     let write = |n: usize| {
         let mut kv = kv.clone();
         async move { kv.put(put(&format!("{n}"), "")).await }
     };
     let first = tokio::spawn(write(0));
-    crate::harness::until(|| rig.revision() == 2).await;
+    crate::harness::until(|| server.revision() == 2).await;
     // The first write is being applied. The next ones fill the queue, and the rest is refused.
     let mut writes: FuturesUnordered<_> = (1..=MAX_PENDING + REFUSED).map(write).collect();
     for _ in 0..REFUSED {
-        let answer = tokio::time::timeout(PATIENCE, writes.next()).await.unwrap().unwrap();
+        let answer = tokio::time::timeout(TIMEOUT, writes.next()).await.unwrap().unwrap();
         refused(answer, EtcdError::RequestTooManyRequests);
     }
     // Reads don't queue.
-    assert_eq!(rig.kv().range(get("0")).await.unwrap().into_inner().count, 1);
+    assert_eq!(server.kv().range(get("0")).await.unwrap().into_inner().count, 1);
     assert!(!first.is_finished());
     drop(open);
     first.await.unwrap().unwrap();
@@ -54,7 +54,7 @@ async fn writes_beyond_the_queue_are_refused_immediately() {
         acknowledged += 1;
     }
     assert_eq!(acknowledged, 1 + MAX_PENDING);
-    assert_eq!(rig.revision(), 2 + MAX_PENDING as i64);
-    rig.put("again", "").await;
-    assert!(rig.metrics.text().contains("\netcd_server_proposals_pending 0\n"));
+    assert_eq!(server.revision(), 2 + MAX_PENDING as i64);
+    server.put("again", "").await;
+    assert!(server.metrics.text().contains("\netcd_server_proposals_pending 0\n"));
 }

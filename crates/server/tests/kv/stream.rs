@@ -5,10 +5,10 @@ use stentor_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use stentor_proto::etcdserverpb::{CompactionRequest, RangeRequest, RangeResponse};
 use tonic::{Code, Status};
 
-use crate::harness::{Rig, prefixed, put, refused};
+use crate::harness::{TestMember, prefixed, put, refused};
 
-async fn chunks(rig: &Rig, request: RangeRequest) -> Result<Vec<RangeResponse>, Status> {
-    let mut stream = rig.kv().range_stream(request).await?.into_inner();
+async fn chunks(server: &TestMember, request: RangeRequest) -> Result<Vec<RangeResponse>, Status> {
+    let mut stream = server.kv().range_stream(request).await?.into_inner();
     let mut chunks = Vec::new();
     while let Some(chunk) = stream.message().await? {
         chunks.push(chunk.range_response.unwrap());
@@ -17,9 +17,9 @@ async fn chunks(rig: &Rig, request: RangeRequest) -> Result<Vec<RangeResponse>, 
 }
 
 /// Checks that the chunks together equal the response of Range, and that only the last one has fields besides pairs.
-async fn is_the_range(rig: &Rig, request: RangeRequest) -> Vec<RangeResponse> {
-    let whole = rig.kv().range(request.clone()).await.unwrap().into_inner();
-    let chunks = chunks(rig, request.clone()).await.unwrap();
+async fn is_the_range(server: &TestMember, request: RangeRequest) -> Vec<RangeResponse> {
+    let whole = server.kv().range(request.clone()).await.unwrap().into_inner();
+    let chunks = chunks(server, request.clone()).await.unwrap();
     let (last, others) = chunks.split_last().expect("at least one chunk");
     for chunk in others {
         assert!(!chunk.kvs.is_empty());
@@ -33,19 +33,19 @@ async fn is_the_range(rig: &Rig, request: RangeRequest) -> Vec<RangeResponse> {
 
 #[tokio::test(start_paused = true)]
 async fn streamed_chunks_equal_the_range() {
-    let rig = Rig::start(&[]).await;
+    let server = TestMember::start(&[]).await;
     for n in 0..300 {
-        rig.put(&format!("k/{n:03}"), vec![b'v'; n]).await;
+        server.put(&format!("k/{n:03}"), vec![b'v'; n]).await;
     }
     let all = prefixed("k/");
     let sizes = |chunks: &[RangeResponse]| chunks.iter().map(|c| c.kvs.len()).collect::<Vec<_>>();
-    let first = is_the_range(&rig, all.clone()).await;
+    let first = is_the_range(&server, all.clone()).await;
     assert_eq!(sizes(&first)[..3], [10, 20, 40], "small ones first");
     for limit in [0, 1, 9, 10, 11, 30, 299, 300, 301, -5] {
-        is_the_range(&rig, RangeRequest { limit, ..all.clone() }).await;
+        is_the_range(&server, RangeRequest { limit, ..all.clone() }).await;
     }
     // The header contains the latest revision even if the request specifies an older one.
-    let pinned = is_the_range(&rig, RangeRequest { revision: 100, limit: 20, ..all.clone() }).await;
+    let pinned = is_the_range(&server, RangeRequest { revision: 100, limit: 20, ..all.clone() }).await;
     assert_eq!(pinned.last().unwrap().header.unwrap().revision, 301);
     for request in [
         RangeRequest { keys_only: true, ..all.clone() },
@@ -57,23 +57,23 @@ async fn streamed_chunks_equal_the_range() {
         RangeRequest { range_end: "".into(), key: "k/007".into(), ..RangeRequest::default() },
         RangeRequest { range_end: vec![0].into(), key: "k/290".into(), ..RangeRequest::default() },
     ] {
-        is_the_range(&rig, request).await;
+        is_the_range(&server, request).await;
     }
-    assert_eq!(sizes(&is_the_range(&rig, prefixed("none")).await), [0]);
-    assert_eq!(sizes(&is_the_range(&rig, RangeRequest { count_only: true, ..all }).await), [0]);
+    assert_eq!(sizes(&is_the_range(&server, prefixed("none")).await), [0]);
+    assert_eq!(sizes(&is_the_range(&server, RangeRequest { count_only: true, ..all }).await), [0]);
 }
 
 /// Chunks grow up to the maximum size of a request, and shrink when pairs are large.
 #[tokio::test(start_paused = true)]
 async fn chunks_grow_and_shrink_with_the_pairs() {
-    let rig = Rig::start(&["--max-request-bytes=40000"]).await;
+    let server = TestMember::start(&["--max-request-bytes=40000"]).await;
     for n in 0..400 {
-        rig.put(&format!("k/a{n:03}"), vec![b'v'; 100]).await;
+        server.put(&format!("k/a{n:03}"), vec![b'v'; 100]).await;
     }
     for n in 0..30 {
-        rig.put(&format!("k/b{n:03}"), vec![b'v'; 30_000]).await;
+        server.put(&format!("k/b{n:03}"), vec![b'v'; 30_000]).await;
     }
-    let chunks = is_the_range(&rig, prefixed("k/")).await;
+    let chunks = is_the_range(&server, prefixed("k/")).await;
     let bytes = |chunk: &RangeResponse| chunk.kvs.iter().map(|p| p.key.len() + p.value.len()).sum::<usize>();
     let largest_of_small = chunks.iter().filter(|c| c.kvs.iter().all(|p| p.value.len() == 100)).map(bytes).max();
     assert!((15_000..80_000).contains(&largest_of_small.unwrap()), "{largest_of_small:?}");
@@ -81,10 +81,10 @@ async fn chunks_grow_and_shrink_with_the_pairs() {
 
 #[tokio::test(start_paused = true)]
 async fn unsupported_range_streams_are_refused() {
-    let rig = Rig::start(&[]).await;
-    assert_eq!(rig.put("k", "").await, 2);
-    rig.put("k", "").await;
-    rig.kv().compact(CompactionRequest { revision: 3, physical: false }).await.unwrap();
+    let server = TestMember::start(&[]).await;
+    assert_eq!(server.put("k", "").await, 2);
+    server.put("k", "").await;
+    server.kv().compact(CompactionRequest { revision: 3, physical: false }).await.unwrap();
     let refusals = [
         RangeRequest { sort_order: SortOrder::Descend.into(), ..prefixed("k") },
         RangeRequest { sort_order: SortOrder::Ascend.into(), sort_target: SortTarget::Mod.into(), ..prefixed("k") },
@@ -95,10 +95,10 @@ async fn unsupported_range_streams_are_refused() {
         RangeRequest { max_create_revision: 1, ..prefixed("k") },
     ];
     for request in refusals {
-        let status = chunks(&rig, request.clone()).await.unwrap_err();
+        let status = chunks(&server, request.clone()).await.unwrap_err();
         assert_eq!(status.code(), Code::Unimplemented, "{request:?}: {status:?}");
     }
-    let mut kv = rig.kv();
+    let mut kv = server.kv();
     let at = |revision| RangeRequest { revision, ..prefixed("k") };
     refused(kv.range_stream(at(2)).await, EtcdError::Compacted);
     refused(kv.range_stream(at(4)).await, EtcdError::FutureRev);
@@ -109,16 +109,16 @@ async fn unsupported_range_streams_are_refused() {
 /// Writes during the stream are not included, and a watch can continue at the revision in the header.
 #[tokio::test(start_paused = true)]
 async fn all_chunks_read_one_revision() {
-    let rig = Rig::start(&[]).await;
+    let server = TestMember::start(&[]).await;
     for n in 0..200 {
-        rig.put(&format!("k/{n:03}"), vec![b'v'; 100_000]).await;
+        server.put(&format!("k/{n:03}"), vec![b'v'; 100_000]).await;
     }
-    let mut stream = rig.kv().range_stream(prefixed("k/")).await.unwrap().into_inner();
+    let mut stream = server.kv().range_stream(prefixed("k/")).await.unwrap().into_inner();
     let first = stream.message().await.unwrap().unwrap().range_response.unwrap();
     let mut kvs = first.kvs;
-    rig.kv().put(put("k/199", "changed")).await.unwrap();
-    rig.put("k/1995", "new").await;
-    rig.kv().delete_range(super::delete("k/198")).await.unwrap();
+    server.kv().put(put("k/199", "changed")).await.unwrap();
+    server.put("k/1995", "new").await;
+    server.kv().delete_range(super::delete("k/198")).await.unwrap();
     let mut last = None;
     while let Some(chunk) = stream.message().await.unwrap() {
         let chunk = chunk.range_response.unwrap();
@@ -132,14 +132,14 @@ async fn all_chunks_read_one_revision() {
 
 #[tokio::test(start_paused = true)]
 async fn compaction_ends_a_range_stream() {
-    let rig = Rig::start(&[]).await;
+    let server = TestMember::start(&[]).await;
     for n in 0..200 {
-        rig.put(&format!("k/{n:03}"), vec![b'v'; 100_000]).await;
+        server.put(&format!("k/{n:03}"), vec![b'v'; 100_000]).await;
     }
-    let mut stream = rig.kv().range_stream(prefixed("k/")).await.unwrap().into_inner();
+    let mut stream = server.kv().range_stream(prefixed("k/")).await.unwrap().into_inner();
     let mut keys = stream.message().await.unwrap().unwrap().range_response.unwrap().kvs.len();
-    let now = rig.put("k/000", "changed").await;
-    rig.kv().compact(CompactionRequest { revision: now, physical: true }).await.unwrap();
+    let now = server.put("k/000", "changed").await;
+    server.kv().compact(CompactionRequest { revision: now, physical: true }).await.unwrap();
     let end = loop {
         match stream.message().await {
             Ok(chunk) => keys += chunk.expect("an error before the end").range_response.unwrap().kvs.len(),

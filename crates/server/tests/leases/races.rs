@@ -10,7 +10,7 @@ use stentor_proto::etcdserverpb::LeaseRevokeRequest;
 use tokio::time::timeout;
 
 use super::{KeepAlive, attach};
-use crate::harness::{PATIENCE, Rig, Setup, revision};
+use crate::harness::{Setup, TIMEOUT, TestMember, revision};
 
 /// Blocks the task that applies writes, and its thread, after a write is published and before it is answered.
 struct Gate {
@@ -21,7 +21,7 @@ struct Gate {
 impl Observer for Gate {
     fn committed(&self, commit: &Commit) {
         let _ = self.reached.send(commit.revision.get());
-        let _ = self.open.lock().recv_timeout(PATIENCE);
+        let _ = self.open.lock().recv_timeout(TIMEOUT);
     }
 }
 
@@ -29,24 +29,24 @@ impl Observer for Gate {
 /// revoke is visible here, and the lessor has not heard of it yet.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_keep_alive_after_the_revoke_fails() {
-    let rig = Setup::new(&[]).on_threads().start().await;
-    rig.grant(1, 3600).await;
-    attach(&rig, "k", 1).await;
-    let mut stream = KeepAlive::open(&rig).await;
+    let server = Setup::new(&[]).on_threads().start().await;
+    server.grant(1, 3600).await;
+    attach(&server, "k", 1).await;
+    let mut stream = KeepAlive::open(&server).await;
     assert_eq!(stream.renew(1).await, 3600);
 
     let (reached, seen) = blocking::channel();
     let (open, opened) = blocking::channel();
     let gate = Arc::new(Gate { reached, open: Mutex::new(opened) });
-    rig.member.node.store().observe(&gate);
-    let mut lease = rig.lease();
+    server.member.node.store().observe(&gate);
+    let mut lease = server.lease();
     let revoke = tokio::spawn(async move { lease.lease_revoke(LeaseRevokeRequest { id: 1 }).await });
-    let revoked = tokio::task::spawn_blocking(move || seen.recv_timeout(PATIENCE)).await.unwrap().unwrap();
-    assert_eq!((revoked, rig.revision()), (3, 3));
+    let revoked = tokio::task::spawn_blocking(move || seen.recv_timeout(TIMEOUT)).await.unwrap().unwrap();
+    assert_eq!((revoked, server.revision()), (3, 3));
     assert!(!revoke.is_finished());
 
     stream.send(1);
-    let answer = timeout(PATIENCE, stream.answer()).await.unwrap();
+    let answer = timeout(TIMEOUT, stream.answer()).await.unwrap();
     assert_eq!((answer.ttl, revision(answer.header)), (0, 3));
     open.send(()).unwrap();
     assert_eq!(revision(revoke.await.unwrap().unwrap().into_inner().header), 3);
@@ -56,7 +56,7 @@ async fn a_keep_alive_after_the_revoke_fails() {
 /// Like above, without a stopped thread: keepalives are sent continuously while the lease is revoked.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_keep_alive_succeeds_at_or_after_the_revoke() {
-    let rig = Setup::new(&[]).on_threads().start().await;
+    let server = Setup::new(&[]).on_threads().start().await;
     // Number of rounds in which a renewal preceded the revocation. This depends on the scheduler, so the test continues
     // until there are some.
     let mut before = 0;
@@ -65,10 +65,10 @@ async fn no_keep_alive_succeeds_at_or_after_the_revoke() {
             break;
         }
         assert!(round < 2_000, "no keep-alive came before the revoke");
-        rig.grant(1, 3600).await;
-        attach(&rig, "k", 1).await;
-        let mut stream = KeepAlive::open(&rig).await;
-        let mut lease = rig.lease();
+        server.grant(1, 3600).await;
+        attach(&server, "k", 1).await;
+        let mut stream = KeepAlive::open(&server).await;
+        let mut lease = server.lease();
         let ahead = round % 50;
         for _ in 0..ahead {
             stream.send(1);
@@ -95,12 +95,12 @@ async fn no_keep_alive_succeeds_at_or_after_the_revoke() {
 /// An expired lease that can't be revoked yet is neither renewed nor reported as missing: the response is delayed.
 #[tokio::test(start_paused = true)]
 async fn an_expired_lease_cannot_be_renewed() {
-    let rig = Rig::start(&[]).await;
-    rig.grant(1, 10).await;
-    attach(&rig, "k", 1).await;
-    let mut stream = KeepAlive::open(&rig).await;
+    let server = TestMember::start(&[]).await;
+    server.grant(1, 10).await;
+    attach(&server, "k", 1).await;
+    let mut stream = KeepAlive::open(&server).await;
     assert_eq!(stream.renew(1).await, 10);
-    rig.log().fail_write(0, std::io::ErrorKind::Other);
+    server.log().fail_write(0, std::io::ErrorKind::Other);
     tokio::time::sleep(Duration::from_secs(11)).await;
     stream.send(1);
     assert!(
@@ -108,7 +108,7 @@ async fn an_expired_lease_cannot_be_renewed() {
         "the keep-alive was answered before the lease was revoked"
     );
     // The revocation was not written, so the lease has its full TTL again after a restart.
-    let rig = rig.crash().await;
-    assert_eq!(super::time_to_live(&rig, 1, true).await.keys, ["k"]);
-    assert_eq!(KeepAlive::open(&rig).await.renew(1).await, 10);
+    let server = server.crash().await;
+    assert_eq!(super::time_to_live(&server, 1, true).await.keys, ["k"]);
+    assert_eq!(KeepAlive::open(&server).await.renew(1).await, 10);
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::{KeepAlive, attach, is_there, leases, time_to_live};
-use crate::harness::Rig;
+use crate::harness::TestMember;
 
 const WITHOUT_CHECKPOINTS: &str = "--feature-gates=LeaseCheckpoint=false";
 
@@ -17,18 +17,18 @@ async fn life_with_restarts(
     is_announced: bool,
     limit: Duration,
 ) -> Duration {
-    let mut rig = Rig::start(flags).await;
-    rig.grant(1, ttl).await;
-    attach(&rig, "k", 1).await;
+    let mut server = TestMember::start(flags).await;
+    server.grant(1, ttl).await;
+    attach(&server, "k", 1).await;
     let granted = Instant::now();
-    while granted.elapsed() < limit && is_there(&rig, "k").await {
+    while granted.elapsed() < limit && is_there(&server, "k").await {
         sleep(every).await;
         if is_announced {
-            rig.member.node.leases.checkpoint(Duration::from_secs(1)).await;
+            server.member.node.leases.checkpoint(Duration::from_secs(1)).await;
         }
-        rig = rig.crash().await;
+        server = server.crash().await;
     }
-    assert_eq!(leases(&rig).await.is_empty(), !is_there(&rig, "k").await);
+    assert_eq!(leases(&server).await.is_empty(), !is_there(&server, "k").await);
     granted.elapsed()
 }
 
@@ -53,14 +53,14 @@ async fn abandoned_leases_expire_despite_restarts() {
 /// The remaining time must not be shorter than what the client was promised.
 #[tokio::test(start_paused = true)]
 async fn a_crash_does_not_shorten_a_renewed_lease() {
-    let rig = Rig::start(&[]).await;
-    rig.grant(1, 100).await;
+    let server = TestMember::start(&[]).await;
+    server.grant(1, 100).await;
     sleep(Duration::from_secs(70)).await;
-    let rig = rig.crash().await;
-    let left = time_to_live(&rig, 1, false).await.ttl;
+    let server = server.crash().await;
+    let left = time_to_live(&server, 1, false).await.ttl;
     assert!((30..=51).contains(&left), "{left} s: it was checkpointed");
-    assert_eq!(KeepAlive::open(&rig).await.renew(1).await, 100);
-    let rig = rig.crash().await;
-    let left = time_to_live(&rig, 1, false).await.ttl;
+    assert_eq!(KeepAlive::open(&server).await.renew(1).await, 100);
+    let server = server.crash().await;
+    let left = time_to_live(&server, 1, false).await.ttl;
     assert!((100..=101).contains(&left), "{left} s");
 }

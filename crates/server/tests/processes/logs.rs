@@ -9,11 +9,11 @@ use std::time::Instant;
 use stentor_harness::process::{READY, Server, Signal, free_port};
 
 use super::{http_get, stop, unstarted};
-use crate::harness::PATIENCE;
+use crate::harness::TIMEOUT;
 
 /// Waits until a file contains a text.
 fn wait_for(server: &mut Server, log: &Path, text: &str) {
-    let due = Instant::now() + PATIENCE;
+    let due = Instant::now() + TIMEOUT;
     while !fs::read_to_string(log).unwrap_or_default().contains(text) {
         let is_alive = server.exit_status().unwrap().is_none();
         assert!(Instant::now() < due && is_alive, "no {text:?} in {}", log.display());

@@ -15,7 +15,7 @@ use tonic::Status;
 use tonic::transport::Channel;
 
 use super::{STENTOR, http_get, kv, refusal, start, stop, unstarted};
-use crate::harness::PATIENCE;
+use crate::harness::TIMEOUT;
 
 /// Number of idle connections.
 pub(super) const IDLE: usize = 1_100;
@@ -81,7 +81,7 @@ async fn idle_connections_do_not_stop_writes_or_new_clients() {
         put(&mut before, &format!("{n}"), 1 << 20).await.unwrap();
     }
     // New clients replace silent connections.
-    let due = Instant::now() + PATIENCE;
+    let due = Instant::now() + TIMEOUT;
     let mut after = loop {
         match KvClient::connect(server.endpoint()).await {
             Ok(client) => break client,
@@ -139,7 +139,7 @@ async fn writes_resume_after_disk_space_is_freed() {
     assert_eq!(client.range(read).await.unwrap().into_inner().count, 1, "reads must continue");
 
     disk::free(&disk).unwrap();
-    let due = Instant::now() + PATIENCE;
+    let due = Instant::now() + TIMEOUT;
     while let Err(error) = put(&mut client, "after", 100 << 10).await {
         assert!(Instant::now() < due, "writes still fail although there is space: {error}");
         tokio::time::sleep(Duration::from_millis(50)).await;

@@ -18,7 +18,7 @@ use tonic::Code;
 use tonic::transport::Channel;
 
 use super::{STENTOR, stop};
-use crate::harness::{PATIENCE, corrupt, get, prefixed, put, revision};
+use crate::harness::{TIMEOUT, corrupt, get, prefixed, put, revision};
 
 const ALL: &[usize] = &[0, 1, 2];
 const RECEIVED: &str = "switched to the received store";
@@ -34,7 +34,7 @@ fn start_three(flags: &[&str]) -> Processes {
 
 /// Puts a pair, and retries until that succeeds.
 async fn put_until_done(kv: &mut KvClient<Channel>, key: &str, value: impl Into<Vec<u8>>) {
-    let (put, due) = (put(key, value), Instant::now() + PATIENCE);
+    let (put, due) = (put(key, value), Instant::now() + TIMEOUT);
     while let Err(error) = kv.put(put.clone()).await {
         assert!(Instant::now() < due, "{error}");
     }
@@ -42,7 +42,7 @@ async fn put_until_done(kv: &mut KvClient<Channel>, key: &str, value: impl Into<
 
 /// Waits until the log has this number of lines that contain the text.
 async fn until_logged(server: &Server, text: &str, lines: usize) {
-    let due = Instant::now() + PATIENCE;
+    let due = Instant::now() + TIMEOUT;
     while server.logged(text) < lines {
         assert!(Instant::now() < due, "it does not log {text:?}");
         sleep(Duration::from_millis(5)).await;
@@ -64,7 +64,7 @@ async fn a_paused_leader_serves_no_stale_reads() {
         let process = &three[leader];
         process.signal(Signal::STOP).unwrap();
         // The kernel stops all threads soon, but not immediately.
-        let due = Instant::now() + PATIENCE;
+        let due = Instant::now() + TIMEOUT;
         while timeout(Duration::from_millis(200), kv.range(get("k"))).await.is_ok() {
             assert!(Instant::now() < due, "a stopped process answers");
         }
@@ -73,7 +73,7 @@ async fn a_paused_leader_serves_no_stale_reads() {
         put_until_done(&mut three.kv(other), "k", format!("after {round}")).await;
         assert!(!read.is_finished());
         process.signal(Signal::CONT).unwrap();
-        match timeout(PATIENCE, read).await.unwrap().unwrap() {
+        match timeout(TIMEOUT, read).await.unwrap().unwrap() {
             Ok(answer) => {
                 assert_eq!(answer.into_inner().kvs[0].value, format!("after {round}"));
                 answered += 1;
@@ -111,7 +111,7 @@ async fn defragmentation_during_a_store_transfer_loses_nothing() {
             }
         });
         let newest = three.status(other).await.unwrap().raft_applied_index;
-        let due = Instant::now() + PATIENCE;
+        let due = Instant::now() + TIMEOUT;
         while !three.status(lagging).await.is_ok_and(|status| status.raft_applied_index >= newest) {
             assert!(Instant::now() < due, "it does not catch up");
         }

@@ -24,7 +24,7 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Code, Status, Streaming};
 
 use super::{STOP_ATTEMPTS, STOP_TIME, channel, kv, start, stop};
-use crate::harness::{PATIENCE, get, prefixed, put, refused};
+use crate::harness::{TIMEOUT, get, prefixed, put, refused};
 
 /// Puts one key after the other until an error occurs. Each put waits for the previous one.
 struct Writer {
@@ -55,7 +55,7 @@ impl Writer {
 
     async fn wait_for_writes(&self, more: u64) {
         let wanted = self.acknowledged() + more;
-        let due = Instant::now() + PATIENCE;
+        let due = Instant::now() + TIMEOUT;
         while self.acknowledged() < wanted {
             assert!(Instant::now() < due, "no writes");
             tokio::time::sleep(Duration::from_millis(1)).await;
@@ -163,13 +163,13 @@ async fn sigterm_while_busy() -> Result<(), String> {
     assert_eq!(status.code(), Some(0));
     let mut ends = Vec::new();
     for stream in streams {
-        let end = timeout(PATIENCE, stream).await.unwrap().unwrap();
+        let end = timeout(TIMEOUT, stream).await.unwrap().unwrap();
         ends.push((end.code(), end.message().to_owned()));
     }
     let mut acknowledged = Vec::new();
     for writer in writers {
         acknowledged.push(writer.acknowledged());
-        let end = timeout(PATIENCE, writer.end).await.unwrap().unwrap();
+        let end = timeout(TIMEOUT, writer.end).await.unwrap().unwrap();
         // The write was refused or interrupted before it was answered, but never reported a wrong success.
         assert!(matches!(end.code(), Code::Unavailable | Code::Cancelled | Code::Unknown), "{end:?}");
     }
@@ -211,7 +211,7 @@ async fn sigterm_with_watchers(connections: usize, streams: usize, watchers: usi
             let mut client = WatchClient::new(channel.clone());
             let mut responses = client.watch(UnboundedReceiverStream::new(requests)).await.unwrap().into_inner();
             for _ in 0..watchers {
-                assert!(timeout(PATIENCE, responses.message()).await.unwrap().unwrap().unwrap().created);
+                assert!(timeout(TIMEOUT, responses.message()).await.unwrap().unwrap().unwrap().created);
             }
             reading.push(async move {
                 let _send = send;
@@ -231,7 +231,7 @@ async fn sigterm_with_watchers(connections: usize, streams: usize, watchers: usi
     let status = server.stop().await.unwrap();
     let took = begun.elapsed();
     assert_eq!(status.code(), Some(0));
-    let ends = timeout(PATIENCE, reading).await.unwrap().unwrap();
+    let ends = timeout(TIMEOUT, reading).await.unwrap().unwrap();
     assert_eq!(ends.len(), connections * streams);
     if took >= STOP_TIME {
         return Err(format!("it took {took:?}"));
@@ -250,7 +250,7 @@ async fn acknowledged_writes_survive_sigkill() {
         join_all(writers.iter().map(|writer| writer.wait_for_writes(30))).await;
         server.kill();
         for (known, writer) in acknowledged.iter_mut().zip(writers) {
-            timeout(PATIENCE, writer.end).await.unwrap().unwrap();
+            timeout(TIMEOUT, writer.end).await.unwrap().unwrap();
             // A new writer starts in each round, and overwrites the previous values.
             *known = writer.acknowledged.load(Ordering::SeqCst).max(*known);
         }
@@ -269,7 +269,7 @@ async fn sigterm_keeps_the_time_that_leases_have_left() {
     let mut server = start(&[]);
     let grant = LeaseGrantRequest { id: 7, ttl: 1_000 };
     LeaseClient::new(channel(&server).await).lease_grant(grant).await.unwrap();
-    let due = Instant::now() + PATIENCE;
+    let due = Instant::now() + TIMEOUT;
     while seconds_left(&server).await > 996 {
         assert!(Instant::now() < due, "the remaining time doesn't decrease");
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -291,12 +291,12 @@ async fn a_paused_process_resumes() {
         writer.wait_for_writes(10).await;
         server.signal(Signal::STOP).unwrap();
         // The kernel stops all threads soon, but not immediately.
-        let due = Instant::now() + PATIENCE;
+        let due = Instant::now() + TIMEOUT;
         while timeout(Duration::from_millis(200), kv.range(get("w0/00000001"))).await.is_ok() {
             assert!(Instant::now() < due, "a stopped process answers");
         }
         server.signal(Signal::CONT).unwrap();
-        let read = timeout(PATIENCE, kv.range(get("w0/00000001"))).await.unwrap().unwrap().into_inner();
+        let read = timeout(TIMEOUT, kv.range(get("w0/00000001"))).await.unwrap().unwrap().into_inner();
         assert_eq!(read.count, 1);
         writer.wait_for_writes(10).await;
     }

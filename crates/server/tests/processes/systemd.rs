@@ -6,12 +6,12 @@ use std::time::Instant;
 use stentor_harness::process::{Peer, READY, Server, free_url};
 
 use super::{http_get, stop, unstarted};
-use crate::harness::PATIENCE;
+use crate::harness::TIMEOUT;
 
 /// Starts a server like systemd. Returns the socket for its notifications.
 fn spawn_as_service(server: &mut Server) -> UnixDatagram {
     let socket = UnixDatagram::bind(server.path("notify")).unwrap();
-    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     server.set_variable("NOTIFY_SOCKET", server.path("notify").to_str());
     server.spawn().unwrap();
     socket
@@ -19,7 +19,7 @@ fn spawn_as_service(server: &mut Server) -> UnixDatagram {
 
 /// Reads notifications until this one arrives.
 fn wait_for(socket: &UnixDatagram, state: &str) {
-    let (due, mut seen) = (Instant::now() + PATIENCE, Vec::new());
+    let (due, mut seen) = (Instant::now() + TIMEOUT, Vec::new());
     loop {
         // Watchdog pings keep arriving.
         assert!(Instant::now() < due, "no {state} in {seen:?}");

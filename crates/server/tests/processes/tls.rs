@@ -18,7 +18,7 @@ use tonic_health::pb::health_client::HealthClient;
 
 use super::resources::{FEW_FILES, IDLE, allow_connections_or_skip, prepare_with_shell};
 use super::{http_get, output, refusal, stop, unstarted};
-use crate::harness::PATIENCE;
+use crate::harness::TIMEOUT;
 use crate::tls::clients::client;
 
 const HERE: &str = "127.0.0.1";
@@ -391,7 +391,7 @@ async fn clients_without_a_certificate_do_not_stop_writes() {
         before.put(put(n.to_string())).await.unwrap();
     }
     drop(strangers);
-    let due = Instant::now() + PATIENCE;
+    let due = Instant::now() + TIMEOUT;
     while let Err(error) = KvClient::new(channel(port, known())).put(put("after".to_owned())).await {
         assert!(Instant::now() < due, "new clients are not served: {error}");
         tokio::time::sleep(Duration::from_millis(50)).await;

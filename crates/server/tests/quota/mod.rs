@@ -11,22 +11,22 @@ use stentor_proto::etcdserverpb::{
 };
 use stentor_state::LEASE_BYTES;
 
-use crate::harness::{Rig, prefixed, put, refused, until};
+use crate::harness::{TestMember, prefixed, put, refused, until};
 
 /// Quota used by the tests.
 const SMALL: &str = "--quota-backend-bytes=53248";
 
-async fn alarms(rig: &Rig) -> Vec<AlarmMember> {
-    rig.maintenance().alarm(AlarmRequest::default()).await.unwrap().into_inner().alarms
+async fn alarms(server: &TestMember) -> Vec<AlarmMember> {
+    server.maintenance().alarm(AlarmRequest::default()).await.unwrap().into_inner().alarms
 }
 
-async fn status(rig: &Rig) -> StatusResponse {
-    rig.maintenance().status(StatusRequest {}).await.unwrap().into_inner()
+async fn status(server: &TestMember) -> StatusResponse {
+    server.maintenance().status(StatusRequest {}).await.unwrap().into_inner()
 }
 
 /// Puts pairs until the quota is reached. Returns how many fitted.
-async fn fill(rig: &Rig) -> usize {
-    let mut kv = rig.kv();
+async fn fill(server: &TestMember) -> usize {
+    let mut kv = server.kv();
     for n in 0..1000 {
         if let Err(refusal) = kv.put(put(&format!("k{n:04}"), vec![b'v'; 1000])).await {
             refused::<()>(Err(refusal), EtcdError::NoSpace);
@@ -36,39 +36,41 @@ async fn fill(rig: &Rig) -> usize {
     panic!("the quota was never reached");
 }
 
-async fn compact(rig: &Rig, revision: i64) {
-    rig.kv().compact(CompactionRequest { revision, physical: true }).await.unwrap();
+async fn compact(server: &TestMember, revision: i64) {
+    server.kv().compact(CompactionRequest { revision, physical: true }).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
 async fn reaching_the_quota_raises_a_persistent_alarm() {
-    let rig = Rig::start(&[SMALL]).await;
-    assert_eq!(status(&rig).await.db_size_quota, 53248);
-    let fitted = fill(&rig).await;
+    let server = TestMember::start(&[SMALL]).await;
+    assert_eq!(status(&server).await.db_size_quota, 53248);
+    let fitted = fill(&server).await;
     assert!((45..=52).contains(&fitted), "{fitted} pairs of a bit over 1,000 bytes");
-    let member = status(&rig).await.leader;
+    let member = status(&server).await.leader;
     let raised = vec![AlarmMember { member_id: member, alarm: AlarmType::Nospace.into() }];
-    assert_eq!(alarms(&rig).await, raised);
-    assert_eq!(status(&rig).await.errors, [format!("memberID:{member} alarm:NOSPACE")]);
-    let health = rig.http("/health").await;
+    assert_eq!(alarms(&server).await, raised);
+    assert_eq!(status(&server).await.errors, [format!("memberID:{member} alarm:NOSPACE")]);
+    let health = server.http("/health").await;
     assert!(health.starts_with("HTTP/1.1 503") && health.ends_with(r#"{"health":"false","reason":"ALARM NOSPACE"}"#));
-    assert!(rig.http("/health?exclude=NOSPACE").await.ends_with(r#"{"health":"true","reason":""}"#));
+    assert!(server.http("/health?exclude=NOSPACE").await.ends_with(r#"{"health":"true","reason":""}"#));
     // Health checks must pass with a full quota: the member needs no restart, and clients may still read.
-    assert!(rig.http("/livez").await.ends_with("\r\n\r\nok\n") && rig.http("/readyz").await.ends_with("\r\n\r\nok\n"));
+    assert!(
+        server.http("/livez").await.ends_with("\r\n\r\nok\n") && server.http("/readyz").await.ends_with("\r\n\r\nok\n")
+    );
 
-    let rig = rig.crash().await;
-    assert_eq!(alarms(&rig).await, raised);
-    assert_eq!(rig.list("k").await.count, fitted as i64);
-    refused(rig.kv().put(put("new", vec![b'v'; 1000])).await, EtcdError::NoSpace);
+    let server = server.crash().await;
+    assert_eq!(alarms(&server).await, raised);
+    assert_eq!(server.list("k").await.count, fitted as i64);
+    refused(server.kv().put(put("new", vec![b'v'; 1000])).await, EtcdError::NoSpace);
 }
 
 /// A client that grants leases without end takes memory on every member.
 #[tokio::test(start_paused = true)]
 async fn leases_count_towards_the_quota() {
-    let rig = Rig::start(&[SMALL]).await;
+    let server = TestMember::start(&[SMALL]).await;
     let mut granted = 0;
     let refusal = loop {
-        match rig.lease().lease_grant(LeaseGrantRequest { id: 0, ttl: 60 }).await {
+        match server.lease().lease_grant(LeaseGrantRequest { id: 0, ttl: 60 }).await {
             Ok(_) => granted += 1,
             Err(refusal) => break refusal,
         }
@@ -76,28 +78,28 @@ async fn leases_count_towards_the_quota() {
     };
     refused::<()>(Err(refusal), EtcdError::NoSpace);
     assert_eq!(granted, 53248 / LEASE_BYTES as i64 - 1);
-    assert_eq!(alarms(&rig).await.len(), 1);
-    refused(rig.kv().put(put("k", vec![b'v'; 1000])).await, EtcdError::NoSpace);
+    assert_eq!(alarms(&server).await.len(), 1);
+    refused(server.kv().put(put("k", vec![b'v'; 1000])).await, EtcdError::NoSpace);
 
-    let rig = rig.crash().await;
-    assert_eq!(status(&rig).await.db_size_in_use, granted * LEASE_BYTES as i64);
-    refused(rig.lease().lease_grant(LeaseGrantRequest { id: 0, ttl: 60 }).await, EtcdError::NoSpace);
+    let server = server.crash().await;
+    assert_eq!(status(&server).await.db_size_in_use, granted * LEASE_BYTES as i64);
+    refused(server.lease().lease_grant(LeaseGrantRequest { id: 0, ttl: 60 }).await, EtcdError::NoSpace);
     tokio::time::sleep(Duration::from_secs(70)).await;
-    until(|| rig.member.node.view().all_alarms().next().is_none()).await;
-    rig.grant(1, 60).await;
-    rig.put("k", vec![b'v'; 1000]).await;
+    until(|| server.member.node.view().all_alarms().next().is_none()).await;
+    server.grant(1, 60).await;
+    server.put("k", vec![b'v'; 1000]).await;
 }
 
 /// `endpoint status` shows the second size as a percentage of the first, and alerts divide the first one by the quota.
 #[tokio::test(start_paused = true)]
 async fn both_reported_sizes_match_the_quota_usage() {
-    let rig = Rig::start(&[SMALL]).await;
+    let server = TestMember::start(&[SMALL]).await;
     for round in 0..5 {
-        let status = status(&rig).await;
+        let status = status(&server).await;
         assert!(status.db_size >= status.db_size_in_use && status.db_size_in_use > 0, "{status:?}");
         assert!(status.db_size <= 1 + round * 2200, "{status:?}");
-        rig.put("k", vec![b'v'; 1000]).await;
-        rig.put("k", vec![b'v'; 1000]).await;
+        server.put("k", vec![b'v'; 1000]).await;
+        server.put("k", vec![b'v'; 1000]).await;
     }
 }
 
@@ -105,13 +107,13 @@ async fn both_reported_sizes_match_the_quota_usage() {
 /// free space.
 #[tokio::test(start_paused = true)]
 async fn the_space_alarm_blocks_writes_that_need_space() {
-    let rig = Rig::start(&[SMALL]).await;
-    let granted = rig.grant(1, 3600).await;
-    rig.kv().put(PutRequest { lease: granted, ..put("leased", "v") }).await.unwrap();
-    fill(&rig).await;
-    let mut kv = rig.kv();
+    let server = TestMember::start(&[SMALL]).await;
+    let granted = server.grant(1, 3600).await;
+    server.kv().put(PutRequest { lease: granted, ..put("leased", "v") }).await.unwrap();
+    fill(&server).await;
+    let mut kv = server.kv();
     refused(kv.put(put("tiny", "")).await, EtcdError::NoSpace);
-    refused(rig.lease().lease_grant(LeaseGrantRequest { id: 2, ttl: 10 }).await, EtcdError::NoSpace);
+    refused(server.lease().lease_grant(LeaseGrantRequest { id: 2, ttl: 10 }).await, EtcdError::NoSpace);
     // The quota is checked before the request is validated.
     refused(kv.put(put("", vec![b'v'; 1000])).await, EtcdError::NoSpace);
 
@@ -136,16 +138,16 @@ async fn the_space_alarm_blocks_writes_that_need_space() {
     kv.txn(one(Request::RequestDeleteRange(DeleteRangeRequest { key: "k0005".into(), ..Default::default() })))
         .await
         .unwrap();
-    rig.lease().lease_revoke(LeaseRevokeRequest { id: granted }).await.unwrap();
-    assert_eq!(rig.list("leased").await.count, 0);
+    server.lease().lease_revoke(LeaseRevokeRequest { id: granted }).await.unwrap();
+    assert_eq!(server.list("leased").await.count, 0);
 }
 
 /// The head room is limited, so that overwrites can't grow the store without bound.
 #[tokio::test(start_paused = true)]
 async fn the_headroom_above_the_quota_is_bounded() {
-    let rig = Rig::start(&[SMALL]).await;
-    fill(&rig).await;
-    let mut kv = rig.kv();
+    let server = TestMember::start(&[SMALL]).await;
+    fill(&server).await;
+    let mut kv = server.kv();
     let mut overwrites = 0;
     let refusal = loop {
         match kv.put(put("k0000", vec![b'v'; 100])).await {
@@ -156,106 +158,110 @@ async fn the_headroom_above_the_quota_is_bounded() {
     };
     refused::<()>(Err(refusal), EtcdError::NoSpace);
     assert!(overwrites > 5, "{overwrites}");
-    assert!(status(&rig).await.db_size_in_use < 53248 + 53248 / 16);
+    assert!(status(&server).await.db_size_in_use < 53248 + 53248 / 16);
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_space_alarm_is_disarmed_after_deletes_and_compaction() {
-    let rig = Rig::start(&[SMALL]).await;
+    let server = TestMember::start(&[SMALL]).await;
     for _ in 0..3 {
-        fill(&rig).await;
-        for key in rig.list("k").await.kvs.into_iter().map(|pair| pair.key) {
-            rig.kv().delete_range(DeleteRangeRequest { key, ..Default::default() }).await.unwrap();
+        fill(&server).await;
+        for key in server.list("k").await.kvs.into_iter().map(|pair| pair.key) {
+            server.kv().delete_range(DeleteRangeRequest { key, ..Default::default() }).await.unwrap();
         }
-        assert_eq!(alarms(&rig).await.len(), 1, "deletes alone free nothing");
-        compact(&rig, rig.revision()).await;
-        until(|| rig.member.node.view().all_alarms().next().is_none()).await;
-        assert_eq!(alarms(&rig).await, []);
-        assert!(rig.http("/health").await.ends_with(r#"{"health":"true","reason":""}"#));
-        assert_eq!(rig.list("k").await.count, 0);
+        assert_eq!(alarms(&server).await.len(), 1, "deletes alone free nothing");
+        compact(&server, server.revision()).await;
+        until(|| server.member.node.view().all_alarms().next().is_none()).await;
+        assert_eq!(alarms(&server).await, []);
+        assert!(server.http("/health").await.ends_with(r#"{"health":"true","reason":""}"#));
+        assert_eq!(server.list("k").await.count, 0);
     }
-    rig.put("again", vec![b'v'; 1000]).await;
+    server.put("again", vec![b'v'; 1000]).await;
 }
 
 /// Deletes all keys in one revision, which is then compacted. The events kept for watches from that revision must not
 /// block a client that has nothing left to delete.
 #[tokio::test(start_paused = true)]
 async fn deleting_everything_in_one_revision_frees_the_quota() {
-    let rig = Rig::start(&[SMALL]).await;
+    let server = TestMember::start(&[SMALL]).await;
     for round in 0..3 {
-        fill(&rig).await;
+        fill(&server).await;
         let all = prefixed("k");
         let all = DeleteRangeRequest { key: all.key, range_end: all.range_end, prev_kv: false };
-        rig.kv().delete_range(all).await.unwrap();
-        let deleted = rig.revision();
-        compact(&rig, deleted).await;
-        until(|| rig.member.node.view().all_alarms().next().is_none()).await;
-        assert!(status(&rig).await.db_size_in_use < 10_000, "round {round}: {}", status(&rig).await.db_size_in_use);
+        server.kv().delete_range(all).await.unwrap();
+        let deleted = server.revision();
+        compact(&server, deleted).await;
+        until(|| server.member.node.view().all_alarms().next().is_none()).await;
+        assert!(
+            status(&server).await.db_size_in_use < 10_000,
+            "round {round}: {}",
+            status(&server).await.db_size_in_use
+        );
         // The events remain available for a watch from the compacted revision, and are removed by the next compaction.
-        assert!(rig.member.node.view().logical_bytes() > 45_000);
-        let next = rig.put("next", "v").await;
+        assert!(server.member.node.view().logical_bytes() > 45_000);
+        let next = server.put("next", "v").await;
         if round == 1 {
-            compact(&rig, next).await;
-            assert!(rig.member.node.view().logical_bytes() < 10_000);
+            compact(&server, next).await;
+            assert!(server.member.node.view().logical_bytes() < 10_000);
         }
     }
     // Data lost by the store is restored from the log and compacted again.
-    let rig = rig.crash().await;
-    let compacted = rig.member.node.view().compacted().unwrap();
-    until(|| rig.member.node.store().compaction_finished() == compacted).await;
-    assert!(status(&rig).await.db_size_in_use < 10_000);
-    rig.put("again", vec![b'v'; 1000]).await;
+    let server = server.crash().await;
+    let compacted = server.member.node.view().compacted().unwrap();
+    until(|| server.member.node.store().compaction_finished() == compacted).await;
+    assert!(status(&server).await.db_size_in_use < 10_000);
+    server.put("again", vec![b'v'; 1000]).await;
 }
 
 /// The bytes still in use decide: if a compaction frees too little, the alarm remains until an operator disarms it.
 #[tokio::test(start_paused = true)]
 async fn the_space_alarm_remains_while_usage_is_high() {
-    let rig = Rig::start(&[SMALL]).await;
-    fill(&rig).await;
-    rig.kv().delete_range(DeleteRangeRequest { key: "k0000".into(), ..Default::default() }).await.unwrap();
-    compact(&rig, rig.revision()).await;
-    assert_eq!(alarms(&rig).await.len(), 1);
-    refused(rig.kv().put(put("tiny", "")).await, EtcdError::NoSpace);
+    let server = TestMember::start(&[SMALL]).await;
+    fill(&server).await;
+    server.kv().delete_range(DeleteRangeRequest { key: "k0000".into(), ..Default::default() }).await.unwrap();
+    compact(&server, server.revision()).await;
+    assert_eq!(alarms(&server).await.len(), 1);
+    refused(server.kv().put(put("tiny", "")).await, EtcdError::NoSpace);
     let disarm =
         AlarmRequest { action: AlarmAction::Deactivate.into(), alarm: AlarmType::Nospace.into(), member_id: 0 };
-    let disarm = AlarmRequest { member_id: status(&rig).await.leader, ..disarm };
-    assert_eq!(rig.maintenance().alarm(disarm).await.unwrap().into_inner().alarms.len(), 1);
-    assert_eq!(alarms(&rig).await, []);
-    rig.put("tiny", "").await;
+    let disarm = AlarmRequest { member_id: status(&server).await.leader, ..disarm };
+    assert_eq!(server.maintenance().alarm(disarm).await.unwrap().into_inner().alarms.len(), 1);
+    assert_eq!(alarms(&server).await, []);
+    server.put("tiny", "").await;
     // The alarm is raised again by a write that doesn't fit.
-    refused(rig.kv().put(put("large", vec![b'v'; 10_000])).await, EtcdError::NoSpace);
-    assert_eq!(alarms(&rig).await.len(), 1);
+    refused(server.kv().put(put("large", vec![b'v'; 10_000])).await, EtcdError::NoSpace);
+    assert_eq!(alarms(&server).await.len(), 1);
 }
 
 /// A single write above the remaining space is rejected without an alarm, since that would also reject smaller ones.
 #[tokio::test(start_paused = true)]
 async fn a_single_oversized_write_raises_no_alarm() {
-    let rig = Rig::start(&[SMALL]).await;
-    refused(rig.kv().put(put("large", vec![b'v'; 100_000])).await, EtcdError::NoSpace);
-    assert_eq!(alarms(&rig).await, []);
-    rig.put("small", "v").await;
+    let server = TestMember::start(&[SMALL]).await;
+    refused(server.kv().put(put("large", vec![b'v'; 100_000])).await, EtcdError::NoSpace);
+    assert_eq!(alarms(&server).await, []);
+    server.put("small", "v").await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_negative_quota_means_no_limit() {
-    let rig = Rig::start(&["--quota-backend-bytes=-1"]).await;
+    let server = TestMember::start(&["--quota-backend-bytes=-1"]).await;
     for n in 0..100 {
-        rig.put(&format!("k{n}"), vec![b'v'; 100_000]).await;
+        server.put(&format!("k{n}"), vec![b'v'; 100_000]).await;
     }
-    assert_eq!(alarms(&rig).await, []);
-    assert_eq!(status(&rig).await.db_size_quota, 0);
+    assert_eq!(alarms(&server).await, []);
+    assert_eq!(status(&server).await.db_size_quota, 0);
 }
 
 /// A cluster with this alarm serves reads, and accepts no write except for disarming the alarm.
 #[tokio::test(start_paused = true)]
 async fn the_corrupt_alarm_blocks_every_write() {
-    let rig = Rig::start(&[]).await;
-    rig.put("k", "v").await;
-    let lease = rig.grant(1, 3600).await;
+    let server = TestMember::start(&[]).await;
+    server.put("k", "v").await;
+    let lease = server.grant(1, 3600).await;
     let set =
         |action: AlarmAction| AlarmRequest { action: action.into(), member_id: 0xc0, alarm: AlarmType::Corrupt.into() };
-    rig.maintenance().alarm(set(AlarmAction::Activate)).await.unwrap();
-    let mut kv = rig.kv();
+    server.maintenance().alarm(set(AlarmAction::Activate)).await.unwrap();
+    let mut kv = server.kv();
     let delete = DeleteRangeRequest { key: "k".into(), ..DeleteRangeRequest::default() };
     let op = RequestOp { request: Some(Request::RequestDeleteRange(delete.clone())) };
     let txn = TxnRequest { success: vec![op], ..TxnRequest::default() };
@@ -263,14 +269,14 @@ async fn the_corrupt_alarm_blocks_every_write() {
     refused(kv.delete_range(delete).await, EtcdError::Corrupt);
     refused(kv.txn(txn).await, EtcdError::Corrupt);
     refused(kv.compact(CompactionRequest { revision: 1, physical: false }).await, EtcdError::Corrupt);
-    refused(rig.lease().lease_grant(LeaseGrantRequest { id: 2, ttl: 10 }).await, EtcdError::Corrupt);
-    refused(rig.lease().lease_revoke(LeaseRevokeRequest { id: lease }).await, EtcdError::Corrupt);
-    assert_eq!(rig.list("k").await.kvs[0].value, "v");
-    let rig = rig.crash().await;
-    refused(rig.kv().put(put("k", "w")).await, EtcdError::Corrupt);
+    refused(server.lease().lease_grant(LeaseGrantRequest { id: 2, ttl: 10 }).await, EtcdError::Corrupt);
+    refused(server.lease().lease_revoke(LeaseRevokeRequest { id: lease }).await, EtcdError::Corrupt);
+    assert_eq!(server.list("k").await.kvs[0].value, "v");
+    let server = server.crash().await;
+    refused(server.kv().put(put("k", "w")).await, EtcdError::Corrupt);
     let shown = "\netcd_debugging_server_alarms{server_id=\"c0\",alarm_type=\"CORRUPT\"} 1\n";
-    assert!(rig.http("/metrics").await.contains(shown));
-    rig.maintenance().alarm(set(AlarmAction::Deactivate)).await.unwrap();
-    assert_eq!(rig.put("k", "w").await, 3);
-    assert!(!rig.http("/metrics").await.contains(shown));
+    assert!(server.http("/metrics").await.contains(shown));
+    server.maintenance().alarm(set(AlarmAction::Deactivate)).await.unwrap();
+    assert_eq!(server.put("k", "w").await, 3);
+    assert!(!server.http("/metrics").await.contains(shown));
 }

@@ -18,7 +18,7 @@ use stentor_relay::requests::Requests;
 use stentor_relay::{Relay, RelayMetrics, Source};
 use tokio::sync::watch;
 
-use crate::harness::{Rig, Setup, get};
+use crate::harness::{Setup, TestMember, get};
 use crate::watch::client::metric;
 
 const CLUSTER: &str = "--stentor-cluster-id=0xc1";
@@ -28,8 +28,8 @@ const RELAY: u64 = 0xf1;
 
 /// A cluster and its relay.
 struct Pair {
-    source: Rig,
-    relay: Rig,
+    source: TestMember,
+    relay: TestMember,
     copy: Arc<Relay>,
     is_copying: watch::Sender<bool>,
     /// Link from the relay to the source.
@@ -38,18 +38,18 @@ struct Pair {
 
 impl Pair {
     async fn start() -> Pair {
-        let source = Rig::start(&[CLUSTER, "--stentor-member-id=0xa1"]).await;
+        let source = TestMember::start(&[CLUSTER, "--stentor-member-id=0xa1"]).await;
         Pair::relay(source, |client| client).await
     }
 
     /// Starts a relay of `source`, which connects with these credentials.
-    async fn relay(source: Rig, credentials: impl FnOnce(ClientBuilder) -> ClientBuilder) -> Pair {
+    async fn relay(source: TestMember, credentials: impl FnOnce(ClientBuilder) -> ClientBuilder) -> Pair {
         Pair::relay_prefix(source, "", credentials).await
     }
 
     /// Like [`Pair::relay`], for the keys with a prefix.
     async fn relay_prefix(
-        source: Rig,
+        source: TestMember,
         prefix: &'static str,
         credentials: impl FnOnce(ClientBuilder) -> ClientBuilder,
     ) -> Pair {

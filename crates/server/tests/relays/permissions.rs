@@ -13,12 +13,12 @@ use stentor_proto::etcdserverpb::{
 
 use super::{CLUSTER, Pair, RELAY, member};
 use crate::auth::{Token, log_in, revoke, set_up};
-use crate::harness::{Rig, get, put, refused, revision};
+use crate::harness::{TestMember, get, put, refused, revision};
 use crate::watch::client::{Watching, key};
 
 /// Starts a relay of a cluster in which `alice` may access the keys from `a` to `c`.
 async fn pair() -> Pair {
-    let source = Rig::start(&["--bcrypt-cost=4", CLUSTER, "--stentor-member-id=0xa1"]).await;
+    let source = TestMember::start(&["--bcrypt-cost=4", CLUSTER, "--stentor-member-id=0xa1"]).await;
     set_up(source.channel()).await;
     Pair::relay(source, |client| client.credentials("root", "root's")).await
 }
@@ -111,7 +111,7 @@ async fn a_revoked_permission_ends_only_its_watchers() {
 
 #[tokio::test(start_paused = true)]
 async fn enabling_authentication_ends_anonymous_watchers() {
-    let source = Rig::start(&["--bcrypt-cost=4", CLUSTER]).await;
+    let source = TestMember::start(&["--bcrypt-cost=4", CLUSTER]).await;
     let pair = Pair::relay(source, |client| client.credentials("root", "root's")).await;
     let mut watching = Watching::open(pair.relay.channel()).await;
     watching.watch(key("a")).await;
@@ -125,7 +125,7 @@ async fn enabling_authentication_ends_anonymous_watchers() {
 
 /// Opens a stream with a watcher of `a`, and waits until its token has expired.
 async fn watch_with_expired_token() -> (Pair, Watching, i64) {
-    let source = Rig::start(&["--bcrypt-cost=4", "--auth-token-ttl=10", CLUSTER]).await;
+    let source = TestMember::start(&["--bcrypt-cost=4", "--auth-token-ttl=10", CLUSTER]).await;
     set_up(source.channel()).await;
     let pair = Pair::relay(source, |client| client.credentials("root", "root's")).await;
     let Token(alice) = log_in(pair.relay.channel(), "alice").await;

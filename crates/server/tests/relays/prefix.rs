@@ -8,12 +8,12 @@ use tokio::time::Instant;
 
 use super::{CLUSTER, Pair, RELAY, SOURCE, member};
 use crate::auth::{log_in, set_up};
-use crate::harness::{Rig, get, put, until};
+use crate::harness::{TestMember, get, put, until};
 use crate::watch::client::{HISTORY_READS, STREAMS, WATCHERS, Watching, everything, from, key, metric, with_notes};
 
 /// Starts a relay of the keys that begin with `b`, at revision 3.
 async fn pair() -> Pair {
-    let source = Rig::start(&[CLUSTER, "--stentor-member-id=0xa1"]).await;
+    let source = TestMember::start(&[CLUSTER, "--stentor-member-id=0xa1"]).await;
     source.put("b", "inside").await;
     source.put("a", "outside").await;
     Pair::relay_prefix(source, "b", |client| client).await
@@ -101,7 +101,7 @@ async fn a_stream_can_watch_keys_with_and_without_the_prefix() {
 
 #[tokio::test(start_paused = true)]
 async fn a_relay_needs_permission_only_for_its_prefix() {
-    let source = Rig::start(&["--bcrypt-cost=4", CLUSTER]).await;
+    let source = TestMember::start(&["--bcrypt-cost=4", CLUSTER]).await;
     set_up(source.channel()).await;
     let pair = Pair::relay_prefix(source, "b", |client| client.credentials("alice", "alice's")).await;
     let mut kv = KvClient::with_interceptor(pair.relay.channel(), log_in(pair.relay.channel(), "root").await);

@@ -23,7 +23,7 @@ use stentor_server::embedded::Embedded;
 use stentor_server::member::MemberError;
 use tokio::time::Instant;
 
-use crate::harness::{Rig, Setup, put, refused, until};
+use crate::harness::{Setup, TestMember, put, refused, until};
 
 fn start(storage: Storage) -> Result<Embedded, MemberError> {
     Embedded::start(storage, &Config::from_flags(&[]).unwrap(), Setup::new(&[]).environment(), None)
@@ -38,64 +38,64 @@ fn refusal(disks: &Disks) -> StartError {
     }
 }
 
-fn hash_of(rig: &Rig) -> KvHash {
-    rig.member.node.view().hash_history(0).unwrap()
+fn hash_of(server: &TestMember) -> KvHash {
+    server.member.node.view().hash_history(0).unwrap()
 }
 
 /// The disk of the store has lost everything. All entries are applied again, with the same result.
 #[tokio::test(start_paused = true)]
 async fn a_lost_store_is_rebuilt_from_the_log() {
-    let rig = Rig::start(&[]).await;
+    let server = TestMember::start(&[]).await;
     for n in 0..50 {
-        rig.put(&format!("k{n:02}"), format!("{n}")).await;
+        server.put(&format!("k{n:02}"), format!("{n}")).await;
     }
     let range = DeleteRangeRequest { key: "k10".into(), range_end: "k20".into(), prev_kv: false };
-    rig.kv().delete_range(range).await.unwrap();
-    rig.grant(7, 100).await;
-    rig.kv().put(PutRequest { lease: 7, ..put("leased", "v") }).await.unwrap();
+    server.kv().delete_range(range).await.unwrap();
+    server.grant(7, 100).await;
+    server.kv().put(PutRequest { lease: 7, ..put("leased", "v") }).await.unwrap();
     let (action, alarm) = (AlarmAction::Activate.into(), AlarmType::Corrupt.into());
-    rig.maintenance().alarm(AlarmRequest { action, member_id: 3, alarm }).await.unwrap();
-    let before = rig.member.node.view();
-    let hash = hash_of(&rig);
+    server.maintenance().alarm(AlarmRequest { action, member_id: 3, alarm }).await.unwrap();
+    let before = server.member.node.view();
+    let hash = hash_of(&server);
     let applied = before.applied();
-    let persisted = rig.member.node.store().persisted_position().unwrap();
+    let persisted = server.member.node.store().persisted_position().unwrap();
     assert_eq!(persisted, LogPosition { term: 1, index: 1 }, "nothing of it is on disk yet");
-    let term = rig.member.node.leadership.term();
+    let term = server.member.node.leadership.term();
 
-    let rig = rig.crash().await;
-    let after = rig.member.node.view();
+    let server = server.crash().await;
+    let after = server.member.node.view();
     assert_eq!((after.revision(), after.keys()), (before.revision(), before.keys()));
-    assert_eq!(hash_of(&rig), hash);
+    assert_eq!(hash_of(&server), hash);
     assert_eq!(after.leases().iter().count(), 1);
     assert_eq!(after.all_alarms().count(), 1);
     // The election has added one entry.
     assert_eq!(after.applied(), LogPosition { term: term + 1, index: applied.index + 1 });
-    assert_eq!(rig.member.node.leadership.term(), term + 1);
+    assert_eq!(server.member.node.leadership.term(), term + 1);
 }
 
 /// Regardless of what was on disk when the power failed, each entry is applied once.
 #[tokio::test(start_paused = true)]
 async fn the_log_is_replayed_from_the_stores_position() {
-    let mut rig = Rig::start(&[]).await;
+    let mut server = TestMember::start(&[]).await;
     for round in 0..8 {
         for n in 0..round * 3 {
-            rig.put(&format!("{n}"), format!("{round}")).await;
+            server.put(&format!("{n}"), format!("{round}")).await;
             if n % 4 == round % 4 {
-                rig.member.node.store().flush().unwrap();
+                server.member.node.store().flush().unwrap();
             }
         }
-        let (revision, hash) = (rig.revision(), hash_of(&rig));
-        rig = rig.crash().await;
-        assert_eq!((rig.revision(), hash_of(&rig)), (revision, hash), "round {round}");
+        let (revision, hash) = (server.revision(), hash_of(&server));
+        server = server.crash().await;
+        assert_eq!((server.revision(), hash_of(&server)), (revision, hash), "round {round}");
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_store_whose_log_is_missing_is_not_served() {
-    let rig = Rig::start(&[]).await;
-    rig.put("k", "v").await;
-    let disks = rig.disks().clone();
-    rig.stop().await;
+    let server = TestMember::start(&[]).await;
+    server.put("k", "v").await;
+    let disks = server.disks().clone();
+    server.stop().await;
     disks.engine().write_back();
     let without = Disks::of(disks.engine(), Default::default());
     let error = refusal(&without);
@@ -106,13 +106,13 @@ async fn a_store_whose_log_is_missing_is_not_served() {
 /// The log is older than the store, so it lacks acknowledged entries and must not be continued.
 #[tokio::test(start_paused = true)]
 async fn a_log_that_ends_before_the_store_is_refused() {
-    let rig = Rig::start(&[]).await;
-    rig.put("k", "1").await;
-    let disks = rig.disks().clone();
+    let server = TestMember::start(&[]).await;
+    server.put("k", "1").await;
+    let disks = server.disks().clone();
     let old = disks.log.copy();
-    rig.put("k", "2").await;
-    rig.member.node.store().flush().unwrap();
-    rig.stop().await;
+    server.put("k", "2").await;
+    server.member.node.store().flush().unwrap();
+    server.stop().await;
     disks.engine().write_back();
     let error = refusal(&Disks::of(disks.engine(), old));
     assert!(matches!(&error, StartError::Halted(Halt::Log(_))), "{error}");
@@ -123,16 +123,16 @@ async fn a_log_that_ends_before_the_store_is_refused() {
 /// undo.
 #[tokio::test(start_paused = true)]
 async fn a_log_that_does_not_belong_to_the_store_is_refused() {
-    let rig = Rig::start(&[]).await;
-    rig.put("k", "1").await;
-    let log = rig.disks().log.clone();
+    let server = TestMember::start(&[]).await;
+    server.put("k", "1").await;
+    let log = server.disks().log.clone();
     let restored = Disks::new();
     let store = Store::open(MemoryEngine::open(&restored.engine()).unwrap(), Options::default()).unwrap();
-    let applied = rig.member.node.view().applied();
+    let applied = server.member.node.view().applied();
     store.apply(&[], applied).unwrap();
     drop(store);
-    rig.put("k", "2").await;
-    rig.stop().await;
+    server.put("k", "2").await;
+    server.stop().await;
     restored.engine().write_back();
     let error = refusal(&Disks::of(restored.engine(), log));
     assert!(matches!(error, StartError::LogOfAnother), "{error}");
@@ -141,11 +141,11 @@ async fn a_log_that_does_not_belong_to_the_store_is_refused() {
 /// The log may extend from the position of the store to later entries.
 #[tokio::test(start_paused = true)]
 async fn the_log_of_another_member_is_refused() {
-    let (rig, other) = (Rig::start(&[]).await, Rig::start(&[]).await);
-    let (disks, log) = (rig.disks().clone(), other.disks().log.clone());
-    for rig in [rig, other] {
-        rig.put("k", "v").await;
-        rig.stop().await;
+    let (server, other) = (TestMember::start(&[]).await, TestMember::start(&[]).await);
+    let (disks, log) = (server.disks().clone(), other.disks().log.clone());
+    for server in [server, other] {
+        server.put("k", "v").await;
+        server.stop().await;
     }
     disks.engine().write_back();
     let exchanged = Disks::of(disks.engine(), log);
@@ -180,10 +180,10 @@ impl Received for Several {
 /// The member has ended after the log was reset to a received store, and before this store became the current one.
 #[tokio::test(start_paused = true)]
 async fn the_received_store_that_matches_the_log_is_used() {
-    let rig = Rig::start(&[]).await;
-    let (disks, identity) = (rig.disks().clone(), *rig.member.node.identity());
-    let members: Vec<_> = rig.member.node.view().members().iter().cloned().collect();
-    rig.stop().await;
+    let server = TestMember::start(&[]).await;
+    let (disks, identity) = (server.disks().clone(), *server.member.node.identity());
+    let members: Vec<_> = server.member.node.view().members().iter().cloned().collect();
+    server.stop().await;
     disks.engine().write_back();
     let received = |index| {
         let disk = memory::Disk::new();
@@ -206,7 +206,7 @@ async fn the_received_store_that_matches_the_log_is_used() {
 /// Checks that members can decode any accepted request from the log, also after a restart.
 #[tokio::test(start_paused = true)]
 async fn the_most_deeply_nested_transaction_is_applied_from_the_log() {
-    let rig = Rig::start(&[]).await;
+    let server = TestMember::start(&[]).await;
     let around = |request| {
         let success = vec![RequestOp { request: Some(request) }];
         Request::RequestTxn(TxnRequest { success, ..TxnRequest::default() })
@@ -217,10 +217,10 @@ async fn the_most_deeply_nested_transaction_is_applied_from_the_log() {
         };
         txn
     };
-    refused(rig.kv().txn(nested(MAX_NESTED_TXNS + 1)).await, EtcdError::TooManyOps);
-    rig.kv().txn(nested(MAX_NESTED_TXNS)).await.unwrap();
-    let rig = rig.crash().await;
-    assert_eq!(rig.list("k").await.kvs.len(), 1);
+    refused(server.kv().txn(nested(MAX_NESTED_TXNS + 1)).await, EtcdError::TooManyOps);
+    server.kv().txn(nested(MAX_NESTED_TXNS)).await.unwrap();
+    let server = server.crash().await;
+    assert_eq!(server.list("k").await.kvs.len(), 1);
 }
 
 /// A restored store has no log, so the member creates one.
@@ -237,22 +237,22 @@ async fn a_store_without_a_log_gets_one() {
     drop(store);
     disks.engine().write_back();
 
-    let rig = Setup::on_disks(disks, &[]).start().await;
-    assert_eq!(rig.revision(), revision.get());
-    assert_eq!((rig.member.node.identity().cluster_id, rig.member.node.identity().member_id), (5, 6));
-    assert_eq!(rig.member.node.view().applied().index, position.index + 1, "the election's entry");
-    rig.put("more", "v").await;
-    let rig = rig.crash().await;
-    assert_eq!((rig.member.node.view().keys(), rig.revision()), (11, revision.get() + 1));
+    let server = Setup::on_disks(disks, &[]).start().await;
+    assert_eq!(server.revision(), revision.get());
+    assert_eq!((server.member.node.identity().cluster_id, server.member.node.identity().member_id), (5, 6));
+    assert_eq!(server.member.node.view().applied().index, position.index + 1, "the election's entry");
+    server.put("more", "v").await;
+    let server = server.crash().await;
+    assert_eq!((server.member.node.view().keys(), server.revision()), (11, revision.get() + 1));
 }
 
 /// An entry of a later version stops the member. If it skipped the entry, its data would differ from other members.
 #[tokio::test(start_paused = true)]
 async fn unreadable_log_entries_are_never_skipped() {
-    let rig = Rig::start(&[]).await;
-    rig.put("k", "v").await;
-    let disks = rig.disks().clone();
-    rig.stop().await;
+    let server = TestMember::start(&[]).await;
+    server.put("k", "v").await;
+    let disks = server.disks().clone();
+    server.stop().await;
     disks.engine().write_back();
     let mut log = Log::open(Arc::new(disks.log.clone()), Default::default()).unwrap().unwrap();
     let last = log.last();
@@ -273,17 +273,17 @@ const WRITES: u64 = 1_000;
 /// Creates the disk of a log after several writes, when all but the newest entries were deleted.
 async fn log_after_writes(flags: &[&str]) -> log::memory::Disk {
     let flags = [&["--snapshot-count=100", "--snapshot-catchup-entries=50"][..], flags].concat();
-    let rig = Rig::start(&flags).await;
+    let server = TestMember::start(&flags).await;
     let begun = Instant::now();
-    let mut kv = rig.kv();
+    let mut kv = server.kv();
     for n in 0..WRITES {
         kv.put(put("k", format!("{n}"))).await.unwrap();
     }
-    until(|| rig.member.node.leadership.log_start() + 150 >= WRITES).await;
+    until(|| server.member.node.leadership.log_start() + 150 >= WRITES).await;
     assert!(begun.elapsed() < Duration::from_millis(500), "it waits for a timer: {:?}", begun.elapsed());
-    let log = rig.log().copy();
-    let rig = rig.crash().await;
-    assert_eq!(rig.revision(), 1 + WRITES as i64);
+    let log = server.log().copy();
+    let server = server.crash().await;
+    assert_eq!(server.revision(), 1 + WRITES as i64);
     log
 }
 
@@ -296,11 +296,11 @@ async fn log_entries_are_deleted_as_soon_as_enough_are_applied() {
 /// The entries of a follower contain up to a megabyte of changes each, so their number says little about their size.
 #[tokio::test(start_paused = true)]
 async fn a_log_in_memory_does_not_keep_a_second_copy_of_the_data() {
-    let rig = Rig::start(&["relay", "--source=source:1"]).await;
+    let server = TestMember::start(&["relay", "--source=source:1"]).await;
     for n in 0..20 {
-        rig.put(&format!("{n}"), vec![b'v'; 1 << 20]).await;
+        server.put(&format!("{n}"), vec![b'v'; 1 << 20]).await;
     }
-    let log: &dyn log::Disk = rig.log();
+    let log: &dyn log::Disk = server.log();
     let file_bytes = |name: &String| log.open(name).unwrap().bytes().unwrap();
     until(|| log.list().unwrap().iter().map(file_bytes).sum::<u64>() < 8 << 20).await;
 }

@@ -16,7 +16,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 use tokio_rustls::client::TlsStream;
 
 use self::clients::client;
-use crate::harness::Rig;
+use crate::harness::TestMember;
 
 /// Address from which connections appear to come.
 const HERE: &str = "127.0.0.1";
@@ -91,12 +91,12 @@ impl Member {
 }
 
 /// Opens an encrypted connection to a member in this process.
-pub(crate) async fn encrypted_pipe(rig: &Rig) -> TlsStream<DuplexStream> {
+pub(crate) async fn encrypted_pipe(server: &TestMember) -> TlsStream<DuplexStream> {
     let scene = Scene::new();
     // Members and clients share the TLS implementation.
     let Member { acceptor, connector } = scene.member("m", &[]);
     let port = stentor_transport::MemoryPort::default();
-    rig.serve_clients(TlsListener::new(port.listen(), acceptor));
+    server.serve_clients(TlsListener::new(port.listen(), acceptor));
     connector.connect(port.connect().unwrap(), "a").await.unwrap()
 }
 

@@ -3,16 +3,16 @@
 use super::client::{STREAMS, WATCHERS, Watching, from, key, metric};
 use super::raw::Connection;
 use super::writes::Writer;
-use crate::harness::{Rig, until};
+use crate::harness::{TestMember, until};
 
 const SMALL_WINDOW: u32 = 4 << 10;
 
 #[tokio::test(start_paused = true)]
 async fn cancel_returns_the_id_and_revision() {
-    let rig = Rig::start(&[]).await;
-    let mut watching = Watching::open(rig.channel()).await;
+    let server = TestMember::start(&[]).await;
+    let mut watching = Watching::open(server.channel()).await;
     let id = watching.watch(key("a")).await;
-    let revision = rig.put("b", "v").await;
+    let revision = server.put("b", "v").await;
     watching.cancel(id);
     let answer = watching.response().await;
     assert_eq!((answer.watch_id, answer.canceled, answer.created), (id, true, false));
@@ -22,8 +22,8 @@ async fn cancel_returns_the_id_and_revision() {
 
 #[tokio::test(start_paused = true)]
 async fn repeated_cancels_and_unknown_ids_are_ignored() {
-    let rig = Rig::start(&[]).await;
-    let mut watching = Watching::open(rig.channel()).await;
+    let server = TestMember::start(&[]).await;
+    let mut watching = Watching::open(server.channel()).await;
     let id = watching.watch(key("a")).await;
     watching.cancel(id);
     watching.cancel(id);
@@ -33,17 +33,17 @@ async fn repeated_cancels_and_unknown_ids_are_ignored() {
     assert!(watching.response().await.canceled);
     let next = watching.response().await;
     assert!(next.created && !next.canceled, "{next:?}");
-    let revision = rig.put("a", "v").await;
+    let revision = server.put("a", "v").await;
     watching.until_revision(next.watch_id, revision).await;
 }
 
 /// The ledger rejects events after the cancellation.
 #[tokio::test(start_paused = true)]
 async fn cancel_while_events_are_in_flight() {
-    let rig = Rig::start(&[]).await;
-    let mut watching = Watching::open(rig.channel()).await;
+    let server = TestMember::start(&[]).await;
+    let mut watching = Watching::open(server.channel()).await;
     let (gone, stays) = (watching.watch(key("a")).await, watching.watch(key("a")).await);
-    let mut writer = Writer::new(&rig);
+    let mut writer = Writer::new(&server);
     for n in 0..200 {
         writer.put("a", vec![b'v'; 5_000]).await;
         if n == 100 {
@@ -57,10 +57,10 @@ async fn cancel_while_events_are_in_flight() {
 
 #[tokio::test(start_paused = true)]
 async fn cancel_while_unsynced() {
-    let rig = Rig::start(&[]).await;
-    let mut writer = Writer::new(&rig);
+    let server = TestMember::start(&[]).await;
+    let mut writer = Writer::new(&server);
     let newest = writer.bulk("a", 240, 100_000).await;
-    let mut connection = Connection::open(&rig, SMALL_WINDOW).await;
+    let mut connection = Connection::open(&server, SMALL_WINDOW).await;
     let mut watching = connection.watch().await;
     let (gone, stays) = (0, 1);
     (0..2).for_each(|_| watching.create(from(1, key("a"))));
@@ -75,12 +75,12 @@ async fn cancel_while_unsynced() {
 #[tokio::test(start_paused = true)]
 async fn cancel_while_a_victim() {
     const WATCHERS: i64 = 1_000;
-    let rig = Rig::start(&[]).await;
-    let mut connection = Connection::open(&rig, SMALL_WINDOW).await;
+    let server = TestMember::start(&[]).await;
+    let mut connection = Connection::open(&server, SMALL_WINDOW).await;
     let mut watching = connection.watch().await;
     (0..WATCHERS).for_each(|_| watching.create(key("a")));
     watching.until(|ledger| ledger.watchers.len() as i64 == WATCHERS).await;
-    let revision = rig.put("a", vec![b'v'; 2_000]).await;
+    let revision = server.put("a", vec![b'v'; 2_000]).await;
     (WATCHERS / 2..WATCHERS).for_each(|id| watching.cancel(id));
     let cancelled = |ledger: &stentor_checks::ledger::Ledger| {
         ledger.watchers.values().filter(|seen| seen.cancel.is_some()).count() as i64 == WATCHERS / 2
@@ -94,10 +94,10 @@ async fn cancel_while_a_victim() {
 /// The connection remains open.
 #[tokio::test(start_paused = true)]
 async fn resetting_an_unsynced_stream_frees_everything() {
-    let rig = Rig::start(&[]).await;
-    let mut writer = Writer::new(&rig);
+    let server = TestMember::start(&[]).await;
+    let mut writer = Writer::new(&server);
     let newest = writer.bulk("a", 240, 100_000).await;
-    let mut connection = Connection::open(&rig, SMALL_WINDOW).await;
+    let mut connection = Connection::open(&server, SMALL_WINDOW).await;
     for _ in 0..20 {
         let mut watching = connection.watch().await;
         (0..10).for_each(|_| watching.create(from(1, key("a"))));
@@ -105,23 +105,23 @@ async fn resetting_an_unsynced_stream_frees_everything() {
         assert!(watching.ledger.watchers[&0].last() < newest);
         watching.reset();
     }
-    until(|| metric(&rig, WATCHERS) == 0 && metric(&rig, STREAMS) == 0).await;
+    until(|| metric(&server, WATCHERS) == 0 && metric(&server, STREAMS) == 0).await;
     let mut watching = connection.watch().await;
     let id = watching.watch(key("a")).await;
-    let revision = rig.put("a", "v").await;
+    let revision = server.put("a", "v").await;
     watching.until(|ledger| ledger.watchers[&id].last() == revision).await;
 }
 
 /// etcd 18879: one dead client with many watches kept new watchers from starting.
 #[tokio::test(start_paused = true)]
 async fn a_dropped_client_frees_its_ten_thousand_watchers() {
-    let rig = Rig::start(&[]).await;
-    let mut writer = Writer::new(&rig);
+    let server = TestMember::start(&[]).await;
+    let mut writer = Writer::new(&server);
     let newest = writer.bulk("a", 1_000, 100).await;
     let mut streams = Vec::new();
     for _ in 0..10 {
         // These watchers use a separate connection each, since unread data of one would delay the others.
-        let mut watching = Watching::open(rig.channel()).await;
+        let mut watching = Watching::open(server.channel()).await;
         for n in 0..1_000 {
             watching.create(from(n % 2, key("a")));
         }
@@ -131,8 +131,8 @@ async fn a_dropped_client_frees_its_ten_thousand_watchers() {
         watching.until(|ledger| ledger.watchers.len() == 1_000).await;
     }
     drop(streams);
-    let mut other = Watching::open(rig.channel()).await;
+    let mut other = Watching::open(server.channel()).await;
     let id = other.watch(from(1, key("a"))).await;
     other.until_revision(id, newest).await;
-    until(|| metric(&rig, WATCHERS) == 1 && metric(&rig, STREAMS) == 1).await;
+    until(|| metric(&server, WATCHERS) == 1 && metric(&server, STREAMS) == 1).await;
 }

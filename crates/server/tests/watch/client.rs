@@ -13,7 +13,7 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Request, Status, Streaming};
 
-use crate::harness::{PATIENCE, Rig};
+use crate::harness::{TIMEOUT, TestMember};
 
 /// Checks a response of the server, and records it.
 pub(crate) fn record(ledger: &mut Ledger, response: &WatchResponse) {
@@ -72,7 +72,7 @@ impl Watching {
 
     /// Returns the next response, or the status with which the stream ended.
     pub(crate) async fn next(&mut self) -> Result<WatchResponse, Status> {
-        let next = timeout(PATIENCE, self.responses.message()).await;
+        let next = timeout(TIMEOUT, self.responses.message()).await;
         let response = next.expect("nothing came")?.expect("the stream ended without a status");
         record(&mut self.ledger, &response);
         Ok(response)
@@ -80,7 +80,7 @@ impl Watching {
 
     /// Returns the next response without the usual checks, for one that etcd would not send.
     pub(crate) async fn unchecked_response(&mut self) -> WatchResponse {
-        timeout(PATIENCE, self.responses.message()).await.expect("nothing came").unwrap().unwrap()
+        timeout(TIMEOUT, self.responses.message()).await.expect("nothing came").unwrap().unwrap()
     }
 
     /// Returns the next response. The stream must not end.
@@ -149,9 +149,9 @@ impl Watching {
 }
 
 /// Returns all events from a revision on, with previous values.
-pub(crate) async fn history(rig: &Rig, first: i64) -> Vec<Event> {
-    let newest = rig.revision();
-    let mut watching = Watching::open(rig.channel()).await;
+pub(crate) async fn history(server: &TestMember, first: i64) -> Vec<Event> {
+    let newest = server.revision();
+    let mut watching = Watching::open(server.channel()).await;
     let id = watching.watch(WatchCreateRequest { prev_kv: true, ..from(first, everything()) }).await;
     if newest >= first.max(2) {
         watching.until_revision(id, newest).await;
@@ -184,8 +184,8 @@ pub(crate) fn with_notes(request: WatchCreateRequest) -> WatchCreateRequest {
 }
 
 /// Returns the value of a time series in the member's metrics.
-pub(crate) fn metric(rig: &Rig, name: &str) -> u64 {
-    let text = rig.metrics.text();
+pub(crate) fn metric(server: &TestMember, name: &str) -> u64 {
+    let text = server.metrics.text();
     let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')).expect(name);
     line.parse::<f64>().unwrap() as u64
 }

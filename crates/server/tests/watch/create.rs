@@ -6,7 +6,7 @@ use stentor_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
 
 use super::client::{Watching, everything, from, key, range};
 use super::writes::Writer;
-use crate::harness::Rig;
+use crate::harness::TestMember;
 
 const NO_PUT: i32 = 0;
 const NO_DELETE: i32 = 1;
@@ -31,10 +31,10 @@ async fn refused(watching: &mut Watching, request: WatchCreateRequest, reason: &
 }
 
 /// Returns the keys for which a watcher with this request receives events, if all of `keys` are put.
-async fn keys_seen(rig: &Rig, request: WatchCreateRequest, keys: &[&[u8]]) -> Vec<Vec<u8>> {
-    let mut watching = Watching::open(rig.channel()).await;
+async fn keys_seen(server: &TestMember, request: WatchCreateRequest, keys: &[&[u8]]) -> Vec<Vec<u8>> {
+    let mut watching = Watching::open(server.channel()).await;
     let id = watching.watch(request).await;
-    let mut writer = Writer::new(rig);
+    let mut writer = Writer::new(server);
     for key in keys {
         writer.put(*key, "v").await;
     }
@@ -44,7 +44,7 @@ async fn keys_seen(rig: &Rig, request: WatchCreateRequest, keys: &[&[u8]]) -> Ve
 
 #[tokio::test(start_paused = true)]
 async fn ranges_are_single_keys_open_ended_or_half_open() {
-    let rig = Rig::start(&[]).await;
+    let server = TestMember::start(&[]).await;
     let keys: [&[u8]; 7] = [&[0], b"a", b"ab", b"b", b"c", &[0xff], &[0xff, 0xff]];
     for (request, seen) in [
         (key("a"), &keys[1..2]),
@@ -62,19 +62,19 @@ async fn ranges_are_single_keys_open_ended_or_half_open() {
         (range([0xff], [0xff, 0xff]), &keys[5..6]),
         (range("a", "aa"), &keys[1..2]),
     ] {
-        assert_eq!(keys_seen(&rig, request.clone(), &keys).await, seen, "{request:?}");
+        assert_eq!(keys_seen(&server, request.clone(), &keys).await, seen, "{request:?}");
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn watches_a_key_of_one_mebibyte() {
-    let rig = Rig::start(&[]).await;
+    let server = TestMember::start(&[]).await;
     let long = vec![b'k'; 1 << 20];
     let longer = [&long[..], b"k"].concat();
     let keys: [&[u8]; 3] = [&long, &longer, b"k"];
-    assert_eq!(keys_seen(&rig, key(long.clone()), &keys).await, [&long[..]]);
-    assert_eq!(keys_seen(&rig, range(long.clone(), [0]), &keys).await, [&long[..], &longer]);
-    assert_eq!(keys_seen(&rig, range("k", long.clone()), &keys).await, [b"k"]);
+    assert_eq!(keys_seen(&server, key(long.clone()), &keys).await, [&long[..]]);
+    assert_eq!(keys_seen(&server, range(long.clone(), [0]), &keys).await, [&long[..], &longer]);
+    assert_eq!(keys_seen(&server, range("k", long.clone()), &keys).await, [b"k"]);
 }
 
 /// etcd 14296: a refusal carried the id 0, and clients closed the watcher that had it.
@@ -82,8 +82,8 @@ async fn watches_a_key_of_one_mebibyte() {
 async fn invalid_creates_are_refused_and_the_stream_continues() {
     const EMPTY: &str = "mvcc: watcher range is empty";
     const DUPLICATE: &str = "mvcc: duplicate watch ID provided on the WatchStream";
-    let rig = Rig::start(&[]).await;
-    let mut watching = Watching::open(rig.channel()).await;
+    let server = TestMember::start(&[]).await;
+    let mut watching = Watching::open(server.channel()).await;
     assert_eq!(watching.watch(with_id(7, key("a"))).await, 7);
     for nothing in [range("b", "b"), range("b", "a"), range("b", ""), range("", [0])] {
         match &nothing.range_end[..] {
@@ -99,44 +99,44 @@ async fn invalid_creates_are_refused_and_the_stream_continues() {
     // The revision is checked first, then the range, then the id.
     refused(&mut watching, with_id(7, from(-1, range("b", "a"))), compacted).await;
     refused(&mut watching, with_id(7, range("b", "a")), EMPTY).await;
-    let revision = rig.put("a", "v").await;
+    let revision = server.put("a", "v").await;
     watching.until_revision(7, revision).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_start_of_zero_is_after_the_created_revision() {
-    let rig = Rig::start(&[]).await;
-    let mut watching = Watching::open(rig.channel()).await;
-    let before = rig.put("a", "old").await;
+    let server = TestMember::start(&[]).await;
+    let mut watching = Watching::open(server.channel()).await;
+    let before = server.put("a", "old").await;
     let id = watching.watch(key("a")).await;
     assert_eq!(watching.seen(id).created_at, before);
-    let after = rig.put("a", "new").await;
+    let after = server.put("a", "new").await;
     watching.settle().await;
     assert_eq!(watching.revisions(id), [after]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_watch_can_start_at_the_next_revision() {
-    let rig = Rig::start(&[]).await;
-    let now = rig.put("a", "old").await;
-    let mut watching = Watching::open(rig.channel()).await;
+    let server = TestMember::start(&[]).await;
+    let now = server.put("a", "old").await;
+    let mut watching = Watching::open(server.channel()).await;
     let id = watching.watch(from(now + 1, key("a"))).await;
     assert_eq!(watching.seen(id).created_at, now);
-    rig.put("a", "next").await;
-    rig.put("a", "last").await;
+    server.put("a", "next").await;
+    server.put("a", "last").await;
     watching.settle().await;
     assert_eq!(watching.revisions(id), [now + 1, now + 2]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_future_start_waits_for_its_revision() {
-    let rig = Rig::start(&[]).await;
-    let now = rig.put("a", "old").await;
-    let mut watching = Watching::open(rig.channel()).await;
+    let server = TestMember::start(&[]).await;
+    let now = server.put("a", "old").await;
+    let mut watching = Watching::open(server.channel()).await;
     let id = watching.watch(from(now + 10, key("a"))).await;
     assert_eq!(watching.seen(id).created_at, now);
     for _ in 0..15 {
-        rig.put("a", "v").await;
+        server.put("a", "v").await;
     }
     watching.settle().await;
     let due: Vec<i64> = (now + 10..=now + 15).collect();
@@ -145,21 +145,21 @@ async fn a_future_start_waits_for_its_revision() {
 
 #[tokio::test(start_paused = true)]
 async fn past_start_revisions_replay_history() {
-    let rig = Rig::start(&[]).await;
+    let server = TestMember::start(&[]).await;
     for _ in 0..5 {
-        rig.put("a", "v").await;
+        server.put("a", "v").await;
     }
-    let mut watching = Watching::open(rig.channel()).await;
+    let mut watching = Watching::open(server.channel()).await;
     let id = watching.watch(from(3, key("a"))).await;
-    rig.put("a", "live").await;
+    server.put("a", "live").await;
     watching.settle().await;
     assert_eq!(watching.revisions(id), [3, 4, 5, 6, 7]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn watch_ids_increase_and_are_never_reused() {
-    let rig = Rig::start(&[]).await;
-    let mut watching = Watching::open(rig.channel()).await;
+    let server = TestMember::start(&[]).await;
+    let mut watching = Watching::open(server.channel()).await;
     assert_eq!(watching.watch(key("a")).await, 0);
     for chosen in [2, -5, i64::MAX, 3] {
         assert_eq!(watching.watch(with_id(chosen, key("a"))).await, chosen);
@@ -181,7 +181,7 @@ async fn watch_ids_increase_and_are_never_reused() {
     assert_eq!(watching.watch(key("a")).await, 9);
     // Clients may choose the id of a cancelled watcher again.
     assert_eq!(watching.watch(with_id(2, key("a"))).await, 2);
-    let revision = rig.put("a", "v").await;
+    let revision = server.put("a", "v").await;
     watching.settle().await;
     for (id, seen) in &watching.ledger.watchers {
         let live = ![4, 0, 8].contains(id);
@@ -191,12 +191,12 @@ async fn watch_ids_increase_and_are_never_reused() {
 
 #[tokio::test(start_paused = true)]
 async fn filters_remove_only_their_kind_of_event() {
-    let rig = Rig::start(&[]).await;
-    let mut watching = Watching::open(rig.channel()).await;
+    let server = TestMember::start(&[]).await;
+    let mut watching = Watching::open(server.channel()).await;
     for filters in [vec![], vec![NO_PUT], vec![NO_DELETE], vec![NO_PUT, NO_DELETE], vec![99]] {
         watching.watch(WatchCreateRequest { filters, ..key("a") }).await;
     }
-    let mut writer = Writer::new(&rig);
+    let mut writer = Writer::new(&server);
     for _ in 0..3 {
         writer.put("a", "v").await;
         writer.delete("a", "").await;
@@ -210,15 +210,15 @@ async fn filters_remove_only_their_kind_of_event() {
 
 #[tokio::test(start_paused = true)]
 async fn concurrent_creates_are_answered_in_order() {
-    let rig = Rig::start(&[]).await;
-    let mut watching = Watching::open(rig.channel()).await;
+    let server = TestMember::start(&[]).await;
+    let mut watching = Watching::open(server.channel()).await;
     watching.create(key("a"));
     watching.create(key("b"));
     for id in 0..2 {
         let created = watching.response().await;
         assert_eq!((created.created, created.watch_id), (true, id));
     }
-    let (a, b) = (rig.put("a", "v").await, rig.put("b", "v").await);
+    let (a, b) = (server.put("a", "v").await, server.put("b", "v").await);
     watching.settle().await;
     assert_eq!((watching.revisions(0), watching.revisions(1)), (vec![a], vec![b]));
 }
@@ -226,8 +226,8 @@ async fn concurrent_creates_are_answered_in_order() {
 #[tokio::test(start_paused = true)]
 async fn ten_thousand_creates_on_one_stream() {
     const CREATES: i64 = 10_000;
-    let rig = Rig::start(&[]).await;
-    let mut watching = Watching::open(rig.channel()).await;
+    let server = TestMember::start(&[]).await;
+    let mut watching = Watching::open(server.channel()).await;
     for n in 0..CREATES {
         watching.create(key(format!("k{n:05}")));
     }
@@ -235,7 +235,7 @@ async fn ten_thousand_creates_on_one_stream() {
         let created = watching.response().await;
         assert!(created.created && !created.canceled && created.watch_id == id, "{created:?}");
     }
-    let mut writer = Writer::new(&rig);
+    let mut writer = Writer::new(&server);
     writer.fill((0..CREATES).map(|n| (format!("k{n:05}"), "v".into()))).await;
     watching.settle().await;
     assert!(watching.ledger.watchers.values().all(|seen| seen.events.len() == 1));
@@ -245,9 +245,9 @@ async fn ten_thousand_creates_on_one_stream() {
 #[tokio::test(start_paused = true)]
 async fn a_create_at_zero_during_heavy_writes_leaves_no_gap() {
     const ROUNDS: usize = 50;
-    let rig = Rig::start(&[]).await;
-    let mut watching = Watching::open(rig.channel()).await;
-    let writer = Writer::new(&rig);
+    let server = TestMember::start(&[]).await;
+    let mut watching = Watching::open(server.channel()).await;
+    let writer = Writer::new(&server);
     let writes: Vec<_> = (0..4)
         .map(|name| {
             let mut writer = writer.clone();

@@ -7,7 +7,7 @@ use stentor_proto::etcdserverpb::{PutRequest, WatchCreateRequest, WatchResponse}
 
 use super::client::{Watching, from, key, range, with_notes, with_prev_kv};
 use super::writes::{Writer, put_of};
-use crate::harness::Rig;
+use crate::harness::TestMember;
 
 /// Size above which a response is split: 512 KiB more than the maximum size of a request.
 const LIMIT: usize = (512 << 10) + 100_000;
@@ -21,13 +21,13 @@ fn fragmented(request: WatchCreateRequest) -> WatchCreateRequest {
 
 /// Starts a member, and returns it with the revision of a transaction of 100 puts. With previous values, its events
 /// take more than a megabyte, although no request may be that large.
-async fn with_large_revision() -> (Rig, i64) {
-    let rig = Rig::start(&[MAX_REQUEST]).await;
-    let mut writer = Writer::new(&rig);
+async fn with_large_revision() -> (TestMember, i64) {
+    let server = TestMember::start(&[MAX_REQUEST]).await;
+    let mut writer = Writer::new(&server);
     let value = Bytes::from(vec![b'v'; 20_000]);
     writer.fill((0..PUTS).map(|n| (format!("k{n:03}"), value.clone()))).await;
     let revision = large_revision(&mut writer).await;
-    (rig, revision)
+    (server, revision)
 }
 
 /// Creates another such revision.
@@ -51,16 +51,16 @@ async fn to_the_end_of(watching: &mut Watching, id: i64, revision: i64, events: 
 
 #[tokio::test(start_paused = true)]
 async fn large_revisions_are_fragmented_on_request() {
-    let (rig, revision) = with_large_revision().await;
+    let (server, revision) = with_large_revision().await;
     for start in [0, revision] {
-        let mut watching = Watching::open(rig.channel()).await;
+        let mut watching = Watching::open(server.channel()).await;
         let plain = watching.watch(with_prev_kv(from(start, range("k", "l")))).await;
-        let mut parts_of = Watching::open(rig.channel()).await;
+        let mut parts_of = Watching::open(server.channel()).await;
         let split = parts_of.watch(fragmented(with_prev_kv(from(start, range("k", "l"))))).await;
         let due = if start == 0 {
             // Live events are tested in the same way. Their previous values are equally large.
             let value = Bytes::from(vec![b'v'; 20_000]);
-            let mut writer = Writer::new(&rig);
+            let mut writer = Writer::new(&server);
             let filled = writer.fill((0..PUTS).map(|n| (format!("k{n:03}"), value.clone()))).await;
             watching.until_revision(plain, filled).await;
             parts_of.until_revision(split, filled).await;
@@ -86,10 +86,10 @@ async fn large_revisions_are_fragmented_on_request() {
 /// An event that exceeds the limit by itself is sent alone.
 #[tokio::test(start_paused = true)]
 async fn one_event_cannot_be_split() {
-    let rig = Rig::start(&["--max-request-bytes=1000000"]).await;
-    let mut watching = Watching::open(rig.channel()).await;
+    let server = TestMember::start(&["--max-request-bytes=1000000"]).await;
+    let mut watching = Watching::open(server.channel()).await;
     let id = watching.watch(fragmented(with_prev_kv(key("a")))).await;
-    let mut writer = Writer::new(&rig);
+    let mut writer = Writer::new(&server);
     for _ in 0..2 {
         let revision = writer.put("a", vec![b'v'; 900_000]).await;
         watching.until_revision(id, revision).await;
@@ -102,10 +102,10 @@ async fn one_event_cannot_be_split() {
 async fn fragments_are_not_interleaved() {
     const ROUNDS: usize = 6;
     const FLAGS: [&str; 2] = [MAX_REQUEST, "--watch-progress-notify-interval=100ms"];
-    let rig = Rig::start(&FLAGS).await;
-    let mut writer = Writer::new(&rig);
+    let server = TestMember::start(&FLAGS).await;
+    let mut writer = Writer::new(&server);
     let value = Bytes::from(vec![b'v'; 20_000]);
-    let mut watching = Watching::open(rig.channel()).await;
+    let mut watching = Watching::open(server.channel()).await;
     let split = watching.watch(fragmented(with_prev_kv(range("k", "l")))).await;
     let replaying = watching.watch(fragmented(with_prev_kv(from(1, range("k", "l"))))).await;
     let one = watching.watch(with_notes(key("k050"))).await;
@@ -129,12 +129,12 @@ async fn fragments_are_not_interleaved() {
         }
         watching.until(|ledger| ledger.watchers.len() as i64 == created + 2).await;
     }
-    let newest = rig.revision();
+    let newest = server.revision();
     watching.until(|ledger| [split, replaying, one].iter().all(|id| ledger.watchers[id].last() == newest)).await;
     assert_eq!(watching.settle().await, newest);
     assert!(watching.ledger.fragments > ROUNDS, "{} fragments", watching.ledger.fragments);
     assert!(watching.seen(quiet).noted == newest);
-    let all = super::client::history(&rig, 1).await;
+    let all = super::client::history(&server, 1).await;
     for (id, seen) in watching.ledger.watchers.iter().filter(|(_, seen)| seen.cancel.is_none()) {
         assert_eq!(seen.events.len(), seen.owed(&all).len(), "watcher {id}");
         assert!(seen.events == seen.owed(&all), "watcher {id}");
@@ -144,15 +144,15 @@ async fn fragments_are_not_interleaved() {
 /// This is the largest put that a client can make.
 #[tokio::test(start_paused = true)]
 async fn the_default_limit_is_two_mebibytes() {
-    let rig = Rig::start(&[]).await;
-    let mut writer = Writer::new(&rig);
+    let server = TestMember::start(&[]).await;
+    let mut writer = Writer::new(&server);
     let puts = |value: usize| {
         (0..PUTS).map(move |n| {
             let value = Bytes::from(vec![b'v'; value]);
             Request::RequestPut(PutRequest { key: format!("k{n:03}").into(), value, ..PutRequest::default() })
         })
     };
-    let mut watching = Watching::open(rig.channel()).await;
+    let mut watching = Watching::open(server.channel()).await;
     let id = watching.watch(fragmented(with_prev_kv(range("k", "l")))).await;
     // A response just below the limit is sent as a whole, and one above it is split.
     let first = writer.txn(puts(15_000)).await;

@@ -20,7 +20,7 @@ use tokio::time::timeout;
 
 use super::client::{Watching, everything, with_prev_kv};
 use super::writes::{Writer, delete_of, put_of};
-use crate::harness::Rig;
+use crate::harness::TestMember;
 
 const KEYS: [&str; 7] = ["a", "a/1", "a/2", "b", "b/1", "c", "z"];
 const ENDS: [&str; 6] = ["", "", "\0", "a0", "b0", "d"];
@@ -55,7 +55,7 @@ impl Reached {
 }
 
 struct Run {
-    rig: Rig,
+    server: TestMember,
     random: StdRng,
     writer: Writer,
     observer: Watching,
@@ -66,15 +66,15 @@ struct Run {
 
 impl Run {
     async fn start(seed: u64) -> Run {
-        let rig = Rig::start(&FLAGS).await;
-        let mut observer = Watching::open(rig.channel()).await;
+        let server = TestMember::start(&FLAGS).await;
+        let mut observer = Watching::open(server.channel()).await;
         observer.watch(with_prev_kv(everything())).await;
         let mut streams = Vec::new();
         for _ in 0..STREAMS {
-            streams.push(Watching::open(rig.channel()).await);
+            streams.push(Watching::open(server.channel()).await);
         }
-        let (writer, random) = (Writer::new(&rig), StdRng::seed_from_u64(seed));
-        Run { rig, random, writer, observer, streams, compactions: BTreeSet::new(), reached: Reached::default() }
+        let (writer, random) = (Writer::new(&server), StdRng::seed_from_u64(seed));
+        Run { server, random, writer, observer, streams, compactions: BTreeSet::new(), reached: Reached::default() }
     }
 
     async fn step(&mut self) {
@@ -128,14 +128,14 @@ impl Run {
 
     /// Reads until the observer is up to date, so that later compactions don't affect it.
     async fn observe(&mut self) {
-        let newest = self.rig.revision();
+        let newest = self.server.revision();
         if newest > 1 {
             self.observer.until_revision(0, newest).await;
         }
     }
 
     async fn create(&mut self, stream: usize) {
-        let newest = self.rig.revision();
+        let newest = self.server.revision();
         let random = &mut self.random;
         let request = WatchCreateRequest {
             key: KEYS[random.random_range(0..KEYS.len())].into(),
@@ -175,8 +175,8 @@ impl Run {
     }
 
     async fn compact(&mut self) {
-        let newest = self.rig.revision();
-        let compacted = self.rig.member.node.view().compacted().map_or(0, |revision| revision.get());
+        let newest = self.server.revision();
+        let compacted = self.server.member.node.view().compacted().map_or(0, |revision| revision.get());
         let revision = newest - self.random.random_range(0..6);
         if revision > compacted {
             self.writer.compact(revision).await;
@@ -186,7 +186,7 @@ impl Run {
 
     /// Breaks a stream and resumes its watchers on another one, like a client does.
     async fn resume(&mut self, stream: usize) {
-        let broken = std::mem::replace(&mut self.streams[stream], Watching::open(self.rig.channel()).await);
+        let broken = std::mem::replace(&mut self.streams[stream], Watching::open(self.server.channel()).await);
         let next = &mut self.streams[stream];
         next.ledger = broken.ledger;
         for request in next.ledger.resume() {
@@ -197,10 +197,10 @@ impl Run {
     }
 
     async fn finish(mut self) -> Reached {
-        self.rig.put("end", "").await;
+        self.server.put("end", "").await;
         // Writes beyond all start revisions in the future, since progress would wait for them.
         for _ in 0..8 {
-            self.rig.put("end", "").await;
+            self.server.put("end", "").await;
         }
         self.observe().await;
         for stream in 0..STREAMS {
@@ -212,7 +212,7 @@ impl Run {
                 {
                     continue;
                 }
-                let newest = self.rig.revision();
+                let newest = self.server.revision();
                 if self.streams[stream].ledger.live().all(|(_, seen)| seen.noted == newest) {
                     break;
                 }
@@ -231,10 +231,10 @@ impl Run {
         let mut log = Log::new();
         log.publish_events(&self.observer.seen(0).events).unwrap();
         log.compactions.clone_from(&self.compactions);
-        assert_eq!(log.revision, self.rig.revision());
+        assert_eq!(log.revision, self.server.revision());
         self.observer.ledger.check(&log, true).unwrap();
         let all = RangeRequest { key: vec![0].into(), range_end: vec![0].into(), ..RangeRequest::default() };
-        let found = self.rig.kv().range(all).await.unwrap().into_inner().kvs;
+        let found = self.server.kv().range(all).await.unwrap().into_inner().kvs;
         let expected = log.pairs().iter().map(|(key, pair)| (key.as_bytes(), pair.clone()));
         let is_same = found.iter().map(|kv| (&kv.key[..], Pair::from(kv))).eq(expected);
         assert!(is_same, "the events don't add up to the content of the store");

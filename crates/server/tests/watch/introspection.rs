@@ -7,10 +7,10 @@ use stentor_proto::introspectionpb::{WatcherState, WatchersRequest, WatchersResp
 use super::client::{from, key, with_prev_kv};
 use super::raw::{Connection, RawWatch};
 use super::writes::Writer;
-use crate::harness::{Rig, until};
+use crate::harness::{TestMember, until};
 
-async fn watchers(rig: &Rig, request: WatchersRequest) -> WatchersResponse {
-    IntrospectionClient::new(rig.channel()).watchers(request).await.unwrap().into_inner()
+async fn watchers(server: &TestMember, request: WatchersRequest) -> WatchersResponse {
+    IntrospectionClient::new(server.channel()).watchers(request).await.unwrap().into_inner()
 }
 
 fn ids(response: &WatchersResponse) -> Vec<(i64, WatcherState)> {
@@ -19,11 +19,11 @@ fn ids(response: &WatchersResponse) -> Vec<(i64, WatcherState)> {
 
 /// Creates a stream for a client that has stopped reading, with pending events for watcher 0 (`a`) and none for watcher
 /// 1 (`quiet`).
-async fn stalled(rig: &Rig, connection: &mut Connection) -> RawWatch {
+async fn stalled(server: &TestMember, connection: &mut Connection) -> RawWatch {
     let mut stalled = connection.watch().await;
     stalled.watch(with_prev_kv(key("a"))).await;
     stalled.watch(key("quiet")).await;
-    let mut writer = Writer::new(rig);
+    let mut writer = Writer::new(server);
     for _ in 0..40 {
         writer.put("a", vec![b'v'; 20_000]).await;
     }
@@ -32,16 +32,16 @@ async fn stalled(rig: &Rig, connection: &mut Connection) -> RawWatch {
 
 #[tokio::test(start_paused = true)]
 async fn introspection_lists_the_slowest_watchers_first() {
-    let rig = Rig::start(&[]).await;
-    rig.put("a", "first").await;
-    let mut connection = Connection::open(&rig, 16 << 10).await;
-    let mut stalled = stalled(&rig, &mut connection).await;
+    let server = TestMember::start(&[]).await;
+    server.put("a", "first").await;
+    let mut connection = Connection::open(&server, 16 << 10).await;
+    let mut stalled = stalled(&server, &mut connection).await;
     let mut other = connection.watch().await;
     other.watch(from(0, key("b"))).await;
     tokio::time::advance(std::time::Duration::from_secs(5)).await;
 
-    let all = watchers(&rig, WatchersRequest::default()).await;
-    let newest = rig.revision();
+    let all = watchers(&server, WatchersRequest::default()).await;
+    let newest = server.revision();
     assert_eq!(all.header.unwrap().revision, newest);
     let totals = all.totals.unwrap();
     assert_eq!((totals.streams, totals.synced, totals.unsynced, totals.blocked), (2, 2, 0, 1));
@@ -65,30 +65,30 @@ async fn introspection_lists_the_slowest_watchers_first() {
 
     // Tests filters, and rows for streams instead of watchers.
     let blocked = WatchersRequest { states: vec![WatcherState::Blocked as i32], ..Default::default() };
-    assert_eq!(ids(&watchers(&rig, blocked).await), [(0, WatcherState::Blocked)]);
+    assert_eq!(ids(&watchers(&server, blocked).await), [(0, WatcherState::Blocked)]);
     let prefix = WatchersRequest { key_prefix: "qu".into(), ..Default::default() };
-    assert_eq!(ids(&watchers(&rig, prefix).await), [(1, WatcherState::Synced)]);
+    assert_eq!(ids(&watchers(&server, prefix).await), [(1, WatcherState::Synced)]);
     let one = WatchersRequest { limit: 1, order: Order::LagTime as i32, ..Default::default() };
-    assert_eq!(ids(&watchers(&rig, one).await), [(0, WatcherState::Blocked)]);
-    let rows = watchers(&rig, WatchersRequest { streams_only: true, ..Default::default() }).await;
+    assert_eq!(ids(&watchers(&server, one).await), [(0, WatcherState::Blocked)]);
+    let rows = watchers(&server, WatchersRequest { streams_only: true, ..Default::default() }).await;
     assert!(rows.watchers.is_empty() && rows.streams.len() == 2);
     assert_eq!(rows.streams[0].id, slow.stream_id);
 
     // The client reads again and catches up.
     stalled.until(|ledger| ledger.watchers[&0].last() == newest).await;
-    let after = watchers(&rig, WatchersRequest::default()).await;
+    let after = watchers(&server, WatchersRequest::default()).await;
     assert!(after.watchers.iter().all(|watcher| watcher.state() == WatcherState::Synced && watcher.lag_ms == 0));
     assert_eq!(after.totals.unwrap().slowest_lag_revisions, 0);
 }
 
 #[tokio::test(start_paused = true)]
 async fn metrics_report_slow_watchers() {
-    let rig = Rig::start(&["--stentor-slow-watcher-time=3s"]).await;
-    rig.put("a", "first").await;
-    let mut connection = Connection::open(&rig, 16 << 10).await;
-    let mut stalled = stalled(&rig, &mut connection).await;
-    let text = async |line: &str| rig.http("/metrics").await.lines().any(|l| l == line);
-    let slow = |count: u64| rig.metrics.text().contains(&format!("\nstentor_watch_slow_watchers {count}\n"));
+    let server = TestMember::start(&["--stentor-slow-watcher-time=3s"]).await;
+    server.put("a", "first").await;
+    let mut connection = Connection::open(&server, 16 << 10).await;
+    let mut stalled = stalled(&server, &mut connection).await;
+    let text = async |line: &str| server.http("/metrics").await.lines().any(|l| l == line);
+    let slow = |count: u64| server.metrics.text().contains(&format!("\nstentor_watch_slow_watchers {count}\n"));
     for line in [
         "stentor_watch_streams 1",
         "stentor_watch_watchers{state=\"blocked\"} 1",
@@ -96,16 +96,16 @@ async fn metrics_report_slow_watchers() {
         "etcd_debugging_mvcc_slow_watcher_total 1",
         "etcd_debugging_mvcc_watcher_total 2",
     ] {
-        assert!(text(line).await, "{line} in {}", rig.http("/metrics").await);
+        assert!(text(line).await, "{line} in {}", server.http("/metrics").await);
     }
     assert!(slow(0));
     until(|| slow(1)).await;
-    let newest = rig.revision();
+    let newest = server.revision();
     stalled.until(|ledger| ledger.watchers[&0].last() == newest).await;
     until(|| slow(0)).await;
     stalled.cancel(0);
     stalled.until(|ledger| ledger.watchers[&0].cancel.is_some()).await;
     for line in ["stentor_watch_canceled_total{reason=\"client\"} 1", "etcd_debugging_mvcc_events_total 40"] {
-        assert!(text(line).await, "{line} in {}", rig.http("/metrics").await);
+        assert!(text(line).await, "{line} in {}", server.http("/metrics").await);
     }
 }

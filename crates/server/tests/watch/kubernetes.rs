@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::client::{Watching, from, key, range, with_notes, with_prev_kv};
 use super::writes::{Writer, put_of};
-use crate::harness::{Rig, prefixed, revision, until};
+use crate::harness::{TestMember, prefixed, revision, until};
 
 const NO_TICKS: &str = "--watch-progress-notify-interval=100h";
 const PODS: &str = "/registry/pods/";
@@ -22,17 +22,17 @@ fn pods(start: i64) -> WatchCreateRequest {
 }
 
 /// Opens a stream like the watch cache does.
-async fn cache(rig: &Rig) -> Watching {
+async fn cache(server: &TestMember) -> Watching {
     let prepare = |request: &mut tonic::Request<_>| {
         for (name, value) in [("hasleader", "true"), ("source", "cache"), ("client-api-version", "3.7.3")] {
             request.metadata_mut().insert(name, value.parse().unwrap());
         }
     };
-    Watching::open_with(rig.channel(), prepare).await.unwrap()
+    Watching::open_with(server.channel(), prepare).await.unwrap()
 }
 
-async fn list(rig: &Rig) -> i64 {
-    revision(rig.kv().range(prefixed(PODS)).await.unwrap().into_inner().header)
+async fn list(server: &TestMember) -> i64 {
+    revision(server.kv().range(prefixed(PODS)).await.unwrap().into_inner().header)
 }
 
 /// Classifies a response like the API server: progress only if it contains nothing else.
@@ -46,12 +46,12 @@ fn is_progress(response: &WatchResponse) -> bool {
 
 #[tokio::test(start_paused = true)]
 async fn a_list_and_the_watch_from_its_revision_miss_nothing() {
-    let rig = Rig::start(&[NO_TICKS]).await;
-    let mut writer = Writer::new(&rig);
+    let server = TestMember::start(&[NO_TICKS]).await;
+    let mut writer = Writer::new(&server);
     writer.put(format!("{PODS}default/a"), "1").await;
     writer.put("/registry/leases/node", "1").await;
-    let listed = list(&rig).await;
-    let mut cache = cache(&rig).await;
+    let listed = list(&server).await;
+    let mut cache = cache(&server).await;
     writer.put(format!("{PODS}default/b"), "1").await;
     let id = cache.watch(pods(listed + 1)).await;
     writer.put(format!("{PODS}default/a"), "2").await;
@@ -68,11 +68,11 @@ async fn a_list_and_the_watch_from_its_revision_miss_nothing() {
 /// revision that the read can use.
 #[tokio::test(start_paused = true)]
 async fn frequent_progress_requests_are_all_answered() {
-    let rig = Rig::start(&[NO_TICKS]).await;
-    let mut cache = cache(&rig).await;
-    let started = rig.put("/registry/pods/default/a", "1").await;
+    let server = TestMember::start(&[NO_TICKS]).await;
+    let mut cache = cache(&server).await;
+    let started = server.put("/registry/pods/default/a", "1").await;
     let id = cache.watch(pods(started)).await;
-    let mut writer = Writer::new(&rig);
+    let mut writer = Writer::new(&server);
     for n in 0..50 {
         let newest = writer.put(if n % 2 == 0 { "/registry/leases/node" } else { "/registry/pods/x" }, "v").await;
         let asked = Instant::now();
@@ -93,13 +93,13 @@ async fn frequent_progress_requests_are_all_answered() {
 /// The list is up to date, so no progress is reported until the next revision.
 #[tokio::test(start_paused = true)]
 async fn progress_after_a_list_has_a_usable_revision() {
-    let rig = Rig::start(&[NO_TICKS]).await;
-    let listed = list(&rig).await;
-    let mut cache = cache(&rig).await;
+    let server = TestMember::start(&[NO_TICKS]).await;
+    let listed = list(&server).await;
+    let mut cache = cache(&server).await;
     cache.watch(pods(listed + 1)).await;
     (0..3).for_each(|_| cache.progress());
     assert!(timeout(Duration::from_secs(3), cache.next()).await.is_err());
-    let next = rig.put("/registry/leases/node", "v").await;
+    let next = server.put("/registry/leases/node", "v").await;
     let told = cache.response().await;
     assert!(is_progress(&told) && told.header.unwrap().revision == next);
 }
@@ -107,11 +107,11 @@ async fn progress_after_a_list_has_a_usable_revision() {
 /// Progress notifications for an idle resource contain the revision of the whole store.
 #[tokio::test(start_paused = true)]
 async fn progress_of_an_idle_resource_follows_the_store() {
-    let rig = Rig::start(&["--watch-progress-notify-interval=5s"]).await;
-    let mut cache = cache(&rig).await;
+    let server = TestMember::start(&["--watch-progress-notify-interval=5s"]).await;
+    let mut cache = cache(&server).await;
     let id = cache.watch(pods(0)).await;
     for _ in 0..5 {
-        let newest = rig.put("/registry/leases/node", "v").await;
+        let newest = server.put("/registry/leases/node", "v").await;
         let note = cache.response().await;
         assert!(is_progress(&note) && note.watch_id == id && note.header.unwrap().revision == newest, "{note:?}");
     }
@@ -121,11 +121,11 @@ async fn progress_of_an_idle_resource_follows_the_store() {
 /// interpret it as "future revision".
 #[tokio::test(start_paused = true)]
 async fn watches_end_with_a_reason() {
-    let rig = Rig::start(&[NO_TICKS]).await;
-    let mut writer = Writer::new(&rig);
+    let server = TestMember::start(&[NO_TICKS]).await;
+    let mut writer = Writer::new(&server);
     let newest = writer.bulk("/registry/pods/a", 10, 10).await;
     writer.compact(newest).await;
-    let mut cache = cache(&rig).await;
+    let mut cache = cache(&server).await;
     let old = cache.watch(pods(2)).await;
     assert_eq!(cache.until_compacted(old).await, newest);
     let negative = from(-1, range(PODS, PODS_END));
@@ -141,10 +141,10 @@ async fn watches_end_with_a_reason() {
 /// If a watch started at 0, clientv3 resumes it at the revision in the header of the created response.
 #[tokio::test(start_paused = true)]
 async fn the_created_header_is_the_newest_revision() {
-    let rig = Rig::start(&[NO_TICKS]).await;
-    let mut cache = cache(&rig).await;
+    let server = TestMember::start(&[NO_TICKS]).await;
+    let mut cache = cache(&server).await;
     for n in 0..10 {
-        let newest = rig.put("/registry/leases/node", "v").await;
+        let newest = server.put("/registry/leases/node", "v").await;
         let id = cache.watch(pods(0)).await;
         assert_eq!((id, cache.seen(id).created_at), (n, newest));
     }
@@ -153,11 +153,11 @@ async fn the_created_header_is_the_newest_revision() {
 /// This is the compaction watch: it starts at the revision of a key, without previous values.
 #[tokio::test(start_paused = true)]
 async fn kubernetes_can_watch_compact_rev_key() {
-    let rig = Rig::start(&[NO_TICKS]).await;
-    let first = rig.put("compact_rev_key", "0").await;
-    let mut watching = cache(&rig).await;
+    let server = TestMember::start(&[NO_TICKS]).await;
+    let first = server.put("compact_rev_key", "0").await;
+    let mut watching = cache(&server).await;
     let id = watching.watch(from(first, key("compact_rev_key"))).await;
-    let mut writer = Writer::new(&rig);
+    let mut writer = Writer::new(&server);
     for n in 1..=5 {
         let now = writer.put("/registry/leases/node", "v").await;
         writer.put("compact_rev_key", format!("{now}")).await;
@@ -172,10 +172,10 @@ async fn kubernetes_can_watch_compact_rev_key() {
 #[tokio::test(start_paused = true)]
 async fn expiring_events_are_deletes_with_their_values_in_one_revision() {
     const EVENTS: i64 = 1_000;
-    let rig = Rig::start(&[NO_TICKS]).await;
-    rig.lease().lease_grant(LeaseGrantRequest { id: 1, ttl: 3600 }).await.unwrap();
-    let mut writer = Writer::new(&rig);
-    let mut watching = cache(&rig).await;
+    let server = TestMember::start(&[NO_TICKS]).await;
+    server.lease().lease_grant(LeaseGrantRequest { id: 1, ttl: 3600 }).await.unwrap();
+    let mut writer = Writer::new(&server);
+    let mut watching = cache(&server).await;
     let id = watching.watch(with_notes(with_prev_kv(range("/registry/events/", "/registry/events0")))).await;
     for chunk in 0..EVENTS / 100 {
         let puts = (chunk * 100..(chunk + 1) * 100).map(|n| {
@@ -184,8 +184,8 @@ async fn expiring_events_are_deletes_with_their_values_in_one_revision() {
         });
         writer.txn(puts).await;
     }
-    let written = rig.revision();
-    until_expired(&rig, written).await;
+    let written = server.revision();
+    until_expired(&server, written).await;
     watching.settle().await;
     let deletes: Vec<_> = watching.seen(id).events.iter().filter(|event| !is_put(event)).collect();
     assert_eq!(deletes.len() as i64, EVENTS);
@@ -196,22 +196,22 @@ async fn expiring_events_are_deletes_with_their_values_in_one_revision() {
 }
 
 /// Waits longer than other tests. Time is paused, so this costs nothing.
-async fn until_expired(rig: &Rig, written: i64) {
+async fn until_expired(server: &TestMember, written: i64) {
     sleep(Duration::from_secs(3590)).await;
-    until(|| rig.revision() == written + 1).await;
+    until(|| server.revision() == written + 1).await;
 }
 
 /// Streams with different metadata share a connection, and each has its own watch ids.
 #[tokio::test(start_paused = true)]
 async fn streams_with_different_metadata_are_separate() {
-    let rig = Rig::start(&[NO_TICKS]).await;
-    let (mut with_cache, mut plain) = (cache(&rig).await, Watching::open(rig.channel()).await);
+    let server = TestMember::start(&[NO_TICKS]).await;
+    let (mut with_cache, mut plain) = (cache(&server).await, Watching::open(server.channel()).await);
     assert_eq!((with_cache.watch(pods(0)).await, plain.watch(with_prev_kv(range(PODS, PODS_END))).await), (0, 0));
-    let revision = rig.put("/registry/pods/a", "v").await;
+    let revision = server.put("/registry/pods/a", "v").await;
     with_cache.until_revision(0, revision).await;
     plain.until_revision(0, revision).await;
     with_cache.cancel(0);
     assert!(with_cache.response().await.canceled);
-    let revision = rig.put("/registry/pods/a", "v").await;
+    let revision = server.put("/registry/pods/a", "v").await;
     plain.until_revision(0, revision).await;
 }

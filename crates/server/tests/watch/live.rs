@@ -7,7 +7,7 @@ use stentor_proto::mvccpb::{Event, KeyValue};
 
 use super::client::{Watching, everything, key, range, with_prev_kv};
 use super::writes::{Writer, delete_of, put_of};
-use crate::harness::{Rig, until};
+use crate::harness::{TestMember, until};
 
 /// Formats an event: P or D, its key, its value, its revision and its version.
 fn short(event: &Event) -> String {
@@ -18,7 +18,7 @@ fn short(event: &Event) -> String {
 }
 
 struct Live {
-    rig: Rig,
+    server: TestMember,
     writer: Writer,
     watching: Watching,
 }
@@ -26,10 +26,10 @@ struct Live {
 impl Live {
     /// Starts a server with one watcher of all keys.
     async fn start() -> Live {
-        let rig = Rig::start(&[]).await;
-        let mut watching = Watching::open(rig.channel()).await;
+        let server = TestMember::start(&[]).await;
+        let mut watching = Watching::open(server.channel()).await;
         watching.watch(with_prev_kv(everything())).await;
-        Live { writer: Writer::new(&rig), rig, watching }
+        Live { writer: Writer::new(&server), server, watching }
     }
 
     /// Returns everything received since the last call.
@@ -91,25 +91,25 @@ async fn a_transaction_is_one_revision_in_the_order_of_its_operations() {
 #[tokio::test(start_paused = true)]
 async fn lease_expiry_deletes_its_keys_in_one_revision() {
     let mut live = Live::start().await;
-    live.rig.lease().lease_grant(LeaseGrantRequest { id: 7, ttl: 5 }).await.unwrap();
+    live.server.lease().lease_grant(LeaseGrantRequest { id: 7, ttl: 5 }).await.unwrap();
     for name in ["b", "a"] {
         let put = stentor_proto::etcdserverpb::PutRequest { lease: 7, ..put_of(name, "v") };
-        live.rig.kv().put(put).await.unwrap();
+        live.server.kv().put(put).await.unwrap();
     }
     live.came().await;
-    until(|| live.rig.revision() == 4).await;
+    until(|| live.server.revision() == 4).await;
     assert_eq!(live.came().await, ["D a= 4 0", "D b= 4 0"]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn overlapping_watchers_receive_their_own_events() {
-    let rig = Rig::start(&[]).await;
-    let mut watching = Watching::open(rig.channel()).await;
+    let server = TestMember::start(&[]).await;
+    let mut watching = Watching::open(server.channel()).await;
     let ranges = [key("b"), key("b"), range("a", "c"), range("b", "c"), range("a", "b"), range("b", [0]), everything()];
     for request in ranges.clone() {
         watching.watch(request).await;
     }
-    let mut writer = Writer::new(&rig);
+    let mut writer = Writer::new(&server);
     for name in ["a", "b", "c", "b"] {
         writer.put(name, "v").await;
     }
@@ -124,15 +124,15 @@ async fn overlapping_watchers_receive_their_own_events() {
 async fn ten_thousand_watchers_on_one_key() {
     const STREAMS: usize = 10;
     const WATCHERS: i64 = 1_000;
-    let rig = Rig::start(&[]).await;
+    let server = TestMember::start(&[]).await;
     let mut streams = Vec::new();
     for _ in 0..STREAMS {
-        let mut watching = Watching::open(rig.channel()).await;
+        let mut watching = Watching::open(server.channel()).await;
         (0..WATCHERS).for_each(|_| watching.create(key("a")));
         watching.until(|ledger| ledger.watchers.len() as i64 == WATCHERS).await;
         streams.push(watching);
     }
-    let mut writer = Writer::new(&rig);
+    let mut writer = Writer::new(&server);
     for _ in 0..3 {
         writer.put("a", "v").await;
     }

@@ -8,7 +8,7 @@ use tokio::time::{Instant, timeout};
 
 use super::client::{Watching, everything, from, key, with_notes};
 use super::writes::Writer;
-use crate::harness::Rig;
+use crate::harness::TestMember;
 
 /// Period without any notification. In paused time it takes no real time.
 const WHILE: Duration = Duration::from_secs(50);
@@ -30,12 +30,12 @@ async fn silent(watching: &mut Watching) {
 
 #[tokio::test(start_paused = true)]
 async fn a_progress_request_is_answered_once_per_stream() {
-    let rig = Rig::start(&[NO_TICKS]).await;
-    let mut watching = Watching::open(rig.channel()).await;
+    let server = TestMember::start(&[NO_TICKS]).await;
+    let mut watching = Watching::open(server.channel()).await;
     for name in ["a", "b", "c"] {
         watching.watch(key(name)).await;
     }
-    let revision = rig.put("other", "v").await;
+    let revision = server.put("other", "v").await;
     watching.progress();
     assert_eq!(note(&watching.response().await), (NOBODY, revision));
     assert!(watching.ledger.watchers.values().all(|seen| seen.noted == revision));
@@ -44,8 +44,8 @@ async fn a_progress_request_is_answered_once_per_stream() {
 
 #[tokio::test(start_paused = true)]
 async fn without_watchers_there_is_no_progress_notification() {
-    let rig = Rig::start(&[NO_TICKS]).await;
-    let mut watching = Watching::open(rig.channel()).await;
+    let server = TestMember::start(&[NO_TICKS]).await;
+    let mut watching = Watching::open(server.channel()).await;
     watching.progress();
     silent(&mut watching).await;
     let id = watching.watch(key("a")).await;
@@ -58,9 +58,9 @@ async fn without_watchers_there_is_no_progress_notification() {
 /// This also applies if progress is requested repeatedly.
 #[tokio::test(start_paused = true)]
 async fn progress_requests_wait_for_unsynced_watchers() {
-    let rig = Rig::start(&[NO_TICKS]).await;
-    let newest = Writer::new(&rig).bulk("a", 240, 100_000).await;
-    let mut watching = Watching::open(rig.channel()).await;
+    let server = TestMember::start(&[NO_TICKS]).await;
+    let newest = Writer::new(&server).bulk("a", 240, 100_000).await;
+    let mut watching = Watching::open(server.channel()).await;
     let live = watching.watch(key("b")).await;
     let behind = watching.watch(from(1, key("a"))).await;
     (0..5).for_each(|_| watching.progress());
@@ -79,17 +79,17 @@ async fn progress_requests_wait_for_unsynced_watchers() {
 /// etcd 20221: none below the start. What is owed is told by the very revision that reaches it.
 #[tokio::test(start_paused = true)]
 async fn progress_requests_wait_for_future_watchers() {
-    let rig = Rig::start(&[NO_TICKS]).await;
-    let mut watching = Watching::open(rig.channel()).await;
-    let now = rig.put("a", "v").await;
+    let server = TestMember::start(&[NO_TICKS]).await;
+    let mut watching = Watching::open(server.channel()).await;
+    let now = server.put("a", "v").await;
     watching.watch(with_notes(from(now + 3, key("quiet")))).await;
     watching.watch(key("quiet")).await;
     watching.progress();
     for revision in now + 1..now + 3 {
-        assert_eq!(rig.put("a", "v").await, revision);
+        assert_eq!(server.put("a", "v").await, revision);
         silent(&mut watching).await;
     }
-    rig.put("a", "v").await;
+    server.put("a", "v").await;
     assert_eq!(note(&watching.response().await), (NOBODY, now + 3));
     silent(&mut watching).await;
 }
@@ -97,12 +97,12 @@ async fn progress_requests_wait_for_future_watchers() {
 /// etcd 15220: a note overtook events. The ledger bears none that does.
 #[tokio::test(start_paused = true)]
 async fn progress_follows_the_events_it_covers() {
-    let rig = Rig::start(&[NO_TICKS]).await;
-    let mut watching = Watching::open(rig.channel()).await;
+    let server = TestMember::start(&[NO_TICKS]).await;
+    let mut watching = Watching::open(server.channel()).await;
     for _ in 0..50 {
         watching.watch(key("a")).await;
     }
-    let mut writer = Writer::new(&rig);
+    let mut writer = Writer::new(&server);
     let mut last = 0;
     for n in 0..200 {
         last = writer.put("a", format!("{n}")).await;
@@ -117,11 +117,11 @@ async fn progress_follows_the_events_it_covers() {
 
 #[tokio::test(start_paused = true)]
 async fn watchers_cancelled_by_compaction_do_not_delay_progress() {
-    let rig = Rig::start(&[NO_TICKS]).await;
-    let mut writer = Writer::new(&rig);
+    let server = TestMember::start(&[NO_TICKS]).await;
+    let mut writer = Writer::new(&server);
     let newest = writer.bulk("a", 10, 10).await;
     writer.compact(newest).await;
-    let mut watching = Watching::open(rig.channel()).await;
+    let mut watching = Watching::open(server.channel()).await;
     let live = watching.watch(key("b")).await;
     let gone = watching.watch(from(2, key("a"))).await;
     assert_eq!(watching.until_compacted(gone).await, newest);
@@ -136,8 +136,8 @@ async fn watchers_cancelled_by_compaction_do_not_delay_progress() {
 
 #[tokio::test(start_paused = true)]
 async fn only_idle_watchers_receive_periodic_progress() {
-    let rig = Rig::start(&["--watch-progress-notify-interval=10s"]).await;
-    let mut watching = Watching::open(rig.channel()).await;
+    let server = TestMember::start(&["--watch-progress-notify-interval=10s"]).await;
+    let mut watching = Watching::open(server.channel()).await;
     let quiet = watching.watch(with_notes(key("quiet"))).await;
     let busy = watching.watch(with_notes(key("busy"))).await;
     let future = watching.watch(with_notes(from(1_000, key("quiet")))).await;
@@ -146,7 +146,7 @@ async fn only_idle_watchers_receive_periodic_progress() {
     let mut notes = Vec::new();
     while begun.elapsed() < Duration::from_secs(120) {
         // The busy watcher gets one event between any two ticks.
-        rig.put("busy", "v").await;
+        server.put("busy", "v").await;
         let until = Instant::now() + Duration::from_secs(5);
         while let Ok(response) = tokio::time::timeout_at(until, watching.next()).await {
             let response = response.unwrap();
@@ -166,20 +166,20 @@ async fn only_idle_watchers_receive_periodic_progress() {
 /// etcd 20262: what a quiet watcher would resume at was compacted away by others' writes.
 #[tokio::test(start_paused = true)]
 async fn compaction_sends_progress_to_idle_watchers() {
-    let rig = Rig::start(&[NO_TICKS]).await;
-    let mut watching = Watching::open(rig.channel()).await;
+    let server = TestMember::start(&[NO_TICKS]).await;
+    let mut watching = Watching::open(server.channel()).await;
     let quiet = watching.watch(with_notes(key("quiet"))).await;
     watching.watch(key("quiet")).await;
-    let mut writer = Writer::new(&rig);
+    let mut writer = Writer::new(&server);
     let newest = writer.bulk("busy", 50, 10).await;
-    rig.kv().compact(CompactionRequest { revision: newest - 5, physical: false }).await.unwrap();
+    server.kv().compact(CompactionRequest { revision: newest - 5, physical: false }).await.unwrap();
     let (id, revision) = note(&watching.response().await);
     assert_eq!(id, quiet);
     assert!(revision >= newest - 5, "{revision}");
     // The watch can resume from this revision.
-    let mut resumed = Watching::open(rig.channel()).await;
+    let mut resumed = Watching::open(server.channel()).await;
     let id = resumed.watch(from(revision + 1, key("quiet"))).await;
-    let live = rig.put("quiet", "v").await;
+    let live = server.put("quiet", "v").await;
     resumed.until_revision(id, live).await;
     assert_eq!(resumed.revisions(id), [live]);
 }
@@ -187,13 +187,13 @@ async fn compaction_sends_progress_to_idle_watchers() {
 /// The notifications concern the whole store. The client requests them and then stops writing.
 #[tokio::test(start_paused = true)]
 async fn progress_requests_are_answered_under_load() {
-    let rig = Rig::start(&[NO_TICKS]).await;
-    let mut watching = Watching::open(rig.channel()).await;
+    let server = TestMember::start(&[NO_TICKS]).await;
+    let mut watching = Watching::open(server.channel()).await;
     watching.watch(everything()).await;
     watching.watch(key("quiet")).await;
     let writers: Vec<_> = (0..8)
         .map(|name| {
-            let mut writer = Writer::new(&rig);
+            let mut writer = Writer::new(&server);
             tokio::spawn(async move {
                 for n in 0.. {
                     writer.put(format!("k{name}"), format!("{n}")).await;
@@ -203,7 +203,7 @@ async fn progress_requests_are_answered_under_load() {
         .collect();
     let mut most = 0;
     for _ in 0..50 {
-        let asked_at = rig.revision();
+        let asked_at = server.revision();
         watching.progress();
         loop {
             let response = watching.response().await;

@@ -13,7 +13,7 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tonic::Status;
 
-use crate::harness::{PATIENCE, Rig};
+use crate::harness::{TIMEOUT, TestMember};
 
 /// Window of the connection, which is larger than the sum of the windows of its streams.
 const CONNECTION_WINDOW: u32 = 64 << 20;
@@ -37,8 +37,8 @@ impl Drop for Connection {
 
 impl Connection {
     /// Opens a connection on which each stream may send `window` bytes ahead of the reader.
-    pub(crate) async fn open(rig: &Rig, window: u32) -> Connection {
-        Connection::over(rig.pipe(), window).await
+    pub(crate) async fn open(server: &TestMember, window: u32) -> Connection {
+        Connection::over(server.pipe(), window).await
     }
 
     /// Like `open`, over any byte stream.
@@ -127,11 +127,11 @@ impl RawWatch {
     /// Takes the next bytes, and extends the window by the same amount. Returns the status at the end of the stream.
     async fn take(&mut self) -> Result<(), Status> {
         if let Some(response) = self.response.take() {
-            self.body = Some(timeout(PATIENCE, response).await.expect("no answer").unwrap().into_body());
+            self.body = Some(timeout(TIMEOUT, response).await.expect("no answer").unwrap().into_body());
         }
         let body = self.body.as_mut().unwrap();
-        let Some(data) = timeout(PATIENCE, body.data()).await.expect("nothing came") else {
-            let trailers = timeout(PATIENCE, body.trailers()).await.expect("no trailers").unwrap();
+        let Some(data) = timeout(TIMEOUT, body.data()).await.expect("nothing came") else {
+            let trailers = timeout(TIMEOUT, body.trailers()).await.expect("no trailers").unwrap();
             return Err(Status::from_header_map(&trailers.unwrap()).unwrap());
         };
         let data = data.unwrap();

@@ -8,18 +8,18 @@ use stentor_proto::etcdserverpb::request_op::Request;
 use super::client::{HISTORY_READS, Watching, everything, from, history, key, metric, range, with_prev_kv};
 use super::raw::Connection;
 use super::writes::{BEYOND_MEMORY, Writer, put_of};
-use crate::harness::Rig;
+use crate::harness::TestMember;
 
 #[tokio::test(start_paused = true)]
 async fn replay_includes_deletes_and_recreations() {
-    let rig = Rig::start(&[]).await;
-    let mut writer = Writer::new(&rig);
+    let server = TestMember::start(&[]).await;
+    let mut writer = Writer::new(&server);
     for round in 0..3 {
         writer.put("a", format!("{round}")).await;
         writer.put("b", format!("{round}")).await;
         writer.delete("a", "").await;
     }
-    let mut watching = Watching::open(rig.channel()).await;
+    let mut watching = Watching::open(server.channel()).await;
     let id = watching.watch(with_prev_kv(from(1, key("a")))).await;
     watching.settle().await;
     let seen = watching.seen(id);
@@ -37,10 +37,10 @@ async fn replay_includes_deletes_and_recreations() {
 /// it.
 #[tokio::test(start_paused = true)]
 async fn concurrent_replays_share_reads() {
-    let rig = Rig::start(&[]).await;
-    let newest = Writer::new(&rig).bulk("a", 400, 10_000).await;
-    let rig = rig.restart().await;
-    let mut connection = Connection::open(&rig, 1 << 20).await;
+    let server = TestMember::start(&[]).await;
+    let newest = Writer::new(&server).bulk("a", 400, 10_000).await;
+    let server = server.restart().await;
+    let mut connection = Connection::open(&server, 1 << 20).await;
     let mut replays = Vec::new();
     for _ in 0..2 {
         let mut stream = connection.watch().await;
@@ -49,7 +49,7 @@ async fn concurrent_replays_share_reads() {
         while stream.ledger.watchers.get(&0).is_none_or(|seen| seen.last() < newest) {
             responses.push(stream.response().await);
         }
-        replays.push((responses, stream.taken, metric(&rig, HISTORY_READS)));
+        replays.push((responses, stream.taken, metric(&server, HISTORY_READS)));
     }
     assert!(replays[0].2 > 0);
     assert!(replays[0] == replays[1]);
@@ -59,8 +59,8 @@ async fn concurrent_replays_share_reads() {
 #[tokio::test(start_paused = true)]
 async fn replay_starts_at_the_compacted_revision() {
     for delete_at_it in [false, true] {
-        let rig = Rig::start(&[]).await;
-        let mut writer = Writer::new(&rig);
+        let server = TestMember::start(&[]).await;
+        let mut writer = Writer::new(&server);
         for n in 0..4 {
             writer.put("a", format!("{n}")).await;
         }
@@ -68,9 +68,9 @@ async fn replay_starts_at_the_compacted_revision() {
         for n in 0..3 {
             writer.put("a", format!("later {n}")).await;
         }
-        let all = history(&rig, 1).await;
+        let all = history(&server, 1).await;
         writer.compact(at).await;
-        let mut watching = Watching::open(rig.channel()).await;
+        let mut watching = Watching::open(server.channel()).await;
         let below = watching.watch(from(at - 1, key("a"))).await;
         assert_eq!(watching.until_compacted(below).await, at);
         assert_eq!(watching.revisions(below), [] as [i64; 0], "not skipped ahead");
@@ -87,12 +87,12 @@ async fn replay_starts_at_the_compacted_revision() {
 
 #[tokio::test(start_paused = true)]
 async fn replay_from_ten_different_revisions() {
-    let rig = Rig::start(&[]).await;
-    let mut writer = Writer::new(&rig);
+    let server = TestMember::start(&[]).await;
+    let mut writer = Writer::new(&server);
     for _ in 0..100 {
         writer.put("a", "v").await;
     }
-    let mut watching = Watching::open(rig.channel()).await;
+    let mut watching = Watching::open(server.channel()).await;
     for n in 0..10 {
         watching.create(from(2 + 10 * n, key("a")));
     }
@@ -107,34 +107,34 @@ async fn replay_from_ten_different_revisions() {
 /// etcd 17557: such a watcher never counted as caught up.
 #[tokio::test(start_paused = true)]
 async fn replay_without_matches_is_fast() {
-    let rig = Rig::start(&[]).await;
+    let server = TestMember::start(&[]).await;
     let (values, bytes) = BEYOND_MEMORY;
-    let mut writer = Writer::new(&rig);
+    let mut writer = Writer::new(&server);
     let newest = writer.bulk("busy", values, bytes).await;
-    let mut watching = Watching::open(rig.channel()).await;
+    let mut watching = Watching::open(server.channel()).await;
     let quiet = watching.watch(from(1, range("quiet", "quiet~"))).await;
     assert_eq!(watching.settle().await, newest);
     let deletes = WatchCreateRequest { filters: vec![0], ..from(1, key("busy")) };
     let deletes = watching.watch(deletes).await;
     assert_eq!(watching.settle().await, newest);
     assert!(watching.seen(quiet).events.is_empty() && watching.seen(deletes).events.is_empty());
-    assert!(metric(&rig, HISTORY_READS) > 0);
+    assert!(metric(&server, HISTORY_READS) > 0);
 }
 
 #[tokio::test(start_paused = true)]
 async fn replay_of_filtered_events_reports_progress() {
-    let rig = Rig::start(&[]).await;
-    let mut writer = Writer::new(&rig);
+    let server = TestMember::start(&[]).await;
+    let mut writer = Writer::new(&server);
     for n in 0..50 {
         writer.put(format!("k{n:02}"), "v").await;
     }
-    let first = rig.revision() + 1;
+    let first = server.revision() + 1;
     for n in 0..50 {
         writer.delete(&format!("k{n:02}"), "").await;
     }
-    let mut watching = Watching::open(rig.channel()).await;
+    let mut watching = Watching::open(server.channel()).await;
     let id = watching.watch(WatchCreateRequest { filters: vec![1], ..from(first, everything()) }).await;
-    assert_eq!(watching.settle().await, rig.revision());
+    assert_eq!(watching.settle().await, server.revision());
     assert!(watching.seen(id).events.is_empty());
     let live = writer.put("k", "v").await;
     watching.settle().await;
@@ -144,10 +144,10 @@ async fn replay_of_filtered_events_reports_progress() {
 #[tokio::test(start_paused = true)]
 async fn replay_after_a_restart_equals_live_events() {
     for crash in [false, true] {
-        let rig = Rig::start(&[]).await;
-        let mut watching = Watching::open(rig.channel()).await;
+        let server = TestMember::start(&[]).await;
+        let mut watching = Watching::open(server.channel()).await;
         let id = watching.watch(with_prev_kv(everything())).await;
-        let mut writer = Writer::new(&rig);
+        let mut writer = Writer::new(&server);
         for n in 0..20 {
             let puts = (0..5).map(|k| Request::RequestPut(put_of(format!("k{k}"), format!("{n}"))));
             writer.txn(puts).await;
@@ -156,11 +156,11 @@ async fn replay_after_a_restart_equals_live_events() {
         watching.settle().await;
         let live = watching.ledger.watchers.remove(&id).unwrap().events;
         assert_eq!(live.len(), 20 * 7);
-        let rig = if crash { rig.crash().await } else { rig.restart().await };
-        assert_eq!(history(&rig, 1).await, live);
-        let mut watching = Watching::open(rig.channel()).await;
+        let server = if crash { server.crash().await } else { server.restart().await };
+        assert_eq!(history(&server, 1).await, live);
+        let mut watching = Watching::open(server.channel()).await;
         let id = watching.watch(from(30, everything())).await;
-        let next = rig.put("after", "v").await;
+        let next = server.put("after", "v").await;
         watching.settle().await;
         assert_eq!(watching.seen(id).events.len(), live.iter().filter(|e| revision_of(e) >= 30).count() + 1);
         assert_eq!(watching.seen(id).last(), next);
@@ -173,12 +173,12 @@ async fn long_replays_continue_during_writes() {
     let all = std::env::var_os("STENTOR_TEST_CHECK_PERF").is_some();
     // Both are far more than the server keeps in memory.
     let (revisions, bytes): (i64, usize) = if all { (1_000_000, 200) } else { (50_000, 600) };
-    let rig = Rig::start(&[]).await;
-    let mut writer = Writer::new(&rig);
+    let server = TestMember::start(&[]).await;
+    let mut writer = Writer::new(&server);
     let value = Bytes::from(vec![b'v'; bytes]);
     let newest = writer.fill((0..revisions).map(|n| (format!("k{}", n % 100), value.clone()))).await;
     assert_eq!(newest, revisions + 1);
-    let mut watching = Watching::open(rig.channel()).await;
+    let mut watching = Watching::open(server.channel()).await;
     let id = watching.watch(from(2, everything())).await;
     // A write follows each response until the watcher has caught up.
     let mut writes = 0;
@@ -193,7 +193,7 @@ async fn long_replays_continue_during_writes() {
         assert_eq!(watching.seen(id).last(), watching.seen(id).events.len() as i64 + 1);
     }
     assert!(writes > 0, "the replay came in one response");
-    assert!(metric(&rig, HISTORY_READS) > 0);
+    assert!(metric(&server, HISTORY_READS) > 0);
 }
 
 /// Responses to a watcher that catches up stay far below the 4 MiB limit of most clients (etcd 18965 and 19441), and
@@ -204,10 +204,10 @@ async fn replay_responses_are_batched_with_safe_headers() {
     /// Bytes of events in a response.
     const MOST: usize = 32 << 10;
     const VALUES: usize = 25_000;
-    let rig = Rig::start(&[]).await;
-    let newest = Writer::new(&rig).bulk("a", VALUES, 1_000).await;
+    let server = TestMember::start(&[]).await;
+    let newest = Writer::new(&server).bulk("a", VALUES, 1_000).await;
     for request in [key("a"), with_prev_kv(key("a"))] {
-        let mut watching = Watching::open(rig.channel()).await;
+        let mut watching = Watching::open(server.channel()).await;
         let id = watching.watch(from(1, request.clone())).await;
         let mut all = 0;
         while watching.seen(id).last() < newest {
@@ -223,18 +223,18 @@ async fn replay_responses_are_batched_with_safe_headers() {
         assert!(seen.headers.windows(2).all(|pair| pair[0] < pair[1]), "{:?}", seen.headers);
         assert_eq!(seen.headers.last(), Some(&newest));
     }
-    assert!(metric(&rig, HISTORY_READS) > 0);
+    assert!(metric(&server, HISTORY_READS) > 0);
 }
 
 /// etcd 21174: told again and again, and never off the list.
 #[tokio::test(start_paused = true)]
 async fn compaction_cancels_each_of_two_thousand_watchers_once() {
     const WATCHERS: i64 = 2_000;
-    let rig = Rig::start(&[]).await;
+    let server = TestMember::start(&[]).await;
     let (values, bytes) = BEYOND_MEMORY;
-    let mut writer = Writer::new(&rig);
+    let mut writer = Writer::new(&server);
     let newest = writer.bulk("a", values, bytes).await;
-    let mut watching = Watching::open(rig.channel()).await;
+    let mut watching = Watching::open(server.channel()).await;
     // The client doesn't read yet, so that the watchers stay behind.
     for _ in 0..WATCHERS {
         watching.create(from(2, key("a")));
@@ -249,13 +249,13 @@ async fn compaction_cancels_each_of_two_thousand_watchers_once() {
         .await;
     assert!(watching.ledger.watchers.values().all(|s| s.cancel.as_ref().unwrap().compact_revision == newest));
     let live = watching.watch(key("a")).await;
-    let revision = rig.put("a", "live").await;
+    let revision = server.put("a", "live").await;
     assert_eq!(watching.settle().await, revision, "cancelled watchers must not affect others");
     assert_eq!(watching.revisions(live), [revision]);
     // Cancelling an old id affects no other watcher.
     watching.cancel(5);
     watching.cancel(NOBODY);
-    let revision = rig.put("a", "more").await;
+    let revision = server.put("a", "more").await;
     watching.until_revision(live, revision).await;
     assert!(is_put(watching.seen(live).events.last().unwrap()));
 }

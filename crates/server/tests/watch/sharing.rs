@@ -7,7 +7,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use super::client::{HISTORY_READS, Watching, from, key, metric, with_prev_kv};
 use super::raw::{Connection, RawWatch, SEND_BUFFER, framed};
 use super::writes::{BEYOND_MEMORY, Writer};
-use crate::harness::{Rig, prefixed};
+use crate::harness::{TestMember, prefixed};
 
 /// Writes, and waits for the event of each write. `carried` counts the other bytes that the connection has transferred.
 /// Returns the maximum number of these bytes between a write and its event. At least `apart` other bytes are
@@ -34,11 +34,14 @@ async fn most_between(
 }
 
 /// Checks that only data of large lists that is already in flight can arrive between a write and its event.
-async fn large_lists_do_not_hold_up_events(rig: &Rig, pipe: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) {
+async fn large_lists_do_not_hold_up_events(
+    server: &TestMember,
+    pipe: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+) {
     const LISTS: usize = 4;
     const WINDOW: u32 = 1 << 20;
     const EVENTS: usize = 30;
-    let mut writer = Writer::new(rig);
+    let mut writer = Writer::new(server);
     let value = bytes::Bytes::from(vec![b'v'; 50_000]);
     writer.fill((0..200).map(|n| (format!("large{n:03}"), value.clone()))).await;
     let mut connection = Connection::over(pipe, WINDOW).await;
@@ -78,16 +81,16 @@ async fn large_lists_do_not_hold_up_events(rig: &Rig, pipe: impl AsyncRead + Asy
 /// etcd 15402: large answers starved the watch streams of their connection.
 #[tokio::test(start_paused = true)]
 async fn etcd_15402_large_lists_in_a_loop_do_not_hold_up_events() {
-    let rig = Rig::start(&[]).await;
-    large_lists_do_not_hold_up_events(&rig, rig.pipe()).await;
+    let server = TestMember::start(&[]).await;
+    large_lists_do_not_hold_up_events(&server, server.pipe()).await;
 }
 
 /// The bug only occurred with TLS.
 #[cfg(feature = "tls")]
 #[tokio::test(start_paused = true)]
 async fn etcd_15402_large_lists_over_tls_do_not_hold_up_events() {
-    let rig = Rig::start(&[]).await;
-    large_lists_do_not_hold_up_events(&rig, crate::tls::encrypted_pipe(&rig).await).await;
+    let server = TestMember::start(&[]).await;
+    large_lists_do_not_hold_up_events(&server, crate::tls::encrypted_pipe(&server).await).await;
 }
 
 /// A replay must not delay events either, even if its client reads as fast as possible.
@@ -95,10 +98,10 @@ async fn etcd_15402_large_lists_over_tls_do_not_hold_up_events() {
 async fn a_replay_of_50_mb_does_not_hold_up_the_events_of_another_stream() {
     const WINDOW: u32 = 256 << 10;
     const EVENTS: usize = 20;
-    let rig = Rig::start(&[]).await;
-    let mut writer = Writer::new(&rig);
+    let server = TestMember::start(&[]).await;
+    let mut writer = Writer::new(&server);
     let newest = writer.bulk("bulk", 1_000, 50_000).await;
-    let mut connection = Connection::over(rig.pipe(), WINDOW).await;
+    let mut connection = Connection::over(server.pipe(), WINDOW).await;
     let (mut live, mut replay) = (connection.watch().await, connection.watch().await);
     let bulk = replay.watch(from(1, key("bulk"))).await;
     let replayed = Cell::new(0);
@@ -125,15 +128,15 @@ async fn etcd_17529_hundreds_of_watchers_with_prev_kv_on_one_stream_lose_nothing
     const WATCHERS: i64 = 500;
     const PUTS: usize = 1_000;
     const EACH: usize = 20;
-    let rig = Rig::start(&[]).await;
-    let mut watching = Watching::open(rig.channel()).await;
+    let server = TestMember::start(&[]).await;
+    let mut watching = Watching::open(server.channel()).await;
     // There are twenty watchers for each key.
     let keys = WATCHERS as usize / EACH;
     for n in 0..WATCHERS as usize {
         watching.create(with_prev_kv(key(format!("k{}", n % keys))));
     }
     watching.until(|ledger| ledger.watchers.len() as i64 == WATCHERS).await;
-    let mut writer = Writer::new(&rig);
+    let mut writer = Writer::new(&server);
     let mut behind = 0;
     for n in 0..PUTS {
         let revision = writer.put(format!("k{}", n % keys), vec![b'v'; 4_096]).await;
@@ -145,9 +148,9 @@ async fn etcd_17529_hundreds_of_watchers_with_prev_kv_on_one_stream_lose_nothing
             behind += 1;
         }
     }
-    assert_eq!(watching.settle().await, rig.revision());
+    assert_eq!(watching.settle().await, server.revision());
     assert_eq!(behind, PUTS / 50);
-    let all = super::client::history(&rig, 1).await;
+    let all = super::client::history(&server, 1).await;
     for seen in watching.ledger.watchers.values() {
         assert_eq!(seen.events.len(), PUTS / keys);
         assert!(seen.events == seen.owed(&all));
@@ -159,13 +162,13 @@ async fn etcd_17529_hundreds_of_watchers_with_prev_kv_on_one_stream_lose_nothing
 #[tokio::test(start_paused = true)]
 async fn etcd_22264_writes_go_on_beside_many_that_catch_up() {
     const STREAMS: usize = 20;
-    let rig = Rig::start(&[]).await;
-    let mut writer = Writer::new(&rig);
+    let server = TestMember::start(&[]).await;
+    let mut writer = Writer::new(&server);
     let (values, bytes) = BEYOND_MEMORY;
     let newest = writer.bulk("a", values, bytes).await;
     let mut streams = Vec::new();
     for _ in 0..STREAMS {
-        let mut watching = Watching::open(rig.channel()).await;
+        let mut watching = Watching::open(server.channel()).await;
         watching.create(from(1, key("a")));
         streams.push(watching);
     }
@@ -187,15 +190,15 @@ async fn etcd_22264_writes_go_on_beside_many_that_catch_up() {
     };
     let (_, (writes, amid)) = tokio::join!(replays, writes);
     assert!(amid >= 5 && writes > amid, "only {amid} of {writes} writes were answered during the replays");
-    assert!(metric(&rig, HISTORY_READS) > 0);
+    assert!(metric(&server, HISTORY_READS) > 0);
 }
 
 /// Streams and connections are independent: each receives the events that it watches, in order.
 #[tokio::test(start_paused = true)]
 async fn a_hundred_streams_on_one_connection() {
     const STREAMS: usize = 100;
-    let rig = Rig::start(&[]).await;
-    let channel = rig.channel();
+    let server = TestMember::start(&[]).await;
+    let channel = server.channel();
     let mut streams = Vec::new();
     for n in 0..STREAMS {
         let mut watching = Watching::open(channel.clone()).await;
@@ -203,7 +206,7 @@ async fn a_hundred_streams_on_one_connection() {
         assert_eq!(watching.watch(key(format!("k{}", n % 10))).await, 0);
         streams.push(watching);
     }
-    let mut writer = Writer::new(&rig);
+    let mut writer = Writer::new(&server);
     for n in 0..50 {
         writer.put(format!("k{}", n % 10), "v").await;
     }

@@ -10,7 +10,7 @@ use super::client::{
 };
 use super::raw::{Connection, SEND_BUFFER};
 use super::writes::{BEYOND_MEMORY, Writer};
-use crate::harness::{Rig, Setup, until};
+use crate::harness::{Setup, TestMember, until};
 
 /// Additional bytes that the server may hold for a stream: a frame and the beginning of the next one.
 const HELD: u64 = 20 << 10;
@@ -21,10 +21,10 @@ const SMALL_WINDOW: u32 = 16 << 10;
 
 #[tokio::test(start_paused = true)]
 async fn a_paused_reader_receives_everything_and_delays_nobody() {
-    let rig = Rig::start(&[]).await;
-    let (mut stalled, mut reading) = (Watching::open(rig.channel()).await, Watching::open(rig.channel()).await);
+    let server = TestMember::start(&[]).await;
+    let (mut stalled, mut reading) = (Watching::open(server.channel()).await, Watching::open(server.channel()).await);
     let (late, live) = (stalled.watch(with_prev_kv(key("a"))).await, reading.watch(key("a")).await);
-    let mut writer = Writer::new(&rig);
+    let mut writer = Writer::new(&server);
     // These are 30 MB, which is far more than the server's memory for history and the client's windows can hold.
     for n in 0..600 {
         let before = Instant::now();
@@ -36,14 +36,14 @@ async fn a_paused_reader_receives_everything_and_delays_nobody() {
             sleep(Duration::from_secs(10)).await;
         }
     }
-    assert_eq!(metric(&rig, HISTORY_READS), 0, "clients that keep up are served from memory");
-    let unsent = metric(&rig, UNSENT_BYTES);
+    assert_eq!(metric(&server, HISTORY_READS), 0, "clients that keep up are served from memory");
+    let unsent = metric(&server, UNSENT_BYTES);
     assert!((1..=SEND_BUFFER as u64 + HELD).contains(&unsent), "{unsent} bytes in HTTP/2");
-    assert_eq!(stalled.settle().await, rig.revision());
-    assert_eq!(metric(&rig, UNSENT_BYTES), 0);
-    assert!(metric(&rig, HISTORY_READS) > 0);
+    assert_eq!(stalled.settle().await, server.revision());
+    assert_eq!(metric(&server, UNSENT_BYTES), 0);
+    assert!(metric(&server, HISTORY_READS) > 0);
     let seen = stalled.seen(late);
-    assert_eq!(seen.events, seen.owed(&history(&rig, 1).await));
+    assert_eq!(seen.events, seen.owed(&history(&server, 1).await));
 }
 
 /// Runs a test with one thread for serving and one thread for reading history.
@@ -63,36 +63,36 @@ fn keep_reader_busy() -> std::sync::mpsc::Sender<()> {
 #[test]
 fn slow_history_reads_do_not_delay_others() {
     with_one_reader(async {
-        let rig = Setup::new(&[]).on_threads().start().await;
-        rig.put("a", "1").await;
-        let rig = rig.restart().await;
+        let server = Setup::new(&[]).on_threads().start().await;
+        server.put("a", "1").await;
+        let server = server.restart().await;
         let (free, busy) = std::sync::mpsc::channel::<()>();
         let reader = tokio::task::spawn_blocking(move || busy.recv_timeout(Duration::from_secs(5)));
-        let mut watching = Watching::open(rig.channel()).await;
+        let mut watching = Watching::open(server.channel()).await;
         let id = watching.watch(from(1, key("a"))).await;
         // The watcher gets a new event while it waits for earlier ones.
-        let last = rig.put("a", "2").await;
-        assert_eq!(rig.list("a").await.kvs.len(), 1);
+        let last = server.put("a", "2").await;
+        assert_eq!(server.list("a").await.kvs.len(), 1);
         assert!(!reader.is_finished(), "a put waited for another client's history");
         free.send(()).unwrap();
         watching.until_revision(id, last).await;
         assert_eq!(watching.seen(id).events.len(), 2);
-        rig.stop().await;
+        server.stop().await;
     });
 }
 
 /// The data would stay in memory until the client reads the previous frame, which may never happen.
 #[tokio::test(start_paused = true)]
 async fn no_history_is_read_for_a_client_that_takes_nothing() {
-    let rig = Rig::start(&[]).await;
-    Writer::new(&rig).bulk("a", 10, 100_000).await;
-    let rig = rig.restart().await;
-    let mut connection = Connection::open(&rig, 0).await;
+    let server = TestMember::start(&[]).await;
+    Writer::new(&server).bulk("a", 10, 100_000).await;
+    let server = server.restart().await;
+    let mut connection = Connection::open(&server, 0).await;
     let mut stalled = connection.watch().await;
     stalled.create(from(1, key("a")));
     // The confirmation of the watcher is in flight and stays there.
-    until(|| metric(&rig, UNSENT_BYTES) > 0).await;
-    assert_eq!(metric(&rig, HISTORY_READS), 0);
+    until(|| metric(&server, UNSENT_BYTES) > 0).await;
+    assert_eq!(metric(&server, HISTORY_READS), 0);
 }
 
 /// Responses to further requests could be the last data that the client reads.
@@ -100,19 +100,19 @@ async fn no_history_is_read_for_a_client_that_takes_nothing() {
 fn history_read_for_a_stalled_client_is_counted() {
     const BYTES: usize = 900_000;
     with_one_reader(async {
-        let rig = Setup::new(&[]).on_threads().start().await;
-        Writer::new(&rig).bulk("a", 1, BYTES).await;
-        let rig = rig.restart().await;
+        let server = Setup::new(&[]).on_threads().start().await;
+        Writer::new(&server).bulk("a", 1, BYTES).await;
+        let server = server.restart().await;
         let busy = keep_reader_busy();
-        let mut connection = Connection::open(&rig, 1).await;
+        let mut connection = Connection::open(&server, 1).await;
         let mut stalled = connection.watch().await;
         stalled.create(from(1, key("a")));
-        until(|| metric(&rig, HISTORY_READS) == 1).await;
-        let before = metric(&rig, RECEIVED_BYTES);
+        until(|| metric(&server, HISTORY_READS) == 1).await;
+        let before = metric(&server, RECEIVED_BYTES);
         stalled.create(key("b"));
-        until(|| metric(&rig, RECEIVED_BYTES) > before).await;
+        until(|| metric(&server, RECEIVED_BYTES) > before).await;
         drop(busy);
-        until(|| metric(&rig, HELD_BYTES) > BYTES as u64).await;
+        until(|| metric(&server, HELD_BYTES) > BYTES as u64).await;
     });
 }
 
@@ -121,27 +121,27 @@ fn history_read_for_a_stalled_client_is_counted() {
 fn shutdown_truncates_no_response() {
     const BYTES: usize = 1_000_000;
     with_one_reader(async {
-        let rig = Setup::new(&[]).on_threads().start().await;
-        let mut writer = Writer::new(&rig);
+        let server = Setup::new(&[]).on_threads().start().await;
+        let mut writer = Writer::new(&server);
         let first = writer.put("large", vec![b'v'; BYTES]).await;
         let (values, bytes) = BEYOND_MEMORY;
         let newest = writer.bulk("a", values, bytes).await;
-        let rig = rig.restart().await;
-        let mut connection = Connection::open(&rig, SMALL_WINDOW).await;
+        let server = server.restart().await;
+        let mut connection = Connection::open(&server, SMALL_WINDOW).await;
         let mut slow = connection.watch().await;
         slow.watch(from(first, key("large"))).await;
-        until(|| metric(&rig, UNSENT_BYTES) > u64::from(SMALL_WINDOW)).await;
+        until(|| metric(&server, UNSENT_BYTES) > u64::from(SMALL_WINDOW)).await;
         // The replay of another watcher replaces it in memory.
-        let mut other = Watching::open(rig.channel()).await;
+        let mut other = Watching::open(server.channel()).await;
         let id = other.watch(from(first + 1, key("a"))).await;
         other.until_revision(id, newest).await;
         drop(other);
 
         let busy = keep_reader_busy();
-        let before = metric(&rig, HISTORY_READS);
+        let before = metric(&server, HISTORY_READS);
         let stopping = async {
-            until(|| metric(&rig, HISTORY_READS) > before).await;
-            rig.stop().await;
+            until(|| metric(&server, HISTORY_READS) > before).await;
+            server.stop().await;
         };
         let taking = async {
             let response = slow.response().await;
@@ -158,10 +158,10 @@ fn shutdown_truncates_no_response() {
 #[tokio::test(start_paused = true)]
 async fn a_stalled_reader_learns_of_compaction() {
     for behind in [false, true] {
-        let rig = Rig::start(&[]).await;
-        let mut writer = Writer::new(&rig);
+        let server = TestMember::start(&[]).await;
+        let mut writer = Writer::new(&server);
         writer.put("a", "first").await;
-        let mut connection = Connection::open(&rig, SMALL_WINDOW).await;
+        let mut connection = Connection::open(&server, SMALL_WINDOW).await;
         let mut stalled = connection.watch().await;
         let start = if behind { 2 } else { 0 };
         let id = stalled.watch(from(start, with_prev_kv(key("a")))).await;
@@ -169,8 +169,8 @@ async fn a_stalled_reader_learns_of_compaction() {
         for _ in 0..2_000 {
             writer.put("a", vec![b'v'; 10_000]).await;
         }
-        let newest = rig.revision();
-        let all = history(&rig, 1).await;
+        let newest = server.revision();
+        let all = history(&server, 1).await;
         writer.compact(newest).await;
         stalled.until(|ledger| ledger.watchers[&id].cancel.is_some()).await;
         let seen = &stalled.ledger.watchers[&id];
@@ -184,18 +184,18 @@ async fn a_stalled_reader_learns_of_compaction() {
 /// A partially sent response can't report the compaction: the stream ends, and the client learns of it when it resumes.
 #[tokio::test(start_paused = true)]
 async fn a_reader_stalled_within_a_response_learns_of_compaction_when_it_resumes() {
-    let rig = Rig::start(&[]).await;
-    let mut writer = Writer::new(&rig);
+    let server = TestMember::start(&[]).await;
+    let mut writer = Writer::new(&server);
     writer.put("a", "first").await;
-    let mut connection = Connection::open(&rig, SMALL_WINDOW).await;
+    let mut connection = Connection::open(&server, SMALL_WINDOW).await;
     let mut stalled = connection.watch().await;
     let id = stalled.watch(from(2, key("a"))).await;
     for _ in 0..40 {
         writer.put("a", vec![b'v'; 1_000_000]).await;
     }
     stalled.until(|ledger| ledger.watchers[&id].events.len() == 2).await;
-    let newest = rig.revision();
-    let all = history(&rig, 1).await;
+    let newest = server.revision();
+    let all = history(&server, 1).await;
     writer.compact(newest).await;
     let end = loop {
         if let Err(status) = stalled.response_or_end().await {
@@ -215,13 +215,13 @@ async fn a_reader_stalled_within_a_response_learns_of_compaction_when_it_resumes
 
 #[tokio::test(start_paused = true)]
 async fn reads_one_byte_at_a_time() {
-    let rig = Rig::start(&[]).await;
-    let mut connection = Connection::open(&rig, 1).await;
+    let server = TestMember::start(&[]).await;
+    let mut connection = Connection::open(&server, 1).await;
     let mut slow = connection.watch().await;
     let id = slow.watch(key("a")).await;
     let mut other = connection.watch().await;
     let same = other.watch(key("a")).await;
-    let mut writer = Writer::new(&rig);
+    let mut writer = Writer::new(&server);
     for n in 0..20 {
         writer.put("a", format!("{n}")).await;
     }
@@ -239,28 +239,28 @@ async fn reads_one_byte_at_a_time() {
 async fn stalled_streams_hold_a_bounded_amount() {
     const STALLED: u64 = 20;
     const VALUE: usize = 20_000;
-    let rig = Rig::start(&[]).await;
-    let mut writer = Writer::new(&rig);
+    let server = TestMember::start(&[]).await;
+    let mut writer = Writer::new(&server);
     let value = bytes::Bytes::from(vec![b'v'; VALUE]);
     writer.fill((0..500).map(|n| (format!("k{}", n % 5), value.clone()))).await;
-    let before = metric(&rig, SENT_BYTES);
+    let before = metric(&server, SENT_BYTES);
     let mut connections = Vec::new();
     let mut streams = Vec::new();
     for n in 0..STALLED {
         if n % 5 == 0 {
-            connections.push(Connection::open(&rig, SMALL_WINDOW).await);
+            connections.push(Connection::open(&server, SMALL_WINDOW).await);
         }
         let mut stream = connections.last_mut().unwrap().watch().await;
         // Half of the watchers are live and half are catching up, with several per stream.
         (0..5).for_each(|k| stream.create(from(i64::try_from(n % 2).unwrap(), key(format!("k{k}")))));
         streams.push(stream);
     }
-    until(|| metric(&rig, WATCHERS) > 0).await;
+    until(|| metric(&server, WATCHERS) > 0).await;
     // The server polls each stream as long as the client's window has room.
     for n in 0..1_500 {
         writer.put(format!("k{}", n % 5), vec![b'v'; VALUE]).await;
     }
-    let produced = metric(&rig, SENT_BYTES) - before;
+    let produced = metric(&server, SENT_BYTES) - before;
     let answers = 1_500 * 100;
     let each = u64::from(SMALL_WINDOW) + HELD;
     let bound = answers + STALLED * each;
@@ -281,21 +281,21 @@ async fn a_stalled_connection_holds_a_bounded_amount_per_stream() {
     const PUTS: usize = 300;
     const VALUE: usize = 20_000;
     const PIPE: u64 = 64 << 10;
-    let rig = Rig::start(&[]).await;
-    let connection = &mut Connection::open(&rig, 32 << 20).await;
+    let server = TestMember::start(&[]).await;
+    let connection = &mut Connection::open(&server, 32 << 20).await;
     let mut streams = Vec::new();
     for _ in 0..STREAMS {
         let mut stream = connection.watch().await;
         stream.watch(key("a")).await;
         streams.push(stream);
     }
-    let before = metric(&rig, SENT_BYTES);
+    let before = metric(&server, SENT_BYTES);
     connection.freeze(true);
-    let mut writer = Writer::new(&rig);
+    let mut writer = Writer::new(&server);
     for _ in 0..PUTS {
         writer.put("a", vec![b'v'; VALUE]).await;
     }
-    let produced = metric(&rig, SENT_BYTES) - before;
+    let produced = metric(&server, SENT_BYTES) - before;
     let bound = PUTS as u64 * 100 + PIPE + GATHERED + STREAMS * (SEND_BUFFER as u64 + HELD);
     assert!(produced <= bound, "{produced} bytes were made for {STREAMS} stalled streams, {bound} may be");
     connection.freeze(false);
@@ -308,25 +308,25 @@ async fn a_stalled_connection_holds_a_bounded_amount_per_stream() {
 #[tokio::test(start_paused = true)]
 async fn requests_of_a_stalled_client_do_not_fill_memory() {
     const CREATES: usize = 20_000;
-    let rig = Rig::start(&[]).await;
-    let mut connection = Connection::open(&rig, SMALL_WINDOW).await;
+    let server = TestMember::start(&[]).await;
+    let mut connection = Connection::open(&server, SMALL_WINDOW).await;
     let mut asking = connection.watch().await;
-    let before = metric(&rig, RECEIVED_BYTES);
+    let before = metric(&server, RECEIVED_BYTES);
     (0..CREATES).for_each(|n| asking.create(key(format!("k{n:05}"))));
     // The server reads everything it wants before the clock advances.
     sleep(Duration::from_secs(1)).await;
-    let read = metric(&rig, RECEIVED_BYTES) - before;
+    let read = metric(&server, RECEIVED_BYTES) - before;
     assert!(read < CREATES as u64 * 15 / 4, "{read} bytes of requests were read");
-    assert!(metric(&rig, WATCHERS) < CREATES as u64 / 4, "{} were created", metric(&rig, WATCHERS));
+    assert!(metric(&server, WATCHERS) < CREATES as u64 / 4, "{} were created", metric(&server, WATCHERS));
     asking.until(|ledger| ledger.watchers.len() == CREATES).await;
-    until(|| metric(&rig, WATCHERS) == CREATES as u64).await;
+    until(|| metric(&server, WATCHERS) == CREATES as u64).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_disconnected_stalled_reader_frees_everything() {
-    let rig = Rig::start(&[]).await;
-    let mut connection = Connection::open(&rig, SMALL_WINDOW).await;
-    let mut writer = Writer::new(&rig);
+    let server = TestMember::start(&[]).await;
+    let mut connection = Connection::open(&server, SMALL_WINDOW).await;
+    let mut writer = Writer::new(&server);
     let mut streams = Vec::new();
     for _ in 0..10 {
         let mut stream = connection.watch().await;
@@ -335,28 +335,28 @@ async fn a_disconnected_stalled_reader_frees_everything() {
         }
         streams.push(stream);
     }
-    until(|| metric(&rig, WATCHERS) == 500).await;
+    until(|| metric(&server, WATCHERS) == 500).await;
     for _ in 0..100 {
         writer.put("a", vec![b'v'; 10_000]).await;
     }
     drop((streams, connection));
-    until(|| metric(&rig, WATCHERS) == 0 && metric(&rig, STREAMS) == 0).await;
+    until(|| metric(&server, WATCHERS) == 0 && metric(&server, STREAMS) == 0).await;
     // The server generates no more responses for these watchers.
-    let before = metric(&rig, SENT_BYTES);
+    let before = metric(&server, SENT_BYTES);
     for _ in 0..100 {
         writer.put("a", vec![b'v'; 10_000]).await;
     }
-    assert!(metric(&rig, SENT_BYTES) - before < 100 * 100);
+    assert!(metric(&server, SENT_BYTES) - before < 100 * 100);
 }
 
 /// A watcher with undelivered events counts as slow, whether it is catching up or its stream is full.
 #[tokio::test(start_paused = true)]
 async fn slow_watchers_are_counted_while_they_are_behind() {
     const EACH: usize = 20;
-    let rig = Rig::start(&[]).await;
-    let mut writer = Writer::new(&rig);
+    let server = TestMember::start(&[]).await;
+    let mut writer = Writer::new(&server);
     let newest = writer.bulk("history", 50, 100_000).await;
-    let mut connection = Connection::open(&rig, SMALL_WINDOW).await;
+    let mut connection = Connection::open(&server, SMALL_WINDOW).await;
     let (mut behind, mut victims, mut synced) =
         (connection.watch().await, connection.watch().await, connection.watch().await);
     (0..EACH).for_each(|_| behind.create(from(1, key("history"))));
@@ -364,8 +364,8 @@ async fn slow_watchers_are_counted_while_they_are_behind() {
         victims.watch(key("a")).await;
         synced.watch(key("b")).await;
     }
-    let slow = || metric(&rig, SLOW_WATCHERS);
-    until(|| metric(&rig, WATCHERS) == 3 * EACH as u64).await;
+    let slow = || metric(&server, SLOW_WATCHERS);
+    until(|| metric(&server, WATCHERS) == 3 * EACH as u64).await;
     until(|| slow() == EACH as u64).await;
     let due = writer.put("a", vec![b'v'; 100_000]).await;
     // The server may already have served one of these watchers.
@@ -389,10 +389,10 @@ async fn one_slow_among_a_thousand(place: Place) {
     const FAST: usize = 10;
     /// Bytes that a client's windows allow ahead of the reader, including data in flight.
     const AHEAD: usize = 4 << 20;
-    let rig = Rig::start(&[]).await;
-    let mut writer = Writer::new(&rig);
+    let server = TestMember::start(&[]).await;
+    let mut writer = Writer::new(&server);
     let newest = writer.bulk("bulk", 200, 100_000).await;
-    let channel = rig.channel();
+    let channel = server.channel();
     let mut fast = Vec::new();
     for _ in 0..FAST {
         let mut watching = Watching::open(channel.clone()).await;
@@ -405,7 +405,7 @@ async fn one_slow_among_a_thousand(place: Place) {
     let mut slow = match place {
         Place::SameStream => None,
         Place::SameConnection => Some(Watching::open(channel).await),
-        Place::Another => Some(Watching::open(rig.channel()).await),
+        Place::Another => Some(Watching::open(server.channel()).await),
     };
     slow.as_mut().unwrap_or(&mut fast[0]).create(from(1, with_prev_kv(key("bulk"))));
     let mut most_ahead = 0;

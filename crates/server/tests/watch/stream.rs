@@ -11,11 +11,11 @@ use tonic::{Code, Request};
 
 use super::client::{Watching, from, key};
 use super::raw::Connection;
-use crate::harness::{PATIENCE, Rig};
+use crate::harness::{TIMEOUT, TestMember};
 
 #[tokio::test]
 async fn history_precedes_live_events() {
-    let server = Rig::start_on_tcp(&[]).await;
+    let server = TestMember::start_on_tcp(&[]).await;
     server.put("hello", "world1").await;
     server.put("hello", "world2").await;
     let mut watching = Watching::open(server.channel()).await;
@@ -32,7 +32,7 @@ async fn history_precedes_live_events() {
 
 #[tokio::test]
 async fn a_half_closed_stream_continues() {
-    let server = Rig::start_on_tcp(&[]).await;
+    let server = TestMember::start_on_tcp(&[]).await;
     let mut watching = Watching::open(server.channel()).await;
     watching.create(key("a"));
     watching.requests = None;
@@ -46,7 +46,7 @@ async fn a_half_closed_stream_continues() {
 
 #[tokio::test]
 async fn requests_are_answered_in_order() {
-    let server = Rig::start_on_tcp(&[]).await;
+    let server = TestMember::start_on_tcp(&[]).await;
     let mut watching = Watching::open(server.channel()).await;
     for _ in 0..500 {
         watching.create(key("a"));
@@ -68,12 +68,12 @@ async fn requests_are_answered_in_order() {
 /// Time is paused in this test, since a stopping server gives its streams little time for pending events.
 #[tokio::test(start_paused = true)]
 async fn shutdown_sends_final_progress_and_unavailable() {
-    let rig = Rig::start(&[]).await;
-    let mut watching = Watching::open(rig.channel()).await;
+    let server = TestMember::start(&[]).await;
+    let mut watching = Watching::open(server.channel()).await;
     watching.create(WatchCreateRequest { progress_notify: true, ..key("quiet") });
     assert!(watching.next().await.unwrap().created);
-    let revision = rig.put("other", "x").await;
-    let stopping = tokio::spawn(rig.stop());
+    let revision = server.put("other", "x").await;
+    let stopping = tokio::spawn(server.stop());
     let note = watching.next().await.unwrap();
     assert_eq!((note.watch_id, note.header.unwrap().revision), (0, revision));
     let end = watching.next().await.unwrap_err();
@@ -83,7 +83,7 @@ async fn shutdown_sends_final_progress_and_unavailable() {
 
 #[tokio::test]
 async fn progress_notifications_use_the_configured_interval() {
-    let server = Rig::start_on_tcp(&["--watch-progress-notify-interval=100ms"]).await;
+    let server = TestMember::start_on_tcp(&["--watch-progress-notify-interval=100ms"]).await;
     let mut watching = Watching::open(server.channel()).await;
     watching.create(WatchCreateRequest { progress_notify: true, ..key("quiet") });
     watching.create(key("mute"));
@@ -101,7 +101,7 @@ async fn progress_notifications_use_the_configured_interval() {
 
 #[tokio::test]
 async fn watch_metadata_is_validated() {
-    let server = Rig::start_on_tcp(&[]).await;
+    let server = TestMember::start_on_tcp(&[]).await;
     let with = |name: &'static str, value: &'static [u8]| {
         move |request: &mut Request<UnboundedReceiverStream<WatchRequest>>| {
             request.metadata_mut().insert(name, AsciiMetadataValue::try_from(value).unwrap());
@@ -122,7 +122,7 @@ async fn watch_metadata_is_validated() {
 
 #[tokio::test]
 async fn a_stalled_client_delays_nobody_and_misses_nothing() {
-    let server = Rig::start_on_tcp(&[]).await;
+    let server = TestMember::start_on_tcp(&[]).await;
     let mut stalled = Watching::open(server.channel()).await;
     let mut reading = Watching::open(server.channel()).await;
     for watching in [&mut stalled, &mut reading] {
@@ -141,7 +141,7 @@ async fn a_stalled_client_delays_nobody_and_misses_nothing() {
 
 #[tokio::test]
 async fn etcd_18879_a_vanished_client_frees_its_watchers() {
-    let server = Rig::start_on_tcp(&[]).await;
+    let server = TestMember::start_on_tcp(&[]).await;
     let mut watching = Watching::open(server.channel()).await;
     for _ in 0..2_000 {
         watching.create(key("a"));
@@ -158,20 +158,20 @@ async fn etcd_18879_a_vanished_client_frees_its_watchers() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, gone).await.expect("its watchers stay");
+    tokio::time::timeout(TIMEOUT, gone).await.expect("its watchers stay");
     server.stop().await;
 }
 
 /// The requests are: no content, an empty message, and an unknown kind of request.
 #[tokio::test(start_paused = true)]
 async fn empty_requests_are_ignored() {
-    let rig = Rig::start(&[]).await;
-    let mut connection = Connection::open(&rig, 1 << 20).await;
+    let server = TestMember::start(&[]).await;
+    let mut connection = Connection::open(&server, 1 << 20).await;
     let mut watching = connection.watch().await;
     watching.send(&[]);
     watching.send(&[0x7a, 1, b'x']);
     let id = watching.watch(key("a")).await;
     watching.send(&[]);
-    let revision = rig.put("a", "v").await;
+    let revision = server.put("a", "v").await;
     watching.until(|ledger| ledger.watchers[&id].last() == revision).await;
 }

@@ -7,7 +7,7 @@ use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest};
 use tonic::transport::Channel;
 
-use crate::harness::{Rig, revision};
+use crate::harness::{TestMember, revision};
 
 /// Number of values and their size in bytes. Together they are half as large again as the memory for recent changes.
 pub(crate) const BEYOND_MEMORY: (usize, usize) = (250, 100_000);
@@ -19,8 +19,8 @@ pub(crate) struct Writer {
 }
 
 impl Writer {
-    pub(crate) fn new(rig: &Rig) -> Writer {
-        Writer { kv: rig.kv() }
+    pub(crate) fn new(server: &TestMember) -> Writer {
+        Writer { kv: server.kv() }
     }
 
     /// Puts a pair and returns the revision.

@@ -21,12 +21,12 @@ use tonic::Code;
 
 use super::{FLAGS, LATENCY, Options, PROMOTE, Standby, refused_for};
 use crate::auth::{log_in, set_up};
-use crate::harness::{Rig, get, put, refused, until};
+use crate::harness::{TestMember, get, put, refused, until};
 use crate::watch::client::{Watching, everything, key};
 
 #[tokio::test(start_paused = true)]
 async fn each_write_is_applied_once_and_watches_continue() {
-    let source = Rig::start(&FLAGS).await;
+    let source = TestMember::start(&FLAGS).await;
     let standby = Standby::start(&source, 3, Options::default()).await;
     let cluster = &standby.cluster;
     let mut watching = Watching::open(cluster.channel(2)).await;
@@ -65,7 +65,7 @@ async fn each_write_is_applied_once_and_watches_continue() {
 
 #[tokio::test(start_paused = true)]
 async fn leases_keep_their_remaining_time_and_their_streams() {
-    let source = Rig::start(&FLAGS).await;
+    let source = TestMember::start(&FLAGS).await;
     let standby = Standby::start(&source, 1, Options::default()).await;
     let granted = Instant::now();
     for lease in [1, 2, 3] {
@@ -104,7 +104,7 @@ async fn leases_keep_their_remaining_time_and_their_streams() {
 
 #[tokio::test(start_paused = true)]
 async fn candidates_and_observers_keep_waiting() {
-    let source = Rig::start(&FLAGS).await;
+    let source = TestMember::start(&FLAGS).await;
     let standby = Standby::start(&source, 1, Options::default()).await;
     let mut election = ElectionClient::new(standby.cluster.channel(1));
     let candidate = |lease| CampaignRequest { name: "e".into(), lease, value: "v".into() };
@@ -126,7 +126,7 @@ async fn candidates_and_observers_keep_waiting() {
 
 #[tokio::test(start_paused = true)]
 async fn users_keep_their_passwords_and_permissions() {
-    let source = Rig::start(&FLAGS).await;
+    let source = TestMember::start(&FLAGS).await;
     set_up(source.channel()).await;
     let standby = Standby::start(&source, 1, Options { user: Some("root"), ..Options::default() }).await;
     let channel = || standby.cluster.channel(1);

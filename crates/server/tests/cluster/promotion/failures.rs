@@ -13,7 +13,7 @@ use tokio::time::sleep;
 
 use super::{FLAGS, FORCE, LATENCY, Options, PROMOTE, Standby, is_fenced, refused_for};
 use crate::auth::{log_in, set_up};
-use crate::harness::{Rig, get, put, refused, until};
+use crate::harness::{TestMember, get, put, refused, until};
 
 #[derive(Clone, Copy, Debug)]
 enum Fault {
@@ -26,7 +26,7 @@ enum Fault {
 /// Causes a fault after some network delays. Returns whether the promotion succeeded, and whether the fault left the
 /// source fenced at first.
 async fn interrupt(fault: Fault, delays: u32) -> (bool, bool) {
-    let source = Rig::start(&FLAGS).await;
+    let source = TestMember::start(&FLAGS).await;
     source.put("before", "1").await;
     let members: &[usize] = if matches!(fault, Fault::LeaderLost) { &[1, 2, 3] } else { &[1] };
     let mut standby = Standby::start(&source, members.len(), Options::default()).await;
@@ -71,7 +71,7 @@ async fn an_interrupted_promotion_is_completed_or_undone() {
 
 #[tokio::test(start_paused = true)]
 async fn a_promotion_outlives_its_caller_and_is_final() {
-    let source = Rig::start(&FLAGS).await;
+    let source = TestMember::start(&FLAGS).await;
     let standby = Standby::start(&source, 1, Options::default()).await;
     let promotion = tokio::spawn(standby.promote(1, PROMOTE));
     standby.until_phase(1, &[Phase::Promoting]).await;
@@ -89,7 +89,7 @@ async fn a_promotion_outlives_its_caller_and_is_final() {
 
 #[tokio::test(start_paused = true)]
 async fn aborted_attempts_and_discarded_copies_are_never_promoted() {
-    let source = Rig::start(&FLAGS).await;
+    let source = TestMember::start(&FLAGS).await;
     let standby = Standby::start(&source, 1, Options::default()).await;
     let complete = |fence_id, revision| Step::Complete(Takeover { fence_id, revision, ..Takeover::default() });
     for (step, phase) in [
@@ -112,7 +112,7 @@ async fn aborted_attempts_and_discarded_copies_are_never_promoted() {
 
 #[tokio::test(start_paused = true)]
 async fn changed_roles_abort_a_promotion_and_waiting_writes_go_to_the_source() {
-    let source = Rig::start(&FLAGS).await;
+    let source = TestMember::start(&FLAGS).await;
     let standby = Standby::start(&source, 1, Options::default()).await;
     let promotion = tokio::spawn(standby.promote(1, PROMOTE));
     until(|| is_fenced(&source)).await;
@@ -124,7 +124,7 @@ async fn changed_roles_abort_a_promotion_and_waiting_writes_go_to_the_source() {
 
 #[tokio::test(start_paused = true)]
 async fn a_member_that_missed_the_promotion_does_not_trust_the_source() {
-    let source = Rig::start(&FLAGS).await;
+    let source = TestMember::start(&FLAGS).await;
     let id = source.grant(1, 600).await;
     let standby = Standby::start(&source, 3, Options::default()).await;
     standby.cluster.network.set_reachable(3, &[1, 2], false);
@@ -144,7 +144,7 @@ async fn a_member_that_missed_the_promotion_does_not_trust_the_source() {
 
 #[tokio::test(start_paused = true)]
 async fn a_forced_promotion_recreates_the_leases_of_keys() {
-    let source = Rig::start(&FLAGS).await;
+    let source = TestMember::start(&FLAGS).await;
     source.kv().put(PutRequest { lease: source.grant(1, 600).await, ..put("k", "v") }).await.unwrap();
     let mut standby = Standby::start(&source, 1, Options::default()).await;
     standby.cluster.get(1, "k").await.unwrap();
@@ -159,7 +159,7 @@ async fn a_forced_promotion_recreates_the_leases_of_keys() {
 
 #[tokio::test(start_paused = true)]
 async fn a_forced_promotion_takes_users_from_a_backup() {
-    let source = Rig::start(&FLAGS).await;
+    let source = TestMember::start(&FLAGS).await;
     set_up(source.channel()).await;
     let standby = Standby::start(&source, 1, Options { user: Some("root"), ..Options::default() }).await;
     standby.set_linked(false);

@@ -24,7 +24,7 @@ use tokio::time::{sleep, timeout};
 use tonic::Status;
 
 use crate::auth::Token;
-use crate::harness::{PATIENCE, Rig};
+use crate::harness::{TIMEOUT, TestMember};
 
 const FLAGS: [&str; 2] = ["--stentor-cluster-id=0xc1", "--bcrypt-cost=4"];
 
@@ -53,7 +53,7 @@ struct Standby {
 
 impl Standby {
     /// Starts a cluster, and waits until all members have caught up.
-    async fn start(source: &Rig, members: usize, options: Options) -> Standby {
+    async fn start(source: &TestMember, members: usize, options: Options) -> Standby {
         let standby = Standby::launch(source, members, options).await;
         standby.set_linked(true);
         for number in 1..=members {
@@ -63,7 +63,7 @@ impl Standby {
     }
 
     /// Starts a cluster that can't reach the source yet.
-    async fn launch(source: &Rig, members: usize, options: Options) -> Standby {
+    async fn launch(source: &TestMember, members: usize, options: Options) -> Standby {
         let (links, directory) = ([Link::default(), Link::default()], tempfile::tempdir().unwrap());
         links.iter().for_each(|link| link.set(Mode::Down));
         let link = links[0].clone();
@@ -113,17 +113,21 @@ impl Standby {
                 sleep(Duration::from_millis(200)).await;
             }
         };
-        timeout(PATIENCE, polling).await.unwrap();
+        timeout(TIMEOUT, polling).await.unwrap();
     }
 
     async fn until_phase(&self, number: usize, phases: &[Phase]) -> Phase {
         let reached = self.cluster.member(number).node.promotion.wait_for(|state| phases.contains(&state.phase()));
-        timeout(PATIENCE, reached).await.unwrap().phase()
+        timeout(TIMEOUT, reached).await.unwrap().phase()
     }
 }
 
 /// Returns the settings for connections to the source over a link.
-fn client(source: &Rig, link: Link, user: Option<&'static str>) -> impl Fn(&str) -> ClientBuilder + Clone + use<> {
+fn client(
+    source: &TestMember,
+    link: Link,
+    user: Option<&'static str>,
+) -> impl Fn(&str) -> ClientBuilder + Clone + use<> {
     let port = source.port();
     let connect = move |_| std::future::ready(link.connect(|| port.connect()));
     move |endpoint| {
@@ -135,7 +139,7 @@ fn client(source: &Rig, link: Link, user: Option<&'static str>) -> impl Fn(&str)
     }
 }
 
-fn is_fenced(source: &Rig) -> bool {
+fn is_fenced(source: &TestMember) -> bool {
     source.member.node.view().all_alarms().next().is_some()
 }
 

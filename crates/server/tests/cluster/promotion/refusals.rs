@@ -4,11 +4,11 @@ use stentor_proto::relaypb::PromoteRequest;
 use stentor_proto::relaypb::status_response::State;
 
 use super::{FLAGS, FORCE, Options, PROMOTE, Standby, is_fenced, refused_for};
-use crate::harness::Rig;
+use crate::harness::TestMember;
 
 #[tokio::test(start_paused = true)]
 async fn only_a_complete_and_durable_copy_is_promoted() {
-    let source = Rig::start(&FLAGS).await;
+    let source = TestMember::start(&FLAGS).await;
     let revision = source.put("k", "v").await;
     let in_memory = Standby::start(&source, 1, Options { is_in_memory: true, ..Options::default() }).await;
     refused_for(in_memory.promote(1, FORCE).await, "--data-dir");
@@ -27,7 +27,7 @@ async fn only_a_complete_and_durable_copy_is_promoted() {
 
 #[tokio::test(start_paused = true)]
 async fn a_dry_run_changes_nothing() {
-    let source = Rig::start(&FLAGS).await;
+    let source = TestMember::start(&FLAGS).await;
     source.put("k", "v").await;
     source.grant(1, 60).await;
     let standby = Standby::start(&source, 1, Options::default()).await;
@@ -39,7 +39,7 @@ async fn a_dry_run_changes_nothing() {
 
 #[tokio::test(start_paused = true)]
 async fn at_most_one_relay_takes_over() {
-    let source = Rig::start(&FLAGS).await;
+    let source = TestMember::start(&FLAGS).await;
     let one = Standby::start(&source, 1, Options::default()).await;
     let other = Standby::start(&source, 3, Options::default()).await;
     // Members with different numbers draw different fence ids.
@@ -52,7 +52,7 @@ async fn at_most_one_relay_takes_over() {
 
 #[tokio::test(start_paused = true)]
 async fn force_is_refused_while_another_member_reaches_the_source() {
-    let source = Rig::start(&FLAGS).await;
+    let source = TestMember::start(&FLAGS).await;
     let standby = Standby::launch(&source, 3, Options { cut_off: Some("m3"), ..Options::default() }).await;
     standby.set_linked(true);
     standby.until_state(1, State::Relaying).await;

@@ -11,12 +11,12 @@ use stentor_proto::relaypb::status_response::State;
 use tokio::time::sleep;
 
 use super::{FLAGS, Options, PROMOTE, Standby};
-use crate::harness::{Rig, until};
+use crate::harness::{TestMember, until};
 use crate::watch::client::{Watching, everything, from};
 
 #[tokio::test(start_paused = true)]
 async fn each_new_leader_continues_the_copy() {
-    let source = Rig::start(&FLAGS).await;
+    let source = TestMember::start(&FLAGS).await;
     let mut standby = Standby::start(&source, 3, Options::default()).await;
     for round in 0..4 {
         let leader = standby.cluster.until_leader(&[1, 2, 3]).await;
@@ -51,7 +51,7 @@ impl Observer for Isolate {
 
 #[tokio::test(start_paused = true)]
 async fn a_new_leader_completes_the_first_copy() {
-    let source = Rig::start(&FLAGS).await;
+    let source = TestMember::start(&FLAGS).await;
     for n in 0..6 {
         source.put(&format!("/{n}"), vec![n; 400 << 10]).await;
     }
@@ -74,7 +74,7 @@ async fn a_new_leader_completes_the_first_copy() {
 
 #[tokio::test(start_paused = true)]
 async fn the_status_shows_the_lag_and_the_watchers_of_each_member() {
-    let source = Rig::start(&FLAGS).await;
+    let source = TestMember::start(&FLAGS).await;
     let standby = Standby::start(&source, 3, Options::default()).await;
     let member = standby.cluster.until_leader(&[1, 2, 3]).await % 3 + 1;
     let mut watching = Watching::open(standby.cluster.channel(member)).await;
@@ -102,7 +102,7 @@ async fn the_status_shows_the_lag_and_the_watchers_of_each_member() {
 
 #[tokio::test(start_paused = true)]
 async fn a_leader_without_the_source_lets_another_member_try() {
-    let source = Rig::start(&FLAGS).await;
+    let source = TestMember::start(&FLAGS).await;
     let standby = Standby::start(&source, 3, Options::default()).await;
     let leader = standby.cluster.until_leader(&[1, 2, 3]).await;
     standby.set_linked(false);
@@ -114,7 +114,7 @@ async fn a_leader_without_the_source_lets_another_member_try() {
 
 #[tokio::test(start_paused = true)]
 async fn a_listed_revision_is_compacted_by_a_promotion_even_if_it_is_the_newest() {
-    let source = Rig::start(&FLAGS).await;
+    let source = TestMember::start(&FLAGS).await;
     source.put("k", "v").await;
     source.kv().delete_range(DeleteRangeRequest { key: "k".into(), ..Default::default() }).await.unwrap();
     source.kv().compact(CompactionRequest { revision: 3, physical: false }).await.unwrap();
@@ -127,7 +127,7 @@ async fn a_listed_revision_is_compacted_by_a_promotion_even_if_it_is_the_newest(
 
 #[tokio::test(start_paused = true)]
 async fn a_fenced_source_is_not_copied() {
-    let source = Rig::start(&FLAGS).await;
+    let source = TestMember::start(&FLAGS).await;
     source.put("k", "outdated").await;
     let promoted = Standby::start(&source, 1, Options::default()).await;
     promoted.promote(1, PROMOTE).await.unwrap();

@@ -13,7 +13,7 @@ use stentor_proto::etcdserverpb::{
 use tokio::time::sleep;
 
 use super::{put_until_done, start_three};
-use crate::harness::{PATIENCE, get, prefixed, put};
+use crate::harness::{TIMEOUT, get, prefixed, put};
 use crate::processes::{channel, kv, unstarted};
 
 const KEYS: usize = 60;
@@ -40,7 +40,7 @@ async fn add_voter(alone: &Server) -> Server {
     new.peer =
         Some(Peer { cluster: format!("{}={},new={url}", old.name, old.peer_ur_ls[0]), ..Peer::alone("new", &url) });
     new.restart().unwrap();
-    let due = Instant::now() + PATIENCE;
+    let due = Instant::now() + TIMEOUT;
     while let Err(error) = cluster.member_promote(MemberPromoteRequest { id }).await {
         assert!(Instant::now() < due, "{error}");
         sleep(Duration::from_millis(50)).await;

@@ -10,7 +10,7 @@ use stentor_harness::programs::{self, Release};
 
 use super::tool::Tool;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn run(tool: &Tool, command: &str) -> Result<String> {
     tool.run(&command.split(' ').collect::<Vec<_>>())
@@ -60,7 +60,7 @@ async fn a_relay_takes_over_from_etcd_with_users_and_leases() -> Result<()> {
         run(&new, "user grant-role relay root")?;
         assert_eq!(new.json(&["relay", "status"])?[0]["state"], "relay");
 
-        let client = Client::builder([relay.endpoint()]).credentials("root", "r").call_timeout(PATIENCE).build()?;
+        let client = Client::builder([relay.endpoint()]).credentials("root", "r").call_timeout(TIMEOUT).build()?;
         let mut watch = client.watch(KeyRange::key("k")).await?;
         let tool = as_root(&relay);
         let promotion = tokio::task::spawn_blocking(move || tool.json(&["relay", "promote"]));
@@ -73,7 +73,7 @@ async fn a_relay_takes_over_from_etcd_with_users_and_leases() -> Result<()> {
         let promoted = promotion.await??;
         println!("{}: {promoted}", etcd.display());
         while seen.len() < written.len() {
-            if let WatchItem::Events(batch) = tokio::time::timeout(PATIENCE, watch.next()).await?.context("ended")?? {
+            if let WatchItem::Events(batch) = tokio::time::timeout(TIMEOUT, watch.next()).await?.context("ended")?? {
                 seen.extend(batch.iter().map(|event| event.revision()));
             }
         }

@@ -10,7 +10,7 @@ use stentor_harness::programs::{self, Release};
 
 use super::tool::Tool;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Keeps the copy in memory, like a relay without `--data-dir`.
 const IN_MEMORY: &str = "--data-dir=";
@@ -67,7 +67,7 @@ type Seen = (i64, EventKind, Vec<u8>, Vec<u8>);
 async fn events(watch: &mut Watch, last: Revision) -> Result<Vec<Seen>> {
     let mut seen: Vec<Seen> = Vec::new();
     while seen.last().is_none_or(|(revision, ..)| *revision < last.get()) {
-        let item = tokio::time::timeout(PATIENCE, watch.next()).await.context("no event")?;
+        let item = tokio::time::timeout(TIMEOUT, watch.next()).await.context("no event")?;
         match item.context("the watch has ended")?? {
             WatchItem::Events(batch) => seen.extend(batch.iter().map(|event| {
                 let (key, value) = (event.kv().key().to_vec(), event.kv().value().to_vec());
@@ -83,8 +83,8 @@ async fn events(watch: &mut Watch, last: Revision) -> Result<Vec<Seen>> {
 async fn watches_are_complete_after_kills_of_source_and_relay() -> Result<()> {
     for flags in [&[IN_MEMORY][..], &[]] {
         let (mut source, mut relay) = start(&programs::etcd_or_stentor(), flags)?;
-        let client = Client::builder([relay.endpoint()]).call_timeout(PATIENCE).build()?;
-        let direct = Client::builder([source.endpoint()]).call_timeout(PATIENCE).build()?;
+        let client = Client::builder([relay.endpoint()]).call_timeout(TIMEOUT).build()?;
+        let direct = Client::builder([source.endpoint()]).call_timeout(TIMEOUT).build()?;
         let mut watch = client.watch(KeyRange::all()).from(Revision::FIRST.next()).await?;
         let mut last = Revision::FIRST;
         for round in 0..6 {
@@ -125,7 +125,7 @@ fn a_copy_on_disk_keeps_its_prefix() -> Result<()> {
 #[tokio::test]
 async fn a_copy_that_compaction_has_overtaken_is_kept_and_can_be_promoted() -> Result<()> {
     let (mut source, mut relay) = start(&programs::etcd_or_stentor(), &[])?;
-    let connect = |server: &Server| Client::builder([server.endpoint()]).call_timeout(PATIENCE).build();
+    let connect = |server: &Server| Client::builder([server.endpoint()]).call_timeout(TIMEOUT).build();
     let (client, direct) = (connect(&relay)?, connect(&source)?);
     for copied in ["first", "second"] {
         client.put("k", copied).await?;

@@ -12,7 +12,7 @@ use stentor_harness::network::Proxy;
 use stentor_harness::process::Server;
 use stentor_harness::programs::Version;
 
-use super::rig::within;
+use super::fixture::within;
 
 const ROOT: &str = "root";
 const ROOT_PASSWORD: &str = "secret";

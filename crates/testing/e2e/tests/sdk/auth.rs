@@ -13,7 +13,7 @@ use stentor_proto::etcdserverpb::{
 use tonic::Request;
 use tonic::transport::Channel;
 
-use super::rig::within;
+use super::fixture::within;
 
 const USER: &str = "root";
 const PASSWORD: &str = "secret";

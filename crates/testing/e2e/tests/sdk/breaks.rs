@@ -11,7 +11,7 @@ use stentor_harness::network::Mode;
 use stentor_harness::programs::Version;
 use stentor_harness::settings::seed;
 
-use super::rig::{Reader, Rig, at, until};
+use super::fixture::{Fixture, Reader, at, until};
 
 /// Number of consecutive faults, each after a few writes.
 const ROUNDS: usize = 12;
@@ -35,7 +35,7 @@ enum Fault {
 
 const FAULTS: [Fault; 6] = [Fault::Cut, Fault::CutWithin, Fault::Slow, Fault::Refused, Fault::Killed, Fault::Swapped];
 
-async fn watch_all(rig: &Rig, from: i64) -> Result<Vec<Reader>> {
+async fn watch_all(fixture: &Fixture, from: i64) -> Result<Vec<Reader>> {
     let ranges = [
         KeyRange::key("/task/10.0.0.1"),
         KeyRange::segment("/task/10.0.0.1"),
@@ -46,7 +46,7 @@ async fn watch_all(rig: &Rig, from: i64) -> Result<Vec<Reader>> {
     ];
     let mut readers = Vec::new();
     for (number, range) in ranges.into_iter().enumerate() {
-        let watch = rig.client.watch(range).prev_kv().notices().progress();
+        let watch = fixture.client.watch(range).prev_kv().notices().progress();
         // Start now, at a past revision, and after a revision.
         readers.push(match number % 3 {
             0 => Reader::new(watch.await?, from),
@@ -57,75 +57,75 @@ async fn watch_all(rig: &Rig, from: i64) -> Result<Vec<Reader>> {
     Ok(readers)
 }
 
-async fn write(rig: &mut Rig, random: &mut StdRng) -> Result<i64> {
+async fn write(fixture: &mut Fixture, random: &mut StdRng) -> Result<i64> {
     const KEYS: [&str; 6] =
         ["/task/10.0.0.1", "/task/10.0.0.1/a", "/task/10.0.0.1/c", "/task/10.0.0.10", "/task/10.0.0.10/a", "/other"];
     let mut revision = 0;
     for number in 0..random.random_range(3..12) {
         let key = KEYS[random.random_range(0..KEYS.len())];
         revision = match random.random_range(0..4) {
-            0 => rig.delete(key).await?,
-            _ => rig.put(key, &format!("{number}")).await?,
+            0 => fixture.delete(key).await?,
+            _ => fixture.put(key, &format!("{number}")).await?,
         };
     }
     // This write matches all watches except one. They can wait for its revision.
-    rig.put("/task/10.0.0.1", &format!("after {revision}")).await
+    fixture.put("/task/10.0.0.1", &format!("after {revision}")).await
 }
 
-async fn inject(rig: &mut Rig, fault: Fault, random: &mut StdRng) -> Result<()> {
+async fn inject(fixture: &mut Fixture, fault: Fault, random: &mut StdRng) -> Result<()> {
     match fault {
         Fault::Cut => {
-            write(rig, random).await?;
-            rig.proxies.iter().for_each(|proxy| proxy.cut());
+            write(fixture, random).await?;
+            fixture.proxies.iter().for_each(|proxy| proxy.cut());
         }
         Fault::CutWithin => {
-            for proxy in &rig.proxies {
+            for proxy in &fixture.proxies {
                 proxy.cut_after(random.random_range(1..400));
             }
             // The streams use one or both proxies.
-            while rig.proxies.iter().all(|proxy| proxy.will_cut()) {
-                write(rig, random).await?;
+            while fixture.proxies.iter().all(|proxy| proxy.will_cut()) {
+                write(fixture, random).await?;
             }
-            rig.proxies.iter().for_each(|proxy| proxy.heal());
+            fixture.proxies.iter().for_each(|proxy| proxy.heal());
         }
         Fault::Slow => {
-            rig.proxies.iter().for_each(|proxy| proxy.set(Mode::Slow(Duration::from_millis(20))));
-            write(rig, random).await?;
-            rig.proxies.iter().for_each(|proxy| proxy.cut());
-            write(rig, random).await?;
+            fixture.proxies.iter().for_each(|proxy| proxy.set(Mode::Slow(Duration::from_millis(20))));
+            write(fixture, random).await?;
+            fixture.proxies.iter().for_each(|proxy| proxy.cut());
+            write(fixture, random).await?;
         }
         Fault::Refused => {
-            rig.proxies.iter().for_each(|proxy| proxy.set(Mode::Down));
-            until("no connection", || rig.proxies.iter().all(|proxy| proxy.connections() == 0)).await?;
-            write(rig, random).await?;
+            fixture.proxies.iter().for_each(|proxy| proxy.set(Mode::Down));
+            until("no connection", || fixture.proxies.iter().all(|proxy| proxy.connections() == 0)).await?;
+            write(fixture, random).await?;
         }
-        Fault::Killed => rig.kill_and_restart().await?,
+        Fault::Killed => fixture.kill_and_restart().await?,
         Fault::Swapped => {
-            rig.proxies[0].set(Mode::Down);
-            write(rig, random).await?;
-            rig.proxies[1].cut();
-            write(rig, random).await?;
-            rig.proxies[0].set(Mode::Open);
-            rig.proxies[1].set(Mode::Down);
+            fixture.proxies[0].set(Mode::Down);
+            write(fixture, random).await?;
+            fixture.proxies[1].cut();
+            write(fixture, random).await?;
+            fixture.proxies[0].set(Mode::Open);
+            fixture.proxies[1].set(Mode::Down);
         }
     }
     Ok(())
 }
 
 async fn watches_survive_faults(binary: &Path) -> Result<()> {
-    let mut rig = Rig::start(binary).await?;
+    let mut fixture = Fixture::start(binary).await?;
     // Each release gets other writes and cuts.
     let (_, minor, _) = Version::of(binary)?.number;
     let random = &mut StdRng::seed_from_u64(seed(1).wrapping_add(minor.into()));
-    let from = write(&mut rig, random).await?;
-    let mut readers = watch_all(&rig, from).await?;
+    let from = write(&mut fixture, random).await?;
+    let mut readers = watch_all(&fixture, from).await?;
     for round in 0..ROUNDS {
         let fault = FAULTS[round % FAULTS.len()];
         let resumed: Vec<_> = readers.iter().map(Reader::resumes).collect();
-        inject(&mut rig, fault, random).await?;
-        rig.proxies.iter().for_each(|proxy| proxy.set(Mode::Open));
-        let last = write(&mut rig, random).await?;
-        let history = rig.history(last).await?;
+        inject(&mut fixture, fault, random).await?;
+        fixture.proxies.iter().for_each(|proxy| proxy.set(Mode::Open));
+        let last = write(&mut fixture, random).await?;
+        let history = fixture.history(last).await?;
         for (reader, before) in readers.iter_mut().zip(resumed) {
             reader.wait_for_history(&history).await?;
             if !matches!(fault, Fault::CutWithin | Fault::Swapped) {

@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use stentor_client::{Client, Entry, KeyRange, Snapshot};
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::rig::{Rig, at, within};
+use super::fixture::{Fixture, at, within};
 
 #[path = "../../../../client/examples/config.rs"]
 mod config;
@@ -35,12 +35,12 @@ with_each_server!(
 
 async fn the_controller_keeps_all_routes(binary: &Path) -> Result<()> {
     const SITES: u16 = 60;
-    let mut rig = Rig::start(binary).await?;
+    let mut fixture = Fixture::start(binary).await?;
     let (stop, stopped) = oneshot::channel::<()>();
-    let client = rig.client.clone();
+    let client = fixture.client.clone();
     let running = tokio::spawn(async move { controller::run(&client, stopped).await });
-    let sites = rig.client.json::<controller::Site>("/sites/");
-    let routes = rig.client.json::<String>("/routes/").reflect().start();
+    let sites = fixture.client.json::<controller::Site>("/sites/");
+    let routes = fixture.client.json::<String>("/routes/").reflect().start();
     let mut expected = BTreeMap::new();
     let mut put = async |name: u16, port: u16| {
         expected.insert(format!("{name:02}"), format!("http://a:{port}"));
@@ -55,7 +55,7 @@ async fn the_controller_keeps_all_routes(binary: &Path) -> Result<()> {
     for name in (0..SITES).step_by(2) {
         put(name, 81).await?;
     }
-    rig.kill_and_restart().await?;
+    fixture.kill_and_restart().await?;
     for name in (0..SITES).step_by(3) {
         put(name, 82).await?;
     }
@@ -73,7 +73,7 @@ async fn the_controller_keeps_all_routes(binary: &Path) -> Result<()> {
 }
 
 async fn instances_see_each_other(binary: &Path) -> Result<()> {
-    let mut rig = Rig::start(binary).await?;
+    let mut fixture = Fixture::start(binary).await?;
     let run = |client: Client, address: &'static str| {
         let (show, shown) = watch::channel(Vec::new());
         let run = async move {
@@ -84,11 +84,11 @@ async fn instances_see_each_other(binary: &Path) -> Result<()> {
         };
         (tokio::spawn(run), shown)
     };
-    let (first, mut seen_by_first) = run(rig.client.clone(), "a");
-    let (second, mut seen_by_second) = run(rig.client.clone(), "b");
+    let (first, mut seen_by_first) = run(fixture.client.clone(), "a");
+    let (second, mut seen_by_second) = run(fixture.client.clone(), "b");
     within("two instances", seen_by_first.wait_for(|seen| *seen == ["a", "b"])).await??;
-    rig.kill_and_restart().await?;
-    let (third, mut seen_by_third) = run(rig.client.clone(), "c");
+    fixture.kill_and_restart().await?;
+    let (third, mut seen_by_third) = run(fixture.client.clone(), "c");
     for seen in [&mut seen_by_first, &mut seen_by_second, &mut seen_by_third] {
         within("three instances", seen.wait_for(|seen| *seen == ["a", "b", "c"])).await??;
     }
@@ -99,42 +99,42 @@ async fn instances_see_each_other(binary: &Path) -> Result<()> {
 }
 
 async fn settings_are_applied_in_order(binary: &Path) -> Result<()> {
-    let mut rig = Rig::start(binary).await?;
+    let mut fixture = Fixture::start(binary).await?;
     let (apply, mut applied) = mpsc::unbounded_channel();
-    let client = rig.client.clone();
+    let client = fixture.client.clone();
     let running = tokio::spawn(async move { config::run(&client, |settings| drop(apply.send(settings))).await });
     let mut next = async || within("settings", applied.recv()).await?.context("it has ended");
     assert_eq!(next().await?, config::Settings::default());
     let settings = |limit| config::Settings { limit, greeting: "Hello".to_owned() };
-    let stored = rig.client.json("/config/");
+    let stored = fixture.client.json("/config/");
     stored.put("app", &settings(1)).await?;
     assert_eq!(next().await?, settings(1));
-    rig.put("/config/app", "a typo").await?;
-    rig.kill_and_restart().await?;
+    fixture.put("/config/app", "a typo").await?;
+    fixture.kill_and_restart().await?;
     stored.put("app", &settings(2)).await?;
     assert_eq!(next().await?, settings(2));
     stored.delete("app").await?;
     assert_eq!(next().await?, config::Settings::default());
-    rig.client.close().await?;
+    fixture.client.close().await?;
     within("the end", running).await???;
     Ok(())
 }
 
 async fn each_invoice_is_sent_once(binary: &Path) -> Result<()> {
     const INVOICES: u32 = 300;
-    let mut rig = Rig::start(binary).await?;
+    let mut fixture = Fixture::start(binary).await?;
     let run = |name: &'static str| {
-        let client = rig.client.clone();
+        let client = fixture.client.clone();
         tokio::spawn(async move { leader::run(&client, name, INVOICES).await })
     };
     let programs = [run("one"), run("two")];
-    let invoices = rig.client.reflect(KeyRange::prefix("/invoices/")).start();
+    let invoices = fixture.client.reflect(KeyRange::prefix("/invoices/")).start();
     within("some invoices", invoices.wait_until(|invoices| invoices.len() >= 50)).await??;
-    rig.kill_and_restart().await?;
+    fixture.kill_and_restart().await?;
     for program in programs {
         within("the end", program).await???;
     }
-    let invoices = rig.client.list(KeyRange::prefix("/invoices/")).await?;
+    let invoices = fixture.client.list(KeyRange::prefix("/invoices/")).await?;
     let numbers: Vec<_> = invoices.pairs().iter().map(|invoice| text(invoice.key())).collect();
     let expected: Vec<_> = (1..=INVOICES).map(|number| format!("/invoices/{number:06}")).collect();
     assert_eq!(numbers, expected);
@@ -144,8 +144,8 @@ async fn each_invoice_is_sent_once(binary: &Path) -> Result<()> {
 
 async fn all_keys_are_copied(binary: &Path) -> Result<()> {
     const KEYS: usize = 20_000;
-    let mut rig = Rig::start(binary).await?;
-    let [old, new] = ["/old/", "/new/"].map(|prefix| rig.client.namespaced(prefix));
+    let mut fixture = Fixture::start(binary).await?;
+    let [old, new] = ["/old/", "/new/"].map(|prefix| fixture.client.namespaced(prefix));
     old.put_all((0..KEYS).map(|n| (format!("{n:05}"), format!("value {n}")))).await?;
     let running = tokio::spawn({
         let (old, new) = (old.clone(), new.clone());
@@ -153,7 +153,7 @@ async fn all_keys_are_copied(binary: &Path) -> Result<()> {
     });
     let copied = new.reflect(KeyRange::all()).start();
     within("some copies", copied.wait_until(|copied| !copied.is_empty())).await??;
-    rig.kill_and_restart().await?;
+    fixture.kill_and_restart().await?;
     // Later changes are not copied.
     old.put("00000", "changed").await?;
     let (keys, revision) = within("the end", running).await???;
@@ -169,18 +169,18 @@ async fn all_keys_are_copied(binary: &Path) -> Result<()> {
 
 async fn each_user_gets_all_messages(binary: &Path) -> Result<()> {
     const USERS: usize = 2000;
-    let mut rig = Rig::start(binary).await?;
-    let begin = rig.put("/begin", "").await?;
+    let mut fixture = Fixture::start(binary).await?;
+    let begin = fixture.put("/begin", "").await?;
     let (deliver, mut delivered) = mpsc::unbounded_channel();
-    let client = rig.client.clone();
+    let client = fixture.client.clone();
     let running = tokio::spawn(async move { watches::run(&client, USERS, at(begin), deliver).await });
-    let send = async |message: &str| rig.client.put_all((0..USERS).map(|user| (inbox(user), message))).await;
+    let send = async |message: &str| fixture.client.put_all((0..USERS).map(|user| (inbox(user), message))).await;
     send("1").await?;
     send("2").await?;
     // The first messages are still being delivered.
     within("a message", delivered.recv()).await?.context("it has ended")?;
-    rig.kill_and_restart().await?;
-    let client = rig.client.clone();
+    fixture.kill_and_restart().await?;
+    let client = fixture.client.clone();
     client.put_all((0..USERS).map(|user| (inbox(user), "3"))).await?;
     let mut received = vec![String::new(); USERS];
     for _ in 1..3 * USERS {

@@ -12,7 +12,7 @@ use stentor_proto::v3electionpb::{
 use stentor_proto::v3lockpb::{LockRequest, UnlockRequest};
 use tonic::{Code, Status};
 
-use super::rig::{Rig, within};
+use super::fixture::{Fixture, within};
 
 async fn lock(direct: &Direct, lease: i64) -> Result<String, Status> {
     let answer = direct.lock.clone().lock(LockRequest { name: "/l".into(), lease }).await?.into_inner();
@@ -49,17 +49,17 @@ fn refused<T>(result: Result<T, Status>, text: &str) -> Result<()> {
     Ok(())
 }
 
-async fn grant(rig: &mut Rig, ids: std::ops::RangeInclusive<i64>) -> Result<()> {
+async fn grant(fixture: &mut Fixture, ids: std::ops::RangeInclusive<i64>) -> Result<()> {
     for id in ids {
-        rig.direct.lease.lease_grant(LeaseGrantRequest { id, ttl: 600 }).await?;
+        fixture.direct.lease.lease_grant(LeaseGrantRequest { id, ttl: 600 }).await?;
     }
     Ok(())
 }
 
 /// Waits until `count` keys are in the queue of the lock.
-async fn queued(rig: &Rig, count: usize) -> Result<()> {
+async fn queued(fixture: &Fixture, count: usize) -> Result<()> {
     let waiting = async {
-        while rig.client.list(stentor_client::KeyRange::prefix("/l/")).await?.pairs().len() != count {
+        while fixture.client.list(stentor_client::KeyRange::prefix("/l/")).await?.pairs().len() != count {
             tokio::time::sleep(std::time::Duration::from_millis(5)).await;
         }
         anyhow::Ok(())
@@ -68,23 +68,23 @@ async fn queued(rig: &Rig, count: usize) -> Result<()> {
 }
 
 async fn locks_are_shared_with_our_client(binary: &Path) -> Result<()> {
-    let mut rig = Rig::start(binary).await?;
-    grant(&mut rig, 1..=3).await?;
-    refused(lock(&rig.direct, 99).await, EtcdError::LeaseNotFound.text())?;
-    refused(unlock(&rig.direct, "").await, EtcdError::EmptyKey.text())?;
-    unlock(&rig.direct, "missing").await?;
-    assert_eq!(lock(&rig.direct, 1).await?, "/l/1");
-    assert_eq!(lock(&rig.direct, 1).await?, "/l/1", "the lease holds the lock already");
+    let mut fixture = Fixture::start(binary).await?;
+    grant(&mut fixture, 1..=3).await?;
+    refused(lock(&fixture.direct, 99).await, EtcdError::LeaseNotFound.text())?;
+    refused(unlock(&fixture.direct, "").await, EtcdError::EmptyKey.text())?;
+    unlock(&fixture.direct, "missing").await?;
+    assert_eq!(lock(&fixture.direct, 1).await?, "/l/1");
+    assert_eq!(lock(&fixture.direct, 1).await?, "/l/1", "the lease holds the lock already");
 
     // Order in the queue: the service, our client, the service.
-    let ours = tokio::spawn(rig.client.lock("/l").into_future());
-    queued(&rig, 2).await?;
+    let ours = tokio::spawn(fixture.client.lock("/l").into_future());
+    queued(&fixture, 2).await?;
     let last = tokio::spawn({
-        let direct = rig.direct.clone();
+        let direct = fixture.direct.clone();
         async move { lock(&direct, 2).await }
     });
-    queued(&rig, 3).await?;
-    unlock(&rig.direct, "/l/1").await?;
+    queued(&fixture, 3).await?;
+    unlock(&fixture.direct, "/l/1").await?;
     let guard = within("the lock", ours).await???;
     ensure!(!last.is_finished(), "only one client holds the lock");
     guard.unlock().await?;
@@ -92,21 +92,21 @@ async fn locks_are_shared_with_our_client(binary: &Path) -> Result<()> {
 
     // A caller that gives up leaves the queue.
     let given_up = tokio::spawn({
-        let direct = rig.direct.clone();
+        let direct = fixture.direct.clone();
         async move { lock(&direct, 3).await }
     });
-    queued(&rig, 2).await?;
+    queued(&fixture, 2).await?;
     given_up.abort();
-    queued(&rig, 1).await?;
-    rig.direct.lease.lease_revoke(LeaseRevokeRequest { id: 2 }).await?;
-    assert_eq!(lock(&rig.direct, 3).await?, "/l/3");
+    queued(&fixture, 1).await?;
+    fixture.direct.lease.lease_revoke(LeaseRevokeRequest { id: 2 }).await?;
+    assert_eq!(lock(&fixture.direct, 3).await?, "/l/3");
     Ok(())
 }
 
 async fn elections_are_shared_with_our_client(binary: &Path) -> Result<()> {
-    let mut rig = Rig::start(binary).await?;
-    grant(&mut rig, 1..=2).await?;
-    let direct = rig.direct.clone();
+    let mut fixture = Fixture::start(binary).await?;
+    grant(&mut fixture, 1..=2).await?;
+    let direct = fixture.direct.clone();
     refused(leader(&direct).await, "election: no leader")?;
     refused(campaign(&direct, 99, "x").await, EtcdError::LeaseNotFound.text())?;
     refused(proclaim(&direct, None, "x").await, "\"leader\" field must be provided")?;
@@ -121,7 +121,7 @@ async fn elections_are_shared_with_our_client(binary: &Path) -> Result<()> {
     assert_eq!(next().await?, "uno");
     proclaim(&direct, Some(leading.clone()), "busy").await?;
     assert_eq!(next().await?, "busy");
-    let ours = tokio::spawn(rig.client.election("/e").campaign("ours").into_future());
+    let ours = tokio::spawn(fixture.client.election("/e").campaign("ours").into_future());
     direct.election.clone().resign(ResignRequest { leader: Some(leading.clone()) }).await?;
     let ours = within("our leadership", ours).await???;
     assert_eq!(next().await?, "ours");

@@ -9,7 +9,7 @@ use stentor_client::{Client, KeyRange, Observation, OwnershipLoss};
 use stentor_harness::process::{Running, Signal, ctl_command};
 use stentor_harness::programs::{self, Release};
 
-use super::rig::{Rig, within};
+use super::fixture::{Fixture, within};
 
 /// Sends SIGINT, like Ctrl-C. etcdctl then releases its lock or leadership.
 fn interrupt(etcdctl: Running) {
@@ -40,13 +40,13 @@ async fn leader(leaders: &mut Observation) -> Result<Option<String>> {
 
 /// Uses only our client, across a restart of the server.
 async fn locks_are_exclusive(binary: &Path) -> Result<()> {
-    let mut rig = Rig::start(binary).await?;
-    let other = Client::connect([rig.server.endpoint()]).await?;
-    let guard = rig.client.lock("/l").await?;
+    let mut fixture = Fixture::start(binary).await?;
+    let other = Client::connect([fixture.server.endpoint()]).await?;
+    let guard = fixture.client.lock("/l").await?;
     ensure!(other.lock("/l").try_lock().await?.is_none(), "the lock is held");
     let waiting = tokio::spawn(other.lock("/l").into_future());
-    queued(&rig.client, "/l/", 2).await?;
-    rig.kill_and_restart().await?;
+    queued(&fixture.client, "/l/", 2).await?;
+    fixture.kill_and_restart().await?;
     ensure!(guard.txn().then(put("/done", "1")).await?.succeeded, "the lock is held through a restart");
     ensure!(!waiting.is_finished(), "only one client holds the lock");
     let fence = guard.fence();
@@ -54,12 +54,12 @@ async fn locks_are_exclusive(binary: &Path) -> Result<()> {
     let guard = within("the lock", waiting).await???;
     ensure!(guard.fence() > fence);
     let lost = guard.lost();
-    rig.delete(std::str::from_utf8(guard.key())?).await?;
+    fixture.delete(std::str::from_utf8(guard.key())?).await?;
     ensure!(matches!(within("the loss", lost).await?, OwnershipLoss::Deleted));
 
     // Uses the client's transactions as well.
     let mut adding = tokio::task::JoinSet::new();
-    for client in [&rig.client, &other, &rig.client, &other] {
+    for client in [&fixture.client, &other, &fixture.client, &other] {
         let client = client.clone();
         adding.spawn(async move {
             for _ in 0..10 {
@@ -81,11 +81,11 @@ async fn locks_are_exclusive(binary: &Path) -> Result<()> {
 
 /// Uses our client and etcdctl in the same queue.
 async fn share_with_etcdctl(server: &Path, etcdctl: &Path) -> Result<()> {
-    let rig = Rig::start(server).await?;
+    let fixture = Fixture::start(server).await?;
     let start = |arguments: &[&str]| {
-        Running::start(ctl_command(etcdctl).args(["--endpoints", &rig.server.address()]).args(arguments))
+        Running::start(ctl_command(etcdctl).args(["--endpoints", &fixture.server.address()]).args(arguments))
     };
-    let client = &rig.client;
+    let client = &fixture.client;
 
     // Order in the queue: ours, theirs, ours.
     let guard = client.lock("/l").await?;

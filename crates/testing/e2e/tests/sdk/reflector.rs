@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use stentor_client::{KeyRange, KeyValue, Reflector, Revision, Snapshot, Subscription, SubscriptionItem};
 use tokio::task::JoinHandle;
 
-use super::rig::{Rig, at, within};
+use super::fixture::{Fixture, at, within};
 
 type Pairs = BTreeMap<Vec<u8>, (Vec<u8>, Revision)>;
 
@@ -41,8 +41,8 @@ fn entry(pair: &KeyValue) -> (Vec<u8>, (Vec<u8>, Revision)) {
 }
 
 /// Returns the pairs in the store.
-async fn listed(rig: &Rig) -> Result<Pairs> {
-    let list = within("a list", async { rig.client.list(KeyRange::prefix("/r/")).await }).await??;
+async fn listed(fixture: &Fixture) -> Result<Pairs> {
+    let list = within("a list", async { fixture.client.list(KeyRange::prefix("/r/")).await }).await??;
     Ok(list.pairs().iter().map(entry).collect())
 }
 
@@ -51,50 +51,51 @@ async fn wait_for(copy: &Reflector, revision: i64) -> Result<()> {
 }
 
 async fn reflectors_match_the_store(binary: &Path) -> Result<()> {
-    let mut rig = Rig::start(binary).await?;
+    let mut fixture = Fixture::start(binary).await?;
     for number in 0..50 {
-        rig.put(&format!("/r/{number}"), "0").await?;
+        fixture.put(&format!("/r/{number}"), "0").await?;
     }
     // Use several pages.
-    let copy = rig.client.reflect(KeyRange::prefix("/r/")).page_entries(20).start();
+    let copy = fixture.client.reflect(KeyRange::prefix("/r/")).page_entries(20).start();
     within("the list", copy.ready()).await??;
     let (snapshot, changes) = copy.subscribe();
     ensure!(snapshot.len() == 50, "{snapshot:?}");
-    let seen = rig.put("/r/0", "1").await?;
+    let seen = fixture.put("/r/0", "1").await?;
     let end_of_gap = seen + 200;
     let reader = apply_changes(&snapshot, changes, end_of_gap);
     wait_for(&copy, seen).await?;
 
     // The reflector resumes its watch after a restart.
-    rig.kill_and_restart().await?;
-    rig.delete("/r/1").await?;
-    let mut last = rig.put("/r/new", "1").await?;
+    fixture.kill_and_restart().await?;
+    fixture.delete("/r/1").await?;
+    let mut last = fixture.put("/r/new", "1").await?;
     wait_for(&copy, last).await?;
     ensure!(copy.status().lists == 1, "unnecessary list: {:?}", copy.status());
 
     // The reflector lists the keys again after a compaction beyond its position, and reports the differences.
-    rig.cut_off(async |rig| {
-        rig.delete("/r/2").await?;
-        rig.put("/r/3", "2").await?;
-        rig.put("/r/newer", "1").await?;
-        while last < end_of_gap {
-            last = rig.put("/r/4", "3").await?;
-        }
-        rig.compact(last).await
-    })
-    .await?;
+    fixture
+        .cut_off(async |fixture| {
+            fixture.delete("/r/2").await?;
+            fixture.put("/r/3", "2").await?;
+            fixture.put("/r/newer", "1").await?;
+            while last < end_of_gap {
+                last = fixture.put("/r/4", "3").await?;
+            }
+            fixture.compact(last).await
+        })
+        .await?;
     let (pairs, differences) = within("the changes", reader).await???;
     // Subscribers are notified before the status changes.
     wait_for(&copy, end_of_gap).await?;
     ensure!(copy.status().lists == 2 && differences == 1, "{differences} differences, {:?}", copy.status());
-    let stored = listed(&rig).await?;
+    let stored = listed(&fixture).await?;
     ensure!(pairs == stored, "the changes lead to {pairs:?} instead of {stored:?}");
     // A late subscriber gets the same content and the following changes.
     let (snapshot, late) = copy.subscribe();
     ensure!(snapshot.iter().map(|pair| entry(pair)).collect::<Pairs>() == stored, "{snapshot:?}");
-    let end = rig.put("/r/0", "end").await?;
+    let end = fixture.put("/r/0", "end").await?;
     let (pairs, _) = within("a change", apply_changes(&snapshot, late, end)).await???;
-    ensure!(pairs == listed(&rig).await?, "after the last change");
+    ensure!(pairs == listed(&fixture).await?, "after the last change");
     let read = within("a read", copy.get_linearizable("/r/0")).await??.context("it is there")?;
     ensure!(read.value() == "end", "{read:?}");
     Ok(())

@@ -7,7 +7,7 @@ use futures::future::try_join_all;
 use stentor_client::KeyRange;
 use stentor_harness::programs;
 
-use super::rig::{Reader, Rig, at};
+use super::fixture::{Fixture, Reader, at};
 
 const WATCHES: usize = 10_000;
 /// Maximum number of connections for all watches.
@@ -18,9 +18,9 @@ const RECONNECTS: u64 = 2 * CONNECTIONS as u64;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ten_thousand_watches_survive_a_restart() -> Result<()> {
-    let mut rig = Rig::start(programs::stentor()).await?;
-    let begin = rig.put("/w", "0").await?;
-    let client = &rig.client;
+    let mut fixture = Fixture::start(programs::stentor()).await?;
+    let begin = fixture.put("/w", "0").await?;
+    let client = &fixture.client;
     // Starts them at once, so that the client has to queue them.
     let start = async |number| {
         let range = KeyRange::interval("/w", format!("/x{number}"));
@@ -28,21 +28,21 @@ async fn ten_thousand_watches_survive_a_restart() -> Result<()> {
         anyhow::Ok(Reader::new(watch, begin))
     };
     let mut readers = try_join_all((0..WATCHES).map(start)).await?;
-    let connections: usize = rig.proxies.iter().map(|proxy| proxy.connections()).sum();
+    let connections: usize = fixture.proxies.iter().map(|proxy| proxy.connections()).sum();
     ensure!(connections <= CONNECTIONS, "{connections} connections");
 
-    let accepted = |rig: &Rig| rig.proxies.iter().map(|proxy| proxy.accepted()).sum::<u64>();
-    let before = accepted(&rig);
-    rig.kill_and_restart().await?;
+    let accepted = |fixture: &Fixture| fixture.proxies.iter().map(|proxy| proxy.accepted()).sum::<u64>();
+    let before = accepted(&fixture);
+    fixture.kill_and_restart().await?;
     let ready = Instant::now();
     for reader in &mut readers {
         reader.until("a resume", |progress| progress.resumes > 0).await?;
     }
-    let (elapsed, reconnects) = (ready.elapsed(), accepted(&rig) - before);
+    let (elapsed, reconnects) = (ready.elapsed(), accepted(&fixture) - before);
     println!("{WATCHES} watches resumed within {elapsed:?} of the server's return, over {reconnects} new connections");
     ensure!(reconnects <= RECONNECTS, "{reconnects} connections for {WATCHES} watches to resume");
-    let last = rig.put("/w", "1").await?;
-    let history = rig.history(last).await?;
+    let last = fixture.put("/w", "1").await?;
+    let history = fixture.history(last).await?;
     for reader in &mut readers {
         reader.wait_for_history(&history).await?;
         ensure!(reader.check(&history)? == 1, "one change");

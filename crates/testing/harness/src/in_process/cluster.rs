@@ -21,7 +21,7 @@ use tonic::Status;
 use tonic::transport::Channel;
 
 use super::stall::{Stall, StallingDisk};
-use super::{PATIENCE, Setup, TestMember, until};
+use super::{Setup, TIMEOUT, TestMember, until};
 use crate::cluster::{BoxFuture, Cluster};
 use crate::network::{Mode, Network};
 use crate::requests::prefixed;
@@ -255,7 +255,7 @@ impl TestCluster {
                 sleep(Duration::from_millis(100)).await;
             }
         };
-        timeout(PATIENCE, is_met).await.unwrap();
+        timeout(TIMEOUT, is_met).await.unwrap();
     }
 
     /// Returns the id of a running member.

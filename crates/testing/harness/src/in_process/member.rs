@@ -20,7 +20,7 @@ use stentor_transport::{Listener as _, MemoryPort, TcpAcceptor};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 use tonic::transport::{Channel, Endpoint};
 
-use super::PATIENCE;
+use super::TIMEOUT;
 use crate::cluster::BoxFuture;
 use crate::requests::{prefixed, put, revision};
 
@@ -234,13 +234,13 @@ impl TestMember {
 
     /// Shuts the member down, and closes its audit log.
     pub async fn stop(self) {
-        self.embedded.stop_within(PATIENCE).await;
+        self.embedded.stop_within(TIMEOUT).await;
         drop(self.audit_log);
     }
 
     /// Shuts the member down, and starts it again on the same disks.
     pub async fn restart(self) -> TestMember {
-        self.embedded.stop_within(PATIENCE).await;
+        self.embedded.stop_within(TIMEOUT).await;
         drop(self.audit_log);
         self.setup.disks.close();
         self.setup.start().await

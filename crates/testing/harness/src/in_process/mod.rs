@@ -22,14 +22,14 @@ use tokio::io::DuplexStream;
 use tonic::transport::{Channel, Endpoint};
 
 /// Timeout for steps that take milliseconds in real time, or depend only on timers in paused time.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Waits for a condition, which must be met within [`PATIENCE`].
+/// Waits for a condition, which must be met within [`TIMEOUT`].
 #[track_caller]
 pub fn until(mut condition: impl FnMut() -> bool) -> impl Future<Output = ()> {
     let caller = std::panic::Location::caller();
     async move {
-        let due = tokio::time::Instant::now() + PATIENCE;
+        let due = tokio::time::Instant::now() + TIMEOUT;
         while !condition() {
             assert!(tokio::time::Instant::now() < due, "timed out at {caller}");
             // A pause is necessary, since a paused clock advances only when all tasks are idle.

@@ -5,7 +5,7 @@ use std::sync::{Arc, Condvar, Mutex};
 
 use stentor_raft::log::{Disk, File};
 
-use super::PATIENCE;
+use super::TIMEOUT;
 
 /// Switch that makes syncs stall. Clones share it.
 #[derive(Clone, Debug, Default)]
@@ -35,7 +35,7 @@ impl Stall {
         let mut state = state.lock().unwrap();
         state.waiting += 1;
         // The wait is limited, so that a failing test ends.
-        let (mut state, _) = changed.wait_timeout_while(state, PATIENCE, |state| state.stalls).unwrap();
+        let (mut state, _) = changed.wait_timeout_while(state, TIMEOUT, |state| state.stalls).unwrap();
         state.waiting -= 1;
     }
 }

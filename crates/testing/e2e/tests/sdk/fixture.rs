@@ -16,21 +16,21 @@ use stentor_proto::mvccpb;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-pub(crate) struct Rig {
+pub(crate) struct Fixture {
     pub(crate) server: Server,
     pub(crate) proxies: [Proxy; 2],
     pub(crate) client: Client,
     pub(crate) direct: Direct,
 }
 
-impl Rig {
-    pub(crate) async fn start(binary: &Path) -> Result<Rig> {
+impl Fixture {
+    pub(crate) async fn start(binary: &Path) -> Result<Fixture> {
         let server = Server::start(binary, &[])?;
         let proxies = [Proxy::start(&server.endpoint())?, Proxy::start(&server.endpoint())?];
         let client =
             Client::builder(proxies.iter().map(Proxy::endpoint)).call_timeout(TIMEOUT).seed(1).connect().await?;
         let direct = Direct::connect(&server.endpoint()).await?;
-        Ok(Rig { server, proxies, client, direct })
+        Ok(Fixture { server, proxies, client, direct })
     }
 
     pub(crate) async fn put(&mut self, key: &str, value: &str) -> Result<i64> {
