@@ -11,7 +11,6 @@
 mod duration;
 mod error;
 pub mod log_entry;
-pub mod methods;
 mod position;
 mod range;
 mod revision;

@@ -29,7 +29,6 @@ mod coordination;
 pub mod embedded;
 pub mod http;
 pub mod member;
-mod methods;
 pub mod metrics;
 mod prefixes;
 pub mod rpc;

@@ -114,6 +114,7 @@ pub(crate) fn routes(
 #[cfg(test)]
 mod tests {
     use http::Request;
+    use stentor_grpc::methods::METHODS;
     use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
     use stentor_node::{Environment, Workers};
     use tonic::body::Body;
@@ -123,7 +124,6 @@ mod tests {
     use crate::config::{self, Command};
     use crate::coordination::Background;
     use crate::member::Member;
-    use crate::methods;
     use crate::metrics::Metrics;
 
     #[tokio::test(start_paused = true)]
@@ -139,16 +139,16 @@ mod tests {
         let background = Background::new(stop.clone());
         let coordination = Coordination::new(&member.node, hub.clone(), background, stop.clone());
         let (routes, _) = routes(&member.node, &config, hub, watch, coordination, Arc::default(), &stop).unwrap();
-        let is_routed = async |path: String| {
+        let is_routed = async |path: &str| {
             let request = Request::post(path).header("content-type", "application/grpc").body(Body::empty()).unwrap();
             let response = routes.clone().into_axum_router().oneshot(request).await.unwrap();
             // The fallback for unknown methods has no message.
             let headers = response.headers();
             headers.get("grpc-status").is_none_or(|status| status != "12") || headers.contains_key("grpc-message")
         };
-        assert!(!is_routed("/etcdserverpb.KV/Unknown".to_owned()).await);
-        for (service, method, _) in methods::served() {
-            assert!(is_routed(format!("/{service}/{method}")).await, "{service}/{method} has no route");
+        assert!(!is_routed("/etcdserverpb.KV/Unknown").await);
+        for method in METHODS {
+            assert!(is_routed(method.path).await, "{} has no route", method.path);
         }
         stop.cancel();
         member.ended().await;

@@ -10,11 +10,9 @@ use http::request::Parts;
 use http::{Method, Request, Response};
 use http_body_util::BodyExt as _;
 use hyper::rt::Executor;
+use stentor_grpc::framing::{PREFIX_BYTES, Prefix};
 use tonic::{Code, Status};
 use tower::Service;
-
-/// Length of the prefix of a gRPC message: a flag for compression, and the length of the message.
-const PREFIX_BYTES: usize = 5;
 
 /// Prefix of HTTP headers that become metadata.
 const METADATA: &str = "grpc-metadata-";
@@ -42,18 +40,6 @@ impl<S> GrpcService for S where
         + Sync
         + 'static
 {
-}
-
-/// Appends a message with its prefix. `write` appends the content.
-pub(crate) fn frame<E>(to: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>) -> Result<(), E>) -> Result<(), E> {
-    let start = to.len();
-    to.extend_from_slice(&[0; PREFIX_BYTES]);
-    write(to)?;
-    let length = u32::try_from(to.len() - start - PREFIX_BYTES).unwrap_or(u32::MAX);
-    if let Some(prefix) = to.get_mut(start + 1..start + PREFIX_BYTES) {
-        prefix.copy_from_slice(&length.to_be_bytes());
-    }
-    Ok(())
 }
 
 /// Returns the request of a gRPC call with the metadata and the extensions of an HTTP request.
@@ -130,8 +116,8 @@ impl Answers {
     /// Returns the length of the next answer in bytes, or `None` at the end of a successful call.
     pub(crate) async fn next_length(&mut self) -> Result<Option<usize>, Status> {
         loop {
-            if let Some([_, length @ ..]) = self.received.first_chunk::<PREFIX_BYTES>() {
-                return Ok(Some(u32::from_be_bytes(*length) as usize));
+            if let Some(prefix) = Prefix::read(&self.received) {
+                return Ok(Some(prefix.length));
             }
             if !self.receive().await? {
                 return if self.received.is_empty() { Ok(None) } else { Err(cut()) };

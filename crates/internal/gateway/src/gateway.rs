@@ -11,6 +11,8 @@ use http::header::{CONTENT_TYPE, HeaderName, HeaderValue, LOCATION};
 use http::request::Parts;
 use http::{Method, Request, Response, StatusCode};
 use percent_encoding::percent_decode_str;
+use stentor_grpc::framing;
+use stentor_grpc::methods::METHODS;
 use stentor_invariants::bug;
 use stentor_json::from_json::{self, JsonError};
 use stentor_json::schema::{self, MessageId, Schema, SchemaError};
@@ -21,7 +23,6 @@ use tonic::{Code, Status};
 use crate::bodies::BodyLimits;
 use crate::call::{self, Answers, GrpcService};
 use crate::error;
-use crate::paths::{PATHS, WITHOUT_CODES};
 use crate::websocket;
 
 /// Answers above this size in bytes are converted while they are sent, so that they take little memory. Their length
@@ -30,6 +31,9 @@ const WHOLE_BYTES: usize = 1 << 20;
 
 /// Approximate size in bytes of the pieces of large answers.
 const PIECE_BYTES: usize = 64 << 10;
+
+/// HTTP clients receive errors of these services without their codes, as in etcd.
+const WITHOUT_CODES: [&str; 2] = ["/v3lockpb.Lock/", "/v3electionpb.Election/"];
 
 /// Converts between HTTP requests and gRPC calls.
 #[derive(Debug)]
@@ -49,12 +53,14 @@ pub(crate) struct Route {
 impl Gateway {
     pub(crate) fn new(max_message_bytes: usize) -> Result<Gateway, SchemaError> {
         let schema = Schema::new(FILE_DESCRIPTORS)?;
-        let route = |(path, grpc_path): &(&'static str, &'static str)| {
-            let unknown = || SchemaError::Unsupported(format!("{grpc_path} is not declared"));
-            let method = schema.method(grpc_path).ok_or_else(unknown)?;
-            Ok((*path, Route { grpc_path, method }))
-        };
-        let routes = PATHS.iter().map(route).collect::<Result<_, SchemaError>>()?;
+        let mut routes = HashMap::new();
+        for row in METHODS {
+            for json_path in row.json_paths {
+                let unknown = || SchemaError::Unsupported(format!("{} is not declared", row.path));
+                let method = schema.method(row.path).ok_or_else(unknown)?;
+                routes.insert(*json_path, Route { grpc_path: row.path, method });
+            }
+        }
         Ok(Gateway { schema: Arc::new(schema), routes, bodies: BodyLimits::new(max_message_bytes) })
     }
 
@@ -68,7 +74,7 @@ impl Gateway {
     /// Converts the first object in `json` to a framed message. Empty input is treated as an empty object.
     fn message(&self, id: MessageId, json: &[u8]) -> Result<Vec<u8>, Status> {
         let mut framed = Vec::with_capacity(json.len());
-        call::frame(&mut framed, |to| {
+        framing::append(&mut framed, |to| {
             if json.trim_ascii().is_empty() {
                 return Ok(());
             }
@@ -82,12 +88,8 @@ impl Gateway {
     pub(crate) fn messages(&self, id: MessageId, mut json: &[u8]) -> Result<Vec<u8>, Status> {
         let mut framed = Vec::with_capacity(json.len());
         while !json.trim_ascii().is_empty() {
-            let mut used = 0;
-            call::frame(&mut framed, |to| {
-                used = from_json::convert(&self.schema, id, json, to)?;
-                Ok(())
-            })
-            .map_err(malformed_request)?;
+            let used = framing::append(&mut framed, |to| from_json::convert(&self.schema, id, json, to))
+                .map_err(malformed_request)?;
             json = json.get(used..).unwrap_or_default();
         }
         Ok(framed)

@@ -14,7 +14,6 @@ mod bodies;
 mod call;
 mod error;
 mod gateway;
-mod paths;
 mod watch;
 mod websocket;
 

@@ -38,4 +38,3 @@ pub use metrics::{Method, MethodKind, Metrics, code_name};
 pub use server::Server;
 pub use settings::{Keepalive, Settings};
 pub use url::{Url, UrlError};
-pub use wire::frames::MESSAGE_PREFIX_BYTES;

@@ -8,12 +8,13 @@ use http::Extensions;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use prost::encoding::{WireType, decode_key, decode_varint};
+use stentor_grpc::Method;
+use stentor_grpc::framing::{self, PREFIX_BYTES, Prefix};
 use stentor_proto::{EtcdError, KeyRange, RangeEnd};
 use stentor_state::Caller;
-use stentor_transport::{CertificateName, MESSAGE_PREFIX_BYTES, PeerAddr};
+use stentor_transport::{CertificateName, PeerAddr};
 use tonic::Status;
 
-use super::rules::Rule;
 use crate::rpc::caller;
 
 /// Number of bytes kept of a response: enough for the header, and for the id of a new lease or member after it.
@@ -28,7 +29,7 @@ const COPIED_BYTES: usize = 16 << 10;
 pub(super) struct Entry {
     /// Time at which the call began.
     pub(super) time: Timestamp,
-    pub(super) rule: Rule,
+    pub(super) method: &'static Method,
     /// Name of the user, if authenticated.
     pub(super) user: Option<Arc<str>>,
     /// Common name of the client's certificate.
@@ -61,14 +62,14 @@ pub(super) enum Outcome {
 
 impl Entry {
     /// Creates an entry for a call that begins now. The extensions of its request identify the client.
-    pub(super) fn new(rule: Rule, extensions: &Extensions, request: Request) -> Entry {
+    pub(super) fn new(method: &'static Method, extensions: &Extensions, request: Request) -> Entry {
         let user = match caller(extensions) {
             Caller::User(identity) => Some(identity.name),
             Caller::Anonymous | Caller::Unidentified(_) | Caller::Member => None,
         };
         Entry {
             time: Timestamp::now(),
-            rule,
+            method,
             user,
             certificate: extensions.get().map(|CertificateName(name)| name.clone()).filter(|name| !name.is_empty()),
             remote: extensions.get().map(|PeerAddr(address)| *address),
@@ -120,14 +121,7 @@ impl Message {
     /// Returns the messages without their prefixes.
     pub(super) fn messages(&self) -> impl Iterator<Item = Bytes> + use<> {
         let mut rest = self.0.lock().clone();
-        std::iter::from_fn(move || {
-            let [_, length @ ..] = *rest.first_chunk::<MESSAGE_PREFIX_BYTES>()?;
-            let end = MESSAGE_PREFIX_BYTES.checked_add(u32::from_be_bytes(length) as usize)?;
-            if end > rest.len() {
-                return None;
-            }
-            Some(rest.split_to(end).slice(MESSAGE_PREFIX_BYTES..))
-        })
+        std::iter::from_fn(move || framing::split_first(&mut rest)).map(framing::unframe)
     }
 }
 
@@ -156,14 +150,13 @@ impl Answer {
 
     /// Returns whether the beginning of the first message is complete.
     pub(super) fn is_complete(&self) -> bool {
-        let Some([_, length @ ..]) = self.bytes.first_chunk::<MESSAGE_PREFIX_BYTES>() else { return false };
-        let end = (u32::from_be_bytes(*length) as usize).saturating_add(MESSAGE_PREFIX_BYTES);
-        self.length >= MESSAGE_PREFIX_BYTES && self.length >= end.min(ANSWER_BYTES)
+        let prefix = self.bytes.get(..self.length).and_then(Prefix::read);
+        prefix.is_some_and(|prefix| self.length >= prefix.framed_length().min(ANSWER_BYTES))
     }
 
     /// Returns the first message, or its beginning.
     pub(super) fn message(&self) -> Fields<'_> {
-        Fields(self.bytes.get(MESSAGE_PREFIX_BYTES..self.length).unwrap_or_default())
+        Fields(self.bytes.get(PREFIX_BYTES..self.length).unwrap_or_default())
     }
 }
 
@@ -229,7 +222,7 @@ mod tests {
         let member = Member { id: most, name: "m".repeat(200), ..Member::default() };
         let response = MemberAddResponse { header: Some(header), member: Some(member), members: Vec::new() };
         let bytes = framed(&response.encode_to_vec());
-        for piece in [1, MESSAGE_PREFIX_BYTES, bytes.len()] {
+        for piece in [1, PREFIX_BYTES, bytes.len()] {
             let mut answer = Answer::default();
             for data in bytes.chunks(piece) {
                 assert!(!answer.is_complete() || answer.length == ANSWER_BYTES);

@@ -10,27 +10,27 @@ use axum::middleware::Next;
 use bytes::Bytes;
 use http::{Request, Response};
 use http_body::{Frame, SizeHint};
+use stentor_grpc::Audit;
 use stentor_proto::{EtcdError, KeyRange};
 use tonic::Status;
 
 use super::entry::{self, Answer, Entry, Message, Outcome};
-use super::rules::{Records, Rule};
-use super::{Recorder, entry::Request::Watcher};
+use super::{Recorder, audited, entry::Request::Watcher};
 
 const WATCH: &str = "Watch";
 
 /// Middleware that records a call.
 pub(super) async fn record(State(recorder): State<Recorder>, mut request: Request<Body>, next: Next) -> Response<Body> {
-    let Some(rule) = Rule::of(request.uri().path()) else { return next.run(request).await };
-    if rule.method == WATCH {
-        let entry = Entry::new(rule, request.extensions(), entry::Request::Unread);
+    let Some(method) = audited(request.uri().path()) else { return next.run(request).await };
+    if method.name == WATCH {
+        let entry = Entry::new(method, request.extensions(), entry::Request::Unread);
         request.extensions_mut().insert(WatchAudit { recorder, call: Arc::new(entry) });
         return next.run(request).await;
     }
     let message = Arc::<Message>::default();
-    let entry = Entry::new(rule, request.extensions(), entry::Request::Message(message.clone()));
+    let entry = Entry::new(method, request.extensions(), entry::Request::Message(message.clone()));
     let mut call = Call { entry: Some(Box::new(entry)), answer: Answer::default(), recorder };
-    let keeps_newest = rule.records == Records::Refusals;
+    let keeps_newest = method.audit == Audit::Refusals;
     let request = request.map(|body| Body::new(RequestBody { body, message, has_message: false, keeps_newest }));
     let response = next.run(request).await;
     if let Some(status) = Status::from_header_map(response.headers()) {
@@ -54,7 +54,7 @@ impl Call {
     fn answered(&mut self, data: &[u8]) {
         let Some(entry) = &self.entry else { return };
         // The calls of these methods can be refused later.
-        if entry.rule.records != Records::Refusals {
+        if entry.method.audit != Audit::Refusals {
             self.answer.push(data);
             if self.answer.is_complete() {
                 self.finish(Outcome::Answered(self.answer));
@@ -168,10 +168,10 @@ impl WatchAudit {
             Ok(()) => Outcome::Answered(Answer::default()),
             Err(refusal) => Outcome::Failed(Box::new((*refusal).into())),
         };
-        let Entry { rule, user, certificate, remote, .. } = &*self.call;
+        let Entry { method, user, certificate, remote, .. } = &*self.call;
         self.recorder.record(Box::new(Entry {
             time: jiff::Timestamp::now(),
-            rule: *rule,
+            method,
             user: user.clone(),
             certificate: certificate.clone(),
             remote: *remote,

@@ -14,7 +14,6 @@ mod entry;
 mod layer;
 mod line;
 mod queue;
-mod rules;
 mod writer;
 
 use std::io;
@@ -23,6 +22,7 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use axum::middleware;
+use stentor_grpc::{Audit, Method, methods};
 use stentor_node::Accounts;
 use stentor_transport::Interceptor;
 use tonic::service::Routes;
@@ -36,7 +36,6 @@ use entry::{Entry, Outcome, Request};
 pub(crate) use layer::WatchAudit;
 pub(crate) use line::unescape;
 use queue::Queue;
-use rules::{Records, Rule};
 use writer::Writer;
 
 /// Maximum memory for entries that have not been written yet, in bytes.
@@ -82,11 +81,11 @@ impl AuditLog {
     pub(crate) fn observe(&self, interceptor: Interceptor, accounts: Arc<Accounts>) -> Interceptor {
         let recorder = self.recorder.clone();
         interceptor.on_refusal(move |call, status| {
-            if let Some(rule) = Rule::of(call.path) {
+            if let Some(method) = audited(call.path) {
                 let entry = Entry {
                     user: rpc::user(&accounts, call),
                     outcome: Outcome::Failed(Box::new(status.clone())),
-                    ..Entry::new(rule, call.extensions, Request::Unread)
+                    ..Entry::new(method, call.extensions, Request::Unread)
                 };
                 recorder.record(Box::new(entry));
             }
@@ -106,6 +105,11 @@ impl Drop for AuditLog {
     }
 }
 
+/// Returns the method at `path`, unless none of its calls are recorded.
+fn audited(path: &str) -> Option<&'static Method> {
+    methods::find(path).filter(|method| method.audit != Audit::Never)
+}
+
 /// Adds entries to the audit log.
 #[derive(Clone, Debug)]
 struct Recorder {
@@ -117,9 +121,9 @@ struct Recorder {
 impl Recorder {
     /// Queues an entry, unless it is certain that it won't be recorded.
     fn record(&self, entry: Box<Entry>) {
-        let is_wanted = match entry.rule.records {
-            Records::Always => true,
-            Records::Reads if self.reads => true,
+        let is_wanted = match entry.method.audit {
+            Audit::Always => true,
+            Audit::Reads if self.reads => true,
             // The writer determines whether the failure is a refusal.
             _ => matches!(entry.outcome, Outcome::Failed(_)),
         };

@@ -154,14 +154,14 @@ mod tests {
 
     use http::Extensions;
 
+    use super::super::audited;
     use super::super::entry::Request;
-    use super::super::rules::Rule;
     use super::*;
 
     const LONG: Duration = Duration::from_secs(60);
 
     fn entry() -> Box<Entry> {
-        Box::new(Entry::new(Rule::of("/etcdserverpb.KV/Put").unwrap(), &Extensions::new(), Request::Unread))
+        Box::new(Entry::new(audited("/etcdserverpb.KV/Put").unwrap(), &Extensions::new(), Request::Unread))
     }
 
     #[test]

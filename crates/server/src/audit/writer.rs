@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use jiff::Timestamp;
+use stentor_grpc::Audit;
 use stentor_proto::KeyRange;
 use stentor_transport::code_name;
 use tonic::Code;
@@ -13,7 +14,6 @@ use super::details::Details;
 use super::entry::{Answer, Entry, Outcome, Request};
 use super::line::Line;
 use super::queue::{Dropped, Queue, Retry};
-use super::rules::Records;
 use crate::config::AuditConfig;
 use crate::logging::LogFile;
 use crate::metrics::AuditMetrics;
@@ -145,15 +145,15 @@ impl Selection {
             Request::Unread => Details::default(),
             Request::Message(message) => {
                 let messages: Vec<Bytes> = message.messages().collect();
-                Details::of(entry.rule.method, &messages, answer)
+                Details::of(entry.method.name, &messages, answer)
             }
             Request::Watcher(range) => Details::of_watcher(range.clone()),
         };
-        if !entry.is_refused() && !self.select(entry.rule.records, &mut details) {
+        if !entry.is_refused() && !self.select(entry.method.audit, &mut details) {
             return None;
         }
         let mut line = Line::new(entry.time);
-        line.text("method", entry.rule.path);
+        line.text("method", entry.method.path);
         if let Some(user) = &entry.user {
             line.text("user", &**user);
         }
@@ -166,7 +166,7 @@ impl Selection {
         match &entry.outcome {
             Outcome::Answered(answer) => {
                 line.text("result", code_name(Code::Ok));
-                if let Some(revision) = revision(entry.rule.method, answer) {
+                if let Some(revision) = revision(entry.method.name, answer) {
                     line.number("revision", revision as i64);
                 }
             }
@@ -184,11 +184,11 @@ impl Selection {
     }
 
     /// Removes the operations that should not be recorded. Returns whether to record the call.
-    fn select(&self, records: Records, details: &mut Details) -> bool {
-        let is_selected = match records {
-            Records::Always => self.reads || !details.only_reads,
-            Records::Reads => self.reads,
-            Records::Refusals => false,
+    fn select(&self, audit: Audit, details: &mut Details) -> bool {
+        let is_selected = match audit {
+            Audit::Always => self.reads || !details.only_reads,
+            Audit::Reads => self.reads,
+            Audit::Refusals | Audit::Never => false,
         };
         if details.operations.is_empty() {
             return is_selected;

@@ -1,11 +1,12 @@
 //! Settings of connections, derived from the configuration.
 
+use std::sync::LazyLock;
 use std::time::Duration;
 
+use stentor_grpc::methods::METHODS;
 use stentor_transport::{Keepalive, Settings};
 
 use super::Config;
-use crate::methods::WAITING;
 
 /// Number of bytes by which a message may exceed the maximum size of a write.
 const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
@@ -14,6 +15,10 @@ const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
 /// blocks other transfers.
 const PEER_KEEPALIVE: Keepalive =
     Keepalive { min_time: Duration::ZERO, interval: Some(Duration::from_secs(2)), timeout: Duration::from_secs(3) };
+
+/// Paths of the methods whose calls are never reported as slow.
+static WAITING: LazyLock<Vec<&str>> =
+    LazyLock::new(|| METHODS.iter().filter(|method| method.waits()).map(|method| method.path).collect());
 
 impl Config {
     /// Returns the maximum size of a request message in bytes.
@@ -29,7 +34,7 @@ impl Config {
             keepalive: self.keepalive,
             max_message_bytes: Some(self.max_message_bytes()),
             slow_call: self.warning_unary_request_duration,
-            waiting_calls: WAITING,
+            waiting_calls: &WAITING,
         }
     }
 

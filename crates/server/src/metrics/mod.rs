@@ -16,6 +16,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
+use stentor_grpc::methods::METHODS;
 use stentor_metrics::Scope;
 use stentor_relay::RelayMetrics;
 
@@ -26,7 +27,7 @@ pub(crate) use text::CONTENT_TYPE;
 pub use watch::WatchMetrics;
 
 use crate::config::MetricsLevel;
-use crate::{methods, version};
+use crate::version;
 
 /// The metrics of the server. Clones share them. Access a metric by dereferencing: `metrics.node.mvcc.put.inc()`.
 #[derive(Clone, Debug)]
@@ -71,8 +72,8 @@ impl Metrics {
         versions(&mut registry);
         registry.register_collector(Box::new(process::ProcessCollector));
         let node = stentor_node::Metrics::new(&mut registry);
-        let transport =
-            stentor_transport::Metrics::new(&mut registry, &methods::served(), level == MetricsLevel::Extensive);
+        let methods: Vec<_> = METHODS.iter().map(|method| (method.service, method.name, method.kind)).collect();
+        let transport = stentor_transport::Metrics::new(&mut registry, &methods, level == MetricsLevel::Extensive);
         let watch = WatchMetrics::new(&mut registry);
         let clients = ClientMetrics::new(&mut registry);
         let relay = RelayMetrics::new(&mut registry);

@@ -5,14 +5,14 @@ use std::sync::Arc;
 
 use futures::FutureExt;
 use http::HeaderMap;
+use stentor_grpc::{Access, Learner, MethodKind, methods};
 use stentor_node::{Accounts, LeaderWatch, Local, Node, Reads, TokenError};
 use stentor_proto::EtcdError;
 use stentor_state::Caller;
 use stentor_state::auth::Request;
-use stentor_transport::{Admitted, CallInfo, CertificateName, Interceptor, Interruption, MethodKind, Refusal};
+use stentor_transport::{Admitted, CallInfo, CertificateName, Interceptor, Interruption, Refusal};
 use tonic::{Code, Status};
 
-use crate::methods::{self, Access};
 use crate::metrics::Metrics;
 
 /// Metadata key with the API version of the client.
@@ -74,7 +74,7 @@ impl Availability {
         if asks_for_leader(headers) && !self.leader.has_leader() {
             return Err(EtcdError::NoLeader);
         }
-        if self.local.is_learner() && !methods::learner_serves(path, self.learner_serves) {
+        if self.local.is_learner() && !learner_serves(path, self.learner_serves) {
             return Err(EtcdError::NotSupportedForLearner);
         }
         Ok(())
@@ -92,6 +92,16 @@ impl Availability {
     }
 }
 
+/// Returns whether a learner serves the method at `path`. `is_allowed` is the setting `--stentor-learner-serves`.
+fn learner_serves(path: &str, is_allowed: bool) -> bool {
+    match methods::find(path).map(|method| method.learner) {
+        Some(Learner::Serves) => true,
+        Some(Learner::IfAllowed) => is_allowed,
+        Some(Learner::Refuses) => false,
+        None => !path.starts_with("/etcdserverpb."),
+    }
+}
+
 /// Determines the caller of a method, and checks its permission to call the method at all.
 struct Authentication {
     local: Arc<Local>,
@@ -104,9 +114,8 @@ impl Authentication {
     ///
     /// A member that lags behind may not know a new user, token or role yet. It then catches up and checks again.
     fn caller(&self, call: CallInfo<'_>) -> Result<Option<Caller>, Refusal> {
-        let Some(access) = methods::access(call.path).filter(|access| *access != Access::Public) else {
-            return Ok(None);
-        };
+        let access = methods::find(call.path).map(|method| method.access);
+        let Some(access) = access.filter(|access| *access != Access::Public) else { return Ok(None) };
         let view = self.local.view();
         if !view.auth().is_enabled() {
             return Ok(None);
@@ -185,6 +194,15 @@ mod tests {
         assert_eq!(version(b"3.\xff"), Err(EtcdError::InvalidClientAPIVersion));
         assert_eq!(version("3.7 – or so".as_bytes()), Ok(Some("3.7 – or so".to_owned())));
         assert_eq!(client_version(&HeaderMap::new()), Ok(None));
+    }
+
+    #[test]
+    fn learners_serve_few_of_etcds_methods() {
+        let serves = |path| [false, true].map(|is_allowed| learner_serves(path, is_allowed));
+        assert_eq!(serves("/etcdserverpb.KV/Range"), [true, true]);
+        assert_eq!(serves("/etcdserverpb.Watch/Watch"), [false, true]);
+        assert_eq!(serves("/etcdserverpb.KV/Put"), [false, false]);
+        assert_eq!(serves("/grpc.health.v1.Health/Check"), [true, true]);
     }
 
     #[test]

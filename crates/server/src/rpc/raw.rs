@@ -17,10 +17,11 @@ use http_body::Frame;
 use http_body_util::{BodyExt, Limited};
 use parking_lot::Mutex;
 use prost::Message;
+use stentor_grpc::framing::{self, PREFIX_BYTES, Prefix};
 use stentor_mvcc::Segments;
 use stentor_node::Admitted;
 use stentor_state::Caller;
-use stentor_transport::{MESSAGE_PREFIX_BYTES, interrupted, message_too_large};
+use stentor_transport::{interrupted, message_too_large};
 use tokio::time::sleep;
 use tonic::Status;
 
@@ -104,34 +105,27 @@ async fn read_message<M: Message + Default>(mut body: Body, limit: usize) -> Res
         }
     };
     // Messages above the limit are refused before they are read, based on the length in their prefix.
-    if let Some([_, length @ ..]) = first.first_chunk::<MESSAGE_PREFIX_BYTES>() {
-        let length = u32::from_be_bytes(*length) as usize;
-        if length > limit {
-            return Err(message_too_large(length, limit));
-        }
+    if let Some(prefix) = Prefix::read(&first).filter(|prefix| prefix.length > limit) {
+        return Err(message_too_large(prefix.length, limit));
     }
-    let rest = Limited::new(body, (limit + MESSAGE_PREFIX_BYTES).saturating_sub(first.len())).collect().await;
+    let rest = Limited::new(body, (limit + PREFIX_BYTES).saturating_sub(first.len())).collect().await;
     let rest = rest.map_err(|error| match error.downcast::<http_body_util::LengthLimitError>() {
         Ok(_) => message_too_large(limit + 1, limit),
         Err(error) => interrupted(error),
     })?;
     let mut bytes = first.chain(rest.aggregate());
-    let mut bytes = bytes.copy_to_bytes(bytes.remaining());
-    if bytes.len() < MESSAGE_PREFIX_BYTES {
-        return Err(Status::internal("the request has no message"));
-    }
-    let compressed = bytes.get_u8();
-    let length = bytes.get_u32() as usize;
-    if compressed != 0 {
+    let framed = bytes.copy_to_bytes(bytes.remaining());
+    let Some(prefix) = Prefix::read(&framed) else { return Err(Status::internal("the request has no message")) };
+    if prefix.flag != 0 {
         return Err(Status::unimplemented("grpc: compressed messages are not supported"));
     }
-    if length > limit {
-        return Err(message_too_large(length, limit));
+    if prefix.length > limit {
+        return Err(message_too_large(prefix.length, limit));
     }
-    if length != bytes.len() {
+    if prefix.framed_length() != framed.len() {
         return Err(Status::internal("the request is not a single complete message"));
     }
-    M::decode(bytes).map_err(|e| Status::internal(format!("the request can't be read: {e}")))
+    M::decode(framing::unframe(framed)).map_err(|e| Status::internal(format!("the request can't be read: {e}")))
 }
 
 /// Returns the length for the prefix of a response, which must not exceed [`MAX_MESSAGE_BYTES`].
@@ -156,7 +150,7 @@ struct AnswerBody {
 
 /// A message that is being sent.
 struct Outgoing {
-    prefix: Option<Bytes>,
+    prefix: Option<[u8; PREFIX_BYTES]>,
     rest: Rest,
 }
 
@@ -205,10 +199,7 @@ impl AnswerBody {
 
 impl Outgoing {
     fn new(Answer { message, admitted }: Answer) -> Result<Outgoing, Status> {
-        let length = frame_length(message.len())?;
-        let mut prefix = BytesMut::with_capacity(MESSAGE_PREFIX_BYTES);
-        prefix.put_u8(0);
-        prefix.put_u32(length);
+        let prefix = Prefix::encode(frame_length(message.len())?);
         let rest = match admitted {
             None => Rest::Small(message),
             Some(_) => {
@@ -218,7 +209,7 @@ impl Outgoing {
                 Rest::Large(large)
             }
         };
-        Ok(Outgoing { prefix: Some(prefix.freeze()), rest })
+        Ok(Outgoing { prefix: Some(prefix), rest })
     }
 
     /// Returns the next slice, or `None` at the end.
@@ -228,13 +219,13 @@ impl Outgoing {
             && rest.len() <= SLICE_BYTES
         {
             // A small answer is sent in one frame.
-            let mut whole = BytesMut::with_capacity(MESSAGE_PREFIX_BYTES + rest.len());
+            let mut whole = BytesMut::with_capacity(PREFIX_BYTES + rest.len());
             whole.extend_from_slice(prefix);
             whole.put(std::mem::take(rest));
             return Ok(Some(whole.freeze()));
         }
-        if prefix.is_some() {
-            return Ok(prefix);
+        if let Some(prefix) = prefix {
+            return Ok(Some(Bytes::copy_from_slice(&prefix)));
         }
         // The slice is a copy: a reference that waits to be sent would keep more than itself in memory, even after a stall.
         let slice = |rest: &mut Segments| (!rest.is_empty()).then(|| rest.copy_to_bytes(rest.len().min(SLICE_BYTES)));
@@ -314,7 +305,7 @@ mod tests {
         let body = large(&reads, 1 << 20).await;
         assert_eq!(reads.in_flight_bytes(), 1 << 20);
         let bytes = body.collect().await.unwrap().to_bytes();
-        assert_eq!(bytes.len(), MESSAGE_PREFIX_BYTES + (1 << 20));
+        assert_eq!(bytes.len(), PREFIX_BYTES + (1 << 20));
         assert_eq!(reads.in_flight_bytes(), 0);
     }
 

@@ -6,6 +6,7 @@ use axum::body::Body;
 use http::request::Parts;
 use http::{HeaderName, HeaderValue};
 use prost::Message as _;
+use stentor_grpc::framing;
 use stentor_proto::KeyRange;
 use stentor_proto::etcdserverpb::watch_request::RequestUnion;
 use stentor_proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
@@ -66,7 +67,7 @@ impl<G: GrpcService> Changes<G> {
         };
         let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
         let mut message = Vec::new();
-        call::frame(&mut message, |to| request.encode(to)).map_err(|error| Status::internal(error.to_string()))?;
+        framing::append(&mut message, |to| request.encode(to)).map_err(|error| Status::internal(error.to_string()))?;
         let mut request = call::request(self.request.clone(), WATCH, Body::from(message))?;
         // A member without a leader would be silent.
         request.headers_mut().insert(HAS_LEADER, HeaderValue::from_static("true"));

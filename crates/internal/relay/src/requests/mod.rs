@@ -1,8 +1,8 @@
-//! Decides for each call whether it is answered locally or forwarded to the source.
+//! Decides for each call whether it is answered locally or forwarded to the source, according to its row in
+//! [`stentor_grpc::methods`].
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `methods` | the table of all methods |
 //! | `forward` | passes calls to the source and back, as bytes |
 //! | `write` | holds the answer of a write back until local reads see it |
 //! | `permissions` | asks the source what a caller may read, and for its newest revision |
@@ -13,7 +13,6 @@
 mod credentials;
 mod forward;
 mod messages;
-mod methods;
 mod permissions;
 mod read;
 mod streams;
@@ -30,11 +29,11 @@ use axum::middleware::{self, Next};
 use futures::future::BoxFuture;
 use http::{Request, Response};
 use stentor_client::raw::Purpose;
+use stentor_grpc::{Handling, methods};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 use tonic::service::Routes;
 
-pub use self::methods::{Handling, handling};
 use self::permissions::Permissions;
 use crate::relay::Relay;
 
@@ -113,7 +112,7 @@ impl fmt::Debug for Requests {
 
 async fn answer(State(requests): State<Requests>, request: Request<Body>, next: Next) -> Response<Body> {
     // The local services refuse methods that they don't know.
-    match handling(request.uri().path()).unwrap_or(Handling::Local) {
+    match methods::find(request.uri().path()).map_or(Handling::Local, |method| method.relay) {
         Handling::Local => next.run(request).await,
         _ if requests.relay.promotion().is_promoted() => requests.as_promoted(request, next).await,
         // Streams handle a promotion by themselves.

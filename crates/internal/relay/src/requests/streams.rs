@@ -17,10 +17,11 @@ use http_body::Frame;
 use http_body_util::{BodyStream, StreamBody};
 use parking_lot::Mutex;
 use stentor_client::raw::Purpose;
+use stentor_grpc::{Handling, framing};
 use stentor_proto::storagepb::promotion_record::Phase;
 use tonic::Status;
 
-use super::{Handling, Requests, forward, messages};
+use super::{Requests, forward};
 
 /// Maximum number of responses that share a check for a promotion.
 const BATCH: usize = 64;
@@ -42,7 +43,7 @@ impl Incoming {
             // The connection delivers only whole messages.
             Some(Ok(frame)) => {
                 let mut data = frame.data_ref().cloned().unwrap_or_default();
-                self.open.extend(std::iter::from_fn(|| messages::split_first(&mut data)));
+                self.open.extend(std::iter::from_fn(|| framing::split_first(&mut data)));
             }
             _ => self.body = Body::empty(),
         }
@@ -114,7 +115,7 @@ impl Requests {
                         Some(data) => partial.extend_from_slice(data),
                         None => yield received,
                     }
-                    while let Some(length) = messages::first_length(&partial).filter(|n| *n <= partial.len()) {
+                    while let Some(length) = framing::first_length(&partial) {
                         if is_renewals {
                             incoming.lock().open.pop_front();
                         }

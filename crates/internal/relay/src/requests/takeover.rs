@@ -9,6 +9,7 @@ use axum::middleware::Next;
 use futures::{StreamExt as _, stream};
 use http::{Request, Response};
 use http_body_util::{BodyExt as _, BodyStream, StreamBody};
+use stentor_grpc::Handling;
 use stentor_proto::EtcdError;
 use stentor_proto::storagepb::PromotionRecord;
 use stentor_proto::storagepb::promotion_record::Phase;
@@ -16,8 +17,8 @@ use stentor_state::Caller;
 use tokio::time::timeout;
 use tonic::Status;
 
+use super::Requests;
 use super::read::receive;
-use super::{Handling, Requests};
 
 /// The only forwarded method that needs no token.
 const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";

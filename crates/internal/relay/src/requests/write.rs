@@ -10,11 +10,12 @@ use http::{Request, Response};
 use http_body::Frame;
 use http_body_util::{BodyExt as _, BodyStream, StreamBody};
 use stentor_client::raw::Purpose;
+use stentor_grpc::framing::Prefix;
 use stentor_proto::etcdserverpb::CompactionRequest;
 use stentor_proto::{EtcdError, Revision};
 use tonic::Status;
 
-use super::messages::{self, first_length, header_revision};
+use super::messages::{self, header_revision};
 use super::read::receive;
 use super::{Requests, forward};
 
@@ -86,5 +87,5 @@ impl Requests {
 
 /// Returns whether `response` is long enough to contain the header.
 fn has_header(response: &[u8]) -> bool {
-    first_length(response).is_some_and(|length| response.len() >= length.min(HEADER_BYTES))
+    Prefix::read(response).is_some_and(|prefix| response.len() >= prefix.framed_length().min(HEADER_BYTES))
 }

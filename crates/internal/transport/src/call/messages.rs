@@ -7,11 +7,11 @@ use bytes::Bytes;
 use flate2::read::MultiGzDecoder;
 use http::HeaderMap;
 use prometheus_client::metrics::gauge::Gauge;
+use stentor_grpc::framing::{self, PREFIX_BYTES, Prefix};
 use tonic::Status;
 
 use crate::call::status::message_too_large;
 use crate::state::ConnectionState;
-use crate::wire::frames::MESSAGE_PREFIX_BYTES;
 
 /// Memory for incomplete messages of all connections together, in bytes. At least eight messages of the maximum size
 /// must fit, so a high limit for messages increases it.
@@ -125,27 +125,23 @@ impl Messages {
 
     /// Returns the length of the first message in `bytes` including its prefix, or `None` if the prefix is incomplete.
     fn first_length(&self, bytes: &[u8]) -> Result<Option<usize>, Status> {
-        let Some([_, length @ ..]) = bytes.first_chunk::<MESSAGE_PREFIX_BYTES>() else { return Ok(None) };
-        let length = usize::try_from(u32::from_be_bytes(*length)).unwrap_or(usize::MAX);
-        if length > self.limits.message {
-            return Err(message_too_large(length, self.limits.message));
+        let Some(prefix) = Prefix::read(bytes) else { return Ok(None) };
+        if prefix.length > self.limits.message {
+            return Err(message_too_large(prefix.length, self.limits.message));
         }
-        Ok(Some(MESSAGE_PREFIX_BYTES + length))
+        Ok(Some(prefix.framed_length()))
     }
 
     fn decompress(&self, mut messages: &[u8]) -> Result<Bytes, Status> {
         let mut all = Vec::new();
         while let Some(length) = self.first_length(messages)?
-            && let Some((message, rest)) = messages.split_at_checked(length)
-            && let Some((prefix, body)) = message.split_at_checked(MESSAGE_PREFIX_BYTES)
+            && let Some((framed, rest)) = messages.split_at_checked(length)
+            && let Some((prefix, body)) = framed.split_first_chunk::<PREFIX_BYTES>()
         {
-            match prefix.first() {
-                Some(0) => all.extend_from_slice(message),
-                Some(1) => self.decompress_one(body, &mut all)?,
-                flag => {
-                    let flag = flag.copied().unwrap_or_default();
-                    return Err(Status::internal(format!("grpc: received unexpected payload format {flag}")));
-                }
+            match Prefix::decode(prefix).flag {
+                0 => all.extend_from_slice(framed),
+                1 => self.decompress_one(body, &mut all)?,
+                flag => return Err(Status::internal(format!("grpc: received unexpected payload format {flag}"))),
             }
             messages = rest;
         }
@@ -165,20 +161,13 @@ impl Messages {
             }
         }
         let limit = self.limits.message;
-        let start = to.len();
-        to.extend_from_slice(&[0; MESSAGE_PREFIX_BYTES]);
         let mut decoder = MultiGzDecoder::new(body).take(limit as u64 + 1);
-        let length = decoder.read_to_end(to).map_err(|error: io::Error| {
+        let length = framing::append(to, |to| decoder.read_to_end(to)).map_err(|error: io::Error| {
             Status::internal(format!("grpc: failed to decompress the received message: {error}"))
         })?;
         if length > limit {
             let text = format!("grpc: received message after decompression larger than max {limit}");
             return Err(Status::resource_exhausted(text));
-        }
-        if let Some([_, prefix @ ..]) =
-            to.get_mut(start..).and_then(|message| message.first_chunk_mut::<MESSAGE_PREFIX_BYTES>())
-        {
-            *prefix = u32::try_from(length).unwrap_or(u32::MAX).to_be_bytes();
         }
         Ok(())
     }

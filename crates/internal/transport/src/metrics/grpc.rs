@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
+use stentor_grpc::MethodKind;
 use stentor_metrics::Durations;
 use tokio::time::Instant;
 use tonic::Code;
@@ -42,41 +43,6 @@ const HANDLING_BUCKETS: [f64; 11] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1
 
 type MethodLabels = [(&'static str, &'static str); 3];
 type CodeLabels = [(&'static str, &'static str); 4];
-
-/// Streaming kind of a method.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum MethodKind {
-    /// A single request and a single response.
-    Unary,
-    /// A stream of requests and a single response.
-    ClientStream,
-    /// A single request and a stream of responses.
-    ServerStream,
-    /// A stream of requests and a stream of responses.
-    BidiStream,
-}
-
-impl MethodKind {
-    /// Returns the value of the label `grpc_type`.
-    fn label(self) -> &'static str {
-        match self {
-            MethodKind::Unary => "unary",
-            MethodKind::ClientStream => "client_stream",
-            MethodKind::ServerStream => "server_stream",
-            MethodKind::BidiStream => "bidi_stream",
-        }
-    }
-
-    /// Returns whether the client sends a stream of requests.
-    pub fn client_streams(self) -> bool {
-        matches!(self, MethodKind::ClientStream | MethodKind::BidiStream)
-    }
-
-    /// Returns whether the server sends a stream of responses.
-    pub fn server_streams(self) -> bool {
-        matches!(self, MethodKind::ServerStream | MethodKind::BidiStream)
-    }
-}
 
 /// A gRPC method: the service with its package, the name of the method, and its kind.
 pub type Method = (&'static str, &'static str, MethodKind);

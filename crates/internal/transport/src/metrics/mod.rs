@@ -13,7 +13,8 @@ use stentor_metrics::Scope;
 
 pub(crate) use connections::ConnectionGauges;
 pub(crate) use grpc::{Call, MethodMetrics};
-pub use grpc::{Method, MethodKind, code_name};
+pub use grpc::{Method, code_name};
+pub use stentor_grpc::MethodKind;
 
 use connections::ConnectionMetrics;
 use grpc::GrpcMetrics;

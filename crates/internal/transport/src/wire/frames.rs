@@ -3,6 +3,8 @@
 //! h2 doesn't report frames, but two rules depend on them: a client must not ping too often, and must finish its
 //! handshake in time.
 
+use stentor_grpc::framing::{PREFIX_BYTES, Prefix};
+
 /// Preface with which a client opens every HTTP/2 connection.
 pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
@@ -23,9 +25,6 @@ const FLAG_PADDED: u8 = 8;
 const FLAG_PRIORITY: u8 = 0x20;
 /// Number of bytes before the header block in a HEADERS frame with [`FLAG_PRIORITY`].
 const PRIORITY_LEN: usize = 5;
-
-/// Length of the prefix of a gRPC message in bytes: a compression flag (1 byte) and the message length (4 bytes).
-pub const MESSAGE_PREFIX_BYTES: usize = 5;
 
 /// Header of a frame, without the stream id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -128,15 +127,15 @@ impl FrameScanner {
 }
 
 /// Finds gRPC messages.
-pub(crate) type MessageScanner = Framing<MESSAGE_PREFIX_BYTES>;
+pub(crate) type MessageScanner = Framing<PREFIX_BYTES>;
 
 impl MessageScanner {
     /// Processes the next bytes and returns the number of message prefixes that they complete.
     pub(crate) fn count(&mut self, bytes: &[u8]) -> u64 {
         let mut messages = 0;
-        self.feed_raw(bytes, |[_, length @ ..]| {
+        self.feed_raw(bytes, |prefix| {
             messages += 1;
-            usize::try_from(u32::from_be_bytes(*length)).unwrap_or(usize::MAX)
+            Prefix::decode(prefix).length
         });
         messages
     }

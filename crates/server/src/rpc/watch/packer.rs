@@ -1,7 +1,7 @@
 //! Combines responses into frames that fill the DATA frames of HTTP/2.
 
 use bytes::{Bytes, BytesMut};
-use stentor_transport::MESSAGE_PREFIX_BYTES;
+use stentor_grpc::framing::{PREFIX_BYTES, Prefix};
 use stentor_watch::Outbox;
 
 /// Size of a DATA frame, unless the client accepts larger ones.
@@ -58,11 +58,9 @@ impl Outbox for Packer {
     }
 
     fn begin(&mut self, len: usize) {
-        self.reserve(MESSAGE_PREFIX_BYTES + len);
+        self.reserve(PREFIX_BYTES + len);
         // Responses above 4 GiB can't be sent, but no revision in history is that large.
-        let len = u32::try_from(len).unwrap_or(u32::MAX);
-        self.bytes.extend_from_slice(&[0]);
-        self.bytes.extend_from_slice(&len.to_be_bytes());
+        self.bytes.extend_from_slice(&Prefix::encode(u32::try_from(len).unwrap_or(u32::MAX)));
     }
 
     fn put(&mut self, bytes: &[u8]) {

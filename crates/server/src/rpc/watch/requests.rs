@@ -5,12 +5,13 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker, ready};
 
 use axum::body::Body;
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use http_body::Body as _;
 use parking_lot::Mutex;
 use prost::Message;
+use stentor_grpc::framing::{self, Prefix};
 use stentor_proto::etcdserverpb::WatchRequest;
-use stentor_transport::{MESSAGE_PREFIX_BYTES, interrupted, message_too_large};
+use stentor_transport::{interrupted, message_too_large};
 use tonic::Status;
 
 /// Reads requests. Holds no memory between requests, except for the body.
@@ -119,24 +120,19 @@ impl Requests {
     /// Returns the next message if it has arrived completely. A message that is too long is refused based on its
     /// prefix.
     fn take_message(&mut self) -> Result<Option<Bytes>, Status> {
-        let Some([compressed, length @ ..]) = self.rest.first_chunk::<MESSAGE_PREFIX_BYTES>() else { return Ok(None) };
-        let length = u32::from_be_bytes(*length) as usize;
-        if *compressed != 0 {
+        let Some(prefix) = Prefix::read(&self.rest) else { return Ok(None) };
+        if prefix.flag != 0 {
             return Err(Status::unimplemented("grpc: compressed messages are not supported"));
         }
-        if length > self.limit {
-            return Err(message_too_large(length, self.limit));
+        if prefix.length > self.limit {
+            return Err(message_too_large(prefix.length, self.limit));
         }
-        if self.rest.len() < MESSAGE_PREFIX_BYTES + length {
-            return Ok(None);
-        }
-        self.rest.advance(MESSAGE_PREFIX_BYTES);
-        let message = self.rest.split_to(length);
+        let message = framing::split_first(&mut self.rest).map(framing::unframe);
         if self.rest.is_empty() {
             // An empty slice would still keep the received buffer in memory.
             self.rest = Bytes::new();
         }
-        Ok(Some(message))
+        Ok(message)
     }
 }
 

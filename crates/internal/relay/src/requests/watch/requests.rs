@@ -8,6 +8,7 @@ use bytes::Bytes;
 use futures::stream;
 use http_body::Frame;
 use http_body_util::{BodyExt as _, StreamBody};
+use stentor_grpc::framing;
 use stentor_proto::etcdserverpb::watch_request::RequestUnion;
 use stentor_proto::etcdserverpb::{WatchCreateRequest, WatchRequest};
 use stentor_proto::{EtcdError, KeyRange};
@@ -47,7 +48,7 @@ impl WatchRequests {
     /// Returns the next request for the local service. `None` after the client has half-closed the stream.
     async fn next(&mut self) -> Option<Result<Bytes, axum::Error>> {
         loop {
-            if let Some(message) = messages::split_first(&mut self.received) {
+            if let Some(message) = framing::split_first(&mut self.received) {
                 if self.received.is_empty() {
                     // An empty slice would keep the buffer in memory.
                     self.received = Bytes::new();
