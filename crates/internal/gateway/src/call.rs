@@ -1,13 +1,14 @@
 //! Makes gRPC calls to the services in the same process.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 
 use axum::body::Body;
 use bytes::{Buf, Bytes, BytesMut};
 use futures::future::BoxFuture;
 use http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, TE};
 use http::request::Parts;
-use http::{Method, Request, Response};
+use http::{Extensions, Method, Request, Response};
 use http_body_util::BodyExt as _;
 use hyper::rt::Executor;
 use stentor_grpc::framing::{PREFIX_BYTES, Prefix};
@@ -41,6 +42,30 @@ impl<S> GrpcService for S where
         + 'static
 {
 }
+
+/// A [`GrpcService`] without its type, so that the gateway is compiled in this crate instead of the one that uses it.
+pub(crate) trait Calls: Send + Sync {
+    fn call(&self, request: Request<Body>) -> BoxFuture<'static, Response<Body>>;
+
+    fn spawn(&self, task: BoxFuture<'static, ()>);
+}
+
+impl<G: GrpcService> Calls for G {
+    fn call(&self, request: Request<Body>) -> BoxFuture<'static, Response<Body>> {
+        let mut service = self.clone();
+        Box::pin(async move { Service::call(&mut service, request).await.unwrap_or_else(|never| match never {}) })
+    }
+
+    fn spawn(&self, task: BoxFuture<'static, ()>) {
+        self.execute(task);
+    }
+}
+
+/// The gRPC services for one HTTP request.
+pub(crate) type Grpc = Arc<dyn Calls>;
+
+/// Finds the gRPC services among the extensions of a request.
+pub(crate) type FindGrpc = fn(&Extensions) -> Option<Grpc>;
 
 /// Returns the request of a gRPC call with the metadata and the extensions of an HTTP request.
 ///
@@ -93,8 +118,8 @@ impl Answers {
     ///
     /// # Errors
     /// Returns the status of a call that was refused.
-    pub(crate) async fn of<G: GrpcService>(mut grpc: G, request: Request<Body>) -> Result<Answers, Status> {
-        let response = grpc.call(request).await.unwrap_or_else(|never| match never {});
+    pub(crate) async fn of(grpc: Grpc, request: Request<Body>) -> Result<Answers, Status> {
+        let response = grpc.call(request).await;
         // A call without answers may have its status in the headers.
         let has_ended = checked(response.headers())?;
         Ok(Answers { body: response.into_body(), received: BytesMut::new(), has_ended })

@@ -21,7 +21,7 @@ use stentor_proto::FILE_DESCRIPTORS;
 use tonic::{Code, Status};
 
 use crate::bodies::BodyLimits;
-use crate::call::{self, Answers, GrpcService};
+use crate::call::{self, Answers, FindGrpc, Grpc};
 use crate::error;
 use crate::websocket;
 
@@ -42,6 +42,7 @@ pub(crate) struct Gateway {
     /// Methods by their path below `/v3/`.
     routes: HashMap<&'static str, Route>,
     bodies: BodyLimits,
+    pub(crate) find_grpc: FindGrpc,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -51,7 +52,7 @@ pub(crate) struct Route {
 }
 
 impl Gateway {
-    pub(crate) fn new(max_message_bytes: usize) -> Result<Gateway, SchemaError> {
+    pub(crate) fn new(max_message_bytes: usize, find_grpc: FindGrpc) -> Result<Gateway, SchemaError> {
         let schema = Schema::new(FILE_DESCRIPTORS)?;
         let mut routes = HashMap::new();
         for row in METHODS {
@@ -61,7 +62,7 @@ impl Gateway {
                 routes.insert(*json_path, Route { grpc_path: row.path, method });
             }
         }
-        Ok(Gateway { schema: Arc::new(schema), routes, bodies: BodyLimits::new(max_message_bytes) })
+        Ok(Gateway { schema: Arc::new(schema), routes, bodies: BodyLimits::new(max_message_bytes), find_grpc })
     }
 
     /// Returns the method of a path, with or without escapes.
@@ -120,12 +121,7 @@ impl Gateway {
     }
 
     /// Makes a call with one answer.
-    async fn unary<G: GrpcService>(
-        &self,
-        grpc: G,
-        route: Route,
-        request: Request<Body>,
-    ) -> Result<Response<Body>, Status> {
+    async fn unary(&self, grpc: Grpc, route: Route, request: Request<Body>) -> Result<Response<Body>, Status> {
         let mut answers = Answers::of(grpc, request).await?;
         let output = route.method.output;
         if let Some(length) = answers.next_length().await?
@@ -143,9 +139,9 @@ impl Gateway {
     }
 
     /// Makes a call with any number of answers. The headers are sent with the first one.
-    async fn stream<G: GrpcService>(
+    async fn stream(
         self: Arc<Self>,
-        grpc: G,
+        grpc: Grpc,
         route: Route,
         request: Request<Body>,
     ) -> Result<Response<Body>, Status> {
@@ -156,15 +152,12 @@ impl Gateway {
 }
 
 /// Handles a request below `/v3/`.
-pub(crate) async fn serve<G: GrpcService>(
-    State(gateway): State<Arc<Gateway>>,
-    request: Request<Body>,
-) -> Response<Body> {
+pub(crate) async fn serve(State(gateway): State<Arc<Gateway>>, request: Request<Body>) -> Response<Body> {
     let (parts, body) = request.into_parts();
     if let Some(location) = redirect(parts.uri.path()) {
         return location;
     }
-    let Some(grpc) = parts.extensions.get::<G>().cloned() else {
+    let Some(grpc) = (gateway.find_grpc)(&parts.extensions) else {
         bug!("a request has no gRPC service");
         return error::response(&Status::internal("the gateway has no services"));
     };

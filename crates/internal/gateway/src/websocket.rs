@@ -21,7 +21,7 @@ use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 use tokio_tungstenite::tungstenite::{Error, Message};
 use tonic::Status;
 
-use crate::call::{self, Answers, GrpcService};
+use crate::call::{self, Answers, Grpc};
 use crate::error;
 use crate::gateway::{Gateway, Route};
 
@@ -34,12 +34,7 @@ pub(crate) fn is_requested(headers: &HeaderMap) -> bool {
 }
 
 /// Accepts a WebSocket, and serves it in a task of the server. `route` is `None` for an unknown path.
-pub(crate) fn accept<G: GrpcService>(
-    gateway: Arc<Gateway>,
-    grpc: G,
-    route: Option<Route>,
-    mut request: Parts,
-) -> Response<Body> {
+pub(crate) fn accept(gateway: Arc<Gateway>, grpc: Grpc, route: Option<Route>, mut request: Parts) -> Response<Body> {
     let key = request.headers.get(SEC_WEBSOCKET_KEY).map(|key| derive_accept_key(key.as_bytes()));
     let key = key.and_then(|key| HeaderValue::try_from(key).ok());
     let (Some(key), Some(upgrade)) = (key, request.extensions.remove::<OnUpgrade>()) else {
@@ -56,7 +51,7 @@ pub(crate) fn accept<G: GrpcService>(
         headers.insert(SEC_WEBSOCKET_PROTOCOL, BEARER);
     }
     let spawner = grpc.clone();
-    spawner.execute(Box::pin(async move {
+    spawner.spawn(Box::pin(async move {
         if let Ok(connection) = upgrade.await {
             let limit = Some(gateway.max_body_bytes());
             let config = WebSocketConfig::default().max_message_size(limit).max_frame_size(limit);
@@ -78,9 +73,8 @@ fn token(headers: &HeaderMap) -> Option<HeaderValue> {
 }
 
 /// Serves a connection until the call ends or the client leaves.
-async fn serve<G, S>(gateway: &Gateway, grpc: G, route: Option<Route>, request: Parts, socket: S)
+async fn serve<S>(gateway: &Gateway, grpc: Grpc, route: Option<Route>, request: Parts, socket: S)
 where
-    G: GrpcService,
     S: Stream<Item = Result<Message, Error>> + Sink<Message, Error = Error> + Send,
 {
     let (mut to_client, from_client) = socket.split();
@@ -123,9 +117,9 @@ async fn receive(
 }
 
 /// Sends the answers of a call.
-async fn answer<G: GrpcService>(
+async fn answer(
     gateway: &Gateway,
-    grpc: G,
+    grpc: Grpc,
     route: Route,
     request: Parts,
     requests: Body,

@@ -1,5 +1,6 @@
 //! Accepts connections, serves each in its own task, and shuts them down.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,8 +10,8 @@ use tokio_util::task::TaskTracker;
 
 use crate::call::messages::MessageLimits;
 use crate::call::service::{App, ConnectionService, Shared};
-use crate::connection;
 use crate::connection::busy::BusyQueue;
+use crate::connection::{self, ByteStream};
 use crate::listener::Listener;
 use crate::metrics::Metrics;
 use crate::settings::Settings;
@@ -113,14 +114,7 @@ impl Acceptor {
             match accepted {
                 Ok((stream, peer)) => {
                     let name = L::certificate_name(&stream);
-                    let service = ConnectionService::new(Arc::clone(&self.shared), peer, name);
-                    let open = GaugeGuard::increment(&self.shared.metrics.open_connections);
-                    let run =
-                        connection::run(stream, service, self.settings, busy.handle(), stop.clone(), self.kill.clone());
-                    self.tasks.spawn(async move {
-                        let _open = open;
-                        run.await;
-                    });
+                    self.serve(Box::new(stream), peer, name, &busy);
                 }
                 Err(error) => {
                     tracing::warn!(%error, "can't accept a connection");
@@ -131,5 +125,17 @@ impl Acceptor {
                 }
             }
         }
+    }
+
+    /// Serves a connection in a task of its own. `name` is the common name of the client's certificate.
+    fn serve(&self, stream: Box<dyn ByteStream>, peer: SocketAddr, name: Option<String>, busy: &BusyQueue) {
+        let service = ConnectionService::new(Arc::clone(&self.shared), peer, name);
+        let open = GaugeGuard::increment(&self.shared.metrics.open_connections);
+        let run =
+            connection::run(stream, service, self.settings, busy.handle(), self.shared.stop.clone(), self.kill.clone());
+        self.tasks.spawn(async move {
+            let _open = open;
+            run.await;
+        });
     }
 }

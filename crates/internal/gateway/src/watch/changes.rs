@@ -13,7 +13,7 @@ use stentor_proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchRespons
 use stentor_proto::mvccpb::Event;
 use tonic::{Code, Status};
 
-use crate::call::{self, Answers, GrpcService};
+use crate::call::{self, Answers, Grpc};
 
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 
@@ -33,8 +33,8 @@ pub(super) enum ChangesItem {
 }
 
 /// A watch that continues after a compaction.
-pub(super) struct Changes<G> {
-    grpc: G,
+pub(super) struct Changes {
+    grpc: Grpc,
     /// The HTTP request, for the metadata of the calls.
     request: Parts,
     range: KeyRange,
@@ -44,8 +44,8 @@ pub(super) struct Changes<G> {
     pending: VecDeque<ChangesItem>,
 }
 
-impl<G: GrpcService> Changes<G> {
-    pub(super) fn new(grpc: G, request: Parts, range: KeyRange, start: i64) -> Changes<G> {
+impl Changes {
+    pub(super) fn new(grpc: Grpc, request: Parts, range: KeyRange, start: i64) -> Changes {
         Changes { grpc, request, range, next: start, answers: None, pending: VecDeque::new() }
     }
 

@@ -19,7 +19,6 @@ use stentor_proto::mvccpb::event::EventType;
 use tokio::time::timeout;
 use tonic::{Code, Status};
 
-use crate::call::GrpcService;
 use crate::error;
 use crate::gateway::Gateway;
 
@@ -32,12 +31,12 @@ const HEARTBEAT: Duration = Duration::from_secs(15);
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 
 /// Handles a request for `/watch`.
-pub(crate) async fn serve<G: GrpcService>(State(_): State<Arc<Gateway>>, request: Request<Body>) -> Response<Body> {
+pub(crate) async fn serve(State(gateway): State<Arc<Gateway>>, request: Request<Body>) -> Response<Body> {
     let (parts, _) = request.into_parts();
     if parts.method != Method::GET {
         return error::response(&Status::unimplemented("Method Not Allowed"));
     }
-    let Some(grpc) = parts.extensions.get::<G>().cloned() else {
+    let Some(grpc) = (gateway.find_grpc)(&parts.extensions) else {
         bug!("a request has no gRPC service");
         return error::response(&Status::internal("the gateway has no services"));
     };
@@ -74,7 +73,7 @@ fn comment(text: &str) -> String {
 }
 
 /// Waits for the first revision with changes.
-async fn poll<G: GrpcService>(mut changes: Changes<G>, encoding: Encoding) -> Result<Response<Body>, Status> {
+async fn poll(mut changes: Changes, encoding: Encoding) -> Result<Response<Body>, Status> {
     loop {
         let (status, mut json) = match changes.next().await? {
             ChangesItem::Changed { revision, events } => (StatusCode::OK, changed(revision, &events, encoding)),
@@ -91,10 +90,7 @@ async fn poll<G: GrpcService>(mut changes: Changes<G>, encoding: Encoding) -> Re
 
 /// Returns a stream of server-sent events, one for each revision. The id of an event is its revision, where the browser
 /// continues after an interruption. The stream ends with the first failure, so that the browser reconnects.
-fn events<G: GrpcService>(
-    mut changes: Changes<G>,
-    encoding: Encoding,
-) -> impl Stream<Item = Result<Bytes, Status>> + Send {
+fn events(mut changes: Changes, encoding: Encoding) -> impl Stream<Item = Result<Bytes, Status>> + Send {
     async_stream::stream! {
         loop {
             let event = match timeout(HEARTBEAT, changes.next()).await {

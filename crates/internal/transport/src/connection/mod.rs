@@ -43,6 +43,12 @@ const PENDING_RESET_STREAMS: usize = 1024;
 /// Maximum number of streams that the server resets because of client errors before it closes the connection.
 const LOCAL_ERROR_RESET_STREAMS: usize = 1024;
 
+/// Byte stream of a connection. Its type is erased, so that hyper and h2 are compiled once, in this crate, instead of
+/// once for each kind of listener in each crate that has one.
+pub(crate) trait ByteStream: AsyncRead + AsyncWrite + Unpin + Send {}
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> ByteStream for S {}
+
 fn builder(settings: &Settings, begun: Begun) -> auto::Builder<Begun> {
     let mut builder = auto::Builder::new(begun);
     builder
@@ -70,16 +76,14 @@ fn builder(settings: &Settings, begun: Begun) -> auto::Builder<Begun> {
 
 /// Serves a connection until the client disconnects or violates the protocol, or until `kill` is cancelled. After
 /// `stop` is cancelled, the connection finishes its requests and accepts no new ones.
-pub(crate) async fn run<S>(
-    stream: S,
+pub(crate) async fn run(
+    stream: Box<dyn ByteStream>,
     service: ConnectionService,
     settings: Settings,
     busy: BusyHandle,
     stop: CancellationToken,
     kill: CancellationToken,
-) where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
+) {
     let state = Arc::clone(service.state());
     let io = TokioIo::new(ServerIo::new(stream, PingRule::new(settings.keepalive.min_time), Arc::clone(&state)));
     let begun = Begun::default();
