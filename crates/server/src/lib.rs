@@ -12,6 +12,7 @@ pub mod config;
 mod data_dir;
 #[cfg(all(feature = "binary", feature = "rocksdb"))]
 mod descriptors;
+#[cfg(all(feature = "failpoints", feature = "binary", feature = "rocksdb"))]
 mod failpoints;
 pub mod logging;
 #[cfg(all(feature = "binary", feature = "rocksdb"))]
@@ -24,7 +25,6 @@ pub mod version;
 
 // A member: services, health checks and connections.
 pub mod audit;
-mod authority;
 mod coordination;
 pub mod embedded;
 pub mod http;

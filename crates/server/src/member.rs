@@ -9,6 +9,7 @@ use axum::Router;
 use axum::body::Body;
 use axum::routing::any;
 use futures::FutureExt;
+use stentor_dataplane::{WatchService, interceptor, wake_streams};
 use stentor_gateway::SchemaError;
 use stentor_node::{Consistency, Environment, Joined, Node, Running, StartError, Storage, Workers, peer_service};
 use stentor_proto::EtcdError;
@@ -29,9 +30,8 @@ use crate::coordination::{Background, Coordination};
 use crate::http::{self, Alarm, Probe, ProbeFuture};
 use crate::metrics::Metrics;
 use crate::rpc::relay::Relaying;
-use crate::rpc::watch::WatchService;
 use crate::watchers::Sampler;
-use crate::{prefixes, rpc, services};
+use crate::{prefixes, services};
 
 /// Maximum time for client calls to finish during a shutdown.
 const CLIENTS_STOP_TIME: Duration = Duration::from_millis(800);
@@ -115,7 +115,13 @@ impl Member {
             Node::start(storage, &config.node(), environment, metrics.node.clone(), joined, stop)?;
         let hub = Hub::new(node.store().mvcc(), config.hub());
         let serving = stop.child_token();
-        let watch = WatchService::new(&node.local, hub.clone(), config, metrics.clone(), serving.clone());
+        let watch = WatchService::new(
+            &node.local,
+            hub.clone(),
+            config.watch(),
+            metrics.watch.history_reads.clone(),
+            serving.clone(),
+        );
         let background = Background::new(stop.clone());
         let coordination = Coordination::new(&node, hub.clone(), background.clone(), serving.clone());
         let relay = Arc::<Relaying>::default();
@@ -124,8 +130,7 @@ impl Member {
         let sampler =
             Sampler::new(hub.clone(), config.slow_watcher_time, metrics.clone(), node.local.environment.clone());
         let workers = node.local.environment.workers;
-        // Streams are woken in the runtime that serves them.
-        let waking = stop.clone().run_until_cancelled_owned(hub.clone().wake_streams()).map(|_| ());
+        let waking = wake_streams(hub.clone(), stop.clone());
         running.also(Workers::Tasks.spawn("waking", waking).map_err(StartError::Thread)?);
         let checking = track_permissions(node.accounts.permission_changes(), hub.clone());
         let checking = stop.clone().run_until_cancelled_owned(checking).map(|_| ());
@@ -144,7 +149,7 @@ impl Member {
             stays_read_only: config.read_only_after_disk_failure,
             relay,
         });
-        let interceptor = rpc::interceptor(&node, config.learner_serves, metrics.clone());
+        let interceptor = interceptor(&node, config.learner_serves, metrics.clients.clone());
         let console = config.console.map(stentor_console::router).unwrap_or_default();
         let gateway = match config.serves_json {
             true => stentor_gateway::router::<LocalGrpc>(config.max_message_bytes())?.merge(console),

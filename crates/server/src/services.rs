@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
+use axum::middleware::map_response;
+use stentor_dataplane::{KvService, WatchService, hold_share};
 use stentor_node::Node;
 use stentor_proto::FILE_DESCRIPTORS;
 use stentor_proto::etcdserverpb::auth_server::AuthServer;
 use stentor_proto::etcdserverpb::cluster_server::ClusterServer;
 use stentor_proto::etcdserverpb::lease_server::LeaseServer;
 use stentor_proto::etcdserverpb::maintenance_server::MaintenanceServer;
-use stentor_proto::historypb::{
-    BrowseRequest, ChangesRequest, DiffRequest, RangeAtRequest, ResolveRequest, VersionsRequest,
-};
+use stentor_proto::historypb::history_server::HistoryServer;
 use stentor_proto::introspectionpb::introspection_server::IntrospectionServer;
 use stentor_proto::relaypb::relay_server::RelayServer;
 use stentor_proto::v3electionpb::election_server::ElectionServer;
@@ -23,12 +23,9 @@ use tonic_health::server::HealthReporter;
 use crate::config::Config;
 use crate::coordination::Coordination;
 use crate::rpc::history::HistoryService;
-use crate::rpc::raw;
 use crate::rpc::relay::{RelayService, Relaying};
-use crate::rpc::watch::WatchService;
 use crate::rpc::{
-    AuthService, ClusterService, ElectionService, IntrospectionService, KvService, LeaseService, LockService,
-    MaintenanceService,
+    AuthService, ClusterService, ElectionService, IntrospectionService, LeaseService, LockService, MaintenanceService,
 };
 
 /// Returns the routes of all services, and a handle to set the status of the health service.
@@ -51,7 +48,7 @@ pub(crate) fn routes(
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
     };
     let limit = config.max_message_bytes();
-    // The size of responses is unlimited, since a range can be as large as the store.
+    // The size of responses is unlimited.
     macro_rules! limited {
         ($server:ident, $service:expr) => {
             $server::new($service).max_decoding_message_size(limit).max_encoding_message_size(usize::MAX)
@@ -62,10 +59,12 @@ pub(crate) fn routes(
         RelayService { local: local(), reads: reads(), promotion: node.promotion.clone(), hub: hub.clone(), relay };
     let maintenance =
         MaintenanceService::new(local(), reads(), writes(), node.leadership.clone(), node.maintenance.clone());
+    let history = HistoryService { local: local(), reads: reads(), history: node.history.clone() };
     let mut routes = Routes::new(health);
     routes = routes
         .add_service(limited!(RelayServer, relay))
         .add_service(limited!(IntrospectionServer, IntrospectionService::new(local(), node.membership.clone(), hub)))
+        .add_service(limited!(HistoryServer, history))
         .add_service(limited!(LeaseServer, LeaseService::new(local(), reads(), node.leases.clone(), stop.clone())))
         .add_service(limited!(ClusterServer, ClusterService::new(local(), reads(), node.membership.clone())))
         .add_service(limited!(MaintenanceServer, maintenance))
@@ -74,40 +73,9 @@ pub(crate) fn routes(
         .add_service(limited!(ElectionServer, ElectionService::new(coordination)))
         .add_service(reflection().build_v1()?)
         .add_service(reflection().build_v1alpha()?);
-    // These services don't use the generated stubs, since ranges may be large and events are already encoded.
-    let kv = Arc::new(KvService::new(local(), reads(), writes(), node.compactor.clone()));
-    let history = HistoryService { local: local(), reads: reads(), history: node.history.clone() };
-    macro_rules! raw {
-        ($serve:ident, $handle:ident) => {{
-            let kv = kv.clone();
-            axum::routing::post(async move |request| {
-                raw::$serve(limit, request, async |c, m| kv.$handle(c, m).await).await
-            })
-        }};
-    }
-    macro_rules! history {
-        ($request:ident) => {{
-            let history = history.clone();
-            axum::routing::post(async move |request| {
-                raw::serve(limit, request, async |caller, m: $request| history.answer(caller, m).await).await
-            })
-        }};
-    }
-    let router = routes
-        .into_axum_router()
-        .route("/etcdserverpb.KV/Range", raw!(serve, range_answer))
-        .route("/etcdserverpb.KV/RangeStream", raw!(serve_stream, range_stream_answers))
-        .route("/etcdserverpb.KV/Put", raw!(serve, put_answer))
-        .route("/etcdserverpb.KV/Txn", raw!(serve, txn_answer))
-        .route("/etcdserverpb.KV/DeleteRange", raw!(serve, delete_answer))
-        .route("/etcdserverpb.KV/Compact", raw!(serve, compact_answer))
-        .route("/stentor.history.v1.History/Resolve", history!(ResolveRequest))
-        .route("/stentor.history.v1.History/Versions", history!(VersionsRequest))
-        .route("/stentor.history.v1.History/RangeAt", history!(RangeAtRequest))
-        .route("/stentor.history.v1.History/Diff", history!(DiffRequest))
-        .route("/stentor.history.v1.History/Changes", history!(ChangesRequest))
-        .route("/stentor.history.v1.History/Browse", history!(BrowseRequest))
-        .route("/etcdserverpb.Watch/Watch", axum::routing::post(async move |request| watch.serve(request)));
+    let generated = routes.into_axum_router().layer(map_response(hold_share));
+    let kv = KvService::new(local(), reads(), writes(), node.compactor.clone());
+    let router = generated.merge(kv.routes(limit)).merge(watch.routes());
     Ok((Routes::from(router), reporter))
 }
 
@@ -135,7 +103,7 @@ mod tests {
         let member = Member::start(engine, &config, environment, Metrics::new(config.metrics), &stop).unwrap();
         let hub = Hub::new(member.node.store().mvcc(), Default::default());
         let watch =
-            WatchService::new(&member.node.local, hub.clone(), &config, Metrics::new(config.metrics), stop.clone());
+            WatchService::new(&member.node.local, hub.clone(), config.watch(), Default::default(), stop.clone());
         let background = Background::new(stop.clone());
         let coordination = Coordination::new(&member.node, hub.clone(), background, stop.clone());
         let (routes, _) = routes(&member.node, &config, hub, watch, coordination, Arc::default(), &stop).unwrap();

@@ -8,14 +8,13 @@ use http::Extensions;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use prost::encoding::{WireType, decode_key, decode_varint};
+use stentor_dataplane::caller;
 use stentor_grpc::Method;
 use stentor_grpc::framing::{self, PREFIX_BYTES, Prefix};
 use stentor_proto::{EtcdError, KeyRange, RangeEnd};
 use stentor_state::Caller;
 use stentor_transport::{CertificateName, PeerAddr};
 use tonic::Status;
-
-use crate::rpc::caller;
 
 /// Number of bytes kept of a response: enough for the header, and for the id of a new lease or member after it.
 const ANSWER_BYTES: usize = 128;

@@ -10,6 +10,7 @@ use axum::middleware::Next;
 use bytes::Bytes;
 use http::{Request, Response};
 use http_body::{Frame, SizeHint};
+use stentor_dataplane::WatchAudit;
 use stentor_grpc::Audit;
 use stentor_proto::{EtcdError, KeyRange};
 use tonic::Status;
@@ -24,7 +25,7 @@ pub(super) async fn record(State(recorder): State<Recorder>, mut request: Reques
     let Some(method) = audited(request.uri().path()) else { return next.run(request).await };
     if method.name == WATCH {
         let entry = Entry::new(method, request.extensions(), entry::Request::Unread);
-        request.extensions_mut().insert(WatchAudit { recorder, call: Arc::new(entry) });
+        request.extensions_mut().insert::<Arc<dyn WatchAudit>>(Arc::new(Watchers { recorder, call: entry }));
         return next.run(request).await;
     }
     let message = Arc::<Message>::default();
@@ -152,23 +153,20 @@ impl http_body::Body for ResponseBody {
     }
 }
 
-/// Extension of watch requests, with which the service reports its watchers. A call can have any number of them.
-#[derive(Clone, Debug)]
-pub(crate) struct WatchAudit {
+/// Records the watchers of a call.
+struct Watchers {
     recorder: Recorder,
-    call: Arc<Entry>,
+    call: Entry,
 }
 
-impl WatchAudit {
-    /// Records that the permission to watch a range was checked: when the watcher was created, or after the permissions
-    /// have changed.
-    pub(crate) fn checked(&self, range: &KeyRange, result: &Result<(), EtcdError>) {
+impl WatchAudit for Watchers {
+    fn checked(&self, range: &KeyRange, result: &Result<(), EtcdError>) {
         let outcome = match result {
             Ok(()) if !self.recorder.reads => return,
             Ok(()) => Outcome::Answered(Answer::default()),
             Err(refusal) => Outcome::Failed(Box::new((*refusal).into())),
         };
-        let Entry { method, user, certificate, remote, .. } = &*self.call;
+        let Entry { method, user, certificate, remote, .. } = &self.call;
         self.recorder.record(Box::new(Entry {
             time: jiff::Timestamp::now(),
             method,

@@ -30,10 +30,8 @@ use tonic::service::Routes;
 use crate::config::AuditConfig;
 use crate::logging::LogFile;
 use crate::metrics::AuditMetrics;
-use crate::rpc;
 
 use entry::{Entry, Outcome, Request};
-pub(crate) use layer::WatchAudit;
 pub(crate) use line::unescape;
 use queue::Queue;
 use writer::Writer;
@@ -83,7 +81,7 @@ impl AuditLog {
         interceptor.on_refusal(move |call, status| {
             if let Some(method) = audited(call.path) {
                 let entry = Entry {
-                    user: rpc::user(&accounts, call),
+                    user: stentor_dataplane::user(&accounts, call),
                     outcome: Outcome::Failed(Box::new(status.clone())),
                     ..Entry::new(method, call.extensions, Request::Unread)
                 };

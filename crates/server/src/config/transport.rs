@@ -3,6 +3,7 @@
 use std::sync::LazyLock;
 use std::time::Duration;
 
+use stentor_dataplane::WatchSettings;
 use stentor_grpc::methods::METHODS;
 use stentor_transport::{Keepalive, Settings};
 
@@ -24,6 +25,15 @@ impl Config {
     /// Returns the maximum size of a request message in bytes.
     pub fn max_message_bytes(&self) -> usize {
         self.max_request_bytes + MESSAGE_OVERHEAD_BYTES
+    }
+
+    /// Returns the settings of the service Watch.
+    pub(crate) fn watch(&self) -> WatchSettings {
+        WatchSettings {
+            max_request_bytes: self.max_request_bytes,
+            max_message_bytes: self.max_message_bytes(),
+            progress_interval: self.watch_progress_notify_interval,
+        }
     }
 
     /// Returns the settings for connections of clients.

@@ -2,6 +2,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use stentor_dataplane::ClientAuthority;
 use stentor_invariants::bug;
 use stentor_mvcc::{LeaseId, check};
 use stentor_node::{Consistency, Growth, Leases, Local, Node, ProposeError, Reads, Workers, Writes};
@@ -21,7 +22,6 @@ use stentor_watch::{Hub, StreamOptions, WatchStream};
 use tokio::time::sleep;
 
 use super::Error;
-use crate::authority::ClientAuthority;
 use crate::watchers::StreamLabel;
 
 /// Delay before an operation is tried again.

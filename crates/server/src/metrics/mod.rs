@@ -1,7 +1,6 @@
 //! The metrics of the server, under the names that etcd's dashboards and alerts read.
 
 mod audit;
-mod clients;
 mod prefixes;
 mod process;
 #[cfg(all(test, target_os = "linux"))]
@@ -16,12 +15,12 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
+use stentor_dataplane::ClientMetrics;
 use stentor_grpc::methods::METHODS;
 use stentor_metrics::Scope;
 use stentor_relay::RelayMetrics;
 
 pub use audit::AuditMetrics;
-pub use clients::ClientMetrics;
 pub use prefixes::PrefixMetrics;
 pub(crate) use text::CONTENT_TYPE;
 pub use watch::WatchMetrics;
@@ -52,7 +51,7 @@ pub struct Handles {
     /// Metrics of watchers: `stentor_watch_`, and the ones of etcd.
     pub watch: WatchMetrics,
     /// Requests by client version.
-    pub clients: ClientMetrics,
+    pub clients: Arc<ClientMetrics>,
     /// Copying of another cluster.
     pub relay: RelayMetrics,
     /// Records of the audit log.
@@ -75,7 +74,7 @@ impl Metrics {
         let methods: Vec<_> = METHODS.iter().map(|method| (method.service, method.name, method.kind)).collect();
         let transport = stentor_transport::Metrics::new(&mut registry, &methods, level == MetricsLevel::Extensive);
         let watch = WatchMetrics::new(&mut registry);
-        let clients = ClientMetrics::new(&mut registry);
+        let clients = Arc::new(ClientMetrics::new(&mut registry));
         let relay = RelayMetrics::new(&mut registry);
         let audit = AuditMetrics::new(&mut registry);
         let prefixes = PrefixMetrics::new(&mut registry);

@@ -8,13 +8,13 @@ use stentor_history::{Error, PAGE_BYTES, Stamp, Timeline, TreeEntry};
 use stentor_mvcc::{ChangeId, Record};
 use stentor_node::{History, Local, Reads, store_status};
 use stentor_proto::etcdserverpb::ResponseHeader;
-use stentor_proto::historypb::{self as pb, moment};
+use stentor_proto::historypb::{self as pb, history_server, moment};
 use stentor_proto::mvccpb::KeyValue;
 use stentor_proto::{EtcdError, KeyRange, Revision};
-use stentor_state::{Caller, auth};
-use tonic::Status;
+use stentor_state::auth;
+use tonic::{Request, Response, Status};
 
-use super::raw::Answer;
+use super::caller;
 
 /// Number of items in a page if the request doesn't specify any.
 const DEFAULT_LIMIT: u32 = 1_000;
@@ -28,7 +28,7 @@ const RESERVED_BYTES: u64 = 2 * PAGE_BYTES as u64;
 /// Request of a method of the service.
 pub(crate) trait HistoryRequest: Send + 'static {
     /// Response of the method.
-    type Response: Message;
+    type Response: Message + 'static;
 
     /// Returns the keys that the caller must be allowed to read.
     fn keys(&self) -> Option<KeyRange>;
@@ -46,16 +46,43 @@ pub(crate) struct Call<'a> {
 }
 
 /// gRPC service `History`.
-#[derive(Clone)]
 pub(crate) struct HistoryService {
     pub(crate) local: Arc<Local>,
     pub(crate) reads: Arc<Reads>,
     pub(crate) history: Arc<History>,
 }
 
+#[tonic::async_trait]
+impl history_server::History for HistoryService {
+    async fn resolve(&self, request: Request<pb::ResolveRequest>) -> Result<Response<pb::ResolveResponse>, Status> {
+        self.answer(request).await
+    }
+
+    async fn versions(&self, request: Request<pb::VersionsRequest>) -> Result<Response<pb::VersionsResponse>, Status> {
+        self.answer(request).await
+    }
+
+    async fn range_at(&self, request: Request<pb::RangeAtRequest>) -> Result<Response<pb::RangeAtResponse>, Status> {
+        self.answer(request).await
+    }
+
+    async fn diff(&self, request: Request<pb::DiffRequest>) -> Result<Response<pb::DiffResponse>, Status> {
+        self.answer(request).await
+    }
+
+    async fn changes(&self, request: Request<pb::ChangesRequest>) -> Result<Response<pb::ChangesResponse>, Status> {
+        self.answer(request).await
+    }
+
+    async fn browse(&self, request: Request<pb::BrowseRequest>) -> Result<Response<pb::BrowseResponse>, Status> {
+        self.answer(request).await
+    }
+}
+
 impl HistoryService {
     /// Answers a request on a blocking thread, under the same limits as other reads.
-    pub(crate) async fn answer(&self, caller: Caller, request: impl HistoryRequest) -> Result<Answer, Status> {
+    async fn answer<R: HistoryRequest>(&self, request: Request<R>) -> Result<Response<R::Response>, Status> {
+        let (caller, request) = (caller(request.extensions()), request.into_inner());
         let keys = request.keys();
         if keys.as_ref().is_some_and(|keys| keys.start().is_empty()) {
             return Err(EtcdError::EmptyKey.into());
@@ -70,13 +97,14 @@ impl HistoryService {
         let read = move |_: &_| {
             let (header, compacted) = (Some(local.header(view.revision())), view.compacted().unwrap_or_default());
             let now_unix_ms = (local.environment.wall_unix_ms)();
-            history.with_timeline(&view, |timeline| {
-                Ok(request.read(&Call { timeline, header, compacted, now_unix_ms })?.encode_to_vec())
-            })
+            history.with_timeline(&view, |timeline| request.read(&Call { timeline, header, compacted, now_unix_ms }))
         };
         let message = self.reads.admission().run(RESERVED_BYTES, read).await?.map_err(status)?;
-        share.shrink_to(message.len() as u64);
-        Ok(Answer::new(message, Some(share)))
+        share.shrink_to(message.encoded_len() as u64);
+        let mut response = Response::new(message);
+        // `hold_share` releases it when the client has received the page.
+        response.extensions_mut().insert(Arc::new(share));
+        Ok(response)
     }
 }
 

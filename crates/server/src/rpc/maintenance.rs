@@ -6,6 +6,7 @@ use std::sync::Arc;
 use async_stream::try_stream;
 use bytes::Bytes;
 use futures::Stream;
+use stentor_dataplane::STALL_TIME;
 use stentor_mvcc::snapshot::Trailer;
 use stentor_node::{Consistency, Leadership, Local, Maintenance, Reads, Writes, store_status};
 use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
@@ -24,7 +25,6 @@ use tonic::{Request, Response, Status};
 use tracing::{info, warn};
 
 use super::caller;
-use super::raw::STALL_TIME;
 use crate::version;
 
 /// gRPC service `Maintenance`.

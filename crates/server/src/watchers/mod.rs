@@ -3,7 +3,6 @@
 //! Streams are locked only while their own watchers are visited, and memory is bounded regardless of the number of
 //! watchers.
 
-mod label;
 mod lag;
 mod sampler;
 mod slow;
@@ -13,9 +12,9 @@ mod survey;
 mod tests;
 mod top;
 
-pub use label::StreamLabel;
 pub use lag::Lag;
 pub use sampler::Sampler;
+pub use stentor_dataplane::StreamLabel;
 pub use stentor_watch::{StreamReport, WatcherReport, WatcherState};
 pub use streams::{OpenStream, Streams};
 pub use survey::{Order, Query, States, StreamRow, Survey, Totals, WatcherRow, survey};

@@ -8,7 +8,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use super::label::StreamLabel;
+use super::StreamLabel;
 use super::lag::{Lag, Now};
 use super::slow::{Change, SlowPeriod, SlowWatchers, StreamIdentity};
 use super::streams::{OpenStream as _, Streams, state_name};

@@ -7,7 +7,7 @@ use stentor_node::{Environment, Workers};
 use tracing::field::{Field, Visit};
 use tracing_subscriber::layer::{Context, SubscriberExt as _};
 
-use super::super::label::StreamLabel;
+use super::super::StreamLabel;
 use super::super::sampler::Sampler;
 use super::*;
 use crate::config::MetricsLevel;

@@ -1,7 +1,7 @@
 //! Serves calls without the generated stub: the response is encoded once, and the connection sends slices of this
 //! buffer. With the stub, a large list would be in memory three times.
 //!
-//! A large answer holds its share of the memory budget ([`crate::reads`]) until the client has received it. Clients
+//! A large answer holds its share of the memory budget ([`stentor_node::ReadAdmission`]) until the client has received it. Clients
 //! that stop reading are disconnected after a while, because the budget is shared.
 
 use std::pin::Pin;
@@ -35,17 +35,17 @@ pub(crate) const MAX_MESSAGE_BYTES: u64 = u32::MAX as u64;
 const SLICE_BYTES: usize = 32 << 10;
 
 /// Maximum time without progress. A client that takes no data of a large answer for this long is disconnected.
-pub(crate) const STALL_TIME: Duration = Duration::from_secs(30);
+pub const STALL_TIME: Duration = Duration::from_secs(30);
 
 /// An encoded response, with its share of the memory budget if it is large.
 pub(crate) struct Answer {
     pub(crate) message: Segments,
-    admitted: Option<Admitted>,
+    admitted: Option<Arc<Admitted>>,
 }
 
 impl Answer {
     pub(crate) fn new(message: impl Into<Segments>, admitted: Option<Admitted>) -> Answer {
-        Answer { message: message.into(), admitted: admitted.filter(Admitted::is_share) }
+        Answer { message: message.into(), admitted: admitted.filter(Admitted::is_share).map(Arc::new) }
     }
 }
 
@@ -78,6 +78,17 @@ pub(crate) async fn serve<M: Message + Default>(
         handle(caller, message).await
     };
     respond(answer.await.and_then(AnswerBody::new))
+}
+
+/// Middleware for generated stubs. If a unary method has put an `Arc<Admitted>` among the extensions of its response,
+/// holds this share of the memory budget until the client has received the message, as for a large range.
+pub async fn hold_share(mut response: Response<Body>) -> Response<Body> {
+    let Some(share) = response.extensions_mut().remove::<Arc<Admitted>>() else { return response };
+    let body = response.into_body().collect().await.map_err(|error| Status::from_error(error.into()));
+    respond(body.and_then(|body| {
+        let message = Vec::from(framing::unframe(body.to_bytes()));
+        AnswerBody::new(Answer { message: message.into(), admitted: share.is_share().then_some(share) })
+    }))
 }
 
 fn respond(body: Result<AnswerBody, Status>) -> Response<Body> {
@@ -168,7 +179,7 @@ struct Large {
 
 struct LargeState {
     rest: Segments,
-    admitted: Option<Admitted>,
+    admitted: Option<Arc<Admitted>>,
     /// True if the client has taken data since the last check.
     moved: bool,
     cut: bool,
@@ -325,6 +336,18 @@ mod tests {
         assert!(stalled.frame().await.unwrap().is_ok(), "the prefix");
         assert!(stalled.frame().await.unwrap().is_err());
         drop(slow);
+        assert_eq!(reads.in_flight_bytes(), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn responses_of_generated_stubs_hold_their_share_until_they_are_sent() {
+        let reads = ReadAdmission::new(Workers::Tasks, 1 << 30, STALL_TIME, &EvictedBytes::default());
+        let framed = [&Prefix::encode(1 << 20)[..], &vec![7; 1 << 20]].concat();
+        let mut response = Response::new(Body::from(framed.clone()));
+        response.extensions_mut().insert(Arc::new(reads.admit(1 << 20).await.unwrap()));
+        let body = hold_share(response).await.into_body();
+        assert_eq!(reads.in_flight_bytes(), 1 << 20);
+        assert!(body.collect().await.unwrap().to_bytes() == framed);
         assert_eq!(reads.in_flight_bytes(), 0);
     }
 

@@ -26,7 +26,8 @@ struct Client {
 }
 
 impl ClientMetrics {
-    pub(super) fn new(registry: &mut Registry) -> ClientMetrics {
+    /// Creates and registers the metric.
+    pub fn new(registry: &mut Registry) -> ClientMetrics {
         let metrics = ClientMetrics::default();
         registry.register(
             "etcd_server_client_requests",
@@ -37,7 +38,7 @@ impl ClientMetrics {
     }
 
     /// Counts a request. `version` is the version that the client has sent.
-    pub(crate) fn received(&self, is_unary: bool, version: Option<&str>) {
+    pub fn received(&self, is_unary: bool, version: Option<&str>) {
         let version = version.map_or("unknown", |version| if is_version(version) { version } else { OTHER });
         {
             let known = self.known.read();
@@ -78,19 +79,21 @@ fn count_known(known: &[Client], is_unary: bool, version: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Metrics;
+    use prometheus_client::encoding::text::encode;
+
     use super::*;
-    use crate::config::MetricsLevel;
 
     #[test]
     fn the_number_of_client_version_labels_is_bounded() {
-        let metrics = Metrics::new(MetricsLevel::Basic);
+        let mut registry = Registry::default();
+        let metrics = ClientMetrics::new(&mut registry);
         for n in 0..100 {
-            metrics.clients.received(true, Some(&format!("3.{n}")));
+            metrics.received(true, Some(&format!("3.{n}")));
         }
-        metrics.clients.received(false, Some("3.7"));
-        metrics.clients.received(true, None);
-        let text = metrics.text();
+        metrics.received(false, Some("3.7"));
+        metrics.received(true, None);
+        let mut text = String::new();
+        encode(&mut text, &registry).unwrap();
         let has = |line: &str| text.lines().any(|found| found == line);
         assert!(has(r#"etcd_server_client_requests_total{type="stream",client_api_version="3.7"} 1"#), "{text}");
         assert!(has(r#"etcd_server_client_requests_total{type="unary",client_api_version="other"} 81"#), "{text}");

@@ -157,7 +157,7 @@ impl Call {
     }
 
     fn count_read(&self) {
-        self.shared.metrics.watch.history_reads.inc();
+        self.shared.history_reads.inc();
     }
 
     fn begin_read(&mut self, read: Read) {

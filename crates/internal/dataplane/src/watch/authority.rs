@@ -8,19 +8,25 @@ use stentor_state::Caller;
 use stentor_state::auth::Request;
 use stentor_watch::Authority;
 
-use crate::audit::WatchAudit;
+/// Optional extension of watch requests, to which the service reports its watchers. A call can have any number of them.
+pub trait WatchAudit: Send + Sync {
+    /// Records that the permission to watch a range was checked: when the watcher was created, or after the permissions
+    /// have changed.
+    fn checked(&self, range: &KeyRange, result: &Result<(), EtcdError>);
+}
 
 /// Checks the permissions of a client in the newest state of this member, or at the source if there is one.
-pub(crate) struct ClientAuthority {
+pub struct ClientAuthority {
     local: Arc<Local>,
     caller: Caller,
     /// Decision of the source.
     source: Option<Arc<dyn Authority>>,
-    audit: Option<WatchAudit>,
+    audit: Option<Arc<dyn WatchAudit>>,
 }
 
 impl ClientAuthority {
-    pub(crate) fn new(local: Arc<Local>, caller: Caller) -> ClientAuthority {
+    /// Creates the authority for the watchers of `caller`.
+    pub fn new(local: Arc<Local>, caller: Caller) -> ClientAuthority {
         ClientAuthority { local, caller, source: None, audit: None }
     }
 
@@ -31,7 +37,7 @@ impl ClientAuthority {
     }
 
     /// Records the result of each check.
-    pub(crate) fn with_audit(self, audit: Option<WatchAudit>) -> ClientAuthority {
+    pub(crate) fn with_audit(self, audit: Option<Arc<dyn WatchAudit>>) -> ClientAuthority {
         ClientAuthority { audit, ..self }
     }
 }

@@ -3,17 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use prometheus_client::metrics::counter::Counter;
 use stentor_node::Local;
 use stentor_watch::{Hub, StreamOptions};
 use tokio_util::sync::CancellationToken;
-
-use crate::metrics::Metrics;
 
 /// State shared by all calls.
 pub(super) struct Shared {
     pub(super) local: Arc<Local>,
     pub(super) hub: Arc<Hub>,
-    pub(super) metrics: Metrics,
+    pub(super) history_reads: Counter,
     pub(super) options: StreamOptions,
     pub(super) progress_interval: Duration,
     /// Maximum size of a request in bytes.

@@ -22,7 +22,7 @@ pub(crate) fn start() -> io::Result<()> {
         stentor_mvcc::failpoints::ALL,
         stentor_raft::failpoints::ALL,
         stentor_node::failpoints::ALL,
-        super::ALL,
+        stentor_dataplane::failpoints::ALL,
     ]);
     if let Some(text) = variable(SET)? {
         points.set_all(&text).map_err(|error| invalid(SET, &error))?;

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use axum::Router;
+use axum::routing::post;
 use futures::StreamExt as _;
 use prost::Message;
 use stentor_mvcc::{ReadLimits, check, txn};
@@ -21,8 +23,8 @@ use super::raw::MAX_MESSAGE_BYTES;
 use super::{range, range_stream, raw};
 
 /// KV service. It encodes its answers itself instead of using the generated stub, so that a large answer is in memory
-/// only once; see [`raw`].
-pub(crate) struct KvService {
+/// only once (docs/design/decisions/0005).
+pub struct KvService {
     local: Arc<Local>,
     reads: Arc<Reads>,
     writes: Arc<Writes>,
@@ -31,26 +33,37 @@ pub(crate) struct KvService {
 
 impl KvService {
     /// Creates the service.
-    pub(crate) fn new(
-        local: Arc<Local>,
-        reads: Arc<Reads>,
-        writes: Arc<Writes>,
-        compactor: Arc<Compactor>,
-    ) -> KvService {
+    pub fn new(local: Arc<Local>, reads: Arc<Reads>, writes: Arc<Writes>, compactor: Arc<Compactor>) -> KvService {
         KvService { local, reads, writes, compactor }
     }
 
+    /// Returns the routes of the methods, which accept requests of up to `message_limit` bytes.
+    pub fn routes(self, message_limit: usize) -> Router {
+        let kv = Arc::new(self);
+        macro_rules! method {
+            ($serve:ident, $answer:ident) => {{
+                let kv = kv.clone();
+                post(async move |request| {
+                    raw::$serve(message_limit, request, async |caller, message| kv.$answer(caller, message).await).await
+                })
+            }};
+        }
+        Router::new()
+            .route("/etcdserverpb.KV/Range", method!(serve, range_answer))
+            .route("/etcdserverpb.KV/RangeStream", method!(serve_stream, range_stream_answers))
+            .route("/etcdserverpb.KV/Put", method!(serve, put_answer))
+            .route("/etcdserverpb.KV/Txn", method!(serve, txn_answer))
+            .route("/etcdserverpb.KV/DeleteRange", method!(serve, delete_answer))
+            .route("/etcdserverpb.KV/Compact", method!(serve, compact_answer))
+    }
+
     /// Reads a range, and returns the encoded response.
-    pub(crate) async fn range_answer(&self, caller: Caller, request: RangeRequest) -> Result<raw::Answer, Status> {
+    async fn range_answer(&self, caller: Caller, request: RangeRequest) -> Result<raw::Answer, Status> {
         range::read(&self.local, &self.reads, caller, &request).await
     }
 
     /// Reads a range in chunks, and returns each one as an encoded response.
-    pub(crate) async fn range_stream_answers(
-        &self,
-        caller: Caller,
-        request: RangeRequest,
-    ) -> Result<raw::Answers, Status> {
+    async fn range_stream_answers(&self, caller: Caller, request: RangeRequest) -> Result<raw::Answers, Status> {
         check::range(&request)?;
         range_stream::check(&request)?;
         self.local.metrics.mvcc.range.inc();
@@ -62,18 +75,14 @@ impl KvService {
     }
 
     /// Puts a pair, and returns the encoded response.
-    pub(crate) async fn put_answer(&self, caller: Caller, request: PutRequest) -> Result<raw::Answer, Status> {
+    async fn put_answer(&self, caller: Caller, request: PutRequest) -> Result<raw::Answer, Status> {
         self.writes.check_space(Growth::Put(&request)).await?;
         check::put(&request)?;
         self.write(&caller, Op::Put(request), 0, MAX_MESSAGE_BYTES).await
     }
 
     /// Deletes a range, and returns the encoded response.
-    pub(crate) async fn delete_answer(
-        &self,
-        caller: Caller,
-        request: DeleteRangeRequest,
-    ) -> Result<raw::Answer, Status> {
+    async fn delete_answer(&self, caller: Caller, request: DeleteRangeRequest) -> Result<raw::Answer, Status> {
         check::delete_range(&request)?;
         self.reads.authorize(&caller, &Access::DeleteRange(&request)).await?;
         let cost = self.local.view().delete_cost(&request);
@@ -81,7 +90,7 @@ impl KvService {
     }
 
     /// Runs a transaction, and returns the encoded response.
-    pub(crate) async fn txn_answer(&self, caller: Caller, request: TxnRequest) -> Result<raw::Answer, Status> {
+    async fn txn_answer(&self, caller: Caller, request: TxnRequest) -> Result<raw::Answer, Status> {
         self.writes.check_space(Growth::Txn(&request)).await?;
         check::txn(&request, self.local.settings.max_txn_ops)?;
         self.reads.authorize(&caller, &Access::Txn(&request)).await?;
@@ -98,11 +107,7 @@ impl KvService {
     }
 
     /// Compacts history, and returns the encoded response.
-    pub(crate) async fn compact_answer(
-        &self,
-        caller: Caller,
-        request: CompactionRequest,
-    ) -> Result<raw::Answer, Status> {
+    async fn compact_answer(&self, caller: Caller, request: CompactionRequest) -> Result<raw::Answer, Status> {
         let revision = self.compactor.compact(&caller, request).await?;
         let response = CompactionResponse { header: Some(self.local.header(revision)) };
         Ok(raw::Answer::new(response.encode_to_vec(), None))

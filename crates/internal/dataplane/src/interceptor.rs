@@ -13,7 +13,7 @@ use stentor_state::auth::Request;
 use stentor_transport::{Admitted, CallInfo, CertificateName, Interceptor, Interruption, Refusal};
 use tonic::{Code, Status};
 
-use crate::metrics::Metrics;
+use crate::metrics::ClientMetrics;
 
 /// Metadata key with the API version of the client.
 const CLIENT_VERSION: &str = "client-api-version";
@@ -30,14 +30,14 @@ const NO_LEADER: (Code, &str) = (Code::Unavailable, "etcdserver: no leader");
 
 /// Returns the interceptor for all client calls. If `node` is a learner, it serves watches and serializable reads only
 /// with `learner_serves`.
-pub(crate) fn interceptor(node: &Node, learner_serves: bool, metrics: Metrics) -> Interceptor {
+pub fn interceptor(node: &Node, learner_serves: bool, metrics: Arc<ClientMetrics>) -> Interceptor {
     let authentication =
         Authentication { local: node.local.clone(), reads: node.reads.clone(), accounts: node.accounts.clone() };
     let availability = Availability { local: node.local.clone(), leader: node.leadership.watch(), learner_serves };
     Interceptor::new(move |call| {
         let version = client_version(call.headers).map_err(Status::from)?;
         if let Some(kind) = call.kind {
-            metrics.clients.received(kind == MethodKind::Unary, version);
+            metrics.received(kind == MethodKind::Unary, version);
         }
         availability.check(call).map_err(Status::from)?;
         let mut admitted = Admitted::default();
@@ -161,7 +161,7 @@ fn identify(accounts: &Accounts, call: CallInfo<'_>) -> Result<Caller, TokenErro
 }
 
 /// Returns the name of the calling user, if authentication is enabled and the user is known.
-pub(crate) fn user(accounts: &Accounts, call: CallInfo<'_>) -> Option<Arc<str>> {
+pub fn user(accounts: &Accounts, call: CallInfo<'_>) -> Option<Arc<str>> {
     match identify(accounts, call) {
         Ok(Caller::User(identity)) if accounts.is_enabled() => Some(identity.name),
         _ => None,

@@ -1,11 +1,5 @@
 //! Failpoints of test builds, which can stop, delay or fail the server; see docs/development/testing.md.
 
-#[cfg(all(feature = "failpoints", feature = "binary"))]
-mod control;
-
-#[cfg(all(feature = "failpoints", feature = "binary"))]
-pub(crate) use control::start;
-
 stentor_failpoints::points! {
     /// Reached before responses of a watch are sent.
     pub(crate) BEFORE_WATCH_RESPONSE = "beforeSendWatchResponse";

@@ -2,34 +2,56 @@
 //!
 //! The connection polls for data when it can send, and drops the call when the client disconnects. So there is no
 //! additional task, channel or queue. The service doesn't use the generated stub: events are encoded once, when they
-//! are written to the store, and copied here.
+//! are written to the store, and copied here (docs/design/decisions/0016).
 
+mod authority;
 mod call;
+mod label;
 mod packer;
 mod requests;
 mod shared;
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use axum::Router;
 use axum::body::Body;
+use axum::routing::post;
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
 use http::{HeaderValue, Request, Response};
+use prometheus_client::metrics::counter::Counter;
 use stentor_node::Local;
 use stentor_proto::EtcdError;
 use stentor_watch::{Authority, Hub, Source, StreamOptions, WatchStream};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
+pub use self::authority::{ClientAuthority, WatchAudit};
 use self::call::{Call, ResponseStream};
+pub use self::label::StreamLabel;
 use self::requests::Requests;
 use self::shared::Shared;
 use super::caller;
-use crate::authority::ClientAuthority;
-use crate::config::Config;
-use crate::metrics::Metrics;
-use crate::watchers::StreamLabel;
 
 /// Number of bytes by which a response may exceed the request limit before it is split into fragments.
 const FRAGMENT_OVERHEAD_BYTES: usize = 512 << 10;
+
+/// Settings of the [`WatchService`].
+#[derive(Clone, Copy, Debug)]
+pub struct WatchSettings {
+    /// Maximum size of a write in bytes, which determines the size of fragments.
+    pub max_request_bytes: usize,
+    /// Maximum size of a request message in bytes.
+    pub max_message_bytes: usize,
+    /// Interval of progress notifications.
+    pub progress_interval: Duration,
+}
+
+/// Wakes the streams that have new events, until `stop` is cancelled. Run it in the runtime that serves them.
+pub fn wake_streams(hub: Arc<Hub>, stop: CancellationToken) -> BoxFuture<'static, ()> {
+    stop.run_until_cancelled_owned(hub.wake_streams()).map(drop).boxed()
+}
 
 /// gRPC service `Watch`.
 #[derive(Clone)]
@@ -39,34 +61,39 @@ pub struct WatchService {
 
 impl WatchService {
     /// Creates the service for the events of `hub`, until `stop` is cancelled. Use the token that stops the
-    /// connections, since they poll the calls.
+    /// connections, since they poll the calls. `history_reads` counts the reads of events that are no longer in memory.
     pub fn new(
         local: &Arc<Local>,
         hub: Arc<Hub>,
-        config: &Config,
-        metrics: Metrics,
+        settings: WatchSettings,
+        history_reads: Counter,
         stop: CancellationToken,
     ) -> WatchService {
         let signer = local.clone();
         let options = StreamOptions {
             header: Arc::new(move |revision| signer.header(revision)),
-            fragment_bytes: config.max_request_bytes + FRAGMENT_OVERHEAD_BYTES,
+            fragment_bytes: settings.max_request_bytes + FRAGMENT_OVERHEAD_BYTES,
             ..StreamOptions::default()
         };
         let shared = Shared {
             local: local.clone(),
             hub,
-            metrics,
+            history_reads,
             options,
-            progress_interval: config.watch_progress_notify_interval,
-            message_limit: config.max_message_bytes(),
+            progress_interval: settings.progress_interval,
+            message_limit: settings.max_message_bytes,
             stop,
         };
         WatchService { shared: Arc::new(shared) }
     }
 
+    /// Returns the route of the method.
+    pub fn routes(self) -> Router {
+        Router::new().route("/etcdserverpb.Watch/Watch", post(async move |request| self.serve(request)))
+    }
+
     /// Serves a call. The headers are sent immediately, since clients wait for them.
-    pub(crate) fn serve(&self, request: Request<Body>) -> Response<Body> {
+    fn serve(&self, request: Request<Body>) -> Response<Body> {
         match self.open(request) {
             Ok(call) => {
                 let mut response = Response::new(Body::new(ResponseStream::of(call)));

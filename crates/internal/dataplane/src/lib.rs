@@ -1,0 +1,33 @@
+//! The part of the server that every call, key and event passes through: the [`interceptor()`], and the services
+//! [KV](KvService) and [Watch](WatchService).
+//!
+//! Unlike all other services, these two don't use tonic's generated stubs: see decisions 5 and 16 in
+//! docs/design/decisions.
+//!
+//! The crate is apart from the server so that a build can optimise it without optimising the much larger rest. Its
+//! interface therefore has no generic or `async` functions on the path of a put, a get or an event: they would be
+//! compiled in the caller's crate.
+
+// Before every call.
+mod caller;
+mod interceptor;
+mod metrics;
+
+// The service KV.
+mod kv;
+mod large;
+mod range;
+mod range_stream;
+mod raw;
+
+// The service Watch.
+mod watch;
+
+pub mod failpoints;
+
+pub use caller::caller;
+pub use interceptor::{interceptor, user};
+pub use kv::KvService;
+pub use metrics::ClientMetrics;
+pub use raw::{STALL_TIME, hold_share};
+pub use watch::{ClientAuthority, StreamLabel, WatchAudit, WatchService, WatchSettings, wake_streams};
