@@ -8,16 +8,13 @@ use std::process::Command;
 use anyhow::{Context, Result, bail};
 use serde_json::Value;
 
-use crate::test::PROFILE;
-use crate::{cargo, machine, simulate};
+use crate::args::Args;
+use crate::{cargo, machine};
 
-/// List the public API of the client in crates/client/api.txt
-#[derive(clap::Args)]
-pub(crate) struct Args {
-    /// Check that the list is up to date, and that the API is compatible with the baseline in crates/client/Cargo.toml
-    #[arg(long)]
-    check: bool,
-}
+pub(crate) const USAGE: &str = "[--check | --semver]
+
+  --check   Check that the list is up to date
+  --semver  Check that the API is compatible with the baseline in crates/client/Cargo.toml";
 
 const PACKAGE: &str = "stentor-client";
 const LIST: &str = "crates/client/api.txt";
@@ -31,7 +28,9 @@ const FORMAT: u64 = 57;
 /// Version of cargo-semver-checks, which must support [`FORMAT`].
 const SEMVER_CHECKS: &str = "0.51.0";
 
-pub(crate) fn run(args: &Args) -> Result<()> {
+pub(crate) fn run(mut args: Args) -> Result<()> {
+    let (check, semver) = (args.flag("--check"), args.flag("--semver"));
+    args.finish()?;
     let json = document(&machine::workspace_root(), "current-target")?;
     let format = format_of(&json)?;
     if format != FORMAT {
@@ -40,13 +39,11 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         );
         return Ok(());
     }
-    let api = public_api::Builder::from_rustdoc_json(&json)
-        .omit_blanket_impls(true)
-        .omit_auto_trait_impls(true)
-        .omit_auto_derived_impls(true)
-        .build()?;
-    let (new, list) = (api.to_string(), machine::workspace_root().join(LIST));
-    if !args.check {
+    if semver {
+        return check_compatibility(&json);
+    }
+    let (new, list) = (machine::capture(cargo::codegen().arg("api").arg(&json))?, machine::workspace_root().join(LIST));
+    if !check {
         return std::fs::write(&list, new).with_context(|| format!("cannot write {LIST}"));
     }
     let old = std::fs::read_to_string(&list).with_context(|| format!("cannot read {LIST}"))?;
@@ -55,16 +52,16 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         bail!("{LIST} is outdated: run `cargo xtask api`, and review the changes:\n{}", changes.join("\n"));
     }
     println!("{LIST}: current");
-    check_compatibility(&json)
+    Ok(())
 }
 
 /// Compares the API with that of the baseline. Incompatible changes need a new version of the client.
 fn check_compatibility(json: &Path) -> Result<()> {
     let metadata = cargo::metadata()?;
-    let packages = metadata["packages"].as_array().context("cargo metadata has no packages")?;
-    let client = packages.iter().find(|package| package["name"] == PACKAGE);
-    let baseline = client.and_then(|client| client["metadata"]["api"]["baseline"].as_str());
-    let baseline = baseline.with_context(|| format!("{PACKAGE} has no `package.metadata.api.baseline`"))?;
+    let Some(baseline) = cargo::package(&metadata, PACKAGE)?["metadata"]["api"]["baseline"].as_str() else {
+        println!("{PACKAGE} has no release yet that it must be compatible with");
+        return Ok(());
+    };
     let sources = api_dir()?.join("baseline");
     if !extract(baseline, &sources)? {
         println!("SKIPPED: compatibility of {PACKAGE}: the history of this clone doesn't contain {baseline}");
@@ -114,9 +111,7 @@ fn semver_checks() -> Result<PathBuf> {
 /// Returns the directory for builds of this command, apart from others: a variable for rustdoc also changes how some
 /// dependencies are built.
 fn api_dir() -> Result<PathBuf> {
-    let metadata = cargo::metadata()?;
-    let target = metadata["target_directory"].as_str().context("cargo metadata has no target directory")?;
-    Ok(Path::new(target).join("api"))
+    Ok(cargo::target_dir()?.join("api"))
 }
 
 /// Writes the documentation of the client as JSON, and returns its path. Each workspace needs its own `target`
@@ -125,9 +120,9 @@ fn document(workspace: &Path, target: &str) -> Result<PathBuf> {
     let target = api_dir()?.join(target);
     let mut rustdoc = cargo::cargo();
     rustdoc.current_dir(workspace);
-    rustdoc.args(["rustdoc", "--locked", "--quiet", "--lib", "--package", PACKAGE, FEATURES, PROFILE, "--target-dir"]);
+    rustdoc.args(["rustdoc", "--locked", "--quiet", "--lib", "--package", PACKAGE, FEATURES, "--target-dir"]);
     rustdoc.arg(&target).args(["--", "-Zunstable-options", "--output-format=json", "--cap-lints=allow"]);
-    machine::run(rustdoc.env("RUSTC_BOOTSTRAP", "1").env("RUSTFLAGS", simulate::RUSTFLAGS))?;
+    machine::run(rustdoc.env("RUSTC_BOOTSTRAP", "1"))?;
     Ok(target.join("doc/stentor_client.json"))
 }
 

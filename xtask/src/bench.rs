@@ -1,61 +1,48 @@
 //! Runs benchmarks that compare Stentor with etcd. Slow, and sensitive to other load on the machine, so not part of CI.
 
-use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::{Context, Result};
 
-use crate::{cargo, machine, peers, rocksdb};
+use crate::args::Args;
+use crate::{cargo, machine, peers, serve};
 
-/// The profile of released servers. A single put takes a quarter less CPU than with `release`.
-const RELEASE_PROFILE: &str = "dist";
+pub(crate) const USAGE: &str = "quick|headline|full [--server PATH] [--peer PATH | --alone] [ROW...]
 
-/// The etcd release to compare with.
-const PEER: &str = "3.7";
+  quick     Measure the rows at small sizes, within three minutes
+  headline  Measure the rows of the overview, and update docs/reference/benchmarks.md: takes 18 minutes
+  full      Measure all rows at full size, and update the documents: takes hours
+  --server  Server to measure, instead of the one that `cargo xtask dist` builds
+  --peer    Server to compare with, instead of etcd 3.7: another etcd, or another build of Stentor
+  --alone   Measure only Stentor
 
-/// Compare the performance and resource usage of Stentor and etcd.
-#[derive(clap::Args)]
-pub(crate) struct Args {
-    /// `quick` has small sizes. `headline` and `full` take long, and update docs/reference/benchmarks.md
-    #[arg(value_parser = ["quick", "headline", "full"])]
-    suite: String,
-    /// Server to measure, instead of the one built from this clone
-    #[arg(long)]
-    server: Option<PathBuf>,
-    /// Binary to compare with, instead of etcd 3.7: another etcd, or another build of Stentor
-    #[arg(long, conflicts_with = "alone")]
-    peer: Option<PathBuf>,
-    /// Measure only Stentor
-    #[arg(long)]
-    alone: bool,
-    /// Don't install missing tools; print the command instead
-    #[arg(long)]
-    no_install: bool,
-    /// Rows and options of `stentor-bench`, such as `put-100`, `--rounds N` or `--json FILE`
-    #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
-    rest: Vec<String>,
-}
+Other flags, such as --rounds N or --json FILE, go to stentor-bench: see docs/reference/benchmarks.md.";
 
-pub(crate) fn run(args: &Args) -> Result<()> {
-    // Check this first, since building takes minutes.
-    let peer = args.peer()?;
-    let mut command = Command::new(built("stentor-bench", "--package=stentor-bench", "release")?);
-    command.arg(&args.suite).arg("--server");
-    if let Some(server) = &args.server {
-        command.arg(server);
-    } else {
-        rocksdb::ensure(!args.no_install)?;
-        command.arg(built("stentor", "--package=stentor-server", RELEASE_PROFILE)?);
-        command.args(commit().iter().flat_map(|commit| ["--commit", commit]));
-        // The documents compare this clone with the usual etcd.
-        if args.suite != "quick" && args.peer.is_none() && !args.alone {
-            command.arg("--docs").arg(machine::workspace_root().join("docs/reference"));
-        }
+pub(crate) fn run(mut args: Args) -> Result<()> {
+    let suite = args.word()?.filter(|suite| ["quick", "headline", "full"].contains(&&**suite));
+    let suite = suite.context("choose quick, headline or full: see --help")?;
+    let (server, mut peer, alone) = (args.path("--server")?, args.path("--peer")?, args.flag("--alone"));
+    let is_documented = suite != "quick" && server.is_none() && peer.is_none() && !alone;
+    // The peer comes first, since building takes minutes.
+    if peer.is_none() && !alone {
+        peer = Some(peers::install("etcd-3.7").context("pass --alone to measure only Stentor")?.join("etcd"));
     }
+    let mut command = Command::new(cargo::build("release", &["stentor-bench"])?.get("stentor-bench")?);
+    command.arg(&suite).arg("--server");
+    match server {
+        Some(server) => command.arg(server),
+        None => {
+            command.arg(serve::build_dist(&["stentor-server"])?.get("stentor")?);
+            command.args(commit().iter().flat_map(|commit| ["--commit", commit]))
+        }
+    };
     if let Some(peer) = peer {
         command.arg("--peer").arg(peer);
     }
-    machine::run(command.args(&args.rest))
+    if is_documented {
+        command.arg("--docs").arg(machine::workspace_root().join("docs/reference"));
+    }
+    machine::run(command.args(args.rest()))
 }
 
 /// Returns the commit of this clone. Adds a mark if files other than documents were changed since, because measuring
@@ -68,25 +55,4 @@ fn commit() -> Option<String> {
     let commit = git(&["rev-parse", "--short", "HEAD"])?.trim().to_owned();
     let changed = git(&["status", "--porcelain", "--untracked-files=no", "--", ".", ":(exclude)docs"])?;
     Some(if changed.trim().is_empty() { commit } else { format!("{commit}-dirty") })
-}
-
-impl Args {
-    fn peer(&self) -> Result<Option<PathBuf>> {
-        if self.alone || self.peer.is_some() {
-            return Ok(self.peer.clone());
-        }
-        let peer = peers::find(!self.no_install)?.take(PEER);
-        let peer = peer.with_context(|| {
-            format!(
-                "etcd {PEER} is not available: install it with `cargo xtask peers`, or pass --alone to measure only Stentor"
-            )
-        })?;
-        Ok(Some(peer.etcd))
-    }
-}
-
-fn built(name: &str, package: &str, profile: &str) -> Result<PathBuf> {
-    cargo::programs_of(cargo::cargo().args(["build", "--locked", "--profile", profile, "--bins", package]))?
-        .remove(name)
-        .with_context(|| format!("cargo has not built the program {name}"))
 }

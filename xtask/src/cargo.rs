@@ -24,21 +24,54 @@ pub(crate) fn cargo() -> Command {
     command
 }
 
-/// Downloads everything in Cargo.lock.
-pub(crate) fn fetch() -> Result<()> {
-    machine::run(cargo().args(["fetch", "--locked", "--quiet"]))
+/// Returns the command for the generators in `xtask/codegen`.
+pub(crate) fn codegen() -> Command {
+    let mut command = cargo();
+    command.args(["run", "--locked", "--quiet", "--package=xtask-codegen", "--"]);
+    command
 }
 
-/// Returns the output of `cargo metadata`, including all dependencies.
+/// Returns the output of `cargo metadata`. Downloads the dependencies for this platform.
 pub(crate) fn metadata() -> Result<Value> {
-    let text = machine::capture(cargo().args(["metadata", "--format-version=1", "--locked"]))?;
+    let version = machine::capture(cargo().args(["--version", "--verbose"]))?;
+    let host = version.lines().find_map(|line| line.strip_prefix("host: ")).context("cargo names no platform")?;
+    let text =
+        machine::capture(cargo().args(["metadata", "--format-version=1", "--locked", "--filter-platform", host]))?;
     serde_json::from_str(&text).context("cargo metadata printed no JSON")
+}
+
+/// Finds a package in the output of [`metadata`].
+pub(crate) fn package<'a>(metadata: &'a Value, name: &str) -> Result<&'a Value> {
+    let mut packages = metadata["packages"].as_array().into_iter().flatten();
+    packages.find(|package| package["name"] == name).with_context(|| format!("{name} is not in Cargo.lock"))
+}
+
+pub(crate) fn target_dir() -> Result<PathBuf> {
+    let text = machine::capture(cargo().args(["metadata", "--format-version=1", "--no-deps"]))?;
+    let metadata: Value = serde_json::from_str(&text).context("cargo metadata printed no JSON")?;
+    Ok(metadata["target_directory"].as_str().context("cargo metadata has no target directory")?.into())
+}
+
+/// The workspace's programs that a cargo command has built.
+pub(crate) struct Programs(BTreeMap<String, PathBuf>);
+
+impl Programs {
+    pub(crate) fn get(&self, name: &str) -> Result<PathBuf> {
+        self.0.get(name).cloned().with_context(|| format!("cargo has not built the program {name}"))
+    }
+}
+
+/// Builds the programs of some packages.
+pub(crate) fn build(profile: &str, packages: &[&str]) -> Result<Programs> {
+    let mut command = cargo();
+    command.args(["build", "--locked", "--bins", "--profile", profile]);
+    programs_of(command.args(packages.iter().flat_map(|package| ["--package", package])))
 }
 
 /// Runs a cargo command that builds, and returns the workspace's programs by name.
 ///
 /// The command must not set the message format.
-pub(crate) fn programs_of(command: &mut Command) -> Result<BTreeMap<String, PathBuf>> {
+pub(crate) fn programs_of(command: &mut Command) -> Result<Programs> {
     command.arg("--message-format=json-render-diagnostics").stdout(Stdio::piped());
     let mut child = command.spawn().with_context(|| format!("cannot start {}", machine::show(command)))?;
     let output = child.stdout.take().context("cargo has no output")?;
@@ -53,7 +86,7 @@ pub(crate) fn programs_of(command: &mut Command) -> Result<BTreeMap<String, Path
     if !status.success() {
         bail!("{} failed: {status}", machine::show(command));
     }
-    Ok(programs)
+    Ok(Programs(programs))
 }
 
 /// Returns the program in a message of cargo, if it is one and not a test.

@@ -5,36 +5,35 @@ use std::process::Command;
 
 use anyhow::{Context, Result, bail};
 
-use crate::{interop, machine};
+use crate::args::Args;
+use crate::{e2e, machine};
 
 /// Oldest major version of Node.js that runs the tests.
 const NODE_VERSION: u32 = 20;
 
-/// Test the web console: its modules, and the page in Chromium against real servers.
-#[derive(clap::Args)]
-pub(crate) struct Args {
-    /// Also replace the pictures in docs/images
-    #[arg(long)]
-    screenshots: bool,
-    /// Server to test, instead of the one built from this clone
-    #[arg(long)]
-    server: Option<PathBuf>,
-    /// Don't install missing tools; print the command instead
-    #[arg(long)]
-    no_install: bool,
-}
+pub(crate) const USAGE: &str = "[--server PATH] [--screenshots] [--install-only]
 
-pub(crate) fn run(args: &Args) -> Result<()> {
-    let tools = Tools::prepare(!args.no_install)?;
-    let server = match &args.server {
-        Some(server) => std::path::absolute(server)?,
-        None => interop::server(!args.no_install)?,
-    };
-    let mut tests = tools.tests(&server);
-    if args.screenshots {
+  --screenshots   Also replace the pictures in docs/images
+  --install-only  Only install Chromium and the npm packages, so that `cargo xtask test` includes these tests";
+
+pub(crate) fn run(mut args: Args) -> Result<()> {
+    let (server, screenshots) = (args.path("--server")?, args.flag("--screenshots"));
+    let install_only = args.flag("--install-only");
+    args.finish()?;
+    install_chromium()?;
+    let tools = Tools::prepare()?;
+    if install_only {
+        return Ok(());
+    }
+    let mut tests = tools.tests(&server.map_or_else(e2e::server, Ok)?);
+    if screenshots {
         tests.env("STENTOR_SCREENSHOTS", machine::workspace_root().join("docs/images"));
     }
     machine::run(&mut tests)
+}
+
+pub(crate) fn install_chromium() -> Result<()> {
+    if find_chromium().is_some() { Ok(()) } else { machine::install_packages(&["chromium"]) }
 }
 
 /// The programs that the tests need.
@@ -43,17 +42,14 @@ pub(crate) struct Tools {
 }
 
 impl Tools {
-    /// Finds Node.js and Chromium, and fetches the pinned npm packages. Installs Chromium if `install` is true.
-    pub(crate) fn prepare(install: bool) -> Result<Tools> {
+    /// Finds Node.js and Chromium, and fetches the pinned npm packages.
+    pub(crate) fn prepare() -> Result<Tools> {
         // Debian 12 has only Node.js 18, so it isn't installed here.
         let version = machine::capture(Command::new("node").arg("--version")).unwrap_or_default();
         if major_version(&version).is_none_or(|major| major < NODE_VERSION) || machine::on_path("npm").is_none() {
             bail!("missing: Node.js {NODE_VERSION} or newer, with npm");
         }
-        if find_chromium().is_none() {
-            machine::install_packages(&["chromium"], install)?;
-        }
-        let chromium = find_chromium().context("chromium is not on the path")?;
+        let chromium = find_chromium().context("missing: Chromium, which `cargo xtask console` installs")?;
         machine::capture(npm().args(["ci", "--ignore-scripts", "--prefer-offline", "--no-audit", "--no-fund"]))?;
         Ok(Tools { chromium })
     }

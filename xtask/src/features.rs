@@ -4,8 +4,8 @@
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
-use crate::test::PROFILE;
-use crate::{cargo, machine, simulate};
+use crate::args::Args;
+use crate::{cargo, machine};
 
 /// The client library. Users choose its features.
 const PACKAGE: &str = "stentor-client";
@@ -16,23 +16,20 @@ const SERVER: &str = "stentor-server";
 const PROVIDERS: [&str; 3] = ["tls-ring", "tls-aws-lc", "tls-ring,tls-aws-lc"];
 const ROOTS: [&str; 3] = ["tls-native-roots", "tls-webpki-roots", "tls-native-roots,tls-webpki-roots"];
 
-/// Check that each client feature builds alone, TLS with each combination of provider and roots, and the server with
-/// failpoints
-#[derive(clap::Args)]
-pub(crate) struct Args {
-    /// Only check the client without features and with all of them, and the server with failpoints, as CI does
-    #[arg(long)]
-    quick: bool,
-    /// Only run the client's TLS tests, with ring instead of aws-lc
-    #[arg(long)]
-    handshakes: bool,
-}
+pub(crate) const USAGE: &str = "[--quick | --handshakes]
+
+Also checks TLS with each combination of provider and roots, and the server with failpoints.
+
+  --quick       Only check the client without features and with all of them, and the server with failpoints
+  --handshakes  Only run the client's TLS tests, with ring instead of aws-lc";
 
 /// Excludes aws-lc, because the client would prefer it over ring.
 const TLS_TEST_FEATURES: &str = "tls-ring,tls-native-roots,tls-webpki-roots,rustls-0_23,dangerous";
 
-pub(crate) fn run(args: &Args) -> Result<()> {
-    if args.handshakes {
+pub(crate) fn run(mut args: Args) -> Result<()> {
+    let (quick, handshakes) = (args.flag("--quick"), args.flag("--handshakes"));
+    args.finish()?;
+    if handshakes {
         let mut tests = cargo::cargo();
         tests.args([
             "test",
@@ -43,10 +40,10 @@ pub(crate) fn run(args: &Args) -> Result<()> {
             &format!("--features={TLS_TEST_FEATURES}"),
             "tls",
         ]);
-        return machine::run(tests.arg(PROFILE).env("RUSTFLAGS", simulate::RUSTFLAGS));
+        return machine::run(&mut tests);
     }
     check(PACKAGE, &["--no-default-features"])?;
-    if !args.quick {
+    if !quick {
         check_combinations()?;
     }
     check(PACKAGE, &["--all-features"])?;
@@ -83,8 +80,6 @@ fn check_combinations() -> Result<()> {
 fn check(package: &str, features: &[&str]) -> Result<()> {
     let mut command = cargo::cargo();
     command.args(["check", "--locked", "--quiet", "--package", package, "--lib", "--message-format=json"]);
-    // Use the settings of the tests, so that dependencies are built once.
-    command.arg(PROFILE).env("RUSTFLAGS", simulate::RUSTFLAGS);
     command.args(features);
     let output = command.output().with_context(|| format!("cannot start {}", machine::show(&command)))?;
     let found = findings(&String::from_utf8_lossy(&output.stdout));
@@ -108,9 +103,7 @@ fn findings(messages: &str) -> Vec<String> {
 /// Returns the names of all features.
 fn features() -> Result<Vec<String>> {
     let metadata = cargo::metadata()?;
-    let packages = metadata["packages"].as_array().context("cargo metadata has no packages")?;
-    let package = packages.iter().find(|package| package["name"] == PACKAGE);
-    let features = package.with_context(|| format!("there is no {PACKAGE}"))?["features"].as_object();
+    let features = cargo::package(&metadata, PACKAGE)?["features"].as_object();
     Ok(features.context("cargo metadata has no features")?.keys().cloned().collect())
 }
 

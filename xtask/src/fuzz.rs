@@ -1,43 +1,44 @@
 //! Runs the fuzz targets for longer than the tests do.
 
-use std::time::{SystemTime, UNIX_EPOCH};
-
 use anyhow::{Context, Result};
 
-use crate::{cargo, machine, rocksdb};
+use crate::args::Args;
+use crate::{cargo, machine, native};
 
 const PACKAGE: &str = "--package=stentor-fuzz";
 
-/// Fuzz the decoders: with libFuzzer if cargo-bolero and a nightly toolchain are installed, otherwise with random
-/// inputs.
-#[derive(clap::Args)]
-pub(crate) struct Args {
-    /// Seconds per target
-    #[arg(long, default_value_t = 60)]
+pub(crate) const USAGE: &str = "[--seconds N] [--random] [--seed N] [FILTER]
+
+Uses libFuzzer if cargo-bolero and a nightly toolchain are installed, and random inputs otherwise.
+
+  --seconds  Time per target; 60 by default
+  --random   Use random inputs even if libFuzzer is available
+  --seed     Seed of the random inputs; a new one by default
+  FILTER     Run only targets with this text in their name";
+
+struct Options {
     seconds: u64,
-    /// Use random inputs even if libFuzzer is available
-    #[arg(long)]
-    random: bool,
-    /// Seed for random inputs; a new one by default
-    #[arg(long)]
-    seed: Option<u64>,
-    /// Don't install missing tools; print the command instead
-    #[arg(long)]
-    no_install: bool,
-    /// Run only targets with this text in their name
+    seed: u64,
     filter: Option<String>,
 }
 
-pub(crate) fn run(args: &Args) -> Result<()> {
-    rocksdb::ensure(!args.no_install)?;
-    if args.random {
-        return random(args);
+pub(crate) fn run(mut args: Args) -> Result<()> {
+    let is_random = args.flag("--random");
+    let options = &Options {
+        seconds: args.value("--seconds")?.unwrap_or(60),
+        seed: args.value("--seed")?.unwrap_or_else(machine::fresh_seed),
+        filter: args.word()?,
+    };
+    args.finish()?;
+    native::ensure()?;
+    if is_random {
+        return random(options);
     }
     match missing_tool() {
-        None => libfuzzer(args),
+        None => libfuzzer(options),
         Some(missing) => {
             println!("SKIPPED: libFuzzer: {missing}. Using random inputs instead");
-            random(args)
+            random(options)
         }
     }
 }
@@ -53,29 +54,28 @@ fn missing_tool() -> Option<&'static str> {
 }
 
 /// Runs the tests of `cargo test` for longer and from a fresh seed.
-fn random(args: &Args) -> Result<()> {
-    let fresh = || SystemTime::now().duration_since(UNIX_EPOCH).map(|d| d.as_secs());
-    let seed = args.seed.map_or_else(fresh, Ok).context("the system clock is set to a time before 1970")?;
+fn random(options: &Options) -> Result<()> {
+    let seed = options.seed;
     println!("seed {seed}");
     let mut tests = cargo::cargo();
-    tests.args(["test", "--locked", "--profile=fuzz", PACKAGE, "--test=fuzz"]);
-    tests.args(["--", "--nocapture"]).args(&args.filter);
-    tests.env("STENTOR_FUZZ_SECONDS", args.seconds.to_string()).env("STENTOR_SEED", seed.to_string());
+    tests.args(["test", "--locked", "--profile=checked", PACKAGE, "--test=fuzz"]);
+    tests.args(["--", "--nocapture"]).args(&options.filter);
+    tests.env("STENTOR_FUZZ_SECONDS", options.seconds.to_string()).env("STENTOR_SEED", seed.to_string());
     machine::run(&mut tests)
 }
 
 /// Runs one target after the other with coverage guidance. The corpus is kept for the next run.
-fn libfuzzer(args: &Args) -> Result<()> {
+fn libfuzzer(options: &Options) -> Result<()> {
     let kept = machine::cache_dir()?.join("fuzz");
     let (corpus, crashes) = (kept.join("corpus"), kept.join("crashes"));
     let names = machine::capture(cargo::cargo().args(["run", "--locked", "--quiet", PACKAGE, "--"]).arg(&corpus))?;
-    let wanted = |name: &&str| args.filter.as_deref().is_none_or(|filter| name.contains(filter));
+    let wanted = |name: &&str| options.filter.as_deref().is_none_or(|filter| name.contains(filter));
     for name in names.lines().filter(wanted) {
         println!("==> {name}");
         std::fs::create_dir_all(crashes.join(name))?;
         let mut bolero = cargo::cargo();
-        bolero.args(["bolero", "test", PACKAGE, "--toolchain=nightly", "--engine=libfuzzer"]);
-        bolero.args(["-T", &format!("{}s", args.seconds)]);
+        bolero.args(["bolero", "test", PACKAGE, "--toolchain=nightly", "--engine=libfuzzer", "--profile=checked"]);
+        bolero.args(["-T", &format!("{}s", options.seconds)]);
         bolero.arg("--target-dir").arg(kept.join("target"));
         bolero.arg("--corpus-dir").arg(corpus.join(name)).arg("--crashes-dir").arg(crashes.join(name)).arg(name);
         // Remove the variable, so that cargo uses the nightly toolchain's rustc.

@@ -3,12 +3,12 @@
 //! They start an etcd for each test through its package `embed`. The Go module `crates/testing/e2e/kubernetes` replaces
 //! that package by one that starts the server under test.
 
-use std::path::PathBuf;
 use std::process::Command;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 
-use crate::{interop, machine};
+use crate::args::Args;
+use crate::{e2e, machine};
 
 /// Tested packages from the lowest layer up, and excluded tests. `packages.go` has the same list.
 const PACKAGES: [(&str, &str); 4] = [
@@ -20,34 +20,21 @@ const PACKAGES: [(&str, &str); 4] = [
     ("registry/generic/registry", ""),
 ];
 
-/// Run the storage tests of Kubernetes, with a new server for each test.
-#[derive(clap::Args)]
-pub(crate) struct Args {
-    /// Server to test, instead of the one built from this clone; may be etcd 3.7 for comparison
-    #[arg(long)]
-    server: Option<PathBuf>,
-    /// Don't install missing tools; print the command instead
-    #[arg(long)]
-    no_install: bool,
-    /// Run only tests that match this pattern of `go test -run`
-    filter: Option<String>,
-}
+pub(crate) const USAGE: &str = "[--server PATH] [FILTER]
 
-pub(crate) fn run(args: &Args) -> Result<()> {
-    if machine::on_path("go").is_none() {
-        println!("SKIPPED: the tests of Kubernetes: Go is not installed");
-        return Ok(());
-    }
-    let server = match &args.server {
-        Some(server) => std::path::absolute(server)?,
-        None => interop::server(!args.no_install)?,
-    };
-    let filter = args.filter.as_deref().unwrap_or_default();
+  --server  Server to test, instead of the one built from this clone; may be etcd 3.7 for comparison
+  FILTER    Run only tests that match this pattern of `go test -run`";
+
+pub(crate) fn run(mut args: Args) -> Result<()> {
+    let (server, filter) = (args.path("--server")?, args.word()?.unwrap_or_default());
+    args.finish()?;
+    ensure!(machine::on_path("go").is_some(), "the tests of Kubernetes need Go, which is not installed");
+    let server = server.map_or_else(e2e::server, Ok)?;
     let mut result = Ok(());
     for (package, left_out) in PACKAGES {
         let mut go = Command::new("go");
         // Disable Go's test cache, which ignores changes of the server.
-        go.args(["test", "-count=1", "-vet=off", "-run", filter, "-skip", left_out]);
+        go.args(["test", "-count=1", "-vet=off", "-run", &filter, "-skip", left_out]);
         go.arg(format!("k8s.io/apiserver/pkg/{package}"));
         go.current_dir(machine::workspace_root().join("crates/testing/e2e/kubernetes"));
         // An old version of Go must fail instead of downloading another one.

@@ -1,14 +1,19 @@
-//! Finds the tools needed for building, and installs missing ones.
+//! This machine: its programs, its packages, and the cache of what is built once.
 
 use std::ffi::OsStr;
 use std::fs::{File, TryLockError};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::ScopedJoinHandle;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, bail};
 
-/// C++ compilers by preference: clang builds RocksDB in two thirds of the time.
+/// C++ compilers by preference: clang builds RocksDB in half the time.
 const COMPILERS: [&str; 3] = ["clang++", "g++", "c++"];
+
+static MAY_INSTALL: AtomicBool = AtomicBool::new(true);
 
 /// Returns the root of this clone.
 pub(crate) fn workspace_root() -> PathBuf {
@@ -32,14 +37,34 @@ pub(crate) fn cache_dir() -> Result<PathBuf> {
 
 /// Returns the command of the C++ compiler: `CXX`, which may include a launcher (`ccache clang++`), or the first one on
 /// the path.
-pub(crate) fn cxx() -> Result<Vec<String>> {
-    let words = std::env::var("CXX").unwrap_or_default();
-    let words: Vec<String> = words.split_whitespace().map(str::to_owned).collect();
+pub(crate) fn cxx() -> Option<Vec<String>> {
+    let words: Vec<String> = std::env::var("CXX").unwrap_or_default().split_whitespace().map(str::to_owned).collect();
     if !words.is_empty() {
-        return Ok(words);
+        return Some(words);
     }
-    let found = COMPILERS.iter().find_map(|name| on_path(name)).context("no C++ compiler found: install clang")?;
-    Ok(vec![found.to_string_lossy().into_owned()])
+    COMPILERS.into_iter().find(|name| on_path(name).is_some()).map(|name| vec![name.to_owned()])
+}
+
+pub(crate) fn cores() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from)
+}
+
+/// Returns a seed that differs from run to run.
+pub(crate) fn fresh_seed() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_else(|before| before.duration()).as_secs()
+}
+
+/// Runs two functions at the same time.
+pub(crate) fn both<A, B: Send>(a: impl FnOnce() -> A, b: impl FnOnce() -> B + Send) -> (A, B) {
+    std::thread::scope(|scope| {
+        let b = scope.spawn(b);
+        (a(), join(b))
+    })
+}
+
+/// Waits for a thread, and passes on its panic.
+pub(crate) fn join<T>(thread: ScopedJoinHandle<'_, T>) -> T {
+    thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
 /// Searches PATH for `name`.
@@ -71,19 +96,25 @@ pub(crate) fn show(command: &Command) -> String {
     words.map(OsStr::to_string_lossy).collect::<Vec<_>>().join(" ")
 }
 
-/// Returns missing packages needed by RocksDB, its bindings, and jemalloc.
-fn missing_packages() -> Vec<&'static str> {
-    let mut packages = Vec::new();
-    if cxx().is_err() {
-        packages.push("clang");
+/// Installs what RocksDB and its bindings need.
+pub(crate) fn install_build_tools() -> Result<()> {
+    let mut missing = Vec::new();
+    // If anything has to be installed, the faster compiler comes with it: they share most of their files.
+    let wants_clang = std::env::var_os("CXX").is_none() && on_path("clang++").is_none();
+    if cxx().is_none() || wants_clang && !has_libclang() {
+        missing.push("clang");
     }
     if !has_libclang() {
-        packages.push("libclang-dev");
+        missing.push("libclang-dev");
     }
-    if on_path("make").is_none() {
-        packages.push("make");
+    if missing.is_empty() && wants_clang {
+        // Installing it is worth a few seconds, but not a password.
+        if is_root() && may_install() && on_path("apt-get").is_some() && install_packages(&["clang"]).is_ok() {
+            return Ok(());
+        }
+        println!("note: with clang installed, RocksDB would build twice as fast");
     }
-    packages
+    install_packages(&missing)
 }
 
 fn has_libclang() -> bool {
@@ -112,14 +143,17 @@ fn is_libclang(name: &str) -> bool {
     name.starts_with("libclang.so") || of_a_version && name.contains(".so")
 }
 
-/// Installs missing packages, or only names them if `install` is false.
-pub(crate) fn ensure_packages(install: bool) -> Result<()> {
-    install_packages(&missing_packages(), install)
+/// Makes every later installation of system packages fail with the command for it.
+pub(crate) fn forbid_installs() {
+    MAY_INSTALL.store(false, Ordering::Relaxed);
 }
 
-/// Installs Debian packages with apt-get, as root or with sudo, after printing the command. If `install` is false,
-/// fails with the command instead.
-pub(crate) fn install_packages(missing: &[&str], install: bool) -> Result<()> {
+pub(crate) fn may_install() -> bool {
+    MAY_INSTALL.load(Ordering::Relaxed)
+}
+
+/// Installs Debian packages with apt-get, as root or with sudo, after printing the command.
+pub(crate) fn install_packages(missing: &[&str]) -> Result<()> {
     if missing.is_empty() {
         return Ok(());
     }
@@ -129,7 +163,7 @@ pub(crate) fn install_packages(missing: &[&str], install: bool) -> Result<()> {
     }
     let line =
         as_root(&format!("apt-get update && apt-get install --yes --no-install-recommends {}", missing.join(" ")));
-    if !install {
+    if !may_install() {
         bail!("missing: {names}. Install with: {line}");
     }
     println!("$ {line}");
@@ -140,33 +174,35 @@ pub(crate) fn install_packages(missing: &[&str], install: bool) -> Result<()> {
 
 /// Returns the command with sudo if this user needs it.
 pub(crate) fn as_root(line: &str) -> String {
-    let root = Command::new("id").arg("-u").output().is_ok_and(|o| o.stdout == b"0\n");
-    let sudo = if root { "" } else { "sudo " };
+    let sudo = if is_root() { "" } else { "sudo " };
     format!("{sudo}sh -c '{line}'")
 }
 
-/// A file lock that is held until this is dropped.
-pub(crate) struct Lock(File);
-
-impl Drop for Lock {
-    fn drop(&mut self) {
-        // Closing the file is not enough: a child process that is being spawned holds a copy of it until it executes
-        // its program. If unlocking fails, the lock ends shortly afterwards.
-        let _ = self.0.unlock();
-    }
+fn is_root() -> bool {
+    Command::new("id").arg("-u").output().is_ok_and(|output| output.stdout == b"0\n")
 }
 
-/// Waits for an exclusive lock of `path`, in order to build `what` into the cache. The operating system releases it
-/// when this is dropped or the process ends.
-pub(crate) fn lock(path: &Path, what: &str) -> Result<Lock> {
-    let file = File::create(path).with_context(|| format!("cannot create {}", path.display()))?;
-    match file.try_lock() {
-        Ok(()) => return Ok(Lock(file)),
-        Err(TryLockError::WouldBlock) => println!("{what}: waiting for another process"),
-        Err(TryLockError::Error(e)) => return Err(e).with_context(|| format!("cannot lock {}", path.display())),
+/// Lets `fill` create the content of `dir`, unless it exists. The directory appears only when it is complete, and other
+/// processes that want it wait.
+pub(crate) fn cached(dir: &Path, fill: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
+    if dir.is_dir() {
+        return Ok(());
     }
-    file.lock().with_context(|| format!("cannot lock {}", path.display()))?;
-    Ok(Lock(file))
+    let beside = |suffix| PathBuf::from(format!("{}.{suffix}", dir.display()));
+    let partial = beside("partial");
+    std::fs::create_dir_all(&partial).with_context(|| format!("cannot create {}", partial.display()))?;
+    let lock = File::create(beside("lock"))?;
+    if let Err(TryLockError::WouldBlock) = lock.try_lock() {
+        println!("waiting for another process that creates {}", dir.display());
+    }
+    lock.lock().with_context(|| format!("cannot lock {}", dir.display()))?;
+    remove_dir(&partial)?;
+    if dir.is_dir() {
+        return Ok(());
+    }
+    std::fs::create_dir(&partial)?;
+    fill(&partial)?;
+    std::fs::rename(&partial, dir).with_context(|| format!("cannot create {}", dir.display()))
 }
 
 /// Removes a directory and its content, if it exists.
@@ -194,13 +230,17 @@ mod tests {
     }
 
     #[test]
-    fn the_build_lock_is_exclusive() {
-        let path = std::env::temp_dir().join(format!("stentor-lock-{}", std::process::id()));
-        let first = lock(&path, "test").unwrap();
-        let second = File::create(&path).unwrap();
-        assert!(matches!(second.try_lock(), Err(TryLockError::WouldBlock)));
-        drop(first);
-        assert!(second.try_lock().is_ok());
-        std::fs::remove_file(&path).unwrap();
+    fn a_cached_directory_appears_only_when_it_is_complete() {
+        let cache = std::env::temp_dir().join(format!("stentor-cache-{}", std::process::id()));
+        let dir = cache.join("etcd-3.4");
+        let failed = cached(&dir, |dir| {
+            std::fs::write(dir.join("half"), "")?;
+            bail!("no network")
+        });
+        assert!(failed.is_err() && !dir.exists());
+        cached(&dir, |dir| Ok(std::fs::write(dir.join("whole"), "")?)).unwrap();
+        assert!(dir.join("whole").exists() && !dir.join("half").exists());
+        cached(&dir, |_| bail!("created twice")).unwrap();
+        remove_dir(&cache).unwrap();
     }
 }

@@ -1,86 +1,68 @@
-//! Developer commands for Stentor. Run `cargo xtask --help` for a list.
+//! Developer commands for Stentor. Run `cargo xtask` for a list.
 
 mod api;
+mod args;
 mod bench;
 mod cargo;
-mod chaos;
 mod console;
-mod crash;
-mod deps;
-mod failpoints;
+mod e2e;
 mod features;
 mod fuzz;
-mod interop;
 mod kubernetes;
+mod layers;
 mod machine;
 mod msrv;
+mod native;
 mod peers;
-mod proto;
-mod protoc;
-mod rocksdb;
+mod progress;
 mod serve;
-mod simulate;
-mod soak;
 mod test;
 
 use std::process::ExitCode;
 
-use anyhow::Result;
-use clap::{Parser, Subcommand};
+use anyhow::{Result, bail};
 
-/// Developer commands for Stentor.
-#[derive(Parser)]
-#[command(name = "cargo xtask", bin_name = "cargo xtask")]
-struct Cli {
-    #[command(subcommand)]
-    command: Command,
+use crate::args::Args;
+
+struct Task {
+    name: &'static str,
+    /// One line for the list of commands. A command without one isn't listed.
+    about: &'static str,
+    /// Arguments, followed by a line for each that needs an explanation.
+    usage: &'static str,
+    run: fn(Args) -> Result<()>,
 }
 
-#[derive(Subcommand)]
-enum Command {
-    /// Build the server, and run it on 127.0.0.1:2379 until Ctrl-C
-    Serve(serve::Args),
-    /// Run all tests, randomized ones with small counts
-    Test(test::Args),
-    /// Install the etcd versions for the interop tests
-    Peers(peers::Args),
-    /// Send the same random requests to Stentor and etcd, and compare the responses
-    Interop(interop::Args),
-    /// Run Kubernetes' storage tests (the first build takes some minutes)
-    Kubernetes(kubernetes::Args),
-    /// Test the web console in Chromium
-    Console(console::Args),
-    /// Compare the performance and resource usage of Stentor and etcd
-    Bench(bench::Args),
-    /// Repeatedly kill the server under load, and check its data
-    Crash(crash::Args),
-    /// Run a cluster of three servers with random faults
-    Chaos(chaos::Args),
-    /// Attack a cluster of three servers while a well-behaved client uses it
-    Soak(soak::Args),
-    /// Crash the server at each of its failpoints
-    Failpoints(failpoints::Args),
-    /// Simulate clusters and clients with random faults, and check every watch
-    Simulate(simulate::Args),
-    /// Check the dependencies: bans, licences, sources, and the layers of the crates
-    Deps(deps::Args),
-    /// Check that each client feature builds alone, and the server with failpoints
-    Features(features::Args),
-    /// Check that the published crates build with the minimum Rust version
-    Msrv(msrv::Args),
-    /// List the public API of the client in crates/client/api.txt, and check that changes are compatible
-    Api(api::Args),
-    /// Fuzz the decoders
-    Fuzz(fuzz::Args),
-    /// Compile proto/ to Rust; the result is checked in
-    Proto(proto::Args),
-    /// Build RocksDB once for this machine (3 to 5 minutes on 2 cores)
-    Rocksdb(rocksdb::Args),
+const fn task(name: &'static str, about: &'static str, usage: &'static str, run: fn(Args) -> Result<()>) -> Task {
+    Task { name, about, usage, run }
 }
+
+const TASKS: &[Task] = &[
+    task("serve", "Build the server, and run it on 127.0.0.1:2379 until Ctrl-C", serve::USAGE, serve::run),
+    task(serve::GREET, "", "", serve::greet),
+    task("test", "Run every kind of test, with small counts", test::USAGE, test::run),
+    task("dist", "Build the server and stentorctl for production", "", serve::dist),
+    task("native", "Build RocksDB and jemalloc once for this machine, for plain cargo", native::USAGE, native::run),
+    task("peers", "Install etcd versions and other programs that tests use", peers::USAGE, peers::run),
+    task("simulate", "Simulate clusters and clients with random faults", e2e::SIMULATE, e2e::simulate),
+    task("interop", "Send the same random requests to Stentor and etcd, and compare", e2e::INTEROP, e2e::interop),
+    task("crash", "Repeatedly kill the server under load, and check its data", e2e::CRASH, e2e::crash),
+    task("chaos", "Run a cluster of three servers with random faults", e2e::CHAOS, e2e::chaos),
+    task("soak", "Attack a cluster while a well-behaved client uses it", e2e::SOAK, e2e::soak),
+    task("failpoints", "Crash the server at each of its failpoints", "[--seed N]", e2e::failpoints),
+    task("kubernetes", "Run Kubernetes' storage tests; needs Go", kubernetes::USAGE, kubernetes::run),
+    task("console", "Test the web console in Chromium; needs Node.js", console::USAGE, console::run),
+    task("fuzz", "Fuzz the decoders", fuzz::USAGE, fuzz::run),
+    task("bench", "Compare the cost of Stentor and etcd", bench::USAGE, bench::run),
+    task("proto", "Compile proto/ to Rust; the result is checked in", "[--check]", proto),
+    task("api", "List the public API of the client in crates/client/api.txt", api::USAGE, api::run),
+    task("layers", "Check that each crate depends only on the layers below it", "", layers::run),
+    task("features", "Check that each feature of the client builds alone", features::USAGE, features::run),
+    task("msrv", "Check that the published crates build with the minimum Rust version", "", msrv::run),
+];
 
 fn main() -> ExitCode {
-    let result = if protoc::is_running_as_protoc() { protoc::run() } else { run(Cli::parse().command) };
-    match result {
+    match run() {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("error: {error:#}");
@@ -89,36 +71,34 @@ fn main() -> ExitCode {
     }
 }
 
-fn run(command: Command) -> Result<()> {
-    match command {
-        Command::Serve(args) => serve::run(&args),
-        Command::Test(args) => test::run(&args),
-        Command::Peers(args) => peers::run(&args),
-        Command::Interop(args) => interop::run(&args),
-        Command::Kubernetes(args) => kubernetes::run(&args),
-        Command::Console(args) => console::run(&args),
-        Command::Bench(args) => bench::run(&args),
-        Command::Crash(args) => crash::run(&args),
-        Command::Chaos(args) => chaos::run(&args),
-        Command::Soak(args) => soak::run(&args),
-        Command::Failpoints(args) => failpoints::run(&args),
-        Command::Simulate(args) => simulate::run(&args),
-        Command::Deps(args) => deps::run(&args),
-        Command::Features(args) => features::run(&args),
-        Command::Msrv(args) => msrv::run(&args),
-        Command::Api(args) => api::run(&args),
-        Command::Fuzz(args) => fuzz::run(&args),
-        Command::Proto(args) => proto::run(&args),
-        Command::Rocksdb(args) => rocksdb::run(&args),
+fn run() -> Result<()> {
+    let mut words = std::env::args_os().skip(1);
+    let name = words.next().unwrap_or_else(|| "help".into());
+    let mut args = Args::new(words);
+    match TASKS.iter().find(|task| name == task.name) {
+        Some(task) if args.flag("--help") || args.flag("-h") => {
+            println!("{}\n\nUsage: cargo xtask {} {}", task.about, task.name, task.usage);
+        }
+        Some(task) => {
+            if args.flag("--no-install") {
+                machine::forbid_installs();
+            }
+            (task.run)(args)?;
+        }
+        None if name == "help" || name == "--help" || name == "-h" => print_help(),
+        None => bail!("there is no command {name:?}: `cargo xtask --help` lists them"),
     }
+    Ok(())
 }
 
-#[cfg(test)]
-mod tests {
-    use clap::CommandFactory as _;
-
-    #[test]
-    fn the_command_definition_is_valid() {
-        super::Cli::command().debug_assert();
+fn print_help() {
+    println!("Usage: cargo xtask COMMAND [--help] [--no-install]\n");
+    for task in TASKS.iter().filter(|task| !task.about.is_empty()) {
+        println!("  {:<12}{}", task.name, task.about);
     }
+    println!("\nMissing system packages are installed. With --no-install, the command for that is only printed.");
+}
+
+fn proto(args: Args) -> Result<()> {
+    machine::run(cargo::codegen().arg("proto").args(args.rest()))
 }

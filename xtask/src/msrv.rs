@@ -1,16 +1,13 @@
-//! Checks that the published crates build with the minimum supported Rust version, if it is installed.
+//! Checks that the published crates build with the minimum supported Rust version.
 //!
-//! Without it, clippy still reports uses of newer parts of the standard library.
+//! Between such checks, clippy reports uses of newer parts of the standard library.
 
 use std::process::Command;
 
 use anyhow::{Context, Result};
 
+use crate::args::Args;
 use crate::{cargo, machine};
-
-/// Check that the published crates build with the minimum Rust version in Cargo.toml
-#[derive(clap::Args)]
-pub(crate) struct Args {}
 
 /// Published crates. RocksDB is excluded: the testkit contains a complete server.
 const PACKAGES: [&str; 4] = ["stentor-client", "stentor-discovery", "stentor-cli", "stentor-testkit"];
@@ -19,18 +16,15 @@ const FEATURES: &str = "--features=stentor-client/raw,stentor-client/tls-ring,st
                         stentor-client/tls-webpki-roots,stentor-client/rustls-0_23,stentor-client/dangerous,\
                         stentor-client/json";
 
-pub(crate) fn run(_: &Args) -> Result<()> {
+pub(crate) fn run(args: Args) -> Result<()> {
+    args.finish()?;
     let minimum_version = minimum_version()?;
     let toolchains = match machine::on_path("rustup") {
         Some(_) => machine::capture(Command::new("rustup").args(["toolchain", "list"]))?,
         None => String::new(),
     };
-    let Some(toolchain) = toolchain(&toolchains, &minimum_version) else {
-        println!(
-            "SKIPPED: builds with Rust {minimum_version}: not installed (rustup toolchain install {minimum_version})"
-        );
-        return Ok(());
-    };
+    let toolchain = toolchain(&toolchains, &minimum_version)
+        .with_context(|| format!("Rust {minimum_version} is missing: rustup toolchain install {minimum_version}"))?;
     let mut check = Command::new("rustup");
     check.args(["run", toolchain, "cargo", "check", "--locked", FEATURES]).current_dir(machine::workspace_root());
     check.args(PACKAGES.map(|package| format!("--package={package}")));
@@ -43,9 +37,7 @@ pub(crate) fn run(_: &Args) -> Result<()> {
 /// Returns the minimum supported version.
 fn minimum_version() -> Result<String> {
     let metadata = cargo::metadata()?;
-    let packages = metadata["packages"].as_array().context("cargo metadata lists no packages")?;
-    let client = packages.iter().find(|package| package["name"] == PACKAGES[0]);
-    let version = client.and_then(|client| client["rust_version"].as_str());
+    let version = cargo::package(&metadata, PACKAGES[0])?["rust_version"].as_str();
     Ok(version.with_context(|| format!("{} has no rust-version", PACKAGES[0]))?.to_owned())
 }
 

@@ -1,83 +1,145 @@
-//! Builds and runs the server.
+//! Builds and runs the server, with as little waiting as possible before its first answer.
 
 use std::ffi::OsString;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::net::UnixDatagram;
+use std::os::unix::process::{CommandExt, parent_id};
 use std::path::PathBuf;
 use std::process::Command;
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 
-use crate::{cargo, machine, rocksdb};
+use crate::args::Args;
+use crate::cargo::{self, Programs};
+use crate::machine;
+use crate::native::{Libraries, Optimize};
+use crate::progress::Progress;
 
-const ADDRESS: &str = "127.0.0.1:2379";
+pub(crate) const USAGE: &str = "[-- FLAGS]
 
-/// Build the server, and run it on 127.0.0.1:2379 until Ctrl-C.
-#[derive(clap::Args)]
-pub(crate) struct Args {
-    /// Don't install missing tools; print the command instead
-    #[arg(long)]
-    no_install: bool,
-    /// Build without optimization: builds faster, but runs slower
-    #[arg(long)]
-    debug: bool,
-    /// Flags for the server, after `--`; they override the defaults
-    #[arg(last = true)]
-    flags: Vec<OsString>,
-}
+The flags are passed to the server, and override the defaults. The data is in stentor-data/.";
 
-pub(crate) fn run(args: &Args) -> Result<()> {
-    rocksdb::ensure(!args.no_install)?;
-    let mut build = cargo::cargo();
-    build.args(["build", "--locked", "--package=stentor-server", "--package=stentor-cli", "--bins"]);
-    if !args.debug {
-        build.arg("--release");
-    }
-    let programs = cargo::programs_of(&mut build)?;
-    let server = programs.get("stentor").context("the package stentor-server builds no program `stentor`")?;
+/// The internal command that runs beside the server: see [`greet`].
+pub(crate) const GREET: &str = "greet";
 
-    let own_data = machine::workspace_root().join("stentor-data");
-    let data = data_dir(&args.flags).unwrap_or_else(|| own_data.clone());
-    println!("data:      {} (kept between runs)", data.display());
-    if let Some(dir) = programs.get("stentorctl").and_then(|p| p.parent()) {
-        println!("stentorctl: export PATH={}:$PATH", dir.display());
-    }
+const DEFAULT_URL: &str = "http://127.0.0.1:2379";
+
+/// What a first build needs on all cores together. See docs/development/build.md for the measurement.
+const FIRST_BUILD: Duration = Duration::from_secs(800);
+
+pub(crate) fn run(args: Args) -> Result<()> {
+    let flags = args.rest();
+    let programs = cargo::target_dir()?.join("serve");
+    let server = build_server(Progress::new(5, (!programs.exists()).then_some(FIRST_BUILD)))?;
+
     let mut command = Command::new(server);
-    command.arg("--data-dir").arg(own_data);
-    command.arg(format!("--listen-client-urls=http://{ADDRESS}"));
-    command.arg(format!("--advertise-client-urls=http://{ADDRESS}"));
-    command.arg("--log-format=console").args(&args.flags);
+    let own_data = machine::workspace_root().join("stentor-data");
+    command.arg("--data-dir").arg(&own_data).arg("--log-format=console");
+    command.args(["listen", "advertise"].map(|kind| format!("--{kind}-client-urls={DEFAULT_URL}"))).args(&flags);
     println!("$ {}", machine::show(&command));
-    println!("serving on {ADDRESS} until Ctrl-C");
-    exec_server(command)
+
+    // The server tells this socket when it is ready, as it would tell systemd.
+    let socket = std::env::temp_dir().join(format!("stentor-serve-{}", std::process::id()));
+    let _ = std::fs::remove_file(&socket);
+    let notifications = UnixDatagram::bind(&socket).with_context(|| format!("cannot create {}", socket.display()))?;
+    let urls = last_flag(&flags, "listen-client-urls").unwrap_or_else(|| DEFAULT_URL.to_owned());
+    let data = last_flag(&flags, "data-dir").map_or(own_data, PathBuf::from);
+    let mut greeter = Command::new(std::env::current_exe()?);
+    greeter.args([GREET, "--url", urls.split(',').next().unwrap_or_default(), "--data"]).arg(data);
+    greeter.args(["--server", &std::process::id().to_string()]);
+    greeter.stdin(OwnedFd::from(notifications)).spawn().context("cannot start the build of stentorctl")?;
+
+    // The server replaces this process, so that signals and the exit code need no forwarding.
+    let error = command.env("NOTIFY_SOCKET", socket).exec();
+    Err(error).with_context(|| format!("cannot start {}", machine::show(&command)))
 }
 
-/// Returns the data directory among the flags, if any. The last one wins.
-fn data_dir(flags: &[OsString]) -> Option<PathBuf> {
+fn build_server(mut progress: Progress) -> Result<PathBuf> {
+    let libraries = progress.step("installing a compiler and downloading crates", Libraries::prepare)?;
+    // Only the linker needs RocksDB, so it is compiled in the background.
+    std::thread::scope(|scope| {
+        let rocksdb = scope.spawn(|| libraries.build_rocksdb(Optimize::HotPaths));
+        progress.step("compiling jemalloc", || libraries.build_jemalloc())?;
+        progress.step("compiling the crates", || build(&["--package=stentor-server", "--lib"]))?;
+        progress.step("compiling the rest of RocksDB", || machine::join(rocksdb))
+    })?;
+    progress.step("linking the server", || build(&["--package=stentor-server", "--bins"]))?.get("stentor")
+}
+
+fn build(selection: &[&str]) -> Result<Programs> {
+    // stentorctl needs these features. With them, it can use the crates that were compiled for the server.
+    let shared = "--features=stentor-client/dangerous,rustix/termios";
+    cargo::programs_of(cargo::cargo().args(["build", "--locked", "--profile=serve", shared]).args(selection))
+}
+
+/// Waits until the server is ready, builds stentorctl, and says what to try. Standard input is the server's
+/// notification socket.
+pub(crate) fn greet(mut args: Args) -> Result<()> {
+    let url: String = args.value("--url")?.context("no --url")?;
+    let data: PathBuf = args.value("--data")?.context("no --data")?;
+    let server: u32 = args.value("--server")?.context("no --server")?;
+    let notifications = UnixDatagram::from(std::io::stdin().as_fd().try_clone_to_owned()?);
+    if !wait_until_ready(&notifications, server)? {
+        return Ok(());
+    }
+    println!("\nStentor serves on {url} until Ctrl-C, and keeps its data in {}.", data.display());
+    println!("The console is at {url}/ui\n");
+
+    let dir = cargo::target_dir()?.join("serve");
+    if !dir.join("stentorctl").exists() {
+        println!("==> compiling stentorctl (about a minute); etcdctl and the console work already");
+    }
+    build(&["--package=stentor-server", "--package=stentor-cli", "--bin=stentorctl", "--quiet"])?;
+    let endpoints = if url == DEFAULT_URL { String::new() } else { format!(" --endpoints={url}") };
+    println!("Try this in another terminal:\n");
+    println!("    export PATH=\"{}:$PATH\"", dir.display());
+    println!("    stentorctl{endpoints} put hello world");
+    println!("    stentorctl{endpoints} watch hello --rev=1\n");
+    Ok(())
+}
+
+/// Returns false if the server, which is the parent of this process, ends instead.
+fn wait_until_ready(notifications: &UnixDatagram, server: u32) -> Result<bool> {
+    notifications.set_read_timeout(Some(Duration::from_millis(200)))?;
+    let mut message = [0; 512];
+    while parent_id() == server {
+        if notifications.recv(&mut message).is_ok_and(|len| message[..len].starts_with(b"READY=1")) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Returns the value that the server takes for a flag: the last one.
+fn last_flag(flags: &[OsString], name: &str) -> Option<String> {
     let mut found = None;
-    let mut flags = flags.iter();
+    let mut flags = flags.iter().map(|flag| flag.to_string_lossy());
     while let Some(flag) = flags.next() {
-        let text = flag.to_string_lossy();
-        let name = text.trim_start_matches('-');
-        if name == "data-dir" {
-            found = flags.next().map(PathBuf::from);
-        } else if let Some(dir) = name.strip_prefix("data-dir=") {
-            found = Some(PathBuf::from(dir));
+        match flag.trim_start_matches('-').strip_prefix(name) {
+            Some("") => found = flags.next().map(String::from),
+            Some(rest) if rest.starts_with('=') => found = Some(rest[1..].to_owned()),
+            _ => {}
         }
     }
     found
 }
 
-/// Replaces this process by the server, so that signals and the exit code need no forwarding.
-#[cfg(unix)]
-fn exec_server(mut command: Command) -> Result<()> {
-    use std::os::unix::process::CommandExt;
-    let error = command.exec();
-    Err(error).with_context(|| format!("cannot start {}", machine::show(&command)))
+pub(crate) fn dist(args: Args) -> Result<()> {
+    args.finish()?;
+    let programs = build_dist(&["stentor-server", "stentor-cli"])?;
+    println!("{}\n{}", programs.get("stentor")?.display(), programs.get("stentorctl")?.display());
+    Ok(())
 }
 
-#[cfg(not(unix))]
-fn exec_server(mut command: Command) -> Result<()> {
-    let status = command.status().with_context(|| format!("cannot start {}", machine::show(&command)))?;
-    std::process::exit(status.code().unwrap_or(1))
+/// Builds the programs of some packages as they are shipped, with all of RocksDB optimised.
+pub(crate) fn build_dist(packages: &[&str]) -> Result<Programs> {
+    let libraries = Libraries::prepare()?;
+    libraries.build_jemalloc()?;
+    let mut command = cargo::cargo();
+    command.envs(libraries.build_rocksdb(Optimize::Everything)?.map(|dir| ("ROCKSDB_LIB_DIR", dir)));
+    command.args(["build", "--locked", "--profile=dist", "--bins"]);
+    cargo::programs_of(command.args(packages.iter().flat_map(|package| ["--package", package])))
 }
 
 #[cfg(test)]
@@ -85,10 +147,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_data_directory_wins() {
-        let flags = |words: &[&str]| words.iter().map(OsString::from).collect::<Vec<_>>();
-        assert_eq!(data_dir(&flags(&["--name=a"])), None);
-        assert_eq!(data_dir(&flags(&["--data-dir=/a", "-data-dir", "/b"])), Some("/b".into()));
-        assert_eq!(data_dir(&flags(&["--data-dir", "/a", "--data-dir=/c"])), Some("/c".into()));
+    fn the_last_value_of_a_flag_wins() {
+        let data_dir = |words: &[&str]| last_flag(&words.iter().map(OsString::from).collect::<Vec<_>>(), "data-dir");
+        assert_eq!(data_dir(&["--name=a", "--data-directory=/a"]), None);
+        assert_eq!(data_dir(&["--data-dir=/a", "-data-dir", "/b"]).unwrap(), "/b");
+        assert_eq!(data_dir(&["--data-dir", "/a", "--data-dir=/c"]).unwrap(), "/c");
     }
 }

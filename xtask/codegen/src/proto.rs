@@ -5,7 +5,7 @@ use std::path::Path;
 use anyhow::{Context, Result, bail};
 use prost::Message;
 
-use crate::machine;
+const GENERATED: &str = "crates/proto/src/generated";
 
 /// The protocol files, both etcd's and our own.
 const FILES: &[&str] = &[
@@ -31,30 +31,21 @@ const SECRET: &[&str] = &[
     "stentor.storage.v1.Login",
 ];
 
-/// Compile proto/ to crates/proto/src/generated.
-#[derive(clap::Args)]
-pub(crate) struct Args {
-    /// Only check that the generated code is up to date
-    #[arg(long)]
-    check: bool,
+pub(crate) fn update() -> Result<()> {
+    generate(Path::new(GENERATED))
 }
 
-pub(crate) fn run(args: &Args) -> Result<()> {
-    let root = machine::workspace_root();
-    let target = root.join("crates/proto/src/generated");
-    if !args.check {
-        std::fs::create_dir_all(&target)?;
-        return generate(&root, &target);
-    }
+/// Fails if the generated code is outdated.
+pub(crate) fn check() -> Result<()> {
     let fresh = std::env::temp_dir().join(format!("stentor-proto-{}", std::process::id()));
     std::fs::create_dir_all(&fresh)?;
-    let result = generate(&root, &fresh).and_then(|()| compare(&fresh, &target));
+    let result = generate(&fresh).and_then(|()| compare(&fresh, Path::new(GENERATED)));
     std::fs::remove_dir_all(&fresh)?;
     result
 }
 
-fn generate(root: &Path, out: &Path) -> Result<()> {
-    let descriptors = protox::compile(FILES, [root.join("proto")])?;
+fn generate(out: &Path) -> Result<()> {
+    let descriptors = protox::compile(FILES, ["proto"])?;
     // Reflection uses the file descriptors without comments.
     let mut bare = descriptors.clone();
     bare.file.iter_mut().for_each(|f| f.source_code_info = None);

@@ -1,0 +1,89 @@
+//! Builds and starts the long tests that are programs: those of `crates/testing/e2e`, and the simulation. Flags that
+//! aren't known here are passed on to them.
+
+use std::path::PathBuf;
+use std::process::Command;
+
+use anyhow::Result;
+
+use crate::args::Args;
+use crate::{cargo, machine, native, peers};
+
+pub(crate) const SIMULATE: &str = "[--seeds N] [--from SEED] [--relays] [--trace]
+
+  --seeds   Number of runs
+  --from    Seed of the first run; a new one by default
+  --relays  Put two levels of relays between the cluster and its clients
+  --trace   Print the events of each run";
+
+pub(crate) const INTEROP: &str = "[--server PATH] [--peer PATH] [--requests N] [--seeds N] [--first-seed N] [--auth]
+                           [--keep-going] [--trace] [--document]
+
+  --server      Server to test, instead of the one built from this clone; may be an etcd, to verify the test itself
+  --peer        etcd to compare with, instead of 3.7
+  --auth        Enable authentication, and send the requests of random users
+  --keep-going  Continue after a difference
+  --trace       Print each request and its response
+  --document    Only print the generated part of docs/reference/differences.md";
+
+pub(crate) const CRASH: &str = "[--server PATH] [--rounds N] [--seed N]";
+pub(crate) const CHAOS: &str = "[--server PATH] [--minutes N] [--seed N]";
+pub(crate) const SOAK: &str = "[--server PATH] [--minutes N] [--seed N] [--only ATTACK]";
+
+/// The profile of these programs and their servers: optimised, with all assertions.
+const PROFILE: &str = "checked";
+
+pub(crate) fn simulate(mut args: Args) -> Result<()> {
+    let from = args.value("--from")?.unwrap_or_else(machine::fresh_seed);
+    let program = cargo::build(PROFILE, &["stentor-simulation"])?.get("stentor-simulation")?;
+    machine::run(Command::new(program).args(["--from", &from.to_string()]).args(args.rest()))
+}
+
+pub(crate) fn interop(mut args: Args) -> Result<()> {
+    if args.flag("--document") {
+        args.finish()?;
+        return machine::run(program()?.arg("document"));
+    }
+    let peer = match args.path("--peer")? {
+        Some(peer) => peer,
+        None => peers::install("etcd-3.7")?.join("etcd"),
+    };
+    machine::run(against_server("differential", args)?.arg("--peer").arg(peer))
+}
+
+pub(crate) fn crash(args: Args) -> Result<()> {
+    machine::run(&mut against_server("crash", args)?)
+}
+
+pub(crate) fn chaos(args: Args) -> Result<()> {
+    machine::run(&mut against_server("chaos", args)?)
+}
+
+pub(crate) fn soak(args: Args) -> Result<()> {
+    machine::run(&mut against_server("soak", args)?)
+}
+
+pub(crate) fn failpoints(args: Args) -> Result<()> {
+    native::ensure()?;
+    let mut build = cargo::cargo();
+    build.args(["build", "--locked", "--package=stentor-server", "--bins", "--features=failpoints"]);
+    let server = cargo::programs_of(build.args(["--profile", PROFILE]))?.get("stentor")?;
+    machine::run(program()?.arg("failpoints").arg("--server").arg(server).args(args.rest()))
+}
+
+/// Builds the server.
+pub(crate) fn server() -> Result<PathBuf> {
+    native::ensure()?;
+    cargo::build(PROFILE, &["stentor-server"])?.get("stentor")
+}
+
+fn against_server(test: &str, mut args: Args) -> Result<Command> {
+    let server = args.path("--server")?.map_or_else(server, Ok)?;
+    let mut command = program()?;
+    command.arg(test).arg("--server").arg(server).args(args.rest());
+    Ok(command)
+}
+
+fn program() -> Result<Command> {
+    Ok(Command::new(cargo::build(PROFILE, &["stentor-e2e"])?.get("stentor-e2e")?))
+}

@@ -1,0 +1,207 @@
+//! Builds RocksDB in a fraction of the time that librocksdb-sys takes.
+//!
+//! - The files are joined into a few large units, so that headers are parsed and templates are compiled a few times
+//!   instead of 350 times.
+//! - Files that Stentor never calls are left out. The C API refers to them, but the linker discards those functions.
+//! - For everyday use, only the files on the paths of reads, writes and compactions are optimised.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, Result};
+
+use super::{Sources, run_all};
+use crate::machine;
+
+/// A change of this file causes a new build.
+pub(super) const RECIPE: &str = include_str!("rocksdb.rs");
+
+/// Which files are compiled with optimisation.
+#[derive(Clone, Copy, Hash)]
+pub(crate) enum Optimize {
+    /// Those in [`HOT`].
+    HotPaths,
+    /// All, for production: with thousands of tables, the bookkeeping of RocksDB becomes hot too.
+    Everything,
+}
+
+/// Prefixes of the files that are left out. If the linker reports an undefined symbol of RocksDB, new code calls one of
+/// them: remove it from this list.
+const UNUSED: &[&str] = &[
+    "db/experimental",
+    "db/repair",
+    "db/db_impl/db_impl_debug",
+    "table/adaptive/",
+    "table/sst_file_dumper",
+    "table/sst_file_reader",
+    "test_util/",
+    "tools/",
+    "utilities/agg_merge/",
+    "utilities/backup/",
+    "utilities/blob_db/",
+    "utilities/cache_dump",
+    "utilities/checkpoint/",
+    "utilities/copy_engine/",
+    "utilities/debug",
+    "utilities/env_mirror",
+    "utilities/fault_injection",
+    "utilities/leveldb_options/",
+    "utilities/memory/",
+    "utilities/option_change_migration/",
+    "utilities/options/",
+    "utilities/persistent_cache/",
+    "utilities/secondary_index/",
+    "utilities/simulator_cache/",
+    "utilities/sorted_run_builder/",
+    "utilities/transactions/lock/",
+    "utilities/transactions/optimistic",
+    "utilities/transactions/pessimistic",
+    "utilities/transactions/transaction_",
+    "utilities/transactions/write_",
+];
+
+/// Prefixes of the files that run for each key or block.
+const HOT: &[&str] = &[
+    "cache/lru_cache",
+    "cache/sharded_cache",
+    "cache/cache_key",
+    "db/arena_wrapped",
+    "db/builder",
+    "db/compaction/compaction_iterator",
+    "db/compaction/compaction_outputs",
+    "db/db_impl/db_impl_write",
+    "db/db_iter",
+    "db/dbformat",
+    "db/memtable.",
+    "db/table_cache",
+    "db/table_properties_collector",
+    "db/output_validator",
+    "db/write_batch.",
+    "db/write_thread",
+    "memory/arena",
+    "memory/concurrent_arena",
+    "memtable/skiplistrep",
+    "table/block_based/block.",
+    "table/block_based/block_based_table_builder",
+    "table/block_based/block_based_table_iterator",
+    "table/block_based/block_based_table_reader",
+    "table/block_based/block_builder",
+    "table/block_based/flush_block",
+    "table/block_fetcher",
+    "table/compaction_merging",
+    "table/format",
+    "table/get_context",
+    "table/iterator",
+    "table/merging_iterator",
+    "util/coding",
+    "util/comparator",
+    "util/crc32c.",
+    "util/hash",
+    "util/random",
+    "util/xxhash",
+    "utilities/table_properties_collectors/compact_on_deletion",
+];
+
+/// Size of the sources in one unit. A compiler needs up to 1.5 GB of memory for it.
+const UNIT_BYTES: u64 = 3_000_000;
+
+/// Flags of librocksdb-sys' own build script for Linux with the feature `lz4`.
+const FLAGS: &[&str] = &[
+    "-std=c++20",
+    "-include",
+    "cstdint",
+    "-DNDEBUG",
+    "-DLZ4=1",
+    "-DHAVE_ALIGNED_NEW",
+    "-DHAVE_UINT128_EXTENSION",
+    "-DOS_LINUX",
+    "-DROCKSDB_PLATFORM_POSIX",
+    "-DROCKSDB_LIB_IO_POSIX",
+    "-DROCKSDB_SCHED_GETCPU_PRESENT",
+    "-DROCKSDB_AUXV_GETAUXVAL_PRESENT",
+    "-DROCKSDB_FALLOCATE_PRESENT",
+    "-DROCKSDB_RANGESYNC_PRESENT",
+];
+
+/// Enables hardware CRC-32C, which every x86-64 server of the last decade has.
+#[cfg(target_arch = "x86_64")]
+const CPU_FLAGS: &[&str] = &["-msse4.2", "-mpclmul"];
+#[cfg(target_arch = "aarch64")]
+const CPU_FLAGS: &[&str] = &["-march=armv8-a+crc+aes+crypto"];
+#[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
+const CPU_FLAGS: &[&str] = &[];
+
+/// Builds the library in `dir`.
+pub(super) fn build(sources: &Sources, optimize: Optimize, dir: &Path) -> Result<()> {
+    let root = &sources.rocksdb;
+    let list = std::fs::read_to_string(root.join("rocksdb_lib_sources.txt"))
+        .context("librocksdb-sys has no list of sources: its layout has changed")?;
+    let is_in = |prefixes: &[&str], file: &str| prefixes.iter().any(|prefix| file.starts_with(prefix));
+    let used = list.split_whitespace().filter(|file| !is_in(UNUSED, file));
+    // The crate has its own copy of this file, which RocksDB's makefile generates.
+    let used = used.map(|file| if file == "util/build_version.cc" { "../build_version.cc" } else { file });
+    let (hot, cold): (Vec<&str>, Vec<&str>) = used.partition(|file| is_in(HOT, file));
+    let levels = match optimize {
+        Optimize::HotPaths => ["-O2", "-O0"],
+        Optimize::Everything => ["-O3", "-O3"],
+    };
+
+    let work = dir.join("work");
+    std::fs::create_dir(&work)?;
+    let lz4 = sources.lz4.join("liblz4/lib");
+    let (mut commands, mut objects) = (Vec::new(), Vec::new());
+    for (files, level) in [hot, cold].iter().zip(levels) {
+        for text in join_files(&root.join("rocksdb"), files)? {
+            let unit = work.join(format!("unit{}.cc", objects.len()));
+            std::fs::write(&unit, text)?;
+            let mut command = sources.compiler.compile(&unit, &unit.with_extension("o"));
+            command.arg(level).args(FLAGS).args(CPU_FLAGS);
+            for include in [root, &root.join("rocksdb"), &root.join("rocksdb/include"), &lz4] {
+                command.arg("-I").arg(include);
+            }
+            commands.push(command);
+            objects.push(unit.with_extension("o"));
+        }
+    }
+    // GNU ld has passed the LZ4 of lz4-sys when it comes to this library. Stentor doesn't use the high compression.
+    for (name, level) in [("lz4.c", "-O3"), ("lz4hc.c", "-O0")] {
+        let object = work.join(name).with_extension("o");
+        let mut command = sources.compiler.compile(&lz4.join(name), &object);
+        command.arg(level);
+        commands.push(command);
+        objects.push(object);
+    }
+    run_all(commands.iter().map(with_low_priority).collect())?;
+
+    // Of the copies of an inline function, a linker keeps the first. Linking here ensures that it is an optimised one.
+    let linked = work.join("rocksdb.o");
+    machine::run(Command::new("ld").args(["-r", "--unique", "-o"]).arg(&linked).args(&objects))?;
+    machine::run(Command::new("ar").arg("crs").arg(dir.join("librocksdb.a")).arg(linked))?;
+    machine::remove_dir(&work)
+}
+
+/// Lets the crates that cargo compiles meanwhile go first. They depend on each other, and these commands fill the gaps.
+fn with_low_priority(command: &Command) -> Command {
+    let mut nice = Command::new("nice");
+    nice.arg(command.get_program()).args(command.get_args());
+    nice
+}
+
+/// Returns the texts of units of similar size that include the files in order.
+fn join_files(root: &Path, files: &[&str]) -> Result<Vec<String>> {
+    let sized = |file: &&str| -> Result<(PathBuf, u64)> {
+        let path = root.join(file);
+        let size = std::fs::metadata(&path).with_context(|| format!("cannot read {}", path.display()))?.len();
+        Ok((path, size))
+    };
+    let files = files.iter().map(sized).collect::<Result<Vec<_>>>()?;
+    let total = files.iter().map(|(_, size)| size).sum::<u64>() + 1;
+    let count = total.div_ceil(UNIT_BYTES);
+    let mut units = vec![String::new(); count as usize];
+    let mut before = 0;
+    for (path, size) in files {
+        units[(before * count / total) as usize] += &format!("#include \"{}\"\n", path.display());
+        before += size;
+    }
+    Ok(units)
+}

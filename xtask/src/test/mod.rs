@@ -1,0 +1,198 @@
+//! Runs every kind of test, in two tiers: with small counts, and `--full`.
+//!
+//! The small counts are the defaults of the tests themselves, so plain `cargo test` runs the same cases. Environment
+//! variables override them: see [`FULL_COUNTS`], and `stentor-harness` for seeds and programs.
+
+mod report;
+
+use std::ffi::OsString;
+use std::process::Command;
+
+use anyhow::{Context, Result};
+
+use self::report::Report;
+use crate::args::Args;
+use crate::cargo::{self, Programs};
+use crate::{console, machine, native, peers};
+
+pub(crate) const USAGE: &str = "[--full] [--seed N] [FILTER]
+
+  --full  Use large counts and a fresh seed, and add all etcd versions, the soak test, failpoints, semver and the
+          minimum Rust version: takes hours
+  --seed  Seed of randomized tests, as printed by a run with --full
+  FILTER  Run only tests with this text in their name
+
+Uses cargo-nextest if it is installed.";
+
+/// Counts of `--full`, unless the caller has set the variable.
+const FULL_COUNTS: &[(&str, u32)] = &[
+    // Cases of each property test, with the memory engine and with RocksDB.
+    ("STENTOR_CASES", 200_000),
+    ("STENTOR_ROCKSDB_CASES", 5_000),
+    // Random inputs for each fuzz target.
+    ("STENTOR_FUZZ_CASES", 1_000_000),
+    // Thread schedules of each concurrency test.
+    ("STENTOR_SCHEDULES", 1_000_000),
+    // Simulated Raft clusters.
+    ("STENTOR_CLUSTER_SEEDS", 50_000),
+    // Random requests that are compared with etcd.
+    ("STENTOR_INTEROP_REQUESTS", 20_000),
+    // Rounds of kill -9 under load, and of faults for relays.
+    ("STENTOR_CRASH_ROUNDS", 200),
+    ("STENTOR_RELAY_ROUNDS", 20),
+    // Enables slow tests, such as `etcdctl check perf`.
+    ("STENTOR_TEST_CHECK_PERF", 1),
+];
+
+/// The optional features of the client.
+const FEATURES: &str = "--features=stentor-client/tls-ring,stentor-client/tls-native-roots,\
+                        stentor-client/tls-webpki-roots,stentor-client/rustls-0_23,stentor-client/dangerous,\
+                        stentor-client/json";
+
+pub(crate) fn run(mut args: Args) -> Result<()> {
+    let is_full = args.flag("--full");
+    let seed = args.value("--seed")?.or(is_full.then(machine::fresh_seed));
+    let filter = args.word()?;
+    args.finish()?;
+    if let Some(seed) = seed {
+        println!("seed {seed}: repeat this run with --seed {seed}");
+    }
+
+    let mut report = Report::new()?;
+    report.prepare("RocksDB and jemalloc", native::ensure)?;
+    let mut suite = Suite { is_full, seed, filter, environment: Vec::new() };
+    if is_full {
+        // The crate etcd-client needs protoc to build.
+        suite.set("PROTOC", cargo::build("dev", &["xtask-codegen"])?.get("protoc")?);
+    }
+    let programs = report.prepare("build", || {
+        let build = || cargo::programs_of(suite.cargo(&["test", "--no-run"]).args(suite.packages()));
+        machine::both(build, || install_peers(is_full)).0
+    })?;
+    suite.configure(&programs, &report)?;
+
+    suite.run_rust_tests(&mut report)?;
+    if suite.filter.is_none() {
+        suite.run_programs(&programs, &mut report)?;
+    }
+    report.finish()
+}
+
+/// Installs what it can. The tests that need a missing peer are counted as skipped.
+fn install_peers(is_full: bool) {
+    for name in peers::names().filter(|name| is_full || peers::QUICK.contains(name)) {
+        if let Err(error) = peers::install(name) {
+            println!("warning: {error:#}");
+        }
+    }
+    // Chromium is large, so only the full tier installs it unasked.
+    if is_full && let Err(error) = console::install_chromium() {
+        println!("warning: {error:#}");
+    }
+}
+
+/// The settings of one run.
+struct Suite {
+    is_full: bool,
+    seed: Option<u64>,
+    filter: Option<String>,
+    environment: Vec<(String, OsString)>,
+}
+
+impl Suite {
+    /// Sets a variable for the tests, unless the caller has set it.
+    fn set(&mut self, name: &str, value: impl Into<OsString>) {
+        self.environment.push((name.to_owned(), std::env::var_os(name).unwrap_or_else(|| value.into())));
+    }
+
+    fn configure(&mut self, programs: &Programs, report: &Report) -> Result<()> {
+        self.set("STENTOR_TEST_SERVER", programs.get("stentor")?);
+        self.set("STENTOR_TEST_CTL", programs.get("stentorctl")?);
+        self.set("STENTOR_TEST_SKIPS", report.skips_file());
+        for (name, path) in peers::variables()? {
+            self.set(&name, path);
+        }
+        if let Some(seed) = self.seed {
+            self.set("STENTOR_SEED", seed.to_string());
+        }
+        for (name, count) in if self.is_full { FULL_COUNTS } else { &[] } {
+            self.set(name, count.to_string());
+        }
+        Ok(())
+    }
+
+    fn cargo(&self, words: &[&str]) -> Command {
+        let mut command = cargo::cargo();
+        command.args(words).arg("--locked").envs(self.environment.iter().cloned());
+        // Most crates are compiled once here, for which incremental compilation only costs time and space.
+        command.env("CARGO_INCREMENTAL", "0");
+        command
+    }
+
+    /// Returns cargo's flags that select what is tested, and how it is built.
+    fn packages(&self) -> Vec<&'static str> {
+        let mut flags = vec!["--workspace", "--exclude=xtask-codegen", FEATURES];
+        if self.is_full {
+            flags.extend(["--features=stentor-e2e/etcd-client", "--profile=checked"]);
+        }
+        flags
+    }
+
+    fn run_rust_tests(&self, report: &mut Report) -> Result<()> {
+        // Many tests wait for servers and timers, so more of them run at once than there are cores.
+        let threads = format!("--test-threads={}", 2 * machine::cores());
+        if machine::on_path("cargo-nextest").is_some() {
+            let packages = self.packages().into_iter().map(|flag| flag.replace("--profile", "--cargo-profile"));
+            let mut tests = self.cargo(&["nextest", "run", "--no-fail-fast", "--no-tests=pass", "--color=never"]);
+            tests.arg("--config-file=.cargo/nextest.toml").args(self.is_full.then_some("--profile=full"));
+            report.run_tests("tests", tests.args(packages).arg(&threads).args(&self.filter))?;
+            let mut doctests = self.cargo(&["test", "--doc", "--no-fail-fast"]);
+            report.run_tests("doctests", doctests.args(self.packages()).args(["--", "--quiet"]).args(&self.filter))?;
+        } else {
+            let mut tests = self.cargo(&["test", "--no-fail-fast"]);
+            report.run_tests("tests", tests.args(self.packages()).args(["--", &threads]).args(&self.filter))?;
+        }
+
+        // shuttle chooses the thread schedules of these. Its flag changes every package, hence the directory.
+        let mut interleavings = self.cargo(&["test", "--package=stentor-watch", "--test=interleavings"]);
+        interleavings.arg("--target-dir").arg(cargo::target_dir()?.join("shuttle")).env("RUSTFLAGS", "--cfg shuttle");
+        report.run_tests("interleavings", interleavings.arg("--").args(&self.filter))
+    }
+
+    /// Runs the tests that are programs of their own.
+    fn run_programs(&self, programs: &Programs, report: &mut Report) -> Result<()> {
+        let (server, seed) = (programs.get("stentor")?, self.seed.unwrap_or(1).to_string());
+        let simulation = |flags: &[&str]| -> Result<Command> {
+            let mut command = Command::new(programs.get("stentor-simulation")?);
+            command.args(["--from", &seed]).args(flags);
+            Ok(command)
+        };
+        let cluster = |flags: &[&str]| -> Result<Command> {
+            let mut command = Command::new(programs.get("stentor-e2e")?);
+            command.args(flags).arg("--server").arg(&server).args(["--seed", &seed]);
+            command.envs(self.environment.iter().cloned());
+            Ok(command)
+        };
+        if self.is_full {
+            report.run_program("simulation", &mut simulation(&["--seeds=10000"])?)?;
+            report.run_program("simulation with relays", &mut simulation(&["--seeds=5000", "--relays"])?)?;
+            report.run_program("chaos", &mut cluster(&["chaos", "--minutes=60"])?)?;
+            report.run_program("soak", &mut cluster(&["soak", "--minutes=10"])?)?;
+            for words in [&["failpoints"][..], &["features"], &["api", "--semver"], &["msrv"]] {
+                let mut xtask = Command::new(std::env::current_exe().context("cannot find xtask")?);
+                report.run_program(
+                    words[0],
+                    xtask.args(words).args((!machine::may_install()).then_some("--no-install")),
+                )?;
+            }
+        } else {
+            report.run_program("simulation", &mut simulation(&["--seeds=20", "--twice=2"])?)?;
+            report.run_program("simulation with relays", &mut simulation(&["--seeds=20", "--twice=2", "--relays"])?)?;
+            report.run_program("chaos", &mut cluster(&["chaos", "--seconds=20"])?)?;
+        }
+        match console::Tools::prepare() {
+            Ok(tools) => report.run_program("console", &mut tools.tests(&server)),
+            Err(error) => report.skip("console", &format!("{error:#}")),
+        }
+    }
+}
