@@ -122,7 +122,7 @@ fn long_ranges_have_a_limit_together() {
 fn start_zero_means_after_the_current_revision() {
     let mut run = run();
     assert_created(&ask(&mut run, key("a")), 0, 4);
-    assert_eq!(revisions(&mut run), []);
+    assert!(revisions(&mut run).is_empty());
     run.put("a", "3");
     assert_eq!(revisions(&mut run), [5]);
 }

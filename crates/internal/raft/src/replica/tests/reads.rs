@@ -43,7 +43,7 @@ fn reads_join_only_later_rounds() {
     get(&mut members, 1).replica.read_index(8);
     get(&mut members, 3).replica.read_index(9);
     deliver_once(&mut members, [3]);
-    assert_eq!(read_heartbeat_receivers(&mut members, 1), []);
+    assert_eq!(read_heartbeat_receivers(&mut members, 1), [0_u64; 0]);
     heartbeats.into_iter().for_each(|message| get(&mut members, message.to()).replica.step(message, NOW).unwrap());
     deliver_all(&mut members);
     assert_eq!(get(&mut members, 2).answers, [(7, before)]);
@@ -62,7 +62,7 @@ fn read_requests_of_all_members_share_a_round() {
     assert_eq!(get(&mut members, 1).sent.len(), 4);
     deliver_all(&mut members);
     (1..=5).for_each(|id| assert_eq!(get(&mut members, id).answers, [(id, committed)]));
-    assert_eq!(read_heartbeat_receivers(&mut members, 1), []);
+    assert_eq!(read_heartbeat_receivers(&mut members, 1), [0_u64; 0]);
 }
 
 #[test]
@@ -98,7 +98,7 @@ fn deposed_leaders_drop_read_requests() {
         }
     }
     elect(&mut members, 1);
-    assert_eq!(read_heartbeat_receivers(&mut members, 1), []);
+    assert_eq!(read_heartbeat_receivers(&mut members, 1), [0_u64; 0]);
     assert!(members.values().all(|member| member.answers.is_empty()));
     get(&mut members, 2).replica.read_index(9);
     deliver_all(&mut members);
@@ -115,7 +115,7 @@ fn new_leaders_answer_reads_after_their_first_commit() {
     }
     get(&mut members, 1).advance();
     get(&mut members, 1).replica.read_index(7);
-    assert_eq!(read_heartbeat_receivers(&mut members, 1), []);
+    assert_eq!(read_heartbeat_receivers(&mut members, 1), [0_u64; 0]);
     deliver_all(&mut members);
     assert_eq!(get(&mut members, 1).answers, [(7, START.index + 1)]);
 }
