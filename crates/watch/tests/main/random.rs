@@ -11,12 +11,14 @@ use stentor_watch::{HubOptions, StreamOptions};
 use crate::model::Write;
 use crate::run::{Reached, Run};
 
+/// Default number of runs. Fewer may miss a situation.
+const CASES: u64 = 600;
 const KEYS: [&str; 8] = ["a", "a/1", "a/2", "b", "b/1", "c", "d", "z"];
 const ENDS: [&str; 6] = ["", "", "\0", "a0", "b0", "d"];
 
 #[test]
 fn random_runs_keep_every_guarantee() {
-    let (cases, first) = (settings::count("STENTOR_CASES", 600), settings::seed(1));
+    let (cases, first) = (settings::count("STENTOR_CASES", CASES), settings::seed(1));
     let mut all = Reached::default();
     for seed in first..first + cases {
         let _replay = Replay(seed);
@@ -26,7 +28,7 @@ fn random_runs_keep_every_guarantee() {
         all.add(&run.reached);
     }
     println!("{cases} runs reached {all:?}");
-    if cases >= 100 {
+    if cases >= CASES {
         all.assert_everything();
     }
 }
