@@ -1,7 +1,7 @@
 //! Prints the responses of a watch, which the client library resumes after failures.
 
 use stentor_client::history::Moment;
-use stentor_client::{Client, Error, KeyRange, Revision, WatchItem};
+use stentor_client::{Client, Error, ErrorKind, KeyRange, Revision, WatchItem};
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::WatchResponse;
 use tokio::sync::mpsc;
@@ -28,6 +28,9 @@ pub(crate) struct Watcher {
 /// Watch id of the progress notifications that answer a request.
 const ALL_WATCHERS: i64 = -1;
 
+/// Reason with which servers refuse a range without keys.
+const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
+
 impl Watcher {
     /// Prints events until the server cancels the watch. Each message on `progress` requests a progress notification.
     pub(crate) async fn run(self, client: &Client, session: &Session, mut progress: mpsc::Receiver<()>) -> Result<()> {
@@ -40,7 +43,14 @@ impl Watcher {
             Some(revision) => request.from(revision),
             None => return show_refusal(&refusal(EtcdError::Compacted.text().to_owned()), session),
         };
-        let mut watch = if self.prev_kv { request.prev_kv() } else { request }.with_responses().await?;
+        let request = if self.prev_kv { request.prev_kv() } else { request };
+        let mut watch = match request.with_responses().await {
+            // The library doesn't send a range that ends before it begins.
+            Err(error) if error.kind() == ErrorKind::InvalidArgument => {
+                return show_refusal(&refusal(EMPTY_RANGE.to_owned()), session);
+            }
+            started => started?,
+        };
         // The library requests progress notifications of its own, which are not printed.
         let mut unanswered = 0_usize;
         // The library may overcome a refusal with a new token, so only the last one is printed.

@@ -180,7 +180,8 @@ impl WatchBuilder {
     /// the last item of the stream.
     ///
     /// # Errors
-    /// Returns [`Tls`](crate::ErrorKind::Tls) as soon as every endpoint has failed because of it.
+    /// Returns [`InvalidArgument`](crate::ErrorKind::InvalidArgument) for a range that ends before it begins, and
+    /// [`Tls`](crate::ErrorKind::Tls) as soon as every endpoint has failed because of it.
     #[cfg(feature = "raw")]
     pub async fn with_responses(mut self) -> Result<Watch> {
         (self.spec.responses, self.spec.fragment, self.spec.own_stream) = (true, false, true);
