@@ -101,6 +101,12 @@ async fn unless_interrupted<T>(run: impl Future<Output = Result<T>>) -> Result<T
 async fn run_part(options: &Options) -> Result<Report> {
     let directory = tempfile::tempdir().context("cannot create a directory")?;
     let mut cluster = Cluster::new(options, &SETUP, directory.path())?;
+    if options.is_short() {
+        // A member must need a snapshot after a brief fault.
+        for server in &mut cluster.processes.servers {
+            server.flags.extend(["--snapshot-count=20", "--snapshot-catchup-entries=10"].map(String::from));
+        }
+    }
     run_on(&mut cluster, options).await.map_err(|error| {
         cluster.keep(directory.path());
         let place = directory.keep();

@@ -58,7 +58,7 @@ async fn a_relay_takes_over_from_etcd_with_users_and_leases() -> Result<()> {
         run(&new, &format!("put held 1 --lease={lease}"))?;
         fails(&new, "relay promote --dry-run", "needs the role root")?;
         run(&new, "user grant-role relay root")?;
-        assert_eq!(new.json(&["relay", "status"])?[0]["state"], "relay");
+        assert_eq!(new.json(&["relay", "status"])?[0]["state"], "relaying");
 
         let client = Client::builder([relay.endpoint()]).credentials("root", "r").call_timeout(TIMEOUT).build()?;
         let mut watch = client.watch(KeyRange::key("k")).await?;

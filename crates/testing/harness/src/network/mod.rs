@@ -77,7 +77,7 @@ impl Network {
             let (from, _) = processes.into_iter().find(|(_, process)| sockets::holds(*process, &socket))?;
             Some(network.link(from, member))
         };
-        Port::open(peer_url, Box::new(route))
+        Port::open(peer_url, Arc::new(route))
     }
 
     /// Records the process id of a member. Call this after each start.

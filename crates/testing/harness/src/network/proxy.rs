@@ -2,6 +2,7 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::ops::Deref;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
@@ -10,7 +11,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
 
 /// Chooses the link of a connection, from the addresses of the client and of the port. Without one, it is reset.
-type Route = Box<dyn Fn(SocketAddr, SocketAddr) -> Option<Link> + Send>;
+type Route = Arc<dyn Fn(SocketAddr, SocketAddr) -> Option<Link> + Send + Sync>;
 
 /// A [`Link`] to a server, which clients reach at a TCP port. Dropping it closes its connections.
 #[derive(Debug)]
@@ -27,7 +28,7 @@ impl Proxy {
     pub fn start(endpoint: &str) -> Result<Proxy> {
         let link = Link::default();
         let route = link.clone();
-        Ok(Proxy { port: Port::open(endpoint, Box::new(move |_, _| Some(route.clone())))?, link })
+        Ok(Proxy { port: Port::open(endpoint, Arc::new(move |_, _| Some(route.clone())))?, link })
     }
 
     /// Returns the endpoint that clients use instead of the server's. It has the same scheme.
@@ -88,9 +89,16 @@ async fn accept(listener: TcpListener, address: SocketAddr, target: SocketAddr, 
     loop {
         let Ok((client, from)) = listener.accept().await else { continue };
         configure(&client);
-        if let Some(Ok(admission)) = route(from, address).map(|link| link.admit()) {
-            tokio::spawn(forward(admission, client, target));
-        }
+        let route = route.clone();
+        tokio::spawn(async move {
+            // Finding a link may take milliseconds. Many refused connections would starve the open ones.
+            let link = tokio::task::spawn_blocking(move || route(from, address)).await;
+            if let Ok(Some(link)) = link
+                && let Ok(admission) = link.admit()
+            {
+                forward(admission, client, target).await;
+            }
+        });
     }
 }
 
