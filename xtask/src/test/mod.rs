@@ -42,6 +42,7 @@ const FULL_COUNTS: &[(&str, u32)] = &[
     ("STENTOR_RELAY_ROUNDS", 20),
     // Enables slow tests, such as `etcdctl check perf`.
     ("STENTOR_TEST_CHECK_PERF", 1),
+    ("STENTOR_TEST_FULL", 1),
 ];
 
 /// The optional features of the client.
