@@ -3,10 +3,11 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use stentor_harness::in_process::until_within;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 use tokio::time::Instant;
 
-use crate::harness::until;
+use crate::harness::TIMEOUT;
 use crate::transport::scripted;
 
 const PREFACE: usize = 24;
@@ -71,7 +72,7 @@ async fn the_ping_rate_is_halved_on_request_of_the_server() {
         let pings = pings.lock().unwrap();
         pings.iter().filter_map(|pings| Some((*pings.get(1)? - *pings.first()?).as_secs())).collect()
     };
-    until(|| gaps().len() >= 2).await;
+    until_within(TIMEOUT, || gaps().len() >= 2).await;
     call.abort();
     assert_eq!(gaps()[..2], [10, 20]);
 }

@@ -17,7 +17,7 @@ use tokio::time::sleep;
 /// Bytes that a link buffers in each direction of a connection.
 const BUFFER_BYTES: usize = 64 << 10;
 
-/// Bytes that a throttled link forwards at once.
+/// The same for a throttled link. With more, keepalive pings would wait behind seconds of data, and time out.
 const THROTTLED_BYTES: usize = 4 << 10;
 
 /// How a link forwards data.
@@ -127,7 +127,7 @@ impl Link {
     /// The link refuses connections, or `dial` fails.
     pub fn connect<S: Stream>(&self, dial: impl FnOnce() -> io::Result<S>) -> io::Result<DuplexStream> {
         let admission = self.admit()?;
-        let (client, near) = tokio::io::duplex(BUFFER_BYTES);
+        let (client, near) = tokio::io::duplex(self.0.piece_bytes());
         tokio::spawn(admission.carry(Box::new(near), Box::new(dial()?)));
         Ok(client)
     }
@@ -204,9 +204,7 @@ impl Shared {
         let mut buffer = vec![0; BUFFER_BYTES];
         let mut is_first = true;
         loop {
-            let is_throttled = matches!(*self.mode.borrow(), Mode::Throttled(_));
-            let limit = if is_throttled { THROTTLED_BYTES } else { BUFFER_BYTES };
-            let Ok(length @ 1..) = from.read(&mut buffer[..limit]).await else { return };
+            let Ok(length @ 1..) = from.read(&mut buffer[..self.piece_bytes()]).await else { return };
             if !std::mem::take(&mut is_first) && drops.load(Relaxed) {
                 self.count_disruption();
                 continue;
@@ -220,6 +218,11 @@ impl Shared {
                 return self.count_disruption();
             }
         }
+    }
+
+    /// Returns how many bytes are buffered and forwarded at once.
+    fn piece_bytes(&self) -> usize {
+        if matches!(*self.mode.borrow(), Mode::Throttled(_)) { THROTTLED_BYTES } else { BUFFER_BYTES }
     }
 
     /// Waits until this many bytes may be forwarded.

@@ -26,10 +26,16 @@ pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Waits for a condition, which must be met within [`TIMEOUT`].
 #[track_caller]
-pub fn until(mut condition: impl FnMut() -> bool) -> impl Future<Output = ()> {
+pub fn until(condition: impl FnMut() -> bool) -> impl Future<Output = ()> {
+    until_within(TIMEOUT, condition)
+}
+
+/// Waits for a condition, which must be met within `limit`.
+#[track_caller]
+pub fn until_within(limit: Duration, mut condition: impl FnMut() -> bool) -> impl Future<Output = ()> {
     let caller = std::panic::Location::caller();
     async move {
-        let due = tokio::time::Instant::now() + TIMEOUT;
+        let due = tokio::time::Instant::now() + limit;
         while !condition() {
             assert!(tokio::time::Instant::now() < due, "timed out at {caller}");
             // A pause is necessary, since a paused clock advances only when all tasks are idle.
