@@ -12,7 +12,7 @@ use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{CompactionRequest, RangeRequest, RequestOp, SnapshotRequest, TxnRequest};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::harness::{TIMEOUT, TestMember, get, prefixed, put, until};
+use crate::harness::{TIMEOUT, TestMember, get, prefixed, put, quick_or_full, until};
 use client::{RANGE, RANGE_STREAM, SNAPSHOT, SlowCall, TXN, Taken};
 
 /// Memory budget in these tests.
@@ -100,7 +100,7 @@ async fn slow_lists_stay_within_the_memory_budget() {
                 assert_eq!(sent.elapsed(), Duration::ZERO);
                 most = in_flight(&server).max(most);
                 puts += 1;
-                sleep(Duration::from_millis(1)).await;
+                sleep(Duration::from_millis(quick_or_full(10, 1))).await;
             }
             (puts, most)
         };

@@ -13,7 +13,7 @@ use stentor_proto::etcdserverpb::{AlarmRequest, AlarmType, CompactionRequest, Me
 use stentor_proto::storagepb::{LogEntry, log_entry::Op};
 use tokio::time::sleep;
 
-use crate::harness::{put, refused, until};
+use crate::harness::{put, quick_or_full, refused, until};
 
 const PERIOD: Duration = Duration::from_secs(5);
 const NEWEST: &str = "--corrupt-check-time=5s";
@@ -124,7 +124,8 @@ async fn without_a_majority_no_member_is_identified_as_corrupt() {
 async fn equal_members_never_raise_the_corrupt_alarm() {
     let mut cluster = TestCluster::start(3, &[&[NEWEST][..], &COMPACTED].concat()).await;
     let (mut equal, mut revision) = (0, 0);
-    for round in 0..12 {
+    let (rounds, pause_ms) = quick_or_full((4, 250), (12, 10));
+    for round in 0..rounds {
         let leader = cluster.until_leader(&[1, 2, 3]).await;
         let [before, ..] = compared(&cluster, leader);
         let begun = tokio::time::Instant::now();
@@ -135,7 +136,7 @@ async fn equal_members_never_raise_the_corrupt_alarm() {
             }
             let compact = CompactionRequest { revision: revision - 2, physical: false };
             let _ = cluster.kv(leader % 3 + 1).compact(compact).await;
-            sleep(Duration::from_millis(10)).await;
+            sleep(Duration::from_millis(pause_ms)).await;
         }
         equal += compared(&cluster, leader)[0] - before;
         assert_eq!(compared(&cluster, leader)[2], 0, "in round {round}");
@@ -144,7 +145,7 @@ async fn equal_members_never_raise_the_corrupt_alarm() {
             cluster.restart(leader).await;
         }
     }
-    assert!(equal >= 12, "{equal} comparisons");
+    assert!(equal >= rounds, "{equal} comparisons");
     for number in [1, 2, 3] {
         assert_eq!(alarms(&cluster, number), [0; 0]);
     }

@@ -15,9 +15,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
 
-use crate::harness::{get, put};
-
-const ROUNDS: usize = 60;
+use crate::harness::{get, put, quick_or_full};
 
 /// Shared state of writers and readers: the highest acknowledged number.
 #[derive(Clone, Default)]
@@ -79,7 +77,7 @@ async fn linearizable_reads_during_a_leader_change_are_not_stale() {
         callers.spawn(number.clone().read(cluster.kv(member), reads.clone()));
     }
     let mut unheard = 0;
-    for round in 0..ROUNDS {
+    for round in 0..quick_or_full(6, 60) {
         let leader = cluster.until_leader(&[1, 2, 3]).await;
         let others = cluster.others(leader);
         let target_id = cluster.id(others[round % 2]);

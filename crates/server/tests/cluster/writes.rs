@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tonic::transport::Channel;
 
-use crate::harness::{get, put, refused, until};
+use crate::harness::{get, put, quick_or_full, refused, until};
 
 /// Waits until these members have applied the same entries, and checks that they have the same data.
 async fn are_one(cluster: &TestCluster, members: &[usize]) {
@@ -149,7 +149,8 @@ async fn members_killed_under_load_have_equal_histories() {
     let mut cluster = TestCluster::start(3, &["--snapshot-count=30", "--snapshot-catchup-entries=200"]).await;
     let mut random = StdRng::seed_from_u64(13766);
     let acknowledged = Arc::new(AtomicU64::new(0));
-    for _ in 0..25 {
+    let rounds = quick_or_full(3, 25);
+    for _ in 0..rounds {
         let mut writers = JoinSet::new();
         for number in [1, 2, 3] {
             for _ in 0..3 {
@@ -176,5 +177,5 @@ async fn members_killed_under_load_have_equal_histories() {
         are_one(&cluster, &[1, 2, 3]).await;
     }
     let acknowledged = acknowledged.load(Ordering::Relaxed);
-    assert!(acknowledged > 500, "{acknowledged} writes");
+    assert!(acknowledged > 20 * rounds, "{acknowledged} writes");
 }
