@@ -3,12 +3,10 @@
 use std::io::Write as _;
 use std::process::ExitCode;
 
+#[cfg(feature = "jemalloc")]
+use stentor_allocator as _;
 use stentor_server::config::{self, Command};
 use stentor_server::version;
-
-#[cfg(feature = "jemalloc")]
-#[global_allocator]
-static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 fn main() -> ExitCode {
     // `println!` would panic if the reader of the output has gone.
