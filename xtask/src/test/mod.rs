@@ -40,8 +40,7 @@ const FULL_COUNTS: &[(&str, u32)] = &[
     // Rounds of kill -9 under load, and of faults for relays.
     ("STENTOR_CRASH_ROUNDS", 200),
     ("STENTOR_RELAY_ROUNDS", 20),
-    // Enables slow tests, such as `etcdctl check perf`.
-    ("STENTOR_TEST_CHECK_PERF", 1),
+    // Large sizes in other tests.
     ("STENTOR_TEST_FULL", 1),
 ];
 
@@ -116,10 +115,14 @@ impl Suite {
         if let Some(seed) = self.seed {
             self.set("STENTOR_SEED", seed.to_string());
         }
-        for (name, count) in if self.is_full { FULL_COUNTS } else { &[] } {
+        for (name, count) in self.if_full(FULL_COUNTS) {
             self.set(name, count.to_string());
         }
         Ok(())
+    }
+
+    fn if_full<'a, T>(&self, items: &'a [T]) -> &'a [T] {
+        if self.is_full { items } else { &[] }
     }
 
     fn cargo(&self, words: &[&str]) -> Command {
@@ -133,9 +136,7 @@ impl Suite {
     /// Returns cargo's flags that select what is tested, and how it is built.
     fn packages(&self) -> Vec<&'static str> {
         let mut flags = vec!["--workspace", "--exclude=xtask-codegen", FEATURES];
-        if self.is_full {
-            flags.extend(["--features=stentor-e2e/etcd-client", "--profile=checked"]);
-        }
+        flags.extend(self.if_full(&["--features=stentor-e2e/etcd-client", "--profile=checked"]));
         flags
     }
 
@@ -145,13 +146,14 @@ impl Suite {
         if machine::on_path("cargo-nextest").is_some() {
             let packages = self.packages().into_iter().map(|flag| flag.replace("--profile", "--cargo-profile"));
             let mut tests = self.cargo(&["nextest", "run", "--no-fail-fast", "--no-tests=pass", "--color=never"]);
-            tests.arg("--config-file=.cargo/nextest.toml").args(self.is_full.then_some("--profile=full"));
+            tests.arg("--config-file=.cargo/nextest.toml").args(self.if_full(&["--profile=full", "--run-ignored=all"]));
             report.run_tests("tests", tests.args(packages).arg(&threads).args(&self.filter))?;
             let mut doctests = self.cargo(&["test", "--doc", "--no-fail-fast"]);
             report.run_tests("doctests", doctests.args(self.packages()).args(["--", "--quiet"]).args(&self.filter))?;
         } else {
             let mut tests = self.cargo(&["test", "--no-fail-fast"]);
-            report.run_tests("tests", tests.args(self.packages()).args(["--", &threads]).args(&self.filter))?;
+            tests.args(self.packages()).args(["--", &threads]).args(self.if_full(&["--include-ignored"]));
+            report.run_tests("tests", tests.args(&self.filter))?;
         }
 
         // shuttle chooses the thread schedules of these. Its flag changes every package, hence the directory.

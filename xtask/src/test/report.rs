@@ -144,7 +144,7 @@ impl Totals {
             match words.next() {
                 Some("passed") => self.passed += number,
                 Some("failed" | "timed") => self.failed += number,
-                Some("ignored") => self.ignored += number,
+                Some("ignored" | "skipped") => self.ignored += number,
                 _ => {}
             }
         }
@@ -166,7 +166,7 @@ mod tests {
         ] {
             totals.add(closing_figures(line, is_nextest).unwrap_or_default());
         }
-        assert_eq!(totals, Totals { passed: 8, failed: 3, ignored: 1 });
+        assert_eq!(totals, Totals { passed: 8, failed: 3, ignored: 5 });
     }
 
     #[test]

@@ -167,10 +167,10 @@ async fn replay_after_a_restart_equals_live_events() {
     }
 }
 
-/// The test replays 50,000 revisions, or a million with `STENTOR_TEST_CHECK_PERF`.
+/// The test replays 50,000 revisions, or a million with `STENTOR_TEST_FULL`.
 #[tokio::test(start_paused = true)]
 async fn long_replays_continue_during_writes() {
-    let all = std::env::var_os("STENTOR_TEST_CHECK_PERF").is_some();
+    let all = std::env::var_os("STENTOR_TEST_FULL").is_some();
     // Both are far more than the server keeps in memory.
     let (revisions, bytes): (i64, usize) = if all { (1_000_000, 200) } else { (50_000, 600) };
     let server = TestMember::start(&[]).await;

@@ -1,4 +1,4 @@
-//! Kills the server under load with `kill -9`. `STENTOR_CRASH_ROUNDS` sets the number of rounds (default 10),
+//! Kills the server under load with `kill -9`. `STENTOR_CRASH_ROUNDS` sets the number of rounds (default 2),
 //! `STENTOR_SEED` the seed.
 //!
 //! A third of the rounds kill the server during a compaction (etcd issue 17780), and a third during a defragmentation
@@ -13,7 +13,7 @@ use stentor_harness::settings::{count, seed};
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn acknowledged_writes_survive_random_kills() -> Result<()> {
     let server = programs::stentor().to_owned();
-    let rounds = count("STENTOR_CRASH_ROUNDS", 10);
+    let rounds = count("STENTOR_CRASH_ROUNDS", 2);
     let report = run(&Options { server, rounds, seed: seed(1) }).await?;
     assert_eq!(report.count("rounds"), rounds);
     let mut reached = vec!["acknowledged writes", "unacknowledged writes", "events of history checked", "leases found"];

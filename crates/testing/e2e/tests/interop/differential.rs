@@ -1,5 +1,5 @@
 //! Sends the same random requests to etcd and Stentor. `STENTOR_INTEROP_REQUESTS` sets the number of requests per etcd
-//! version (default 3,000), `STENTOR_SEED` the seed.
+//! version (default 500), `STENTOR_SEED` the seed.
 
 use anyhow::{Context, Result};
 use stentor_e2e::differential::{Options, document, document_matches, run};
@@ -11,7 +11,7 @@ const ATTEMPTS: usize = 5;
 
 async fn against(reference: Release, auth: bool) -> Result<()> {
     let (subject, reference) = (programs::stentor().to_owned(), reference.etcd);
-    let requests = count("STENTOR_INTEROP_REQUESTS", 3000);
+    let requests = count("STENTOR_INTEROP_REQUESTS", 500);
     let options = Options { reference, subject, seed: seed(1), requests, auth, keep_going: false, trace: false };
     let mut report = run(&options).await?;
     for _ in 1..ATTEMPTS {
