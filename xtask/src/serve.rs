@@ -88,9 +88,11 @@ pub(crate) fn greet(mut args: Args) -> Result<()> {
 
     let dir = cargo::target_dir()?.join("serve");
     if !dir.join("stentorctl").exists() {
-        println!("==> compiling stentorctl (about a minute); etcdctl and the console work already");
+        println!("==> compiling stentorctl (a minute or two); etcdctl and the console work already");
     }
-    build(&["--package=stentor-server", "--package=stentor-cli", "--bin=stentorctl", "--quiet"])?;
+    // Selecting the server too keeps the features of the shared crates. Only RocksDB must stay out of this program.
+    let server = ["--package=stentor-server", "--no-default-features", "--features=stentor-server/binary"];
+    build(&[&server[..], &["--package=stentor-cli", "--bin=stentorctl", "--quiet"]].concat())?;
     let endpoints = if url == DEFAULT_URL { String::new() } else { format!(" --endpoints={url}") };
     println!("Try this in another terminal:\n");
     println!("    export PATH=\"{}:$PATH\"", dir.display());
