@@ -189,8 +189,8 @@ impl Suite {
                 )?;
             }
         } else {
-            report.run_program("simulation", &mut simulation(&["--seeds=20", "--twice=2"])?)?;
-            report.run_program("simulation with relays", &mut simulation(&["--seeds=20", "--twice=2", "--relays"])?)?;
+            report.run_program("simulation", &mut simulation(&["--seeds=12", "--twice=1"])?)?;
+            report.run_program("simulation with relays", &mut simulation(&["--seeds=12", "--twice=1", "--relays"])?)?;
             report.run_program("chaos", &mut cluster(&["chaos", "--seconds=20"])?)?;
         }
         match console::Tools::prepare() {

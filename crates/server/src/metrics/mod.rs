@@ -3,7 +3,8 @@
 mod audit;
 mod prefixes;
 mod process;
-#[cfg(all(test, target_os = "linux"))]
+#[cfg(test)]
+#[cfg(target_os = "linux")]
 mod reference;
 mod text;
 mod watch;
