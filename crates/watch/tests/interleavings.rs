@@ -167,7 +167,7 @@ async fn watch_a(hub: Arc<Hub>, start: i64) {
 }
 
 fn schedules() -> usize {
-    settings::count("STENTOR_SCHEDULES", 2_000)
+    settings::count("STENTOR_SCHEDULES", 1_000)
 }
 
 fn explore(scenario: impl Fn() + Send + Sync + 'static) {

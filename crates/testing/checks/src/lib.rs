@@ -7,6 +7,7 @@
 pub mod history;
 pub mod ledger;
 pub mod log;
+#[cfg(feature = "perform")]
 pub mod perform;
 pub mod random;
 pub mod watch;
