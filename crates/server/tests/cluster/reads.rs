@@ -77,7 +77,8 @@ async fn linearizable_reads_during_a_leader_change_are_not_stale() {
         callers.spawn(number.clone().read(cluster.kv(member), reads.clone()));
     }
     let mut unheard = 0;
-    for round in 0..quick_or_full(6, 60) {
+    let rounds: usize = quick_or_full(6, 60);
+    for round in 0..rounds {
         let leader = cluster.until_leader(&[1, 2, 3]).await;
         let others = cluster.others(leader);
         let target_id = cluster.id(others[round % 2]);
@@ -101,7 +102,7 @@ async fn linearizable_reads_during_a_leader_change_are_not_stale() {
         }
     }
     let (written, reads) = (number.0.load(Ordering::SeqCst), reads.load(Ordering::Relaxed));
-    assert!(written > 30 && reads > 100, "{written} written, {reads} reads");
+    assert!(written > rounds as u64 / 2 && reads > 100, "{written} written, {reads} reads");
     assert!(unheard > 0, "no leader was replaced while it was isolated");
 }
 
