@@ -35,11 +35,12 @@ pub fn until(condition: impl FnMut() -> bool) -> impl Future<Output = ()> {
 pub fn until_within(limit: Duration, mut condition: impl FnMut() -> bool) -> impl Future<Output = ()> {
     let caller = std::panic::Location::caller();
     async move {
-        let due = tokio::time::Instant::now() + limit;
+        let start = tokio::time::Instant::now();
         while !condition() {
-            assert!(tokio::time::Instant::now() < due, "timed out at {caller}");
-            // A pause is necessary, since a paused clock advances only when all tasks are idle.
-            tokio::time::sleep(Duration::from_millis(1)).await;
+            assert!(start.elapsed() < limit, "timed out at {caller}");
+            // A pause is necessary, since a paused clock advances only when all tasks are idle. It grows with the wait,
+            // because some conditions are expensive.
+            tokio::time::sleep((start.elapsed() / 50).max(Duration::from_millis(1))).await;
         }
     }
 }
