@@ -1,4 +1,4 @@
-//! Tells someone who waits for a build which step it is at, and about how long the rest takes.
+//! Reports the current step of a build, and estimates the remaining time.
 
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};

@@ -25,8 +25,8 @@ pub(crate) const GREET: &str = "greet";
 
 const DEFAULT_URL: &str = "http://127.0.0.1:2379";
 
-/// What a first build needs on all cores together. See docs/development/build.md for the measurement.
-const FIRST_BUILD: Duration = Duration::from_secs(800);
+/// CPU time of a first build. See docs/development/build.md for the measurement.
+const FIRST_BUILD: Duration = Duration::from_secs(900);
 
 pub(crate) fn run(args: Args) -> Result<()> {
     let flags = args.rest();

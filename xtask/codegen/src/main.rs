@@ -1,4 +1,4 @@
-//! The generators behind `cargo xtask`. They are a program of their own, so that only those who use them compile them.
+//! The generators behind `cargo xtask`. They are a separate program, so that they are compiled only when needed.
 //! It runs in the root of the workspace.
 
 mod proto;

@@ -19,9 +19,9 @@ pub(super) const RECIPE: &str = include_str!("rocksdb.rs");
 /// Which files are compiled with optimisation.
 #[derive(Clone, Copy, Hash)]
 pub(crate) enum Optimize {
-    /// Those in [`HOT`].
+    /// The files in [`HOT`].
     HotPaths,
-    /// All, for production: with thousands of tables, the bookkeeping of RocksDB becomes hot too.
+    /// All files, for production: with thousands of tables, the bookkeeping of RocksDB becomes hot too.
     Everything,
 }
 
@@ -173,7 +173,7 @@ pub(super) fn build(sources: &Sources, optimize: Optimize, dir: &Path) -> Result
     }
     run_all(commands.iter().map(with_low_priority).collect())?;
 
-    // Of the copies of an inline function, a linker keeps the first. Linking here ensures that it is an optimised one.
+    // A linker keeps the first copy of an inline function. Linking the units here puts the optimised copies first.
     let linked = work.join("rocksdb.o");
     machine::run(Command::new("ld").args(["-r", "--unique", "-o"]).arg(&linked).args(&objects))?;
     machine::run(Command::new("ar").arg("crs").arg(dir.join("librocksdb.a")).arg(linked))?;
