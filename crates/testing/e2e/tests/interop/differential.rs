@@ -37,7 +37,8 @@ async fn answers_and_events_match_etcd() -> Result<()> {
 
 #[tokio::test]
 async fn answers_and_events_match_etcd_with_authentication() -> Result<()> {
-    let Some(release) = Release::since_or_skip(35).pop() else { return Ok(()) };
+    // Older releases treat tokens differently, and these differences are not listed.
+    let Some(release) = Release::since_or_skip(37).pop() else { return Ok(()) };
     against(release, true).await
 }
 
