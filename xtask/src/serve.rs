@@ -1,8 +1,7 @@
 //! Builds and runs the server, with as little waiting as possible before its first answer.
 
 use std::ffi::OsString;
-use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::net::UnixDatagram;
+use std::net::{TcpStream, ToSocketAddrs};
 use std::os::unix::process::{CommandExt, parent_id};
 use std::path::PathBuf;
 use std::process::Command;
@@ -26,7 +25,7 @@ pub(crate) const GREET: &str = "greet";
 const DEFAULT_URL: &str = "http://127.0.0.1:2379";
 
 /// CPU time of a first build. See docs/development/build.md for the measurement.
-const FIRST_BUILD: Duration = Duration::from_secs(900);
+const FIRST_BUILD: Duration = Duration::from_secs(1040);
 
 pub(crate) fn run(args: Args) -> Result<()> {
     let flags = args.rest();
@@ -39,19 +38,18 @@ pub(crate) fn run(args: Args) -> Result<()> {
     command.args(["listen", "advertise"].map(|kind| format!("--{kind}-client-urls={DEFAULT_URL}"))).args(&flags);
     println!("$ {}", machine::show(&command));
 
-    // The server tells this socket when it is ready, as it would tell systemd.
-    let socket = std::env::temp_dir().join(format!("stentor-serve-{}", std::process::id()));
-    let _ = std::fs::remove_file(&socket);
-    let notifications = UnixDatagram::bind(&socket).with_context(|| format!("cannot create {}", socket.display()))?;
     let urls = last_flag(&flags, "listen-client-urls").unwrap_or_else(|| DEFAULT_URL.to_owned());
-    let data = last_flag(&flags, "data-dir").map_or(own_data, PathBuf::from);
-    let mut greeter = Command::new(std::env::current_exe()?);
-    greeter.args([GREET, "--url", urls.split(',').next().unwrap_or_default(), "--data"]).arg(data);
-    greeter.args(["--server", &std::process::id().to_string()]);
-    greeter.stdin(OwnedFd::from(notifications)).spawn().context("cannot start the build of stentorctl")?;
+    let url = urls.split(',').next().unwrap_or_default();
+    // If another program has the port, the server says so and ends.
+    if is_listening(url) != Some(true) {
+        let data = last_flag(&flags, "data-dir").map_or(own_data, PathBuf::from);
+        let mut greeter = Command::new(std::env::current_exe()?);
+        greeter.args([GREET, "--url", url, "--server", &std::process::id().to_string(), "--data"]).arg(data);
+        greeter.spawn().context("cannot start the build of stentorctl")?;
+    }
 
     // The server replaces this process, so that signals and the exit code need no forwarding.
-    let error = command.env("NOTIFY_SOCKET", socket).exec();
+    let error = command.exec();
     Err(error).with_context(|| format!("cannot start {}", machine::show(&command)))
 }
 
@@ -73,15 +71,17 @@ fn build(selection: &[&str]) -> Result<Programs> {
     cargo::programs_of(cargo::cargo().args(["build", "--locked", "--profile=serve", shared]).args(selection))
 }
 
-/// Waits until the server is ready, builds stentorctl, and says what to try. Standard input is the server's
-/// notification socket.
+/// Waits until the server listens, builds stentorctl, and says what to try.
 pub(crate) fn greet(mut args: Args) -> Result<()> {
     let url: String = args.value("--url")?.context("no --url")?;
     let data: PathBuf = args.value("--data")?.context("no --data")?;
     let server: u32 = args.value("--server")?.context("no --server")?;
-    let notifications = UnixDatagram::from(std::io::stdin().as_fd().try_clone_to_owned()?);
-    if !wait_until_ready(&notifications, server)? {
-        return Ok(());
+    while is_listening(&url) == Some(false) {
+        // The server is the parent of this process, as long as it runs.
+        if parent_id() != server {
+            return Ok(());
+        }
+        std::thread::sleep(Duration::from_millis(100));
     }
     println!("\nStentor serves on {url} until Ctrl-C, and keeps its data in {}.", data.display());
     println!("The console is at {url}/ui\n");
@@ -101,16 +101,11 @@ pub(crate) fn greet(mut args: Args) -> Result<()> {
     Ok(())
 }
 
-/// Returns false if the server, which is the parent of this process, ends instead.
-fn wait_until_ready(notifications: &UnixDatagram, server: u32) -> Result<bool> {
-    notifications.set_read_timeout(Some(Duration::from_millis(200)))?;
-    let mut message = [0; 512];
-    while parent_id() == server {
-        if notifications.recv(&mut message).is_ok_and(|len| message[..len].starts_with(b"READY=1")) {
-            return Ok(true);
-        }
-    }
-    Ok(false)
+/// Returns whether a program accepts connections at a URL, or `None` if the URL has no TCP address.
+fn is_listening(url: &str) -> Option<bool> {
+    let (_scheme, address) = url.split_once("://")?;
+    let mut addresses = address.trim_end_matches('/').to_socket_addrs().ok()?;
+    Some(addresses.any(|address| TcpStream::connect_timeout(&address, Duration::from_secs(1)).is_ok()))
 }
 
 /// Returns the value that the server takes for a flag: the last one.
