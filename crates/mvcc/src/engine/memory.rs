@@ -129,6 +129,24 @@ impl Disk {
         Disk { inner: Arc::new(inner) }
     }
 
+    /// Returns an independent disk with the data that would survive a crash now, including its damage.
+    #[must_use]
+    pub fn copy(&self) -> Disk {
+        let writing = self.inner.writing.lock();
+        let inner = Inner {
+            current: ArcSwap::new(writing.durable.clone()),
+            writing: Mutex::new(Writing {
+                durable: writing.durable.clone(),
+                blobs: writing.blobs.clone(),
+                ..Writing::default()
+            }),
+            damaged: RwLock::new(self.inner.damaged.read().clone()),
+            any_damaged: AtomicBool::new(self.inner.any_damaged.load(Ordering::Acquire)),
+            ..Inner::default()
+        };
+        Disk { inner: Arc::new(inner) }
+    }
+
     /// Simulates a power failure: unsynced data is lost. An open engine becomes unusable, and the disk can be reopened.
     pub fn crash(&self) {
         let mut writing = self.inner.writing.lock();
@@ -165,6 +183,17 @@ impl Disk {
     pub fn damage(&self, family: Family, key: &[u8]) {
         self.inner.damaged.write().insert((family, Bytes::copy_from_slice(key)));
         self.inner.any_damaged.store(true, Ordering::Release);
+    }
+
+    /// Like [`Disk::damage`], for a durable key that `random` chooses. Returns false if there is none.
+    pub fn damage_any(&self, random: u64) -> bool {
+        let maps = self.inner.writing.lock().durable.clone();
+        let count = (maps.history.size() + maps.meta.size()) as u64;
+        let of = |family| maps.family(family).keys().map(move |key| (family, key));
+        let mut keys = of(Family::History).chain(of(Family::Meta));
+        let Some((family, key)) = keys.nth((random % count.max(1)) as usize) else { return false };
+        self.damage(family, key);
+        true
     }
 
     /// Reverts every [`Disk::damage`].

@@ -149,6 +149,19 @@ fn every_read_reports_corruption() {
 }
 
 #[test]
+fn a_copy_has_the_durable_data_and_is_independent() {
+    let disk = Disk::new();
+    assert!(!disk.damage_any(0));
+    let engine = MemoryEngine::open(&disk).unwrap();
+    engine.write(puts(History, &[("a", "")]), Durability::Synced).unwrap();
+    engine.write(puts(History, &[("b", "")]), Durability::Buffered).unwrap();
+    let copy = disk.copy();
+    assert!(disk.damage_any(7));
+    assert_eq!(keys(&MemoryEngine::open(&copy).unwrap(), History, "", None), "a");
+    assert!(matches!(MemoryEngine::open(&disk.copy()).unwrap().get(History, b"a"), Err(EngineError::Corrupt(_))));
+}
+
+#[test]
 fn syncs_are_counted() {
     let disk = Disk::new();
     let engine = MemoryEngine::open(&disk).unwrap();
