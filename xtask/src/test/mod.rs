@@ -71,7 +71,12 @@ pub(crate) fn run(mut args: Args) -> Result<()> {
     })?;
     suite.configure(&programs, &report)?;
 
-    suite.run_rust_tests(&mut report)?;
+    // The tests leave the cores idle for much of their time, so the second build runs beside them. If it fails, the
+    // step that needs it says why.
+    let mut second_build = suite.interleavings()?;
+    second_build.args(["--no-run", "--jobs=1"]);
+    machine::both(|| suite.run_rust_tests(&mut report), || machine::capture(&mut second_build)).0?;
+    report.run_tests("interleavings", suite.interleavings()?.arg("--").args(&suite.filter))?;
     if suite.filter.is_none() {
         suite.run_programs(&programs, &mut report)?;
     }
@@ -149,17 +154,20 @@ impl Suite {
             tests.arg("--config-file=.cargo/nextest.toml").args(self.if_full(&["--profile=full", "--run-ignored=all"]));
             report.run_tests("tests", tests.args(packages).arg(&threads).args(&self.filter))?;
             let mut doctests = self.cargo(&["test", "--doc", "--no-fail-fast"]);
-            report.run_tests("doctests", doctests.args(self.packages()).args(["--", "--quiet"]).args(&self.filter))?;
+            report.run_tests("doctests", doctests.args(self.packages()).args(["--", "--quiet"]).args(&self.filter))
         } else {
             let mut tests = self.cargo(&["test", "--no-fail-fast"]);
             tests.args(self.packages()).args(["--", &threads]).args(self.if_full(&["--include-ignored"]));
-            report.run_tests("tests", tests.args(&self.filter))?;
+            report.run_tests("tests", tests.args(&self.filter))
         }
+    }
 
-        // shuttle chooses the thread schedules of these. Its flag changes every package, hence the directory.
-        let mut interleavings = self.cargo(&["test", "--package=stentor-watch", "--test=interleavings"]);
-        interleavings.arg("--target-dir").arg(cargo::target_dir()?.join("shuttle")).env("RUSTFLAGS", "--cfg shuttle");
-        report.run_tests("interleavings", interleavings.arg("--").args(&self.filter))
+    /// Returns the command for the tests whose thread schedules shuttle chooses.
+    fn interleavings(&self) -> Result<Command> {
+        let mut command = self.cargo(&["test", "--package=stentor-watch", "--test=interleavings"]);
+        // The flag changes every package, hence the directory.
+        command.arg("--target-dir").arg(cargo::target_dir()?.join("shuttle")).env("RUSTFLAGS", "--cfg shuttle");
+        Ok(command)
     }
 
     /// Runs the tests that are programs of their own.
