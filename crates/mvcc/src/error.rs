@@ -32,6 +32,12 @@ pub enum Error {
         /// Description of the problem.
         detail: String,
     },
+    /// The data is intact, but a newer version has written it.
+    #[error("the data is from a newer version ({detail}): keep it as it is, and run that version")]
+    TooNew {
+        /// What this version doesn't support.
+        detail: String,
+    },
     /// The program has a bug. Nothing was changed. Retries can fail in the same way.
     #[error("internal error, please report it: {detail}")]
     Bug {

@@ -53,6 +53,7 @@ pub use error::Error;
 pub use extension::{Extension, Published};
 pub use history::change::ChangeId;
 pub use history::record::{ChangeKind, Record, RecordError};
+pub use meta::is_own as is_own_record;
 pub use read::hash::KvHash;
 pub use read::limits::ReadLimits;
 pub use read::list_cache::EvictedBytes;

@@ -16,8 +16,8 @@ pub(crate) const RESTORING: &[u8] = b"restoring";
 /// The keys of all records that belong to the store, and not to an extension.
 pub(crate) const OWN: [&[u8]; 3] = [PROGRESS, COMPACTION, RESTORING];
 
-/// Returns whether a record belongs to the store, and not to an extension.
-pub(crate) fn is_own(key: &[u8]) -> bool {
+/// Returns whether a record in [`Family::Meta`] belongs to the store, and not to an extension.
+pub fn is_own(key: &[u8]) -> bool {
     OWN.contains(&key)
 }
 

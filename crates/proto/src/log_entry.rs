@@ -8,13 +8,14 @@
 //! | rest | [`LogEntry`] |
 //!
 //! A member that doesn't understand an entry must stop: the others apply it, so skipping it would make the members
-//! diverge. An unknown operation is refused by itself. Raise the version when a new field changes the effect of an
-//! existing operation.
+//! diverge. An unknown operation is refused by itself. [`introduced_in`] keeps new operations out of the log until all
+//! members know them.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message;
 
-use crate::storagepb::LogEntry;
+use crate::storagepb::log_entry::Op;
+use crate::storagepb::{LogEntry, auth_change, member_change, promotion_step};
 
 /// Version of the format.
 const VERSION: u8 = 1;
@@ -79,14 +80,62 @@ pub fn split(mut bytes: Bytes) -> Result<(ProposalId, Bytes), LogEntryError> {
 /// [`LogEntryError::Malformed`], [`LogEntryError::UnknownKind`].
 pub fn decode(rest: Bytes) -> Result<LogEntry, LogEntryError> {
     let entry = LogEntry::decode(rest).map_err(|e| LogEntryError::Malformed(e.to_string()))?;
-    if entry.op.is_none() { Err(LogEntryError::UnknownKind) } else { Ok(entry) }
+    entry.op.as_ref().and_then(introduced_in).ok_or(LogEntryError::UnknownKind)?;
+    Ok(entry)
+}
+
+/// Returns the cluster version that an operation needs, or `None` if this program doesn't know the operation.
+///
+/// A new kind of operation, or a new field that changes the effect of one, needs the next version: older members would
+/// stop at the former, and overlook the latter.
+pub fn introduced_in(op: &Op) -> Option<u32> {
+    use auth_change::Change as Auth;
+    use member_change::Change as Member;
+    use promotion_step::Step;
+
+    // No wildcards, so that a new kind doesn't compile until it has a version.
+    Some(match op {
+        Op::Put(_)
+        | Op::DeleteRange(_)
+        | Op::Txn(_)
+        | Op::Compact(_)
+        | Op::LeaseGrant(_)
+        | Op::LeaseRevoke(_)
+        | Op::LeaseCheckpoint(_)
+        | Op::Alarm(_)
+        | Op::Relayed(_)
+        | Op::BeginLineage(_) => 1,
+        Op::Member(member) => match member.change.as_ref()? {
+            Member::Add(_)
+            | Member::Remove(_)
+            | Member::Promote(_)
+            | Member::UpdatePeerUrls(_)
+            | Member::Publish(_) => 1,
+        },
+        Op::Auth(auth) => match auth.change.as_ref()? {
+            Auth::Enable(_)
+            | Auth::Disable(_)
+            | Auth::UserAdd(_)
+            | Auth::UserDelete(_)
+            | Auth::UserChangePassword(_)
+            | Auth::UserGrantRole(_)
+            | Auth::UserRevokeRole(_)
+            | Auth::RoleAdd(_)
+            | Auth::RoleDelete(_)
+            | Auth::RoleGrantPermission(_)
+            | Auth::RoleRevokePermission(_)
+            | Auth::Login(_) => 1,
+        },
+        Op::Promotion(promotion) => match promotion.step.as_ref()? {
+            Step::Begin(_) | Step::Complete(_) | Step::Abort(_) | Step::Resume(_) | Step::Discard(_) => 1,
+        },
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::etcdserverpb::PutRequest;
-    use crate::storagepb::log_entry::Op;
 
     #[test]
     fn log_entries_survive_encoding_and_invalid_ones_are_refused() {
@@ -108,6 +157,10 @@ mod tests {
         assert_eq!(split(Bytes::from_static(&[2, 1])), Err(LogEntryError::TooNew(2)));
         // prost decodes an unknown operation as an empty message.
         assert_eq!(decode(Bytes::new()), Err(LogEntryError::UnknownKind));
+        for op in [Op::Member(Default::default()), Op::Auth(Default::default()), Op::Promotion(Default::default())] {
+            let entry = LogEntry { op: Some(op), ..LogEntry::default() };
+            assert_eq!(decode(entry.encode_to_vec().into()), Err(LogEntryError::UnknownKind));
+        }
         for cut in [0, 1, HEAD - 1] {
             assert!(matches!(split(bytes.slice(..cut)), Err(LogEntryError::Malformed(_))));
         }

@@ -191,7 +191,7 @@ fn build(path: &Path, source: &Path, restoring: &Path) -> Result<(), DataDirErro
     begin_restored(&store, &restore).map_err(|cause| DataDirError::Restored { path: path.to_path_buf(), cause })?;
     drop(store);
     engine.flush()?;
-    info!(revision = restored.revision, keys = restored.header.total_keys, "restored the snapshot");
+    info!(snapshot_revision = restored.header.revision, keys = restored.header.total_keys, "restored the snapshot");
     Ok(())
 }
 

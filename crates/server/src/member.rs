@@ -278,6 +278,11 @@ struct MemberProbe {
 }
 
 impl MemberProbe {
+    fn check_lineage(&self) -> Result<(), String> {
+        let is_current = self.node.leadership.watch().has_current_lineage();
+        if is_current { Ok(()) } else { Err("the member doesn't share a lineage with its cluster".to_owned()) }
+    }
+
     /// Returns whether writes and linearizable reads can succeed, as far as known: a relay needs its source for them.
     fn has_source(&self) -> bool {
         self.node.promotion.is_promoted()
@@ -322,11 +327,12 @@ impl Probe for MemberProbe {
     }
 
     fn serializable_read(&self) -> ProbeFuture<'_> {
-        Box::pin(async { health_read(&self.node.view()) })
+        Box::pin(async { self.check_lineage().and_then(|()| health_read(&self.node.view())) })
     }
 
     fn linearizable_read(&self) -> ProbeFuture<'_> {
         Box::pin(async {
+            self.check_lineage()?;
             // Clients should use another member if this one can't write, even if it can still read.
             if let Some(obstacle) = self.node.writes.obstacle() {
                 return Err(obstacle.to_string());

@@ -71,7 +71,7 @@ impl Availability {
     /// # Errors
     /// Returns `NoLeader` or `NotSupportedForLearner` if the member can't serve the method.
     fn check(&self, CallInfo { path, headers, .. }: CallInfo<'_>) -> Result<(), EtcdError> {
-        if asks_for_leader(headers) && !self.leader.has_leader() {
+        if !self.leader.has_current_lineage() || (asks_for_leader(headers) && !self.leader.has_leader()) {
             return Err(EtcdError::NoLeader);
         }
         if self.local.is_learner() && !learner_serves(path, self.learner_serves) {
@@ -81,14 +81,11 @@ impl Availability {
     }
 
     /// Ends a stream when its client should reconnect to another member: when the leader is lost, for clients that
-    /// require one, and otherwise when this member has halted.
+    /// require one, and otherwise when this member has halted. Also ends it when the others refuse this member.
     fn lost(&self, headers: &HeaderMap) -> Interruption {
         let leader = self.leader.clone();
-        if asks_for_leader(headers) {
-            leader.lost().map(|()| NO_LEADER).boxed()
-        } else {
-            leader.halted().map(|()| NO_LEADER).boxed()
-        }
+        let lost = if asks_for_leader(headers) { leader.lost().boxed() } else { leader.halted().boxed() };
+        futures::future::select(lost, self.leader.clone().refused().boxed()).map(|_| NO_LEADER).boxed()
     }
 }
 

@@ -23,6 +23,8 @@ pub(crate) enum Effect<'a> {
     AccountsChanged,
     MembersChanged,
     Compacted,
+    /// A lineage has begun after a restore or a fork, which may have compacted all history.
+    LineageBegun,
     /// A step of a promotion was applied. The last one imports the leases, users and roles of the source.
     PromotionAdvanced,
     /// The store was replaced by that of another member, so anything may have changed.
@@ -39,6 +41,7 @@ impl Effect<'_> {
             Op::Auth(_) => Some(Effect::AccountsChanged),
             Op::Member(_) => Some(Effect::MembersChanged),
             Op::Compact(_) => Some(Effect::Compacted),
+            Op::BeginLineage(_) => Some(Effect::LineageBegun),
             Op::Promotion(_) => Some(Effect::PromotionAdvanced),
             Op::Put(_) | Op::DeleteRange(_) | Op::Txn(_) | Op::Relayed(_) | Op::LeaseCheckpoint(_) | Op::Alarm(_) => {
                 None

@@ -14,15 +14,18 @@ use std::time::Duration;
 use futures::Stream;
 use prometheus_client::metrics::counter::Counter;
 use stentor_metrics::GaugeGuard;
+use stentor_mvcc::engine::Engine;
 use stentor_proto::peerpb::peer_server::{Peer, PeerServer};
 use stentor_proto::peerpb::{
-    FollowerProgress, HashKvRequest, HashKvResponse, LeaseTimeLeftRequest, LeaseTimeLeftResponse, MembersRequest,
-    MembersResponse, MessagesRequest, MessagesResponse, ProgressRequest, ProgressResponse, RaftMessage,
+    FollowerProgress, HashKvRequest, HashKvResponse, LeaseTimeLeftRequest, LeaseTimeLeftResponse, Lineage,
+    MembersRequest, MembersResponse, MessagesRequest, MessagesResponse, ProgressRequest, ProgressResponse, RaftMessage,
     ReachesSourceRequest, ReachesSourceResponse, RenewLeaseRequest, RenewLeaseResponse, Sender, SnapshotRequest,
     SnapshotResponse,
 };
+use stentor_proto::storagepb::LineageRecord;
 use stentor_proto::{EtcdError, Revision};
 use stentor_raft::Message;
+use stentor_state::version;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
@@ -35,7 +38,7 @@ use self::entries::check_entries;
 use crate::cluster;
 use crate::corruption;
 use crate::node::Node;
-use crate::peers::{Event, REMOVED, ReceivedStore};
+use crate::peers::{Event, REMOVED, ReceivedStore, lineage};
 use crate::status::store_status;
 use crate::storage::Received;
 
@@ -58,14 +61,18 @@ struct PeerService {
 }
 
 impl PeerService {
-    /// Checks that the sender is another member of this cluster, and that the request is addressed to this member.
-    /// Returns the sender's id.
+    /// Checks that the sender is another member of this cluster and lineage, and that the request is addressed to this
+    /// member. Returns the sender's id.
     async fn check(&self, sender: Option<&Sender>) -> Result<u64, Status> {
         let sender = sender.ok_or_else(|| Status::invalid_argument("stentor: the request doesn't name its sender"))?;
         let identity = self.node.identity();
         if sender.cluster_id != identity.cluster_id {
+            let other =
+                "it belongs to another cluster. If it should not, one of the two was restored without the other";
+            self.node.replication.peers.reject(sender.member_id, "cluster", &other);
             return Err(EtcdError::ClusterIDMismatch.into());
         }
+        self.check_lineage(sender.member_id, sender.lineage)?;
         if sender.to != identity.member_id {
             return Err(Status::failed_precondition("stentor: the request is for another member"));
         }
@@ -78,6 +85,19 @@ impl PeerService {
             return Err(Status::permission_denied(unknown));
         }
         Ok(sender.member_id)
+    }
+
+    fn check_lineage(&self, from: u64, theirs: Option<Lineage>) -> Result<(), Status> {
+        let checked = lineage::check(&self.node.view(), from, theirs);
+        checked.inspect_err(|status| self.node.replication.peers.reject(from, "lineage", &status.message()))
+    }
+
+    /// Checks that this member may use a store that another one has sent.
+    fn check_received(&self, from: u64, engine: &dyn Engine) -> Result<(), Status> {
+        let LineageRecord { id, parent, .. } = stentor_state::lineage(engine).map_err(store_status)?;
+        self.check_lineage(from, Some(Lineage { id, parent, ..Lineage::default() }))?;
+        let checked = version::of(engine).and_then(|of| version::check(of, self.node.local.settings.supported_version));
+        checked.inspect_err(|error| self.node.replication.peers.reject(from, "version", error)).map_err(store_status)
     }
 
     /// Returns the counter of bytes received from a member. Other callers aren't counted, since they could use any id
@@ -124,9 +144,17 @@ impl PeerService {
     }
 
     /// Receives messages until the stream ends.
-    async fn take(&self, from: u64, mut requests: Streaming<MessagesRequest>) -> Result<(), Status> {
+    async fn take(
+        &self,
+        from: u64,
+        mut theirs: Option<Lineage>,
+        mut requests: Streaming<MessagesRequest>,
+    ) -> Result<(), Status> {
         let mut received = None;
         while let Some(request) = requests.message().await? {
+            // Either member may have begun a lineage since the stream was opened.
+            theirs = request.sender.map_or(theirs, |sender| sender.lineage);
+            self.check_lineage(from, theirs)?;
             if !self.node.replication.peers.knows(from) {
                 self.node.replication.peers.look_up(from).await;
             }
@@ -169,8 +197,8 @@ impl Peer for PeerService {
         request: Request<Streaming<MessagesRequest>>,
     ) -> Result<Response<Self::MessagesStream>, Status> {
         let mut requests = request.into_inner();
-        let first = requests.message().await?;
-        let from = self.check(first.and_then(|first| first.sender).as_ref()).await?;
+        let sender = requests.message().await?.and_then(|first| first.sender);
+        let from = self.check(sender.as_ref()).await?;
         if self.node.replication.events.is_closed() {
             // The disk has failed, so no messages are processed.
             return Err(EtcdError::Stopped.into());
@@ -180,7 +208,7 @@ impl Peer for PeerService {
         // Ends with the request stream or with the server.
         tokio::spawn(async move {
             let taken = tokio::select! {
-                taken = service.take(from, requests) => taken,
+                taken = service.take(from, sender.and_then(|sender| sender.lineage), requests) => taken,
                 () = service.stop.cancelled() => Err(EtcdError::Stopped.into()),
                 () = end.closed() => Ok(()),
             };
@@ -219,6 +247,7 @@ impl Peer for PeerService {
         let bytes = self.bytes_from(from).unwrap_or_default();
         let begun = Instant::now();
         let restored = incoming::receive(&mut requests, engine.clone(), workers, &bytes).await?;
+        self.check_received(from, &*engine)?;
         let stored = stentor_state::members(&*engine).map_err(|error| internal(&error))?;
         if restored.applied != place || cluster::membership(&stored) != members {
             return Err(unfit());
@@ -244,6 +273,8 @@ impl Peer for PeerService {
             members: view.members().iter().cloned().collect(),
             removed: view.members().removed().collect(),
             member_id: identity.member_id,
+            lineage: Some(lineage::describe(&view, 0)),
+            version: view.version(),
         }))
     }
 

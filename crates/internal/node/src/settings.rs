@@ -30,6 +30,8 @@ pub struct Settings {
     pub member_id: Option<u64>,
     /// Makes this member a cluster of its own, although it was one of several.
     pub force_new_cluster: bool,
+    /// Highest cluster version that this member supports. Only tests set another one than the program's.
+    pub supported_version: u32,
     /// Refuses membership changes that endanger the majority.
     pub strict_reconfig_check: bool,
     /// Maximum number of learners.
@@ -146,6 +148,7 @@ mod tests {
                 cluster_id: None,
                 member_id: None,
                 force_new_cluster: false,
+                supported_version: stentor_state::version::SUPPORTED,
                 strict_reconfig_check: true,
                 max_learners: 1,
                 election_timeout: Duration::from_secs(1),

@@ -17,7 +17,7 @@
 //!    - `leases` revokes expired leases, and `lease-checkpoints` records how much time the others have left.
 //!    - `leadership` reacts to leader changes, and `stalls` lets another member lead if this one can't apply writes.
 //!    - `corruption` compares the members, and `peer-metrics` measures them.
-//!    - `publish` announces the name and the client URLs of this member once, and ends.
+//!    - `publish` begins the lineage of a new cluster, announces this member once, and ends.
 //!    - Tasks that the server adds with [`Running::also`].
 //!
 //! `compaction`, `archive` and `checkpoints` block for long, so each has a thread of its own ([`Workers`]). The others
@@ -111,6 +111,12 @@ pub enum StartError {
          set it to the directory with the log of this store"
     )]
     LogExchanged,
+    /// A member that has no data was told to become a cluster of its own.
+    #[error(
+        "this member has not received the data of its cluster yet, so a new cluster would be empty: use \
+         --force-new-cluster on another member, or restore a backup"
+    )]
+    NothingToForce,
     /// The member can't continue its log.
     #[error(transparent)]
     Halted(#[from] Halt),
@@ -163,6 +169,7 @@ impl Node {
     ) -> Result<(Arc<Node>, Running), StartError> {
         let log = Arc::new(MeasuredDisk::new(storage.log.clone(), metrics.clone()));
         let (store, log, identity) = open(&Storage { log, ..storage.clone() }, settings, joined, &environment)?;
+        cluster::fork_if_needed(&store, &log, identity.member_id, settings, &environment)?;
         let lessor = Arc::new(Lessor::new(metrics.clone()));
         let time_limit = settings.time_limit();
         let limits =
@@ -179,7 +186,6 @@ impl Node {
             durability: if settings.unsafe_no_fsync { log::Durability::Buffered } else { log::Durability::Synced },
             heartbeat: settings.heartbeat_interval,
             election_timeout: settings.election_timeout,
-            forces_new_cluster: settings.force_new_cluster,
             catch_up_entries: settings.snapshot_catchup_entries,
             subscribers: vec![
                 lessor.clone(),
@@ -192,10 +198,6 @@ impl Node {
             metrics: metrics.clone(),
         };
         let Replication { handle, driver, applier } = replication::join(parts, &environment)?;
-        if settings.force_new_cluster {
-            // Flushed so that unapplied work is not repeated after a restart.
-            store.flush()?;
-        }
         let raft_status = *handle.raft_status.borrow();
         if raft_status.role == Role::Leader {
             // A single member has applied everything that was committed.
@@ -324,7 +326,7 @@ fn open(
         (log_options.segment_bytes, log_options.cached_bytes) = (1 << 20, 1 << 20);
     }
     let log = Log::open(storage.log.clone(), log_options)?;
-    let store = Arc::new(Store::open_shared(choose(storage, log.as_ref())?, options)?);
+    let store = Arc::new(Store::open_supporting(choose(storage, log.as_ref())?, options, settings.supported_version)?);
     let mut identity = cluster::begin(&store, settings, joined, environment)?;
     let log = with_log(log, storage.log.clone(), log_options, &store, &identity)?;
     if identity.log_id.is_none() {

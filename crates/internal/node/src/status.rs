@@ -15,6 +15,7 @@ impl From<ProposeError> for Status {
     fn from(error: ProposeError) -> Status {
         match error {
             ProposeError::Etcd(error) => error.into(),
+            ProposeError::NeedsVersion { .. } => Status::failed_precondition(error.to_string()),
             ProposeError::Halted(Halt::Store(error)) => store_status(error),
             ProposeError::Halted(Halt::Log(error)) => of_log(&error),
             ProposeError::Halted(Halt::Entry(error)) => Status::data_loss(error.to_string()),

@@ -81,12 +81,19 @@ impl Alarms {
     }
 
     /// Returns the error if an alarm blocks `op`. CORRUPT allows only alarm requests, membership changes, changes of
-    /// users and roles, steps of a promotion, and lease checkpoints, which renewals need. NOSPACE allows writes that
-    /// free space, and small overwrites.
+    /// users and roles, steps of a promotion, new lineages, and lease checkpoints, which renewals need. NOSPACE allows
+    /// writes that free space, and small overwrites.
     pub(crate) fn refuse(&self, group: &Group<'_>, op: &Op) -> Option<EtcdError> {
         let is_raised = |kind| self.0.iter().any(|alarm| alarm.kind == kind);
-        let is_allowed =
-            matches!(op, Op::Alarm(_) | Op::Member(_) | Op::Auth(_) | Op::LeaseCheckpoint(_) | Op::Promotion(_));
+        let is_allowed = matches!(
+            op,
+            Op::Alarm(_)
+                | Op::Member(_)
+                | Op::Auth(_)
+                | Op::LeaseCheckpoint(_)
+                | Op::Promotion(_)
+                | Op::BeginLineage(_)
+        );
         if is_raised(AlarmKind::Corrupt) && !is_allowed {
             return Some(EtcdError::Corrupt);
         }

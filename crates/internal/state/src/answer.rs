@@ -1,6 +1,6 @@
 use stentor_mvcc::{Deferred, Error, ReadLimits};
 use stentor_proto::etcdserverpb::{DeleteRangeResponse, PutResponse, ResponseHeader, TxnResponse};
-use stentor_proto::storagepb::{MemberRecord, PromotionRecord};
+use stentor_proto::storagepb::{LineageRecord, MemberRecord, PromotionRecord};
 use stentor_proto::{EtcdError, Revision};
 
 use crate::alarm::Alarm;
@@ -43,7 +43,9 @@ pub enum Answer {
     Relayed(Revision),
     /// Response to a step of a promotion: the state afterwards.
     Promotion(PromotionRecord),
-    /// The entry had no effect, because it contains an operation that this version doesn't know.
+    /// Response to the beginning of a lineage: the lineage afterwards.
+    Lineage(LineageRecord),
+    /// The entry had no effect, because it was valid only in an earlier term.
     Nothing,
 }
 

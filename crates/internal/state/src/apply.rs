@@ -54,5 +54,6 @@ fn run(group: &mut Group<'_>, op: &Op) -> Result<Answer, Error> {
         Op::Auth(change) => crate::auth::change(group, change),
         Op::Relayed(relayed) => crate::relayed::apply(group, relayed),
         Op::Promotion(step) => crate::promotion::apply(group, step),
+        Op::BeginLineage(begin) => crate::lineage::apply(group, begin),
     }
 }

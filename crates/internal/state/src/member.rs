@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use prost::Message;
 use stentor_mvcc::Error;
-use stentor_mvcc::engine::{Engine, Family};
+use stentor_mvcc::engine::{Batch, Engine, Family};
 use stentor_proto::EtcdError;
 use stentor_proto::storagepb::member_change::Change;
 use stentor_proto::storagepb::{MemberChange, MemberRecord};
 
 use crate::tables::{Group, rows};
-use crate::{Answer, Store};
+use crate::{Answer, Store, Tables, lineage, version};
 
 /// Prefix of the keys of member records.
 pub(crate) const PREFIX: &[u8] = b"member/";
@@ -69,6 +69,11 @@ impl Members {
     /// Iterates over the ids of removed members, in order.
     pub fn removed(&self) -> impl Iterator<Item = u64> + '_ {
         self.removed.iter().copied()
+    }
+
+    /// Returns the highest cluster version that all members support, or 0 if one of them has not said so yet.
+    pub fn common_version(&self) -> u32 {
+        self.iter().map(|member| member.version).min().unwrap_or(0)
     }
 
     /// Checks whether a change is possible.
@@ -142,6 +147,7 @@ impl Members {
             Change::Publish(new) => {
                 member.name.clone_from(&new.name);
                 member.client_urls.clone_from(&new.client_urls);
+                member.version = new.version;
             }
         }
         Ok((id, Some(member)))
@@ -180,31 +186,33 @@ impl Store {
     /// # Errors
     /// Returns an error if the storage engine fails.
     pub fn set_members(&self, members: &[MemberRecord]) -> Result<(), Error> {
-        self.mvcc().change_extension(|tables, batch| {
-            let by_id: BTreeMap<u64, MemberRecord> = members.iter().map(|member| (member.id, member.clone())).collect();
-            let mut removed = tables.members.removed.clone();
-            for id in tables.members.by_id.keys().filter(|id| !by_id.contains_key(id)) {
-                batch.delete(Family::Meta, key(*id));
-                batch.put(Family::Meta, removed_key(*id), &[][..]);
-                removed.insert(*id);
-            }
-            for (id, member) in &by_id {
-                // A listed member exists, even if it was removed before.
-                if removed.remove(id) {
-                    batch.delete(Family::Meta, removed_key(*id));
-                }
-                batch.put(Family::Meta, key(*id), member.encode_to_vec());
-            }
-            tables.members = Arc::new(Members { by_id, removed });
-        })
+        self.mvcc().change_extension(|tables, batch| replace(tables, batch, members))
     }
+}
+
+/// Replaces all members; see [`Store::set_members`].
+pub(crate) fn replace(tables: &mut Tables, batch: &mut Batch, members: &[MemberRecord]) {
+    let by_id: BTreeMap<u64, MemberRecord> = members.iter().map(|member| (member.id, member.clone())).collect();
+    let mut removed = tables.members.removed.clone();
+    for id in tables.members.by_id.keys().filter(|id| !by_id.contains_key(id)) {
+        batch.delete(Family::Meta, key(*id));
+        batch.put(Family::Meta, removed_key(*id), &[][..]);
+        removed.insert(*id);
+    }
+    for (id, member) in &by_id {
+        // A listed member exists, even if it was removed before.
+        if removed.remove(id) {
+            batch.delete(Family::Meta, removed_key(*id));
+        }
+        batch.put(Family::Meta, key(*id), member.encode_to_vec());
+    }
+    tables.members = Arc::new(Members { by_id, removed });
 }
 
 /// Changes the membership and returns all members.
 pub(crate) fn change(group: &mut Group<'_>, request: &MemberChange) -> Result<Answer, Error> {
     let mut members = group.extension.members.clone();
     members.check(request)?;
-    // A request of a later version may contain an unknown change, which is ignored.
     if let Some(change) = &request.change {
         match Arc::make_mut(&mut members).apply(change)? {
             (id, Some(member)) => group.put_record(key(id), member.encode_to_vec()),
@@ -216,6 +224,8 @@ pub(crate) fn change(group: &mut Group<'_>, request: &MemberChange) -> Result<An
     }
     let all = members.iter().cloned().collect();
     group.extension.members = members;
+    lineage::begin_first(group, request.lineage_id);
+    version::raise(group);
     Ok(Answer::Members(all))
 }
 
@@ -238,7 +248,7 @@ mod tests {
 
     fn apply_checked(store: &Store, change: Change, checked_with: &[u64]) -> Result<usize, EtcdError> {
         let checked_with = checked_with.to_vec();
-        let op = Op::Member(MemberChange { change: Some(change), max_learners: 1, checked_with });
+        let op = Op::Member(MemberChange { change: Some(change), max_learners: 1, checked_with, ..Default::default() });
         let index = store.view().applied().index + 1;
         let entry = LogEntry { op: Some(op), ..LogEntry::default() };
         let outcome = store.apply(&[entry], LogPosition { term: 1, index }).unwrap().remove(0);

@@ -7,7 +7,7 @@ use stentor_mvcc::snapshot::{self, RecordAction, RestoreError, Restored, Snapsho
 use stentor_mvcc::{Error, LogPosition};
 
 pub use crate::table_rows::TableRows;
-use crate::{Store, View, alarm, auth, identity, lease, member, promotion, relayed};
+use crate::{Store, View, alarm, identity, lineage, version};
 
 impl Store {
     /// Starts a snapshot of the current state for a backup, without the members of the cluster. Scans all of history
@@ -68,13 +68,9 @@ pub fn restore(
     let options = snapshot::RestoreOptions { trailer, bump_revision, mark_compacted, applied };
     snapshot::restore_with(reader, engine, &options, |key| match key {
         _ if key.starts_with(alarm::PREFIX) && drop_alarms => RecordAction::Skip,
-        _ if key == relayed::KEY || key == promotion::KEY => RecordAction::Restore,
-        _ if [lease::PREFIX, alarm::PREFIX, member::PREFIX, member::REMOVED_PREFIX, auth::PREFIX]
-            .iter()
-            .any(|prefix| key.starts_with(prefix)) =>
-        {
-            RecordAction::Restore
-        }
+        // These belong to one member.
+        identity::KEY | lineage::FORK_KEY => RecordAction::Refuse,
+        _ if version::introduced_in(key).is_some() => RecordAction::Restore,
         _ => RecordAction::Refuse,
     })
 }

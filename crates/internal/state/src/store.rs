@@ -10,7 +10,7 @@ use stentor_proto::etcdserverpb::{
 use stentor_proto::storagepb::{LogEntry, PromotionRecord, log_entry::Op};
 
 use crate::apply::evaluate;
-use crate::{Answer, Caller, Outcome, Tables, View};
+use crate::{Answer, Caller, Outcome, Tables, View, version};
 
 /// A log entry for [`Store::apply_and_answer`], with whatever the caller needs to answer it.
 pub trait Input {
@@ -39,6 +39,8 @@ impl Input for &LogEntry {
 pub struct Store {
     mvcc: Arc<stentor_mvcc::Store<Tables>>,
     max_txn_ops: usize,
+    /// Highest cluster version at which entries are applied.
+    supported_version: u32,
 }
 
 impl Deref for Store {
@@ -53,7 +55,8 @@ impl Store {
     /// Opens the store in an engine, or creates one at revision 1 if the engine is empty.
     ///
     /// # Errors
-    /// Fails if the storage engine fails, or if records are corrupt or contradict each other.
+    /// Fails if the storage engine fails, if records are corrupt or contradict each other, or if a newer version has
+    /// written them.
     pub fn open(engine: impl Engine, options: Options) -> Result<Store, Error> {
         Store::open_shared(Arc::new(engine), options)
     }
@@ -63,8 +66,18 @@ impl Store {
     /// # Errors
     /// Returns the errors of [`Store::open`].
     pub fn open_shared(engine: Arc<dyn Engine>, options: Options) -> Result<Store, Error> {
+        Store::open_supporting(engine, options, version::SUPPORTED)
+    }
+
+    /// Like [`Store::open_shared`], for a member that supports another cluster version than [`version::SUPPORTED`].
+    ///
+    /// # Errors
+    /// Returns the errors of [`Store::open`].
+    pub fn open_supporting(engine: Arc<dyn Engine>, options: Options, supported_version: u32) -> Result<Store, Error> {
+        // This comes first, since the records of a newer version may look damaged.
+        version::check(version::of(&*engine)?, supported_version)?;
         let max_txn_ops = options.max_txn_ops;
-        Ok(Store { mvcc: Arc::new(stentor_mvcc::Store::open_with(engine, options)?), max_txn_ops })
+        Ok(Store { mvcc: Arc::new(stentor_mvcc::Store::open_with(engine, options)?), max_txn_ops, supported_version })
     }
 
     /// Returns the underlying store, for example to observe its changes. Write to it only by applying entries.
@@ -80,6 +93,11 @@ impl Store {
     /// Returns a number that changes whenever the permissions or the credentials of the caller do.
     pub fn access_revision(&self, caller: &Caller) -> u64 {
         self.mvcc.peek(|published| published.extension.auth.access_revision(caller))
+    }
+
+    /// Returns the [cluster version](version). Faster than [`View::version`] of a new view.
+    pub fn version(&self) -> u32 {
+        self.mvcc.peek(|published| published.extension.version)
     }
 
     /// Returns the state of the promotion of a relay.
@@ -120,7 +138,12 @@ impl Store {
         let _answering = self.mvcc.answer_guard();
         let outcomes = self.mvcc.write(|group| {
             group.applied = last;
-            let apply = |input: I| evaluate(group, input.entry(), input.is_awaited()).map(|outcome| (input, outcome));
+            let apply = |input: I| {
+                let outcome = evaluate(group, input.entry(), input.is_awaited())?;
+                // Only a member that was downgraded while the last one was upgraded can be left behind.
+                version::check(group.extension.version, self.supported_version)?;
+                Ok((input, outcome))
+            };
             inputs.into_iter().map(apply).collect()
         });
         answer(outcomes)

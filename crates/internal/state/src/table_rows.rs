@@ -4,7 +4,7 @@ use stentor_mvcc::snapshot::RestoreError;
 use stentor_proto::authpb::Role;
 use stentor_proto::storagepb::{AuthRecord, LeaseRecord, UserRecord};
 
-use crate::{auth, lease};
+use crate::{auth, lease, version};
 
 /// Leases, users and roles of a snapshot, for programs that convert snapshots. Alarms and members belong to a cluster,
 /// so they are not included.
@@ -24,7 +24,7 @@ impl TableRows {
     /// Adds a record of a snapshot, given its key and value.
     ///
     /// # Errors
-    /// The record is invalid.
+    /// The record is invalid, or of an unknown kind.
     pub fn add_record(&mut self, key: &[u8], value: Bytes) -> Result<(), RestoreError> {
         let result = if key.starts_with(lease::PREFIX) {
             LeaseRecord::decode(value).map(|lease| self.leases.push(lease))
@@ -34,8 +34,10 @@ impl TableRows {
             UserRecord::decode(value).map(|user| self.users.push(user))
         } else if key.starts_with(auth::ROLE_PREFIX) {
             Role::decode(value).map(|role| self.roles.push(role))
-        } else {
+        } else if stentor_mvcc::is_own_record(key) || version::introduced_in(key).is_some() {
             Ok(())
+        } else {
+            return Err(RestoreError::UnknownRecord(key.escape_ascii().to_string()));
         };
         result.map_err(|_| RestoreError::Damaged(format!("record {} is malformed", key.escape_ascii())))
     }

@@ -6,10 +6,10 @@ use bytes::Bytes;
 use prost::Message as _;
 use stentor_mvcc::engine::{Engine, EngineError, Family, Read};
 use stentor_mvcc::{Error, Extension, LeaseId};
-use stentor_proto::storagepb::PromotionRecord;
+use stentor_proto::storagepb::{ForkRecord, LineageRecord, PromotionRecord};
 
 use crate::alarm::Alarms;
-use crate::{Auth, Leases, Members, alarm, auth, lease, member, promotion, relayed};
+use crate::{Auth, Leases, Members, alarm, auth, lease, lineage, member, promotion, relayed, version};
 
 /// Leases, alarms, members, users and roles. Each row is a record in [`Family::Meta`].
 ///
@@ -23,6 +23,10 @@ pub struct Tables {
     /// The keys are copies of those of another cluster, which has their leases.
     pub(crate) is_relay: bool,
     pub(crate) promotion: PromotionRecord,
+    pub(crate) lineage: LineageRecord,
+    pub(crate) fork: Option<ForkRecord>,
+    /// Cluster version.
+    pub(crate) version: u32,
 }
 
 /// Entries that are committed together.
@@ -38,12 +42,18 @@ impl Tables {
         // Like the members, a promotion belongs to one cluster.
         let promotion = (with_members && self.promotion != PromotionRecord::default())
             .then(|| (promotion::KEY.to_vec(), self.promotion.encode_to_vec()));
-        tables.chain(relay).chain(promotion).collect()
+        let lineage = (with_members && self.lineage != LineageRecord::default())
+            .then(|| (lineage::KEY.to_vec(), self.lineage.encode_to_vec()));
+        // Backups have the version too, since their records may need it.
+        let version =
+            (self.version != version::FIRST).then(|| (version::KEY.to_vec(), self.version.to_be_bytes().to_vec()));
+        tables.chain(relay).chain(promotion).chain(lineage).chain(version).collect()
     }
 }
 
 impl Extension for Tables {
     fn load(engine: &dyn Engine) -> Result<Tables, Error> {
+        version::refuse_unknown_records(engine)?;
         Ok(Tables {
             leases: lease::load(engine)?,
             alarms: alarm::load(engine)?,
@@ -51,6 +61,9 @@ impl Extension for Tables {
             auth: Arc::new(auth::load(engine)?),
             is_relay: relayed::load(engine)?,
             promotion: promotion::load(engine)?,
+            lineage: lineage::lineage(engine)?,
+            fork: lineage::load_fork(engine)?,
+            version: version::of(engine)?,
         })
     }
 

@@ -54,6 +54,11 @@ impl View {
         &self.tables().members
     }
 
+    /// Returns the [cluster version](crate::version).
+    pub fn version(&self) -> u32 {
+        self.tables().version
+    }
+
     /// Returns the users, roles and permissions.
     pub fn auth(&self) -> &Auth {
         &self.tables().auth

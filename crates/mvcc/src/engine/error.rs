@@ -38,6 +38,17 @@ pub enum EngineError {
         /// Format version that this version supports.
         supported: u32,
     },
+    /// The data was written by an earlier version, whose format is no longer supported.
+    #[error(
+        "the data has format {found}, but this version supports only format {supported}: save a snapshot with the \
+         version that wrote it, and restore that"
+    )]
+    TooOld {
+        /// Format version of the data.
+        found: u32,
+        /// Format version that this version supports.
+        supported: u32,
+    },
     /// An earlier write or sync failed, so this one was not attempted.
     #[error("writes are refused, because an earlier one failed ({0}): fix the cause, then restart")]
     Failed(String),

@@ -37,6 +37,9 @@ pub enum RestoreError {
     /// The snapshot is corrupt.
     #[error("the snapshot is damaged ({0}): fetch it again")]
     Damaged(String),
+    /// The snapshot has a record that this version doesn't know.
+    #[error("the snapshot has a record of an unknown kind ({0}): use the version that wrote it")]
+    UnknownRecord(String),
     /// Reading the snapshot failed.
     #[error("reading the snapshot failed: {0}")]
     Read(#[source] std::io::Error),

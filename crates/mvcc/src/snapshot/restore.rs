@@ -106,7 +106,7 @@ pub fn restore_with(
                 (Family::Meta, other) => match action(other) {
                     RecordAction::Restore if !meta::is_own(other) => batch.put(family, key, value),
                     RecordAction::Skip => {}
-                    _ => return Err(damaged("a record of an unknown kind")),
+                    _ => return Err(RestoreError::UnknownRecord(other.escape_ascii().to_string())),
                 },
             }
         }

@@ -20,7 +20,7 @@ pub struct LogEntry {
     pub records_user: bool,
     #[prost(
         oneof = "log_entry::Op",
-        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21"
+        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22"
     )]
     pub op: ::core::option::Option<log_entry::Op>,
 }
@@ -56,7 +56,49 @@ pub mod log_entry {
         Relayed(super::Relayed),
         #[prost(message, tag = "21")]
         Promotion(super::PromotionStep),
+        #[prost(message, tag = "22")]
+        BeginLineage(super::BeginLineage),
     }
+}
+/// Begins a lineage. It has no effect if the store has one already, unless it is a fork.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BeginLineage {
+    /// random, and never 0
+    #[prost(fixed64, tag = "1")]
+    pub id: u64,
+    /// if set, revisions continue above all that clients may have seen, and the earlier ones are compacted: the wall clock
+    /// of the proposer in milliseconds since 1970
+    #[prost(uint64, optional, tag = "2")]
+    pub bump_unix_ms: ::core::option::Option<u64>,
+    /// the proposer has left its cluster, and continues alone
+    #[prost(bool, tag = "3")]
+    pub is_fork: bool,
+}
+/// Lineage of a store: one unbroken sequence of writes.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LineageRecord {
+    /// 0 until it has begun
+    #[prost(fixed64, tag = "1")]
+    pub id: u64,
+    /// the lineage that a forced promotion has ended; members that lag still have it
+    #[prost(fixed64, tag = "2")]
+    pub parent: u64,
+    /// identifies the restore that has created the cluster; 0 if there was none
+    #[prost(fixed64, tag = "3")]
+    pub restore_id: u64,
+    /// revisions must be bumped when the lineage begins
+    #[prost(bool, tag = "4")]
+    pub needs_bump: bool,
+}
+/// Says that a member must leave its cluster and begin a lineage of its own before it serves. It is not replicated.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ForkRecord {
+    /// id of that lineage; chosen anew at each start
+    #[prost(fixed64, tag = "1")]
+    pub id: u64,
+    /// writes may have been lost, so revisions must be bumped
+    #[prost(bool, tag = "2")]
+    pub needs_bump: bool,
 }
 /// Changes made by another cluster, which this one copies. They keep their revisions. From the first such entry on, the
 /// store is a relay and refuses other changes of keys and leases.
@@ -287,10 +329,16 @@ pub struct MemberRecord {
     pub client_urls: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(bool, tag = "5")]
     pub is_learner: bool,
+    /// highest cluster version that the member supports; 0 until it has started
+    #[prost(uint32, tag = "6")]
+    pub version: u32,
 }
 /// Membership change.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MemberChange {
+    /// with `publish`: begins this lineage if the cluster has none yet, and was not restored
+    #[prost(fixed64, tag = "9")]
+    pub lineage_id: u64,
     /// maximum number of learners after adding one
     #[prost(uint32, tag = "10")]
     pub max_learners: u32,
@@ -316,7 +364,7 @@ pub mod member_change {
         /// changes only the peer URLs
         #[prost(message, tag = "4")]
         UpdatePeerUrls(super::MemberRecord),
-        /// changes only the name and the client URLs, which a member publishes when it starts
+        /// changes only the name, the client URLs and the version, which a member publishes when it starts
         #[prost(message, tag = "5")]
         Publish(super::MemberRecord),
     }
@@ -427,6 +475,9 @@ pub struct Restore {
     /// name of this member
     #[prost(string, tag = "7")]
     pub name: ::prost::alloc::string::String,
+    /// when the new lineage begins, continue at a revision that is derived from the time, and compact all before it
+    #[prost(bool, tag = "8")]
+    pub bump_by_time: bool,
 }
 /// State of the archive of compacted history, written with each of its batches.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -100,6 +100,8 @@ pub struct Config {
     pub initial_cluster: BTreeMap<String, Vec<Url>>,
     /// Makes this member a cluster of its own, although it was one of several members.
     pub force_new_cluster: bool,
+    /// Highest cluster version that this member supports. It has no flag: tests use it to imitate other releases.
+    pub supported_version: u32,
     /// Distinguishes clusters with the same names and URLs.
     pub initial_cluster_token: String,
     /// Refuses membership changes that endanger the majority.

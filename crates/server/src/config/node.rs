@@ -34,6 +34,7 @@ impl Config {
             cluster_id: self.cluster_id,
             member_id: self.member_id,
             force_new_cluster: self.force_new_cluster,
+            supported_version: self.supported_version,
             strict_reconfig_check: self.strict_reconfig_check,
             max_learners: self.max_learners,
             election_timeout: self.election_timeout,

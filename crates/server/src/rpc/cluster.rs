@@ -32,7 +32,7 @@ impl ClusterService {
 
 /// Converts a member to the message of the protocol.
 fn to_wire(member: MemberRecord) -> Member {
-    let MemberRecord { id, name, peer_urls, client_urls, is_learner } = member;
+    let MemberRecord { id, name, peer_urls, client_urls, is_learner, .. } = member;
     Member { id, name, peer_ur_ls: peer_urls, client_ur_ls: client_urls, is_learner }
 }
 

@@ -39,7 +39,7 @@ impl Attacker<'_> {
     }
 
     fn sender(&self, member_id: u64, to: usize) -> Option<Sender> {
-        Some(Sender { cluster_id: self.cluster_id, member_id, to: self.cluster.id(to) })
+        Some(Sender { cluster_id: self.cluster_id, member_id, to: self.cluster.id(to), ..Sender::default() })
     }
 
     /// Sends a message with this term in the name of a member, and disconnects.

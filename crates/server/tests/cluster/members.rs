@@ -218,6 +218,7 @@ async fn a_surviving_member_can_become_a_new_cluster_with_all_data() {
         }
         cluster.restart_with(1, "--force-new-cluster").await;
         assert_eq!(cluster.until_leader(&[1]).await, 1);
+        assert!(cluster.member(1).node.view().compacted().is_some(), "the others may have had more writes");
         cluster.put(1, "k3", "v").await.unwrap();
         cluster.kill(1).await;
         cluster.restart(1).await;

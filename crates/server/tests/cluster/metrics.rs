@@ -137,7 +137,12 @@ async fn store_transfers_are_visible_in_metrics() {
     let to = leader % 3 + 1;
     let receiving = || cluster.metrics(to).node.server.snapshot_apply_in_progress.get();
     let identity = cluster.member(leader).node.identity();
-    let sender = Sender { cluster_id: identity.cluster_id, member_id: identity.member_id, to: cluster.id(to) };
+    let sender = Sender {
+        cluster_id: identity.cluster_id,
+        member_id: identity.member_id,
+        to: cluster.id(to),
+        ..Sender::default()
+    };
     let voters = [1, 2, 3].map(|number| cluster.id(number)).to_vec();
     let message = RaftMessage {
         kind: SNAPSHOT,

@@ -10,6 +10,7 @@ mod history;
 mod leader;
 mod learners;
 mod leases;
+mod lineages;
 mod links;
 mod locks;
 mod members;
@@ -18,6 +19,7 @@ mod promotion;
 mod readiness;
 mod reads;
 mod stores;
+mod versions;
 mod watches;
 mod writes;
 

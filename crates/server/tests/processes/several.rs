@@ -2,6 +2,7 @@
 
 mod encrypted;
 mod forced;
+mod restored;
 mod shrunk;
 
 use std::path::Path;

@@ -32,23 +32,20 @@ pub(super) struct Restore {
     /// Token from which the member IDs are derived; use a different one for each cluster
     #[arg(long, default_value = "etcd-cluster", value_name = "TOKEN")]
     initial_cluster_token: String,
-    /// Peer URLs of this member; must match --initial-cluster if both are given
+    /// Peer URLs of this member; must match --initial-cluster
     #[arg(long, value_name = "URLS")]
     initial_advertise_peer_urls: Option<String>,
     /// Accept a file with a wrong hash, or without one, such as member/snap/db of an etcd member
     #[arg(long)]
     skip_hash_check: bool,
     /// Increase revisions by this number and mark all earlier ones as compacted, so that clients notice the restore. 0
-    /// keeps revisions and history
-    #[arg(long, default_value_t = REVISION_BUMP, value_name = "N")]
-    bump_revision: u64,
-    /// Implied by a --bump-revision above 0
+    /// keeps revisions and history [default: up to the current time in microseconds, which is above all earlier revisions]
+    #[arg(long, value_name = "N")]
+    bump_revision: Option<u64>,
+    /// Implied unless --bump-revision is 0
     #[arg(long)]
     mark_compacted: bool,
 }
-
-/// Default increase of revisions. It exceeds the number of revisions that a cluster creates between two backups.
-const REVISION_BUMP: u64 = 1_000_000_000;
 
 impl Restore {
     /// Prepares the data directory. Stops and removes partial files after `stop` was set.
@@ -57,7 +54,7 @@ impl Restore {
             return Err(Failure::args("snapshot restore requires exactly one argument"));
         };
         let members = self.members()?;
-        if self.mark_compacted && self.bump_revision == 0 {
+        if self.mark_compacted && self.bump_revision == Some(0) {
             return Err(Failure::args("--mark-compacted requires a --bump-revision above 0"));
         }
         let dir = self.data_dir.clone().unwrap_or_else(|| format!("{}.etcd", self.name).into());
@@ -70,8 +67,9 @@ impl Restore {
             verify(&summary)?;
         }
         let restore = stentor_proto::storagepb::Restore {
-            bump_revision: self.bump_revision,
-            mark_compacted: self.bump_revision > 0,
+            bump_revision: self.bump_revision.unwrap_or(0),
+            mark_compacted: self.bump_revision.is_some_and(|bump| bump > 0),
+            bump_by_time: self.bump_revision.is_none(),
             skip_hash_check: self.skip_hash_check,
             sha256: summary.actual.to_vec().into(),
             members,
@@ -103,8 +101,10 @@ impl Restore {
     fn members(&self) -> Result<Vec<MemberRecord>> {
         let urls = self.initial_advertise_peer_urls.as_deref().map(|urls| sorted(urls.split(',')));
         let Some(cluster) = &self.initial_cluster else {
-            let own = urls.map(|peer_urls| MemberRecord { name: self.name.clone(), peer_urls, ..Default::default() });
-            return Ok(own.into_iter().collect());
+            // One member of several would otherwise become a cluster of its own, and serve the backup next to the others.
+            let incomplete =
+                "--initial-advertise-peer-urls requires --initial-cluster, with all members of the new cluster";
+            return if urls.is_some() { Err(Failure::args(incomplete)) } else { Ok(Vec::new()) };
         };
         let mut members: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
         for item in cluster.split(',').map(str::trim).filter(|item| !item.is_empty()) {
@@ -187,7 +187,7 @@ mod tests {
             initial_cluster_token: "etcd-cluster".into(),
             initial_advertise_peer_urls: None,
             skip_hash_check: false,
-            bump_revision: REVISION_BUMP,
+            bump_revision: None,
             mark_compacted: false,
         }
     }
@@ -214,7 +214,7 @@ mod tests {
         let placed = fs::read(dir.join(RESTORE)).unwrap();
         let mut rest = Cursor::new(&placed[..]);
         let restore_of = read_restore(&mut rest).unwrap().unwrap();
-        assert_eq!((restore_of.bump_revision, restore_of.mark_compacted), (REVISION_BUMP, true));
+        assert_eq!((restore_of.bump_revision, restore_of.bump_by_time), (0, true));
         assert_eq!(restore_of.members, []);
         assert_eq!(placed[rest.position() as usize..], fs::read(&file).unwrap());
         assert_eq!(fs::read_dir(&dir).unwrap().count(), 1);
@@ -258,7 +258,7 @@ mod tests {
             name: "b".into(),
             initial_cluster: Some("b=http://b:1/, a=http://a:2,a=http://a:1".into()),
             initial_advertise_peer_urls: Some("http://b:1".into()),
-            bump_revision: 0,
+            bump_revision: Some(0),
             ..restore(&file, &dir)
         };
         run(args).unwrap();
@@ -266,6 +266,7 @@ mod tests {
         let members: Vec<_> = placed.members.iter().map(|m| (m.name.as_str(), m.peer_urls.join(" "))).collect();
         assert_eq!(members, [("a", "http://a:1 http://a:2".to_owned()), ("b", "http://b:1".to_owned())]);
         assert_eq!((placed.name.as_str(), placed.bump_revision, placed.mark_compacted), ("b", 0, false));
+        assert!(!placed.bump_by_time);
         assert_eq!(placed.sha256[..], summarize_file(&file).actual);
     }
 
@@ -280,8 +281,9 @@ mod tests {
         let dir = temp.path().join("data");
         let plain = || restore(&file, &dir);
         for args in [
-            Restore { mark_compacted: true, bump_revision: 0, ..plain() },
+            Restore { mark_compacted: true, bump_revision: Some(0), ..plain() },
             Restore { initial_cluster: Some("a=http://a:1,b=http://b:1".into()), ..plain() },
+            Restore { initial_advertise_peer_urls: Some("http://a:1".into()), ..plain() },
             Restore { initial_cluster: Some("http://a:1".into()), ..plain() },
             Restore {
                 initial_cluster: Some("default=http://a:1".into()),

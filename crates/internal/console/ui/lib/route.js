@@ -13,7 +13,7 @@ export function parseRoute(hash) {
   for (const [name, text] of new URLSearchParams(query)) {
     if (KEYS.includes(name)) params[name] = unescapeBytes(text);
     else if (!REVISIONS.includes(name)) params[name] = text;
-    else if (/^[1-9]\d{0,14}$/.test(text)) params[name] = Number(text);
+    else if (/^[1-9]\d*$/.test(text) && Number.isSafeInteger(Number(text))) params[name] = Number(text);
   }
   return { view, params };
 }

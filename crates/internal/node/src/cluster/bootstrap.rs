@@ -6,10 +6,9 @@ use stentor_proto::storagepb::Restore;
 use stentor_proto::storagepb::{Identity, MemberRecord};
 use stentor_state::Store;
 use stentor_transport::Url;
-use tracing::warn;
 
-use super::ids::restored_cluster_id;
-use super::ids::{cluster_id, member_id};
+use super::ids::{cluster_id, member_id, restore_id, restored_token};
+use super::lineage::new_lineage_id;
 use crate::environment::Environment;
 use crate::settings::Settings;
 
@@ -39,9 +38,6 @@ pub(crate) fn begin(
     environment: &Environment,
 ) -> Result<Identity, Error> {
     if let Some(identity) = store.identity()? {
-        if settings.force_new_cluster {
-            force(store, settings, identity.member_id)?;
-        }
         if store.view().members().is_empty() {
             return Err(Error::Inconsistent { detail: "a cluster without members".into() });
         }
@@ -55,51 +51,46 @@ pub(crate) fn begin(
         return Ok(identity);
     }
     begin_at_first(store)?;
-    let (identity, members) = match settings.initial_cluster.len() {
-        0 | 1 => single_member(settings, environment),
-        _ => several_members(settings),
+    let identity = if settings.initial_cluster.len() > 1 {
+        let token = restored_token(&settings.initial_cluster_token, store.view().lineage().restore_id);
+        let (identity, members) = members_with_token(settings, &token);
+        store.set_members(&members)?;
+        identity
+    } else {
+        let identity = single_member(settings, environment);
+        store.begin_alone(own(settings, identity.member_id), new_lineage_id(environment))?;
+        identity
     };
-    store.set_members(&members)?;
     store.set_identity(&identity)?;
     Ok(identity)
 }
 
-/// Makes this member a voter, and the only member of its cluster.
-fn force(store: &Store, settings: &Settings, id: u64) -> Result<(), Error> {
-    // A member that has joined without receiving data must not start a cluster of its own.
-    begin_at_first(store)?;
-    let known = store.view().members().get(id).cloned();
-    let own = MemberRecord { is_learner: false, ..known.unwrap_or_else(|| own(settings, id)) };
-    warn!(
-        member = format!("{id:x}"),
-        "created a new cluster with only this member: remove --force-new-cluster before the next start"
-    );
-    store.set_members(&[own])
-}
-
-/// Prepares a store that was restored from a snapshot for a member of a new cluster, if it was restored for one.
-/// Otherwise, [`Node::start`](crate::Node::start) decides what it belongs to.
+/// Prepares a store that was restored from a snapshot for a new cluster, which begins a lineage of its own. If `restore`
+/// names no members, [`Node::start`](crate::Node::start) takes those of its settings.
 ///
 /// # Errors
 /// Returns a [`RestoredError`] if the snapshot can't become the store of this member.
 pub fn begin_restored(store: &Store, restore: &Restore) -> Result<(), RestoredError> {
+    let view = store.view();
+    let restore_id = restore_id(restore, view.revision(), view.applied());
+    store.mark_restored(restore_id, restore.bump_by_time)?;
     if restore.members.is_empty() {
         return Ok(());
     }
+    let token = restored_token(&restore.token, restore_id);
     let with_id = |member: &MemberRecord| {
         let peer_urls = member.peer_urls.iter().map(|url| match Url::parse_peer(url) {
             Ok(url) => Ok(url.to_string()),
             Err(why) => Err(RestoredError::Url(format!("{url} {why}"))),
         });
         let peer_urls = peer_urls.collect::<Result<Vec<_>, _>>()?;
-        let id = member_id(&peer_urls, &restore.token, None);
+        let id = member_id(&peer_urls, &token, None);
         Ok(MemberRecord { id, name: member.name.clone(), peer_urls, ..MemberRecord::default() })
     };
     let members = restore.members.iter().map(with_id).collect::<Result<Vec<_>, RestoredError>>()?;
     let own = members.iter().find(|member| member.name == restore.name);
     let own = own.ok_or_else(|| RestoredError::Name(restore.name.clone()))?.id;
-    let ids = members.iter().map(|member| member.id);
-    let cluster_id = restored_cluster_id(ids, &restore.sha256, restore.bump_revision);
+    let cluster_id = cluster_id(members.iter().map(|member| member.id));
     begin_at_first(store)?;
     store.set_members(&members)?;
     Ok(store.set_identity(&Identity { cluster_id, member_id: own, ..Identity::default() })?)
@@ -126,24 +117,26 @@ fn begin_at_first(store: &Store) -> Result<(), Error> {
     Ok(())
 }
 
-/// Returns the identity and the members of a new single-member cluster. The ids are random unless they are configured,
-/// so that clients can tell the cluster from an earlier one.
-fn single_member(settings: &Settings, environment: &Environment) -> (Identity, Vec<MemberRecord>) {
+/// Returns the identity of a new single-member cluster. The ids are random unless they are configured, so that clients
+/// can tell the cluster from an earlier one.
+fn single_member(settings: &Settings, environment: &Environment) -> Identity {
     let some_id = || (environment.random)().max(1);
-    let identity = Identity {
+    Identity {
         cluster_id: settings.cluster_id.unwrap_or_else(some_id),
         member_id: settings.member_id.unwrap_or_else(some_id),
         ..Identity::default()
-    };
-    let own = own(settings, identity.member_id);
-    (identity, vec![own])
+    }
 }
 
 /// Returns the identity and the members of a new cluster with several members. They all compute the same ids.
 pub(super) fn several_members(settings: &Settings) -> (Identity, Vec<MemberRecord>) {
+    members_with_token(settings, &settings.initial_cluster_token)
+}
+
+fn members_with_token(settings: &Settings, token: &str) -> (Identity, Vec<MemberRecord>) {
     let member = |(name, urls): (&String, &Vec<Url>)| {
         let peer_urls = texts(urls);
-        let id = member_id(&peer_urls, &settings.initial_cluster_token, None);
+        let id = member_id(&peer_urls, token, None);
         // Every member must start with the same records, and announces its client URLs after it has started.
         MemberRecord { id, name: name.clone(), peer_urls, ..MemberRecord::default() }
     };
@@ -153,13 +146,14 @@ pub(super) fn several_members(settings: &Settings) -> (Identity, Vec<MemberRecor
     (Identity { cluster_id, member_id: own, ..Identity::default() }, members)
 }
 
-fn own(settings: &Settings, id: u64) -> MemberRecord {
+pub(super) fn own(settings: &Settings, id: u64) -> MemberRecord {
     MemberRecord {
         id,
         name: settings.name.clone(),
         peer_urls: texts(&settings.initial_advertise_peer_urls),
         client_urls: texts(&settings.advertise_client_urls),
         is_learner: false,
+        version: settings.supported_version,
     }
 }
 

@@ -1,6 +1,8 @@
 //! Ids that all members compute independently, in the same way as etcd: from the peer URLs and the cluster token.
 
 use sha1::{Digest, Sha1};
+use stentor_proto::storagepb::Restore;
+use stentor_proto::{LogPosition, Revision};
 
 /// Computes the id of a member from its peer URLs. `now`, in seconds since 1970, distinguishes a member added later
 /// from an earlier one with the same URLs; it is `None` for the initial members.
@@ -38,14 +40,21 @@ pub(crate) fn cluster_id(members: impl IntoIterator<Item = u64>) -> u64 {
     first_bytes(hash)
 }
 
-/// Computes the id of a cluster that starts from a snapshot with this SHA-256, with all revisions increased by `bump`.
-/// It differs from the id of the original cluster and of clusters started from other snapshots.
-pub(crate) fn restored_cluster_id(members: impl IntoIterator<Item = u64>, sha256: &[u8], bump: u64) -> u64 {
+/// Computes the id of a restore that has left a store at `revision` and `applied`. Members get the same id if they restore
+/// the same snapshot in the same way.
+pub(crate) fn restore_id(restore: &Restore, revision: Revision, applied: LogPosition) -> u64 {
     let mut hash = Sha1::new();
-    hash.update(cluster_id(members).to_be_bytes());
-    hash.update(sha256);
-    hash.update(bump.to_be_bytes());
+    hash.update(&restore.sha256);
+    hash.update([u8::from(restore.bump_by_time), u8::from(restore.mark_compacted)]);
+    hash.update(revision.get().to_be_bytes());
+    hash.update(applied.index.to_be_bytes());
     first_bytes(hash)
+}
+
+/// Returns the token from which a cluster derives its ids. After a restore, they differ from those of the original
+/// cluster and of clusters started from other snapshots. `restore_id` is 0 if there was none.
+pub(crate) fn restored_token(token: &str, restore_id: u64) -> String {
+    if restore_id == 0 { token.to_owned() } else { format!("{token}/{restore_id:x}") }
 }
 
 /// Returns the first bytes of the hash as an id. Never returns 0, which stands for no member.
@@ -68,11 +77,20 @@ mod tests {
     }
 
     #[test]
-    fn restored_clusters_have_a_new_id() {
-        let id = |members, sha256| restored_cluster_id(members, sha256, 7);
-        let ids = [cluster_id([1, 2]), id([1, 2], b"one"), id([1, 2], b"two"), restored_cluster_id([1, 2], b"one", 8)];
+    fn restored_members_have_new_ids() {
+        let id = |restore_id| member_id(&["http://a:1".to_owned()], &restored_token("t", restore_id), None);
+        let restored = |sha256: &'static str, bump_by_time, revision| {
+            let restore = Restore { sha256: sha256.into(), bump_by_time, ..Restore::default() };
+            id(restore_id(&restore, Revision::new(revision).unwrap(), LogPosition::default()))
+        };
+        let ids = [
+            id(0),
+            restored("one", true, 7),
+            restored("two", true, 7),
+            restored("one", false, 7),
+            restored("one", false, 8),
+        ];
         assert_eq!(std::collections::BTreeSet::from(ids).len(), ids.len(), "{ids:?}");
-        assert_eq!(ids[1], id([2, 1], b"one"));
     }
 
     #[test]

@@ -47,6 +47,16 @@ pub enum JoinError {
          a new one. Without its data, it could cause the loss of acknowledged writes"
     )]
     HasStarted,
+    /// The cluster needs a newer program.
+    #[error(
+        "the cluster has version {cluster}, but this program supports only {supported}: run the same release as the other members"
+    )]
+    TooOld {
+        /// Version of the cluster.
+        cluster: u32,
+        /// Highest version that this member supports.
+        supported: u32,
+    },
     /// `--initial-cluster` doesn't match the members of the cluster.
     #[error(
         "--initial-cluster doesn't match the members of the cluster, which are {0}: correct the flag, or the URLs of \
@@ -87,6 +97,7 @@ fn changes(answer: &MembersResponse) -> (usize, usize) {
 /// is new. Members that don't answer are ignored, since they may be starting too.
 ///
 /// The member is identified by its initial id, whatever its current URLs. In a different cluster it has a different id.
+/// The ids of a restored cluster can't be derived from the settings, so there it is identified by its URLs.
 ///
 /// # Errors
 /// Returns [`JoinError::HasStarted`] if another member knows this one as started.
@@ -95,6 +106,9 @@ pub fn ensure_new<'a>(settings: &'a Settings, dialer: &'a Dialer) -> BoxFuture<'
         let (own, _) = several_members(settings);
         let knows = |answer: &MembersResponse| {
             let mut members = answer.members.iter();
+            if answer.lineage.is_some_and(|lineage| lineage.is_restored) {
+                return members.any(|member| is_own(settings, member));
+            }
             answer.cluster_id == own.cluster_id
                 && (answer.removed.contains(&own.member_id)
                     || members.any(|member| member.id == own.member_id && has_started(member)))
@@ -104,7 +118,7 @@ pub fn ensure_new<'a>(settings: &'a Settings, dialer: &'a Dialer) -> BoxFuture<'
 }
 
 /// Returns whether a member has started: only then does it announce its client URLs.
-fn has_started(member: &MemberRecord) -> bool {
+pub(crate) fn has_started(member: &MemberRecord) -> bool {
     !member.client_urls.is_empty()
 }
 
@@ -141,6 +155,9 @@ async fn ask(url: &Url, dialer: &Dialer) -> Result<MembersResponse, tonic::Statu
 }
 
 fn check(settings: &Settings, answer: MembersResponse) -> Result<Joined, JoinError> {
+    if answer.version > settings.supported_version {
+        return Err(JoinError::TooOld { cluster: answer.version, supported: settings.supported_version });
+    }
     let Some(member) = answer.members.iter().find(|member| is_own(settings, member)) else {
         let own: Vec<_> = settings.initial_advertise_peer_urls.iter().map(Url::as_str).collect();
         return Err(JoinError::NotAdded(own.join(",")));
@@ -191,6 +208,8 @@ mod tests {
         let (a, b, c) = (member(1, "http://a:1"), member(2, "http://b:1"), member(3, "http://c:1"));
         let joined = check(&settings, answer(&[a.clone(), b.clone()])).unwrap();
         assert_eq!((joined.cluster_id, joined.member_id, joined.members.len()), (9, 2, 2));
+        let newer = MembersResponse { version: settings.supported_version + 1, ..answer(&[a.clone(), b.clone()]) };
+        assert!(matches!(check(&settings, newer), Err(JoinError::TooOld { .. })));
         assert!(matches!(check(&settings, answer(std::slice::from_ref(&a))), Err(JoinError::NotAdded(_))));
         assert!(matches!(check(&settings, answer(&[a, b.clone(), c])), Err(JoinError::Others(_))));
         assert!(matches!(check(&settings, answer(std::slice::from_ref(&b))), Err(JoinError::Others(_))));

@@ -3,6 +3,7 @@
 mod bootstrap;
 mod ids;
 mod join;
+mod lineage;
 mod reconfiguration;
 
 use stentor_raft::Membership;
@@ -11,7 +12,9 @@ use stentor_state::Members;
 pub(crate) use self::bootstrap::begin;
 pub use self::bootstrap::{Joined, RestoredError, begin_restored};
 pub(crate) use self::ids::new_member_id;
+pub(crate) use self::join::has_started;
 pub use self::join::{JoinError, ensure_new, join};
+pub(crate) use self::lineage::{awaited_lineage, fork_if_needed, new_lineage_id};
 pub(crate) use self::reconfiguration::{change_of, may_add, may_promote, may_remove};
 
 /// Returns the voters and learners recorded in the store.

@@ -54,7 +54,12 @@ struct Reclaimed {
 impl Compactor {
     /// Returns a signal for the effects after which there may be space to reclaim.
     pub(crate) fn signal() -> Signal {
-        Signal::new(|effect| matches!(effect, Effect::Compacted | Effect::PromotionAdvanced | Effect::StoreReplaced))
+        Signal::new(|effect| {
+            matches!(
+                effect,
+                Effect::Compacted | Effect::LineageBegun | Effect::PromotionAdvanced | Effect::StoreReplaced
+            )
+        })
     }
 
     pub(crate) fn new(local: Arc<Local>, writes: Arc<Writes>, compacted: Arc<Signal>) -> Compactor {

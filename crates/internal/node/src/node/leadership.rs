@@ -15,6 +15,7 @@ use tokio::time::timeout;
 use tracing::{info, warn};
 
 use super::local::Local;
+use crate::peers::lineage::Standing;
 use crate::peers::{Event, Peers};
 use crate::proposals::{Halt, WriteHealth};
 use crate::replication::{Barrier, Handle, Progress};
@@ -31,9 +32,24 @@ const CATCH_UP_LOG_INTERVAL: Duration = Duration::from_secs(5);
 pub struct LeaderWatch {
     raft_status: watch::Receiver<RaftStatus>,
     leaderless: watch::Receiver<bool>,
+    standing: watch::Receiver<Standing>,
 }
 
 impl LeaderWatch {
+    /// Returns whether clients may see this member's data. They may not between a restore and the beginning of the new
+    /// lineage, nor while the other members refuse this one because they have another lineage.
+    pub fn has_current_lineage(&self) -> bool {
+        self.standing.borrow().may_serve()
+    }
+
+    /// Returns once the other members refuse this one because they have another lineage. Cancel safe.
+    pub async fn refused(mut self) {
+        if self.standing.wait_for(|standing| standing.is_refused).await.is_err() {
+            // The member has ended, which callers learn in other ways.
+            std::future::pending::<()>().await;
+        }
+    }
+
     /// Returns whether there is a leader now.
     pub fn has_leader(&self) -> bool {
         self.raft_status.borrow().leader.is_some()
@@ -113,7 +129,11 @@ impl Leadership {
 
     /// Returns a watch for calls that require a leader.
     pub fn watch(&self) -> LeaderWatch {
-        LeaderWatch { raft_status: self.local.raft_status.clone(), leaderless: self.leaderless.subscribe() }
+        LeaderWatch {
+            raft_status: self.local.raft_status.clone(),
+            leaderless: self.leaderless.subscribe(),
+            standing: self.peers.standing(),
+        }
     }
 
     /// Counts the voting members that are connected, including this one, and all voting members.
@@ -125,13 +145,18 @@ impl Leadership {
 
     /// Returns once this member has applied every write that any member had acknowledged when this was called. Clients
     /// are served only then: an earlier read would return old state, and a new watch would report old writes as new
-    /// events. Without a majority, this waits for one. Cancel safe.
+    /// events. Without a majority or a lineage, this waits for one. Cancel safe.
     ///
     /// # Errors
     /// Returns the failure if this member can't continue.
     pub fn caught_up(&self) -> BoxFuture<'_, Result<(), Halt>> {
         Box::pin(async move {
-            let mut passed = pin!(self.barrier.pass_eventually());
+            let mut passed = pin!(async {
+                self.barrier.pass_eventually().await?;
+                let mut standing = self.peers.standing();
+                let serves = standing.wait_for(|standing| standing.has_begun && standing.may_serve()).await;
+                serves.map(drop).map_err(|_| EtcdError::Stopped)
+            });
             loop {
                 match timeout(CATCH_UP_LOG_INTERVAL, &mut passed).await {
                     Ok(Ok(())) => return Ok(()),

@@ -25,7 +25,7 @@ use super::reads::{Consistency, Reads};
 use super::writes::Writes;
 use crate::cluster::{self, may_add, may_promote, may_remove};
 use crate::peers::Peers;
-use crate::proposals::ProposeError;
+use crate::proposals::{Halt, ProposeError};
 use crate::replication::{Barrier, Handle};
 
 /// Delay between two attempts to announce this member.
@@ -60,41 +60,56 @@ impl Membership {
         Membership { local, reads, writes, leadership, barrier, peers, removed, reconfiguring: Mutex::default() }
     }
 
-    /// Announces the name and the client URLs of this member once, unless the cluster knows them already.
+    /// Announces this member once, unless the cluster knows all about it already.
     pub(crate) async fn publish(self: Arc<Self>, stop: CancellationToken) {
         let said = async {
             loop {
                 self.leadership.wait_for_leader().await;
-                let own = self.local.identity.member_id;
-                let record = MemberRecord {
-                    id: own,
-                    name: self.local.settings.name.clone(),
-                    client_urls: self.local.settings.advertise_client_urls.iter().map(ToString::to_string).collect(),
-                    ..MemberRecord::default()
-                };
-                let known = |known: &MemberRecord| known.name == record.name && known.client_urls == record.client_urls;
-                let publishes = match self.barrier.pass().await {
-                    Ok(()) => self.local.view().members().get(own).map(|member| !known(member)),
-                    Err(_) => None,
-                };
-                match publishes {
-                    Some(false) => return,
-                    Some(true) => match self.change_record(&Caller::Member, Change::Publish(record)).await {
-                        Ok(_) => return,
-                        Err(error) => {
-                            warn!(
-                                %error,
-                                "can't publish this member's name and client URLs to the cluster yet: retrying"
-                            )
-                        }
-                    },
-                    // The store doesn't contain this member yet, or no longer does.
-                    None => {}
+                match self.try_publish().await {
+                    Ok(true) => return,
+                    Ok(false) => {}
+                    Err(error) => {
+                        warn!(%error, "can't publish this member's name and client URLs to the cluster yet: retrying");
+                    }
                 }
                 sleep(RETRY).await;
             }
         };
         stop.run_until_cancelled(said).await;
+    }
+
+    /// Begins the lineage if there is none, and announces the name, the client URLs and the version of this member.
+    /// Returns false if that is not possible yet.
+    async fn try_publish(&self) -> Result<bool, ProposeError> {
+        let Local { store, identity, settings, environment, .. } = &*self.local;
+        if self.barrier.pass().await.is_err() {
+            return Ok(false);
+        }
+        let awaited = cluster::awaited_lineage(&store.view(), environment);
+        if let Some(op) = awaited {
+            self.writes.write(&Caller::Member, op).await?;
+        }
+        let (members, lineage) = (store.view().members().clone(), store.view().lineage());
+        // The store doesn't contain this member yet, or no longer does.
+        let Some(known) = members.get(identity.member_id) else { return Ok(false) };
+        let record = MemberRecord {
+            name: settings.name.clone(),
+            client_urls: settings.advertise_client_urls.iter().map(ToString::to_string).collect(),
+            version: settings.supported_version,
+            ..known.clone()
+        };
+        if record == *known && lineage.id != 0 && members.common_version() <= store.version() {
+            return Ok(true);
+        }
+        if lineage.restore_id != 0 && !cluster::has_started(known) {
+            // From now on, the others refuse this member if it lacks the lineage: it would have been restored again.
+            let store = store.clone();
+            let flushed = environment.workers.blocking(move || store.flush()).await;
+            flushed.map_err(|_| EtcdError::Stopped)?.map_err(Halt::Store)?;
+        }
+        let lineage_id = if lineage.id == 0 { cluster::new_lineage_id(environment) } else { 0 };
+        let change = MemberChange { change: Some(Change::Publish(record)), lineage_id, ..MemberChange::default() };
+        self.change_members(&Caller::Member, change).await.map(|_| true)
     }
 
     /// Adds a member. Returns the new member and all members afterwards.
@@ -197,7 +212,8 @@ impl Membership {
     ) -> BoxFuture<'a, Result<Vec<MemberRecord>, ProposeError>> {
         Box::pin(async move {
             let member = MemberRecord { id, peer_urls, ..MemberRecord::default() };
-            self.change_record(caller, Change::UpdatePeerUrls(member)).await
+            let change = MemberChange { change: Some(Change::UpdatePeerUrls(member)), ..MemberChange::default() };
+            self.change_members(caller, change).await
         })
     }
 
@@ -231,11 +247,6 @@ impl Membership {
                 made => return Ok((change.change, made?)),
             }
         }
-    }
-
-    /// Makes a change that doesn't affect voting.
-    async fn change_record(&self, caller: &Caller, change: Change) -> Result<Vec<MemberRecord>, ProposeError> {
-        self.change_members(caller, MemberChange { change: Some(change), ..MemberChange::default() }).await
     }
 
     async fn change_members(&self, caller: &Caller, change: MemberChange) -> Result<Vec<MemberRecord>, ProposeError> {

@@ -53,6 +53,8 @@ fn check_request(op: &Op) -> Result<(), EtcdError> {
         Op::Put(put) => check::put(put),
         Op::DeleteRange(delete) => check::delete_range(delete),
         Op::Txn(txn) => check::txn(txn, usize::MAX),
+        // Only a member without others proposes this.
+        Op::BeginLineage(begin) if begin.is_fork => Err(EtcdError::PermissionDenied),
         _ => Ok(()),
     }
 }

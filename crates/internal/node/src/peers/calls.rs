@@ -12,7 +12,7 @@ use stentor_raft::Follower;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use super::Peers;
+use super::{Peers, lineage};
 
 /// Revision of a member, and the hash of its data up to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,6 +61,7 @@ impl Peers {
     pub(crate) async fn members(&self, of: u64) -> Result<MembersResponse, Status> {
         let answer = self.client(of)?.members(MembersRequest {}).await?.into_inner();
         let parts = &self.shared.parts;
+        lineage::check(&parts.store.view(), of, answer.lineage)?;
         if answer.cluster_id == parts.identity.cluster_id && answer.removed.contains(&parts.identity.member_id) {
             // A removed member may never receive the log entry about its removal.
             parts.removed.send_if_modified(|removed| !std::mem::replace(removed, true));

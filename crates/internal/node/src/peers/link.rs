@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use stentor_proto::peerpb::peer_client::PeerClient;
-use stentor_proto::peerpb::{MessagesRequest, RaftMessage};
+use stentor_proto::peerpb::{MessagesRequest, RaftMessage, Sender};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
@@ -110,6 +110,7 @@ impl LinkTask {
                 info!(url, error = error.message(), "can't connect to {} yet", self.shared.name_of(self.to));
             }
             failures += 1;
+            self.shared.refusals.failed(&self.shared.parts.store, self.to, &self.shared.name_of(self.to), &error);
             if error.code() == Code::FailedPrecondition && error.message() == REMOVED {
                 self.shared.parts.removed.send_if_modified(|removed| !std::mem::replace(removed, true));
             }
@@ -134,14 +135,15 @@ impl LinkTask {
     async fn try_forward(&mut self, url: &str) -> Result<(), Status> {
         let channel = self.shared.parts.environment.dialer.channel(url)?;
         let (requests, outgoing) = mpsc::channel(MAX_WAITING_REQUESTS);
-        let sender = Some(self.shared.sender(self.to));
+        let mut told = self.shared.sender(self.to);
         let gone = |_| Status::unavailable("the connection was closed");
-        requests.try_send(MessagesRequest { sender, messages: Vec::new() }).map_err(|_| gone(()))?;
+        requests.try_send(MessagesRequest { sender: Some(told), messages: Vec::new() }).map_err(|_| gone(()))?;
         let mut client = PeerClient::new(channel);
         let opened = timeout(ACCEPT_TIMEOUT, client.messages(ReceiverStream::new(outgoing))).await;
         let opened = opened.map_err(|_| Status::deadline_exceeded("no response in time"))?;
         let mut ended = opened?.into_inner();
         self.is_active.store(true, Ordering::Relaxed);
+        self.shared.refusals.accepted(&self.shared.parts.store, self.to);
         if self.unary.lock().url != url {
             let channel = self.shared.parts.environment.dialer.channel(url);
             *self.unary.lock() = UnaryChannel { url: url.to_owned(), channel };
@@ -166,12 +168,19 @@ impl LinkTask {
                         }
                         first = self.messages.recv() => {
                             let Some(first) = first else { return Ok(()) };
-                            place.send(self.gather(first));
+                            let request = self.gather(first);
+                            place.send(MessagesRequest { sender: self.changed_sender(&mut told), ..request });
                         }
                     }
                 }
             }
         }
+    }
+
+    /// Returns the sender if it differs from what the other member was `told`, since a lineage may begin at any time.
+    fn changed_sender(&self, told: &mut Sender) -> Option<Sender> {
+        let now = self.shared.sender(self.to);
+        (std::mem::replace(told, now) != now).then_some(now)
     }
 
     /// Combines all queued messages into one request.

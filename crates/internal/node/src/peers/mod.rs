@@ -5,10 +5,12 @@
 //! - `received_store.rs`: a store received from another member, until it is in use.
 //! - `event.rs`: messages and events for the driver of the replica.
 //! - `calls.rs`: calls other members.
+//! - `lineage.rs`: keeps members of different lineages apart.
 //! - `rejections.rs`: counts and logs invalid messages.
 
 mod calls;
 mod event;
+pub(crate) mod lineage;
 mod link;
 mod outgoing;
 mod received_store;
@@ -27,6 +29,7 @@ use stentor_proto::peerpb::MembersResponse;
 use stentor_proto::storagepb::MemberRecord;
 use stentor_raft::Message;
 use stentor_state::{Members, Store};
+use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{debug, warn};
@@ -35,6 +38,7 @@ pub(crate) use self::calls::HashReport;
 pub(crate) use self::event::Event;
 pub(crate) use self::received_store::ReceivedStore;
 pub(crate) use self::shared::{Parts, REMOVED};
+use lineage::{Refusals, Standing};
 use link::Link;
 use rejections::Rejections;
 use shared::Shared;
@@ -61,7 +65,7 @@ impl Peers {
     pub(crate) fn new(parts: Parts) -> Peers {
         Peers {
             rejections: Rejections::new(parts.metrics.clone()),
-            shared: Arc::new(Shared { parts }),
+            shared: Arc::new(Shared { parts, refusals: Refusals::default() }),
             links: Mutex::default(),
             snapshots: Mutex::default(),
             last_look: tokio::sync::Mutex::default(),
@@ -70,6 +74,7 @@ impl Peers {
 
     /// Maintains links to exactly these members, except this one.
     pub(crate) fn set_members(&self, members: &Members) {
+        self.shared.refusals.update(&self.shared.parts.store);
         let own = self.shared.parts.identity.member_id;
         let mut links = self.links.lock();
         links.retain(|id, link| members.get(*id).is_some_and(|member| member.peer_urls == link.urls()));
@@ -79,6 +84,11 @@ impl Peers {
                 .or_insert_with(|| Link::open(self.shared.clone(), member.id, member.peer_urls.clone()));
         }
         self.snapshots.lock().retain(|id, _| members.get(*id).is_some());
+    }
+
+    /// Returns where this member stands with its lineage, now and later.
+    pub(crate) fn standing(&self) -> watch::Receiver<Standing> {
+        self.shared.refusals.standing.subscribe()
     }
 
     /// Returns whether there is a link to a member.
@@ -198,7 +208,7 @@ impl Peers {
 
 impl Subscriber for Peers {
     fn notify(&self, effect: Effect<'_>, store: &Store) {
-        if matches!(effect, Effect::MembersChanged | Effect::StoreReplaced) {
+        if matches!(effect, Effect::MembersChanged | Effect::LineageBegun | Effect::StoreReplaced) {
             let (view, parts) = (store.view(), &self.shared.parts);
             self.set_members(view.members());
             if view.members().is_removed(parts.identity.member_id) {

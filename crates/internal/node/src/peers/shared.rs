@@ -9,6 +9,7 @@ use stentor_state::Store;
 use tokio::sync::{mpsc, watch};
 
 use super::event::Event;
+use super::lineage::{self, Refusals};
 use crate::environment::Environment;
 use crate::metrics::Metrics;
 
@@ -34,13 +35,15 @@ pub(crate) struct Parts {
 /// State shared by all links.
 pub(super) struct Shared {
     pub(super) parts: Parts,
+    pub(super) refusals: Refusals,
 }
 
 impl Shared {
     /// Returns the sender identity for messages to `to`.
     pub(super) fn sender(&self, to: u64) -> Sender {
         let identity = &self.parts.identity;
-        Sender { cluster_id: identity.cluster_id, member_id: identity.member_id, to }
+        let lineage = Some(lineage::describe(&self.parts.store.view(), to));
+        Sender { cluster_id: identity.cluster_id, member_id: identity.member_id, to, lineage }
     }
 
     /// Returns the name and the id of a member for log lines.

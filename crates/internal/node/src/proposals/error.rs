@@ -60,6 +60,17 @@ pub enum ProposeError {
     /// The member can't write. After a permanent failure, only a restart shows whether the write was stored.
     #[error(transparent)]
     Halted(#[from] Halt),
+    /// Some members wouldn't understand the write.
+    #[error(
+        "stentor: this request needs cluster version {needed}, but the cluster has version {cluster}: upgrade or \
+         remove its older members"
+    )]
+    NeedsVersion {
+        /// Version that introduced this kind of write.
+        needed: u32,
+        /// Version of the cluster.
+        cluster: u32,
+    },
     /// The write was applied, but the answer doesn't match the operation.
     #[error("internal error: see the log of this member, and report it")]
     Internal,

@@ -10,7 +10,7 @@ use stentor_proto::EtcdError;
 use stentor_proto::log_entry::{self, ProposalId};
 use stentor_proto::storagepb::{LogEntry, log_entry::Op};
 use stentor_raft::Change;
-use stentor_state::Answer;
+use stentor_state::{Answer, Store};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout};
 
@@ -34,6 +34,7 @@ pub(crate) struct Limits {
 pub(crate) struct Proposer {
     queue: mpsc::Sender<Proposal>,
     pending: Arc<Pending>,
+    store: Arc<Store>,
     max_request_bytes: usize,
     time_limit: Duration,
     health: Arc<WriteHealth>,
@@ -52,6 +53,7 @@ impl Proposer {
     pub(crate) fn new(
         queue: mpsc::Sender<Proposal>,
         pending: Arc<Pending>,
+        store: Arc<Store>,
         limits: &Limits,
         health: Arc<WriteHealth>,
         metrics: &Metrics,
@@ -59,6 +61,7 @@ impl Proposer {
         Proposer {
             queue,
             pending,
+            store,
             max_request_bytes: limits.max_request_bytes,
             time_limit: limits.time_limit,
             health,
@@ -90,6 +93,10 @@ impl Proposer {
         let is_limited = !matches!(entry.op, Some(Op::Relayed(_) | Op::Promotion(_)));
         if is_limited && entry.encoded_len() > self.max_request_bytes {
             return Err(EtcdError::RequestTooLarge.into());
+        }
+        let (needed, cluster) = (entry.op.as_ref().and_then(log_entry::introduced_in), self.store.version());
+        if let Some(needed) = needed.filter(|needed| *needed > cluster) {
+            return Err(ProposeError::NeedsVersion { needed, cluster });
         }
         if let Some(halt) = self.health.obstacle() {
             return Err(halt.into());

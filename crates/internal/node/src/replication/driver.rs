@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use stentor_invariants::bug;
 use stentor_mvcc::LogPosition;
-use stentor_proto::EtcdError;
+use stentor_proto::storagepb::LogEntry;
+use stentor_proto::{EtcdError, log_entry};
 use stentor_raft::{Change, Committed, Membership, Message, Outputs, RaftStatus, Refused, Replica, Role};
 use stentor_state::Store;
 use tokio::sync::{mpsc, watch};
@@ -21,6 +22,8 @@ use super::catching_up::CatchingUp;
 use super::progress::Progress;
 use super::reads::Reads;
 use crate::blocking::{BlockingMonitor, yield_to_ready_tasks};
+use crate::cluster;
+use crate::environment::Environment;
 use crate::metrics::Metrics;
 use crate::peers::{Event, Peers, ReceivedStore};
 use crate::proposals::{Halt, MAX_PENDING, Part, Pending, Proposal, Retry, WriteHealth};
@@ -145,6 +148,24 @@ impl Driver {
             has_stood = true;
             self.replica.campaign().map_err(Arc::new)?;
         }
+    }
+
+    /// Begins the lineage that the store awaits, if this member decides alone. Call it after [`Driver::elect_alone`].
+    pub(super) fn begin_lineage_alone(&mut self, applier: &mut Applier, environment: &Environment) -> Result<(), Halt> {
+        if !self.replica.membership().is_only_voter(self.replica.id()) {
+            return Ok(());
+        }
+        let Some(op) = cluster::awaited_lineage(&self.store.view(), environment) else { return Ok(()) };
+        let time_unix_ms = (environment.wall_unix_ms)();
+        let entry = LogEntry { time_unix_ms, by_member: true, op: Some(op), ..LogEntry::default() };
+        let id = self.pending.next_id();
+        self.propose(Proposal { id, change: None, data: log_entry::encode(id, &entry) });
+        self.elect_alone(applier)?;
+        if self.store.view().awaits_lineage() {
+            return Err(Halt::Internal("the only voter can't begin its lineage"));
+        }
+        // Otherwise a crash would repeat a fork, and drop the members that were added since.
+        Ok(self.store.flush()?)
     }
 
     /// Applies membership changes before the replica learns that their entries were applied.

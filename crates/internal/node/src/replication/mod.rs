@@ -56,8 +56,6 @@ pub(crate) struct Parts {
     pub(crate) durability: Durability,
     pub(crate) heartbeat: Duration,
     pub(crate) election_timeout: Duration,
-    /// Turns this member into a single-member cluster, and ignores what its log says about other members.
-    pub(crate) forces_new_cluster: bool,
     /// Number of log entries that are kept for lagging members, although the store has them on disk.
     pub(crate) catch_up_entries: u64,
     /// Notified of the effects of applied entries, in this order.
@@ -87,8 +85,8 @@ pub(crate) struct Handle {
     pub(crate) removed: watch::Receiver<bool>,
 }
 
-/// Connects the driver, the applier and the barrier. A member that decides alone has applied its whole log when this
-/// returns.
+/// Connects the driver, the applier and the barrier. A member that decides alone has applied its whole log and has a
+/// lineage when this returns.
 ///
 /// # Errors
 /// Returns an error if the log doesn't match the state of the store, or if it can't be continued.
@@ -111,7 +109,8 @@ pub(crate) fn join(parts: Parts, environment: &Environment) -> Result<Replicatio
     let mut subscribers = parts.subscribers;
     subscribers.push(peers.clone());
     let health = Arc::new(WriteHealth::default());
-    let members_from = if parts.forces_new_cluster { parts.log.last().index + 1 } else { 0 };
+    // A member that leaves its cluster ignores what its log says about the others.
+    let members_from = if view.fork().is_some() { parts.log.last().index + 1 } else { 0 };
     let random = environment.random.clone();
     let replica = Replica::new(parts.log, options, Box::new(move || random())).map_err(Arc::new)?;
     let pending = Arc::new(Pending::new(member_id, (environment.random)()));
@@ -121,7 +120,8 @@ pub(crate) fn join(parts: Parts, environment: &Environment) -> Result<Replicatio
     let (changed, changes) = mpsc::unbounded_channel();
     let (reads, barrier) = reads::channel(parts.limits.time_limit, parts.metrics.clone());
     let raft_status = watch::Sender::new(replica.status());
-    let proposer = Proposer::new(queue, pending.clone(), &parts.limits, health.clone(), &parts.metrics);
+    let proposer =
+        Proposer::new(queue, pending.clone(), parts.store.clone(), &parts.limits, health.clone(), &parts.metrics);
     let mut applier = Applier {
         work,
         changed,
@@ -175,6 +175,7 @@ pub(crate) fn join(parts: Parts, environment: &Environment) -> Result<Replicatio
         metrics: parts.metrics,
     };
     driver.elect_alone(&mut applier)?;
+    driver.begin_lineage_alone(&mut applier, environment)?;
     Ok(Replication { handle, driver, applier })
 }
 

@@ -62,6 +62,7 @@ impl<'a> Request<'a> {
             | Op::LeaseCheckpoint(_)
             | Op::Auth(_)
             | Op::Relayed(_)
+            | Op::BeginLineage(_)
             | Op::Promotion(_) => Request::Administration,
         }
     }

@@ -31,9 +31,6 @@ pub(crate) use self::change::change;
 use self::permissions::Permissions;
 use crate::tables::rows;
 
-/// Prefix of the keys of all records of this module.
-pub(crate) const PREFIX: &[u8] = b"auth/";
-
 pub(crate) const STATE_KEY: &[u8] = b"auth/state";
 pub(crate) const USER_PREFIX: &[u8] = b"auth/user/";
 pub(crate) const ROLE_PREFIX: &[u8] = b"auth/role/";

@@ -7,7 +7,7 @@ use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
 use stentor_mvcc::snapshot::RestoreError;
 use stentor_proto::Revision;
 use stentor_proto::etcdserverpb::{AlarmRequest, DeleteRangeRequest, LeaseGrantRequest, PutRequest};
-use stentor_proto::storagepb::{Identity, log_entry::Op};
+use stentor_proto::storagepb::{BeginLineage, Identity, log_entry::Op};
 use stentor_state::snapshot::{RestoreOptions, restore};
 use stentor_state::{Store, set_identity};
 
@@ -43,6 +43,24 @@ fn the_identity_is_not_part_of_a_snapshot() {
         let again = restore(&mut &snapshot[..], &engine, &RestoreOptions::default()).unwrap_err();
         assert!(matches!(again, RestoreError::NotEmpty), "{again}");
         assert_eq!(Store::open(engine, Options::default()).unwrap().identity().unwrap(), own);
+    }
+}
+
+#[test]
+fn only_snapshots_between_members_have_the_lineage() {
+    let store = filled();
+    let begin =
+        |id| store.execute(Op::BeginLineage(BeginLineage { id, bump_unix_ms: Some(1), is_fork: false })).unwrap();
+    assert_eq!(begin(5), begin(6), "the first one wins");
+    assert_eq!(store.view().revision().get(), 1_000_000_006);
+    store.require_new_lineage().unwrap();
+    let mut for_member = store.member_snapshot("0.1.0").unwrap().1;
+    let for_member = std::iter::from_fn(|| for_member.next_chunk(1 << 20).unwrap()).flatten().collect();
+    for (snapshot, id) in [(snapshot(&store), 0), (for_member, 5)] {
+        let engine = engine();
+        restore(&mut &snapshot[..], &engine, &RestoreOptions::default()).unwrap();
+        let view = Store::open(engine, Options::default()).unwrap().view();
+        assert_eq!((view.lineage().id, view.fork()), (id, None));
     }
 }
 

@@ -10,8 +10,8 @@ use super::errors::io_error;
 
 /// The file with the format version. Written before anything else.
 const FORMAT_FILE: &str = "FORMAT";
-/// Version of the format.
-const VERSION: u32 = 1;
+/// Version of the format. Programs of format 1 ignored records that they didn't know.
+const VERSION: u32 = 2;
 
 /// An exclusively locked data directory.
 pub(super) struct Directory {
@@ -179,6 +179,7 @@ fn read_format(path: &Path) -> Result<Format, EngineError> {
         Some(Format { version: found, .. }) if found > VERSION => {
             Err(EngineError::TooNew { found, supported: VERSION })
         }
+        Some(Format { version: found @ 1.., .. }) => Err(EngineError::TooOld { found, supported: VERSION }),
         _ => {
             let start = String::from_utf8_lossy(content.get(..80).unwrap_or(&content)).into_owned();
             Err(EngineError::Corrupt(format!("{} says {start:?}, which is no format of ours", path.display())))

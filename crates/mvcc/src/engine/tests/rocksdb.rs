@@ -86,9 +86,11 @@ fn the_data_format_is_checked() {
     let directory = Directory::new(Options::default());
     let format = directory.path().join("FORMAT");
     write_numbers(&directory.engine().unwrap(), 3);
-    assert_eq!(fs::read_to_string(&format).unwrap(), "stentor data format 1\n");
-    fs::write(&format, "stentor data format 2\n").unwrap();
-    assert_eq!(directory.refusal(), EngineError::TooNew { found: 2, supported: 1 });
+    assert_eq!(fs::read_to_string(&format).unwrap(), "stentor data format 2\n");
+    fs::write(&format, "stentor data format 3\n").unwrap();
+    assert_eq!(directory.refusal(), EngineError::TooNew { found: 3, supported: 2 });
+    fs::write(&format, "stentor data format 1\n").unwrap();
+    assert_eq!(directory.refusal(), EngineError::TooOld { found: 1, supported: 2 });
     assert!(directory.refusal().to_string().contains("use the version that wrote it"));
     for unreadable in ["", "stentor data format 0\n", "something else\n"] {
         fs::write(&format, unreadable).unwrap();
@@ -98,7 +100,7 @@ fn the_data_format_is_checked() {
     let error = directory.refusal();
     assert!(matches!(&error, EngineError::Corrupt(text) if text.contains("RocksDB database of another")), "{error}");
     assert!(!format.exists(), "a foreign directory stays as it is");
-    fs::write(&format, "stentor data format 1\n").unwrap();
+    fs::write(&format, "stentor data format 2\n").unwrap();
     assert_eq!(keys(&directory.engine().unwrap(), History, "", None), "0000 0001 0002");
 }
 
@@ -123,7 +125,7 @@ fn a_crash_while_creating_a_database_is_harmless() {
     drop(directory.engine().unwrap());
     let directory = Directory::new(Options::default());
     fs::create_dir(directory.path()).unwrap();
-    fs::write(directory.path().join("FORMAT"), "stentor data format 1\n").unwrap();
+    fs::write(directory.path().join("FORMAT"), "stentor data format 2\n").unwrap();
     assert_eq!(keys(&directory.engine().unwrap(), History, "", None), "");
 }
 

@@ -13,7 +13,7 @@ use stentor_proto::etcdserverpb::{
 use tokio::time::sleep;
 
 use super::{put_until_done, start_three};
-use crate::harness::{TIMEOUT, get, prefixed, put};
+use crate::harness::{TIMEOUT, get, prefixed, put, revision};
 use crate::processes::{channel, kv, unstarted};
 
 const KEYS: usize = 60;
@@ -55,7 +55,8 @@ async fn a_copied_data_directory_can_become_a_new_cluster() {
         put_until_done(&mut three.kv(n % 3), &format!("k{n}"), format!("{n}")).await;
     }
     three.converge().await.unwrap();
-    let (before, id) = (hash(&three[1], 0).await, three.status(1).await.unwrap().header.unwrap().member_id);
+    let before = three.kv(1).range(prefixed("k")).await.unwrap().into_inner();
+    let (id, mut bumped) = (before.header.unwrap().member_id, None);
     three.servers.iter_mut().for_each(Server::kill);
     let alone = &mut three[1];
     assert!(Command::new("cp").arg("-a").arg(alone.data_dir()).arg(alone.path("copy")).status().unwrap().success());
@@ -65,8 +66,10 @@ async fn a_copied_data_directory_can_become_a_new_cluster() {
     for flag in [Some("--force-new-cluster"), None] {
         alone.flags = flag.into_iter().map(str::to_owned).collect();
         alone.restart().unwrap();
-        let now = hash(alone, before.hash_revision).await;
-        assert_eq!((now.hash, now.compact_revision), (before.hash, before.compact_revision), "{flag:?}");
+        assert_eq!(kv(alone).await.range(prefixed("k")).await.unwrap().into_inner().kvs, before.kvs, "{flag:?}");
+        // The other members may have had more revisions.
+        let compacted = hash(alone, 0).await.compact_revision;
+        assert!(compacted > revision(before.header) && compacted == *bumped.get_or_insert(compacted), "{flag:?}");
         assert_eq!(members(alone).await.iter().map(|member| member.id).collect::<Vec<_>>(), [id], "{flag:?}");
         kv(alone).await.put(put("alone", format!("{flag:?}"))).await.unwrap();
         if flag.is_some() {

@@ -114,8 +114,8 @@ fn snapshots_restore_a_cluster_of_three() -> Result<()> {
     }
     let all = members.iter().map(|member| content(&at(member))).collect::<Result<Vec<_>>>()?;
     assert!(all.iter().all(|content| content == &all[0]), "{all:?}");
-    assert_eq!(all[0].revision, 1_000_000_003);
-    assert_eq!(all[0].compacted, 1_000_000_002);
+    let bumped = all[0].compacted.as_i64().context("no compacted revision")?;
+    ensure!(bumped > 1_000_000_000 && all[0].revision == bumped + 1, "{all:?}");
     let new_ids = members.iter().map(|member| ids(&at(member))).collect::<Result<Vec<_>>>()?;
     ensure!(new_ids.iter().all(|ids| ids[0] == new_ids[0][0] && ids[0] != old_ids[0]), "{old_ids:?}, {new_ids:?}");
     ensure!(new_ids[0][1] != new_ids[1][1] && new_ids[1][1] != new_ids[2][1], "{new_ids:?}");

@@ -45,6 +45,8 @@ fn passes(entry: &LogEntry) -> bool {
         Some(Op::LeaseGrant(grant)) => grant.id != 0 && grant.ttl > 0,
         // Only a relay proposes this, and the store here has keys of its own.
         Some(Op::Relayed(_)) => false,
+        // This skips revisions.
+        Some(Op::BeginLineage(begin)) => begin.bump_unix_ms.is_none(),
         _ => true,
     }
 }

@@ -42,6 +42,8 @@ pub struct TestCluster {
     /// Storage for received stores of the next member that starts, instead of its disks. The member then receives them
     /// on a separate thread, as in the server process.
     pub received: Option<Arc<dyn Received>>,
+    /// Highest cluster version that members support from their next start on, if it isn't that of this program.
+    pub supported_versions: BTreeMap<usize, u32>,
     flags: Vec<String>,
     adapt: Adapt,
     peer_ports: Arc<Mutex<BTreeMap<usize, MemoryPort>>>,
@@ -75,8 +77,9 @@ impl TestCluster {
     /// Like [`TestCluster::start`], and lets `adapt` change each member before it serves.
     pub fn start_with(members: usize, flags: &[&str], adapt: Adapt) -> BoxFuture<'static, TestCluster> {
         let flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
-        let (network, peer_ports, hosts, running) = Default::default();
-        let mut cluster = TestCluster { network, received: None, flags, adapt, peer_ports, hosts, running };
+        let (network, supported_versions, peer_ports, hosts, running) = Default::default();
+        let mut cluster =
+            TestCluster { network, received: None, supported_versions, flags, adapt, peer_ports, hosts, running };
         Box::pin(async move {
             let all: Vec<_> = (1..=members).collect();
             for number in 1..=members {
@@ -96,7 +99,12 @@ impl TestCluster {
             format!("--initial-cluster-state={}", if joins { "existing" } else { "new" }),
         ];
         let flags = own.iter().map(String::as_str).chain(TIMES).chain(self.flags.iter().map(String::as_str));
-        Setup::on_disks(self.disks(number).clone(), &flags.collect::<Vec<_>>()).with_seed(number as u64)
+        let mut setup =
+            Setup::on_disks(self.disks(number).clone(), &flags.collect::<Vec<_>>()).with_seed(number as u64);
+        if let Some(version) = self.supported_versions.get(&number) {
+            setup.config.supported_version = *version;
+        }
+        setup
     }
 
     /// Starts a member on its disks.

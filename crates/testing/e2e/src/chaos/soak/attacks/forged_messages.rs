@@ -47,7 +47,7 @@ async fn forge(target: &Target) -> Result<()> {
         RaftMessage { kind: HEARTBEAT, commit: u64::MAX / 2, ..message.clone() },
         RaftMessage { kind: APPEND_RESPONSE, index: u64::MAX / 2, ..message },
     ];
-    let sender = Sender { cluster_id: cluster.cluster_id, member_id: from, to };
+    let sender = Sender { cluster_id: cluster.cluster_id, member_id: from, to, ..Sender::default() };
     for message in forged {
         send(&mut client, sender, message).await;
     }

@@ -1,0 +1,121 @@
+//! Lineages of new, forced and salvaged clusters. `processes/several/restored.rs` tests restores.
+
+use stentor_harness::cluster::Cluster as _;
+use stentor_harness::in_process::TestCluster;
+use stentor_proto::EtcdError;
+use stentor_proto::etcdserverpb::RangeRequest;
+use stentor_proto::peerpb::peer_client::PeerClient;
+use stentor_proto::peerpb::{Lineage, MessagesRequest, ProgressRequest, Sender};
+use stentor_state::Store;
+use tonic::Code;
+
+use crate::harness::{get, refused, until};
+
+/// The wall clock of the harness at the start of a member, in microseconds.
+const START_MICROS: i64 = 1_700_000_000_000_000;
+
+async fn lineage(cluster: &TestCluster, number: usize) -> u64 {
+    let node = &cluster.member(number).node;
+    node.leadership.caught_up().await.unwrap();
+    node.view().lineage().id
+}
+
+/// Returns the newest and the compacted revision.
+fn revisions(cluster: &TestCluster, number: usize) -> (i64, Option<i64>) {
+    let view = cluster.member(number).node.view();
+    (view.revision().get(), view.compacted().map(|compacted| compacted.get()))
+}
+
+#[tokio::test(start_paused = true)]
+async fn all_members_have_the_same_lineage() {
+    let mut cluster = TestCluster::start(3, &[]).await;
+    let first = lineage(&cluster, 1).await;
+    assert_ne!(first, 0);
+    cluster.add_and_join(true).await.unwrap();
+    cluster.kill(2).await;
+    cluster.restart(2).await;
+    for number in 1..=4 {
+        assert_eq!((lineage(&cluster, number).await, revisions(&cluster, number)), (first, (1, None)));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn calls_and_open_streams_of_another_lineage_are_refused() {
+    let cluster = TestCluster::start(3, &[]).await;
+    let own = lineage(&cluster, 1).await;
+    let cluster_id = cluster.member(1).node.identity().cluster_id;
+    let sender = |id| {
+        let lineage = Some(Lineage { id, ..Lineage::default() });
+        Some(Sender { cluster_id, member_id: cluster.id(2), to: cluster.id(1), lineage })
+    };
+    let mut peer = PeerClient::new(cluster.peer_channel(9, 1));
+    let call = peer.progress(ProgressRequest { sender: sender(own ^ 1) }).await.unwrap_err();
+    let requests = [0, own ^ 1].map(|id| MessagesRequest { sender: sender(id), ..MessagesRequest::default() });
+    let mut opened = peer.messages(tokio_stream::iter(requests)).await.unwrap().into_inner();
+    for status in [call, opened.message().await.unwrap_err()] {
+        assert!(status.code() == Code::FailedPrecondition && status.message().contains("lineage"), "{status}");
+    }
+    // Anybody can claim another lineage, so that must not keep the member from serving.
+    cluster.put(1, "k", "v").await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_members_that_a_forced_one_has_left_stop_serving() {
+    let mut cluster = TestCluster::start(3, &[]).await;
+    let old = lineage(&cluster, 1).await;
+    cluster.stop(1).await;
+    cluster.until_leader(&[2, 3]).await;
+    cluster.put(2, "k", "lost").await.unwrap();
+    cluster.restart_with(1, "--force-new-cluster").await;
+    assert_ne!(lineage(&cluster, 1).await, old);
+    assert_eq!(revisions(&cluster, 1), (START_MICROS, Some(START_MICROS)));
+    for number in [2, 3] {
+        until(|| !cluster.member(number).node.leadership.watch().has_current_lineage()).await;
+        let read = RangeRequest { serializable: true, ..get("k") };
+        refused(cluster.kv(number).range(read).await, EtcdError::NoLeader);
+    }
+    // They have lost nothing, and continue if the operator prefers them.
+    cluster.stop(1).await;
+    for number in [2, 3] {
+        cluster.stop(number).await;
+        cluster.restart(number).await;
+    }
+    cluster.until_leader(&[2, 3]).await;
+    assert_eq!(cluster.get(3, "k").await.unwrap().as_deref(), Some("lost"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_forgotten_flag_to_force_compacts_nothing() {
+    let mut cluster = TestCluster::start(1, &[]).await;
+    let old = lineage(&cluster, 1).await;
+    cluster.put(1, "k", "v").await.unwrap();
+    for _ in 0..2 {
+        cluster.kill(1).await;
+        cluster.restart_with(1, "--force-new-cluster").await;
+        assert_ne!(lineage(&cluster, 1).await, old);
+        assert_eq!(revisions(&cluster, 1), (2, None));
+    }
+}
+
+/// A crash during a forced start leaves the same record as a salvage.
+#[tokio::test(start_paused = true)]
+async fn an_unfinished_fork_is_completed_once() {
+    let mut cluster = TestCluster::start(3, &[]).await;
+    let old = lineage(&cluster, 1).await;
+    cluster.put(1, "k", "only in the log").await.unwrap();
+    for number in [1, 2, 3] {
+        cluster.kill(number).await;
+    }
+    let engine = cluster.disks(1).storage().unwrap().engine;
+    Store::open_shared(engine, Default::default()).unwrap().require_new_lineage().unwrap();
+    cluster.disks(1).close();
+    cluster.restart(1).await;
+    let new = lineage(&cluster, 1).await;
+    assert_ne!(new, old);
+    cluster.add(true).await.unwrap();
+    cluster.kill(1).await;
+    cluster.restart(1).await;
+    assert_eq!((lineage(&cluster, 1).await, revisions(&cluster, 1)), (new, (START_MICROS, Some(START_MICROS))));
+    assert_eq!(cluster.member(1).node.view().members().iter().count(), 2);
+    assert_eq!(cluster.get(1, "k").await.unwrap().as_deref(), Some("only in the log"));
+}

@@ -1,0 +1,104 @@
+//! The cluster version during rolling upgrades.
+
+use stentor_harness::cluster::Cluster as _;
+use stentor_harness::in_process::{Setup, TestCluster};
+use stentor_mvcc::Error;
+use stentor_mvcc::engine::{Batch, Durability, Family};
+use stentor_node::{Disks, Halt, StartError};
+use stentor_server::config::Config;
+use stentor_server::embedded::Embedded;
+use stentor_server::member::MemberError;
+use stentor_state::version::SUPPORTED;
+use tonic::Code;
+
+use crate::harness::{put, until};
+
+const NEXT: u32 = SUPPORTED + 1;
+
+/// Restarts a member as a program that supports `version`, and waits until it has said so.
+async fn install(cluster: &mut TestCluster, number: usize, version: u32) {
+    cluster.stop(number).await;
+    cluster.supported_versions.insert(number, version);
+    cluster.restart(number).await;
+    let (node, id) = (&cluster.member(number).node, cluster.id(number));
+    until(|| node.view().members().get(id).is_some_and(|member| member.version == version)).await;
+}
+
+/// Asserts that this program refuses the disks as too new, which is no damage.
+fn assert_too_new(disks: &Disks, detail: &str) {
+    let config = Config::from_flags(&[]).unwrap();
+    let refusal =
+        Embedded::start(disks.storage().unwrap(), &config, Setup::new(&[]).environment(), None).err().unwrap();
+    disks.close();
+    let (MemberError::Node(StartError::Store(error)) | MemberError::Node(StartError::Halted(Halt::Store(error)))) =
+        &refusal
+    else {
+        panic!("{refusal}");
+    };
+    assert!(matches!(error, Error::TooNew { .. }) && error.to_string().contains(detail), "{error}");
+    assert!(!error.is_damage());
+}
+
+fn write_record(disks: &Disks, key: &'static str, value: &[u8]) {
+    let mut batch = Batch::default();
+    batch.put(Family::Meta, key, value.to_vec());
+    disks.storage().unwrap().engine.write(batch, Durability::Synced).unwrap();
+    disks.close();
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_version_rises_when_all_members_support_it() {
+    let mut cluster = TestCluster::start(3, &[]).await;
+    let learner = cluster.add_and_join(true).await.unwrap();
+    cluster.until_caught_up(learner, 1).await;
+    // Until the last member is upgraded, each one can go back.
+    for (number, version) in [(1, NEXT), (2, NEXT), (3, NEXT), (1, SUPPORTED), (learner, NEXT)] {
+        install(&mut cluster, number, version).await;
+        assert_eq!(cluster.member(number).node.view().version(), SUPPORTED);
+    }
+    install(&mut cluster, 1, NEXT).await;
+    until(|| cluster.members().iter().all(|number| cluster.member(*number).node.view().version() == NEXT)).await;
+    cluster.put(1, "k", "v").await.unwrap();
+    cluster.until_caught_up(2, 1).await;
+
+    // After a crash, only the log has the new version.
+    cluster.kill(2).await;
+    assert_too_new(cluster.disks(2), "the cluster has version");
+    cluster.restart(2).await;
+    cluster.stop(2).await;
+    assert_too_new(cluster.disks(2), "the cluster has version");
+    cluster.restart(2).await;
+    cluster.until_leader(&[1, 2, 3]).await;
+    assert_eq!(cluster.get(2, "k").await.unwrap().as_deref(), Some("v"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_single_member_raises_the_version_by_itself() {
+    let mut cluster = TestCluster::start(1, &[]).await;
+    install(&mut cluster, 1, NEXT).await;
+    assert_eq!(cluster.member(1).node.view().version(), NEXT);
+}
+
+#[tokio::test(start_paused = true)]
+async fn writes_above_the_cluster_version_are_refused() {
+    let mut cluster = TestCluster::start(1, &[]).await;
+    cluster.stop(1).await;
+    // All kinds of writes have the first version so far, so the cluster needs an even lower one.
+    write_record(cluster.disks(1), "version", &0_u32.to_be_bytes());
+    cluster.restart(1).await;
+    let status = cluster.kv(1).put(put("k", "v")).await.unwrap_err();
+    assert!(
+        status.code() == Code::FailedPrecondition && status.message().contains("needs cluster version 1"),
+        "{status}"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_store_with_an_unknown_record_is_refused() {
+    for key in ["quota/alice", "auth/certificate/alice"] {
+        let mut cluster = TestCluster::start(1, &[]).await;
+        cluster.stop(1).await;
+        write_record(cluster.disks(1), key, b"");
+        assert_too_new(cluster.disks(1), key);
+    }
+}
