@@ -131,7 +131,7 @@ fn open_if_allowed(path: &Path, log: &Path) -> Result<Storage, DataDirError> {
         return Err(DataDirError::OfEtcd { path: path.to_path_buf() });
     }
     // The lock of the log protects everything else in the directory, so it comes first.
-    let log = create_private(log).and_then(|()| SystemDisk::new(log)).map_err(|cause| match cause.kind() {
+    let log = create_private(log).and_then(|()| SystemDisk::new(log, path)).map_err(|cause| match cause.kind() {
         io::ErrorKind::ResourceBusy => DataDirError::LogInUse { path: log.to_path_buf() },
         _ => DataDirError::Directory { path: log.to_path_buf(), cause },
     })?;

@@ -74,7 +74,7 @@ impl Dump {
         if !path.is_dir() {
             return Err(failed(DumpError::NoLog));
         }
-        let reading = Reading::of(Arc::new(SystemDisk::read_only(&path)));
+        let reading = Reading::of(Arc::new(SystemDisk::read_only(&path, &self.data_dir)));
         let reading = reading.map_err(|error| failed(error.into()))?.ok_or_else(|| failed(DumpError::NoLog))?;
         let mut out = BufWriter::new(std::io::stdout().lock());
         match dump(&reading, &mut out).and_then(|()| Ok(out.flush()?)) {

@@ -483,6 +483,14 @@ impl Replica {
         }
     }
 
+    /// Makes the log and the note of its end durable, before a clean stop.
+    ///
+    /// # Errors
+    /// The log has failed.
+    pub fn settle_log(&mut self) -> Result<(), ReplicaError> {
+        Ok(self.node.mut_store().log.settle()?)
+    }
+
     /// Id of this member.
     pub fn id(&self) -> u64 {
         self.id

@@ -19,7 +19,7 @@ fn directory(entries: &[Entry], commit: u64) -> tempfile::TempDir {
     let directory = tempfile::tempdir().unwrap();
     fs::create_dir(directory.path().join(STORE)).unwrap();
     File::create(directory.path().join(STORE).join(LOCK)).unwrap();
-    let disk = Arc::new(SystemDisk::new(directory.path().join(LOG)).unwrap());
+    let disk = Arc::new(SystemDisk::new(directory.path().join(LOG), directory.path()).unwrap());
     let mut log = Log::create(disk, LogPosition { term: 1, index: 4 }, Options::default()).unwrap();
     let state = HardState { term: 2, vote: 0, commit };
     log.append(Some(state), entries, Durability::Synced).unwrap();
@@ -27,7 +27,7 @@ fn directory(entries: &[Entry], commit: u64) -> tempfile::TempDir {
 }
 
 fn reading(directory: &Path) -> Reading {
-    Reading::of(Arc::new(SystemDisk::read_only(directory.join(LOG)))).unwrap().unwrap()
+    Reading::of(Arc::new(SystemDisk::read_only(directory.join(LOG), directory))).unwrap().unwrap()
 }
 
 fn lines(directory: &Path) -> Vec<Json> {
@@ -156,14 +156,14 @@ fn a_torn_log_end_is_reported_and_not_repaired() {
         entry(n, 1, EntryKind::Normal, data(Op::Put(PutRequest { key: vec![7; 5000].into(), ..Default::default() })))
     };
     let directory = directory(&[put(5)], 5);
-    let disk = Arc::new(SystemDisk::new(directory.path().join(LOG)).unwrap());
+    let disk = Arc::new(SystemDisk::new(directory.path().join(LOG), directory.path()).unwrap());
     let mut log = Log::open(disk, Options::default()).unwrap().unwrap();
     log.append(None, &[put(6)], Durability::Buffered).unwrap();
     drop(log);
     let segment = directory.path().join(LOG).join("0000000000000001.log");
     let mut bytes = fs::read(&segment).unwrap();
     let last = bytes.iter().rposition(|byte| *byte == 7).unwrap();
-    bytes[last] = 0;
+    bytes[last / 512 * 512..].fill(0);
     fs::write(&segment, bytes).unwrap();
     let before = contents(directory.path());
     let held = lock(directory.path()).unwrap();

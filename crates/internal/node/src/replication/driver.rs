@@ -107,7 +107,8 @@ enum Input {
 impl Driver {
     /// Runs until the server stops and all accepted proposals are in the log, or until the log fails.
     pub(crate) async fn run(mut self, stop: CancellationToken) {
-        if let Err(halt) = self.drive(&stop).await {
+        let driven = self.drive(&stop).await;
+        if let Err(halt) = driven.and_then(|()| Ok(self.replica.settle_log().map_err(Arc::new)?)) {
             self.health.fail(Part::Log, &halt);
             self.pending.fail(&halt);
             if self.has_others() {

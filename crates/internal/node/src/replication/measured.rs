@@ -49,6 +49,14 @@ impl Disk for MeasuredDisk {
     fn sync(&self) -> io::Result<()> {
         self.disk.sync()
     }
+
+    fn open_note(&self) -> io::Result<Arc<dyn File>> {
+        self.disk.open_note()
+    }
+
+    fn create_note(&self) -> io::Result<Arc<dyn File>> {
+        self.disk.create_note()
+    }
 }
 
 #[derive(Debug)]

@@ -7,10 +7,11 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use super::NOTE;
 use super::direct::DirectFile;
 
-/// A flat directory of files. Changes survive a power failure only after syncing: changes of names with [`Disk::sync`],
-/// of contents with [`File::sync`].
+/// A flat directory of files, and the [note of the log's end](NOTE), which is outside of it. Changes survive a power
+/// failure only after syncing: changes of names with [`Disk::sync`], of contents with [`File::sync`].
 pub trait Disk: fmt::Debug + Send + Sync {
     /// Lists all files, in any order.
     ///
@@ -47,6 +48,18 @@ pub trait Disk: fmt::Debug + Send + Sync {
     /// # Errors
     /// The sync failed. It is unknown which changes are durable.
     fn sync(&self) -> io::Result<()>;
+
+    /// Opens the note of the log's end for reading and writing.
+    ///
+    /// # Errors
+    /// [`io::ErrorKind::NotFound`] if it doesn't exist; it can't be opened.
+    fn open_note(&self) -> io::Result<Arc<dyn File>>;
+
+    /// Creates an empty note, and makes its name durable.
+    ///
+    /// # Errors
+    /// It exists or can't be created.
+    fn create_note(&self) -> io::Result<Arc<dyn File>>;
 }
 
 /// A file with reads and writes at byte offsets.
@@ -93,6 +106,8 @@ const LOCK: &str = "LOCK";
 #[derive(Clone, Debug)]
 pub struct SystemDisk {
     path: PathBuf,
+    /// Directory of the note.
+    outside: PathBuf,
     /// `None` if opened read-only.
     owned: Option<Arc<Owned>>,
 }
@@ -107,10 +122,11 @@ struct Owned {
 
 impl SystemDisk {
     /// Locks a directory for exclusive use until this and all clones are dropped. Creates it if it doesn't exist.
+    /// The note of the log's end is kept in the existing directory `outside`.
     ///
     /// # Errors
     /// [`io::ErrorKind::ResourceBusy`] if it is in use, by this or another process; the directory can't be created.
-    pub fn new(path: impl Into<PathBuf>) -> io::Result<SystemDisk> {
+    pub fn new(path: impl Into<PathBuf>, outside: impl Into<PathBuf>) -> io::Result<SystemDisk> {
         let path = path.into();
         if !path.is_dir() {
             fs::create_dir_all(&path)?;
@@ -119,12 +135,12 @@ impl SystemDisk {
             }
         }
         let owned = Owned { _lock: Lock::new(&path.join(LOCK))?, directory: fs::File::open(&path)? };
-        Ok(SystemDisk { path, owned: Some(Arc::new(owned)) })
+        Ok(SystemDisk { path, outside: outside.into(), owned: Some(Arc::new(owned)) })
     }
 
     /// Opens an existing directory for a [`Reading`](super::Reading), without locking or writing.
-    pub fn read_only(path: impl Into<PathBuf>) -> SystemDisk {
-        SystemDisk { path: path.into(), owned: None }
+    pub fn read_only(path: impl Into<PathBuf>, outside: impl Into<PathBuf>) -> SystemDisk {
+        SystemDisk { path: path.into(), outside: outside.into(), owned: None }
     }
 
     fn opened(&self, name: &str, options: &mut fs::OpenOptions) -> io::Result<Arc<dyn File>> {
@@ -166,6 +182,17 @@ impl Disk for SystemDisk {
             Some(owned) => owned.directory.sync_all(),
             None => fs::File::open(&self.path)?.sync_all(),
         }
+    }
+
+    fn open_note(&self) -> io::Result<Arc<dyn File>> {
+        let file = fs::File::options().read(true).write(self.owned.is_some()).open(self.outside.join(NOTE))?;
+        Ok(Arc::new(SystemFile { file, direct: None }))
+    }
+
+    fn create_note(&self) -> io::Result<Arc<dyn File>> {
+        let file = fs::File::create_new(self.outside.join(NOTE))?;
+        fs::File::open(&self.outside)?.sync_all()?;
+        Ok(Arc::new(SystemFile { file, direct: None }))
     }
 }
 
@@ -233,12 +260,12 @@ mod tests {
     #[test]
     fn directories_are_locked_exclusively() {
         let folder = tempfile::tempdir().unwrap();
-        let first = SystemDisk::new(folder.path()).unwrap();
+        let first = SystemDisk::new(folder.path(), folder.path()).unwrap();
         let clone = first.clone();
         drop(first);
-        assert_eq!(SystemDisk::new(folder.path()).unwrap_err().kind(), io::ErrorKind::ResourceBusy);
-        assert_eq!(SystemDisk::read_only(folder.path()).list().unwrap(), [LOCK]);
+        assert_eq!(SystemDisk::new(folder.path(), folder.path()).unwrap_err().kind(), io::ErrorKind::ResourceBusy);
+        assert_eq!(SystemDisk::read_only(folder.path(), folder.path()).list().unwrap(), [LOCK]);
         drop(clone);
-        SystemDisk::new(folder.path()).unwrap();
+        SystemDisk::new(folder.path(), folder.path()).unwrap();
     }
 }

@@ -12,9 +12,8 @@ pub enum LogError {
     /// The log to create exists already. Open it instead.
     #[error("a log already exists")]
     Exists,
-    /// Synced data is corrupt. Remove this member and add it again, so that it copies the data from the others, or
-    /// restore a snapshot.
-    #[error("the log is damaged: {file} at byte {offset}: {detail}; rebuild this member or restore a snapshot")]
+    /// Data that may have been acknowledged is unreadable or missing. The member must not continue with this log.
+    #[error("the log is damaged: {file} at byte {offset}: {detail}")]
     Corrupt {
         /// File name in the log's directory.
         file: String,
@@ -95,9 +94,8 @@ pub enum ReadError {
     /// The entries are not in the log.
     #[error(transparent)]
     Unavailable(#[from] Unavailable),
-    /// The entries are corrupt. Remove this member and add it again, so that it copies the data from the others, or
-    /// restore a snapshot.
-    #[error("the log is damaged: {file} at byte {offset}; rebuild this member or restore a snapshot")]
+    /// The entries are damaged. The member must not continue with this log.
+    #[error("the log is damaged: {file} at byte {offset}")]
     Corrupt {
         /// File name in the log's directory.
         file: String,

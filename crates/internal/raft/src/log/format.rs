@@ -27,7 +27,19 @@
 //! | 24 | 8 | sequence number, which increases by one per frame |
 //! | 32 | 8 | epoch, which increases by one whenever the log is opened |
 //! | 40 | 8 | synced: sequence number up to which all frames were on disk when this frame was written |
-//! | 48 | | payload, padded with zeros to a multiple of 8 |
+//! | 48 | 8 | length of the segment's file that was on disk when this frame was written |
+//! | 56 | | payload, padded with zeros to a multiple of 8 |
+//!
+//! In the file, these bytes are interrupted by *stamps* of 8 bytes: one at the end of each sector of 512 bytes, and one
+//! at the end of the frame. A stamp shows that its sector was written, whatever the sector contained before. So if a
+//! frame has all of its stamps but a wrong checksum, it is damaged and not torn. Stamps serve no other purpose, and the
+//! checksum doesn't cover them.
+//!
+//! | stamp, from bit | bits | field |
+//! |---|---|---|
+//! | 0 | 1 | set in the last stamp of a frame |
+//! | 1 | 15 | number of failed writes so far, since the next frame takes the place of one that has failed |
+//! | 16 | 48 | derived from the mark, the sequence number and the epoch |
 //!
 //! | kind | payload |
 //! |---|---|
@@ -36,6 +48,8 @@
 //! | 3, purge | new start: term and index (8 each) |
 //! | 4, reset | new start (16), hard state (24) |
 
+use std::ops::Range;
+
 use bytes::Bytes;
 
 use super::{Entry, EntryKind, HardState, LogPosition};
@@ -43,9 +57,11 @@ use super::{Entry, EntryKind, HardState, LogPosition};
 /// Offset of the first frame in a segment, in bytes.
 pub(super) const FIRST_FRAME: usize = 512;
 /// Size of a frame header in bytes.
-pub(super) const FRAME_HEADER: usize = 48;
+pub(super) const FRAME_HEADER: usize = 56;
 /// Alignment of frames in bytes.
-pub(super) const ALIGNMENT: usize = 8;
+const ALIGNMENT: usize = 8;
+/// Size in bytes of the smallest unit that a disk writes.
+pub(super) const SECTOR: usize = 512;
 /// Maximum size of a payload in bytes.
 pub(super) const PAYLOAD_MAX: usize = 1 << 30;
 /// Upper limit for sequence numbers, epochs, segment numbers and indexes, so that incrementing them never overflows.
@@ -58,6 +74,9 @@ const FRAME_MAGIC: [u8; 4] = *b"STFR";
 /// Offsets of the checksums.
 const SEGMENT_CRC: usize = 12;
 const FRAME_CRC: usize = 4;
+/// Size of a stamp, and of the part of a sector before it, in bytes.
+const STAMP: usize = 8;
+const PIECE: usize = SECTOR - STAMP;
 const WITH_HARD_STATE: u32 = 1;
 /// Size of an entry's fields before context and data, in bytes.
 const ENTRY_HEADER: usize = 20;
@@ -158,6 +177,36 @@ impl Mark {
     }
 }
 
+/// Shows that a sector was written as a part of a certain frame.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Stamp(u64);
+
+impl Stamp {
+    const LAST: u64 = 1;
+    /// The bits that a reader knows in advance.
+    const KEY: u64 = !0xffff;
+
+    pub(super) fn new(mark: Mark, sequence: u64, epoch: u64) -> Stamp {
+        Stamp(mixed(mixed(mark.0.wrapping_add(epoch)).wrapping_add(sequence)) & Stamp::KEY)
+    }
+
+    /// Returns whether every sector of this frame was written. `bytes` starts at the frame's offset `at`.
+    pub(super) fn is_everywhere(self, bytes: &[u8], at: usize) -> bool {
+        let mut first = None;
+        for (nth, word) in bytes.as_chunks::<STAMP>().0.iter().enumerate() {
+            let word = u64::from_le_bytes(*word);
+            let is_stamp = word & Stamp::KEY == self.0 && *first.get_or_insert(word >> 1) == word >> 1;
+            if is_stamp && word & Stamp::LAST != 0 {
+                return true;
+            }
+            if !is_stamp && (at + nth * STAMP) % SECTOR == PIECE {
+                break;
+            }
+        }
+        false
+    }
+}
+
 /// Mixes the bits of a number, so that every output bit depends on every input bit.
 fn mixed(number: u64) -> u64 {
     let number = (number ^ (number >> 32)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
@@ -195,66 +244,130 @@ pub(super) struct Order {
     pub sequence: u64,
     pub epoch: u64,
     pub synced: u64,
+    /// Length of the segment's file that was on disk.
+    pub synced_bytes: u64,
 }
 
 /// A frame with a valid checksum.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Frame<'a> {
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Frame {
     pub kind: Kind,
     pub order: Order,
-    pub payload: &'a [u8],
-}
-
-impl Frame<'_> {
+    pub crc: u32,
+    pub payload: Bytes,
     /// Number of bytes to the start of the next frame.
-    pub(super) fn bytes(&self) -> usize {
-        (FRAME_HEADER + self.payload.len()).next_multiple_of(ALIGNMENT)
-    }
+    pub bytes: usize,
 }
 
-/// Completes a frame. The caller has left space for the header in front of the payload.
-pub(super) fn seal(frame: &mut Vec<u8>, kind: Kind, order: Order, mark: Mark) {
+/// Divides `length` bytes of a frame at offset `at` into the pieces between its stamps. Returns the range of each piece,
+/// and the number of bytes by which the stamps before it move it.
+fn pieces(length: usize, at: usize) -> impl DoubleEndedIterator<Item = (Range<usize>, usize)> + ExactSizeIterator {
+    let first = PIECE - at % SECTOR;
+    (0..(at % SECTOR + length).div_ceil(PIECE)).map(move |nth| {
+        let end = first + nth * PIECE;
+        (end.saturating_sub(PIECE)..end.min(length), nth * STAMP)
+    })
+}
+
+/// Returns the size in the file of a frame at offset `at` whose header and payload have `length` bytes.
+fn stored_bytes(length: usize, at: usize) -> usize {
+    let padded = length.next_multiple_of(ALIGNMENT);
+    padded + pieces(padded, at).len() * STAMP
+}
+
+/// Returns the size that such a frame has at most, at any offset.
+pub(super) fn most_stored_bytes(length: usize) -> usize {
+    stored_bytes(length, PIECE)
+}
+
+/// Fills `out` with the start of the frame at offset `at`, without stamps.
+fn gather(bytes: &[u8], at: usize, out: &mut [u8]) -> Option<()> {
+    for (piece, moved) in pieces(out.len(), at) {
+        let stored = bytes.get(piece.start + moved..piece.end + moved)?;
+        out[piece].copy_from_slice(stored);
+    }
+    Some(())
+}
+
+/// Completes a frame, and returns its checksum. The caller has left space for the header in front of the payload.
+pub(super) fn seal(frame: &mut [u8], kind: Kind, order: Order, mark: Mark) -> u32 {
     let length = frame.len().saturating_sub(FRAME_HEADER) as u32;
+    frame[..4].copy_from_slice(&FRAME_MAGIC);
+    frame[8..12].copy_from_slice(&length.to_le_bytes());
+    frame[12..16].copy_from_slice(&kind.code().to_le_bytes());
+    let numbers = [mark.0, order.sequence, order.epoch, order.synced, order.synced_bytes];
+    for (at, number) in (16..).step_by(8).zip(numbers) {
+        frame[at..at + 8].copy_from_slice(&number.to_le_bytes());
+    }
+    let crc = crc32c::crc32c(&frame[8..]);
+    frame[FRAME_CRC..FRAME_CRC + 4].copy_from_slice(&crc.to_le_bytes());
+    crc
+}
+
+/// Pads a sealed frame, and inserts the stamps that it needs at offset `at`.
+pub(super) fn stamp(frame: &mut Vec<u8>, at: usize, stamp: Stamp, failed_writes: u16) {
+    let padded = frame.len().next_multiple_of(ALIGNMENT);
+    frame.resize(stored_bytes(padded, at), 0);
+    let mut word = stamp.0 | u64::from(failed_writes << 1) | Stamp::LAST;
+    for (piece, moved) in pieces(padded, at).rev() {
+        let (start, end) = (piece.start + moved, piece.end + moved);
+        frame.copy_within(piece, start);
+        frame[end..end + STAMP].copy_from_slice(&word.to_le_bytes());
+        word &= !Stamp::LAST;
+    }
+}
+
+/// Returns the offsets from `from` on at which a frame of any segment may start, each with the rest of the file.
+pub(super) fn candidates(file: &[u8], from: usize) -> impl Iterator<Item = (usize, &[u8])> {
+    let offsets = (from..file.len()).step_by(ALIGNMENT);
+    offsets.filter_map(|at| Some((at, file.get(at..).filter(|rest| rest.starts_with(&FRAME_MAGIC))?)))
+}
+
+/// Returns the header of the frame at the start of `bytes` if it belongs to this segment, without verifying the rest.
+fn frame_header(bytes: &[u8], at: usize, mark: Mark) -> Option<[u8; FRAME_HEADER]> {
     let mut header = [0; FRAME_HEADER];
-    header[..4].copy_from_slice(&FRAME_MAGIC);
-    header[8..12].copy_from_slice(&length.to_le_bytes());
-    header[12..16].copy_from_slice(&kind.code().to_le_bytes());
-    for (at, number) in [(16, mark.0), (24, order.sequence), (32, order.epoch), (40, order.synced)] {
-        header[at..at + 8].copy_from_slice(&number.to_le_bytes());
-    }
-    if let Some(room) = frame.first_chunk_mut() {
-        *room = header;
-    }
-    let crc = crc32c::crc32c(frame.get(8..).unwrap_or_default());
-    if let Some(room) = frame.get_mut(FRAME_CRC..FRAME_CRC + 4) {
-        room.copy_from_slice(&crc.to_le_bytes());
-    }
-    frame.resize(frame.len().next_multiple_of(ALIGNMENT), 0);
+    gather(bytes, at, &mut header)?;
+    (header.starts_with(&FRAME_MAGIC) && header[16..24] == mark.0.to_le_bytes()).then_some(header)
 }
 
-/// Returns whether `bytes` starts like a frame of this segment, without verifying the rest.
-pub(super) fn begins(bytes: &[u8], mark: Mark) -> bool {
-    looks_like_a_frame(bytes) && bytes.get(16..24) == Some(&mark.0.to_le_bytes()[..])
+/// Returns whether `bytes`, which are at offset `at`, start like a frame of this segment.
+pub(super) fn begins(bytes: &[u8], at: usize, mark: Mark) -> bool {
+    frame_header(bytes, at, mark).is_some()
 }
 
-/// Returns whether `bytes` starts like a frame of any segment.
-pub(super) fn looks_like_a_frame(bytes: &[u8]) -> bool {
-    bytes.starts_with(&FRAME_MAGIC)
-}
-
-/// Decodes the frame at the start of `bytes`.
-pub(super) fn frame(bytes: &[u8], mark: Mark) -> Option<Frame<'_>> {
-    if !begins(bytes, mark) {
+/// Returns the header and the payload of the frame at the start of `bytes`, without verifying them.
+fn unstamped(bytes: &[u8], at: usize, mark: Mark) -> Option<Vec<u8>> {
+    let length = usize::try_from(Fields(&frame_header(bytes, at, mark)?[8..]).u32()?).ok()?;
+    if length > PAYLOAD_MAX || stored_bytes(FRAME_HEADER + length, at) > bytes.len() {
         return None;
     }
-    let mut fields = Fields(bytes.get(4..)?);
-    let (crc, length, kind) = (fields.u32()?, fields.u32()?, Kind::of(fields.u32()?)?);
-    fields.u64()?;
-    let order = Order { sequence: fields.u64()?, epoch: fields.u64()?, synced: fields.u64()? };
-    let payload = fields.bytes(usize::try_from(length).ok()?)?;
-    let covered = bytes.get(8..FRAME_HEADER + payload.len())?;
+    let mut frame = vec![0; FRAME_HEADER + length];
+    gather(bytes, at, &mut frame)?;
+    Some(frame)
+}
+
+/// Decodes the frame at the start of `bytes`, which are at offset `at`.
+pub(super) fn frame(bytes: &[u8], at: usize, mark: Mark) -> Option<Frame> {
+    let frame = unstamped(bytes, at, mark)?;
+    let mut fields = Fields(frame.get(FRAME_CRC..)?);
+    let (crc, _length, kind, _mark) = (fields.u32()?, fields.u32()?, Kind::of(fields.u32()?)?, fields.u64()?);
+    let order =
+        Order { sequence: fields.u64()?, epoch: fields.u64()?, synced: fields.u64()?, synced_bytes: fields.u64()? };
     let is_possible = [order.sequence, order.epoch, order.synced].iter().all(|number| *number < NUMBER_END);
-    (is_possible && crc32c::crc32c(covered) == crc).then_some(Frame { kind, order, payload })
+    if !is_possible || crc32c::crc32c(frame.get(8..)?) != crc {
+        return None;
+    }
+    let bytes = stored_bytes(frame.len(), at);
+    Some(Frame { kind, order, crc, payload: Bytes::from(frame).slice(FRAME_HEADER..), bytes })
+}
+
+/// Decodes a frame like [`frame`], and returns its entries. Returns `None` if it is invalid or of another kind.
+pub(super) fn entries_of(bytes: &[u8], at: usize, mark: Mark) -> Option<Vec<Entry>> {
+    let frame = frame(bytes, at, mark)?;
+    match payload(frame.kind, &frame.payload)? {
+        Payload::Entries(_, entries) => Some(entries),
+        _ => None,
+    }
 }
 
 /// Content of a frame.
@@ -351,7 +464,7 @@ pub(super) fn put_hard_state(out: &mut Vec<u8>, state: HardState) {
 }
 
 /// Reads fields one after the other.
-struct Fields<'a>(&'a [u8]);
+pub(super) struct Fields<'a>(pub &'a [u8]);
 
 impl<'a> Fields<'a> {
     fn bytes(&mut self, count: usize) -> Option<&'a [u8]> {
@@ -360,13 +473,13 @@ impl<'a> Fields<'a> {
         Some(bytes)
     }
 
-    fn u32(&mut self) -> Option<u32> {
+    pub(super) fn u32(&mut self) -> Option<u32> {
         let (bytes, rest) = self.0.split_first_chunk()?;
         self.0 = rest;
         Some(u32::from_le_bytes(*bytes))
     }
 
-    fn u64(&mut self) -> Option<u64> {
+    pub(super) fn u64(&mut self) -> Option<u64> {
         let (bytes, rest) = self.0.split_first_chunk()?;
         self.0 = rest;
         Some(u64::from_le_bytes(*bytes))
@@ -390,11 +503,11 @@ pub(super) fn correct_header(segment: &mut [u8]) {
     }
 }
 
-/// Corrects the checksum of the frame at the start of `bytes`. Returns the frame's size.
-pub(super) fn with_right_crc(bytes: &mut [u8]) -> Option<usize> {
-    let length = usize::try_from(Fields(bytes.get(8..)?).u32()?).ok()?;
-    let end = FRAME_HEADER.checked_add(length)?;
-    let crc = crc32c::crc32c(bytes.get(8..end)?);
-    bytes.get_mut(FRAME_CRC..FRAME_CRC + 4)?.copy_from_slice(&crc.to_le_bytes());
-    Some(end)
+/// Corrects the checksum of the frame at offset `at`. Returns the frame's size.
+pub(super) fn correct_frame(segment: &mut [u8], at: usize, mark: Mark) -> Option<usize> {
+    let frame = unstamped(segment.get(at..)?, at, mark)?;
+    let crc = crc32c::crc32c(frame.get(8..)?);
+    let field = at + FRAME_CRC + if at % SECTOR == PIECE { STAMP } else { 0 };
+    segment.get_mut(field..field + 4)?.copy_from_slice(&crc.to_le_bytes());
+    Some(stored_bytes(frame.len(), at))
 }

@@ -12,7 +12,7 @@ pub(super) struct FrameLocation {
     pub segment: u64,
     /// Offset in the segment in bytes.
     pub offset: u64,
-    /// Size in bytes, without padding.
+    /// Size in the file in bytes.
     pub bytes: usize,
 }
 

@@ -1,25 +1,29 @@
 //! A simulated disk that can lose data like a real one.
 //!
 //! Data is written in sectors. After a crash, each sector independently has its content after any write since the last
-//! sync, so writes are lost, reordered and torn, occasionally even within a sector. Changes of names behave the same
-//! way until the directory is synced. After a failed sync the unwritten data remains readable until the next crash,
-//! even if a later sync succeeds, as on Linux.
+//! sync, so writes are lost, reordered and torn. Occasionally only the beginning of a sector is written. Changes of names
+//! behave the same way until the directory is synced. After a failed sync the unwritten data remains readable until the
+//! next crash, even if a later sync succeeds, as on Linux.
+//!
+//! The note of the log's end is on another disk, as it were: it isn't listed or counted, and planned failures spare it.
+//! Methods that damage a file accept its name, [`NOTE`].
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 
-use super::disk;
+use super::format::SECTOR;
+use super::{NOTE, disk};
 
-/// Size in bytes of the unit that is written atomically.
-const SECTOR: usize = 512;
 /// Size in bytes of the blocks of a direct write.
 const BLOCK: usize = 4 << 10;
 /// Probability that a partially lost sector is torn within the sector: one in this many.
 const TORN_INSIDE: u64 = 8;
+/// Maximum number of earlier versions of the note that are kept, since it is rarely synced.
+const NOTE_VERSIONS: usize = 8;
 
 type Sector = [u8; SECTOR];
 
@@ -46,6 +50,7 @@ struct State {
     is_direct: bool,
     writes: u64,
     syncs: u64,
+    crashes: u64,
 }
 
 /// A change of the directory.
@@ -146,12 +151,13 @@ impl Content {
     }
 }
 
-/// Returns one of the versions of a sector, or a mixture of two.
+/// Returns one of the versions of a sector, or the beginning of one and the rest of an earlier one.
 fn survivor(versions: &[Sector], random: &mut dyn FnMut() -> u64) -> Sector {
-    let mut left = versions[below(random, versions.len())];
+    let nth = below(random, versions.len());
+    let mut left = versions[nth];
     if random().is_multiple_of(TORN_INSIDE) {
-        let (other, from) = (versions[below(random, versions.len())], below(random, SECTOR));
-        left[from..].copy_from_slice(&other[from..]);
+        let (earlier, from) = (versions[below(random, nth + 1)], below(random, SECTOR));
+        left[from..].copy_from_slice(&earlier[from..]);
     }
     left
 }
@@ -187,10 +193,11 @@ impl Disk {
         Disk::default()
     }
 
-    /// Simulates a power failure. `random` determines which unsynced data is lost. Drop all open logs first, since
-    /// their later writes would modify the files.
+    /// Simulates a power failure. `random` determines which unsynced data is lost. Files that are still open can't
+    /// be written any more.
     pub fn crash(&self, random: &mut dyn FnMut() -> u64) {
         let state = &mut *self.state.lock();
+        state.crashes += 1;
         for change in std::mem::take(&mut state.unsynced) {
             if random().is_multiple_of(2) {
                 change.apply(&mut state.durable_names);
@@ -240,15 +247,69 @@ impl Disk {
         self.state.lock().is_direct = true;
     }
 
-    /// Inverts bits of a durable byte. Returns false if the byte doesn't exist.
-    pub fn flip(&self, name: &str, offset: u64, bits: u8) -> bool {
-        let state = &mut *self.state.lock();
-        let file = state.names.get(name).and_then(|file| state.files.get_mut(file));
-        let byte = file.zip(usize::try_from(offset).ok()).and_then(|(file, offset)| file.bytes.get_mut(offset));
-        byte.map(|byte| *byte ^= bits).is_some()
+    /// Returns the content of a file, or `None` if it doesn't exist.
+    pub fn contents(&self, name: &str) -> Option<Vec<u8>> {
+        let state = self.state.lock();
+        Some(state.files.get(state.names.get(name)?)?.bytes.clone())
     }
 
-    /// Creates another disk with the same files, all durable.
+    /// Inverts bits of a durable byte. Returns false if the byte doesn't exist.
+    pub fn flip(&self, name: &str, offset: u64, bits: u8) -> bool {
+        self.damage(name, |bytes| bytes.get_mut(usize::try_from(offset).ok()?).map(|byte| *byte ^= bits))
+    }
+
+    /// Shortens a file to `length` bytes. Returns false unless it was longer.
+    pub fn cut(&self, name: &str, length: u64) -> bool {
+        self.damage(name, |bytes| (length < bytes.len() as u64).then(|| bytes.truncate(length as usize)))
+    }
+
+    /// Overwrites a part of a file with zeros, as far as it exists. Returns false if this changed nothing.
+    pub fn zero(&self, name: &str, part: Range<u64>) -> bool {
+        self.damage(name, |bytes| {
+            let end = part.end.min(bytes.len() as u64);
+            let part = bytes.get_mut(usize::try_from(part.start).ok()?..end as usize)?;
+            part.iter().any(|byte| *byte != 0).then(|| part.fill(0))
+        })
+    }
+
+    /// Deletes a file durably. Returns false if it doesn't exist.
+    pub fn delete(&self, name: &str) -> bool {
+        let state = &mut *self.state.lock();
+        state.durable_names.remove(name);
+        state.names.remove(name).is_some()
+    }
+
+    /// Replaces or creates a file durably, for example with the [contents](Disk::contents) of an older copy.
+    pub fn put(&self, name: &str, bytes: Vec<u8>) {
+        self.state.lock().put(name, bytes);
+    }
+
+    /// Replaces the log's directory with that of another disk, such as an older [copy](Disk::copy). Keeps the note.
+    pub fn replace_directory(&self, other: &Disk) {
+        let (other, names) = (other.copy(), |disk: &Disk| disk::Disk::list(disk).unwrap_or_default());
+        self.state.lock().unsynced.clear();
+        for name in names(self) {
+            self.delete(&name);
+        }
+        self.state.lock().durable_names.retain(|name, _| name == NOTE);
+        for name in names(&other) {
+            self.put(&name, other.contents(&name).unwrap_or_default());
+        }
+    }
+
+    /// Removes all files, including the note.
+    pub fn clear(&self) {
+        self.replace_directory(&Disk::new());
+        self.delete(NOTE);
+    }
+
+    fn damage(&self, name: &str, change: impl FnOnce(&mut Vec<u8>) -> Option<()>) -> bool {
+        let state = &mut *self.state.lock();
+        let content = state.names.get(name).and_then(|file| state.files.get_mut(file));
+        content.and_then(|content| change(&mut content.bytes)).is_some()
+    }
+
+    /// Creates another disk with the same files and the same note, all durable.
     pub fn copy(&self) -> Disk {
         let state = self.state.lock();
         let files = state.files.iter();
@@ -269,8 +330,9 @@ impl Disk {
         self.state.lock().syncs
     }
 
-    fn handle(&self, file: u64) -> Arc<dyn disk::File> {
-        Arc::new(File { state: self.state.clone(), file })
+    fn handle(&self, state: &State, name: &str) -> io::Result<Arc<dyn disk::File>> {
+        let file = *state.names.get(name).ok_or_else(missing)?;
+        Ok(Arc::new(File { state: self.state.clone(), file, is_note: name == NOTE, crashes: state.crashes }))
     }
 }
 
@@ -289,6 +351,13 @@ impl State {
         Ok(())
     }
 
+    fn put(&mut self, name: &str, bytes: Vec<u8>) {
+        self.files.insert(self.next_file, Content { bytes, ..Content::default() });
+        self.names.insert(name.to_owned(), self.next_file);
+        self.durable_names.insert(name.to_owned(), self.next_file);
+        self.next_file += 1;
+    }
+
     fn content(&mut self, file: u64) -> io::Result<&mut Content> {
         self.files.get_mut(&file).ok_or_else(missing)
     }
@@ -296,8 +365,8 @@ impl State {
     /// Returns whether a file can grow to a length.
     fn has_room(&self, file: u64, end: usize) -> bool {
         let length = |content: &Content| content.bytes.len();
-        let others = self.names.values().filter(|other| **other != file);
-        let used: usize = others.filter_map(|other| self.files.get(other)).map(length).sum();
+        let others = self.names.iter().filter(|(name, other)| *name != NOTE && **other != file);
+        let used: usize = others.filter_map(|(_, other)| self.files.get(other)).map(length).sum();
         let grows = self.files.get(&file).is_some_and(|content| content.bytes.len() < end);
         !grows || self.capacity.is_none_or(|most| (used + end) as u64 <= most)
     }
@@ -305,12 +374,11 @@ impl State {
 
 impl disk::Disk for Disk {
     fn list(&self) -> io::Result<Vec<String>> {
-        Ok(self.state.lock().names.keys().cloned().collect())
+        Ok(self.state.lock().names.keys().filter(|name| *name != NOTE).cloned().collect())
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn disk::File>> {
-        let file = self.state.lock().names.get(name).copied();
-        file.map(|file| self.handle(file)).ok_or_else(missing)
+        self.handle(&self.state.lock(), name)
     }
 
     fn create(&self, name: &str) -> io::Result<Arc<dyn disk::File>> {
@@ -322,7 +390,7 @@ impl disk::Disk for Disk {
         state.change(Change::Create(name.to_owned(), file))?;
         state.next_file += 1;
         state.files.insert(file, Content::default());
-        Ok(self.handle(file))
+        self.handle(state, name)
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
@@ -354,19 +422,47 @@ impl disk::Disk for Disk {
         files.retain(|file, _| names.values().any(|named| named == file));
         Ok(())
     }
+
+    fn open_note(&self) -> io::Result<Arc<dyn disk::File>> {
+        self.open(NOTE)
+    }
+
+    fn create_note(&self) -> io::Result<Arc<dyn disk::File>> {
+        if self.open_note().is_ok() {
+            return Err(io::ErrorKind::AlreadyExists.into());
+        }
+        self.put(NOTE, Vec::new());
+        self.open_note()
+    }
 }
 
 #[derive(Debug)]
 struct File {
     state: Arc<Mutex<State>>,
     file: u64,
+    is_note: bool,
+    /// Number of crashes before the file was opened.
+    crashes: u64,
 }
 
 impl File {
+    fn for_writing(&self) -> io::Result<MutexGuard<'_, State>> {
+        let state = self.state.lock();
+        if state.crashes == self.crashes { Ok(state) } else { Err(io::Error::other("the power has failed")) }
+    }
+
     /// Writes bytes. A failing write writes the first half, up to a multiple of `unit` in the file.
     fn write_units(&self, bytes: &[u8], offset: u64, unit: usize) -> io::Result<()> {
-        let state = &mut *self.state.lock();
+        let state = &mut *self.for_writing()?;
         let offset = usize::try_from(offset).map_err(io::Error::other)?;
+        if self.is_note {
+            let content = state.content(self.file)?;
+            content.write(bytes, offset);
+            for versions in content.unsynced.values_mut().filter(|versions| versions.len() > NOTE_VERSIONS) {
+                versions.remove(1);
+            }
+            return Ok(());
+        }
         if state.is_full || !state.has_room(self.file, offset + bytes.len()) {
             return Err(io::ErrorKind::StorageFull.into());
         }
@@ -413,9 +509,9 @@ impl disk::File for File {
     }
 
     fn sync(&self) -> io::Result<()> {
-        let state = &mut *self.state.lock();
-        state.syncs += 1;
-        let fault = state.sync_faults.next();
+        let state = &mut *self.for_writing()?;
+        state.syncs += u64::from(!self.is_note);
+        let fault = if self.is_note { Ok(()) } else { state.sync_faults.next() };
         let content = state.content(self.file)?;
         match fault {
             Ok(()) => content.sync(),

@@ -13,11 +13,12 @@
 //!   a crash. Three numbers in each frame distinguish these cases. The *mark* is different for each use of a file. The
 //!   *sequence number* increases by one with each frame. The *epoch* increases by one whenever the log is opened, which
 //!   writes and syncs a frame of its own before anything else: discarded frames have an older epoch and never reappear.
-//! - An unreadable frame is either corrupt, or was incomplete at a crash. It is corrupt if it was synced, which any
-//!   later frame reveals: each contains the sequence number up to which everything was synced when it was written. A
-//!   segment is synced completely before the next one is started. Otherwise the log is truncated there, with a warning:
-//!   lost data was never acknowledged. The drawback is that corruption of the very last frame looks like an incomplete
-//!   append.
+//! - A crash leaves some sectors of unsynced frames with their previous content. The log is truncated there, with a
+//!   warning: the lost data was never acknowledged. Anything else is damage, and the log is refused. An unreadable frame
+//!   is damaged if the *stamps* in its sectors show that all of them were written, or if it is known to have been synced.
+//!   For this, each frame records up to which sequence number and which length its file was synced, a segment is synced
+//!   completely before the next one is started, and the *note* outside of the log's directory names the last synced
+//!   frame.
 //! - After a failed sync the operating system may consider unwritten data as written. Therefore, opening a log rewrites
 //!   everything that may not have been synced, and then syncs it.
 //!
@@ -48,11 +49,13 @@ mod files;
 mod format;
 mod index;
 pub mod memory;
+mod note;
 #[doc(hidden)]
 pub mod parse;
 mod read;
 mod reading;
 mod recovery;
+mod remains;
 mod write;
 
 #[cfg(test)]
@@ -64,13 +67,16 @@ use std::sync::Arc;
 pub use disk::{Disk, File, SystemDisk};
 pub use entry::{Durability, Entry, EntryKind, HardState, Options};
 pub use error::{LogError, ReadError, Unavailable};
+pub use note::NOTE;
 pub use reading::{Reading, Span};
+pub use remains::Remains;
 pub use stentor_proto::LogPosition;
 
 use cache::Cache;
 use files::{Files, Segment, segment_name};
 use format::{FIRST_FRAME, Kind, SegmentHeader};
 use index::Index;
+use note::{End, Note, Noted};
 use recovery::{RecoveredLog, Scope};
 
 /// Minimum size of a segment in bytes.
@@ -93,8 +99,14 @@ pub struct Log {
     next: u64,
     /// Sequence number up to which all frames were synced.
     synced: u64,
-    /// True if the current segment has preallocated blocks that were not synced.
-    has_new_blocks: bool,
+    /// Length of the current segment that was synced.
+    synced_bytes: u64,
+    /// Number of writes that have failed, modulo 2^16.
+    failed_writes: u16,
+    /// `None` while the log is being created or opened.
+    note: Option<Note>,
+    /// The last frame, until it is synced and noted.
+    unnoted: Option<End>,
     index: Index,
     cache: Cache,
     hard_state: HardState,
@@ -151,27 +163,49 @@ impl Log {
             cache: Cache::new(options.cached_bytes),
             hard_state: HardState::default(),
             frame: Vec::new(),
-            has_new_blocks: false,
+            synced_bytes: 0,
+            failed_writes: 0,
+            note: None,
+            unnoted: None,
             failed: None,
             options,
         };
         log.begin_current()?;
         log.begin_epoch(1)?;
+        log.begin_note()?;
         Ok(log)
     }
 
-    /// Opens an existing log. Returns `None` if there is none.
+    /// Opens an existing log. Returns `None` if there has never been one.
+    ///
+    /// A note of the log's end that is missing, unreadable or of another log is replaced, with a warning. The caller
+    /// must check the [id](Log::id) of the log before changing it.
     ///
     /// # Errors
-    /// [`LogError::Corrupt`] if synced data can't be read. [`LogError::Version`] if the log was written by a newer
-    /// version. [`LogError::Exhausted`] if there is no space for a few bytes. Errors of the file system.
+    /// [`LogError::Corrupt`] if the log is damaged or incomplete, and [`LogError::Version`] if it was written by a newer
+    /// version; in both cases no file is changed. [`LogError::Exhausted`] if there is no space for a few bytes. Errors of the file system.
     pub fn open(disk: Arc<dyn Disk>, options: Options) -> Result<Option<Log>, LogError> {
         let options = checked(options);
         let Some(mut found) = recovery::find(&*disk, Scope::Log)? else { return Ok(None) };
         if let Some((name, offset)) = &found.state.torn {
             tracing::warn!(%name, offset, "truncated an incomplete append at the end of the log");
         }
-        let leftovers = std::mem::take(&mut found.leftovers);
+        let is_note_foreign = found.noted.end().is_some_and(|end| end.salt != found.salt);
+        let problem = match found.noted {
+            Noted::Missing => Some("is missing"),
+            Noted::Unreadable => Some("is unreadable"),
+            Noted::End(_) => is_note_foreign.then_some("belongs to another log"),
+        };
+        if let Some(problem) = problem {
+            tracing::warn!(
+                name = NOTE,
+                "the note of the log's end {problem}: can't check that the log is the newest one"
+            );
+        }
+        let mut leftovers = Vec::from_iter(found.unfinished.take());
+        if !options.keeps_purged {
+            leftovers.append(&mut found.purged);
+        }
         let (offset, possibly_unsynced) = std::mem::take(&mut found.possibly_unsynced);
         let newest_epoch = found.state.newest_epoch;
         let mut log = Log::of(found, disk, options);
@@ -185,10 +219,16 @@ impl Log {
             let (file, name) = (&log.current.file, log.current.name());
             file.write(&possibly_unsynced, offset).map_err(|e| LogError::io("write", &name, e))?;
             file.sync().map_err(|e| LogError::io("sync", &name, e))?;
+            log.synced_bytes = log.current.bytes;
         }
         drop(possibly_unsynced);
         log.synced = log.next.saturating_sub(1);
         log.begin_epoch(newest_epoch.saturating_add(1))?;
+        if is_note_foreign {
+            // It may be the log that is in the wrong place. Keep the note until the caller changes the log.
+            log.unnoted = None;
+        }
+        log.begin_note()?;
         log.retire();
         Ok(Some(log))
     }
@@ -207,7 +247,10 @@ impl Log {
             cache: Cache::new(options.cached_bytes),
             hard_state: found.state.hard_state,
             frame: Vec::new(),
-            has_new_blocks: false,
+            synced_bytes: 0,
+            failed_writes: 0,
+            note: None,
+            unnoted: None,
             failed: None,
             options,
         }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::disk::Disk as _;
 use super::files::segment_name;
-use super::format::{ALIGNMENT, FIRST_FRAME, FRAME_HEADER, Mark, SegmentHeader, begins, with_right_crc};
+use super::format::{FIRST_FRAME, SegmentHeader, correct_frame};
 use super::{Log, LogError, Options, memory};
 
 /// Opens a log that consists of this segment.
@@ -41,13 +41,9 @@ pub fn with_right_checksums(segment: &[u8]) -> Vec<u8> {
     let mut segment = segment.to_vec();
     super::format::correct_header(&mut segment);
     let Ok(header) = SegmentHeader::decode(&segment) else { return segment };
-    let mark: Mark = header.mark();
     let mut at = FIRST_FRAME;
-    while let Some(rest) = segment.get_mut(at..).filter(|rest| rest.len() >= FRAME_HEADER && begins(rest, mark)) {
-        match with_right_crc(rest) {
-            Some(length) => at += length.next_multiple_of(ALIGNMENT),
-            None => break,
-        }
+    while let Some(bytes) = correct_frame(&mut segment, at, header.mark()) {
+        at += bytes;
     }
     segment
 }

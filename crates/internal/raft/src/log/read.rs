@@ -2,10 +2,8 @@
 
 use std::io;
 
-use bytes::Bytes;
-
 use super::files::{Segment, segment_name};
-use super::format::{self, Payload};
+use super::format;
 use super::index::{FrameLocation, Index};
 use super::{Entry, Log, ReadError, Unavailable};
 
@@ -15,7 +13,7 @@ const READ_AT_ONCE: usize = 128 << 10;
 impl Log {
     /// Returns the entries from `from` (inclusive) to `to` (exclusive), up to `max_bytes` of context and data, but at
     /// least one. Recent entries come from memory, others from disk, where their checksums are verified. Entries from
-    /// disk share a buffer of up to 128 KiB, or of a whole append. Returns no entries if `to` is not above `from`.
+    /// disk share a buffer with the others of their append. Returns no entries if `to` is not above `from`.
     ///
     /// # Errors
     /// [`ReadError::Unavailable`] if the log doesn't contain all of them, regardless of `max_bytes`;
@@ -80,16 +78,11 @@ impl Log {
                 io::ErrorKind::UnexpectedEof => corrupt(),
                 _ => ReadError::Io { file: segment.name(), source },
             })?;
-            *part = Part { segment: place.segment, offset: place.offset, bytes: bytes.into() };
+            *part = Part { segment: place.segment, offset: place.offset, bytes };
         }
         let bytes = part.get(place).ok_or_else(corrupt)?;
-        let frame = format::frame(&bytes, segment.mark).ok_or_else(corrupt)?;
-        match format::payload(frame.kind, &bytes.slice_ref(frame.payload)) {
-            Some(Payload::Entries(_, entries)) if entries.first().is_some_and(|e| e.position.index == first) => {
-                Ok(entries)
-            }
-            _ => Err(corrupt()),
-        }
+        let entries = format::entries_of(bytes, place.offset as usize, segment.mark);
+        entries.filter(|entries| entries.first().is_some_and(|e| e.position.index == first)).ok_or_else(corrupt)
     }
 
     fn segment(&self, number: u64) -> Option<&Segment> {
@@ -106,15 +99,15 @@ impl Log {
 struct Part {
     segment: u64,
     offset: u64,
-    bytes: Bytes,
+    bytes: Vec<u8>,
 }
 
 impl Part {
     /// Returns a frame if it is in the buffer.
-    fn get(&self, place: FrameLocation) -> Option<Bytes> {
+    fn get(&self, place: FrameLocation) -> Option<&[u8]> {
         let from = usize::try_from(place.offset.checked_sub(self.offset)?).ok()?;
         let end = from.checked_add(place.bytes)?;
-        (place.segment == self.segment && end <= self.bytes.len()).then(|| self.bytes.slice(from..end))
+        self.bytes.get(from..end).filter(|_| place.segment == self.segment)
     }
 }
 

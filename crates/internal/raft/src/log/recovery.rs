@@ -1,14 +1,15 @@
 //! Recovers a log: finds its segments, replays their frames, and determines the end.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 
 use super::disk::{Disk, File};
 use super::files::{Name, Segment, segment_name};
-use super::format::{self, ALIGNMENT, FIRST_FRAME, FRAME_HEADER, Frame, Kind, Mark, NoHeader, Payload, SegmentHeader};
+use super::format::{self, FIRST_FRAME, Frame, Kind, Mark, NoHeader, Payload, SegmentHeader, Stamp};
 use super::index::{FrameLocation, Index};
+use super::note::{End, Noted};
 use super::{HardState, LogError};
 
 /// A recovered log.
@@ -24,8 +25,19 @@ pub(super) struct RecoveredLog {
     pub end: u64,
     /// A part of the last segment that was readable but may not be on disk, with its offset.
     pub possibly_unsynced: (u64, Bytes),
-    /// Segments that don't belong to the log: purged, or never used.
-    pub leftovers: Vec<String>,
+    /// A segment after the last one, which was never used.
+    pub unfinished: Option<String>,
+    /// Segments of this log that a crash has brought back after they were purged.
+    pub purged: Vec<String>,
+    pub noted: Noted,
+}
+
+/// A file with the name of a segment.
+struct Candidate {
+    name: String,
+    file: Arc<dyn File>,
+    /// The header, if it is valid. While a file is being recycled, its number differs from the name's.
+    header: Option<SegmentHeader>,
 }
 
 /// A segment with a valid header.
@@ -46,90 +58,130 @@ pub(super) enum Scope {
 
 /// Finds and reads the whole log. Changes nothing.
 pub(super) fn find(disk: &dyn Disk, scope: Scope) -> Result<Option<RecoveredLog>, LogError> {
-    let names = disk.list().map_err(|e| LogError::io("list", "", e))?;
-    let mut numbers: BTreeSet<u64> = BTreeSet::new();
-    for name in &names {
-        numbers.extend(match Name::of(name) {
-            Some(Name::Segment(number)) => Some(number),
-            _ => None,
+    let noted = Noted::read(disk)?;
+    let (mut candidates, mut has_spare) = (BTreeMap::new(), false);
+    for name in disk.list().map_err(|e| LogError::io("list", "", e))? {
+        match Name::of(&name) {
+            Some(Name::Segment(number)) => drop(candidates.insert(number, Candidate::open(disk, name)?)),
+            Some(Name::Spare) => has_spare = true,
+            None => {}
+        }
+    }
+    if noted == Noted::Missing && !has_spare && was_never_created(&candidates)? {
+        return Ok(None);
+    }
+    check_salts(&candidates, noted)?;
+    let unfinished = take_unfinished(&mut candidates)?;
+    let mut chain = VecDeque::new();
+    let mut number = candidates.last_key_value().map_or(0, |(number, _)| *number);
+    while let Some(segment) = candidates.get(&number).and_then(|candidate| candidate.begun(number)) {
+        candidates.remove(&number);
+        chain.push_front(segment);
+        number -= 1;
+    }
+    let Some(first) = chain.front().map(|first| first.header) else {
+        return Err(match candidates.last_key_value() {
+            Some((_, last)) => no_header(&last.name),
+            None => LogError::corrupt(
+                &segment_name(noted.end().map_or(1, |end| end.segment)),
+                0,
+                "this segment is missing, and so are all others",
+            ),
+        });
+    };
+    let mut state = Replay::new(&first, scope, noted.end().filter(|end| end.salt == first.salt));
+    let (older, current, end, possibly_unsynced) = replay(chain, &mut state)?;
+    if !state.index.is_complete() {
+        return Err(match candidates.get(&number) {
+            Some(before) => no_header(&before.name),
+            None => LogError::corrupt(&segment_name(number), 0, "this segment is missing"),
         });
     }
-    let Some((last, mut leftovers)) = last_segment(disk, &mut numbers)? else { return Ok(None) };
-    let mut chain = VecDeque::from([last]);
-    while let Some(before) = segment_before(disk, &chain, &mut numbers)? {
-        chain.push_front(before);
+    let mut purged = Vec::new();
+    for Candidate { name, header, .. } in candidates.into_values() {
+        match header {
+            Some(_) => purged.push(name),
+            None => tracing::warn!(%name, "the log doesn't need this unreadable file: it can be removed"),
+        }
     }
-    leftovers.extend(numbers.into_iter().map(segment_name));
-    replay(chain, leftovers, scope)
+    Ok(Some(RecoveredLog {
+        older,
+        current,
+        salt: first.salt,
+        state,
+        end,
+        possibly_unsynced,
+        unfinished,
+        purged,
+        noted,
+    }))
 }
 
-/// Returns the newest segment with a header, and the names of later ones: at most one, which was not used yet.
-fn last_segment(disk: &dyn Disk, numbers: &mut BTreeSet<u64>) -> Result<Option<(OpenSegment, Vec<String>)>, LogError> {
-    let Some(number) = numbers.pop_last() else { return Ok(None) };
-    let (name, file) = opened(disk, number)?;
-    match begun(number, file.clone())? {
-        Some(begun) => return Ok(Some((begun, Vec::new()))),
-        // If the creation of a log was interrupted, its first segment contains only zeros.
-        None if numbers.is_empty() => {
-            let bytes = contents(&name, &*file)?;
-            let used = number > 1 || frames_from(&bytes, 0).any(format::looks_like_a_frame);
-            return if used { Err(no_header(&name)) } else { Ok(None) };
+impl Candidate {
+    fn open(disk: &dyn Disk, name: String) -> Result<Candidate, LogError> {
+        let file = disk.open(&name).map_err(|e| LogError::io("open", &name, e))?;
+        let mut first = [0; FIRST_FRAME];
+        if file.bytes().map_err(|e| LogError::io("read", &name, e))? >= FIRST_FRAME as u64 {
+            file.read(&mut first, 0).map_err(|e| LogError::io("read", &name, e))?;
         }
-        None => {}
+        match SegmentHeader::decode(&first) {
+            Err(NoHeader::Newer(found)) => Err(LogError::Version { file: name, found, supported: format::VERSION }),
+            header => Ok(Candidate { name, file, header: header.ok() }),
+        }
     }
-    // A header is synced before the first frame and before the next segment are written.
-    let Some(before) = numbers.pop_last().filter(|before| before.checked_add(1) == Some(number)) else {
-        return Err(no_header(&name));
+
+    /// Returns `None` if the file has no header with this number.
+    fn begun(&self, number: u64) -> Option<OpenSegment> {
+        let header = self.header.filter(|header| header.number == number)?;
+        Some(OpenSegment { header, name: self.name.clone(), file: self.file.clone() })
+    }
+}
+
+/// Returns whether these files are at most what an interrupted creation leaves: it is complete with the first frame.
+fn was_never_created(candidates: &BTreeMap<u64, Candidate>) -> Result<bool, LogError> {
+    let (1, Some(first)) = (candidates.len(), candidates.get(&1)) else { return Ok(candidates.is_empty()) };
+    let bytes = contents(&first.name, &*first.file)?;
+    let rest = |at: usize| bytes.get(at..).unwrap_or_default();
+    let unused = match first.header {
+        None => FIRST_FRAME,
+        Some(header)
+            if header.number == 1 && format::frame(rest(FIRST_FRAME), FIRST_FRAME, header.mark()).is_none() =>
+        {
+            FIRST_FRAME + format::most_stored_bytes(format::FRAME_HEADER)
+        }
+        Some(_) => return Ok(false),
     };
-    let (before_name, before_file) = opened(disk, before)?;
-    let before = begun(before, before_file)?.ok_or_else(|| no_header(&before_name))?;
-    let mark = Mark::new(before.header.salt, number);
-    if frames_from(&contents(&name, &*file)?, 0).any(|bytes| format::begins(bytes, mark)) {
-        return Err(no_header(&name));
+    Ok(rest(unused).iter().all(|byte| *byte == 0))
+}
+
+/// Checks that all segments belong to one log.
+fn check_salts(candidates: &BTreeMap<u64, Candidate>, noted: Noted) -> Result<(), LogError> {
+    let mut salts = candidates.values().filter_map(|candidate| Some((&candidate.name, candidate.header?.salt)));
+    let noted = noted.end().map(|end| end.salt).filter(|noted| salts.clone().any(|(_, salt)| salt == *noted));
+    let own = noted.or_else(|| salts.clone().next().map(|(_, salt)| salt));
+    match salts.find(|(_, salt)| Some(*salt) != own) {
+        Some((name, _)) => Err(LogError::corrupt(name, 0, "this segment belongs to another log")),
+        None => Ok(()),
     }
-    tracing::warn!(%name, "ignored an unfinished log file");
-    Ok(Some((before, vec![name])))
+}
+
+/// Takes out the last file if a crash interrupted its start as a segment, and returns its name.
+fn take_unfinished(candidates: &mut BTreeMap<u64, Candidate>) -> Result<Option<String>, LogError> {
+    let last = candidates.last_key_value().filter(|(number, last)| last.begun(**number).is_none());
+    let Some((&number, last)) = last else { return Ok(None) };
+    // A header is synced before the first frame and before the next segment are written.
+    let before = number.checked_sub(1).and_then(|before| candidates.get(&before)?.begun(before));
+    let mark = Mark::new(before.ok_or_else(|| no_header(&last.name))?.header.salt, number);
+    let bytes = contents(&last.name, &*last.file)?;
+    let is_of_later_use = last.header.is_some_and(|header| header.number > number);
+    if is_of_later_use || format::candidates(&bytes, 0).any(|(at, rest)| format::begins(rest, at, mark)) {
+        return Err(no_header(&last.name));
+    }
+    Ok(candidates.remove(&number).map(|last| last.name))
 }
 
 fn no_header(name: &str) -> LogError {
-    LogError::corrupt(name, 0, "the segment's header is unreadable")
-}
-
-/// Returns the segment before the first of the chain, if it exists.
-fn segment_before(
-    disk: &dyn Disk,
-    chain: &VecDeque<OpenSegment>,
-    numbers: &mut BTreeSet<u64>,
-) -> Result<Option<OpenSegment>, LogError> {
-    let Some(first) = chain.front().map(|first| first.header) else { return Ok(None) };
-    let Some(number) = first.number.checked_sub(1).filter(|number| numbers.contains(number)) else { return Ok(None) };
-    let before = begun(number, opened(disk, number)?.1)?.filter(|before| before.header.salt == first.salt);
-    if before.is_some() {
-        numbers.remove(&number);
-    }
-    Ok(before)
-}
-
-fn opened(disk: &dyn Disk, number: u64) -> Result<(String, Arc<dyn File>), LogError> {
-    let name = segment_name(number);
-    let file = disk.open(&name).map_err(|e| LogError::io("open", &name, e))?;
-    Ok((name, file))
-}
-
-/// Returns `None` if the file has no header with this number.
-fn begun(number: u64, file: Arc<dyn File>) -> Result<Option<OpenSegment>, LogError> {
-    let name = segment_name(number);
-    let length = file.bytes().map_err(|e| LogError::io("read", &name, e))?;
-    let mut first = [0; FIRST_FRAME];
-    if length < FIRST_FRAME as u64 {
-        return Ok(None);
-    }
-    file.read(&mut first, 0).map_err(|e| LogError::io("read", &name, e))?;
-    match SegmentHeader::decode(&first) {
-        Ok(header) if header.number == number => Ok(Some(OpenSegment { header, name, file })),
-        Ok(_) | Err(NoHeader::Bad) => Ok(None),
-        Err(NoHeader::Newer(found)) => Err(LogError::Version { file: name, found, supported: format::VERSION }),
-    }
+    LogError::corrupt(name, 0, "the segment's header is unreadable, or that of another segment")
 }
 
 fn contents(name: &str, file: &dyn File) -> Result<Bytes, LogError> {
@@ -145,55 +197,29 @@ fn contents_in(mut buffer: BytesMut, name: &str, file: &dyn File) -> Result<Byte
     Ok(buffer.freeze())
 }
 
-/// Iterates over all offsets at which a frame may start.
-fn frames_from(bytes: &[u8], at: usize) -> impl Iterator<Item = &[u8]> {
-    (at..bytes.len()).step_by(ALIGNMENT).filter_map(|at| bytes.get(at..))
-}
-
+/// Reads consecutive segments, at least one. Returns the fields `older`, `current`, `end` and `possibly_unsynced` of a
+/// [`RecoveredLog`].
 fn replay(
     mut chain: VecDeque<OpenSegment>,
-    leftovers: Vec<String>,
-    scope: Scope,
-) -> Result<Option<RecoveredLog>, LogError> {
-    let Some(first) = chain.front().map(|first| first.header) else { return Ok(None) };
-    let mut state = Replay::new(&first, scope);
+    state: &mut Replay,
+) -> Result<(VecDeque<Segment>, Segment, u64, (u64, Bytes)), LogError> {
     let mut older = VecDeque::new();
     // Reuse the buffer: mapping new pages takes as long as reading.
     let mut buffer = BytesMut::new();
-    while let Some(begun) = chain.pop_front() {
-        let OpenSegment { header, name, file } = begun;
+    while let Some(OpenSegment { header, name, file }) = chain.pop_front() {
         state.begin(&header, &name)?;
         let bytes = contents_in(buffer, &name, &*file)?;
         let next = chain.front().map(|next| next.header.first_sequence);
         let end = state.segment(&name, &bytes, &header, next)?;
         let segment = Segment { number: header.number, file, bytes: bytes.len() as u64, mark: header.mark() };
-        if next.is_some() {
-            older.push_back(segment);
-            buffer = bytes.try_into_mut().unwrap_or_default();
-            continue;
+        if next.is_none() {
+            let from = if end == FIRST_FRAME { 0 } else { state.unsynced.front().map_or(end, |(_, offset)| *offset) };
+            return Ok((older, segment, end as u64, (from as u64, bytes.slice(from..end))));
         }
-        if header.number == 1 && end == FIRST_FRAME {
-            // Creating a log is complete once its first frame was written.
-            return Ok(None);
-        }
-        if !state.index.is_complete() {
-            let first = older.front().map_or_else(|| name.clone(), Segment::name);
-            return Err(LogError::corrupt(&first, 0, "entries before this segment are missing"));
-        }
-        let possibly_unsynced =
-            if end == FIRST_FRAME { 0 } else { state.unsynced.front().map_or(end, |(_, offset)| *offset) };
-        let found = RecoveredLog {
-            older,
-            current: segment,
-            salt: header.salt,
-            state,
-            end: end as u64,
-            possibly_unsynced: (possibly_unsynced as u64, bytes.slice(possibly_unsynced..end)),
-            leftovers,
-        };
-        return Ok(Some(found));
+        older.push_back(segment);
+        buffer = bytes.try_into_mut().unwrap_or_default();
     }
-    Ok(None)
+    unreachable!("a log has a segment")
 }
 
 /// State after the frames read so far.
@@ -208,6 +234,10 @@ pub(super) struct Replay {
     pub next: u64,
     /// Sequence number up to which all frames are known to be on disk.
     pub synced: u64,
+    /// Length that this segment is known to have had on disk.
+    synced_bytes: u64,
+    /// The note of this log's end, if there is one.
+    noted: Option<End>,
     /// Frames of this segment that may not be on disk: sequence number and offset.
     unsynced: VecDeque<(u64, usize)>,
     /// File and offset of an incomplete append.
@@ -236,7 +266,7 @@ pub(super) struct BeforeReset {
 }
 
 impl Replay {
-    fn new(first: &SegmentHeader, scope: Scope) -> Replay {
+    fn new(first: &SegmentHeader, scope: Scope, noted: Option<End>) -> Replay {
         Replay {
             index: Index::new(first.start, first.last),
             hard_state: first.hard_state,
@@ -244,6 +274,8 @@ impl Replay {
             newest_epoch: first.epoch,
             next: first.first_sequence,
             synced: first.first_sequence.saturating_sub(1),
+            synced_bytes: 0,
+            noted,
             unsynced: VecDeque::new(),
             torn: None,
             history: (scope == Scope::Files)
@@ -277,37 +309,45 @@ impl Replay {
         let mark = header.mark();
         let mut at = FIRST_FRAME;
         self.synced = self.next.saturating_sub(1);
+        self.synced_bytes = 0;
         self.unsynced.clear();
         while until.is_none_or(|until| self.next < until) {
-            let found = bytes.get(at..).and_then(|rest| format::frame(rest, mark));
-            // The padding was written and synced with the frame.
-            let found = found.filter(|frame| frame.bytes() <= bytes.len() - at);
+            let found = bytes.get(at..).and_then(|rest| format::frame(rest, at, mark));
             let Some(frame) = found.filter(|frame| self.is_next(frame)) else {
-                self.end(name, bytes, at, mark, until)?;
+                if until.is_some() {
+                    return Err(LogError::corrupt(
+                        name,
+                        at,
+                        "this frame is unreadable, although a later segment exists",
+                    ));
+                }
+                self.end(name, bytes, at, header)?;
                 break;
             };
-            let content = format::payload(frame.kind, &bytes.slice_ref(frame.payload));
-            let place =
-                FrameLocation { segment: header.number, offset: at as u64, bytes: FRAME_HEADER + frame.payload.len() };
-            content
+            if self.noted.is_some_and(|noted| noted.sequence == self.next && noted.crc != frame.crc) {
+                return Err(LogError::corrupt(name, at, "another frame was synced here: this is a diverged copy"));
+            }
+            let place = FrameLocation { segment: header.number, offset: at as u64, bytes: frame.bytes };
+            format::payload(frame.kind, &frame.payload)
                 .and_then(|content| self.apply(content, place))
                 .ok_or_else(|| LogError::corrupt(name, at, "this frame contradicts earlier ones"))?;
             self.count(&frame, at);
-            at += frame.bytes();
+            at += frame.bytes;
         }
         Ok(at)
     }
 
-    fn is_next(&self, frame: &Frame<'_>) -> bool {
+    fn is_next(&self, frame: &Frame) -> bool {
         let order = frame.order;
         let in_epoch = order.epoch == self.epoch || (order.epoch > self.epoch && frame.kind == Kind::Opening);
         order.sequence == self.next && in_epoch && order.synced < order.sequence
     }
 
-    fn count(&mut self, frame: &Frame<'_>, at: usize) {
+    fn count(&mut self, frame: &Frame, at: usize) {
         self.epoch = frame.order.epoch;
         self.newest_epoch = self.newest_epoch.max(self.epoch);
         self.synced = self.synced.max(frame.order.synced);
+        self.synced_bytes = self.synced_bytes.max(frame.order.synced_bytes);
         self.unsynced.push_back((frame.order.sequence, at));
         while self.unsynced.front().is_some_and(|(sequence, _)| *sequence <= self.synced) {
             self.unsynced.pop_front();
@@ -315,13 +355,17 @@ impl Replay {
         self.next = self.next.saturating_add(1);
     }
 
-    /// Called if there is no valid frame at `at`. Distinguishes the end of the log from corruption.
-    fn end(&mut self, name: &str, bytes: &[u8], at: usize, mark: Mark, until: Option<u64>) -> Result<(), LogError> {
-        if until.is_some() {
-            return Err(LogError::corrupt(name, at, "this frame is unreadable, although a later segment exists"));
+    /// Called if the last segment has no valid frame at `at`. Distinguishes the end of the log from damage.
+    fn end(&mut self, name: &str, bytes: &[u8], at: usize, header: &SegmentHeader) -> Result<(), LogError> {
+        let (mark, rest) = (header.mark(), bytes.get(at..).unwrap_or_default());
+        if (bytes.len() as u64) < self.synced_bytes {
+            return Err(LogError::corrupt(name, bytes.len(), "the file was cut off here"));
         }
-        let mut torn = bytes.get(at..).is_some_and(|rest| format::begins(rest, mark));
-        for later in frames_from(bytes, at).filter_map(|rest| format::frame(rest, mark)) {
+        if Stamp::new(mark, self.next, self.epoch).is_everywhere(rest, at) {
+            return Err(LogError::corrupt(name, at, "this frame is unreadable, although it was written completely"));
+        }
+        let mut torn = format::begins(rest, at, mark);
+        for later in format::candidates(bytes, at).filter_map(|(at, rest)| format::frame(rest, at, mark)) {
             self.newest_epoch = self.newest_epoch.max(later.order.epoch);
             // Frames of an earlier epoch were discarded before.
             if later.order.sequence > self.next && later.order.epoch >= self.epoch {
@@ -330,6 +374,17 @@ impl Replay {
                 }
                 torn = true;
             }
+        }
+        if let Some(noted) = self.noted.filter(|noted| noted.sequence >= self.next) {
+            return Err(if noted.segment > header.number {
+                LogError::corrupt(&segment_name(noted.segment), 0, "this segment is missing or empty")
+            } else {
+                LogError::corrupt(name, at, "the log ends here, although more was synced: it may be an older copy")
+            });
+        }
+        // The creation of a log is complete only with its first frame.
+        if self.next == 1 {
+            return Err(LogError::corrupt(name, at, "the first frame is unreadable"));
         }
         if torn {
             self.torn = Some((name.to_owned(), at as u64));

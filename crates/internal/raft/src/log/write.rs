@@ -4,8 +4,9 @@ use std::io;
 
 use super::error::is_exhausted;
 use super::files::{exhausted_or_io, segment_name};
-use super::format::{self, ALIGNMENT, FIRST_FRAME, FRAME_HEADER, Kind, Order, PAYLOAD_MAX};
+use super::format::{self, FIRST_FRAME, FRAME_HEADER, Kind, Order, PAYLOAD_MAX, Stamp};
 use super::index::FrameLocation;
+use super::note::{End, Note};
 use super::{Durability, Entry, HardState, Log, LogError, LogPosition};
 use crate::failpoints;
 
@@ -56,6 +57,17 @@ impl Log {
     pub fn sync(&mut self) -> Result<(), LogError> {
         self.check_usable()?;
         self.sync_current()
+    }
+
+    /// Waits until all appends and the note of the log's end are on disk, so that any later loss is noticed. Call this
+    /// before a clean stop.
+    ///
+    /// # Errors
+    /// As [`sync`](Log::sync).
+    pub fn settle(&mut self) -> Result<(), LogError> {
+        self.sync()?;
+        self.note.iter_mut().for_each(Note::sync);
+        Ok(())
     }
 
     /// Frees the memory of the entries up to this index. They are read from disk if they are needed again.
@@ -118,6 +130,10 @@ impl Log {
     /// all changes.
     pub fn prepare(&mut self) -> Result<bool, LogError> {
         self.check_usable()?;
+        if let Some(note) = self.note.as_mut().filter(|note| note.needs_sync()) {
+            note.sync();
+            return Ok(true);
+        }
         let (piece, most) = (self.piece(), self.options.segment_bytes);
         if self.current.bytes < most && self.current.bytes.saturating_sub(self.end) < piece / 2 {
             self.lengthen((self.current.bytes + piece).min(most))?;
@@ -138,7 +154,9 @@ impl Log {
     pub fn is_prepared(&self) -> bool {
         let most = self.options.segment_bytes;
         let has_room = self.current.bytes.saturating_sub(self.end) >= self.piece() / 2;
-        (self.current.bytes >= most || has_room) && (self.end < most / 2 || self.files.has_spare(most))
+        (self.current.bytes >= most || has_room)
+            && (self.end < most / 2 || self.files.has_spare(most))
+            && !self.note.as_ref().is_some_and(Note::needs_sync)
     }
 
     /// Checks the positions of new entries. Returns the index of the first one, or of the next entry if there are none.
@@ -184,21 +202,23 @@ impl Log {
         durability: Durability,
         frame: &mut Vec<u8>,
     ) -> Result<FrameLocation, LogError> {
-        let bytes = frame.len();
         let reserve = if kind == Kind::Entries { RESERVE } else { 0 };
-        self.make_room(bytes.next_multiple_of(ALIGNMENT) as u64 + reserve)?;
-        let order = Order { sequence: self.next, epoch: self.epoch, synced: self.synced };
-        format::seal(frame, kind, order, self.current.mark);
+        self.make_room(format::most_stored_bytes(frame.len()) as u64 + reserve)?;
+        let (sequence, epoch, mark) = (self.next, self.epoch, self.current.mark);
+        let order = Order { sequence, epoch, synced: self.synced, synced_bytes: self.synced_bytes };
+        let crc = format::seal(frame, kind, order, mark);
+        format::stamp(frame, self.end as usize, Stamp::new(mark, sequence, epoch), self.failed_writes);
         let is_durable = durability == Durability::Synced && self.write_through(frame)?;
         if !is_durable && let Err(error) = self.current.file.write(frame, self.end) {
             // Some file systems need space even for blocks that were written before. The next frame takes this place.
             return Err(self.exhausted_or_failed("write", error));
         }
-        let place = FrameLocation { segment: self.current.number, offset: self.end, bytes };
+        let place = FrameLocation { segment: self.current.number, offset: self.end, bytes: frame.len() };
         self.end += frame.len() as u64;
         self.next += 1;
+        self.unnoted = Some(End { salt: self.salt, segment: place.segment, sequence, crc });
         if is_durable {
-            self.synced = self.next - 1;
+            self.mark_synced();
         } else if durability == Durability::Synced {
             self.sync_file()?;
         }
@@ -209,7 +229,7 @@ impl Log {
     /// doesn't support it.
     fn write_through(&mut self, frame: &[u8]) -> Result<bool, LogError> {
         // The file system allocates new blocks when they are synced. Direct writes would do this for each block.
-        if self.synced + 1 != self.next || self.has_new_blocks {
+        if self.synced + 1 != self.next || self.synced_bytes != self.current.bytes {
             return Ok(false);
         }
         failpoints::BEFORE_SYNC.hit();
@@ -245,7 +265,6 @@ impl Log {
     }
 
     fn lengthen(&mut self, bytes: u64) -> Result<(), LogError> {
-        self.has_new_blocks = true;
         self.current.lengthen(bytes).map_err(|e| self.exhausted_or_failed("write", e))
     }
 
@@ -281,9 +300,26 @@ impl Log {
         failpoints::BEFORE_SYNC.hit();
         self.current.file.sync().map_err(|e| self.fail_on_current("sync", e))?;
         failpoints::AFTER_SYNC.hit();
-        self.synced = self.next - 1;
-        self.has_new_blocks = false;
+        self.synced_bytes = self.current.bytes;
+        self.mark_synced();
         Ok(())
+    }
+
+    /// Records that all frames are on disk.
+    fn mark_synced(&mut self) {
+        self.synced = self.next - 1;
+        if let Some(note) = &mut self.note
+            && let Some(end) = self.unnoted.take()
+        {
+            note.write(end);
+        }
+    }
+
+    /// Opens the note of the log's end, and makes it durable. All frames must be synced.
+    pub(super) fn begin_note(&mut self) -> Result<(), LogError> {
+        self.note = Some(Note::open(&*self.files.disk)?);
+        self.mark_synced();
+        self.settle()
     }
 
     /// Returns the segment with the first entry, or the current one if the log is empty.
@@ -305,6 +341,7 @@ impl Log {
     }
 
     fn exhausted_or_failed(&mut self, action: &'static str, error: io::Error) -> LogError {
+        self.failed_writes = self.failed_writes.wrapping_add(1);
         if is_exhausted(&error) { LogError::Exhausted(error) } else { self.fail_on_current(action, error) }
     }
 

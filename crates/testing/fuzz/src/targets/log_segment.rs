@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use stentor_raft::log::{Durability, Entry, EntryKind, HardState, Log, LogError, LogPosition, Options, memory, parse};
+use stentor_raft::log::{
+    Durability, Entry, EntryKind, HardState, Log, LogError, LogPosition, NOTE, Options, Remains, memory, parse,
+};
 
 use crate::{Outcome, Target};
 
@@ -16,6 +18,7 @@ const OPTIONS: Options =
 fn decode(bytes: &[u8]) -> Outcome {
     let as_it_came = opened(bytes);
     let repaired = parse::with_right_checksums(bytes);
+    salvaged(&repaired);
     if repaired == bytes { as_it_came } else { opened(&repaired) }
 }
 
@@ -30,6 +33,7 @@ fn opened(bytes: &[u8]) -> Outcome {
     drop(log);
     log = reopened(&disk);
     assert_eq!(Content::of(&log), found);
+    let before = disk.copy();
     let Some(next) = log.last().index.checked_add(1).filter(|next| *next < u64::MAX) else { return Outcome::Accepted };
     let entry = Entry { position: LogPosition { term: 9, index: next }, data: "new".into(), ..Entry::default() };
     match log.append(None, std::slice::from_ref(&entry), Durability::Synced) {
@@ -39,7 +43,22 @@ fn opened(bytes: &[u8]) -> Outcome {
     drop(log);
     log = reopened(&disk);
     assert_eq!(Content::of(&log).entries.last(), Some(&entry));
+    drop(log);
+    disk.replace_directory(&before);
+    assert!(Log::open(Arc::new(disk), OPTIONS).is_err(), "an older copy of the log is accepted");
     Outcome::Accepted
+}
+
+/// Reads what is left of the log, whether it can be opened or not. The input serves as the note of its end too.
+fn salvaged(bytes: &[u8]) {
+    let disk = memory::Disk::new();
+    disk.put("0000000000000001.log", bytes.to_vec());
+    disk.put(NOTE, bytes.to_vec());
+    let Ok(remains) = Remains::find(&disk, None, LogPosition::default()) else { unreachable!("memory can be read") };
+    for index in 1..=remains.last().index {
+        let first = remains.entries(index).ok().and_then(|entries| Some(entries.first()?.position.index));
+        assert_eq!(first, Some(index), "a remaining entry can't be read");
+    }
 }
 
 fn reopened(disk: &memory::Disk) -> Log {

@@ -77,6 +77,14 @@ impl Disk for StallingDisk {
         self.stall.pass();
         self.disk.sync()
     }
+
+    fn open_note(&self) -> io::Result<Arc<dyn File>> {
+        self.disk.open_note()
+    }
+
+    fn create_note(&self) -> io::Result<Arc<dyn File>> {
+        self.disk.create_note()
+    }
 }
 
 #[derive(Debug)]

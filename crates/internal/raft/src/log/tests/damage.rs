@@ -1,9 +1,11 @@
-//! Corrupts every byte on disk, one at a time.
+//! Damages logs in every way, after each way of stopping.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::super::format::FIRST_FRAME;
-use super::super::{Disk as _, Durability, Log, LogError, LogPosition, Options, memory, parse};
+use super::super::files::segment_name;
+use super::super::format::{FIRST_FRAME, SECTOR};
+use super::super::{Disk as _, Durability, Entry, Log, LogError, LogPosition, NOTE, Options, Remains, memory};
 use super::{ChangeGenerator, Content};
 
 /// Use small segments with few changes each. Preallocated zeros would waste time, because corrupting them has no
@@ -11,9 +13,8 @@ use super::{ChangeGenerator, Content};
 const OPTIONS: Options =
     Options { segment_bytes: 4 << 10, cached_bytes: 0, write_ahead_bytes: 512, keeps_purged: false };
 
-/// Creates a log with some segments. Returns its content with and without the last change, the only one that may not be
-/// synced.
-fn log(seed: u64, last: Durability) -> (memory::Disk, [Content; 2]) {
+/// Creates a log with some segments, as a killed process leaves it. Returns its content too.
+fn log(seed: u64, last: Durability) -> (memory::Disk, Content) {
     let disk = memory::Disk::new();
     let mut log = Log::create(Arc::new(disk.clone()), LogPosition::default(), OPTIONS).unwrap();
     let mut chance = ChangeGenerator::new(seed);
@@ -23,69 +24,301 @@ fn log(seed: u64, last: Durability) -> (memory::Disk, [Content; 2]) {
         change.make(&mut log, Durability::Synced).unwrap();
         content.apply(&change);
         if chance.one_in(8) {
-            drop(log);
-            log = Log::open(Arc::new(disk.clone()), OPTIONS).unwrap().unwrap();
+            log = open(&disk).unwrap();
         }
     }
     log.sync().unwrap();
-    let before = content.clone();
     let change = chance.append(&content, false);
     change.make(&mut log, last).unwrap();
     content.apply(&change);
     assert_eq!(Content::of(&log).unwrap(), content);
-    let opened = Log::open(Arc::new(disk.copy()), OPTIONS).unwrap().unwrap();
-    assert_eq!(Content::of(&opened).unwrap(), content);
-    (disk, [content, before])
+    assert_eq!(Content::of(&open(&disk.copy()).unwrap()).unwrap(), content);
+    (disk, content)
 }
 
-/// Corrupts each byte of each file. Counts how often the log was complete, truncated, and refused.
-fn flip_all(seed: u64, last: Durability) -> [u64; 3] {
-    let (disk, [whole, cut]) = log(seed, last);
-    let mut counts = [0; 3];
-    let mut bits = 0;
-    for name in disk.list().unwrap() {
-        let length = disk.open(&name).unwrap().bytes().unwrap();
-        for offset in 0..length {
-            let damaged = disk.copy();
-            bits = (bits + 1) % 8;
-            assert!(damaged.flip(&name, offset, 1 << bits));
-            let at = match Log::open(Arc::new(damaged), OPTIONS) {
-                Ok(log) => match Content::of(&log.expect("the log was not found")).unwrap() {
-                    found if found == whole => 0,
-                    found if found == cut => 1,
-                    found => panic!("{name} at {offset}: {found:#?}\nin place of {whole:#?}"),
-                },
-                Err(LogError::Corrupt { file, .. }) => {
-                    assert!(disk.list().unwrap().contains(&file));
-                    2
-                }
-                Err(other) => panic!("{name} at {offset}: {other}"),
-            };
-            counts[at] += 1;
+fn entry(term: u64, index: u64) -> Entry {
+    Entry { position: LogPosition { term, index }, data: vec![index as u8; 300].into(), ..Entry::default() }
+}
+
+/// Creates a log of three segments that are all needed. Returns a copy from before each append too.
+fn three_segments(options: Options) -> (memory::Disk, Log, Vec<memory::Disk>) {
+    let disk = memory::Disk::new();
+    let mut log = Log::create(Arc::new(disk.clone()), LogPosition::default(), options).unwrap();
+    let mut copies = Vec::new();
+    while log.current.number < 3 || log.end < 2_000 {
+        copies.push(disk.copy());
+        log.append(None, &[entry(1, log.last().index + 1)], Durability::Synced).unwrap();
+    }
+    (disk, log, copies)
+}
+
+fn files(disk: &memory::Disk) -> BTreeMap<String, Vec<u8>> {
+    let names = disk.list().unwrap().into_iter().chain([NOTE.to_owned()]);
+    names.filter_map(|name| Some((name.clone(), disk.contents(&name)?))).collect()
+}
+
+/// Opens a log. If it is damaged, checks that no file has changed, and returns the name of the damaged one.
+fn open(disk: &memory::Disk) -> Result<Log, String> {
+    let before = files(disk);
+    match Log::open(Arc::new(disk.clone()), OPTIONS) {
+        Ok(log) => Ok(log.expect("the log was not found")),
+        Err(LogError::Corrupt { file, .. }) => {
+            let created = Log::create(Arc::new(disk.clone()), LogPosition::default(), OPTIONS);
+            assert!(matches!(created, Err(LogError::Corrupt { .. })), "{created:?}");
+            assert!(files(disk) == before, "files were changed");
+            Err(file)
+        }
+        Err(other) => panic!("{other}"),
+    }
+}
+
+/// Damages a copy of a log, and checks that it is either refused or complete. Returns true if it is refused.
+fn is_refused(disk: &memory::Disk, whole: &Content, what: &str, damage: impl FnOnce(&memory::Disk) -> bool) -> bool {
+    let damaged = disk.copy();
+    if !damage(&damaged) {
+        return false;
+    }
+    open(&damaged).map(|log| assert!(Content::of(&log).unwrap() == *whole, "{what} goes unnoticed")).is_err()
+}
+
+/// This needs no note, so it holds after a power failure and with --unsafe-no-fsync too.
+#[test]
+fn flipped_bits_are_detected_or_irrelevant() {
+    for (seed, last) in [(1, Durability::Buffered), (2, Durability::Synced), (3, Durability::Synced)] {
+        let (disk, whole) = log(seed, last);
+        assert!(seed == 3 || disk.delete(NOTE));
+        let mut refused = 0;
+        for (name, bytes) in files(&disk) {
+            for offset in 0..bytes.len() as u64 {
+                let flip = |disk: &memory::Disk| disk.flip(&name, offset, 1 << (offset % 7));
+                refused += u64::from(is_refused(&disk, &whole, &format!("a flip in {name} at {offset}"), flip));
+            }
+        }
+        assert!(refused > 1_000, "{refused}");
+    }
+}
+
+#[test]
+fn cut_zeroed_and_deleted_files_are_detected_or_irrelevant() {
+    for seed in 1..=10 {
+        let (disk, whole) = log(seed, Durability::Synced);
+        for (name, bytes) in files(&disk) {
+            is_refused(&disk, &whole, &format!("deleting {name}"), |disk| disk.delete(&name));
+            for at in (0..bytes.len() as u64).step_by(SECTOR / 4) {
+                let what = |verb| format!("{verb} {name} at {at} with seed {seed}");
+                is_refused(&disk, &whole, &what("cutting"), |disk| disk.cut(&name, at));
+                is_refused(&disk, &whole, &what("zeroing"), |disk| disk.zero(&name, at..at + SECTOR as u64));
+                is_refused(&disk, &whole, &what("zeroing the rest of"), |disk| disk.zero(&name, at..u64::MAX));
+            }
         }
     }
-    counts
 }
 
 #[test]
-fn corrupt_bytes_are_detected_or_irrelevant() {
-    for seed in 1..=3 {
-        let counts = flip_all(seed, Durability::Buffered);
-        println!("seed {seed}: {counts:?}");
-        assert!(counts.iter().all(|count| *count > 0), "{counts:?}");
+fn frames_know_the_length_of_their_file() {
+    let (disk, log, _) = three_segments(Options { write_ahead_bytes: 4 << 10, ..OPTIONS });
+    disk.delete(NOTE);
+    for length in (2 * SECTOR as u64..log.current.bytes).step_by(8) {
+        let cut = disk.copy();
+        assert!(cut.cut(&segment_name(3), length));
+        assert_eq!(open(&cut).unwrap_err(), segment_name(3), "{length} bytes");
     }
 }
 
 #[test]
-fn corruption_at_the_end_truncates_the_log() {
-    // An incomplete frame looks the same as the last synced one.
-    let counts = flip_all(4, Durability::Synced);
-    assert!(counts.iter().all(|count| *count > 0), "{counts:?}");
+fn missing_older_and_foreign_segments_are_detected() {
+    let (disk, _, copies) = three_segments(OPTIONS);
+    let (other, ..) = three_segments(OPTIONS);
+    for name in (1..=3).map(segment_name) {
+        let with = |bytes| {
+            let damaged = disk.copy();
+            match bytes {
+                Some(bytes) => damaged.put(&name, bytes),
+                None => drop(damaged.delete(&name)),
+            }
+            open(&damaged).map(drop)
+        };
+        let older = copies.iter().map(|copy| copy.contents(&name));
+        let own = (1..=3).map(|number| disk.contents(&segment_name(number)));
+        for bytes in older.chain(own).chain([other.contents(&name)]).filter(|bytes| *bytes != disk.contents(&name)) {
+            assert_eq!(with(bytes), Err(name.clone()));
+        }
+    }
+    for copy in copies.iter().chain([&memory::Disk::new()]) {
+        let damaged = disk.copy();
+        damaged.replace_directory(copy);
+        open(&damaged).unwrap_err();
+    }
+}
+
+#[test]
+fn a_copy_that_went_another_way_is_detected() {
+    let (disk, ..) = three_segments(OPTIONS);
+    let fork = disk.copy();
+    for (disk, term) in [(&disk, 2), (&fork, 3)] {
+        let mut log = open(disk).unwrap();
+        log.append(None, &[entry(term, log.last().index + 1)], Durability::Synced).unwrap();
+    }
+    disk.replace_directory(&fork);
+    open(&disk).unwrap_err();
+}
+
+#[test]
+fn unknown_segments_are_never_removed() {
+    let (disk, mut log, _) = three_segments(OPTIONS);
+    let (other, mut other_log, _) = three_segments(OPTIONS);
+    log.purge(log.last().index).unwrap();
+    while other_log.current.number < 9 {
+        other_log.append(None, &[entry(1, other_log.last().index + 1)], Durability::Synced).unwrap();
+    }
+    for name in [1, 4, 9].map(segment_name) {
+        let mixed = disk.copy();
+        mixed.put(&name, other.contents(&name).unwrap());
+        assert_eq!(open(&mixed).unwrap_err(), name);
+    }
+    disk.put(&segment_name(1), vec![7; 1_000]);
+    open(&disk).unwrap();
+    assert!(disk.contents(&segment_name(1)).is_some());
+}
+
+#[test]
+fn a_damaged_log_is_never_taken_for_none() {
+    let (disk, _, copies) = three_segments(OPTIONS);
+    let first = segment_name(1);
+    // Any note proves that there was a log.
+    for length in [0, FIRST_FRAME as u64] {
+        let damaged = copies[0].copy();
+        assert!(damaged.cut(&first, length) && damaged.cut(NOTE, 0));
+        open(&damaged).unwrap_err();
+    }
+    // So does anything after the first frame, and any other file.
+    for part in [0..FIRST_FRAME as u64, FIRST_FRAME as u64..FIRST_FRAME as u64 + 64] {
+        let damaged = copies[1].copy();
+        assert!(damaged.delete(NOTE) && damaged.zero(&first, part));
+        open(&damaged).unwrap_err();
+    }
+    disk.clear();
+    disk.put("0000000000000001.spare", Vec::new());
+    open(&disk).unwrap_err();
+}
+
+#[test]
+fn a_useless_note_is_replaced() {
+    let (disk, log, copies) = three_segments(OPTIONS);
+    let (other, ..) = three_segments(OPTIONS);
+    for note in [None, Some(Vec::new()), Some(vec![0; 40]), copies[0].contents(NOTE), other.contents(NOTE)] {
+        let disk = disk.copy();
+        disk.delete(NOTE);
+        note.into_iter().for_each(|note| disk.put(NOTE, note));
+        let mut opened = open(&disk).unwrap();
+        assert_eq!(opened.last(), log.last());
+        let before = disk.copy();
+        opened.append(None, &[entry(1, log.last().index + 1)], Durability::Synced).unwrap();
+        disk.replace_directory(&before);
+        open(&disk).unwrap_err();
+    }
+    // It is the log that is wrong, as the caller sees from its id. The note is still needed.
+    let note = disk.contents(NOTE);
+    disk.replace_directory(&other);
+    assert_ne!(open(&disk).unwrap().id(), log.id());
+    assert_eq!(disk.contents(NOTE), note);
+}
+
+#[test]
+fn the_note_survives_a_power_failure_after_a_clean_stop_or_an_idle_moment() {
+    for is_stopped in [false, true] {
+        let (disk, mut log, _) = three_segments(OPTIONS);
+        while !log.is_prepared() {
+            log.prepare().unwrap();
+        }
+        let end = log.end;
+        log.append(None, &[entry(1, log.last().index + 1)], Durability::Buffered).unwrap();
+        if is_stopped {
+            log.settle().unwrap();
+        }
+        // Loses everything that is not synced.
+        disk.crash(&mut || 0);
+        assert!(if is_stopped { disk.zero(&segment_name(3), end..u64::MAX) } else { disk.delete(&segment_name(3)) });
+        assert_eq!(open(&disk).unwrap_err(), segment_name(3));
+    }
+}
+
+/// Tries each subset of the sectors of an append, over the frames of a recycled segment, and each length of its write.
+#[test]
+fn torn_appends_are_not_damage() {
+    let (disk, mut log, _) = three_segments(OPTIONS);
+    log.purge(log.last().index).unwrap();
+    while log.current.number < 4 {
+        log.append(None, &[entry(1, log.last().index + 1)], Durability::Synced).unwrap();
+    }
+    let (before, last, from, name) = (disk.copy(), log.last(), log.end as usize, segment_name(4));
+    let entries = [1, 2, 3, 4, 5, 6].map(|nth| entry(1, last.index + nth));
+    log.append(None, &entries, Durability::Synced).unwrap();
+    let (old, new, to) = (before.contents(&name).unwrap(), disk.contents(&name).unwrap(), log.end as usize);
+    let last_with = |is_written: &dyn Fn(usize) -> bool| {
+        let torn = before.copy();
+        torn.put(&name, (0..old.len()).map(|at| if is_written(at) { new[at] } else { old[at] }).collect());
+        open(&torn).unwrap().last()
+    };
+    let all = (1 << (to.div_ceil(SECTOR) - from / SECTOR)) - 1;
+    for subset in 0..=all {
+        let found = last_with(&|at| (from..to).contains(&at) && subset >> (at / SECTOR - from / SECTOR) & 1 == 1);
+        assert_eq!(found, if subset == all { log.last() } else { last });
+    }
+    for cut in from..to {
+        assert!([last, log.last()].contains(&last_with(&|at| at < cut)));
+    }
+}
+
+fn remains(disk: &memory::Disk, id: Option<u64>, after: LogPosition) -> Vec<Entry> {
+    let remains = Remains::find(disk, id, after).unwrap();
+    let mut entries = Vec::new();
+    while after.index + (entries.len() as u64) < remains.last().index {
+        entries.extend(remains.entries(after.index + 1 + entries.len() as u64).unwrap());
+    }
+    entries
+}
+
+#[test]
+fn all_entries_of_an_intact_log_remain() {
+    for seed in 1..=100 {
+        let (disk, whole) = log(seed, Durability::Synced);
+        let positions = [whole.start].into_iter().chain(whole.entries.iter().map(|entry| entry.position));
+        for (nth, after) in positions.enumerate() {
+            assert!(remains(&disk, None, after) == whole.entries[nth..], "seed {seed}, after {after:?}");
+        }
+    }
+}
+
+#[test]
+fn entries_remain_up_to_the_first_damage_that_matters() {
+    let (disk, log, _) = three_segments(OPTIONS);
+    let entries = Content::of(&log).unwrap().entries;
+    let (place, _) = log.index.find(12).unwrap();
+    assert!(disk.flip(&segment_name(place.segment), place.offset + 200, 1) && disk.zero(&segment_name(1), 0..512));
+    let after = |index| LogPosition { term: 1, index };
+    assert!(remains(&disk, None, after(3)) == entries[3..11]);
+    assert!(remains(&disk, None, after(11)).is_empty());
+    assert!(remains(&disk, None, after(12)) == entries[12..]);
+    assert_eq!(Remains::find(&disk, None, after(3)).unwrap().newest(), log.last().index);
+    assert!(remains(&disk, Some(log.id() ^ 1), after(3)).is_empty(), "another log");
+    assert!(remains(&disk, None, LogPosition { term: 2, index: 3 }).is_empty(), "entries of an earlier leader");
+}
+
+#[test]
+fn entries_of_different_leaders_are_not_joined_across_damage() {
+    let disk = memory::Disk::new();
+    let mut log = Log::create(Arc::new(disk.clone()), LogPosition::default(), OPTIONS).unwrap();
+    for (term, index) in [(1, 1), (1, 2), (2, 2), (2, 3)] {
+        log.append(None, &[entry(term, index)], Durability::Synced).unwrap();
+    }
+    assert!(disk.flip(&segment_name(1), log.index.find(2).unwrap().0.offset, 1));
+    assert!(remains(&disk, None, LogPosition::default()) == [entry(1, 1), entry(1, 2)]);
 }
 
 #[test]
 fn reads_detect_corruption_of_an_open_log() {
-    let (disk, [whole, _]) = log(5, Durability::Synced);
+    let (disk, whole) = log(5, Durability::Synced);
     let log = Log::open(Arc::new(disk.clone()), OPTIONS).unwrap().unwrap();
     let mut refused = 0;
     for name in disk.list().unwrap() {
@@ -103,46 +336,4 @@ fn reads_detect_corruption_of_an_open_log() {
         }
     }
     assert!(refused > 0);
-}
-
-#[test]
-fn truncated_files_truncate_the_log_or_are_refused() {
-    let disk = memory::Disk::new();
-    let mut log = Log::create(Arc::new(disk.clone()), LogPosition::default(), OPTIONS).unwrap();
-    let mut chance = ChangeGenerator::new(7);
-    let mut states = vec![Content::default()];
-    while log.end < 2_000 {
-        let mut content = states.last().cloned().unwrap();
-        let change = chance.append(&content, false);
-        change.make(&mut log, Durability::Buffered).unwrap();
-        content.apply(&change);
-        states.push(content);
-    }
-    let segment = parse::segments(&disk).remove(0);
-    let mut seen = 0;
-    for length in 0..=segment.len() {
-        match parse::open(&segment[..length], OPTIONS) {
-            Ok((_, Some(log))) => {
-                let found = Content::of(&log).unwrap();
-                let at = states.iter().position(|state| *state == found).unwrap();
-                assert!(at == seen || at == seen + 1, "{length} bytes give change {at} after {seen}");
-                seen = at;
-            }
-            Ok((_, None)) => assert_eq!(seen, 0),
-            Err(LogError::Corrupt { .. }) => assert!(length < FIRST_FRAME, "{length} bytes are refused"),
-            Err(other) => panic!("{other}"),
-        }
-    }
-    assert_eq!(seen, states.len() - 1);
-}
-
-#[test]
-fn missing_segments_are_detected() {
-    let (disk, _) = log(6, Durability::Synced);
-    let names: Vec<_> = disk.list().unwrap().into_iter().filter(|name| name.ends_with(".log")).collect();
-    assert!(names.len() > 1, "{names:?}");
-    let without = disk.copy();
-    without.remove(&names[names.len() - 2]).unwrap();
-    let opened = Log::open(Arc::new(without), OPTIONS);
-    assert!(matches!(opened, Err(LogError::Corrupt { .. })), "{opened:?}");
 }

@@ -82,7 +82,7 @@ impl Change {
 struct ChangeGenerator {
     rng: StdRng,
     term: u64,
-    /// If set, most frames have 96 bytes and some 144. As the frame of an opening has 48, new frames often end exactly
+    /// If set, most frames have 128 bytes and some 192. As the frame of an opening has 64, new frames often end exactly
     /// where discarded ones did.
     aligned: bool,
 }
@@ -138,7 +138,7 @@ impl ChangeGenerator {
     fn change(&mut self, content: &Content) -> (&'static str, Change) {
         if self.aligned && !self.one_in(10) {
             let position = LogPosition { term: self.term, index: content.last().index + 1 };
-            let data = vec![1; if self.one_in(4) { 60 } else { 12 }].into();
+            let data = vec![1; if self.one_in(4) { 92 } else { 28 }].into();
             return ("append", Change::Append(None, vec![Entry { position, data, ..Entry::default() }]));
         }
         match self.below(100) {

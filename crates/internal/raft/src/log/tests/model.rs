@@ -377,21 +377,13 @@ fn memory_agrees_with_the_model() {
     }
 }
 
-/// A file that the log had failed to begin came back after a crash, and hid a later append. This takes so many
-/// coincidences that only one in 50,000 seeds finds it.
-#[test]
-fn an_unfinished_segment_does_not_hide_later_appends() {
-    let disk = memory::Disk::new();
-    Run::new(1_051_107, Arc::new(disk.clone()), Some(disk)).all();
-}
-
 #[test]
 fn file_system_agrees_with_the_model() {
     let first = settings::seed(1);
     for seed in first..first + 6 {
         println!("seed {seed}");
         let directory = tempfile::tempdir().unwrap();
-        let disk = SystemDisk::new(directory.path().join("raft")).unwrap();
+        let disk = SystemDisk::new(directory.path().join("raft"), directory.path()).unwrap();
         Run::new(seed, Arc::new(disk), None).all();
     }
 }

@@ -4,6 +4,8 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
 
 use super::super::{
     Disk as _, Durability, Entry, HardState, Log, LogError, LogPosition, Options, ReadError, Reading, Unavailable,
@@ -201,7 +203,7 @@ fn failed_logs_refuse_changes_until_reopened() {
 fn discarded_frames_never_reappear() {
     // Frames have equal sizes, so an old one starts exactly where a new one ends.
     let (disk, mut log) = created(SMALL);
-    log.append(None, &[entry(1, 1, 100)], Durability::Synced).unwrap();
+    log.append(None, &[entry(1, 1, 4)], Durability::Synced).unwrap();
     let end = log.end;
     log.append(None, &[entry(1, 2, 4)], Durability::Buffered).unwrap();
     log.append(None, &[entry(1, 3, 4)], Durability::Buffered).unwrap();
@@ -214,12 +216,29 @@ fn discarded_frames_never_reappear() {
     let mut log = opened(&disk).unwrap().unwrap();
     assert_eq!(log.last().index, 1);
     // The frame of the opening is shorter. Fill the space up to the third old frame.
-    let filling = (end + 2 * frame - log.end).checked_sub(84).unwrap() as usize;
+    let filling = (end + 2 * frame - log.end).checked_sub(100).unwrap() as usize;
     log.append(None, &[entry(2, 2, filling)], Durability::Synced).unwrap();
     assert_eq!(log.end, end + 2 * frame);
     drop(log);
     let log = opened(&disk).unwrap().unwrap();
     assert_eq!(log.last(), LogPosition { term: 2, index: 2 });
+}
+
+/// The header of the segment is complete although its write has failed, and a crash might bring the file back.
+#[test]
+fn an_unfinished_segment_does_not_hide_later_appends() {
+    for seed in 0..100 {
+        let (disk, mut log) = created(SMALL);
+        log.append(None, &[entry(1, 1, 5_000)], Durability::Synced).unwrap();
+        // Creating the file and filling it with zeros succeed.
+        disk.fail_write(2, io::ErrorKind::StorageFull);
+        let refused = log.append(None, &[entry(1, 2, 5_000)], Durability::Synced);
+        assert!(matches!(refused, Err(LogError::Exhausted(_))), "{refused:?}");
+        log.append(None, &[entry(1, 2, 1)], Durability::Synced).unwrap();
+        let mut rng = StdRng::seed_from_u64(seed);
+        disk.crash(&mut || rng.random());
+        assert_eq!(opened(&disk).unwrap().unwrap().last().index, 2);
+    }
 }
 
 #[test]

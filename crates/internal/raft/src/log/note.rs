@@ -1,0 +1,137 @@
+//! The note of the log's end.
+//!
+//! A log can't tell by itself that its end is missing: zeroed frames look like frames that were never written, and an
+//! older copy is a valid log. So each sync is followed by a write to a small file outside of the log's directory, which
+//! names the last frame. Appends don't wait for that file to reach the disk. After a power failure it may therefore lag,
+//! but it is never ahead.
+//!
+//! | from byte | bytes | field |
+//! |---|---|---|
+//! | 0 | 8 | `STENTEND` |
+//! | 8 | 8 | salt of the log |
+//! | 16 | 8 | number of the segment with the last synced frame |
+//! | 24 | 8 | sequence number of that frame |
+//! | 32 | 4 | checksum of that frame |
+//! | 36 | 4 | CRC32C of the bytes before |
+
+use std::io;
+use std::sync::Arc;
+
+use super::LogError;
+use super::disk::{Disk, File};
+use super::files::exhausted_or_io;
+use super::format::Fields;
+
+/// File name of the note of the log's end. The file belongs to the log: move or remove them together.
+pub const NOTE: &str = "log.end";
+
+const MAGIC: [u8; 8] = *b"STENTEND";
+/// Size of the note in bytes, without and with its checksum.
+const FIELDS: usize = 36;
+const BYTES: usize = FIELDS + 4;
+
+/// A frame that was synced, along with all earlier ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct End {
+    pub salt: u64,
+    pub segment: u64,
+    pub sequence: u64,
+    pub crc: u32,
+}
+
+impl End {
+    fn encode(&self) -> [u8; BYTES] {
+        let mut bytes = [0; BYTES];
+        bytes[..8].copy_from_slice(&MAGIC);
+        for (at, number) in [(8, self.salt), (16, self.segment), (24, self.sequence)] {
+            bytes[at..at + 8].copy_from_slice(&number.to_le_bytes());
+        }
+        bytes[32..FIELDS].copy_from_slice(&self.crc.to_le_bytes());
+        let crc = crc32c::crc32c(&bytes[..FIELDS]);
+        bytes[FIELDS..].copy_from_slice(&crc.to_le_bytes());
+        bytes
+    }
+
+    fn decode(bytes: &[u8; BYTES]) -> Option<End> {
+        let mut fields = Fields(bytes.strip_prefix(&MAGIC)?);
+        let end = End { salt: fields.u64()?, segment: fields.u64()?, sequence: fields.u64()?, crc: fields.u32()? };
+        (end.encode() == *bytes).then_some(end)
+    }
+}
+
+/// What was found in place of the note.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Noted {
+    Missing,
+    /// The file says nothing about the end, but it proves that there was a log.
+    Unreadable,
+    End(End),
+}
+
+impl Noted {
+    pub(super) fn read(disk: &dyn Disk) -> Result<Noted, LogError> {
+        let file = match disk.open_note() {
+            Ok(file) => file,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Noted::Missing),
+            Err(error) => return Err(LogError::io("open", NOTE, error)),
+        };
+        let mut bytes = [0; BYTES];
+        let end = file.read(&mut bytes, 0).ok().and_then(|()| End::decode(&bytes));
+        Ok(end.map_or(Noted::Unreadable, Noted::End))
+    }
+
+    pub(super) fn end(self) -> Option<End> {
+        match self {
+            Noted::End(end) => Some(end),
+            Noted::Missing | Noted::Unreadable => None,
+        }
+    }
+}
+
+/// The note, open for writing. Failures only make it lag, so they are no reason to refuse a change of the log.
+#[derive(Debug)]
+pub(super) struct Note {
+    file: Arc<dyn File>,
+    /// Segments that the note named when it was last written, and when it was last synced.
+    written: u64,
+    synced: u64,
+    is_failing: bool,
+}
+
+impl Note {
+    /// Opens the note, or creates it. The log must be durable by now, since the file proves that it exists.
+    pub(super) fn open(disk: &dyn Disk) -> Result<Note, LogError> {
+        let file = match disk.open_note() {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => disk.create_note(),
+            opened => opened,
+        };
+        let file = file.map_err(|e| exhausted_or_io("open", NOTE, e))?;
+        Ok(Note { file, written: 0, synced: 0, is_failing: false })
+    }
+
+    pub(super) fn write(&mut self, end: End) {
+        self.written = end.segment;
+        let result = self.file.write(&end.encode(), 0);
+        self.report(result);
+    }
+
+    /// Returns whether a power failure could make the note forget a whole segment.
+    pub(super) fn needs_sync(&self) -> bool {
+        self.synced != self.written
+    }
+
+    pub(super) fn sync(&mut self) {
+        self.synced = self.written;
+        let result = self.file.sync();
+        self.report(result);
+    }
+
+    fn report(&mut self, result: io::Result<()>) {
+        if let Err(error) = &result
+            && !self.is_failing
+        {
+            tracing::warn!(name = NOTE, %error, "can't note the end of the log: a loss of its last entries may go unnoticed");
+        }
+        self.is_failing = result.is_err();
+    }
+}

@@ -1,0 +1,136 @@
+//! Reads what is left of a damaged log.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::disk::{Disk, File};
+use super::files::{Name, segment_name};
+use super::format::{self, FIRST_FRAME, Mark, Order, Payload, SECTOR, SegmentHeader};
+use super::index::{FrameLocation, Index};
+use super::note::Noted;
+use super::{Entry, LogError, LogPosition, ReadError};
+
+/// The entries that follow a given position without a gap, in a log that may be damaged. Damage before that position
+/// doesn't matter. Changes no file.
+///
+/// Acknowledged entries and votes may be missing, so a member must never continue with these as if nothing had happened.
+#[derive(Debug)]
+pub struct Remains {
+    segments: BTreeMap<u64, (Arc<dyn File>, Mark)>,
+    after: LogPosition,
+    /// May start before `after`.
+    index: Index,
+    /// The last frame that was read.
+    order: Option<Order>,
+    /// True if frames are missing since the last entry, which may have replaced it.
+    has_gap: bool,
+    newest: u64,
+}
+
+impl Remains {
+    /// Finds the entries after a position in the log with this [id](super::Log::id), and ignores files of other logs.
+    /// Without an id, takes the log that the note of its end names, or else that of the oldest segment.
+    ///
+    /// # Errors
+    /// [`LogError::Io`] if the files can't be listed or opened.
+    pub fn find(disk: &dyn Disk, id: Option<u64>, after: LogPosition) -> Result<Remains, LogError> {
+        let mut files = BTreeMap::new();
+        for name in disk.list().map_err(|e| LogError::io("list", "", e))? {
+            if let Some(Name::Segment(number)) = Name::of(&name) {
+                files.insert(number, disk.open(&name).map_err(|e| LogError::io("open", &name, e))?);
+            }
+        }
+        let mut salt = id.or(Noted::read(disk)?.end().map(|end| end.salt));
+        let index = Index::new(after, after);
+        let mut remains = Remains { segments: BTreeMap::new(), after, index, order: None, has_gap: false, newest: 0 };
+        for (number, file) in files {
+            let bytes = readable(&*file).map_err(|e| LogError::io("read", &segment_name(number), e))?;
+            salt = salt.or_else(|| Some(SegmentHeader::decode(&bytes).ok()?.salt));
+            if let Some(salt) = salt {
+                remains.scan(number, &bytes, Mark::new(salt, number));
+                remains.segments.insert(number, (file, Mark::new(salt, number)));
+            }
+        }
+        // The entries may be from before those that led to the position, and have been replaced by them.
+        let term = |index| remains.index.term(index).ok();
+        let is_other = after.index > remains.index.start().index && term(after.index) != Some(after.term);
+        if is_other || term(after.index + 1).is_none_or(|next| next < after.term) {
+            remains.index.reset(after);
+        }
+        Ok(remains)
+    }
+
+    fn scan(&mut self, segment: u64, bytes: &[u8], mark: Mark) {
+        for (at, rest) in format::candidates(bytes, FIRST_FRAME) {
+            let Some(frame) = format::frame(rest, at, mark) else { continue };
+            let order = frame.order;
+            // Such frames were discarded after a crash.
+            if self.order.is_some_and(|last| order.sequence <= last.sequence || order.epoch < last.epoch) {
+                continue;
+            }
+            self.has_gap |= self.order.is_some_and(|last| order.sequence != last.sequence + 1);
+            self.order = Some(order);
+            let place = FrameLocation { segment, offset: at as u64, bytes: frame.bytes };
+            match format::payload(frame.kind, &frame.payload) {
+                Some(Payload::Entries(_, entries)) => self.add(&entries, place),
+                Some(Payload::Opening | Payload::Purge(_)) => {}
+                Some(Payload::Reset(start, _)) if start.index <= self.after.index => self.index.reset(self.after),
+                Some(Payload::Reset(..)) | None => self.has_gap = true,
+            }
+        }
+    }
+
+    fn add(&mut self, entries: &[Entry], place: FrameLocation) {
+        let Some((first, last)) = entries.first().zip(entries.last()) else { return };
+        let (first, before) = (first.position, first.position.index - 1);
+        self.newest = last.position.index;
+        if before <= self.after.index {
+            self.index.reset(LogPosition { term: 0, index: before });
+        } else if !self.index.term(before).is_ok_and(|term| !self.has_gap || term == first.term) {
+            // Across a gap, only entries of the same leader certainly belong together.
+            self.has_gap = true;
+            return;
+        }
+        self.has_gap = false;
+        self.index.append(entries.iter().map(|entry| entry.position), place);
+    }
+
+    /// Returns the position of the last entry, or the given position if no entry follows it.
+    pub fn last(&self) -> LogPosition {
+        self.index.last()
+    }
+
+    /// Returns the index of the newest readable entry, even if others are missing before it. 0 if there is none.
+    pub fn newest(&self) -> u64 {
+        self.newest
+    }
+
+    /// Returns the entry with index `from`, and the following ones that were appended with it.
+    ///
+    /// # Errors
+    /// [`ReadError`].
+    pub fn entries(&self, from: u64) -> Result<Vec<Entry>, ReadError> {
+        let (place, indexes) = self.index.find(from)?;
+        let name = || segment_name(place.segment);
+        let corrupt = || ReadError::Corrupt { file: name(), offset: place.offset };
+        let (file, mark) = self.segments.get(&place.segment).ok_or_else(corrupt)?;
+        let mut bytes = vec![0; place.bytes];
+        file.read(&mut bytes, place.offset).map_err(|source| ReadError::Io { file: name(), source })?;
+        let mut entries = format::entries_of(&bytes, place.offset as usize, *mark).ok_or_else(corrupt)?;
+        entries.retain(|entry| (from..indexes.end).contains(&entry.position.index));
+        Ok(entries)
+    }
+}
+
+/// Reads a file, with zeros in place of the sectors that the disk can't read.
+fn readable(file: &dyn File) -> std::io::Result<Vec<u8>> {
+    let mut bytes = vec![0; usize::try_from(file.bytes()?).map_err(std::io::Error::other)?];
+    if file.read(&mut bytes, 0).is_err() {
+        for (nth, sector) in bytes.chunks_mut(SECTOR).enumerate() {
+            if file.read(sector, (nth * SECTOR) as u64).is_err() {
+                sector.fill(0);
+            }
+        }
+    }
+    Ok(bytes)
+}
