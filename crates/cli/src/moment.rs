@@ -7,7 +7,7 @@ use jiff::fmt::temporal::Pieces;
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, ZonedDateTime};
 use stentor_client::Revision;
-use stentor_client::history::Moment;
+use stentor_client::history::{Moment, Stamp};
 
 /// Explanation for the help of each command that takes a moment.
 pub(crate) const HELP: &str = "\
@@ -17,6 +17,17 @@ A MOMENT is one of:
   2026-12-24T10:00        in local time, unless it ends with Z or an offset such as +01:00
   1234                    a revision
   now";
+
+/// Says why the revision of a time may be the wrong one.
+pub(crate) const UNRELIABLE: &str = "the revision of that time is uncertain, because the servers' clocks have jumped or \
+disagree, or because the store was restored or promoted since";
+
+/// Warns if a time may stand for another revision than the one that was found.
+pub(crate) fn warn_if_unreliable(found: Stamp) {
+    if !found.is_reliable {
+        eprintln!("Warning: {UNRELIABLE}. Using {}.", crate::print::stamp(found));
+    }
+}
 
 /// Parses the value of a flag; see [`HELP`].
 pub(crate) fn parse(text: &str) -> Result<Moment, String> {

@@ -4,6 +4,7 @@ use std::io::Write as _;
 use std::process::{Command, Stdio};
 
 use serde_json::{Value, json};
+use stentor_harness::network::Proxy;
 use stentor_harness::process::{Run, Server};
 
 use crate::harness::{Tool, etcd_or_skip, read_until, stentor, terminal};
@@ -238,6 +239,76 @@ fn restore_keys_asks_on_a_terminal_and_keeps_changes_made_meanwhile() {
     assert_eq!(restore(None, ""), (5, BROKEN.to_owned()));
     assert_eq!(restore(Some("put /app/tmp theirs"), "y"), (1, BROKEN.replace("\nx\n", "\ntheirs\n")));
     assert_eq!(restore(None, "y"), (0, GOOD.to_owned()));
+}
+
+#[test]
+fn an_interrupted_restore_says_how_to_finish_and_undo_it() {
+    let store = Broken(stentor(&[]));
+    store.ok("put /app/a good");
+    // So large that it needs a transaction of its own.
+    assert_eq!(Tool::ours().run(&store.0.address(), &["put", "/app/b"], &"x".repeat(1_200_000)).code, 0);
+    let good = store.keys();
+    store.ok("put /app/a broken");
+    store.ok("del /app/b");
+    let broken = store.keys();
+    let revision = || store.json("get /app/a")["header"]["revision"].as_i64().unwrap();
+
+    for signal in [Some("-INT"), Some("-TERM"), Some("-KILL"), None] {
+        let (proxy, base) = (Proxy::start(&store.0.address()).unwrap(), revision());
+        let (mut terminal, other_end) = terminal();
+        let mut command = Tool::ours().command(&proxy.endpoint(), &words("restore-keys --prefix /app/ --at 3"));
+        let mut child = command.stdin(other_end()).stdout(other_end()).stderr(other_end()).spawn().unwrap();
+        drop(command);
+        read_until(&terminal, "[y/N] ");
+        proxy.drop_responses(true);
+        writeln!(terminal, "y").unwrap();
+        Tool::ours().start(&store.0.address(), &words(&format!("watch /app/a --rev {}", base + 1))).until("good");
+        match signal {
+            Some(signal) => {
+                assert!(Command::new("kill").args([signal, &child.id().to_string()]).status().unwrap().success())
+            }
+            None => proxy.cut(),
+        }
+        proxy.heal();
+
+        let [finish, undo] =
+            [3, base].map(|at| format!("--endpoints={} restore-keys --at {at} --prefix /app/", proxy.endpoint()));
+        let when = if signal == Some("-KILL") { "is interrupted," } else { "of 2 keys. You can" };
+        read_until(
+            &terminal,
+            &format!("{when} finish it with:\r\n  stentorctl {finish}\r\nor undo it with:\r\n  stentorctl {undo}\r\n"),
+        );
+        assert!(!child.wait().unwrap().success());
+        assert!(store.keys() == "/app/a\ngood\n", "{signal:?}");
+        for (advice, expected) in [(finish, &good), (undo, &broken)] {
+            Tool::ours().ok("", &words(&format!("{advice} --yes")));
+            assert!(store.keys() == *expected, "{signal:?}: {advice}");
+        }
+    }
+}
+
+#[test]
+fn an_uncertain_time_is_read_with_a_warning_but_not_restored() {
+    let mut store = Broken::start();
+    let (backup, restored) = (store.0.path("backup"), store.0.path("restored"));
+    store.ok(&format!("snapshot save {}", backup.display()));
+    let restore = format!("snapshot restore {} --data-dir {}", backup.display(), restored.display());
+    Tool::ours().ok("", &words(&restore));
+    store.0.kill();
+    store.0.set_data_dir(restored);
+    store.0.restart().unwrap();
+    store.ok("put /app/name other");
+
+    for line in ["get /app/db --at 1d", "diff --from 1d"] {
+        let run = store.run(line);
+        assert!(run.code == 0 && run.err.contains("is uncertain"), "{line}: {run:?}");
+    }
+    let refused = store.run("restore-keys --prefix /app/ --at 1d --yes");
+    assert!(refused.code == 128 && store.keys() != BROKEN, "{refused:?}");
+    let advice = refused.err.rsplit_once("  stentorctl ").unwrap().1.trim();
+    assert!(Tool::ours().ok("", &words(advice)).contains("Would restore 1 key."));
+    Tool::ours().ok("", &words(&advice.replace("--dry-run", "--yes")));
+    assert_eq!(store.keys(), BROKEN);
 }
 
 #[test]

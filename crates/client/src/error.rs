@@ -123,6 +123,9 @@ pub enum ErrorKind {
     /// A [moment](crate::history::Moment) is before the history that the server keeps, or is a revision that the store
     /// has not reached. The message says which moments can be read.
     OutsideHistory,
+    /// The revision of a time is not [reliable](crate::history::Stamp::is_reliable), so nothing was changed. Look at
+    /// the history, and choose a revision instead.
+    UnreliableTime,
 }
 
 impl Error {
@@ -396,6 +399,7 @@ impl fmt::Display for ErrorKind {
             ErrorKind::Protocol => "the server's response violates the protocol",
             ErrorKind::Other => "failed",
             ErrorKind::OutsideHistory => "the moment is outside of the kept history",
+            ErrorKind::UnreliableTime => "the revision of that time is uncertain: choose a revision instead",
         };
         f.write_str(text)
     }

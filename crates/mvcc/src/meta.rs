@@ -39,9 +39,15 @@ pub(crate) fn compaction(engine: &(impl Read + ?Sized)) -> Result<Option<Compact
     decode(engine.get(Family::Meta, COMPACTION)?, COMPACTION)
 }
 
-pub(crate) fn encode_progress(revision: Revision, logical_bytes: u64, applied: LogPosition) -> Vec<u8> {
+pub(crate) fn encode_progress(
+    revision: Revision,
+    logical_bytes: u64,
+    applied: LogPosition,
+    latest_unix_ms: u64,
+) -> Vec<u8> {
     let LogPosition { term, index } = applied;
-    Progress { applied_index: index, applied_term: term, revision: revision.get(), logical_bytes }.encode_to_vec()
+    Progress { applied_index: index, applied_term: term, revision: revision.get(), logical_bytes, latest_unix_ms }
+        .encode_to_vec()
 }
 
 pub(crate) fn encode_compaction(revision: Revision, finished: Revision) -> Vec<u8> {

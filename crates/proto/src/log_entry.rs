@@ -104,6 +104,7 @@ pub fn introduced_in(op: &Op) -> Option<u32> {
         | Op::LeaseCheckpoint(_)
         | Op::Alarm(_)
         | Op::Relayed(_)
+        | Op::ClockJump(_)
         | Op::BeginLineage(_) => 1,
         Op::Member(member) => match member.change.as_ref()? {
             Member::Add(_)

@@ -47,7 +47,7 @@ pub(crate) fn measure(
             stream.watchers(&mut |watcher| visit(&watcher.range));
         }
     };
-    let breakdown = usage(&view, prefix, precision, (local.environment.wall_unix_ms)(), watchers)?;
+    let breakdown = usage(&view, prefix, precision, (local.environment.wall_unix_ms)(), view.clock_jumps(), watchers)?;
     Ok(Measurement { revision: view.revision(), breakdown, pause: MIN_PAUSE.max(begun.elapsed() * PAUSE_FACTOR) })
 }
 

@@ -44,6 +44,7 @@ impl Args {
         let range = self.key.as_deref().map_or_else(KeyRange::all, |key| key_or_prefix(bytes(key), self.prefix));
         let history = session.client()?.history();
         let (from, to) = (history.resolve(self.from).await?, history.resolve(self.to).await?);
+        [from, to].into_iter().for_each(moment::warn_if_unreliable);
         let scan = history.diff(range, from, to);
         if printer.format == Format::Json {
             return show(format!("{}\n", diff_json(from, to, &scan.read_all().await?)));

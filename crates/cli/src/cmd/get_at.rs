@@ -5,6 +5,7 @@ use stentor_proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
 
 use super::{client_range, history};
 use crate::failure::Result;
+use crate::moment;
 use crate::print::{Format, pair_message};
 use crate::session::Session;
 
@@ -12,6 +13,7 @@ use crate::session::Session;
 pub(super) async fn read(request: RangeRequest, at: Moment, session: &Session) -> Result<RangeResponse> {
     let past = session.client()?.history();
     let at = past.resolve(at).await?;
+    moment::warn_if_unreliable(at);
     let range = client_range(request.key, request.range_end);
     let header = Some(ResponseHeader { revision: at.revision.get(), ..Default::default() });
     let mut response = RangeResponse { header, ..Default::default() };

@@ -5,9 +5,10 @@ use std::os::unix::ffi::OsStrExt as _;
 use stentor_client::Revision;
 use stentor_client::history::{Moment, RestorePlan};
 
+use super::lease_holder::Interrupts;
 use super::{bytes, key_or_prefix};
 use crate::failure::{Exit, Failure, Result};
-use crate::print::{Format, restore_json, show};
+use crate::print::{Format, restore_json, show, stamp};
 use crate::session::Session;
 use crate::{escape, moment};
 
@@ -39,7 +40,8 @@ const DETAILS: &str = "\
 Shows what it would change, and asks for confirmation. The old values are written as new revisions, so watchers \
 see them, and the restore can be undone. It is a single transaction if the server allows that: by default, up to 128 \
 keys and about 1 MiB. It stops if another client changes one of the keys meanwhile. Keys with a lease belong to \
-running programs, and are skipped.";
+running programs, and are skipped. A time is refused if its revision is uncertain, for example after a clock has \
+jumped.";
 
 const EXAMPLES: &str = "\
 Examples:
@@ -55,7 +57,18 @@ impl Args {
             return Err(Failure::args("`--write-out=json` requires `--yes` or `--dry-run`"));
         }
         let range = key_or_prefix(bytes(&self.key), self.prefix);
-        let mut plan = session.client()?.history().plan_restore(range, self.at).await?;
+        let history = session.client()?.history();
+        let target = history.resolve(self.at).await?;
+        if !target.is_reliable {
+            return Err(Failure::args(format!(
+                "nothing was changed: {}. It may be {}. `history KEY` lists the revisions of a key. Check what a \
+                 revision would restore, and then run that command without `--dry-run`:\n  {}",
+                moment::UNRELIABLE,
+                stamp(target),
+                self.command("--dry-run --values ", target.revision, session),
+            )));
+        }
+        let mut plan = history.plan_restore(range, target).await?;
         if plan.target().revision == Revision::FIRST && !matches!(self.at, Moment::Revision(_)) {
             return Err(Failure::args(
                 "the store was still empty at that time, so all of these keys would be deleted. `history KEY` shows \
@@ -65,7 +78,7 @@ impl Args {
         if !json {
             return self.restore_for_people(plan, session).await;
         }
-        let revision = if self.dry_run { Ok(None) } else { apply(&mut plan).await.map(Some) };
+        let revision = if self.dry_run { Ok(None) } else { self.apply(&mut plan, session).await.map(Some) };
         show(format!("{}\n", restore_json(&plan, *revision.as_ref().unwrap_or(&None))))?;
         revision.map(drop)
     }
@@ -86,39 +99,41 @@ impl Args {
             let deleting = if deleted > 0 { format!(", deleting {deleted}") } else { String::new() };
             confirm(&format!("Restore {keys}{deleting}?")).await?;
         }
-        let undo = self.command(plan.base().revision, session);
-        match apply(&mut plan).await {
-            Ok(revision) => show(format!("Restored {keys} at revision {revision}. To undo this:\n  {undo}\n")),
-            Err(failure) => {
-                let again = self.command(plan.target().revision, session);
-                let done = plan.applied();
-                eprintln!("Stopped after {done} of {keys}. To see what is left, and continue:\n  {again}");
-                eprintln!("To go back to the state before the restore:\n  {undo}");
-                Err(failure)
-            }
-        }
+        let revision = self.apply(&mut plan, session).await?;
+        let undo = self.command("", plan.base().revision, session);
+        show(format!("Restored {keys} at revision {revision}. To undo this:\n  {undo}\n"))
     }
 
-    /// Returns the command line that restores the same keys to a revision.
-    fn command(&self, at: Revision, session: &Session) -> String {
+    /// Applies a plan, and says how to finish or undo it if it stops. It also says so beforehand, since the process may
+    /// be killed.
+    async fn apply(&self, plan: &mut RestorePlan, session: &Session) -> Result<Revision> {
+        let mut interrupts = Interrupts::listen()?;
+        let [finish, undo] = [plan.target(), plan.base()].map(|at| self.command("", at.revision, session));
+        let advice = format!("finish it with:\n  {finish}\nor undo it with:\n  {undo}");
+        if !plan.changes().is_empty() {
+            eprintln!("If the restore is interrupted, {advice}");
+        }
+        let applied = tokio::select! {
+            applied = plan.apply() => applied.map_err(Failure::from),
+            () = interrupts.next() => {
+                Err(Failure::new(Exit::Interrupted, "interrupted; one more transaction may have been applied"))
+            }
+        };
+        if applied.is_err() {
+            eprintln!("Stopped after {} of {}. You can {advice}", plan.applied(), count(plan.changes().len()));
+        }
+        applied
+    }
+
+    /// Returns the command line that restores the same keys to a revision. Each of the `flags` ends with a space.
+    fn command(&self, flags: &str, at: Revision, session: &Session) -> String {
         let mut words = vec!["stentorctl".to_owned()];
         words.extend(session.connection_flags.iter().map(|flag| escape::shell(flag.as_bytes())));
-        words.push(format!("restore-keys --at {at}"));
+        words.push(format!("restore-keys {flags}--at {at}"));
         words.extend(self.prefix.then(|| "--prefix".to_owned()));
         words.extend(self.key.as_bytes().starts_with(b"-").then(|| "--".to_owned()));
         words.push(escape::shell(self.key.as_bytes()));
         words.join(" ")
-    }
-}
-
-/// Applies a plan. Ctrl-C is an error, so that the caller can say how far the restore got.
-async fn apply(plan: &mut RestorePlan) -> Result<Revision> {
-    tokio::select! {
-        applied = plan.apply() => Ok(applied?),
-        stopped = tokio::signal::ctrl_c() => {
-            stopped?;
-            Err(Failure::new(Exit::Interrupted, "interrupted; one more transaction may have been applied"))
-        }
     }
 }
 

@@ -7,6 +7,7 @@ use stentor_proto::mvccpb::{Event, event::EventType};
 
 use super::watcher::Watcher;
 use crate::failure::Result;
+use crate::moment;
 use crate::print::pair_message;
 use crate::session::Session;
 
@@ -14,6 +15,7 @@ use crate::session::Session;
 pub(super) async fn run(watcher: &Watcher, since: Moment, client: &Client, session: &Session) -> Result<()> {
     let replay = client.history().watch(watcher.range.clone(), since);
     let mut replay = if watcher.prev_kv { replay.prev_kv() } else { replay }.await?;
+    moment::warn_if_unreliable(replay.since());
     while let Some(batch) = replay.next().await {
         for (revision, events) in batch?.revisions() {
             let response = WatchResponse {

@@ -16,7 +16,9 @@
 //! }
 //!
 //! // Put it back.
-//! history.plan_restore(app, before).await?.apply().await?;
+//! if before.is_reliable {
+//!     history.plan_restore(app, before).await?.apply().await?;
+//! }
 //! # Ok(())
 //! # }
 //! ```

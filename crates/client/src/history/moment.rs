@@ -7,7 +7,7 @@ use crate::keyspace::{Revision, revision};
 
 /// Point in history. A [`Revision`], a [`SystemTime`] and a [`Stamp`] convert to it.
 ///
-/// Times are those of the servers' clocks, with a precision of one millisecond.
+/// Times are those that the members of the cluster agree on, with a precision of one millisecond.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Moment {
@@ -29,6 +29,9 @@ pub struct Stamp {
     pub revision: Revision,
     /// Its time, or `None` if that is unknown, as for history that was imported from etcd.
     pub time: Option<SystemTime>,
+    /// False if the revision was found by time, and another one may have been the newest then. This happens if the
+    /// servers' clocks have jumped or disagree, and for times before a restore or a promotion.
+    pub is_reliable: bool,
 }
 
 impl Moment {
@@ -66,7 +69,7 @@ impl Stamp {
     /// Converts a field that a response must have.
     pub(super) fn read(stamp: Option<historypb::Stamp>) -> Result<Stamp> {
         let stamp = stamp.ok_or_else(|| Error::with(ErrorKind::Protocol, "the revision of a moment is missing"))?;
-        Ok(Stamp { revision: revision(stamp.revision), time: time(stamp.unix_ms) })
+        Ok(Stamp { revision: revision(stamp.revision), time: time(stamp.unix_ms), is_reliable: !stamp.unreliable })
     }
 }
 

@@ -33,12 +33,16 @@ impl History {
     /// running programs: restoring them would register programs that have ended, or take locks from their owners.
     ///
     /// # Errors
-    /// Returns the errors of [`History`].
+    /// Returns the errors of [`History`], and [`UnreliableTime`](ErrorKind::UnreliableTime) for a time whose revision
+    /// is not [reliable](Stamp::is_reliable). A [`Stamp`] counts as a revision, and is never refused for this reason.
     ///
     /// # Cancel safety
     /// Dropping the future cancels the read, which has no side effects.
     pub async fn plan_restore(&self, range: KeyRange, at: impl Into<Moment>) -> Result<RestorePlan> {
         let target = self.resolve(at).await?;
+        if !target.is_reliable {
+            return Err(Error::new(ErrorKind::UnreliableTime));
+        }
         let base = self.resolve(Moment::Now).await?;
         let (skipped, changes) = self.diff(range, base, target).read_all().await?.into_iter().partition(has_lease);
         let client = self.client.clone();

@@ -21,7 +21,7 @@
 //! }
 //! let view = store.view();
 //! let timeline = Timeline::new(&view);
-//! let before = timeline.revision_at(5_000)?;
+//! let before = timeline.revision_at(5_000, &[])?.revision;
 //! let page = timeline.range(&KeyRange::prefix("/app/"), before, 100)?;
 //! assert_eq!(page.items[0].pair()?.value, "good");
 //! # Ok::<(), Box<dyn std::error::Error>>(())
@@ -34,8 +34,8 @@ mod timeline;
 mod tree;
 mod usage;
 
-pub use archive::{Archive, ArchiveDisk, ArchiveError, MemoryDisk, Retention, Space, Step};
+pub use archive::{Archive, ArchiveDisk, ArchiveError, MemoryDisk, Retention, Space, Step, Unusable};
 pub use error::{Error, pair};
 pub use page::{PAGE_BYTES, Page};
-pub use timeline::{Change, Difference, Stamp, Timeline, TreeEntry};
+pub use timeline::{CLOCK_TOLERANCE_MS, Change, Difference, Resolved, Stamp, Timeline, TreeEntry};
 pub use usage::{Breakdown, Figure, Precision, Usage, usage};

@@ -43,9 +43,13 @@ impl Effect<'_> {
             Op::Compact(_) => Some(Effect::Compacted),
             Op::BeginLineage(_) => Some(Effect::LineageBegun),
             Op::Promotion(_) => Some(Effect::PromotionAdvanced),
-            Op::Put(_) | Op::DeleteRange(_) | Op::Txn(_) | Op::Relayed(_) | Op::LeaseCheckpoint(_) | Op::Alarm(_) => {
-                None
-            }
+            Op::Put(_)
+            | Op::DeleteRange(_)
+            | Op::Txn(_)
+            | Op::Relayed(_)
+            | Op::LeaseCheckpoint(_)
+            | Op::ClockJump(_)
+            | Op::Alarm(_) => None,
         }
     }
 }

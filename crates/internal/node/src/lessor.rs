@@ -23,7 +23,6 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use crate::effects::{Effect, Subscriber};
-use crate::environment::Environment;
 use crate::metrics::Metrics;
 use crate::proposals::{ProposeError, Proposer};
 
@@ -291,7 +290,7 @@ impl Lessor {
     }
 
     /// Revokes leases when they expire, until stopped.
-    pub(crate) async fn run(self: Arc<Self>, proposer: Proposer, environment: Environment, stop: CancellationToken) {
+    pub(crate) async fn run(self: Arc<Self>, proposer: Proposer, stop: CancellationToken) {
         let mut outage = Outage::default();
         loop {
             let next = self.deadlines.lock().next();
@@ -319,7 +318,7 @@ impl Lessor {
                 continue;
             };
             let due = expired.len();
-            let ends = expired.into_iter().map(|id| self.end(id, term, &proposer, &environment));
+            let ends = expired.into_iter().map(|id| self.end(id, term, &proposer));
             let failed: Vec<_> = futures::future::join_all(ends).await.into_iter().filter_map(Result::err).collect();
             // Leases that could not be revoked are due again and are counted later.
             self.metrics.server.lease_expired.inc_by(due.saturating_sub(failed.len()) as u64);
@@ -340,21 +339,13 @@ impl Lessor {
     }
 
     /// Revokes one lease. If this fails, the lease becomes due again.
-    async fn end(
-        &self,
-        id: i64,
-        term: u64,
-        proposer: &Proposer,
-        environment: &Environment,
-    ) -> Result<(), ProposeError> {
+    async fn end(&self, id: i64, term: u64, proposer: &Proposer) -> Result<(), ProposeError> {
         let entry = LogEntry {
-            time_unix_ms: (environment.wall_unix_ms)(),
-            user: String::new(),
             // A new leader extends the lease, so the revocation must not be applied in a later term.
             only_in_term: term,
             by_member: true,
-            records_user: false,
             op: Some(Op::LeaseRevoke(LeaseRevokeRequest { id })),
+            ..LogEntry::default()
         };
         match proposer.propose(entry).await {
             Ok(_) => Ok(()),

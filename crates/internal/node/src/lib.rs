@@ -28,6 +28,7 @@ mod semaphore;
 mod auth;
 
 // The path of a write, and communication with the other members.
+mod clock;
 mod cluster;
 mod effects;
 mod lessor;

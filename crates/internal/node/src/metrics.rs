@@ -8,6 +8,7 @@ mod requests;
 
 use std::ops::Deref;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use prometheus_client::metrics::counter::Counter;
@@ -59,6 +60,7 @@ pub struct Handles {
     /// Durations of requests by kind.
     pub requests: RequestMetrics,
     pub(crate) history: HistoryMetrics,
+    pub(crate) clock_offset_seconds: Gauge<f64, AtomicU64>,
 }
 
 impl Metrics {
@@ -75,6 +77,7 @@ impl Metrics {
             followers: FollowerMetrics::new(registry),
             requests: RequestMetrics::new(registry),
             history: HistoryMetrics::new(registry),
+            clock_offset_seconds: clock_offset(registry),
         }))
     }
 
@@ -236,6 +239,13 @@ impl Default for NetworkMetrics {
             peer_round_trip_time: Family::new_with_constructor(|| Histogram::new(exponential_buckets(0.0001, 2.0, 16))),
         }
     }
+}
+
+fn clock_offset(registry: &mut Registry) -> Gauge<f64, AtomicU64> {
+    let offset = Gauge::default();
+    let help = "Time by which the system clock is ahead of the cluster time; negative if it is behind";
+    Scope::new(registry, "stentor_").add(&offset, "clock_offset_seconds", help);
+    offset
 }
 
 fn server(registry: &mut Registry) -> ServerMetrics {

@@ -275,6 +275,7 @@ impl Peer for PeerService {
             member_id: identity.member_id,
             lineage: Some(lineage::describe(&view, 0)),
             version: view.version(),
+            clocks: Some(self.node.local.clock.report()),
         }))
     }
 

@@ -16,7 +16,7 @@
 //!    - `checkpoints` flushes the store and saves the key index.
 //!    - `leases` revokes expired leases, and `lease-checkpoints` records how much time the others have left.
 //!    - `leadership` reacts to leader changes, and `stalls` lets another member lead if this one can't apply writes.
-//!    - `corruption` compares the members, and `peer-metrics` measures them.
+//!    - `corruption` compares the members, and `peer-metrics` measures them and keeps the cluster time.
 //!    - `publish` begins the lineage of a new cluster, announces this member once, and ends.
 //!    - Tasks that the server adds with [`Running::also`].
 //!
@@ -63,6 +63,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::auth::{KeyError, Passwords, Tokens};
 use crate::checkpoints::{Checkpoints, Schedule};
+use crate::clock::Clock;
 use crate::cluster::{self, Joined};
 use crate::corruption;
 use crate::effects::Signal;
@@ -87,6 +88,9 @@ pub enum StartError {
     /// The store received from another member can't be used.
     #[error("can't use the store received from another member: {0}")]
     Received(#[from] EngineError),
+    /// A later version has written the archive of compacted history.
+    #[error("can't open the compacted history: {0}. To start without it, move `history` out of the data directory")]
+    Archive(#[source] EngineError),
     /// A thread can't be started.
     #[error("can't start a thread: {0}")]
     Thread(#[from] std::io::Error),
@@ -170,6 +174,9 @@ impl Node {
         let log = Arc::new(MeasuredDisk::new(storage.log.clone(), metrics.clone()));
         let (store, log, identity) = open(&Storage { log, ..storage.clone() }, settings, joined, &environment)?;
         cluster::fork_if_needed(&store, &log, identity.member_id, settings, &environment)?;
+        let clock = Arc::new(Clock::new(environment.wall_unix_ms.clone()));
+        let cluster_time = clock.clone();
+        let environment = Environment { wall_unix_ms: Arc::new(move || cluster_time.unix_ms()), ..environment };
         let lessor = Arc::new(Lessor::new(metrics.clone()));
         let time_limit = settings.time_limit();
         let limits =
@@ -183,6 +190,7 @@ impl Node {
             received: storage.received.clone(),
             identity,
             limits,
+            clock: clock.clone(),
             durability: if settings.unsafe_no_fsync { log::Durability::Buffered } else { log::Durability::Synced },
             heartbeat: settings.heartbeat_interval,
             election_timeout: settings.election_timeout,
@@ -213,6 +221,7 @@ impl Node {
             settings: settings.clone(),
             environment,
             metrics,
+            clock,
             raft_status: handle.raft_status.clone(),
             source: OnceLock::new(),
         });
@@ -237,7 +246,9 @@ impl Node {
                 &handle,
             )),
             compactor: Arc::new(Compactor::new(local.clone(), writes.clone(), compacted.clone())),
-            history: Arc::new(History::new(local.clone(), reads.clone(), storage.archive)),
+            history: Arc::new(
+                History::new(local.clone(), reads.clone(), storage.archive).map_err(StartError::Archive)?,
+            ),
             maintenance: Arc::new(Maintenance::new(local.clone())),
             promotion: Arc::new(Promotion {
                 local: local.clone(),
@@ -278,7 +289,7 @@ impl Node {
             flush_seconds: metrics.disk.snap_fsync_duration.clone(),
         };
         let comparing = corruption::run(self.clone(), settings.corruption_checks, stop.clone());
-        let leases = lessor.clone().run(proposer.clone(), environment.clone(), stop.clone());
+        let leases = lessor.clone().run(proposer.clone(), stop.clone());
         let space_alarm = self.compactor.clone().lift_space_alarm(lessor.clone(), stop.clone());
         let leadership = self.leadership.clone().watch_changes(lessor.clone(), stop.clone());
         let mut running = Running {
@@ -303,7 +314,7 @@ impl Node {
             running.also(workers.spawn("archive", self.history.clone().run_archiver(compacted, stop.clone()))?);
         }
         if settings.lease_checkpoints {
-            let checkpoints = lessor.run_checkpoints(proposer.clone(), environment.clone(), stop.clone());
+            let checkpoints = lessor.run_checkpoints(proposer.clone(), stop.clone());
             running.also(Workers::Tasks.spawn("lease-checkpoints", checkpoints)?);
         }
         Ok(running)

@@ -93,6 +93,7 @@ impl Alarms {
                 | Op::LeaseCheckpoint(_)
                 | Op::Promotion(_)
                 | Op::BeginLineage(_)
+                | Op::ClockJump(_)
         );
         if is_raised(AlarmKind::Corrupt) && !is_allowed {
             return Some(EtcdError::Corrupt);

@@ -29,7 +29,8 @@ pub(crate) fn evaluate(group: &mut Group<'_>, entry: &LogEntry, is_awaited: bool
     if let Some(refusal) = crate::relayed::refuse(group, op) {
         return Ok(Err(refusal));
     }
-    group.begin(entry.time_unix_ms, is_awaited);
+    // Entries can overtake each other, and the clocks of their proposers differ a little.
+    group.begin(entry.time_unix_ms.max(group.latest_unix_ms), is_awaited);
     if entry.records_user {
         group.set_user(&entry.user);
     }
@@ -53,6 +54,7 @@ fn run(group: &mut Group<'_>, op: &Op) -> Result<Answer, Error> {
         Op::Member(change) => crate::member::change(group, change),
         Op::Auth(change) => crate::auth::change(group, change),
         Op::Relayed(relayed) => crate::relayed::apply(group, relayed),
+        Op::ClockJump(jump) => Ok(crate::clock::jump(group, *jump)),
         Op::Promotion(step) => crate::promotion::apply(group, step),
         Op::BeginLineage(begin) => crate::lineage::apply(group, begin),
     }

@@ -41,6 +41,7 @@ mod alarm;
 mod answer;
 mod apply;
 pub mod auth;
+mod clock;
 mod identity;
 mod lease;
 mod lineage;

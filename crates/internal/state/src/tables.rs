@@ -6,10 +6,10 @@ use bytes::Bytes;
 use prost::Message as _;
 use stentor_mvcc::engine::{Engine, EngineError, Family, Read};
 use stentor_mvcc::{Error, Extension, LeaseId};
-use stentor_proto::storagepb::{ForkRecord, LineageRecord, PromotionRecord};
+use stentor_proto::storagepb::{ClockJumps, ForkRecord, LineageRecord, PromotionRecord};
 
 use crate::alarm::Alarms;
-use crate::{Auth, Leases, Members, alarm, auth, lease, lineage, member, promotion, relayed, version};
+use crate::{Auth, Leases, Members, alarm, auth, clock, lease, lineage, member, promotion, relayed, version};
 
 /// Leases, alarms, members, users and roles. Each row is a record in [`Family::Meta`].
 ///
@@ -20,6 +20,7 @@ pub struct Tables {
     pub(crate) alarms: Alarms,
     pub(crate) members: Arc<Members>,
     pub(crate) auth: Arc<Auth>,
+    pub(crate) clock: Arc<ClockJumps>,
     /// The keys are copies of those of another cluster, which has their leases.
     pub(crate) is_relay: bool,
     pub(crate) promotion: PromotionRecord,
@@ -39,6 +40,7 @@ impl Tables {
         let members = members.into_iter().flatten();
         let relay = self.is_relay.then(|| (relayed::KEY.to_vec(), Vec::new()));
         let tables = self.leases.records().chain(self.alarms.records()).chain(members).chain(self.auth.records());
+        let clock = (!self.clock.jumps.is_empty()).then(|| (clock::KEY.to_vec(), self.clock.encode_to_vec()));
         // Like the members, a promotion belongs to one cluster.
         let promotion = (with_members && self.promotion != PromotionRecord::default())
             .then(|| (promotion::KEY.to_vec(), self.promotion.encode_to_vec()));
@@ -47,7 +49,7 @@ impl Tables {
         // Backups have the version too, since their records may need it.
         let version =
             (self.version != version::FIRST).then(|| (version::KEY.to_vec(), self.version.to_be_bytes().to_vec()));
-        tables.chain(relay).chain(promotion).chain(lineage).chain(version).collect()
+        tables.chain(clock).chain(relay).chain(promotion).chain(lineage).chain(version).collect()
     }
 }
 
@@ -59,6 +61,7 @@ impl Extension for Tables {
             alarms: alarm::load(engine)?,
             members: Arc::new(member::members(engine)?),
             auth: Arc::new(auth::load(engine)?),
+            clock: Arc::new(clock::load(engine)?),
             is_relay: relayed::load(engine)?,
             promotion: promotion::load(engine)?,
             lineage: lineage::lineage(engine)?,

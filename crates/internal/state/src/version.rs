@@ -7,7 +7,7 @@ use stentor_mvcc::Error;
 use stentor_mvcc::engine::{Engine, Family};
 
 use crate::tables::Group;
-use crate::{alarm, auth, identity, lease, lineage, member, promotion, relayed};
+use crate::{alarm, auth, clock, identity, lease, lineage, member, promotion, relayed};
 
 /// The highest cluster version that this program supports.
 pub const SUPPORTED: u32 = 1;
@@ -22,9 +22,14 @@ pub(crate) const KEY: &[u8] = b"version";
 pub(crate) fn introduced_in(key: &[u8]) -> Option<u32> {
     let is_row = |prefixes: &[&[u8]]| prefixes.iter().any(|prefix| key.starts_with(prefix));
     match key {
-        KEY | identity::KEY | lineage::KEY | lineage::FORK_KEY | relayed::KEY | promotion::KEY | auth::STATE_KEY => {
-            Some(1)
-        }
+        KEY
+        | clock::KEY
+        | identity::KEY
+        | lineage::KEY
+        | lineage::FORK_KEY
+        | relayed::KEY
+        | promotion::KEY
+        | auth::STATE_KEY => Some(1),
         _ if is_row(&[lease::PREFIX, alarm::PREFIX, member::PREFIX, member::REMOVED_PREFIX]) => Some(1),
         _ if is_row(&[auth::USER_PREFIX, auth::ROLE_PREFIX]) => Some(1),
         _ => None,

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use stentor_mvcc::Published;
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::AlarmRequest;
+use stentor_proto::storagepb::ClockJump;
 
 use crate::auth::{Auth, Caller, Request};
 use crate::{Alarm, LEASE_BYTES, Leases, Members, Tables};
@@ -62,6 +63,11 @@ impl View {
     /// Returns the users, roles and permissions.
     pub fn auth(&self) -> &Auth {
         &self.tables().auth
+    }
+
+    /// Returns the most recent jumps of the cluster time, oldest first.
+    pub fn clock_jumps(&self) -> &[ClockJump] {
+        &self.tables().clock.jumps
     }
 
     /// Returns whether the keys are copies of those of another cluster. Only that cluster can change them.

@@ -27,6 +27,7 @@ pub(crate) struct State {
     /// Size in bytes of records kept only for watches from the compacted revision. The next compaction removes them.
     pub(crate) retained_bytes: u64,
     pub(crate) applied: LogPosition,
+    pub(crate) latest_unix_ms: u64,
     /// Keeps records alive that readers may need and the next compaction may delete.
     pub(crate) epoch: Arc<Epoch>,
 }

@@ -54,6 +54,12 @@ impl View {
         self.state.applied
     }
 
+    /// Returns the time of the newest change in milliseconds since the Unix epoch, unless a group has
+    /// [set another one](crate::Group::latest_unix_ms) since. It is 0 if there is neither.
+    pub fn latest_unix_ms(&self) -> u64 {
+        self.state.latest_unix_ms
+    }
+
     /// Returns the size in bytes of all keys and values in history, including older revisions.
     pub fn logical_bytes(&self) -> u64 {
         self.state.logical_bytes

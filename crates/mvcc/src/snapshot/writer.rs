@@ -32,7 +32,8 @@ impl<W: Write> SnapshotWriter<W> {
     pub fn new(out: W, header: &SnapshotHeader, records: Vec<(Vec<u8>, Vec<u8>)>) -> io::Result<SnapshotWriter<W>> {
         let revision = |number| Revision::new(number).ok_or_else(|| invalid("the header has a negative revision"));
         let mut meta = records;
-        let progress = meta::encode_progress(revision(header.revision)?, header.logical_bytes, LogPosition::default());
+        let progress =
+            meta::encode_progress(revision(header.revision)?, header.logical_bytes, LogPosition::default(), 0);
         meta.push((meta::PROGRESS.to_vec(), progress));
         if header.compacted_revision >= 0 {
             let compaction = meta::encode_compaction(revision(header.compacted_revision)?, Revision::ZERO);

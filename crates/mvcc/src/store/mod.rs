@@ -301,6 +301,7 @@ impl<E: Extension> Store<E> {
             logical_bytes,
             retained_bytes: base.retained_bytes,
             applied,
+            latest_unix_ms: group.latest_unix_ms,
             epoch,
         };
         self.publish(state, extension);
@@ -470,7 +471,7 @@ fn batch_of<E>(group: &mut Group<'_, E>, base: &State) -> Batch {
         let compaction = meta::encode_compaction(compacted, base.compaction_finished);
         batch.put(Family::Meta, meta::COMPACTION, compaction);
     }
-    let progress = meta::encode_progress(group.revision, group.logical_bytes, group.applied);
+    let progress = meta::encode_progress(group.revision, group.logical_bytes, group.applied, group.latest_unix_ms);
     batch.put(Family::Meta, meta::PROGRESS, progress);
     batch
 }

@@ -69,6 +69,7 @@ pub(crate) fn load<E: Extension>(
         logical_bytes,
         retained_bytes: 0,
         applied,
+        latest_unix_ms: progress.map_or(0, |progress| progress.latest_unix_ms),
         epoch: Arc::new(Epoch),
         engine,
         cache: Arc::new(RecordCache::new(cache_bytes / 2)),

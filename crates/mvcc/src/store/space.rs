@@ -38,7 +38,11 @@ impl<E: Extension> Store<E> {
         let logical_bytes = base.logical_bytes.saturating_sub(freed_bytes);
         // The reserved records are deleted first, since a pass starts where the previous one ended.
         let retained_bytes = base.retained_bytes.saturating_sub(freed_bytes);
-        batch.put(Family::Meta, meta::PROGRESS, meta::encode_progress(base.revision, logical_bytes, base.applied));
+        batch.put(
+            Family::Meta,
+            meta::PROGRESS,
+            meta::encode_progress(base.revision, logical_bytes, base.applied, base.latest_unix_ms),
+        );
         if let Err(error) = base.engine.write(batch, Durability::Buffered) {
             return Err(writer.fail(error, Durability::Buffered));
         }

@@ -40,6 +40,9 @@ pub struct Group<'a, E = ()> {
     pub extension: E,
     /// Position of the last log entry in the group. It is stored in the same batch; see [`View::applied`].
     pub applied: LogPosition,
+    /// Time of the newest change, in milliseconds since the Unix epoch. Each change sets it, and it is stored in the
+    /// same batch; see [`View::latest_unix_ms`].
+    pub latest_unix_ms: u64,
     base: &'a Arc<State>,
     pub(crate) index: KeyIndex,
     pub(crate) attachments: Attachments,
@@ -76,6 +79,7 @@ impl<E: Extension> Group<'_, E> {
         Group {
             extension,
             applied: base.applied,
+            latest_unix_ms: base.latest_unix_ms,
             base,
             index,
             attachments: base.attachments.clone(),
@@ -400,6 +404,7 @@ impl<E: Extension> Group<'_, E> {
     fn add(&mut self, mut record: Record) {
         record.user.clone_from(&self.user);
         self.logical_bytes += record.logical_bytes();
+        self.latest_unix_ms = record.time_unix_ms;
         self.records.push(record);
         self.changes += 1;
         self.seen = None;

@@ -15,7 +15,7 @@ pub mod moment {
         /// the newest revision at this time
         #[prost(uint64, tag = "2")]
         UnixMs(u64),
-        /// the newest revision so many milliseconds ago, by the server's clock
+        /// the newest revision so many milliseconds ago, by the cluster time
         #[prost(uint64, tag = "3")]
         AgoMs(u64),
     }
@@ -27,6 +27,10 @@ pub struct Stamp {
     pub revision: i64,
     #[prost(uint64, tag = "2")]
     pub unix_ms: u64,
+    /// The moment was a time, and another revision may have been the newest one then, for example because a clock was
+    /// wrong. Don't change data on this basis before someone has checked the revision.
+    #[prost(bool, tag = "3")]
+    pub unreliable: bool,
 }
 /// Change of a key.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -66,7 +70,7 @@ pub struct ResolveResponse {
     /// oldest revision that etcd's methods can read and watch; 0 if the store was never compacted
     #[prost(int64, tag = "5")]
     pub compact_revision: i64,
-    /// the server's clock
+    /// the cluster time
     #[prost(uint64, tag = "6")]
     pub now_unix_ms: u64,
 }

@@ -73,6 +73,20 @@ pub struct MembersResponse {
     /// cluster version
     #[prost(uint32, tag = "6")]
     pub version: u32,
+    #[prost(message, optional, tag = "18")]
+    pub clocks: ::core::option::Option<Clocks>,
+}
+/// Clocks of a member, in milliseconds since 1970.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Clocks {
+    #[prost(uint64, tag = "1")]
+    pub system_unix_ms: u64,
+    /// missing until the member has learned it
+    #[prost(uint64, optional, tag = "2")]
+    pub cluster_unix_ms: ::core::option::Option<u64>,
+    /// the system clocks of the voters don't confirm the cluster time
+    #[prost(bool, tag = "3")]
+    pub doubtful: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RenewLeaseRequest {

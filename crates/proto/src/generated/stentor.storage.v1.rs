@@ -3,7 +3,7 @@
 /// needs, such as the time or new ids, was chosen by the proposer and is part of the entry.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LogEntry {
-    /// wall clock of the proposer in milliseconds since 1970
+    /// cluster time at the proposer, in milliseconds since 1970
     #[prost(uint64, tag = "1")]
     pub time_unix_ms: u64,
     /// the calling user; empty without authentication
@@ -20,7 +20,7 @@ pub struct LogEntry {
     pub records_user: bool,
     #[prost(
         oneof = "log_entry::Op",
-        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22"
+        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 28"
     )]
     pub op: ::core::option::Option<log_entry::Op>,
 }
@@ -58,6 +58,8 @@ pub mod log_entry {
         Promotion(super::PromotionStep),
         #[prost(message, tag = "22")]
         BeginLineage(super::BeginLineage),
+        #[prost(message, tag = "28")]
+        ClockJump(super::ClockJump),
     }
 }
 /// Begins a lineage. It has no effect if the store has one already, unless it is a fork.
@@ -99,6 +101,24 @@ pub struct ForkRecord {
     /// writes may have been lost, so revisions must be bumped
     #[prost(bool, tag = "2")]
     pub needs_bump: bool,
+}
+/// The cluster time was set forward or back. Between two jumps, the times of revisions never decrease.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ClockJump {
+    /// time before and after the jump, in milliseconds since 1970; the former is 0 if earlier jumps were forgotten
+    #[prost(uint64, tag = "1")]
+    pub from_unix_ms: u64,
+    #[prost(uint64, tag = "2")]
+    pub to_unix_ms: u64,
+    /// last revision before the jump; set when it is applied
+    #[prost(int64, tag = "3")]
+    pub revision: i64,
+}
+/// The most recent jumps of the cluster time, oldest first.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ClockJumps {
+    #[prost(message, repeated, tag = "1")]
+    pub jumps: ::prost::alloc::vec::Vec<ClockJump>,
 }
 /// Changes made by another cluster, which this one copies. They keep their revisions. From the first such entry on, the
 /// store is a relay and refuses other changes of keys and leases.
@@ -406,6 +426,9 @@ pub struct Progress {
     /// size of all keys and values in history
     #[prost(uint64, tag = "4")]
     pub logical_bytes: u64,
+    /// time of the newest change, in milliseconds since 1970
+    #[prost(uint64, tag = "18")]
+    pub latest_unix_ms: u64,
 }
 /// Compacted revision, and the progress of reclaiming its space.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -503,4 +526,22 @@ pub struct ArchiveState {
     /// size of all keys and values in the archive
     #[prost(uint64, tag = "8")]
     pub bytes: u64,
+}
+/// How long the changes of a store have existed, counting only the time in which its archive was open.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ArchiveAges {
+    /// oldest first
+    #[prost(message, repeated, tag = "1")]
+    pub marks: ::prost::alloc::vec::Vec<archive_ages::Mark>,
+}
+/// Nested message and enum types in `ArchiveAges`.
+pub mod archive_ages {
+    /// All changes up to the revision are at least this old.
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Mark {
+        #[prost(int64, tag = "1")]
+        pub revision: i64,
+        #[prost(uint64, tag = "2")]
+        pub age_ms: u64,
+    }
 }

@@ -16,6 +16,9 @@ const HISTORY: &str = "history";
 /// Name of the archive while it is being deleted, so that a part of it is never opened.
 const REMOVED: &str = "history.removed";
 
+/// Name of the directory with the archives that were set aside, which are numbered from 1.
+const SET_ASIDE: &str = "history.aside";
+
 /// Free space in bytes that the archive leaves to the log and the store.
 const RESERVED_BYTES: u64 = 512 << 20;
 
@@ -47,12 +50,33 @@ impl ArchiveDisk for HistoryDir {
         Ok(Arc::new(RocksDbEngine::open(self.data_dir.join(HISTORY), &options)?))
     }
 
+    fn exists(&self) -> bool {
+        // If that is unknown, opening it will tell why.
+        self.data_dir.join(HISTORY).try_exists().unwrap_or(true)
+    }
+
+    fn set_aside(&self) -> Result<(), EngineError> {
+        let directory = self.data_dir.join(SET_ASIDE);
+        let failed = |error| EngineError::from_io(&format!("move {HISTORY} to {}", directory.display()), &error);
+        fs::create_dir_all(&directory).map_err(failed)?;
+        let mut number = 1_u64;
+        while directory.join(number.to_string()).try_exists().map_err(failed)? {
+            number += 1;
+        }
+        fs::rename(self.data_dir.join(HISTORY), directory.join(number.to_string())).map_err(failed)
+    }
+
+    fn remove_set_aside(&self) -> Result<(), EngineError> {
+        let path = self.data_dir.join(SET_ASIDE);
+        if unless_missing(fs::remove_dir_all(&path))? {
+            info!(path = %path.display(), "removed the compacted history that was set aside");
+        }
+        Ok(())
+    }
+
     fn remove(&self) -> Result<(), EngineError> {
         self.finish_removing()?;
-        let path = self.data_dir.join(HISTORY);
-        if unless_missing(fs::rename(&path, self.data_dir.join(REMOVED)))? {
-            info!(path = %path.display(), "removing compacted history");
-        }
+        unless_missing(fs::rename(self.data_dir.join(HISTORY), self.data_dir.join(REMOVED)))?;
         self.finish_removing()
     }
 
@@ -80,39 +104,75 @@ fn unless_missing(result: io::Result<()>) -> Result<bool, EngineError> {
 mod tests {
     use std::time::Duration;
 
-    use stentor_history::{Archive, Retention, Step};
+    use stentor_history::{Archive, Retention, Step, Unusable};
     use stentor_mvcc::Store;
     use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
     use stentor_proto::etcdserverpb::PutRequest;
 
     use super::*;
 
-    #[test]
-    fn expired_values_are_erased_from_the_files() {
-        const SECRET: &[u8] = b"7fQ2-secret-kZp9xW4";
-        const HOUR_MS: u64 = 3_600_000;
-        let directory = tempfile::tempdir().unwrap();
+    const SECRET: &[u8] = b"7fQ2-secret-kZp9xW4";
+    const HOUR: Duration = Duration::from_secs(3_600);
+
+    fn open(store: &Store, directory: &Path) -> Result<Archive, EngineError> {
+        Archive::new(store, Arc::new(HistoryDir::of(directory)), Retention { age: HOUR, quota_bytes: u64::MAX })
+    }
+
+    fn settle(archive: &Archive, store: &Store, now: Duration) {
+        while !matches!(archive.step(store, 1, now).unwrap(), Step::Idle { .. }) {}
+    }
+
+    /// Returns a store whose closed archive contains the secret.
+    fn with_secret(directory: &Path) -> Store {
         let store = Store::open(MemoryEngine::open(&Disk::new()).unwrap(), Default::default()).unwrap();
-        let retention = Retention { age: Duration::from_millis(HOUR_MS), quota_bytes: u64::MAX };
-        let archive = Archive::new(&store, 1, Arc::new(HistoryDir::of(directory.path())), retention);
-        let run_after = |hours: u64| {
-            while !matches!(archive.step(&store, store.now() + hours * HOUR_MS).unwrap(), Step::Idle { .. }) {}
-        };
-        let has_secret = || {
-            let files = fs::read_dir(directory.path().join(HISTORY)).unwrap();
-            let mut contents = files.filter_map(|file| fs::read(file.unwrap().path()).ok());
-            contents.any(|content| content.windows(SECRET.len()).any(|bytes| bytes == SECRET))
-        };
-        run_after(0);
+        let archive = open(&store, directory).unwrap();
+        settle(&archive, &store, Duration::ZERO);
         for value in [SECRET, b"replaced", b"again"] {
             store.put(PutRequest { key: "k".into(), value: value.into(), ..Default::default() }).unwrap();
         }
         store.compact(store.view().revision()).unwrap();
-        run_after(0);
-        assert!(has_secret());
-        run_after(2);
+        settle(&archive, &store, HOUR / 10);
+        store
+    }
+
+    fn has_secret(archive: &Path) -> bool {
+        let mut contents = fs::read_dir(archive).unwrap().filter_map(|file| fs::read(file.unwrap().path()).ok());
+        contents.any(|content| content.windows(SECRET.len()).any(|bytes| bytes == SECRET))
+    }
+
+    #[test]
+    fn expired_values_are_erased_from_the_files() {
+        let directory = tempfile::tempdir().unwrap();
+        let store = with_secret(directory.path());
+        assert!(has_secret(&directory.path().join(HISTORY)));
+        let archive = open(&store, directory.path()).unwrap();
+        settle(&archive, &store, Duration::ZERO);
+        settle(&archive, &store, 2 * HOUR);
         // RocksDB deletes obsolete files in the background, and finishes that when it is closed.
         drop(archive);
-        assert!(!has_secret());
+        assert!(!has_secret(&directory.path().join(HISTORY)));
+    }
+
+    #[test]
+    fn no_error_of_opening_deletes_the_archive() {
+        let directory = tempfile::tempdir().unwrap();
+        let (store, path) = (with_secret(directory.path()), directory.path().join(HISTORY));
+        let other_process = HistoryDir::of(directory.path()).open().unwrap();
+        assert!(open(&store, directory.path()).unwrap().step(&store, 1, Duration::ZERO).is_err());
+        drop(other_process);
+
+        let format = fs::read_to_string(path.join("FORMAT")).unwrap();
+        fs::write(path.join("FORMAT"), format.replace(|c: char| c.is_ascii_digit(), "99")).unwrap();
+        assert!(matches!(open(&store, directory.path()), Err(EngineError::TooNew { .. })));
+        assert!(has_secret(&path));
+
+        // The second archive doesn't replace the first one.
+        for _ in 0..2 {
+            fs::write(path.join("FORMAT"), "damaged").unwrap();
+            let archive = open(&store, directory.path()).unwrap();
+            assert_eq!(archive.step(&store, 1, Duration::ZERO).unwrap(), Step::SetAside(Unusable::Damaged));
+            settle(&archive, &store, Duration::ZERO);
+        }
+        assert!(has_secret(&directory.path().join(SET_ASIDE).join("1")) && !has_secret(&path));
     }
 }

@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message;
-use stentor_history::{Error, PAGE_BYTES, Stamp, Timeline, TreeEntry};
+use stentor_history::{Error, PAGE_BYTES, Resolved, Stamp, Timeline, TreeEntry};
 use stentor_mvcc::{ChangeId, Record};
 use stentor_node::{History, Local, Reads, store_status};
 use stentor_proto::etcdserverpb::ResponseHeader;
 use stentor_proto::historypb::{self as pb, history_server, moment};
 use stentor_proto::mvccpb::KeyValue;
 use stentor_proto::{EtcdError, KeyRange, Revision};
-use stentor_state::auth;
+use stentor_state::{View, auth};
 use tonic::{Request, Response, Status};
 
 use super::caller;
@@ -39,6 +39,8 @@ pub(crate) trait HistoryRequest: Send + 'static {
 
 /// Context in which a request is answered.
 pub(crate) struct Call<'a> {
+    history: &'a History,
+    view: &'a View,
     timeline: &'a Timeline<'a>,
     header: Option<ResponseHeader>,
     compacted: Revision,
@@ -97,7 +99,10 @@ impl HistoryService {
         let read = move |_: &_| {
             let (header, compacted) = (Some(local.header(view.revision())), view.compacted().unwrap_or_default());
             let now_unix_ms = (local.environment.wall_unix_ms)();
-            history.with_timeline(&view, |timeline| request.read(&Call { timeline, header, compacted, now_unix_ms }))
+            let (history, view) = (&*history, &view);
+            history.with_timeline(view, |timeline| {
+                request.read(&Call { history, view, timeline, header, compacted, now_unix_ms })
+            })
         };
         let message = self.reads.admission().run(RESERVED_BYTES, read).await?.map_err(status)?;
         share.shrink_to(message.encoded_len() as u64);
@@ -127,17 +132,20 @@ pub(super) fn status(error: Error) -> Status {
 }
 
 impl Call<'_> {
-    fn resolve(&self, moment: Option<pb::Moment>) -> Result<Stamp, Error> {
-        let revision = match moment.and_then(|moment| moment.at) {
-            None => self.timeline.newest(),
+    fn resolve(&self, moment: Option<pb::Moment>) -> Result<(Revision, Option<pb::Stamp>), Error> {
+        let exactly = |revision| Resolved { revision, is_reliable: true };
+        let at_time = |unix_ms| self.history.revision_at(self.view, self.timeline, unix_ms);
+        let Resolved { revision, is_reliable } = match moment.and_then(|moment| moment.at) {
+            None => exactly(self.timeline.newest()),
             Some(moment::At::Revision(revision)) => match Revision::new(revision) {
-                Some(revision) if revision > Revision::ZERO => revision,
+                Some(revision) if revision > Revision::ZERO => exactly(revision),
                 _ => return Err(Error::TooOld { oldest: self.timeline.oldest()? }),
             },
-            Some(moment::At::UnixMs(unix_ms)) => self.timeline.revision_at(unix_ms)?,
-            Some(moment::At::AgoMs(ago_ms)) => self.timeline.revision_at(self.now_unix_ms.saturating_sub(ago_ms))?,
+            Some(moment::At::UnixMs(unix_ms)) => at_time(unix_ms)?,
+            Some(moment::At::AgoMs(ago_ms)) => at_time(self.now_unix_ms.saturating_sub(ago_ms))?,
         };
-        self.timeline.stamp(revision)
+        let found = stamp(self.timeline.stamp(revision)?);
+        Ok((revision, found.map(|found| pb::Stamp { unreliable: !is_reliable, ..found })))
     }
 }
 
@@ -151,9 +159,9 @@ impl HistoryRequest for pb::ResolveRequest {
     fn read(&self, call: &Call<'_>) -> Result<pb::ResolveResponse, Error> {
         Ok(pb::ResolveResponse {
             header: call.header,
-            at: stamp(call.resolve(self.at)?),
+            at: call.resolve(self.at)?.1,
             oldest: stamp(call.timeline.oldest()?),
-            newest: stamp(call.resolve(None)?),
+            newest: call.resolve(None)?.1,
             compact_revision: call.compacted.get(),
             now_unix_ms: call.now_unix_ms,
         })
@@ -188,11 +196,11 @@ impl HistoryRequest for pb::RangeAtRequest {
     }
 
     fn read(&self, call: &Call<'_>) -> Result<pb::RangeAtResponse, Error> {
-        let at = call.resolve(self.at)?;
-        let page = call.timeline.range(&range(&self.key, &self.range_end), at.revision, limit(self.limit))?;
+        let (revision, at) = call.resolve(self.at)?;
+        let page = call.timeline.range(&range(&self.key, &self.range_end), revision, limit(self.limit))?;
         Ok(pb::RangeAtResponse {
             header: call.header,
-            at: stamp(at),
+            at,
             versions: versions(&page.items, self.keys_only)?,
             next_key: page.next.unwrap_or_default(),
         })
@@ -207,16 +215,16 @@ impl HistoryRequest for pb::DiffRequest {
     }
 
     fn read(&self, call: &Call<'_>) -> Result<pb::DiffResponse, Error> {
-        let (from, to) = (call.resolve(self.from)?, call.resolve(self.to)?);
+        let ((first, from), (second, to)) = (call.resolve(self.from)?, call.resolve(self.to)?);
         let keys = range(&self.key, &self.range_end);
-        let page = call.timeline.diff(&keys, from.revision, to.revision, limit(self.limit))?;
+        let page = call.timeline.diff(&keys, first, second, limit(self.limit))?;
         let side = |record: &Option<Record>| record.as_ref().map(|record| version(record, self.keys_only)).transpose();
         let differences =
             page.items.iter().map(|d| Ok(pb::Difference { before: side(&d.before)?, after: side(&d.after)? }));
         Ok(pb::DiffResponse {
             header: call.header,
-            from: stamp(from),
-            to: stamp(to),
+            from,
+            to,
             differences: differences.collect::<Result<_, Error>>()?,
             next_key: page.next.unwrap_or_default(),
         })
@@ -257,11 +265,11 @@ impl HistoryRequest for pb::BrowseRequest {
     }
 
     fn read(&self, call: &Call<'_>) -> Result<pb::BrowseResponse, Error> {
-        let at = call.resolve(self.at)?;
-        let page = call.timeline.browse(&self.prefix, &self.start_key, at.revision, limit(self.limit))?;
+        let (revision, at) = call.resolve(self.at)?;
+        let page = call.timeline.browse(&self.prefix, &self.start_key, revision, limit(self.limit))?;
         Ok(pb::BrowseResponse {
             header: call.header,
-            at: stamp(at),
+            at,
             entries: page.items.into_iter().map(tree_entry).collect(),
             next_key: page.next.unwrap_or_default(),
         })
@@ -277,7 +285,7 @@ fn limit(requested: u32) -> usize {
 }
 
 fn stamp(stamp: Stamp) -> Option<pb::Stamp> {
-    Some(pb::Stamp { revision: stamp.revision.get(), unix_ms: stamp.unix_ms })
+    Some(pb::Stamp { revision: stamp.revision.get(), unix_ms: stamp.unix_ms, unreliable: false })
 }
 
 fn versions(records: &[Record], keys_only: bool) -> Result<Vec<pb::Version>, Error> {

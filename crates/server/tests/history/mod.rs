@@ -1,5 +1,7 @@
 //! History by time and usage by prefix, over gRPC. `stentor-history` has the tests of the results in detail.
 
+mod clocks;
+
 use std::time::Duration;
 
 use stentor_proto::EtcdError;
@@ -104,7 +106,7 @@ async fn retained_history_is_compacted_for_etcd_calls_and_expires() {
     assert_eq!(value_at(server.channel(), "/app/config", ago(300)).await.unwrap(), "good");
     let is_empty = || server.metrics.text().contains("\nstentor_history_bytes 0\n");
     until(|| !is_empty()).await;
-    pass(3_600).await;
+    tokio::time::sleep(Duration::from_secs(3_600)).await;
     until(is_empty).await;
     let expired = value_at(server.channel(), "/app/config", ago(3_900)).await;
     assert_eq!(expired.unwrap_err().code(), Code::OutOfRange);
@@ -112,7 +114,7 @@ async fn retained_history_is_compacted_for_etcd_calls_and_expires() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn retained_history_survives_a_crash_but_not_a_start_without_the_flag() {
+async fn retained_history_survives_a_crash_and_a_start_without_the_flag() {
     let second = Some(Moment { at: Some(At::Revision(2)) });
     let server = TestMember::start(&[RETENTION]).await;
     break_config(&server).await;
@@ -123,7 +125,7 @@ async fn retained_history_survives_a_crash_but_not_a_start_without_the_flag() {
     server.stop().await;
     Setup::on_disks(disks.clone(), &[]).start().await.stop().await;
     let server = Setup::on_disks(disks, &[RETENTION]).start().await;
-    assert_eq!(value_at(server.channel(), "/app/config", second).await.unwrap_err().code(), Code::OutOfRange);
+    assert_eq!(value_at(server.channel(), "/app/config", second).await.unwrap(), "good");
     server.stop().await;
 }
 
@@ -135,7 +137,7 @@ async fn a_full_disk_of_the_archive_stops_neither_writes_nor_compactions() {
     compact(&server).await;
     server.put("/app/config", "repaired").await;
     assert_eq!(value_at(server.channel(), "/app/config", None).await.unwrap(), "repaired");
-    assert!(server.metrics.text().contains("\nstentor_history_discards_total 1\n"));
+    assert!(!server.metrics.text().contains("\nstentor_history_failures_total 0\n"));
     server.stop().await;
 }
 

@@ -1,7 +1,7 @@
 //! Expiry of leases.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -124,8 +124,8 @@ async fn expiring_leases_do_not_block_puts() {
 /// The system clock is set forwards and backwards.
 #[tokio::test(start_paused = true)]
 async fn lease_expiry_ignores_the_wall_clock() {
-    const DAY_MS: u64 = 24 * 60 * 60 * 1000;
-    let ahead = Arc::new(AtomicU64::new(DAY_MS));
+    const DAY_MS: i64 = 24 * 60 * 60 * 1000;
+    let ahead = Arc::new(AtomicI64::new(DAY_MS));
     let server = Setup::new(&[]).with_clock_offset(ahead.clone()).start().await;
     let (begun, id) = (Instant::now(), server.grant(7, 10).await);
     sleep_until(begun + Duration::from_secs(4)).await;

@@ -65,7 +65,11 @@ fn version(version: &Version) -> Json {
 }
 
 fn stamp(stamp: Stamp) -> Json {
-    Object::default().with("revision", Json::Int(stamp.revision.get())).with_some("unix_ms", unix_ms(stamp.time)).into()
+    Object::default()
+        .with("revision", Json::Int(stamp.revision.get()))
+        .with_some("unix_ms", unix_ms(stamp.time))
+        .with_some("unreliable", Json::Bool(!stamp.is_reliable))
+        .into()
 }
 
 fn unix_ms(time: Option<SystemTime>) -> Json {

@@ -38,7 +38,8 @@ export class Store {
   async resolve(at, signal) {
     const response = await this.#gateway.call("history/resolve", { at }, signal);
     const [oldest, newest] = [toStamp(response.oldest), toStamp(response.newest)];
-    return { at: toStamp(response.at), oldest, newest, nowMs: Number(response.now_unix_ms) };
+    const isReliable = !response.at?.unreliable;
+    return { at: toStamp(response.at), isReliable, oldest, newest, nowMs: Number(response.now_unix_ms) };
   }
 
   /** Returns versions of a key, newest first, from the revision `upTo` or from the newest one. */

@@ -5,7 +5,7 @@ import { dateTime, duration, moment } from "../lib/format.js";
 import { html, useRef, useState } from "../preact.js";
 import { PrefixInput } from "../widgets/controls.js";
 import { Icon } from "../widgets/icon.js";
-import { Empty, Problem } from "../widgets/notice.js";
+import { Empty, Notice, Problem } from "../widgets/notice.js";
 import { KeyPane } from "./key-pane.js";
 import { Tree } from "./tree.js";
 import { WriteDialog } from "./write-dialog.js";
@@ -66,13 +66,16 @@ function TimeSlider({ history: { oldest, newest, nowMs }, at }) {
   const [draft, setDraft] = useDraft(at, goTo, 100);
   const stamp = useLoad(async (signal) => at && (await store.resolve({ revision: at }, signal)).at, [at]).data;
   const [error, setError] = useState(null);
+  const [uncertain, setUncertain] = useState(null);
 
   async function goToTime(event) {
     event.preventDefault();
     const unixMs = new Date(event.target.elements.time.value).getTime();
     try {
       // The input has seconds, and means the end of the second.
-      goTo((await store.resolve({ unix_ms: Math.max(unixMs + 999, 1) })).at.revision);
+      const found = await store.resolve({ unix_ms: Math.max(unixMs + 999, 1) });
+      goTo(found.at.revision);
+      setUncertain(found.isReliable ? null : found.at.revision);
       setError(null);
     } catch (error) {
       setError(error);
@@ -100,6 +103,14 @@ function TimeSlider({ history: { oldest, newest, nowMs }, at }) {
         <button type="button" class=${at ? "primary" : ""} disabled=${!at} onClick=${() => goTo(null)}>Now</button>
       </form>
     </section>
+    ${
+      at &&
+      at === uncertain &&
+      html`<${Notice} tone="warning">
+        Another revision may have been the newest at that time, because the servers' clocks have jumped or disagree, or
+        because the store was restored or promoted since.
+      <//>`
+    }
     <${Problem} error=${error} />
   `;
 }

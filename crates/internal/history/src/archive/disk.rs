@@ -26,6 +26,21 @@ pub trait ArchiveDisk: Send + Sync {
     /// Returns an error if the engine can't be opened.
     fn open(&self) -> Result<Arc<dyn Engine>, EngineError>;
 
+    /// Returns whether there is an engine.
+    fn exists(&self) -> bool;
+
+    /// Moves the engine, which is closed, to a new place from which it is never opened.
+    ///
+    /// # Errors
+    /// Returns an error if it is still in its place.
+    fn set_aside(&self) -> Result<(), EngineError>;
+
+    /// Removes all engines that were set aside. Must work on a full disk.
+    ///
+    /// # Errors
+    /// Returns an error if some of them remain.
+    fn remove_set_aside(&self) -> Result<(), EngineError>;
+
     /// Removes the engine, which is closed, if there is one. Must work on a full disk.
     ///
     /// # Errors
@@ -43,6 +58,8 @@ pub struct MemoryDisk(Arc<Mutex<Memory>>);
 #[derive(Default)]
 struct Memory {
     disk: Disk,
+    exists: bool,
+    set_aside: usize,
     space: Space,
 }
 
@@ -50,6 +67,11 @@ impl MemoryDisk {
     /// Returns the simulated disk of the current engine, to inject faults.
     pub fn disk(&self) -> Disk {
         self.0.lock().disk.clone()
+    }
+
+    /// Returns the number of engines that were set aside, and not removed since.
+    pub fn count_set_aside(&self) -> usize {
+        self.0.lock().set_aside
     }
 
     /// Sets the free space that the disk reports.
@@ -60,11 +82,27 @@ impl MemoryDisk {
 
 impl ArchiveDisk for MemoryDisk {
     fn open(&self) -> Result<Arc<dyn Engine>, EngineError> {
+        self.0.lock().exists = true;
         Ok(Arc::new(MemoryEngine::open(&self.disk())?))
     }
 
+    fn exists(&self) -> bool {
+        self.0.lock().exists
+    }
+
+    fn set_aside(&self) -> Result<(), EngineError> {
+        self.0.lock().set_aside += 1;
+        self.remove()
+    }
+
+    fn remove_set_aside(&self) -> Result<(), EngineError> {
+        self.0.lock().set_aside = 0;
+        Ok(())
+    }
+
     fn remove(&self) -> Result<(), EngineError> {
-        self.0.lock().disk = Disk::new();
+        let mut memory = self.0.lock();
+        (memory.disk, memory.exists) = (Disk::new(), false);
         Ok(())
     }
 

@@ -5,6 +5,7 @@
 //! | history | id of a change | its record, as in the store |
 //! | meta | `k`, the escaped key, two zeros, the inverted id of a change | 1 for a deletion, otherwise 0 |
 //! | meta | `archive` | [`ArchiveState`] |
+//! | meta | `ages` | [`ArchiveAges`] |
 //!
 //! The entries with `k` are the index. They sort by key, and the changes of a key from newest to oldest. A zero in a key
 //! is escaped as `00 ff`, so that the changes of `a` come before those of `a\0`.
@@ -14,13 +15,14 @@ use prost::Message as _;
 use stentor_mvcc::engine::{Batch, Entry, Family, Read};
 use stentor_mvcc::key_index::KeyChange;
 use stentor_mvcc::{ChangeId, Error, Record};
-use stentor_proto::storagepb::ArchiveState;
+use stentor_proto::storagepb::{ArchiveAges, ArchiveState};
 use stentor_proto::{KeyRange, RangeEnd, Revision};
 
 use crate::Stamp;
 use crate::error::unreadable;
 
 const STATE: &[u8] = b"archive";
+const AGES: &[u8] = b"ages";
 const INDEX: u8 = b'k';
 const TERMINATOR: [u8; 2] = [0, 0];
 const ID_BYTES: usize = 12;
@@ -55,6 +57,11 @@ impl State {
     }
 }
 
+/// Returns the ages of the changes.
+pub(super) fn ages(engine: &(impl Read + ?Sized)) -> Result<ArchiveAges, Error> {
+    ArchiveAges::decode(engine.get(Family::Meta, AGES)?.unwrap_or_default()).map_err(|_| malformed(AGES))
+}
+
 /// Changes of an archive that are written atomically, with the state after them.
 pub(super) struct Update {
     batch: Batch,
@@ -78,6 +85,10 @@ impl Update {
         self.state.bytes = self.state.bytes.saturating_sub(stored_bytes(&record.encode(), &entry));
         self.batch.delete(Family::History, record.id.to_bytes().to_vec());
         self.batch.delete(Family::Meta, entry);
+    }
+
+    pub(super) fn set_ages(&mut self, ages: &ArchiveAges) {
+        self.batch.put(Family::Meta, AGES, ages.encode_to_vec());
     }
 
     /// Returns the size of the batch so far, in bytes.

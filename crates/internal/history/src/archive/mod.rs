@@ -4,18 +4,22 @@
 //! range of changes, and for each of them the pair that it has replaced. So it knows all states of a key that has
 //! changed in that range. For any other key, the store still has the right pair.
 //!
-//! Lock order: `Archive::writer`, then `Archive::engine`, or the locks of the store.
+//! An archive that can't be used is set aside. Only age, the quota and a nearly full disk remove anything.
+//!
+//! Lock order: `Archive::work`, then `Archive::engine`, or the locks of the store.
 
+mod ages;
 mod disk;
 pub(crate) mod format;
 mod writer;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
-use stentor_mvcc::engine::{Durability, Engine, EngineError};
+use stentor_mvcc::engine::{Durability, Engine, EngineError, Family};
 use stentor_mvcc::{Extension, Store, View};
 use stentor_proto::Revision;
 
@@ -26,10 +30,13 @@ use writer::Writer;
 use crate::timeline::oldest_in_store;
 use crate::{Error, Stamp, Timeline};
 
+/// Time for which an archive that fails still holds the store's history, so that a short failure leaves no gap.
+const GRACE_PERIOD: Duration = Duration::from_secs(60);
+
 /// Limits of an archive. The oldest changes are removed when either one is exceeded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Retention {
-    /// Maximum age of a change.
+    /// Maximum age of a change. Only the time in which the archive is open counts.
     pub age: Duration,
     /// Maximum size of the archive before compression, in bytes.
     pub quota_bytes: u64,
@@ -40,8 +47,10 @@ pub struct Retention {
 pub enum Step {
     /// Some changes were copied or removed, and there may be more.
     Worked,
-    /// The archive was emptied, because the store doesn't continue it. This happens if the store was replaced.
-    Restarted,
+    /// The archive can't be used, and was set aside. The next step starts an empty one.
+    SetAside(Unusable),
+    /// The disk was nearly full, so the archive was removed.
+    Removed,
     /// There is nothing to do until the next compaction, or until a change gets too old.
     Idle {
         /// Oldest revision that can be read.
@@ -51,58 +60,109 @@ pub enum Step {
     },
 }
 
-/// Reason why an archive was discarded. A later [`Archive::step`] starts an empty one.
+/// Reason why an archive was set aside.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Unusable {
+    /// Some of its data can't be read.
+    #[error("it is damaged")]
+    Damaged,
+    /// It was written with another id.
+    #[error("it belongs to another store or lineage")]
+    Foreign,
+    /// The store no longer has the changes that follow it.
+    #[error("the store was compacted beyond its end")]
+    Gap,
+}
+
+/// Reason why an archive is closed for now. It keeps its content, and a later [`Archive::step`] opens it again.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ArchiveError {
     /// The store needs the space.
     #[error("the disk is nearly full: free some space")]
     ShortOfSpace,
-    /// The engine of the archive has failed.
+    /// The archive can't be read or written.
     #[error(transparent)]
-    Engine(#[from] EngineError),
-    /// A record of the archive or the store can't be read.
+    Archive(#[from] stentor_mvcc::Error),
+    /// The store can't be read.
     #[error(transparent)]
-    Store(#[from] stentor_mvcc::Error),
+    Store(stentor_mvcc::Error),
+}
+
+impl From<EngineError> for ArchiveError {
+    fn from(error: EngineError) -> ArchiveError {
+        ArchiveError::Archive(error.into())
+    }
 }
 
 /// The compacted history of a store.
 ///
 /// Call [`Archive::step`] from a background thread. Writes never wait for the archive. Reclaiming the space of a
-/// compaction does, but an archive that fails is discarded and holds nothing back.
+/// compaction does, but not for long if the archive fails.
 pub struct Archive {
     disk: Arc<dyn ArchiveDisk>,
-    store_id: u64,
     retention: Retention,
-    /// Readers hold this lock, since the engine must be closed before it is removed.
+    /// Readers hold this lock, since the engine must be closed before it is moved.
     engine: RwLock<Option<Arc<dyn Engine>>>,
-    writer: Mutex<Option<Writer>>,
+    /// True if a reader has found damage.
+    is_damaged: AtomicBool,
+    work: Mutex<Work>,
+}
+
+/// What one step leaves for the next.
+#[derive(Default)]
+struct Work {
+    writer: Option<Writer>,
+    failing_since: Option<Duration>,
+    /// When an archive was last set aside, unless all of them were removed since.
+    set_aside_at: Option<Duration>,
 }
 
 impl Archive {
-    /// Creates the archive of a store, and holds its history. Call this before space is reclaimed. The first step opens
-    /// the disk, and keeps its content if it was written with the same `store_id`.
+    /// Creates the archive of a store, and holds its history. Call this before space is reclaimed.
+    ///
+    /// # Errors
+    /// Returns [`EngineError::TooNew`] if a later version has written the disk. Running without that archive would
+    /// leave a gap after it. All other errors are left to the first step.
     pub fn new<E: Extension>(
         store: &Store<E>,
-        store_id: u64,
         disk: Arc<dyn ArchiveDisk>,
         retention: Retention,
-    ) -> Archive {
+    ) -> Result<Archive, EngineError> {
+        if disk.exists()
+            && let Err(error @ EngineError::TooNew { .. }) = disk.open()
+        {
+            return Err(error);
+        }
         store.hold_history(Revision::ZERO);
-        Archive { disk, store_id, retention, engine: RwLock::default(), writer: Mutex::default() }
+        // An earlier process may have set some aside.
+        let work = Mutex::new(Work { set_aside_at: Some(Duration::ZERO), ..Work::default() });
+        Ok(Archive { disk, retention, engine: RwLock::default(), is_damaged: AtomicBool::new(false), work })
     }
 
     /// Copies some compacted changes, or removes some old ones. Call it until it returns [`Step::Idle`]: after each
-    /// compaction, and about once a minute.
+    /// compaction, and every few seconds. An archive is only continued with the `store_id` that it was begun with.
+    /// `now` is the time since the archive was created, by a monotonic clock.
     ///
     /// # Errors
-    /// Returns an [`ArchiveError`] after discarding the archive. The store's history is then no longer held.
-    pub fn step<E: Extension>(&self, store: &Store<E>, now_unix_ms: u64) -> Result<Step, ArchiveError> {
-        let mut writer = self.writer.lock();
-        let step = self.try_step(&mut writer, store, now_unix_ms);
-        if step.is_err() {
+    /// Returns an [`ArchiveError`] after closing the archive. If space is short, or steps have failed for a minute, the
+    /// store's history is no longer held.
+    pub fn step<E: Extension>(&self, store: &Store<E>, store_id: u64, now: Duration) -> Result<Step, ArchiveError> {
+        let work = &mut *self.work.lock();
+        let step = match self.try_step(work, store, store_id, now) {
+            Err(ArchiveError::Archive(error)) if error.is_damage() => self.set_aside(work, Unusable::Damaged, now),
+            step => step,
+        };
+        let Err(error) = &step else {
+            work.failing_since = None;
+            return step;
+        };
+        self.close(work);
+        let needs_space = matches!(
+            error,
+            ArchiveError::ShortOfSpace | ArchiveError::Archive(stentor_mvcc::Error::Engine(EngineError::Full(_)))
+        );
+        if needs_space || now.saturating_sub(*work.failing_since.get_or_insert(now)) >= GRACE_PERIOD {
             store.hold_history(Revision::MAX);
-            // The first error is the one to report. If files remain, they are discarded once the store has a gap to them.
-            let _ = self.discard(&mut writer);
         }
         step
     }
@@ -110,45 +170,78 @@ impl Archive {
     /// Returns the first revision that is not completely in the archive, or `None` if the archive is not open. Blocks
     /// during a step.
     pub fn end(&self) -> Option<Revision> {
-        self.writer.lock().as_ref().map(|writer| writer.state().end.revision)
+        self.work.lock().writer.as_ref().map(|writer| writer.state().end.revision)
     }
 
     /// Reads the history of a view. It includes the archive if its [end](Archive::end) has reached the view's
-    /// compacted revision.
+    /// compacted revision. If the archive turns out to be damaged, `read` is called again without it.
     ///
     /// # Errors
     /// Returns the error of `read`, or an error if the archive can't be read.
-    pub fn read<T>(&self, view: &View, read: impl FnOnce(&Timeline<'_>) -> Result<T, Error>) -> Result<T, Error> {
+    pub fn read<T>(&self, view: &View, mut read: impl FnMut(&Timeline<'_>) -> Result<T, Error>) -> Result<T, Error> {
         let engine = self.engine.read();
         let Some(engine) = &*engine else { return read(&Timeline::new(view)) };
         let snapshot = engine.view();
-        read(&Timeline::with_archive(view, &*snapshot)?)
+        let is_damage = |result: &Result<T, Error>| matches!(result, Err(Error::Store(error)) if error.is_damage());
+        let result = Timeline::with_archive(view, &*snapshot).and_then(|timeline| read(&timeline));
+        if !is_damage(&result) {
+            return result;
+        }
+        let result = read(&Timeline::new(view));
+        self.is_damaged.fetch_or(!is_damage(&result), Ordering::Relaxed);
+        result
     }
 
     fn try_step<E: Extension>(
         &self,
-        open: &mut Option<Writer>,
+        work: &mut Work,
         store: &Store<E>,
-        now_unix_ms: u64,
+        store_id: u64,
+        now: Duration,
     ) -> Result<Step, ArchiveError> {
         let space = self.disk.space();
-        if space == Space::Exhausted {
-            return Err(ArchiveError::ShortOfSpace);
-        }
-        let Some(writer) = open else {
-            *open = Some(self.open(store, now_unix_ms)?);
+        // After the retention, all changes in them have expired.
+        let is_due = |since| space == Space::Exhausted || now.saturating_sub(since) > self.retention.age;
+        if work.set_aside_at.take_if(|since| is_due(*since)).is_some() {
+            self.disk.remove_set_aside()?;
             return Ok(Step::Worked);
-        };
-        let view = store.view();
-        if writer.state().store_id != self.store_id || view.compaction_finished() > writer.state().end.revision {
-            self.discard(open)?;
-            return Ok(Step::Restarted);
         }
-        let has_worked = writer.step(&view, self.retention, space, now_unix_ms)?;
+        if space == Space::Exhausted {
+            if !self.disk.exists() {
+                return Err(ArchiveError::ShortOfSpace);
+            }
+            self.close(work);
+            self.disk.remove()?;
+            return Ok(Step::Removed);
+        }
+        let was_open = work.writer.is_some();
+        let writer = match &mut work.writer {
+            Some(writer) => writer,
+            closed => closed.insert(self.open(store, store_id, now)?),
+        };
+        let (view, state) = (store.view(), *writer.state());
+        let unusable = [
+            (self.is_damaged.load(Ordering::Relaxed), Unusable::Damaged),
+            (state.store_id != store_id, Unusable::Foreign),
+            (view.compaction_finished() > state.end.revision, Unusable::Gap),
+        ];
+        if let Some((_, why)) = unusable.into_iter().find(|(applies, _)| *applies) {
+            if state.bytes > 0 {
+                return self.set_aside(work, why, now);
+            }
+            // It has no changes.
+            self.close(work);
+            self.disk.remove()?;
+            return Ok(Step::Worked);
+        }
+        if !was_open {
+            *self.engine.write() = Some(writer.engine().clone());
+        }
+        let has_worked = writer.step(&view, self.retention, space, now)?;
         drop(view);
         store.hold_history(writer.durable());
         if !has_worked {
-            writer.reclaim_if_due(now_unix_ms)?;
+            writer.reclaim_if_due(now)?;
         }
         // Writers may be waiting for this CPU.
         thread::yield_now();
@@ -159,28 +252,36 @@ impl Archive {
         })
     }
 
-    fn open<E: Extension>(&self, store: &Store<E>, now_unix_ms: u64) -> Result<Writer, ArchiveError> {
+    fn open<E: Extension>(&self, store: &Store<E>, store_id: u64, now: Duration) -> Result<Writer, ArchiveError> {
         // No space may be reclaimed between taking the view and holding what it has.
         store.hold_history(Revision::ZERO);
         let engine = self.disk.open()?;
         let state = match State::load(&*engine)? {
             Some(state) => state,
+            None if engine.scan(Family::History, &[], None)?.next().is_some() => {
+                return Err(stentor_mvcc::Error::inconsistent("the state of the archive is missing").into());
+            }
             None => {
-                let oldest = oldest_in_store(&store.view())?;
+                let oldest = oldest_in_store(&store.view()).map_err(ArchiveError::Store)?;
                 let start = oldest.revision.into();
-                let state = State { store_id: self.store_id, start, end: start, oldest, bytes: 0 };
+                let state = State { store_id, start, end: start, oldest, bytes: 0 };
                 engine.write(Update::new(state).into_batch(), Durability::Synced)?;
                 state
             }
         };
-        // The next step discards the archive of another store.
-        *self.engine.write() = (state.store_id == self.store_id).then(|| engine.clone());
-        Ok(Writer::new(engine, state, now_unix_ms))
+        Writer::new(engine, state, now)
     }
 
-    fn discard(&self, writer: &mut Option<Writer>) -> Result<(), EngineError> {
-        *writer = None;
+    fn close(&self, work: &mut Work) {
+        work.writer = None;
         *self.engine.write() = None;
-        self.disk.remove()
+        self.is_damaged.store(false, Ordering::Relaxed);
+    }
+
+    fn set_aside(&self, work: &mut Work, why: Unusable, now: Duration) -> Result<Step, ArchiveError> {
+        self.close(work);
+        self.disk.set_aside()?;
+        work.set_aside_at = Some(now);
+        Ok(Step::SetAside(why))
     }
 }

@@ -1,14 +1,15 @@
 //! Adds changes to an open archive, and removes the oldest ones.
 
-use std::ops::RangeInclusive;
 use std::sync::Arc;
+use std::time::Duration;
 
 use stentor_mvcc::engine::{Durability, Engine, EngineError, Family};
 use stentor_mvcc::{ChangeId, Record, View};
 use stentor_proto::Revision;
+use stentor_proto::storagepb::ArchiveAges;
 
 use super::format::{self, State, Update};
-use super::{ArchiveError, Retention, Space};
+use super::{ArchiveError, Retention, Space, ages};
 use crate::Stamp;
 use crate::error::unreadable;
 use crate::timeline::replaced;
@@ -28,17 +29,19 @@ const MIN_QUOTA_BYTES: u64 = 8 << 20;
 /// Minimum number of removed bytes for which the files are rewritten early.
 const RECLAIM_BYTES: u64 = 32 << 20;
 
-/// Maximum time for which removed changes remain in the files, in milliseconds. They may contain secrets.
-const RECLAIM_DELAY_MS: u64 = 3_600_000;
+/// Maximum time for which removed changes remain in the files. They may contain secrets.
+const RECLAIM_DELAY: Duration = Duration::from_secs(3_600);
 
-/// Time in milliseconds by which a change may be in the future. A later one was made with a wrong clock, and must not
-/// keep all changes after it from expiring.
-const MAX_SKEW_MS: u64 = 24 * 3_600_000;
+/// Interval at which the ages are made durable. After a crash, changes are kept longer by up to this time.
+const AGE_FLUSH_PERIOD: Duration = Duration::from_secs(600);
 
-/// An open archive.
+/// An open archive. Its times are those of [`Archive::step`](super::Archive::step).
 pub(super) struct Writer {
     engine: Arc<dyn Engine>,
     state: State,
+    ages: ArchiveAges,
+    aged_at: Duration,
+    flushed_at: Duration,
     /// All changes before this revision would survive a crash.
     durable: Revision,
     unflushed_bytes: usize,
@@ -46,12 +49,15 @@ pub(super) struct Writer {
     reduced_quota: Option<u64>,
     /// Size of the removed changes that may still be in the files, and since when there are any.
     unreclaimed_bytes: u64,
-    unreclaimed_since_ms: Option<u64>,
+    unreclaimed_since: Option<Duration>,
 }
 
 impl Writer {
-    pub(super) fn new(engine: Arc<dyn Engine>, state: State, now_unix_ms: u64) -> Writer {
-        Writer {
+    pub(super) fn new(engine: Arc<dyn Engine>, state: State, now: Duration) -> Result<Writer, ArchiveError> {
+        Ok(Writer {
+            ages: format::ages(&*engine)?,
+            aged_at: now,
+            flushed_at: now,
             engine,
             state,
             durable: state.end.revision,
@@ -59,8 +65,12 @@ impl Writer {
             reduced_quota: None,
             unreclaimed_bytes: 0,
             // An earlier process may have left some.
-            unreclaimed_since_ms: Some(now_unix_ms),
-        }
+            unreclaimed_since: Some(now),
+        })
+    }
+
+    pub(super) fn engine(&self) -> &Arc<dyn Engine> {
+        &self.engine
     }
 
     pub(super) fn state(&self) -> &State {
@@ -78,35 +88,50 @@ impl Writer {
         view: &View,
         retention: Retention,
         space: Space,
-        now_unix_ms: u64,
+        now: Duration,
     ) -> Result<bool, ArchiveError> {
         let current = self.state.bytes.max(MIN_QUOTA_BYTES);
         self.reduced_quota = (space != Space::Enough).then(|| self.reduced_quota.unwrap_or(current));
         let quota = retention.quota_bytes.min(self.reduced_quota.unwrap_or(u64::MAX));
-        let age_ms = u64::try_from(retention.age.as_millis()).unwrap_or(u64::MAX);
-        let times = now_unix_ms.saturating_sub(age_ms)..=now_unix_ms.saturating_add(MAX_SKEW_MS);
+        self.age(view.revision(), retention.age, now)?;
+        let expired = ages::expired(&self.ages, retention.age);
         let compacted = view.compacted().unwrap_or_default();
         // Copying comes before removing by age, since the store and its readers wait for it.
-        let has_worked = (self.state.bytes > quota && self.trim(quota, &times)?)
+        let has_worked = (self.state.bytes > quota && self.trim(quota, expired)?)
             || self.copy(view, compacted)?
-            || self.trim(quota, &times)?;
+            || self.trim(quota, expired)?;
         let is_copied = self.state.end.revision >= compacted;
         if self.durable < self.state.end.revision && (is_copied || self.unflushed_bytes >= FLUSH_BYTES) {
-            self.flush()?;
+            self.flush(now)?;
         }
         Ok(has_worked)
     }
 
     /// Rewrites the files without the removed changes, if these are many or were removed long ago. May take seconds.
-    pub(super) fn reclaim_if_due(&mut self, now_unix_ms: u64) -> Result<(), EngineError> {
+    pub(super) fn reclaim_if_due(&mut self, now: Duration) -> Result<(), EngineError> {
         if self.unreclaimed_bytes > 0 {
-            self.unreclaimed_since_ms.get_or_insert(now_unix_ms);
+            self.unreclaimed_since.get_or_insert(now);
         }
-        let is_old = self.unreclaimed_since_ms.is_some_and(|since| now_unix_ms.abs_diff(since) >= RECLAIM_DELAY_MS);
+        let is_old = self.unreclaimed_since.is_some_and(|since| now.saturating_sub(since) >= RECLAIM_DELAY);
         if is_old || self.unreclaimed_bytes >= RECLAIM_BYTES.max(self.state.bytes / 4) {
             self.engine.reclaim(Family::History, Some(&self.state.start.to_bytes()))?;
             self.engine.reclaim(Family::Meta, None)?;
-            (self.unreclaimed_bytes, self.unreclaimed_since_ms) = (0, None);
+            (self.unreclaimed_bytes, self.unreclaimed_since) = (0, None);
+        }
+        Ok(())
+    }
+
+    /// Adds the time since the last call to the ages of the changes.
+    fn age(&mut self, newest: Revision, retention: Duration, now: Duration) -> Result<(), EngineError> {
+        let passed = now.saturating_sub(self.aged_at);
+        self.aged_at = now;
+        if ages::advance(&mut self.ages, passed, newest, retention) {
+            let mut update = Update::new(self.state);
+            update.set_ages(&self.ages);
+            self.write(update)?;
+            if now.saturating_sub(self.flushed_at) >= AGE_FLUSH_PERIOD {
+                self.flush(now)?;
+            }
         }
         Ok(())
     }
@@ -116,6 +141,12 @@ impl Writer {
         if self.state.end.revision >= compacted {
             return Ok(false);
         }
+        self.write(self.next_changes(view, compacted).map_err(ArchiveError::Store)?)?;
+        Ok(true)
+    }
+
+    /// Reads the changes that follow the archive from the store.
+    fn next_changes(&self, view: &View, compacted: Revision) -> Result<Update, stentor_mvcc::Error> {
         let mut update = Update::new(State { end: compacted.into(), ..self.state });
         for (copied, record) in view.records_between(self.state.end, compacted.into())?.enumerate() {
             let record = record?;
@@ -128,18 +159,17 @@ impl Writer {
             }
             update.add(&record);
         }
-        self.write(update)?;
-        Ok(true)
+        Ok(update)
     }
 
-    /// Removes some of the oldest changes, if the archive is larger than `max_bytes` or they were not made at the
-    /// kept `times`. Returns false if there are none.
-    fn trim(&mut self, max_bytes: u64, times: &RangeInclusive<u64>) -> Result<bool, ArchiveError> {
+    /// Removes some of the oldest changes, if the archive is larger than `max_bytes` or they are not newer than
+    /// `expired`. Returns false if there are none.
+    fn trim(&mut self, max_bytes: u64, expired: Revision) -> Result<bool, ArchiveError> {
         let engine = &*self.engine;
         let mut update = Update::new(self.state);
         for record in format::records(engine, self.state.start, self.state.end)?.take(STEP_CHANGES) {
             let record = record?;
-            if update.state.bytes <= max_bytes && times.contains(&record.time_unix_ms) {
+            if update.state.bytes <= max_bytes && record.id.revision > expired {
                 break;
             }
             if let Some(earlier) = replaced(&record)? {
@@ -150,9 +180,7 @@ impl Writer {
                 update.remove(&record);
             }
             update.state.start = record.id.next();
-            let is_plausible = record.time_unix_ms <= *times.end();
-            let unix_ms = if is_plausible { record.time_unix_ms } else { update.state.oldest.unix_ms };
-            update.state.oldest = Stamp { revision: record.id.revision, unix_ms };
+            update.state.oldest = Stamp { revision: record.id.revision, unix_ms: record.time_unix_ms };
         }
         let has_removed = update.state != self.state;
         if has_removed {
@@ -174,9 +202,9 @@ impl Writer {
         self.engine.write(update.into_batch(), Durability::Buffered)
     }
 
-    fn flush(&mut self) -> Result<(), EngineError> {
+    fn flush(&mut self, now: Duration) -> Result<(), EngineError> {
         self.engine.flush()?;
-        (self.durable, self.unflushed_bytes) = (self.state.end.revision, 0);
+        (self.durable, self.unflushed_bytes, self.flushed_at) = (self.state.end.revision, 0, now);
         Ok(())
     }
 }

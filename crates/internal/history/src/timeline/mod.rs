@@ -13,8 +13,8 @@ use stentor_proto::Revision;
 pub use browse::TreeEntry;
 pub use changes::Change;
 pub use range::Difference;
-pub use time::Stamp;
 pub(crate) use time::oldest_in_store;
+pub use time::{CLOCK_TOLERANCE_MS, Resolved, Stamp};
 
 use crate::Error;
 use crate::archive::format::{self, State};

@@ -10,6 +10,7 @@ mod writes;
 use bytes::Bytes;
 use stentor_mvcc::View;
 use stentor_proto::KeyRange;
+use stentor_proto::storagepb::ClockJump;
 
 use crate::Error;
 use crate::tree::Child;
@@ -73,6 +74,7 @@ pub fn usage(
     prefix: &[u8],
     precision: Precision,
     now_unix_ms: u64,
+    clock_jumps: &[ClockJump],
     watchers: impl FnOnce(&mut dyn FnMut(&KeyRange)),
 ) -> Result<Breakdown, Error> {
     let root = Child { name: prefix, is_prefix: true };
@@ -81,7 +83,7 @@ pub fn usage(
     if precision == Precision::Exact {
         rows.add_largest(view, &range)?;
     }
-    let writes = RecentWrites::sample(view, now_unix_ms)?;
+    let writes = RecentWrites::sample(view, now_unix_ms, clock_jumps)?;
     writes.changes().filter(|(key, _)| range.contains(key)).for_each(|(key, weight)| rows.count_write(key, weight));
     watchers(&mut |watched| rows.count_watcher(watched));
 

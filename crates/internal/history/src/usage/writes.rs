@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use stentor_mvcc::View;
 use stentor_proto::Revision;
+use stentor_proto::storagepb::ClockJump;
 
 use super::{Figure, sample_positions};
 use crate::{Error, Timeline};
@@ -26,10 +27,10 @@ pub(super) struct RecentWrites {
 }
 
 impl RecentWrites {
-    pub(super) fn sample(view: &View, now_unix_ms: u64) -> Result<RecentWrites, Error> {
+    pub(super) fn sample(view: &View, now_unix_ms: u64, jumps: &[ClockJump]) -> Result<RecentWrites, Error> {
         let (start, window_ms, mut is_estimate) =
-            match Timeline::new(view).revision_at(now_unix_ms.saturating_sub(WINDOW_MS)) {
-                Ok(revision) => (revision, WINDOW_MS, false),
+            match Timeline::new(view).revision_at(now_unix_ms.saturating_sub(WINDOW_MS), jumps) {
+                Ok(start) => (start.revision, WINDOW_MS, !start.is_reliable),
                 // A compaction has shortened the window.
                 Err(Error::TooOld { oldest }) => {
                     (oldest.revision, now_unix_ms.saturating_sub(oldest.unix_ms).clamp(1, WINDOW_MS), true)

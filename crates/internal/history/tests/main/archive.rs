@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use stentor_history::{ArchiveError, Error, PAGE_BYTES, Retention, Space, Step, TreeEntry};
-use stentor_mvcc::CompactionStep;
+use stentor_history::{Error, PAGE_BYTES, Retention, Space, Step, TreeEntry, Unusable};
 use stentor_mvcc::engine::Family;
-use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
+use stentor_mvcc::engine::memory::{Disk, Fault, MemoryEngine};
 use stentor_mvcc::snapshot::restore;
+use stentor_mvcc::{ChangeId, CompactionStep};
 use stentor_proto::{KeyRange, Revision};
 
 use crate::fixture::{Fixture, UNLIMITED, all, revision};
@@ -35,7 +35,7 @@ fn space_is_reclaimed_only_after_history_is_archived() {
 }
 
 #[test]
-fn a_failing_archive_holds_nothing_back_and_starts_again() {
+fn an_archive_without_space_holds_nothing_back_and_starts_again() {
     let faults: [fn(&Fixture, bool); 2] = [
         |fixture, is_on| fixture.archive_disk.disk().set_full(is_on),
         |fixture, is_on| fixture.archive_disk.set_space(if is_on { Space::Exhausted } else { Space::Enough }),
@@ -74,31 +74,70 @@ fn an_archive_stops_growing_while_space_is_low() {
 }
 
 #[test]
-fn a_change_with_a_wrong_year_does_not_stop_expiry() {
-    let mut fixture = Fixture::new(Retention { age: Duration::from_secs(1), ..UNLIMITED });
-    let now_ms = fixture.now_ms;
-    for time in [now_ms, now_ms + (1 << 40), now_ms, now_ms] {
-        fixture.now_ms = time;
-        fixture.put("k", "v");
+fn a_short_failure_loses_nothing_and_a_long_one_holds_nothing_back() {
+    for (failing_ms, is_held) in [(5_000, true), (60_000, false)] {
+        let mut fixture = with_history();
+        fixture.put("k", "a");
+        fixture.store.compact(fixture.put("k", "b")).unwrap();
+        for _ in 0..2 {
+            fixture.archive_disk.disk().fail_next_write(Fault::Io);
+            fixture.step().unwrap_err();
+            fixture.now_ms += failing_ms;
+        }
+        assert_eq!(fixture.store.compact_step(100).unwrap() == CompactionStep::Waiting, is_held);
+        if is_held {
+            fixture.settle().unwrap();
+            assert_eq!(fixture.oldest(), Revision::FIRST);
+        }
     }
-    fixture.now_ms += 2_000;
-    assert_eq!(fixture.compact(), 0);
 }
 
 #[test]
-fn a_damaged_archive_is_discarded() {
-    let fixture = with_history().crash_as(1);
+fn changes_expire_by_running_time_whatever_their_times_are() {
+    let mut fixture = Fixture::new(Retention { age: Duration::from_secs(3_600), ..UNLIMITED });
+    let now_ms = fixture.now_ms;
+    for time in [0, now_ms + (1 << 40), 1, now_ms] {
+        fixture.now_ms = time;
+        fixture.put("k", "v");
+    }
+    fixture.compact();
+    fixture.pass(60_000);
+    fixture.pass(3_000_000);
+    // Nothing confirms how long the member was stopped.
+    fixture.now_ms += 1 << 30;
+    let mut fixture = fixture.crash_as(1);
+    fixture.pass(599_000);
+    assert_eq!(fixture.oldest(), Revision::FIRST);
+    assert_eq!(fixture.pass(1_000), 0);
+}
+
+#[test]
+fn a_damaged_archive_is_set_aside_until_it_would_have_expired() {
+    let mut fixture = Fixture::new(Retention { age: Duration::from_secs(10), ..UNLIMITED }).crash_as(1);
     fixture.archive_disk.disk().damage(Family::Meta, b"archive");
-    assert!(matches!(fixture.step(), Err(ArchiveError::Store(_))));
-    assert_eq!(fixture.settle().unwrap(), 0);
+    assert_eq!(fixture.step().unwrap(), Step::SetAside(Unusable::Damaged));
+    for (ms, set_aside) in [(9_000, 1), (2_000, 0)] {
+        fixture.pass(ms);
+        assert_eq!(fixture.archive_disk.count_set_aside(), set_aside);
+    }
+}
+
+#[test]
+fn a_reader_that_finds_damage_continues_without_the_archive() {
+    let fixture = with_history();
+    fixture.archive_disk.disk().damage(Family::History, &ChangeId::from(revision(5)).to_bytes());
+    let read = fixture.read(|timeline| timeline.range(&KeyRange::all(), revision(5), 10));
+    assert!(matches!(read, Err(Error::TooOld { .. })));
+    assert_eq!(fixture.step().unwrap(), Step::SetAside(Unusable::Damaged));
 }
 
 #[test]
 fn the_archive_of_another_store_is_never_read() {
     let fixture = with_history().crash_as(2);
-    assert_eq!(fixture.step().unwrap(), Step::Worked);
     assert_eq!(fixture.oldest(), revision(11));
-    assert_eq!(fixture.step().unwrap(), Step::Restarted);
+    assert_eq!(fixture.step().unwrap(), Step::SetAside(Unusable::Foreign));
+    fixture.settle().unwrap();
+    assert_eq!((fixture.oldest(), fixture.archive_disk.count_set_aside()), (revision(11), 1));
 }
 
 #[test]
@@ -115,7 +154,7 @@ fn a_received_store_with_a_gap_restarts_the_archive() {
     restore(&mut &bytes[..], &engine, &Default::default()).unwrap();
     behind.store.replace(Arc::new(engine)).unwrap();
     assert_eq!(behind.oldest(), compacted);
-    assert_eq!(behind.step().unwrap(), Step::Restarted);
+    assert_eq!(behind.step().unwrap(), Step::SetAside(Unusable::Gap));
     behind.settle().unwrap();
     behind.put("k", "c");
     behind.compact();
@@ -128,11 +167,15 @@ fn a_quiet_key_can_be_read_for_the_whole_retention() {
     let mut fixture = Fixture::new(Retention { age: Duration::from_millis(24 * HOUR_MS), ..UNLIMITED });
     fixture.put("k", "older");
     let old = fixture.put("k", "old");
-    fixture.now_ms += 100 * HOUR_MS;
+    fixture.pass(HOUR_MS);
+    fixture.pass(100 * HOUR_MS);
     fixture.put("k", "new");
     fixture.put("k", "newer");
     fixture.compact();
-    assert_eq!(fixture.read(|timeline| timeline.revision_at(fixture.now_ms - 23 * HOUR_MS)).unwrap(), old);
+    assert_eq!(
+        fixture.read(|timeline| timeline.revision_at(fixture.now_ms - 23 * HOUR_MS, &[])).unwrap().revision,
+        old
+    );
     let versions = fixture.read(|timeline| timeline.versions(b"k", Revision::MAX, 10)).unwrap().items;
     assert_eq!(
         versions.iter().map(|version| version.pair().unwrap().value).collect::<Vec<_>>(),
@@ -154,6 +197,7 @@ fn a_large_deletion_is_archived_and_trimmed_in_steps() {
     let tree = fixture.read(|timeline| timeline.browse(b"/", b"", filled, 10)).unwrap().items;
     assert_eq!(tree, [TreeEntry::Prefix { prefix: "/dir/".into(), keys: 1_000, is_exact: false }]);
 
+    fixture.pass(100);
     fixture.now_ms += 2_000;
     while fixture.oldest() < deleted {
         fixture.step().unwrap();

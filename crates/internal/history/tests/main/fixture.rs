@@ -17,6 +17,9 @@ pub(crate) struct Fixture {
     pub(crate) archive: Archive,
     pub(crate) archive_disk: MemoryDisk,
     pub(crate) now_ms: u64,
+    /// The time at which the archive was created.
+    opened_ms: u64,
+    store_id: u64,
     store_disk: Disk,
     retention: Retention,
 }
@@ -30,8 +33,8 @@ impl Fixture {
 
     fn open(store_disk: Disk, archive_disk: MemoryDisk, retention: Retention, store_id: u64, now_ms: u64) -> Fixture {
         let store = Store::open(MemoryEngine::open(&store_disk).unwrap(), Default::default()).unwrap();
-        let archive = Archive::new(&store, store_id, Arc::new(archive_disk.clone()), retention);
-        Fixture { store, archive, archive_disk, now_ms, store_disk, retention }
+        let archive = Archive::new(&store, Arc::new(archive_disk.clone()), retention).unwrap();
+        Fixture { store, archive, archive_disk, now_ms, opened_ms: now_ms, store_id, store_disk, retention }
     }
 
     /// Loses the archive's unsynced data, but none of the store's.
@@ -62,7 +65,7 @@ impl Fixture {
     }
 
     pub(crate) fn step(&self) -> Result<Step, ArchiveError> {
-        self.archive.step(&self.store, self.now_ms)
+        self.archive.step(&self.store, self.store_id, Duration::from_millis(self.now_ms - self.opened_ms))
     }
 
     /// Runs the archive until it is idle. Returns its size.
@@ -74,6 +77,13 @@ impl Fixture {
         }
     }
 
+    /// Lets time pass while the archive runs. Returns its size.
+    pub(crate) fn pass(&mut self, ms: u64) -> u64 {
+        self.settle().unwrap();
+        self.now_ms += ms;
+        self.settle().unwrap()
+    }
+
     /// Compacts all history, archives it, and reclaims its space. Returns the size of the archive.
     pub(crate) fn compact(&self) -> u64 {
         self.store.compact(self.store.view().revision()).unwrap();
@@ -82,7 +92,7 @@ impl Fixture {
         bytes
     }
 
-    pub(crate) fn read<T>(&self, read: impl FnOnce(&Timeline<'_>) -> Result<T, Error>) -> Result<T, Error> {
+    pub(crate) fn read<T>(&self, read: impl FnMut(&Timeline<'_>) -> Result<T, Error>) -> Result<T, Error> {
         self.archive.read(&self.store.view(), read)
     }
 

@@ -119,7 +119,7 @@ fn check(
 
     if let Some(change) = model.0.iter().find(|change| change.id.revision == at) {
         assert_eq!(timeline.stamp(at)?.unix_ms, change.time_unix_ms);
-        assert_eq!(timeline.revision_at(change.time_unix_ms + 1)?, at);
+        assert_eq!(timeline.revision_at(change.time_unix_ms + 1, &[])?.revision, at);
     }
     if oldest > Revision::FIRST {
         assert!(matches!(timeline.range(&range, oldest.previous(), 1), Err(Error::TooOld { .. })));
@@ -172,8 +172,8 @@ fn run(seed: u64, reached: &mut Reached) {
         assert_eq!(fixture.oldest(), Revision::FIRST, "seed {seed} has lost history");
     }
     // Nothing may remain when everything is too old.
-    fixture.now_ms = u64::MAX;
-    assert!(retention.age == Duration::MAX || fixture.settle().unwrap() == 0, "seed {seed}");
+    fixture.pass(1_000);
+    assert!(retention.age == Duration::MAX || fixture.pass(1_000) == 0, "seed {seed}");
 }
 
 #[test]

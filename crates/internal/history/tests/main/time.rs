@@ -1,9 +1,7 @@
 //! Times are mapped to revisions, also if clocks jump.
 
-use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
-use stentor_harness::settings;
 use stentor_history::Error;
+use stentor_proto::storagepb::ClockJump;
 
 use crate::fixture::{Fixture, UNLIMITED, revision};
 
@@ -18,7 +16,24 @@ fn with_times(times: impl IntoIterator<Item = u64>) -> Fixture {
 }
 
 fn revision_at(fixture: &Fixture, unix_ms: u64) -> i64 {
-    fixture.read(|timeline| timeline.revision_at(unix_ms)).unwrap().get()
+    fixture.read(|timeline| timeline.revision_at(unix_ms, &[])).unwrap().revision.get()
+}
+
+/// Returns the revisions of some hours, negative if they are unreliable. Revisions from 2 on were made at the hours in
+/// `made`. Each jump is the revision before it, and the hours before and after it.
+fn resolve<const N: usize>(made: &[u64], jumps: &[(i64, u64, u64)], hours: [u64; N]) -> [i64; N] {
+    const HOUR: u64 = 3_600_000;
+    let fixture = with_times(made.iter().map(|hour| hour * HOUR));
+    let jump = |&(revision, from, to): &(i64, u64, u64)| ClockJump {
+        revision,
+        from_unix_ms: HOUR * from,
+        to_unix_ms: HOUR * to,
+    };
+    let jumps: Vec<_> = jumps.iter().map(jump).collect();
+    hours.map(|hour| {
+        let found = fixture.read(|timeline| timeline.revision_at(hour * HOUR, &jumps)).unwrap();
+        if found.is_reliable { found.revision.get() } else { -found.revision.get() }
+    })
 }
 
 #[test]
@@ -33,23 +48,26 @@ fn a_time_before_the_kept_history_is_refused() {
     let fixture = with_times([100, 200, 300]);
     fixture.store.compact(fixture.store.view().revision().previous()).unwrap();
     assert_eq!(revision_at(&fixture, 200), 3);
-    let refused = fixture.read(|timeline| timeline.revision_at(199));
+    let refused = fixture.read(|timeline| timeline.revision_at(199, &[]));
     assert!(matches!(refused, Err(Error::TooOld { oldest }) if oldest.revision.get() == 3 && oldest.unix_ms == 200));
 }
 
 #[test]
-fn results_are_monotonic_for_any_clock() {
-    let mut random = StdRng::seed_from_u64(settings::seed(0));
-    for _ in 0..20 {
-        let times: Vec<u64> = (0..random.random_range(1..200)).map(|_| random.random_range(1..100)).collect();
-        let fixture = with_times(times.clone());
-        let found: Vec<_> = (0..=100).map(|time| revision_at(&fixture, time)).collect();
-        assert!(found.is_sorted(), "{times:?}: {found:?}");
-        let time_of = |revision: i64| if revision == 1 { Some(&0) } else { times.get(revision as usize - 2) };
-        for (time, revision) in (0..).zip(found) {
-            assert!(*time_of(revision).unwrap() <= time && time_of(revision + 1).is_none_or(|next| *next > time));
-        }
+fn a_clock_that_returns_spoils_only_the_time_in_which_it_was_wrong() {
+    let (hours, expected) = ([102, 104, 109, 111, 113], [2, 3, 5, 6, 7]);
+    let ahead = ([101, 103, 905, 907, 110, 112], [(3, 104, 904), (5, 908, 108)]);
+    let behind = ([101, 103, 5, 7, 110, 112], [(3, 104, 4), (5, 8, 108)]);
+    for (made, jumps) in [ahead, behind] {
+        assert_eq!(resolve(&made, &jumps, hours), expected);
+        // The second time may have been copied from revision 4.
+        assert!(resolve(&made, &jumps, [106, made[2]]).iter().all(|found| *found < 0));
     }
+}
+
+#[test]
+fn times_before_a_lasting_jump_are_unreliable() {
+    assert_eq!(resolve(&[10, 12, 51], &[(3, 13, 50)], [11, 30, 50, 52]), [-2, -3, 3, 4]);
+    assert_eq!(resolve(&[10, 52, 21], &[(3, 53, 20)], [11, 20, 22, 52, 54]), [-2, 3, 4, -4, 4]);
 }
 
 #[test]
@@ -60,6 +78,7 @@ fn a_restored_state_without_a_time_lasts_until_the_next_change() {
     fixture.store.write(|group| group.copy_changes(&[], restored)).unwrap();
     fixture.store.compact(restored).unwrap();
     assert_eq!(revision_at(&fixture, 200), 1_000);
+    assert!(!fixture.read(|timeline| timeline.revision_at(200, &[])).unwrap().is_reliable);
     fixture.now_ms = 300;
     fixture.put("k", "v");
     assert_eq!([299, 300].map(|time| revision_at(&fixture, time)), [1_000, 1_001]);

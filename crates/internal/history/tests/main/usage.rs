@@ -7,7 +7,7 @@ use crate::fixture::{Fixture, UNLIMITED};
 
 fn measure(fixture: &Fixture, prefix: &str, precision: Precision, watchers: &[KeyRange]) -> Breakdown {
     let view = fixture.store.view();
-    usage(&view, prefix.as_bytes(), precision, fixture.now_ms, |visit| watchers.iter().for_each(visit)).unwrap()
+    usage(&view, prefix.as_bytes(), precision, fixture.now_ms, &[], |visit| watchers.iter().for_each(visit)).unwrap()
 }
 
 fn row<'a>(breakdown: &'a Breakdown, key: &str) -> &'a Usage {

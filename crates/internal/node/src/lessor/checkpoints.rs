@@ -17,7 +17,6 @@ use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
 use super::{Deadlines, Lessor, seconds};
-use crate::environment::Environment;
 use crate::proposals::{ProposeError, Proposer};
 
 /// Time between two checkpoints.
@@ -64,17 +63,12 @@ impl Deadlines {
 
 impl Lessor {
     /// Checkpoints leases while this member leads, until stopped.
-    pub(crate) async fn run_checkpoints(
-        self: Arc<Self>,
-        proposer: Proposer,
-        environment: Environment,
-        stop: CancellationToken,
-    ) {
+    pub(crate) async fn run_checkpoints(self: Arc<Self>, proposer: Proposer, stop: CancellationToken) {
         let checkpointing = async {
             loop {
                 sleep(INTERVAL).await;
                 // If the checkpoint fails, a restart extends the leases, which is harmless.
-                if let Err(error) = self.checkpoint(MAX_REGAINED, &proposer, &environment).await {
+                if let Err(error) = self.checkpoint(MAX_REGAINED, &proposer).await {
                     debug!(%error, "leases could not be checkpointed");
                 }
             }
@@ -87,14 +81,10 @@ impl Lessor {
     ///
     /// # Errors
     /// Returns the errors of [`Proposer::propose`].
-    pub(crate) async fn checkpoint_all(
-        &self,
-        proposer: &Proposer,
-        environment: &Environment,
-    ) -> Result<(), ProposeError> {
+    pub(crate) async fn checkpoint_all(&self, proposer: &Proposer) -> Result<(), ProposeError> {
         self.deadlines.lock().checkpointed_to = None;
         loop {
-            self.checkpoint(MAX_REGAINED_BY_STOP, proposer, environment).await?;
+            self.checkpoint(MAX_REGAINED_BY_STOP, proposer).await?;
             if self.deadlines.lock().checkpointed_to.is_none() {
                 return Ok(());
             }
@@ -102,19 +92,14 @@ impl Lessor {
     }
 
     /// Writes one checkpoint, if there is anything to write.
-    async fn checkpoint(
-        &self,
-        max_regained: Duration,
-        proposer: &Proposer,
-        environment: &Environment,
-    ) -> Result<(), ProposeError> {
+    async fn checkpoint(&self, max_regained: Duration, proposer: &Proposer) -> Result<(), ProposeError> {
         let _alone = self.checkpoints.write().await;
         let (term, checkpoints) = {
             let mut deadlines = self.deadlines.lock();
             (deadlines.term, deadlines.checkpoint(Instant::now(), max_regained))
         };
         match term {
-            Some(term) if !checkpoints.is_empty() => propose(term, checkpoints, proposer, environment).await.map(drop),
+            Some(term) if !checkpoints.is_empty() => propose(term, checkpoints, proposer).await.map(drop),
             _ => Ok(()),
         }
     }
@@ -125,12 +110,7 @@ impl Lessor {
     /// # Errors
     /// `NotLeader` if another member has become the leader and doesn't know of the renewal; the errors of
     /// [`Proposer::propose`].
-    pub(crate) async fn forget_checkpoint(
-        &self,
-        id: i64,
-        proposer: &Proposer,
-        environment: &Environment,
-    ) -> Result<(), ProposeError> {
+    pub(crate) async fn forget_checkpoint(&self, id: i64, proposer: &Proposer) -> Result<(), ProposeError> {
         let term = {
             let deadlines = self.deadlines.lock();
             match deadlines.by_id.get(&id) {
@@ -142,7 +122,7 @@ impl Lessor {
         // Keeps a checkpoint made before the renewal from entering the log after this entry.
         let _others = self.checkpoints.read().await;
         let full = vec![LeaseCheckpoint { id, remaining_ttl: 0 }];
-        match propose(term, full, proposer, environment).await? {
+        match propose(term, full, proposer).await? {
             // The entry was committed in a later term, in which it has no effect.
             Answer::Nothing => Err(EtcdError::NotLeader.into()),
             _ => {
@@ -155,20 +135,13 @@ impl Lessor {
     }
 }
 
-async fn propose(
-    term: u64,
-    checkpoints: Vec<LeaseCheckpoint>,
-    proposer: &Proposer,
-    environment: &Environment,
-) -> Result<Answer, ProposeError> {
+async fn propose(term: u64, checkpoints: Vec<LeaseCheckpoint>, proposer: &Proposer) -> Result<Answer, ProposeError> {
     let entry = LogEntry {
-        time_unix_ms: (environment.wall_unix_ms)(),
-        user: String::new(),
         // A later leader may have renewed the leases.
         only_in_term: term,
         by_member: true,
-        records_user: false,
         op: Some(Op::LeaseCheckpoint(LeaseCheckpointRequest { checkpoints })),
+        ..LogEntry::default()
     };
     proposer.propose(entry).await
 }

@@ -12,6 +12,7 @@ pub(crate) struct HistoryMetrics {
     bytes: Gauge,
     oldest_seconds: Gauge,
     discards: Counter,
+    failures: Counter,
 }
 
 impl HistoryMetrics {
@@ -24,13 +25,22 @@ impl HistoryMetrics {
             "oldest_timestamp_seconds",
             "Time at which the kept history starts, in Unix seconds; 0 if it is complete or not kept",
         );
-        s.add(&metrics.discards, "discards", "Number of times that the kept history was dropped; the log says why");
+        s.add(
+            &metrics.discards,
+            "discards",
+            "Number of times that the kept history was set aside or removed; the log says why",
+        );
+        s.add(&metrics.failures, "failures", "Number of failed attempts to open or extend the kept history");
         metrics
     }
 
     pub(crate) fn set(&self, oldest: Stamp, bytes: u64) {
         self.bytes.set(i64::try_from(bytes).unwrap_or(i64::MAX));
         self.oldest_seconds.set(i64::try_from(oldest.unix_ms / 1000).unwrap_or(i64::MAX));
+    }
+
+    pub(crate) fn failed(&self) {
+        self.failures.inc();
     }
 
     pub(crate) fn discarded(&self) {

@@ -51,7 +51,12 @@ impl RequestKind {
             Op::LeaseRevoke(_) => RequestKind::LeaseRevoke,
             Op::LeaseCheckpoint(_) => RequestKind::LeaseCheckpoint,
             Op::Alarm(_) => RequestKind::Alarm,
-            Op::Member(_) | Op::Auth(_) | Op::Relayed(_) | Op::Promotion(_) | Op::BeginLineage(_) => return None,
+            Op::ClockJump(_)
+            | Op::Member(_)
+            | Op::Auth(_)
+            | Op::Relayed(_)
+            | Op::Promotion(_)
+            | Op::BeginLineage(_) => return None,
         })
     }
 }

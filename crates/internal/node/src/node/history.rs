@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use stentor_history::{Archive, ArchiveDisk, Error, Retention, Step, Timeline};
-use stentor_proto::storagepb::Identity;
+use stentor_history::{Archive, ArchiveDisk, CLOCK_TOLERANCE_MS, Error, Resolved, Retention, Step, Timeline};
+use stentor_mvcc::engine::EngineError;
 use stentor_proto::{EtcdError, Revision};
 use stentor_state::{Store, View};
 use tokio::sync::watch;
 use tokio::task::yield_now;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
@@ -23,8 +23,8 @@ use crate::proposals::ProposeError;
 /// Interval at which old changes are removed and free space is checked.
 const IDLE_PERIOD: Duration = Duration::from_secs(10);
 
-/// Delay before an archive that has failed is started again.
-const RETRY_DELAY: Duration = Duration::from_secs(60);
+/// Delay before an archive that has failed is opened again.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Reads history by time, including compacted history if the settings keep it.
 pub struct History {
@@ -41,30 +41,36 @@ struct Archiver {
 }
 
 impl Archiver {
-    /// Holds the store's history for an archive. Without a `retention`, removes the archive of an earlier run, which
-    /// the next compaction would make useless.
+    /// Holds the store's history for an archive, if there is a `retention`.
     fn new(
         store: &Store,
-        identity: &Identity,
         disk: Arc<dyn ArchiveDisk>,
         retention: Option<Retention>,
-    ) -> Option<Archiver> {
+    ) -> Result<Option<Archiver>, EngineError> {
         let Some(retention) = retention else {
-            if let Err(error) = disk.remove() {
-                warn!(%error, "can't remove the compacted history that was kept before");
+            if disk.exists() {
+                warn!(
+                    "compacted history was kept, but --history-retention is not set. To continue it, restart with that \
+                     flag before the next compaction. Otherwise, delete `history` in the data directory"
+                );
             }
-            return None;
+            return Ok(None);
         };
-        // A restored or rebuilt store has a new log.
-        let archive = Archive::new(store.mvcc(), identity.log_id(), disk, retention);
-        Some(Archiver { archive, ready_for: watch::Sender::default() })
+        Ok(Some(Archiver {
+            archive: Archive::new(store.mvcc(), disk, retention)?,
+            ready_for: watch::Sender::default(),
+        }))
     }
 }
 
 impl History {
-    pub(crate) fn new(local: Arc<Local>, reads: Arc<Reads>, disk: Arc<dyn ArchiveDisk>) -> History {
-        let archiver = Archiver::new(&local.store, &local.identity, disk, local.settings.history_retention);
-        History { local, reads, archiver }
+    pub(crate) fn new(
+        local: Arc<Local>,
+        reads: Arc<Reads>,
+        disk: Arc<dyn ArchiveDisk>,
+    ) -> Result<History, EngineError> {
+        let archiver = Archiver::new(&local.store, disk, local.settings.history_retention)?;
+        Ok(History { local, reads, archiver })
     }
 
     /// Copies compacted history and removes old history until stopped. Ends at once if there is no archive.
@@ -73,35 +79,58 @@ impl History {
         let metrics = &self.local.metrics.history;
         let mut compactions = compacted.subscribe();
         let working = async {
-            let mut is_failing = false;
+            let (started, mut is_failing) = (Instant::now(), false);
             loop {
-                let step = archive.step(self.local.store.mvcc(), (self.local.environment.wall_unix_ms)());
+                let Some(store_id) = self.store_id() else {
+                    let _ = timeout(self.local.settings.election_timeout, compactions.changed()).await;
+                    continue;
+                };
+                let step = archive.step(self.local.store.mvcc(), store_id, started.elapsed());
                 ready_for.send_replace(archive.end().unwrap_or(Revision::MAX));
-                let was_failing = mem::replace(&mut is_failing, step.is_err());
                 match step {
                     Ok(Step::Worked) => yield_now().await,
-                    Ok(Step::Restarted) => {
-                        info!("the store was replaced: the history that was kept of it is dropped");
+                    Ok(Step::SetAside(reason)) => {
+                        warn!(
+                            %reason,
+                            "can't use the compacted history: it was moved to `history.aside` in the data directory, \
+                             and is kept anew from now on"
+                        );
+                        metrics.discarded();
+                    }
+                    Ok(Step::Removed) => {
+                        warn!("the disk is nearly full: compacted history was removed, so that writes can continue");
                         metrics.discarded();
                     }
                     Ok(Step::Idle { oldest, bytes }) => {
+                        if mem::take(&mut is_failing) {
+                            info!("compacted history is kept again");
+                        }
                         metrics.set(oldest, bytes);
                         // The sender lives as long as `compacted`.
                         let _ = timeout(IDLE_PERIOD, compactions.changed()).await;
                     }
-                    Err(_) if was_failing => sleep(RETRY_DELAY).await,
                     Err(error) => {
-                        warn!(
-                            %error,
-                            "can't keep compacted history: it is dropped, and kept again as soon as possible"
-                        );
-                        metrics.discarded();
+                        if !mem::replace(&mut is_failing, true) {
+                            warn!(
+                                %error,
+                                "can't keep or read compacted history: retrying. To begin anew, move `history` out of \
+                                 the data directory"
+                            );
+                        }
+                        metrics.failed();
                         sleep(RETRY_DELAY).await;
                     }
                 }
             }
         };
         stop.run_until_cancelled(working).await;
+    }
+
+    /// Identifies the store and its lineage, once that has begun. After a crash, the store may have to apply it again.
+    fn store_id(&self) -> Option<u64> {
+        let view = self.local.view();
+        // A restored or repaired store has a new log.
+        (view.lineage().id != 0 && !view.awaits_lineage()).then(|| view.lineage().id ^ self.local.identity.log_id())
     }
 
     /// Returns a linearizable view for [`History::with_timeline`]. After a compaction, waits until its history has been
@@ -122,6 +151,19 @@ impl History {
         })
     }
 
+    /// Returns the revision that was the newest one at a time, in milliseconds since 1970. `timeline` is that of `view`.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Timeline::revision_at`].
+    pub fn revision_at(&self, view: &View, timeline: &Timeline<'_>, unix_ms: u64) -> Result<Resolved, Error> {
+        let Resolved { revision, is_reliable } = timeline.revision_at(unix_ms, view.clock_jumps())?;
+        let clock = &self.local.clock;
+        let is_stuck = view.latest_unix_ms() > clock.unix_ms().saturating_add_signed(CLOCK_TOLERANCE_MS);
+        // A relay stores the time at which it has copied a change, which may have been much later.
+        let is_copied = revision.get() < self.local.store.promotion().revision;
+        Ok(Resolved { revision, is_reliable: is_reliable && !clock.is_doubtful() && !is_stuck && !is_copied })
+    }
+
     /// Reads the history of a view, including compacted history if it is kept. Blocks while it reads from disk.
     ///
     /// # Errors
@@ -129,7 +171,7 @@ impl History {
     pub fn with_timeline<T>(
         &self,
         view: &View,
-        read: impl FnOnce(&Timeline<'_>) -> Result<T, Error>,
+        mut read: impl FnMut(&Timeline<'_>) -> Result<T, Error>,
     ) -> Result<T, Error> {
         match &self.archiver {
             Some(archiver) => archiver.archive.read(view, read),

@@ -146,7 +146,7 @@ impl Leases {
             return Ok(0);
         }
         let ttl_seconds = self.lessor.renew(id).await?;
-        self.lessor.forget_checkpoint(id, &self.proposer, &self.local.environment).await?;
+        self.lessor.forget_checkpoint(id, &self.proposer).await?;
         Ok(ttl_seconds.unwrap_or(0))
     }
 
@@ -154,7 +154,7 @@ impl Leases {
     pub fn checkpoint(&self, within: Duration) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             if self.local.settings.lease_checkpoints {
-                let checkpoints = self.lessor.checkpoint_all(&self.proposer, &self.local.environment);
+                let checkpoints = self.lessor.checkpoint_all(&self.proposer);
                 // If this fails, leases last longer, which is harmless.
                 let _ = timeout(within, checkpoints).await;
             }

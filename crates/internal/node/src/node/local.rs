@@ -11,6 +11,7 @@ use stentor_raft::RaftStatus;
 use stentor_state::{Store, View};
 use tokio::sync::watch;
 
+use crate::clock::Clock;
 use crate::environment::Environment;
 use crate::metrics::Metrics;
 use crate::settings::Settings;
@@ -32,10 +33,11 @@ pub struct Local {
     pub identity: Identity,
     /// Settings with which the member was started.
     pub settings: Settings,
-    /// Clock, randomness and workers.
+    /// Clock, randomness and workers. The clock shows the cluster time, once the member has learned it.
     pub environment: Environment,
     /// Metrics of the member.
     pub metrics: Metrics,
+    pub(crate) clock: Arc<Clock>,
     pub(crate) raft_status: watch::Receiver<RaftStatus>,
     /// Set if the member is a relay.
     pub(crate) source: OnceLock<Arc<dyn SourceStatus>>,

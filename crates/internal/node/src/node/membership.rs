@@ -2,6 +2,7 @@
 
 mod peer_metrics;
 mod progress;
+mod timekeeping;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -84,6 +85,10 @@ impl Membership {
         let Local { store, identity, settings, environment, .. } = &*self.local;
         if self.barrier.pass().await.is_err() {
             return Ok(false);
+        }
+        if store.view().awaits_lineage() {
+            // The first revision is derived from the time, so it must not depend on this member's clock alone.
+            self.local.clock.until_set().await;
         }
         let awaited = cluster::awaited_lineage(&store.view(), environment);
         if let Some(op) = awaited {

@@ -56,7 +56,6 @@ impl Writes {
     pub async fn write_within(&self, limit: Duration, caller: &Caller, op: Op) -> Result<Answer, ProposeError> {
         self.reads.authorize(caller, &Request::of_op(&op)).await?;
         let entry = LogEntry {
-            time_unix_ms: (self.local.environment.wall_unix_ms)(),
             user: caller.user().unwrap_or_default().to_owned(),
             by_member: *caller == Caller::Member,
             records_user: self.local.settings.records_users && caller.user().is_some(),
@@ -80,7 +79,6 @@ impl Writes {
                 return Err(EtcdError::NotLeader.into());
             }
             let entry = LogEntry {
-                time_unix_ms: (self.local.environment.wall_unix_ms)(),
                 // The lists of two leaders must not be mixed.
                 only_in_term: status.term,
                 by_member: true,

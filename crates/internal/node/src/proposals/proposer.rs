@@ -1,4 +1,4 @@
-//! Proposes entries: numbers an entry, passes it on and waits for its answer.
+//! Proposes entries: gives an entry its time and number, passes it on and waits for its answer.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,11 +12,12 @@ use stentor_proto::storagepb::{LogEntry, log_entry::Op};
 use stentor_raft::Change;
 use stentor_state::{Answer, Store};
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::error::ProposeError;
 use super::health::WriteHealth;
 use super::pending::Pending;
+use crate::clock::Clock;
 use crate::cluster;
 use crate::metrics::{Metrics, RequestKind};
 
@@ -38,6 +39,7 @@ pub(crate) struct Proposer {
     max_request_bytes: usize,
     time_limit: Duration,
     health: Arc<WriteHealth>,
+    clock: Arc<Clock>,
     metrics: Metrics,
 }
 
@@ -56,6 +58,7 @@ impl Proposer {
         store: Arc<Store>,
         limits: &Limits,
         health: Arc<WriteHealth>,
+        clock: Arc<Clock>,
         metrics: &Metrics,
     ) -> Proposer {
         Proposer {
@@ -65,6 +68,7 @@ impl Proposer {
             max_request_bytes: limits.max_request_bytes,
             time_limit: limits.time_limit,
             health,
+            clock,
             metrics: metrics.clone(),
         }
     }
@@ -81,14 +85,39 @@ impl Proposer {
     /// Like [`Proposer::propose`], but returns `Timeout` only after `limit`.
     pub(crate) async fn propose_within(&self, limit: Duration, entry: LogEntry) -> Result<Answer, ProposeError> {
         let (kind, begun) = (entry.op.as_ref().and_then(RequestKind::of), Instant::now());
-        let answer = self.propose_and_wait(limit, entry).await;
+        let answer = self.propose_and_wait(begun, limit, entry).await;
         if let Some(kind) = kind {
             self.metrics.requests.answered(kind, answer.is_ok(), begun.elapsed());
         }
         answer
     }
 
-    async fn propose_and_wait(&self, limit: Duration, entry: LogEntry) -> Result<Answer, ProposeError> {
+    /// Waits until this member knows the cluster time, if the entry needs it. Its own clock may be wrong.
+    async fn wait_for_clock(&self, limit: Duration, entry: &LogEntry) -> Result<(), EtcdError> {
+        if !matches!(entry.op, Some(Op::Put(_) | Op::DeleteRange(_) | Op::Txn(_) | Op::LeaseRevoke(_) | Op::Relayed(_)))
+        {
+            return Ok(());
+        }
+        let _pending = GaugeGuard::increment(&self.metrics.server.proposals_pending);
+        tokio::select! {
+            biased;
+            () = self.clock.until_set() => Ok(()),
+            () = self.queue.closed() => Err(EtcdError::Stopped),
+            () = sleep(limit) => {
+                self.metrics.server.proposals_failed.inc();
+                Err(EtcdError::Timeout)
+            }
+        }
+    }
+
+    async fn propose_and_wait(
+        &self,
+        begun: Instant,
+        mut limit: Duration,
+        mut entry: LogEntry,
+    ) -> Result<Answer, ProposeError> {
+        let time = self.clock.at(begun);
+        entry.time_unix_ms = time.unwrap_or_else(|| self.clock.unix_ms());
         // A revision of the source can't be split, however many keys it deletes. Nor can a promotion.
         let is_limited = !matches!(entry.op, Some(Op::Relayed(_) | Op::Promotion(_)));
         if is_limited && entry.encoded_len() > self.max_request_bytes {
@@ -100,6 +129,11 @@ impl Proposer {
         }
         if let Some(halt) = self.health.obstacle() {
             return Err(halt.into());
+        }
+        if time.is_none() {
+            // Boxed, so that this rare case doesn't enlarge the future of every write.
+            Box::pin(self.wait_for_clock(limit, &entry)).await?;
+            (entry.time_unix_ms, limit) = (self.clock.unix_ms(), limit.saturating_sub(begun.elapsed()));
         }
         let place = self.queue.try_reserve().map_err(|e| match e {
             mpsc::error::TrySendError::Full(()) => EtcdError::RequestTooManyRequests,

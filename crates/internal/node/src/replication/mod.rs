@@ -34,6 +34,7 @@ pub(crate) use self::measured::MeasuredDisk;
 pub(crate) use self::progress::Progress;
 pub(crate) use self::reads::Barrier;
 use crate::blocking::BlockingMonitor;
+use crate::clock::Clock;
 use crate::cluster;
 use crate::effects::Subscriber;
 use crate::environment::Environment;
@@ -52,6 +53,7 @@ pub(crate) struct Parts {
     pub(crate) received: Arc<dyn Received>,
     pub(crate) identity: Identity,
     pub(crate) limits: Limits,
+    pub(crate) clock: Arc<Clock>,
     /// Determines whether acknowledged writes survive a crash of the machine.
     pub(crate) durability: Durability,
     pub(crate) heartbeat: Duration,
@@ -120,8 +122,15 @@ pub(crate) fn join(parts: Parts, environment: &Environment) -> Result<Replicatio
     let (changed, changes) = mpsc::unbounded_channel();
     let (reads, barrier) = reads::channel(parts.limits.time_limit, parts.metrics.clone());
     let raft_status = watch::Sender::new(replica.status());
-    let proposer =
-        Proposer::new(queue, pending.clone(), parts.store.clone(), &parts.limits, health.clone(), &parts.metrics);
+    let proposer = Proposer::new(
+        queue,
+        pending.clone(),
+        parts.store.clone(),
+        &parts.limits,
+        health.clone(),
+        parts.clock,
+        &parts.metrics,
+    );
     let mut applier = Applier {
         work,
         changed,

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use anyhow::Result;
@@ -16,7 +17,7 @@ use stentor_server::member::Member;
 use stentor_server::metrics::Metrics;
 use stentor_transport::MemoryPort;
 use tokio::io::DuplexStream;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 use tonic::transport::Channel;
 
@@ -46,6 +47,7 @@ pub struct TestCluster {
     pub supported_versions: BTreeMap<usize, u32>,
     flags: Vec<String>,
     adapt: Adapt,
+    started: Instant,
     peer_ports: Arc<Mutex<BTreeMap<usize, MemoryPort>>>,
     hosts: BTreeMap<usize, Host>,
     running: BTreeMap<usize, Running>,
@@ -56,6 +58,7 @@ pub struct TestCluster {
 struct Host {
     disks: Disks,
     stall: Stall,
+    clock_offset_ms: Arc<AtomicI64>,
 }
 
 struct Running {
@@ -78,8 +81,17 @@ impl TestCluster {
     pub fn start_with(members: usize, flags: &[&str], adapt: Adapt) -> BoxFuture<'static, TestCluster> {
         let flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
         let (network, supported_versions, peer_ports, hosts, running) = Default::default();
-        let mut cluster =
-            TestCluster { network, received: None, supported_versions, flags, adapt, peer_ports, hosts, running };
+        let mut cluster = TestCluster {
+            network,
+            received: None,
+            supported_versions,
+            flags,
+            adapt,
+            started: Instant::now(),
+            peer_ports,
+            hosts,
+            running,
+        };
         Box::pin(async move {
             let all: Vec<_> = (1..=members).collect();
             for number in 1..=members {
@@ -104,12 +116,13 @@ impl TestCluster {
         if let Some(version) = self.supported_versions.get(&number) {
             setup.config.supported_version = *version;
         }
-        setup
+        setup.clock_started = self.started;
+        setup.with_clock_offset(self.hosts[&number].clock_offset_ms.clone())
     }
 
     /// Starts a member on its disks.
     async fn run(&mut self, number: usize, members: &[usize], joins: bool) -> Result<(), InitialCheckError> {
-        let Host { disks, stall } = self.hosts.entry(number).or_default().clone();
+        let Host { disks, stall, .. } = self.hosts.entry(number).or_default().clone();
         let (setup, received) = (self.setup(number, members, joins), self.received.take());
         let setup = if received.is_some() { setup.on_threads() } else { setup };
         let environment = Environment { dialer: self.dialer(number), ..setup.environment() };
@@ -232,6 +245,11 @@ impl TestCluster {
     /// Returns the switch that stalls the syncs of a member's log.
     pub fn stall(&self, number: usize) -> &Stall {
         &self.hosts[&number].stall
+    }
+
+    /// Sets the system clock of a member ahead by this number of milliseconds.
+    pub fn set_clock_offset(&self, number: usize, offset_ms: i64) {
+        self.hosts[&number].clock_offset_ms.store(offset_ms, Ordering::Relaxed);
     }
 
     /// Returns a running member.

@@ -3,7 +3,7 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::ops::Deref;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
 use stentor_mvcc::engine::memory::Disk;
 use stentor_node::{Dialer, Disks, Environment, Workers};
@@ -18,6 +18,7 @@ use stentor_server::embedded::Embedded;
 use stentor_server::member::Member;
 use stentor_transport::{Listener as _, MemoryPort, TcpAcceptor};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
+use tokio::time::Instant;
 use tonic::transport::{Channel, Endpoint};
 
 use super::TIMEOUT;
@@ -30,8 +31,10 @@ pub struct Setup {
     disks: Disks,
     workers: Workers,
     seed: u64,
+    /// When the simulated wall clock has shown its first time.
+    pub(super) clock_started: Instant,
     /// Offset of the simulated wall clock in milliseconds.
-    clock_offset_ms: Arc<AtomicU64>,
+    clock_offset_ms: Arc<AtomicI64>,
 }
 
 impl Setup {
@@ -43,7 +46,14 @@ impl Setup {
     /// Uses these disks with their data.
     pub fn on_disks(disks: Disks, flags: &[&str]) -> Setup {
         let config = Config::from_flags(flags).unwrap();
-        Setup { config, disks, workers: Workers::Tasks, seed: 0, clock_offset_ms: Arc::default() }
+        Setup {
+            config,
+            disks,
+            workers: Workers::Tasks,
+            seed: 0,
+            clock_started: Instant::now(),
+            clock_offset_ms: Arc::default(),
+        }
     }
 
     /// Applies writes on separate threads, like the binary, for tests that block one of them.
@@ -57,14 +67,15 @@ impl Setup {
     }
 
     /// Sets the wall clock ahead by this number of milliseconds, which may change later.
-    pub fn with_clock_offset(self, clock_offset_ms: Arc<AtomicU64>) -> Setup {
+    pub fn with_clock_offset(self, clock_offset_ms: Arc<AtomicI64>) -> Setup {
         Setup { clock_offset_ms, ..self }
     }
 
     /// Returns the deterministic environment of the member.
     pub fn environment(&self) -> Environment {
-        let (start, offset) = (tokio::time::Instant::now(), self.clock_offset_ms.clone());
-        let wall = move || 1_700_000_000_000 + start.elapsed().as_millis() as u64 + offset.load(Ordering::Relaxed);
+        let (start, offset) = (self.clock_started, self.clock_offset_ms.clone());
+        let wall =
+            move || (1_700_000_000_000 + start.elapsed().as_millis() as i64 + offset.load(Ordering::Relaxed)) as u64;
         Environment {
             wall_unix_ms: Arc::new(wall),
             random: Arc::new(random(self.seed)),

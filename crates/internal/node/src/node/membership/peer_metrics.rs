@@ -1,4 +1,4 @@
-//! Measures the other members every few seconds: replication progress and round-trip time.
+//! Measures the other members every few seconds: replication progress, round-trip time and clocks.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,6 +8,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::Membership;
+use super::timekeeping::{Comparisons, Reading};
 
 /// Interval of the measurements, as in etcd.
 const PERIOD: Duration = Duration::from_secs(4);
@@ -16,28 +17,36 @@ impl Membership {
     /// Measures the other members until stopped.
     pub(crate) async fn measure_others(self: Arc<Self>, stop: CancellationToken) {
         let measuring = async {
+            self.set_clock().await;
+            let mut comparisons = Comparisons::default();
             loop {
                 sleep(PERIOD).await;
-                self.measure().await;
+                self.measure(&mut comparisons).await;
             }
         };
         stop.run_until_cancelled(measuring).await;
     }
 
-    async fn measure(&self) {
+    async fn measure(&self, comparisons: &mut Comparisons) {
         let others = self.local.other_members();
         let leads = self.leadership.is_leader() && !others.is_empty();
         let (committed, followers) =
             if leads { self.leadership.followers().await.unwrap_or_default() } else { Default::default() };
         self.local.metrics.followers.set(committed, &followers);
-        join_all(others.into_iter().map(|other| self.time_answer(other))).await;
+        let readings = join_all(others.into_iter().map(|other| self.probe(other))).await;
+        self.compare_clocks(&readings.into_iter().flatten().collect::<Vec<_>>(), comparisons).await;
     }
 
-    async fn time_answer(&self, of: u64) {
+    /// Measures the round trip to a member, and reads its clocks.
+    pub(super) async fn probe(&self, member: u64) -> Option<Reading> {
         let begun = Instant::now();
         // This call needs neither a disk nor another member. Failures show up in calls that do.
-        if let Ok(Ok(_)) = timeout(PERIOD, self.peers.members(of)).await {
-            self.local.metrics.network.answered(of, begun.elapsed());
-        }
+        let answer = timeout(PERIOD, self.peers.members(member)).await.ok()?.ok()?;
+        self.local.metrics.network.answered(member, begun.elapsed());
+        let is_expected = (answer.cluster_id, answer.member_id) == (self.local.identity.cluster_id, member);
+        let clocks = answer.clocks.filter(|_| is_expected)?;
+        let origin = |unix_ms| self.local.clock.origin_of(unix_ms, begun);
+        let (system, cluster) = (origin(clocks.system_unix_ms), clocks.cluster_unix_ms.map(origin));
+        Some(Reading { member, system, cluster, is_doubtful: clocks.doubtful })
     }
 }

@@ -1,0 +1,40 @@
+//! Jumps of the cluster time.
+//!
+//! A change never gets an earlier time than the one before it, unless a jump is recorded between them. Without jumps,
+//! one change with a wrong year would stop time until that year.
+
+use std::sync::Arc;
+
+use prost::Message as _;
+use stentor_mvcc::Error;
+use stentor_mvcc::engine::{Engine, Family};
+use stentor_proto::storagepb::{ClockJump, ClockJumps};
+
+use crate::Answer;
+use crate::tables::Group;
+
+/// Key of the record. It is missing until the first jump.
+pub(crate) const KEY: &[u8] = b"clock";
+
+/// Maximum number of jumps that are kept.
+const MAX_JUMPS: usize = 64;
+
+pub(crate) fn load(engine: &dyn Engine) -> Result<ClockJumps, Error> {
+    let stored = engine.get(Family::Meta, KEY)?.unwrap_or_default();
+    ClockJumps::decode(stored).map_err(|e| Error::inconsistent(format!("record {}: {e}", KEY.escape_ascii())))
+}
+
+/// Records a jump, and lets the times of changes continue from there.
+pub(crate) fn jump(group: &mut Group<'_>, jump: ClockJump) -> Answer {
+    let jump = ClockJump { revision: group.revision().get(), ..jump };
+    group.latest_unix_ms = jump.to_unix_ms;
+    let clock = Arc::make_mut(&mut group.extension.clock);
+    clock.jumps.push(jump);
+    if clock.jumps.len() > MAX_JUMPS {
+        clock.jumps.remove(0);
+        clock.jumps[0].from_unix_ms = 0;
+    }
+    let record = clock.encode_to_vec();
+    group.put_record(KEY, record);
+    Answer::Nothing
+}
