@@ -27,5 +27,6 @@ test("any key survives a link", () => {
 
 test("invalid revisions in a link are ignored", () => {
   assert.deepEqual(parseRoute("#/keys?at=-1&rev=x&base=1e9").params, {});
+  assert.deepEqual(parseRoute("#/keys?at=1800000000000001&rev=9007199254740993").params, { at: 1800000000000001 });
   assert.deepEqual(parseRoute(""), { view: "", params: {} });
 });
