@@ -2,13 +2,32 @@
 
 use std::time::Duration;
 
-use stentor_node::{Environment, Joined, Storage};
+use futures::future::BoxFuture;
+use stentor_mvcc::engine::EngineError;
+use stentor_node::{Damage, Disks, Environment, JoinError, Joined, RejoinError, Remembered, StartError, Storage};
 use stentor_transport::{Listener, Server};
 use tokio_util::sync::CancellationToken;
 
-use crate::config::Config;
+use crate::config::{Config, InitialClusterState};
 use crate::member::{Member, MemberError};
 use crate::metrics::Metrics;
+
+/// Reason why a member can't start on disks in memory.
+#[derive(Debug, thiserror::Error)]
+pub enum EmbeddedError {
+    /// The disk of the store can't be opened.
+    #[error(transparent)]
+    Engine(#[from] EngineError),
+    /// The member is new, and can't join its cluster.
+    #[error(transparent)]
+    Join(#[from] JoinError),
+    /// The member can't start for a reason other than damage.
+    #[error(transparent)]
+    Member(#[from] MemberError),
+    /// The data is damaged, and the cluster can't replace it. The disks are unchanged.
+    #[error("{0}, and this member can't be repaired: {1}")]
+    Unrepairable(Damage, #[source] RejoinError),
+}
 
 /// A running member with its servers for clients and for other members. Dropping it stops the member and aborts its
 /// connections.
@@ -41,6 +60,50 @@ impl Embedded {
         let clients = Server::new(config.client_transport(), metrics.transport.clone(), member.serving());
         let peers = Server::new(config.peer_transport(), metrics.transport.clone(), stop.clone());
         Ok(Embedded { member, metrics, clients, peers, stop })
+    }
+
+    /// Starts a member on disks in memory, in the same steps as the process. A new member first asks the others. A
+    /// damaged one waits until it may rejoin, and then starts empty. Cancel safe.
+    ///
+    /// `damage` is what was reported while the member last ran, if anything. `adapt` may replace parts of the storage.
+    ///
+    /// # Errors
+    /// Returns an [`EmbeddedError`] if the member can't be started.
+    pub fn start_or_repair<'a>(
+        disks: &'a Disks,
+        config: &'a Config,
+        environment: Environment,
+        damage: Option<Damage>,
+        adapt: &'a (dyn Fn(Storage) -> Storage + Sync),
+    ) -> BoxFuture<'a, Result<Embedded, EmbeddedError>> {
+        Box::pin(async move {
+            let (settings, dialer, remembered) = (config.node(), &environment.dialer, disks.remembered());
+            let start = |joined: Option<Joined>| -> Result<Embedded, EmbeddedError> {
+                Ok(Embedded::start(adapt(disks.storage()?), config, environment.clone(), joined.as_ref())?)
+            };
+            let joined = match (damage, &remembered, config.initial_cluster_state) {
+                (Some(damage), ..) => Err(JoinError::Damaged(damage)),
+                (None, Some(_), _) => Ok(None),
+                (None, None, InitialClusterState::Existing) => stentor_node::join(&settings, dialer).await.map(Some),
+                (None, None, InitialClusterState::New) => {
+                    stentor_node::ensure_new(&settings, dialer).await.map(|()| None)
+                }
+            };
+            let damage = match joined.map_err(EmbeddedError::Join).and_then(start) {
+                Err(
+                    EmbeddedError::Join(JoinError::Damaged(damage))
+                    | EmbeddedError::Member(MemberError::Node(StartError::Damaged(damage))),
+                ) => damage,
+                started => return started,
+            };
+            // The store may be the part that belongs to another cluster.
+            let remembered: Remembered =
+                remembered.filter(|_| !matches!(damage, Damage::LogOfAnother)).unwrap_or_default();
+            let joined = stentor_node::rejoin(&settings, dialer, &remembered).await;
+            let joined = joined.map_err(|error| EmbeddedError::Unrepairable(damage, error))?;
+            disks.set_aside();
+            start(Some(joined))
+        })
     }
 
     /// Adapts the member, for example with [`Member::with_audit_log`]. This affects only later listeners.

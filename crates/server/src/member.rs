@@ -327,7 +327,10 @@ impl Probe for MemberProbe {
     }
 
     fn serializable_read(&self) -> ProbeFuture<'_> {
-        Box::pin(async { self.check_lineage().and_then(|()| health_read(&self.node.view())) })
+        Box::pin(async {
+            self.check_lineage()?;
+            health_read(&self.node.reads.read(Consistency::Serializable).await.map_err(|e| e.to_string())?)
+        })
     }
 
     fn linearizable_read(&self) -> ProbeFuture<'_> {

@@ -10,7 +10,6 @@ use sd_notify::NotifyState;
 use stentor_mvcc::engine::EngineError;
 use stentor_node::{Dialer, Environment, Halt, InitialCheckError, JoinError, StartError};
 use stentor_proto::storagepb::promotion_record::Phase;
-use stentor_raft::log::LogError;
 use stentor_relay::requests::Requests;
 use stentor_relay::{CopyError, Relay};
 use stentor_transport::tls::{self, Acceptor, MaybeTls, PeerConnector, TlsError, TlsListener};
@@ -90,11 +89,11 @@ impl RunError {
     fn is_damage(&self) -> bool {
         match self {
             RunError::DataDir(DataDirError::Engine(error)) => matches!(error, EngineError::Corrupt(_)),
-            RunError::DataDir(DataDirError::Store(error))
-            | RunError::Member(MemberError::Node(StartError::Store(error)))
-            | RunError::Check(InitialCheckError::Store(error)) => error.is_damage(),
-            RunError::Member(MemberError::Node(StartError::Log(error))) => matches!(error, LogError::Corrupt { .. }),
-            RunError::Member(MemberError::Node(StartError::Halted(halt))) | RunError::Failed(halt) => halt.is_damage(),
+            RunError::DataDir(DataDirError::Store(error)) | RunError::Check(InitialCheckError::Store(error)) => {
+                error.is_damage()
+            }
+            RunError::Member(MemberError::Node(StartError::Damaged(_))) | RunError::Join(JoinError::Damaged(_)) => true,
+            RunError::Failed(halt) => halt.is_damage(),
             RunError::Check(InitialCheckError::Differs { .. }) => true,
             _ => false,
         }
@@ -362,10 +361,10 @@ async fn copying_ended(copying: &mut JoinSet<CopyError>, member: &Member) -> Run
     }
 }
 
-/// Waits for a permanent write failure. Never returns with `--stentor-read-only-after-disk-failure`.
+/// Waits for a permanent write failure. With `--stentor-read-only-after-disk-failure`, waits only for damage.
 async fn failed(member: &Member, config: &Config) -> RunError {
     if config.read_only_after_disk_failure {
-        return std::future::pending().await;
+        return RunError::Failed(Halt::Damaged(member.node.integrity.damaged().await));
     }
     RunError::Failed(member.node.writes.failed().await)
 }

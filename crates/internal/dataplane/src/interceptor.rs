@@ -6,7 +6,7 @@ use std::sync::Arc;
 use futures::FutureExt;
 use http::HeaderMap;
 use stentor_grpc::{Access, Learner, MethodKind, methods};
-use stentor_node::{Accounts, LeaderWatch, Local, Node, Reads, TokenError};
+use stentor_node::{Accounts, Integrity, LeaderWatch, Local, Node, ProposeError, Reads, TokenError};
 use stentor_proto::EtcdError;
 use stentor_state::Caller;
 use stentor_state::auth::Request;
@@ -39,7 +39,7 @@ pub fn interceptor(node: &Node, learner_serves: bool, metrics: Arc<ClientMetrics
         if let Some(kind) = call.kind {
             metrics.received(kind == MethodKind::Unary, version);
         }
-        availability.check(call).map_err(Status::from)?;
+        availability.check(call)?;
         let mut admitted = Admitted::default();
         if let Some(caller) = authentication.caller(call)? {
             admitted.extensions.insert(caller);
@@ -69,23 +69,33 @@ struct Availability {
 
 impl Availability {
     /// # Errors
-    /// Returns `NoLeader` or `NotSupportedForLearner` if the member can't serve the method.
-    fn check(&self, CallInfo { path, headers, .. }: CallInfo<'_>) -> Result<(), EtcdError> {
+    /// Returns [`Integrity::REFUSAL`], `NoLeader` or `NotSupportedForLearner` if the member can't serve the method.
+    fn check(&self, CallInfo { path, headers, .. }: CallInfo<'_>) -> Result<(), Status> {
+        self.local.integrity.check().map_err(ProposeError::from)?;
         if !self.leader.has_current_lineage() || (asks_for_leader(headers) && !self.leader.has_leader()) {
-            return Err(EtcdError::NoLeader);
+            return Err(EtcdError::NoLeader.into());
         }
         if self.local.is_learner() && !learner_serves(path, self.learner_serves) {
-            return Err(EtcdError::NotSupportedForLearner);
+            return Err(EtcdError::NotSupportedForLearner.into());
         }
         Ok(())
     }
 
     /// Ends a stream when its client should reconnect to another member: when the leader is lost, for clients that
-    /// require one, and otherwise when this member has halted. Also ends it when the others refuse this member.
+    /// require one, and otherwise when this member has halted. Also ends it when the others refuse this member, and when
+    /// its data is damaged.
     fn lost(&self, headers: &HeaderMap) -> Interruption {
-        let leader = self.leader.clone();
-        let lost = if asks_for_leader(headers) { leader.lost().boxed() } else { leader.halted().boxed() };
-        futures::future::select(lost, self.leader.clone().refused().boxed()).map(|_| NO_LEADER).boxed()
+        let (leader, refused) = (self.leader.clone(), self.leader.clone().refused());
+        let (damaged, requires_leader) = (self.local.integrity.damaged(), asks_for_leader(headers));
+        let lost = async move { if requires_leader { leader.lost().await } else { leader.halted().await } };
+        Box::pin(async {
+            tokio::select! {
+                biased;
+                _ = damaged => Integrity::REFUSAL,
+                () = lost => NO_LEADER,
+                () = refused => NO_LEADER,
+            }
+        })
     }
 }
 

@@ -39,6 +39,7 @@ mod replication;
 // The member and its background tasks.
 mod checkpoints;
 mod corruption;
+mod integrity;
 mod node;
 mod peer_service;
 mod start;
@@ -48,10 +49,13 @@ pub use admission::{Admitted, ReadAdmission, SMALL_BYTES};
 #[cfg(feature = "jwt")]
 pub use auth::{Jwt, JwtError, JwtSettings, Key};
 pub use auth::{KeyError, TokenError, TokenKind};
-pub use cluster::{JoinError, Joined, RestoredError, begin_restored, ensure_new, join};
+pub use cluster::{
+    JoinError, Joined, RejoinError, Remembered, RestoredError, begin_restored, ensure_new, join, rejoin,
+};
 pub use corruption::InitialCheckError;
 pub use dial::{DialFuture, Dialer, PeerIo, Target};
 pub use environment::{Environment, Stopping, Worker, Workers};
+pub use integrity::{Damage, Integrity};
 pub use metrics::{
     CorruptionMetrics, DiskMetrics, FollowerMetrics, Handles, LeaseMetrics, LoginMetrics, Metrics, MvccMetrics,
     NetworkMetrics, PeerLabel, PeersLabels, RequestKind, RequestMetrics, ServerMetrics,

@@ -33,12 +33,15 @@ pub use self::membership::{MemberProgress, Membership};
 pub use self::promotion::Promotion;
 pub use self::reads::{Consistency, Reads};
 pub use self::writes::Writes;
+use crate::integrity::Integrity;
 use crate::replication::Handle;
 
 /// A running member. A service keeps only the handles that it needs.
 pub struct Node {
     /// Store, settings, metrics and response headers.
     pub local: Arc<Local>,
+    /// Whether the data of this member is damaged.
+    pub integrity: Arc<Integrity>,
     /// Linearizable reads, and the limits for large ones.
     pub reads: Arc<Reads>,
     /// Writes, the quota and alarms.

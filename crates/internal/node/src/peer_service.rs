@@ -19,8 +19,8 @@ use stentor_proto::peerpb::peer_server::{Peer, PeerServer};
 use stentor_proto::peerpb::{
     FollowerProgress, HashKvRequest, HashKvResponse, LeaseTimeLeftRequest, LeaseTimeLeftResponse, Lineage,
     MembersRequest, MembersResponse, MessagesRequest, MessagesResponse, ProgressRequest, ProgressResponse, RaftMessage,
-    ReachesSourceRequest, ReachesSourceResponse, RenewLeaseRequest, RenewLeaseResponse, Sender, SnapshotRequest,
-    SnapshotResponse,
+    ReachesSourceRequest, ReachesSourceResponse, RejoinRequest, RejoinResponse, RenewLeaseRequest, RenewLeaseResponse,
+    Sender, SnapshotRequest, SnapshotResponse, WitnessRequest, WitnessResponse,
 };
 use stentor_proto::storagepb::LineageRecord;
 use stentor_proto::{EtcdError, Revision};
@@ -39,6 +39,7 @@ use crate::cluster;
 use crate::corruption;
 use crate::node::Node;
 use crate::peers::{Event, REMOVED, ReceivedStore, lineage};
+use crate::proposals::ProposeError;
 use crate::status::store_status;
 use crate::storage::Received;
 
@@ -64,6 +65,7 @@ impl PeerService {
     /// Checks that the sender is another member of this cluster and lineage, and that the request is addressed to this
     /// member. Returns the sender's id.
     async fn check(&self, sender: Option<&Sender>) -> Result<u64, Status> {
+        self.check_integrity()?;
         let sender = sender.ok_or_else(|| Status::invalid_argument("stentor: the request doesn't name its sender"))?;
         let identity = self.node.identity();
         if sender.cluster_id != identity.cluster_id {
@@ -100,6 +102,17 @@ impl PeerService {
         checked.inspect_err(|error| self.node.replication.peers.reject(from, "version", error)).map_err(store_status)
     }
 
+    fn check_integrity(&self) -> Result<(), ProposeError> {
+        Ok(self.node.integrity.check()?)
+    }
+
+    /// Sends an event to the driver, and waits for its answer. Returns `None` if the driver gives none.
+    async fn ask<T>(&self, event: impl FnOnce(oneshot::Sender<T>) -> Event) -> Result<Option<T>, Status> {
+        let (answer, answered) = oneshot::channel();
+        self.send_event(event(answer)).await?;
+        Ok(answered.await.ok())
+    }
+
     /// Returns the counter of bytes received from a member. Other callers aren't counted, since they could use any id
     /// and thereby create any number of metrics.
     fn bytes_from(&self, id: u64) -> Option<Counter> {
@@ -134,9 +147,7 @@ impl PeerService {
 
     /// Asks the replica whether it would take a message.
     async fn validate(&self, from: u64, message: &Message) -> Result<(), Status> {
-        let (answer, answered) = oneshot::channel();
-        self.send_event(Event::Validate(message.clone(), answer)).await?;
-        let valid = answered.await.map_err(|_| Status::from(EtcdError::Stopped))?;
+        let valid = self.ask(|answer| Event::Validate(message.clone(), answer)).await?.ok_or(EtcdError::Stopped)?;
         valid.map_err(|invalid| {
             self.node.replication.peers.reject(from, invalid.name(), &invalid);
             Status::invalid_argument(format!("stentor: the message is rejected: {invalid}"))
@@ -199,9 +210,10 @@ impl Peer for PeerService {
         let mut requests = request.into_inner();
         let sender = requests.message().await?.and_then(|first| first.sender);
         let from = self.check(sender.as_ref()).await?;
-        if self.node.replication.events.is_closed() {
-            // The disk has failed, so no messages are processed.
-            return Err(EtcdError::Stopped.into());
+        // Precedes all messages of the sender, so that no vote is based on a log that it knows to be incomplete.
+        let held = sender.map_or(0, |sender| sender.held_index);
+        if self.ask(|answer| Event::Held(held, answer)).await?.is_none() {
+            return Err(Status::unavailable("stentor: this member is checking whether it has lost data"));
         }
         let (end, ended) = tokio::sync::mpsc::channel(1);
         let service = self.clone();
@@ -267,6 +279,7 @@ impl Peer for PeerService {
     }
 
     async fn members(&self, _: Request<MembersRequest>) -> Result<Response<MembersResponse>, Status> {
+        self.check_integrity()?;
         let (view, identity) = (self.node.view(), self.node.identity());
         Ok(Response::new(MembersResponse {
             cluster_id: identity.cluster_id,
@@ -277,6 +290,30 @@ impl Peer for PeerService {
             version: view.version(),
             clocks: Some(self.node.local.clock.report()),
         }))
+    }
+
+    async fn rejoin(&self, request: Request<RejoinRequest>) -> Result<Response<RejoinResponse>, Status> {
+        let id = self.check(request.into_inner().sender.as_ref()).await?;
+        let peers = &self.node.replication.peers;
+        if !self.node.leadership.is_leader() {
+            return Err(EtcdError::NotLeader.into());
+        }
+        // The request is forged, or comes from a second process with the same id. The first one would go on to make
+        // promises that the floor doesn't cover.
+        if peers.is_active(id) {
+            return Err(Status::unavailable("stentor: a member with this id is still running"));
+        }
+        let floor = self.ask(|answer| Event::Rejoin(id, answer)).await?.ok_or(EtcdError::LeaderChanged)?;
+        info!(floor = floor.index, "{} has lost its data, and rejoins the cluster", peers.name_of(id));
+        let members = self.node.view().members().iter().cloned().collect();
+        Ok(Response::new(RejoinResponse { floor_term: floor.term, floor_index: floor.index, members }))
+    }
+
+    async fn witness(&self, request: Request<WitnessRequest>) -> Result<Response<WitnessResponse>, Status> {
+        let request = request.into_inner();
+        let id = self.check(request.sender.as_ref()).await?;
+        let answer = self.ask(|answer| Event::Witness(id, request, answer)).await?;
+        Ok(Response::new(answer.ok_or(EtcdError::Stopped)?))
     }
 
     async fn renew_lease(&self, request: Request<RenewLeaseRequest>) -> Result<Response<RenewLeaseResponse>, Status> {

@@ -17,7 +17,8 @@
 //!    - `leases` revokes expired leases, and `lease-checkpoints` records how much time the others have left.
 //!    - `leadership` reacts to leader changes, and `stalls` lets another member lead if this one can't apply writes.
 //!    - `corruption` compares the members, and `peer-metrics` measures them and keeps the cluster time.
-//!    - `publish` begins the lineage of a new cluster, announces this member once, and ends.
+//!    - `publish` begins the lineage of a new cluster, and announces this member and how far its log reaches.
+//!    - `witnesses` asks the other members if a message suggests that this one has lost data.
 //!    - Tasks that the server adds with [`Running::also`].
 //!
 //! `compaction`, `archive` and `checkpoints` block for long, so each has a thread of its own ([`Workers`]). The others
@@ -54,11 +55,11 @@
 use std::sync::{Arc, OnceLock};
 
 use stentor_mvcc::engine::{self, Engine, EngineError};
-use stentor_mvcc::{Options, applied_position};
+use stentor_mvcc::{LogPosition, Options, applied_position};
 use stentor_proto::storagepb::Identity;
 use stentor_raft::Role;
 use stentor_raft::log::{self, Log};
-use stentor_state::Store;
+use stentor_state::{Members, Store};
 use tokio_util::sync::CancellationToken;
 
 use crate::auth::{KeyError, Passwords, Tokens};
@@ -68,6 +69,7 @@ use crate::cluster::{self, Joined};
 use crate::corruption;
 use crate::effects::Signal;
 use crate::environment::{Environment, Worker, Workers};
+use crate::integrity::{Damage, Integrity};
 use crate::lessor::Lessor;
 use crate::metrics::Metrics;
 use crate::node::{
@@ -82,12 +84,15 @@ use crate::storage::{Received, Storage};
 /// Reason why a node could not start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
+    /// The data of the member is damaged or incomplete. None of the other errors means that.
+    #[error(transparent)]
+    Damaged(#[from] Damage),
     /// The store can't be opened.
     #[error(transparent)]
-    Store(#[from] stentor_mvcc::Error),
+    Store(stentor_mvcc::Error),
     /// The store received from another member can't be used.
     #[error("can't use the store received from another member: {0}")]
-    Received(#[from] EngineError),
+    Received(#[source] EngineError),
     /// A later version has written the archive of compacted history.
     #[error("can't open the compacted history: {0}. To start without it, move `history` out of the data directory")]
     Archive(#[source] EngineError),
@@ -96,25 +101,7 @@ pub enum StartError {
     Thread(#[from] std::io::Error),
     /// The log can't be opened.
     #[error("can't open the log: {0}")]
-    Log(#[from] log::LogError),
-    /// The store had a log, which is missing now.
-    #[error(
-        "the log of this store is missing: put it back, restore a snapshot, or remove this member from the cluster \
-         and add it again with an empty data directory"
-    )]
-    LogMissing,
-    /// A log exists, but the store has never had one.
-    #[error(
-        "the log directory (--wal-dir) contains the log of another store, but a new or restored store starts with an \
-         empty log: move the old log away, or choose another directory"
-    )]
-    LogOfAnother,
-    /// The log belongs to a different store.
-    #[error(
-        "the log directory (--wal-dir) contains the log of another store, such as another member's or an earlier one: \
-         set it to the directory with the log of this store"
-    )]
-    LogExchanged,
+    Log(#[source] log::LogError),
     /// A member that has no data was told to become a cluster of its own.
     #[error(
         "this member has not received the data of its cluster yet, so a new cluster would be empty: use \
@@ -123,10 +110,40 @@ pub enum StartError {
     NothingToForce,
     /// The member can't continue its log.
     #[error(transparent)]
-    Halted(#[from] Halt),
+    Halted(Halt),
     /// The keys for signed tokens can't be used.
     #[error("--auth-token: {0}")]
     Tokens(#[from] KeyError),
+}
+
+impl From<stentor_mvcc::Error> for StartError {
+    fn from(error: stentor_mvcc::Error) -> StartError {
+        if error.is_damage() { Damage::Store(error).into() } else { StartError::Store(error) }
+    }
+}
+
+impl From<EngineError> for StartError {
+    fn from(error: EngineError) -> StartError {
+        match error {
+            EngineError::Corrupt(_) => Damage::Store(error.into()).into(),
+            _ => StartError::Received(error),
+        }
+    }
+}
+
+impl From<log::LogError> for StartError {
+    fn from(error: log::LogError) -> StartError {
+        match error {
+            log::LogError::Corrupt { .. } => Damage::Log(Arc::new(error)).into(),
+            _ => StartError::Log(error),
+        }
+    }
+}
+
+impl From<Halt> for StartError {
+    fn from(halt: Halt) -> StartError {
+        halt.damage().map_or(StartError::Halted(halt), StartError::Damaged)
+    }
 }
 
 /// Background tasks of a node. They end when their token is cancelled.
@@ -161,8 +178,8 @@ impl Node {
     /// of its own has applied its whole log when this returns.
     ///
     /// # Errors
-    /// Returns a [`StartError`] if the store or the log can't be opened, if they don't belong together, or if a thread
-    /// can't be started.
+    /// Returns [`StartError::Damaged`] if the store or the log is damaged or missing, or if they don't belong together.
+    /// Returns another [`StartError`] if they can't be opened, or if a thread can't be started.
     pub fn start(
         storage: Storage,
         settings: &Settings,
@@ -177,6 +194,8 @@ impl Node {
         let clock = Arc::new(Clock::new(environment.wall_unix_ms.clone()));
         let cluster_time = clock.clone();
         let environment = Environment { wall_unix_ms: Arc::new(move || cluster_time.unix_ms()), ..environment };
+        let integrity = Arc::new(Integrity::new(metrics.corruption.damaged.clone()));
+        metrics.corruption.last_repair.set(identity.repair.map_or(0, |repair| repair.time_unix_ms / 1000) as i64);
         let lessor = Arc::new(Lessor::new(metrics.clone()));
         let time_limit = settings.time_limit();
         let limits =
@@ -203,6 +222,7 @@ impl Node {
                 promotion_advanced.clone(),
             ],
             blocking_monitor: environment.workers.blocking_monitor()?,
+            integrity: integrity.clone(),
             metrics: metrics.clone(),
         };
         let Replication { handle, driver, applier } = replication::join(parts, &environment)?;
@@ -222,6 +242,7 @@ impl Node {
             environment,
             metrics,
             clock,
+            integrity: integrity.clone(),
             raft_status: handle.raft_status.clone(),
             source: OnceLock::new(),
         });
@@ -257,6 +278,7 @@ impl Node {
                 advanced: promotion_advanced,
             }),
             local,
+            integrity,
             reads,
             writes,
             leadership,
@@ -292,6 +314,7 @@ impl Node {
         let leases = lessor.clone().run(proposer.clone(), stop.clone());
         let space_alarm = self.compactor.clone().lift_space_alarm(lessor.clone(), stop.clone());
         let leadership = self.leadership.clone().watch_changes(lessor.clone(), stop.clone());
+        let witnesses = self.replication.peers.clone().ask_witnesses(self.replication.doubts.clone(), stop.clone());
         let mut running = Running {
             store: store.clone(),
             // These are tasks although they block on the disk: docs/design/decisions/0006 explains why.
@@ -308,6 +331,7 @@ impl Node {
                 Workers::Tasks.spawn("stalls", self.leadership.clone().watch_stalls(stop.clone()))?,
                 Workers::Tasks.spawn("peer-metrics", self.membership.clone().measure_others(stop.clone()))?,
                 Workers::Tasks.spawn("publish", self.membership.clone().publish(stop.clone()))?,
+                Workers::Tasks.spawn("witnesses", witnesses)?,
             ],
         };
         if settings.history_retention.is_some() {
@@ -338,8 +362,12 @@ fn open(
     }
     let log = Log::open(storage.log.clone(), log_options)?;
     let store = Arc::new(Store::open_supporting(choose(storage, log.as_ref())?, options, settings.supported_version)?);
+    diagnose(&store, log.as_ref(), settings)?;
     let mut identity = cluster::begin(&store, settings, joined, environment)?;
-    let log = with_log(log, storage.log.clone(), log_options, &store, &identity)?;
+    let log = match log {
+        Some(log) => log,
+        None => Log::create(storage.log.clone(), store.view().applied(), log_options)?,
+    };
     if identity.log_id.is_none() {
         identity.log_id = Some(log.id());
         store.set_identity(&identity)?;
@@ -349,10 +377,12 @@ fn open(
 
 /// Returns the store to use: a received one if the log was already reset to it, and the current one otherwise.
 fn choose(storage: &Storage, log: Option<&Log>) -> Result<Arc<dyn Engine>, StartError> {
+    // Without a log, nothing tells which store is obsolete.
+    let Some(log) = log else { return Ok(storage.engine.clone()) };
     // Older received stores may remain if they were in use when the process ended.
     while let Some(received) = storage.received.find()? {
-        let applied = applied_position(&*received)?;
-        if applied.is_some() && applied == log.map(Log::start) {
+        let log_id = stentor_state::identity(&*received)?.and_then(|identity| identity.log_id);
+        if log_id == Some(log.id()) && applied_position(&*received)? == Some(log.start()) {
             storage.received.adopt()?;
             return Ok(received);
         }
@@ -362,25 +392,34 @@ fn choose(storage: &Storage, log: Option<&Log>) -> Result<Arc<dyn Engine>, Start
     Ok(storage.engine.clone())
 }
 
-/// Returns the log that belongs to the store, or a new one that starts at the store's position.
-fn with_log(
-    log: Option<Log>,
-    disk: Arc<dyn log::Disk>,
-    options: log::Options,
-    store: &Store,
-    identity: &Identity,
-) -> Result<Log, StartError> {
-    match (log, identity.log_id) {
-        // The member ended after it had created the log. Any other log was here before a backup was restored, or
-        // belongs to another member.
-        (Some(log), None) => {
-            let is_fresh = log.start() == log.last() && log.last() == store.view().applied();
-            if is_fresh { Ok(log) } else { Err(StartError::LogOfAnother) }
+/// Checks that the store and the log are either new, or intact and those of this member. Changes neither of them.
+///
+/// A first start records the identity in the store, creates the log, and then records the id of the log in the store.
+/// It may end after each of these steps. Any other combination means that something was lost or replaced, and with it
+/// the votes of this member and the entries that it has acknowledged.
+fn diagnose(store: &Store, log: Option<&Log>, settings: &Settings) -> Result<(), StartError> {
+    let (identity, view) = (store.identity()?, store.view());
+    let applied = view.applied();
+    let is_unused = |log: &Log| (log.start(), log.last(), log.hard_state().term) == (applied, applied, 0);
+    let damage = match (identity.map(|identity| identity.log_id), log) {
+        (None | Some(None), None) => None,
+        (None, Some(_)) if applied == LogPosition::default() => Some(Damage::StoreMissing),
+        (Some(None), Some(log)) if is_unused(log) => None,
+        (None | Some(None), Some(_)) => Some(Damage::LogOfAnother),
+        (Some(Some(_)), None) => Some(Damage::LogMissing),
+        (Some(Some(id)), Some(log)) if id != log.id() => Some(Damage::LogOfAnother),
+        (Some(Some(_)), Some(log)) if log.term(applied.index) != Ok(applied.term) => {
+            Some(Damage::Apart { applied, start: log.start(), last: log.last() })
         }
-        (Some(log), Some(id)) if id != log.id() => Err(StartError::LogExchanged),
-        (Some(log), Some(_)) => Ok(log),
-        // A new log would forget this member's votes and the entries it has acknowledged.
-        (None, Some(_)) => Err(StartError::LogMissing),
-        (None, None) => Ok(Log::create(disk, store.view().applied(), options)?),
-    }
+        (Some(Some(_)), Some(_)) => identity.and_then(|identity| of_another(view.members(), &identity, settings)),
+    };
+    damage.map_or(Ok(()), |damage| Err(damage.into()))
+}
+
+/// Checks whether the flags describe another member than the owner of the data. Members may be renamed and moved, and
+/// their initial URLs may be outdated, so only the name and the URLs together are proof.
+fn of_another(members: &Members, identity: &Identity, settings: &Settings) -> Option<Damage> {
+    let owner = members.get(identity.member_id).filter(|owner| owner.name != settings.name)?;
+    let own = members.iter().find(|member| member.name == settings.name && cluster::is_own(settings, member))?;
+    (!settings.force_new_cluster).then_some(Damage::OfAnotherMember { owner: owner.id, own: own.id })
 }

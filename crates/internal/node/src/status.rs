@@ -9,6 +9,7 @@ use stentor_raft::log::LogError;
 use tonic::Status;
 use tracing::error;
 
+use crate::integrity::Integrity;
 use crate::proposals::{Halt, ProposeError};
 
 impl From<ProposeError> for Status {
@@ -19,6 +20,7 @@ impl From<ProposeError> for Status {
             ProposeError::Halted(Halt::Store(error)) => store_status(error),
             ProposeError::Halted(Halt::Log(error)) => of_log(&error),
             ProposeError::Halted(Halt::Entry(error)) => Status::data_loss(error.to_string()),
+            ProposeError::Halted(Halt::Damaged(_)) => Status::new(Integrity::REFUSAL.0, Integrity::REFUSAL.1),
             ProposeError::Halted(Halt::Internal(_)) | ProposeError::Internal => Status::internal(error.to_string()),
         }
     }

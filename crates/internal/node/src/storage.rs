@@ -8,6 +8,8 @@ use stentor_mvcc::engine::memory::MemoryEngine;
 use stentor_mvcc::engine::{Engine, EngineError, memory};
 use stentor_raft::log;
 
+use crate::cluster::Remembered;
+
 /// The parts of a member's data. They belong together: never open one of them without the others, and never combine
 /// parts of different members.
 #[derive(Clone)]
@@ -115,6 +117,31 @@ impl Disks {
             received: Arc::new(self.clone()),
             archive: Arc::new(self.archive.clone()),
         })
+    }
+
+    /// Returns what the store says about its member, or `None` if it is new or unreadable.
+    /// No member may be using the disks.
+    pub fn remembered(&self) -> Option<Remembered> {
+        let engine = MemoryEngine::open(&self.engine()).ok()?;
+        let identity = stentor_state::identity(&engine).ok()??;
+        let members = stentor_state::members(&engine).unwrap_or_default();
+        let others = members.iter().filter(|member| member.id != identity.member_id);
+        Some(Remembered {
+            cluster_id: Some(identity.cluster_id),
+            lineage_id: stentor_state::lineage(&engine).ok().map(|lineage| lineage.id).filter(|id| *id != 0),
+            member_id: Some(identity.member_id),
+            peer_urls: others.flat_map(|member| member.peer_urls.clone()).collect(),
+        })
+    }
+
+    /// Empties these disks, and returns new ones with the former store and log. No member may be using the disks.
+    pub fn set_aside(&self) -> Disks {
+        // Removing an archive in memory can't fail.
+        let _ = self.archive.remove();
+        let engine = Arc::new(Mutex::new(std::mem::take(&mut *self.engine.lock())));
+        let log = self.log.copy();
+        self.log.clear();
+        Disks { engine, log, archive: MemoryDisk::default() }
     }
 
     /// Simulates the end of the process. Everything written to the store is kept, and remaining tasks can't write to it

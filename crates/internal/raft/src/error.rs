@@ -16,10 +16,7 @@ pub enum ReplicaError {
     #[error("the log can't be read: {0}")]
     Read(ReadError),
     /// The store's position is not covered by the log.
-    #[error(
-        "the store has applied entry {}, but the log contains only entries {} to {}: restore a snapshot, or remove \
-         this member from the cluster and add it again with an empty data directory", .applied.index, .first, .last
-    )]
+    #[error("the store has applied entry {}, but the log contains only entries {} to {}", .applied.index, .first, .last)]
     Apart {
         /// Position of the store.
         applied: LogPosition,
@@ -29,10 +26,7 @@ pub enum ReplicaError {
         last: u64,
     },
     /// The persisted term or commit index is impossible. The library would panic.
-    #[error(
-        "the log contradicts itself: it has term {term} and commit index {commit}, but its last entry is {last}: \
-         remove this member from the cluster, and add it again with an empty data directory"
-    )]
+    #[error("the log contradicts itself: it has term {term} and commit index {commit}, but its last entry is {last}")]
     Impossible {
         /// Newest persisted term.
         term: u64,

@@ -1,6 +1,7 @@
 //! The Raft state machine of one member.
 
 mod held;
+mod loss;
 mod options;
 mod outputs;
 mod proposals;
@@ -10,7 +11,7 @@ mod steps;
 mod tests;
 
 use std::cell::RefCell;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use raft::eraftpb::{Entry, MessageType};
@@ -56,15 +57,21 @@ pub struct Replica {
     postponed_campaign: Option<Message>,
     /// Remaining steps of the library's last `Ready`. Empty between two calls unless the log is stalled.
     steps: VecDeque<Step>,
+    /// See [`Options::floor`].
+    floor: LogPosition,
+    /// True while this member may have lost data.
+    abstains: bool,
+    /// The last floor that this member has proposed for each other one.
+    floors: BTreeMap<u64, LogPosition>,
 }
 
 impl Replica {
     /// Creates a replica that continues from `log`. Uses `random` for election timeouts.
     ///
     /// # Errors
-    /// Log and store don't fit together, or the options are invalid.
+    /// Log and store don't fit together, the options are invalid, or the term of the floor can't be written.
     pub fn new(
-        log: Log,
+        mut log: Log,
         options: Options,
         mut random: Box<dyn FnMut() -> u64 + Send>,
     ) -> Result<Replica, ReplicaError> {
@@ -80,6 +87,10 @@ impl Replica {
                 commit: kept.commit,
                 last: last.index,
             });
+        }
+        if kept.term < options.floor.term {
+            // This member may have voted in any earlier term.
+            log.append(Some(HardState { term: options.floor.term, vote: 0, ..kept }), &[], options.durability)?;
         }
         let config = Config {
             id: options.id,
@@ -113,6 +124,9 @@ impl Replica {
             leaving: None,
             postponed_campaign: None,
             steps: VecDeque::new(),
+            floor: options.floor,
+            abstains: false,
+            floors: BTreeMap::new(),
         };
         replica.draw_election_timeout();
         Ok(replica)
@@ -121,18 +135,24 @@ impl Replica {
     /// Advances the logical clock by one tick.
     pub fn tick(&mut self) {
         self.held.tick(HELD_PROPOSAL_TIMEOUTS * self.election_ticks as u64);
-        if !self.is_stalled() {
-            self.keep_election_timeout();
+        if self.is_stalled() {
+            return;
+        }
+        self.keep_election_timeout();
+        if self.may_vote() || self.node.raft.state == StateRole::Leader {
             self.node.tick();
+        } else {
+            // Time passes, but starts no election.
+            self.node.raft.election_elapsed += 1;
         }
     }
 
-    /// Starts an election immediately. A sole voter wins at once.
+    /// Starts an election immediately, if this member [may vote](Replica::may_vote). A sole voter wins at once.
     ///
     /// # Errors
     /// An error in the Raft library.
     pub fn campaign(&mut self) -> Result<(), ReplicaError> {
-        self.node.campaign().map_err(library)
+        if self.may_vote() { self.node.campaign().map_err(library) } else { Ok(()) }
     }
 
     /// Requests the index from which on all reads that have arrived so far are linearizable. The request is lost if
@@ -166,7 +186,6 @@ impl Replica {
     /// As [`Replica::step`].
     pub fn validate(&self, message: &Message, unix_ms: u64) -> Result<(), InvalidMessage> {
         let raft = &self.node.raft;
-        let committed = raft.raft_log.committed;
         let state = validation::State {
             id: self.id,
             term: raft.term,
@@ -175,7 +194,8 @@ impl Replica {
             role: raft.state,
             leader: raft.leader_id,
             last: raft.raft_log.last_index(),
-            committed: LogPosition { term: raft.raft_log.term(committed).unwrap_or_default(), index: committed },
+            floor: self.floor.index,
+            committed: self.committed_position(),
         };
         validation::validate(&message.0, &state)
     }
@@ -188,8 +208,13 @@ impl Replica {
             message.0.take_entries().into_iter().for_each(|entry| self.propose_for_another(from, entry));
             return;
         }
-        if self.is_stalled() {
+        if self.is_stalled() || (loss::is_for_election(&message.0) && !self.may_vote()) {
             return;
+        }
+        self.forget_again(&message.0);
+        if message.0.get_msg_type() == MessageType::MsgHeartbeat {
+            // Below the floor, a heartbeat may refer to entries that this member has lost.
+            message.0.commit = message.0.commit.min(self.node.raft.raft_log.last_index());
         }
         // A sole voter becomes the leader as soon as it starts an election, and the library panics if its log is not
         // saved by then. Ignore the request, because the election timeout starts an election soon.
@@ -501,9 +526,20 @@ impl Replica {
         self.status
     }
 
+    /// The newest known term. Unlike [`Replica::status`], this doesn't wait for [`Replica::advance`].
+    pub fn term(&self) -> u64 {
+        self.node.raft.term
+    }
+
     /// Index of the last entry known to be committed.
     pub fn committed(&self) -> u64 {
         self.node.raft.raft_log.committed
+    }
+
+    /// Position of the last entry known to be committed.
+    pub fn committed_position(&self) -> LogPosition {
+        let index = self.committed();
+        LogPosition { term: self.node.raft.raft_log.term(index).unwrap_or_default(), index }
     }
 
     /// Returns whether this leader has committed an entry of its own term. Only then does it know the commit index.

@@ -28,6 +28,8 @@
 //! appends beyond its own log (`Acknowledgement`). A follower whose committed entries differ from the leader's would
 //! apply a different history (`Conflict`).
 
+use std::cmp::Ordering;
+
 use raft::StateRole;
 use raft::eraftpb::{Entry, Message, MessageType};
 
@@ -69,10 +71,7 @@ pub enum InvalidMessage {
     #[error("it commits entries that this member has never acknowledged")]
     Commit,
     /// The message contradicts a committed entry. Either this member or the sender has lost or changed data.
-    #[error(
-        "it contradicts an entry that is committed here: if this repeats, remove this member from the cluster and add it \
-         again with an empty data directory"
-    )]
+    #[error("it contradicts an entry that is committed here")]
     Conflict,
     /// The message acknowledges entries that this leader doesn't have.
     #[error("it acknowledges entries that this leader doesn't have")]
@@ -89,6 +88,11 @@ pub enum InvalidMessage {
 }
 
 impl InvalidMessage {
+    /// Returns true if a correct leader sends such a message to a member that has lost data, or has diverged.
+    pub fn suggests_damage(self) -> bool {
+        matches!(self, InvalidMessage::Commit | InvalidMessage::Conflict)
+    }
+
     /// Returns a short name for metrics.
     pub fn name(self) -> &'static str {
         match self {
@@ -133,6 +137,8 @@ pub(crate) struct State {
     pub leader: u64,
     /// Index of the last entry of the log.
     pub last: u64,
+    /// Index up to which this member may have acknowledged entries that it has lost.
+    pub floor: u64,
     /// The last entry known to be committed.
     pub committed: LogPosition,
 }
@@ -150,12 +156,17 @@ pub(crate) fn validate(message: &Message, state: &State) -> Result<(), InvalidMe
             validate_leader(message, state)?;
             validate_position(message.index, message.log_term, message.term)?;
             validate_entries(message)?;
-            validate_conflict(message.index, message.log_term, message, state)
+            validate_conflict(message.index, message.log_term, message, state)?;
+            message
+                .get_entries()
+                .iter()
+                .try_for_each(|entry| validate_conflict(entry.index, entry.term, message, state))
         }
         MessageType::MsgHeartbeat => {
             validate_leader(message, state)?;
             // A leader commits at most the entries that this member has acknowledged.
-            if message.term >= state.term && message.commit > state.last { Err(InvalidMessage::Commit) } else { Ok(()) }
+            let is_beyond = message.commit > state.last.max(state.floor);
+            if message.term >= state.term && is_beyond { Err(InvalidMessage::Commit) } else { Ok(()) }
         }
         MessageType::MsgSnapshot => {
             validate_leader(message, state)?;
@@ -250,9 +261,13 @@ fn validate_entries(message: &Message) -> Result<(), InvalidMessage> {
     Ok(())
 }
 
-/// Checks that the leader's log contains the last entry that is committed here, if the message shows this.
+/// Checks that a log with this entry can contain the last entry that is committed here. Terms never decrease in a log.
 fn validate_conflict(index: u64, term: u64, message: &Message, state: &State) -> Result<(), InvalidMessage> {
-    let differs = index == state.committed.index && term != state.committed.term;
+    let differs = match index.cmp(&state.committed.index) {
+        Ordering::Less => term > state.committed.term,
+        Ordering::Equal => term != state.committed.term,
+        Ordering::Greater => term < state.committed.term,
+    };
     if message.term >= state.term && differs { Err(InvalidMessage::Conflict) } else { Ok(()) }
 }
 
@@ -291,7 +306,17 @@ mod tests {
     /// Member 1 in term 5, with entries up to 9.
     fn state(role: StateRole, leader: u64) -> State {
         let committed = LogPosition { term: 4, index: 7 };
-        State { id: 1, term: 5, max_term: max_term(NOW), is_term_saved: true, role, leader, last: 9, committed }
+        State {
+            id: 1,
+            term: 5,
+            max_term: max_term(NOW),
+            is_term_saved: true,
+            role,
+            leader,
+            last: 9,
+            floor: 0,
+            committed,
+        }
     }
 
     fn from_2(kind: MessageType, term: u64) -> Message {
@@ -339,6 +364,13 @@ mod tests {
         }
         assert_eq!(append(3, &[]), Err(InvalidMessage::Conflict), "entry 7 is committed in term 4");
         assert_eq!(append(0, &[]), Err(InvalidMessage::Position));
+    }
+
+    #[test]
+    fn a_leader_that_has_replaced_committed_entries_is_noticed_at_once() {
+        let mut message = Message { index: 4, log_term: 4, ..from_2(MessageType::MsgAppend, 5) };
+        message.set_entries(vec![Entry { term: 5, index: 5, ..Entry::default() }].into());
+        assert_eq!(validate(&message, &state(StateRole::Follower, 2)), Err(InvalidMessage::Conflict));
     }
 
     #[test]

@@ -148,6 +148,7 @@ impl Members {
                 member.name.clone_from(&new.name);
                 member.client_urls.clone_from(&new.client_urls);
                 member.version = new.version;
+                member.held_index = new.held_index;
             }
         }
         Ok((id, Some(member)))

@@ -352,6 +352,9 @@ pub struct MemberRecord {
     /// highest cluster version that the member supports; 0 until it has started
     #[prost(uint32, tag = "6")]
     pub version: u32,
+    /// a committed entry that the member had on its disk when it last published; with less, it has lost data
+    #[prost(uint64, tag = "12")]
+    pub held_index: u64,
 }
 /// Membership change.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -384,7 +387,7 @@ pub mod member_change {
         /// changes only the peer URLs
         #[prost(message, tag = "4")]
         UpdatePeerUrls(super::MemberRecord),
-        /// changes only the name, the client URLs and the version, which a member publishes when it starts
+        /// changes only the name, the client URLs, the version and `held_index`, which a member publishes about itself
         #[prost(message, tag = "5")]
         Publish(super::MemberRecord),
     }
@@ -411,6 +414,21 @@ pub struct Identity {
     /// length, since it is random.
     #[prost(fixed64, optional, tag = "4")]
     pub log_id: ::core::option::Option<u64>,
+    /// set if the member has lost its earlier data
+    #[prost(message, optional, tag = "12")]
+    pub repair: ::core::option::Option<Repair>,
+}
+/// The return of a member without its data.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Repair {
+    /// the member doesn't vote before its log has this entry
+    #[prost(uint64, tag = "1")]
+    pub floor_term: u64,
+    #[prost(uint64, tag = "2")]
+    pub floor_index: u64,
+    /// wall clock of the member in milliseconds since 1970
+    #[prost(uint64, tag = "3")]
+    pub time_unix_ms: u64,
 }
 /// State of the store, written with each batch of changes.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -4,8 +4,8 @@ use stentor_harness::cluster::Cluster as _;
 use stentor_harness::in_process::TestCluster;
 use stentor_proto::peerpb::peer_client::PeerClient;
 use stentor_proto::peerpb::{
-    HashKvRequest, MembersRequest, MessagesRequest, ProgressRequest, RaftEntry, RaftMessage, RaftSnapshot, Sender,
-    SnapshotRequest,
+    HashKvRequest, MembersRequest, MessagesRequest, ProgressRequest, RaftEntry, RaftMessage, RaftSnapshot,
+    RejoinRequest, Sender, SnapshotRequest,
 };
 use tonic::transport::Channel;
 use tonic::{Code, Status};
@@ -99,6 +99,30 @@ async fn forged_messages_do_not_stop_members() {
         cluster.until_leader(&[1, 2, 3]).await;
         assert_eq!(cluster.get(number, "k").await.unwrap().as_deref(), Some("after"));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn forged_claims_of_lost_data_take_no_member_down() {
+    let mut cluster = TestCluster::start(3, &[]).await;
+    let leader = cluster.until_leader(&[1, 2, 3]).await;
+    let (victim, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let attacker = Attacker::new(&cluster).await;
+    let sender = attacker.sender(cluster.id(leader), victim).map(|sender| Sender { held_index: 1 << 40, ..sender });
+    let stream = tokio_stream::iter([MessagesRequest { sender, messages: Vec::new() }]);
+    assert_eq!(attacker.client(victim).messages(stream).await.unwrap_err().code(), Code::Unavailable);
+    let rejoin = RejoinRequest { sender: attacker.sender(cluster.id(victim), leader) };
+    let mut client = attacker.client(leader);
+    assert!(client.rejoin(rejoin).await.unwrap_err().message().contains("still running"));
+    // For a member that is down, the request can't be told from a real one.
+    cluster.stop(victim).await;
+    while client.rejoin(rejoin).await.is_err() {
+        tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+    }
+    cluster.restart(victim).await;
+    cluster.put(victim, "k", "v").await.unwrap();
+    cluster.kill(leader).await;
+    cluster.until_leader(&[victim, other]).await;
+    assert!(cluster.member(victim).node.identity().repair.is_none());
 }
 
 #[tokio::test(start_paused = true)]

@@ -46,7 +46,7 @@ async fn a_single_member_grows_to_three_under_load() {
 /// If the member started with its old id and an empty log, it could elect a leader that lacks entries it has
 /// acknowledged.
 #[tokio::test(start_paused = true)]
-async fn a_member_that_lost_its_data_does_not_start() {
+async fn a_member_that_lost_its_data_does_not_start_as_new() {
     let mut cluster = TestCluster::start(3, &[]).await;
     until(|| cluster.member(1).node.view().members().iter().all(|member| !member.client_urls.is_empty())).await;
     cluster.kill(3).await;

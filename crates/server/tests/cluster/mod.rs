@@ -18,6 +18,7 @@ mod metrics;
 mod promotion;
 mod readiness;
 mod reads;
+mod repair;
 mod stores;
 mod versions;
 mod watches;

@@ -10,7 +10,7 @@ use stentor_mvcc::check::MAX_NESTED_TXNS;
 use stentor_mvcc::engine::memory::{self, MemoryEngine};
 use stentor_mvcc::engine::{Engine, EngineError};
 use stentor_mvcc::{KvHash, LogPosition, Options};
-use stentor_node::{Disks, Halt, Received, StartError, Storage};
+use stentor_node::{Damage, Disks, Halt, Received, StartError, Storage};
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
 use stentor_proto::etcdserverpb::request_op::Request;
@@ -99,8 +99,7 @@ async fn a_store_whose_log_is_missing_is_not_served() {
     disks.engine().write_back();
     let without = Disks::of(disks.engine(), Default::default());
     let error = refusal(&without);
-    assert!(matches!(error, StartError::LogMissing), "{error}");
-    assert!(error.to_string().contains("put it back"), "{error}");
+    assert!(matches!(error, StartError::Damaged(Damage::LogMissing)), "{error}");
 }
 
 /// The log is older than the store, so it lacks acknowledged entries and must not be continued.
@@ -115,8 +114,19 @@ async fn a_log_that_ends_before_the_store_is_refused() {
     server.stop().await;
     disks.engine().write_back();
     let error = refusal(&Disks::of(disks.engine(), old));
-    assert!(matches!(&error, StartError::Halted(Halt::Log(_))), "{error}");
-    assert!(error.to_string().contains("restore a snapshot"), "{error}");
+    assert!(matches!(&error, StartError::Damaged(Damage::Apart { .. })), "{error}");
+}
+
+/// The first attempt must not leave a store behind that makes the second one look like a first start.
+#[tokio::test(start_paused = true)]
+async fn a_log_whose_store_is_missing_is_refused() {
+    let server = TestMember::start(&[]).await;
+    let without = Disks::of(memory::Disk::new(), server.log().clone());
+    server.stop().await;
+    for _ in 0..2 {
+        let error = refusal(&without);
+        assert!(matches!(error, StartError::Damaged(Damage::StoreMissing)), "{error}");
+    }
 }
 
 /// A restored store would otherwise apply all entries after the backup again, including the ones it was restored to
@@ -135,7 +145,7 @@ async fn a_log_that_does_not_belong_to_the_store_is_refused() {
     server.stop().await;
     restored.engine().write_back();
     let error = refusal(&Disks::of(restored.engine(), log));
-    assert!(matches!(error, StartError::LogOfAnother), "{error}");
+    assert!(matches!(error, StartError::Damaged(Damage::LogOfAnother)), "{error}");
 }
 
 /// The log may extend from the position of the store to later entries.
@@ -150,7 +160,7 @@ async fn the_log_of_another_member_is_refused() {
     disks.engine().write_back();
     let exchanged = Disks::of(disks.engine(), log);
     let error = refusal(&exchanged);
-    assert!(matches!(error, StartError::LogExchanged), "{error}");
+    assert!(matches!(error, StartError::Damaged(Damage::LogOfAnother)), "{error}");
 }
 
 /// Received stores. `find` returns the last one first.

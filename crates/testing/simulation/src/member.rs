@@ -201,7 +201,7 @@ async fn joined(
                 tokio::time::sleep(JOIN_RETRY_INTERVAL).await
             }
             // A member must not restart without its data.
-            Err(error @ JoinError::HasStarted) => return Err(error.into()),
+            Err(error @ (JoinError::Damaged(_) | JoinError::TooOld { .. })) => return Err(error.into()),
         }
         if world.lock().hosts.get(number).is_none_or(|host| host.role == Role::Empty) {
             return Ok(None);

@@ -3,7 +3,7 @@
 
 use stentor_mvcc::{Error, LogPosition};
 use stentor_proto::storagepb::Restore;
-use stentor_proto::storagepb::{Identity, MemberRecord};
+use stentor_proto::storagepb::{Identity, MemberRecord, Repair};
 use stentor_state::Store;
 use stentor_transport::Url;
 
@@ -25,6 +25,14 @@ pub struct Joined {
     pub member_id: u64,
     /// Members of the cluster, including this one.
     pub members: Vec<MemberRecord>,
+    /// If the member has [rejoined](crate::rejoin), the entry that it must have before it votes. Otherwise the default.
+    pub floor: LogPosition,
+}
+
+/// Returns the entry that a member must have before it votes.
+pub(crate) fn floor(identity: &Identity) -> LogPosition {
+    let repair = identity.repair.unwrap_or_default();
+    LogPosition { term: repair.floor_term, index: repair.floor_index }
 }
 
 /// Ensures that the store records which cluster and member it belongs to. The caller adds the ID of the log.
@@ -46,7 +54,13 @@ pub(crate) fn begin(
     if let Some(joined) = joined {
         // Must happen before the first log entry is stored: the log lacks earlier entries, which arrive as a snapshot.
         store.set_members(&joined.members)?;
-        let identity = Identity { cluster_id: joined.cluster_id, member_id: joined.member_id, ..Identity::default() };
+        let repair = (joined.floor != LogPosition::default()).then(|| Repair {
+            floor_term: joined.floor.term,
+            floor_index: joined.floor.index,
+            time_unix_ms: (environment.wall_unix_ms)(),
+        });
+        let identity =
+            Identity { cluster_id: joined.cluster_id, member_id: joined.member_id, repair, ..Identity::default() };
         store.set_identity(&identity)?;
         return Ok(identity);
     }
@@ -152,8 +166,8 @@ pub(super) fn own(settings: &Settings, id: u64) -> MemberRecord {
         name: settings.name.clone(),
         peer_urls: texts(&settings.initial_advertise_peer_urls),
         client_urls: texts(&settings.advertise_client_urls),
-        is_learner: false,
         version: settings.supported_version,
+        ..MemberRecord::default()
     }
 }
 

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::future::join_all;
+use stentor_mvcc::LogPosition;
 use stentor_proto::peerpb::peer_client::PeerClient;
 use stentor_proto::peerpb::{MembersRequest, MembersResponse};
 use stentor_proto::storagepb::MemberRecord;
@@ -13,10 +14,11 @@ use tracing::info;
 
 use super::bootstrap::{Joined, several_members};
 use crate::dial::Dialer;
+use crate::integrity::Damage;
 use crate::settings::Settings;
 
 /// Maximum time to wait for the other members. When a cluster starts, most of them may not be running yet.
-const MEMBERS_TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const MEMBERS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Reason why a cluster could not be joined.
 #[derive(Debug, thiserror::Error)]
@@ -40,13 +42,9 @@ pub enum JoinError {
          same URLs as in --initial-advertise-peer-urls"
     )]
     NotAdded(String),
-    /// This member has been part of the cluster before, but its data is missing.
-    #[error(
-        "this member has been part of the cluster before, but its data directory is empty: check that --data-dir is \
-         correct and mounted. If the data is lost, remove the member (`stentorctl member remove`) and add it again as \
-         a new one. Without its data, it could cause the loss of acknowledged writes"
-    )]
-    HasStarted,
+    /// This member has been part of the cluster before, but its data is missing. It must [`rejoin`](crate::rejoin).
+    #[error(transparent)]
+    Damaged(Damage),
     /// The cluster needs a newer program.
     #[error(
         "the cluster has version {cluster}, but this program supports only {supported}: run the same release as the other members"
@@ -88,7 +86,7 @@ fn no_answer(settings: &Settings) -> JoinError {
 }
 
 /// Returns the number of membership changes and of started members, to find the most recent answer.
-fn changes(answer: &MembersResponse) -> (usize, usize) {
+pub(super) fn changes(answer: &MembersResponse) -> (usize, usize) {
     let started = answer.members.iter().filter(|member| has_started(member));
     (answer.members.len() + 2 * answer.removed.len(), started.count())
 }
@@ -96,24 +94,22 @@ fn changes(answer: &MembersResponse) -> (usize, usize) {
 /// Ensures that no other member knows this one as already started: a member without data may only start a cluster if it
 /// is new. Members that don't answer are ignored, since they may be starting too.
 ///
-/// The member is identified by its initial id, whatever its current URLs. In a different cluster it has a different id.
-/// The ids of a restored cluster can't be derived from the settings, so there it is identified by its URLs.
+/// The member is identified by its initial id, whatever its current URLs, or by its URLs: a restored cluster has other
+/// ids.
 ///
 /// # Errors
-/// Returns [`JoinError::HasStarted`] if another member knows this one as started.
+/// Returns [`JoinError::Damaged`] if another member knows this one as started.
 pub fn ensure_new<'a>(settings: &'a Settings, dialer: &'a Dialer) -> BoxFuture<'a, Result<(), JoinError>> {
     Box::pin(async move {
         let (own, _) = several_members(settings);
         let knows = |answer: &MembersResponse| {
-            let mut members = answer.members.iter();
-            if answer.lineage.is_some_and(|lineage| lineage.is_restored) {
-                return members.any(|member| is_own(settings, member));
-            }
-            answer.cluster_id == own.cluster_id
-                && (answer.removed.contains(&own.member_id)
-                    || members.any(|member| member.id == own.member_id && has_started(member)))
+            let has_id = |id: &u64| answer.cluster_id == own.cluster_id && *id == own.member_id;
+            // The members of a restored cluster have data before they start.
+            let is_restored = answer.lineage.is_some_and(|lineage| lineage.is_restored);
+            let mut had_data = answer.members.iter().filter(|member| is_restored || has_started(member));
+            answer.removed.iter().any(has_id) || had_data.any(|member| has_id(&member.id) || is_own(settings, member))
         };
-        if ask_all(settings, dialer).await.iter().any(knows) { Err(JoinError::HasStarted) } else { Ok(()) }
+        if ask_all(settings, dialer).await.iter().any(knows) { Err(JoinError::Damaged(Damage::Empty)) } else { Ok(()) }
     })
 }
 
@@ -122,7 +118,8 @@ pub(crate) fn has_started(member: &MemberRecord) -> bool {
     !member.client_urls.is_empty()
 }
 
-fn is_own(settings: &Settings, member: &MemberRecord) -> bool {
+/// Returns whether a member has the peer URLs that this one advertises.
+pub(crate) fn is_own(settings: &Settings, member: &MemberRecord) -> bool {
     let mut own: Vec<_> = settings.initial_advertise_peer_urls.iter().map(Url::as_str).collect();
     let mut urls: Vec<_> = member.peer_urls.iter().map(String::as_str).collect();
     own.sort_unstable();
@@ -133,8 +130,8 @@ fn is_own(settings: &Settings, member: &MemberRecord) -> bool {
 /// Asks all other members of `--initial-cluster` and returns the answers.
 async fn ask_all(settings: &Settings, dialer: &Dialer) -> Vec<MembersResponse> {
     let others = settings.initial_cluster.iter().filter(|(name, _)| **name != settings.name);
-    let asked =
-        others.flat_map(|(_, urls)| urls).map(async |url| match timeout(MEMBERS_TIMEOUT, ask(url, dialer)).await {
+    let asked = others.flat_map(|(_, urls)| urls).map(async |url| {
+        match timeout(MEMBERS_TIMEOUT, ask(url.as_str(), dialer)).await {
             Ok(Ok(answer)) => Some(answer),
             Ok(Err(error)) => {
                 info!(%url, error = error.message(), "can't get the member list from another member");
@@ -144,12 +141,13 @@ async fn ask_all(settings: &Settings, dialer: &Dialer) -> Vec<MembersResponse> {
                 info!(%url, "another member did not return the member list in time");
                 None
             }
-        });
+        }
+    });
     join_all(asked).await.into_iter().flatten().collect()
 }
 
-async fn ask(url: &Url, dialer: &Dialer) -> Result<MembersResponse, tonic::Status> {
-    let channel = dialer.channel(url.as_str())?;
+pub(super) async fn ask(url: &str, dialer: &Dialer) -> Result<MembersResponse, tonic::Status> {
+    let channel = dialer.channel(url)?;
     let answer = PeerClient::new(channel).members(MembersRequest {}).await?;
     Ok(answer.into_inner())
 }
@@ -163,7 +161,7 @@ fn check(settings: &Settings, answer: MembersResponse) -> Result<Joined, JoinErr
         return Err(JoinError::NotAdded(own.join(",")));
     };
     if has_started(member) {
-        return Err(JoinError::HasStarted);
+        return Err(JoinError::Damaged(Damage::Empty));
     }
     // The peer URLs in `--initial-cluster` must match the actual ones, as in etcd.
     let mut named: Vec<_> = settings.initial_cluster.values().flatten().map(Url::as_str).collect();
@@ -173,7 +171,12 @@ fn check(settings: &Settings, answer: MembersResponse) -> Result<Joined, JoinErr
     if named != there {
         return Err(JoinError::Others(there.join(",")));
     }
-    Ok(Joined { cluster_id: answer.cluster_id, member_id: member.id, members: answer.members.clone() })
+    Ok(Joined {
+        cluster_id: answer.cluster_id,
+        member_id: member.id,
+        members: answer.members.clone(),
+        floor: LogPosition::default(),
+    })
 }
 
 #[cfg(test)]
@@ -214,7 +217,7 @@ mod tests {
         assert!(matches!(check(&settings, answer(&[a, b.clone(), c])), Err(JoinError::Others(_))));
         assert!(matches!(check(&settings, answer(std::slice::from_ref(&b))), Err(JoinError::Others(_))));
         let started = MemberRecord { client_urls: vec!["http://b:2".to_owned()], ..b };
-        assert!(matches!(check(&settings, answer(&[member(1, "http://a:1"), started])), Err(JoinError::HasStarted)));
+        assert!(matches!(check(&settings, answer(&[member(1, "http://a:1"), started])), Err(JoinError::Damaged(_))));
     }
 
     #[test]

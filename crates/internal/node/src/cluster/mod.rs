@@ -5,17 +5,19 @@ mod ids;
 mod join;
 mod lineage;
 mod reconfiguration;
+mod rejoin;
 
 use stentor_raft::Membership;
 use stentor_state::Members;
 
-pub(crate) use self::bootstrap::begin;
 pub use self::bootstrap::{Joined, RestoredError, begin_restored};
+pub(crate) use self::bootstrap::{begin, floor};
 pub(crate) use self::ids::new_member_id;
-pub(crate) use self::join::has_started;
 pub use self::join::{JoinError, ensure_new, join};
+pub(crate) use self::join::{has_started, is_own};
 pub(crate) use self::lineage::{awaited_lineage, fork_if_needed, new_lineage_id};
 pub(crate) use self::reconfiguration::{change_of, may_add, may_promote, may_remove};
+pub use self::rejoin::{RejoinError, Remembered, rejoin};
 
 /// Returns the voters and learners recorded in the store.
 pub(crate) fn membership(members: &Members) -> Membership {

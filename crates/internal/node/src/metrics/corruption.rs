@@ -21,6 +21,10 @@ pub struct CorruptionMetrics {
     pub different: Counter,
     /// Comparisons that failed on this member.
     pub failed: Counter,
+    /// 1 if the data of this member is damaged.
+    pub damaged: Gauge,
+    /// Time of the last repair of this member in seconds since 1970, or 0.
+    pub last_repair: Gauge,
     alarms: Family<AlarmLabels, Gauge>,
 }
 
@@ -33,8 +37,20 @@ impl CorruptionMetrics {
             incomplete: result("incomplete"),
             different: result("different"),
             failed: result("failed"),
+            damaged: Gauge::default(),
+            last_repair: Gauge::default(),
             alarms: Family::default(),
         };
+        registry.register(
+            "stentor_data_damaged",
+            "Whether this member has stopped serving because its data is damaged",
+            metrics.damaged.clone(),
+        );
+        registry.register(
+            "stentor_last_repair_timestamp_seconds",
+            "Time at which this member last gave up its data to receive that of the others, or 0",
+            metrics.last_repair.clone(),
+        );
         registry.register(
             "stentor_corruption_checks",
             "Number of corruption checks started by this member as the leader, by result",

@@ -13,6 +13,7 @@ use tokio::sync::watch;
 
 use crate::clock::Clock;
 use crate::environment::Environment;
+use crate::integrity::Integrity;
 use crate::metrics::Metrics;
 use crate::settings::Settings;
 
@@ -37,6 +38,8 @@ pub struct Local {
     pub environment: Environment,
     /// Metrics of the member.
     pub metrics: Metrics,
+    /// Whether the data of this member is damaged.
+    pub integrity: Arc<Integrity>,
     pub(crate) clock: Arc<Clock>,
     pub(crate) raft_status: watch::Receiver<RaftStatus>,
     /// Set if the member is a relay.

@@ -32,6 +32,9 @@ use crate::replication::{Barrier, Handle};
 /// Delay between two attempts to announce this member.
 const RETRY: Duration = Duration::from_millis(500);
 
+/// Interval at which a member announces how far its log reaches, if keys have changed.
+const PUBLISH_INTERVAL: Duration = Duration::from_secs(60);
+
 /// Election timeouts for which a removed member waits until the other members know of the removal.
 const REMOVAL_TIMEOUT: u32 = 10;
 
@@ -61,13 +64,14 @@ impl Membership {
         Membership { local, reads, writes, leadership, barrier, peers, removed, reconfiguring: Mutex::default() }
     }
 
-    /// Announces this member once, unless the cluster knows all about it already.
+    /// Announces this member, unless the cluster knows all about it already. Also announces how far its log reaches, at
+    /// the start and then from time to time, so that the others can tell if it returns with less.
     pub(crate) async fn publish(self: Arc<Self>, stop: CancellationToken) {
-        let said = async {
+        let publishing = async {
             loop {
                 self.leadership.wait_for_leader().await;
                 match self.try_publish().await {
-                    Ok(true) => return,
+                    Ok(true) => break,
                     Ok(false) => {}
                     Err(error) => {
                         warn!(%error, "can't publish this member's name and client URLs to the cluster yet: retrying");
@@ -75,14 +79,23 @@ impl Membership {
                 }
                 sleep(RETRY).await;
             }
+            let mut published = self.local.view().revision();
+            loop {
+                sleep(PUBLISH_INTERVAL).await;
+                let revision = self.local.view().revision();
+                if revision != published && !self.local.other_members().is_empty() && self.publish_now(0).await.is_ok()
+                {
+                    published = revision;
+                }
+            }
         };
-        stop.run_until_cancelled(said).await;
+        stop.run_until_cancelled(publishing).await;
     }
 
     /// Begins the lineage if there is none, and announces the name, the client URLs and the version of this member.
     /// Returns false if that is not possible yet.
     async fn try_publish(&self) -> Result<bool, ProposeError> {
-        let Local { store, identity, settings, environment, .. } = &*self.local;
+        let Local { store, identity, environment, .. } = &*self.local;
         if self.barrier.pass().await.is_err() {
             return Ok(false);
         }
@@ -97,13 +110,9 @@ impl Membership {
         let (members, lineage) = (store.view().members().clone(), store.view().lineage());
         // The store doesn't contain this member yet, or no longer does.
         let Some(known) = members.get(identity.member_id) else { return Ok(false) };
-        let record = MemberRecord {
-            name: settings.name.clone(),
-            client_urls: settings.advertise_client_urls.iter().map(ToString::to_string).collect(),
-            version: settings.supported_version,
-            ..known.clone()
-        };
-        if record == *known && lineage.id != 0 && members.common_version() <= store.version() {
+        let is_known = MemberRecord { held_index: known.held_index, ..self.own_record(known) } == *known;
+        let has_returned = known.held_index > 0 && members.iter().count() > 1;
+        if is_known && !has_returned && lineage.id != 0 && members.common_version() <= store.version() {
             return Ok(true);
         }
         if lineage.restore_id != 0 && !cluster::has_started(known) {
@@ -113,8 +122,31 @@ impl Membership {
             flushed.map_err(|_| EtcdError::Stopped)?.map_err(Halt::Store)?;
         }
         let lineage_id = if lineage.id == 0 { cluster::new_lineage_id(environment) } else { 0 };
+        self.publish_now(lineage_id).await?;
+        if has_returned {
+            // This entry refers to the previous one, which no copy of the data from before this start contains.
+            self.publish_now(0).await?;
+        }
+        Ok(true)
+    }
+
+    async fn publish_now(&self, lineage_id: u64) -> Result<(), ProposeError> {
+        let record = self.own_record(&MemberRecord { id: self.local.identity.member_id, ..MemberRecord::default() });
         let change = MemberChange { change: Some(Change::Publish(record)), lineage_id, ..MemberChange::default() };
-        self.change_members(&Caller::Member, change).await.map(|_| true)
+        self.change_members(&Caller::Member, change).await.map(drop)
+    }
+
+    /// Returns the record of this member with everything that it publishes.
+    fn own_record(&self, known: &MemberRecord) -> MemberRecord {
+        let settings = &self.local.settings;
+        MemberRecord {
+            name: settings.name.clone(),
+            client_urls: settings.advertise_client_urls.iter().map(ToString::to_string).collect(),
+            version: settings.supported_version,
+            // Entries are applied only once they are committed, and in the log of this member.
+            held_index: self.local.view().applied().index,
+            ..known.clone()
+        }
     }
 
     /// Adds a member. Returns the new member and all members afterwards.

@@ -54,11 +54,13 @@ impl Reads {
     /// Returns the state for a read. Cancel safe.
     ///
     /// # Errors
-    /// Returns `NotSupportedForLearner`, `Timeout` or `Stopped` if a linearizable read is not possible.
+    /// Returns `NotSupportedForLearner`, `Timeout` or `Stopped` if a linearizable read is not possible, and
+    /// [`Halt::Damaged`](crate::Halt::Damaged) for any read of damaged data.
     pub async fn read(&self, consistency: Consistency) -> Result<View, ProposeError> {
         if consistency == Consistency::Linearizable {
             self.catch_up().await?;
         }
+        self.local.integrity.check()?;
         Ok(self.local.view())
     }
 

@@ -88,7 +88,7 @@ impl Peers {
         Ok(self.client(of)?.reaches_source(request).await?.into_inner().reaches)
     }
 
-    fn client(&self, id: u64) -> Result<PeerClient<Channel>, Status> {
+    pub(super) fn client(&self, id: u64) -> Result<PeerClient<Channel>, Status> {
         let channel = self.links.lock().get(&id).map(super::Link::channel);
         channel.unwrap_or_else(|| Err(Status::unavailable("not connected to this member"))).map(PeerClient::new)
     }

@@ -1,9 +1,12 @@
 //! Messages and events about other members, which the driver of the replica processes.
 
+use stentor_proto::peerpb::{WitnessRequest, WitnessResponse};
+use stentor_raft::log::LogPosition;
 use stentor_raft::{Follower, InvalidMessage, Message};
 use tokio::sync::oneshot;
 
 use super::received_store::ReceivedStore;
+use super::witnesses::Testimony;
 
 /// Message or event concerning other members.
 pub(crate) enum Event {
@@ -25,6 +28,14 @@ pub(crate) enum Event {
     Flushed,
     /// Requests the progress of the other members. Empty unless this is the leader.
     Followers(oneshot::Sender<(u64, Vec<Follower>)>),
+    /// Requests a floor for a member that has lost its data. Not answered if this member can't commit one.
+    Rejoin(u64, oneshot::Sender<LogPosition>),
+    /// A caller claims that this member has had the entry with this index. Answered if nothing contradicts that.
+    Held(u64, oneshot::Sender<()>),
+    /// Requests what the replica knows about the log of another member.
+    Witness(u64, WitnessRequest, oneshot::Sender<WitnessResponse>),
+    /// The other members have answered a doubt.
+    Testimony(Testimony),
 }
 
 impl Event {

@@ -7,6 +7,7 @@
 //! - `calls.rs`: calls other members.
 //! - `lineage.rs`: keeps members of different lineages apart.
 //! - `rejections.rs`: counts and logs invalid messages.
+//! - `witnesses.rs`: asks the other members whether this one has lost data.
 
 mod calls;
 mod event;
@@ -16,6 +17,7 @@ mod outgoing;
 mod received_store;
 mod rejections;
 mod shared;
+mod witnesses;
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -38,6 +40,7 @@ pub(crate) use self::calls::HashReport;
 pub(crate) use self::event::Event;
 pub(crate) use self::received_store::ReceivedStore;
 pub(crate) use self::shared::{Parts, REMOVED};
+pub(crate) use self::witnesses::{Doubt, Doubts, held_in_log};
 use lineage::{Refusals, Standing};
 use link::Link;
 use rejections::Rejections;

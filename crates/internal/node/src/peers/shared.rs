@@ -1,5 +1,6 @@
 //! State shared by all links to other members.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,6 +28,8 @@ pub(crate) struct Parts {
     pub(crate) events: mpsc::Sender<Event>,
     /// Set when the store or another member reports that this one was removed.
     pub(crate) removed: watch::Sender<bool>,
+    /// Result of [`held_in_log`](super::held_in_log) at the start.
+    pub(crate) held_in_log: BTreeMap<u64, u64>,
     pub(crate) heartbeat: Duration,
     pub(crate) environment: Environment,
     pub(crate) metrics: Metrics,
@@ -43,7 +46,22 @@ impl Shared {
     pub(super) fn sender(&self, to: u64) -> Sender {
         let identity = &self.parts.identity;
         let lineage = Some(lineage::describe(&self.parts.store.view(), to));
-        Sender { cluster_id: identity.cluster_id, member_id: identity.member_id, to, lineage }
+        Sender {
+            cluster_id: identity.cluster_id,
+            member_id: identity.member_id,
+            to,
+            lineage,
+            held_index: self.held_by(to),
+        }
+    }
+
+    /// Returns a committed entry that another member has published as being on its disk, or 0.
+    pub(super) fn held_by(&self, id: u64) -> u64 {
+        let view = self.parts.store.view();
+        // Only a forged entry refers to a later one.
+        let in_store =
+            view.members().get(id).map(|member| member.held_index).filter(|held| *held < view.applied().index);
+        in_store.max(self.parts.held_in_log.get(&id).copied()).unwrap_or(0)
     }
 
     /// Returns the name and the id of a member for log lines.

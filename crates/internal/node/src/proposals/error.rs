@@ -8,8 +8,10 @@ use stentor_mvcc::engine::EngineError;
 use stentor_proto::EtcdError;
 use stentor_proto::log_entry::LogEntryError;
 use stentor_raft::ReplicaError;
-use stentor_raft::log::ReadError;
+use stentor_raft::log::{LogError, ReadError};
 use stentor_state::Answer;
+
+use crate::integrity::Damage;
 
 /// Reason why a member can't write or apply entries. Unless it is [transient](Halt::is_transient), the member must be
 /// restarted. Writes that were in progress may be applied after the restart.
@@ -24,6 +26,9 @@ pub enum Halt {
     /// The log has an entry that this version can't read.
     #[error(transparent)]
     Entry(#[from] LogEntryError),
+    /// The data of the member is damaged.
+    #[error(transparent)]
+    Damaged(Damage),
     /// An invariant of the member is violated. It stops applying entries, since continuing could lose writes.
     #[error("internal error, please report it: {0}")]
     Internal(&'static str),
@@ -42,10 +47,22 @@ impl Halt {
 
     /// Returns true if stored data is damaged, so that a restart does not help either.
     pub fn is_damage(&self) -> bool {
+        self.damage().is_some()
+    }
+
+    /// Returns the damage that has caused this failure, if any.
+    pub fn damage(&self) -> Option<Damage> {
         match self {
-            Halt::Store(error) => error.is_damage(),
-            Halt::Log(error) => matches!(**error, ReplicaError::Read(ReadError::Corrupt { .. })),
-            Halt::Entry(_) | Halt::Internal(_) => false,
+            Halt::Store(error) => error.is_damage().then(|| Damage::Store(error.clone())),
+            Halt::Log(error) => match **error {
+                ReplicaError::Read(ReadError::Corrupt { .. })
+                | ReplicaError::Log(LogError::Corrupt { .. })
+                | ReplicaError::Apart { .. }
+                | ReplicaError::Impossible { .. } => Some(Damage::Log(error.clone())),
+                _ => None,
+            },
+            Halt::Damaged(damage) => Some(damage.clone()),
+            Halt::Entry(_) | Halt::Internal(_) => None,
         }
     }
 }

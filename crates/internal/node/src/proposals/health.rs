@@ -84,7 +84,8 @@ impl WriteHealth {
             condition.failed.get_or_insert_with(|| halt.clone());
             is_first
         });
-        if is_first {
+        // Damage is logged when it is reported.
+        if is_first && !halt.is_damage() {
             match part {
                 Part::Log => error!(error = %halt, "can't write to the log any more"),
                 Part::Store => error!(error = %halt, "can't apply writes to the store any more"),

@@ -20,6 +20,7 @@ use super::progress::Progress;
 use crate::blocking::{BlockingMonitor, yield_to_ready_tasks};
 use crate::effects::{Effect, Subscriber};
 use crate::failpoints;
+use crate::integrity::Integrity;
 use crate::metrics::{Metrics, RequestKind};
 use crate::peers::ReceivedStore;
 use crate::proposals::{Applied, Halt, Part, Pending, Retry, WriteHealth};
@@ -57,6 +58,7 @@ pub(crate) struct Applier {
     pub(super) slow: Duration,
     pub(super) blocking_monitor: BlockingMonitor,
     pub(super) health: Arc<WriteHealth>,
+    pub(super) integrity: Arc<Integrity>,
     pub(super) metrics: Metrics,
     /// Work taken from the queue that could not be done yet, for lack of disk space or file descriptors.
     pub(super) backlog: VecDeque<Work>,
@@ -127,6 +129,7 @@ impl Applier {
             let mut result = blocking_monitor.run(|| self.apply_next(work));
             while let Err(halt) = result {
                 if !halt.is_transient() {
+                    self.integrity.report_halt(&halt);
                     self.health.fail(Part::Store, &halt);
                     self.pending.fail(&halt);
                     return;

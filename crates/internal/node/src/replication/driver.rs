@@ -2,17 +2,22 @@
 //!
 //! It is a task, although it blocks while the disk syncs: docs/design/decisions/0006 explains why.
 
+use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use stentor_invariants::bug;
 use stentor_mvcc::LogPosition;
+use stentor_proto::peerpb::WitnessResponse;
 use stentor_proto::storagepb::LogEntry;
 use stentor_proto::{EtcdError, log_entry};
-use stentor_raft::{Change, Committed, Membership, Message, Outputs, RaftStatus, Refused, Replica, Role};
+use stentor_raft::{
+    Change, Committed, InvalidMessage, Membership, Message, Outputs, RaftStatus, Refused, Replica, Role,
+};
 use stentor_state::Store;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
@@ -24,8 +29,9 @@ use super::reads::Reads;
 use crate::blocking::{BlockingMonitor, yield_to_ready_tasks};
 use crate::cluster;
 use crate::environment::Environment;
+use crate::integrity::Integrity;
 use crate::metrics::Metrics;
-use crate::peers::{Event, Peers, ReceivedStore};
+use crate::peers::{Doubts, Event, Peers, ReceivedStore};
 use crate::proposals::{Halt, MAX_PENDING, Part, Pending, Proposal, Retry, WriteHealth};
 
 /// Size in bytes at which a group of proposals is closed. Each group is written with one sync.
@@ -88,6 +94,10 @@ pub(crate) struct Driver {
     /// True once this member is about to stop. It then refuses to take over leadership.
     pub(super) declines_leadership: bool,
     pub(super) health: Arc<WriteHealth>,
+    pub(super) integrity: Arc<Integrity>,
+    pub(super) doubts: Doubts,
+    /// Floors that are not committed yet, by the member that waits for each.
+    pub(super) floors: BTreeMap<u64, (LogPosition, oneshot::Sender<LogPosition>)>,
     pub(super) metrics: Metrics,
 }
 
@@ -105,10 +115,12 @@ enum Input {
 }
 
 impl Driver {
-    /// Runs until the server stops and all accepted proposals are in the log, or until the log fails.
+    /// Runs until the server stops and all accepted proposals are in the log, until the log fails, or until damage is
+    /// reported.
     pub(crate) async fn run(mut self, stop: CancellationToken) {
         let driven = self.drive(&stop).await;
         if let Err(halt) = driven.and_then(|()| Ok(self.replica.settle_log().map_err(Arc::new)?)) {
+            self.integrity.report_halt(&halt);
             self.health.fail(Part::Log, &halt);
             self.pending.fail(&halt);
             if self.has_others() {
@@ -195,9 +207,11 @@ impl Driver {
         let mut ticks = interval(self.heartbeat);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut stopping = false;
+        let mut damaged = pin!(self.integrity.damaged());
         loop {
             let input = tokio::select! {
                 biased;
+                damage = &mut damaged => return Err(Halt::Damaged(damage)),
                 () = stop.cancelled(), if !stopping => Input::Stop,
                 () = self.progress.reached() => Input::Applied,
                 Some((index, change)) = self.changes.recv() => Input::Changed(index, change),
@@ -272,8 +286,12 @@ impl Driver {
                 if message.is_timeout_now() && (self.declines_leadership || self.health.obstacle().is_some()) => {}
             Event::Message(message) => self.step(message),
             Event::Validate(message, answer) => {
+                let valid = self.replica.validate(&message, self.peers.wall_unix_ms());
+                if valid.is_err_and(InvalidMessage::suggests_damage) {
+                    self.doubts.raise(&mut self.replica);
+                }
                 // The caller may be gone.
-                let _ = answer.send(self.replica.validate(&message, self.peers.wall_unix_ms()));
+                let _ = answer.send(valid);
             }
             Event::Received(message, arrived) => {
                 // Earlier outputs must be processed before this message.
@@ -295,6 +313,24 @@ impl Driver {
                 // The caller may be gone.
                 let _ = answer.send((self.replica.committed(), self.replica.followers()));
             }
+            Event::Rejoin(id, answer) => {
+                if let Ok(floor) = self.replica.forget(id) {
+                    self.floors.insert(id, (floor, answer));
+                }
+            }
+            Event::Held(index, _) if self.replica.has_lost(index) => self.doubts.raise(&mut self.replica),
+            Event::Held(_, answer) => {
+                // The caller may be gone.
+                let _ = answer.send(());
+            }
+            Event::Witness(id, request, answer) => {
+                let committed = LogPosition { term: request.committed_term, index: request.committed_index };
+                let held_index = self.replica.held_by(id).max(self.peers.held_by(id));
+                let conflicts = self.replica.contradicts(request.term, committed);
+                // The caller may be gone.
+                let _ = answer.send(WitnessResponse { held_index, conflicts });
+            }
+            Event::Testimony(testimony) => self.doubts.settle(&mut self.replica, testimony).map_err(Halt::Damaged)?,
         }
         Ok(())
     }
@@ -304,6 +340,9 @@ impl Driver {
         let from = message.from();
         if let Err(invalid) = self.replica.step(message, self.peers.wall_unix_ms()) {
             self.peers.reject(from, invalid.name(), &invalid);
+            if invalid.suggests_damage() {
+                self.doubts.raise(&mut self.replica);
+            }
         }
     }
 
@@ -437,6 +476,7 @@ impl Driver {
         self.progress.set_log_start(self.replica.log().start().index);
         self.metrics.server.proposals_committed.set(self.replica.committed() as i64);
         self.serve_reads();
+        self.serve_floors();
         let alone = self.awaited_for_deciding_alone();
         let is_alone = self.may_decide_alone() && alone.is_none();
         if is_alone != self.is_alone() {
@@ -504,6 +544,22 @@ impl Driver {
         for read in self.reads.rounds.served(self.progress.applied()) {
             // The caller may be gone.
             let _ = read.send(());
+        }
+    }
+
+    /// Hands out the floors that are committed, and drops those that never will be.
+    fn serve_floors(&mut self) {
+        if self.floors.is_empty() {
+            return;
+        }
+        let status = self.replica.status();
+        for (id, (floor, answer)) in std::mem::take(&mut self.floors) {
+            if self.replica.has_committed(floor) {
+                // The caller may be gone.
+                let _ = answer.send(floor);
+            } else if status.role == Role::Leader && status.term == floor.term {
+                self.floors.insert(id, (floor, answer));
+            }
         }
     }
 

@@ -17,13 +17,13 @@ mod measured;
 mod progress;
 mod reads;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use stentor_proto::storagepb::Identity;
 use stentor_raft::log::{Durability, Log, LogPosition};
-use stentor_raft::{Membership, Options, RaftStatus, Replica};
+use stentor_raft::{Membership, Options, RaftStatus, Replica, ReplicaError};
 use stentor_state::Store;
 use tokio::sync::{mpsc, watch};
 
@@ -38,8 +38,9 @@ use crate::clock::Clock;
 use crate::cluster;
 use crate::effects::Subscriber;
 use crate::environment::Environment;
+use crate::integrity::Integrity;
 use crate::metrics::Metrics;
-use crate::peers::{self, Event, Peers};
+use crate::peers::{self, Doubt, Doubts, Event, Peers};
 use crate::proposals::{Halt, Limits, MAX_PENDING, Pending, Proposer, WriteHealth};
 use crate::storage::Received;
 
@@ -63,6 +64,7 @@ pub(crate) struct Parts {
     /// Notified of the effects of applied entries, in this order.
     pub(crate) subscribers: Vec<Arc<dyn Subscriber>>,
     pub(crate) blocking_monitor: BlockingMonitor,
+    pub(crate) integrity: Arc<Integrity>,
     pub(crate) metrics: Metrics,
 }
 
@@ -85,6 +87,8 @@ pub(crate) struct Handle {
     pub(crate) health: Arc<WriteHealth>,
     /// True if this member was removed from its cluster.
     pub(crate) removed: watch::Receiver<bool>,
+    /// Changes when a message suggests that this member has lost data.
+    pub(crate) doubts: watch::Receiver<Doubt>,
 }
 
 /// Connects the driver, the applier and the barrier. A member that decides alone has applied its whole log and has a
@@ -98,11 +102,14 @@ pub(crate) fn join(parts: Parts, environment: &Environment) -> Result<Replicatio
     let (applied, member_id) = (options.applied, options.id);
     let (event_queue, events) = mpsc::channel(MAX_EVENTS);
     let (removed_sender, removed) = watch::channel(view.members().is_removed(member_id));
+    let held_in_log = peers::held_in_log(&parts.log, applied.index).map_err(|e| Arc::new(ReplicaError::Read(e)))?;
+    let doubts = Doubts::default();
     let peers = Arc::new(Peers::new(peers::Parts {
         identity: parts.identity,
         store: parts.store.clone(),
         events: event_queue.clone(),
         removed: removed_sender,
+        held_in_log,
         heartbeat: parts.heartbeat,
         environment: environment.clone(),
         metrics: parts.metrics.clone(),
@@ -143,6 +150,7 @@ pub(crate) fn join(parts: Parts, environment: &Environment) -> Result<Replicatio
         slow: parts.limits.slow,
         blocking_monitor: parts.blocking_monitor.clone(),
         health: health.clone(),
+        integrity: parts.integrity.clone(),
         metrics: parts.metrics.clone(),
         backlog: VecDeque::new(),
         next_index: applied.index + 1,
@@ -157,6 +165,7 @@ pub(crate) fn join(parts: Parts, environment: &Environment) -> Result<Replicatio
         peers: peers.clone(),
         health: health.clone(),
         removed,
+        doubts: doubts.subscribe(),
     };
     let mut driver = Driver {
         replica,
@@ -181,6 +190,9 @@ pub(crate) fn join(parts: Parts, environment: &Environment) -> Result<Replicatio
         blocking_monitor: parts.blocking_monitor,
         declines_leadership: false,
         health,
+        integrity: parts.integrity,
+        doubts,
+        floors: BTreeMap::new(),
         metrics: parts.metrics,
     };
     driver.elect_alone(&mut applier)?;
@@ -198,6 +210,8 @@ fn options(parts: &Parts) -> Options {
     let ticks = (parts.election_timeout.as_millis() / parts.heartbeat.as_millis().max(1)).max(2);
     Options {
         durability: parts.durability,
+        // A new cluster has no earlier promises to keep.
+        floor: if view.fork().is_some() { LogPosition::default() } else { cluster::floor(&parts.identity) },
         election_ticks: usize::try_from(ticks).unwrap_or(usize::MAX),
         ..Options::new(parts.identity.member_id, applied, membership)
     }

@@ -16,6 +16,9 @@ pub struct Options {
     pub applied: LogPosition,
     /// The membership as of `applied`.
     pub membership: Membership,
+    /// For a member that has lost its earlier data, the result of [`Replica::forget`](crate::Replica::forget) on the
+    /// leader. Pass it at every later start. The member takes no part in elections until its log reaches this entry.
+    pub floor: LogPosition,
     /// Determines whether acknowledged entries survive a power failure.
     pub durability: Durability,
     /// Maximum size in bytes of the entries in a message, which contains at least one.
@@ -37,6 +40,7 @@ impl Options {
             heartbeat_ticks: 1,
             applied,
             membership,
+            floor: LogPosition::default(),
             durability: Durability::Synced,
             max_message_bytes: 1 << 20,
             max_inflight_messages: 512,

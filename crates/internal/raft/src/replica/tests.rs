@@ -1,6 +1,7 @@
 //! Regression tests for problems found by simulating clusters.
 
 mod forwarded;
+mod loss;
 mod reads;
 
 use std::collections::{BTreeMap, VecDeque};

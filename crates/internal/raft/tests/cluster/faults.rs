@@ -6,6 +6,7 @@ use rand::Rng;
 use stentor_raft::{Change, Role};
 
 use crate::check::Violation;
+use crate::losses::{self, Losses};
 use crate::world::World;
 
 /// Maximum number of members.
@@ -100,6 +101,7 @@ fn inject_member_fault(world: &mut World, rates: &Rates, id: u64) -> Result<(), 
             _ => disk.fail_sync(after, ErrorKind::Other),
         }
     }
+    losses::inject(world, id);
     world.advance(id)
 }
 
@@ -133,16 +135,23 @@ fn change(world: &mut World, id: u64) -> Result<(), Violation> {
         (8, _, Some(one)) if voters.len() > 2 || world.chance(200) => Change::Remove(one),
         _ => return Ok(()),
     };
+    if matches!(change, Change::Remove(_)) && !may_remove(world) {
+        return Ok(());
+    }
     if change.id() == new {
         world.next_id += 1;
         world.join(new);
     }
     world.propose(id, Some(change))?;
-    if world.chance(200) && voters.len() > 2 {
+    if world.chance(200) && voters.len() > 2 && may_remove(world) {
         world.reached.count("two changes proposed at once");
         world.propose(id, Some(Change::Remove(voters[0])))?;
     }
     Ok(())
+}
+
+fn may_remove(world: &mut World) -> bool {
+    world.losses.as_mut().is_none_or(Losses::take_removal)
 }
 
 fn transfer(world: &mut World, id: u64) -> Result<(), Violation> {

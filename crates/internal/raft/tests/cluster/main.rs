@@ -1,5 +1,5 @@
-//! Simulates whole clusters message by message, with unreliable networks, crashes, failing disks, snapshots and
-//! membership changes. Checks invariants continuously and at the end.
+//! Simulates whole clusters message by message, with unreliable networks, crashes, failing and lost disks, snapshots
+//! and membership changes. Checks invariants continuously and at the end.
 //!
 //! Runs depend only on their seed. `STENTOR_CLUSTER_SEEDS` sets the number of seeds, `STENTOR_SEED` the first one.
 
@@ -10,6 +10,7 @@ mod check;
 mod convergence;
 mod faults;
 mod forge;
+mod losses;
 mod member;
 mod network;
 mod reached;
@@ -22,6 +23,7 @@ use stentor_harness::settings;
 
 use check::Violation;
 use faults::Rates;
+use losses::Losses;
 use reached::{Attacks, Reached};
 use stentor_raft::InvalidMessage;
 use world::World;
@@ -57,6 +59,32 @@ fn clusters_keep_their_invariants() {
     println!("{seeds} seeds of at most {longest} ticks reached {all:#?}");
     let missed = all.missed();
     assert!(seeds < MIN_SEEDS || missed.is_empty(), "never reached: {missed:?}");
+}
+
+fn with_losses(seed: u64, uses_floors: bool) -> World {
+    let mut world = World::new(seed);
+    world.losses = Some(Losses::draw(&mut world, uses_floors));
+    world
+}
+
+#[test]
+fn members_that_lose_their_disks_rejoin_safely() {
+    let (seeds, first) = (settings::count("STENTOR_CLUSTER_SEEDS", 100), settings::seed(1));
+    let mut rejoined = 0;
+    for seed in first..first + seeds {
+        let _replay = Replay(seed);
+        let mut world = with_losses(seed, true);
+        simulate(&mut world).unwrap_or_else(|violation| panic!("seed {seed}, tick {}: {violation}", world.now));
+        rejoined += world.losses.map_or(0, |losses| losses.rejoined);
+    }
+    println!("{rejoined} members rejoined in {seeds} seeds");
+    assert!(seeds < MIN_SEEDS || rejoined >= seeds, "only {rejoined} members rejoined");
+}
+
+#[test]
+fn without_floors_a_lost_disk_loses_committed_entries() {
+    let mut violations = (1..=MIN_SEEDS).filter_map(|seed| simulate(&mut with_losses(seed, false)).err());
+    assert!(violations.any(|violation| violation.contains("without the committed entry")));
 }
 
 /// Every reason for rejecting a message.

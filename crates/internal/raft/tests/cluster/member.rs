@@ -12,6 +12,8 @@ use rand::{Rng, SeedableRng};
 use stentor_raft::log::{self, HardState, Log, LogPosition, memory};
 use stentor_raft::{Committed, Membership, Message, Options, Outputs, RaftStatus, Replica, ReplicaError};
 
+use crate::losses::Loss;
+
 /// The applied state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Store {
@@ -85,6 +87,11 @@ pub(crate) struct Member {
     pub retired: bool,
     /// Last log position before a failed write that stopped the member.
     pub failed: Option<LogPosition>,
+    /// Set while the member waits for a floor.
+    pub loss: Option<Loss>,
+    pub floor: LogPosition,
+    /// True if the log had not reached the floor when it was last checked.
+    pub is_below_floor: bool,
 }
 
 /// Random limits for all members of a run.
@@ -135,7 +142,15 @@ impl Member {
             removed_at: None,
             retired: false,
             failed: None,
+            loss: None,
+            floor: LogPosition::default(),
+            is_below_floor: false,
         }
+    }
+
+    /// Returns false from the loss of its disk until the member is repaired.
+    pub(crate) fn is_intact(&self) -> bool {
+        self.loss.is_none() && !self.is_below_floor
     }
 
     /// Starts the member from its persisted state.
@@ -172,6 +187,7 @@ impl Member {
             max_inflight_messages: limits.max_inflight_messages,
             max_uncommitted_bytes: limits.max_uncommitted_bytes,
             max_committed_bytes: limits.max_committed_bytes,
+            floor: self.floor,
             ..Options::new(self.id, self.store.applied, self.store.membership.clone())
         };
         let mut own = SmallRng::seed_from_u64(random.random());

@@ -13,6 +13,7 @@ use stentor_raft::{
 
 use crate::check::{self, Checker, Violation};
 use crate::forge::{forge, of_later_term};
+use crate::losses::{self, Losses};
 use crate::member::{Effect, Limits, Member, Outcome, Store};
 use crate::network::{Conditions, Envelope, Network};
 use crate::reached::{Attacks, Reached};
@@ -44,6 +45,8 @@ pub(crate) struct World {
     pub is_attacked: bool,
     /// Outcomes of the forged messages.
     pub attacks: Attacks,
+    /// Set if members lose their disks.
+    pub losses: Option<Losses>,
     next_proposal: u64,
     /// Pending proposals with their proposer and its incarnation.
     waiting: BTreeMap<u64, (u64, u64)>,
@@ -85,6 +88,7 @@ impl World {
             has_faults: true,
             is_attacked: false,
             attacks: Attacks::default(),
+            losses: None,
             next_proposal: 1,
             waiting: BTreeMap::new(),
             last_leader: None,
@@ -131,6 +135,7 @@ impl World {
     /// Advances time by one tick.
     pub(crate) fn tick(&mut self) -> Result<(), Violation> {
         self.now += 1;
+        losses::repair(self);
         for id in self.members.keys().copied().collect::<Vec<_>>() {
             self.start_if_due(id)?;
         }
@@ -160,7 +165,7 @@ impl World {
         let now = self.now;
         let World { members, random, check, reached, has_faults, .. } = self;
         let Some(member) = members.get_mut(&id) else { return Ok(()) };
-        if member.replica.is_some() || member.retired || member.down_until > now {
+        if member.replica.is_some() || member.retired || member.loss.is_some() || member.down_until > now {
             return Ok(());
         }
         // A sole voter elects itself in a single step, so crash it there.
@@ -287,6 +292,9 @@ impl World {
         } else {
             return Ok(());
         };
+        if replica.log().last() < self.members[&id].floor {
+            return Err(format!("{id} votes below its floor"));
+        }
         self.check.votes(id, message.term(), candidate, replica.log().hard_state())
     }
 
@@ -351,6 +359,7 @@ impl World {
             self.inject_install_fault(to);
         }
         let (now, is_misled) = (self.now, self.attacks.accepted > 0);
+        let lacks_floors = self.losses.as_ref().is_some_and(|losses| !losses.uses_floors);
         let member = self.member(to);
         member.received.extend(envelope.store);
         member.dirty = true;
@@ -359,6 +368,7 @@ impl World {
             && let Err(invalid) = replica.step(envelope.message, wall_ms(now))
             // A forged vote may have made the member a second leader of its term.
             && !(is_misled && invalid == InvalidMessage::NotLeader)
+            && !(lacks_floors && invalid == InvalidMessage::Commit)
             && !(invalid == InvalidMessage::Snapshot && is_for_removed(&message))
         {
             return Err(format!("{to} rejects a valid message, {invalid}: {message:?}"));
@@ -450,6 +460,7 @@ impl World {
         }
         let (start, last) = (log.start().index, log.last().index);
         member.kept = log.hard_state();
+        member.is_below_floor = log.last() < member.floor;
         let mut same = last;
         while same > start && checked_terms.get(&same).copied() != log.term(same).ok() {
             same -= 1;

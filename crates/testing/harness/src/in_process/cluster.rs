@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::Result;
 use parking_lot::Mutex;
 use stentor_mvcc::engine::Engine;
-use stentor_node::{Dialer, Disks, Environment, InitialCheckError, PeerIo, Received, Storage};
+use stentor_node::{Damage, Dialer, Disks, Environment, InitialCheckError, PeerIo, Received, Storage};
 use stentor_proto::etcdserverpb::cluster_client::ClusterClient;
 use stentor_proto::etcdserverpb::{MemberAddRequest, RangeRequest, RangeResponse};
 use stentor_server::embedded::Embedded;
@@ -59,6 +59,8 @@ struct Host {
     disks: Disks,
     stall: Stall,
     clock_offset_ms: Arc<AtomicI64>,
+    /// Damage that the member has reported, until it is repaired.
+    damage: Option<Damage>,
 }
 
 struct Running {
@@ -120,21 +122,20 @@ impl TestCluster {
         setup.with_clock_offset(self.hosts[&number].clock_offset_ms.clone())
     }
 
-    /// Starts a member on its disks.
+    /// Starts a member on its disks. If they are damaged, waits until it may rejoin.
     async fn run(&mut self, number: usize, members: &[usize], joins: bool) -> Result<(), InitialCheckError> {
-        let Host { disks, stall, .. } = self.hosts.entry(number).or_default().clone();
+        let Host { disks, stall, damage, .. } = self.hosts.entry(number).or_default().clone();
         let (setup, received) = (self.setup(number, members, joins), self.received.take());
         let setup = if received.is_some() { setup.on_threads() } else { setup };
         let environment = Environment { dialer: self.dialer(number), ..setup.environment() };
-        let joined = match joins {
-            true => Some(stentor_node::join(&setup.config.node(), &environment.dialer).await.unwrap()),
-            false => None,
+        let adapt = |storage: Storage| Storage {
+            log: Arc::new(StallingDisk { disk: storage.log, stall: stall.clone() }),
+            received: received.clone().unwrap_or(storage.received),
+            ..storage
         };
-        let storage = disks.storage().unwrap();
-        let engine = storage.engine.clone();
-        let log = Arc::new(StallingDisk { disk: storage.log, stall });
-        let storage = Storage { log, received: received.unwrap_or(storage.received), ..storage };
-        let embedded = Embedded::start(storage, &setup.config, environment, joined.as_ref()).unwrap();
+        let embedded = Embedded::start_or_repair(&disks, &setup.config, environment, damage, &adapt).await.unwrap();
+        self.hosts.entry(number).or_default().damage = None;
+        let engine = embedded.member.node.store().engine();
         if let Err(error) = embedded.member.node.check_against_others().await {
             embedded.abort().await;
             disks.close();
@@ -230,6 +231,21 @@ impl TestCluster {
     /// Like [`TestCluster::restart`], for a member that may refuse to serve its data.
     pub async fn try_restart(&mut self, number: usize) -> Result<(), InitialCheckError> {
         self.run(number, &self.members(), false).await
+    }
+
+    /// Waits until a running member has reported damage, and stops it. Its next start repairs it, as in the server
+    /// process.
+    pub async fn stop_when_damaged(&mut self, number: usize) -> Damage {
+        let damage = timeout(TIMEOUT, self.member(number).node.integrity.damaged()).await.unwrap();
+        self.stop(number).await;
+        self.hosts.get_mut(&number).unwrap().damage = Some(damage.clone());
+        damage
+    }
+
+    /// Gives other disks to a member that is down.
+    pub fn set_disks(&mut self, number: usize, disks: Disks) {
+        assert!(!self.running.contains_key(&number));
+        self.hosts.get_mut(&number).unwrap().disks = disks;
     }
 
     /// Silently changes a value on a member's disk.

@@ -1,0 +1,263 @@
+//! Returns to a cluster without data, under the same id. See docs/design/integrity.md.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use stentor_mvcc::LogPosition;
+use stentor_proto::peerpb::peer_client::PeerClient;
+use stentor_proto::peerpb::{Lineage, MembersResponse, RejoinRequest, Sender};
+use stentor_proto::storagepb::MemberRecord;
+use stentor_transport::Url;
+use tokio::time::{Instant, sleep, timeout};
+use tonic::Status;
+use tracing::{info, warn};
+
+use super::bootstrap::{Joined, several_members};
+use super::join::{MEMBERS_TIMEOUT, ask, changes, is_own};
+use crate::dial::Dialer;
+use crate::settings::Settings;
+
+/// Interval of log lines that say what the member is waiting for.
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Election timeouts for which the answers must rule out a return, since their senders may still be catching up.
+const REFUSAL_TIMEOUTS: u32 = 5;
+
+/// What a member without usable data still knows about itself. Anything may be missing: the flags fill the gaps.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Remembered {
+    /// Id of the cluster. Other clusters are not joined.
+    pub cluster_id: Option<u64>,
+    /// Id of the lineage, once it has begun. Other lineages are not joined.
+    pub lineage_id: Option<u64>,
+    /// Id of this member.
+    pub member_id: Option<u64>,
+    /// Peer URLs of the other members, in addition to those in `--initial-cluster`.
+    pub peer_urls: Vec<String>,
+}
+
+impl Remembered {
+    /// Checks that the sender of an answer has the data that this member has lost.
+    fn check(&self, answer: &MembersResponse) -> Result<(), RejoinError> {
+        if let Some(own) = self.cluster_id.filter(|own| *own != answer.cluster_id) {
+            return Err(RejoinError::OtherCluster { own, theirs: answer.cluster_id });
+        }
+        // A member that is being repaired has no lineage, and is not the leader.
+        let Lineage { id, parent, .. } = answer.lineage.unwrap_or_default();
+        let is_other = id != 0 && self.lineage_id.is_some_and(|own| own != id && own != parent);
+        if is_other { Err(RejoinError::OtherLineage) } else { Ok(()) }
+    }
+}
+
+/// Reason why a member can't return to its cluster, however long it waits.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum RejoinError {
+    /// No other member is known.
+    #[error("no other member is known that could supply the data")]
+    Alone,
+    /// The other voters are no majority: this member is the only voter, or one of two.
+    #[error("the other members are no majority without this one, since the cluster has only {voters} voting members")]
+    TooFewVoters {
+        /// Number of voters, including this member.
+        voters: usize,
+    },
+    /// This member was removed, or has never been added.
+    #[error("this member is not part of the cluster: it was removed, or has other peer URLs there")]
+    NotAMember,
+    /// The members that answer belong to another cluster.
+    #[error("the other members belong to cluster {theirs:x}, but this one belongs to cluster {own:x}")]
+    OtherCluster {
+        /// Id of the cluster of this member.
+        own: u64,
+        /// Id of the cluster that has answered.
+        theirs: u64,
+    },
+    /// The members that answer have another lineage.
+    #[error("the other members have the data of another lineage: they or this member were restored or forced")]
+    OtherLineage,
+}
+
+/// Asks the leader to let this member return without its data. Waits for as long as the other members have no leader,
+/// or can't be reached. Cancel safe.
+///
+/// The member must have stopped, and its data must stay in place until this returns. Then set the data aside, and pass
+/// the result to [`Node::start`](crate::Node::start) with empty storage.
+///
+/// # Errors
+/// Returns a [`RejoinError`] if waiting doesn't help.
+pub fn rejoin<'a>(
+    settings: &'a Settings,
+    dialer: &'a Dialer,
+    remembered: &'a Remembered,
+) -> BoxFuture<'a, Result<Joined, RejoinError>> {
+    Box::pin(async move {
+        let initial = settings.initial_cluster.values().flatten().map(ToString::to_string);
+        let urls = initial.chain(remembered.peer_urls.iter().cloned()).collect();
+        let mut search = Search { settings, dialer, remembered, urls };
+        search.urls.retain(|url| !is_advertised(settings, url));
+        if search.urls.is_empty() {
+            return Err(RejoinError::Alone);
+        }
+        let (mut next_line, mut last_hope) = (Instant::now(), Instant::now());
+        loop {
+            match search.attempt().await {
+                Ok(joined) => {
+                    info!(floor = joined.floor.index, "the leader lets this member rejoin the cluster");
+                    return Ok(joined);
+                }
+                Err(Failure::Refused(error)) if last_hope.elapsed() >= settings.election_timeout * REFUSAL_TIMEOUTS => {
+                    return Err(error);
+                }
+                Err(Failure::Refused(_)) => {}
+                Err(Failure::Unavailable(reason)) => {
+                    last_hope = Instant::now();
+                    if last_hope >= next_line {
+                        next_line = last_hope + LOG_INTERVAL;
+                        warn!(reason, "can't rejoin the cluster yet: waiting for a majority of intact members");
+                    }
+                }
+            }
+            sleep(settings.election_timeout / 4).await;
+        }
+    })
+}
+
+fn is_advertised(settings: &Settings, url: &str) -> bool {
+    settings.initial_advertise_peer_urls.iter().map(Url::as_str).any(|own| own == url)
+}
+
+/// Reason why an attempt has failed.
+enum Failure {
+    Refused(RejoinError),
+    Unavailable(String),
+}
+
+/// The search for the leader.
+struct Search<'a> {
+    settings: &'a Settings,
+    dialer: &'a Dialer,
+    remembered: &'a Remembered,
+    /// Peer URLs of the other members, including those that answers have named.
+    urls: BTreeSet<String>,
+}
+
+impl Search<'_> {
+    /// Asks all members at once, so that those which don't answer cause no delay.
+    async fn attempt(&mut self) -> Result<Joined, Failure> {
+        let mut calls: FuturesUnordered<_> = self.urls.iter().map(|url| self.call(url)).collect();
+        let mut answers = Vec::new();
+        while let Some(call) = calls.next().await {
+            match call {
+                Some((_, Ok(joined))) => return Ok(joined),
+                Some((answer, Err(failure))) => answers.push((answer, failure)),
+                None => {}
+            }
+        }
+        drop(calls);
+        let is_ours = |answer: &MembersResponse| self.remembered.check(answer).is_ok();
+        let Some((newest, failure)) = answers.into_iter().max_by_key(|(answer, _)| (is_ours(answer), changes(answer)))
+        else {
+            return Err(Failure::Unavailable("no other member responds".to_owned()));
+        };
+        if is_ours(&newest) {
+            // The leader may have joined after this member was configured.
+            let urls = newest.members.into_iter().flat_map(|member| member.peer_urls);
+            self.urls.extend(urls.filter(|url| !is_advertised(self.settings, url)));
+        }
+        Err(failure)
+    }
+
+    /// Asks one member for the membership, and then to rejoin. Returns `None` if it doesn't answer.
+    async fn call(&self, url: &str) -> Option<(MembersResponse, Result<Joined, Failure>)> {
+        let answer = timeout(MEMBERS_TIMEOUT, ask(url, self.dialer)).await.ok()?.ok()?;
+        let joined = match own_id(self.settings, self.remembered, &answer) {
+            Ok(id) => {
+                let joined = timeout(self.settings.time_limit(), self.request(url, id, &answer)).await;
+                let joined = joined.unwrap_or_else(|_| Err(Status::deadline_exceeded("no response in time")));
+                joined.map_err(|status| Failure::Unavailable(format!("{url}: {}", status.message())))
+            }
+            Err(error) => Err(Failure::Refused(error)),
+        };
+        Some((answer, joined))
+    }
+
+    async fn request(&self, url: &str, member_id: u64, of: &MembersResponse) -> Result<Joined, Status> {
+        let sender = Sender { cluster_id: of.cluster_id, member_id, to: of.member_id, ..Sender::default() };
+        let mut client = PeerClient::new(self.dialer.channel(url)?);
+        let answer = client.rejoin(RejoinRequest { sender: Some(sender) }).await?.into_inner();
+        let floor = LogPosition { term: answer.floor_term, index: answer.floor_index };
+        Ok(Joined { cluster_id: of.cluster_id, member_id, members: answer.members, floor })
+    }
+}
+
+/// Returns the id under which this member can return to the cluster that has given this answer.
+fn own_id(settings: &Settings, remembered: &Remembered, answer: &MembersResponse) -> Result<u64, RejoinError> {
+    remembered.check(answer)?;
+    let with_id = |id| answer.members.iter().find(|member| member.id == id);
+    let at_own_urls = answer.members.iter().find(|member| is_own(settings, member));
+    let (initial, _) = several_members(settings);
+    // The flags come first if they leave no doubt, since the data may have been copied from another member.
+    let own: Option<&MemberRecord> = at_own_urls
+        .filter(|member| member.name == settings.name)
+        .or_else(|| with_id(remembered.member_id?))
+        .or(at_own_urls)
+        .or_else(|| with_id(initial.member_id).filter(|_| initial.cluster_id == answer.cluster_id));
+    let own = own.ok_or(RejoinError::NotAMember)?;
+    let voters = answer.members.iter().filter(|member| !member.is_learner).count();
+    if !own.is_learner && voters < 3 { Err(RejoinError::TooFewVoters { voters }) } else { Ok(own.id) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn member(id: u64, name: &str) -> MemberRecord {
+        MemberRecord { id, name: name.into(), peer_urls: vec![format!("http://{name}:1")], ..MemberRecord::default() }
+    }
+
+    /// Returns the id of member `b` in cluster 9.
+    fn id_of_b(remembered: (Option<u64>, Option<u64>), members: &[MemberRecord]) -> Result<u64, RejoinError> {
+        let initial_advertise_peer_urls = vec![Url::parse_peer("http://b:1").unwrap()];
+        let settings = Settings { name: "b".to_owned(), initial_advertise_peer_urls, ..Settings::default() };
+        let remembered = Remembered { cluster_id: remembered.0, member_id: remembered.1, ..Remembered::default() };
+        own_id(
+            &settings,
+            &remembered,
+            &MembersResponse { cluster_id: 9, members: members.to_vec(), ..Default::default() },
+        )
+    }
+
+    #[test]
+    fn a_member_finds_its_id() {
+        let all = [member(1, "a"), member(2, "b"), member(3, "c")];
+        assert_eq!(id_of_b((None, None), &all), Ok(2));
+        assert_eq!(id_of_b((Some(9), Some(3)), &all), Ok(2), "it has the data of c");
+        let moved = [member(1, "a"), member(2, "elsewhere"), member(3, "c")];
+        assert_eq!(id_of_b((Some(9), Some(2)), &moved), Ok(2));
+        assert_eq!(id_of_b((Some(9), Some(4)), &moved), Err(RejoinError::NotAMember));
+        assert_eq!(id_of_b((Some(8), Some(2)), &all), Err(RejoinError::OtherCluster { own: 8, theirs: 9 }));
+    }
+
+    #[test]
+    fn another_lineage_is_not_joined() {
+        let check = |id, parent| {
+            let lineage = Some(Lineage { id, parent, ..Lineage::default() });
+            Remembered { lineage_id: Some(1), ..Remembered::default() }
+                .check(&MembersResponse { lineage, ..Default::default() })
+        };
+        assert_eq!([check(1, 0), check(2, 1), check(2, 0)], [Ok(()), Ok(()), Err(RejoinError::OtherLineage)]);
+    }
+
+    #[test]
+    fn the_other_voters_must_be_a_majority() {
+        let (a, b) = (member(1, "a"), member(2, "b"));
+        let learner = |member: &MemberRecord| MemberRecord { is_learner: true, ..member.clone() };
+        assert_eq!(id_of_b((None, None), &[a.clone(), learner(&b)]), Ok(2));
+        assert_eq!(id_of_b((None, None), &[learner(&a), b.clone()]), Err(RejoinError::TooFewVoters { voters: 1 }));
+        assert_eq!(id_of_b((None, None), &[a, b]), Err(RejoinError::TooFewVoters { voters: 2 }));
+    }
+}
