@@ -16,18 +16,16 @@ pub enum Error {
     /// possible.
     #[error(transparent)]
     Engine(#[from] EngineError),
-    /// A record that the index refers to can't be read. Restore a snapshot, or remove this member and add it again, so
-    /// that it copies the data from the others.
-    #[error("change {at} is not readable ({cause}): restore a snapshot or rebuild this member")]
+    /// A record that the index refers to can't be read.
+    #[error("change {at} is not readable ({cause})")]
     Record {
         /// Id of the change.
         at: ChangeId,
         /// Description of the problem.
         cause: String,
     },
-    /// A record outside of history is corrupt or contradicts history. Restore a snapshot, or remove this member and add
-    /// it again, so that it copies the data from the others.
-    #[error("the store's records contradict each other ({detail}): restore a snapshot or rebuild this member")]
+    /// A record outside of history is corrupt or contradicts history.
+    #[error("the store's records contradict each other ({detail})")]
     Inconsistent {
         /// Description of the problem.
         detail: String,
@@ -47,7 +45,8 @@ pub enum Error {
 }
 
 impl Error {
-    /// Returns true if stored data is damaged, so that neither a retry nor a restart helps.
+    /// Returns true if stored data is damaged, so that neither a retry nor a restart helps. The texts of these
+    /// errors give no advice, since only the application knows whether there are other copies of the data.
     pub fn is_damage(&self) -> bool {
         matches!(self, Error::Engine(EngineError::Corrupt(_)) | Error::Record { .. } | Error::Inconsistent { .. })
     }

@@ -43,10 +43,12 @@ pub mod snapshot; // The whole store as a stream.
 mod store; // Opening, commits and compaction.
 
 mod attachments;
+mod checksum;
 mod error;
 mod extension;
 pub mod failpoints;
 mod meta;
+mod scrub;
 
 pub use attachments::{Attachments, LeaseId};
 pub use error::Error;
@@ -61,6 +63,7 @@ pub use read::pairs::EncodedPairs;
 pub use read::range::RangeResult;
 pub use read::segments::Segments;
 pub use read::view::View;
+pub use scrub::{Scrub, verify};
 pub use stentor_proto::LogPosition;
 pub use store::compaction::CompactionStep;
 pub use store::observer::{Commit, Observer};

@@ -5,6 +5,7 @@ use prost::Message;
 use stentor_proto::Revision;
 use stentor_proto::storagepb::{Compaction, Progress};
 
+use crate::checksum::Sums;
 use crate::engine::{Engine, Family, Read};
 use crate::{Error, LogPosition};
 
@@ -44,10 +45,19 @@ pub(crate) fn encode_progress(
     logical_bytes: u64,
     applied: LogPosition,
     latest_unix_ms: u64,
+    sums: Sums,
 ) -> Vec<u8> {
     let LogPosition { term, index } = applied;
-    Progress { applied_index: index, applied_term: term, revision: revision.get(), logical_bytes, latest_unix_ms }
-        .encode_to_vec()
+    Progress {
+        applied_index: index,
+        applied_term: term,
+        revision: revision.get(),
+        logical_bytes,
+        latest_unix_ms,
+        history_sum: sums.history,
+        extension_sum: sums.extension,
+    }
+    .encode_to_vec()
 }
 
 pub(crate) fn encode_compaction(revision: Revision, finished: Revision) -> Vec<u8> {

@@ -19,6 +19,10 @@ pub trait Input {
 
     /// Returns whether a caller waits for the answer.
     fn is_awaited(&self) -> bool;
+
+    /// Receives the [running checksum](stentor_mvcc::View::checksum) after this entry. It is valid once the group is
+    /// committed.
+    fn set_checksum(&mut self, _checksum: u64) {}
 }
 
 impl Input for &LogEntry {
@@ -138,10 +142,11 @@ impl Store {
         let _answering = self.mvcc.answer_guard();
         let outcomes = self.mvcc.write(|group| {
             group.applied = last;
-            let apply = |input: I| {
+            let apply = |mut input: I| {
                 let outcome = evaluate(group, input.entry(), input.is_awaited())?;
                 // Only a member that was downgraded while the last one was upgraded can be left behind.
                 version::check(group.extension.version, self.supported_version)?;
+                input.set_checksum(group.checksum());
                 Ok((input, outcome))
             };
             inputs.into_iter().map(apply).collect()

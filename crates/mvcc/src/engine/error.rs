@@ -1,6 +1,6 @@
 use std::io;
 
-/// Errors of an engine, each with advice on what to do.
+/// Errors of an engine.
 ///
 /// Cloneable, so that all writes of a group can return the same error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -16,8 +16,8 @@ pub enum EngineError {
     /// A read, write or sync failed.
     #[error("the disk failed ({0}): check the disk and the system's log, then restart")]
     Io(String),
-    /// Stored data is corrupt.
-    #[error("stored data is damaged ({0}): restore the data directory from a snapshot")]
+    /// Stored data is corrupt or missing. It must be replaced by another copy.
+    #[error("stored data is damaged ({0})")]
     Corrupt(String),
     /// The data is open in another engine, in this or another process.
     #[error("the data is in use ({0}): stop the other process, or use another data directory")]

@@ -3,15 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::ops::Bound;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use rpds::RedBlackTreeMapSync;
 
-use super::{Batch, BlobWriter, Durability, Engine, EngineError, Entry, Family, Op, Read, Scan, Sizes};
+use super::failure::Failure;
+use super::{Batch, BlobWriter, DamageSignal, Durability, Engine, EngineError, Entry, Family, Op, Read, Scan, Sizes};
 
 /// Number of entries that a scan takes from the map at a time.
 const SCAN_CHUNK: usize = 128;
@@ -221,7 +222,7 @@ impl Default for Disk {
 
 impl Inner {
     /// Reports a corrupt key, and refuses later writes.
-    fn check_damage(&self, failed: &Failed, family: Family, key: &[u8]) -> Result<(), EngineError> {
+    fn check_damage(&self, failed: &Failure, family: Family, key: &[u8]) -> Result<(), EngineError> {
         if !self.any_damaged.load(Ordering::Acquire) {
             return Ok(());
         }
@@ -229,7 +230,7 @@ impl Inner {
         let description = format!("simulated, {family:?} key {key:?}");
         if self.damaged.read().contains(&(family, key)) {
             let error = EngineError::Corrupt(description);
-            fail(failed, &error);
+            failed.set(&error);
             return Err(error);
         }
         Ok(())
@@ -255,11 +256,8 @@ pub struct MemoryEngine {
     disk: Disk,
     /// The disk's number of crashes when this engine was opened.
     crashes: u64,
-    failed: Failed,
+    failed: Failure,
 }
-
-/// Reason for refusing writes. Shared with the engine's views.
-type Failed = Arc<OnceLock<String>>;
 
 impl MemoryEngine {
     /// Opens a disk.
@@ -276,7 +274,7 @@ impl MemoryEngine {
         }
         writing.in_use = true;
         let crashes = disk.inner.crashes.load(Ordering::SeqCst);
-        Ok(MemoryEngine { disk: disk.clone(), crashes, failed: Failed::default() })
+        Ok(MemoryEngine { disk: disk.clone(), crashes, failed: Failure::default() })
     }
 
     /// Returns the underlying disk.
@@ -302,7 +300,7 @@ impl MemoryEngine {
     /// Fails if the next write would lack space, without making later writes fail.
     fn find_space(&self) -> Result<(), EngineError> {
         let mut writing = self.disk.inner.writing.lock();
-        if self.failed.get().is_none() && (writing.is_full || writing.write_fault == Some(Fault::Full)) {
+        if self.failed.check().is_ok() && (writing.is_full || writing.write_fault == Some(Fault::Full)) {
             writing.write_fault = None;
             return Err(Fault::Full.error("write"));
         }
@@ -313,16 +311,11 @@ impl MemoryEngine {
     fn writing(&self, run: impl FnOnce(&Inner, &mut Writing) -> Result<(), EngineError>) -> Result<(), EngineError> {
         let mut writing = self.disk.inner.writing.lock();
         self.alive()?;
-        if let Some(cause) = self.failed.get() {
-            return Err(EngineError::Failed(cause.clone()));
-        }
-        run(&self.disk.inner, &mut writing).inspect_err(|error| fail(&self.failed, error))
+        self.failed.check()?;
+        run(&self.disk.inner, &mut writing).inspect_err(|error| {
+            self.failed.set(error);
+        })
     }
-}
-
-fn fail(failed: &Failed, error: &EngineError) {
-    // If several fail, the first one is the cause.
-    let _ = failed.set(error.to_string());
 }
 
 impl Drop for MemoryEngine {
@@ -407,6 +400,10 @@ impl Engine for MemoryEngine {
         Ok(blob.map(|blob| Box::new(io::Cursor::new(blob)) as Box<dyn io::Read + Send>))
     }
 
+    fn damage(&self) -> &DamageSignal {
+        &self.failed.damage
+    }
+
     fn sizes(&self) -> Result<Sizes, EngineError> {
         self.alive()?;
         let bytes = self.disk.inner.current.load().bytes;
@@ -418,7 +415,7 @@ impl Engine for MemoryEngine {
 struct MemoryView {
     maps: Arc<Maps>,
     disk: Disk,
-    failed: Failed,
+    failed: Failure,
 }
 
 impl MemoryView {
@@ -450,7 +447,7 @@ impl Read for MemoryView {
 struct Entries {
     map: Map,
     disk: Disk,
-    failed: Failed,
+    failed: Failure,
     family: Family,
     /// Start of the next chunk; `None` after the last one.
     next: Option<Bound<Bytes>>,

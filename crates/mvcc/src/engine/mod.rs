@@ -4,7 +4,9 @@
 //! crash; that batches survive in the order they were written, so never a later one without an earlier one; and that
 //! failed writes and syncs are always reported.
 
+mod damage;
 mod error;
+mod failure;
 pub mod memory;
 // Public for fuzzing only; not covered by semantic versioning.
 #[doc(hidden)]
@@ -14,6 +16,7 @@ pub mod rocksdb;
 #[cfg(test)]
 mod tests;
 
+pub use damage::DamageSignal;
 pub use error::EngineError;
 
 use std::io;
@@ -94,8 +97,8 @@ pub type Scan<'a> = Box<dyn Iterator<Item = Result<Entry, EngineError>> + Send +
 
 /// Read access, either to the current content of an engine or to a view.
 ///
-/// A read that finds corruption returns [`EngineError::Corrupt`]. From then on the engine refuses writes, so that
-/// nothing is built on corrupt data.
+/// A read that finds corruption returns [`EngineError::Corrupt`]. It also raises [`Engine::damage`], and the
+/// engine refuses writes with that error from then on, so that nothing is built on corrupt data.
 pub trait Read: Send + Sync {
     /// Returns the value of a key.
     ///
@@ -186,6 +189,17 @@ pub trait Engine: Read + 'static {
     /// Returns [`EngineError::Io`] if reading fails. An incomplete blob is not an error: the caller must verify the
     /// content.
     fn load_blob(&self, name: &str) -> Result<Option<Box<dyn io::Read + Send>>, EngineError>;
+
+    /// Returns the signal that is raised when a read or background work finds damage.
+    fn damage(&self) -> &DamageSignal;
+
+    /// Checks that no file is missing or cut short. Doesn't read the entries.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Read::get`].
+    fn check_files(&self) -> Result<(), EngineError> {
+        Ok(())
+    }
 
     /// Aborts long operations such as [`Engine::reclaim`], because the process is about to end. Nothing may be written
     /// afterwards.

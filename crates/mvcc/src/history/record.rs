@@ -8,7 +8,8 @@ use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};
 use stentor_proto::Revision;
 use stentor_proto::mvccpb::KeyValue;
 
-use crate::ChangeId;
+use crate::engine::Entry;
+use crate::{ChangeId, Error};
 
 /// Kind of a change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -159,6 +160,13 @@ impl Record {
         let user = if first & HAS_USER != 0 { Some(user(&mut bytes)?) } else { None };
         let key_at = key_position(&bytes)?;
         Ok(Record { id, kind, time_unix_ms, previous, user, pair: bytes, key_at })
+    }
+
+    /// Decodes an entry of history in the engine.
+    pub(crate) fn from_entry((key, value): Entry) -> Result<Record, Error> {
+        let id = ChangeId::from_bytes(&key)
+            .ok_or_else(|| Error::inconsistent(format!("history has the key {}", key.escape_ascii())))?;
+        Record::decode(id, value).map_err(|e| Error::unreadable(id, e))
     }
 
     /// Returns the size in bytes as counted by the space quota: the record's key in the engine, and its pair.

@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use stentor_proto::{EtcdError, Revision};
 
+use crate::engine::DamageSignal;
 use crate::history::record::Record;
 use crate::key_index::IndexView;
 use crate::read::list_cache::ListCache;
@@ -63,6 +64,10 @@ impl Source for Cancellable<'_> {
     fn records(&self, ids: &[ChangeId]) -> Result<Vec<Record>, Error> {
         self.limits.check()?;
         self.state.records(ids)
+    }
+
+    fn damage(&self) -> &DamageSignal {
+        self.state.damage()
     }
 
     fn lists(&self) -> Option<&ListCache> {

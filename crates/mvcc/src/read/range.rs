@@ -206,7 +206,7 @@ fn read_pairs<'a>(source: &impl Source, found: impl Iterator<Item = &'a mut Cand
         }
         let ids: Vec<ChangeId> = chunk.iter().map(|c| c.change).collect();
         for (candidate, record) in chunk.iter_mut().zip(source.records(&ids)?) {
-            candidate.pair = Some(record.pair().map_err(|e| Error::unreadable(record.id, e))?);
+            candidate.pair = Some(source.pair_of(&record)?);
         }
     }
 }

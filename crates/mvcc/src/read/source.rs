@@ -1,9 +1,10 @@
 //! The source of a read: the published state, or the state that a transaction is modifying.
 
 use bytes::Bytes;
+use stentor_proto::mvccpb::KeyValue;
 use stentor_proto::{EtcdError, Revision};
 
-use crate::engine::{Family, Read};
+use crate::engine::{DamageSignal, Engine, Family, Read};
 use crate::history::record::Record;
 use crate::key_index::IndexView;
 use crate::read::list_cache::ListCache;
@@ -28,6 +29,14 @@ pub(crate) trait Source {
 
     /// Returns the cache of encoded pairs, if this state may use it.
     fn lists(&self) -> Option<&ListCache>;
+
+    /// Returns the signal for damage of the records.
+    fn damage(&self) -> &DamageSignal;
+
+    /// Decodes the pair of a record.
+    fn pair_of(&self, record: &Record) -> Result<KeyValue, Error> {
+        record.pair().map_err(|e| Error::unreadable(record.id, e)).inspect_err(|error| self.damage().raise(error))
+    }
 
     /// Returns a single record.
     fn record(&self, id: ChangeId) -> Result<Record, Error> {
@@ -62,12 +71,12 @@ pub(crate) fn read_encoded(
     Ok(ids.iter().copied().zip(values))
 }
 
+/// Decodes a record that was read from an engine.
+pub(crate) fn decode(engine: &dyn Engine, id: ChangeId, value: Bytes) -> Result<Record, Error> {
+    Record::decode(id, value).map_err(|e| Error::unreadable(id, e)).inspect_err(|error| engine.damage().raise(error))
+}
+
 /// Reads records from an engine. Missing records are an error, since the index refers to them.
-pub(crate) fn read_records(engine: &(impl Read + ?Sized), ids: &[ChangeId]) -> Result<Vec<Record>, Error> {
-    read_encoded(engine, ids)?
-        .map(|(id, value)| {
-            let value = value.ok_or_else(|| Error::missing(id))?;
-            Record::decode(id, value).map_err(|e| Error::unreadable(id, e))
-        })
-        .collect()
+pub(crate) fn read_records(engine: &dyn Engine, ids: &[ChangeId]) -> Result<Vec<Record>, Error> {
+    read_encoded(engine, ids)?.map(|(id, value)| decode(engine, id, value.ok_or_else(|| Error::missing(id))?)).collect()
 }

@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use stentor_proto::Revision;
 
-use crate::engine::Engine;
+use crate::checksum::Sums;
+use crate::engine::{DamageSignal, Engine};
 use crate::history::record::Record;
 use crate::history::record_cache::RecordCache;
 use crate::key_index::IndexView;
@@ -28,6 +29,7 @@ pub(crate) struct State {
     pub(crate) retained_bytes: u64,
     pub(crate) applied: LogPosition,
     pub(crate) latest_unix_ms: u64,
+    pub(crate) sums: Sums,
     /// Keeps records alive that readers may need and the next compaction may delete.
     pub(crate) epoch: Arc<Epoch>,
 }
@@ -41,7 +43,7 @@ const LARGE_PAIR: usize = 64 << 10;
 
 impl State {
     /// Returns a replaced record. Adds only large ones to the cache: watchers send them in pieces, and read them for each
-    /// piece. Others are rarely read again.
+    /// piece. Others are rarely read again. A missing record is not signalled as damage: it may have been compacted.
     pub(crate) fn replaced_record(&self, id: ChangeId) -> Result<Record, Error> {
         if let Some(record) = self.cache.get(id) {
             return Ok(record);
@@ -72,7 +74,11 @@ impl Source for State {
     }
 
     fn records(&self, ids: &[ChangeId]) -> Result<Vec<Record>, Error> {
-        self.cache.get_or_read(ids, |ids| read_records(&*self.engine, ids))
+        self.cache.get_or_read(ids, |ids| read_records(&*self.engine, ids)).inspect_err(|e| self.damage().raise(e))
+    }
+
+    fn damage(&self) -> &DamageSignal {
+        self.engine.damage()
     }
 
     fn lists(&self) -> Option<&ListCache> {

@@ -60,6 +60,13 @@ impl View {
         self.state.latest_unix_ms
     }
 
+    /// Returns the running checksum. Stores that have committed the same changes of keys and of an extension's
+    /// [records](crate::Group::put_record), and have the same newest and compacted revisions, have the same checksum.
+    /// Snapshots carry it.
+    pub fn checksum(&self) -> u64 {
+        self.state.sums.checksum(self.state.revision, self.state.compacted)
+    }
+
     /// Returns the size in bytes of all keys and values in history, including older revisions.
     pub fn logical_bytes(&self) -> u64 {
         self.state.logical_bytes
@@ -110,8 +117,15 @@ impl View {
     /// Returns an error if the storage engine fails.
     pub fn pair_at(&self, key: &[u8], at: Revision) -> Result<Option<KeyValue>, Error> {
         let Some(found) = self.state.index.get(key, at) else { return Ok(None) };
-        let record = self.state.record(found.change)?;
-        record.pair().map(Some).map_err(|e| Error::unreadable(record.id, e))
+        let record = match self.is_compacted(at) {
+            true => self.state.replaced_record(found.change)?,
+            false => self.state.record(found.change)?,
+        };
+        self.state.pair_of(&record).map(Some)
+    }
+
+    fn is_compacted(&self, revision: Revision) -> bool {
+        self.compacted().is_some_and(|compacted| revision < compacted)
     }
 
     /// Returns the state of a changed key at the end of the previous revision. Like [`View::pair_at`], but equally fast
@@ -123,11 +137,15 @@ impl View {
         let Some(before) = change.previous.filter(|before| before.revision < change.id.revision) else {
             return self.pair_at(change.key(), change.id.revision.previous());
         };
-        let record = self.state.replaced_record(before)?;
+        let record = self.state.replaced_record(before).inspect_err(|error| {
+            if !self.is_compacted(change.id.revision) {
+                self.state.damage().raise(error);
+            }
+        })?;
         if record.is_delete() {
             return Ok(None);
         }
-        record.pair().map(Some).map_err(|e| Error::unreadable(record.id, e))
+        self.state.pair_of(&record).map(Some)
     }
 
     /// Iterates over the changes from `from` (a revision or a change) to revision `to`, both inclusive, in order. Reads
@@ -142,7 +160,7 @@ impl View {
         to: Revision,
     ) -> Result<impl Iterator<Item = Result<Record, Error>> + Send + '_, Error> {
         let from = from.into();
-        if self.compacted().is_some_and(|compacted| from.revision < compacted) {
+        if self.is_compacted(from.revision) {
             return Err(EtcdError::Compacted.into());
         }
         self.records_between(from, to.next().into())
@@ -173,11 +191,7 @@ impl View {
             if n % RECORDS_PER_YIELD == RECORDS_PER_YIELD - 1 {
                 thread::yield_now();
             }
-            let (key, value) = entry?;
-            let Some(id) = ChangeId::from_bytes(&key) else {
-                return Err(Error::inconsistent(format!("history has the key {}", key.escape_ascii())));
-            };
-            Record::decode(id, value).map_err(|e| Error::unreadable(id, e))
+            Record::from_entry(entry?).inspect_err(|error| self.state.damage().raise(error))
         }))
     }
 }

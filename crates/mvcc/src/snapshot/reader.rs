@@ -56,8 +56,13 @@ impl<E: Extension> Store<E> {
         meta.extend(compacted.map(|at| (meta::COMPACTION.to_vec(), meta::encode_compaction(at, at))));
         let meta_entries = meta.len() as u64 + 1;
         let measured = Frames::new(view.clone(), meta_entries).measure()?;
-        let progress =
-            meta::encode_progress(view.revision(), measured.logical_bytes, view.applied(), view.latest_unix_ms());
+        let progress = meta::encode_progress(
+            view.revision(),
+            measured.logical_bytes,
+            view.applied(),
+            view.latest_unix_ms(),
+            view.state().sums,
+        );
         meta.push((meta::PROGRESS.to_vec(), progress));
         meta.sort_unstable();
 

@@ -9,8 +9,9 @@ use stentor_proto::storagepb::{Compaction, Progress, SnapshotHeader};
 use super::contents::FrameReader;
 use super::frame::Entry;
 use super::{RestoreError, damaged};
+use crate::checksum::Sums;
 use crate::engine::{Batch, Durability, Engine, Family};
-use crate::{LogPosition, meta};
+use crate::{LogPosition, Record, meta};
 
 /// Options for restoring a snapshot.
 #[derive(Clone, Copy, Debug, Default)]
@@ -95,12 +96,19 @@ pub fn restore_with(
     let mut batch = Batch::default();
     batch.put(Family::Meta, meta::RESTORING, &[][..]);
     engine.write(batch, Durability::Synced)?;
-    let (mut progress, mut compaction) = (None, None);
+    let (mut progress, mut compaction) = (None::<Progress>, None);
+    // The snapshot of another store lacks the running checksum, so it begins with the restored changes.
+    let mut converted = Sums::default();
     while let Some(entries) = frames.next_frame()? {
         let mut batch = Batch::default();
         for Entry { family, key, value } in entries {
             match (family, &key[..]) {
-                (Family::History, _) => batch.put(family, key, value),
+                (Family::History, _) => {
+                    if progress.as_ref().is_some_and(|progress| progress.history_sum == 0) {
+                        converted.add_change(&Record::from_entry((key.clone(), value.clone()))?);
+                    }
+                    batch.put(family, key, value);
+                }
                 (Family::Meta, meta::PROGRESS) => progress = Some(decode(value)?),
                 (Family::Meta, meta::COMPACTION) => compaction = Some(decode(value)?),
                 (Family::Meta, other) => match action(other) {
@@ -112,7 +120,8 @@ pub fn restore_with(
         }
         engine.write(batch, Durability::Buffered)?;
     }
-    let progress = progress.ok_or_else(|| damaged("it has no revision"))?;
+    let mut progress = progress.ok_or_else(|| damaged("it has no revision"))?;
+    progress.history_sum = progress.history_sum.wrapping_add(converted.history);
     complete(engine, options, frames.into_header(), progress, compaction)
 }
 

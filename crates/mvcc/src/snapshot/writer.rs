@@ -8,6 +8,7 @@ use stentor_proto::snapshot::{BLOCK, encode_header};
 use stentor_proto::storagepb::{SnapshotEnd, SnapshotHeader};
 
 use super::frame::{Frame, Kind};
+use crate::checksum::Sums;
 use crate::engine::Family;
 use crate::{LogPosition, Record, meta};
 
@@ -32,8 +33,9 @@ impl<W: Write> SnapshotWriter<W> {
     pub fn new(out: W, header: &SnapshotHeader, records: Vec<(Vec<u8>, Vec<u8>)>) -> io::Result<SnapshotWriter<W>> {
         let revision = |number| Revision::new(number).ok_or_else(|| invalid("the header has a negative revision"));
         let mut meta = records;
-        let progress =
-            meta::encode_progress(revision(header.revision)?, header.logical_bytes, LogPosition::default(), 0);
+        // The sums are computed when the snapshot is restored.
+        let (applied, sums) = (LogPosition::default(), Sums::default());
+        let progress = meta::encode_progress(revision(header.revision)?, header.logical_bytes, applied, 0, sums);
         meta.push((meta::PROGRESS.to_vec(), progress));
         if header.compacted_revision >= 0 {
             let compaction = meta::encode_compaction(revision(header.compacted_revision)?, Revision::ZERO);

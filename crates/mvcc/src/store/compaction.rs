@@ -16,7 +16,7 @@ use parking_lot::MutexGuard;
 use stentor_proto::Revision;
 
 use crate::engine::Family;
-use crate::read::source::read_encoded;
+use crate::read::source::{decode, read_encoded};
 use crate::{ChangeId, Error, Extension, Record, Store, View, failpoints};
 
 /// Result of a step of reclaiming space.
@@ -274,7 +274,7 @@ fn obsolete(view: &View, records: &[Record], scanned: &ScannedSizes) -> Result<V
         for (id, value) in read_encoded(&*view.state().engine, ids)? {
             if let Some(value) = value {
                 bytes += value.len();
-                let record = Record::decode(id, value).map_err(|e| Error::unreadable(id, e))?;
+                let record = decode(&*view.state().engine, id, value)?;
                 obsolete.push((id, record.logical_bytes()));
             }
         }

@@ -5,7 +5,8 @@
 //! entries, and an empty block marks the end.
 //!
 //! Checkpoints are optional. If a checkpoint is corrupt, has another format or doesn't fit the store, a warning is
-//! logged, and the index is built from history.
+//! logged, and the index is built from history. A checkpoint fits if its sum of history and the later changes add up to
+//! the store's [sum](crate::checksum).
 
 use std::io::{self, Read, Write};
 use std::sync::Arc;
@@ -14,6 +15,7 @@ use bytes::Bytes;
 use prost::encoding::{decode_varint, encode_varint};
 use stentor_proto::Revision;
 
+use crate::checksum::Sums;
 use crate::engine::{Durability, Engine};
 use crate::key_index::{BuildError, Builder, Generation, KeyChange, KeyEntry, KeyIndex};
 use crate::{Attachments, ChangeId, Error, Extension, LeaseId, Store, View};
@@ -86,7 +88,9 @@ fn is_usable(at: Revision, compacted: Option<Revision>) -> bool {
 fn write(view: &View, out: &mut dyn Write) -> io::Result<()> {
     out.write_all(MAGIC)?;
     let mut block = Vec::with_capacity(BLOCK_BYTES + 1024);
-    for n in [view.revision().get() as u64, view.state().index.keys()] {
+    let compacted = view.compacted().unwrap_or_default();
+    let state = view.state();
+    for n in [view.revision().get() as u64, state.index.keys(), compacted.get() as u64, state.sums.history] {
         encode_varint(n, &mut block);
     }
     write_block(out, &mut block)?;
@@ -150,7 +154,7 @@ pub(crate) enum Unusable {
     Damaged,
     #[error("unknown format")]
     Format,
-    #[error("its revision {0} is beyond that of the store")]
+    #[error("at revision {0}, it is newer than the store")]
     Ahead(Revision),
     #[error("history after its revision {0} has been compacted")]
     Compacted(Revision),
@@ -163,6 +167,8 @@ pub(crate) enum Unusable {
 /// Content of a checkpoint.
 pub(crate) struct Checkpoint {
     pub(crate) revision: Revision,
+    /// The sum of history up to that revision.
+    pub(crate) sums: Sums,
     pub(crate) index: KeyIndex,
     /// Keys with changes that a compaction may have removed.
     pub(crate) superseded: Vec<Bytes>,
@@ -188,7 +194,8 @@ pub(crate) fn load(
     read_block(&mut blob, &mut block)?;
     let mut head = &block[..];
     let (at, keys) = (take_revision(&mut head)?, take(&mut head)?);
-    if at > revision {
+    let (was_compacted, history) = (take_revision(&mut head)?, take(&mut head)?);
+    if at > revision || was_compacted > compacted.unwrap_or_default() {
         return Err(Unusable::Ahead(at));
     } else if !is_usable(at, compacted) {
         return Err(Unusable::Compacted(at));
@@ -208,7 +215,8 @@ pub(crate) fn load(
         return Err(Unusable::Damaged);
     }
     let Loading { builder, superseded, attachments, .. } = loading;
-    Ok(Some(Checkpoint { revision: at, index: builder.finish(), superseded, attachments }))
+    let sums = Sums { history, ..Sums::default() };
+    Ok(Some(Checkpoint { revision: at, sums, index: builder.finish(), superseded, attachments }))
 }
 
 /// Reads a block. Returns false after the last one.

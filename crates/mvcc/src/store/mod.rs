@@ -200,6 +200,14 @@ impl<E: Extension> Store<E> {
         self.view()
     }
 
+    /// Calls `listener` when [damage](Error::is_damage) is first found, by whichever read, write or background work,
+    /// or at once if some was found already. It is called before the failed operation returns, on its thread, and must
+    /// not block or use the store. Replaces an earlier listener.
+    pub fn on_damage(&self, listener: impl Fn(&Error) + Send + Sync + 'static) {
+        let _no_replacement_between = self.writer();
+        self.engine().damage().set_listener(Some(Arc::new(listener)));
+    }
+
     /// Evaluates a group of writes and commits them: in a single batch with a single sync (if the store is responsible
     /// for durability), published together. Returns what `evaluate` returned.
     ///
@@ -254,6 +262,7 @@ impl<E: Extension> Store<E> {
         if group.is_incomplete {
             return Err(Error::bug("a group was to be committed although one of its writes had failed"));
         }
+        group.sum_up();
         if let Err(error) = self.commit(&mut group, base) {
             return Err(writer.fail(error, self.options.durability));
         }
@@ -287,7 +296,8 @@ impl<E: Extension> Store<E> {
         } else {
             base.epoch.clone()
         };
-        let Group { extension, applied, index, attachments, revision, compacted, logical_bytes, records, .. } = group;
+        let Group { extension, applied, index, attachments, revision, compacted, logical_bytes, records, sums, .. } =
+            group;
         base.cache.update(&records);
         let state = State {
             engine: base.engine.clone(),
@@ -302,6 +312,7 @@ impl<E: Extension> Store<E> {
             retained_bytes: base.retained_bytes,
             applied,
             latest_unix_ms: group.latest_unix_ms,
+            sums,
             epoch,
         };
         self.publish(state, extension);
@@ -328,7 +339,7 @@ impl<E: Extension> Store<E> {
     }
 
     /// Changes the extension's data outside of the log: `change` also adds the changed records to a batch. The change
-    /// is durable when this returns.
+    /// is durable when this returns, and is not part of the [running checksum](View::checksum).
     ///
     /// # Errors
     /// Returns an error if the storage engine fails.
@@ -386,6 +397,8 @@ impl<E: Extension> Store<E> {
             compacted: view.compacted(),
             is_replacement: true,
         };
+        // Damage of the old content no longer matters.
+        view.state().engine.damage().set_listener(self.engine().damage().set_listener(None));
         self.published.store(Arc::new(opened.published));
         self.notify(&commit);
         Ok(())
@@ -471,7 +484,8 @@ fn batch_of<E>(group: &mut Group<'_, E>, base: &State) -> Batch {
         let compaction = meta::encode_compaction(compacted, base.compaction_finished);
         batch.put(Family::Meta, meta::COMPACTION, compaction);
     }
-    let progress = meta::encode_progress(group.revision, group.logical_bytes, group.applied, group.latest_unix_ms);
+    let progress =
+        meta::encode_progress(group.revision, group.logical_bytes, group.applied, group.latest_unix_ms, group.sums);
     batch.put(Family::Meta, meta::PROGRESS, progress);
     batch
 }

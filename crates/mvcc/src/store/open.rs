@@ -7,6 +7,7 @@ use bytes::Bytes;
 use stentor_proto::Revision;
 use tracing::warn;
 
+use crate::checksum::Sums;
 use crate::engine::{Engine, Entry, Family};
 use crate::history::record::Record;
 use crate::history::record_cache::RecordCache;
@@ -50,6 +51,7 @@ pub(crate) fn load<E: Extension>(
         revision => Some(Revision::new(revision).ok_or_else(|| bad("the compacted revision"))?),
     };
     let compaction_finished = Revision::new(last.finished).ok_or_else(|| bad("the finished compaction"))?;
+    let sums = progress.as_ref().map(Sums::of).unwrap_or_default();
     let (revision, logical_bytes, applied) = match progress {
         None => (Revision::FIRST, 0, LogPosition::default()),
         Some(p) => (
@@ -59,7 +61,7 @@ pub(crate) fn load<E: Extension>(
         ),
     };
     let extension = E::load(&*engine)?;
-    let Loaded { index, attachments, checkpoint, changes } = index(&*engine, revision, compacted, &extension)?;
+    let Loaded { index, attachments, checkpoint, changes } = index(&*engine, revision, compacted, sums, &extension)?;
     let state = State {
         index: index.view(),
         attachments,
@@ -70,6 +72,7 @@ pub(crate) fn load<E: Extension>(
         retained_bytes: 0,
         applied,
         latest_unix_ms: progress.map_or(0, |progress| progress.latest_unix_ms),
+        sums,
         epoch: Arc::new(Epoch),
         engine,
         cache: Arc::new(RecordCache::new(cache_bytes / 2)),
@@ -100,6 +103,7 @@ fn index(
     engine: &dyn Engine,
     revision: Revision,
     compacted: Option<Revision>,
+    sums: Sums,
     extension: &impl Extension,
 ) -> Result<Loaded, Error> {
     match index_checkpoint::load(engine, revision, compacted) {
@@ -111,7 +115,9 @@ fn index(
             let at = loaded.revision;
             let changes = replay(engine, revision, &mut loaded)?;
             let has_lease = |(_, lease)| extension.has_lease(lease);
-            if let Some(changes) = changes.filter(|_| loaded.attachments.iter().all(has_lease)) {
+            // Only a checkpoint of this very history leads to its sum.
+            let is_own = loaded.sums.history == sums.history && loaded.attachments.iter().all(has_lease);
+            if let Some(changes) = changes.filter(|_| is_own) {
                 loaded.superseded.sort_unstable();
                 loaded.superseded.dedup();
                 let index = compacted_index(loaded.index, &loaded.superseded, compacted);
@@ -143,19 +149,19 @@ fn replay(engine: &dyn Engine, revision: Revision, loaded: &mut Checkpoint) -> R
         }
         loaded.index.replay(record.key(), record.id, generation.map(|(generation, _)| generation));
         loaded.attachments.attach(record.key(), generation.and_then(|(_, lease)| lease))?;
+        loaded.sums.add_change(&record);
         loaded.superseded.push(Bytes::copy_from_slice(record.key()));
         changes += 1;
     }
     Ok(Some(changes))
 }
 
-fn read_record((key, value): Entry, newest: Revision) -> Result<Record, Error> {
-    let id = ChangeId::from_bytes(&key)
-        .ok_or_else(|| Error::inconsistent(format!("history has the key {}", key.escape_ascii())))?;
-    if id.revision > newest {
-        return Err(Error::inconsistent(format!("history has {id}, beyond the store's revision {newest}")));
+fn read_record(entry: Entry, newest: Revision) -> Result<Record, Error> {
+    let record = Record::from_entry(entry)?;
+    if record.id.revision > newest {
+        return Err(Error::inconsistent(format!("history has {}, beyond the store's revision {newest}", record.id)));
     }
-    Record::decode(id, value).map_err(|e| Error::unreadable(id, e))
+    Ok(record)
 }
 
 /// Returns the generation and the lease of a put.

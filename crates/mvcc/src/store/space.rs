@@ -41,7 +41,7 @@ impl<E: Extension> Store<E> {
         batch.put(
             Family::Meta,
             meta::PROGRESS,
-            meta::encode_progress(base.revision, logical_bytes, base.applied, base.latest_unix_ms),
+            meta::encode_progress(base.revision, logical_bytes, base.applied, base.latest_unix_ms, base.sums),
         );
         if let Err(error) = base.engine.write(batch, Durability::Buffered) {
             return Err(writer.fail(error, Durability::Buffered));

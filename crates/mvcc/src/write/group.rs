@@ -15,7 +15,8 @@ use stentor_proto::mvccpb::event::EventType;
 use stentor_proto::mvccpb::{Event, KeyValue};
 use stentor_proto::{EtcdError, KeyRange, Revision};
 
-use crate::engine::{Batch, Family};
+use crate::checksum::Sums;
+use crate::engine::{Batch, DamageSignal, Family};
 use crate::history::record::Record;
 use crate::key_index::{Generation, IndexView, KeyIndex};
 use crate::read::list_cache::ListCache;
@@ -54,6 +55,10 @@ pub struct Group<'a, E = ()> {
     pub(crate) records: Vec<Record>,
     /// Changes outside of history.
     pub(crate) batch: Batch,
+    /// Sums of the running checksum, and how many of `records` and of the changes in `batch` they include.
+    pub(crate) sums: Sums,
+    summed_records: usize,
+    summed_ops: usize,
     /// Wall-clock time of the current write, in milliseconds since the Unix epoch.
     time_unix_ms: u64,
     /// The user who makes the current write, if that is recorded.
@@ -88,6 +93,9 @@ impl<E: Extension> Group<'_, E> {
             logical_bytes: base.logical_bytes,
             records: Vec::new(),
             batch: Batch::default(),
+            sums: base.sums,
+            summed_records: 0,
+            summed_ops: 0,
             time_unix_ms: 0,
             user: None,
             is_awaited: true,
@@ -133,6 +141,19 @@ impl<E: Extension> Group<'_, E> {
     /// Returns the keys attached to leases.
     pub fn attachments(&self) -> &Attachments {
         &self.attachments
+    }
+
+    /// Returns the [running checksum](View::checksum) after the writes so far.
+    pub fn checksum(&mut self) -> u64 {
+        self.sum_up();
+        self.sums.checksum(self.revision, self.compacted)
+    }
+
+    /// Adds the changes since the last call to the sums. Called between writes, since a write may be rolled back.
+    pub(crate) fn sum_up(&mut self) {
+        self.records.iter().skip(self.summed_records).for_each(|record| self.sums.add_change(record));
+        self.batch.ops().iter().skip(self.summed_ops).for_each(|op| self.sums.add_op(op));
+        (self.summed_records, self.summed_ops) = (self.records.len(), self.batch.ops().len());
     }
 
     /// Puts a key.
@@ -411,7 +432,7 @@ impl<E: Extension> Group<'_, E> {
     }
 
     fn pair(&self, id: ChangeId) -> Result<KeyValue, Error> {
-        self.record(id)?.pair().map_err(|e| Error::unreadable(id, e))
+        self.pair_of(&self.record(id)?)
     }
 
     fn save(&self) -> Saved {
@@ -474,6 +495,11 @@ impl<E: Extension> Source for Group<'_, E> {
             })
             .collect()
     }
+
+    fn damage(&self) -> &DamageSignal {
+        self.base.damage()
+    }
+
     /// Uncommitted records must not be cached.
     fn lists(&self) -> Option<&ListCache> {
         None

@@ -147,7 +147,7 @@ fn values_hold(
             return Ok(true);
         }
         for record in source.records(&together)? {
-            let pair = record.pair().map_err(|e| Error::unreadable(record.id, e))?;
+            let pair = source.pair_of(&record)?;
             charge(read_budget, COMPARED_VALUE_BYTES + pair.value.len())?;
             if !matches(compare, pair.value[..].cmp(expected)) {
                 return Ok(false);

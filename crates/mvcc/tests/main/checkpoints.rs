@@ -186,3 +186,23 @@ fn checkpoints_are_requested_after_many_changes() {
     drop(store);
     assert!(!open(&disk).wants_index_checkpoint());
 }
+
+#[test]
+fn checkpoints_of_another_store_or_time_are_ignored() {
+    let [own, twin, later] = [("a", false), ("b", false), ("a", true)].map(|(key, compacts)| {
+        let disk = Disk::new();
+        let store = open(&disk);
+        (0..3).for_each(|_| put(&store, key, 0));
+        if compacts {
+            store.compact(store.view().revision()).unwrap();
+            store.finish_compactions().unwrap();
+        }
+        store.checkpoint_index().unwrap();
+        disk
+    });
+    // Both have the revision of the store, so no later change contradicts them.
+    for other in [twin, later] {
+        save(&own, &saved(&other));
+        assert_eq!(open(&own).index_checkpoint(), None);
+    }
+}

@@ -4,6 +4,7 @@
 
 mod application;
 mod checkpoints;
+mod checksums;
 mod failures;
 mod model;
 mod property;

@@ -444,6 +444,11 @@ pub struct Progress {
     /// size of all keys and values in history
     #[prost(uint64, tag = "4")]
     pub logical_bytes: u64,
+    /// parts of the running checksum: sums over all changes of keys, and of other records
+    #[prost(fixed64, tag = "14")]
+    pub history_sum: u64,
+    #[prost(fixed64, tag = "15")]
+    pub extension_sum: u64,
     /// time of the newest change, in milliseconds since 1970
     #[prost(uint64, tag = "18")]
     pub latest_unix_ms: u64,

@@ -9,7 +9,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use prometheus_client::metrics::counter::Counter;
 use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
-use stentor_mvcc::engine::{Batch, BlobWriter, Durability, Engine, EngineError, Family, Op, Read, Scan, Sizes};
+use stentor_mvcc::engine::{
+    Batch, BlobWriter, DamageSignal, Durability, Engine, EngineError, Family, Op, Read, Scan, Sizes,
+};
 use stentor_node::Received;
 
 /// Delay of the first write to the store. A sender without flow control would be far ahead by then.
@@ -119,6 +121,10 @@ impl Engine for Measured {
 
     fn load_blob(&self, name: &str) -> Result<Option<Box<dyn io::Read + Send>>, EngineError> {
         self.engine.load_blob(name)
+    }
+
+    fn damage(&self) -> &DamageSignal {
+        self.engine.damage()
     }
 
     fn sizes(&self) -> Result<Sizes, EngineError> {

@@ -1,4 +1,5 @@
-//! Checks RocksDB's write-ahead log: finds the first invalid record, and whether the log was torn there.
+//! Checks RocksDB's write-ahead log: finds the first invalid record, and whether the log was torn there. The manifest
+//! has the same format.
 
 use std::ops::Range;
 
@@ -8,6 +9,8 @@ const BLOCK: usize = 32 << 10;
 const HEADER: usize = 7;
 /// Record types in recycled log files. Their headers also contain the log number (4 bytes).
 const REUSED_TYPES: [u8; 6] = [5, 6, 7, 8, 11, 131];
+/// Types of the records that complete a write: its only one, or the last of several.
+const LAST_TYPES: [u8; 2] = [1, 4];
 /// Minimum size in bytes that a disk writes.
 const SECTOR: usize = 512;
 
@@ -34,6 +37,23 @@ pub fn first_bad_record(log: &[u8]) -> Option<Range<usize>> {
         start = end;
     }
     None
+}
+
+/// Returns the length of the complete writes in `part`, which begins with a record at `offset` of its log.
+pub fn complete_len(part: &[u8], offset: u64) -> usize {
+    let (mut start, mut complete) = (0, 0);
+    loop {
+        let room = BLOCK - ((offset + start as u64) % BLOCK as u64) as usize;
+        if room < HEADER {
+            start += room;
+        }
+        let record = record_end(part, start).and_then(|end| part.get(start..end));
+        let Some(record) = record.filter(|record| is_whole(record)) else { return complete };
+        start += record.len();
+        if record.get(HEADER - 1).is_some_and(|kind| LAST_TYPES.contains(kind)) {
+            complete = start;
+        }
+    }
 }
 
 /// Returns the end of the record at `start` according to its header; `None` if the header is incomplete.
@@ -95,6 +115,15 @@ mod tests {
         headless[10..512].fill(0);
         assert_eq!(first_bad_record(&headless), Some(10..whole.len()));
         assert!(has_hole(&headless, 10..whole.len()));
+    }
+
+    #[test]
+    fn only_complete_writes_count() {
+        let part = [record(b"one"), vec![0; 3], record(b"two")].concat();
+        let before_padding = (BLOCK - 13) as u64;
+        assert_eq!(complete_len(&part, before_padding), 23);
+        assert_eq!(complete_len(&part[..22], before_padding), 10);
+        assert_eq!(complete_len(&part[..9], 0), 0);
     }
 
     #[test]

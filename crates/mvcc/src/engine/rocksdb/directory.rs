@@ -1,12 +1,15 @@
-//! The data directory: format version and locking.
+//! The data directory: format version, locking, and whether it has held a database.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
 
+use parking_lot::Mutex;
+
 use super::super::parse::format::{self, Format};
 use super::super::{BlobWriter, EngineError};
 use super::errors::io_error;
+use super::manifest::{NOTE_FILE, Note};
 
 /// The file with the format version. Written before anything else.
 const FORMAT_FILE: &str = "FORMAT";
@@ -16,7 +19,18 @@ const VERSION: u32 = 2;
 /// An exclusively locked data directory.
 pub(super) struct Directory {
     path: PathBuf,
+    /// True if there has never been a database.
+    is_new: bool,
+    /// Set once the database is open, so that a failed attempt changes nothing.
+    note: Mutex<Option<Note>>,
     _lock: Lock,
+}
+
+impl Drop for Directory {
+    fn drop(&mut self) {
+        // Closing the database has flushed it.
+        self.note_manifest();
+    }
 }
 
 /// A file that is locked until this is dropped.
@@ -32,8 +46,12 @@ impl Drop for Lock {
 
 impl Directory {
     /// Opens or creates a directory, checks its format, and locks it. Whether the database has its own log is decided
-    /// when it is created.
-    pub(super) fn open(path: &Path, has_log: bool) -> Result<Directory, EngineError> {
+    /// when it is created. With `must_exist`, a directory without a database is damaged.
+    pub(super) fn open(path: &Path, has_log: bool, must_exist: bool) -> Result<Directory, EngineError> {
+        let lost = || EngineError::Corrupt(format!("{} is missing or has lost its files", path.display()));
+        if must_exist && !path.try_exists().map_err(|e| io_error("find", path, &e))? {
+            return Err(lost());
+        }
         create(path)?;
         let path = path.canonicalize().map_err(|e| io_error("find", path, &e))?;
         let format = path.join(FORMAT_FILE);
@@ -41,24 +59,56 @@ impl Directory {
         if !format.try_exists().map_err(|e| io_error("find", &format, &e))? {
             if let Some(file) = files.of_a_database {
                 return Err(EngineError::Corrupt(format!(
-                    "{} has no file {FORMAT_FILE} but {file}: it looks like the RocksDB database of another program",
+                    "{} has {file} but no file {FORMAT_FILE}: it was lost, or this is the RocksDB database of another \
+                     program",
                     path.display()
                 )));
+            } else if must_exist {
+                return Err(lost());
             }
             write_format(&path, Format { version: VERSION, has_log })?;
         }
         let found = read_format(&format)?;
-        if let (Some(table), false) = (&files.table, files.current) {
-            // RocksDB would create a new database and delete the table.
-            let path = path.display();
-            return Err(EngineError::Corrupt(format!("{path} has {table} but no file CURRENT to say how to read it")));
-        }
         let lock = lock(&format)?;
         match (found.has_log, has_log) {
-            (false, true) => Err(EngineError::NeedsLog(path.display().to_string())),
-            (true, false) => Err(EngineError::HasLog(path.display().to_string())),
-            _ => Ok(Directory { path, _lock: lock }),
+            (false, true) => return Err(EngineError::NeedsLog(path.display().to_string())),
+            (true, false) => return Err(EngineError::HasLog(path.display().to_string())),
+            _ => {}
         }
+        let is_new = !must_exist && !files.was_used;
+        if !is_new {
+            Note::read(&path)?.unwrap_or_default().check(&path)?;
+        }
+        Ok(Directory { path, is_new, note: Mutex::new(None), _lock: lock })
+    }
+
+    /// Returns whether a database may be created.
+    pub(super) fn is_new(&self) -> bool {
+        self.is_new
+    }
+
+    /// Records durably that the directory has a database, which is open now.
+    pub(super) fn opened(&self) -> Result<(), EngineError> {
+        self.note.lock().insert(Note::default()).advance(&self.path)?;
+        let path = self.path.join(NOTE_FILE);
+        File::open(&path).and_then(|note| note.sync_all()).map_err(|e| io_error("sync", &path, &e))?;
+        sync_directory(&self.path)
+    }
+
+    /// Notes the current end of the manifest, unless another thread is doing so. The note may lag.
+    pub(super) fn note_manifest(&self) {
+        if let Some(mut note) = self.note.try_lock()
+            && let Some(note) = note.as_mut()
+            && let Err(error) = note.advance(&self.path)
+        {
+            tracing::debug!(%error, "can't note the end of the manifest");
+        }
+    }
+
+    /// Checks the manifest of the open database.
+    pub(super) fn check_manifest(&self) -> Result<(), EngineError> {
+        let note = *self.note.lock();
+        note.unwrap_or_default().check(&self.path)
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -119,10 +169,8 @@ impl Directory {
 struct Files {
     /// A file that exists only in a RocksDB database.
     of_a_database: Option<String>,
-    /// A table file.
-    table: Option<String>,
-    /// True if the file CURRENT exists, which names the database's manifest.
-    current: bool,
+    /// True if there is more than an interrupted creation of the database leaves behind.
+    was_used: bool,
 }
 
 impl Files {
@@ -131,11 +179,10 @@ impl Files {
         for entry in fs::read_dir(path).map_err(|e| io_error("list", path, &e))? {
             let entry = entry.map_err(|e| io_error("list", path, &e))?;
             let name = entry.file_name().to_string_lossy().into_owned();
-            files.current |= name == "CURRENT";
-            if name.ends_with(".sst") {
-                files.table = Some(name.clone());
-            }
-            if name == "CURRENT" || name.starts_with("MANIFEST-") || name.ends_with(".sst") {
+            let is_used_log = name.ends_with(".log") && entry.metadata().is_ok_and(|log| log.len() > 0);
+            let shows_use = name == NOTE_FILE || name.ends_with(".sst") || is_used_log;
+            files.was_used |= shows_use;
+            if shows_use || name == "CURRENT" || name.starts_with("MANIFEST-") {
                 files.of_a_database = Some(name);
             }
         }

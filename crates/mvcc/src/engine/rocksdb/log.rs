@@ -7,6 +7,7 @@ use ::rocksdb::{InfoLogger, LogLevel};
 use parking_lot::Mutex;
 
 use super::super::EngineError;
+use super::super::failure::Failure;
 use super::errors::{from_text, is_no_space};
 
 /// Time for which an ENOSPC error counts as current: RocksDB retries every five seconds.
@@ -22,9 +23,15 @@ struct Errors {
     first: OnceLock<String>,
     /// Last ENOSPC error, with its time.
     full: Mutex<Option<(Instant, String)>>,
+    failure: Failure,
 }
 
 impl BackgroundError {
+    /// Passes corruption on to `failure` at once, since no write may come that would notice it.
+    pub(super) fn new(failure: Failure) -> BackgroundError {
+        BackgroundError(Arc::new(Errors { failure, ..Errors::default() }))
+    }
+
     /// Returns the logger that detects these errors.
     pub(super) fn logger(&self) -> InfoLogger {
         let error = self.clone();
@@ -46,6 +53,9 @@ impl BackgroundError {
             } else {
                 // Keep the first error, since it causes the others.
                 let _ = self.0.first.set(cause.to_owned());
+                if let error @ EngineError::Corrupt(_) = from_text(cause.to_owned()) {
+                    self.0.failure.set(&error);
+                }
             }
         }
     }
@@ -89,5 +99,6 @@ mod tests {
         error.message(LogLevel::Error, "Waiting after background compaction error: Corruption: bad block, Acc");
         error.message(LogLevel::Error, "[JOB 1] Waiting after background flush error: IO error: other, Accumulated");
         assert_eq!(error.get(), EngineError::Corrupt("Corruption: bad block, Acc".to_owned()));
+        assert_eq!(error.0.failure.check(), Err(error.get()));
     }
 }

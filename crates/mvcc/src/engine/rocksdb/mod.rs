@@ -3,16 +3,16 @@
 mod directory;
 mod errors;
 mod log;
+mod manifest;
 mod many;
 mod options;
 mod read;
 mod torn;
 
-use std::io;
 use std::path::Path;
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+use std::{fs, io};
 
 use ::rocksdb::properties::{BACKGROUND_ERRORS, CUR_SIZE_ALL_MEM_TABLES, ESTIMATE_LIVE_DATA_SIZE, SIZE_ALL_MEM_TABLES};
 use ::rocksdb::{
@@ -20,9 +20,10 @@ use ::rocksdb::{
 };
 use bytes::Bytes;
 
-use super::{Batch, BlobWriter, Durability, Engine, EngineError, Family, Op, Read, Sizes};
+use super::failure::Failure;
+use super::{Batch, BlobWriter, DamageSignal, Durability, Engine, EngineError, Family, Op, Read, Sizes};
 use directory::Directory;
-use errors::{engine_error, is_no_space, is_stall};
+use errors::{engine_error, io_error, is_no_space, is_stall};
 use log::BackgroundError;
 pub use options::Options;
 use options::family_name;
@@ -61,30 +62,43 @@ pub struct RocksDbEngine {
     /// Number of completed buffered writes, and how many of them were synced.
     written: AtomicU64,
     persisted: AtomicU64,
-    /// Reason for refusing writes.
-    failed: OnceLock<String>,
+    failed: Failure,
     background: BackgroundError,
     /// Declared last, so that the directory stays locked until the database is closed.
     directory: Directory,
 }
 
 impl RocksDbEngine {
-    /// Opens or creates a data directory. Makes all data in it durable.
+    /// Opens or creates a data directory. Makes all data in it durable. A directory that shows any trace of an earlier
+    /// database never gets a new one, and nothing is deleted from one that is damaged.
     ///
     /// # Errors
     /// Returns [`EngineError::Locked`] if the directory is already open, in this or another process, and
-    /// [`EngineError::TooNew`] or [`EngineError::Corrupt`] if it can't be read.
+    /// [`EngineError::TooNew`] or [`EngineError::Corrupt`] if it can't be read. Tables are read only when they are
+    /// needed: [`verify`](crate::verify) finds damage in all of them.
     pub fn open(path: impl AsRef<Path>, options: &Options) -> Result<RocksDbEngine, EngineError> {
-        RocksDbEngine::open_with(path.as_ref(), options, options.database())
+        RocksDbEngine::open_with(path.as_ref(), options, options.database(), false)
+    }
+
+    /// Like [`RocksDbEngine::open`], for a directory that is known to have held a database.
+    ///
+    /// # Errors
+    /// Also returns [`EngineError::Corrupt`] if the directory is missing or empty.
+    pub fn open_existing(path: impl AsRef<Path>, options: &Options) -> Result<RocksDbEngine, EngineError> {
+        RocksDbEngine::open_with(path.as_ref(), options, options.database(), true)
     }
 
     fn open_with(
         path: &Path,
         options: &Options,
         mut database: ::rocksdb::Options,
+        must_exist: bool,
     ) -> Result<RocksDbEngine, EngineError> {
-        let directory = Directory::open(path, options.write_ahead_log)?;
-        let background = BackgroundError::default();
+        let directory = Directory::open(path, options.write_ahead_log, must_exist)?;
+        database.create_if_missing(directory.is_new());
+        database.create_missing_column_families(directory.is_new());
+        let failed = Failure::default();
+        let background = BackgroundError::new(failed.clone());
         database.set_info_logger(background.logger());
         let open = |database: &::rocksdb::Options| {
             DB::open_cf_descriptors(database, directory.path(), options.families()).map_err(engine_error)
@@ -111,7 +125,7 @@ impl RocksDbEngine {
             options.set_memtable_insert_hint_per_batch(true);
             options
         };
-        Ok(RocksDbEngine {
+        let engine = RocksDbEngine {
             db,
             log,
             reads: ReadOptions::default(),
@@ -119,10 +133,32 @@ impl RocksDbEngine {
             buffered: write_options(false),
             written: AtomicU64::new(0),
             persisted: AtomicU64::new(0),
-            failed: OnceLock::new(),
+            failed,
             background,
             directory,
-        })
+        };
+        engine.directory.opened()?;
+        engine.check_tables()?;
+        Ok(engine)
+    }
+
+    /// Checks that every table exists and has its size. RocksDB opens most of them only when it needs them.
+    fn check_tables(&self) -> Result<(), EngineError> {
+        let tables = || self.db.live_files().map_err(engine_error);
+        for table in tables()? {
+            let path = self.directory.path().join(table.name.trim_start_matches('/'));
+            let problem = match fs::metadata(&path) {
+                Ok(file) if file.len() == table.size as u64 => continue,
+                Ok(file) => format!("has {} bytes instead of {}", file.len(), table.size),
+                Err(error) if error.kind() == io::ErrorKind::NotFound => "is missing".to_owned(),
+                Err(error) => return Err(io_error("find", &path, &error)),
+            };
+            // RocksDB may have merged it into another table meanwhile.
+            if tables()?.iter().any(|live| live.name == table.name) {
+                return Err(EngineError::Corrupt(format!("the table {} {problem}", path.display())));
+            }
+        }
+        Ok(())
     }
 
     fn family(&self, family: Family) -> Result<&ColumnFamily, EngineError> {
@@ -132,9 +168,7 @@ impl RocksDbEngine {
 
     /// Runs a write, unless an earlier one failed. Remembers a permanent failure.
     fn writing<T>(&self, run: impl FnOnce() -> Result<T, EngineError>) -> Result<T, EngineError> {
-        if let Some(cause) = self.failed.get() {
-            return Err(EngineError::Failed(cause.clone()));
-        }
+        self.failed.check()?;
         run().inspect_err(|error| {
             if !self.is_transient(error) {
                 self.fail(error);
@@ -149,8 +183,7 @@ impl RocksDbEngine {
     }
 
     fn fail(&self, error: &EngineError) {
-        // If several writes fail at the same time, the first error is the cause.
-        if self.failed.set(error.to_string()).is_ok() {
+        if self.failed.set(error) {
             let directory = self.directory.path().display();
             tracing::error!(%error, %directory, "the store is read-only from now on, because of an error");
         }
@@ -159,10 +192,14 @@ impl RocksDbEngine {
     /// Converts a read error. Corruption also stops writes, so that nothing is built on corrupt data.
     fn read_error(&self, error: ::rocksdb::Error) -> EngineError {
         let error = engine_error(error);
-        if matches!(error, EngineError::Corrupt(_)) {
-            self.fail(&error);
-        }
+        self.fail_if_corrupt(&error);
         error
+    }
+
+    fn fail_if_corrupt(&self, error: &EngineError) {
+        if matches!(error, EngineError::Corrupt(_)) {
+            self.fail(error);
+        }
     }
 
     /// Runs an operation that makes all earlier buffered writes durable.
@@ -177,6 +214,7 @@ impl RocksDbEngine {
     fn flush_tables(&self) -> Result<(), EngineError> {
         let families = [self.family(Family::History)?, self.family(Family::Meta)?];
         self.persisting(|| self.db.flush_cfs_opt(&families, &FlushOptions::default()).map_err(engine_error))?;
+        self.directory.note_manifest();
         self.check_background()
     }
 
@@ -280,7 +318,10 @@ impl Engine for RocksDbEngine {
         }
         let mut options = ReadOptions::default();
         options.set_read_tier(ReadTier::Persisted);
-        self.get_with(family, key, &options)
+        let value = self.get_with(family, key, &options)?;
+        // The caller relies on this value, which a flush in the background may have written.
+        self.directory.note_manifest();
+        Ok(value)
     }
 
     fn view(&self) -> Box<dyn Read + '_> {
@@ -305,6 +346,15 @@ impl Engine for RocksDbEngine {
 
     fn load_blob(&self, name: &str) -> Result<Option<Box<dyn io::Read + Send>>, EngineError> {
         Ok(self.directory.load_blob(name)?.map(|file| Box::new(file) as Box<dyn io::Read + Send>))
+    }
+
+    fn damage(&self) -> &DamageSignal {
+        &self.failed.damage
+    }
+
+    fn check_files(&self) -> Result<(), EngineError> {
+        let checked = self.directory.check_manifest().and_then(|()| self.check_tables());
+        checked.inspect_err(|error| self.fail_if_corrupt(error))
     }
 
     fn interrupt(&self) {
@@ -334,7 +384,7 @@ mod tests {
         let options = Options::default();
         let mut database = options.database();
         database.enable_statistics();
-        let engine = RocksDbEngine::open_with(directory.path(), &options, database.clone()).unwrap();
+        let engine = RocksDbEngine::open_with(directory.path(), &options, database.clone(), false).unwrap();
         let write = |thread: u64, n: u64| {
             let mut batch = Batch::default();
             batch.put(Family::History, format!("{thread}/{n}"), "value");

@@ -49,8 +49,6 @@ impl Options {
     /// Database-wide settings.
     pub(super) fn database(&self) -> DbOptions {
         let mut options = DbOptions::default();
-        options.create_if_missing(true);
-        options.create_missing_column_families(true);
         options.set_paranoid_checks(true);
         // Uses one job for flushing and one for compaction. More jobs would compete with the server for CPU.
         options.set_max_background_jobs(2);

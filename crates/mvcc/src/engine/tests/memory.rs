@@ -143,7 +143,7 @@ fn every_read_reports_corruption() {
     let found: Vec<bool> = view.scan(History, b"", None).unwrap().map(|entry| entry.is_ok()).collect();
     assert_eq!(found, [true, false], "a scan ends at its first error");
     let refused = engine.write(puts(Meta, &[("c", "")]), Durability::Synced);
-    assert!(matches!(refused, Err(EngineError::Failed(_))), "{refused:?}");
+    assert!(matches!(refused, Err(EngineError::Corrupt(_))), "{refused:?}");
     disk.repair();
     assert_eq!(keys(&*view, History, "", None), "a b c");
 }

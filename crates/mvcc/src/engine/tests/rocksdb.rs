@@ -164,7 +164,7 @@ fn corrupt_tables_are_detected_and_stop_writes() {
     assert!(scan.next().is_none());
     assert!(matches!(view.get(History, b"0001"), Err(EngineError::Corrupt(_))));
     let write = engine.write(puts(Meta, &[("m", "")]), Durability::Buffered);
-    assert!(matches!(write, Err(EngineError::Failed(_))), "{write:?}");
+    assert!(matches!(write, Err(EngineError::Corrupt(_))), "{write:?}");
 }
 
 impl Directory {

@@ -1,10 +1,11 @@
 //! Corrupt records.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
 use stentor_mvcc::engine::{Batch, Durability, Engine, EngineError, Family};
-use stentor_mvcc::{ChangeId, Error, Store};
+use stentor_mvcc::{ChangeId, Error, Scrub, Store, verify};
 use stentor_proto::Revision;
 use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest};
 
@@ -34,9 +35,8 @@ fn corrupt_blocks_are_reported_and_stop_writes() {
     assert_eq!(store.view().range(&key("c")).unwrap().count, 1, "undamaged keys must be readable");
     let error = store.view().range(&key("a")).unwrap_err();
     assert!(matches!(error, Error::Engine(EngineError::Corrupt(_))), "{error}");
-    assert!(error.to_string().contains("snapshot"), "the error must suggest a remedy: {error}");
     let error = store.put(put("d", "1")).unwrap_err();
-    assert!(matches!(error, Error::Engine(EngineError::Failed(_))), "{error}");
+    assert!(error.is_damage(), "{error}");
     assert_eq!(store.view().range(&key("c")).unwrap().count, 1);
     assert!(store.compact_step(100).is_err());
     drop(store);
@@ -60,4 +60,90 @@ fn missing_records_are_reported() {
     assert!(store.put(PutRequest { ignore_value: true, ..put("a", "") }).is_err());
     store.put(put("a", "3")).unwrap();
     assert_eq!(content(&store), "a=3");
+}
+
+/// Returns the number of times that a store has reported damage.
+fn reports(store: &Store) -> impl Fn() -> usize + use<> {
+    let count = Arc::new(AtomicUsize::new(0));
+    let counting = count.clone();
+    store.on_damage(move |_| {
+        counting.fetch_add(1, Ordering::SeqCst);
+    });
+    move || count.load(Ordering::SeqCst)
+}
+
+#[test]
+fn every_read_reports_damage_once() {
+    type Read = fn(&Store) -> Result<(), Error>;
+    let reads: [(&str, Read); 7] = [
+        ("range", |store| store.view().range(&everything()).map(drop)),
+        ("history", |store| store.view().history(Revision::FIRST, Revision::MAX)?.try_for_each(|r| r.map(drop))),
+        ("snapshot", |store| store.snapshot("test").map(drop)),
+        ("hash", |store| store.view().hash_kv(0).map(drop)),
+        ("write", |store| store.put(PutRequest { ignore_value: true, ..put("a", "") }).map(drop)),
+        ("compaction", |store| store.compact(store.view().revision()).and_then(|_| store.finish_compactions())),
+        ("scrub", |store| verify(&*store.engine())),
+    ];
+    for (name, read) in reads {
+        for is_malformed in [false, true] {
+            let disk = Disk::new();
+            let store = open(&disk).unwrap();
+            store.put(put("a", "1")).unwrap();
+            store.put(put("b", "1")).unwrap();
+            let count = reports(&store);
+            if is_malformed {
+                let mut batch = Batch::default();
+                batch.put(Family::History, id(2).to_vec(), "?");
+                store.engine().write(batch, Durability::Synced).unwrap();
+            } else {
+                disk.damage(Family::History, &id(2));
+            }
+            assert!(read(&store).unwrap_err().is_damage() && read(&store).is_err(), "{name}");
+            assert_eq!((count(), reports(&store)()), (1, 1), "{name}: a late listener is told as well");
+        }
+    }
+}
+
+#[test]
+fn only_the_current_engine_reports_damage() {
+    let (old, new) = (Disk::new(), Disk::new());
+    drop(filled(&new));
+    let store = filled(&old);
+    let (count, before) = (reports(&store), store.view());
+    store.replace(Arc::new(MemoryEngine::open(&new).unwrap())).unwrap();
+    [old, new].iter().for_each(|disk| disk.damage(Family::History, &id(4)));
+    assert!(before.range(&everything()).is_err() && count() == 0);
+    assert!(store.view().range(&everything()).is_err() && count() == 1);
+}
+
+#[test]
+fn a_compacted_change_is_not_damage() {
+    let store = filled(&Disk::new());
+    let (count, view) = (reports(&store), store.view());
+    store.compact(view.revision()).unwrap();
+    drop(view);
+    // The index of this view still has the changes that are deleted next.
+    let view = store.view();
+    store.finish_compactions().unwrap();
+    assert!(view.pair_at(b"a", Revision::new(2).unwrap()).is_err() && count() == 0);
+}
+
+#[test]
+fn a_scrub_reads_every_entry_in_bounded_steps() {
+    let disk = Disk::new();
+    let store = filled(&disk);
+    let (mut scrub, mut steps) = (Scrub::default(), 0);
+    while scrub.step(&*store.engine(), 0).unwrap() {
+        steps += 1;
+        // The pass ends although writes continue.
+        store.put(put("more", "")).unwrap();
+    }
+    assert!((6..12).contains(&steps), "{steps}");
+    for random in 0..20 {
+        let engine = MemoryEngine::open(&disk.copy()).unwrap();
+        engine.disk().damage_any(random);
+        let mut scrub = Scrub::default();
+        let last = std::iter::repeat_with(|| scrub.step(&engine, 0)).find(|step| !matches!(step, Ok(true)));
+        assert!(last.unwrap().is_err(), "{random}");
+    }
 }

@@ -94,7 +94,6 @@ fn corrupt_tables_cause_a_clear_error() {
         std::fs::write(largest, &bad).unwrap();
         let error = open(directory.path()).err().unwrap_or_else(|| panic!("damage at {at} is not seen"));
         assert!(matches!(error, Error::Engine(EngineError::Corrupt(_))), "{error}");
-        assert!(error.to_string().contains("restore the data directory from a snapshot"), "{error}");
     }
     std::fs::write(largest, &good).unwrap();
     let store = open(directory.path()).unwrap();

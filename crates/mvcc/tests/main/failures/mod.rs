@@ -3,6 +3,8 @@
 mod concurrent;
 mod damage;
 #[cfg(feature = "rocksdb")]
+mod directory;
+#[cfg(feature = "rocksdb")]
 mod files;
 mod reads;
 mod writes;

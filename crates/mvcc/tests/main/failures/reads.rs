@@ -6,7 +6,9 @@ use std::sync::atomic::{AtomicI64, Ordering};
 
 use bytes::Bytes;
 use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
-use stentor_mvcc::engine::{Batch, BlobWriter, Durability, Engine, EngineError, Family, Read, Scan, Sizes};
+use stentor_mvcc::engine::{
+    Batch, BlobWriter, DamageSignal, Durability, Engine, EngineError, Family, Read, Scan, Sizes,
+};
 use stentor_mvcc::{CompactionStep, Error};
 use stentor_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use stentor_proto::etcdserverpb::request_op::Request;
@@ -85,6 +87,10 @@ impl Engine for Faulty {
 
     fn load_blob(&self, name: &str) -> Result<Option<Box<dyn std::io::Read + Send>>, EngineError> {
         self.engine.load_blob(name)
+    }
+
+    fn damage(&self) -> &DamageSignal {
+        self.engine.damage()
     }
 
     fn sizes(&self) -> Result<Sizes, EngineError> {

@@ -358,6 +358,7 @@ impl<P: TestStorage> Harness<P> {
         let less = self.store().compaction_finished().get() < self.model.compacted;
         self.reached.note_if(less, "snapshot omitted reclaimable changes");
         self.store().replace(engine.clone()).map_err(|e| format!("replacing: {e}"))?;
+        ensure!(self.store().view().checksum() == view.checksum(), "the snapshot has lost the checksum");
         self.engine = Some(engine);
         self.checkpoint = None;
         self.replaced_storage.push(std::mem::replace(&mut self.storage, storage));

@@ -1,0 +1,79 @@
+//! Reads a whole store to find damage.
+
+use bytes::Bytes;
+use stentor_proto::Revision;
+
+use crate::engine::{Engine, Family};
+use crate::history::record::Record;
+use crate::{ChangeId, Error, meta};
+
+/// Bytes that an entry counts in addition to its size, since small entries take more time than space.
+const ENTRY_BYTES: usize = 256;
+
+/// Reads everything that the store in an engine contains, and returns the first error. See [`Scrub`] for doing so in
+/// steps.
+///
+/// # Errors
+/// Returns an error that [is damage](Error::is_damage), or another error of the storage engine.
+pub fn verify(engine: &dyn Engine) -> Result<(), Error> {
+    let mut scrub = Scrub::default();
+    while scrub.step(engine, usize::MAX)? {}
+    Ok(())
+}
+
+/// One pass over the files and entries of a store, which finds damage before a reader needs the data.
+///
+/// It holds nothing between its steps and fills no cache of the store, so it can be spread over any time.
+#[derive(Debug, Default)]
+pub struct Scrub(Stage);
+
+#[derive(Debug, Default)]
+enum Stage {
+    #[default]
+    Files,
+    /// The entries of a family from one key (inclusive) to another (exclusive).
+    Entries(Family, Bytes, Option<[u8; 12]>),
+    Done,
+}
+
+impl Scrub {
+    /// Reads about `max_bytes` more. Returns false once the pass is complete.
+    ///
+    /// # Errors
+    /// Returns the errors of [`verify`]. Damage is also reported to [`Store::on_damage`](crate::Store::on_damage). The
+    /// step can be repeated.
+    pub fn step(&mut self, engine: &dyn Engine, max_bytes: usize) -> Result<bool, Error> {
+        self.0 = self.next(engine, max_bytes).inspect_err(|error| engine.damage().raise(error))?;
+        Ok(!matches!(self.0, Stage::Done))
+    }
+
+    fn next(&self, engine: &dyn Engine, max_bytes: usize) -> Result<Stage, Error> {
+        let (family, from, to) = match &self.0 {
+            Stage::Files => {
+                engine.check_files()?;
+                (Family::Meta, &[][..], None)
+            }
+            Stage::Entries(family, from, to) => (*family, &from[..], *to),
+            Stage::Done => return Ok(Stage::Done),
+        };
+        let mut bytes = 0_usize;
+        for entry in engine.scan(family, from, to.as_ref().map(|to| &to[..]))? {
+            let (key, value) = entry?;
+            if bytes > max_bytes {
+                return Ok(Stage::Entries(family, key, to));
+            }
+            bytes = bytes.saturating_add(ENTRY_BYTES + key.len() + value.len());
+            if family == Family::History {
+                let record = Record::from_entry((key, value))?;
+                record.pair().map_err(|e| Error::unreadable(record.id, e))?;
+            }
+        }
+        if family == Family::History {
+            return Ok(Stage::Done);
+        }
+        // Later changes are left to the next pass, or this one might never catch up with the writes.
+        let newest = meta::progress(engine)?.and_then(|progress| Revision::new(progress.revision));
+        let end = newest.map(|newest| ChangeId::from(newest.next()).to_bytes());
+        Ok(Stage::Entries(Family::History, Bytes::new(), end))
+    }
+}
