@@ -111,6 +111,7 @@ echo "Slowest request around the promotion: $(tail -n +"$before" seconds | sort 
 
 echo "5. etcd is stopped"
 { kill -KILL $etcd_pid; wait $etcd_pid; } 2>/dev/null || true
+stentorctl --endpoints $stentor relay detach
 wait_for_writes
 touch stop
 wait $writer_pid

@@ -129,6 +129,7 @@ pub fn introduced_in(op: &Op) -> Option<u32> {
         },
         Op::Promotion(promotion) => match promotion.step.as_ref()? {
             Step::Begin(_) | Step::Complete(_) | Step::Abort(_) | Step::Resume(_) | Step::Discard(_) => 1,
+            Step::Release(_) | Step::Detach(_) => 1,
         },
     })
 }

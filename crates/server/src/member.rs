@@ -179,6 +179,7 @@ impl Member {
     pub fn with_requests(self, requests: &Requests) -> Member {
         // Set only here, since a member has at most one source.
         let _ = self.probe.relay.relay.set(requests.relay().clone());
+        requests.relay().set_hub(&self.probe.hub);
         Member { routes: requests.wrap(self.routes), ..self }
     }
 
@@ -285,8 +286,7 @@ impl MemberProbe {
 
     /// Returns whether writes and linearizable reads can succeed, as far as known: a relay needs its source for them.
     fn has_source(&self) -> bool {
-        self.node.promotion.is_promoted()
-            || self.relay.relay.get().is_none_or(|relay| relay.status().borrow().is_connected)
+        self.relay.relay.get().is_none_or(|relay| relay.is_healthy())
     }
 }
 
@@ -349,6 +349,7 @@ impl Probe for MemberProbe {
 
     fn measure(&self) {
         self.node.measure();
+        self.metrics.relay.inherited_leases.set(self.node.view().leases().inherited().len() as i64);
         self.metrics.set_watchers(&self.hub.gauges());
         self.metrics.count_watching(self.hub.sent(), self.hub.canceled());
     }

@@ -64,12 +64,15 @@ enum RunError {
     Relaying(#[from] RelayError),
     #[error(transparent)]
     Relay(#[from] CopyError),
-    #[error("{0}. Stop all members of this relay, remove their data directories, and start them again")]
+    #[error(
+        "{0}. Stop all members of this relay, move their data directories away, and start them again. Keep the old \
+         ones until you know that the source has lost no data"
+    )]
     OutdatedCluster(CopyError),
     #[error(
         "the source has compacted changes that this relay has not copied, or was restored from a backup. If \
          it has lost data, this copy may be all that is left: stop that cluster, start this relay, and run `stentorctl \
-         relay promote --force`. Otherwise, stop all members of this relay, remove their data directories, and start \
+         relay promote --force`. Otherwise, stop all members of this relay, move their data directories away, and start \
          them again"
     )]
     UnverifiableCluster,
@@ -242,11 +245,11 @@ async fn serve(config: &Config, log: Logger) -> Result<(), RunError> {
         None => data_dir::open(&config.data_dir, &config.wal_dir)?,
     };
     let source = match &config.relay {
-        Some(_) if stentor_state::is_promoted(&*storage.engine).map_err(DataDirError::from)? => {
+        Some(_) if stentor_state::is_detached(&*storage.engine).map_err(DataDirError::from)? => {
             info!("this member was promoted: `relay` and the --source flags have no effect, and can be removed");
             None
         }
-        relay => relay.as_ref().map(relay::source).transpose()?,
+        relay => relay.as_ref().map(|relay| relay::source(config, relay)).transpose()?,
     };
     let mut config = Cow::Borrowed(config);
     if let Some(source) = &source
@@ -303,6 +306,10 @@ async fn serve(config: &Config, log: Logger) -> Result<(), RunError> {
             Some(requests) => relay::ready(requests, config.wait_cluster_ready_timeout).await,
             // Checked only now, since the log may have contained a promotion.
             None if member.node.view().is_relay() => return Err(RunError::IsCopy),
+            None if member.node.view().leases().inherited().len() > 0 => warn!(
+                "leases inherited by the promotion don't expire until a member with --source sees them expire there: \
+                 once the source has stopped for good, run `stentorctl relay detach`"
+            ),
             None => {}
         }
         Ok::<_, RunError>(())

@@ -11,8 +11,9 @@ use std::time::Duration;
 use stentor_client::{Client, ClientBuilder, Secret, Tls};
 use stentor_mvcc::engine::EngineError;
 use stentor_node::{Disks, Storage};
+use stentor_proto::relaypb::status_response::State;
 use stentor_relay::requests::Requests;
-use stentor_relay::{Promoter, PromotionSettings, Source};
+use stentor_relay::{Promoter, PromotionSettings, Source, client_name};
 use tokio::time::timeout;
 use tracing::warn;
 
@@ -60,8 +61,9 @@ pub(crate) enum RelayError {
 }
 
 /// Creates the client for the source. It connects when it is used.
-pub(crate) fn source(relay: &RelayConfig) -> Result<Source, RelayError> {
-    let source = Source::new(client(relay, &relay.source).build()?);
+pub(crate) fn source(config: &Config, relay: &RelayConfig) -> Result<Source, RelayError> {
+    let name = client_name(config.advertise_client_urls.first().map_or("", |url| url.as_str()));
+    let source = Source::new(client(relay, &relay.source).name(name).build()?);
     Ok(source.with_prefix(relay.prefix.clone()).keep_diverged_copy(relay.keeps_diverged_copy))
 }
 
@@ -94,7 +96,7 @@ pub(crate) async fn ready(requests: &Requests, patience: Duration) {
     let relay = requests.relay();
     let mut ready = pin!(requests.ready());
     while timeout(patience.max(RETRY_DELAY), &mut ready).await.is_err() {
-        if !relay.status().borrow().is_connected && relay.node().view().compacted().is_some() {
+        if !matches!(relay.state(), State::Starting | State::Verifying) && relay.node().view().compacted().is_some() {
             warn!("can't reach the source: calls fail until it answers or this relay is promoted");
             return;
         }

@@ -18,6 +18,11 @@ pub trait Source: Send + Sync {
     /// Starts to read events, until the feed is dropped. The request has a start revision.
     fn watch(&self, request: WatchCreateRequest) -> Box<dyn Feed>;
 
+    /// Returns a revision if the events that watchers have received below it may not be those that the source has now.
+    /// All of these watchers are then cancelled as compacted, so that their clients read their keys again. Call
+    /// [`Hub::permissions_changed`](crate::Hub::permissions_changed) to reach idle streams.
+    fn void_below(&self) -> Option<Revision>;
+
     /// Returns a number that changes after the client's permissions at the source may have changed.
     fn permissions_version(&self) -> u64;
 

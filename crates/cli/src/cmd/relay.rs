@@ -1,5 +1,5 @@
 use stentor_client::raw::Error;
-use stentor_proto::relaypb::PromoteRequest;
+use stentor_proto::relaypb::{DetachRequest, PromoteRequest};
 
 use super::{UNIMPLEMENTED, all_endpoints, connect_one};
 use crate::failure::{Exit, Failure, Result};
@@ -29,6 +29,12 @@ enum Command {
         #[arg(long, value_name = "SECONDS", default_value_t = 600, requires = "force")]
         lease_ttl: u32,
     },
+    /// Declare that the source of a promoted relay has stopped for good, so that the leases inherited from it expire
+    Detach {
+        /// Detach even if the source still answers. Locks that its clients hold can then be granted twice
+        #[arg(long)]
+        force: bool,
+    },
 }
 
 impl Args {
@@ -40,6 +46,10 @@ impl Args {
                 let request = PromoteRequest { dry_run, force, lease_ttl_seconds: lease_ttl.into() };
                 let response = session.connect().await?.relay().promote(request).await.map_err(explain)?;
                 show(session.printer.promotion(&response, dry_run))
+            }
+            Command::Detach { force } => {
+                let response = session.connect().await?.relay().detach(DetachRequest { force }).await;
+                show(session.printer.detached(response.map_err(explain)?.leases))
             }
         }
     }

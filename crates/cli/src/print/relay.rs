@@ -1,4 +1,4 @@
-//! Output of `relay status` and `relay promote`.
+//! Output of the `relay` commands.
 
 use stentor_proto::relaypb::status_response::State;
 use stentor_proto::relaypb::{PromoteResponse, StatusResponse};
@@ -32,13 +32,25 @@ impl Printer {
             (true, false) => {
                 format!("The copy matches the source\nWould make the source refuse writes, and promote {contents}\n")
             }
-            (false, true) => format!("Promoted without the source {contents}\n"),
+            (false, true) => {
+                format!("Promoted without the source {contents}\nRevisions continue at {}\n", response.lineage_revision)
+            }
             (false, false) => format!(
                 "Promoted {contents}\nWrites paused for {pause_ms} ms\n\
                  The source refuses writes: it has a CORRUPT alarm with the member ID {fence_id}\n"
             ),
         };
-        response.warnings.iter().fold(summary, |text, warning| format!("{text}Warning: {warning}\n"))
+        let clients = response.source_clients.iter().map(|client| format!("Still at the source: {client}\n"));
+        let warnings = response.warnings.iter().map(|warning| format!("Warning: {warning}\n"));
+        [summary].into_iter().chain(clients).chain(warnings).collect()
+    }
+
+    /// Formats the result of `relay detach`.
+    pub(crate) fn detached(&self, leases: u64) -> String {
+        match self.format {
+            Format::Json => format!("{}\n", Json::Object(Object::default().with("leases", Json::Uint(leases)))),
+            _ => format!("Detached from the source: {leases} inherited leases expire unless they are renewed here\n"),
+        }
     }
 }
 
@@ -56,6 +68,10 @@ fn status_text(endpoint: &str, status: &StatusResponse) -> String {
     ];
     if status.state() == State::Promoted {
         lines.push(("Promoted:", format!("at revision {}", status.source_revision)));
+        if status.inherited_leases > 0 {
+            let advice = "they expire after the source's, or after `stentorctl relay detach`";
+            lines.push(("Leases:", format!("{} inherited: {advice}", status.inherited_leases)));
+        }
     } else {
         let [saved, sent, copied] = [saved_bytes(status), status.sent_bytes, status.copied_bytes].map(go::bytes);
         lines.extend([
@@ -77,6 +93,7 @@ fn status_json(endpoint: &str, status: &StatusResponse) -> Json {
         .with("lag_revisions", Json::Uint(status.lag_revisions))
         .with("lag_ms", Json::Uint(status.lag_ms))
         .with("watchers", Json::Uint(status.watchers))
+        .with("inherited_leases", Json::Uint(status.inherited_leases))
         .with("copied_bytes", Json::Uint(status.copied_bytes))
         .with("sent_bytes", Json::Uint(status.sent_bytes))
         .with("saved_bytes", Json::Uint(saved_bytes(status)));
@@ -89,12 +106,14 @@ fn promotion_json(response: &PromoteResponse, is_dry_run: bool) -> Json {
         .with("already_promoted", Json::Bool(response.already_promoted))
         .with("forced", Json::Bool(response.forced))
         .with("revision", Json::Int(response.revision))
+        .with("lineage_revision", Json::Int(response.lineage_revision))
         .with("fence_id", Json::Uint(response.fence_id))
         .with("keys", Json::Uint(response.keys))
         .with("leases", Json::Uint(response.leases))
         .with("users", Json::Uint(response.users))
         .with("roles", Json::Uint(response.roles))
         .with("pause_ms", Json::Uint(response.pause_ms))
+        .with("source_clients", Json::List(response.source_clients.iter().map(Json::str).collect()))
         .with("warnings", Json::List(response.warnings.iter().map(Json::str).collect()));
     Json::Object(object)
 }

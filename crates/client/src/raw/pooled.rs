@@ -1,9 +1,10 @@
 use futures_core::future::BoxFuture;
+use stentor_proto::etcdserverpb::{LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, StatusRequest, StatusResponse};
 use tonic::transport::Channel;
 
 use crate::endpoint::Endpoint;
 use crate::fault::{Fault, Reaction};
-use crate::transport::{Connection, Pool, Purpose, Route};
+use crate::transport::{Connection, Pool, Purpose, Retry, Route};
 
 /// A gRPC connection to a healthy endpoint, for proxies that forward calls with the credentials of their callers.
 ///
@@ -25,6 +26,23 @@ impl crate::Client {
             let connection = pool.connection(purpose, Route::default()).await;
             PooledChannel { channel: connection.channel.clone(), connection, pool }
         })
+    }
+
+    /// Returns the status of any healthy member. Cancel safe.
+    ///
+    /// # Errors
+    /// Returns the errors of a read.
+    pub fn pooled_status(&self) -> BoxFuture<'_, crate::Result<StatusResponse>> {
+        Box::pin(async move { Ok(self.core().call(Purpose::Call, Retry::Always, StatusRequest {}).await?.answer) })
+    }
+
+    /// Asks any healthy member for the remaining time of a lease, and returns its whole response. Cancel safe.
+    ///
+    /// # Errors
+    /// Returns the errors of a read.
+    pub fn pooled_time_to_live(&self, id: i64) -> BoxFuture<'_, crate::Result<LeaseTimeToLiveResponse>> {
+        let request = LeaseTimeToLiveRequest { id, keys: false };
+        Box::pin(async move { Ok(self.core().call(Purpose::Call, Retry::Always, request).await?.answer) })
     }
 }
 

@@ -1,6 +1,8 @@
 use std::sync::Arc;
 
-use stentor_proto::relaypb::{PromoteRequest, PromoteResponse, StatusRequest, StatusResponse};
+use stentor_proto::relaypb::{
+    DetachRequest, DetachResponse, PromoteRequest, PromoteResponse, StatusRequest, StatusResponse,
+};
 
 use crate::raw::connection::Connection;
 use crate::raw::error::Result;
@@ -28,5 +30,13 @@ impl Relay<'_> {
     /// See [`Error`](crate::raw::Error).
     pub async fn promote(self, request: PromoteRequest) -> Result<PromoteResponse> {
         self.connection.unary_within(None, request).await
+    }
+
+    /// Declares that the source of a promoted relay has stopped for good, so that its leases can expire.
+    ///
+    /// # Errors
+    /// See [`Error`](crate::raw::Error).
+    pub async fn detach(self, request: DetachRequest) -> Result<DetachResponse> {
+        self.connection.unary(request).await
     }
 }

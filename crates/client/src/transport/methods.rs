@@ -86,6 +86,7 @@ methods! {
     "stentor.relay.v1.Relay" in relaypb {
         RelayStatus(StatusRequest) -> StatusResponse;
         RelayPromote(PromoteRequest) -> PromoteResponse;
+        RelayDetach(DetachRequest) -> DetachResponse;
     }
 }
 

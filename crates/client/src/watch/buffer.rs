@@ -35,6 +35,8 @@ struct Inner {
     /// Last revision that the program has taken completely.
     position: Option<Revision>,
     waker: Option<Waker>,
+    /// Task of a stream that waits for room.
+    stream_waker: Option<Waker>,
 }
 
 /// Optional items that the watch yields in addition to events.
@@ -85,6 +87,7 @@ impl Buffer {
             abandoned: false,
             position: None,
             waker: None,
+            stream_waker: None,
         })))
     }
 
@@ -98,6 +101,20 @@ impl Buffer {
     pub(crate) fn has_room(&self, bytes: usize) -> bool {
         let inner = self.lock();
         inner.bytes == 0 || inner.bytes + bytes <= inner.limit
+    }
+
+    pub(crate) fn is_full(&self) -> bool {
+        self.lock().is_full()
+    }
+
+    /// Ready when the buffer isn't full.
+    pub(crate) fn poll_room(&self, cx: &Context<'_>) -> Poll<()> {
+        let mut inner = self.lock();
+        if !inner.is_full() {
+            return Poll::Ready(());
+        }
+        inner.stream_waker = Some(cx.waker().clone());
+        Poll::Pending
     }
 
     pub(crate) fn push(&self, batch: Batch, bytes: usize) {
@@ -219,6 +236,9 @@ impl Buffer {
             match entry {
                 Entry::Batch(batch, bytes) => {
                     inner.bytes -= bytes;
+                    if let Some(stream) = inner.stream_waker.take() {
+                        stream.wake();
+                    }
                     inner.position = inner.position.max(Some(batch.revision()));
                     break Some(Ok(WatchItem::Events(batch)));
                 }
@@ -247,6 +267,10 @@ impl Buffer {
 }
 
 impl Inner {
+    fn is_full(&self) -> bool {
+        self.bytes >= self.limit
+    }
+
     fn put(&mut self, entry: Entry) {
         if !self.abandoned {
             self.queue.push_back(entry);

@@ -157,6 +157,16 @@ impl WatchBuilder {
         self
     }
 
+    /// Stops reading from the server while the buffer is full. By default, the watcher is cancelled and created again
+    /// then, so the server sends some events twice. Use this to read a long history with a slow program.
+    ///
+    /// The watch gets [a stream of its own](Self::own_stream), and holds up to 2 MiB more while it waits. Use it for at
+    /// most 100 watches of a client, since many more could use up the connection's window and block other watches.
+    pub fn backpressure(mut self) -> Self {
+        self.spec.backpressure = true;
+        self.own_stream()
+    }
+
     /// Sets the approximate size of the buffer in bytes; 8 MiB by default. An empty buffer accepts a response of any
     /// size.
     pub fn buffer_bytes(mut self, bytes: usize) -> Self {

@@ -451,9 +451,10 @@ impl Hub {
         let (core, reporter) = (self.core.clone(), self.reporter.clone());
         let (route, refused) = (driver.route, driver.refused);
         driver.route.prefer = None;
+        let backpressure = driver.group.backpressure().cloned();
         let task = self.tasks.spawn(async move {
-            let fault = stream::run(&core, route, refused, queue, |report| reporter.send((id, epoch, report))).await;
-            if let Err(fault) = fault {
+            let report = |report| reporter.send((id, epoch, report));
+            if let Err(fault) = stream::run(&core, route, refused, queue, backpressure, report).await {
                 reporter.send((id, epoch, Report::Broke(fault))).await.ok();
             }
         });

@@ -1,5 +1,7 @@
 //! Opens a gRPC watch stream and reports its responses.
 
+use std::future::poll_fn;
+
 use stentor_proto::etcdserverpb::watch_client::WatchClient;
 use stentor_proto::etcdserverpb::{WatchRequest, WatchResponse};
 use tokio::sync::mpsc;
@@ -10,6 +12,7 @@ use tonic::metadata::MetadataValue;
 use crate::fault::Fault;
 use crate::keyspace::Revision;
 use crate::transport::{Connection, Core, Purpose, Route, stub};
+use crate::watch::buffer::Buffer;
 use crate::watch::resume::ServerVersion;
 
 /// An open stream.
@@ -29,12 +32,13 @@ pub(crate) enum Report {
 }
 
 /// Opens a stream and reports responses until it fails or the receiver is dropped. The request channel needs room for
-/// two requests per watcher.
+/// two requests per watcher. After events, the stream waits for room in `backpressure`.
 pub(crate) async fn run<E, Fut: Future<Output = Result<(), E>>>(
     core: &Core,
     route: Route,
     refused: Option<u64>,
     requests: mpsc::UnboundedReceiver<WatchRequest>,
+    backpressure: Option<Buffer>,
     report: impl Fn(Report) -> Fut,
 ) -> Result<(), Fault> {
     let token = core.auth.token(refused).await?;
@@ -53,8 +57,12 @@ pub(crate) async fn run<E, Fut: Future<Output = Result<(), E>>>(
     }
     let mut responses = stub.watch(request).await.map_err(fault)?.into_inner();
     while let Some(response) = responses.message().await.map_err(fault)? {
+        let has_events = !response.events.is_empty();
         if report(Report::Response(response)).await.is_err() {
             return Ok(());
+        }
+        if has_events && let Some(buffer) = &backpressure {
+            poll_fn(|cx| buffer.poll_room(cx)).await;
         }
     }
     Err(Fault::Connection { endpoint: endpoint.to_string(), reason: "the server ended the stream".to_owned() })

@@ -236,7 +236,7 @@ fn put_entry(revision: i64, lease: i64) -> (Vec<u8>, Vec<u8>) {
 
 #[test]
 fn keys_of_missing_leases_never_expire() {
-    let lease = LeaseRecord { id: 7, ttl_seconds: 60, remaining_seconds: 0 };
+    let lease = LeaseRecord { id: 7, ttl_seconds: 60, ..LeaseRecord::default() };
     let leases = vec![(7_i64.to_be_bytes().to_vec(), lease.encode_to_vec())];
     let history = vec![put_entry(2, 7), put_entry(3, -8), put_entry(4, 0)];
     let etcd = open(&[(KEY, history), (META, vec![]), (LEASE, leases)]).unwrap();

@@ -124,6 +124,12 @@ pub enum Handling {
     Compaction,
     /// Forwarded.
     Forward,
+    /// Forwarded unless the source is fenced: a linearizable read.
+    ForwardRead,
+    /// Forwarded: the grant of a lease, whose id the relay notes.
+    Grant,
+    /// Forwarded after the copy was compared with the source, so that the source's hash stands for both.
+    Hash,
     /// Forwarded: a change of users or roles, which the source accepts even after a promotion.
     AccountChange,
     /// Forwarded: one request with an endless stream of responses.

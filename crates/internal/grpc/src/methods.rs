@@ -44,7 +44,7 @@ pub static METHODS: &[Method] = methods! {
         "Watch" BidiStream ByService Reads IfAllowed Watch ["watch"]
     }
     "etcdserverpb.Lease" {
-        "LeaseGrant"      Unary      User Always   Refuses Forward         ["lease/grant"]
+        "LeaseGrant"      Unary      User Always   Refuses Grant           ["lease/grant"]
         // For a relay this is a write, since it deletes the keys of the lease.
         "LeaseRevoke"     Unary      User Always   Refuses Write           ["lease/revoke", "kv/lease/revoke"]
         "LeaseKeepAlive"  BidiStream User Refusals Refuses ForwardRenewals ["lease/keepalive"]
@@ -63,8 +63,8 @@ pub static METHODS: &[Method] = methods! {
         "Alarm"      Unary        User          Always Refuses Forward        ["maintenance/alarm"]
         "Status"     Unary        User          Reads  Serves  Local          ["maintenance/status"]
         "Defragment" Unary        Administrator Always Refuses Administration ["maintenance/defragment"]
-        "Hash"       Unary        Administrator Reads  Refuses Forward        ["maintenance/hash"]
-        "HashKV"     Unary        Administrator Reads  Refuses Forward        ["maintenance/hashkv"]
+        "Hash"       Unary        Administrator Reads  Refuses Hash           ["maintenance/hash"]
+        "HashKV"     Unary        Administrator Reads  Refuses Hash           ["maintenance/hashkv"]
         // Audited because it copies everything. Forwarded because a relay doesn't have the leases and users.
         "Snapshot"   ServerStream Administrator Always Serves  ForwardLarge   ["maintenance/snapshot"]
         "MoveLeader" Unary        Administrator Always Refuses Forward        ["maintenance/transfer-leadership"]
@@ -96,7 +96,7 @@ pub static METHODS: &[Method] = methods! {
     "v3electionpb.Election" {
         "Campaign" Unary        User Always Serves WaitingWrite  ["election/campaign"]
         "Proclaim" Unary        User Always Serves Write         ["election/proclaim"]
-        "Leader"   Unary        User Reads  Serves Forward       ["election/leader"]
+        "Leader"   Unary        User Reads  Serves ForwardRead   ["election/leader"]
         "Observe"  ServerStream User Reads  Serves ForwardStream ["election/observe"]
         "Resign"   Unary        User Always Serves Write         ["election/resign"]
     }
@@ -118,6 +118,7 @@ pub static METHODS: &[Method] = methods! {
         "RelayStatus"  Unary User          Reads  Serves Local []
         // The promotion checks the caller, since a forced one can't ask the source.
         "RelayPromote" Unary Administrator Always Serves Local []
+        "RelayDetach"  Unary Administrator Always Serves Local []
     }
     "grpc.health.v1.Health" {
         "Check" Unary        Public Never Serves Local []
@@ -197,6 +198,6 @@ mod tests {
         assert_eq!(paths.iter().collect::<HashSet<_>>().len(), paths.len());
         let without: Vec<_> =
             own_methods().filter(|method| method.json_paths.is_empty()).map(|method| method.name).collect();
-        assert_eq!(without, ["RangeStream", "RelayStatus", "RelayPromote"]);
+        assert_eq!(without, ["RangeStream", "RelayStatus", "RelayPromote", "RelayDetach"]);
     }
 }

@@ -7,7 +7,7 @@
 mod checkpoints;
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BinaryHeap};
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -44,6 +44,8 @@ pub(crate) struct Deadlines {
     by_id: BTreeMap<i64, Lease>,
     /// Queue of deadlines that have not passed. It may contain deadlines that were replaced since, which are skipped.
     queue: BinaryHeap<Reverse<(Instant, i64)>>,
+    /// Leases that outlive their deadlines, since the source of this promoted relay may still renew them.
+    inherited: BTreeSet<i64>,
     /// Term in which this member is the leader and revokes leases. Other members don't know any deadlines.
     term: Option<u64>,
     /// Last lease examined for a checkpoint; `None` to start with the first one.
@@ -88,7 +90,7 @@ impl Deadlines {
         match self.by_id.get(&id) {
             None if self.term.is_none() => Renewal::NotLeader,
             None => Renewal::Gone,
-            Some(lease) if lease.expired || lease.deadline <= now => Renewal::Expired,
+            Some(lease) if lease.expired || lease.deadline <= now && !self.inherited.contains(&id) => Renewal::Expired,
             Some(lease) => {
                 let (ttl_seconds, stored) = (lease.ttl_seconds, lease.stored);
                 self.set(id, ttl_seconds, stored, now + seconds(ttl_seconds));
@@ -109,6 +111,7 @@ impl Deadlines {
             if let Some(lease) = self.by_id.get_mut(&id)
                 && lease.deadline == at
                 && !lease.expired
+                && !self.inherited.contains(&id)
             {
                 lease.expired = true;
                 expired.push(id);
@@ -122,6 +125,22 @@ impl Deadlines {
         if let Some(lease) = self.by_id.get_mut(&id) {
             lease.expired = false;
             self.queue.push(Reverse((lease.deadline, id)));
+        }
+    }
+
+    /// Lets an inherited lease expire at its deadline, or at once if that has passed.
+    fn release(&mut self, id: i64) {
+        if self.inherited.remove(&id) {
+            self.retry(id);
+        }
+    }
+
+    /// Lets all inherited leases expire after their full TTL.
+    fn detach(&mut self, now: Instant) {
+        for id in std::mem::take(&mut self.inherited) {
+            if let Some(ttl_seconds) = self.by_id.get(&id).map(|lease| lease.ttl_seconds) {
+                self.set(id, ttl_seconds, seconds(ttl_seconds), now + seconds(ttl_seconds));
+            }
         }
     }
 
@@ -180,6 +199,7 @@ impl Lessor {
             let stored = seconds(lease.remaining_seconds.unwrap_or(lease.ttl_seconds));
             deadlines.set(id.get(), lease.ttl_seconds, stored, now + stored + grace);
         }
+        deadlines.inherited.extend(view.leases().inherited().map(|id| id.get()));
         drop(deadlines);
         self.changed.notify_one();
         // Callers that wait for a lease to end may find it renewed.
@@ -228,13 +248,17 @@ impl Lessor {
                 deadlines.set(id.get(), lease.ttl_seconds, stored, now + stored + IMPORT_GRACE);
             }
         }
+        deadlines.inherited.extend(view.leases().inherited().map(|id| id.get()));
         drop(deadlines);
         self.changed.notify_one();
     }
 
     /// Records that a lease was revoked.
     fn revoked(&self, id: i64) {
-        self.deadlines.lock().by_id.remove(&id);
+        let mut deadlines = self.deadlines.lock();
+        deadlines.by_id.remove(&id);
+        deadlines.inherited.remove(&id);
+        drop(deadlines);
         self.ended.send_modify(|n| *n += 1);
     }
 
@@ -286,7 +310,9 @@ impl Lessor {
         if deadlines.term.is_none() {
             return Err(EtcdError::NotLeader);
         }
-        Ok(deadlines.by_id.get(&id).map(|lease| lease.deadline.saturating_duration_since(Instant::now())))
+        // Zero would mean that the lease can't be renewed any more.
+        let least = seconds(deadlines.inherited.contains(&id).into());
+        Ok(deadlines.by_id.get(&id).map(|lease| lease.deadline.saturating_duration_since(Instant::now()).max(least)))
     }
 
     /// Revokes leases when they expire, until stopped.
@@ -371,6 +397,14 @@ impl Subscriber for Lessor {
             }
             Effect::LeaseRevoked { id } => self.revoked(id),
             Effect::PromotionAdvanced => self.imported(&store.view()),
+            Effect::LeasesReleased(ids) => {
+                ids.iter().for_each(|id| self.deadlines.lock().release(*id));
+                self.changed.notify_one();
+            }
+            Effect::Detached => {
+                self.deadlines.lock().detach(Instant::now());
+                self.changed.notify_one();
+            }
             _ => {}
         }
     }

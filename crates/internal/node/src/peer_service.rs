@@ -330,7 +330,9 @@ impl Peer for PeerService {
         let LeaseTimeLeftRequest { sender, id } = request.into_inner();
         self.check(sender.as_ref()).await?;
         let left = self.node.leases.time_left_here(id).await?;
-        let milliseconds = left.map_or(-1, |left: Duration| i64::try_from(left.as_millis()).unwrap_or(i64::MAX));
+        // Rounded up, since zero means that the lease has expired.
+        let rounded = |left: Duration| i64::try_from(left.as_nanos().div_ceil(1_000_000)).unwrap_or(i64::MAX);
+        let milliseconds = left.map_or(-1, rounded);
         Ok(Response::new(LeaseTimeLeftResponse { milliseconds }))
     }
 
@@ -366,7 +368,8 @@ impl Peer for PeerService {
         request: Request<ReachesSourceRequest>,
     ) -> Result<Response<ReachesSourceResponse>, Status> {
         self.check(request.into_inner().sender.as_ref()).await?;
-        let reaches = self.node.local.source.get().is_some_and(|source| source.is_reachable());
-        Ok(Response::new(ReachesSourceResponse { reaches }))
+        let Some(source) = self.node.local.source.get() else { return Ok(Response::new(Default::default())) };
+        let (reaches, forwarded_leases) = (source.is_reachable(), source.forwarded_leases());
+        Ok(Response::new(ReachesSourceResponse { reaches, forwarded_leases }))
     }
 }

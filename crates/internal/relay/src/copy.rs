@@ -12,14 +12,14 @@ use stentor_proto::mvccpb::Event;
 use stentor_proto::mvccpb::event::EventType;
 use stentor_proto::storagepb::Relayed;
 use stentor_proto::{EtcdError, Revision};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
 use crate::list::{ENTRY_BYTES, List, Start, entries};
 use crate::pair::to_wire;
 use crate::relay::Relay;
-use crate::verify::{self, VerifyError};
-use crate::{compaction, prefix};
+use crate::verify::{self, RUSH_TIME, VerifyError};
+use crate::{alarm, compaction, prefix};
 
 /// Delay before a retry. The client has its own retries, so a failure that gets here needs time or an operator.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -33,17 +33,17 @@ pub enum CopyError {
     /// The source was restored from a backup, or is another cluster.
     #[error("the source has another history than this copy, so a new copy is needed: {0}")]
     Replaced(Error),
-    /// The source was restored from a backup, and has reached later revisions since then.
+    /// The keys differ, most likely because the source was restored from a backup and has reached the same revision.
     #[error(
-        "the source was restored from a backup: its revision {0} is not the one that this relay has copied, \
-         so a new copy is needed"
+        "the source differs from what this relay has copied up to revision {0}, so a new copy is needed: the source \
+         was restored from a backup, or one of them is damaged"
     )]
     Restored(Revision),
     /// The source was restored or replaced, and the copy is kept: see [`crate::Source::keep_diverged_copy`].
     #[error(
-        "the source was restored or replaced, so this copy may have the only remaining data, and is kept. Check \
-         --source. To continue with the copy, stop that cluster, start this relay, and run `stentorctl relay promote \
-         --force`. To continue with that cluster, remove --data-dir or set --discard-diverged-copy"
+        "the source differs from this copy. If it was restored or replaced, this copy may have the only remaining \
+         data, so it is kept. Check --source. To continue with the copy, stop that cluster, start this relay, and run \
+         `stentorctl relay promote --force`. To continue with that cluster, move --data-dir away"
     )]
     Diverged,
     /// The source is compacted beyond the copy, which hides whether it was also restored. The copy was not discarded, and
@@ -91,11 +91,13 @@ pub(crate) async fn run(relay: &Relay) -> CopyError {
         catch_up(relay).await;
         // A connected copy has passed `check_history`. The sender lives as long as the relay.
         let _ = relay.status().wait_for(|status| status.is_connected).await;
+        // Only the recorded result is needed.
+        let _ = relay.ensure_unfenced(alarm::MAX_AGE).await;
         relay.set_ready();
         match compaction::run(relay).await {}
     };
     tokio::select! {
-        error = copy_all_changes(relay) => error,
+        error = copy_all_changes(relay, is_new.then(Instant::now)) => error,
         error = catching_up => error,
     }
 }
@@ -115,7 +117,7 @@ async fn first_copy(relay: &Relay) -> Result<(), CopyError> {
             Ok(list) => break list,
             // The source was compacted meanwhile. The newest revision will stay readable for longer than older ones.
             Err(error) if error.kind() == ErrorKind::Compacted => start = Start::Newest,
-            Err(error) => retry_after(error).await?,
+            Err(error) => retry_after(relay, error).await?,
         }
     };
     if view.is_relay() && !list.continue_copy(&view).map_err(Halt::from)? {
@@ -164,18 +166,22 @@ async fn catch_up(relay: &Relay) {
     }
 }
 
-/// Copies changes, with a new watch whenever one ends.
-async fn copy_all_changes(relay: &Relay) -> CopyError {
+/// Copies changes, with a new watch whenever one ends. `listed_at` is set if the copy is new.
+async fn copy_all_changes(relay: &Relay, mut listed_at: Option<Instant>) -> CopyError {
     loop {
-        let ended = match watch(relay).await {
+        let watched = watch(relay).await;
+        let is_new = listed_at.take().is_some_and(|at| at.elapsed() < RUSH_TIME);
+        let ended = match watched {
             Ok(mut watch) => tokio::select! {
                 never = prefix::request_progress(relay, watch.control()) => match never {},
-                ended = copy_changes(relay, &mut watch) => ended,
+                ended = copy_changes(relay, &mut watch, is_new) => ended,
             },
             Err(error) => Ok(error),
         };
+        relay.verification.interrupted();
+        relay.set_connected(false);
         let retry = match ended {
-            Ok(error) => retry_after(error).await,
+            Ok(error) => retry_after(relay, error).await,
             Err(error) => Err(error),
         };
         if let Err(error) = retry {
@@ -188,28 +194,44 @@ async fn copy_all_changes(relay: &Relay) -> CopyError {
 async fn watch(relay: &Relay) -> Result<Watch, Error> {
     let seen = ReadPoint::in_cluster(relay.revision(), relay.node().identity().cluster_id);
     let watch = relay.source().client().watch(prefix::watched_keys(relay.source()).await).after(seen);
-    // Watchers of clients could keep the source from answering progress requests on a shared stream.
-    let watch = watch.own_stream();
+    // This also gives it its own stream. On a shared one, watchers of clients could delay progress notifications.
+    let watch = watch.backpressure();
     // etcd 3.7 took 43 s to split a response with 40,000 deletions, and nothing here limits the size of a response.
     watch.fragment(false).progress().notices().ready_timeout(None).await
 }
 
-/// Checks that the source was not restored from a backup. The inner error is one that a retry may fix.
-async fn check_history(relay: &Relay) -> Result<Result<(), Error>, CopyError> {
-    let view = relay.node().view();
-    match verify::history(relay, &view).await {
-        Ok(()) => Ok(Ok(())),
-        Err(VerifyError::Differs(_)) => Err(CopyError::Restored(view.revision())),
-        // The source can't tell any more what it had at this revision.
-        Err(VerifyError::Source(error)) if error.kind() == ErrorKind::Compacted => Err(CopyError::Compacted),
-        Err(VerifyError::Source(error)) => Ok(Err(error)),
-        Err(VerifyError::Store(error)) => Err(Halt::from(error).into()),
+/// Checks that the source was not restored from a backup, before its changes are copied. A copy that `is_new` needs no
+/// comparison of all keys. The inner error is one that a retry may fix.
+///
+/// Clients can't wait for the comparison of a large copy, so it continues in the background if the relay serves any.
+async fn check_history(relay: &Relay, is_new: bool) -> Result<Result<(), Error>, CopyError> {
+    match verify::recent_changes(relay).await {
+        Ok(()) => {}
+        Err(VerifyError::Differs(what)) => return Err(verify::differs(relay, &what, relay.revision())),
+        Err(VerifyError::Source(error)) => return Ok(Err(error)),
+        Err(VerifyError::Store(error)) => return Err(Halt::from(error).into()),
+    }
+    if is_new {
+        relay.verification.listed();
+        return Ok(Ok(()));
+    }
+    relay.verification.resumed();
+    loop {
+        match relay.source().has_revision(relay.revision()).await {
+            Ok(true) => {}
+            // The source can't tell any more what it had at this revision.
+            Ok(false) => return Err(CopyError::Compacted),
+            Err(error) => return Ok(Err(error)),
+        }
+        if timeout(RUSH_TIME, relay.verification.verified()).await.is_ok() || relay.status().borrow().is_ready {
+            return Ok(Ok(()));
+        }
     }
 }
 
 /// Copies changes until the watch ends. Returns the reason.
-async fn copy_changes(relay: &Relay, watch: &mut Watch) -> Result<Error, CopyError> {
-    if let Err(error) = check_history(relay).await? {
+async fn copy_changes(relay: &Relay, watch: &mut Watch, is_new: bool) -> Result<Error, CopyError> {
+    if let Err(error) = check_history(relay, is_new).await? {
         return Ok(error);
     }
     relay.set_connected(true);
@@ -235,16 +257,15 @@ async fn copy_changes(relay: &Relay, watch: &mut Watch) -> Result<Error, CopyErr
                 changes.revision = changes.revision.max(revision);
             }
             Some(Ok(WatchItem::Interrupted(Interruption::Broken { error, .. }))) => {
+                relay.verification.interrupted();
                 relay.metrics.interruptions.inc();
                 relay.set_connected(false);
                 warn!(%error, revision = relay.revision().get(), "lost the source: serving older data");
             }
-            Some(Ok(WatchItem::Interrupted(Interruption::SlowConsumer))) => {
-                warn!(revision = relay.revision().get(), "falling behind: changes arrive faster than they are copied");
-            }
+            Some(Ok(WatchItem::Interrupted(_))) => relay.verification.interrupted(),
             Some(Ok(WatchItem::Resumed { endpoint, gap })) => {
                 changes.apply(relay).await?;
-                if let Err(error) = check_history(relay).await? {
+                if let Err(error) = check_history(relay, false).await? {
                     return Ok(error);
                 }
                 relay.set_connected(true);
@@ -252,8 +273,8 @@ async fn copy_changes(relay: &Relay, watch: &mut Watch) -> Result<Error, CopyErr
             }
             Some(Ok(_)) => {}
             ended => {
+                relay.verification.interrupted();
                 changes.apply(relay).await?;
-                relay.set_connected(false);
                 return Ok(match ended {
                     Some(Err(error)) => error,
                     _ => {
@@ -324,9 +345,15 @@ async fn apply(relay: &Relay, changes: Relayed) -> Result<(), CopyError> {
 }
 
 /// Returns after a pause if a retry can help against an error of the source.
-async fn retry_after(error: Error) -> Result<(), CopyError> {
+async fn retry_after(relay: &Relay, error: Error) -> Result<(), CopyError> {
     match error.kind() {
-        ErrorKind::Compacted => return Err(CopyError::Compacted),
+        ErrorKind::Compacted => {
+            // If the source is a relay that has given up its copy, watchers could resume after its restart.
+            if let Some(compacted) = error.compact_revision() {
+                relay.give_up_copy(compacted);
+            }
+            return Err(CopyError::Compacted);
+        }
         ErrorKind::HistoryReset => return Err(CopyError::Replaced(error)),
         ErrorKind::PermissionDenied | ErrorKind::Unauthenticated => {
             warn!(%error, "the source refuses this relay: its user needs read permission for its keys");

@@ -42,10 +42,18 @@ impl LagTracker {
 
     pub(crate) fn set_connected(&mut self, is_connected: bool, now: Instant) {
         self.disconnected_at = (!is_connected).then(|| self.disconnected_at.unwrap_or(now));
+        if is_connected {
+            self.answered_at.get_or_insert(now);
+        }
     }
 
     pub(crate) fn source_answered(&mut self, asked_at: Instant) {
-        self.answered_at = Some(asked_at);
+        self.answered_at = self.answered_at.max(Some(asked_at));
+    }
+
+    /// Returns for how long the source has not answered.
+    pub(crate) fn silence(&self, now: Instant) -> Duration {
+        self.answered_at.map_or(Duration::ZERO, |at| now - at)
     }
 
     /// Returns the lag of a copy at the revision `copied`.

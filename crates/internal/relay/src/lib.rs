@@ -4,19 +4,21 @@
 //! | module | purpose |
 //! |---|---|
 //! | `source` | connections to the source |
-//! | `contact` | the term of the source, and whether it answers |
+//! | `contact` | the term of the source, whether it answers, and the leases that were renewed there |
 //! | `relay` | the local copy: its revision and its state |
 //! | `run` | background work of each member: only the leader copies |
 //! | `list`, `copy` | create the copy from a list, and keep it up to date with a watch |
 //! | `verify` | compares the copy with the source, to notice a restore from a backup |
+//! | `alarm` | notices that another relay has fenced the source |
 //! | `prefix` | advances the revision of a copy that has only some keys |
 //! | `compaction` | applies the compactions of the source |
 //! | `requests` | decides for each call whether it is answered locally or forwarded |
 //! | `promotion` | takes over from the source |
 //! | `lag` | measures how far the copy is behind |
-//! | `pair` | converts key-value pairs |
+//! | `pair` | converts key-value pairs and ranges |
 //! | `metrics` | metrics of all of this |
 
+mod alarm;
 mod compaction;
 mod contact;
 mod copy;
@@ -37,5 +39,5 @@ pub use lag::Lag;
 pub use metrics::RelayMetrics;
 pub use promotion::{Promoter, PromotionSettings};
 pub use relay::{Relay, Status};
-pub use source::{Source, SourceConnection};
+pub use source::{Source, SourceConnection, client_name};
 pub use stentor_client::raw::Purpose;

@@ -21,6 +21,10 @@ pub struct RelayMetrics {
     pub lists: Counter,
     /// Number of watchers that needed events from the source.
     pub source_watches: Counter,
+    /// Number of completed comparisons of the whole copy with the source.
+    pub verifications: Counter,
+    /// Number of leases that don't expire, because the source may still renew them after a promotion.
+    pub inherited_leases: Gauge,
 }
 
 impl RelayMetrics {
@@ -37,6 +41,8 @@ impl RelayMetrics {
         s.add(&metrics.interruptions, "interruptions", "Number of times that the source was lost");
         s.add(&metrics.lists, "lists", "Number of complete lists read from the source");
         s.add(&metrics.source_watches, "source_watches", "Number of watchers that needed events from the source");
+        s.add(&metrics.verifications, "verifications", "Number of times that the whole copy has matched the source");
+        s.add(&metrics.inherited_leases, "inherited_leases", "Number of leases that the former source may still renew");
         metrics
     }
 

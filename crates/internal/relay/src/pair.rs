@@ -1,7 +1,7 @@
-//! Converts key-value pairs of the client to messages of the protocol.
+//! Converts key-value pairs and ranges between the types of the client and those of the protocol.
 
 use stentor_client::KeyValue;
-use stentor_proto::mvccpb;
+use stentor_proto::{KeyRange, RangeEnd, mvccpb};
 
 pub(crate) fn to_wire(pair: &KeyValue) -> mvccpb::KeyValue {
     mvccpb::KeyValue {
@@ -11,5 +11,14 @@ pub(crate) fn to_wire(pair: &KeyValue) -> mvccpb::KeyValue {
         mod_revision: pair.mod_revision().get(),
         version: i64::try_from(pair.version()).unwrap_or(i64::MAX),
         lease: pair.lease().map_or(0, |lease| lease.get()),
+    }
+}
+
+pub(crate) fn to_client_range(range: &KeyRange) -> stentor_client::KeyRange {
+    let start = range.start().clone();
+    match range.end() {
+        RangeEnd::Single => stentor_client::KeyRange::key(start),
+        RangeEnd::Before(end) => stentor_client::KeyRange::interval(start, end.clone()),
+        RangeEnd::Unbounded => stentor_client::KeyRange::from_key(start),
     }
 }

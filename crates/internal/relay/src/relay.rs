@@ -1,18 +1,27 @@
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use stentor_mvcc::{Commit, Observer};
 use stentor_node::{Node, Promotion, ProposeError};
 use stentor_proto::etcdserverpb::CompactionRequest;
+use stentor_proto::relaypb::status_response::State;
+use stentor_proto::storagepb::promotion_record::Phase;
 use stentor_proto::{EtcdError, Revision};
 use stentor_state::Caller;
+use stentor_watch::Hub;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::alarm::AlarmChecks;
 use crate::contact::Contact;
 use crate::lag::{Lag, LagTracker};
 use crate::metrics::RelayMetrics;
 use crate::source::Source;
+use crate::verify::Verification;
+
+/// Lag from which a relay is unhealthy. Its writes are about to time out then.
+pub(crate) const MAX_LAG: Duration = Duration::from_secs(5);
 
 /// A local member that copies a source.
 ///
@@ -21,6 +30,11 @@ pub struct Relay {
     node: Arc<Node>,
     source: Source,
     pub(crate) contact: Arc<Contact>,
+    pub(crate) verification: Verification,
+    pub(crate) alarms: AlarmChecks,
+    /// Set when the copy is given up: watchers below this revision are cancelled.
+    void_below: OnceLock<Revision>,
+    hub: OnceLock<Weak<Hub>>,
     status: watch::Sender<Status>,
     progress: Arc<Progress>,
     /// Highest revision that a call has waited for.
@@ -42,6 +56,8 @@ pub struct Status {
     pub is_ready: bool,
     /// True while changes are being received, as far as known.
     pub is_connected: bool,
+    /// True if the source had a CORRUPT alarm when it last answered, other than that of this relay's promotion.
+    pub is_fenced: bool,
     /// Newest revision that the source is known to have reached.
     pub source_revision: Revision,
 }
@@ -68,6 +84,10 @@ impl Relay {
             node,
             source,
             contact,
+            verification: Verification::default(),
+            alarms: AlarmChecks::default(),
+            void_below: OnceLock::new(),
+            hub: OnceLock::new(),
             status,
             progress,
             awaited,
@@ -94,6 +114,61 @@ impl Relay {
     /// Returns the state, with notifications about its changes.
     pub fn status(&self) -> watch::Receiver<Status> {
         self.status.subscribe()
+    }
+
+    /// Summarizes the state for operators.
+    pub fn state(&self) -> State {
+        let status = *self.status.borrow();
+        match self.promotion().state().phase() {
+            Phase::Promoted => State::Promoted,
+            Phase::Promoting => State::Promoting,
+            Phase::Aborting => State::Aborting,
+            _ if self.is_source_silent() => State::Disconnected,
+            _ if status.is_fenced => State::Fenced,
+            _ if self.verification.is_pending() => State::Verifying,
+            _ if !status.is_connected => State::Disconnected,
+            _ if !status.is_ready => State::Starting,
+            _ => State::Relaying,
+        }
+    }
+
+    /// Returns whether writes and linearizable reads can succeed, as far as known. An open watch doesn't show that,
+    /// since a relay in between keeps it open without its own source. The lag does, at any level.
+    pub fn is_healthy(&self) -> bool {
+        let Status { is_connected, is_fenced, .. } = *self.status.borrow();
+        self.promotion().is_promoted() || is_connected && !is_fenced && self.lag().time < MAX_LAG
+    }
+
+    pub(crate) fn is_source_silent(&self) -> bool {
+        self.lag.lock().silence(Instant::now()) >= MAX_LAG
+    }
+
+    /// Lets the relay reach the watchers of the local member. Only the first call has an effect.
+    pub fn set_hub(&self, hub: &Arc<Hub>) {
+        self.hub.get_or_init(|| Arc::downgrade(hub));
+    }
+
+    /// Returns the revision below which the events that watchers have received are void, if there is one: the copy was
+    /// given up, or a forced promotion has begun a new lineage.
+    pub(crate) fn void_below(&self) -> Option<Revision> {
+        let lineage = Revision::new(self.promotion().state().lineage_revision).filter(|at| *at > Revision::ZERO);
+        lineage.or(self.void_below.get().copied())
+    }
+
+    /// Stops answering from the copy, and cancels the watchers below a revision as compacted.
+    pub(crate) fn give_up_copy(&self, void_below: Revision) {
+        self.void_below.get_or_init(|| void_below);
+        self.wake_watchers();
+    }
+
+    pub(crate) fn is_copy_given_up(&self) -> bool {
+        self.void_below.get().is_some()
+    }
+
+    pub(crate) fn wake_watchers(&self) {
+        if let Some(hub) = self.hub.get().and_then(Weak::upgrade) {
+            hub.permissions_changed();
+        }
     }
 
     /// Waits until the local store has caught up with the source for the first time. Cancel safe.
@@ -168,9 +243,20 @@ impl Relay {
     }
 
     pub(crate) fn set_connected(&self, is_connected: bool) {
-        self.lag.lock().set_connected(is_connected, Instant::now());
-        self.metrics.connected.set(is_connected.into());
         self.status.send_modify(|status| status.is_connected = is_connected);
+        self.update_connection();
+    }
+
+    pub(crate) fn set_fenced(&self, is_fenced: bool) {
+        self.status.send_if_modified(|status| std::mem::replace(&mut status.is_fenced, is_fenced) != is_fenced);
+        self.update_connection();
+    }
+
+    /// Updates the lag and the metric. A fenced source counts as lost, since the changes happen elsewhere.
+    pub(crate) fn update_connection(&self) {
+        let Status { is_connected, is_fenced, .. } = *self.status.borrow();
+        self.lag.lock().set_connected(is_connected && !is_fenced, Instant::now());
+        self.metrics.connected.set((is_connected && !is_fenced && !self.is_source_silent()).into());
     }
 
     /// Records that the source has told its newest revision as of `asked_at`.

@@ -1,4 +1,4 @@
-//! Background work of a relay: the leader copies, and every member measures its lag.
+//! Background work of a relay: the leader copies, and every member verifies its copy and measures its lag.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -13,13 +13,18 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
 use crate::copy::{self, CopyError};
-use crate::relay::Relay;
+use crate::promotion::inherited;
+use crate::relay::{MAX_LAG, Relay};
+use crate::verify;
 
 /// Time between two measurements, and before a retry.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Lag from which a warning is logged.
-const WARNING_LAG: Duration = Duration::from_secs(5);
+/// Time between two removals of ended leases from those that this member has forwarded.
+const CLEAN_UP_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Time in which cancelled watchers are told so, before the member stops.
+const CANCEL_TIME: Duration = Duration::from_millis(500);
 
 /// Time after the first failed call to the source at which the leader lets another member copy.
 const HAND_OVER_DELAY: Duration = Duration::from_secs(10);
@@ -34,6 +39,9 @@ impl Relay {
         Box::pin(async move {
             let error = run(&self).await;
             self.set_connected(false);
+            if self.is_copy_given_up() {
+                sleep(CANCEL_TIME).await;
+            }
             error
         })
     }
@@ -49,30 +57,35 @@ async fn run(relay: &Relay) -> CopyError {
         error = copy_as_leader(relay, &mut cause) => return error,
         never = poll_source(relay) => match never {},
         never = report_lag(relay) => match never {},
+        never = clean_up(relay) => match never {},
     };
+    relay.verification.interrupted();
     if last.phase() == Phase::Outdated {
         return cause.unwrap_or(CopyError::Outdated);
     }
     info!(revision = last.revision, "promoted: this member is no longer a relay");
+    relay.wake_watchers();
     relay.set_ready();
     relay.set_connected(false);
     relay.metrics.set_lag(Default::default());
-    sleep(CLOSE_DELAY).await;
+    tokio::join!(inherited::release(relay), sleep(CLOSE_DELAY));
     // This fails only for clients that have leases.
     let _ = relay.source().client().close().await;
     std::future::pending().await
 }
 
-/// Copies changes whenever this member is the leader. If a new copy is needed, stores the reason in `cause` and
-/// proposes to discard the old one, which the log refuses after a promotion. Returns other errors.
+/// Verifies the copy, and copies changes whenever this member is the leader. If a new copy is needed, stores the reason
+/// in `cause` and proposes to discard the old one, which the log refuses after a promotion. Returns other errors.
 async fn copy_as_leader(relay: &Relay, cause: &mut Option<CopyError>) -> CopyError {
     let node = relay.node();
     // Set in the first term as leader: true if the store already had a complete copy.
     let mut had_copy = None;
     loop {
-        node.leadership.leader_term_changed(None).await;
-        let Some(term) = node.leadership.leader_term() else { continue };
-        let copying = async {
+        let term = node.leadership.leader_term();
+        let watching = async {
+            if term.is_none() {
+                match verify::watch_as_follower(relay).await {}
+            }
             // The store must first contain everything that earlier leaders have copied.
             if let Err(halt) = node.leadership.caught_up().await {
                 return halt.into();
@@ -80,11 +93,18 @@ async fn copy_as_leader(relay: &Relay, cause: &mut Option<CopyError>) -> CopyErr
             had_copy.get_or_insert(node.view().compacted().is_some());
             copy::run(relay).await
         };
-        let error = tokio::select! {
+        let ended = tokio::select! {
             biased;
-            () = node.leadership.leader_term_changed(Some(term)) => continue,
-            error = copying => error,
+            () = node.leadership.leader_term_changed(term) => None,
+            error = watching => Some(error),
+            error = verify::run(relay) => Some(error),
         };
+        if matches!(ended, Some(CopyError::Replaced(_) | CopyError::Restored(_))) {
+            // Watchers have seen changes that the source has lost, and would resume without noticing.
+            relay.give_up_copy(relay.revision().next().next());
+        }
+        relay.verification.interrupted();
+        let Some(error) = ended else { continue };
         if !error.needs_new_copy() {
             return error;
         }
@@ -122,7 +142,9 @@ async fn poll_source(relay: &Relay) -> Infallible {
     loop {
         sleep(INTERVAL).await;
         let asked_at = Instant::now();
-        let newest = timeout(WARNING_LAG, relay.source().newest()).await.ok().and_then(Result::ok);
+        // Only the recorded result of the second check is needed.
+        let (newest, _) = tokio::join!(timeout(MAX_LAG, relay.source().newest()), relay.ensure_unfenced(INTERVAL / 2));
+        let newest = newest.ok().and_then(Result::ok);
         let newest = newest.filter(|newest| newest.cluster_id() == node.identity().cluster_id);
         relay.contact.set_reachable(newest.is_some());
         if let Some(newest) = &newest {
@@ -138,7 +160,7 @@ async fn poll_source(relay: &Relay) -> Infallible {
         }
         if !is_leader {
             relay.set_connected(newest.is_some() && node.leadership.leader().is_some());
-            if node.view().compacted().is_some() && needed.is_some_and(|needed| relay.revision() >= needed) {
+            if relay.verification.is_verified() && needed.is_some_and(|needed| relay.revision() >= needed) {
                 relay.set_ready();
             }
         }
@@ -152,13 +174,21 @@ async fn report_lag(relay: &Relay) -> Infallible {
         sleep(INTERVAL).await;
         let (lag, status) = (relay.lag(), *relay.status().borrow());
         relay.metrics.set_lag(lag);
+        relay.update_connection();
         let (lag_revisions, lag_ms) = (lag.revisions, lag.time.as_millis() as u64);
-        if !is_behind && status.is_ready && lag.time >= WARNING_LAG {
+        if !is_behind && status.is_ready && lag.time >= MAX_LAG {
             warn!(lag_revisions, lag_ms, connected = status.is_connected, "falling behind the source");
             is_behind = true;
         } else if is_behind && lag.time < INTERVAL {
             info!(lag_revisions, lag_ms, "caught up with the source");
             is_behind = false;
         }
+    }
+}
+
+async fn clean_up(relay: &Relay) -> Infallible {
+    loop {
+        sleep(CLEAN_UP_INTERVAL).await;
+        relay.contact.forget_ended_leases();
     }
 }

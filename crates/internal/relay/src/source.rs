@@ -103,3 +103,9 @@ impl Source {
         self.client.pooled_channel(purpose).await
     }
 }
+
+/// Returns the [name](stentor_client::ClientBuilder::name) for the client of a relay that advertises this URL first. By
+/// it, a promotion tells its own members from the other clients of the source.
+pub fn client_name(advertised_url: &str) -> String {
+    format!("stentor-relay {}", advertised_url.escape_default())
+}

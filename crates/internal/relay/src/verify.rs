@@ -1,18 +1,47 @@
 //! Compares the copy with the source.
 //!
-//! A source that was restored from a backup reuses revision numbers for different changes. The client detects a restore
-//! only by a lower revision or a new cluster id, so it misses one after the source has passed the copy's revision.
+//! A source that was restored from a backup can reuse revisions for different changes, and neither its cluster id nor
+//! its term shows that reliably. An unbroken watch does: the store of a running member never goes back. So each member
+//! of a relay keeps a watch, and compares its whole copy whenever that watch starts or resumes. Until it has done so,
+//! the source answers linearizable reads.
+
+use std::convert::Infallible;
+use std::time::Duration;
 
 use bytes::Bytes;
-use stentor_client::ErrorKind;
+use futures::future::BoxFuture;
+use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
+use stentor_client::{ErrorKind, WatchItem};
+use stentor_node::Halt;
 use stentor_proto::etcdserverpb::RangeRequest;
-use stentor_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use stentor_proto::mvccpb::KeyValue;
 use stentor_proto::{KeyRange, Revision};
 use stentor_state::View;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+use tracing::{debug, info, warn};
 
-use crate::pair::to_wire;
+use crate::copy::CopyError;
+use crate::pair::{to_client_range, to_wire};
 use crate::relay::Relay;
+
+/// Number of keys that are compared at one revision.
+const PART_KEYS: usize = 1_000;
+
+/// Number of recent changes that are compared first.
+const RECENT_CHANGES: usize = 64;
+
+/// Maximum number of concurrent reads of recent changes.
+const CONCURRENT_READS: usize = 16;
+
+/// Time for which a comparison runs without pauses. Changes of the source wait for as long.
+pub(crate) const RUSH_TIME: Duration = Duration::from_secs(3);
+
+/// Average time between comparisons that nothing has asked for.
+const INTERVAL: Duration = Duration::from_secs(3600);
+
+/// Delay before a retry.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Reason why the copy is not known to equal the source.
 #[derive(Debug, thiserror::Error)]
@@ -26,93 +55,247 @@ pub(crate) enum VerifyError {
     Store(#[from] stentor_mvcc::Error),
 }
 
-/// Parts of the pairs that are compared.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Depth {
-    /// Keys with their revisions and versions.
-    Keys,
-    /// Values and leases as well.
-    Pairs,
+/// Tracks whether this member's copy is known to equal the source.
+#[derive(Default)]
+pub(crate) struct Verification(watch::Sender<Comparisons>);
+
+/// Numbers of comparisons. A comparison counts for all requests that were made before it began.
+#[derive(Clone, Copy, Default)]
+struct Comparisons {
+    requested: u64,
+    completed: u64,
+    /// The comparison after which the copy can be relied on; `None` while the source isn't watched.
+    needed: Option<u64>,
 }
 
-/// Checks that the source has the history of the copy.
-///
-/// If the newest revision of the copy has a change, it is enough that the source has the same one. Otherwise, as is common
-/// with a prefix, the lost changes can be anywhere, so all keys are compared.
-pub(crate) async fn history(relay: &Relay, view: &View) -> Result<(), VerifyError> {
-    let revision = view.revision();
-    let changed = view.history(revision, revision)?.next().transpose()?.map(|record| record.key_bytes());
-    let Some(key) = changed else {
-        // Both histories may have written a busy key at the same revision, with different values.
-        if let Some(key) = newest_key(view)? {
-            common_pair(relay, view, &key, revision).await?;
-        }
-        return all_keys(relay, view, Depth::Keys).await;
-    };
-    if common_pair(relay, view, &key, revision).await?.is_some() {
-        return Ok(());
+impl Comparisons {
+    fn is_verified(&self) -> bool {
+        self.needed.is_some_and(|needed| self.completed >= needed)
     }
-    // A deleted key is also missing in a history that never had it.
-    if view.compacted() < Some(revision) {
-        match common_pair(relay, view, &key, revision.previous()).await {
-            Err(VerifyError::Source(error)) if error.kind() == ErrorKind::Compacted => {}
-            compared => return compared.map(drop),
-        }
-    }
-    all_keys(relay, view, Depth::Keys).await
 }
 
-/// Compares all copied keys at the revision of `view`, page by page.
-pub(crate) async fn all_keys(relay: &Relay, view: &View, depth: Depth) -> Result<(), VerifyError> {
-    let (source, workers) = (relay.source(), relay.node().local.environment.workers);
-    let list = source.client().list(source.keys()).at(view.revision());
-    let mut pages = if depth == Depth::Keys { list.keys_only() } else { list }.pages();
-    let mut keys = 0;
-    while let Some(page) = pages.next().await {
-        let (view, page): (_, Vec<_>) = (view.clone(), page?.into_iter().map(|pair| to_wire(&pair)).collect());
-        keys += page.len() as u64;
-        match workers.blocking(move || page.iter().try_for_each(|theirs| compare(&view, theirs, depth))).await {
-            Ok(compared) => compared?,
-            // The runtime is shutting down.
-            Err(_) => std::future::pending().await,
+impl Verification {
+    /// Returns whether the copy has equalled the source since the current watch began.
+    pub(crate) fn is_verified(&self) -> bool {
+        self.0.borrow().is_verified()
+    }
+
+    /// Returns whether the copy is being compared, and can't be relied on until then.
+    pub(crate) fn is_pending(&self) -> bool {
+        let now = *self.0.borrow();
+        now.needed.is_some() && !now.is_verified()
+    }
+
+    /// Waits until the copy is verified. Cancel safe.
+    pub(crate) async fn verified(&self) {
+        self.wait_for(Comparisons::is_verified).await;
+    }
+
+    /// Records that the source is no longer watched.
+    pub(crate) fn interrupted(&self) {
+        self.0.send_modify(|now| now.needed = None);
+    }
+
+    /// Records that the source is watched again, and may have been restored before.
+    pub(crate) fn resumed(&self) {
+        self.0.send_modify(|now| {
+            now.requested += 1;
+            now.needed = Some(now.requested);
+        });
+    }
+
+    /// Records that the source has been watched since the copy was listed.
+    pub(crate) fn listed(&self) {
+        self.0.send_modify(|now| now.needed = Some(now.completed));
+    }
+
+    /// Compares the copy once more. Returns false if the source isn't watched, or if they differ. Cancel safe.
+    pub(crate) async fn repeat(&self) -> bool {
+        self.0.send_modify(|now| now.requested += 1);
+        let requested = self.0.borrow().requested;
+        self.wait_for(|now| now.needed.is_none() || now.completed >= requested).await.is_verified()
+    }
+
+    async fn wait_for(&self, condition: impl FnMut(&Comparisons) -> bool) -> Comparisons {
+        // The sender lives as long as `self`.
+        self.0.subscribe().wait_for(condition).await.map(|now| *now).unwrap_or_default()
+    }
+}
+
+/// Compares the copy whenever that is requested, and from time to time. Returns if there is a difference.
+pub(crate) fn run(relay: &Relay) -> BoxFuture<'_, CopyError> {
+    let (verification, random) = (&relay.verification, &relay.node().local.environment.random);
+    Box::pin(async move {
+        loop {
+            // Relays that have started together don't compare together.
+            let interval = INTERVAL / 2 + Duration::from_secs(random() % INTERVAL.as_secs());
+            let _ = timeout(interval, verification.wait_for(|now| now.requested > now.completed)).await;
+            let begun = verification.wait_for(|now| now.needed.is_some()).await;
+            let is_routine = begun.requested == begun.completed;
+            let is_outdated =
+                |now: &Comparisons| now.needed != begun.needed || is_routine && now.requested > begun.requested;
+            tokio::select! {
+                biased;
+                _ = verification.wait_for(is_outdated) => continue,
+                compared = compare_patiently(relay, is_routine) => if let Err(error) = compared {
+                    return error;
+                },
+            }
+            verification.0.send_modify(|now| now.completed = begun.requested);
+            relay.metrics.verifications.inc();
+        }
+    })
+}
+
+/// Compares all keys, with retries. The pauses grow with the time that the source takes to answer, so that many relays
+/// leave it room for its other clients.
+async fn compare_patiently(relay: &Relay, is_routine: bool) -> Result<(), CopyError> {
+    let (start, revision) = (Instant::now(), relay.revision());
+    let mut next = Some(relay.source().first_key());
+    while let Some(from) = next.clone() {
+        let begun = Instant::now();
+        match compare_part(relay, from).await {
+            Ok(rest) => next = rest,
+            // The revision of the copy may have been compacted. The next attempt uses a later one.
+            Err(VerifyError::Source(error)) => {
+                debug!(%error, "can't compare the copy with the source: retrying");
+                sleep(RETRY_DELAY).await;
+            }
+            Err(VerifyError::Differs(what)) => return Err(differs(relay, &what, revision)),
+            Err(VerifyError::Store(error)) => return Err(Halt::from(error).into()),
+        }
+        if next.is_some() && (is_routine || start.elapsed() >= RUSH_TIME) {
+            sleep(begun.elapsed() * if is_routine { 9 } else { 1 }).await;
         }
     }
-    if keys != view.keys() {
-        return Err(VerifyError::Differs(format!("the number of keys ({} instead of {keys})", view.keys())));
+    info!(keys = relay.node().view().keys(), seconds = start.elapsed().as_secs_f64(), "the copy matches the source");
+    Ok(())
+}
+
+/// Reports a difference that was found by a comparison which began at `revision`.
+pub(crate) fn differs(relay: &Relay, what: &str, revision: Revision) -> CopyError {
+    warn!("the copy differs from the source in {what}");
+    if relay.revision() > revision {
+        warn!(%revision, "the changes after this revision were copied while the source already differed");
+    }
+    CopyError::Restored(revision)
+}
+
+/// Compares all keys without pauses or retries.
+pub(crate) async fn all_keys(relay: &Relay) -> Result<(), VerifyError> {
+    let mut next = Some(relay.source().first_key());
+    while let Some(from) = next {
+        next = compare_part(relay, from).await?;
     }
     Ok(())
 }
 
-fn compare(view: &View, theirs: &KeyValue, depth: Depth) -> Result<(), VerifyError> {
-    let revisions = |pair: &KeyValue| (pair.create_revision, pair.mod_revision, pair.version);
-    let is_same = view.pair_at(&theirs.key, view.revision())?.is_some_and(|ours| match depth {
-        Depth::Keys => revisions(&ours) == revisions(theirs),
-        Depth::Pairs => ours == *theirs,
-    });
+/// Compares some keys, beginning at `from`. Returns where the next part begins, if there is one.
+///
+/// Each part uses the newest revision of the copy, so a compaction can't overtake a long comparison. The request names
+/// the end of the part, since etcd visits all keys of a range even with a limit.
+async fn compare_part(relay: &Relay, from: Bytes) -> Result<Option<Bytes>, VerifyError> {
+    let view = relay.node().view();
+    let prefix = relay.source().prefix();
+    let (_, end) = if prefix.is_empty() { KeyRange::all() } else { KeyRange::prefix(prefix.clone()) }.to_wire();
+    let (key, range_end, limit) = (from.clone(), end.clone(), PART_KEYS as i64 + 1);
+    let request = RangeRequest { key, range_end, limit, keys_only: true, ..RangeRequest::default() };
+    let mut ours = read(relay, &view, move |view| Ok(view.range(&request)?.kvs)).await?;
+    let next = ours.get(PART_KEYS).map(|pair| pair.key.clone());
+    ours.truncate(PART_KEYS);
+    let part = KeyRange::from_wire(from, next.clone().unwrap_or(end));
+    let mut pages = relay.source().client().list(to_client_range(&part)).at(view.revision()).pages();
+    let mut ours = ours.into_iter();
+    while let Some(page) = pages.next().await {
+        let page: Vec<_> = page?.iter().map(to_wire).collect();
+        for theirs in &page {
+            match ours.next() {
+                Some(pair) if pair.key == theirs.key => {}
+                Some(pair) if pair.key < theirs.key => return Err(differs_in(&pair.key)),
+                _ => return Err(differs_in(&theirs.key)),
+            }
+        }
+        read(relay, &view, move |view| page.iter().try_for_each(|theirs| compare_pair(view, theirs))).await?;
+    }
+    ours.next().map_or(Ok(next), |extra| Err(differs_in(&extra.key)))
+}
+
+fn compare_pair(view: &View, theirs: &KeyValue) -> Result<(), VerifyError> {
+    let is_same = view.pair_at(&theirs.key, view.revision())?.as_ref() == Some(theirs);
     if is_same { Ok(()) } else { Err(differs_in(&theirs.key)) }
 }
 
-/// Returns the pair that both the copy and the source have for a key at a revision.
-async fn common_pair(
+/// Compares the newest changes, which are those that a restore loses first. This finds most restores at once, before
+/// a change of the restored source gets into the copy.
+pub(crate) fn recent_changes(relay: &Relay) -> BoxFuture<'_, Result<(), VerifyError>> {
+    let changed = |view: &View| {
+        let oldest = Revision::new(view.revision().get() + 1 - RECENT_CHANGES as i64).unwrap_or_default();
+        let floor = view.compacted().unwrap_or_default();
+        let mut changes = Vec::new();
+        for record in view.history(oldest.max(floor), view.revision())?.take(RECENT_CHANGES) {
+            let record = record?;
+            // A deleted key is also missing in a source that never had it.
+            let at = if record.is_delete() { record.id.revision.previous() } else { record.id.revision };
+            // A copy of the key doesn't keep the value in memory.
+            changes.extend((at >= floor).then(|| (Bytes::copy_from_slice(record.key()), at)));
+        }
+        Ok(changes)
+    };
+    Box::pin(async move {
+        let view = relay.node().view();
+        let compare = |(key, at): (Bytes, Revision)| {
+            let view = view.clone();
+            async move {
+                let theirs = match relay.source().client().get(key.clone()).at(at).await {
+                    Err(error) if error.kind() == ErrorKind::Compacted => return Ok(()),
+                    theirs => theirs?.as_ref().map(to_wire),
+                };
+                if view.pair_at(&key, at)? == theirs { Ok(()) } else { Err(differs_in(&key)) }
+            }
+            .boxed()
+        };
+        let comparisons: Vec<_> = read(relay, &view, changed).await?.into_iter().map(compare).collect();
+        stream::iter(comparisons).buffered(CONCURRENT_READS).try_collect().await
+    })
+}
+
+/// Watches the source on a member that doesn't copy, only to notice interruptions.
+pub(crate) async fn watch_as_follower(relay: &Relay) -> Infallible {
+    let (source, verification) = (relay.source(), &relay.verification);
+    let has_copy_of_others = |view: View| view.compacted().is_some() && view.members().iter().count() > 1;
+    loop {
+        let key = stentor_client::KeyRange::key(source.first_key());
+        if has_copy_of_others(relay.node().view())
+            && let Ok(mut watch) = source.client().watch(key).own_stream().notices().ready_timeout(None).await
+        {
+            verification.resumed();
+            while let Some(Ok(item)) = watch.next().await {
+                match item {
+                    WatchItem::Interrupted(_) => verification.interrupted(),
+                    WatchItem::Resumed { .. } => verification.resumed(),
+                    _ => {}
+                }
+            }
+            verification.interrupted();
+        }
+        sleep(RETRY_DELAY).await;
+    }
+}
+
+/// Reads the copy on a thread that may block.
+async fn read<T: Send + 'static>(
     relay: &Relay,
     view: &View,
-    key: &Bytes,
-    revision: Revision,
-) -> Result<Option<KeyValue>, VerifyError> {
-    let ours = view.pair_at(key, revision)?;
-    let theirs = relay.source().client().get(key.clone()).at(revision).await?;
-    if theirs.as_ref().map(to_wire) == ours { Ok(ours) } else { Err(differs_in(key)) }
+    read: impl FnOnce(&View) -> Result<T, VerifyError> + Send + 'static,
+) -> Result<T, VerifyError> {
+    let view = view.clone();
+    match relay.node().local.environment.workers.blocking(move || read(&view)).await {
+        Ok(result) => result,
+        // The runtime is shutting down.
+        Err(_) => std::future::pending().await,
+    }
 }
 
 fn differs_in(key: &[u8]) -> VerifyError {
     VerifyError::Differs(format!("the key {}", key.escape_ascii()))
-}
-
-/// Returns the existing key that was changed last, or `None` if the copy is empty.
-fn newest_key(view: &View) -> Result<Option<Bytes>, stentor_mvcc::Error> {
-    let (key, range_end) = KeyRange::all().to_wire();
-    let (sort_target, sort_order) = (SortTarget::Mod.into(), SortOrder::Descend.into());
-    let newest =
-        RangeRequest { key, range_end, sort_target, sort_order, limit: 1, keys_only: true, ..Default::default() };
-    Ok(view.range(&newest)?.kvs.pop().map(|pair| pair.key))
 }

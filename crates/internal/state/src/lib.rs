@@ -62,7 +62,7 @@ pub use identity::{identity, set_identity};
 pub use lease::{LEASE_BYTES, Lease, Leases};
 pub use lineage::lineage;
 pub use member::{Members, members};
-pub use promotion::is_promoted;
+pub use promotion::is_detached;
 pub use store::{Input, Store};
 pub use tables::Tables;
 pub use view::View;

@@ -148,7 +148,6 @@ pub(crate) fn begin_first(group: &mut Group<'_>, id: u64) {
 
 /// Begins the lineage `id` in a running cluster, whose members all apply this entry. Revisions continue above all that
 /// clients may have seen by `unix_ms`, and the earlier ones are compacted. Both numbers must come from the entry.
-#[allow(dead_code, reason = "for forced promotions")]
 pub(crate) fn begin_next(group: &mut Group<'_>, id: u64, unix_ms: u64) -> Result<(), Error> {
     let parent = group.extension.lineage.id;
     set(group, id.max(1), parent);

@@ -10,6 +10,9 @@
 //! | `Abort` | `Promoting` | `Aborting` |
 //! | `Resume` | `Aborting` | `Relaying` |
 //! | `Discard` | `Relaying` | `Outdated` |
+//!
+//! The fenced source still renews leases, so these are *inherited*: they don't expire until the step `Release` or
+//! `Detach`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,7 +26,7 @@ use stentor_proto::storagepb::promotion_step::Step;
 use stentor_proto::storagepb::{LeaseRecord, PromotionRecord, PromotionStep, Takeover};
 
 use crate::tables::Group;
-use crate::{Answer, Auth, lease, relayed};
+use crate::{Answer, Auth, lease, lineage, relayed};
 
 /// Key of the record. It is missing until the first step.
 pub(crate) const KEY: &[u8] = b"promotion";
@@ -33,22 +36,26 @@ pub(crate) fn load(engine: &dyn Engine) -> Result<PromotionRecord, Error> {
     PromotionRecord::decode(record).map_err(|_| Error::inconsistent("the record of the promotion"))
 }
 
-/// Returns whether the store in an engine has taken over from another cluster.
+/// Returns whether the store in an engine has taken over from another cluster, and no longer needs it for its leases.
 ///
 /// # Errors
 /// Fails if the storage engine fails, or if a record can't be read.
-pub fn is_promoted(engine: &dyn Engine) -> Result<bool, Error> {
-    Ok(load(engine)?.phase() == Phase::Promoted)
+pub fn is_detached(engine: &dyn Engine) -> Result<bool, Error> {
+    Ok(load(engine)?.phase() == Phase::Promoted && lease::load(engine)?.inherited().len() == 0)
 }
 
 /// Applies a step. The answer has the state afterwards.
 pub(crate) fn apply(group: &mut Group<'_>, step: &PromotionStep) -> Result<Answer, Error> {
-    if group.extension.is_relay
-        && let Some(step) = &step.step
-        && let Some(next) = advance(group, step)?
-    {
-        group.extension.promotion = next;
-        group.put_record(KEY, next.encode_to_vec());
+    match &step.step {
+        Some(Step::Release(leases)) => lease::release(group, &leases.ids),
+        Some(Step::Detach(_)) => lease::detach(group),
+        Some(step) if group.extension.is_relay => {
+            if let Some(next) = advance(group, step)? {
+                group.extension.promotion = next;
+                group.put_record(KEY, next.encode_to_vec());
+            }
+        }
+        _ => {}
     }
     Ok(Answer::Promotion(group.extension.promotion))
 }
@@ -78,9 +85,13 @@ fn advance(group: &mut Group<'_>, step: &Step) -> Result<Option<PromotionRecord>
 fn complete(group: &mut Group<'_>, takeover: &Takeover) -> Result<Option<PromotionRecord>, Error> {
     let (Some(floor), Some(auth)) = (group.compacted(), Auth::imported(takeover)) else { return Ok(None) };
     let last = group.revision();
-    // The oldest revision may come from a list, which lacks deletions. Watchers must not start there.
-    if floor > Revision::FIRST {
-        // If it is the newest one as well, this adds an empty revision.
+    let is_forced = takeover.fence_id == 0;
+    if is_forced {
+        // Clients may have seen revisions of the source that were not copied.
+        lineage::begin_next(group, takeover.lineage_id, takeover.unix_ms)?;
+    } else if floor > Revision::FIRST {
+        // The oldest revision may come from a list, which lacks deletions. Watchers must not start there. If it is the
+        // newest one as well, this adds an empty revision.
         group.copy_changes(&[], floor.next())?;
         group.compact(floor.next().get())?;
     }
@@ -89,14 +100,15 @@ fn complete(group: &mut Group<'_>, takeover: &Takeover) -> Result<Option<Promoti
     }
     group.extension.auth = Arc::new(auth);
     for record in &takeover.leases {
-        lease::import(group, record);
+        lease::import(group, record, !is_forced);
     }
     // From now on, the lease of each key must exist.
     let attached = group.attachments().iter().map(|(_, id)| id);
     let unknown: BTreeSet<_> =
         attached.filter(|id| group.extension.leases.get(*id).is_none()).map(LeaseId::get).collect();
     for id in unknown {
-        lease::import(group, &LeaseRecord { id, ttl_seconds: takeover.unknown_ttl_seconds, remaining_seconds: 0 });
+        let record = LeaseRecord { id, ttl_seconds: takeover.unknown_ttl_seconds, ..LeaseRecord::default() };
+        lease::import(group, &record, false);
     }
     group.extension.is_relay = false;
     group.delete_record(relayed::KEY);
@@ -105,5 +117,6 @@ fn complete(group: &mut Group<'_>, takeover: &Takeover) -> Result<Option<Promoti
         fence_id: takeover.fence_id,
         revision: last.get(),
         source_term: takeover.source_term,
+        lineage_revision: if is_forced { group.revision().get() } else { 0 },
     }))
 }

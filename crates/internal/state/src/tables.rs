@@ -39,7 +39,8 @@ impl Tables {
         let members = with_members.then(|| self.members.records());
         let members = members.into_iter().flatten();
         let relay = self.is_relay.then(|| (relayed::KEY.to_vec(), Vec::new()));
-        let tables = self.leases.records().chain(self.alarms.records()).chain(members).chain(self.auth.records());
+        let tables =
+            self.leases.records(with_members).chain(self.alarms.records()).chain(members).chain(self.auth.records());
         let clock = (!self.clock.jumps.is_empty()).then(|| (clock::KEY.to_vec(), self.clock.encode_to_vec()));
         // Like the members, a promotion belongs to one cluster.
         let promotion = (with_members && self.promotion != PromotionRecord::default())

@@ -319,11 +319,14 @@ pub struct ReachesSourceRequest {
     #[prost(message, optional, tag = "1")]
     pub sender: ::core::option::Option<Sender>,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReachesSourceResponse {
     /// true if the source has answered the last periodic call
     #[prost(bool, tag = "1")]
     pub reaches: bool,
+    /// leases whose current TTL was granted or renewed through this member
+    #[prost(sfixed64, repeated, tag = "16")]
+    pub forwarded_leases: ::prost::alloc::vec::Vec<i64>,
 }
 /// Generated client implementations.
 #[cfg(feature = "client")]
@@ -590,7 +593,7 @@ pub mod peer_client {
                 .insert(GrpcMethod::new("stentor.peer.v1.Peer", "HashKv"));
             self.inner.unary(req, path, codec).await
         }
-        /// Returns whether the member reaches its source. A forced promotion checks this.
+        /// Returns whether the member reaches its source, and which leases it renews there. A promotion checks this.
         pub async fn reaches_source(
             &mut self,
             request: impl tonic::IntoRequest<super::ReachesSourceRequest>,
@@ -733,7 +736,7 @@ pub mod peer_server {
             &self,
             request: tonic::Request<super::HashKvRequest>,
         ) -> std::result::Result<tonic::Response<super::HashKvResponse>, tonic::Status>;
-        /// Returns whether the member reaches its source. A forced promotion checks this.
+        /// Returns whether the member reaches its source, and which leases it renews there. A promotion checks this.
         async fn reaches_source(
             &self,
             request: tonic::Request<super::ReachesSourceRequest>,

@@ -31,6 +31,9 @@ pub struct StatusResponse {
     /// size of the events sent to watchers since the process started
     #[prost(uint64, tag = "9")]
     pub sent_bytes: u64,
+    /// number of leases that don't expire, because the source may still renew them after a promotion
+    #[prost(uint64, tag = "10")]
+    pub inherited_leases: u64,
 }
 /// Nested message and enum types in `StatusResponse`.
 pub mod status_response {
@@ -56,6 +59,10 @@ pub mod status_response {
         /// a promotion has failed, and the source may still refuse writes
         Aborting = 4,
         Promoted = 5,
+        /// the source has a CORRUPT alarm: another relay has taken over from it, or it is damaged
+        Fenced = 6,
+        /// the copy is being compared with the source, which answers linearizable reads meanwhile
+        Verifying = 7,
     }
     impl State {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -70,6 +77,8 @@ pub mod status_response {
                 Self::Promoting => "PROMOTING",
                 Self::Aborting => "ABORTING",
                 Self::Promoted => "PROMOTED",
+                Self::Fenced => "FENCED",
+                Self::Verifying => "VERIFYING",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -81,6 +90,8 @@ pub mod status_response {
                 "PROMOTING" => Some(Self::Promoting),
                 "ABORTING" => Some(Self::Aborting),
                 "PROMOTED" => Some(Self::Promoted),
+                "FENCED" => Some(Self::Fenced),
+                "VERIFYING" => Some(Self::Verifying),
                 _ => None,
             }
         }
@@ -130,6 +141,28 @@ pub struct PromoteResponse {
     /// consequences that the operator should know
     #[prost(string, repeated, tag = "11")]
     pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// descriptions of the clients that use the source without this relay; `warnings` says which can't be seen
+    #[prost(string, repeated, tag = "12")]
+    pub source_clients: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// revision at which a forced promotion has continued; all earlier ones are compacted
+    #[prost(int64, tag = "13")]
+    pub lineage_revision: i64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DetachRequest {
+    /// detach even if the source still answers
+    #[prost(bool, tag = "1")]
+    pub force: bool,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DetachResponse {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<
+        super::super::super::etcdserverpb::ResponseHeader,
+    >,
+    /// number of leases that were inherited; each of them starts again with its full TTL
+    #[prost(uint64, tag = "2")]
+    pub leases: u64,
 }
 /// Generated client implementations.
 #[cfg(feature = "client")]
@@ -270,6 +303,29 @@ pub mod relay_client {
                 .insert(GrpcMethod::new("stentor.relay.v1.Relay", "RelayPromote"));
             self.inner.unary(req, path, codec).await
         }
+        /// Declares that the source of a promoted cluster has stopped for good, so that the leases inherited from it can
+        /// expire. Repeating the call has no effect.
+        pub async fn relay_detach(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DetachRequest>,
+        ) -> std::result::Result<tonic::Response<super::DetachResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/stentor.relay.v1.Relay/RelayDetach",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("stentor.relay.v1.Relay", "RelayDetach"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -296,6 +352,12 @@ pub mod relay_server {
             &self,
             request: tonic::Request<super::PromoteRequest>,
         ) -> std::result::Result<tonic::Response<super::PromoteResponse>, tonic::Status>;
+        /// Declares that the source of a promoted cluster has stopped for good, so that the leases inherited from it can
+        /// expire. Repeating the call has no effect.
+        async fn relay_detach(
+            &self,
+            request: tonic::Request<super::DetachRequest>,
+        ) -> std::result::Result<tonic::Response<super::DetachResponse>, tonic::Status>;
     }
     #[derive(Debug)]
     pub struct RelayServer<T> {
@@ -444,6 +506,49 @@ pub mod relay_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RelayPromoteSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/stentor.relay.v1.Relay/RelayDetach" => {
+                    #[allow(non_camel_case_types)]
+                    struct RelayDetachSvc<T: Relay>(pub Arc<T>);
+                    impl<T: Relay> tonic::server::UnaryService<super::DetachRequest>
+                    for RelayDetachSvc<T> {
+                        type Response = super::DetachResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::DetachRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Relay>::relay_detach(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RelayDetachSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

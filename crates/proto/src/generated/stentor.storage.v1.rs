@@ -138,7 +138,7 @@ pub struct Relayed {
 /// its fence id: the member id in the alarm that makes the source refuse writes.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PromotionStep {
-    #[prost(oneof = "promotion_step::Step", tags = "1, 2, 3, 4, 5")]
+    #[prost(oneof = "promotion_step::Step", tags = "1, 2, 3, 4, 5, 16, 17")]
     pub step: ::core::option::Option<promotion_step::Step>,
 }
 /// Nested message and enum types in `PromotionStep`.
@@ -159,7 +159,18 @@ pub mod promotion_step {
         /// the copy can't be continued; the value is ignored
         #[prost(bool, tag = "5")]
         Discard(bool),
+        /// these inherited leases have expired at the source
+        #[prost(message, tag = "16")]
+        Release(super::LeaseIds),
+        /// the source has stopped for good, so it renews no lease; the value is ignored
+        #[prost(bool, tag = "17")]
+        Detach(bool),
     }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LeaseIds {
+    #[prost(int64, repeated, tag = "1")]
+    pub ids: ::prost::alloc::vec::Vec<i64>,
 }
 /// State of the source that a relay needs in addition to the keys.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -184,6 +195,11 @@ pub struct Takeover {
     pub users: ::prost::alloc::vec::Vec<UserRecord>,
     #[prost(message, repeated, tag = "8")]
     pub roles: ::prost::alloc::vec::Vec<super::super::super::authpb::Role>,
+    /// if the promotion is forced: random id of the new lineage, and the proposer's clock in milliseconds since 1970
+    #[prost(fixed64, tag = "16")]
+    pub lineage_id: u64,
+    #[prost(uint64, tag = "17")]
+    pub unix_ms: u64,
 }
 /// State of the promotion of a relay.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -198,6 +214,9 @@ pub struct PromotionRecord {
     pub revision: i64,
     #[prost(uint64, tag = "4")]
     pub source_term: u64,
+    /// first revision of the lineage that a forced promotion has begun; 0 otherwise
+    #[prost(int64, tag = "16")]
+    pub lineage_revision: i64,
 }
 /// Nested message and enum types in `PromotionRecord`.
 pub mod promotion_record {
@@ -402,6 +421,9 @@ pub struct LeaseRecord {
     /// remaining time at the last checkpoint; 0 if there was none since the lease was granted or renewed
     #[prost(int64, tag = "3")]
     pub remaining_seconds: i64,
+    /// the source of a promoted relay may still renew the lease, so it doesn't expire here
+    #[prost(bool, tag = "16")]
+    pub inherited: bool,
 }
 /// Identity of a store, written when it is created.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -14,6 +14,7 @@ use stentor_proto::etcdserverpb::{
     LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus, LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
 };
+use stentor_state::AlarmKind;
 use stentor_state::auth::Request as Access;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
@@ -91,11 +92,14 @@ impl Lease for LeaseService {
         let header = Some(self.local.header(view.revision()));
         let lease = LeaseId::new(id).and_then(|id| Some((id, view.leases().get(id)?)));
         let remaining = self.leases.time_left(id).await?;
+        // An expired lease stays while a CORRUPT alarm blocks its revocation. As in etcd, its TTL is then negative, which
+        // tells a relay that has taken over that nobody can renew it.
+        let is_blocked = view.all_alarms().any(|alarm| alarm.kind == AlarmKind::Corrupt);
         let response = match (lease, remaining) {
             (Some((lease_id, lease)), Some(remaining)) => LeaseTimeToLiveResponse {
                 header,
                 id,
-                ttl: remaining.as_secs() as i64,
+                ttl: if is_blocked && remaining.is_zero() { -1 } else { remaining.as_secs() as i64 },
                 granted_ttl: lease.ttl_seconds,
                 keys: if keys { view.attachments().keys_of(lease_id).cloned().collect() } else { Vec::new() },
             },

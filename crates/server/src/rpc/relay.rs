@@ -1,13 +1,16 @@
-//! Relay service: reports the state of a relay, and promotes it.
+//! Relay service: reports the state of a relay, promotes it, and detaches it from its former source.
 
 use std::sync::{Arc, OnceLock};
 
 use stentor_node::{Local, Promotion, Reads};
 use stentor_proto::relaypb::relay_server;
 use stentor_proto::relaypb::status_response::State;
-use stentor_proto::relaypb::{PromoteRequest, PromoteResponse, StatusRequest, StatusResponse};
+use stentor_proto::relaypb::{
+    DetachRequest, DetachResponse, PromoteRequest, PromoteResponse, StatusRequest, StatusResponse,
+};
 use stentor_proto::storagepb::PromotionRecord;
 use stentor_proto::storagepb::promotion_record::Phase;
+use stentor_proto::storagepb::promotion_step::Step;
 use stentor_relay::{Promoter, Relay};
 use stentor_watch::Hub;
 use tonic::{Request, Response, Status};
@@ -28,6 +31,12 @@ pub(crate) struct RelayService {
     pub(crate) relay: Arc<Relaying>,
 }
 
+impl RelayService {
+    fn inherited_leases(&self) -> u64 {
+        self.local.view().leases().inherited().len() as u64
+    }
+}
+
 #[tonic::async_trait]
 impl relay_server::Relay for RelayService {
     async fn relay_status(&self, _: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
@@ -35,6 +44,7 @@ impl relay_server::Relay for RelayService {
         let own = StatusResponse {
             header: Some(self.local.header(revision)),
             watchers: self.hub.gauges().watchers(),
+            inherited_leases: self.inherited_leases(),
             sent_bytes: self.hub.sent().bytes,
             ..StatusResponse::default()
         };
@@ -44,15 +54,8 @@ impl relay_server::Relay for RelayService {
         }
         let relay = self.relay.relay.get().ok_or_else(not_a_relay)?;
         let (status, lag) = (*relay.status().borrow(), relay.lag());
-        let state = match promotion.phase() {
-            Phase::Promoting => State::Promoting,
-            Phase::Aborting => State::Aborting,
-            _ if !status.is_connected => State::Disconnected,
-            _ if !status.is_ready => State::Starting,
-            _ => State::Relaying,
-        };
         Ok(Response::new(StatusResponse {
-            state: state.into(),
+            state: relay.state().into(),
             source: relay.source().client().endpoints().iter().map(ToString::to_string).collect(),
             source_revision: status.source_revision.max(revision).get(),
             lag_revisions: lag.revisions,
@@ -73,6 +76,27 @@ impl relay_server::Relay for RelayService {
             promoter.promote(request, metadata.into_headers()).await?
         };
         Ok(Response::new(PromoteResponse { header: Some(self.local.current_header()), ..response }))
+    }
+
+    async fn relay_detach(&self, request: Request<DetachRequest>) -> Result<Response<DetachResponse>, Status> {
+        self.reads.catch_up().await?;
+        if !self.promotion.is_promoted() {
+            return Err(Status::failed_precondition("this member is not a promoted relay"));
+        }
+        let leases = self.inherited_leases();
+        if leases > 0 {
+            if !request.into_inner().force
+                && let Some(relay) = self.relay.relay.get()
+                && relay.former_source_answers().await
+            {
+                return Err(Status::failed_precondition(
+                    "the source still answers, and its clients may hold locks: stop all of its members first. Use \
+                     --force only if no client can reach it",
+                ));
+            }
+            self.promotion.advance(Step::Detach(true)).await?;
+        }
+        Ok(Response::new(DetachResponse { header: Some(self.local.current_header()), leases }))
     }
 }
 

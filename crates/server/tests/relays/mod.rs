@@ -3,6 +3,7 @@
 //! The tests decide when the relay copies changes, and when it can reach the source.
 
 mod calls;
+mod levels;
 mod permissions;
 mod prefix;
 mod reads;

@@ -370,6 +370,9 @@ impl Core {
             if permitted_up_to.replace(tip) != Some(tip) && self.enforce_permissions(shared) {
                 continue;
             }
+            if self.cancel_void(shared) == Work::Done {
+                continue;
+            }
             match self.enforce_source_permissions(shared, tip) {
                 Poll::Pending => return Ok(Next::Idle),
                 Poll::Ready(Work::Done) => continue,

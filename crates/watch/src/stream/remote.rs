@@ -33,6 +33,8 @@ pub(super) struct Remote {
     /// Version of the permissions that were checked last, or are being checked.
     permissions: u64,
     check: Option<PermissionCheck>,
+    /// Last result of [`Source::void_below`].
+    void_below: Option<Revision>,
 }
 
 /// A watcher with its feed of events.
@@ -79,7 +81,7 @@ impl Remote {
     pub(super) fn new(source: Arc<dyn Source>, stream: Weak<Shared>) -> Remote {
         let woken = Arc::new(Woken { ids: Mutex::default(), stream });
         let permissions = source.permissions_version();
-        Remote { source, watchers: BTreeMap::new(), woken, last: 0, permissions, check: None }
+        Remote { source, watchers: BTreeMap::new(), woken, last: 0, permissions, check: None, void_below: None }
     }
 
     pub(super) fn is_copied(&self, range: &KeyRange) -> bool {
@@ -141,6 +143,12 @@ impl Remote {
             }
         }
         reached
+    }
+
+    /// Returns the result of [`Source::void_below`] if it has changed.
+    pub(super) fn newly_void_below(&mut self) -> Option<Revision> {
+        let now = self.source.void_below();
+        now.filter(|_| std::mem::replace(&mut self.void_below, now) != now)
     }
 
     /// Returns whether the stream waits for the source's permissions.

@@ -11,6 +11,7 @@ use crate::endpoint::Endpoint;
 use crate::error::{Error, ErrorKind};
 use crate::keyspace::{Revision, revision};
 use crate::transport::{Backoff, Pauses, Random, spans};
+use crate::watch::buffer::Buffer;
 use crate::watch::item::Interruption;
 use crate::watch::resume::create::{Creates, Refusal, refusal};
 use crate::watch::resume::progress::{Due, Progress, ProgressOptions};
@@ -162,6 +163,11 @@ impl WatcherGroup {
         self.watchers.is_empty()
     }
 
+    /// Returns the buffer for which the stream must wait, if its only watcher applies backpressure.
+    pub(crate) fn backpressure(&self) -> Option<&Buffer> {
+        self.watchers.values().next()?.backpressure()
+    }
+
     /// Returns the next action, or `None` if the group is waiting.
     pub(crate) fn next_action(&mut self) -> Option<Action> {
         self.actions.pop_front()
@@ -182,6 +188,8 @@ impl WatcherGroup {
             self.read_again_at = None;
             self.advance(now);
         }
+        // A stream that isn't read can't be expected to answer.
+        let is_read = !self.backpressure().is_some_and(Buffer::is_full);
         match &mut self.stream {
             StreamState::Waiting { until } if *until <= now => {
                 self.stream = StreamState::Opening;
@@ -190,7 +198,7 @@ impl WatcherGroup {
             StreamState::Open(open) if open.creates.overdue(self.options.progress.patience, now) => {
                 self.abandon_stream("the server answers no create on this stream", now);
             }
-            StreamState::Open(open) => match open.progress.tick(now, !open.ids.is_empty()) {
+            StreamState::Open(open) => match open.progress.tick(now, is_read && !open.ids.is_empty()) {
                 Due::Nothing => {}
                 Due::Request => self.send_progress_request(),
                 Due::GiveUp => self.abandon_stream("the server answers no progress request on this stream", now),

@@ -32,6 +32,8 @@ pub(crate) struct Spec {
     pub(crate) skip_deletes: bool,
     pub(crate) fragment: bool,
     pub(crate) own_stream: bool,
+    /// True if the stream isn't read while the buffer is full. Requires `own_stream`.
+    pub(crate) backpressure: bool,
     /// True if the program also wants the server's messages.
     pub(crate) responses: bool,
 }
@@ -49,6 +51,7 @@ impl Spec {
             skip_deletes: false,
             fragment: true,
             own_stream: false,
+            backpressure: false,
             responses: false,
         }
     }
@@ -199,6 +202,11 @@ impl Watcher {
         }
     }
 
+    /// Returns the buffer if the stream must wait for room in it.
+    pub(crate) fn backpressure(&self) -> Option<&Buffer> {
+        self.spec.backpressure.then_some(&self.buffer)
+    }
+
     /// Returns a key that every user with permission to watch the range can read.
     pub(crate) fn readable_key(&self) -> Bytes {
         self.spec.range.covering().start().clone()
@@ -301,7 +309,7 @@ impl Watcher {
         if !more_follows {
             complete.add(std::mem::take(&mut self.partial));
         }
-        if !self.buffer.has_room(complete.bytes + self.partial.bytes) {
+        if !self.spec.backpressure && !self.buffer.has_room(complete.bytes + self.partial.bytes) {
             self.partial = PartialRevision::default();
             return Delivery::Overflow;
         }

@@ -24,6 +24,9 @@ pub trait SourceStatus: Send + Sync {
 
     /// Returns whether the source answers this member.
     fn is_reachable(&self) -> bool;
+
+    /// Returns the leases whose current TTL was granted or renewed through this member.
+    fn forwarded_leases(&self) -> Vec<i64>;
 }
 
 /// The store of a member and its parameters, which all other handles share. Nothing here waits.

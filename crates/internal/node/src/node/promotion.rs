@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use futures::future::{BoxFuture, join_all};
+use stentor_proto::peerpb::ReachesSourceResponse;
 use stentor_proto::storagepb::promotion_record::Phase;
 use stentor_proto::storagepb::promotion_step::Step;
 use stentor_proto::storagepb::{PromotionRecord, PromotionStep, log_entry::Op};
@@ -72,17 +73,17 @@ impl Promotion {
         self.wait_for(|state| state.phase() == Phase::Promoted).await;
     }
 
-    /// Returns the name of another member that reaches the source. Members that don't answer within an
-    /// election timeout are left out. Cancel safe.
-    pub fn other_member_with_source(&self) -> BoxFuture<'_, Option<String>> {
+    /// Asks the other members about their use of the source, and returns their names and answers. Members that don't
+    /// answer within an election timeout are left out. Cancel safe.
+    pub fn ask_other_members(&self) -> BoxFuture<'_, Vec<(String, ReachesSourceResponse)>> {
         Box::pin(async move {
             let view = self.local.view();
             let others = view.members().iter().filter(|member| member.id != self.local.identity.member_id);
             let answers = others.map(|member| async move {
                 let answer = timeout(self.local.settings.election_timeout, self.peers.reaches_source(member.id)).await;
-                matches!(answer, Ok(Ok(true))).then(|| member.name.clone())
+                Some((member.name.clone(), answer.ok()?.ok()?))
             });
-            join_all(answers).await.into_iter().flatten().next()
+            join_all(answers).await.into_iter().flatten().collect()
         })
     }
 }

@@ -6,7 +6,7 @@ use stentor_proto::Revision;
 use stentor_proto::peerpb::peer_client::PeerClient;
 use stentor_proto::peerpb::{
     HashKvRequest, LeaseTimeLeftRequest, MembersRequest, MembersResponse, ProgressRequest, ReachesSourceRequest,
-    RenewLeaseRequest,
+    ReachesSourceResponse, RenewLeaseRequest,
 };
 use stentor_raft::Follower;
 use tonic::Status;
@@ -83,9 +83,9 @@ impl Peers {
     }
 
     /// Asks another member whether it reaches the source.
-    pub(crate) async fn reaches_source(&self, of: u64) -> Result<bool, Status> {
+    pub(crate) async fn reaches_source(&self, of: u64) -> Result<ReachesSourceResponse, Status> {
         let request = ReachesSourceRequest { sender: Some(self.shared.sender(of)) };
-        Ok(self.client(of)?.reaches_source(request).await?.into_inner().reaches)
+        Ok(self.client(of)?.reaches_source(request).await?.into_inner())
     }
 
     pub(super) fn client(&self, id: u64) -> Result<PeerClient<Channel>, Status> {

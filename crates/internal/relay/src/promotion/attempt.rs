@@ -8,19 +8,19 @@ use stentor_client::{ErrorKind, raw};
 use stentor_node::ProposeError;
 use stentor_proto::EtcdError;
 use stentor_proto::relaypb::{PromoteRequest, PromoteResponse};
-use stentor_proto::storagepb::Takeover;
 use stentor_proto::storagepb::promotion_record::Phase;
 use stentor_proto::storagepb::promotion_step::Step;
+use stentor_proto::storagepb::{PromotionRecord, Takeover};
 use stentor_state::snapshot::TableRows;
 use tokio::time::{Instant, timeout};
 use tracing::{info, warn};
 
 use super::accounts::{self, Version};
 use super::error::PromoteError;
-use super::{PromotionSettings, checks, fence, leases};
+use super::{PromotionSettings, checks, clients, fence, leases};
 use crate::relay::Relay;
 use crate::requests::Requests;
-use crate::verify::{self, Depth};
+use crate::verify;
 
 /// File in the data directory with a backup of the source, for a forced promotion.
 const BACKUP: &str = "source-backup.db";
@@ -35,6 +35,8 @@ pub(super) struct Plan<'a> {
     source: Option<(raw::Client, Version)>,
     takeover: Takeover,
     warnings: Vec<String>,
+    /// Descriptions of the clients that are still at the source.
+    clients: Vec<String>,
 }
 
 impl<'a> Plan<'a> {
@@ -62,20 +64,23 @@ impl<'a> Plan<'a> {
         }
         let source = settings.connect(relay).await?;
         let version = accounts::version(&source).await?;
-        let mut warnings = checks::source(relay, &source).await?;
+        let (members, mut warnings) = checks::source(relay, &source).await?;
         checks::catch_up(relay, &source).await?;
-        verify::all_keys(relay, &relay.node().view(), Depth::Pairs).await?;
+        verify::all_keys(relay).await?;
         let TableRows { auth, users, roles, .. } = match version {
             Version::Empty => TableRows::default(),
             // Another member may not have reached this version yet.
             _ => accounts::download(relay.source(), source.endpoint().as_str(), directory.to_owned()).await?,
         };
+        let (watching, unseen) = clients::with_watches(relay, settings, members).await;
+        warnings.push(unseen);
         // The token may have expired meanwhile.
         let source = settings.connect(relay).await?;
         if auth.is_some_and(|auth| auth.enabled) {
             warnings.extend(checks::permissions_while_fenced(&source).await?);
         }
-        let leases = leases::read(&source, &leases::Leases::new()).await?.into_values().collect();
+        let leases: Vec<_> = leases::read(&source, &leases::Leases::new()).await?.into_values().collect();
+        let clients = [clients::with_leases(relay, &leases).await, watching].concat();
         let revision = checks::catch_up(relay, &source).await?.revision;
         let takeover = Takeover {
             revision,
@@ -86,7 +91,7 @@ impl<'a> Plan<'a> {
             unknown_ttl_seconds: MAX_TTL_SECONDS,
             ..Takeover::default()
         };
-        Ok(Plan { relay, source: Some((source, version)), takeover, warnings })
+        Ok(Plan { relay, source: Some((source, version)), takeover, warnings, clients })
     }
 
     /// Plans a promotion without the source. It can't identify the caller then, so the backup in the data directory
@@ -96,7 +101,8 @@ impl<'a> Plan<'a> {
             return Err(PromoteError::LeaseTtl);
         }
         let (relay, path) = (requests.relay(), directory.join(BACKUP));
-        if let Some(member) = relay.promotion().other_member_with_source().await {
+        let others = relay.promotion().ask_other_members().await;
+        if let Some((member, _)) = others.into_iter().find(|(_, answer)| answer.reaches) {
             return Err(PromoteError::SourceAnswers(member));
         }
         let TableRows { mut leases, auth, users, roles } = match accounts::read_backup(path.clone()).await? {
@@ -117,11 +123,16 @@ impl<'a> Plan<'a> {
         let mut warnings = vec![
             "the source is not fenced: make sure that it never serves clients again".to_owned(),
             format!("changes that were not copied are lost: {lost}"),
+            "revisions jump ahead and all history is compacted, so every watcher must read its keys again".to_owned(),
             format!("leases without keys are lost, and {} leases get a TTL of {ttl_seconds} s", unknown.len()),
         ];
+        if relay.status().borrow().is_fenced {
+            warnings.push("the source had a CORRUPT alarm: another relay may have taken over already".to_owned());
+        }
         if !auth.is_some_and(|auth| auth.enabled) {
             warnings.push("authentication is disabled afterwards".to_owned());
         }
+        let environment = &relay.node().local.environment;
         let takeover = Takeover {
             fence_id: 0,
             revision: view.revision().get(),
@@ -131,12 +142,19 @@ impl<'a> Plan<'a> {
             auth,
             users,
             roles,
+            lineage_id: (environment.random)(),
+            unix_ms: (environment.wall_unix_ms)(),
         };
-        Ok(Plan { relay, source: None, takeover, warnings })
+        Ok(Plan { relay, source: None, takeover, warnings, clients: Vec::new() })
     }
 
     /// Describes the promotion.
-    pub(super) fn report(self) -> PromoteResponse {
+    pub(super) fn report(mut self) -> PromoteResponse {
+        if self.source.is_some() && !self.takeover.leases.is_empty() {
+            let advice = "leases don't expire here until they have expired at the source: after you have stopped it, \
+                          run `stentorctl relay detach`";
+            self.warnings.push(advice.to_owned());
+        }
         PromoteResponse {
             forced: self.source.is_none(),
             revision: self.takeover.revision,
@@ -146,6 +164,7 @@ impl<'a> Plan<'a> {
             users: self.takeover.users.len() as u64,
             roles: self.takeover.roles.len() as u64,
             warnings: self.warnings,
+            source_clients: self.clients,
             ..PromoteResponse::default()
         }
     }
@@ -173,7 +192,8 @@ impl<'a> Plan<'a> {
             return Err(error);
         }
         let pause_ms = start.elapsed().as_millis() as u64;
-        Ok(PromoteResponse { pause_ms, revision: node.promotion.state().revision, ..self.report() })
+        let PromotionRecord { revision, lineage_revision, .. } = node.promotion.state();
+        Ok(PromoteResponse { pause_ms, revision, lineage_revision, ..self.report() })
     }
 
     /// Makes the source refuse writes, and reads its final state.

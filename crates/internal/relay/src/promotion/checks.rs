@@ -32,8 +32,8 @@ pub(super) fn local(relay: &Relay) -> Result<(), PromoteError> {
     }
 }
 
-/// Checks that the source can be fenced. Returns warnings for the operator.
-pub(super) async fn source(relay: &Relay, source: &Client) -> Result<Vec<String>, PromoteError> {
+/// Checks that the source can be fenced. Returns the number of its members, and warnings for the operator.
+pub(super) async fn source(relay: &Relay, source: &Client) -> Result<(usize, Vec<String>), PromoteError> {
     match source.relay().status().await {
         Ok(status) if status.state() != State::Promoted => return Err(PromoteError::SourceIsRelay),
         // etcd doesn't know the method, and other members of Stentor refuse it.
@@ -41,11 +41,12 @@ pub(super) async fn source(relay: &Relay, source: &Client) -> Result<Vec<String>
         Err(error) => return Err(error.into()),
     }
     fence::check(source, None).await?;
-    let theirs = source.cluster().member_list(false).await?.members.iter().filter(|member| !member.is_learner).count();
+    let members = source.cluster().member_list(false).await?.members;
+    let theirs = members.iter().filter(|member| !member.is_learner).count();
     let ours = relay.node().view().members().voters().count();
     let warning =
         (ours < theirs).then(|| format!("the source has {theirs} voting members, but this cluster has {ours}"));
-    Ok(Vec::from_iter(warning))
+    Ok((members.len(), Vec::from_iter(warning)))
 }
 
 /// Returns a warning if the source may stop checking permissions when an alarm is raised.

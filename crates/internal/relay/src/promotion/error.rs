@@ -37,7 +37,10 @@ pub(super) enum PromoteError {
     SourceAlarm(u64),
     #[error("--source-user needs the role root for a promotion: run `stentorctl user grant-role USER root`")]
     SourceUser,
-    #[error("the copy differs from the source in {0}: start a new relay with an empty --data-dir")]
+    #[error(
+        "the copy differs from the source in {0}: if the source has lost data, keep this relay's --data-dir, which may \
+         have all that is left of it. To take over the source's data, promote a new relay"
+    )]
     Differs(String),
     #[error("the source was changed during the promotion ({0}): try again")]
     Changed(&'static str),

@@ -43,5 +43,6 @@ async fn read_one(source: &Client, id: i64) -> Result<Option<LeaseRecord>> {
         ttl_seconds: lease.granted_ttl,
         // The source rounds down, and a lease must not end early.
         remaining_seconds: lease.ttl.saturating_add(1).clamp(1, lease.granted_ttl),
+        ..LeaseRecord::default()
     }))
 }

@@ -6,12 +6,16 @@
 //! | `checks` | conditions for a promotion |
 //! | `fence` | makes the source refuse writes, and undoes that after a failure |
 //! | `leases`, `accounts` | read the state that a relay doesn't copy |
+//! | `clients` | finds the clients that are still at the source |
+//! | `inherited` | keeps leases alive afterwards, for as long as the source renews them |
 
 mod accounts;
 mod attempt;
 mod checks;
+mod clients;
 mod error;
 mod fence;
+pub(crate) mod inherited;
 mod leases;
 
 use std::path::PathBuf;

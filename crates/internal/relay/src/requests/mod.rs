@@ -28,13 +28,17 @@ use axum::extract::State;
 use axum::middleware::{self, Next};
 use futures::future::BoxFuture;
 use http::{Request, Response};
+use http_body_util::BodyExt as _;
 use stentor_client::raw::Purpose;
 use stentor_grpc::{Handling, methods};
+use stentor_proto::EtcdError;
+use tokio::sync::Semaphore;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 use tonic::service::Routes;
 
 use self::permissions::Permissions;
+use crate::alarm;
 use crate::relay::Relay;
 
 /// The calls of a relay's clients.
@@ -42,6 +46,8 @@ use crate::relay::Relay;
 pub struct Requests {
     relay: Arc<Relay>,
     pub(crate) permissions: Arc<Permissions>,
+    /// Limits the watches of clients that apply backpressure at the source.
+    backpressure: Arc<Semaphore>,
     /// Task that notices changed permissions. It ends with the last clone.
     _monitor: Arc<AbortOnDropHandle<()>>,
 }
@@ -57,7 +63,8 @@ impl Requests {
                 () = promotion.promoted() => {}
             }
         }));
-        Requests { relay, permissions, _monitor: Arc::new(monitor) }
+        let backpressure = Arc::new(Semaphore::new(watch::MAX_WITH_BACKPRESSURE));
+        Requests { relay, permissions, backpressure, _monitor: Arc::new(monitor) }
     }
 
     /// Waits until all calls can be answered: the copy has caught up with the source, and it is known whether the source
@@ -98,9 +105,38 @@ impl Requests {
             Handling::Write | Handling::WaitingWrite => self.write(request).await,
             Handling::Compaction => self.compact(request).await,
             Handling::Forward | Handling::AccountChange => forward::call(source, request, Purpose::Call).await,
+            Handling::ForwardRead => match self.relay.ensure_unfenced(alarm::MAX_AGE).await {
+                Ok(()) => forward::call(source, request, Purpose::Call).await,
+                Err(error) => Status::from(error).into_http(),
+            },
+            Handling::Grant => self.grant(request).await,
+            Handling::Hash => self.hash(request).await.unwrap_or_else(Status::into_http),
             Handling::ForwardLarge => forward::call(source, request, Purpose::Bulk).await,
             Handling::ForwardRenewals | Handling::ForwardStream => self.stream(handling, request, next),
         }
+    }
+
+    async fn grant(&self, request: Request<Body>) -> Response<Body> {
+        let response = forward::call(self.relay.source(), request, Purpose::Call).await;
+        let layer = self.clone();
+        let noted = move |frame: http_body::Frame<_>| {
+            frame.data_ref().into_iter().for_each(|message| layer.note_lease(message));
+            frame
+        };
+        response.map(|body| Body::new(body.map_frame(noted)))
+    }
+
+    /// Returns the hash of the source, but only if the copy equals it. A hash of the copy would be comparable with no
+    /// other.
+    async fn hash(&self, request: Request<Body>) -> Result<Response<Body>, Status> {
+        self.permissions.administration(request.headers()).await?;
+        if !self.relay.verification.repeat().await {
+            return Err(match self.relay.is_copy_given_up() {
+                true => Status::data_loss("stentor: the copy of this relay differs from its source"),
+                false => EtcdError::NoLeader.into(),
+            });
+        }
+        Ok(forward::call(self.relay.source(), request, Purpose::Call).await)
     }
 }
 

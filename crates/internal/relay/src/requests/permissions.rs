@@ -43,6 +43,18 @@ const ATTEMPTS: usize = 3;
 /// Delay before the source is asked again after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
+/// Metadata key of a response from a relay that has not verified its copy. Relays below it have copied its keys, so they
+/// can't rely on theirs either.
+pub(super) const UNVERIFIED: &str = "stentor-unverified";
+
+/// The newest revision of the source.
+#[derive(Clone, Copy)]
+pub(super) struct Newest {
+    pub(super) revision: Revision,
+    /// False if the answer had [`UNVERIFIED`].
+    pub(super) is_verified: bool,
+}
+
 /// A range of keys as in requests: `key` and `range_end`.
 pub(super) type WireRange = (Bytes, Bytes);
 
@@ -61,7 +73,7 @@ pub(crate) struct Permissions {
 /// The last answer to a call without credentials, which all reads share that arrived before the call.
 struct Answer {
     asked_at: u64,
-    newest: Result<Revision, tonic::Status>,
+    newest: Result<Newest, tonic::Status>,
 }
 
 impl Permissions {
@@ -88,7 +100,7 @@ impl Permissions {
     ///
     /// # Errors
     /// Returns the refusal of the source, or `NoLeader` if it can't be reached.
-    pub(super) async fn confirm(&self, caller: &Credentials, ranges: &[WireRange]) -> Result<Revision, tonic::Status> {
+    pub(super) async fn confirm(&self, caller: &Credentials, ranges: &[WireRange]) -> Result<Newest, tonic::Status> {
         let is_required = self.is_required.lock().unwrap_or(true);
         if caller.is_anonymous() || !is_required {
             match self.newest_revision().await {
@@ -221,7 +233,7 @@ impl Permissions {
 
     /// Returns the newest revision of a source without authentication. Only one call is in progress at a time; the next
     /// one answers everybody who arrived in the meantime.
-    async fn newest_revision(&self) -> Result<Revision, tonic::Status> {
+    async fn newest_revision(&self) -> Result<Newest, tonic::Status> {
         let arrived_at = self.clock.fetch_add(1, Ordering::SeqCst);
         let mut latest = self.latest.lock().await;
         if let Some(answer) = latest.as_ref().filter(|answer| answer.asked_at > arrived_at) {
@@ -246,7 +258,7 @@ impl Permissions {
         caller: &Credentials,
         ranges: &[WireRange],
         consistency: Consistency,
-    ) -> Result<Revision, tonic::Status> {
+    ) -> Result<Newest, tonic::Status> {
         let range = |(key, range_end): &WireRange| RequestOp {
             request: Some(Request::RequestRange(RangeRequest {
                 key: key.clone(),
@@ -259,9 +271,10 @@ impl Permissions {
         let call = |channel| {
             let request = caller.request(question.clone());
             async {
-                let header = KvClient::new(channel).txn(request).await?.into_inner().header;
+                let response = KvClient::new(channel).txn(request).await?;
+                let header = response.get_ref().header;
                 self.contact.saw_term(header.unwrap_or_default().raft_term);
-                revision(header)
+                Ok(Newest { revision: revision(header)?, is_verified: !response.metadata().contains_key(UNVERIFIED) })
             }
         };
         self.call(call).await

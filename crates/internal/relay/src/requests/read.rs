@@ -1,7 +1,8 @@
 //! Answers ranges and read-only transactions from the local store.
 //!
 //! A linearizable read waits until the local store has reached a revision that the source confirmed after the read
-//! arrived. What the local store can't answer in time, or not at all, is forwarded.
+//! arrived. What the local store can't answer in time, or not at all, is forwarded. So is every linearizable read
+//! while the copy is not verified.
 
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use axum::body::Body;
 use axum::middleware::Next;
 use bytes::Bytes;
 use http::request::Parts;
-use http::{Request, Response};
+use http::{HeaderValue, Request, Response};
 use http_body_util::BodyExt as _;
 use stentor_client::raw::Purpose;
 use stentor_mvcc::txn;
@@ -21,8 +22,9 @@ use tokio::time::timeout;
 use tonic::Status;
 
 use super::credentials::Credentials;
-use super::permissions::{MAX_RANGES, WireRange};
+use super::permissions::{MAX_RANGES, UNVERIFIED, WireRange};
 use super::{Requests, forward, messages};
+use crate::alarm;
 
 /// Maximum time for the local store to reach the revision of a linearizable read, which is then forwarded.
 const CATCH_UP_TIME: Duration = Duration::from_secs(1);
@@ -76,7 +78,15 @@ impl Requests {
         let Some(read) = read else { return next.run(Request::from_parts(parts, Body::from(message))).await };
         let request = || Request::from_parts(parts.clone(), Body::from(message.clone()));
         let forward = || self.forward_read(request(), read.consistency, next.clone());
-        if !self.relay.status().borrow().is_ready || !self.is_in_copy(&read) {
+        let is_linearizable = read.consistency == Consistency::Linearizable;
+        if is_linearizable
+            && let Err(error) = self.relay.ensure_unfenced(alarm::MAX_AGE).await
+            && !self.relay.promotion().is_promoted()
+        {
+            return Status::from(error).into_http();
+        }
+        let is_usable = self.relay.status().borrow().is_ready && !self.relay.is_copy_given_up();
+        if !is_usable || !self.is_in_copy(&read) || is_linearizable && !self.relay.verification.is_verified() {
             return forward().await;
         }
         match self.prepare(&Credentials::of(&parts.headers), &read).await {
@@ -105,7 +115,11 @@ impl Requests {
         if node.promotion.is_promoted() {
             return self.as_promoted(request, next).await;
         }
-        forward::call(self.relay.source(), request, Purpose::Bulk).await
+        let mut response = forward::call(self.relay.source(), request, Purpose::Bulk).await;
+        if !self.relay.verification.is_verified() {
+            response.headers_mut().insert(UNVERIFIED, HeaderValue::from_static("true"));
+        }
+        response
     }
 
     /// Returns whether the copy has the keys and the history for a read, and one question covers its permissions.
@@ -133,16 +147,17 @@ impl Requests {
             ))
         };
         let (has_caught_up, is_kept) = tokio::try_join!(self.catch_up(caller, &read.ranges), is_kept)?;
-        Ok(has_caught_up && is_kept)
+        Ok(has_caught_up && is_kept && self.relay.verification.is_verified())
     }
 
     /// Checks the permissions for some ranges, and waits until the local store has every write that was acknowledged
-    /// before. Returns false if that takes too long.
+    /// before. Returns false if that takes too long, or if the source may have another history than the copy.
     pub(super) async fn catch_up(&self, caller: &Credentials, ranges: &[WireRange]) -> Result<bool, Status> {
         let copied = self.relay.revision();
         let newest = self.permissions.confirm(caller, ranges).await?;
         // A lower revision means that the source was restored, which the copy has not noticed yet.
-        Ok(newest >= copied && timeout(CATCH_UP_TIME, self.relay.reached(newest)).await.is_ok())
+        let is_continued = newest.is_verified && newest.revision >= copied;
+        Ok(is_continued && timeout(CATCH_UP_TIME, self.relay.reached(newest.revision)).await.is_ok())
     }
 }
 

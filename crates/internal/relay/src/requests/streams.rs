@@ -18,10 +18,11 @@ use http_body_util::{BodyStream, StreamBody};
 use parking_lot::Mutex;
 use stentor_client::raw::Purpose;
 use stentor_grpc::{Handling, framing};
+use stentor_proto::etcdserverpb::LeaseKeepAliveResponse;
 use stentor_proto::storagepb::promotion_record::Phase;
 use tonic::Status;
 
-use super::{Requests, forward};
+use super::{Requests, forward, messages};
 
 /// Maximum number of responses that share a check for a promotion.
 const BATCH: usize = 64;
@@ -86,6 +87,15 @@ impl Requests {
         response
     }
 
+    /// Notes the lease in the response to a renewal or a grant, which have the same fields. Ignores a partial message.
+    pub(super) fn note_lease(&self, response: &Bytes) {
+        if framing::first_length(response) == Some(response.len())
+            && let Some(LeaseKeepAliveResponse { id, ttl, .. }) = messages::decode(response)
+        {
+            self.relay.contact.saw_lease(id, ttl);
+        }
+    }
+
     /// Returns the responses of the source as whole messages. Ends without trailers at a promotion.
     fn until_promoted(
         &self,
@@ -116,10 +126,12 @@ impl Requests {
                         None => yield received,
                     }
                     while let Some(length) = framing::first_length(&partial) {
+                        let message = partial.split_to(length).freeze();
                         if is_renewals {
                             incoming.lock().open.pop_front();
+                            self.note_lease(&message);
                         }
-                        yield Ok(Frame::data(partial.split_to(length).freeze()));
+                        yield Ok(Frame::data(message));
                     }
                 }
             }

@@ -37,7 +37,11 @@ impl Requests {
         let is_over = |phase| !matches!(phase, Phase::Promoting | Phase::Aborting);
         loop {
             let before = match handling {
-                Handling::Forward | Handling::ForwardLarge => self.decided().await?,
+                Handling::Forward
+                | Handling::ForwardRead
+                | Handling::ForwardLarge
+                | Handling::Grant
+                | Handling::Hash => self.decided().await?,
                 // Older versions of etcd don't check the caller of these methods while they are fenced.
                 Handling::AccountChange => self.wait_for_phase(is_over).await?,
                 _ => node.promotion.state(),

@@ -14,6 +14,7 @@ use tokio::time::sleep;
 use super::{FLAGS, FORCE, LATENCY, Options, PROMOTE, Standby, is_fenced, refused_for};
 use crate::auth::{log_in, set_up};
 use crate::harness::{TestMember, get, put, refused, until};
+use crate::watch::client::{Watching, from, key};
 
 #[derive(Clone, Copy, Debug)]
 enum Fault {
@@ -155,6 +156,39 @@ async fn a_forced_promotion_recreates_the_leases_of_keys() {
     standby.cluster.restart(1).await;
     assert_eq!(standby.cluster.get(1, "k").await.unwrap().unwrap(), "v");
     until(|| standby.cluster.member(1).node.view().keys() == 0).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_watcher_skips_the_changes_that_a_forced_promotion_loses() {
+    let source = TestMember::start(&FLAGS).await;
+    let standby = Standby::start(&source, 3, Options::default()).await;
+    let copied = standby.cluster.put(1, "k", "copied").await.unwrap();
+    standby.set_linked(false);
+    source.put("k", "lost").await;
+    let seen = source.put("k", "lost too").await;
+    source.stop().await;
+    // One watcher has always used the relay, and the other one has come from the source.
+    let mut early = Watching::open(standby.cluster.channel(2)).await;
+    let ids = [early.watch(key("k")).await, early.watch(from(seen + 1, key("k"))).await];
+    for member in 1..=3 {
+        standby.until_state(member, State::Disconnected).await;
+    }
+    let lineage = |number| standby.cluster.member(number).node.view().lineage().id;
+    let before = lineage(1);
+    let promoted = standby.promote(1, FORCE).await.unwrap();
+    let continued = promoted.lineage_revision;
+    assert!(promoted.revision == copied && continued > 1_700_000_000_000_000, "{promoted:?}");
+    for id in ids {
+        assert_eq!(early.until_compacted(id).await, continued);
+    }
+    assert!(lineage(1) != before && lineage(2) == lineage(1));
+    let mut late = Watching::open(standby.cluster.channel(1)).await;
+    let id = late.watch(from(seen + 1, key("k"))).await;
+    assert_eq!(late.until_compacted(id).await, continued);
+
+    let id = early.watch(key("k")).await;
+    assert_eq!(standby.cluster.put(3, "k", "new").await.unwrap(), continued + 1);
+    early.until_revision(id, continued + 1).await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -2,6 +2,7 @@
 
 mod clients;
 mod failures;
+mod leases;
 mod refusals;
 mod relay;
 
@@ -16,7 +17,7 @@ use stentor_proto::relaypb::status_response::State;
 use stentor_proto::relaypb::{PromoteRequest, PromoteResponse, StatusRequest, StatusResponse};
 use stentor_proto::storagepb::promotion_record::Phase;
 use stentor_relay::requests::Requests;
-use stentor_relay::{Promoter, PromotionSettings, Relay, Source};
+use stentor_relay::{Promoter, PromotionSettings, Relay, Source, client_name};
 use stentor_server::member::Member;
 use stentor_server::metrics::Metrics;
 use tempfile::TempDir;
@@ -71,7 +72,9 @@ impl Standby {
         let path = (!options.is_in_memory).then(|| directory.path().to_owned());
         let relay = move |member: Member, metrics: &Metrics| {
             let client = if options.cut_off == Some(&member.node.local.settings.name) { &cut_off } else { &linked };
-            let source = Source::new(client("source:1").build().unwrap()).with_prefix(options.prefix);
+            let name = client_name(member.node.local.settings.advertise_client_urls[0].as_str());
+            let source = Source::new(client("source:1").name(name).build().unwrap());
+            let source = source.with_prefix(options.prefix).keep_diverged_copy(path.is_some());
             let requests = Requests::new(Relay::new(member.node.clone(), source, metrics.relay.clone()));
             tokio::spawn(member.serving().run_until_cancelled_owned(requests.relay().clone().run()));
             let settings = PromotionSettings { directory: path.clone(), client: Box::new(client.clone()) };

@@ -1,7 +1,7 @@
 //! `stentorctl relay promote` with real processes, and each version of etcd as the source.
 
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use stentor_client::{Client, KeyRange, WatchItem};
@@ -96,6 +96,47 @@ async fn a_relay_takes_over_from_etcd_with_users_and_leases() -> Result<()> {
     Ok(())
 }
 
+/// Runs a command until its output satisfies a condition.
+async fn until(tool: &Tool, command: &str, condition: impl Fn(&str) -> bool) -> Result<()> {
+    let (mut ticks, start) = (tokio::time::interval(Duration::from_millis(200)), Instant::now());
+    while !condition(&run(tool, command)?) {
+        ensure!(start.elapsed() < TIMEOUT, "{command}: {}", run(tool, command)?);
+        ticks.tick().await;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lease_lasts_for_as_long_as_the_fenced_etcd_renews_it() -> Result<()> {
+    let (server, ctl) = (programs::stentor(), programs::stentorctl());
+    for Release { etcd, .. } in Release::all_or_skip() {
+        let source = Server::start(&etcd, &[])?;
+        let mut relay = Server::start_relay(server, &source.endpoint(), &[])?;
+        let other = Server::start_relay(server, &source.endpoint(), &[])?;
+        let [new, other] = [&relay, &other].map(|server| Tool::new(ctl, &server.endpoint()));
+        let direct = Client::builder([source.endpoint()]).call_timeout(TIMEOUT).build()?;
+        let held = direct.lease(Duration::from_secs(3)).await?;
+        direct.put("/held", "").lease(held.id()).await?;
+        let plan = run(&new, "relay promote --dry-run")?;
+        ensure!(plan.contains("Still at the source: lease") && plan.contains("the key /held"), "{plan}");
+        run(&new, "relay promote")?;
+        fails(&new, "relay detach", "still answers")?;
+        until(&other, "relay status", |status| status.contains("fenced")).await?;
+        fails(&other, "--command-timeout=1s get /held", "")?;
+
+        relay.restart()?;
+        // Without the source, the held lease would expire before this one.
+        let moved = Client::builder([relay.endpoint()]).call_timeout(TIMEOUT).build()?;
+        moved.put("/later", "").lease(moved.lease_grant(Duration::from_secs(5)).await?.id).await?;
+        until(&new, "get /later", str::is_empty).await?;
+        assert_eq!(run(&new, "get /held")?, "/held\n\n");
+        // The source refuses the revocation, so the lease expires there.
+        drop(held);
+        until(&new, "get /held", str::is_empty).await?;
+    }
+    Ok(())
+}
+
 #[test]
 fn a_promoted_cluster_restarts_with_either_command_line() -> Result<()> {
     let Some(Release { etcd, .. }) = Release::newest_or_skip() else { return Ok(()) };
@@ -133,8 +174,8 @@ fn a_relay_that_restarts_without_its_source_can_be_forced() -> Result<()> {
     relay.source = Some(source.endpoint());
     relay.restart()?;
     assert_eq!(tool.json(&["relay", "status"])?[0]["state"], "disconnected");
-    run(&tool, "relay promote --force")?;
-    assert_eq!(tool.json(&["put", "b", "2"])?["header"]["revision"], 3);
+    let continued = tool.json(&["relay", "promote", "--force"])?["lineage_revision"].as_i64().context("no revision")?;
+    assert_eq!(tool.json(&["put", "b", "2"])?["header"]["revision"], continued + 1);
     assert_eq!(run(&tool, "role list")?, "app\n");
     Ok(())
 }

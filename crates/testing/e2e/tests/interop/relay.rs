@@ -1,11 +1,12 @@
 //! `stentor relay` in front of etcd: its clients see what clients of etcd see, whichever process is killed.
 
 use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use stentor_client::{Client, EventKind, KeyRange, Revision, Watch, WatchItem};
-use stentor_harness::process::Server;
+use stentor_client::{Client, ErrorKind, EventKind, KeyRange, Revision, Watch, WatchItem};
+use stentor_harness::process::{Server, Signal};
 use stentor_harness::programs::{self, Release};
 
 use super::tool::Tool;
@@ -145,4 +146,36 @@ async fn a_copy_that_compaction_has_overtaken_is_kept_and_can_be_promoted() -> R
     Tool::new(programs::stentorctl(), &relay.endpoint()).run(&["relay", "promote", "--force"])?;
     assert_eq!(client.get("k").await?.context("no key")?.value(), "second");
     Ok(())
+}
+
+#[tokio::test]
+async fn a_restored_source_is_noticed_although_its_last_change_is_the_same() -> Result<()> {
+    let (mut source, mut relay) = start(&programs::etcd_or_stentor(), &["--discard-diverged-copy"])?;
+    let connect = |server: &Server| Client::builder([server.endpoint()]).call_timeout(TIMEOUT).build();
+    let (client, direct) = (connect(&relay)?, connect(&source)?);
+    client.put("db", "old").await?;
+    // A copy of the data directory has the same cluster id, and the same lineage.
+    source.kill();
+    let backup = source.path("backup");
+    ensure!(Command::new("cp").arg("-a").arg(source.data_dir()).arg(&backup).status()?.success());
+    source.restart()?;
+    direct.get("db").await?;
+    client.get("db").await?;
+    let mut watch = client.watch(KeyRange::key("db")).await?;
+    let seen = direct.put("db", "WRONG").await?;
+    client.put("deployed", "true").await?;
+    events(&mut watch, seen).await?;
+
+    relay.signal(Signal::STOP)?;
+    source.kill();
+    source.set_data_dir(backup);
+    source.restart()?;
+    direct.get("db").await?;
+    direct.put("db", "right").await?;
+    direct.put("deployed", "true").await?;
+    relay.signal(Signal::CONT)?;
+    let ended = tokio::time::timeout(TIMEOUT, watch.next()).await?.context("no error")?;
+    assert_eq!(ended.err().map(|error| error.kind()), Some(ErrorKind::Compacted));
+    assert_eq!(client.get("db").await?.context("no key")?.value(), "right");
+    relay.wait_for_log("the copy differs from the source in the key db")
 }

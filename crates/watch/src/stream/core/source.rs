@@ -88,6 +88,22 @@ impl Core {
         }
     }
 
+    /// Cancels the watchers whose events the source has declared void.
+    pub(super) fn cancel_void(&mut self, shared: &Shared) -> Work {
+        let Some(below) = self.remote.as_mut().and_then(|remote| remote.newly_void_below()) else {
+            return Work::Nothing;
+        };
+        let local = self.watchers.iter().map(|(_, watcher)| watcher);
+        let all = local.chain(self.remote_watchers().map(|remote| &remote.watcher));
+        // Unlike the cursor, `from` passes a revision only by a delivery.
+        let void: Vec<_> = all.filter(|watcher| watcher.from < below).map(|watcher| watcher.id).collect();
+        for id in void {
+            self.remove_by_id(shared, id);
+            self.report_unreadable(id, ReadFailure::Compacted(below));
+        }
+        Work::Done
+    }
+
     /// Cancels the watchers that the source no longer permits. Pending while it is being asked.
     pub(super) fn enforce_source_permissions(&mut self, shared: &Shared, tip: Tip) -> Poll<Work> {
         let Some(remote) = &mut self.remote else { return Poll::Ready(Work::Nothing) };

@@ -23,6 +23,10 @@ use self::verdict::Verdict;
 use super::Requests;
 use super::credentials::Credentials;
 
+/// Maximum number of watches of clients that apply backpressure at the source. Each of them can hold a part of the
+/// connection's window, which the watch of the copy needs too.
+pub(super) const MAX_WITH_BACKPRESSURE: usize = 64;
+
 impl Requests {
     /// Serves a watch call.
     pub(super) async fn watch(&self, request: Request<Body>, next: Next) -> Response<Body> {

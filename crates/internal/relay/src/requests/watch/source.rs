@@ -8,24 +8,24 @@ use async_stream::stream;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt as _};
 use stentor_client::request::{ReadPoint, WatchBuilder};
-use stentor_client::{Error, ErrorKind, EventKind, Prev, WatchEvent, WatchItem};
+use stentor_client::{Error, ErrorKind, EventKind, Interruption, Prev, WatchEvent, WatchItem};
 use stentor_proto::etcdserverpb::WatchCreateRequest;
 use stentor_proto::etcdserverpb::watch_create_request::FilterType;
 use stentor_proto::mvccpb::{self, event::EventType};
-use stentor_proto::{KeyRange, RangeEnd, Revision};
+use stentor_proto::{KeyRange, Revision};
 use stentor_watch::{Feed, FeedItem, PermissionCheck, Source};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, sleep};
 
 use super::requests::range_of;
 use crate::copy::CopyError;
-use crate::pair::to_wire;
+use crate::pair::{to_client_range, to_wire};
 use crate::prefix::REPEAT_INTERVAL;
 use crate::relay::Relay;
 use crate::requests::Requests;
 use crate::requests::credentials::Credentials;
 
-/// Approximate limit in bytes for the events that wait for one watcher. Beyond it, its watch at the source is paused.
+/// Approximate limit in bytes for the events that wait for one watcher. Beyond it, its watch at the source waits.
 const BUFFER_BYTES: usize = 1 << 20;
 
 /// Time without events or progress after which a watcher that is catching up moves to a stream of its own. The source
@@ -45,8 +45,12 @@ impl Source for CallerSource {
 
     fn watch(&self, request: WatchCreateRequest) -> Box<dyn Feed> {
         let progress = Arc::new(Notify::new());
-        let items = items(self.layer.relay.clone(), request, progress.clone()).boxed();
+        let items = items(self.layer.relay.clone(), self.layer.backpressure.clone(), request, progress.clone()).boxed();
         Box::new(SourceFeed { items, progress })
+    }
+
+    fn void_below(&self) -> Option<Revision> {
+        self.layer.relay.void_below()
     }
 
     fn permissions_version(&self) -> u64 {
@@ -82,8 +86,12 @@ impl Feed for SourceFeed {
 }
 
 /// Watches the source with the relay's own credentials. The source has permitted the watcher to the caller.
+///
+/// Watchers share streams, on which one with a full buffer is cancelled and created again. So one that replays history,
+/// or has filled its buffer, gets its own stream with backpressure, if `backpressure` has a permit left.
 fn items(
     relay: Arc<Relay>,
+    backpressure: Arc<Semaphore>,
     mut request: WatchCreateRequest,
     progress: Arc<Notify>,
 ) -> impl Stream<Item = FeedItem> + Send {
@@ -101,8 +109,13 @@ fn items(
         }
         relay.metrics.source_watches.inc();
         let is_copied = relay.source().is_copied(&range_of(&request));
-        for has_own_stream in [false, true] {
-            let builder = builder(&relay, &request);
+        let mut permit = if is_copied { backpressure.try_acquire().ok() } else { None };
+        let mut has_own_stream = false;
+        loop {
+            let mut builder = builder(&relay, &request);
+            if permit.is_some() {
+                (builder, has_own_stream) = (builder.backpressure(), true);
+            }
             let mut watch = match if has_own_stream { builder.own_stream() } else { builder }.await {
                 Ok(watch) => watch,
                 Err(error) => {
@@ -122,6 +135,7 @@ fn items(
                 let Some(item) = received else {
                     let is_stalled = heard_at.elapsed() >= STALL_TIME && relay.status().borrow().is_connected;
                     if is_copied && is_stalled && !has_own_stream {
+                        has_own_stream = true;
                         break;
                     }
                     watch.control().request_progress();
@@ -137,6 +151,13 @@ fn items(
                         (FeedItem::Events(events), revision)
                     }
                     Some(Ok(WatchItem::Progress(revision))) => (FeedItem::Progress(revision), revision),
+                    Some(Ok(WatchItem::Interrupted(Interruption::SlowConsumer))) => {
+                        permit = backpressure.try_acquire().ok();
+                        if permit.is_some() {
+                            break;
+                        }
+                        continue;
+                    }
                     Some(Ok(_)) => continue,
                     Some(Err(error)) => {
                         yield ended(&error);
@@ -153,20 +174,14 @@ fn items(
 }
 
 fn builder(relay: &Relay, request: &WatchCreateRequest) -> WatchBuilder {
-    let range = range_of(request);
-    let start = range.start().clone();
-    let watch = relay.source().client().watch(match range.end() {
-        RangeEnd::Single => stentor_client::KeyRange::key(start),
-        RangeEnd::Before(end) => stentor_client::KeyRange::interval(start, end.clone()),
-        RangeEnd::Unbounded => stentor_client::KeyRange::from_key(start),
-    });
+    let watch = relay.source().client().watch(to_client_range(&range_of(request)));
     let from = Revision::new(request.start_revision).unwrap_or(Revision::FIRST);
     let watch = match from.previous() <= relay.revision() {
         // Fails if the source was replaced.
         true => watch.after(ReadPoint::in_cluster(from.previous(), relay.node().identity().cluster_id)),
         false => watch.from(from),
     };
-    let mut watch = watch.fragment(false).progress().buffer_bytes(BUFFER_BYTES).ready_timeout(None);
+    let mut watch = watch.fragment(false).progress().notices().buffer_bytes(BUFFER_BYTES).ready_timeout(None);
     let has = |filter: FilterType| request.filters.contains(&(filter as i32));
     if request.prev_kv {
         watch = watch.prev_kv();

@@ -1,0 +1,257 @@
+//! Two levels of relays: what happens at the source must reach the clients of the second one.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use stentor_client::Client;
+use stentor_harness::network::{Link, Mode};
+use stentor_proto::EtcdError;
+use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
+use stentor_proto::etcdserverpb::request_op::Request;
+use stentor_proto::etcdserverpb::{AlarmRequest, AlarmType, CompactionRequest, HashKvRequest, RequestOp, TxnRequest};
+use stentor_proto::mvccpb::{Event, KeyValue};
+use stentor_proto::relaypb::status_response::State;
+use stentor_proto::storagepb::promotion_step::Step;
+use stentor_proto::storagepb::{Relayed, Takeover};
+use stentor_relay::requests::Requests;
+use stentor_relay::{CopyError, Relay, Source};
+use stentor_transport::MemoryPort;
+use tokio::task::JoinHandle;
+use tokio::time::{sleep, timeout};
+
+use super::{CLUSTER, serializable};
+use crate::harness::{Setup, TIMEOUT, TestMember, get, put, refused, until};
+use crate::watch::client::{Watching, everything, from, key, metric};
+
+/// A relay whose source can be replaced.
+struct Level {
+    member: TestMember,
+    relay: Arc<Relay>,
+    copying: JoinHandle<CopyError>,
+    link: Link,
+    source: Arc<Mutex<MemoryPort>>,
+    verifications: Box<dyn Fn() -> u64>,
+}
+
+impl Level {
+    async fn start(source: &TestMember) -> Level {
+        let (link, source) = (Link::default(), Arc::new(Mutex::new(source.port())));
+        let (route, port) = (link.clone(), source.clone());
+        let connect = move |_| std::future::ready(route.connect(|| port.lock().unwrap().connect()));
+        let client = Client::builder(["source:1"]).connector(connect).build().unwrap();
+        let (mut layer, metrics) = (None, stentor_relay::RelayMetrics::default());
+        let member = Setup::new(&[CLUSTER]).start_with(|member| {
+            let relay = Relay::new(member.node.clone(), Source::new(client), metrics.clone());
+            member.with_requests(layer.insert(Requests::new(relay)))
+        });
+        let (member, layer) = (member.await, layer.unwrap());
+        let relay = layer.relay().clone();
+        let copying = tokio::spawn(relay.clone().run());
+        layer.ready().await;
+        Level { member, relay, copying, link, source, verifications: Box::new(move || metrics.verifications.get()) }
+    }
+
+    /// Interrupts the connection, and continues with `source` and this delay.
+    async fn reconnect(&self, source: &TestMember, delay: Duration) {
+        self.link.set(Mode::Down);
+        until(|| self.relay.state() == State::Disconnected).await;
+        *self.source.lock().unwrap() = source.port();
+        self.link.set(Mode::Slow(delay));
+    }
+
+    async fn failed(&mut self) -> CopyError {
+        timeout(TIMEOUT, &mut self.copying).await.unwrap().unwrap()
+    }
+
+    /// Checks the answers of `/readyz` and `/health`, after the relay has had time to notice a change.
+    async fn until_healthy(&self, is_healthy: bool) {
+        until(|| self.relay.is_healthy() == is_healthy).await;
+        for path in ["/readyz", "/health"] {
+            let response = self.member.http(path).await;
+            assert_eq!(response.starts_with("HTTP/1.1 200"), is_healthy, "{response}");
+        }
+    }
+}
+
+async fn start(source: &TestMember) -> [Level; 2] {
+    let first = Level::start(source).await;
+    let second = Level::start(&first.member).await;
+    [first, second]
+}
+
+/// Starts a source with the key `z`, and then writes this number of revisions with 25 keys each.
+async fn source_with(z: &str, revisions: usize) -> TestMember {
+    let source = TestMember::start(&[CLUSTER]).await;
+    source.put("z", z).await;
+    let mut kv = source.kv();
+    for revision in 0..revisions {
+        let write = |n| RequestOp { request: Some(Request::RequestPut(put(&format!("/{revision}/{n}"), ""))) };
+        kv.txn(TxnRequest { success: (0..25).map(write).collect(), ..TxnRequest::default() }).await.unwrap();
+    }
+    source
+}
+
+/// Makes the comparison of 2,500 keys take longer than changes wait for it.
+const SLOW: Duration = Duration::from_millis(400);
+
+#[tokio::test(start_paused = true)]
+async fn a_restore_is_noticed_although_the_last_changes_are_the_same() {
+    for revisions in [1, 100] {
+        let (lost, restored) = (source_with("WRONG", revisions).await, source_with("right", revisions).await);
+        let [mut first, mut second] = start(&lost).await;
+        let mut watchers = Vec::new();
+        for level in [&first, &second] {
+            let mut watching = Watching::open(level.member.channel()).await;
+            watchers.push((watching.watch(key("z")).await, watching));
+        }
+        first.reconnect(&restored, SLOW).await;
+        let mut while_verifying = 0;
+        while !first.copying.is_finished() {
+            let is_verifying = first.relay.state() == State::Verifying;
+            let read = async |level: &Level| level.member.kv().range(get("z")).await;
+            let (near, far) = tokio::join!(read(&first), read(&second));
+            while_verifying += u32::from(is_verifying && near.is_ok() && far.is_ok());
+            for answer in [near, far].into_iter().flatten() {
+                assert_eq!(answer.into_inner().kvs[0].value, "right");
+            }
+        }
+        assert!(while_verifying > 0 || revisions == 1);
+        assert!(matches!(first.failed().await, CopyError::Restored(_)));
+        assert!(second.failed().await.needs_new_copy());
+        for (id, mut watching) in watchers {
+            assert!(watching.until_compacted(id).await > lost.revision() + 1);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_long_comparison_outlasts_compactions_and_lets_writes_pass() {
+    let source = source_with("", 100).await;
+    let level = Level::start(&source).await;
+    assert_eq!((level.verifications)(), 0, "a new copy needs no comparison");
+    level.reconnect(&source, SLOW).await;
+    until(|| level.relay.status().borrow().is_connected).await;
+    assert_eq!(level.relay.state(), State::Verifying);
+    let revision = level.member.put("z", "1").await;
+    source.kv().compact(CompactionRequest { revision, physical: false }).await.unwrap();
+    assert_eq!(level.relay.state(), State::Verifying);
+    until(|| level.relay.state() == State::Relaying).await;
+    assert_eq!((level.verifications)(), 1);
+}
+
+/// Gives a relay another value than its source has, without an interruption.
+async fn diverge(source: &TestMember, level: &Level) {
+    let revision = source.revision() + 1;
+    let (create_revision, mod_revision) = (revision, revision);
+    let pair = KeyValue { key: "k".into(), value: "WRONG".into(), create_revision, mod_revision, version: 1, lease: 0 };
+    let events = vec![Event { kv: Some(pair), ..Event::default() }];
+    level.relay.node().writes.apply_relayed(Relayed { revision, events, compacted: 0 }).await.unwrap();
+    source.put("k", "right").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_hash_is_returned_only_if_the_copies_equal_the_source() {
+    let source = source_with("", 1).await;
+    let [mut first, second] = start(&source).await;
+    let hash = async |member: &TestMember| {
+        member.maintenance().hash_kv(HashKvRequest::default()).await.map(|answer| answer.into_inner().hash)
+    };
+    assert_eq!(hash(&second.member).await.unwrap(), hash(&source).await.unwrap());
+    assert_eq!([(first.verifications)(), (second.verifications)()], [1, 1]);
+    diverge(&source, &first).await;
+    hash(&second.member).await.unwrap_err();
+    assert!(matches!(first.failed().await, CopyError::Restored(_)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_copy_is_compared_from_time_to_time() {
+    let source = source_with("", 1).await;
+    let mut level = Level::start(&source).await;
+    diverge(&source, &level).await;
+    sleep(Duration::from_secs(10)).await;
+    assert!(!level.copying.is_finished());
+    tokio::time::advance(Duration::from_secs(90 * 60)).await;
+    assert!(matches!(level.failed().await, CopyError::Restored(_)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_level_below_a_forced_promotion_makes_a_new_copy() {
+    let source = source_with("copied", 0).await;
+    let [first, mut second] = start(&source).await;
+    let mut watching = Watching::open(second.member.channel()).await;
+    let id = watching.watch(from(source.revision() + 5, key("z"))).await;
+    source.stop().await;
+    let takeover = Takeover { lineage_id: 1, unix_ms: 1_800_000_000_000, ..Takeover::default() };
+    let promoted = first.relay.node().promotion.advance(Step::Complete(takeover)).await.unwrap();
+    assert_eq!(watching.until_compacted(id).await, promoted.lineage_revision);
+    assert!(matches!(second.failed().await, CopyError::Compacted));
+    let second = Level::start(&first.member).await;
+    assert_eq!(second.member.put("k", "v").await, promoted.lineage_revision + 1);
+    assert_eq!(second.member.kv().range(serializable("z")).await.unwrap().into_inner().kvs[0].value, "copied");
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_level_is_ready_without_the_source() {
+    let source = source_with("", 0).await;
+    let levels = start(&source).await;
+    for (mode, state) in [(Mode::Down, State::Disconnected), (Mode::Open, State::Relaying)] {
+        levels[0].link.set(mode);
+        for level in &levels {
+            level.until_healthy(state == State::Relaying).await;
+            until(|| level.relay.state() == state).await;
+        }
+    }
+    levels[1].member.put("k", "v").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_level_relies_on_a_source_that_another_relay_has_fenced() {
+    let source = source_with("old", 0).await;
+    let levels = start(&source).await;
+    let fence = async |action: AlarmAction| {
+        let request = AlarmRequest { action: action.into(), member_id: 7, alarm: AlarmType::Corrupt.into() };
+        source.maintenance().alarm(request).await.unwrap();
+    };
+    fence(AlarmAction::Activate).await;
+    sleep(Duration::from_secs(2)).await;
+    assert_eq!(levels[0].relay.state(), State::Fenced);
+    for level in &levels {
+        refused(level.member.kv().range(get("z")).await, EtcdError::NoLeader);
+        level.member.kv().range(serializable("z")).await.unwrap();
+        level.until_healthy(false).await;
+        assert!(level.relay.lag().time > Duration::ZERO);
+    }
+    // The promotion is aborted.
+    fence(AlarmAction::Deactivate).await;
+    for level in &levels {
+        level.until_healthy(true).await;
+        level.member.kv().range(get("z")).await.unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_replay_costs_the_source_one_watch_and_its_size() {
+    const VALUE_BYTES: usize = 200_000;
+    const REVISIONS: i64 = 100;
+    let source = TestMember::start(&[CLUSTER]).await;
+    let levels = start(&source).await;
+    for _ in 0..REVISIONS {
+        levels[1].member.put("k", vec![0; VALUE_BYTES]).await;
+    }
+    for level in &levels {
+        level.relay.compact(level.relay.revision()).await.unwrap();
+    }
+    let streams =
+        r#"grpc_server_started_total{grpc_method="Watch",grpc_service="etcdserverpb.Watch",grpc_type="bidi_stream"}"#;
+    let cost = || [streams, "etcd_debugging_mvcc_events_total"].map(|name| metric(&source, name));
+    let before = cost();
+    let mut watching = Watching::open(levels[1].member.channel()).await;
+    let id = watching.watch(from(2, everything())).await;
+    for revision in (1..=REVISIONS + 1).step_by(10).skip(1) {
+        watching.until_revision(id, revision).await;
+        // Longer than the client waits for a stream that doesn't answer.
+        sleep(Duration::from_secs(if revision == 11 { 60 } else { 1 })).await;
+    }
+    assert_eq!(watching.revisions(id), Vec::from_iter(2..=REVISIONS + 1));
+    assert_eq!(cost(), [before[0] + 1, before[1] + REVISIONS as u64]);
+}
