@@ -21,6 +21,10 @@ pub const FORMAT: u32 = 1;
 pub const BLOCK: u64 = 512;
 /// Size in bytes of the SHA-256 at the end of a file or a Maintenance.Snapshot stream.
 pub const HASH: u64 = 32;
+/// Name of the file that describes a data directory. etcd doesn't start on a directory with such a file.
+pub const MEMBER_FILE: &str = "member";
+/// Content of that file in a directory with a snapshot to restore, until the server has restored it.
+pub const RESTORE_NOTE: &str = "This is a data directory of Stentor, with a snapshot that its first start restores.\n";
 /// Maximum size of the header message in bytes.
 const MAX_HEADER: u32 = 64 << 10;
 

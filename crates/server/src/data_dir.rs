@@ -1,6 +1,14 @@
 //! The data directory: its contents, and how the store in it is opened.
+//!
+//! A first start writes the file `member` without ids, creates the store and then the log, and finally adds the ids to
+//! the file. So a store without a log may be that of an interrupted first start, but whatever else is missing was lost.
 
+mod aside;
+mod contents;
+mod error;
+mod files;
 mod history;
+mod member_file;
 mod owner;
 mod stores;
 
@@ -10,15 +18,21 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use stentor_mvcc::Options as StoreOptions;
+use stentor_mvcc::engine::Engine;
 use stentor_mvcc::engine::rocksdb::{Options, RocksDbEngine};
-use stentor_mvcc::engine::{Engine as _, EngineError};
-use stentor_mvcc::snapshot::RestoreError;
-use stentor_node::{RestoredError, Storage, begin_restored};
+use stentor_node::{Joined, Node, Storage, begin_restored};
 use stentor_proto::snapshot::{BLOCK, HASH, read_restore};
+use stentor_proto::storagepb::Identity;
 use stentor_raft::log::SystemDisk;
 use stentor_state::Store;
 use stentor_state::snapshot::{self, RestoreOptions};
-use tracing::info;
+use tracing::{info, warn};
+
+pub(crate) use self::contents::Contents;
+pub(crate) use self::error::{DataDirError, Fault};
+use self::files::{create_private, sync};
+pub(crate) use self::member_file::Ownership;
+use self::member_file::{Found, Id, MemberFile};
 
 /// Name of the store within the data directory.
 const STORE: &str = "store";
@@ -32,72 +46,199 @@ const TAKEN: &str = "restore.snapshot.taken";
 /// Directory into which a snapshot is read before it becomes the store.
 const RESTORING: &str = "store.restoring";
 
-/// Reason why the data directory can't be used.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum DataDirError {
-    /// The directory can't be created or read.
-    #[error("can't use the data directory {path}: {cause}")]
-    Directory {
-        /// The directory.
-        path: PathBuf,
-        /// Error of the operating system.
-        cause: std::io::Error,
-    },
-    /// The directory belongs to another user.
-    #[error(transparent)]
-    WrongOwner(#[from] owner::WrongOwner),
-    /// The log is in use by another process.
-    #[error("the log in {path} is in use: stop the other process, or choose another --data-dir or --wal-dir")]
-    LogInUse {
-        /// Directory of the log.
-        path: PathBuf,
-    },
-    /// The directory contains data of another program.
-    #[error(
-        "{path} contains the data of an etcd server, which Stentor can't use directly: choose another --data-dir, and \
-         import a snapshot of etcd there with `stentorctl snapshot restore`"
-    )]
-    OfEtcd {
-        /// The directory.
-        path: PathBuf,
-    },
-    /// The directory contains both a store and a snapshot to restore.
-    #[error(
-        "{path} contains both a store and a snapshot to restore: remove {SNAPSHOT}, or restore into an empty directory"
-    )]
-    Occupied {
-        /// The directory.
-        path: PathBuf,
-    },
-    /// The snapshot can't be restored.
-    #[error("can't restore the snapshot in {path}: {cause}")]
-    Restore {
-        /// The directory.
-        path: PathBuf,
-        /// Cause of the failure.
-        cause: RestoreError,
-    },
-    /// The restored snapshot can't become the store of this member.
-    #[error("can't use the snapshot in {path}: {cause}")]
-    Restored {
-        /// The directory.
-        path: PathBuf,
-        /// Cause of the failure.
-        cause: RestoredError,
-    },
-    /// The store can't be opened.
-    #[error(transparent)]
-    Engine(#[from] EngineError),
-    /// The store can't be read.
-    #[error(transparent)]
-    Store(#[from] stentor_mvcc::Error),
+/// Name of the file that is locked while a process uses the directory.
+const LOCK: &str = "member.lock";
+
+/// A data directory and the directory of its log, which no other process can use meanwhile.
+pub(crate) struct DataDir {
+    path: PathBuf,
+    log_path: PathBuf,
+    log: SystemDisk,
+    _lock: File,
 }
 
-/// Returns whether a data directory contains a store, or a snapshot to restore. Otherwise a cluster is created or
-/// joined.
-pub(crate) fn holds_data(path: &Path) -> bool {
-    let has_snapshot = path.join(SNAPSHOT).is_file() || path.join(TAKEN).is_file();
-    has_snapshot || stores::present(path).is_dir() || is_of_etcd(path)
+impl DataDir {
+    /// Locks the directories, and creates them if they are missing.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Contents::of`], and [`DataDirError::InUse`].
+    pub(crate) fn lock(path: &Path, log_path: &Path) -> Result<DataDir, DataDirError> {
+        // Nothing is created in a directory of etcd or of a newer version.
+        Contents::of(path, log_path)?;
+        let failed = |directory| move |cause| DataDirError::io(directory, cause).or_wrong_owner(&[path, log_path]);
+        let lock = create_private(path).and_then(|()| files::lock(&path.join(LOCK))).map_err(failed(path))?;
+        let log = create_private(log_path).and_then(|()| SystemDisk::new(log_path, path)).map_err(failed(log_path))?;
+        Ok(DataDir { path: path.to_path_buf(), log_path: log_path.to_path_buf(), log, _lock: lock })
+    }
+
+    /// Opens the store. It is created only if the member has never run, or if it `is_joining` its cluster after a repair.
+    ///
+    /// # Errors
+    /// Returns a [`DataDirError`], for example if the files don't belong together.
+    pub(crate) fn open(&self, is_joining: bool) -> Result<Storage, DataDirError> {
+        self.open_if_allowed(is_joining).map_err(|error| error.or_wrong_owner(&[&self.path, &self.log_path]))
+    }
+
+    fn open_if_allowed(&self, is_joining: bool) -> Result<Storage, DataDirError> {
+        let mut contents = self.contents()?;
+        if contents.has_snapshot {
+            self.restore_snapshot(&contents)?;
+            contents = self.contents()?;
+        }
+        if let Some(fault) = contents.fault() {
+            return Err(fault.into());
+        }
+        match contents.member {
+            Found::RestoreNote => return Err(DataDirError::SnapshotMissing { path: self.path.clone() }),
+            Found::Missing if contents.is_new() => self.write(&MemberFile::default())?,
+            Found::Missing => warn!("the file `member` is missing: writing it again if the store and the log agree"),
+            _ => {}
+        }
+        let (engine, received) = stores::open(&self.path, contents.needs_store())?;
+        match (contents.ownership(), stentor_state::identity(&*engine)?) {
+            (Some(named), Some(stored)) => compare(named, &stored)?,
+            (Some(named), None) if named.log_id.is_some() => return Err(Fault::StoreEmpty.into()),
+            (Some(_), None) if !is_joining => return Err(Fault::RepairInterrupted.into()),
+            _ => {}
+        }
+        Ok(Storage {
+            engine,
+            log: Arc::new(self.log.clone()),
+            received: Arc::new(received),
+            archive: Arc::new(history::HistoryDir::of(&self.path)),
+        })
+    }
+
+    /// Adds the ids of a member that has just started to the file `member`, unless it has them.
+    pub(crate) fn claim(&self, node: &Node) -> Result<(), DataDirError> {
+        // After a crash, the store knows less than the file until the log is applied.
+        match self.read()?.member {
+            Some(named) if named.log_id.is_some() => Ok(()),
+            _ => self.record(Ownership::of(node)),
+        }
+    }
+
+    /// Updates the file `member`.
+    pub(crate) fn record(&self, mut member: Ownership) -> Result<(), DataDirError> {
+        let old = self.read()?;
+        member.lineage = member.lineage.or_else(|| old.member.as_ref()?.lineage);
+        let new = MemberFile { member: Some(member), ..old.clone() };
+        if new == old { Ok(()) } else { self.write(&new) }
+    }
+
+    /// Notes damage in the file `member`, so that no later start uses this data.
+    pub(crate) fn note_damage(&self, damage: &dyn std::error::Error) -> Result<(), DataDirError> {
+        let old = self.read()?;
+        if old.damage.is_some() { Ok(()) } else { self.write(&MemberFile { damage: Some(damage.to_string()), ..old }) }
+    }
+
+    /// Returns the member that damaged data belongs to. Returns `None` if neither the file `member` nor the store says
+    /// so, or if they contradict each other: either may be a copy from elsewhere.
+    pub(crate) fn ownership(&self) -> Result<Option<Ownership>, DataDirError> {
+        let file = self.read()?;
+        if file.damage.is_some() {
+            return Ok(file.member);
+        }
+        let stored = stores::open(&self.path, true).ok().and_then(|(engine, _)| Ownership::stored(&*engine).ok()?);
+        Ok(match (file.member, stored) {
+            (Some(named), Some(stored)) if (named.cluster_id, named.id) != (stored.cluster_id, stored.id) => None,
+            (named, stored) => named.or(stored),
+        })
+    }
+
+    /// Returns the folders with the files that earlier repairs have moved aside, oldest first.
+    pub(crate) fn earlier_repairs(&self) -> Result<Vec<PathBuf>, DataDirError> {
+        aside::earlier(&self.path).map_err(|cause| self.failed(cause))
+    }
+
+    /// Returns whether a store or the archive is still open, in any process.
+    pub(crate) fn is_open(&self) -> Result<bool, DataDirError> {
+        let parts = aside::parts(&self.path).map_err(|cause| self.failed(cause))?;
+        Ok(parts.iter().any(|name| stores::is_open(&self.path.join(name))))
+    }
+
+    /// Returns how many bytes the disk lacks for a second store of the same size, as far as that is known.
+    pub(crate) fn missing_space(&self) -> Option<u64> {
+        let files = fs::read_dir(stores::present(&self.path).ok()?).ok()?;
+        let needed: u64 = files.filter_map(|file| Some(file.ok()?.metadata().ok()?.len())).sum();
+        let disk = rustix::fs::statvfs(&self.path).ok()?;
+        needed.checked_sub(disk.f_bavail.saturating_mul(disk.f_frsize)).filter(|bytes| *bytes > 0)
+    }
+
+    /// Moves the data into a new folder, after the member was allowed to rejoin its cluster. Returns the folder, unless
+    /// there was no data.
+    pub(crate) fn set_aside(&self, joined: &Joined) -> Result<Option<PathBuf>, DataDirError> {
+        let identity = Identity { cluster_id: joined.cluster_id, member_id: joined.member_id, ..Identity::default() };
+        let next = MemberFile { member: Some(Ownership::new(&identity, &joined.members)), damage: None };
+        aside::set_aside(&self.path, &self.log_path, &next).map_err(|cause| self.failed(cause))
+    }
+
+    pub(crate) fn contents(&self) -> Result<Contents, DataDirError> {
+        Contents::of(&self.path, &self.log_path)
+    }
+
+    /// Returns what the file `member` says, which is nothing unless it is valid.
+    fn read(&self) -> Result<MemberFile, DataDirError> {
+        match MemberFile::read(&self.path).map_err(|cause| self.failed(cause))? {
+            Found::Valid(file) => Ok(file),
+            _ => Ok(MemberFile::default()),
+        }
+    }
+
+    fn write(&self, file: &MemberFile) -> Result<(), DataDirError> {
+        file.write(&self.path).map_err(|cause| self.failed(cause))
+    }
+
+    fn failed(&self, cause: io::Error) -> DataDirError {
+        DataDirError::io(&self.path, cause)
+    }
+
+    /// Restores the snapshot in the directory. The store is built in a temporary directory and then moved to its final
+    /// place. After an interruption, either the snapshot is restored again, or the complete store is recognized.
+    fn restore_snapshot(&self, contents: &Contents) -> Result<(), DataDirError> {
+        let (path, failed) = (&self.path, |cause| self.failed(cause));
+        let (file, taken, restoring) = (path.join(SNAPSHOT), path.join(TAKEN), path.join(RESTORING));
+        let is_untouched = file.try_exists().map_err(failed)?;
+        if contents.ownership().is_some() || (contents.has_store && is_untouched) {
+            return Err(DataDirError::Occupied { path: path.clone() });
+        }
+        if contents.has_log {
+            return Err(DataDirError::LogBeforeRestore { path: self.log_path.clone() });
+        }
+        if !contents.has_store {
+            let source = if is_untouched { &file } else { &taken };
+            build(path, source, &restoring)?;
+            // The order matters: a store next to a snapshot with its original name is unrelated to it.
+            fs::rename(source, &taken).and_then(|()| sync(path)).map_err(failed)?;
+            fs::rename(&restoring, path.join(STORE)).and_then(|()| sync(path)).map_err(failed)?;
+        }
+        self.write(&MemberFile::default())?;
+        fs::remove_file(&taken).and_then(|()| sync(path)).map_err(failed)
+    }
+}
+
+/// Checks the ids of a store against those in the file `member`. [`Node::start`] checks the log against the store.
+///
+/// The lineage is not compared: when a new one begins, either may learn of it first.
+fn compare(named: &Ownership, stored: &Identity) -> Result<(), Fault> {
+    if named.cluster_id.0 != stored.cluster_id {
+        Err(Fault::Differs("cluster"))
+    } else if named.id.0 != stored.member_id {
+        Err(Fault::Differs("member"))
+    } else if named.log_id.is_some_and(|id| stored.log_id.map(Id) != Some(id)) {
+        Err(Fault::Differs("log"))
+    } else {
+        Ok(())
+    }
+}
+
+/// Creates a directory that etcd refuses to start on, although the data is only in a subdirectory.
+pub(crate) fn keep_etcd_out(path: &Path) -> Result<(), DataDirError> {
+    let marked = create_private(path).and_then(|()| match MemberFile::read(path)? {
+        Found::Missing => MemberFile::default().write(path),
+        _ => Ok(()),
+    });
+    marked.map_err(|cause| DataDirError::io(path, cause).or_wrong_owner(&[path]))
 }
 
 /// Returns whether a store is empty and belongs to no cluster. A restored snapshot counts as data.
@@ -106,72 +247,10 @@ pub(crate) fn is_unclaimed(storage: &Storage) -> Result<bool, DataDirError> {
     Ok(stentor_state::identity(engine)?.is_none() && stentor_mvcc::applied_position(engine)?.is_none())
 }
 
-fn is_of_etcd(path: &Path) -> bool {
-    path.join("member").join("snap").is_dir()
-}
-
-/// Opens the store of a data directory, which may be missing or empty.
-///
-/// # Errors
-/// Returns a [`DataDirError`], for example if another process uses the directory.
-pub(crate) fn open(path: &Path, log: &Path) -> Result<Storage, DataDirError> {
-    open_if_allowed(path, log).map_err(|error| {
-        // RocksDB reports errors as text.
-        let is_denied = error.to_string().contains("Permission denied");
-        let owner = if is_denied { owner::WrongOwner::find(&[path, log]) } else { None };
-        owner.map_or(error, DataDirError::WrongOwner)
-    })
-}
-
-fn open_if_allowed(path: &Path, log: &Path) -> Result<Storage, DataDirError> {
-    let failed = |cause| DataDirError::Directory { path: path.to_path_buf(), cause };
-    let has_snapshot = path.join(SNAPSHOT).is_file() || path.join(TAKEN).is_file();
-    create_private(path).map_err(failed)?;
-    if is_of_etcd(path) {
-        return Err(DataDirError::OfEtcd { path: path.to_path_buf() });
-    }
-    // The lock of the log protects everything else in the directory, so it comes first.
-    let log = create_private(log).and_then(|()| SystemDisk::new(log, path)).map_err(|cause| match cause.kind() {
-        io::ErrorKind::ResourceBusy => DataDirError::LogInUse { path: log.to_path_buf() },
-        _ => DataDirError::Directory { path: log.to_path_buf(), cause },
-    })?;
-    if has_snapshot {
-        restore_snapshot(path)?;
-    }
-    let (engine, received) = stores::open(path)?;
-    Ok(Storage {
-        engine,
-        log: Arc::new(log),
-        received: Arc::new(received),
-        archive: Arc::new(history::HistoryDir::of(path)),
-    })
-}
-
-/// Restores the snapshot in the directory. The store is built in a temporary directory and then moved to its final
-/// place. After an interruption, either the snapshot is restored again, or the complete store is recognized.
-fn restore_snapshot(path: &Path) -> Result<(), DataDirError> {
-    let failed = |cause| DataDirError::Directory { path: path.to_path_buf(), cause };
-    let (store, restoring) = (stores::present(path), path.join(RESTORING));
-    let (file, taken) = (path.join(SNAPSHOT), path.join(TAKEN));
-    if store.is_dir() && file.is_file() {
-        return Err(DataDirError::Occupied { path: path.to_path_buf() });
-    }
-    if !store.is_dir() {
-        let source = if taken.is_file() { &taken } else { &file };
-        build(path, source, &restoring)?;
-        // The order matters: a store next to a snapshot with its original name is unrelated to it.
-        fs::rename(source, &taken).and_then(|()| sync(path)).map_err(failed)?;
-        fs::rename(&restoring, &store).and_then(|()| sync(path)).map_err(failed)?;
-    }
-    fs::remove_file(&taken).and_then(|()| sync(path)).map_err(failed)
-}
-
 /// Restores the snapshot `source` to the directory `restoring`, and syncs it to disk.
 fn build(path: &Path, source: &Path, restoring: &Path) -> Result<(), DataDirError> {
-    let failed = |cause| DataDirError::Directory { path: path.to_path_buf(), cause };
-    if restoring.is_dir() {
-        fs::remove_dir_all(restoring).map_err(failed)?;
-    }
+    let failed = |cause| DataDirError::io(path, cause);
+    files::unless_missing(fs::remove_dir_all(restoring)).map_err(failed)?;
     let mut source = BufReader::with_capacity(1 << 20, File::open(source).map_err(failed)?);
     let unreadable = |cause| DataDirError::Restore { path: path.to_path_buf(), cause };
     let restore = read_restore(&mut source).map_err(|error| unreadable(error.into()))?.unwrap_or_default();
@@ -195,36 +274,25 @@ fn build(path: &Path, source: &Path, restoring: &Path) -> Result<(), DataDirErro
     Ok(())
 }
 
-/// Syncs a directory, so that renamed and removed files stay so after a crash.
-fn sync(directory: &Path) -> io::Result<()> {
-    File::open(directory)?.sync_all()
-}
-
-/// Creates a directory that only its owner can read, unless it exists.
-fn create_private(path: &Path) -> std::io::Result<()> {
-    let mut builder = std::fs::DirBuilder::new();
-    #[cfg(unix)]
-    std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
-    if path.is_dir() {
-        return Ok(());
-    }
-    builder.recursive(true).create(path)?;
-    // The parent directory is synced, since it contains all data acknowledged later.
-    let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
-    sync(parent.unwrap_or(Path::new(".")))
-}
-
 #[cfg(test)]
 mod tests {
     use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
     use stentor_proto::Revision;
     use stentor_proto::etcdserverpb::PutRequest;
-    use stentor_proto::snapshot::encode_restore;
+    use stentor_proto::snapshot::{MEMBER_FILE, RESTORE_NOTE, encode_restore};
     use stentor_proto::storagepb::{MemberRecord, Restore};
 
     use super::*;
 
     const LOG: &str = "log";
+
+    fn open(path: &Path, log: &Path) -> Result<Storage, DataDirError> {
+        DataDir::lock(path, log)?.open(false)
+    }
+
+    fn is_new(path: &Path) -> bool {
+        Contents::of(path, &path.join(LOG)).unwrap().is_new()
+    }
 
     /// Creates a snapshot of a single pair, without its hash.
     fn snapshot() -> Vec<u8> {
@@ -243,9 +311,7 @@ mod tests {
         let engine = open(path, &path.join(LOG)).unwrap().engine;
         let view = Store::open_shared(engine, StoreOptions::default()).unwrap().view();
         assert_eq!(view.pair_at(b"k", Revision::new(2).unwrap()).unwrap().unwrap().value, "v");
-        let mut names: Vec<_> = fs::read_dir(path).unwrap().map(|entry| entry.unwrap().file_name()).collect();
-        names.sort();
-        assert_eq!(names, [LOG, STORE]);
+        assert_eq!(files::names(path).unwrap(), [LOG, MEMBER_FILE, LOCK, STORE]);
     }
 
     #[test]
@@ -358,24 +424,99 @@ mod tests {
     }
 
     #[test]
-    fn two_members_cannot_share_a_log() {
+    fn two_members_share_no_directory() {
         let folder = tempfile::tempdir().unwrap();
-        let (path, other) = (folder.path().join("a"), folder.path().join("b"));
-        let storage = open(&path, &path.join(LOG)).unwrap();
-        let refused = open(&other, &path.join(LOG)).err().unwrap();
-        assert!(matches!(refused, DataDirError::LogInUse { .. }), "{refused}");
-        assert!(!holds_data(&other), "nothing may have been created");
-        drop(storage);
-        open(&other, &path.join(LOG)).unwrap();
+        let [a, b, log, other_log] = ["a", "b", "log", "other"].map(|name| folder.path().join(name));
+        let locked = DataDir::lock(&a, &log).unwrap();
+        for (path, log) in [(&b, &log), (&a, &other_log)] {
+            let refused = open(path, log).err().unwrap();
+            assert!(matches!(refused, DataDirError::InUse { .. }), "{refused}");
+            assert!(is_new(path));
+        }
+        drop(locked);
+        open(&b, &log).unwrap();
+    }
+
+    #[test]
+    fn an_interrupted_first_start_is_continued() {
+        for files in [&[LOCK, "member.new"][..], &[MEMBER_FILE], &[MEMBER_FILE, "store/FORMAT.tmp"]] {
+            let folder = tempfile::tempdir().unwrap();
+            let path = folder.path();
+            for file in files.iter().map(|name| path.join(name)) {
+                fs::create_dir_all(file.parent().unwrap()).unwrap();
+                fs::write(&file, "{").unwrap();
+                if file.ends_with(MEMBER_FILE) {
+                    MemberFile::default().write(path).unwrap();
+                }
+            }
+            assert!(is_unclaimed(&open(path, &path.join(LOG)).unwrap()).unwrap(), "{files:?}");
+        }
+    }
+
+    #[test]
+    fn nothing_that_remains_of_a_member_is_taken_for_a_new_one() {
+        let segment = "log/0000000000000001.log";
+        for name in [MEMBER_FILE, "store.present", stentor_raft::log::NOTE, segment, aside::MOVING] {
+            let folder = tempfile::tempdir().unwrap();
+            let path = folder.path();
+            fs::create_dir(path.join(LOG)).unwrap();
+            fs::write(path.join(name), "").unwrap();
+            let refused = open(path, &path.join(LOG)).err().unwrap();
+            assert!(refused.is_damage() && !is_new(path) && !path.join(STORE).exists(), "{name}: {refused}");
+        }
+    }
+
+    #[test]
+    fn an_unreadable_directory_is_neither_new_nor_damaged() {
+        for name in [MEMBER_FILE, "store.present", LOG] {
+            let folder = tempfile::tempdir().unwrap();
+            let path = folder.path();
+            // Even root can't read a link to itself.
+            std::os::unix::fs::symlink(name, path.join(name)).unwrap();
+            let refused = open(path, &path.join(LOG)).err().unwrap();
+            assert!(!refused.is_damage() && !path.join(STORE).exists(), "{name}: {refused}");
+        }
+    }
+
+    #[test]
+    fn a_member_whose_files_were_moved_aside_starts_only_by_rejoining() {
+        let folder = tempfile::tempdir().unwrap();
+        let directory = DataDir::lock(folder.path(), &folder.path().join(LOG)).unwrap();
+        let member = Ownership::new(&Identity { cluster_id: 1, member_id: 2, ..Identity::default() }, []);
+        directory.record(member.clone()).unwrap();
+        assert!(directory.open(false).err().unwrap().is_damage());
+        assert_eq!(directory.ownership().unwrap(), Some(member));
+        directory.open(true).unwrap();
+    }
+
+    #[test]
+    fn an_incomplete_restore_does_not_start_an_empty_store() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path();
+        fs::write(path.join(MEMBER_FILE), RESTORE_NOTE).unwrap();
+        let refused = open(path, &path.join(LOG)).err().unwrap();
+        assert!(matches!(refused, DataDirError::SnapshotMissing { .. }), "{refused}");
+        fs::write(path.join(SNAPSHOT), snapshot()).unwrap();
+        holds_it(path);
+    }
+
+    #[test]
+    fn a_restored_member_does_not_take_an_earlier_log() {
+        let (folder, old) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        fs::write(folder.path().join(SNAPSHOT), snapshot()).unwrap();
+        fs::write(old.path().join("0000000000000001.log"), "").unwrap();
+        let refused = open(folder.path(), old.path()).err().unwrap();
+        assert!(matches!(refused, DataDirError::LogBeforeRestore { .. }), "{refused}");
+        holds_it(folder.path());
     }
 
     #[test]
     fn an_unfinished_store_is_unclaimed() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path();
-        assert!(!holds_data(path));
+        assert!(is_new(path));
         let storage = open(path, &path.join(LOG)).unwrap();
-        assert!(holds_data(path) && is_unclaimed(&storage).unwrap());
+        assert!(!is_new(path) && is_unclaimed(&storage).unwrap());
         stentor_state::set_identity(&*storage.engine, &Default::default()).unwrap();
         assert!(!is_unclaimed(&storage).unwrap());
         drop(storage);

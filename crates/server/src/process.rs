@@ -1,28 +1,37 @@
 //! The process: everything that `stentor` does after parsing its command line.
 
+mod repair;
+mod sockets;
+mod standby;
+
 use std::borrow::Cow;
-use std::io::{ErrorKind, Write as _};
+use std::convert::Infallible;
+use std::io::Write as _;
 use std::pin::pin;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use futures::future::Either;
 use sd_notify::NotifyState;
-use stentor_mvcc::engine::EngineError;
-use stentor_node::{Dialer, Environment, Halt, InitialCheckError, JoinError, StartError};
+use stentor_node::{Disks, Environment, Halt, InitialCheckError, JoinError, Joined, Node, StartError, Storage};
 use stentor_proto::storagepb::promotion_record::Phase;
 use stentor_relay::requests::Requests;
 use stentor_relay::{CopyError, Relay};
-use stentor_transport::tls::{self, Acceptor, MaybeTls, PeerConnector, TlsError, TlsListener};
-use stentor_transport::{App, ConnectionLimit, Limited, Server, SocketAcceptor, Url};
+use stentor_transport::tls::{self, TlsError};
+use stentor_transport::{ConnectionLimit, Server};
+use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, interval, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
+use self::repair::Unrepaired;
+use self::sockets::{BIND_TIME, ClientSockets, attach, bind, bind_peers, client_tls, dialer, peer_tls};
+use self::standby::Standby;
 use crate::audit::AuditLog;
 use crate::config::{Config, InitialClusterState};
-use crate::data_dir::{self, DataDirError};
+use crate::data_dir::{self, Contents, DataDir, DataDirError, Ownership};
 use crate::logging::{self, Logger};
 use crate::member::{Member, MemberError};
 use crate::metrics::Metrics;
@@ -35,12 +44,8 @@ const HAND_OVER_TIME: Duration = Duration::from_millis(500);
 /// Maximum time for tasks and blocking calls to end after the shutdown. Only a large read can take that long.
 const RUNTIME_STOP_TIME: Duration = Duration::from_millis(200);
 
-/// Maximum time for retries if an address is in use. After a process was killed, the kernel needs a moment to release
-/// its ports.
-const BIND_TIME: Duration = Duration::from_secs(2);
-
-/// Delay between two attempts to bind.
-const BIND_PAUSE: Duration = Duration::from_millis(20);
+/// Interval at which changes of the membership are copied to the file `member`.
+const RECORD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Reason for a non-zero exit status.
 #[derive(Debug, thiserror::Error)]
@@ -84,20 +89,29 @@ enum RunError {
     IsCopy,
     /// A supervisor should restart the process.
     #[error("writes have failed permanently, so the server must be restarted: {0}")]
-    Failed(#[from] Halt),
+    Failed(Halt),
+    /// The running member has found damage.
+    #[error(transparent)]
+    Damaged(Halt),
+    /// The data is damaged, and the operator must decide how to go on.
+    #[error("{damage}")]
+    Unrepaired { damage: String, help: Unrepaired },
+}
+
+impl From<Halt> for RunError {
+    fn from(halt: Halt) -> RunError {
+        if halt.is_damage() { RunError::Damaged(halt) } else { RunError::Failed(halt) }
+    }
 }
 
 impl RunError {
     /// Returns true if stored data is damaged, so that a restart does not help.
     fn is_damage(&self) -> bool {
         match self {
-            RunError::DataDir(DataDirError::Engine(error)) => matches!(error, EngineError::Corrupt(_)),
-            RunError::DataDir(DataDirError::Store(error)) | RunError::Check(InitialCheckError::Store(error)) => {
-                error.is_damage()
-            }
+            RunError::DataDir(error) => error.is_damage(),
+            RunError::Check(InitialCheckError::Store(error)) => error.is_damage(),
             RunError::Member(MemberError::Node(StartError::Damaged(_))) | RunError::Join(JoinError::Damaged(_)) => true,
-            RunError::Failed(halt) => halt.is_damage(),
-            RunError::Check(InitialCheckError::Differs { .. }) => true,
+            RunError::Damaged(_) => true,
             _ => false,
         }
     }
@@ -129,30 +143,13 @@ pub fn run(config: &Config, warnings: &[String]) -> ExitCode {
         error!(%error, "server failed");
         return ExitCode::FAILURE;
     }
-    let config = &*relay::locate_data(config);
-    let ended = loop {
-        let ended = run_once(config, log.clone());
-        match (&ended, &config.relay) {
-            (Err(RunError::Relay(error)), Some(relay)) if error.needs_new_copy() => {
-                warn!(%error, "starting again with an empty store");
-                let cleared = match error {
-                    CopyError::Unverifiable => relay::set_copy_aside(config, relay),
-                    _ => relay::remove_copy(config, relay),
-                };
-                if let Err(error) = cleared {
-                    break Err(error.into());
-                }
-            }
-            _ => break ended,
-        }
-    };
-    match ended {
+    match run_until_stopped(config, &log) {
         Ok(()) => {
             info!("stopped");
             ExitCode::SUCCESS
         }
-        Err(error) if error.is_damage() => {
-            error!(%error, help = how_to_replace(config), "server failed");
+        Err(RunError::Unrepaired { damage, help }) => {
+            error!(error = damage, %help, "server failed");
             ExitCode::FAILURE
         }
         Err(error) => {
@@ -162,33 +159,60 @@ pub fn run(config: &Config, warnings: &[String]) -> ExitCode {
     }
 }
 
-/// Runs the server in a new runtime, until it stops or fails.
-fn run_once(config: &Config, log: Logger) -> Result<(), RunError> {
+/// Runs the member, and starts it again after it has given up its data.
+fn run_until_stopped(config: &Config, log: &Logger) -> Result<(), RunError> {
+    let terminated = CancellationToken::new();
+    let _signals = watch_signals(terminated.clone())?;
+    let config = &*relay::locate_data(config)?;
+    let mut rejoined = None;
+    loop {
+        let Err(error) = in_new_runtime(serve(config, log, &terminated, rejoined.take())) else { return Ok(()) };
+        match (&error, &config.relay) {
+            (RunError::Relay(error), Some(relay)) if error.needs_new_copy() => {
+                warn!(%error, "starting again with an empty store");
+                match error {
+                    CopyError::Unverifiable => relay::set_copy_aside(config, relay)?,
+                    _ => relay::remove_copy(config, relay)?,
+                }
+            }
+            _ if error.is_damage() => rejoined = in_new_runtime(repair::repair(config, log, &terminated, &error))?,
+            _ => return Err(error),
+        }
+        if terminated.is_cancelled() {
+            return Ok(());
+        }
+    }
+}
+
+/// Cancels `terminated` on SIGTERM or SIGINT. The returned runtime does this, so that no signal is lost between two runs
+/// of the member.
+fn watch_signals(terminated: CancellationToken) -> std::io::Result<Runtime> {
+    let runtime = Builder::new_multi_thread().worker_threads(1).enable_io().thread_name("signals").build()?;
+    let _entered = runtime.enter();
+    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    runtime.spawn(async move {
+        tokio::select! {
+            _ = terminate.recv() => info!(signal = "SIGTERM", "stopping"),
+            _ = interrupt.recv() => info!(signal = "SIGINT", "stopping"),
+        }
+        terminated.cancel();
+    });
+    Ok(runtime)
+}
+
+/// Runs a future in a new runtime, so that none of its tasks outlives it.
+fn in_new_runtime<T>(work: impl Future<Output = Result<T, RunError>>) -> Result<T, RunError> {
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
-    let runtime = tokio::runtime::Builder::new_multi_thread()
+    let runtime = Builder::new_multi_thread()
         // Tasks may block on the disk, so there is one more thread than processors.
         .worker_threads(processors + 1)
         .enable_all()
         .thread_name("serve")
         .build()?;
-    let ended = runtime.block_on(serve(config, log));
+    let ended = runtime.block_on(work);
     // Aborted tasks may still hold the store. RocksDB crashes if the process ends while a thread closes it.
     runtime.shutdown_timeout(RUNTIME_STOP_TIME);
     ended
-}
-
-/// Explains how to replace a member with damaged data.
-fn how_to_replace(config: &Config) -> String {
-    let urls: Vec<_> = config.initial_advertise_peer_urls.iter().map(Url::as_str).collect();
-    format!(
-        "in a cluster, replace this member: find its ID with `stentorctl member list`, run `stentorctl member remove \
-         ID`, move {} away, run `stentorctl member add {} --learner --peer-urls {}`, start the member with \
-         --initial-cluster-state existing, and run `stentorctl member promote ID`. For a single node, restore a \
-         backup: `stentorctl snapshot restore FILE --data-dir DIR`",
-        config.data_dir.display(),
-        config.name,
-        urls.join(",")
-    )
 }
 
 /// Reopens log files on SIGHUP, and reports repeated lines that were suppressed. Never returns.
@@ -205,9 +229,13 @@ async fn keep_log(log: Logger, reopen_audit_log: Option<impl Fn()>, mut hangup: 
     }
 }
 
-async fn serve(config: &Config, log: Logger) -> Result<(), RunError> {
-    let mut terminate = signal(SignalKind::terminate())?;
-    let mut interrupt = signal(SignalKind::interrupt())?;
+/// Runs the member until it stops or fails. `rejoined` is the result of a repair.
+async fn serve(
+    config: &Config,
+    log: &Logger,
+    terminated: &CancellationToken,
+    rejoined: Option<Joined>,
+) -> Result<(), RunError> {
     let metrics = Metrics::new(config.metrics);
     // Closed when this function returns, after all calls have ended.
     let audit_log = config.audit.as_ref().map(|settings| AuditLog::open(settings, &metrics.audit)).transpose()?;
@@ -218,32 +246,31 @@ async fn serve(config: &Config, log: Logger) -> Result<(), RunError> {
     let for_metrics = ConnectionLimit::new("metrics", connections.metrics, &metrics.transport);
     // Background tasks, which end with this function.
     let mut chores = JoinSet::new();
-    chores.spawn(keep_log(log, audit_log.as_ref().map(AuditLog::reopener), signal(SignalKind::hangup())?));
+    chores.spawn(keep_log(log.clone(), audit_log.as_ref().map(AuditLog::reopener), signal(SignalKind::hangup())?));
     chores.spawn(systemd::ping_watchdog());
     let certificates = config.client_tls.iter().chain(&config.peer_tls).cloned().collect();
     chores.spawn(tls::watch_expiry(certificates, metrics.transport.clone()));
     // Addresses are bound before the data is opened, which may take longer, so that conflicts are reported early.
     let patience = Instant::now() + BIND_TIME;
-    let client = bind(&config.listen_client_urls, patience).await?;
-    let client_http = bind(&config.listen_client_http_urls, patience).await?;
+    let clients = ClientSockets::bind(config, patience).await?;
     let metrics_only = bind(&config.listen_metrics_urls, patience).await?;
     let peers = bind_peers(config, patience).await?;
 
     let (tls, peer_tls) = (client_tls(config)?, peer_tls(config)?);
     let environment = Environment { dialer: dialer(config)?, ..Environment::system() };
-    let is_existing = config.initial_cluster_state == InitialClusterState::Existing;
-    // Creating a new cluster next to an existing one would divert writes from it.
-    let mut joined = match is_existing && !data_dir::holds_data(&config.data_dir) {
-        true => Some(stentor_node::join(&config.node(), &environment.dialer).await?),
-        false => None,
+    // Receiving the store takes a while, and a supervisor would end that if its probes got no answer.
+    let clients = match rejoined {
+        Some(_) => Either::Right(Standby::start(config, &metrics, "receiving the data", clients, Vec::new())?),
+        None => Either::Left(clients),
     };
-    if !is_existing && config.initial_cluster.len() > 1 && !data_dir::holds_data(&config.data_dir) {
-        stentor_node::ensure_new(&config.node(), &environment.dialer).await?;
+    let is_new = config.is_in_memory() || Contents::of(&config.data_dir, &config.wal_dir)?.is_new();
+    // The other members are asked first, so that a refused start leaves no files behind.
+    let mut joined = if is_new { introduce(config, &environment).await? } else { rejoined };
+    let (directory, storage) = open(config, joined.is_some())?;
+    let directory = directory.as_ref();
+    if let Some(member) = Ownership::stored(&*storage.engine).map_err(DataDirError::from)? {
+        repair::ensure_same_cluster(config, &environment.dialer, &member).await?;
     }
-    let storage = match &config.relay {
-        Some(relay) => relay::open(config, relay)?,
-        None => data_dir::open(&config.data_dir, &config.wal_dir)?,
-    };
     let source = match &config.relay {
         Some(_) if stentor_state::is_detached(&*storage.engine).map_err(DataDirError::from)? => {
             info!("this member was promoted: `relay` and the --source flags have no effect, and can be removed");
@@ -252,25 +279,18 @@ async fn serve(config: &Config, log: Logger) -> Result<(), RunError> {
         relay => relay.as_ref().map(|relay| relay::source(config, relay)).transpose()?,
     };
     let mut config = Cow::Borrowed(config);
-    if let Some(source) = &source
-        && data_dir::is_unclaimed(&storage)?
-    {
-        // The responses of a relay carry the ID of the source.
-        let cluster_id = tokio::select! {
-            id = relay::cluster_id(source) => id,
-            _ = terminate.recv() => return Ok(()),
-            _ = interrupt.recv() => return Ok(()),
-        };
-        config.to_mut().cluster_id = Some(cluster_id);
-        if config.initial_cluster.len() > 1 {
-            stentor_node::ensure_new(&config.node(), &environment.dialer).await?;
+    if joined.is_none() && data_dir::is_unclaimed(&storage)? {
+        if let Some(source) = &source {
+            // The responses of a relay carry the ID of the source.
+            let Some(id) = terminated.run_until_cancelled(relay::cluster_id(source)).await else { return Ok(()) };
+            config.to_mut().cluster_id = Some(id);
+        }
+        // Either the cluster has another id now, or an earlier start was interrupted.
+        if source.is_some() || !is_new {
+            joined = introduce(&config, &environment).await?;
         }
     }
     let config = &*config;
-    if is_existing && joined.is_none() && data_dir::is_unclaimed(&storage)? {
-        // The process was stopped before it had joined completely.
-        joined = Some(stentor_node::join(&config.node(), &environment.dialer).await?);
-    }
     let stop = CancellationToken::new();
     let mut member = Member::start_joined(storage, config, environment, metrics.clone(), joined.as_ref(), &stop)?;
     // Copies the changes of the source, if there is one.
@@ -290,6 +310,9 @@ async fn serve(config: &Config, log: Logger) -> Result<(), RunError> {
     let peer_server = Server::new(config.peer_transport(), metrics.transport.clone(), stop.clone());
     attach(&server, metrics_only, &for_metrics, &member.metrics_app(), tls.as_ref())?;
     let taking_part = async {
+        if let Some(directory) = directory {
+            directory.claim(&member.node)?;
+        }
         member.node.check_against_others().await?;
         attach(&peer_server, peers, &for_members, &member.peer_app(), peer_tls.as_ref())?;
         let mut caught_up = pin!(member.node.leadership.caught_up());
@@ -312,22 +335,28 @@ async fn serve(config: &Config, log: Logger) -> Result<(), RunError> {
             ),
             None => {}
         }
-        Ok::<_, RunError>(())
+        record(directory, &member.node);
+        match clients {
+            Either::Left(sockets) => Ok(sockets),
+            Either::Right(standby) => {
+                standby.stop().await;
+                Ok(ClientSockets::bind(config, Instant::now() + BIND_TIME).await?)
+            }
+        }
     };
     let takes_part = tokio::select! {
-        led = taking_part => led.map(|()| true),
-        () = member.node.membership.removed() => Ok(false),
-        error = failed(&member, config) => Err(error),
+        sockets = taking_part => sockets.map(Some),
+        () = member.node.membership.removed() => Ok(None),
+        error = failed(&member, config, directory) => Err(error),
         error = copying_ended(&mut copying, &member) => Err(error),
-        _ = terminate.recv() => Ok(false),
-        _ = interrupt.recv() => Ok(false),
+        () = terminated.cancelled() => Ok(None),
     };
-    if !matches!(takes_part, Ok(true)) {
-        return end(member, server, peer_server, takes_part.map(drop)).await;
-    }
-    let client_app = if client_http.is_empty() { member.app() } else { member.grpc_app() };
-    attach(&server, client, &for_clients, &client_app, tls.as_ref())?;
-    attach(&server, client_http, &for_clients, &member.http_app(), tls.as_ref())?;
+    let Ok(Some(clients)) = takes_part else {
+        return end(member, directory, server, peer_server, takes_part.map(drop)).await;
+    };
+    let client_app = if clients.http.is_empty() { member.app() } else { member.grpc_app() };
+    attach(&server, clients.grpc, &for_clients, &client_app, tls.as_ref())?;
+    attach(&server, clients.http, &for_clients, &member.http_app(), tls.as_ref())?;
     member.set_serving(true).await;
     info!(
         revision = member.node.view().revision().get(),
@@ -338,19 +367,74 @@ async fn serve(config: &Config, log: Logger) -> Result<(), RunError> {
     );
     systemd::notify(NotifyState::Ready);
 
-    let mut ended = Ok(());
-    tokio::select! {
-        _ = terminate.recv() => info!(signal = "SIGTERM", "stopping"),
-        _ = interrupt.recv() => info!(signal = "SIGINT", "stopping"),
-        () = member.node.membership.removed() => {}
-        error = failed(&member, config) => ended = Err(error),
-        error = copying_ended(&mut copying, &member) => ended = Err(error),
+    let ended = tokio::select! {
+        () = terminated.cancelled() => Ok(()),
+        () = member.node.membership.removed() => Ok(()),
+        error = failed(&member, config, directory) => Err(error),
+        error = copying_ended(&mut copying, &member) => Err(error),
+        never = keep_recording(directory, &member.node) => match never {},
+    };
+    if ended.is_ok() {
+        // After an error the process may go on, and systemd would kill it for not stopping.
+        systemd::notify(NotifyState::Stopping);
     }
-    systemd::notify(NotifyState::Stopping);
     member.node.leases.checkpoint(HAND_OVER_TIME).await;
     member.node.leadership.hand_over(HAND_OVER_TIME).await;
     member.set_serving(false).await;
-    end(member, server, peer_server, ended).await
+    record(directory, &member.node);
+    end(member, directory, server, peer_server, ended).await
+}
+
+/// Asks the other members whether a member without data may start. Returns the cluster to join, unless it creates one.
+async fn introduce(config: &Config, environment: &Environment) -> Result<Option<Joined>, JoinError> {
+    // Creating a new cluster next to an existing one would divert writes from it.
+    if config.initial_cluster_state == InitialClusterState::Existing {
+        return stentor_node::join(&config.node(), &environment.dialer).await.map(Some);
+    }
+    if config.initial_cluster.len() > 1 {
+        stentor_node::ensure_new(&config.node(), &environment.dialer).await?;
+    }
+    Ok(None)
+}
+
+/// Opens the storage. Only a relay can do without a data directory.
+fn open(config: &Config, is_joining: bool) -> Result<(Option<DataDir>, Storage), RunError> {
+    if config.is_in_memory() {
+        return Ok((None, Disks::new().storage().map_err(DataDirError::from)?));
+    }
+    if let Some(relay) = &config.relay {
+        relay::prepare(config, relay)?;
+    }
+    let directory = DataDir::lock(&config.data_dir, &config.wal_dir)?;
+    let storage = directory.open(is_joining)?;
+    Ok((Some(directory), storage))
+}
+
+/// Keeps the file `member` current, so that a repair finds the other members.
+async fn keep_recording(directory: Option<&DataDir>, node: &Node) -> Infallible {
+    let mut recorded = None;
+    loop {
+        sleep(RECORD_INTERVAL).await;
+        let current = Some(Ownership::of(node));
+        if current != recorded && record(directory, node) {
+            recorded = current;
+        }
+    }
+}
+
+/// Updates the file `member`. Returns false if that must be repeated.
+fn record(directory: Option<&DataDir>, node: &Node) -> bool {
+    let Some(directory) = directory.filter(|_| node.integrity.damage().is_none()) else { return true };
+    directory.record(Ownership::of(node)).inspect_err(|error| warn!(%error, "can't update the file `member`")).is_ok()
+}
+
+/// Notes in the file `member` that the data is damaged, if it is.
+fn note_damage(directory: Option<&DataDir>, node: &Node) {
+    if let Some((directory, damage)) = directory.zip(node.integrity.damage())
+        && let Err(error) = directory.note_damage(&damage)
+    {
+        error!(%error, "can't note the damage in the file `member`: a later start may not notice it at once");
+    }
 }
 
 /// Waits until the relay can't continue its copy. Never returns if there is no relay. A panic of the copying task
@@ -368,121 +452,35 @@ async fn copying_ended(copying: &mut JoinSet<CopyError>, member: &Member) -> Run
     }
 }
 
-/// Waits for a permanent write failure. With `--stentor-read-only-after-disk-failure`, waits only for damage.
-async fn failed(member: &Member, config: &Config) -> RunError {
-    if config.read_only_after_disk_failure {
-        return RunError::Failed(Halt::Damaged(member.node.integrity.damaged().await));
-    }
-    RunError::Failed(member.node.writes.failed().await)
+/// Waits for damage or a permanent write failure. With `--stentor-read-only-after-disk-failure`, waits only for damage.
+async fn failed(member: &Member, config: &Config, directory: Option<&DataDir>) -> RunError {
+    let halt = match config.read_only_after_disk_failure {
+        true => Halt::Damaged(member.node.integrity.damaged().await),
+        false => member.node.writes.failed().await,
+    };
+    note_damage(directory, &member.node);
+    halt.into()
 }
 
 /// Stops everything and waits for it. If the process ended while threads use the store, it could crash. Returns the final
 /// result of the run.
 async fn end(
     member: Member,
+    directory: Option<&DataDir>,
     server: Server,
     peer_server: Server,
     result: Result<(), RunError>,
 ) -> Result<(), RunError> {
-    let promotion = member.node.promotion.clone();
+    let node = member.node.clone();
     if !member.stop(server, peer_server).await {
         info!("aborted unfinished calls");
     }
+    note_damage(directory, &node);
     match result {
         // Unlike a discarded copy, this one could be promoted until now.
-        Err(RunError::Relay(CopyError::Unverifiable)) if promotion.state().phase() != Phase::Relaying => {
+        Err(RunError::Relay(CopyError::Unverifiable)) if node.promotion.state().phase() != Phase::Relaying => {
             Err(RunError::PromotedMeanwhile)
         }
         result => result,
     }
-}
-
-/// Binds the peer sockets. A single member without explicit peer URLs runs without them if the default ports are taken.
-async fn bind_peers(config: &Config, patience: Instant) -> std::io::Result<Vec<Bound>> {
-    let may_do_without = !config.listens_for_peers && config.initial_cluster.len() == 1;
-    // The client ports were free, and the kernel releases all ports of a killed process together, so there is no need
-    // to wait.
-    let patience = if may_do_without { Instant::now() } else { patience };
-    match bind(&config.listen_peer_urls, patience).await {
-        Err(error) if may_do_without => {
-            info!(%error, "not listening for other members: set --listen-peer-urls before you add one");
-            Ok(Vec::new())
-        }
-        bound => bound,
-    }
-}
-
-/// A bound socket, and whether its connections use TLS.
-type Bound = (SocketAcceptor, bool);
-
-/// Binds a socket for each URL. Retries addresses that are in use until `patience`.
-async fn bind(urls: &[Url], patience: Instant) -> std::io::Result<Vec<Bound>> {
-    let mut bound = Vec::new();
-    let mut is_told = false;
-    for url in urls {
-        let socket = loop {
-            match SocketAcceptor::bind(url) {
-                Err(error) if error.kind() == ErrorKind::AddrInUse && Instant::now() < patience => {
-                    if !std::mem::replace(&mut is_told, true) {
-                        info!(%error, "an address is still in use: retrying for up to two seconds");
-                    }
-                    sleep(BIND_PAUSE).await;
-                }
-                socket => break socket?,
-            }
-        };
-        bound.push((socket, url.is_secure()));
-    }
-    Ok(bound)
-}
-
-/// Reads the certificates for clients, if any URL needs them.
-fn client_tls(config: &Config) -> Result<Option<Acceptor>, TlsError> {
-    let urls = [&config.listen_client_urls, &config.listen_client_http_urls, &config.listen_metrics_urls];
-    let needed = urls.into_iter().flatten().any(Url::is_secure);
-    config.client_tls.as_ref().filter(|_| needed).map(Acceptor::load).transpose()
-}
-
-/// Reads the certificates for other members, if any peer URL needs them.
-fn peer_tls(config: &Config) -> Result<Option<Acceptor>, TlsError> {
-    let needed = config.listen_peer_urls.iter().any(Url::is_secure);
-    config.peer_tls.as_ref().filter(|_| needed).map(Acceptor::load).transpose()
-}
-
-/// Creates the dialer for connections to other members, which use TLS if their URLs require it. Whether certificates
-/// are loaded depends only on the settings of this member, since other members may change their URLs.
-fn dialer(config: &Config) -> Result<Dialer, TlsError> {
-    let urls = config.initial_cluster.values().flatten().chain(&config.listen_peer_urls);
-    let is_secure = urls.into_iter().any(Url::is_secure);
-    Ok(match config.peer_tls.as_ref().filter(|_| is_secure) {
-        Some(tls) => match PeerConnector::load(tls) {
-            // A single-member cluster makes no outgoing connections yet.
-            Err(error @ TlsError::NoAuthority) if config.initial_cluster.len() == 1 => {
-                warn!(%error, "this node can't connect to other members");
-                Dialer::without_tls(error.to_string())
-            }
-            loaded => Dialer::with_tls(loaded?),
-        },
-        None => Dialer::system(),
-    })
-}
-
-fn attach(
-    server: &Server,
-    sockets: Vec<Bound>,
-    limit: &ConnectionLimit,
-    app: &App,
-    tls: Option<&Acceptor>,
-) -> Result<(), TlsError> {
-    for (socket, is_secure) in sockets {
-        let socket = Limited::new(socket, limit.clone());
-        let listener = match tls {
-            _ if !is_secure => MaybeTls::Plain(socket),
-            // Unfinished handshakes must not use up all connections.
-            Some(tls) => MaybeTls::Tls(TlsListener::new(socket, tls.clone()).with_handshakes(limit.most() / 2)),
-            None => return Err(TlsError::Settings("there is no certificate".into())),
-        };
-        server.serve(listener, app.clone());
-    }
-    Ok(())
 }

@@ -1,16 +1,13 @@
 //! Connects a relay to its source, and prepares the storage for its copy.
 
 use std::borrow::Cow;
-use std::fs::{DirBuilder, File};
+use std::fs::File;
 use std::io;
-use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 use std::pin::pin;
 use std::time::Duration;
 
 use stentor_client::{Client, ClientBuilder, Secret, Tls};
-use stentor_mvcc::engine::EngineError;
-use stentor_node::{Disks, Storage};
 use stentor_proto::relaypb::status_response::State;
 use stentor_relay::requests::Requests;
 use stentor_relay::{Promoter, PromotionSettings, Source, client_name};
@@ -19,8 +16,11 @@ use tracing::warn;
 
 use crate::config::relay::COPY;
 use crate::config::{Config, RelayConfig};
-use crate::data_dir::{self, DataDirError};
+use crate::data_dir::{self, Contents, DataDirError};
 use crate::member::Member;
+
+/// Default name of the directory of a log.
+const LOG: &str = "log";
 
 /// Name of a copy that is being removed.
 const REMOVED: &str = "copy.removed";
@@ -28,7 +28,7 @@ const REMOVED: &str = "copy.removed";
 /// Name of the last copy that was replaced without knowing whether the source still has its data.
 const PREVIOUS: &str = "node.previous";
 
-/// File next to the copy with the prefix of its keys. If it is missing, all keys were copied.
+/// File next to the copy with the prefix of its keys, which is empty if all keys were copied.
 const PREFIX: &str = "prefix";
 
 /// Delay before the source is asked again.
@@ -47,17 +47,14 @@ pub(crate) enum RelayError {
     #[error("can't remove the old copy of the source: {0}")]
     Remove(#[source] io::Error),
     /// The copy has other keys than those that `--prefix` selects.
-    #[error("the copy in --data-dir was created with --prefix={0:?}: use that prefix, or an empty directory")]
+    #[error("the copy in --data-dir was created with --prefix={0:?}: use that prefix, or a new directory")]
     OtherPrefix(String),
     /// The prefix of the copy can't be read or written.
-    #[error("can't access the file `{PREFIX}` in --data-dir: {0}")]
+    #[error("can't use the file `{PREFIX}` in --data-dir, which must contain the --prefix of the copy: {0}")]
     PrefixFile(#[source] io::Error),
     /// The storage can't be opened.
     #[error(transparent)]
     DataDir(#[from] DataDirError),
-    /// The storage in memory can't be opened.
-    #[error(transparent)]
-    Memory(#[from] EngineError),
 }
 
 /// Creates the client for the source. It connects when it is used.
@@ -104,14 +101,16 @@ pub(crate) async fn ready(requests: &Requests, patience: Duration) {
 }
 
 /// Returns the configuration with the place of the data, if `stentor relay` has created the data directory.
-pub(crate) fn locate_data(config: &Config) -> Cow<'_, Config> {
-    let data_dir = config.data_dir.join(COPY);
-    if config.relay.is_some() || data_dir::holds_data(&config.data_dir) || !data_dir::holds_data(&data_dir) {
-        return Cow::Borrowed(config);
+pub(crate) fn locate_data(config: &Config) -> Result<Cow<'_, Config>, DataDirError> {
+    if config.relay.is_some() || Contents::of(&config.data_dir, &config.wal_dir)?.holds_keys() {
+        return Ok(Cow::Borrowed(config));
     }
-    let wal_dir =
-        if config.wal_dir == config.data_dir.join("log") { data_dir.join("log") } else { config.wal_dir.clone() };
-    Cow::Owned(Config { data_dir, wal_dir, ..config.clone() })
+    let data_dir = config.data_dir.join(COPY);
+    if Contents::of(&data_dir, &data_dir.join(LOG))?.is_new() {
+        return Ok(Cow::Borrowed(config));
+    }
+    let wal_dir = if config.wal_dir == config.data_dir.join(LOG) { data_dir.join(LOG) } else { config.wal_dir.clone() };
+    Ok(Cow::Owned(Config { data_dir, wal_dir, ..config.clone() }))
 }
 
 /// Returns the settings for connections to some endpoints of the source.
@@ -140,31 +139,26 @@ fn client(relay: &RelayConfig, endpoints: &[String]) -> ClientBuilder {
     builder
 }
 
-/// Opens the storage for the copy. An old copy that was being removed is gone afterwards.
-pub(crate) fn open(config: &Config, relay: &RelayConfig) -> Result<Storage, RelayError> {
-    let Some(directory) = &relay.directory else { return Ok(Disks::new().storage()?) };
-    if data_dir::holds_data(directory) {
+/// Prepares the directory around the copy. An old copy that was being removed is gone afterwards.
+pub(crate) fn prepare(config: &Config, relay: &RelayConfig) -> Result<(), RelayError> {
+    let Some(directory) = &relay.directory else { return Ok(()) };
+    let around = Contents::of(directory, &directory.join(LOG))?;
+    if around.holds_keys() || around.ownership().is_some() {
         return Err(RelayError::OfMember);
     }
+    data_dir::keep_etcd_out(directory)?;
     finish_removing(directory).map_err(RelayError::Remove)?;
-    let prefix = copied_prefix(config, directory, &relay.prefix).map_err(RelayError::PrefixFile)?;
-    if prefix != relay.prefix {
-        return Err(RelayError::OtherPrefix(prefix));
-    }
-    Ok(data_dir::open(&config.data_dir, &config.wal_dir)?)
+    let has_copy = Contents::of(&config.data_dir, &config.wal_dir)?.holds_keys();
+    let prefix = copied_prefix(directory, &relay.prefix, has_copy).map_err(RelayError::PrefixFile)?;
+    if prefix == relay.prefix { Ok(()) } else { Err(RelayError::OtherPrefix(prefix)) }
 }
 
 /// Returns the prefix with which the copy was created. If there is no copy yet, that is `wanted`.
-fn copied_prefix(config: &Config, directory: &Path, wanted: &str) -> io::Result<String> {
+fn copied_prefix(directory: &Path, wanted: &str, has_copy: bool) -> io::Result<String> {
     let path = directory.join(PREFIX);
-    let stored = match std::fs::read_to_string(&path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
-        read => read?,
-    };
-    if stored == wanted || data_dir::holds_data(&config.data_dir) {
-        return Ok(stored);
+    if has_copy {
+        return std::fs::read_to_string(&path);
     }
-    DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
     std::fs::write(&path, wanted)?;
     File::open(&path)?.sync_all()?;
     File::open(directory)?.sync_all()?;
@@ -181,7 +175,7 @@ pub(crate) fn remove_copy(config: &Config, relay: &RelayConfig) -> Result<(), Re
 pub(crate) fn set_copy_aside(config: &Config, relay: &RelayConfig) -> Result<(), RelayError> {
     let Some(directory) = &relay.directory else { return Ok(()) };
     let previous = directory.join(PREVIOUS);
-    if previous.exists() {
+    if previous.try_exists().map_err(RelayError::Remove)? {
         remove(directory, &previous).map_err(RelayError::Remove)?;
     }
     std::fs::rename(&config.data_dir, &previous).map_err(RelayError::Remove)?;

@@ -50,7 +50,7 @@ pub use admission::{Admitted, ReadAdmission, SMALL_BYTES};
 pub use auth::{Jwt, JwtError, JwtSettings, Key};
 pub use auth::{KeyError, TokenError, TokenKind};
 pub use cluster::{
-    JoinError, Joined, RejoinError, Remembered, RestoredError, begin_restored, ensure_new, join, rejoin,
+    JoinError, Joined, RejoinError, Remembered, RestoredError, begin_restored, ensure_cluster, ensure_new, join, rejoin,
 };
 pub use corruption::InitialCheckError;
 pub use dial::{DialFuture, Dialer, PeerIo, Target};

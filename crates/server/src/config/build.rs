@@ -115,6 +115,7 @@ pub(crate) fn build(values: &Values, warnings: &mut Vec<String>) -> Result<Confi
         audit: audit::audit(values)?,
         unsafe_no_fsync: values.bool("unsafe-no-fsync"),
         read_only_after_disk_failure: values.bool("stentor-read-only-after-disk-failure"),
+        auto_repair: values.bool("stentor-auto-repair"),
         relay: None,
         name,
     })

@@ -298,6 +298,7 @@ pub(crate) const FLAGS: &[Flag] = &[
     row(Group::Own, Acts, Text, "prefix-metrics", "", "Export size, writes and watchers of the 20 largest prefixes below this one, such as /registry/; /metrics then shows their names to anyone"),
     row(Group::Own, Acts, Bool, "ui", "true", "Serve the web console at /ui on the client ports; needs --enable-grpc-gateway"),
     row(Group::Own, Acts, Bool, "ui-write", "false", "Let the web console change keys. Prevents only accidents: permissions are what protects data"),
+    row(Group::Own, Acts, Bool, "stentor-auto-repair", "true", "Move damaged data aside and get it from the other members, instead of exiting with status 1"),
     row(Group::Own, Acts, Uint, "stentor-cache-bytes", "0", "Maximum memory for caching key-value pairs, in bytes: half for pairs read individually, half for lists. 0 for 1/32 of the memory, at most 256 MiB"),
     row(Group::Own, Acts, Text, "stentor-cluster-id", "", "ID of a new cluster, in decimal or as 0x...; by default random for a single node, otherwise derived from its members"),
     row(Group::Own, Acts, Bool, "stentor-keep-log", "false", "Never truncate the write-ahead log, so that `stentorctl log dump` shows all entries. It grows without limit"),

@@ -178,6 +178,8 @@ pub struct Config {
     pub unsafe_no_fsync: bool,
     /// Continues to serve reads after a disk failure, instead of ending the process.
     pub read_only_after_disk_failure: bool,
+    /// Replaces damaged or lost data with that of the other members, instead of ending the process.
+    pub auto_repair: bool,
     /// The source, for `stentor relay`.
     pub relay: Option<RelayConfig>,
 }

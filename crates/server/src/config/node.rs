@@ -19,7 +19,7 @@ impl Config {
     }
 
     /// Returns whether this is a relay without a data directory.
-    fn is_in_memory(&self) -> bool {
+    pub(crate) fn is_in_memory(&self) -> bool {
         self.relay.as_ref().is_some_and(|relay| relay.directory.is_none())
     }
 

@@ -11,7 +11,7 @@ use stentor_mvcc::engine::{Engine, EngineError};
 use tracing::info;
 
 /// Name of the archive within the data directory.
-const HISTORY: &str = "history";
+pub(super) const HISTORY: &str = "history";
 
 /// Name of the archive while it is being deleted, so that a part of it is never opened.
 const REMOVED: &str = "history.removed";

@@ -2,7 +2,7 @@
 //! directory of an open store is never renamed; a file records which store is the current one.
 
 use std::fs::{self, File, TryLockError};
-use std::io::{self, Write as _};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
@@ -12,7 +12,7 @@ use stentor_mvcc::engine::{Engine, EngineError};
 use stentor_node::Received;
 use tracing::warn;
 
-use super::STORE;
+use super::{STORE, files};
 use crate::{config, descriptors};
 
 /// File that names the current store. Without it, the current store is the initial one.
@@ -30,24 +30,57 @@ const UNFINISHED: &str = "UNFINISHED";
 /// Name of a file in each store that the storage engine locks.
 const FORMAT: &str = "FORMAT";
 
-/// Returns the path of the current store, whether it exists or not.
-pub(super) fn present(path: &Path) -> PathBuf {
-    let name = fs::read_to_string(path.join(PRESENT)).unwrap_or_default();
-    // The name is joined to a path, so only names in the expected format are accepted.
-    let is_ours = name.strip_prefix(RECEIVED).is_some_and(|number| number.parse::<u64>().is_ok());
-    path.join(if is_ours { name.as_str() } else { STORE })
+/// Returns whether this is the name of a store, or of the file that names the current one.
+pub(super) fn is_part(name: &str) -> bool {
+    name == PRESENT || is_store(name)
 }
 
-/// Opens the current store, and the storage for received ones.
-pub(super) fn open(path: &Path) -> Result<(Arc<dyn Engine>, Stores), EngineError> {
-    let present = present(path);
+fn is_store(name: &str) -> bool {
+    name == STORE || number(Path::new(name)).is_some()
+}
+
+/// Returns the name of the current store according to [`PRESENT`], which may be damaged.
+fn recorded(path: &Path) -> io::Result<String> {
+    let content = files::unless_missing(fs::read(path.join(PRESENT)))?;
+    Ok(content.map_or_else(|| STORE.to_owned(), |name| String::from_utf8_lossy(&name).into_owned()))
+}
+
+/// Returns the path of the current store. It is missing only if there has never been one.
+pub(super) fn present(path: &Path) -> Result<PathBuf, EngineError> {
+    let failed = |error| EngineError::from_io(&format!("find the store in {}", path.display()), &error);
+    let recorded = recorded(path).map_err(failed)?;
+    let mut stores = files::names(path).map_err(failed)?;
+    stores.retain(|name| is_store(name));
+    if stores.contains(&recorded) || (stores.is_empty() && recorded == STORE) {
+        return Ok(path.join(recorded));
+    }
+    match &stores[..] {
+        // If it is the wrong one, it doesn't match the log.
+        [only] if !path.join(only).join(UNFINISHED).try_exists().map_err(failed)? => Ok(path.join(only)),
+        _ => Err(EngineError::Corrupt(format!(
+            "the current store in {} is missing, or the file {PRESENT} that names it is missing or damaged",
+            path.display()
+        ))),
+    }
+}
+
+/// Opens the current store, and the storage for received ones. Creates the store unless it `must_exist`.
+pub(super) fn open(path: &Path, must_exist: bool) -> Result<(Arc<dyn Engine>, Stores), EngineError> {
+    let present = present(path)?;
     let used = Used { present: present.clone(), candidate: None, rejected: Vec::new(), engines: Vec::new() };
     let stores = Stores { path: path.to_path_buf(), used: Mutex::new(used) };
     // Incomplete stores are removed first, since opening the engine needs free space.
     if let Err(error) = stores.remove_unfinished() {
         warn!(%error, "can't remove an incomplete store");
     }
-    let engine: Arc<dyn Engine> = Arc::new(RocksDbEngine::open(&present, &options())?);
+    let engine: Arc<dyn Engine> = Arc::new(match must_exist {
+        true => RocksDbEngine::open_existing(&present, &options())?,
+        false => RocksDbEngine::open(&present, &options())?,
+    });
+    if !recorded(path).is_ok_and(|name| path.join(name) == present) {
+        warn!(store = %present.display(), "the file {PRESENT} is missing or damaged: using the only store");
+        record_current(path, &present)?;
+    }
     stores.track_engine(present, &engine);
     Ok((engine, stores))
 }
@@ -91,15 +124,8 @@ impl Stores {
     /// Returns the paths of all stores except for the current one.
     fn others(&self) -> io::Result<Vec<PathBuf>> {
         let present = self.used.lock().present.clone();
-        let mut others = Vec::new();
-        for entry in fs::read_dir(&self.path)? {
-            let entry = entry?;
-            let (name, path) = (entry.file_name(), entry.path());
-            let is_store = name == STORE || name.to_string_lossy().starts_with(RECEIVED);
-            if is_store && path != present && path.is_dir() {
-                others.push(path);
-            }
-        }
+        let stores = files::names(&self.path)?.into_iter().filter(|name| is_store(name));
+        let mut others: Vec<_> = stores.map(|name| self.path.join(name)).filter(|path| *path != present).collect();
         // The initial store has no number, and is sorted first.
         others.sort_by_key(|path| number(path));
         Ok(others)
@@ -175,8 +201,7 @@ impl Received for Stores {
     fn adopt(&self) -> Result<(), EngineError> {
         // The store remains the candidate until the change is on disk, since the log already depends on it.
         let Some(candidate) = self.used.lock().candidate.clone() else { return Ok(()) };
-        let name = candidate.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
-        record_current(&self.path, &name).map_err(|error| EngineError::from_io("note the store in use", &error))?;
+        record_current(&self.path, &candidate)?;
         let mut used = self.used.lock();
         (used.present, used.candidate) = (candidate, None);
         Ok(())
@@ -212,7 +237,7 @@ fn failed(error: io::Error) -> EngineError {
 }
 
 /// Returns whether a process has the store open, for example a second server with the same directory.
-fn is_open(store: &Path) -> bool {
+pub(super) fn is_open(store: &Path) -> bool {
     let format = File::open(store.join(FORMAT));
     format.is_ok_and(|format| matches!(format.try_lock(), Err(TryLockError::WouldBlock)))
 }
@@ -226,13 +251,9 @@ fn make_unfinished(path: &Path, directory: &Path) -> io::Result<()> {
 }
 
 /// Records the name of the current store atomically, even if the machine crashes.
-fn record_current(path: &Path, name: &str) -> io::Result<()> {
-    let new = path.join(format!("{PRESENT}.new"));
-    let mut file = File::create(&new)?;
-    file.write_all(name.as_bytes())?;
-    file.sync_all()?;
-    fs::rename(&new, path.join(PRESENT))?;
-    File::open(path)?.sync_all()
+fn record_current(path: &Path, store: &Path) -> Result<(), EngineError> {
+    let name = store.file_name().unwrap_or_default().as_encoded_bytes();
+    files::replace(path, PRESENT, name).map_err(|error| EngineError::from_io("note the store in use", &error))
 }
 
 #[cfg(test)]
@@ -241,6 +262,10 @@ mod tests {
     use stentor_state::Store;
 
     use super::*;
+
+    fn open(path: &Path) -> Result<(Arc<dyn Engine>, Stores), EngineError> {
+        super::open(path, false)
+    }
 
     fn fill(engine: &Arc<dyn Engine>, index: u64) {
         let store = Store::open_shared(engine.clone(), Default::default()).unwrap();
@@ -311,6 +336,35 @@ mod tests {
         assert_eq!(names, [STORE]);
     }
 
+    #[test]
+    fn no_store_is_created_or_removed_if_the_name_of_the_current_one_is_lost() {
+        for content in [None, Some(""), Some("store.received.9"), Some("../store")] {
+            let folder = tempfile::tempdir().unwrap();
+            let path = folder.path();
+            let lose = || match content {
+                None => fs::remove_file(path.join(PRESENT)).unwrap(),
+                Some(content) => fs::write(path.join(PRESENT), content).unwrap(),
+            };
+            let (engine, stores) = open(path).unwrap();
+            fill(&stores.begin().unwrap(), 7);
+            stores.complete().and_then(|()| stores.adopt()).unwrap();
+            drop(engine);
+            stores.tidy();
+            lose();
+            let (engine, stores) = open(path).unwrap();
+            stores.tidy();
+            assert_eq!(index(&engine), 7, "{content:?}");
+
+            // With two stores, it is unknown which is the current one.
+            fill(&stores.begin().unwrap(), 8);
+            stores.complete().unwrap();
+            drop(engine);
+            lose();
+            assert!(matches!(open(path), Err(EngineError::Corrupt(_))), "{content:?}");
+            assert!(stores.others().unwrap().len() == 1 && !path.join(STORE).exists());
+        }
+    }
+
     /// An older store was still being read, so a newer one got a lower number.
     #[test]
     fn received_stores_are_found_until_one_is_adopted() {
@@ -330,7 +384,7 @@ mod tests {
         stores.adopt().unwrap();
         stores.tidy();
         assert!(stores.find().unwrap().is_none());
-        assert_eq!(present(path), path.join("store.received.1"));
+        assert_eq!(present(path).unwrap(), path.join("store.received.1"));
         assert!(!path.join("store.received.2").exists() && !path.join("store.received.3").exists());
     }
 

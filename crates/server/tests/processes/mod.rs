@@ -1,5 +1,6 @@
 //! Tests of the binary.
 
+mod damage;
 mod formats;
 mod logs;
 mod resources;

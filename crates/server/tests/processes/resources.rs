@@ -183,26 +183,6 @@ async fn a_failed_write_ends_the_process_by_default() {
 }
 
 #[tokio::test]
-async fn damaged_data_is_reported_with_instructions() {
-    let mut server = start(&[]);
-    stop(&mut server).await;
-    let is_manifest =
-        |path: &PathBuf| path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"MANIFEST"));
-    let files = fs::read_dir(server.data_dir().join("store")).unwrap().map(|entry| entry.unwrap().path());
-    let manifest = files.into_iter().find(is_manifest).unwrap();
-    let mut bytes = fs::read(&manifest).unwrap();
-    bytes[20] ^= 1;
-    fs::write(&manifest, bytes).unwrap();
-
-    let help = refusal(&mut server).await["help"].to_string();
-    for part in
-        ["stentorctl member remove", "--learner", "stentorctl snapshot restore", server.data_dir().to_str().unwrap()]
-    {
-        assert!(help.contains(part), "{part} in {help}");
-    }
-}
-
-#[tokio::test]
 async fn data_of_another_user_is_reported_with_a_chown_command() {
     if !rustix::process::geteuid().is_root() {
         return skip("only root can start the server as another user");

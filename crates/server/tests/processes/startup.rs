@@ -155,22 +155,3 @@ fn a_closed_log_pipe_does_not_stop_the_server() {
     kill_process(Pid::from_child(&child), Signal::TERM).unwrap();
     assert_eq!((is_healthy, child.wait().unwrap().code()), (true, Some(0)));
 }
-
-/// The log of writes can be on a separate disk. Without it, the server refuses to start with the store.
-#[tokio::test]
-async fn a_store_requires_its_own_log() {
-    let mut server = unstarted(&[]);
-    let elsewhere = format!("--wal-dir={}", server.path("log").display());
-    server.flags.push(elsewhere);
-    for _ in 0..2 {
-        server.restart().unwrap();
-        stop(&mut server).await;
-    }
-    assert!(std::fs::read_dir(server.path("log")).unwrap().count() > 0 && !server.data_dir().join("log").exists());
-    let flags = std::mem::take(&mut server.flags);
-    let error = refusal(&mut server).await.to_string();
-    assert!(error.contains("the log of this store is missing"), "{error}");
-    server.flags = flags;
-    server.restart().unwrap();
-    stop(&mut server).await;
-}

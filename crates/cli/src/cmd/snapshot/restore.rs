@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
 
 use stentor_cli::snapshot::Format;
-use stentor_proto::snapshot::encode_restore;
+use stentor_proto::snapshot::{MEMBER_FILE, RESTORE_NOTE, encode_restore};
 use stentor_proto::storagepb::MemberRecord;
 
 use super::file::{Partial, Source, check, failed, open_etcd, sync_dir, unreadable, verify};
@@ -22,6 +22,9 @@ pub(super) struct Restore {
     /// Data directory to create; must be empty or missing [default: NAME.etcd, like the server]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
+    /// The server's --wal-dir, if it has one; must be empty or missing
+    #[arg(long, value_name = "DIR")]
+    wal_dir: Option<PathBuf>,
     /// Name of the member to restore
     #[arg(long, default_value = "default")]
     name: String,
@@ -58,9 +61,9 @@ impl Restore {
             return Err(Failure::args("--mark-compacted requires a --bump-revision above 0"));
         }
         let dir = self.data_dir.clone().unwrap_or_else(|| format!("{}.etcd", self.name).into());
-        if !is_free(&dir) {
-            let message = format!("data-dir \"{}\" not empty or could not be read", dir.display());
-            return Err(Failure::new(Exit::Error, message));
+        ensure_free("data-dir", &dir)?;
+        if let Some(wal_dir) = &self.wal_dir {
+            ensure_free("wal-dir", wal_dir)?;
         }
         let summary = check(file, "verifying", stop)?;
         if !self.skip_hash_check {
@@ -138,12 +141,23 @@ fn sorted<'a>(urls: impl Iterator<Item = &'a str>) -> Vec<String> {
     urls
 }
 
-/// Returns whether the directory is missing or empty.
-fn is_free(dir: &Path) -> bool {
-    match fs::read_dir(dir) {
-        Ok(mut entries) => entries.next().is_none(),
-        Err(e) => e.kind() == io::ErrorKind::NotFound,
-    }
+/// Checks that a directory is missing or empty. The root of a new file system counts as empty.
+fn ensure_free(flag: &str, dir: &Path) -> Result<()> {
+    let first = match fs::read_dir(dir) {
+        Ok(mut entries) => entries.find(|entry| !entry.as_ref().is_ok_and(|entry| entry.file_name() == "lost+found")),
+        Err(e) if e.kind() == io::ErrorKind::NotFound => None,
+        Err(e) => Some(Err(e)),
+    };
+    let detail = match first {
+        None => return Ok(()),
+        Some(Ok(entry)) => format!(
+            "it contains {:?}. Restore into a new directory, and keep this one until the restored cluster works",
+            entry.file_name()
+        ),
+        Some(Err(e)) => e.to_string(),
+    };
+    // The beginning is etcdutl's text.
+    Err(Failure::new(Exit::Error, format!("{flag} \"{}\" not empty or could not be read: {detail}", dir.display())))
 }
 
 /// File name under which the server looks for a snapshot to load.
@@ -157,6 +171,23 @@ fn place(
     write_snapshot: impl FnOnce(&mut BufWriter<&File>) -> Result<()>,
 ) -> Result<()> {
     fs::create_dir_all(dir).map_err(|e| failed("create", dir, &e))?;
+    // The note comes first, so that no server takes the directory for a new one if this process is killed.
+    let note = dir.join(MEMBER_FILE);
+    let noted = File::create_new(&note).and_then(|mut file| file.write_all(RESTORE_NOTE.as_bytes()).map(|()| file));
+    noted.and_then(|file| file.sync_all()).map_err(|e| failed("write", &note, &e))?;
+    write_file(restore, dir, write_snapshot).inspect_err(|_| {
+        // If the note remains, the next attempt only needs another directory.
+        let _ = fs::remove_file(&note);
+    })?;
+    // The directory may be new, so make its own name durable as well.
+    fs::canonicalize(dir).and_then(|dir| sync_dir(&dir)).map_err(|e| failed("write", dir, &e))
+}
+
+fn write_file(
+    restore: &stentor_proto::storagepb::Restore,
+    dir: &Path,
+    write_snapshot: impl FnOnce(&mut BufWriter<&File>) -> Result<()>,
+) -> Result<()> {
     let part = Partial::create_new(&dir.join(RESTORE))?;
     let mut out = BufWriter::with_capacity(1 << 20, &part.file);
     let unwritten = |e: io::Error| failed("write", &part.path, &e);
@@ -164,9 +195,7 @@ fn place(
     write_snapshot(&mut out)?;
     out.flush().map_err(unwritten)?;
     drop(out);
-    part.persist()?;
-    // The directory may be new, so make its own name durable as well.
-    fs::canonicalize(dir).and_then(|dir| sync_dir(&dir)).map_err(|e| failed("write", dir, &e))
+    part.persist()
 }
 
 #[cfg(test)]
@@ -182,6 +211,7 @@ mod tests {
         Restore {
             file: vec![file.to_owned()],
             data_dir: Some(dir.to_owned()),
+            wal_dir: None,
             name: "default".into(),
             initial_cluster: None,
             initial_cluster_token: "etcd-cluster".into(),
@@ -217,8 +247,14 @@ mod tests {
         assert_eq!((restore_of.bump_revision, restore_of.bump_by_time), (0, true));
         assert_eq!(restore_of.members, []);
         assert_eq!(placed[rest.position() as usize..], fs::read(&file).unwrap());
-        assert_eq!(fs::read_dir(&dir).unwrap().count(), 1);
+        assert_eq!(fs::read_to_string(dir.join(MEMBER_FILE)).unwrap(), RESTORE_NOTE);
         assert!(run(restore(&file, &dir)).unwrap_err().message.unwrap().contains("not empty"));
+
+        let mounted = temp.path().join("mounted");
+        fs::create_dir_all(mounted.join("lost+found")).unwrap();
+        let with_old_log = Restore { wal_dir: Some(dir), ..restore(&file, &mounted) };
+        assert!(run(with_old_log).unwrap_err().message.unwrap().starts_with("wal-dir"));
+        run(restore(&file, &mounted)).unwrap();
     }
 
     #[test]

@@ -55,6 +55,17 @@ pub enum JoinError {
         /// Highest version that this member supports.
         supported: u32,
     },
+    /// The data is from another cluster than the one that the flags describe.
+    #[error(
+        "the data belongs to cluster {own:x}, but the peer URLs in the flags are those of a member of cluster \
+         {theirs:x}: correct --data-dir or the flags. To run that member without this data, give it a new --data-dir"
+    )]
+    OtherCluster {
+        /// Id of the cluster that the data belongs to.
+        own: u64,
+        /// Id of the cluster that has answered.
+        theirs: u64,
+    },
     /// `--initial-cluster` doesn't match the members of the cluster.
     #[error(
         "--initial-cluster doesn't match the members of the cluster, which are {0}: correct the flag, or the URLs of \
@@ -110,6 +121,28 @@ pub fn ensure_new<'a>(settings: &'a Settings, dialer: &'a Dialer) -> BoxFuture<'
             answer.removed.iter().any(has_id) || had_data.any(|member| has_id(&member.id) || is_own(settings, member))
         };
         if ask_all(settings, dialer).await.iter().any(knows) { Err(JoinError::Damaged(Damage::Empty)) } else { Ok(()) }
+    })
+}
+
+/// Ensures that the flags don't describe a member of another cluster than the one with this id. Members that don't
+/// answer are ignored, since `--initial-cluster` may be outdated.
+///
+/// # Errors
+/// Returns [`JoinError::OtherCluster`] if they do.
+pub fn ensure_cluster<'a>(
+    settings: &'a Settings,
+    dialer: &'a Dialer,
+    own: u64,
+) -> BoxFuture<'a, Result<(), JoinError>> {
+    Box::pin(async move {
+        let answers = ask_all(settings, dialer).await;
+        let claims = |answer: &&MembersResponse| answer.members.iter().any(|member| is_own(settings, member));
+        match answers.iter().find(claims) {
+            Some(answer) if answers.iter().all(|answer| answer.cluster_id != own) => {
+                Err(JoinError::OtherCluster { own, theirs: answer.cluster_id })
+            }
+            _ => Ok(()),
+        }
     })
 }
 

@@ -318,6 +318,11 @@ impl Log {
     }
 }
 
+/// Returns whether a file in the directory of a log belongs to the log, judging by its name.
+pub fn is_log_file(name: &str) -> bool {
+    files::Name::of(name).is_some()
+}
+
 /// Ensures that a segment has room for its header.
 fn checked(options: Options) -> Options {
     let segment_bytes = options.segment_bytes.max(SEGMENT_MIN);

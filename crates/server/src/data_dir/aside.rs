@@ -1,0 +1,130 @@
+//! Moves the files of a damaged member into a folder, so that it can start again without them.
+//!
+//! The folder is named [`MOVING`] until it is complete. A member doesn't start while that exists, and the next repair
+//! continues to fill it. It has the layout of a data directory. Files of a log on another file system go to a folder of
+//! the same name in the log's directory.
+
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+
+use stentor_proto::snapshot::MEMBER_FILE;
+use stentor_raft::log;
+
+use super::files::{create_private, names, sync, unless_missing};
+use super::member_file::MemberFile;
+use super::{history, stores};
+
+/// Prefix of the folders, followed by the time.
+const PREFIX: &str = "damaged.";
+
+/// Name of the folder until it is complete.
+pub(super) const MOVING: &str = "damaged.moving";
+
+/// Returns the folders of earlier repairs, oldest first.
+pub(super) fn earlier(path: &Path) -> io::Result<Vec<PathBuf>> {
+    let is_earlier = |name: &String| name.starts_with(PREFIX) && name != MOVING;
+    Ok(names(path)?.into_iter().filter(is_earlier).map(|name| path.join(name)).collect())
+}
+
+/// Returns the names of the stores and the archive, and of the note of the log's end.
+pub(super) fn parts(path: &Path) -> io::Result<Vec<String>> {
+    let is_part = |name: &String| stores::is_part(name) || name == history::HISTORY || name == log::NOTE;
+    Ok(names(path)?.into_iter().filter(is_part).collect())
+}
+
+/// Moves the data of a member aside, and replaces its file `member` by `next`. Other files, such as certificates, stay.
+/// Returns the folder, unless there was nothing to move.
+pub(super) fn set_aside(path: &Path, log: &Path, next: &MemberFile) -> io::Result<Option<PathBuf>> {
+    let (moving, moving_log) = (path.join(MOVING), log.join(MOVING));
+    let parts = parts(path)?;
+    let mut log_files = names(log)?;
+    log_files.retain(|name| log::is_log_file(name));
+    if parts.is_empty() && log_files.is_empty() && !moving.try_exists()? {
+        return next.write(path).map(|()| None);
+    }
+    create_private(&moving)?;
+    if !moving.join(MEMBER_FILE).try_exists()? {
+        unless_missing(fs::rename(path.join(MEMBER_FILE), moving.join(MEMBER_FILE)))?;
+    }
+    // If the rest is interrupted, this says whom to ask, and that the remaining files must not be used.
+    MemberFile { damage: Some("a repair was interrupted".to_owned()), ..next.clone() }.write(path)?;
+    move_all(&parts, path, &moving)?;
+    match move_all(&log_files, log, &moving.join("log")) {
+        Err(error) if error.kind() == ErrorKind::CrossesDevices => move_all(&log_files, log, &moving_log)?,
+        moved => moved?,
+    }
+    let name = format!("{PREFIX}{}", jiff::Timestamp::now().strftime("%Y-%m-%dT%H-%M-%S%.3fZ"));
+    for (directory, folder) in [(log, moving_log), (path, moving)] {
+        unless_missing(fs::rename(folder, directory.join(&name)))?;
+        sync(directory)?;
+    }
+    next.write(path)?;
+    Ok(Some(path.join(name)))
+}
+
+fn move_all(names: &[String], from: &Path, to: &Path) -> io::Result<()> {
+    create_private(to)?;
+    for name in names {
+        // Renaming would replace a file of the same name, which an operator may have put back after an interruption.
+        let mut target = to.join(name);
+        while unless_missing(fs::symlink_metadata(&target))?.is_some() {
+            target.as_mut_os_string().push(".again");
+        }
+        fs::rename(from.join(name), target)?;
+    }
+    sync(to)?;
+    sync(from)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::Contents;
+    use super::super::member_file::Found;
+    use super::*;
+
+    const SEGMENT: &str = "0000000000000001.log";
+
+    fn fill(path: &Path, log: &Path) {
+        fs::create_dir_all(log).unwrap();
+        for directory in ["store", "store.received.1", "history", "fixtures"] {
+            fs::create_dir(path.join(directory)).unwrap();
+        }
+        for file in [path.join(MEMBER_FILE), path.join("store.present"), path.join(log::NOTE), log.join(SEGMENT)] {
+            fs::write(file, "old").unwrap();
+        }
+        fs::write(log.join("audit.log"), "").unwrap();
+    }
+
+    #[test]
+    fn an_interrupted_move_is_continued() {
+        let moved = ["history", "log", log::NOTE, MEMBER_FILE, "store", "store.present", "store.received.1"];
+        for done in 0..=4 {
+            let folder = tempfile::tempdir().unwrap();
+            let (path, log) = (&folder.path().join("data"), &folder.path().join("wal"));
+            fs::create_dir(path).unwrap();
+            fill(path, log);
+            fs::create_dir(path.join(MOVING)).unwrap();
+            for name in [MEMBER_FILE, "history", log::NOTE, "store"].into_iter().take(done) {
+                fs::rename(path.join(name), path.join(MOVING).join(name)).unwrap();
+            }
+            assert!(Contents::of(path, log).unwrap().fault().is_some());
+
+            let aside = set_aside(path, log, &MemberFile::default()).unwrap().unwrap();
+            assert_eq!(earlier(path).unwrap(), std::slice::from_ref(&aside));
+            assert_eq!(names(&aside).unwrap(), moved);
+            assert_eq!(fs::read(aside.join(MEMBER_FILE)).unwrap(), b"old");
+            assert_eq!(names(&aside.join("log")).unwrap(), [SEGMENT]);
+            assert!(path.join("fixtures").is_dir() && names(log).unwrap() == ["audit.log"], "other files stay");
+            assert!(Contents::of(path, log).unwrap().is_new());
+        }
+    }
+
+    #[test]
+    fn an_empty_directory_needs_no_folder() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path();
+        assert_eq!(set_aside(path, path, &MemberFile::default()).unwrap(), None);
+        assert_eq!(MemberFile::read(path).unwrap(), Found::Valid(MemberFile::default()));
+    }
+}

@@ -1,0 +1,84 @@
+//! What a data directory contains, judging by the names of its files and by the file `member`.
+
+use std::path::Path;
+
+use stentor_raft::log;
+
+use super::member_file::{FORMAT, Found, MemberFile, Ownership};
+use super::{DataDirError, Fault, SNAPSHOT, TAKEN, aside, files, stores};
+
+/// The parts of a member's data that exist.
+#[derive(Debug)]
+pub(crate) struct Contents {
+    pub(super) member: Found,
+    /// Whether there is a store, even an empty one, or a record of which store is the current one.
+    pub(super) has_store: bool,
+    /// Whether there is a file of the log, or the note of its end.
+    pub(super) has_log: bool,
+    /// Whether there is a snapshot to restore.
+    pub(super) has_snapshot: bool,
+    /// Whether a repair was interrupted while it moved the files aside.
+    is_half_moved: bool,
+}
+
+impl Contents {
+    /// Looks at a data directory and the directory of its log, which may be missing. Changes nothing.
+    ///
+    /// # Errors
+    /// Fails if a directory can't be read, or if etcd or a newer version has written to it.
+    pub(crate) fn of(path: &Path, log: &Path) -> Result<Contents, DataDirError> {
+        let unreadable = |directory| move |cause| DataDirError::io(directory, cause).or_wrong_owner(&[path, log]);
+        let names = files::names(path).map_err(unreadable(path))?;
+        let log_names = files::names(log).map_err(unreadable(log))?;
+        let has = |wanted: &str| names.iter().any(|name| name == wanted);
+        let contents = Contents {
+            member: MemberFile::read(path).map_err(unreadable(path))?,
+            has_store: names.iter().any(|name| stores::is_part(name)),
+            has_log: has(log::NOTE) || log_names.iter().any(|name| log::is_log_file(name)),
+            has_snapshot: has(SNAPSHOT) || has(TAKEN),
+            is_half_moved: has(aside::MOVING),
+        };
+        let path = path.to_path_buf();
+        match contents.member {
+            Found::Directory if contents.has_store || contents.has_snapshot => Err(DataDirError::UsedByEtcd { path }),
+            Found::Directory => Err(DataDirError::OfEtcd { path }),
+            Found::Newer(found) => Err(DataDirError::TooNew { path, found, supported: FORMAT }),
+            _ => Ok(contents),
+        }
+    }
+
+    /// Returns whether nothing of a member exists. Only then may a cluster be created or joined.
+    pub(crate) fn is_new(&self) -> bool {
+        let is_unnamed = self.member == Found::Missing || self.member == Found::Valid(MemberFile::default());
+        is_unnamed && !(self.has_store || self.has_log || self.has_snapshot || self.is_half_moved)
+    }
+
+    /// Returns whether there is a store, or a snapshot that becomes one.
+    pub(crate) fn holds_keys(&self) -> bool {
+        self.has_store || self.has_snapshot
+    }
+
+    /// Returns the member that the file `member` names.
+    pub(crate) fn ownership(&self) -> Option<&Ownership> {
+        match &self.member {
+            Found::Valid(file) => file.member.as_ref(),
+            _ => None,
+        }
+    }
+
+    /// Returns whether a start has got so far that there must be a complete store.
+    pub(super) fn needs_store(&self) -> bool {
+        self.has_log || self.ownership().is_some_and(|member| member.log_id.is_some())
+    }
+
+    /// Returns the damage that shows without opening the store or the log.
+    pub(super) fn fault(&self) -> Option<Fault> {
+        match &self.member {
+            Found::Valid(MemberFile { damage: Some(damage), .. }) => Some(Fault::Noted(damage.clone())),
+            Found::Invalid => Some(Fault::MemberFile),
+            _ if self.is_half_moved => Some(Fault::RepairInterrupted),
+            _ if self.needs_store() && !self.has_store => Some(Fault::StoreMissing),
+            _ => None,
+        }
+    }
+}

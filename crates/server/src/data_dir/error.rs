@@ -1,0 +1,123 @@
+//! Reasons why a data directory can't be used.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use stentor_mvcc::engine::EngineError;
+use stentor_mvcc::snapshot::RestoreError;
+use stentor_node::RestoredError;
+
+use super::SNAPSHOT;
+use super::owner::WrongOwner;
+
+/// Reason why the data directory can't be used.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum DataDirError {
+    /// The directory can't be created, read or changed.
+    #[error("can't use the directory {path}: {cause}")]
+    Directory { path: PathBuf, cause: io::Error },
+    /// The directory belongs to another user.
+    #[error(transparent)]
+    WrongOwner(#[from] WrongOwner),
+    /// The data directory or that of the log is in use.
+    #[error("{path} is in use by another process: stop it, or give each member its own --data-dir and --wal-dir")]
+    InUse { path: PathBuf },
+    /// The directory contains data of etcd, and none of Stentor.
+    #[error(
+        "{path} contains the data of an etcd server, which Stentor can't use directly: take a snapshot of etcd, and \
+         import it into a new --data-dir with `stentorctl snapshot restore`"
+    )]
+    OfEtcd { path: PathBuf },
+    /// etcd has created its data next to that of Stentor.
+    #[error(
+        "etcd was started on {path}, and has created the directory `member` there. It has neither read nor changed the \
+         data of Stentor, so its clients saw an empty store, and what they wrote is only in that directory. Stop etcd, \
+         move `member` out of {path}, and start Stentor again with the same flags"
+    )]
+    UsedByEtcd { path: PathBuf },
+    /// The directory was written by a later version.
+    #[error(
+        "{path} has format {found}, but this version supports only format {supported}: use the version that wrote it"
+    )]
+    TooNew { path: PathBuf, found: u32, supported: u32 },
+    /// The directory contains both the data of a member and a snapshot to restore.
+    #[error(
+        "{path} contains both the data of a member and a snapshot to restore: move {SNAPSHOT} away to continue with the \
+         data, or restore the snapshot into a new directory"
+    )]
+    Occupied { path: PathBuf },
+    /// A restored member would start with the log of an earlier one.
+    #[error(
+        "{path} contains a log, but a restored member begins a new one: set --wal-dir to a new directory, and keep this \
+         log with the data directory that it belongs to"
+    )]
+    LogBeforeRestore { path: PathBuf },
+    /// A restore was prepared, but there is no snapshot.
+    #[error(
+        "`stentorctl snapshot restore` was interrupted in {path}, or {SNAPSHOT} was removed from there: restore the \
+         snapshot again, into a new directory"
+    )]
+    SnapshotMissing { path: PathBuf },
+    /// The snapshot can't be restored.
+    #[error("can't restore the snapshot in {path}: {cause}")]
+    Restore { path: PathBuf, cause: RestoreError },
+    /// The restored snapshot can't become the store of this member.
+    #[error("can't use the snapshot in {path}: {cause}")]
+    Restored { path: PathBuf, cause: RestoredError },
+    /// The files don't form the data of one member.
+    #[error(transparent)]
+    Damaged(#[from] Fault),
+    /// The store can't be opened.
+    #[error(transparent)]
+    Engine(#[from] EngineError),
+    /// The store can't be read.
+    #[error(transparent)]
+    Store(#[from] stentor_mvcc::Error),
+}
+
+/// Damage that shows in the data directory as a whole. The advice depends on the cluster, so the process adds it.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Fault {
+    #[error("an earlier run has found damage: {0}")]
+    Noted(String),
+    #[error("the file `member` is damaged")]
+    MemberFile,
+    #[error("the store is missing, although --data-dir or --wal-dir contains other files of a member")]
+    StoreMissing,
+    #[error("the store is empty, although the file `member` names a member that has run here")]
+    StoreEmpty,
+    #[error("the store and the file `member` name different {0}s")]
+    Differs(&'static str),
+    #[error("a repair was interrupted")]
+    RepairInterrupted,
+}
+
+impl DataDirError {
+    pub(super) fn io(path: &Path, cause: io::Error) -> DataDirError {
+        let path = path.to_path_buf();
+        // Only locks give these kinds without a code of the operating system.
+        match cause.kind() {
+            io::ErrorKind::ResourceBusy | io::ErrorKind::WouldBlock if cause.raw_os_error().is_none() => {
+                DataDirError::InUse { path }
+            }
+            _ => DataDirError::Directory { path, cause },
+        }
+    }
+
+    /// Replaces a lack of permission by its cause, if a file in these directories belongs to another user.
+    pub(super) fn or_wrong_owner(self, directories: &[&Path]) -> DataDirError {
+        // RocksDB reports errors as text.
+        let is_denied = self.to_string().contains("Permission denied");
+        let owner = if is_denied { WrongOwner::find(directories) } else { None };
+        owner.map_or(self, DataDirError::WrongOwner)
+    }
+
+    /// Returns true if stored data is damaged, so that a restart does not help.
+    pub(crate) fn is_damage(&self) -> bool {
+        match self {
+            DataDirError::Damaged(_) | DataDirError::Engine(EngineError::Corrupt(_)) => true,
+            DataDirError::Store(error) => error.is_damage(),
+            _ => false,
+        }
+    }
+}

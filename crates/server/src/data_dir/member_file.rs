@@ -1,0 +1,214 @@
+//! The file `member`, which says whose data a directory contains.
+//!
+//! It consists of a JSON object and a line with the SHA-1 of everything before that line. Later formats must keep this
+//! line and the field `format`, so that this version can tell them from damage.
+//!
+//! etcd keeps its data in a directory of the same name, so this file also prevents etcd from starting here.
+
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::num::ParseIntError;
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+use sha1::{Digest as _, Sha1};
+use stentor_mvcc::engine::Engine;
+use stentor_node::Node;
+use stentor_proto::snapshot::{MEMBER_FILE, RESTORE_NOTE};
+use stentor_proto::storagepb::{Identity, MemberRecord};
+
+use super::files;
+
+/// Version of the layout of the data directory. The store and the log have versions of their own.
+pub(super) const FORMAT: u32 = 1;
+
+/// What a directory has under the name of the file.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Found {
+    Missing,
+    /// A directory, which etcd has created.
+    Directory,
+    /// The note of `stentorctl snapshot restore`.
+    RestoreNote,
+    /// An empty or damaged file.
+    Invalid,
+    /// A file of this later format.
+    Newer(u32),
+    Valid(MemberFile),
+}
+
+/// The content of the file.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct MemberFile {
+    /// `None` until the first start is complete.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) member: Option<Ownership>,
+    /// Damage that was found while the member was running, and that a start might not find again.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) damage: Option<String>,
+}
+
+/// The member that a directory belongs to, and its cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Ownership {
+    pub(crate) id: Id,
+    pub(crate) name: String,
+    pub(crate) peer_urls: Vec<String>,
+    pub(crate) cluster_id: Id,
+    /// `None` until the member has learned it.
+    pub(crate) lineage: Option<Id>,
+    /// `None` from the moment when a repair has moved the old files aside, until there is a new log.
+    pub(crate) log_id: Option<Id>,
+    /// Whether the store is a relay's copy.
+    pub(crate) is_copy: bool,
+    /// Peer URLs of the other members.
+    pub(crate) others: Vec<String>,
+}
+
+impl Ownership {
+    /// Describes one of the members of a cluster, without a lineage.
+    pub(super) fn new<'a>(identity: &Identity, members: impl IntoIterator<Item = &'a MemberRecord>) -> Ownership {
+        let (own, others): (Vec<_>, Vec<_>) = members.into_iter().partition(|member| member.id == identity.member_id);
+        let urls = |members: &[&MemberRecord]| members.iter().flat_map(|member| member.peer_urls.clone()).collect();
+        Ownership {
+            id: Id(identity.member_id),
+            name: own.first().map(|own| own.name.clone()).unwrap_or_default(),
+            peer_urls: urls(&own),
+            cluster_id: Id(identity.cluster_id),
+            lineage: None,
+            log_id: identity.log_id.map(Id),
+            is_copy: false,
+            others: urls(&others),
+        }
+    }
+
+    /// Describes a running member.
+    pub(crate) fn of(node: &Node) -> Ownership {
+        let view = node.view();
+        let member = Ownership::new(node.identity(), view.members().iter());
+        Ownership { lineage: Id::unless_zero(view.lineage().id), is_copy: view.is_relay(), ..member }
+    }
+
+    /// Describes the member that a store belongs to, if any. After a crash, this may be outdated.
+    pub(crate) fn stored(engine: &dyn Engine) -> Result<Option<Ownership>, stentor_mvcc::Error> {
+        let Some(identity) = stentor_state::identity(engine)? else { return Ok(None) };
+        let member = Ownership::new(&identity, stentor_state::members(engine)?.iter());
+        Ok(Some(Ownership { lineage: Id::unless_zero(stentor_state::lineage(engine)?.id), ..member }))
+    }
+}
+
+/// An id, which is written in hexadecimal as in logs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(into = "String", try_from = "String")]
+pub(crate) struct Id(pub(crate) u64);
+
+impl Id {
+    fn unless_zero(id: u64) -> Option<Id> {
+        (id != 0).then_some(Id(id))
+    }
+}
+
+impl From<Id> for String {
+    fn from(id: Id) -> String {
+        format!("{:x}", id.0)
+    }
+}
+
+impl TryFrom<String> for Id {
+    type Error = ParseIntError;
+
+    fn try_from(text: String) -> Result<Id, ParseIntError> {
+        u64::from_str_radix(&text, 16).map(Id)
+    }
+}
+
+/// The part of the file that all formats have.
+#[derive(Deserialize)]
+struct AnyFormat {
+    format: u32,
+}
+
+impl MemberFile {
+    /// Reads the file in a directory.
+    pub(super) fn read(directory: &Path) -> io::Result<Found> {
+        match fs::read(directory.join(MEMBER_FILE)) {
+            Ok(bytes) if bytes == RESTORE_NOTE.as_bytes() => Ok(Found::RestoreNote),
+            Ok(bytes) => Ok(decode(&bytes).unwrap_or(Found::Invalid)),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(Found::Missing),
+            Err(error) if error.kind() == ErrorKind::IsADirectory => Ok(Found::Directory),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Replaces the file in a directory, atomically and durably.
+    pub(super) fn write(&self, directory: &Path) -> io::Result<()> {
+        files::replace(directory, MEMBER_FILE, self.encode()?.as_bytes())
+    }
+
+    fn encode(&self) -> serde_json::Result<String> {
+        #[derive(Serialize)]
+        struct Written<'a> {
+            about: &'a str,
+            format: u32,
+            #[serde(flatten)]
+            file: &'a MemberFile,
+        }
+        let about = "This is a data directory of Stentor. Don't edit or remove this file.";
+        let text = serde_json::to_string_pretty(&Written { about, format: FORMAT, file: self })? + "\n";
+        Ok(format!("{text}{}", checksum_line(&text)))
+    }
+}
+
+fn checksum_line(text: &str) -> String {
+    let digits: String = Sha1::digest(text).iter().map(|byte| format!("{byte:02x}")).collect();
+    format!("sha1 {digits}\n")
+}
+
+fn decode(bytes: &[u8]) -> Option<Found> {
+    let all = std::str::from_utf8(bytes).ok()?;
+    let (text, last_line) = all.split_at_checked(all.strip_suffix('\n')?.rfind('\n')? + 1)?;
+    if last_line != checksum_line(text) {
+        return None;
+    }
+    match serde_json::from_str::<AnyFormat>(text).ok()?.format {
+        format if format > FORMAT => Some(Found::Newer(format)),
+        _ => serde_json::from_str(text).ok().map(Found::Valid),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn example() -> MemberFile {
+        let member = |id, name: &str| MemberRecord {
+            id,
+            name: name.to_owned(),
+            peer_urls: vec![format!("http://{name}:2380")],
+            ..MemberRecord::default()
+        };
+        let identity = Identity { cluster_id: 0xc1, member_id: 0xa, log_id: Some(u64::MAX), ..Identity::default() };
+        let member = Ownership::new(&identity, &[member(0xa, "a"), member(0xb, "b")]);
+        MemberFile { member: Some(member), damage: Some("two \"lines\"\nsha1 0".to_owned()) }
+    }
+
+    #[test]
+    fn every_change_is_noticed() {
+        let good = example().encode().unwrap().into_bytes();
+        assert_eq!(decode(&good), Some(Found::Valid(example())));
+        for at in 0..good.len() {
+            assert_eq!(decode(&good[..at]), None, "cut at {at}");
+            for bit in 0..8 {
+                let mut bad = good.clone();
+                bad[at] ^= 1 << bit;
+                assert_eq!(decode(&bad), None, "bit {bit} of byte {at}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_later_format_is_no_damage() {
+        let text = "{\"format\": 7, \"member\": \"something else\"}\n";
+        assert_eq!(decode(format!("{text}{}", checksum_line(text)).as_bytes()), Some(Found::Newer(7)));
+    }
+}

@@ -1,0 +1,241 @@
+//! Replaces the damaged data of a member, or says what its operator can do. See docs/design/integrity.md.
+
+use std::convert::Infallible;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use sd_notify::NotifyState;
+use stentor_node::{Dialer, JoinError, Joined, RejoinError, Remembered};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
+use tracing::{error, info, warn};
+
+use super::sockets::{BIND_TIME, ClientSockets, bind, dialer};
+use super::standby::Standby;
+use super::{RunError, keep_log};
+use crate::config::Config;
+use crate::data_dir::{DataDir, DataDirError, Ownership};
+use crate::logging::Logger;
+use crate::metrics::Metrics;
+use crate::systemd;
+
+/// Number of folders of earlier repairs at which no further one is made. A disk that keeps damaging data needs a human.
+const MAX_REPAIRS: usize = 3;
+
+/// Maximum time for the threads of the stopped member to close its files.
+const CLOSE_TIME: Duration = Duration::from_secs(30);
+
+/// Delay before checking again whether they have.
+const CLOSE_PAUSE: Duration = Duration::from_millis(20);
+
+/// Reason why damaged data stays in place, with advice.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Unrepaired {
+    #[error("the copy was only in memory: start the relay again, and check the memory of this machine")]
+    InMemory,
+    #[error(
+        "no other member is known, and no file was moved. First check that --data-dir and --wal-dir are correct and \
+         mounted. If this member belongs to a cluster, start it with the other members in --initial-cluster, and it \
+         repairs itself. For a single node, either restore a backup into a new directory (`stentorctl snapshot restore \
+         FILE --data-dir DIR`), or keep what is readable and accept the loss of the rest: `{salvage}`"
+    )]
+    Alone { salvage: String },
+    #[error(
+        "this is a relay's copy, and no file was moved. If the source still has its data, start the relay with a new \
+         --data-dir. If this copy is all that is left, keep what is readable: `{salvage}`"
+    )]
+    Copy { salvage: String },
+    #[error(
+        "--force-new-cluster needs intact data, and no file was moved. If most other members are intact, start this one \
+         without the flag, and it repairs itself. Otherwise use the flag on an intact member. If there is none, restore \
+         a backup, or keep what is readable here: `{salvage}`"
+    )]
+    Forced { salvage: String },
+    #[error(
+        "no file was moved. First check that --data-dir and --wal-dir are correct and mounted. To get the data from the \
+         other members, start this one without --stentor-auto-repair=false"
+    )]
+    TurnedOff,
+    #[error(
+        "this member was repaired {MAX_REPAIRS} times before, so check its disk and memory. To repair it again, delete \
+         {} or move it elsewhere, and start the member",
+        .oldest.display()
+    )]
+    TooOften { oldest: PathBuf },
+    #[error(
+        "{cause}, and no file was moved. If another member is intact, stop all members, start that one once with \
+         --force-new-cluster, and add the others to it as new members, with new data directories. Otherwise restore a \
+         backup, or keep what is readable here: `{salvage}`"
+    )]
+    NoMajority { cause: RejoinError, salvage: String },
+    #[error(
+        "{0}, and no file was moved. Compare the flags with `stentorctl member list`. If this member was removed, add it \
+         again (`stentorctl member add --learner`), and start it as that command says, with a new data directory"
+    )]
+    NotAMember(RejoinError),
+    #[error(
+        "{0}, and no file was moved. Check --data-dir and --initial-cluster. To run this member with the data of the \
+         others, keep this directory, and start it with a new --data-dir"
+    )]
+    Foreign(RejoinError),
+}
+
+/// Waits until the cluster lets this member rejoin, and then moves its files aside. Returns `None` if the process is
+/// terminated before.
+///
+/// # Errors
+/// Returns [`RunError::Unrepaired`] if the operator must decide.
+pub(super) async fn repair(
+    config: &Config,
+    log: &Logger,
+    terminated: &CancellationToken,
+    damage: &RunError,
+) -> Result<Option<Joined>, RunError> {
+    let mut chores = JoinSet::new();
+    chores.spawn(keep_log(log.clone(), None::<fn()>, signal(SignalKind::hangup())?));
+    chores.spawn(systemd::ping_watchdog());
+    tokio::select! {
+        // If the member can't be repaired, that is reported even during a shutdown.
+        biased;
+        joined = rejoin(config, damage) => joined.map(Some),
+        () = terminated.cancelled() => Ok(None),
+    }
+}
+
+async fn rejoin(config: &Config, damage: &RunError) -> Result<Joined, RunError> {
+    let unrepaired = |help| RunError::Unrepaired { damage: damage.to_string(), help };
+    if config.is_in_memory() {
+        return Err(unrepaired(Unrepaired::InMemory));
+    }
+    let directory = lock_when_closed(config).await?;
+    let member = directory.ownership()?;
+    let dialer = dialer(config)?;
+    if let Some(member) = &member {
+        ensure_same_cluster(config, &dialer, member).await?;
+    }
+    if let Some(obstacle) = obstacle(config, member.as_ref(), directory.earlier_repairs()?) {
+        return Err(unrepaired(obstacle));
+    }
+    error!(error = %damage, "repairing this member: asking the others to let it rejoin without its data");
+    if directory.contents()?.is_new() {
+        // Otherwise a start at which no other member answers would take this member for a new one.
+        directory.note_damage(damage)?;
+    }
+    let metrics = Metrics::new(config.metrics);
+    metrics.node.corruption.damaged.set(1);
+    let patience = Instant::now() + BIND_TIME;
+    let sockets = (ClientSockets::bind(config, patience).await?, bind(&config.listen_metrics_urls, patience).await?);
+    let standby = Standby::start(config, &metrics, &damage.to_string(), sockets.0, sockets.1)?;
+
+    let (settings, remembered) = (config.node(), member.map(remembered).unwrap_or_default());
+    let joined = tokio::select! {
+        joined = stentor_node::rejoin(&settings, &dialer, &remembered) => joined,
+        never = explain_delay(config) => match never {},
+    };
+    let joined = joined.map_err(|cause| unrepaired(refusal(config, cause)))?;
+    if let Some(missing_bytes) = directory.missing_space() {
+        warn!(
+            missing_bytes,
+            "the disk may be too small for a second store: free some space. The other members have all data, so the \
+             folders `damaged.*` in the data directory can be deleted"
+        );
+    }
+    if let Some(folder) = directory.set_aside(&joined)? {
+        warn!(folder = %folder.display(), "moved the damaged data aside: delete it once you have found the cause");
+    }
+    standby.stop().await;
+    info!("starting again, to receive the data from the leader");
+    Ok(joined)
+}
+
+/// Locks the data directory once the member has closed its files. RocksDB writes to the path of a store until then.
+async fn lock_when_closed(config: &Config) -> Result<DataDir, DataDirError> {
+    let deadline = Instant::now() + CLOSE_TIME;
+    loop {
+        let locked =
+            DataDir::lock(&config.data_dir, &config.wal_dir).and_then(|directory| match directory.is_open()? {
+                true => Err(DataDirError::InUse { path: config.data_dir.clone() }),
+                false => Ok(directory),
+            });
+        match locked {
+            Err(DataDirError::InUse { .. }) if Instant::now() < deadline => sleep(CLOSE_PAUSE).await,
+            locked => return locked,
+        }
+    }
+}
+
+/// Refuses data of another cluster than the one that the flags describe. Only the operator knows which is wanted.
+pub(super) async fn ensure_same_cluster(config: &Config, dialer: &Dialer, member: &Ownership) -> Result<(), JoinError> {
+    let mut advertised = config.initial_advertise_peer_urls.iter();
+    // Usually the flags match the data, and the start needn't wait for other members.
+    if config.force_new_cluster || advertised.any(|url| member.peer_urls.iter().any(|own| own == url.as_str())) {
+        return Ok(());
+    }
+    stentor_node::ensure_cluster(&config.node(), dialer, member.cluster_id.0).await
+}
+
+/// Returns the reason not to ask the other members, if there is one.
+fn obstacle(config: &Config, member: Option<&Ownership>, earlier: Vec<PathBuf>) -> Option<Unrepaired> {
+    // The flags may still name the members that a node has left behind.
+    let is_alone = member.map_or(config.initial_cluster.len() == 1, |member| member.others.is_empty());
+    if is_alone && member.map_or(config.relay.is_some(), |member| member.is_copy) {
+        Some(Unrepaired::Copy { salvage: salvage(config) })
+    } else if is_alone {
+        Some(Unrepaired::Alone { salvage: salvage(config) })
+    } else if config.force_new_cluster {
+        Some(Unrepaired::Forced { salvage: salvage(config) })
+    } else if !config.auto_repair {
+        Some(Unrepaired::TurnedOff)
+    } else {
+        earlier.into_iter().rev().nth(MAX_REPAIRS - 1).map(|oldest| Unrepaired::TooOften { oldest })
+    }
+}
+
+fn refusal(config: &Config, cause: RejoinError) -> Unrepaired {
+    match cause {
+        RejoinError::Alone => Unrepaired::Alone { salvage: salvage(config) },
+        RejoinError::TooFewVoters { .. } => Unrepaired::NoMajority { cause, salvage: salvage(config) },
+        RejoinError::NotAMember => Unrepaired::NotAMember(cause),
+        _ => Unrepaired::Foreign(cause),
+    }
+}
+
+fn remembered(member: Ownership) -> Remembered {
+    Remembered {
+        cluster_id: Some(member.cluster_id.0),
+        lineage_id: member.lineage.map(|id| id.0),
+        member_id: Some(member.id.0),
+        peer_urls: member.others,
+    }
+}
+
+/// Tells the operator and systemd if the other members don't answer soon.
+async fn explain_delay(config: &Config) -> Infallible {
+    sleep(config.wait_cluster_ready_timeout).await;
+    // As for the first member of a new cluster, `systemctl start` must not block until it ends the process.
+    systemd::notify(NotifyState::Ready);
+    warn!(
+        help = "start the other members. If most of them are lost or damaged too, see `Recovering from permanent loss \
+                of quorum` in docs/guides/operations.md. Don't delete any data directory before the cluster works again",
+        "the repair needs a majority of intact members: until then, no file is moved"
+    );
+    std::future::pending().await
+}
+
+/// Returns the command that keeps what is readable in this member's directories.
+fn salvage(config: &Config) -> String {
+    let mut command = format!("stentor salvage --data-dir {}", quoted(&config.data_dir));
+    if config.wal_dir != config.data_dir.join("log") {
+        command += &format!(" --wal-dir {}", quoted(&config.wal_dir));
+    }
+    command
+}
+
+/// Returns a path as one word of a shell command that works in any directory.
+fn quoted(path: &Path) -> String {
+    let path = std::path::absolute(path).unwrap_or_else(|_| path.to_path_buf()).display().to_string();
+    let is_plain = path.chars().all(|c| c.is_alphanumeric() || "/._-".contains(c));
+    if is_plain { path } else { format!("'{}'", path.replace('\'', r"'\''")) }
+}

@@ -1,0 +1,220 @@
+//! Each refusal to use a data directory gives advice. These tests follow it. The table does so for `stentor salvage`.
+
+use std::fs;
+use std::path::Path;
+use std::time::Instant;
+
+use stentor_harness::process::{Peer, Server};
+use stentor_harness::programs::Release;
+use stentor_proto::etcdserverpb::cluster_client::ClusterClient;
+use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use stentor_proto::etcdserverpb::{DefragmentRequest, MemberAddRequest, MemberListRequest, MemberRemoveRequest};
+use tokio::time::sleep;
+
+use super::files::{Harm, Part};
+use super::{POLL_INTERVAL, QUICK, STENTOR, Written, connect, failure, refusal, salvage, set_aside, start_three};
+use crate::harness::TIMEOUT;
+use crate::processes::{start, stop, unstarted};
+
+#[track_caller]
+fn says(advice: &str, text: &str) {
+    assert!(advice.contains(text), "{text:?} is not in {advice:?}");
+}
+
+/// Adds a server to the cluster of another one as a learner, and starts it with a new data directory.
+async fn add_again(server: &mut Server, to: &Server) {
+    let mut cluster = ClusterClient::new(connect(to));
+    let peer = server.peer.as_mut().unwrap();
+    let added = cluster.member_add(MemberAddRequest { peer_ur_ls: vec![peer.url.clone()], is_learner: true }).await;
+    let members = added.unwrap().into_inner().members.into_iter();
+    let entries =
+        members.map(|m| format!("{}={}", if m.name.is_empty() { &peer.name } else { &m.name }, m.peer_ur_ls[0]));
+    peer.cluster = entries.collect::<Vec<_>>().join(",");
+    server.flags.push("--initial-cluster-state=existing".to_owned());
+    server.set_data_dir(server.path("new"));
+    server.spawn().unwrap();
+}
+
+#[tokio::test]
+async fn repairs_can_be_turned_off_and_are_not_repeated_for_ever() {
+    let mut three = start_three();
+    let written = Written::to(&three[0]).await;
+    let member = &mut three[0];
+    member.kill();
+    Part::Log.damage(&member.data_dir(), Harm::Delete);
+    for (flag, advice) in [
+        ("--stentor-auto-repair=false", "without --stentor-auto-repair=false"),
+        ("--force-new-cluster", "start this one without the flag"),
+    ] {
+        member.flags.push(flag.to_owned());
+        says(&refusal(member).await, advice);
+        member.flags.pop();
+    }
+    assert!(set_aside(member).is_empty());
+
+    let earlier = [1, 2, 3].map(|day| member.data_dir().join(format!("damaged.2020-01-0{day}")));
+    earlier.iter().for_each(|folder| fs::create_dir(folder).unwrap());
+    says(&refusal(member).await, &format!("delete {}", earlier[0].display()));
+    fs::remove_dir(&earlier[0]).unwrap();
+    member.spawn().unwrap();
+    written.is_served_by(member).await;
+}
+
+#[tokio::test]
+async fn a_member_that_knows_no_others_is_told_to_name_them() {
+    let mut three = start_three();
+    let written = Written::to(&three[0]).await;
+    let member = &mut three[0];
+    member.kill();
+    Part::Member.damage(&member.data_dir(), Harm::Flip);
+    Part::Store.damage(&member.data_dir(), Harm::Delete);
+    let peer = member.peer.clone().unwrap();
+    member.peer = Some(Peer::alone(&peer.name, &peer.url));
+    says(&refusal(member).await, "start it with the other members in --initial-cluster");
+    member.peer = Some(peer);
+    member.spawn().unwrap();
+    written.is_served_by(member).await;
+}
+
+#[tokio::test]
+async fn a_removed_member_is_not_repaired() {
+    let mut three = start_three();
+    let written = Written::to(&three[1]).await;
+    let [removed, other, _] = &mut three[..] else { unreachable!() };
+    let mut cluster = ClusterClient::new(connect(other));
+    let members = cluster.member_list(MemberListRequest::default()).await.unwrap().into_inner().members;
+    let id = members.iter().find(|member| member.name == "m0").unwrap().id;
+    stop(removed).await;
+    let due = Instant::now() + TIMEOUT;
+    while let Err(error) = cluster.member_remove(MemberRemoveRequest { id }).await {
+        assert!(Instant::now() < due, "{error}");
+        sleep(POLL_INTERVAL).await;
+    }
+    Part::Log.damage(&removed.data_dir(), Harm::Delete);
+    says(&refusal(removed).await, "If this member was removed, add it again");
+    assert!(set_aside(removed).is_empty());
+    add_again(removed, other).await;
+    written.is_served_by(removed).await;
+}
+
+#[tokio::test]
+async fn one_of_two_members_cannot_be_repaired() {
+    let mut two = Server::start_cluster(Path::new(STENTOR), 2, &QUICK).unwrap();
+    let written = Written::to(&two[0]).await;
+    let [damaged, intact] = &mut two[..] else { unreachable!() };
+    damaged.kill();
+    Part::Log.damage(&damaged.data_dir(), Harm::Delete);
+    says(&refusal(damaged).await, "start that one once with --force-new-cluster");
+    intact.flags.push("--force-new-cluster".to_owned());
+    intact.restart().unwrap();
+    add_again(damaged, intact).await;
+    written.is_served_by(damaged).await;
+}
+
+#[tokio::test]
+async fn the_directory_of_another_cluster_is_never_replaced() {
+    let (mut three, mut stranger) = (start_three(), start(&[]));
+    let (written, foreign) = (Written::to(&three[0]).await, Written::to(&stranger).await);
+    stop(&mut stranger).await;
+    let member = &mut three[0];
+    member.set_data_dir(stranger.data_dir());
+    says(&refusal(member).await, "give it a new --data-dir");
+    stranger.spawn().unwrap();
+    foreign.is_served_by(&mut stranger).await;
+    stop(&mut stranger).await;
+    Part::Log.damage(&stranger.data_dir(), Harm::Delete);
+    says(&refusal(member).await, "give it a new --data-dir");
+    assert!(set_aside(member).is_empty());
+
+    member.set_data_dir(member.path("new"));
+    member.spawn().unwrap();
+    written.is_served_by(member).await;
+}
+
+#[tokio::test]
+async fn directories_that_were_not_mounted_are_used_once_they_are() {
+    let mut server = unstarted(&[]);
+    server.flags.push(format!("--wal-dir={}", server.path("wal").display()));
+    server.restart().unwrap();
+    let written = Written::to(&server).await;
+    for directory in [server.path("wal"), server.data_dir()] {
+        server.kill();
+        fs::rename(&directory, server.path("unmounted")).unwrap();
+        says(&refusal(&mut server).await, "check that --data-dir and --wal-dir are correct and mounted");
+        fs::remove_dir_all(&directory).unwrap();
+        fs::rename(server.path("unmounted"), &directory).unwrap();
+        server.spawn().unwrap();
+        written.is_served_by(&mut server).await;
+    }
+}
+
+#[tokio::test]
+async fn a_restart_does_not_forget_damage() {
+    let mut server = unstarted(&[]);
+    server.set_data_dir(server.path("the node's data"));
+    server.restart().unwrap();
+    let written = Written::to(&server).await;
+    stop(&mut server).await;
+    server.restart().unwrap();
+    // The table is damaged only while the server runs, as by a faulty cable.
+    let table = Part::Table.find(&server.data_dir()).remove(0);
+    let intact = fs::read(&table).unwrap();
+    Part::Table.damage(&server.data_dir(), Harm::Flip);
+    MaintenanceClient::new(connect(&server)).defragment(DefragmentRequest {}).await.ok();
+    failure(&mut server).await.unwrap();
+    fs::write(&table, intact).unwrap();
+
+    let advice = refusal(&mut server).await;
+    says(&advice, "an earlier run has found damage");
+    salvage(&advice).unwrap();
+    server.spawn().unwrap();
+    written.is_served_by(&mut server).await;
+}
+
+#[tokio::test]
+async fn etcd_does_not_start_on_a_data_directory() {
+    let mut server = start(&[]);
+    let written = Written::to(&server).await;
+    stop(&mut server).await;
+    for release in Release::all_or_skip() {
+        let mut etcd = Server::new(&release.etcd, &[]).unwrap();
+        etcd.set_data_dir(server.data_dir());
+        for flags in [Vec::new(), vec![format!("--wal-dir={}", etcd.path("wal").display())]] {
+            etcd.flags = flags;
+            etcd.spawn().unwrap();
+            assert!(!etcd.ended().await.unwrap().success() && etcd.log().contains("member"), "{}", etcd.log_tail());
+        }
+    }
+    server.spawn().unwrap();
+    written.is_served_by(&mut server).await;
+}
+
+#[tokio::test]
+async fn data_is_intact_after_etcd_was_started_on_it() {
+    let mut server = start(&[]);
+    let written = Written::to(&server).await;
+    stop(&mut server).await;
+    // etcd starts only if the file was removed.
+    let member = server.data_dir().join("member");
+    fs::remove_file(&member).unwrap();
+    fs::create_dir_all(member.join("snap")).unwrap();
+    says(&refusal(&mut server).await, &format!("move `member` out of {}", server.data_dir().display()));
+    fs::rename(&member, server.path("of etcd")).unwrap();
+    server.spawn().unwrap();
+    written.is_served_by(&mut server).await;
+    assert!(member.is_file());
+}
+
+#[tokio::test]
+async fn a_damaged_copy_is_kept_and_a_new_one_can_be_made() {
+    let source = Server::start(Path::new(STENTOR), &[]).unwrap();
+    let written = Written::to(&source).await;
+    let mut relay = Server::start_relay(Path::new(STENTOR), &source.endpoint(), &[]).unwrap();
+    stop(&mut relay).await;
+    assert!(relay.data_dir().join("member").is_file(), "etcd must not start there");
+    Part::Segment.damage(&relay.data_dir().join("node"), Harm::Flip);
+    says(&refusal(&mut relay).await, "start the relay with a new --data-dir");
+    relay.set_data_dir(relay.path("new"));
+    relay.spawn().unwrap();
+    written.is_served_by(&mut relay).await;
+}

@@ -1,0 +1,169 @@
+//! The kinds of files in a data directory, and the ways to damage them.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+/// A kind of file, or a directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Part {
+    Member,
+    Segment,
+    EndNote,
+    Log,
+    Table,
+    Manifest,
+    Current,
+    Format,
+    OtherStoreFiles,
+    IndexCheckpoint,
+    Present,
+    Store,
+    ArchiveTable,
+    Archive,
+}
+
+/// Each part, with its description.
+pub(super) const PARTS: [(Part, &str); 14] = [
+    (Part::Member, "`member`"),
+    (Part::Segment, "the newest segment of the log"),
+    (Part::EndNote, "`log.end`"),
+    (Part::Log, "the whole log"),
+    (Part::Table, "a table of the store"),
+    (Part::Manifest, "the store's `MANIFEST`"),
+    (Part::Current, "the store's `CURRENT`"),
+    (Part::Format, "the store's `FORMAT`"),
+    (Part::IndexCheckpoint, "the checkpoint of the key index"),
+    (Part::OtherStoreFiles, "all other files of the store"),
+    (Part::Present, "`store.present`"),
+    (Part::Store, "the whole store"),
+    (Part::ArchiveTable, "a table of the archive"),
+    (Part::Archive, "the whole archive"),
+];
+
+/// A kind of damage.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Harm {
+    Flip,
+    Cut,
+    Zero,
+    Delete,
+    Older,
+    OtherMember,
+    OtherCluster,
+}
+
+/// Each kind of damage, with its description.
+pub(super) const HARMS: [(Harm, &str); 7] = [
+    (Harm::Flip, "flipped bit"),
+    (Harm::Cut, "cut"),
+    (Harm::Zero, "zeroed"),
+    (Harm::Delete, "deleted"),
+    (Harm::Older, "older copy"),
+    (Harm::OtherMember, "from another member"),
+    (Harm::OtherCluster, "from another cluster"),
+];
+
+/// Returns the paths in a directory whose names are accepted, in order.
+pub(super) fn named(directory: &Path, accept: impl Fn(&str) -> bool) -> Vec<PathBuf> {
+    let entries = fs::read_dir(directory).into_iter().flatten().map(Result::unwrap);
+    let mut paths: Vec<_> = entries.filter(|e| accept(e.file_name().to_str().unwrap())).map(|e| e.path()).collect();
+    paths.sort();
+    paths
+}
+
+/// Returns the current store of a data directory.
+pub(super) fn store(data_dir: &Path) -> PathBuf {
+    data_dir.join(fs::read_to_string(data_dir.join("store.present")).unwrap_or_else(|_| "store".to_owned()))
+}
+
+/// Gives the store of a stopped member the name that it would have after it was received from another one.
+pub(super) fn rename_store(data_dir: &Path, number: u64) {
+    let name = format!("store.received.{number}");
+    fs::rename(store(data_dir), data_dir.join(&name)).unwrap();
+    fs::write(data_dir.join("store.present"), name).unwrap();
+}
+
+/// Returns the part of a store that a file is.
+fn part_of_store(name: &str) -> Part {
+    match name {
+        "CURRENT" => Part::Current,
+        "FORMAT" => Part::Format,
+        _ if name.ends_with(".sst") => Part::Table,
+        _ if name.starts_with("MANIFEST-") => Part::Manifest,
+        _ if name.starts_with("STENTOR-INDEX") => Part::IndexCheckpoint,
+        _ => Part::OtherStoreFiles,
+    }
+}
+
+impl Part {
+    /// Returns the paths of this part in a data directory. There must be some.
+    pub(super) fn find(self, data_dir: &Path) -> Vec<PathBuf> {
+        let in_store = |store: &Path, part| named(store, |name| part_of_store(name) == part);
+        let largest =
+            |files: Vec<PathBuf>| Vec::from_iter(files.into_iter().max_by_key(|f| f.metadata().unwrap().len()));
+        let paths = match self {
+            Part::Member => vec![data_dir.join("member")],
+            Part::Segment => Vec::from_iter(named(&data_dir.join("log"), |name| name.ends_with(".log")).pop()),
+            Part::EndNote => vec![data_dir.join("log.end")],
+            Part::Log => vec![data_dir.join("log")],
+            Part::Table => largest(in_store(&store(data_dir), Part::Table)),
+            Part::Present => vec![data_dir.join("store.present")],
+            Part::Store => vec![store(data_dir)],
+            Part::ArchiveTable => largest(in_store(&data_dir.join("history"), Part::Table)),
+            Part::Archive => vec![data_dir.join("history")],
+            _ => in_store(&store(data_dir), self),
+        };
+        assert!(!paths.is_empty() && paths.iter().all(|path| path.exists()), "no {self:?} in {}", data_dir.display());
+        paths
+    }
+
+    /// Replaces this part by that of another data directory. Files keep their names.
+    pub(super) fn replace(self, data_dir: &Path, from: &Path) {
+        let sources = self.find(from);
+        // Files with numbers in their names are matched by the rest.
+        let kind = |path: &Path| path.file_name().unwrap().to_str().unwrap().replace(|c: char| c.is_ascii_digit(), "");
+        for path in self.find(data_dir) {
+            match &sources[..] {
+                [source] if path.is_dir() => super::replace(&path, source),
+                [source] => drop(fs::copy(source, &path).unwrap()),
+                _ => sources.iter().filter(|source| kind(source) == kind(&path)).for_each(|source| {
+                    fs::copy(source, &path).unwrap();
+                }),
+            }
+        }
+    }
+
+    /// Applies a kind of damage that needs no other data directory.
+    pub(super) fn damage(self, data_dir: &Path, harm: Harm) {
+        self.find(data_dir).iter().for_each(|path| damage(path, harm));
+    }
+}
+
+/// Damages a file, or all files of a directory. Zeroing a directory empties it.
+fn damage(path: &Path, harm: Harm) {
+    if path.is_dir() {
+        let for_files = if harm == Harm::Zero { Harm::Delete } else { harm };
+        named(path, |_| true).iter().for_each(|file| damage(file, for_files));
+        if harm == Harm::Delete {
+            fs::remove_dir(path).unwrap();
+        }
+        return;
+    }
+    if harm == Harm::Delete {
+        return fs::remove_file(path).unwrap();
+    }
+    let mut bytes = fs::read(path).unwrap();
+    // Damage at the end of a file is the hardest to tell from a crash. The log has zeros after its end.
+    let used = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+    let last_sector = used.saturating_sub(1) / 512 * 512;
+    match harm {
+        _ if used == 0 => {}
+        // The end of a table is read when it is opened, but its first block only when that is needed.
+        Harm::Flip if path.extension().is_some_and(|kind| kind == "sst") => bytes[20] ^= 1,
+        Harm::Flip => bytes[used.saturating_sub(3)] ^= 1,
+        Harm::Cut => bytes.truncate(if last_sector > 0 { last_sector } else { used / 2 }),
+        Harm::Zero => bytes[last_sector..].fill(0),
+        _ => unreachable!("{harm:?} needs another data directory"),
+    }
+    fs::write(path, bytes).unwrap();
+}

@@ -1,0 +1,142 @@
+//! Processes with damaged files. Each serves the right data, repairs itself, or refuses with advice that works.
+
+mod advice;
+mod files;
+mod repair;
+mod table;
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, bail, ensure};
+use stentor_harness::process::Server;
+use stentor_proto::etcdserverpb::RangeRequest;
+use stentor_proto::etcdserverpb::kv_client::KvClient;
+use tokio::time::{sleep, timeout};
+use tonic::transport::{Channel, Endpoint};
+
+use super::{STENTOR, log};
+use crate::harness::{TIMEOUT, prefixed, put, revision};
+
+/// Short timeouts, since a repair waits for several of them.
+const QUICK: [&str; 2] = ["--heartbeat-interval=20", "--election-timeout=400"];
+
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The acknowledged value and revision of each key.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct Written(BTreeMap<String, (String, i64)>);
+
+impl Written {
+    /// Writes a value that no key has had before, and returns its revision.
+    async fn put(&mut self, server: &Server, key: usize) -> i64 {
+        let (key, due) = (format!("k{key}"), Instant::now() + TIMEOUT);
+        let value = format!("{key} at port {} after revision {}", server.port, self.revision());
+        loop {
+            match KvClient::new(connect(server)).put(put(&key, value.clone())).await {
+                Ok(answer) => {
+                    let revision = revision(answer.into_inner().header);
+                    assert!(revision > self.revision(), "revision {revision} is used again:\n{}", server.log_tail());
+                    self.0.insert(key, (value, revision));
+                    return revision;
+                }
+                Err(error) => assert!(Instant::now() < due, "{error}:\n{}", server.log_tail()),
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Writes ten keys.
+    async fn to(server: &Server) -> Written {
+        let mut written = Written::default();
+        for key in 0..10 {
+            written.put(server, key).await;
+        }
+        written
+    }
+
+    fn revision(&self) -> i64 {
+        self.0.values().map(|(_, revision)| *revision).max().unwrap_or(0)
+    }
+
+    /// Returns the first answer that a server gives from its own store, or `None` if it ends before.
+    async fn read(server: &mut Server) -> Result<Option<Written>> {
+        let due = Instant::now() + TIMEOUT;
+        while server.exit_status()?.is_none() {
+            let mut kv = KvClient::new(connect(server));
+            if let Ok(Ok(answer)) =
+                timeout(TIMEOUT, kv.range(RangeRequest { serializable: true, ..prefixed("k") })).await
+            {
+                let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+                let pairs = answer.into_inner().kvs.into_iter();
+                return Ok(Some(Written(
+                    pairs.map(|kv| (text(&kv.key), (text(&kv.value), kv.mod_revision))).collect(),
+                )));
+            }
+            ensure!(Instant::now() < due, "it neither serves nor ends");
+            sleep(POLL_INTERVAL).await;
+        }
+        Ok(None)
+    }
+
+    /// Checks that the first answer of a server has exactly these keys.
+    async fn is_served_by(&self, server: &mut Server) {
+        assert_eq!(Written::read(server).await.unwrap().as_ref(), Some(self), "{}", server.log_tail());
+    }
+}
+
+fn connect(server: &Server) -> Channel {
+    Endpoint::try_from(server.endpoint()).unwrap().connect_lazy()
+}
+
+fn start_three() -> Vec<Server> {
+    Server::start_cluster(Path::new(STENTOR), 3, &QUICK).unwrap()
+}
+
+/// Returns the folders with the files that repairs have moved aside.
+fn set_aside(server: &Server) -> Vec<PathBuf> {
+    files::named(&server.data_dir(), |name| name.starts_with("damaged."))
+}
+
+/// Copies a directory to a path that doesn't exist.
+fn copy(from: &Path, to: &Path) {
+    assert!(Command::new("cp").arg("-a").arg(from).arg(to).status().unwrap().success());
+}
+
+/// Replaces a directory by a copy of another one.
+fn replace(directory: &Path, by: &Path) {
+    if directory.exists() {
+        fs::remove_dir_all(directory).unwrap();
+    }
+    copy(by, directory);
+}
+
+/// Waits until a server has failed. Returns the error and the advice in its last line.
+async fn failure(server: &mut Server) -> Result<String> {
+    let status = server.ended().await?;
+    match log(server).iter().rfind(|line| line["msg"] == "server failed" && line["level"] == "error") {
+        Some(line) if status.code() == Some(1) => {
+            Ok(["error", "help"].map(|field| line[field].as_str().unwrap_or_default()).join("\n"))
+        }
+        _ => bail!("it has ended with {status}, and without an explanation"),
+    }
+}
+
+/// Starts a server that must refuse to run, and returns its explanation.
+async fn refusal(server: &mut Server) -> String {
+    server.spawn().unwrap();
+    failure(server).await.unwrap_or_else(|error| panic!("{error}:\n{}", server.log_tail()))
+}
+
+/// Runs the command `stentor salvage` exactly as it is in some advice. Returns its output if it fails.
+fn salvage(advice: &str) -> Result<()> {
+    let Some(arguments) = advice.split('`').find_map(|part| part.strip_prefix("stentor salvage ")) else {
+        bail!("the advice doesn't name the command: {advice}");
+    };
+    let output = Command::new("sh").arg("-c").arg(format!("\"$0\" salvage {arguments}")).arg(STENTOR).output()?;
+    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    Ok(())
+}

@@ -1,0 +1,106 @@
+//! Repairs: what they wait for, and what they leave behind.
+
+use std::fs;
+use std::path::Path;
+
+use stentor_harness::process::{Peer, READY, Server};
+use stentor_harness::skip;
+use stentor_proto::etcdserverpb::kv_client::KvClient;
+use tonic::Code;
+
+use super::files::{Harm, Part, named};
+use super::{QUICK, STENTOR, Written, connect, replace, set_aside, start_three};
+use crate::harness::get;
+use crate::processes::{http_get, stop};
+
+const WAITING: &str = "the repair needs a majority of intact members";
+
+/// The member that lags and the member that has lost its store must not form a majority.
+#[tokio::test]
+async fn a_repair_waits_for_an_intact_majority_and_touches_nothing_until_then() {
+    let mut three = start_three();
+    three[2].kill();
+    let written = Written::to(&three[0]).await;
+    three.iter_mut().for_each(Server::kill);
+    Part::Store.damage(&three[0].data_dir(), Harm::Zero);
+    let segment = Part::Segment.find(&three[0].data_dir()).remove(0);
+    let before = fs::read(&segment).unwrap();
+    three[2].spawn().unwrap();
+
+    three[0].flags.push("--experimental-wait-cluster-ready-timeout=1s".to_owned());
+    three[0].spawn().unwrap();
+    three[0].wait_for_log(WAITING).unwrap();
+    assert!(http_get(three[0].port, "/livez").starts_with("HTTP/1.1 200"));
+    let ready = http_get(three[0].port, "/readyz");
+    assert!(ready.starts_with("HTTP/1.1 503") && ready.contains("being repaired: stored data is damaged"), "{ready}");
+    assert!(http_get(three[0].port, "/metrics").contains("\nstentor_data_damaged 1\n"));
+    assert_eq!(KvClient::new(connect(&three[0])).range(get("k0")).await.unwrap_err().code(), Code::Unavailable);
+    stop(&mut three[0]).await;
+    assert!(set_aside(&three[0]).is_empty() && fs::read(&segment).unwrap() == before && three[2].logged(READY) == 0);
+
+    for member in [0, 1] {
+        three[member].spawn().unwrap();
+    }
+    for member in &mut three {
+        written.is_served_by(member).await;
+    }
+    let [folder] = &set_aside(&three[0])[..] else { panic!("{}", three[0].log()) };
+    assert_eq!(fs::read(folder.join("log").join(segment.file_name().unwrap())).unwrap(), before);
+    // The repaired member counts again.
+    three[1].kill();
+    written.clone().put(&three[0], 0).await;
+}
+
+#[tokio::test]
+async fn a_lost_directory_or_that_of_another_member_is_replaced() {
+    let mut three = start_three();
+    let mut written = Written::to(&three[0]).await;
+    stop(&mut three[1]).await;
+    replace(&three[1].path("copy"), &three[1].data_dir());
+    three[1].restart().unwrap();
+    for (state, is_copied) in [("new", false), ("existing", false), ("new", true)] {
+        three[0].kill();
+        fs::remove_dir_all(three[0].data_dir()).unwrap();
+        if is_copied {
+            replace(&three[0].data_dir(), &three[1].path("copy"));
+        }
+        three[0].flags.push(format!("--initial-cluster-state={state}"));
+        three[0].spawn().unwrap();
+        written.is_served_by(&mut three[0]).await;
+        written.put(&three[0], 0).await;
+        assert_eq!(set_aside(&three[0]).len(), usize::from(is_copied));
+    }
+}
+
+#[tokio::test]
+async fn a_repair_needs_no_initial_cluster_and_moves_a_log_on_another_file_system() {
+    let Ok(other_disk) = tempfile::tempdir_in("/dev/shm") else { return skip("there is no /dev/shm") };
+    let mut three = Server::new_cluster(Path::new(STENTOR), 3, &QUICK).unwrap();
+    three[0].flags.push(format!("--wal-dir={}", other_disk.path().display()));
+    Server::start_all(&mut three).unwrap();
+    let written = Written::to(&three[0]).await;
+    three[0].kill();
+    let Peer { name, listen_url, .. } = three[0].peer.take().unwrap();
+    three[0].flags.extend([format!("--name={name}"), format!("--listen-peer-urls={listen_url}")]);
+    Part::Store.damage(&three[0].data_dir(), Harm::Delete);
+    three[0].spawn().unwrap();
+    written.is_served_by(&mut three[0]).await;
+    let folder = set_aside(&three[0]).remove(0);
+    let places = [folder.join("log"), other_disk.path().join(folder.file_name().unwrap())];
+    assert_eq!(places.iter().flat_map(|place| named(place, |name| name.ends_with(".log"))).count(), 1);
+}
+
+#[tokio::test]
+async fn a_member_of_a_relay_is_repaired_by_the_others() {
+    let source = Server::start(Path::new(STENTOR), &[]).unwrap();
+    let written = Written::to(&source).await;
+    let mut three = Server::new_cluster(Path::new(STENTOR), 3, &QUICK).unwrap();
+    three.iter_mut().for_each(|member| member.source = Some(source.endpoint()));
+    Server::start_all(&mut three).unwrap();
+    three[0].kill();
+    let copy = three[0].data_dir().join("node");
+    Part::Segment.damage(&copy, Harm::Flip);
+    three[0].spawn().unwrap();
+    written.is_served_by(&mut three[0]).await;
+    assert_eq!(named(&copy, |name| name.starts_with("damaged.")).len(), 1);
+}
