@@ -11,7 +11,9 @@ use axum::routing::any;
 use futures::FutureExt;
 use stentor_dataplane::{WatchService, interceptor, wake_streams};
 use stentor_gateway::SchemaError;
-use stentor_node::{Consistency, Environment, Joined, Node, Running, StartError, Storage, Workers, peer_service};
+use stentor_node::{
+    Consistency, Environment, Integrity, Joined, Node, Running, StartError, Storage, Workers, peer_service,
+};
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::RangeRequest;
 use stentor_relay::Promoter;
@@ -279,7 +281,11 @@ struct MemberProbe {
 }
 
 impl MemberProbe {
-    fn check_lineage(&self) -> Result<(), String> {
+    /// Fails if the other members contradict this one.
+    fn check_standing(&self) -> Result<(), String> {
+        if self.node.integrity.is_disputed() {
+            return Err(Integrity::DISPUTE.1.to_owned());
+        }
         let is_current = self.node.leadership.watch().has_current_lineage();
         if is_current { Ok(()) } else { Err("the member doesn't share a lineage with its cluster".to_owned()) }
     }
@@ -328,14 +334,14 @@ impl Probe for MemberProbe {
 
     fn serializable_read(&self) -> ProbeFuture<'_> {
         Box::pin(async {
-            self.check_lineage()?;
+            self.check_standing()?;
             health_read(&self.node.reads.read(Consistency::Serializable).await.map_err(|e| e.to_string())?)
         })
     }
 
     fn linearizable_read(&self) -> ProbeFuture<'_> {
         Box::pin(async {
-            self.check_lineage()?;
+            self.check_standing()?;
             // Clients should use another member if this one can't write, even if it can still read.
             if let Some(obstacle) = self.node.writes.obstacle() {
                 return Err(obstacle.to_string());

@@ -45,7 +45,7 @@ pub fn interceptor(node: &Node, learner_serves: bool, metrics: Arc<ClientMetrics
             admitted.extensions.insert(caller);
         }
         if call.kind.is_some_and(MethodKind::server_streams) {
-            admitted.interruption = Some(availability.lost(call.headers));
+            admitted.interruption = Some(availability.lost(call));
         }
         Ok(admitted)
     })
@@ -69,9 +69,14 @@ struct Availability {
 
 impl Availability {
     /// # Errors
-    /// Returns [`Integrity::REFUSAL`], `NoLeader` or `NotSupportedForLearner` if the member can't serve the method.
+    /// Returns [`Integrity::REFUSAL`], [`Integrity::DISPUTE`], `NoLeader` or `NotSupportedForLearner` if the member
+    /// can't serve the method.
     fn check(&self, CallInfo { path, headers, .. }: CallInfo<'_>) -> Result<(), Status> {
         self.local.integrity.check().map_err(ProposeError::from)?;
+        if self.local.integrity.is_disputed() && !is_served_in_dispute(path) {
+            let (code, message) = Integrity::DISPUTE;
+            return Err(Status::new(code, message));
+        }
         if !self.leader.has_current_lineage() || (asks_for_leader(headers) && !self.leader.has_leader()) {
             return Err(EtcdError::NoLeader.into());
         }
@@ -83,20 +88,35 @@ impl Availability {
 
     /// Ends a stream when its client should reconnect to another member: when the leader is lost, for clients that
     /// require one, and otherwise when this member has halted. Also ends it when the others refuse this member, and when
-    /// its data is damaged.
-    fn lost(&self, headers: &HeaderMap) -> Interruption {
+    /// its data is damaged or disputed.
+    fn lost(&self, CallInfo { path, headers, .. }: CallInfo<'_>) -> Interruption {
         let (leader, refused) = (self.leader.clone(), self.leader.clone().refused());
         let (damaged, requires_leader) = (self.local.integrity.damaged(), asks_for_leader(headers));
         let lost = async move { if requires_leader { leader.lost().await } else { leader.halted().await } };
-        Box::pin(async {
+        let (disputed, survives_dispute) = (self.local.integrity.disputed(), is_served_in_dispute(path));
+        Box::pin(async move {
             tokio::select! {
                 biased;
                 _ = damaged => Integrity::REFUSAL,
+                () = disputed, if !survives_dispute => Integrity::DISPUTE,
                 () = lost => NO_LEADER,
                 () = refused => NO_LEADER,
             }
         })
     }
+}
+
+/// Returns whether the method at `path` is served while the data is disputed: what an operator needs to end the dispute,
+/// and what keeps leases from expiring meanwhile.
+fn is_served_in_dispute(path: &str) -> bool {
+    const SERVED: [&str; 5] = [
+        "/etcdserverpb.Cluster/",
+        "/etcdserverpb.Maintenance/",
+        "/etcdserverpb.Auth/Authenticate",
+        "/etcdserverpb.Lease/LeaseKeepAlive",
+        "/grpc.",
+    ];
+    SERVED.iter().any(|served| path.starts_with(served))
 }
 
 /// Returns whether a learner serves the method at `path`. `is_allowed` is the setting `--stentor-learner-serves`.

@@ -8,6 +8,7 @@ use tokio::sync::watch;
 use tonic::Code;
 use tracing::error;
 
+use crate::metrics::CorruptionMetrics;
 use crate::proposals::Halt;
 
 /// What is wrong with the data of this member. A restart doesn't help: the member must [`rejoin`](crate::rejoin) its
@@ -70,6 +71,14 @@ pub enum Damage {
         /// Index of the last entry of the log.
         last: u64,
     },
+    /// A majority of the voters agrees on other data.
+    #[error("the data of this member differs from that of the majority ({majority}) in the {what}")]
+    Diverged {
+        /// The checksum or hash that was compared.
+        what: String,
+        /// Ids of the members of that majority.
+        majority: String,
+    },
     /// The leader lacks an entry that is committed here.
     #[error("log entry {index} is committed here, but the leader {leader:x} has a different one")]
     Conflict {
@@ -85,15 +94,49 @@ pub enum Damage {
 pub struct Integrity {
     damage: watch::Sender<Option<Damage>>,
     is_damaged: Gauge,
+    disputed: watch::Sender<bool>,
+    /// The same as `disputed`, which every call can read without a lock.
+    is_disputed: Gauge,
 }
 
 impl Integrity {
     /// Status of calls to a damaged member. With this code, clients try another member.
     pub const REFUSAL: (Code, &str) = (Code::Unavailable, "stentor: the data of this member is damaged");
 
-    pub(crate) fn new(is_damaged: Gauge) -> Integrity {
+    /// Status of calls for keys while the data is [disputed](Integrity::is_disputed).
+    pub const DISPUTE: (Code, &str) =
+        (Code::Unavailable, "stentor: the members have different data, and no majority shows which is right");
+
+    pub(crate) fn new(metrics: &CorruptionMetrics) -> Integrity {
+        let (is_damaged, is_disputed) = (metrics.damaged.clone(), metrics.disputed.clone());
         is_damaged.set(0);
-        Integrity { damage: watch::Sender::new(None), is_damaged }
+        is_disputed.set(0);
+        Integrity { damage: watch::Sender::new(None), is_damaged, disputed: watch::Sender::new(false), is_disputed }
+    }
+
+    /// Returns whether another voter has different data, while no majority shows which is right. The member then serves
+    /// no keys and sends no snapshot, but keeps its files and its place in the cluster.
+    pub fn is_disputed(&self) -> bool {
+        self.is_disputed.get() != 0
+    }
+
+    /// Begins or ends a dispute. Returns whether that is a change.
+    pub(crate) fn set_disputed(&self, is_disputed: bool) -> bool {
+        self.disputed.send_if_modified(|disputed| {
+            self.is_disputed.set(is_disputed.into());
+            std::mem::replace(disputed, is_disputed) != is_disputed
+        })
+    }
+
+    /// Waits until the data is disputed. Cancel safe.
+    pub fn disputed(&self) -> impl Future<Output = ()> + Send + use<> {
+        let mut disputed = self.disputed.subscribe();
+        async move {
+            if disputed.wait_for(|disputed| *disputed).await.is_err() {
+                // The member has ended, which callers learn in other ways.
+                std::future::pending::<()>().await;
+            }
+        }
     }
 
     /// Reports damage. From now on, the member gives no data to clients or other members, and is not ready. A leader

@@ -42,6 +42,7 @@ mod corruption;
 mod integrity;
 mod node;
 mod peer_service;
+mod scrub;
 mod start;
 mod status;
 

@@ -17,10 +17,11 @@ use stentor_metrics::GaugeGuard;
 use stentor_mvcc::engine::Engine;
 use stentor_proto::peerpb::peer_server::{Peer, PeerServer};
 use stentor_proto::peerpb::{
-    FollowerProgress, HashKvRequest, HashKvResponse, LeaseTimeLeftRequest, LeaseTimeLeftResponse, Lineage,
-    MembersRequest, MembersResponse, MessagesRequest, MessagesResponse, ProgressRequest, ProgressResponse, RaftMessage,
-    ReachesSourceRequest, ReachesSourceResponse, RejoinRequest, RejoinResponse, RenewLeaseRequest, RenewLeaseResponse,
-    Sender, SnapshotRequest, SnapshotResponse, WitnessRequest, WitnessResponse,
+    ChecksumRequest, ChecksumResponse, FollowerProgress, HashKvRequest, HashKvResponse, LeaseTimeLeftRequest,
+    LeaseTimeLeftResponse, Lineage, MembersRequest, MembersResponse, MessagesRequest, MessagesResponse,
+    ProgressRequest, ProgressResponse, RaftMessage, ReachesSourceRequest, ReachesSourceResponse, RejoinRequest,
+    RejoinResponse, RenewLeaseRequest, RenewLeaseResponse, Sender, SnapshotRequest, SnapshotResponse, SuspectRequest,
+    SuspectResponse, WitnessRequest, WitnessResponse,
 };
 use stentor_proto::storagepb::LineageRecord;
 use stentor_proto::{EtcdError, Revision};
@@ -40,6 +41,7 @@ use crate::corruption;
 use crate::node::Node;
 use crate::peers::{Event, REMOVED, ReceivedStore, lineage};
 use crate::proposals::ProposeError;
+use crate::replication::Mark;
 use crate::status::store_status;
 use crate::storage::Received;
 
@@ -162,6 +164,7 @@ impl PeerService {
         mut requests: Streaming<MessagesRequest>,
     ) -> Result<(), Status> {
         let mut received = None;
+        let mut waiting = None;
         while let Some(request) = requests.message().await? {
             // Either member may have begun a lineage since the stream was opened.
             theirs = request.sender.map_or(theirs, |sender| sender.lineage);
@@ -173,6 +176,8 @@ impl PeerService {
             if let Some(received) = &received {
                 received.inc_by(prost::Message::encoded_len(&request) as u64);
             }
+            let mark = Mark { index: request.applied, checksum: request.checksum };
+            self.node.replication.peers.checksums().compare(mark, &mut waiting);
             for wire in request.messages {
                 if let Some(message) = self.checked(from, wire) {
                     self.send_event(Event::Message(message)).await?;
@@ -349,6 +354,18 @@ impl Peer for PeerService {
         Ok(Response::new(ProgressResponse { committed, followers }))
     }
 
+    async fn checksum(&self, request: Request<ChecksumRequest>) -> Result<Response<ChecksumResponse>, Status> {
+        let ChecksumRequest { sender, index } = request.into_inner();
+        self.check(sender.as_ref()).await?;
+        Ok(Response::new(ChecksumResponse { checksum: corruption::checksum_after(&self.node, index).await }))
+    }
+
+    async fn suspect(&self, request: Request<SuspectRequest>) -> Result<Response<SuspectResponse>, Status> {
+        self.check(request.into_inner().sender.as_ref()).await?;
+        self.node.maintenance.suspected.notify_one();
+        Ok(Response::new(SuspectResponse {}))
+    }
+
     async fn hash_kv(&self, request: Request<HashKvRequest>) -> Result<Response<HashKvResponse>, Status> {
         let HashKvRequest { sender, revision, applied } = request.into_inner();
         self.check(sender.as_ref()).await?;
@@ -358,8 +375,6 @@ impl Peer for PeerService {
         Ok(Response::new(HashKvResponse {
             hash: held.hash,
             compact_revision: held.compacted.map_or(-1, Revision::get),
-            revision: held.revision.get(),
-            applied: held.applied,
         }))
     }
 

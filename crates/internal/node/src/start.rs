@@ -16,7 +16,8 @@
 //!    - `checkpoints` flushes the store and saves the key index.
 //!    - `leases` revokes expired leases, and `lease-checkpoints` records how much time the others have left.
 //!    - `leadership` reacts to leader changes, and `stalls` lets another member lead if this one can't apply writes.
-//!    - `corruption` compares the members, and `peer-metrics` measures them and keeps the cluster time.
+//!    - `checksums` and `corruption` compare the members, and `peer-metrics` measures them and keeps the cluster time.
+//!    - `scrub` reads the store to find damage.
 //!    - `publish` begins the lineage of a new cluster, and announces this member and how far its log reaches.
 //!    - `witnesses` asks the other members if a message suggests that this one has lost data.
 //!    - Tasks that the server adds with [`Running::also`].
@@ -54,6 +55,7 @@
 
 use std::sync::{Arc, OnceLock};
 
+use futures::FutureExt;
 use stentor_mvcc::engine::{self, Engine, EngineError};
 use stentor_mvcc::{LogPosition, Options, applied_position};
 use stentor_proto::storagepb::Identity;
@@ -78,6 +80,7 @@ use crate::node::{
 };
 use crate::proposals::{Halt, Limits};
 use crate::replication::{self, Applier, Driver, MeasuredDisk, Parts, Replication};
+use crate::scrub;
 use crate::settings::Settings;
 use crate::storage::{Received, Storage};
 
@@ -194,7 +197,9 @@ impl Node {
         let clock = Arc::new(Clock::new(environment.wall_unix_ms.clone()));
         let cluster_time = clock.clone();
         let environment = Environment { wall_unix_ms: Arc::new(move || cluster_time.unix_ms()), ..environment };
-        let integrity = Arc::new(Integrity::new(metrics.corruption.damaged.clone()));
+        let integrity = Arc::new(Integrity::new(&metrics.corruption));
+        let reporting = integrity.clone();
+        store.on_damage(move |error| reporting.report(Damage::Store(error.clone())));
         metrics.corruption.last_repair.set(identity.repair.map_or(0, |repair| repair.time_unix_ms / 1000) as i64);
         let lessor = Arc::new(Lessor::new(metrics.clone()));
         let time_limit = settings.time_limit();
@@ -311,6 +316,7 @@ impl Node {
             flush_seconds: metrics.disk.snap_fsync_duration.clone(),
         };
         let comparing = corruption::run(self.clone(), settings.corruption_checks, stop.clone());
+        let settling = stop.clone().run_until_cancelled_owned(corruption::settle_doubts(self.clone())).map(drop);
         let leases = lessor.clone().run(proposer.clone(), stop.clone());
         let space_alarm = self.compactor.clone().lift_space_alarm(lessor.clone(), stop.clone());
         let leadership = self.leadership.clone().watch_changes(lessor.clone(), stop.clone());
@@ -326,6 +332,7 @@ impl Node {
                 Workers::Tasks.spawn("auto-compaction", automatic)?,
                 Workers::Tasks.spawn("leases", leases)?,
                 Workers::Tasks.spawn("corruption", comparing)?,
+                Workers::Tasks.spawn("checksums", settling)?,
                 Workers::Tasks.spawn("space-alarm", space_alarm)?,
                 Workers::Tasks.spawn("leadership", leadership)?,
                 Workers::Tasks.spawn("stalls", self.leadership.clone().watch_stalls(stop.clone()))?,
@@ -334,6 +341,9 @@ impl Node {
                 Workers::Tasks.spawn("witnesses", witnesses)?,
             ],
         };
+        if !settings.is_in_memory {
+            running.also(Workers::Tasks.spawn("scrub", scrub::run(self.local.clone(), stop.clone()))?);
+        }
         if settings.history_retention.is_some() {
             running.also(workers.spawn("archive", self.history.clone().run_archiver(compacted, stop.clone()))?);
         }

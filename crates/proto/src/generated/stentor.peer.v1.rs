@@ -40,6 +40,11 @@ pub struct MessagesRequest {
     pub sender: ::core::option::Option<Sender>,
     #[prost(message, repeated, tag = "2")]
     pub messages: ::prost::alloc::vec::Vec<RaftMessage>,
+    /// last entry that the sender has applied, or 0, and its running checksum after that entry
+    #[prost(uint64, tag = "14")]
+    pub applied: u64,
+    #[prost(fixed64, tag = "15")]
+    pub checksum: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MessagesResponse {}
@@ -180,6 +185,27 @@ pub struct FollowerProgress {
     pub recent: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChecksumRequest {
+    #[prost(message, optional, tag = "1")]
+    pub sender: ::core::option::Option<Sender>,
+    /// the receiver waits some time until it has applied this entry
+    #[prost(uint64, tag = "2")]
+    pub index: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChecksumResponse {
+    /// missing if the entry is not applied yet, or was applied too long ago
+    #[prost(fixed64, optional, tag = "1")]
+    pub checksum: ::core::option::Option<u64>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SuspectRequest {
+    #[prost(message, optional, tag = "1")]
+    pub sender: ::core::option::Option<Sender>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SuspectResponse {}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HashKvRequest {
     #[prost(message, optional, tag = "1")]
     pub sender: ::core::option::Option<Sender>,
@@ -198,12 +224,6 @@ pub struct HashKvResponse {
     /// compacted revision at that time; -1 if there is none
     #[prost(int64, tag = "2")]
     pub compact_revision: i64,
-    /// newest revision at that time
-    #[prost(int64, tag = "3")]
-    pub revision: i64,
-    /// last applied entry at that time
-    #[prost(uint64, tag = "4")]
-    pub applied: u64,
 }
 /// Message of the Raft library (eraftpb.Message).
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -571,6 +591,56 @@ pub mod peer_client {
                 .insert(GrpcMethod::new("stentor.peer.v1.Peer", "Progress"));
             self.inner.unary(req, path, codec).await
         }
+        /// Returns the running checksum after a log entry.
+        pub async fn checksum(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ChecksumRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ChecksumResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/stentor.peer.v1.Peer/Checksum",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("stentor.peer.v1.Peer", "Checksum"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Tells a member that its hash differs from that of the majority. It then compares the hashes by itself.
+        pub async fn suspect(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SuspectRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SuspectResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/stentor.peer.v1.Peer/Suspect",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("stentor.peer.v1.Peer", "Suspect"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Returns the hash of history up to a revision, to compare members.
         pub async fn hash_kv(
             &mut self,
@@ -731,6 +801,19 @@ pub mod peer_server {
             tonic::Response<super::ProgressResponse>,
             tonic::Status,
         >;
+        /// Returns the running checksum after a log entry.
+        async fn checksum(
+            &self,
+            request: tonic::Request<super::ChecksumRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ChecksumResponse>,
+            tonic::Status,
+        >;
+        /// Tells a member that its hash differs from that of the majority. It then compares the hashes by itself.
+        async fn suspect(
+            &self,
+            request: tonic::Request<super::SuspectRequest>,
+        ) -> std::result::Result<tonic::Response<super::SuspectResponse>, tonic::Status>;
         /// Returns the hash of history up to a revision, to compare members.
         async fn hash_kv(
             &self,
@@ -1084,6 +1167,92 @@ pub mod peer_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ProgressSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/stentor.peer.v1.Peer/Checksum" => {
+                    #[allow(non_camel_case_types)]
+                    struct ChecksumSvc<T: Peer>(pub Arc<T>);
+                    impl<T: Peer> tonic::server::UnaryService<super::ChecksumRequest>
+                    for ChecksumSvc<T> {
+                        type Response = super::ChecksumResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ChecksumRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Peer>::checksum(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ChecksumSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/stentor.peer.v1.Peer/Suspect" => {
+                    #[allow(non_camel_case_types)]
+                    struct SuspectSvc<T: Peer>(pub Arc<T>);
+                    impl<T: Peer> tonic::server::UnaryService<super::SuspectRequest>
+                    for SuspectSvc<T> {
+                        type Response = super::SuspectResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SuspectRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Peer>::suspect(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SuspectSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

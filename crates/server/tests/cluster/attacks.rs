@@ -46,8 +46,8 @@ impl Attacker<'_> {
     async fn say(&self, from: usize, to: usize, message: RaftMessage) -> Result<(), Status> {
         let term = if message.kind == PROPOSE { 0 } else { message.term.max(self.term) };
         let message = RaftMessage { from: self.cluster.id(from), to: self.cluster.id(to), term, ..message };
-        let first = MessagesRequest { sender: self.sender(message.from, to), messages: Vec::new() };
-        let requests = [first, MessagesRequest { sender: None, messages: vec![message] }];
+        let first = MessagesRequest { sender: self.sender(message.from, to), ..Default::default() };
+        let requests = [first, MessagesRequest { messages: vec![message], ..Default::default() }];
         let mut answers = self.client(to).messages(tokio_stream::iter(requests)).await?.into_inner();
         answers.message().await.map(drop)
     }
@@ -108,7 +108,7 @@ async fn forged_claims_of_lost_data_take_no_member_down() {
     let (victim, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     let attacker = Attacker::new(&cluster).await;
     let sender = attacker.sender(cluster.id(leader), victim).map(|sender| Sender { held_index: 1 << 40, ..sender });
-    let stream = tokio_stream::iter([MessagesRequest { sender, messages: Vec::new() }]);
+    let stream = tokio_stream::iter([MessagesRequest { sender, ..Default::default() }]);
     assert_eq!(attacker.client(victim).messages(stream).await.unwrap_err().code(), Code::Unavailable);
     let rejoin = RejoinRequest { sender: attacker.sender(cluster.id(victim), leader) };
     let mut client = attacker.client(leader);
@@ -133,7 +133,7 @@ async fn the_peer_port_serves_only_members() {
     for stranger in [7, 0, cluster.id(leader)] {
         let sender = attacker.sender(stranger, leader);
         let mut client = attacker.client(leader);
-        let stream = tokio_stream::iter([MessagesRequest { sender, messages: Vec::new() }]);
+        let stream = tokio_stream::iter([MessagesRequest { sender, ..Default::default() }]);
         let store = tokio_stream::iter([SnapshotRequest { sender, ..SnapshotRequest::default() }]);
         let refusals = [
             client.messages(stream).await.map(drop),

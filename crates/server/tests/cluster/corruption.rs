@@ -1,16 +1,21 @@
-//! Tests that exactly the members with corrupt data are identified.
+//! Tests that exactly the members with corrupt data are taken out of service.
 
 use std::time::Duration;
 use stentor_harness::cluster::Cluster as _;
-use stentor_harness::in_process::TestCluster;
-use stentor_state::{Alarm, AlarmKind};
+use stentor_harness::in_process::{TestCluster, TestMember, until_within};
+use stentor_harness::requests::prefixed;
+use stentor_mvcc::ChangeId;
+use stentor_mvcc::engine::Family;
+use stentor_state::{Alarm, AlarmKind, Store};
 
-use stentor_node::InitialCheckError;
-use stentor_proto::EtcdError;
+use stentor_node::{Damage, InitialCheckError, Integrity};
 use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
 use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use stentor_proto::etcdserverpb::{AlarmRequest, AlarmType, CompactionRequest, MemberRemoveRequest};
+use stentor_proto::etcdserverpb::{AlarmRequest, AlarmType, CompactionRequest, MemberRemoveRequest, RangeRequest};
+use stentor_proto::peerpb::peer_client::PeerClient;
+use stentor_proto::peerpb::{Lineage, MessagesRequest, Sender, SuspectRequest};
 use stentor_proto::storagepb::{LogEntry, log_entry::Op};
+use stentor_proto::{EtcdError, Revision};
 use tokio::time::sleep;
 
 use crate::harness::{put, quick_or_full, refused, until};
@@ -42,82 +47,185 @@ async fn disarm(cluster: &TestCluster, number: usize, member_id: u64) {
     MaintenanceClient::new(cluster.channel(number)).alarm(request).await.unwrap();
 }
 
-/// Creates a revision that only this member has.
-fn write_alone(cluster: &TestCluster, number: usize) {
-    let store = &cluster.member(number).node.store();
+/// Creates a revision that only this store has.
+fn write_alone(store: &Store) {
     let entry = LogEntry { op: Some(Op::Put(put("k-alone", "v"))), ..LogEntry::default() };
     assert!(store.apply(&[entry], store.view().applied()).unwrap()[0].is_ok());
 }
 
+/// Lets a member apply a write differently than the others.
+async fn diverge(cluster: &TestCluster, victim: usize) {
+    write_alone(cluster.member(victim).node.store());
+    // The member may stop before it has answered.
+    let _ = cluster.put(victim, "k", "after").await;
+}
+
+fn integrity(cluster: &TestCluster, number: usize) -> &Integrity {
+    &cluster.member(number).node.integrity
+}
+
+fn has_diverged(cluster: &TestCluster, number: usize) -> bool {
+    matches!(integrity(cluster, number).damage(), Some(Damage::Diverged { .. }))
+}
+
+/// Returns whether a member serves keys and says that it is ready. It must do both or neither.
+async fn serves(cluster: &TestCluster, number: usize) -> bool {
+    let read = cluster.kv(number).range(RangeRequest { serializable: true, ..prefixed("k") }).await;
+    let ready = cluster.http(number, "/readyz").await;
+    assert_eq!(read.is_ok(), ready.starts_with("HTTP/1.1 200"), "{read:?}, {ready}");
+    read.is_ok()
+}
+
+/// Checks that only one member is out of service, and that a repair brings it back.
+async fn only_this_is_repaired(cluster: &mut TestCluster, victim: usize) {
+    let others = cluster.others(victim);
+    assert!(!serves(cluster, victim).await);
+    let leader = cluster.until_leader(&others).await;
+    cluster.put(leader, "k", "later").await.unwrap();
+    cluster.stop_when_damaged(victim).await;
+    cluster.restart(victim).await;
+    cluster.until_caught_up(victim, leader).await;
+    sleep(PERIOD).await;
+    for number in [1, 2, 3] {
+        assert!(serves(cluster, number).await && alarms(cluster, number).is_empty(), "member {number}");
+        assert_eq!(cluster.hash(number), cluster.hash(leader));
+    }
+}
+
 #[tokio::test(start_paused = true)]
-async fn a_corrupt_member_is_identified_and_can_be_replaced() {
-    for corrupts_leader in [false, true] {
+async fn a_member_that_diverges_stops_serving_within_a_second() {
+    for is_leader in [false, true] {
+        let mut cluster = TestCluster::start(3, &[]).await;
+        let leader = cluster.until_leader(&[1, 2, 3]).await;
+        let victim = if is_leader { leader } else { leader % 3 + 1 };
+        diverge(&cluster, victim).await;
+        until_within(Duration::from_secs(1), || has_diverged(&cluster, victim)).await;
+        only_this_is_repaired(&mut cluster, victim).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_starting_member_is_compared_before_it_serves() {
+    let mut cluster = TestCluster::start(3, &[]).await;
+    let victim = cluster.until_leader(&[1, 2, 3]).await % 3 + 1;
+    cluster.stop(victim).await;
+    write_alone(&Store::open_shared(cluster.disks(victim).storage().unwrap().engine, Default::default()).unwrap());
+    cluster.restart(victim).await;
+    assert!(cluster.member(victim).node.leadership.caught_up().await.is_err() && has_diverged(&cluster, victim));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_dispute_lasts_until_there_is_a_majority() {
+    let mut cluster = TestCluster::start(3, &[]).await;
+    let leader = cluster.until_leader(&[1, 2, 3]).await;
+    let (absent, victim) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    cluster.kill(absent).await;
+    diverge(&cluster, victim).await;
+    sleep(PERIOD).await;
+    for number in [leader, victim] {
+        assert!(!serves(&cluster, number).await && integrity(&cluster, number).damage().is_none());
+    }
+    cluster.restart(absent).await;
+    until(|| has_diverged(&cluster, victim) && !integrity(&cluster, leader).is_disputed()).await;
+    only_this_is_repaired(&mut cluster, victim).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn removing_one_of_two_members_ends_their_dispute() {
+    let cluster = TestCluster::start(2, &[]).await;
+    let leader = cluster.until_leader(&[1, 2]).await;
+    let trusted = 3 - leader;
+    diverge(&cluster, leader).await;
+    until(|| [1, 2].iter().all(|number| integrity(&cluster, *number).is_disputed())).await;
+    cluster.membership(trusted).member_remove(MemberRemoveRequest { id: cluster.id(leader) }).await.unwrap();
+    until(|| !integrity(&cluster, trusted).is_disputed()).await;
+    cluster.until_leader(&[trusted]).await;
+    assert!(serves(&cluster, trusted).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn forged_claims_of_a_difference_stop_nobody() {
+    let cluster = TestCluster::start(3, &[]).await;
+    cluster.put(1, "k", "v").await.unwrap();
+    let node = &cluster.member(1).node;
+    let lineage = Some(Lineage { id: node.view().lineage().id, ..Default::default() });
+    for from in [2, 3] {
+        let (cluster_id, applied) = (node.identity().cluster_id, node.view().applied().index);
+        let sender =
+            Some(Sender { cluster_id, member_id: cluster.id(from), to: cluster.id(1), lineage, ..Default::default() });
+        let claim = MessagesRequest { applied, checksum: 1, ..Default::default() };
+        let requests = tokio_stream::iter([MessagesRequest { sender, ..Default::default() }, claim]);
+        let mut client = PeerClient::new(cluster.peer_channel(99, 1));
+        client.messages(requests).await.unwrap().into_inner().message().await.unwrap();
+        client.suspect(SuspectRequest { sender }).await.unwrap();
+    }
+    sleep(PERIOD).await;
+    assert!(serves(&cluster, 1).await);
+}
+
+/// Nobody reads the damaged record except for the transfer of the store.
+#[tokio::test(start_paused = true)]
+async fn an_idle_leader_that_cannot_send_its_store_steps_down() {
+    let mut cluster = TestCluster::start(3, &["--snapshot-count=10", "--snapshot-catchup-entries=10"]).await;
+    let leader = cluster.until_leader(&[1, 2, 3]).await;
+    let (behind, intact) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    cluster.stop(behind).await;
+    let first = cluster.put(leader, "k", "v").await.unwrap();
+    while cluster.member(leader).node.leadership.log_start() < 20 {
+        cluster.put(leader, "k", "v").await.unwrap();
+        sleep(Duration::from_millis(20)).await;
+    }
+    cluster.disks(leader).engine().damage(Family::History, &change(first));
+    cluster.restart(behind).await;
+    assert!(matches!(integrity(&cluster, leader).damaged().await, Damage::Store(_)));
+    assert_eq!(cluster.until_leader(&[behind, intact]).await, intact);
+    cluster.until_caught_up(behind, intact).await;
+    only_this_is_repaired(&mut cluster, leader).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_scrub_finds_damage_that_nobody_reads() {
+    let server = TestMember::start(&[]).await;
+    let revision = server.put("k", "v").await;
+    let server = server.restart().await;
+    server.disk().damage(Family::History, &change(revision));
+    until_within(Duration::from_secs(1), || server.member.node.integrity.damage().is_some()).await;
+}
+
+/// Returns the key of the first change of a revision in the engine.
+fn change(revision: i64) -> [u8; 12] {
+    ChangeId::from(Revision::new(revision).unwrap()).to_bytes()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_with_another_hash_is_repaired() {
+    for is_leader in [false, true] {
         let mut cluster = TestCluster::start(3, &[NEWEST]).await;
         let leader = cluster.until_leader(&[1, 2, 3]).await;
-        let victim = if corrupts_leader { leader } else { leader % 3 + 1 };
-        let others = cluster.others(victim);
-        for n in 0..5 {
-            cluster.put(leader, &format!("k{n}"), "v").await.unwrap();
-        }
-        sleep(2 * PERIOD).await;
-        assert_eq!((alarms(&cluster, leader), compared(&cluster, leader)[2]), (vec![], 0));
-        let id = cluster.id(victim);
-        cluster.corrupt(victim, 3);
-        for number in [1, 2, 3] {
-            until(|| alarms(&cluster, number) == [id]).await;
-        }
-        // The alarm makes all members reject writes, but they still serve reads.
-        for number in [1, 2, 3] {
-            refused(cluster.kv(number).put(put("k", "v")).await, EtcdError::Corrupt);
-            assert_eq!(cluster.list(number, false).await.kvs.len(), 5);
-        }
-        sleep(2 * PERIOD).await;
-        assert_eq!(alarms(&cluster, others[0]), [id], "once");
-
-        cluster.membership(others[0]).member_remove(MemberRemoveRequest { id }).await.unwrap();
-        cluster.member(victim).node.membership.removed().await;
-        cluster.stop(victim).await;
-        cluster.until_leader(&others).await;
-        disarm(&cluster, others[1], id).await;
-        cluster.put(others[0], "k5", "v").await.unwrap();
-        let new = cluster.add_and_join(false).await.unwrap();
-        cluster.until_caught_up(new, others[0]).await;
-        let leader = cluster.until_leader(&[others[0], others[1], new]).await;
-        let before = compared(&cluster, leader)[0];
-        until(|| compared(&cluster, leader)[0] > before).await;
-        assert_eq!(alarms(&cluster, new), [0; 0]);
+        let victim = if is_leader { leader } else { leader % 3 + 1 };
+        let revision = cluster.put(victim, "k", "v").await.unwrap();
+        cluster.corrupt(victim, revision);
+        until(|| has_diverged(&cluster, victim)).await;
+        only_this_is_repaired(&mut cluster, victim).await;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn additional_and_missing_writes_are_detected() {
-    for victims in [1, 2] {
-        let cluster = TestCluster::start(3, &[NEWEST]).await;
-        let leader = cluster.until_leader(&[1, 2, 3]).await;
-        cluster.put(leader, "k", "v").await.unwrap();
-        let followers = [leader % 3 + 1, (leader + 1) % 3 + 1];
-        for follower in followers {
-            cluster.until_caught_up(follower, leader).await;
-        }
-        followers[..victims].iter().for_each(|follower| write_alone(&cluster, *follower));
-        // Two members with an additional revision are right, and the one without it is wrong.
-        let wrong = cluster.id(if victims == 1 { followers[0] } else { leader });
-        until(|| alarms(&cluster, leader) == [wrong]).await;
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn without_a_majority_no_member_is_identified_as_corrupt() {
+async fn different_hashes_without_a_majority_raise_the_alarm() {
     let mut cluster = TestCluster::start(3, &[NEWEST]).await;
     let leader = cluster.until_leader(&[1, 2, 3]).await;
     let (absent, victim) = (leader % 3 + 1, (leader + 1) % 3 + 1);
-    cluster.put(leader, "k", "v").await.unwrap();
-    cluster.until_caught_up(victim, leader).await;
+    let revision = cluster.put(victim, "k", "v").await.unwrap();
     cluster.kill(absent).await;
-    cluster.corrupt(victim, 2);
+    cluster.corrupt(victim, revision);
     for number in [leader, victim] {
         until(|| alarms(&cluster, number) == [0]).await;
+        refused(cluster.kv(number).put(put("k", "v")).await, EtcdError::Corrupt);
     }
+    cluster.restart(absent).await;
+    until(|| has_diverged(&cluster, victim)).await;
+    disarm(&cluster, leader, 0).await;
+    only_this_is_repaired(&mut cluster, victim).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -206,9 +314,9 @@ async fn members_are_compared_once_for_each_compaction() {
     let victim = leader % 3 + 1;
     cluster.corrupt(victim, 4);
     sleep(2 * PERIOD).await;
-    assert_eq!(alarms(&cluster, leader), [0; 0], "the damage is found only after the next compaction");
+    assert!(!has_diverged(&cluster, victim), "the damage is found only after the next compaction");
     compact(&cluster, leader, 6).await;
-    until(|| alarms(&cluster, leader) == [cluster.id(victim)]).await;
+    until(|| has_diverged(&cluster, victim)).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -230,18 +338,18 @@ async fn a_member_with_different_data_does_not_serve_clients() {
     cluster.restart(victim).await;
     cluster.until_caught_up(victim, led).await;
 
-    let ids: Vec<_> = others.iter().map(|number| format!("{:x}", cluster.id(*number))).collect();
     cluster.corrupt(victim, 3);
     cluster.stop(victim).await;
-    for _ in 0..2 {
-        let Err(refusal) = cluster.try_restart(victim).await else { panic!("it serves") };
-        assert!(refusal.to_string().starts_with("found data inconsistency with peers: "), "{refusal}");
-        let InitialCheckError::Differs { members, .. } = refusal else { panic!("{refusal}") };
-        assert!(ids.iter().all(|id| members.contains(id)) && members.len() == 2, "{members:?}");
-    }
+    cluster.restart(victim).await;
+    assert!(has_diverged(&cluster, victim));
+    // Without a majority, it is unknown whose data is wrong.
+    cluster.kill(victim).await;
+    cluster.kill(others[0]).await;
+    let Err(refusal @ InitialCheckError::Differs { .. }) = cluster.try_restart(victim).await else {
+        panic!("it serves")
+    };
+    assert!(refusal.to_string().contains(&format!("differs from that of {:x}", cluster.id(others[1]))), "{refusal}");
     // No member is available for the comparison.
-    for number in others {
-        cluster.kill(number).await;
-    }
+    cluster.kill(others[1]).await;
     cluster.restart(victim).await;
 }

@@ -2,26 +2,26 @@
 
 use futures::future::BoxFuture;
 use stentor_proto::Revision;
-use tracing::{info, warn};
+use tracing::info;
 
-use super::ask_others;
-use super::compare::{Kind, kind_of};
+use super::compare_hashes;
+use super::poll::{Verdict, ids};
 use crate::node::Node;
 
 /// Reason why a member must not serve its data.
 #[derive(Debug, thiserror::Error)]
 pub enum InitialCheckError {
-    /// The data of this member differs from the data of others.
+    /// The data of this member differs from the data of others, and no majority shows which is right.
     #[error(
-        "found data inconsistency with peers: up to revision {}, the history of this member differs from that of {}; \
-         if this member is the corrupt one, remove it from the cluster and add it again with an empty data directory",
-        .at.get(), .members.join(", ")
+        "found data inconsistency with peers: up to revision {}, the history of this member differs from that of \
+         {members}, and no majority shows which is right. Start the members that are down, and then this one again",
+        .at.get()
     )]
     Differs {
         /// Revision up to which the members were compared.
         at: Revision,
         /// Ids of the differing members, in hexadecimal.
-        members: Vec<String>,
+        members: String,
     },
     /// The store can't be read.
     #[error("can't compare the history of this member with the others: {0}")]
@@ -30,7 +30,8 @@ pub enum InitialCheckError {
 
 impl Node {
     /// Compares this member's data with that of the others, if enabled. Call it before serving clients. Members that
-    /// don't answer, are behind or have compacted more are skipped.
+    /// don't answer, are behind or have compacted more are skipped. If a majority has other data, this reports
+    /// [`Damage`](crate::Damage).
     ///
     /// # Errors
     /// Returns an [`InitialCheckError`] if the member must not serve clients.
@@ -45,20 +46,17 @@ async fn check(node: &Node) -> Result<(), InitialCheckError> {
         return Ok(());
     }
     info!("starting initial corruption check");
-    let own = node.maintenance.hash_report(None).await?;
-    let mut differ = Vec::new();
-    let mut compared = 0;
-    for (id, answer) in ask_others(node, &own).await {
-        let member = format!("{id:x}");
-        match kind_of(&own, &answer) {
-            Ok(kind) if Some(kind) == own.hash.map(Kind::Hash) => compared += 1,
-            Ok(_) => differ.push(member),
-            Err(why) => warn!(member, %why, "can't compare the hash of a member"),
+    let (at, poll) = compare_hashes(node, None).await?;
+    match poll.verdict() {
+        Verdict::Disputed(members) => return Err(InitialCheckError::Differs { at, members: ids(&members) }),
+        Verdict::Outvoted(_) => {}
+        Verdict::Confirmed | Verdict::Open => {
+            info!(
+                compared = poll.answers() - 1,
+                revision = at.get(),
+                "initial corruption checking passed; no corruption"
+            );
         }
     }
-    if !differ.is_empty() {
-        return Err(InitialCheckError::Differs { at: own.at, members: differ });
-    }
-    info!(compared, revision = own.at.get(), "initial corruption checking passed; no corruption");
     Ok(())
 }

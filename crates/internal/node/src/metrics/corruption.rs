@@ -23,6 +23,8 @@ pub struct CorruptionMetrics {
     pub failed: Counter,
     /// 1 if the data of this member is damaged.
     pub damaged: Gauge,
+    /// 1 if this member differs from another one, and no majority agrees.
+    pub disputed: Gauge,
     /// Time of the last repair of this member in seconds since 1970, or 0.
     pub last_repair: Gauge,
     alarms: Family<AlarmLabels, Gauge>,
@@ -38,6 +40,7 @@ impl CorruptionMetrics {
             different: result("different"),
             failed: result("failed"),
             damaged: Gauge::default(),
+            disputed: Gauge::default(),
             last_repair: Gauge::default(),
             alarms: Family::default(),
         };
@@ -47,13 +50,18 @@ impl CorruptionMetrics {
             metrics.damaged.clone(),
         );
         registry.register(
+            "stentor_data_disputed",
+            "Whether this member serves no keys because its data differs from that of another, and no majority agrees",
+            metrics.disputed.clone(),
+        );
+        registry.register(
             "stentor_last_repair_timestamp_seconds",
             "Time at which this member last gave up its data to receive that of the others, or 0",
             metrics.last_repair.clone(),
         );
         registry.register(
             "stentor_corruption_checks",
-            "Number of corruption checks started by this member as the leader, by result",
+            "Number of corruption checks started by this member, by result. Running checksums count only if they differ",
             checks,
         );
         registry.register(

@@ -15,6 +15,7 @@ use tokio::time::timeout;
 use tracing::{info, warn};
 
 use super::local::Local;
+use crate::corruption;
 use crate::peers::lineage::Standing;
 use crate::peers::{Event, Peers};
 use crate::proposals::{Halt, WriteHealth};
@@ -145,7 +146,8 @@ impl Leadership {
 
     /// Returns once this member has applied every write that any member had acknowledged when this was called. Clients
     /// are served only then: an earlier read would return old state, and a new watch would report old writes as new
-    /// events. Without a majority or a lineage, this waits for one. Cancel safe.
+    /// events. Without a majority or a lineage, this waits for one. It then compares the running checksum with the other
+    /// members, so that a member with different data is out of service before its first client. Cancel safe.
     ///
     /// # Errors
     /// Returns the failure if this member can't continue.
@@ -159,7 +161,7 @@ impl Leadership {
             });
             loop {
                 match timeout(CATCH_UP_LOG_INTERVAL, &mut passed).await {
-                    Ok(Ok(())) => return Ok(()),
+                    Ok(Ok(())) => break,
                     Ok(Err(_)) => match self.health.failure() {
                         Some(halt) => return Err(halt),
                         // The member is stopping, which its callers learn in other ways.
@@ -174,6 +176,8 @@ impl Leadership {
                     Err(_) => {}
                 }
             }
+            corruption::compare_checksums(&self.local, &self.peers).await;
+            self.local.integrity.check()
         })
     }
 

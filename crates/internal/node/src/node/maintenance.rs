@@ -10,6 +10,7 @@ use stentor_metrics::GaugeGuard;
 use stentor_mvcc::snapshot::SnapshotReader;
 use stentor_mvcc::{Error, KvHash};
 use stentor_proto::Revision;
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::local::Local;
@@ -80,12 +81,20 @@ pub struct Maintenance {
     /// Limits the reading of chunks, so that a slow client doesn't block others.
     snapshots: FairSemaphore,
     defragmentations: FairSemaphore,
+    /// Notified when another member claims that the hash of this one differs from that of the majority.
+    pub(crate) suspected: Notify,
 }
 
 impl Maintenance {
     pub(crate) fn new(local: Arc<Local>) -> Maintenance {
         let limit = |calls| FairSemaphore::new(calls, local.settings.time_limit());
-        Maintenance { hashes: limit(MAX_SCANS), snapshots: limit(MAX_SCANS), defragmentations: limit(1), local }
+        Maintenance {
+            hashes: limit(MAX_SCANS),
+            snapshots: limit(MAX_SCANS),
+            defragmentations: limit(1),
+            suspected: Notify::new(),
+            local,
+        }
     }
 
     /// Hashes everything that the engine contains, and returns the revision of the store and the hash.
@@ -141,8 +150,7 @@ impl Maintenance {
                 Err(error) => return Err(error),
             };
             histogram.observe(begun.elapsed().as_secs_f64());
-            let (compacted, revision, applied) = (view.compacted(), view.revision(), view.applied().index);
-            Ok(HashReport { at, hash, compacted, revision, applied })
+            Ok(HashReport { at, hash, compacted: view.compacted() })
         };
         self.hashes.run(self.local.environment.workers, hash).await?
     }

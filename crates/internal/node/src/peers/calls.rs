@@ -5,8 +5,8 @@ use std::time::Duration;
 use stentor_proto::Revision;
 use stentor_proto::peerpb::peer_client::PeerClient;
 use stentor_proto::peerpb::{
-    HashKvRequest, LeaseTimeLeftRequest, MembersRequest, MembersResponse, ProgressRequest, ReachesSourceRequest,
-    ReachesSourceResponse, RenewLeaseRequest,
+    ChecksumRequest, HashKvRequest, LeaseTimeLeftRequest, MembersRequest, MembersResponse, ProgressRequest,
+    ReachesSourceRequest, ReachesSourceResponse, RenewLeaseRequest, SuspectRequest,
 };
 use stentor_raft::Follower;
 use tonic::Status;
@@ -14,7 +14,7 @@ use tonic::transport::Channel;
 
 use super::{Peers, lineage};
 
-/// Revision of a member, and the hash of its data up to it.
+/// The hash of a member's data up to a revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct HashReport {
     /// Revision up to which the data is hashed.
@@ -23,10 +23,6 @@ pub(crate) struct HashReport {
     pub(crate) hash: Option<u32>,
     /// Compacted revision at the time of the hash.
     pub(crate) compacted: Option<Revision>,
-    /// Latest revision.
-    pub(crate) revision: Revision,
-    /// Index of the last applied log entry.
-    pub(crate) applied: u64,
 }
 
 impl Peers {
@@ -73,13 +69,18 @@ impl Peers {
     pub(crate) async fn hash_report(&self, of: u64, at: Revision, applied: u64) -> Result<HashReport, Status> {
         let request = HashKvRequest { sender: Some(self.shared.sender(of)), revision: at.get(), applied };
         let answer = self.client(of)?.hash_kv(request).await?.into_inner();
-        Ok(HashReport {
-            at,
-            hash: answer.hash,
-            compacted: Revision::new(answer.compact_revision),
-            revision: Revision::new(answer.revision).ok_or_else(|| Status::internal("the revision is invalid"))?,
-            applied: answer.applied,
-        })
+        Ok(HashReport { at, hash: answer.hash, compacted: Revision::new(answer.compact_revision) })
+    }
+
+    /// Tells another member that its hash differs from that of the majority.
+    pub(crate) async fn suspect(&self, member: u64) -> Result<(), Status> {
+        self.client(member)?.suspect(SuspectRequest { sender: Some(self.shared.sender(member)) }).await.map(drop)
+    }
+
+    /// Asks another member for its running checksum after a log entry.
+    pub(crate) async fn checksum(&self, of: u64, index: u64) -> Result<Option<u64>, Status> {
+        let request = ChecksumRequest { sender: Some(self.shared.sender(of)), index };
+        Ok(self.client(of)?.checksum(request).await?.into_inner().checksum)
     }
 
     /// Asks another member whether it reaches the source.

@@ -18,6 +18,7 @@ use tracing::{info, warn};
 use super::event::Event;
 use super::shared::{REMOVED, Shared};
 use crate::metrics::Outgoing;
+use crate::replication::Mark;
 
 /// Maximum number of messages that wait for a link. Further ones are dropped.
 const MAX_WAITING_MESSAGES: usize = 4_096;
@@ -137,7 +138,9 @@ impl LinkTask {
         let (requests, outgoing) = mpsc::channel(MAX_WAITING_REQUESTS);
         let mut told = self.shared.sender(self.to);
         let gone = |_| Status::unavailable("the connection was closed");
-        requests.try_send(MessagesRequest { sender: Some(told), messages: Vec::new() }).map_err(|_| gone(()))?;
+        requests
+            .try_send(MessagesRequest { sender: Some(told), ..MessagesRequest::default() })
+            .map_err(|_| gone(()))?;
         let mut client = PeerClient::new(channel);
         let opened = timeout(ACCEPT_TIMEOUT, client.messages(ReceiverStream::new(outgoing))).await;
         let opened = opened.map_err(|_| Status::deadline_exceeded("no response in time"))?;
@@ -194,6 +197,7 @@ impl LinkTask {
             next = if bytes < REQUEST_BYTES { self.messages.try_recv().ok() } else { None };
         }
         self.metrics.bytes.inc_by(bytes as u64);
-        MessagesRequest { sender: None, messages }
+        let Mark { index: applied, checksum } = self.shared.parts.checksums.newest().unwrap_or_default();
+        MessagesRequest { sender: None, messages, applied, checksum }
     }
 }

@@ -47,6 +47,7 @@ use rejections::Rejections;
 use shared::Shared;
 
 use crate::effects::{Effect, Subscriber};
+use crate::replication::Checksums;
 
 /// Maximum time for a member to return the addresses of another one.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -154,6 +155,11 @@ impl Peers {
     /// Returns the wall-clock time in milliseconds since 1970.
     pub(crate) fn wall_unix_ms(&self) -> u64 {
         (self.shared.parts.environment.wall_unix_ms)()
+    }
+
+    /// Returns the recent checksums of this member.
+    pub(crate) fn checksums(&self) -> &Checksums {
+        &self.shared.parts.checksums
     }
 
     /// Counts a rejected message, and may log it. `reason` is the label of the metric.

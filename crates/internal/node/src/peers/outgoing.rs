@@ -40,6 +40,10 @@ pub(super) async fn send(shared: Arc<Shared>, to: u64, urls: Vec<String>, messag
 
 async fn try_send(shared: &Arc<Shared>, to: u64, url: &str, mut message: Message) -> Result<u64, Status> {
     let parts = &shared.parts;
+    if parts.integrity.is_disputed() {
+        // A copy would make this data the majority, right or wrong.
+        return Err(Status::unavailable("the data of this member is disputed"));
+    }
     let channel = parts.environment.dialer.bulk_channel(url)?;
     let (store, workers) = (parts.store.clone(), parts.environment.workers);
     let begun = workers.blocking(move || store.member_snapshot(env!("CARGO_PKG_VERSION"))).await;

@@ -12,7 +12,9 @@ use tokio::sync::{mpsc, watch};
 use super::event::Event;
 use super::lineage::{self, Refusals};
 use crate::environment::Environment;
+use crate::integrity::Integrity;
 use crate::metrics::Metrics;
+use crate::replication::Checksums;
 
 /// Message that tells a member of its removal.
 pub(crate) const REMOVED: &str = "stentor: this member was removed from the cluster";
@@ -24,6 +26,8 @@ const MIN_PAUSE: Duration = Duration::from_millis(20);
 pub(crate) struct Parts {
     pub(crate) identity: Identity,
     pub(crate) store: Arc<Store>,
+    pub(crate) checksums: Arc<Checksums>,
+    pub(crate) integrity: Arc<Integrity>,
     /// Queue of the driver.
     pub(crate) events: mpsc::Sender<Event>,
     /// Set when the store or another member reports that this one was removed.

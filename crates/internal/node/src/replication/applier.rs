@@ -16,6 +16,7 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
+use super::checksums::{Checksums, Mark};
 use super::progress::Progress;
 use crate::blocking::{BlockingMonitor, yield_to_ready_tasks};
 use crate::effects::{Effect, Subscriber};
@@ -55,6 +56,7 @@ pub(crate) struct Applier {
     pub(super) members_from: u64,
     pub(super) pending: Arc<Pending>,
     pub(super) progress: Arc<Progress>,
+    pub(super) checksums: Arc<Checksums>,
     pub(super) slow: Duration,
     pub(super) blocking_monitor: BlockingMonitor,
     pub(super) health: Arc<WriteHealth>,
@@ -82,6 +84,7 @@ struct Group {
 struct Encoded {
     id: ProposalId,
     term: u64,
+    index: u64,
     body: Bytes,
 }
 
@@ -95,6 +98,8 @@ pub(super) struct Prepared {
 /// A committed entry in the form that the store expects.
 struct Decoded {
     entry: LogEntry,
+    /// Index of the entry. The checksum is set when it is applied.
+    mark: Mark,
     /// Set while a caller on this member waits for the answer.
     proposer: Option<oneshot::Sender<Applied>>,
 }
@@ -115,6 +120,10 @@ impl Input for &mut Decoded {
 
     fn is_awaited(&self) -> bool {
         self.proposer.is_some()
+    }
+
+    fn set_checksum(&mut self, checksum: u64) {
+        self.mark.checksum = checksum;
     }
 }
 
@@ -230,6 +239,7 @@ impl Applier {
         self.store.replace(arrived.engine.clone())?;
         let view = self.store.view();
         info!(index = position.index, revision = view.revision().get(), "switched to the received store");
+        self.checksums.restart_at(Mark { index: position.index, checksum: view.checksum() });
         self.notify(Effect::StoreReplaced);
         self.metrics.server.proposals_applied.set(position.index as i64);
         self.progress.set_applied(position.index);
@@ -245,7 +255,7 @@ impl Applier {
     /// Decodes the entries of a group, and finds the proposers that wait for answers.
     fn prepare(&self, Group { entries: encoded, last, change, .. }: Group) -> Result<Prepared, Halt> {
         let mut entries = Vec::with_capacity(encoded.len());
-        for (Encoded { term, body, .. }, waiting) in self.pending.take(encoded, |encoded| encoded.id) {
+        for (Encoded { term, index, body, .. }, waiting) in self.pending.take(encoded, |encoded| encoded.id) {
             // Entries proposed by this member are still in memory; others are decoded.
             let (mut entry, proposer) = match waiting {
                 Some(waiting) => (waiting.entry, Some(waiting.answer)),
@@ -255,7 +265,7 @@ impl Applier {
                 // The proposer lost leadership before the entry was committed.
                 entry.op = None;
             }
-            entries.push(Decoded { entry, proposer });
+            entries.push(Decoded { entry, mark: Mark { index, checksum: 0 }, proposer });
         }
         if change.is_some() {
             failpoints::BEFORE_CONF_CHANGE.hit();
@@ -289,12 +299,17 @@ impl Applier {
     ) {
         debug_assert_eq!(self.store.view().applied(), last, "the store is at a different position than the group");
         for (decoded, outcome) in &outcomes {
+            self.checksums.add(decoded.mark);
             if let Ok(answer) = outcome {
                 self.metrics.count_applied(answer);
                 if let Some(effect) = decoded.entry.op.as_ref().and_then(Effect::of) {
                     self.notify(effect);
                 }
             }
+        }
+        if self.checksums.applied() < last.index {
+            // The group ends with entries that the store doesn't see.
+            self.checksums.add(Mark { index: last.index, checksum: self.store.view().checksum() });
         }
         let took = start.elapsed();
         self.metrics.disk.backend_commit_duration.observe(took.as_secs_f64());
@@ -334,7 +349,7 @@ impl Group {
         };
         self.bytes += data.len();
         let (id, body) = log_entry::split(data)?;
-        self.entries.push(Encoded { id, term: committed.position.term, body });
+        self.entries.push(Encoded { id, term: committed.position.term, index: committed.position.index, body });
         Ok(())
     }
 }

@@ -4,6 +4,7 @@
 //!   with one sync.
 //! - `applier.rs`: the task that applies committed entries to the store and answers the proposers.
 //! - `progress.rs`: how far both have come.
+//! - `checksums.rs`: the running checksum after each of the last applied entries.
 //! - `reads.rs`: linearizable reads, which wait for both.
 //! - `catching_up.rs`: keeps log entries for members that were sent a snapshot.
 //!
@@ -12,6 +13,7 @@
 
 mod applier;
 mod catching_up;
+mod checksums;
 mod driver;
 mod measured;
 mod progress;
@@ -29,6 +31,7 @@ use tokio::sync::{mpsc, watch};
 
 pub(crate) use self::applier::Applier;
 use self::catching_up::CatchingUp;
+pub(crate) use self::checksums::{Checksums, Mark};
 pub(crate) use self::driver::Driver;
 pub(crate) use self::measured::MeasuredDisk;
 pub(crate) use self::progress::Progress;
@@ -104,9 +107,12 @@ pub(crate) fn join(parts: Parts, environment: &Environment) -> Result<Replicatio
     let (removed_sender, removed) = watch::channel(view.members().is_removed(member_id));
     let held_in_log = peers::held_in_log(&parts.log, applied.index).map_err(|e| Arc::new(ReplicaError::Read(e)))?;
     let doubts = Doubts::default();
+    let checksums = Arc::new(Checksums::new(Mark { index: applied.index, checksum: view.checksum() }));
     let peers = Arc::new(Peers::new(peers::Parts {
         identity: parts.identity,
         store: parts.store.clone(),
+        checksums: checksums.clone(),
+        integrity: parts.integrity.clone(),
         events: event_queue.clone(),
         removed: removed_sender,
         held_in_log,
@@ -147,6 +153,7 @@ pub(crate) fn join(parts: Parts, environment: &Environment) -> Result<Replicatio
         members_from,
         pending: pending.clone(),
         progress: progress.clone(),
+        checksums,
         slow: parts.limits.slow,
         blocking_monitor: parts.blocking_monitor.clone(),
         health: health.clone(),

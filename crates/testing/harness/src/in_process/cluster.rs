@@ -278,6 +278,11 @@ impl TestCluster {
         &self.running[&number].server.metrics
     }
 
+    /// Sends a GET request to a running member, and returns the whole response.
+    pub async fn http(&self, number: usize, path: &str) -> String {
+        self.running[&number].server.http(path).await
+    }
+
     /// Returns the value of one of a member's metrics, or `None` if it doesn't exist.
     pub fn metric(&self, number: usize, name: &str) -> Option<f64> {
         let text = self.metrics(number).text();

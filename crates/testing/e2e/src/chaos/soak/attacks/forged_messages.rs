@@ -56,8 +56,8 @@ async fn forge(target: &Target) -> Result<()> {
 
 /// Sends one message on a new stream. The member may accept or refuse it.
 async fn send(client: &mut PeerClient<Channel>, sender: Sender, message: RaftMessage) {
-    let request = MessagesRequest { sender: Some(sender), messages: Vec::new() };
-    let messages = [request, MessagesRequest { sender: None, messages: vec![message] }];
+    let request = MessagesRequest { sender: Some(sender), ..Default::default() };
+    let messages = [request, MessagesRequest { messages: vec![message], ..Default::default() }];
     if let Ok(answers) = client.messages(tokio_stream::iter(messages)).await {
         let _ = answers.into_inner().message().await;
     }

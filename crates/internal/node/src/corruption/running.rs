@@ -1,0 +1,91 @@
+//! Asks the other members for their running checksums, when one of them seems to differ.
+//!
+//! Anybody can claim a different checksum in a message. Therefore that only starts a poll, and only the answers to this
+//! member's own calls count.
+
+use std::sync::Arc;
+
+use futures::StreamExt;
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use tokio::time::{Instant, sleep, timeout_at};
+use tracing::{error, info, warn};
+
+use super::poll::{Poll, Verdict, ids};
+use crate::integrity::Damage;
+use crate::node::{Local, Node};
+use crate::peers::Peers;
+
+/// Polls the voters whenever the checksum is in doubt, and for as long as it is disputed. Never returns.
+pub(crate) async fn settle_doubts(node: Arc<Node>) {
+    let (local, peers) = (&node.local, &node.replication.peers);
+    loop {
+        if !local.integrity.is_disputed() {
+            peers.checksums().doubted.notified().await;
+        }
+        compare_checksums(local, peers).await;
+        // Limits the work that forged messages can cause.
+        sleep(local.settings.election_timeout).await;
+    }
+}
+
+/// Polls the voters, and takes this member out of service unless it is confirmed or nobody contradicts it. Cancel safe.
+pub(crate) fn compare_checksums<'a>(local: &'a Local, peers: &'a Peers) -> BoxFuture<'a, ()> {
+    Box::pin(async move {
+        let Some(own) = peers.checksums().newest() else { return };
+        let (id, index, members) = (local.identity.member_id, own.index, local.view().members().clone());
+        let mut poll = Poll::new(&members, id, own.checksum);
+        let ask = |voter| async move { (voter, peers.checksum(voter, index).await) };
+        let mut answers: FuturesUnordered<_> = members.voters().filter(|voter| *voter != id).map(ask).collect();
+        let deadline = Instant::now() + 2 * local.settings.election_timeout;
+        while matches!(poll.verdict(), Verdict::Open | Verdict::Disputed(_))
+            && let Ok(Some((voter, answer))) = timeout_at(deadline, answers.next()).await
+        {
+            if let Ok(Some(checksum)) = answer {
+                poll.add(voter, checksum);
+            }
+        }
+        let differing = poll.differing();
+        if !differing.is_empty() {
+            local.metrics.corruption.different.inc();
+        }
+        match poll.verdict() {
+            Verdict::Confirmed => {
+                if !differing.is_empty() {
+                    warn!(index, members = ids(&differing), "other members have different data than the majority");
+                }
+                if local.integrity.set_disputed(false) {
+                    info!(index, "a majority has the same data as this member: it serves again");
+                }
+            }
+            Verdict::Outvoted(majority) => {
+                let what = format!("running checksum after log entry {index}");
+                local.integrity.report(Damage::Diverged { what, majority: ids(&majority) });
+            }
+            Verdict::Disputed(members) => {
+                if local.integrity.set_disputed(true) {
+                    error!(
+                        index,
+                        members = ids(&members),
+                        "this member has different data than others, and no majority shows which is right: it serves \
+                         no keys until one does. Start the members that are down. If all are running, see \"When a \
+                         member's data differs\" in the operations guide"
+                    );
+                    // The background task may be waiting, and has to repeat the poll from now on.
+                    peers.checksums().doubted.notify_one();
+                }
+            }
+            Verdict::Open => {}
+        }
+    })
+}
+
+/// Returns the checksum after a log entry for another member. Waits until that is applied, but no longer than a read.
+pub(crate) async fn checksum_after(node: &Node, index: u64) -> Option<u64> {
+    let checksums = node.replication.peers.checksums();
+    if checksums.applied() < index {
+        // If the barrier fails, there is no answer.
+        let _ = node.replication.barrier.pass().await;
+    }
+    checksums.at(index)
+}
