@@ -60,6 +60,6 @@ pub(crate) fn encode_progress(
     .encode_to_vec()
 }
 
-pub(crate) fn encode_compaction(revision: Revision, finished: Revision) -> Vec<u8> {
-    Compaction { revision: revision.get(), finished: finished.get() }.encode_to_vec()
+pub(crate) fn encode_compaction(revision: Revision, finished: Revision, begun: Revision) -> Vec<u8> {
+    Compaction { revision: revision.get(), finished: finished.get(), begun: begun.get() }.encode_to_vec()
 }

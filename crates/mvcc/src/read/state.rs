@@ -24,6 +24,8 @@ pub(crate) struct State {
     pub(crate) compacted: Option<Revision>,
     /// Revision up to which all space of compactions was reclaimed.
     pub(crate) compaction_finished: Revision,
+    /// Revision up to which some of that space may have been reclaimed.
+    pub(crate) compaction_begun: Revision,
     pub(crate) logical_bytes: u64,
     /// Size in bytes of records kept only for watches from the compacted revision. The next compaction removes them.
     pub(crate) retained_bytes: u64,

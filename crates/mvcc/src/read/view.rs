@@ -44,9 +44,10 @@ impl View {
         self.state.compacted
     }
 
-    /// Returns the revision up to which all space of compactions was reclaimed.
-    pub fn compaction_finished(&self) -> Revision {
-        self.state.compaction_finished
+    /// Returns the revision from which all changes, and the pairs that they have replaced, are still in the engine,
+    /// even if they are compacted.
+    pub fn complete_from(&self) -> Revision {
+        self.state.compaction_finished.max(self.state.compaction_begun)
     }
 
     /// Returns the position of the last applied log entry.

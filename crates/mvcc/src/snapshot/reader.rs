@@ -53,7 +53,7 @@ impl<E: Extension> Store<E> {
         let mut meta = records;
         let compacted = view.compacted();
         // The snapshot omits everything that reclaiming space would delete.
-        meta.extend(compacted.map(|at| (meta::COMPACTION.to_vec(), meta::encode_compaction(at, at))));
+        meta.extend(compacted.map(|at| (meta::COMPACTION.to_vec(), meta::encode_compaction(at, at, at))));
         let meta_entries = meta.len() as u64 + 1;
         let measured = Frames::new(view.clone(), meta_entries).measure()?;
         let progress = meta::encode_progress(

@@ -38,7 +38,8 @@ impl<W: Write> SnapshotWriter<W> {
         let progress = meta::encode_progress(revision(header.revision)?, header.logical_bytes, applied, 0, sums);
         meta.push((meta::PROGRESS.to_vec(), progress));
         if header.compacted_revision >= 0 {
-            let compaction = meta::encode_compaction(revision(header.compacted_revision)?, Revision::ZERO);
+            let compaction =
+                meta::encode_compaction(revision(header.compacted_revision)?, Revision::ZERO, Revision::ZERO);
             meta.push((meta::COMPACTION.to_vec(), compaction));
         }
         meta.sort_unstable();

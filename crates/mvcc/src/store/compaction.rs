@@ -161,7 +161,7 @@ impl<E: Extension> Store<E> {
             keys.sort_unstable();
             keys.dedup();
             failpoints::BEFORE_COMPACTION_STEP.hit();
-            self.drop_history(&obsolete, &keys, target)?;
+            self.drop_history(&obsolete, &keys, target, end.revision)?;
             failpoints::AFTER_COMPACTION_STEP.hit();
             deleted += obsolete.len();
             compactor.deleted_bytes += obsolete.iter().map(|(_, bytes)| bytes).sum::<u64>();

@@ -308,6 +308,7 @@ impl<E: Extension> Store<E> {
             revision,
             compacted,
             compaction_finished: base.compaction_finished,
+            compaction_begun: base.compaction_begun,
             logical_bytes,
             retained_bytes: base.retained_bytes,
             applied,
@@ -481,7 +482,7 @@ fn batch_of<E>(group: &mut Group<'_, E>, base: &State) -> Batch {
         batch.put(Family::History, record.id.to_bytes().to_vec(), record.encode());
     }
     if let Some(compacted) = group.compacted.filter(|_| group.compacted != base.compacted) {
-        let compaction = meta::encode_compaction(compacted, base.compaction_finished);
+        let compaction = meta::encode_compaction(compacted, base.compaction_finished, base.compaction_begun);
         batch.put(Family::Meta, meta::COMPACTION, compaction);
     }
     let progress =

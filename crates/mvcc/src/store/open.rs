@@ -68,6 +68,7 @@ pub(crate) fn load<E: Extension>(
         revision,
         compacted,
         compaction_finished,
+        compaction_begun: Revision::new(last.begun).ok_or_else(|| bad("the begun compaction"))?,
         logical_bytes,
         retained_bytes: 0,
         applied,

@@ -17,12 +17,13 @@ impl<E: Extension> Store<E> {
     }
 
     /// Deletes changes that no read can need any more, each given with its size, and removes compacted versions of
-    /// their keys from the index.
+    /// their keys from the index. Changes before the revision `begun` have replaced them.
     pub(crate) fn drop_history(
         &self,
         obsolete: &[(ChangeId, u64)],
         keys: &[Bytes],
         compacted: Revision,
+        begun: Revision,
     ) -> Result<(), Error> {
         let freed_bytes = obsolete.iter().map(|(_, bytes)| bytes).sum();
         let mut batch = Batch::default();
@@ -43,6 +44,11 @@ impl<E: Extension> Store<E> {
             meta::PROGRESS,
             meta::encode_progress(base.revision, logical_bytes, base.applied, base.latest_unix_ms, base.sums),
         );
+        let compaction_begun = begun.max(base.compaction_begun);
+        if let Some(accepted) = base.compacted.filter(|_| compaction_begun != base.compaction_begun) {
+            let compaction = meta::encode_compaction(accepted, base.compaction_finished, compaction_begun);
+            batch.put(Family::Meta, meta::COMPACTION, compaction);
+        }
         if let Err(error) = base.engine.write(batch, Durability::Buffered) {
             return Err(writer.fail(error, Durability::Buffered));
         }
@@ -50,7 +56,8 @@ impl<E: Extension> Store<E> {
         let mut index = writer.index.clone();
         keys.iter().for_each(|key| index.compact_key(key, compacted));
         writer.index = index;
-        let state = State { index: writer.index.view(), logical_bytes, retained_bytes, ..State::clone(base) };
+        let state =
+            State { index: writer.index.view(), logical_bytes, retained_bytes, compaction_begun, ..State::clone(base) };
         self.publish(state, published.extension.clone());
         Ok(())
     }
@@ -62,7 +69,7 @@ impl<E: Extension> Store<E> {
         let base = published.view.state();
         let mut batch = Batch::default();
         let compacted = base.compacted.ok_or_else(|| Error::bug("space was reclaimed without a compaction"))?;
-        batch.put(Family::Meta, meta::COMPACTION, meta::encode_compaction(compacted, finished));
+        batch.put(Family::Meta, meta::COMPACTION, meta::encode_compaction(compacted, finished, base.compaction_begun));
         if let Err(error) = base.engine.write(batch, Durability::Buffered) {
             return Err(writer.fail(error, Durability::Buffered));
         }

@@ -484,6 +484,9 @@ pub struct Compaction {
     /// history below this revision contains only records that are still needed
     #[prost(int64, tag = "2")]
     pub finished: i64,
+    /// reclaiming space has begun for history below this revision
+    #[prost(int64, tag = "18")]
+    pub begun: i64,
 }
 /// Beginning of a snapshot: its properties.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

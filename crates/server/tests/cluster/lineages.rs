@@ -68,7 +68,8 @@ async fn the_members_that_a_forced_one_has_left_stop_serving() {
     cluster.put(2, "k", "lost").await.unwrap();
     cluster.restart_with(1, "--force-new-cluster").await;
     assert_ne!(lineage(&cluster, 1).await, old);
-    assert_eq!(revisions(&cluster, 1), (START_MICROS, Some(START_MICROS)));
+    let (revision, compacted) = revisions(&cluster, 1);
+    assert!(revision >= START_MICROS && compacted == Some(revision));
     for number in [2, 3] {
         until(|| !cluster.member(number).node.leadership.watch().has_current_lineage()).await;
         let read = RangeRequest { serializable: true, ..get("k") };
@@ -111,11 +112,12 @@ async fn an_unfinished_fork_is_completed_once() {
     cluster.disks(1).close();
     cluster.restart(1).await;
     let new = lineage(&cluster, 1).await;
-    assert_ne!(new, old);
+    let bumped = revisions(&cluster, 1);
+    assert!(new != old && bumped.0 >= START_MICROS && bumped.1 == Some(bumped.0));
     cluster.add(true).await.unwrap();
     cluster.kill(1).await;
     cluster.restart(1).await;
-    assert_eq!((lineage(&cluster, 1).await, revisions(&cluster, 1)), (new, (START_MICROS, Some(START_MICROS))));
+    assert_eq!((lineage(&cluster, 1).await, revisions(&cluster, 1)), (new, bumped));
     assert_eq!(cluster.member(1).node.view().members().iter().count(), 2);
     assert_eq!(cluster.get(1, "k").await.unwrap().as_deref(), Some("only in the log"));
 }

@@ -223,7 +223,7 @@ impl Archive {
         let unusable = [
             (self.is_damaged.load(Ordering::Relaxed), Unusable::Damaged),
             (state.store_id != store_id, Unusable::Foreign),
-            (view.compaction_finished() > state.end.revision, Unusable::Gap),
+            (view.complete_from() > state.end.revision, Unusable::Gap),
         ];
         if let Some((_, why)) = unusable.into_iter().find(|(applies, _)| *applies) {
             if state.bytes > 0 {

@@ -49,7 +49,9 @@ fn an_archive_without_space_holds_nothing_back_and_starts_again() {
         assert!(matches!(fixture.store.compact_step(100).unwrap(), CompactionStep::Worked { .. }));
         assert_eq!(fixture.oldest(), compacted);
 
+        // The store has begun to reclaim what the archive lacks.
         fault(&fixture, false);
+        let fixture = fixture.crash_as(1);
         fixture.settle().unwrap();
         fixture.put("k", "newer");
         fixture.compact();

@@ -52,12 +52,17 @@ struct Reclaimed {
 }
 
 impl Compactor {
-    /// Returns a signal for the effects after which there may be space to reclaim.
+    /// Returns a signal for the effects after which there may be space to reclaim, or history to archive. The
+    /// archive waits for the lineage, which begins with a change of the members in a new cluster.
     pub(crate) fn signal() -> Signal {
         Signal::new(|effect| {
             matches!(
                 effect,
-                Effect::Compacted | Effect::LineageBegun | Effect::PromotionAdvanced | Effect::StoreReplaced
+                Effect::Compacted
+                    | Effect::LineageBegun
+                    | Effect::MembersChanged
+                    | Effect::PromotionAdvanced
+                    | Effect::StoreReplaced
             )
         })
     }

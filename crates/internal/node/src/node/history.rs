@@ -82,7 +82,7 @@ impl History {
             let (started, mut is_failing) = (Instant::now(), false);
             loop {
                 let Some(store_id) = self.store_id() else {
-                    let _ = timeout(self.local.settings.election_timeout, compactions.changed()).await;
+                    let _ = timeout(IDLE_PERIOD, compactions.changed()).await;
                     continue;
                 };
                 let step = archive.step(self.local.store.mvcc(), store_id, started.elapsed());
