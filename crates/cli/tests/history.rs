@@ -262,7 +262,7 @@ fn an_interrupted_restore_says_how_to_finish_and_undo_it() {
         read_until(&terminal, "[y/N] ");
         proxy.drop_responses(true);
         writeln!(terminal, "y").unwrap();
-        Tool::ours().start(&store.0.address(), &words(&format!("watch /app/a --rev {}", base + 1))).until("good");
+        Tool::ours().start(&store.0.address(), &words(&format!("watch /app/a --rev {}", base + 1))).until("good\n");
         match signal {
             Some(signal) => {
                 assert!(Command::new("kill").args([signal, &child.id().to_string()]).status().unwrap().success())

@@ -11,7 +11,7 @@ use tonic::Code;
 
 use crate::harness::{get, refused, until};
 
-/// The wall clock of the harness at the start of a member, in microseconds.
+/// The wall clock of the harness at the start of a cluster, in microseconds.
 const START_MICROS: i64 = 1_700_000_000_000_000;
 
 async fn lineage(cluster: &TestCluster, number: usize) -> u64 {
