@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::log::{Change, Log, Pair};
+use crate::log::{Log, Pair};
 
 /// A client's request.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -85,6 +85,8 @@ pub struct LeaseLife {
     pub ttl: Duration,
     /// Time at which the last acknowledged grant or renewal was requested.
     pub renewed_at: Duration,
+    /// Number of the lineage that has granted it. Others may have inherited it, but not its renewals.
+    pub lineage: usize,
 }
 
 /// The operations of all clients in a run.
@@ -125,6 +127,13 @@ impl History {
         }
     }
 
+    /// Records a response of a lineage that runs next to the one in use. It says nothing about later responses.
+    pub fn record_stray_response(&mut self, at: usize, revision: i64, answer: Answer) {
+        if let Some(operation) = self.operations.get_mut(at) {
+            operation.answer = Some((revision, answer));
+        }
+    }
+
     /// Records that a client has learned of a revision. Later responses must not be older.
     pub fn record_revision(&mut self, revision: i64) {
         self.known = self.known.max(revision);
@@ -132,6 +141,11 @@ impl History {
 
     /// Checks the history against the log.
     pub fn check(&self, log: &Log) -> Checked {
+        self.check_lineages(std::slice::from_ref(log))
+    }
+
+    /// Checks the history against the logs of several [lineages](crate::lineages).
+    pub fn check_lineages(&self, logs: &[Log]) -> Checked {
         let (mut wrong, mut expiries) = (Vec::new(), 0);
         let mut by_revision: BTreeMap<i64, Vec<&Operation>> = BTreeMap::new();
         for operation in &self.operations {
@@ -139,34 +153,32 @@ impl History {
                 by_revision.entry(revision).or_default().push(operation);
             }
         }
-        let mut state = State { log, pairs: Pairs::new(), revision: 0 };
         let mut done = BTreeSet::new();
-        for revision in log.base..=log.revision {
-            state.revision = revision;
-            let before = state.pairs.clone();
-            log.at(revision).iter().for_each(|change| state.apply(change));
-            let answered = by_revision.remove(&revision).unwrap_or_default();
-            let mut claims = 0;
-            for operation in &answered {
-                match state.check_response(&before, operation) {
-                    Ok(claimed) => claims += usize::from(claimed),
-                    Err(error) => wrong.push(format!("{operation:.400?} at {revision}: {error}")),
+        for (lineage, log) in logs.iter().enumerate() {
+            let mut state = State { log, lineage, pairs: log.pairs_at(log.base), revision: 0 };
+            for revision in log.base..=log.revision {
+                state.revision = revision;
+                let before = state.pairs.clone();
+                log.at(revision).iter().for_each(|change| change.apply(&mut state.pairs));
+                let answered = by_revision.remove(&revision).unwrap_or_default();
+                let mut claims = 0;
+                for operation in &answered {
+                    match state.check_response(&before, operation) {
+                        Ok(claimed) => claims += usize::from(claimed),
+                        Err(error) => wrong.push(format!("{operation:.400?} at {revision}: {error}")),
+                    }
                 }
-            }
-            if claims > 1 {
-                wrong.push(format!("{claims} writes were acknowledged with revision {revision}"));
-            }
-            match self.check_cause(&state, &before, claims == 1, &mut done) {
-                Ok(has_expired) => expiries += u64::from(has_expired),
-                Err(error) => wrong.push(format!("revision {revision}: {error}: {:.400?}", log.at(revision))),
+                if claims > 1 {
+                    wrong.push(format!("{claims} writes were acknowledged with revision {revision}"));
+                }
+                match self.check_cause(&state, &before, claims == 1, &mut done) {
+                    Ok(has_expired) => expiries += u64::from(has_expired),
+                    Err(error) => wrong.push(format!("revision {revision}: {error}: {:.400?}", log.at(revision))),
+                }
             }
         }
         for (revision, operations) in by_revision {
-            wrong.push(format!(
-                "{:.400?} was answered at revision {revision}, but the log ends at {}",
-                operations.first(),
-                log.revision
-            ));
+            wrong.push(format!("{:.400?} was answered at revision {revision}, which no log has", operations.first()));
         }
         Checked { wrong, expiries }
     }
@@ -185,7 +197,7 @@ impl History {
         for at in values {
             let at = at.ok_or("no request has written this value")?;
             let operation = self.operations.get(at).ok_or("no request has written this value")?;
-            if !done.insert(at) {
+            if !done.insert(at) || operation.answer.as_ref().is_some_and(|(at, _)| *at != state.revision) {
                 return Err(format!("{} took effect twice", operation.name));
             }
             if operation.known >= state.revision {
@@ -221,7 +233,7 @@ impl History {
         let lease = lease.ok_or("no request and no expired lease has deleted these keys")?;
         state.check_effect(before, &ClientRequest::Revoke(lease))?;
         // If the response to the grant was lost, no client renews the lease.
-        let Some(life) = self.leases.get(&lease) else { return Ok(()) };
+        let Some(life) = self.leases.get(&lease).filter(|life| life.lineage == state.lineage) else { return Ok(()) };
         let at = state.log.first_seen(state.revision).unwrap_or_default();
         if at + SLACK < life.renewed_at + life.ttl {
             return Err(format!("lease {lease} expired too early, at {} ms: {life:?}", at.as_millis()));
@@ -239,18 +251,12 @@ fn writer(value: &[u8]) -> Option<usize> {
 /// The state at a revision.
 struct State<'a> {
     log: &'a Log,
+    lineage: usize,
     pairs: Pairs,
     revision: i64,
 }
 
 impl State<'_> {
-    fn apply(&mut self, change: &Change) {
-        match &change.after {
-            Some(pair) => drop(self.pairs.insert(change.key.clone(), pair.clone())),
-            None => drop(self.pairs.remove(&change.key)),
-        }
-    }
-
     /// Checks that a response is correct at this revision. Returns whether the operation caused the revision.
     fn check_response(&self, before: &Pairs, operation: &Operation) -> Result<bool, String> {
         let Some((revision, answer)) = &operation.answer else { return Ok(false) };

@@ -116,7 +116,8 @@ fn early_lease_expiry_is_detected() {
     log.publish(3, &[delete(3, "a")], Duration::from_secs(9)).unwrap();
     let request = ClientRequest::Put { key: "a".to_owned(), value: "0.".into(), lease: 7 };
     let mut history = history(&[(request, Some((2, Answer::Done)))]);
-    let life = |renewed_at| LeaseLife { ttl: Duration::from_secs(3), renewed_at: Duration::from_secs(renewed_at) };
+    let life =
+        |renewed_at| LeaseLife { ttl: Duration::from_secs(3), renewed_at: Duration::from_secs(renewed_at), lineage: 0 };
     history.leases.insert(7, life(6));
     assert_eq!(history.check(&log).wrong, [""; 0]);
     history.leases.insert(7, life(7));

@@ -2,10 +2,12 @@
 //! equally strict.
 //!
 //! [`log`] records what happened, as published by the members. [`history`] checks the responses to clients against it,
-//! and [`watch`] the events of watches. [`ledger`] checks the responses of a Watch stream.
+//! and [`watch`] the events of watches. [`ledger`] checks the responses of a Watch stream. [`lineages`] has one log for
+//! each restore.
 
 pub mod history;
 pub mod ledger;
+pub mod lineages;
 pub mod log;
 #[cfg(feature = "perform")]
 pub mod perform;

@@ -45,6 +45,15 @@ pub struct Change {
     pub before: Option<Pair>,
 }
 
+impl Change {
+    pub(crate) fn apply(&self, pairs: &mut BTreeMap<String, Pair>) {
+        match &self.after {
+            Some(pair) => drop(pairs.insert(self.key.clone(), pair.clone())),
+            None => drop(pairs.remove(&self.key)),
+        }
+    }
+}
+
 /// A change as published by a member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs)]
@@ -84,6 +93,8 @@ pub struct Log {
     pub base: i64,
     /// Index of the first change of each revision after the base.
     begins: Vec<usize>,
+    /// State at the base.
+    initial: BTreeMap<String, Pair>,
     pairs: BTreeMap<String, Pair>,
 }
 
@@ -109,13 +120,14 @@ impl Log {
             revision: base,
             base,
             begins: Vec::new(),
+            initial: BTreeMap::new(),
             pairs: BTreeMap::new(),
         }
     }
 
     /// Creates the log of a store that has these pairs at this revision.
     pub fn with_pairs(base: i64, pairs: BTreeMap<String, Pair>) -> Log {
-        Log { pairs, ..Log::after(base) }
+        Log { initial: pairs.clone(), pairs, ..Log::after(base) }
     }
 
     /// The last compacted revision, or 0.
@@ -142,6 +154,16 @@ impl Log {
     /// Current state of all keys.
     pub fn pairs(&self) -> &BTreeMap<String, Pair> {
         &self.pairs
+    }
+
+    /// State of all keys at a revision.
+    pub fn pairs_at(&self, revision: i64) -> BTreeMap<String, Pair> {
+        let mut pairs = self.initial.clone();
+        self.changes
+            .iter()
+            .take_while(|change| change.revision <= revision)
+            .for_each(|change| change.apply(&mut pairs));
+        pairs
     }
 
     /// Time at which a revision was first published.

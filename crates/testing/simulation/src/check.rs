@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use stentor_checks::log::Log;
+use stentor_checks::lineages::Lineages;
 use stentor_checks::watch::WatchChecker;
 use stentor_client::ErrorKind;
 
@@ -13,7 +13,7 @@ use crate::watcher::{End, Item, Record, Start};
 pub(crate) struct Disruptions {
     /// Start and end of each fault.
     pub(crate) faults: Vec<(Duration, Duration)>,
-    /// Time at which the store was replaced.
+    /// Time at which the operator first began another lineage.
     pub(crate) restored_at: Option<Duration>,
 }
 
@@ -30,10 +30,12 @@ impl Disruptions {
 ///
 /// # Errors
 /// Description of the first violation.
-pub(crate) fn check(record: &Record, log: &Log, disruptions: &Disruptions) -> Result<(), String> {
-    let Some((position, confirmed_revision)) = record.created else { return check_end(record, log, disruptions, None) };
+pub(crate) fn check(record: &Record, lineages: &Lineages, disruptions: &Disruptions) -> Result<(), String> {
+    let Some((position, confirmed_revision)) = record.created else {
+        return check_end(record, lineages, disruptions, None);
+    };
     let start = match (record.options.start, position) {
-        (Start::Now, Some(after)) if after < record.requested_revision && disruptions.restored_at.is_none() => {
+        (Start::Now, Some(after)) if after < record.requested_revision => {
             return Err(format!(
                 "starts after revision {after}, although revision {} was known before the request",
                 record.requested_revision
@@ -48,7 +50,7 @@ pub(crate) fn check(record: &Record, log: &Log, disruptions: &Disruptions) -> Re
         (Start::After(revision), _) => revision + 1,
     };
     let selection = &record.options.selection;
-    let mut checker = WatchChecker::new(selection.due(log, start), selection.prev_kv);
+    let mut checker = WatchChecker::new(selection.due(lineages.of(start), start), selection.prev_kv);
     for item in &record.items {
         match item {
             Item::Events(batch) => checker.check_batch(batch)?,
@@ -57,20 +59,27 @@ pub(crate) fn check(record: &Record, log: &Log, disruptions: &Disruptions) -> Re
         }
     }
     checker.check_progress(record.position.unwrap_or_default(), "the position")?;
-    check_end(record, log, disruptions, Some(start))
+    if let Some(position) = record.position.filter(|position| lineages.number(*position) > lineages.number(start)) {
+        return Err(format!("has continued at revision {position}, in another lineage, without an error"));
+    }
+    check_end(record, lineages, disruptions, Some(start))
 }
 
-/// Number of events that a confirmed watch must have received in the end. `None` if it was never confirmed.
-pub(crate) fn events_due(record: &Record, log: &Log) -> Option<usize> {
-    let start = match (record.options.start, record.created?.0) {
+/// Returns the first revision of a watch. `None` if it was never confirmed.
+pub(crate) fn start(record: &Record) -> Option<i64> {
+    Some(match (record.options.start, record.created?.0) {
         (Start::Now, after) => after? + 1,
         (Start::From(revision), _) => revision,
         (Start::After(revision), _) => revision + 1,
-    };
-    Some(record.options.selection.due(log, start).count())
+    })
 }
 
-fn check_end(record: &Record, log: &Log, disruptions: &Disruptions, start: Option<i64>) -> Result<(), String> {
+fn check_end(
+    record: &Record,
+    lineages: &Lineages,
+    disruptions: &Disruptions,
+    start: Option<i64>,
+) -> Result<(), String> {
     let Some((End::Error { kind, compact_revision, text }, at)) = &record.end else {
         return match &record.end {
             Some((End::Silent, _)) => Err("ended without an error".to_owned()),
@@ -85,7 +94,8 @@ fn check_end(record: &Record, log: &Log, disruptions: &Disruptions, start: Optio
                 Start::After(revision) => revision + 1,
             };
             let cursor = record.position.map_or(first, |position| first.max(position + 1));
-            compact_revision.is_some_and(|at| log.may_have_compacted_at(at.get()) && cursor < at.get())
+            compact_revision
+                .is_some_and(|at| lineages.of(at.get()).may_have_compacted_at(at.get()) && cursor < at.get())
         }
         ErrorKind::HistoryReset => disruptions.restored_at.is_some_and(|restored| restored <= *at),
         ErrorKind::Unavailable => start.is_none() && disruptions.has_fault_between(record.requested_at, *at),

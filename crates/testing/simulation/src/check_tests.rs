@@ -1,4 +1,5 @@
-use stentor_checks::log::{Pair, Published};
+use stentor_checks::lineages::Origin;
+use stentor_checks::log::{Log, Pair, Published};
 use stentor_checks::watch::{Keys, PreviousPair, Selection, WatchBatch, WatchEvent};
 
 use super::*;
@@ -52,7 +53,7 @@ fn record(revisions: &[i64]) -> Record {
 }
 
 fn wrong(record: &Record) -> bool {
-    check(record, &log(), &Disruptions::default()).is_err()
+    check(record, &log().into(), &Disruptions::default()).is_err()
 }
 
 #[test]
@@ -78,6 +79,17 @@ fn positions_ahead_of_delivery_are_detected() {
     let mut ahead = record(&[3]);
     ahead.position = Some(4);
     assert!(wrong(&ahead));
+}
+
+#[test]
+fn watches_that_continue_in_another_lineage_are_detected() {
+    let mut lineages = Lineages::from(log());
+    lineages.begin(Origin::At(3), 100, log().pairs_at(3)).unwrap();
+    let mut continued = record(&[3, 4]);
+    continued.position = Some(4);
+    assert_eq!(check(&continued, &lineages, &Disruptions::default()), Ok(()));
+    continued.position = Some(100);
+    assert!(check(&continued, &lineages, &Disruptions::default()).is_err());
 }
 
 #[test]
@@ -114,7 +126,7 @@ fn a_watch_may_end_with_a_compaction_that_no_member_has_published() {
         let mut log = log();
         log.requested_compactions.extend(requested);
         log.compactions.extend(published);
-        check(&ended, &log, &Disruptions::default()).is_ok()
+        check(&ended, &log.into(), &Disruptions::default()).is_ok()
     };
     assert!(is_valid(&[3, 4], &[4]));
     assert!(!is_valid(&[4], &[4]), "a relay must not report the end of its own history");

@@ -102,7 +102,7 @@ pub(crate) fn differences(state: &State) -> Vec<String> {
         let (id, applied, revision) = (node.identity().member_id, view.applied(), view.revision().get());
         StoreContent { id, applied, revision, content: content(&view) }
     });
-    differing(&contents.collect::<Vec<_>>(), state.log.revision)
+    differing(&contents.collect::<Vec<_>>(), state.log().revision)
 }
 
 fn differing<T: Debug + PartialEq>(contents: &[StoreContent<T>], published: i64) -> Vec<String> {

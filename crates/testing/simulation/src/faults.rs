@@ -46,6 +46,8 @@ enum Fault {
     DropOutgoing(usize),
     /// Drops everything that the others send to the member.
     DropIncoming(usize),
+    /// Lets the wall clock of the member jump, and again at the end.
+    Clock(usize),
 }
 
 /// Maximum latency of a healthy link.
@@ -97,6 +99,7 @@ impl Faults {
                 Fault::Kill(_) | Fault::KillAll => &mut state.reached.kills,
                 Fault::End(_) => &mut state.reached.ends,
                 Fault::BadLog(_) | Fault::BadStore(_) => &mut state.reached.disk_failures,
+                Fault::Clock(_) => &mut state.reached.clock_jumps,
                 Fault::Slow(..) => &mut state.reached.slow_links,
                 Fault::Split(_) => &mut state.reached.splits,
                 Fault::DropOutgoing(_) | Fault::DropIncoming(_) => &mut state.reached.asymmetric_splits,
@@ -160,19 +163,16 @@ impl Faults {
 
     /// Mostly returns the leader, since its failure has the most effects.
     fn leader_or(&mut self, world: &World, other: usize) -> usize {
-        let state = world.lock();
-        let leads = |host: &Host| {
-            host.node.upgrade().is_some_and(|node| node.leadership.leader() == Some(node.identity().member_id))
-        };
-        let leader = state.hosts.iter().position(leads);
+        let leader = world.lock().leader();
         if self.random.one_in(4) { other } else { leader.unwrap_or(other) }
     }
 
     fn draw(&mut self, world: &World) -> (Fault, Duration) {
         let (link, member) = (self.link(world), self.member());
-        let kind = self.random.below(24);
+        let kind = self.random.below(26);
         if kind >= 22 {
-            return (Fault::End(self.leader_or(world, member)), self.random.millis(500, 4_000));
+            let member = self.leader_or(world, member);
+            return (if kind < 24 { Fault::End(member) } else { Fault::Clock(member) }, self.random.millis(500, 4_000));
         }
         let random = &mut self.random;
         match kind {
@@ -212,6 +212,7 @@ impl Faults {
             Fault::Hold((a, b)) => sim.hold(a, b),
             Fault::Loss((a, b)) => sim.set_link_fail_rate(a, b, LOSS),
             Fault::Slow((a, b), most) => sim.set_link_max_message_latency(a, b, most),
+            Fault::Clock(m) => jump(sim, world, m),
             Fault::Kill(m) => kill(sim, world, m),
             Fault::End(m) => on_host(world, m, |host| host.end.notify_one()),
             Fault::KillAll => (0..self.members).for_each(|m| kill(sim, world, m)),
@@ -238,6 +239,7 @@ impl Faults {
             Fault::Partition((a, b)) | Fault::DropToFirst((a, b)) | Fault::DropToSecond((a, b)) => sim.repair(a, b),
             Fault::Hold((a, b)) => sim.release(a, b),
             Fault::Loss(link) | Fault::Slow(link, _) => repair_link(sim, &link),
+            Fault::Clock(m) => jump(sim, world, m),
             Fault::Kill(m) => start(sim, m),
             Fault::End(m) => {
                 kill(sim, world, m);
@@ -269,6 +271,12 @@ impl Faults {
     }
 }
 
+fn jump(sim: &Sim<'_>, world: &World, member: usize) {
+    let mut state = world.lock();
+    let error = state.set_clock(member, &mut chance(sim, member));
+    state.trace_event(sim.elapsed(), format_args!("the clock of m{member} is off by {error} ms"));
+}
+
 fn repair_link(sim: &mut Sim<'_>, (a, b): &Link) {
     sim.repair(a.clone(), b.clone());
     sim.set_link_fail_rate(a.clone(), b.clone(), 0.0);
@@ -279,20 +287,37 @@ pub(crate) fn client_name(client: usize) -> String {
     format!("c{client}")
 }
 
-/// Kills a host: either only the process, or the machine, which loses data that was not synced.
+/// What fails when a host is killed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Crash {
+    Process,
+    /// Data that was not synced is lost.
+    Power,
+}
+
+/// Kills a host, mostly by a power failure.
 pub(crate) fn kill(sim: &mut Sim<'_>, world: &World, member: usize) {
+    let is_process = chance(sim, member).one_in(4);
+    crash(sim, world, member, if is_process { Crash::Process } else { Crash::Power });
+}
+
+pub(crate) fn crash(sim: &mut Sim<'_>, world: &World, member: usize, crash: Crash) {
     if !sim.is_host_running(member::name(member)) {
         return;
     }
     sim.crash(member::name(member));
-    let mut random = Random::new(sim.elapsed().as_millis() as u64 ^ (member as u64) << 32);
-    let loses_power = !random.one_in(4);
+    let mut random = chance(sim, member).fork();
     on_host(world, member, |host| {
-        if loses_power {
-            // Lose a random half of the log's unsynced writes.
+        host.is_serving = false;
+        if crash == Crash::Power {
+            host.has_lost_power = true;
             host.disks.crash(&mut || random.next());
         }
     });
+}
+
+fn chance(sim: &Sim<'_>, member: usize) -> Random {
+    Random::new(sim.elapsed().as_millis() as u64 ^ (member as u64) << 32)
 }
 
 fn on_host(world: &World, number: usize, change: impl FnOnce(&mut Host)) {

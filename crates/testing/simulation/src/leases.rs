@@ -42,7 +42,8 @@ async fn use_lease(world: &World, name: &str, calls: &Calls, random: &mut Random
     let (id, ttl) = (granted.id, Duration::from_secs(granted.ttl.unsigned_abs()));
     {
         let mut state = world.lock();
-        state.history.leases.insert(id, LeaseLife { ttl, renewed_at });
+        let lineage = state.lineages.number(granted.header.unwrap_or_default().revision);
+        state.history.leases.insert(id, LeaseLife { ttl, renewed_at, lineage });
         state.reached.leases += 1;
         state.trace_event(now(), format_args!("{name} has lease {id:x} for {} s", granted.ttl));
     }
@@ -72,7 +73,7 @@ async fn attach(world: &World, name: &str, kv: KvClient<Channel>, lease: i64, ra
         (state.history.record_request(format!("{name} attaches"), request.clone()), request)
     };
     if let Ok((revision, done)) = in_time(perform(kv, &request)).await {
-        world.lock().history.record_response(at, revision, done);
+        world.lock().record_response(at, revision, done);
     }
 }
 
@@ -91,7 +92,8 @@ async fn renew(world: &World, channel: Channel, id: i64) -> Result<bool, Status>
     }
     let mut state = world.lock();
     state.reached.renewals += 1;
-    if let Some(life) = state.history.leases.get_mut(&id) {
+    let lineage = state.lineages.number(renewed.header.unwrap_or_default().revision);
+    if let Some(life) = state.history.leases.get_mut(&id).filter(|life| life.lineage == lineage) {
         life.renewed_at = life.renewed_at.max(renewed_at);
     }
     Ok(true)
@@ -103,6 +105,6 @@ async fn revoke(world: &World, name: &str, mut client: LeaseClient<Channel>, id:
     let revision = response.header.unwrap_or_default().revision;
     let mut state = world.lock();
     state.reached.revocations += 1;
-    state.history.record_response(at, revision, Answer::Done);
+    state.record_response(at, revision, Answer::Done);
     Ok(())
 }

@@ -6,6 +6,8 @@ mod check;
 mod clock;
 mod ending;
 mod faults;
+mod harm;
+mod incidents;
 mod jobs;
 mod leases;
 mod member;
@@ -14,6 +16,7 @@ mod programs;
 mod reached;
 mod received;
 mod relay;
+mod replica;
 mod restore;
 mod run;
 mod watcher;
@@ -62,6 +65,9 @@ struct Args {
 
 /// Minimum number of runs that must reach every situation.
 const MIN_SEEDS: u64 = 300;
+
+/// Maximum number of violations that are shown for a run. The later ones mostly follow from the first.
+const MAX_SHOWN: usize = 10;
 
 fn main() -> Result<ExitCode> {
     let args = Args::parse();
@@ -112,7 +118,7 @@ fn run_part(args: &Args) -> Result<Summary> {
             println!(
                 "seed {seed} failed; repeat it with `cargo xtask simulate{relays} --seeds 1 --from {seed} --trace`"
             );
-            wrong.iter().for_each(|wrong| println!("  {wrong}"));
+            wrong.iter().take(MAX_SHOWN).for_each(|wrong| println!("  {wrong:.1000}"));
         }
         if args.part.is_some() {
             jobs::report_run();

@@ -1,4 +1,5 @@
 //! The operator: changes the membership, promotes learners, moves the leadership, and compares the members' hashes.
+//! In runs with relays, it promotes one of them on request.
 
 use std::collections::BTreeMap;
 
@@ -9,6 +10,8 @@ use stentor_proto::etcdserverpb::{
     HashKvRequest, Member, MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest,
     MemberUpdateRequest, MoveLeaderRequest, StatusRequest,
 };
+use stentor_proto::relaypb::relay_client::RelayClient;
+use stentor_proto::relaypb::{DetachRequest, PromoteRequest};
 use tonic::Status;
 
 use crate::calls::{Calls, answer};
@@ -27,31 +30,72 @@ pub(crate) async fn run(world: World, hosts: usize, changes_members: bool, mut r
     loop {
         tokio::time::sleep(random.millis(200, 2_500)).await;
         let closing = world.lock().closing;
-        if let Err(error) = step(&world, &calls, changes_members && !closing, closing, &mut random).await {
+        if let Err(error) = step(&world, &calls, changes_members, closing, &mut random).await {
             world.trace_event(format_args!("{NAME}: {}", error.message()));
         }
     }
 }
 
+/// Promotes the relay that an incident names, and detaches it once its source is gone. Tries until that succeeds.
+pub(crate) async fn promote(world: World, hosts: usize, mut random: Random) -> turmoil::Result {
+    let calls = Calls::new(hosts)?;
+    let host = loop {
+        tokio::time::sleep(random.millis(100, 1_000)).await;
+        let Some((host, force)) = world.lock().promotion else { continue };
+        let request = PromoteRequest { force, lease_ttl_seconds: 5, ..PromoteRequest::default() };
+        match RelayClient::new(calls.to(host)?).relay_promote(request).await.map(tonic::Response::into_inner) {
+            Ok(response) => {
+                let mut state = world.lock();
+                state.trace_event(now(), format_args!("{NAME}: m{host} is promoted at revision {}", response.revision));
+                state.reached.relay_promotions += u64::from(response.fence_id != 0);
+                state.reached.relay_promotions_forced += u64::from(response.fence_id == 0);
+                break host;
+            }
+            Err(error) => world.trace_event(format_args!("{NAME}: {}", error.message())),
+        }
+    };
+    loop {
+        tokio::time::sleep(random.millis(100, 1_000)).await;
+        let has_source = world.lock().hosts.iter().any(|host| host.role == Role::Initial);
+        if !has_source && answer(RelayClient::new(calls.to(host)?).relay_detach(DetachRequest::default())).await.is_ok()
+        {
+            world.trace_event(format_args!("{NAME}: m{host} is detached"));
+            return std::future::pending().await;
+        }
+    }
+}
+
 async fn step(world: &World, calls: &Calls, changes: bool, closing: bool, random: &mut Random) -> Result<(), Status> {
+    let lineages = world.lock().lineages.logs().len();
+    let had_incident = world.lock().has_incident;
     let members = match members(world, calls, random, true).await {
         // Without the added members there may be no quorum. A serializable list needs none.
         Err(_) if closing => members(world, calls, random, false).await?,
         members => members?,
     };
-    start_added(world, &members);
+    // The list may be that of a cluster which an incident has ended or split off.
+    let is_current = {
+        let state = world.lock();
+        !had_incident && !state.has_incident && state.lineages.logs().len() == lineages
+    };
+    let changes = is_current && (changes || world.lock().regrows && members.len() < MIN_VOTERS);
+    if is_current {
+        start_added(world, &members);
+    }
     if closing {
         return Ok(());
     }
-    if random.one_in(3) {
+    let is_urgent = changes && members.len() < MIN_VOTERS;
+    if !is_urgent && random.one_in(3) {
         return compare_hashes(world, calls, random).await;
     }
-    if random.one_in(3) {
+    if !is_urgent && random.one_in(3) {
         return move_leader(world, calls, &members, random).await;
     }
     if !changes {
         return Ok(());
     }
+    world.lock().is_reconfiguring = true;
     if random.one_in(5) {
         return move_member(world, calls, &members, random).await;
     }
@@ -116,6 +160,8 @@ fn start_added(world: &World, members: &BTreeMap<usize, Member>) {
     let in_cluster = |(number, member): (&usize, &Member)| member::in_cluster(*number, &member.peer_ur_ls);
     let cluster = members.iter().map(in_cluster).collect::<Vec<_>>().join(",");
     let mut state = world.lock();
+    let is_initial = cluster == member::initial_cluster(state.settings.members);
+    (state.is_reconfiguring, state.changed_cluster) = (false, (!is_initial).then(|| cluster.clone()));
     for number in members.keys() {
         let Some(host) = state.hosts.get_mut(*number) else { continue };
         // A member that can't join may have an outdated list of members.

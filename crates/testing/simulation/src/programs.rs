@@ -26,7 +26,7 @@ pub(crate) async fn run(world: World, name: String, calls: Calls, mut workload: 
         let member = world.lock().some_host(&mut random);
         let Ok(channel) = calls.to(member) else { return };
         let kv = KvClient::new(channel);
-        let compaction = workload.compaction(&world.lock().log);
+        let compaction = workload.compaction(world.lock().log());
         if let Some(revision) = compaction {
             compact(&world, member, kv.clone(), revision).await;
         }
@@ -35,9 +35,16 @@ pub(crate) async fn run(world: World, name: String, calls: Calls, mut workload: 
         let mut state = world.lock();
         match answered {
             Ok((revision, answer)) => {
+                // The source of a promoted relay refuses writes, but answers reads with what it has.
+                if state.promoted.is_some()
+                    && state.relay(member).is_none()
+                    && let ClientRequest::Read { serializable, .. } = &mut state.history.operations[at].request
+                {
+                    *serializable = true;
+                }
                 state.reached.count_answer(&request, &answer);
                 check_own_writes(&mut state, member, &request, revision, written.entry(member).or_default());
-                state.history.record_response(at, revision, answer);
+                state.record_response(at, revision, answer);
             }
             Err(error) => {
                 state.reached.calls_failed += 1;
@@ -59,7 +66,8 @@ fn check_own_writes(state: &mut State, host: usize, request: &ClientRequest, rev
             if *written > 0 && key.starts_with(prefix) =>
         {
             state.reached.relay_reads_after_writes += 1;
-            if revision < *written {
+            // After a forced promotion, a relay may have had sources in both lineages.
+            if revision < *written && state.lineages.of(*written).base <= revision {
                 state.wrong.push(format!("m{host} answers a read at revision {revision} after a write at {written}"));
             }
         }
@@ -75,12 +83,12 @@ fn draw(world: &World, workload: &mut Workload, name: &str) -> Option<(usize, Cl
         return None;
     }
     let place = state.history.operations.len();
-    let request = workload.next(&state.log, place);
+    let request = workload.next(state.log(), place);
     Some((state.history.record_request(name.to_owned(), request.clone()), request))
 }
 
 async fn compact(world: &World, host: usize, mut kv: KvClient<Channel>, revision: i64) {
-    world.lock().log.requested_compactions.insert(revision);
+    world.lock().lineages.of_mut(revision).requested_compactions.insert(revision);
     // The effect is visible in the stores.
     if answer(kv.compact(CompactionRequest { revision, physical: false })).await.is_ok() {
         world.trace_event(format_args!("m{host} confirms a compaction at revision {revision}"));

@@ -45,8 +45,9 @@ reached! {
     /// Stopped leaders that were succeeded by another member.
     hand_overs,
     disk_failures,
-    /// Members started with a wrong wall clock.
+    /// Wall clocks that were set to a wrong time.
     wrong_clocks,
+    clock_jumps,
     /// Partitions of the members into two groups.
     splits,
     asymmetric_splits,
@@ -79,7 +80,41 @@ reached! {
     adoptions_failed,
     /// Received stores that were adopted at the next start.
     adopted_at_start,
+    logs_flipped,
+    logs_cut,
+    logs_zeroed,
+    logs_deleted,
+    stores_damaged,
+    stores_emptied,
+    disks_lost,
+    /// Older copies of a store or a log.
+    older_parts,
+    older_directories,
+    /// Stores or logs of another member.
+    foreign_parts,
+    foreign_directories,
+    /// Backups that were restored on one member of a live cluster.
+    lone_restores,
+    /// Damaged members that returned while one lagged and the others were down.
+    ambushes,
+    /// Damage that a member found at its start.
+    damage_at_start,
+    /// Damage that a running member found.
+    damage_while_running,
+    /// Members that rejoined their cluster without data.
+    repairs,
+    /// Restores of all members.
     restores,
+    /// Restores of one member after another.
+    rolling_restores,
+    /// Restores of a backup from before an earlier restore or fork.
+    restores_of_ended_lineages,
+    /// Uses of `--force-new-cluster`.
+    forced_clusters,
+    /// Members that returned to their cluster after they had been forced out of it.
+    forks_abandoned,
+    /// Responses of a new lineage while the old one could be reached too.
+    stray_responses,
     /// Corruption checks that covered all members.
     comparisons,
     /// Corruption checks that covered some members.
@@ -112,6 +147,8 @@ reached! {
     relay_copies_compacted,
     /// Copies that were replaced after a restore of the cluster.
     relay_copies_replaced,
+    relay_promotions,
+    relay_promotions_forced,
     /// Watchers that needed events from the source of their relay.
     relay_source_watches,
     /// Answers of relays that have only a prefix.
@@ -120,9 +157,20 @@ reached! {
     relay_reads_after_writes,
 }
 
-/// Counters that only runs without relays have. Those with relays have no operator, and are too short for the
-/// client's longest timeouts. A relay always has a leader.
-const WITHOUT_RELAYS: [&str; 15] = [
+/// Counters that only runs without relays need. Those with relays keep their members, and are too short for the
+/// client's longest timeouts and for many incidents. A relay always has a leader.
+const WITHOUT_RELAYS: [&str; 26] = [
+    "logs_zeroed",
+    "logs_deleted",
+    "older_parts",
+    "older_directories",
+    "foreign_parts",
+    "foreign_directories",
+    "damage_while_running",
+    "restores_of_ended_lineages",
+    "forced_clusters",
+    "forks_abandoned",
+    "stores_damaged",
     "additions",
     "promotions",
     "removals",

@@ -5,18 +5,19 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use stentor_checks::random::Random;
-use stentor_client::{Client, Endpoint};
+use stentor_client::{Client, ClientBuilder, Endpoint};
 use stentor_node::{Disks, Node};
 use stentor_proto::etcdserverpb::RangeRequest;
 use stentor_proto::{KeyRange, Revision};
 use stentor_relay::requests::Requests;
-use stentor_relay::{CopyError, Source};
+use stentor_relay::{CopyError, Promoter, PromotionSettings, Source};
 use stentor_server::embedded::Embedded;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 use turmoil::net::TcpStream;
 
 use crate::member::{self, Network};
+use crate::replica::ReplicaChecker;
 use crate::world::{Role, State, World, now};
 
 /// Number of relays on each of the two levels.
@@ -37,12 +38,12 @@ pub(crate) struct Relay {
     has_short_history: bool,
 }
 
-/// Returns two levels of relays, for the hosts after those of the members.
-pub(crate) fn draw(members: usize, random: &mut Random) -> Vec<Relay> {
+/// Returns two levels of relays, for the hosts after those of the members. The first one is fit for a `promotion`.
+pub(crate) fn draw(members: usize, promotion: bool, random: &mut Random) -> Vec<Relay> {
     let relay = |number| Relay {
         sources: if number < PER_LEVEL { 0..members } else { members..members + PER_LEVEL },
-        prefix: if random.one_in(3) { PREFIX } else { "" },
-        keeps_copy: !random.one_in(3),
+        prefix: if random.one_in(3) && !(promotion && number == 0) { PREFIX } else { "" },
+        keeps_copy: !random.one_in(3) || (promotion && number == 0),
         has_short_history: random.one_in(2),
     };
     (0..2 * PER_LEVEL).map(relay).collect()
@@ -51,37 +52,40 @@ pub(crate) fn draw(members: usize, random: &mut Random) -> Vec<Relay> {
 /// Runs until the relay is stopped or needs a new copy.
 pub(crate) async fn run(world: &World, number: usize, relay: &Relay, mut random: Random) -> turmoil::Result {
     let end = Arc::new(Notify::new());
-    let disks = {
+    let (disks, clock_ms) = {
         let mut state = world.lock();
         let host = state.hosts.get_mut(number).ok_or("no such host")?;
         if !relay.keeps_copy {
             host.disks = Disks::new();
         }
         host.end = end.clone();
-        host.disks.clone()
+        (host.disks.clone(), host.clock_ms.clone())
     };
     let endpoints: Vec<_> = relay.sources.clone().map(member::endpoint).collect();
-    let client = Client::builder(&endpoints)
-        .seed(random.next())
-        .connector(|endpoint: Endpoint| async move { TcpStream::connect(endpoint.to_string()).await });
-    let source = Source::new(client.build()?).with_prefix(relay.prefix);
+    let seed = random.next();
+    let source = Source::new(client(&endpoints, seed).build()?).with_prefix(relay.prefix);
     let mut flags = vec!["relay".to_owned(), format!("--source={}", endpoints.join(","))];
     if relay.keeps_copy {
         flags.extend(["--data-dir=copy", "--snapshot-count=20", "--snapshot-catchup-entries=5"].map(String::from));
     }
     let mut config = member::load_config(flags)?;
-    while config.cluster_id.is_none() && !member::holds_data(&disks)? {
+    while config.cluster_id.is_none() && member::identity(&disks).is_none() {
         match source.newest().await {
             Ok(newest) => config.cluster_id = Some(newest.cluster_id()),
             Err(_) => sleep(Duration::from_secs(1)).await,
         }
     }
-    let environment = member::environment(random.next(), 0);
+    let environment = member::environment(random.next(), clock_ms);
     let server = Embedded::start(disks.storage()?, &config, environment, None)?;
     let has_copy = server.member.node.view().compacted().is_some();
     let copy = stentor_relay::Relay::new(server.member.node.clone(), source, server.metrics.relay.clone());
     let requests = Requests::new(copy.clone());
-    let server = server.map(|member, _| member.with_requests(&requests));
+    // Nothing is written to the directory, since the source has no users.
+    let directory = relay.keeps_copy.then(|| "/nonexistent".into());
+    let settings = PromotionSettings { directory, client: Box::new(move |one| client(&[one.to_owned()], seed)) };
+    let promoter = Promoter::start(requests.clone(), settings);
+    let server = server.map(|member, _| member.with_requests(&requests).with_promoter(promoter));
+    let _checker = ReplicaChecker::follow(world, number, server.member.node.store());
     let Embedded { member, metrics, .. } = &server;
     world.trace_event(format_args!("m{number} starts at revision {}: {relay:?}", copy.revision()));
     world.lock().count_metrics(number, Some(metrics.clone()));
@@ -93,7 +97,7 @@ pub(crate) async fn run(world: &World, number: usize, relay: &Relay, mut random:
         world.lock().relay_is_ready(number, &member.node, has_copy, metrics.relay.lists.get());
         loop {
             sleep(random.millis(200, 3_000)).await;
-            if relay.has_short_history {
+            if relay.has_short_history && !member.node.promotion.is_promoted() {
                 let revision = Revision::new(copy.revision().get() - random.below(10) as i64);
                 // Fails if the disk does.
                 let _ = copy.compact(revision.unwrap_or_default()).await;
@@ -115,6 +119,12 @@ pub(crate) async fn run(world: &World, number: usize, relay: &Relay, mut random:
     }
 }
 
+fn client(endpoints: &[String], seed: u64) -> ClientBuilder {
+    Client::builder(endpoints)
+        .seed(seed)
+        .connector(|endpoint: Endpoint| async move { TcpStream::connect(endpoint.to_string()).await })
+}
+
 impl State {
     fn relay_is_ready(&mut self, number: usize, node: &Arc<Node>, had_copy: bool, lists: u64) {
         self.trace_event(now(), format_args!("m{number} is ready at revision {}", node.view().revision()));
@@ -129,11 +139,11 @@ impl State {
 
     /// Restarts a relay with empty disks, as its process does. Fails unless the copy at `revision` really was unusable.
     fn replace_copy(&mut self, number: usize, revision: Revision, error: CopyError) -> turmoil::Result {
+        let is_compacted = self.lineages.of(i64::MAX).compacted() > revision.get();
+        let is_replaced = self.lineages.logs().len() > 1;
         match error {
-            CopyError::Compacted if self.log.compacted() > revision.get() => self.reached.relay_copies_compacted += 1,
-            CopyError::Replaced(_) | CopyError::Restored(_) if self.reached.restores > 0 => {
-                self.reached.relay_copies_replaced += 1
-            }
+            CopyError::Compacted if is_compacted => self.reached.relay_copies_compacted += 1,
+            CopyError::Replaced(_) | CopyError::Restored(_) if is_replaced => self.reached.relay_copies_replaced += 1,
             // The relay was killed while it created or gave up a copy.
             CopyError::Incomplete | CopyError::Outdated => {}
             error => return Err(format!("m{number} gives up its copy at revision {revision}: {error}").into()),

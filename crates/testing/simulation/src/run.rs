@@ -3,15 +3,14 @@
 use std::time::Duration;
 
 use stentor_checks::random::Random;
-use stentor_client::ErrorKind;
 use turmoil::Sim;
 
-use crate::check::{Disruptions, check, events_due};
+use crate::check::{self, Disruptions, check};
 use crate::clock::Simulated;
 use crate::ending;
 use crate::faults::{self, Faults, client_name, network};
+use crate::incidents::{Incidents, Theme};
 use crate::reached::Reached;
-use crate::restore::{Restore, Saved};
 use crate::world::{Role, Settings, World};
 use crate::{member, operator, relay, watcher};
 
@@ -52,8 +51,11 @@ const RELAYS: Scale = Scale {
     writes_after_faults: Duration::from_secs(2),
 };
 
-/// Pause before a restore, in which all requests are answered or time out.
-const DRAIN_TIME: Duration = Duration::from_secs(12);
+/// No incident begins this long before the faults end, so that most are followed by writes.
+const INCIDENT_TIME: Duration = Duration::from_secs(6);
+
+/// Maximum errors of wall clocks, in milliseconds. Each run has one of them.
+const CLOCK_ERRORS_MS: [u64; 4] = [0, 2_000, 3_600_000, 86_400_000];
 
 /// Maximum time for all watches to catch up. Detecting a half-open connection takes 15 s, and recovering a stream that
 /// stalls on a working connection about 50 s.
@@ -81,17 +83,11 @@ pub(crate) fn run(seed: u64, with_relays: bool) -> Outcome {
 struct Run {
     sim: Sim<'static>,
     world: World,
-    random: Random,
     faults: Faults,
+    incidents: Incidents,
     hosts: usize,
-    /// Number of hosts that can run members. Relays come after them.
-    member_hosts: usize,
     scale: Scale,
     disruptions: Disruptions,
-    restore: Option<Restore>,
-    saved: Option<Saved>,
-    /// Positions of the watches at the restore.
-    positions: Option<Vec<Option<i64>>>,
 }
 
 impl Run {
@@ -99,14 +95,16 @@ impl Run {
         let mut random = Random::new(seed);
         let scale = if with_relays { RELAYS } else { CLUSTER };
         let mut sim = network(random.next(), scale.tick);
-        let restore = match random.below(16) {
-            0 => Some(Restore::Elsewhere),
-            1 => Some(Restore::SameCluster),
-            _ => None,
+        let theme = match (random.below(8), with_relays) {
+            (0..=1, _) => Theme::None,
+            (2..=3, _) => Theme::Recovery,
+            (4, _) | (_, false) => Theme::Damage,
+            (_, true) => Theme::Promotion,
         };
         let members = if !with_relays && random.one_in(5) { 5 } else { 3 };
-        let changes_members = !with_relays && restore.is_none() && random.one_in(2);
-        let relays = if with_relays { relay::draw(members, &mut random) } else { Vec::new() };
+        let changes_members = !with_relays && random.one_in(2);
+        let relays =
+            if with_relays { relay::draw(members, theme == Theme::Promotion, &mut random) } else { Vec::new() };
         let hosts = if changes_members { members + 2 } else { members + relays.len() };
         let keeps_short_log = !with_relays && !random.one_in(3);
         let world = World::new(
@@ -117,7 +115,7 @@ impl Run {
                 catch_up_entries: if keeps_short_log { random.between(1, 40) } else { 5_000 },
                 strict: !random.one_in(3),
                 token: 0,
-                with_leases: restore.is_none(),
+                max_clock_error_ms: random.pick(&CLOCK_ERRORS_MS).copied().unwrap_or_default(),
                 checks_corruption: !with_relays && random.one_in(2),
             },
         );
@@ -140,28 +138,19 @@ impl Run {
                 watcher::run(world.clone(), number, scale.programs, WATCHES, watched, random.fork()),
             );
         }
-        if !with_relays {
+        if with_relays {
+            sim.client(operator::NAME, operator::promote(world.clone(), hosts, random.fork()));
+        } else {
             sim.client(operator::NAME, operator::run(world.clone(), hosts, changes_members, random.fork()));
         }
-        world.lock().trace_event(Duration::ZERO, format_args!("{members} members on {hosts} hosts, {restore:?}"));
+        world.lock().trace_event(Duration::ZERO, format_args!("{members} members on {hosts} hosts, {theme:?}"));
         let faults = Faults::new(random.fork(), scale.clients, hosts, scale.start_time);
         let mut disruptions = Disruptions::default();
         // Relays refuse connections until they have their first copy.
         disruptions.faults.extend(with_relays.then_some((Duration::ZERO, Duration::ZERO)));
-        let member_hosts = if with_relays { members } else { hosts };
-        Run {
-            sim,
-            world,
-            faults,
-            random,
-            hosts,
-            member_hosts,
-            scale,
-            disruptions,
-            restore,
-            saved: None,
-            positions: None,
-        }
+        let incidents =
+            Incidents::new(random.fork(), theme, hosts, scale.start_time, scale.fault_period - INCIDENT_TIME);
+        Run { sim, world, faults, incidents, hosts, scale, disruptions }
     }
 
     /// Executes the run.
@@ -169,25 +158,19 @@ impl Run {
     /// # Errors
     /// A host failed, or a final condition is violated.
     fn go(&mut self) -> Result<(), String> {
-        let save_at = self.random.millis(3_000, self.scale.fault_period.as_millis() as u64);
         while self.sim.elapsed() < self.scale.fault_period {
             self.faults.step(&mut self.sim, &self.world, &mut self.disruptions);
             self.step()?;
-            self.save(save_at)?;
         }
         self.faults.end_all(&mut self.sim, &self.world, &mut self.disruptions);
-        self.world.lock().quiet = self.restore.is_some();
-        let writes_end =
-            self.sim.elapsed() + if self.restore.is_some() { DRAIN_TIME } else { self.scale.writes_after_faults };
+        let writes_end = self.sim.elapsed() + self.scale.writes_after_faults;
         while self.sim.elapsed() < writes_end {
             self.step()?;
-            self.save(save_at)?;
         }
         {
             let mut state = self.world.lock();
             (state.quiet, state.closing) = (true, true);
         }
-        self.restore_members()?;
         let until = self.sim.elapsed() + CATCH_UP_TIMEOUT;
         while self.sim.elapsed() < until {
             for _ in 0..20 {
@@ -201,6 +184,8 @@ impl Run {
     }
 
     fn step(&mut self) -> Result<(), String> {
+        let stepped = self.incidents.step(&mut self.sim, &self.world, &mut self.disruptions);
+        stepped.map_err(|error| format!("the operator failed: {error}"))?;
         let due: Vec<_> = {
             let mut state = self.world.lock();
             state.hosts.iter_mut().map(|host| std::mem::take(&mut host.needs_restart)).collect()
@@ -216,58 +201,24 @@ impl Run {
         stepped.map(drop).map_err(|error| format!("a host failed: {error}"))
     }
 
-    /// Takes a snapshot from any running member.
-    fn save(&mut self, at: Duration) -> Result<(), String> {
-        if self.restore.is_none() || self.saved.is_some() || self.sim.elapsed() < at {
-            return Ok(());
-        }
-        let from = self.random.below(self.member_hosts as u64) as usize;
-        let node = self.world.lock().hosts.get(from).and_then(|host| host.node.upgrade());
-        if let Some(node) = node {
-            self.saved = Some(Saved::take(node.store())?);
-        }
-        Ok(())
-    }
-
-    /// Restarts all members from the snapshot.
-    fn restore_members(&mut self) -> Result<(), String> {
-        let (Some(restore), Some(saved)) = (self.restore, &self.saved) else { return Ok(()) };
-        (0..self.member_hosts).for_each(|m| faults::kill(&mut self.sim, &self.world, m));
-        let now = self.sim.elapsed();
-        {
-            let mut state = self.world.lock();
-            saved.restore_members(&mut state, restore)?;
-            self.positions = Some(state.records.iter().map(|record| record.position).collect());
-            state.trace_event(now, format_args!("restored ({restore:?}) at revision {}", saved.revision));
-            state.reached.restores += 1;
-        }
-        self.disruptions.restored_at = Some(now);
-        self.disruptions.faults.push((now, now + CATCH_UP_TIMEOUT));
-        self.step()?;
-        (0..self.hosts).for_each(|m| faults::start(&mut self.sim, m));
-        Ok(())
-    }
-
-    /// Lists watches that have not caught up.
+    /// Lists what has not settled yet.
     fn unfinished(&self) -> Vec<String> {
+        if let Some(incident) = self.incidents.unfinished() {
+            return vec![incident];
+        }
         let state = self.world.lock();
         let mut unfinished = ending::unconverged(&state);
         unfinished.extend(relay::unconverged(&state));
-        for (at, record) in state.records.iter().enumerate().filter(|(_, record)| record.end.is_none()) {
-            let Some(due) = events_due(record, &state.log) else {
-                unfinished.push(format!("{} was not confirmed", record.name));
-                continue;
-            };
-            let position = self.positions.as_ref().map(|positions| positions.get(at).copied().flatten());
-            let kept = self.saved.as_ref().map_or(0, |saved| saved.revision);
-            let must = match (self.restore, position) {
-                (Some(Restore::Elsewhere), Some(None)) => continue,
-                (Some(Restore::SameCluster), Some(position)) if position.is_none_or(|position| position <= kept) => {
-                    continue;
+        for record in state.records.iter().filter(|record| record.end.is_none()) {
+            let must = match check::start(record) {
+                None => "was not confirmed".to_owned(),
+                Some(start) if state.lineages.of(start).base != state.in_use => {
+                    "is still in another lineage".to_owned()
                 }
-                (Some(_), Some(_)) => "has not noticed that the store was restored".to_owned(),
-                _ if record.events() == due => continue,
-                _ => format!("has {} of {due} events", record.events()),
+                Some(start) => match record.options.selection.due(state.log(), start).count() {
+                    due if due == record.events() => continue,
+                    due => format!("has {} of {due} events", record.events()),
+                },
             };
             unfinished.push(format!("{} {must}", record.name));
         }
@@ -277,26 +228,22 @@ impl Run {
     fn finish(self, ended: Result<(), String>) -> Outcome {
         let mut state = self.world.lock();
         let state = &mut *state;
-        let mut wrong: Vec<_> = ended.err().into_iter().collect();
-        wrong.append(&mut state.wrong);
+        let mut wrong = std::mem::take(&mut state.wrong);
+        let has_settled = ended.is_ok();
+        wrong.extend(ended.err());
         for record in &state.records {
             state.reached.count(record);
-            if let Err(error) = check(record, &state.log, &self.disruptions) {
+            if let Err(error) = check(record, &state.lineages, &self.disruptions) {
                 wrong.push(format!("{} ({:?}): {error}", record.name, record.options));
             }
-            let resets =
-                matches!(&record.end, Some((crate::watcher::End::Error { kind: ErrorKind::HistoryReset, .. }, _)));
-            if resets && self.positions.is_none() {
-                wrong.push(format!("{}: reports a restored store, but there was no restore", record.name));
-            }
         }
-        if self.positions.is_none() {
+        if has_settled {
             wrong.extend(ending::differences(state));
         }
         wrong.extend(ending::alarms(state));
         (0..self.hosts).for_each(|host| state.count_metrics(host, None));
         wrong.append(&mut state.wrong);
-        let checked = state.history.check(&state.log);
+        let checked = state.history.check_lineages(state.lineages.logs());
         wrong.extend(checked.wrong);
         state.reached.expiries += checked.expiries;
         state.reached.count_clients(&state.client_counters);

@@ -220,9 +220,7 @@ pub(crate) async fn run(
         let (name, workload) = (format!("c{number}.p{program}"), Workload::new(random.fork()));
         tokio::spawn(programs::run(world.clone(), name, calls.clone(), workload, random.fork()));
     }
-    if world.lock().settings.with_leases {
-        tokio::spawn(leases::run(world.clone(), format!("c{number}.l"), calls, random.fork()));
-    }
+    tokio::spawn(leases::run(world.clone(), format!("c{number}.l"), calls, random.fork()));
     std::future::pending().await
 }
 
@@ -234,7 +232,7 @@ async fn follow(world: World, client: Client, number: usize, slot: usize, mut ra
             if state.closing {
                 return;
             }
-            let options = WatchOptions::draw(&mut random, state.log.revision, state.log.compacted());
+            let options = WatchOptions::draw(&mut random, state.log().revision, state.log().compacted());
             let (name, requested_at) = (format!("c{number}.{slot}.{run}"), now());
             state.trace_event(requested_at, format_args!("{name} requests {options:?}"));
             let requested_revision = state.history.known;
@@ -273,7 +271,7 @@ async fn read_items(
     random: &mut Random,
 ) -> End {
     let begun = watch.position().map(Revision::get);
-    let revision = world.lock().log.revision;
+    let revision = world.lock().lineages.of(begun.unwrap_or_default()).revision;
     world.edit(at, |record| {
         record.created = Some((begun, revision));
         record.position = begun;
@@ -322,7 +320,7 @@ fn record_item(world: &World, number: usize, at: usize, item: WatchItem) {
                 at,
                 format_args!("receives {} events up to revision {}", batch.events().len(), batch.revision()),
             );
-            world.lock().history.record_revision(batch.revision().get());
+            world.lock().record_revision(batch.revision().get());
             Item::Events(taken(&batch))
         }
         WatchItem::Progress(revision) => {

@@ -1,13 +1,15 @@
 //! State shared by all hosts of a run: disks and observations.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
-use stentor_checks::history::History;
-use stentor_checks::log::{Log, Published};
+use stentor_checks::history::{Answer, History};
+use stentor_checks::lineages::{Lineages, Origin};
+use stentor_checks::log::Log;
 use stentor_checks::random::Random;
-use stentor_node::{Disks, Node};
+use stentor_node::{Damage, Disks, Node};
 use stentor_server::metrics::Metrics;
 use tokio::sync::Notify;
 
@@ -25,7 +27,27 @@ pub(crate) struct World(Arc<Mutex<State>>);
 
 /// The shared state of a run.
 pub(crate) struct State {
-    pub(crate) log: Log,
+    pub(crate) lineages: Lineages,
+    /// First revision of the lineage that the operator wants. Later ones are stray: they run next to it.
+    pub(crate) in_use: i64,
+    /// The lineage that may begin next, and whether it is stray at first.
+    pub(crate) next_lineage: Option<(Origin, bool)>,
+    /// Times of revisions, in milliseconds since the Unix epoch.
+    pub(crate) times: BTreeMap<i64, u64>,
+    /// Milliseconds that all wall clocks have skipped.
+    skipped_ms: i64,
+    /// The relay that the operator is to promote, and whether with force.
+    pub(crate) promotion: Option<(usize, bool)>,
+    /// The relay that was promoted.
+    pub(crate) promoted: Option<usize>,
+    /// Set during an incident. The operator leaves the membership alone.
+    pub(crate) has_incident: bool,
+    /// Set while a change of the membership may be under way. No incident begins.
+    pub(crate) is_reconfiguring: bool,
+    /// Set once the cluster was reduced to one member, so that the operator must add others.
+    pub(crate) regrows: bool,
+    /// `--initial-cluster` for the membership that the operator has seen last, if that is not the initial one.
+    pub(crate) changed_cluster: Option<String>,
     pub(crate) history: History,
     pub(crate) hosts: Vec<Host>,
     pub(crate) settings: Settings,
@@ -54,13 +76,20 @@ pub(crate) struct Settings {
     pub(crate) token: u64,
     /// Refuse membership changes that endanger the quorum.
     pub(crate) strict: bool,
-    /// Run programs that use leases.
-    pub(crate) with_leases: bool,
+    /// Maximum error of a wall clock, in milliseconds.
+    pub(crate) max_clock_error_ms: u64,
     /// Enable corruption checks between members.
     pub(crate) checks_corruption: bool,
 }
 
+impl Settings {
+    pub(crate) fn token_text(&self) -> String {
+        format!("t{}", self.token)
+    }
+}
+
 /// A host for one member.
+#[derive(Default)]
 pub(crate) struct Host {
     pub(crate) disks: Disks,
     pub(crate) role: Role,
@@ -68,6 +97,22 @@ pub(crate) struct Host {
     pub(crate) needs_restart: bool,
     /// Set if one of its disks is about to fail.
     pub(crate) has_failing_disk: bool,
+    /// Set from damage to its disks until it has healed. Otherwise it must not report any.
+    pub(crate) is_harmed: bool,
+    /// Damage that its member has found while running, until it is repaired. The process notes this in a file.
+    pub(crate) damage: Option<Damage>,
+    /// Set from a power failure until its member has started again.
+    pub(crate) has_lost_power: bool,
+    /// Set while its member serves clients.
+    pub(crate) is_serving: bool,
+    /// Set once its member has served clients.
+    pub(crate) has_served: bool,
+    /// Starts with `--force-new-cluster`, until that has succeeded.
+    pub(crate) forces_new_cluster: bool,
+    /// Number of starts.
+    pub(crate) starts: u64,
+    /// Offset of its wall clock in milliseconds.
+    pub(crate) clock_ms: Arc<AtomicI64>,
     /// The running member.
     pub(crate) node: Weak<Node>,
     /// Metrics of the running member. The metrics of its predecessors were already added to [`Reached`].
@@ -76,10 +121,23 @@ pub(crate) struct Host {
     pub(crate) end: Arc<Notify>,
 }
 
+impl Host {
+    /// Gives a host that is not running another purpose.
+    pub(crate) fn replace(&mut self, role: Role, disks: Disks) {
+        (self.role, self.disks, self.damage) = (role, disks, None);
+        (self.has_served, self.is_harmed, self.forces_new_cluster) = (false, false, false);
+    }
+
+    pub(crate) fn has_served_as_member(&self) -> bool {
+        self.has_served && !matches!(self.role, Role::Relay(_))
+    }
+}
+
 /// Role of a host when it starts.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Role {
     /// No member.
+    #[default]
     Empty,
     /// An initial member of the cluster.
     Initial,
@@ -92,16 +150,21 @@ pub(crate) enum Role {
 impl World {
     pub(crate) fn new(hosts: usize, settings: Settings) -> World {
         let host = |number| Host {
-            disks: Disks::new(),
             role: if number < settings.members { Role::Initial } else { Role::Empty },
-            needs_restart: false,
-            has_failing_disk: false,
-            node: Weak::new(),
-            metrics: None,
-            end: Arc::default(),
+            ..Host::default()
         };
         World(Arc::new(Mutex::new(State {
-            log: Log::new(),
+            lineages: Lineages::default(),
+            in_use: 1,
+            next_lineage: None,
+            times: BTreeMap::new(),
+            skipped_ms: 0,
+            promotion: None,
+            promoted: None,
+            has_incident: false,
+            is_reconfiguring: false,
+            regrows: false,
+            changed_cluster: None,
             history: History::default(),
             hosts: (0..hosts).map(host).collect(),
             settings,
@@ -126,9 +189,100 @@ impl World {
 }
 
 impl State {
-    /// Returns the running members, without relays.
+    /// Returns the log of the lineage in use.
+    pub(crate) fn log(&self) -> &Log {
+        self.lineages.of(self.in_use)
+    }
+
+    /// Returns the running members of the cluster. A promoted relay takes their place.
     pub(crate) fn members(&self) -> impl Iterator<Item = Arc<Node>> {
-        self.hosts.iter().filter(|host| !matches!(host.role, Role::Relay(_))).filter_map(|host| host.node.upgrade())
+        let is_member = |number| self.promoted.map_or(self.relay(number).is_none(), |promoted| promoted == number);
+        (0..).zip(&self.hosts).filter(move |(number, _)| is_member(*number)).filter_map(|(_, host)| host.node.upgrade())
+    }
+
+    /// Returns a host whose member believes that it leads.
+    pub(crate) fn leader(&self) -> Option<usize> {
+        let leads = |node: Arc<Node>| node.leadership.leader() == Some(node.identity().member_id);
+        self.hosts.iter().position(|host| host.node.upgrade().is_some_and(leads))
+    }
+
+    /// Returns the hosts of the voters, if all of them serve clients and know the same members, which have all started.
+    pub(crate) fn settled_voters(&self) -> Option<Vec<usize>> {
+        let newest = self.members().map(|node| node.view()).max_by_key(|view| view.applied().index)?;
+        let host_of = |id| {
+            let is_settled =
+                |node: Arc<Node>| node.identity().member_id == id && node.view().members() == newest.members();
+            self.hosts.iter().position(|host| host.is_serving && host.node.upgrade().is_some_and(is_settled))
+        };
+        let is_settled = !self.is_reconfiguring && newest.members().iter().all(|member| !member.client_urls.is_empty());
+        let voters = newest.members().iter().filter(|member| !member.is_learner);
+        is_settled.then(|| voters.map(|member| host_of(member.id)).collect()).flatten()
+    }
+
+    /// Gives a host the flags for the current membership, as the operator does when it replaces a disk.
+    pub(crate) fn update_flags(&mut self, host: usize) {
+        if let (Some(cluster), Some(host)) = (&self.changed_cluster, self.hosts.get_mut(host)) {
+            host.role = Role::Joins(cluster.clone());
+        }
+    }
+
+    /// Allows a lineage to begin. Its revisions come from a clock, so more time must have passed since the previous
+    /// one than the clocks can be wrong by.
+    pub(crate) fn expect_lineage(&mut self, origin: Origin, is_stray: bool) {
+        self.next_lineage = Some((origin, is_stray));
+        let skip = 2 * self.settings.max_clock_error_ms as i64;
+        self.skipped_ms += skip;
+        for host in &self.hosts {
+            host.clock_ms.fetch_add(skip, Ordering::Relaxed);
+        }
+    }
+
+    /// Sets a wall clock to the right time or a wrong one. Returns its error in milliseconds.
+    pub(crate) fn set_clock(&mut self, host: usize, random: &mut Random) -> i64 {
+        let most = self.settings.max_clock_error_ms;
+        let error = if random.one_in(2) { 0 } else { random.below(2 * most) as i64 - most as i64 };
+        self.reached.wrong_clocks += u64::from(error != 0);
+        if let Some(host) = self.hosts.get(host) {
+            host.clock_ms.store(self.skipped_ms + error, Ordering::Relaxed);
+        }
+        error
+    }
+
+    /// Records a violation.
+    pub(crate) fn report(&mut self, wrong: String) {
+        self.trace_event(now(), format_args!("WRONG: {wrong:.200}"));
+        self.wrong.push(wrong);
+    }
+
+    /// Records that a member considers its data damaged, which is a violation if it is not.
+    pub(crate) fn check_damage(&mut self, host: usize, what: impl std::fmt::Display) {
+        if self.hosts[host].is_harmed {
+            self.trace_event(now(), format_args!("m{host} {what}"));
+        } else {
+            self.report(format!("m{host} is intact, but {what}"));
+        }
+    }
+
+    /// Returns whether a revision belongs to a lineage that runs next to the one in use.
+    fn is_stray(&self, revision: i64) -> bool {
+        self.lineages.of(revision).base > self.in_use
+    }
+
+    /// Records that a client has learned of a revision.
+    pub(crate) fn record_revision(&mut self, revision: i64) {
+        if !self.is_stray(revision) {
+            self.history.record_revision(revision);
+        }
+    }
+
+    /// Records the response to a request.
+    pub(crate) fn record_response(&mut self, at: usize, revision: i64, answer: Answer) {
+        if self.is_stray(revision) {
+            self.reached.stray_responses += 1;
+            self.history.record_stray_response(at, revision, answer);
+        } else {
+            self.history.record_response(at, revision, answer);
+        }
     }
 
     /// Returns the settings of a host that is a relay.
@@ -137,13 +291,6 @@ impl State {
             Role::Relay(relay) => Some(relay),
             _ => None,
         }
-    }
-
-    /// Records the changes that a member has applied.
-    pub(crate) fn publish(&mut self, changes: Vec<Published>, at: Duration) -> Result<(), String> {
-        let mut by_revision: BTreeMap<i64, Vec<Published>> = BTreeMap::new();
-        changes.into_iter().for_each(|change| by_revision.entry(change.revision).or_default().push(change));
-        by_revision.iter().try_for_each(|(revision, changes)| self.log.publish(*revision, changes, at))
     }
 
     /// Adds the metrics of the previous member on a host to the totals, and stores the metrics of the next one.

@@ -15,7 +15,7 @@ use tonic::Code;
 
 use super::error::PromoteError;
 use super::{CONCURRENT_CALLS, blocking};
-use crate::source::Source;
+use crate::relay::Relay;
 
 /// Number of bytes that are enough to recognize the format of a snapshot.
 const FORMAT_BYTES: u64 = 4096;
@@ -60,21 +60,21 @@ pub(super) async fn version(source: &Client) -> raw::Result<Version> {
 }
 
 /// Downloads a snapshot of the member at `endpoint` to an unnamed file in `directory`, and reads it.
-pub(super) async fn download(source: &Source, endpoint: &str, directory: PathBuf) -> Result<TableRows, PromoteError> {
+pub(super) async fn download(relay: &Relay, endpoint: &str, directory: PathBuf) -> Result<TableRows, PromoteError> {
     let failed = |error: io::Error| PromoteError::Snapshot(error.into());
-    let mut file = blocking(|| tempfile::tempfile_in(directory)).await.map_err(failed)?;
-    let member = source.client().member(endpoint)?;
+    let mut file = blocking(relay, || tempfile::tempfile_in(directory)).await.map_err(failed)?;
+    let member = relay.source().client().member(endpoint)?;
     let mut snapshot = member.snapshot().await?;
     while let Some(chunk) = snapshot.next().await {
         let chunk: Bytes = chunk?;
-        file = blocking(move || file.write_all(&chunk).map(|()| file)).await.map_err(failed)?;
+        file = blocking(relay, move || file.write_all(&chunk).map(|()| file)).await.map_err(failed)?;
     }
-    blocking(|| read(file)).await.map_err(PromoteError::Snapshot)
+    blocking(relay, || read(file)).await.map_err(PromoteError::Snapshot)
 }
 
 /// Reads a backup that the operator has provided. Returns `None` if there is none.
-pub(super) async fn read_backup(path: PathBuf) -> Result<Option<TableRows>, PromoteError> {
-    let rows = blocking(|| match File::open(path) {
+pub(super) async fn read_backup(relay: &Relay, path: PathBuf) -> Result<Option<TableRows>, PromoteError> {
+    let rows = blocking(relay, || match File::open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Ok(file) if file.metadata()?.len() == 0 => Ok(Some(TableRows::default())),
         file => read(file?).map(Some),

@@ -70,7 +70,7 @@ impl<'a> Plan<'a> {
         let TableRows { auth, users, roles, .. } = match version {
             Version::Empty => TableRows::default(),
             // Another member may not have reached this version yet.
-            _ => accounts::download(relay.source(), source.endpoint().as_str(), directory.to_owned()).await?,
+            _ => accounts::download(relay, source.endpoint().as_str(), directory.to_owned()).await?,
         };
         let (watching, unseen) = clients::with_watches(relay, settings, members).await;
         warnings.push(unseen);
@@ -105,7 +105,7 @@ impl<'a> Plan<'a> {
         if let Some((member, _)) = others.into_iter().find(|(_, answer)| answer.reaches) {
             return Err(PromoteError::SourceAnswers(member));
         }
-        let TableRows { mut leases, auth, users, roles } = match accounts::read_backup(path.clone()).await? {
+        let TableRows { mut leases, auth, users, roles } = match accounts::read_backup(relay, path.clone()).await? {
             Some(rows) => rows,
             None if requests.permissions.is_open() => TableRows::default(),
             None => return Err(PromoteError::BackupNeeded(path)),

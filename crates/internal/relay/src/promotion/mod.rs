@@ -123,12 +123,11 @@ async fn serve(requests: &Requests, settings: &PromotionSettings, mut calls: mps
     }
 }
 
-/// Runs a function that uses the disk on another thread.
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    match tokio::task::spawn_blocking(work).await.map_err(|error| error.try_into_panic()) {
+/// Runs a function that uses the disk.
+async fn blocking<T: Send + 'static>(relay: &Relay, work: impl FnOnce() -> T + Send + 'static) -> T {
+    match relay.node().local.environment.workers.blocking(work).await {
         Ok(result) => result,
-        Err(Ok(panic)) => std::panic::resume_unwind(panic),
         // The runtime is shutting down.
-        Err(Err(_)) => std::future::pending().await,
+        Err(_) => std::future::pending().await,
     }
 }

@@ -61,7 +61,7 @@ async fn grant(shared: &Shared, mut client: Client, ttl: i64) -> Result<(i64, Du
     let renewed_at = shared.now();
     let granted = answer(client.lease.lease_grant(LeaseGrantRequest { ttl, id: 0 })).await?.into_inner();
     let ttl = Duration::from_secs(granted.ttl.unsigned_abs());
-    shared.lock().history.leases.insert(granted.id, LeaseLife { ttl, renewed_at });
+    shared.lock().history.leases.insert(granted.id, LeaseLife { ttl, renewed_at, lineage: 0 });
     Ok((granted.id, ttl))
 }
 
@@ -165,7 +165,7 @@ mod tests {
 
     #[test]
     fn leases_that_end_early_are_detected() {
-        let life = LeaseLife { ttl: Duration::from_secs(2), renewed_at: Duration::from_secs(5) };
+        let life = LeaseLife { ttl: Duration::from_secs(2), renewed_at: Duration::from_secs(5), lineage: 0 };
         assert_eq!(expired_early(7, life, Duration::from_secs(7)), None);
         assert!(expired_early(7, life, Duration::from_millis(6_999)).is_some());
     }

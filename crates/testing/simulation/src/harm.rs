@@ -1,0 +1,138 @@
+//! Damage to the disks of a member, by hardware or by an operator.
+
+use stentor_checks::random::Random;
+use stentor_mvcc::engine::memory;
+use stentor_mvcc::engine::{Family, Read as _};
+use stentor_node::Disks;
+use stentor_raft::log::{self, Disk as _, NOTE};
+
+use crate::reached::Reached;
+
+/// Size of a block of the file system in bytes.
+const BLOCK: u64 = 4 << 10;
+
+/// Kinds of damage.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Harm {
+    /// Flips a bit, mostly in the last frame of the log.
+    FlipLog,
+    /// Shortens the last segment.
+    CutLog,
+    /// Overwrites the end of the log with zeros.
+    ZeroLog,
+    /// Deletes a segment, the note of the log's end, or all of them.
+    DeleteLog,
+    /// Makes a record of the store unreadable. The member may be running.
+    DamageStore,
+    EmptyStore,
+    LoseDisk,
+    /// Puts back an older copy.
+    Older(Part),
+    /// Copies from another member.
+    Foreign(Part),
+    /// Restores a backup, although the cluster is alive.
+    Restore,
+}
+
+/// What is copied.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Part {
+    Store,
+    Log,
+    Directory,
+}
+
+impl Harm {
+    pub(crate) fn draw(random: &mut Random) -> Harm {
+        let part = match random.below(4) {
+            0 => Part::Store,
+            1 => Part::Log,
+            _ => Part::Directory,
+        };
+        match random.below(20) {
+            0..=2 => Harm::FlipLog,
+            3..=4 => Harm::CutLog,
+            5 => Harm::ZeroLog,
+            6 => Harm::DeleteLog,
+            7..=8 => Harm::DamageStore,
+            9..=10 => Harm::EmptyStore,
+            11..=12 => Harm::LoseDisk,
+            13..=15 => Harm::Older(part),
+            16..=17 => Harm::Foreign(part),
+            _ => Harm::Restore,
+        }
+    }
+
+    /// Returns whether only the note of the log's end reveals this. The note may lag after a power failure.
+    pub(crate) fn needs_note(self) -> bool {
+        matches!(self, Harm::ZeroLog | Harm::Older(Part::Log))
+    }
+
+    pub(crate) fn counter(self, reached: &mut Reached) -> &mut u64 {
+        match self {
+            Harm::FlipLog => &mut reached.logs_flipped,
+            Harm::CutLog => &mut reached.logs_cut,
+            Harm::ZeroLog => &mut reached.logs_zeroed,
+            Harm::DeleteLog => &mut reached.logs_deleted,
+            Harm::DamageStore => &mut reached.stores_damaged,
+            Harm::EmptyStore => &mut reached.stores_emptied,
+            Harm::LoseDisk => &mut reached.disks_lost,
+            Harm::Older(Part::Directory) => &mut reached.older_directories,
+            Harm::Older(_) => &mut reached.older_parts,
+            Harm::Foreign(Part::Directory) => &mut reached.foreign_directories,
+            Harm::Foreign(_) => &mut reached.foreign_parts,
+            Harm::Restore => &mut reached.lone_restores,
+        }
+    }
+
+    /// Damages disks. `other` has the older copy, the other member's data, or the restored backup.
+    pub(crate) fn inflict(self, disks: &mut Disks, other: &Disks, random: &mut Random) {
+        let log = disks.log.clone();
+        match self {
+            Harm::FlipLog => {
+                let (segment, end) = last_segment(&log);
+                let reach = if random.one_in(4) { end } else { end.min(40) };
+                log.flip(&segment, end - random.below(reach), 1 << random.below(8));
+            }
+            Harm::CutLog => {
+                let (segment, end) = last_segment(&log);
+                log.cut(&segment, if random.one_in(2) { end - end % BLOCK } else { random.below(end) });
+            }
+            Harm::ZeroLog => {
+                let (segment, end) = last_segment(&log);
+                log.zero(&segment, end - random.below(end.min(BLOCK))..end + 1);
+            }
+            Harm::DeleteLog => match random.below(3) {
+                0 => _ = log.delete(&last_segment(&log).0),
+                1 => _ = log.delete(NOTE),
+                _ => log.clear(),
+            },
+            Harm::DamageStore => _ = disks.engine().damage_any(random.next()),
+            Harm::EmptyStore => *disks = Disks::of(memory::Disk::new(), log),
+            Harm::LoseDisk => *disks = Disks::new(),
+            Harm::Older(Part::Store) | Harm::Foreign(Part::Store) => *disks = Disks::of(other.engine().copy(), log),
+            Harm::Older(Part::Log) | Harm::Foreign(Part::Log) => log.replace_directory(&other.log),
+            Harm::Older(Part::Directory) | Harm::Foreign(Part::Directory) | Harm::Restore => *disks = copy(other),
+        }
+    }
+}
+
+/// Copies a data directory at one moment, as a snapshot of the file system does.
+pub(crate) fn copy(disks: &Disks) -> Disks {
+    Disks::of(disks.engine().copy(), disks.log.copy())
+}
+
+/// Returns whether all records of the store can be read, without letting its member notice.
+pub(crate) fn is_readable(disks: &Disks) -> bool {
+    let Ok(engine) = memory::MemoryEngine::open(&disks.engine().copy()) else { return false };
+    let can_read = |family| engine.scan(family, &[], None).is_ok_and(|mut scan| scan.all(|record| record.is_ok()));
+    can_read(Family::Meta) && can_read(Family::History)
+}
+
+/// Returns the name of the newest segment, and the offset of its last byte that is not zero.
+fn last_segment(log: &log::memory::Disk) -> (String, u64) {
+    let names = log.list().unwrap_or_default();
+    let name = names.into_iter().filter(|name| name.ends_with(".log")).max().unwrap_or_default();
+    let end = log.contents(&name).and_then(|bytes| bytes.iter().rposition(|byte| *byte != 0));
+    (name, end.unwrap_or_default() as u64)
+}

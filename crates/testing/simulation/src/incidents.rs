@@ -1,0 +1,426 @@
+//! Incidents: damaged disks, and an operator who restores, forces and promotes, often at the worst moment.
+//!
+//! An incident is a list of steps. It begins when the cluster has recovered from the previous one, and harms only a
+//! minority, since nothing can be promised otherwise. The [faults](crate::faults) continue meanwhile.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use stentor_checks::lineages::Origin;
+use stentor_checks::random::Random;
+use stentor_node::Disks;
+use stentor_proto::storagepb::{MemberRecord, Restore};
+use stentor_raft::log::{self, Log, LogPosition};
+use turmoil::Sim;
+
+use crate::check::Disruptions;
+use crate::faults::{self, Crash};
+use crate::harm::{self, Harm, Part};
+use crate::member;
+use crate::restore::Backup;
+use crate::world::{Role, State, World};
+
+/// Interval at which a step that waits checks its condition.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Time between two backups.
+const BACKUP_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The incidents that a run has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Theme {
+    None,
+    Damage,
+    /// Damage, and whatever begins a lineage.
+    Recovery,
+    /// One promotion of the first relay.
+    Promotion,
+}
+
+#[derive(Clone, Debug)]
+enum Step {
+    Pause(Duration),
+    Kill(usize),
+    Start(usize),
+    /// Blocks or repairs all links between a relay and the members.
+    Cut(usize, bool),
+    /// Keeps a copy of the host's directory.
+    Copy(usize),
+    /// Kills the member if the harm needs that, and damages its disks.
+    Harm(usize, Harm),
+    /// Puts back the copy of a whole directory, once the other members have everything that this one has promised.
+    RollBack(usize),
+    /// Chooses the backup for [`Step::Restore`], and announces a lineage.
+    ChooseBackup,
+    Restore(usize),
+    /// Sets `--force-new-cluster` for the next start, and announces a lineage.
+    Force(usize),
+    /// Tells the operator to promote a relay, with or without force.
+    Promote(usize, bool),
+    /// Waits for the promotion, at most until this time.
+    AwaitPromotion(Duration),
+    AwaitLineage,
+    /// Stops a member for good, and removes its directory.
+    Retire(usize),
+    /// Makes a relay follow the promoted one.
+    Redirect(usize, usize),
+    /// Declares that clients can reach only the newest lineage from now on.
+    Adopt,
+    /// Restarts a member that has not read its damaged record yet, since its next scrub is hours away.
+    Scrub(usize),
+    /// Waits until a member serves clients with intact disks.
+    AwaitHealth(usize),
+}
+
+/// Plans and executes incidents.
+pub(crate) struct Incidents {
+    random: Random,
+    theme: Theme,
+    /// No incident begins after this time.
+    until: Duration,
+    steps: VecDeque<Step>,
+    next_at: Duration,
+    /// Start of the current incident.
+    begun: Option<Duration>,
+    backups: Vec<Backup>,
+    backup_at: Duration,
+    /// The chosen backup, and whether its restores name the members.
+    chosen: Option<(Backup, bool)>,
+    /// Older copies of directories, by host.
+    copies: Vec<Disks>,
+    /// The end of the log that a rollback waits for, and the number of starts of its member.
+    promised: Option<(LogPosition, u64)>,
+}
+
+impl Incidents {
+    pub(crate) fn new(mut random: Random, theme: Theme, hosts: usize, from: Duration, until: Duration) -> Incidents {
+        Incidents {
+            next_at: from + random.millis(0, 5_000),
+            random,
+            theme,
+            until,
+            steps: VecDeque::new(),
+            begun: None,
+            backups: Vec::new(),
+            backup_at: from,
+            chosen: None,
+            copies: (0..hosts).map(|_| Disks::new()).collect(),
+            promised: None,
+        }
+    }
+
+    /// Describes the step that the current incident waits for.
+    pub(crate) fn unfinished(&self) -> Option<String> {
+        self.begun.map(|_| format!("the incident waits for {:?}", self.steps.front()))
+    }
+
+    /// Executes the steps that are due.
+    ///
+    /// # Errors
+    /// A backup can't be restored.
+    pub(crate) fn step(&mut self, sim: &mut Sim<'_>, world: &World, disruptions: &mut Disruptions) -> turmoil::Result {
+        let now = sim.elapsed();
+        if self.begun.is_none() && self.backup_at <= now {
+            self.backup_at = now + BACKUP_INTERVAL;
+            let state = world.lock();
+            let serving = state.hosts.iter().filter(|host| host.is_serving && host.node.strong_count() > 0);
+            self.backups.extend(self.random.pick(&serving.collect::<Vec<_>>()).map(|host| Backup::of(&host.disks)));
+        }
+        while self.next_at <= now {
+            let Some(step) = self.steps.front().cloned() else {
+                self.begin_or_end(now, &mut world.lock(), disruptions);
+                continue;
+            };
+            if !self.execute(&step, sim, world, disruptions)? {
+                self.next_at = now + POLL_INTERVAL;
+            } else if !matches!(self.steps.pop_front(), Some(Step::Pause(_))) {
+                world.lock().trace_event(now, format_args!("incident: {step:?}"));
+            }
+        }
+        Ok(())
+    }
+
+    fn begin_or_end(&mut self, now: Duration, state: &mut State, disruptions: &mut Disruptions) {
+        if let Some(begun) = self.begun.take() {
+            disruptions.faults.push((begun, now));
+            (state.has_incident, self.next_at) = (false, now + self.random.millis(500, 5_000));
+        } else if now > self.until || self.theme == Theme::None {
+            self.next_at = Duration::MAX;
+        } else if let Some(steps) = self.plan(now, state) {
+            (self.steps, self.begun, state.has_incident) = (steps.into(), Some(now), true);
+        } else {
+            self.next_at = now + POLL_INTERVAL;
+        }
+    }
+
+    fn plan(&mut self, now: Duration, state: &mut State) -> Option<Vec<Step>> {
+        if self.theme == Theme::Promotion {
+            self.theme = Theme::None;
+            return Some(self.plan_promotion(now, state.settings.members));
+        }
+        let mut voters = state.settled_voters().filter(|_| !self.backups.is_empty())?;
+        self.random.shuffle(&mut voters);
+        let has_relays = state.relay(state.settings.members).is_some();
+        match (self.theme, self.random.below(8)) {
+            (Theme::Recovery, 0..=2) => Some(self.plan_restore(state)),
+            // Without an operator who adds members, the cluster would stay at one.
+            (Theme::Recovery, 3..=5) if !has_relays && voters.len() > 1 => self.plan_fork(&voters, state),
+            _ if voters.len() >= 3 => Some(self.plan_damage(voters, state)),
+            _ => None,
+        }
+    }
+
+    fn pause(&mut self, low: u64, high: u64) -> Step {
+        Step::Pause(self.random.millis(low, high))
+    }
+
+    fn plan_damage(&mut self, mut voters: Vec<usize>, state: &mut State) -> Vec<Step> {
+        let minority = (voters.len() - 1) / 2;
+        // The members that will lag are the last ones, so the leader must not be there.
+        if let Some(leader) = voters.iter().position(|host| state.leader() == Some(*host)) {
+            let place = self.random.below((voters.len() - minority) as u64);
+            voters.swap(leader, place as usize);
+        }
+        let (rest, lagging) = voters.split_at(voters.len() - minority);
+        let (victims, witnesses) = rest.split_at(self.random.between(1, minority as u64) as usize);
+        let harms: Vec<_> = victims.iter().map(|host| (*host, Harm::draw(&mut self.random))).collect();
+        let older = harms.iter().filter(|(_, harm)| matches!(harm, Harm::Older(_)));
+        let mut steps: Vec<_> = older.map(|(host, _)| Step::Copy(*host)).collect();
+        if !steps.is_empty() {
+            steps.push(self.pause(100, 2_000));
+        }
+        if let Some((host, _)) = harms.iter().find(|(_, harm)| *harm == Harm::Older(Part::Directory)) {
+            steps.extend([Step::RollBack(*host), Step::Start(*host), Step::AwaitHealth(*host)]);
+            return steps;
+        }
+        // In an ambush, the only intact members with the newest writes stay down while the others could elect a leader.
+        let (lagging, witnesses) = if self.random.one_in(3) { (&[][..], &[][..]) } else { (lagging, witnesses) };
+        state.reached.ambushes += u64::from(!lagging.is_empty());
+        steps.extend(lagging.iter().copied().map(Step::Kill));
+        steps.push(self.pause(100, 1_500));
+        steps.extend(witnesses.iter().copied().map(Step::Kill));
+        steps.extend(harms.iter().map(|(host, harm)| Step::Harm(*host, *harm)));
+        steps.push(self.pause(0, 300));
+        steps.extend(victims.iter().chain(lagging).copied().map(Step::Start));
+        steps.push(self.pause(2_000, 4_000));
+        steps.extend(witnesses.iter().copied().map(Step::Start));
+        for (host, _) in harms.iter().filter(|(_, harm)| *harm == Harm::Restore) {
+            // The member advises to move the directory away.
+            steps.extend([self.pause(0, 3_000), Step::Harm(*host, Harm::LoseDisk), Step::Start(*host)]);
+        }
+        steps.extend(victims.iter().flat_map(|host| [Step::Scrub(*host), Step::AwaitHealth(*host)]));
+        steps
+    }
+
+    /// Restores all members: at once, or one by one while the others are still running.
+    fn plan_restore(&mut self, state: &mut State) -> Vec<Step> {
+        let mut members: Vec<_> = (0..state.settings.members).collect();
+        self.random.shuffle(&mut members);
+        let added = (members.len()..state.hosts.len()).filter(|host| state.relay(*host).is_none());
+        let mut steps: Vec<_> = added.map(Step::Retire).collect();
+        steps.push(Step::ChooseBackup);
+        let is_rolling = self.random.one_in(2);
+        state.reached.rolling_restores += u64::from(is_rolling);
+        for host in &members {
+            steps.extend([Step::Restore(*host), Step::Start(*host)]);
+            steps.extend(is_rolling.then(|| self.pause(0, 2_500)));
+        }
+        steps.push(Step::AwaitLineage);
+        steps.extend(members.into_iter().map(Step::AwaitHealth));
+        steps
+    }
+
+    /// Makes one member a cluster of its own. The others may continue for a while, or for good.
+    fn plan_fork(&mut self, voters: &[usize], state: &mut State) -> Option<Vec<Step>> {
+        let host = *voters.first()?;
+        // The member may miss acknowledged writes.
+        let mut steps = vec![Step::Kill(host), self.pause(0, 1_000), Step::Force(host)];
+        let others = (0..state.hosts.len()).filter(|other| *other != host).map(Step::Retire);
+        match self.random.below(3) {
+            0 if voters.len() >= 3 => {
+                state.reached.forks_abandoned += 1;
+                steps.extend([Step::Start(host), Step::AwaitLineage, self.pause(500, 4_000)]);
+                steps.extend([Step::Harm(host, Harm::LoseDisk), Step::Start(host), Step::AwaitHealth(host)]);
+                return Some(steps);
+            }
+            1 => steps.extend([Step::Start(host), self.pause(500, 4_000)].into_iter().chain(others)),
+            _ => steps.extend(others.chain([Step::Start(host)])),
+        }
+        steps.extend([Step::AwaitLineage, Step::Adopt, Step::AwaitHealth(host)]);
+        Some(steps)
+    }
+
+    /// Promotes the first relay. With force, its source is down or out of reach, but returns.
+    fn plan_promotion(&mut self, now: Duration, relay: usize) -> Vec<Step> {
+        let members = 0..relay;
+        let (before, after): (Vec<_>, Vec<_>) = match self.random.below(4) {
+            0 => (vec![Step::Cut(relay, true), self.pause(0, 1_000)], vec![Step::Cut(relay, false)]),
+            1 => (members.clone().map(Step::Kill).collect(), members.clone().map(Step::Start).collect()),
+            _ => (Vec::new(), Vec::new()),
+        };
+        let promote = [Step::Promote(relay, !before.is_empty()), Step::AwaitPromotion(now + Duration::from_secs(12))];
+        let mut steps: Vec<_> = before.into_iter().chain(promote).chain(after).collect();
+        steps.extend([Step::AwaitPromotion(Duration::MAX), self.pause(500, 6_000)]);
+        steps.extend(members.map(Step::Retire));
+        steps.extend([Step::Redirect(relay + 1, relay), Step::Adopt]);
+        steps
+    }
+
+    /// Returns false if the step has to wait.
+    fn execute(
+        &mut self,
+        step: &Step,
+        sim: &mut Sim<'_>,
+        world: &World,
+        disruptions: &mut Disruptions,
+    ) -> turmoil::Result<bool> {
+        let now = sim.elapsed();
+        match *step {
+            Step::Harm(_, Harm::DamageStore) if self.random.one_in(2) => {}
+            Step::Harm(host, harm) if harm.needs_note() => faults::crash(sim, world, host, Crash::Process),
+            Step::RollBack(_) if self.promised.is_some() => {}
+            Step::Kill(host)
+            | Step::Harm(host, _)
+            | Step::RollBack(host)
+            | Step::Restore(host)
+            | Step::Force(host)
+            | Step::Retire(host) => faults::kill(sim, world, host),
+            _ => {}
+        }
+        if matches!(step, Step::ChooseBackup | Step::Force(_) | Step::Promote(_, true)) {
+            disruptions.restored_at.get_or_insert(now);
+        }
+        if let Step::Start(host) = *step {
+            faults::start(sim, host);
+            return Ok(true);
+        }
+        let state = &mut *world.lock();
+        match *step {
+            Step::Pause(time) => self.next_at = now + time,
+            Step::Kill(_) | Step::Start(_) => {}
+            Step::Cut(relay, is_cut) => (0..relay).for_each(|host| match is_cut {
+                true => sim.partition(member::name(host), member::name(relay)),
+                false => sim.repair(member::name(host), member::name(relay)),
+            }),
+            Step::Copy(host) => self.copies[host] = harm::copy(&state.hosts[host].disks),
+            Step::Harm(host, harm) => self.harm(state, host, harm)?,
+            Step::RollBack(host) => return self.roll_back(state, host),
+            Step::ChooseBackup => self.choose_backup(state)?,
+            Step::Restore(host) => {
+                let (backup, names_members) = self.chosen.as_ref().ok_or("no backup")?;
+                let (_, disks) = backup.restore(&restore_request(state, names_members.then_some(host)))?;
+                state.hosts[host].replace(Role::Initial, disks);
+            }
+            Step::Force(host) => {
+                state.reached.forced_clusters += 1;
+                state.expect_lineage(Origin::Beyond(stored_revision(&state.hosts[host].disks)?), true);
+                state.hosts[host].forces_new_cluster = true;
+            }
+            Step::Promote(host, force) => {
+                let Some(node) = state.hosts[host].node.upgrade() else { return Ok(force) };
+                if force {
+                    state.expect_lineage(Origin::Since(node.view().revision().get()), true);
+                }
+                state.promotion = Some((host, force));
+            }
+            Step::AwaitPromotion(until) => return Ok(state.promoted.is_some() || until <= now),
+            Step::AwaitLineage => return Ok(state.next_lineage.is_none()),
+            Step::Retire(host) => state.hosts[host].replace(Role::Empty, Disks::new()),
+            Step::Redirect(host, source) => {
+                if let Role::Relay(relay) = &mut state.hosts[host].role {
+                    relay.sources = source..source + 1;
+                }
+                state.hosts[host].needs_restart = true;
+            }
+            Step::Adopt => (state.in_use, state.regrows) = (state.lineages.of(i64::MAX).base, true),
+            Step::Scrub(host) => state.hosts[host].needs_restart |= !harm::is_readable(&state.hosts[host].disks),
+            Step::AwaitHealth(host) => {
+                let host = &mut state.hosts[host];
+                if !host.is_serving || (host.is_harmed && !harm::is_readable(&host.disks)) {
+                    return Ok(false);
+                }
+                // The damaged record may be gone, but not the damage of its key.
+                host.disks.engine().repair();
+                host.is_harmed = false;
+            }
+        }
+        Ok(true)
+    }
+
+    fn harm(&mut self, state: &mut State, host: usize, harm: Harm) -> turmoil::Result {
+        let harm = if harm.needs_note() && state.hosts[host].has_lost_power { Harm::FlipLog } else { harm };
+        let other = match harm {
+            Harm::Older(_) => self.copies[host].clone(),
+            Harm::Foreign(_) => {
+                let others = (0..).zip(&state.hosts).filter(|(at, other)| *at != host && other.has_served_as_member());
+                let others: Vec<_> = others.map(|(_, other)| other.disks.clone()).collect();
+                self.random.pick(&others).cloned().unwrap_or_default()
+            }
+            Harm::Restore => {
+                self.random.pick(&self.backups).ok_or("no backup")?.restore(&restore_request(state, None))?.1
+            }
+            _ => Disks::new(),
+        };
+        *harm.counter(&mut state.reached) += 1;
+        if matches!(harm, Harm::LoseDisk) {
+            state.update_flags(host);
+        }
+        let host = &mut state.hosts[host];
+        host.is_harmed = true;
+        host.damage.take_if(|_| harm == Harm::LoseDisk);
+        harm.inflict(&mut host.disks, &other, &mut self.random);
+        Ok(())
+    }
+
+    /// An older copy of a whole directory looks like a member that lags. Only a member that remembers more reveals it.
+    fn roll_back(&mut self, state: &mut State, host: usize) -> turmoil::Result<bool> {
+        let (disks, starts) = (&state.hosts[host].disks, state.hosts[host].starts);
+        let (promised, starts_then) = match self.promised {
+            Some(promised) => promised,
+            None => {
+                let log = Log::open(Arc::new(disks.log.copy()), log::Options::default())?.ok_or("no log")?;
+                (LogPosition { term: log.hard_state().term, index: log.last().index }, starts)
+            }
+        };
+        self.promised = None;
+        if starts != starts_then {
+            // The end of a fault has started the member.
+            return Ok(true);
+        }
+        let has_all = |applied: LogPosition| applied.term >= promised.term && applied.index >= promised.index;
+        let mut others = (0..).zip(&state.hosts).filter(|(at, other)| *at != host && other.has_served_as_member());
+        if !others.all(|(_, other)| other.node.upgrade().is_some_and(|node| has_all(node.view().applied()))) {
+            self.promised = Some((promised, starts)).filter(|_| !state.quiet);
+            return Ok(state.quiet);
+        }
+        self.harm(state, host, Harm::Older(Part::Directory)).map(|()| true)
+    }
+
+    fn choose_backup(&mut self, state: &mut State) -> turmoil::Result {
+        let again = self.chosen.take().filter(|_| self.random.one_in(3));
+        let other = self.random.pick(&self.backups).ok_or("no backup")?.clone();
+        let (backup, names_members) = again.unwrap_or((other, self.random.one_in(2)));
+        let (revision, _) = backup.restore(&restore_request(state, None))?;
+        state.reached.restores += 1;
+        state.reached.restores_of_ended_lineages += u64::from(state.lineages.of(revision).base != state.in_use);
+        state.settings.token += u64::from(self.random.one_in(3));
+        state.expect_lineage(Origin::At(revision), false);
+        self.chosen = Some((backup, names_members));
+        Ok(())
+    }
+}
+
+/// Returns what `stentorctl snapshot restore` requests: without flags, or with `--initial-cluster` for a host.
+fn restore_request(state: &State, for_host: Option<usize>) -> Restore {
+    let request = Restore { bump_by_time: true, ..Restore::default() };
+    let Some(host) = for_host else { return request };
+    let record =
+        |host| MemberRecord { name: member::name(host), peer_urls: vec![member::peer_url(host)], ..Default::default() };
+    let members = (0..state.settings.members).map(record).collect();
+    Restore { members, name: member::name(host), token: state.settings.token_text(), ..request }
+}
+
+fn stored_revision(disks: &Disks) -> turmoil::Result<i64> {
+    Ok(Backup::of(disks).open()?.view().revision().get())
+}

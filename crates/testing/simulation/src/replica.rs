@@ -1,0 +1,151 @@
+//! Records what a member applies, and compares it with the other members.
+
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::{Arc, Weak};
+
+use stentor_checks::log::{Pair, Published};
+use stentor_checks::perform::pairs;
+use stentor_mvcc::{Commit, Observer, Record};
+use stentor_proto::etcdserverpb::RangeRequest;
+use stentor_proto::{KeyRange, Revision};
+use stentor_state::{Store, View};
+
+use crate::world::{State, World, now};
+
+/// Follows the store of one process. A relay is followed from its promotion on.
+pub(crate) struct ReplicaChecker {
+    world: World,
+    number: usize,
+    store: Weak<Store>,
+    /// The last applied revision.
+    last: AtomicI64,
+}
+
+impl ReplicaChecker {
+    /// Follows a store from its current revision, until the result is dropped.
+    pub(crate) fn follow(world: &World, number: usize, store: &Arc<Store>) -> Arc<ReplicaChecker> {
+        let last = AtomicI64::new(store.view().revision().get());
+        let checker = Arc::new(ReplicaChecker { world: world.clone(), number, store: Arc::downgrade(store), last });
+        store.observe(&checker);
+        checker.check(State::check_start);
+        checker
+    }
+
+    fn check(&self, check: impl FnOnce(&mut State, &View) -> Result<(), String>) {
+        let Some(view) = self.store.upgrade().map(|store| store.view()) else { return };
+        let mut state = self.world.lock();
+        if state.relay(self.number).is_some() {
+            if view.is_relay() || view.compacted().is_none() {
+                return;
+            }
+            state.promoted = Some(self.number);
+        }
+        // Until then, the store may have revisions that no lineage has committed, and which no client may see.
+        if view.awaits_lineage() {
+            return;
+        }
+        if let Err(error) = check(&mut state, &view) {
+            state.report(format!("m{}: {error}", self.number));
+        }
+        if let Some(compacted) = view.compacted().map(Revision::get) {
+            state.lineages.of_mut(compacted).compactions.insert(compacted);
+        }
+    }
+}
+
+impl Observer for ReplicaChecker {
+    fn committed(&self, commit: &Commit) {
+        let last = self.last.swap(commit.revision.get(), Ordering::Relaxed);
+        self.check(|state, view| state.check_commit(self.number, last, commit, view));
+    }
+}
+
+impl State {
+    /// Records the entries that were committed before a crash, and applied during startup.
+    fn check_start(&mut self, view: &View) -> Result<(), String> {
+        let published = self.lineages.of(view.revision().get()).revision;
+        let Some(from) = Revision::new(published + 1).filter(|from| *from <= view.revision()) else { return Ok(()) };
+        if view.compacted() > Some(from) {
+            return self.begin_lineage(view);
+        }
+        let records = view.history(from, view.revision()).map_err(|error| error.to_string())?;
+        let records = records.collect::<Result<Vec<_>, _>>().map_err(|error| error.to_string())?;
+        records.chunk_by(|a, b| a.id.revision == b.id.revision).try_for_each(|records| self.publish(records, view))
+    }
+
+    fn check_commit(&mut self, host: usize, mut last: i64, commit: &Commit, view: &View) -> Result<(), String> {
+        let revision = commit.revision.get();
+        if revision < last {
+            return Err(format!("its revision has decreased from {last} to {revision}"));
+        }
+        if commit.is_replacement {
+            self.reached.stores_received += 1;
+            self.trace_event(now(), format_args!("m{host} has received a store at {revision}"));
+            return Ok(());
+        }
+        let log = self.lineages.of(revision);
+        if log.revision < revision && commit.compacted == Some(commit.revision) && revision > last + 1 {
+            return self.begin_lineage(view);
+        }
+        // Changes before a lineage were either published in their own, or never committed.
+        last = last.max(log.base);
+        let base = log.base;
+        for records in commit.records.chunk_by(|a, b| a.id.revision == b.id.revision) {
+            match records.first().map(|first| first.id.revision.get()) {
+                Some(next) if next <= base => continue,
+                Some(next) if next != last + 1 => return Err(format!("revision {next} was applied after {last}")),
+                _ => last += 1,
+            }
+            self.publish(records, view)?;
+        }
+        match revision - last {
+            0 => Ok(()),
+            // A promotion may add an empty revision.
+            1 if self.promoted == Some(host) => self.lineages.of_mut(revision).publish(revision, &[], now()),
+            _ => Err(format!("it has skipped from revision {last} to {revision}")),
+        }
+    }
+
+    /// Records the changes of one revision, and checks its time.
+    fn publish(&mut self, records: &[Record], view: &View) -> Result<(), String> {
+        let Some((revision, time)) = records.first().map(|first| (first.id.revision.get(), first.time_unix_ms)) else {
+            return Ok(());
+        };
+        let changes = records.iter().map(published).collect::<Result<Vec<_>, _>>()?;
+        self.lineages.of_mut(revision).publish(revision, &changes, now())?;
+        let known = *self.times.entry(revision).or_insert(time);
+        if known != time {
+            return Err(format!("revision {revision} has the time {time}, but {known} on another member"));
+        }
+        let has_jumped = || view.clock_jumps().iter().any(|jump| jump.revision == revision - 1);
+        match self.times.get(&(revision - 1)) {
+            Some(before) if time < *before && !has_jumped() => {
+                Err(format!("revision {revision} has the time {time}, which is before {before}"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Records a lineage that begins with this state.
+    fn begin_lineage(&mut self, view: &View) -> Result<(), String> {
+        let base = view.revision().get();
+        let (origin, is_stray) =
+            self.next_lineage.take().ok_or_else(|| format!("a lineage that nobody asked for begins at {base}"))?;
+        let (key, range_end) = KeyRange::all().to_wire();
+        let all = view.range(&RangeRequest { key, range_end, ..RangeRequest::default() });
+        let pairs = pairs(&all.map_err(|error| error.to_string())?.kvs).map_err(|error| error.to_string())?;
+        self.trace_event(now(), format_args!("a lineage begins at revision {base}"));
+        self.lineages.begin(origin, base, pairs)?;
+        if !is_stray {
+            self.in_use = base;
+        }
+        Ok(())
+    }
+}
+
+fn published(record: &Record) -> Result<Published, String> {
+    let pair = record.pair().map_err(|error| error.to_string())?;
+    let key = String::from_utf8(pair.key.to_vec()).map_err(|error| error.to_string())?;
+    let after = (!record.is_delete()).then(|| Pair::from(&pair));
+    Ok(Published { revision: record.id.revision.get(), key, after })
+}
