@@ -345,7 +345,7 @@ pub struct ReachesSourceResponse {
     #[prost(bool, tag = "1")]
     pub reaches: bool,
     /// leases whose current TTL was granted or renewed through this member
-    #[prost(sfixed64, repeated, tag = "16")]
+    #[prost(int64, repeated, tag = "16")]
     pub forwarded_leases: ::prost::alloc::vec::Vec<i64>,
 }
 /// Generated client implementations.
