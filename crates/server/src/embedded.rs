@@ -81,11 +81,14 @@ impl Embedded {
             let start = |joined: Option<Joined>| -> Result<Embedded, EmbeddedError> {
                 Ok(Embedded::start(adapt(disks.storage()?), config, environment.clone(), joined.as_ref())?)
             };
-            let joined = match (damage, &remembered, config.initial_cluster_state) {
+            // A restored store has data, even if it belongs to no member yet.
+            let is_unclaimed =
+                remembered.is_none() && matches!(stentor_mvcc::applied_position(&*disks.storage()?.engine), Ok(None));
+            let joined = match (damage, is_unclaimed, config.initial_cluster_state) {
                 (Some(damage), ..) => Err(JoinError::Damaged(damage)),
-                (None, Some(_), _) => Ok(None),
-                (None, None, InitialClusterState::Existing) => stentor_node::join(&settings, dialer).await.map(Some),
-                (None, None, InitialClusterState::New) => {
+                (None, false, _) => Ok(None),
+                (None, true, InitialClusterState::Existing) => stentor_node::join(&settings, dialer).await.map(Some),
+                (None, true, InitialClusterState::New) => {
                     stentor_node::ensure_new(&settings, dialer).await.map(|()| None)
                 }
             };

@@ -335,6 +335,12 @@ impl Incidents {
             }
             Step::Adopt => (state.in_use, state.regrows) = (state.lineages.of(i64::MAX).base, true),
             Step::Scrub(host) => state.hosts[host].needs_restart |= !harm::is_readable(&state.hosts[host].disks),
+            // A member that has lost its disk and reached nobody has created a cluster. It advises to move that away.
+            Step::AwaitHealth(host) if state.is_in_another_cluster(host) => {
+                self.steps.insert(1, Step::Harm(host, Harm::LoseDisk));
+                self.steps.insert(2, Step::Start(host));
+                self.steps.insert(3, Step::AwaitHealth(host));
+            }
             Step::AwaitHealth(host) => {
                 let host = &mut state.hosts[host];
                 if !host.is_serving || (host.is_harmed && !harm::is_readable(&host.disks)) {

@@ -114,18 +114,21 @@ async fn supervise(world: &World, number: usize, role: &Role, mut random: Random
 }
 
 async fn run_member(world: &World, number: usize, role: &Role, mut random: Random) -> turmoil::Result<Exit> {
-    let (disks, config, environment, damage) = {
+    let (disks, config, environment, damage, starts) = {
         let state = world.lock();
         let host = &state.hosts[number];
         let config = config(number, role, state.settings, host.forces_new_cluster)?;
-        (host.disks.clone(), config, environment(random.next(), host.clock_ms.clone()), host.damage.clone())
+        (
+            host.disks.clone(),
+            config,
+            environment(random.next(), host.clock_ms.clone()),
+            host.damage.clone(),
+            host.starts,
+        )
     };
-    // Listen from the start, so that connections queue up as with a real server.
-    let clients = Network::for_clients().await?;
-    let mut peers = Vec::new();
-    for port in PEER_PORTS {
-        peers.push(Network(TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await?));
-    }
+    // A real server listens from the start, so that connections queue up. But new members would then wait for each
+    // other's answers until they time out.
+    let early = if starts > 1 { Some(listen().await?) } else { None };
     let received = Arc::new(ReceivedStorage {
         world: world.clone(),
         number,
@@ -140,6 +143,10 @@ async fn run_member(world: &World, number: usize, role: &Role, mut random: Rando
         // The contacted member may not know of the addition yet.
         Err(EmbeddedError::Join(_)) => return Ok(Exit::NotJoined),
         Err(error) => return Err(error.into()),
+    };
+    let (clients, peers) = match early {
+        Some(listeners) => listeners,
+        None => listen().await?,
     };
     let member = &server.member;
     let node = &member.node;
@@ -196,6 +203,15 @@ async fn run_member(world: &World, number: usize, role: &Role, mut random: Rando
     disks.close();
     world.lock().hosts[number].node = Weak::new();
     Ok(exit)
+}
+
+/// Listens for clients and for other members.
+async fn listen() -> io::Result<(Network, Vec<Network>)> {
+    let mut peers = Vec::new();
+    for port in PEER_PORTS {
+        peers.push(Network(TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await?));
+    }
+    Ok((Network::for_clients().await?, peers))
 }
 
 /// Returns the identity in a store, if it has one that can be read.

@@ -219,6 +219,14 @@ impl State {
         is_settled.then(|| voters.map(|member| host_of(member.id)).collect()).flatten()
     }
 
+    /// Returns whether a harmed host runs a member of another cluster than an intact one that serves.
+    pub(crate) fn is_in_another_cluster(&self, host: usize) -> bool {
+        let cluster = |host: &Host| host.node.upgrade().map(|node| node.identity().cluster_id);
+        let mut intact = self.hosts.iter().filter(|host| host.is_serving && !host.is_harmed).filter_map(cluster);
+        let own = self.hosts.get(host).filter(|host| host.is_harmed).and_then(cluster);
+        own.is_some_and(|own| intact.any(|other| other != own))
+    }
+
     /// Gives a host the flags for the current membership, as the operator does when it replaces a disk.
     pub(crate) fn update_flags(&mut self, host: usize) {
         if let (Some(cluster), Some(host)) = (&self.changed_cluster, self.hosts.get_mut(host)) {
