@@ -94,8 +94,10 @@ fn check_end(
                 Start::After(revision) => revision + 1,
             };
             let cursor = record.position.map_or(first, |position| first.max(position + 1));
-            compact_revision
-                .is_some_and(|at| lineages.of(at.get()).may_have_compacted_at(at.get()) && cursor < at.get())
+            // A relay cancels the watchers of a lineage that has ended without knowing where the next one begins.
+            let has_ended = lineages.number(cursor) + 1 < lineages.logs().len();
+            let is_real = |at| has_ended || lineages.of(at).may_have_compacted_at(at);
+            compact_revision.is_some_and(|at| is_real(at.get()) && cursor < at.get())
         }
         ErrorKind::HistoryReset => disruptions.restored_at.is_some_and(|restored| restored <= *at),
         ErrorKind::Unavailable => start.is_none() && disruptions.has_fault_between(record.requested_at, *at),
