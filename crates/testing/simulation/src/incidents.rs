@@ -156,6 +156,7 @@ impl Incidents {
 
     fn plan(&mut self, now: Duration, state: &mut State) -> Option<Vec<Step>> {
         if self.theme == Theme::Promotion {
+            state.hosts[state.settings.members].node.upgrade()?;
             self.theme = Theme::None;
             return Some(self.plan_promotion(now, state.settings.members));
         }
@@ -318,9 +319,8 @@ impl Incidents {
                 state.hosts[host].forces_new_cluster = true;
             }
             Step::Promote(host, force) => {
-                let Some(node) = state.hosts[host].node.upgrade() else { return Ok(force) };
                 if force {
-                    state.expect_lineage(Origin::Since(node.view().revision().get()), true);
+                    state.expect_lineage(Origin::Since(stored_revision(&state.hosts[host].disks)?), true);
                 }
                 state.promotion = Some((host, force));
             }
