@@ -10,6 +10,7 @@ mod files;
 mod history;
 mod member_file;
 mod owner;
+pub(crate) mod salvage;
 mod stores;
 
 use std::fs::{self, File};
@@ -33,6 +34,9 @@ pub(crate) use self::error::{DataDirError, Fault};
 use self::files::{create_private, sync};
 pub(crate) use self::member_file::Ownership;
 use self::member_file::{Found, Id, MemberFile};
+
+/// Name of the log's directory within the data directory, unless `--wal-dir` is set.
+pub(crate) const LOG: &str = "log";
 
 /// Name of the store within the data directory.
 const STORE: &str = "store";
@@ -122,7 +126,9 @@ impl DataDir {
     pub(crate) fn record(&self, mut member: Ownership) -> Result<(), DataDirError> {
         let old = self.read()?;
         member.lineage = member.lineage.or_else(|| old.member.as_ref()?.lineage);
-        let new = MemberFile { member: Some(member), ..old.clone() };
+        let elsewhere = std::path::absolute(&self.log_path).ok().filter(|_| self.log_path != self.path.join(LOG));
+        let wal_dir = elsewhere.map(|path| path.display().to_string());
+        let new = MemberFile { member: Some(member), wal_dir, ..old.clone() };
         if new == old { Ok(()) } else { self.write(&new) }
     }
 
@@ -169,7 +175,7 @@ impl DataDir {
     /// there was no data.
     pub(crate) fn set_aside(&self, joined: &Joined) -> Result<Option<PathBuf>, DataDirError> {
         let identity = Identity { cluster_id: joined.cluster_id, member_id: joined.member_id, ..Identity::default() };
-        let next = MemberFile { member: Some(Ownership::new(&identity, &joined.members)), damage: None };
+        let next = MemberFile { member: Some(Ownership::new(&identity, &joined.members)), ..MemberFile::default() };
         aside::set_aside(&self.path, &self.log_path, &next).map_err(|cause| self.failed(cause))
     }
 
@@ -283,8 +289,6 @@ mod tests {
     use stentor_proto::storagepb::{MemberRecord, Restore};
 
     use super::*;
-
-    const LOG: &str = "log";
 
     fn open(path: &Path, log: &Path) -> Result<Storage, DataDirError> {
         DataDir::lock(path, log)?.open(false)

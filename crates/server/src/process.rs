@@ -1,6 +1,7 @@
 //! The process: everything that `stentor` does after parsing its command line.
 
 mod repair;
+mod salvage;
 mod sockets;
 mod standby;
 
@@ -27,6 +28,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
 use self::repair::Unrepaired;
+pub use self::salvage::salvage;
 use self::sockets::{BIND_TIME, ClientSockets, attach, bind, bind_peers, client_tls, dialer, peer_tls};
 use self::standby::Standby;
 use crate::audit::AuditLog;

@@ -16,11 +16,8 @@ use tracing::warn;
 
 use crate::config::relay::COPY;
 use crate::config::{Config, RelayConfig};
-use crate::data_dir::{self, Contents, DataDirError};
+use crate::data_dir::{self, Contents, DataDirError, LOG};
 use crate::member::Member;
-
-/// Default name of the directory of a log.
-const LOG: &str = "log";
 
 /// Name of a copy that is being removed.
 const REMOVED: &str = "copy.removed";

@@ -51,7 +51,8 @@ pub use admission::{Admitted, ReadAdmission, SMALL_BYTES};
 pub use auth::{Jwt, JwtError, JwtSettings, Key};
 pub use auth::{KeyError, TokenError, TokenKind};
 pub use cluster::{
-    JoinError, Joined, RejoinError, Remembered, RestoredError, begin_restored, ensure_cluster, ensure_new, join, rejoin,
+    BEFORE_FIRST, JoinError, Joined, RejoinError, Remembered, RestoredError, begin_restored, ensure_cluster,
+    ensure_new, join, rejoin,
 };
 pub use corruption::InitialCheckError;
 pub use dial::{DialFuture, Dialer, PeerIo, Target};
@@ -69,6 +70,6 @@ pub use peer_service::peer_service;
 pub use proposals::{Halt, MAX_PENDING, ProposeError};
 pub use quota::Growth;
 pub use settings::{AutoCompaction, CorruptionChecks, Quota, Settings};
-pub use start::{Running, StartError};
+pub use start::{Running, StartError, diagnose};
 pub use status::store_status;
 pub use storage::{Disks, Received, Storage};

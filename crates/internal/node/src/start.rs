@@ -407,7 +407,10 @@ fn choose(storage: &Storage, log: Option<&Log>) -> Result<Arc<dyn Engine>, Start
 /// A first start records the identity in the store, creates the log, and then records the id of the log in the store.
 /// It may end after each of these steps. Any other combination means that something was lost or replaced, and with it
 /// the votes of this member and the entries that it has acknowledged.
-fn diagnose(store: &Store, log: Option<&Log>, settings: &Settings) -> Result<(), StartError> {
+///
+/// # Errors
+/// Returns [`StartError::Damaged`], or an error of the store.
+pub fn diagnose(store: &Store, log: Option<&Log>, settings: &Settings) -> Result<(), StartError> {
     let (identity, view) = (store.identity()?, store.view());
     let applied = view.applied();
     let is_unused = |log: &Log| (log.start(), log.last(), log.hard_state().term) == (applied, applied, 0);

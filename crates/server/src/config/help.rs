@@ -9,10 +9,26 @@ const WIDTH: usize = 100;
 /// Start of each line of a description.
 const INDENT: &str = "\n      ";
 
+/// The help text of `stentor salvage`.
+pub(crate) const SALVAGE: &str = "\
+Usage: stentor salvage --data-dir=DIR [--wal-dir=DIR] [--force]
+
+Saves what is readable in the damaged data directory of a stopped server, and accepts the loss of the
+rest. The old files are kept in a folder. At its next start, the server is the only member of its
+cluster, and continues at a much higher revision. Nothing is changed if the data is intact.
+
+The directories are found as by the server, so its other flags and variables are accepted too.
+
+  --force
+      Salvage a member although its cluster has other voters. Use this only if a majority of them is
+      lost for good. Otherwise, they repair the member when it starts
+";
+
 /// Returns the whole help text.
 pub(crate) fn text() -> String {
     let mut out = String::from(
-        "Usage: stentor [FLAGS]\n       stentor relay --source=URL [FLAGS]\n\n\
+        "Usage: stentor [FLAGS]\n       stentor relay --source=URL [FLAGS]\n       \
+         stentor salvage --data-dir=DIR [--wal-dir=DIR] [--force]\n\n\
          An etcd-compatible key-value store that puts Watch first.\n\n\
          Write flags as --name=value, --name value, or with a single dash. If a flag is repeated, the last\n\
          value is used. Each flag can also be set by an environment variable, as STENTOR_NAME or ETCD_NAME.\n\

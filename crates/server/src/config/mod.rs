@@ -57,6 +57,13 @@ pub enum Command {
         /// Warnings to log first, one line each.
         warnings: Vec<String>,
     },
+    /// Salvage the data directory, and exit.
+    Salvage {
+        /// Settings of the server that uses the directory.
+        config: Box<Config>,
+        /// Salvage it even if its cluster has other voters.
+        is_forced: bool,
+    },
     /// Print the version and exit with status 0.
     Version,
     /// Print this text and exit with status 0.
@@ -285,7 +292,7 @@ impl Config {
     pub fn from_flags(flags: &[&str]) -> Result<Config, ConfigError> {
         match load(flags.iter().map(Into::into), [])? {
             Command::Run { config, .. } => Ok(*config),
-            Command::Version | Command::Help(_) => Err(ConfigError::Usage(format!("{flags:?} don't start a server"))),
+            _ => Err(ConfigError::Usage(format!("{flags:?} don't start a server"))),
         }
     }
 }
@@ -299,14 +306,15 @@ pub fn load(
     args: impl IntoIterator<Item = OsString>,
     env: impl IntoIterator<Item = (OsString, OsString)>,
 ) -> Result<Command, ConfigError> {
-    let args = args
+    let mut args = args
         .into_iter()
         .map(|arg| arg.into_string().map_err(|arg| ConfigError::Usage(format!("argument {arg:?} is not UTF-8"))))
         .collect::<Result<Vec<_>, _>>()?;
-    let (is_relay, args) = match args.split_first() {
-        Some((command, flags)) if command == "relay" => (true, flags),
-        _ => (false, &args[..]),
-    };
+    let command = args.first().is_some_and(|first| first == "relay" || first == "salvage").then(|| args.remove(0));
+    let (is_relay, is_salvage) = (command.as_deref() == Some("relay"), command.as_deref() == Some("salvage"));
+    // This is no flag of the server, so that neither a variable nor a file can set it.
+    let is_forced = is_salvage && args.extract_if(.., |arg| arg == "--force" || arg == "-force").count() > 0;
+    let args = &args[..];
     // Variables of other programs may not be valid text, but those for this server must be.
     let env: Vec<_> = env
         .into_iter()
@@ -316,6 +324,7 @@ pub fn load(
     let mut by_flag = Values::default();
     match args::read_args(args, &mut by_flag)? {
         Asked::Version => return Ok(Command::Version),
+        Asked::Help if is_salvage => return Ok(Command::Help(help::SALVAGE.to_owned())),
         Asked::Help => return Ok(Command::Help(help::text())),
         Asked::Run => {}
     }
@@ -343,5 +352,6 @@ pub fn load(
         (values, Vec::new())
     };
     let config = relay::relay(&values, is_relay, build::build(&values, &mut warnings)?)?;
-    Ok(Command::Run { config: Box::new(config), warnings })
+    let config = Box::new(config);
+    Ok(if is_salvage { Command::Salvage { config, is_forced } } else { Command::Run { config, warnings } })
 }

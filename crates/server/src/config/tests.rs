@@ -422,6 +422,9 @@ fn version_and_help_take_precedence() {
     assert!(matches!(command(&["--version"]), Command::Version));
     assert!(matches!(command(&["--cert-file=a", "-version"]), Command::Version));
     assert!(matches!(command(&["--version=false"]), Command::Run { .. }));
+    assert!(matches!(command(&["salvage", "--data-dir=d"]), Command::Salvage { is_forced: false, .. }));
+    assert!(matches!(command(&["salvage", "--force"]), Command::Salvage { is_forced: true, .. }));
+    assert!(matches!(command(&["salvage", "-h"]), Command::Help(text) if text.contains("--force")));
     for args in [&["--help"][..], &["-h"], &["--name", "x", "-help"]] {
         let Command::Help(text) = command(args) else { panic!("no help for {args:?}") };
         for flag in flags::FLAGS {

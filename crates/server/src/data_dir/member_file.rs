@@ -43,6 +43,9 @@ pub(super) struct MemberFile {
     /// `None` until the first start is complete.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) member: Option<Ownership>,
+    /// Where the log was put with `--wal-dir`, so that a salvage without that flag doesn't take it for lost.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) wal_dir: Option<String>,
     /// Damage that was found while the member was running, and that a start might not find again.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) damage: Option<String>,
@@ -189,7 +192,7 @@ mod tests {
         };
         let identity = Identity { cluster_id: 0xc1, member_id: 0xa, log_id: Some(u64::MAX), ..Identity::default() };
         let member = Ownership::new(&identity, &[member(0xa, "a"), member(0xb, "b")]);
-        MemberFile { member: Some(member), damage: Some("two \"lines\"\nsha1 0".to_owned()) }
+        MemberFile { member: Some(member), wal_dir: None, damage: Some("two \"lines\"\nsha1 0".to_owned()) }
     }
 
     #[test]

@@ -39,6 +39,12 @@ fn is_store(name: &str) -> bool {
     name == STORE || number(Path::new(name)).is_some()
 }
 
+/// Returns the paths of all stores, except for those that were not received completely.
+pub(super) fn complete(path: &Path) -> io::Result<Vec<PathBuf>> {
+    let stores = files::names(path)?.into_iter().filter(|name| is_store(name)).map(|name| path.join(name));
+    Ok(stores.filter(|store| !store.join(UNFINISHED).exists()).collect())
+}
+
 /// Returns the name of the current store according to [`PRESENT`], which may be damaged.
 fn recorded(path: &Path) -> io::Result<String> {
     let content = files::unless_missing(fs::read(path.join(PRESENT)))?;

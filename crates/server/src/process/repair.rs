@@ -234,7 +234,7 @@ fn salvage(config: &Config) -> String {
 }
 
 /// Returns a path as one word of a shell command that works in any directory.
-fn quoted(path: &Path) -> String {
+pub(super) fn quoted(path: &Path) -> String {
     let path = std::path::absolute(path).unwrap_or_else(|_| path.to_path_buf()).display().to_string();
     let is_plain = path.chars().all(|c| c.is_alphanumeric() || "/._-".contains(c));
     if is_plain { path } else { format!("'{}'", path.replace('\'', r"'\''")) }

@@ -4,6 +4,7 @@ mod damage;
 mod formats;
 mod logs;
 mod resources;
+mod salvage;
 mod several;
 mod signals;
 mod startup;

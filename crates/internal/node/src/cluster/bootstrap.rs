@@ -14,7 +14,7 @@ use crate::settings::Settings;
 
 /// Position that precedes a new log, as if the first term had contained one entry. etcd starts in the same way, and
 /// then elects itself in the second term.
-const BEFORE_FIRST: LogPosition = LogPosition { term: 1, index: 1 };
+pub const BEFORE_FIRST: LogPosition = LogPosition { term: 1, index: 1 };
 
 /// A cluster that this member has joined.
 #[derive(Clone, Debug)]

@@ -10,7 +10,7 @@ mod rejoin;
 use stentor_raft::Membership;
 use stentor_state::Members;
 
-pub use self::bootstrap::{Joined, RestoredError, begin_restored};
+pub use self::bootstrap::{BEFORE_FIRST, Joined, RestoredError, begin_restored};
 pub(crate) use self::bootstrap::{begin, floor};
 pub(crate) use self::ids::new_member_id;
 pub use self::join::{JoinError, ensure_cluster, ensure_new, join};

@@ -66,6 +66,11 @@ impl Reading {
         Ok(Some(Reading { log, spans, torn }))
     }
 
+    /// Returns the log, as a member would find it.
+    pub fn log(&self) -> &Log {
+        &self.log
+    }
+
     /// Returns the sections of consecutive entries. Between two sections, a snapshot was installed that replaced the
     /// missing entries.
     pub fn spans(&self) -> &[Span] {

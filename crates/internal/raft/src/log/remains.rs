@@ -24,7 +24,6 @@ pub struct Remains {
     order: Option<Order>,
     /// True if frames are missing since the last entry, which may have replaced it.
     has_gap: bool,
-    newest: u64,
 }
 
 impl Remains {
@@ -42,7 +41,7 @@ impl Remains {
         }
         let mut salt = id.or(Noted::read(disk)?.end().map(|end| end.salt));
         let index = Index::new(after, after);
-        let mut remains = Remains { segments: BTreeMap::new(), after, index, order: None, has_gap: false, newest: 0 };
+        let mut remains = Remains { segments: BTreeMap::new(), after, index, order: None, has_gap: false };
         for (number, file) in files {
             let bytes = readable(&*file).map_err(|e| LogError::io("read", &segment_name(number), e))?;
             salt = salt.or_else(|| Some(SegmentHeader::decode(&bytes).ok()?.salt));
@@ -81,9 +80,8 @@ impl Remains {
     }
 
     fn add(&mut self, entries: &[Entry], place: FrameLocation) {
-        let Some((first, last)) = entries.first().zip(entries.last()) else { return };
-        let (first, before) = (first.position, first.position.index - 1);
-        self.newest = last.position.index;
+        let Some(first) = entries.first().map(|entry| entry.position) else { return };
+        let before = first.index - 1;
         if before <= self.after.index {
             self.index.reset(LogPosition { term: 0, index: before });
         } else if !self.index.term(before).is_ok_and(|term| !self.has_gap || term == first.term) {
@@ -100,9 +98,9 @@ impl Remains {
         self.index.last()
     }
 
-    /// Returns the index of the newest readable entry, even if others are missing before it. 0 if there is none.
-    pub fn newest(&self) -> u64 {
-        self.newest
+    /// Returns whether anything of the log was found, even if it doesn't follow the position.
+    pub fn is_found(&self) -> bool {
+        self.order.is_some()
     }
 
     /// Returns the entry with index `from`, and the following ones that were appended with it.

@@ -300,7 +300,6 @@ fn entries_remain_up_to_the_first_damage_that_matters() {
     assert!(remains(&disk, None, after(3)) == entries[3..11]);
     assert!(remains(&disk, None, after(11)).is_empty());
     assert!(remains(&disk, None, after(12)) == entries[12..]);
-    assert_eq!(Remains::find(&disk, None, after(3)).unwrap().newest(), log.last().index);
     assert!(remains(&disk, Some(log.id() ^ 1), after(3)).is_empty(), "another log");
     assert!(remains(&disk, None, LogPosition { term: 2, index: 3 }).is_empty(), "entries of an earlier leader");
 }

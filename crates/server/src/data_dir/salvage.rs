@@ -1,0 +1,445 @@
+//! Saves what is readable in a damaged data directory, for `stentor salvage`.
+//!
+//! All work is done on copies of the stores in the folder [`WORK`], so nothing changes until the result is complete. The
+//! result stays in that folder while the old files are moved aside. If this is interrupted, the next attempt finds it
+//! there, like any other store.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::{fs, io};
+
+use rustix::io::Errno;
+use stentor_mvcc::engine::rocksdb::{Options, RocksDbEngine};
+use stentor_mvcc::{LogPosition, Options as StoreOptions};
+use stentor_node::{BEFORE_FIRST, Environment};
+use stentor_proto::log_entry::{self, LogEntryError};
+use stentor_proto::storagepb::log_entry::Op;
+use stentor_proto::storagepb::member_change::Change;
+use stentor_proto::storagepb::{ForkRecord, Identity, LogEntry, MemberChange, MemberRecord};
+use stentor_raft::Payload;
+use stentor_raft::log::{self, Log, LogError, ReadError, Reading, Remains};
+use stentor_state::Store;
+
+use super::member_file::{Found, MemberFile};
+use super::{Contents, DataDir, DataDirError, LOG, Ownership, STORE, aside, compare, files, stores};
+use crate::config::Config;
+
+/// Name of the folder with the copies.
+const WORK: &str = "salvage";
+
+/// Reason why nothing was salvaged.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SalvageError {
+    #[error("there is no data of a member: check --data-dir")]
+    NoData,
+    #[error("there is only a snapshot to restore, which the server does when it starts")]
+    Restoring,
+    #[error("the log is in {0}: run this command with --wal-dir {0}")]
+    LogElsewhere(String),
+    #[error(
+        "this member's cluster has other voters ({}), so salvaging it would create a second cluster. If most members are \
+         intact, start this one with its usual flags, and it repairs itself. If only some are, continue with one of those and \
+         --force-new-cluster. If none is, stop all of them, and run this command with --force for one member",
+        .0.join(", ")
+    )]
+    HasOthers(Vec<String>),
+    /// Contains the damage that was found.
+    #[error("nothing can be saved: {}", .0.join("; "))]
+    NothingLeft(Vec<String>),
+    #[error(transparent)]
+    DataDir(#[from] DataDirError),
+    #[error(transparent)]
+    Store(#[from] stentor_mvcc::Error),
+    #[error("can't read the log: {0}")]
+    Log(#[from] LogError),
+    #[error("can't read the log: {0}")]
+    Read(#[from] ReadError),
+    #[error(transparent)]
+    Entry(LogEntryError),
+}
+
+/// What was saved.
+#[derive(Debug)]
+pub(crate) struct Salvaged {
+    /// The damage that was found.
+    pub(crate) damage: Vec<String>,
+    /// Newest revision, and the number of keys at it.
+    pub(crate) revision: i64,
+    pub(crate) keys: u64,
+    /// True if the log is intact, and all of it was applied.
+    pub(crate) is_complete: bool,
+    /// True for a relay's copy, whose revisions stay those of its source.
+    pub(crate) is_copy: bool,
+    /// Folder with the old files.
+    pub(crate) aside: Option<PathBuf>,
+}
+
+/// A store in [`WORK`], all of which is readable.
+struct Candidate {
+    /// The store that it is a copy of, if any.
+    original: Option<PathBuf>,
+    path: PathBuf,
+    store: Store,
+    identity: Option<Identity>,
+}
+
+impl Candidate {
+    fn log_id(&self) -> Option<u64> {
+        self.identity.and_then(|identity| identity.log_id)
+    }
+}
+
+/// One attempt. Dropping it removes its copies.
+struct Salvage<'a> {
+    directory: &'a DataDir,
+    contents: Contents,
+    /// Directories that this attempt has created in [`WORK`].
+    copies: Vec<PathBuf>,
+    damage: Vec<String>,
+    /// Names of the members that have announced themselves in the applied entries.
+    announced: BTreeSet<String>,
+}
+
+impl Drop for Salvage<'_> {
+    fn drop(&mut self) {
+        // A later attempt removes whatever is left.
+        for copy in &self.copies {
+            let _ = fs::remove_dir_all(copy);
+        }
+        let _ = fs::remove_dir(self.directory.path.join(WORK));
+    }
+}
+
+/// Replaces damaged data by the part that is readable. Returns `None` and changes nothing if the data is intact.
+/// `is_forced` allows this for a member of a cluster with other voters.
+pub(crate) fn salvage(config: &Config, is_forced: bool) -> Result<Option<Salvaged>, SalvageError> {
+    let contents = Contents::of(&config.data_dir, &config.wal_dir)?;
+    if contents.is_new() {
+        return Err(SalvageError::NoData);
+    }
+    if contents.has_snapshot && !contents.has_store {
+        return Err(SalvageError::Restoring);
+    }
+    let has_log = |path: &Path| files::names(path).is_ok_and(|names| names.iter().any(|name| log::is_log_file(name)));
+    let recorded = match &contents.member {
+        Found::Valid(MemberFile { wal_dir: Some(recorded), .. }) => PathBuf::from(recorded),
+        _ => config.data_dir.join(LOG),
+    };
+    if !has_log(&config.wal_dir) && has_log(&recorded) {
+        return Err(SalvageError::LogElsewhere(recorded.display().to_string()));
+    }
+    let directory = &DataDir::lock(&config.data_dir, &config.wal_dir)?;
+    let contents = directory.contents()?;
+    let damage = contents.fault().iter().map(ToString::to_string).collect();
+    Salvage { directory, contents, copies: Vec::new(), damage, announced: BTreeSet::new() }.run(config, is_forced)
+}
+
+impl Salvage<'_> {
+    fn run(mut self, config: &Config, is_forced: bool) -> Result<Option<Salvaged>, SalvageError> {
+        let reading = match Reading::of(Arc::new(self.directory.log.clone())) {
+            Err(error @ (LogError::Corrupt { .. } | LogError::Io { .. })) => {
+                self.damage.push(error.to_string());
+                None
+            }
+            reading => reading?,
+        };
+        let log = reading.as_ref().map(Reading::log);
+        let candidates = self.copy_stores()?;
+        if self.damage.is_empty() {
+            self.damage.extend(self.mismatch(&candidates, log, config));
+        }
+        let best = match self.best(candidates)? {
+            Some(best) => self.replay(best)?,
+            None if self.damage.is_empty() => None,
+            None => {
+                let empty = self.empty_store(config)?;
+                self.replay(empty)?
+            }
+        };
+        if self.damage.is_empty() {
+            return Ok(None);
+        }
+        let others = self.other_voters(best.as_ref());
+        if !others.is_empty() && !is_forced {
+            return Err(SalvageError::HasOthers(others));
+        }
+        let Some(best) = best else { return Err(SalvageError::NothingLeft(std::mem::take(&mut self.damage))) };
+        let view = best.store.view();
+        let is_own = |log: &Log| best.original.is_none() || best.log_id() == Some(log.id());
+        let is_complete = others.is_empty() && log.is_some_and(|log| is_own(log) && log.last() == view.applied());
+        let (revision, keys, is_copy) = (view.revision().get(), view.keys(), view.is_relay());
+        drop(view);
+        let aside = self.adopt(best)?;
+        Ok(Some(Salvaged { damage: std::mem::take(&mut self.damage), revision, keys, is_complete, is_copy, aside }))
+    }
+
+    /// Copies and verifies all stores, and returns the readable ones.
+    fn copy_stores(&mut self) -> Result<Vec<Candidate>, SalvageError> {
+        let (path, failed) = (&self.directory.path, |cause| self.directory.failed(cause));
+        let mut originals = stores::complete(path).map_err(failed)?;
+        let work = path.join(WORK);
+        originals.extend(files::names(&work).map_err(failed)?.iter().map(|name| work.join(name)));
+        let mut candidates = Vec::new();
+        for original in originals {
+            let copy = self.new_copy()?;
+            let opened = match copy_store(&original, &copy) {
+                Ok(()) => open_verified(&copy),
+                Err(error) if Errno::from_io_error(&error) == Some(Errno::IO) => {
+                    self.damage.push(format!("{} is unreadable: {error}", original.display()));
+                    continue;
+                }
+                Err(error) => return Err(DataDirError::io(&original, error).into()),
+            };
+            match opened {
+                Ok(store) => {
+                    let identity = store.identity()?;
+                    candidates.push(Candidate { original: Some(original), path: copy, store, identity });
+                }
+                // An earlier attempt was interrupted while it made this copy.
+                Err(error) if error.is_damage() && original.starts_with(&work) => {}
+                Err(error) if error.is_damage() => {
+                    self.damage.push(error.to_string().replace(&*copy.to_string_lossy(), &original.to_string_lossy()));
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(candidates)
+    }
+
+    /// Returns the path for another store in [`WORK`].
+    fn new_copy(&mut self) -> Result<PathBuf, DataDirError> {
+        let work = self.directory.path.join(WORK);
+        let names = files::create_private(&work).and_then(|()| files::names(&work));
+        let names = names.map_err(|cause| self.directory.failed(cause))?;
+        let last = names.iter().filter_map(|name| name.parse::<u64>().ok()).max();
+        let copy = work.join(last.map_or(0, |last| last.saturating_add(1)).to_string());
+        self.copies.push(copy.clone());
+        Ok(copy)
+    }
+
+    /// Returns why a member can't start with these stores and this log, although they are readable.
+    fn mismatch(&self, candidates: &[Candidate], log: Option<&Log>, config: &Config) -> Option<String> {
+        let present = match stores::present(&self.directory.path) {
+            Ok(present) => present,
+            Err(error) => return Some(error.to_string()),
+        };
+        let Some(present) = candidates.iter().find(|candidate| candidate.original.as_ref() == Some(&present)) else {
+            return Some("the store is missing".to_owned());
+        };
+        let identity = present.identity.unwrap_or_default();
+        if let Some(Err(fault)) = self.contents.ownership().map(|named| compare(named, &identity)) {
+            return Some(fault.to_string());
+        }
+        // The log may have been reset to a received store that is not the current one yet.
+        let is_next = |received: &&Candidate| {
+            let is_received = received.original.as_ref().and_then(|path| path.parent()) == Some(&self.directory.path);
+            is_received
+                && log.is_some_and(|log| {
+                    (received.log_id(), received.store.view().applied()) == (Some(log.id()), log.start())
+                })
+        };
+        let store = &candidates.iter().find(is_next).unwrap_or(present).store;
+        if let Err(error) = stentor_node::diagnose(store, log, &config.node()) {
+            return Some(error.to_string());
+        }
+        log.filter(|log| log.hard_state().commit > log.last().index).map(|_| "the log contradicts itself".to_owned())
+    }
+
+    /// Returns the store of this member with which the log leads furthest.
+    fn best(&self, candidates: Vec<Candidate>) -> Result<Option<(Candidate, Option<Remains>)>, SalvageError> {
+        let disk = &self.directory.log;
+        // A store is from elsewhere if the file `member` and the log agree against it.
+        let named = self.named_log();
+        let agreed = match named {
+            Some(_) if Remains::find(disk, named, LogPosition::default())?.is_found() => named,
+            _ => None,
+        };
+        let mut usable = Vec::new();
+        for candidate in candidates {
+            let (applied, id) = (candidate.store.view().applied(), candidate.log_id());
+            let holds_data = candidate.identity.is_some() && applied != LogPosition::default();
+            if holds_data && agreed.is_none_or(|agreed| id == Some(agreed)) {
+                let remains = id.map(|id| Remains::find(disk, Some(id), applied)).transpose()?;
+                usable.push((remains.as_ref().map_or(applied, Remains::last).index, candidate, remains));
+            }
+        }
+        Ok(usable.into_iter().max_by_key(|(last, ..)| *last).map(|(_, candidate, remains)| (candidate, remains)))
+    }
+
+    fn named_log(&self) -> Option<u64> {
+        Some(self.contents.ownership()?.log_id?.0)
+    }
+
+    /// Creates the store with which a new cluster begins, and finds the entries that follow.
+    fn empty_store(&mut self, config: &Config) -> Result<(Candidate, Option<Remains>), SalvageError> {
+        let path = self.new_copy()?;
+        let engine = RocksDbEngine::open(&path, &Options::replayed()).map_err(DataDirError::from)?;
+        let store = Store::open(engine, StoreOptions::default())?;
+        let (cluster_id, id, name, peer_urls) = match self.contents.ownership().cloned() {
+            Some(Ownership { cluster_id, id, name, peer_urls, .. }) => (cluster_id.0, id.0, name, peer_urls),
+            None => {
+                let some_id = || (Environment::system().random)().max(1);
+                let urls = config.initial_advertise_peer_urls.iter().map(ToString::to_string);
+                (some_id(), some_id(), config.name.clone(), urls.collect())
+            }
+        };
+        let identity = Identity { cluster_id, member_id: id, ..Identity::default() };
+        store.apply(&[], BEFORE_FIRST)?;
+        store.set_members(&[MemberRecord { id, name, peer_urls, ..MemberRecord::default() }])?;
+        let remains = Remains::find(&self.directory.log, self.named_log(), BEFORE_FIRST)?;
+        Ok((Candidate { original: None, path, store, identity: Some(identity) }, Some(remains)))
+    }
+
+    /// Applies the remaining entries. Returns `None` if the store was empty, and they don't give it any data.
+    fn replay(
+        &mut self,
+        (candidate, remains): (Candidate, Option<Remains>),
+    ) -> Result<Option<Candidate>, SalvageError> {
+        let (store, was_empty) = (&candidate.store, candidate.original.is_none());
+        let Some(remains) = remains else { return Ok(Some(candidate)) };
+        'replay: while store.view().applied().index < remains.last().index {
+            for entry in remains.entries(store.view().applied().index + 1)? {
+                let position = entry.position;
+                let entry = match decode(entry) {
+                    Ok(entry) => entry,
+                    Err(Some(error @ (LogEntryError::TooNew(_) | LogEntryError::UnknownKind))) => {
+                        return Err(SalvageError::Entry(error));
+                    }
+                    Err(_) => {
+                        self.damage.push(format!("entry {} of the log is unreadable", position.index));
+                        break 'replay;
+                    }
+                };
+                match entry.as_ref().and_then(|entry| entry.op.as_ref()) {
+                    // The store had come from a backup, whose data is not in the log.
+                    Some(Op::BeginLineage(begin)) if was_empty && !begin.is_fork => break 'replay,
+                    Some(Op::Member(MemberChange { change: Some(Change::Publish(member)), .. })) => {
+                        self.announced.insert(member.name.clone());
+                    }
+                    _ => {}
+                }
+                store.apply_and_answer(entry.map(Unanswered), position, |outcomes| outcomes.map(drop))?;
+            }
+        }
+        // Revision 1 is that of an empty store.
+        if was_empty && store.view().revision().get() <= 1 {
+            self.damage.push("the log no longer has the first writes, so it can't replace the store".to_owned());
+            return Ok(None);
+        }
+        Ok(Some(candidate))
+    }
+
+    /// Returns the peer URLs or the names of the other voters, as far as anything still tells.
+    fn other_voters(&self, best: Option<&Candidate>) -> Vec<String> {
+        let stored = best.and_then(|best| Some((best.store.view(), best.identity?)));
+        let mut named = self.contents.ownership();
+        if let Some((_, identity)) = &stored {
+            named = named.filter(|named| named.cluster_id.0 == identity.cluster_id);
+        }
+        let mut others: BTreeSet<String> = named.iter().flat_map(|named| named.others.clone()).collect();
+        if let Some((view, identity)) = &stored {
+            for member in view.members().iter().filter(|member| member.id != identity.member_id) {
+                match member.is_learner {
+                    true => others.retain(|url| !member.peer_urls.contains(url)),
+                    false => others.extend(member.peer_urls.clone()),
+                }
+            }
+        }
+        if named.is_none() && best.is_none_or(|best| best.original.is_none()) && self.announced.len() > 1 {
+            others.extend(self.announced.clone());
+        }
+        others.into_iter().collect()
+    }
+
+    /// Moves the old files aside, and makes the candidate the store. Returns the folder with the old files.
+    fn adopt(&mut self, best: Candidate) -> Result<Option<PathBuf>, SalvageError> {
+        let Candidate { path: result, store, identity, .. } = best;
+        let Identity { cluster_id, member_id, .. } = identity.unwrap_or_default();
+        let view = store.view();
+        match view.members().get(member_id).filter(|_| view.is_relay()) {
+            // A copy keeps the revisions of its source.
+            Some(own) => store.fork(MemberRecord { is_learner: false, ..own.clone() }, ForkRecord::default())?,
+            None => store.require_new_lineage()?,
+        }
+        drop(view);
+        // Without the id of a log, the next start creates one.
+        store.set_identity(&Identity { cluster_id, member_id, ..Identity::default() })?;
+        store.flush()?;
+        drop(store);
+        drop(open_verified(&result)?);
+
+        let DataDir { path, log_path, .. } = self.directory;
+        let work = path.join(WORK);
+        self.copies.clear();
+        let replace = || {
+            sync_store(&result)?;
+            files::sync(&work)?;
+            for other in files::names(&work)?.iter().map(|name| work.join(name)).filter(|other| *other != result) {
+                fs::remove_dir_all(other)?;
+            }
+            let interrupted =
+                MemberFile { damage: Some("a salvage was interrupted".to_owned()), ..MemberFile::default() };
+            let aside = aside::set_aside(path, log_path, &interrupted)?;
+            fs::rename(&result, path.join(STORE))?;
+            files::sync(path)?;
+            MemberFile::default().write(path).map(|()| aside)
+        };
+        Ok(replace().map_err(|cause| self.directory.failed(cause))?)
+    }
+}
+
+/// An entry whose proposer is long gone, so that a transaction needn't read its answer.
+struct Unanswered(LogEntry);
+
+impl stentor_state::Input for Unanswered {
+    fn entry(&self) -> &LogEntry {
+        &self.0
+    }
+
+    fn is_awaited(&self) -> bool {
+        false
+    }
+}
+
+/// Returns what a member would apply for an entry of the log. The error is `None` if Raft's part is invalid.
+fn decode(entry: log::Entry) -> Result<Option<LogEntry>, Option<LogEntryError>> {
+    let term = entry.position.term;
+    let (Payload::Entry(data) | Payload::Change(_, data)) = Payload::of(entry).map_err(|_| None)? else {
+        return Ok(None);
+    };
+    let mut entry = log_entry::decode(log_entry::split(data)?.1)?;
+    if entry.only_in_term != 0 && entry.only_in_term != term {
+        entry.op = None;
+    }
+    Ok(Some(entry))
+}
+
+/// Opens a store, after reading all of it.
+fn open_verified(path: &Path) -> Result<Store, stentor_mvcc::Error> {
+    let engine = RocksDbEngine::open_existing(path, &Options::replayed())?;
+    stentor_mvcc::verify(&engine)?;
+    Store::open(engine, StoreOptions::default())
+}
+
+/// Copies the directory of a store. Tables never change, so they are linked if possible, and take no space.
+fn copy_store(from: &Path, to: &Path) -> io::Result<()> {
+    files::create_private(to)?;
+    for name in files::names(from)? {
+        let (from, to) = (from.join(&name), to.join(&name));
+        if from.is_dir() {
+            copy_store(&from, &to)?;
+        } else if !name.ends_with(".sst") || fs::hard_link(&from, &to).is_err() {
+            fs::copy(&from, &to)?;
+        }
+    }
+    Ok(())
+}
+
+/// Makes a copy durable.
+fn sync_store(path: &Path) -> io::Result<()> {
+    if path.is_dir() {
+        files::names(path)?.iter().try_for_each(|name| sync_store(&path.join(name)))?;
+    }
+    files::sync(path)
+}

@@ -1,0 +1,66 @@
+//! The command `stentor salvage`, which accepts the loss of damaged data.
+
+use std::io::Write as _;
+use std::process::ExitCode;
+
+use super::repair::quoted;
+use crate::config::Config;
+use crate::data_dir::salvage::{self as saving, SalvageError, Salvaged};
+use crate::{descriptors, relay};
+
+/// Salvages the data directory of a stopped member, and prints the result. Returns status 0 if the member can be started
+/// afterwards. `is_forced` allows this for a member of a cluster with other voters.
+pub fn salvage(config: &Config, is_forced: bool) -> ExitCode {
+    descriptors::raise_limit();
+    let located = relay::locate_data(config);
+    // Salvaging reports the same error.
+    let config = located.as_deref().unwrap_or(config);
+    let path = config.data_dir.display();
+    // `println!` would panic if the reader of the output has gone.
+    let text = match saving::salvage(config, is_forced) {
+        Ok(None) => format!("The data in {path} is intact. Nothing was changed."),
+        Ok(Some(salvaged)) => report(&salvaged),
+        Err(error) => {
+            let advice =
+                if matches!(error, SalvageError::NothingLeft(_)) { how_to_restore(config) } else { String::new() };
+            let _ = writeln!(std::io::stderr(), "stentor: can't salvage {path}: {error}{advice}");
+            return ExitCode::FAILURE;
+        }
+    };
+    let _ = writeln!(std::io::stdout(), "{text}");
+    ExitCode::SUCCESS
+}
+
+fn report(Salvaged { damage, revision, keys, is_complete, is_copy, aside }: &Salvaged) -> String {
+    let mut lines: Vec<_> = damage.iter().map(|damage| format!("Found: {damage}")).collect();
+    let loss = if *is_complete { "No write was lost." } else { "Any later writes are lost, even acknowledged ones." };
+    lines.push(format!("Saved everything up to revision {revision}, with {keys} keys. {loss}"));
+    lines.extend(aside.iter().map(|aside| format!("The old files are in {}.", aside.display())));
+    let next = if *is_copy {
+        "Start the relay with its usual flags. It copies the rest from its source. If that is lost, run `stentorctl relay \
+         promote --force`."
+    } else {
+        "Start the server with its usual flags. It will be the only member of its cluster, and continue at a much higher \
+         revision with all history compacted, so that watchers list their keys again."
+    };
+    lines.push(next.to_owned());
+    lines.join("\n")
+}
+
+fn how_to_restore(config: &Config) -> String {
+    let mut directories = vec![&config.data_dir];
+    if !config.wal_dir.starts_with(&config.data_dir) {
+        directories.push(&config.wal_dir);
+    }
+    let moves = directories.iter().map(|path| {
+        // Without a final slash, so that the suffix names a sibling.
+        let path = quoted(path.components().as_path());
+        format!("  mv {path} {path}.damaged\n")
+    });
+    format!(
+        "\nNothing was changed. Restore a backup, then start the server with its usual flags:\n{}  stentorctl snapshot \
+         restore BACKUP --data-dir {}",
+        moves.collect::<String>(),
+        quoted(&config.data_dir)
+    )
+}
