@@ -139,7 +139,9 @@ impl View {
             return self.pair_at(change.key(), change.id.revision.previous());
         };
         let record = self.state.replaced_record(before).inspect_err(|error| {
-            if !self.is_compacted(change.id.revision) {
+            // Compaction keeps the put that a readable change has replaced, but not a tombstone.
+            let replaces_put = change.is_delete() || change.pair().is_ok_and(|pair| pair.version > 1);
+            if replaces_put && !self.is_compacted(change.id.revision) {
                 self.state.damage().raise(error);
             }
         })?;

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use stentor_harness::cluster::Cluster as _;
-use stentor_harness::process::{Processes, READY, Server, Signal};
+use stentor_harness::process::{Processes, Server, Signal};
 use stentor_mvcc::engine::rocksdb::{Options, RocksDbEngine};
 use stentor_proto::etcdserverpb::kv_client::KvClient;
 use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -149,7 +149,7 @@ async fn a_restarted_member_is_ready_after_catching_up() {
 
 /// The data of the other members is requested before clients are served.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_with_different_data_exits_with_an_error() {
+async fn a_member_with_different_data_is_repaired() {
     let mut three = start_three(&["--snapshot-count=10", "--experimental-initial-corrupt-check"]);
     let damaged = (three.leader(ALL).await.unwrap() + 1) % 3;
     for _ in 0..30 {
@@ -160,9 +160,10 @@ async fn a_member_with_different_data_exits_with_an_error() {
     stop(&mut three[damaged]).await;
     let store = three[damaged].data_dir().join("store");
     assert!(corrupt(&RocksDbEngine::open(&store, &Options::replayed()).unwrap(), 2), "it is not on disk");
-    three.spawn(damaged).unwrap();
-    assert_eq!(three[damaged].ended().await.unwrap().code(), Some(1));
-    assert_eq!((three[damaged].logged(READY), three[damaged].logged("found data inconsistency with peers")), (0, 1));
+    three[damaged].restart().unwrap();
+    assert!(three[damaged].logged("differs from that of the majority") > 0);
+    let first = three.kv(damaged).range(RangeRequest { revision: 2, ..get("k") }).await.unwrap().into_inner();
+    assert_eq!(first.kvs[0].value, "v");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

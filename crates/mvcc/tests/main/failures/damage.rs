@@ -77,11 +77,13 @@ fn every_read_reports_damage_once() {
     type Read = fn(&Store) -> Result<(), Error>;
     let reads: [(&str, Read); 7] = [
         ("range", |store| store.view().range(&everything()).map(drop)),
-        ("history", |store| store.view().history(Revision::FIRST, Revision::MAX)?.try_for_each(|r| r.map(drop))),
+        ("history", |store| {
+            store.view().records_between(Revision::FIRST.into(), Revision::MAX.into())?.try_for_each(|r| r.map(drop))
+        }),
         ("snapshot", |store| store.snapshot("test").map(drop)),
         ("hash", |store| store.view().hash_kv(0).map(drop)),
         ("write", |store| store.put(PutRequest { ignore_value: true, ..put("a", "") }).map(drop)),
-        ("compaction", |store| store.compact(store.view().revision()).and_then(|_| store.finish_compactions())),
+        ("compaction", |store| store.finish_compactions()),
         ("scrub", |store| verify(&*store.engine())),
     ];
     for (name, read) in reads {
@@ -90,6 +92,7 @@ fn every_read_reports_damage_once() {
             let store = open(&disk).unwrap();
             store.put(put("a", "1")).unwrap();
             store.put(put("b", "1")).unwrap();
+            store.compact(Revision::new(3).unwrap()).unwrap();
             let count = reports(&store);
             if is_malformed {
                 let mut batch = Batch::default();
