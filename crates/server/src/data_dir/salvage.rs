@@ -297,6 +297,7 @@ impl Salvage<'_> {
         (candidate, remains): (Candidate, Option<Remains>),
     ) -> Result<Option<Candidate>, SalvageError> {
         let (store, was_empty) = (&candidate.store, candidate.original.is_none());
+        let is_unwritten = || store.view().revision().get() <= 1;
         let Some(remains) = remains else { return Ok(Some(candidate)) };
         'replay: while store.view().applied().index < remains.last().index {
             for entry in remains.entries(store.view().applied().index + 1)? {
@@ -312,8 +313,8 @@ impl Salvage<'_> {
                     }
                 };
                 match entry.as_ref().and_then(|entry| entry.op.as_ref()) {
-                    // The store had come from a backup, whose data is not in the log.
-                    Some(Op::BeginLineage(begin)) if was_empty && !begin.is_fork => break 'replay,
+                    // This comes before the first write if the store is from a backup, whose data is not in the log.
+                    Some(Op::BeginLineage(_)) if was_empty && is_unwritten() => break 'replay,
                     Some(Op::Member(MemberChange { change: Some(Change::Publish(member)), .. })) => {
                         self.announced.insert(member.name.clone());
                     }
@@ -322,8 +323,7 @@ impl Salvage<'_> {
                 store.apply_and_answer(entry.map(Unanswered), position, |outcomes| outcomes.map(drop))?;
             }
         }
-        // Revision 1 is that of an empty store.
-        if was_empty && store.view().revision().get() <= 1 {
+        if was_empty && is_unwritten() {
             self.damage.push("the log no longer has the first writes, so it can't replace the store".to_owned());
             return Ok(None);
         }
