@@ -89,9 +89,9 @@ fn the_data_format_is_checked() {
     assert_eq!(fs::read_to_string(&format).unwrap(), "stentor data format 2\n");
     fs::write(&format, "stentor data format 3\n").unwrap();
     assert_eq!(directory.refusal(), EngineError::TooNew { found: 3, supported: 2 });
+    assert!(directory.refusal().to_string().contains("use the version that wrote it"));
     fs::write(&format, "stentor data format 1\n").unwrap();
     assert_eq!(directory.refusal(), EngineError::TooOld { found: 1, supported: 2 });
-    assert!(directory.refusal().to_string().contains("use the version that wrote it"));
     for unreadable in ["", "stentor data format 0\n", "something else\n"] {
         fs::write(&format, unreadable).unwrap();
         assert!(matches!(directory.refusal(), EngineError::Corrupt(_)), "{unreadable:?}");
