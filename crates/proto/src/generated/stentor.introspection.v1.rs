@@ -303,6 +303,12 @@ pub struct ReplicationResponse {
     >,
     #[prost(message, repeated, tag = "2")]
     pub members: ::prost::alloc::vec::Vec<MemberProgress>,
+    /// changes with every restore, --force-new-cluster, forced promotion and salvage, even if the cluster id doesn't
+    #[prost(uint64, tag = "3")]
+    pub lineage_id: u64,
+    /// says which kinds of data the cluster may have; rises when all members support a higher one
+    #[prost(uint32, tag = "4")]
+    pub cluster_version: u32,
 }
 /// State of a member.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -102,7 +102,9 @@ impl<S: Streams + 'static> Introspection for IntrospectionService<S> {
             lag_entries: member.lag_entries.unwrap_or(0),
         });
         let header = Some(self.local.current_header());
-        Ok(Response::new(pb::ReplicationResponse { header, members: members.collect() }))
+        let view = self.local.view();
+        let (lineage_id, cluster_version) = (view.lineage().id, view.version());
+        Ok(Response::new(pb::ReplicationResponse { header, members: members.collect(), lineage_id, cluster_version }))
     }
 }
 

@@ -8,8 +8,9 @@ use stentor_proto::etcdserverpb::CompactionRequest;
 use stentor_proto::historypb::history_client::HistoryClient;
 use stentor_proto::historypb::moment::At;
 use stentor_proto::historypb::{Moment, VersionsRequest};
-use stentor_proto::introspectionpb::ReplicationRequest;
 use stentor_proto::introspectionpb::introspection_client::IntrospectionClient;
+use stentor_proto::introspectionpb::{ReplicationRequest, ReplicationResponse};
+use stentor_state::version::SUPPORTED;
 
 use crate::history::value_at;
 
@@ -34,6 +35,23 @@ async fn all_members_have_the_same_history() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_forced_member_keeps_the_history_that_its_bump_compacts() {
+    let mut cluster = TestCluster::start(3, &["--history-retention=1h"]).await;
+    let first = cluster.put(1, "k", "a").await.unwrap();
+    let second = cluster.put(1, "k", "b").await.unwrap();
+    cluster.kv(1).compact(CompactionRequest { revision: second, physical: true }).await.unwrap();
+    for member in [2, 3, 1] {
+        cluster.stop(member).await;
+    }
+    cluster.restart_with(1, "--force-new-cluster").await;
+    let third = cluster.put(1, "k", "c").await.unwrap();
+    for (revision, value) in [(first, "a"), (second, "b"), (third - 1, "b"), (third, "c")] {
+        let at = Some(Moment { at: Some(At::Revision(revision)) });
+        assert_eq!(value_at(cluster.channel(1), "k", at).await.unwrap(), value);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn every_member_reports_one_that_is_down_and_behind() {
     let mut cluster = TestCluster::start(3, &[]).await;
     cluster.kill(3).await;
@@ -43,7 +61,8 @@ async fn every_member_reports_one_that_is_down_and_behind() {
     }
     for asked in [1, 2] {
         let answer = IntrospectionClient::new(cluster.channel(asked)).replication(ReplicationRequest {}).await;
-        let members = answer.unwrap().into_inner().members;
+        let ReplicationResponse { members, lineage_id, cluster_version, .. } = answer.unwrap().into_inner();
+        assert_eq!((lineage_id, cluster_version), (cluster.member(leader).node.view().lineage().id, SUPPORTED));
         assert_eq!(members.len(), 3);
         for member in members {
             let is_up = [1, 2].iter().any(|number| cluster.id(*number) == member.id);

@@ -67,7 +67,7 @@ pub enum Unusable {
     #[error("it is damaged")]
     Damaged,
     /// It was written with another id.
-    #[error("it belongs to another store or lineage")]
+    #[error("it belongs to another store")]
     Foreign,
     /// The store no longer has the changes that follow it.
     #[error("the store was compacted beyond its end")]

@@ -78,13 +78,11 @@ impl History {
         let Some(Archiver { archive, ready_for }) = &self.archiver else { return };
         let metrics = &self.local.metrics.history;
         let mut compactions = compacted.subscribe();
+        // A store that was restored, salvaged or repaired has a new log. A forced one continues its own history.
+        let store_id = self.local.identity.log_id();
         let working = async {
             let (started, mut is_failing) = (Instant::now(), false);
             loop {
-                let Some(store_id) = self.store_id() else {
-                    let _ = timeout(IDLE_PERIOD, compactions.changed()).await;
-                    continue;
-                };
                 let step = archive.step(self.local.store.mvcc(), store_id, started.elapsed());
                 ready_for.send_replace(archive.end().unwrap_or(Revision::MAX));
                 match step {
@@ -124,13 +122,6 @@ impl History {
             }
         };
         stop.run_until_cancelled(working).await;
-    }
-
-    /// Identifies the store and its lineage, once that has begun. After a crash, the store may have to apply it again.
-    fn store_id(&self) -> Option<u64> {
-        let view = self.local.view();
-        // A restored or repaired store has a new log.
-        (view.lineage().id != 0 && !view.awaits_lineage()).then(|| view.lineage().id ^ self.local.identity.log_id())
     }
 
     /// Returns a linearizable view for [`History::with_timeline`]. After a compaction, waits until its history has been
