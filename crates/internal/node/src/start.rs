@@ -107,7 +107,7 @@ pub enum StartError {
     Log(#[source] log::LogError),
     /// A member that has no data was told to become a cluster of its own.
     #[error(
-        "this member has not received the data of its cluster yet, so a new cluster would be empty: use \
+        "this member has not received the data of its cluster yet, so a new cluster would lack it: use \
          --force-new-cluster on another member, or restore a backup"
     )]
     NothingToForce,
@@ -193,7 +193,7 @@ impl Node {
     ) -> Result<(Arc<Node>, Running), StartError> {
         let log = Arc::new(MeasuredDisk::new(storage.log.clone(), metrics.clone()));
         let (store, log, identity) = open(&Storage { log, ..storage.clone() }, settings, joined, &environment)?;
-        cluster::fork_if_needed(&store, &log, identity.member_id, settings, &environment)?;
+        cluster::fork_if_needed(&store, &log, &identity, settings, &environment)?;
         let clock = Arc::new(Clock::new(environment.wall_unix_ms.clone()));
         let cluster_time = clock.clone();
         let environment = Environment { wall_unix_ms: Arc::new(move || cluster_time.unix_ms()), ..environment };

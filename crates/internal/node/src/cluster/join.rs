@@ -47,7 +47,8 @@ pub enum JoinError {
     Damaged(Damage),
     /// The cluster needs a newer program.
     #[error(
-        "the cluster has version {cluster}, but this program supports only {supported}: run the same release as the other members"
+        "the cluster has version {cluster}, but this program supports only {supported}: run the same release as \
+         the other members"
     )]
     TooOld {
         /// Version of the cluster.
@@ -120,7 +121,9 @@ pub fn ensure_new<'a>(settings: &'a Settings, dialer: &'a Dialer) -> BoxFuture<'
             let mut had_data = answer.members.iter().filter(|member| is_restored || has_started(member));
             answer.removed.iter().any(has_id) || had_data.any(|member| has_id(&member.id) || is_own(settings, member))
         };
-        if ask_all(settings, dialer).await.iter().any(knows) { Err(JoinError::Damaged(Damage::Empty)) } else { Ok(()) }
+        let Some(answer) = ask_all(settings, dialer).await.into_iter().find(knows) else { return Ok(()) };
+        check_version(settings, &answer)?;
+        Err(JoinError::Damaged(Damage::Empty))
     })
 }
 
@@ -185,10 +188,15 @@ pub(super) async fn ask(url: &str, dialer: &Dialer) -> Result<MembersResponse, t
     Ok(answer.into_inner())
 }
 
-fn check(settings: &Settings, answer: MembersResponse) -> Result<Joined, JoinError> {
+fn check_version(settings: &Settings, answer: &MembersResponse) -> Result<(), JoinError> {
     if answer.version > settings.supported_version {
         return Err(JoinError::TooOld { cluster: answer.version, supported: settings.supported_version });
     }
+    Ok(())
+}
+
+fn check(settings: &Settings, answer: MembersResponse) -> Result<Joined, JoinError> {
+    check_version(settings, &answer)?;
     let Some(member) = answer.members.iter().find(|member| is_own(settings, member)) else {
         let own: Vec<_> = settings.initial_advertise_peer_urls.iter().map(Url::as_str).collect();
         return Err(JoinError::NotAdded(own.join(",")));

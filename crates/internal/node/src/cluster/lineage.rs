@@ -1,13 +1,13 @@
 //! Begins the lineage of a member that was restored, forced to continue alone, or salvaged.
 
 use stentor_mvcc::LogPosition;
-use stentor_proto::storagepb::{BeginLineage, ForkRecord, MemberRecord, log_entry::Op};
+use stentor_proto::storagepb::{BeginLineage, ForkRecord, Identity, MemberRecord, log_entry::Op};
 use stentor_raft::log::Log;
 use stentor_raft::{Change, Payload};
 use stentor_state::{Store, View};
 use tracing::warn;
 
-use super::bootstrap::own;
+use super::bootstrap::{floor, own};
 use crate::environment::Environment;
 use crate::settings::Settings;
 use crate::start::StartError;
@@ -15,23 +15,23 @@ use crate::start::StartError;
 /// Number of bytes of log entries to read at a time.
 const READ_BYTES: u64 = 4 << 20;
 
-/// Makes member `id` a voter and the only member of its cluster, if the settings or the store demand that. The store
+/// Makes this member a voter and the only member of its cluster, if the settings or the store demand that. The store
 /// keeps demanding it until the new lineage has begun, so a crash can't leave it with the old one.
 ///
 /// # Errors
-/// Returns an error if the member has no data, or if the store can't be written.
+/// Returns an error if the member has not received its data yet, or if the store can't be written.
 pub(crate) fn fork_if_needed(
     store: &Store,
     log: &Log,
-    id: u64,
+    identity: &Identity,
     settings: &Settings,
     environment: &Environment,
 ) -> Result<(), StartError> {
-    let view = store.view();
+    let (view, id) = (store.view(), identity.member_id);
     if !settings.force_new_cluster && view.fork().is_none() {
         return Ok(());
     }
-    if view.applied() == LogPosition::default() {
+    if view.applied() == LogPosition::default() || log.last().index < floor(identity).index {
         return Err(StartError::NothingToForce);
     }
     // Other voters may have acknowledged writes that this member lacks. Without any, a forgotten flag must not compact
