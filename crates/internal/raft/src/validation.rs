@@ -172,8 +172,16 @@ pub(crate) fn validate(message: &Message, state: &State) -> Result<(), InvalidMe
             validate_leader(message, state)?;
             validate_snapshot(message, state)
         }
-        MessageType::MsgReadIndexResp | MessageType::MsgTimeoutNow => validate_leader(message, state),
-        MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse => validate_acknowledgement(message, state),
+        MessageType::MsgReadIndexResp => {
+            validate_leader(message, state)?;
+            // A leader answers reads with an entry of its own term.
+            validate_conflict(message.index, message.term, message, state)
+        }
+        MessageType::MsgTimeoutNow => validate_leader(message, state),
+        MessageType::MsgAppendResponse => validate_acknowledgement(message, state),
+        // It acknowledges no entries. A sender that has committed more than this leader has must be sent entries, so
+        // that it notices the conflict.
+        MessageType::MsgHeartbeatResponse => Ok(()),
         MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
             validate_position(message.index, message.log_term, message.term - 1)?;
             validate_position(message.commit, message.commit_term, message.log_term)?;
@@ -371,6 +379,9 @@ mod tests {
         let mut message = Message { index: 4, log_term: 4, ..from_2(MessageType::MsgAppend, 5) };
         message.set_entries(vec![Entry { term: 5, index: 5, ..Entry::default() }].into());
         assert_eq!(validate(&message, &state(StateRole::Follower, 2)), Err(InvalidMessage::Conflict));
+        let mut read = Message { index: 5, ..from_2(MessageType::MsgReadIndexResp, 5) };
+        read.set_entries(vec![Entry::default()].into());
+        assert_eq!(validate(&read, &state(StateRole::Follower, 2)), Err(InvalidMessage::Conflict));
     }
 
     #[test]

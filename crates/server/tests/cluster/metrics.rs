@@ -144,12 +144,13 @@ async fn store_transfers_are_visible_in_metrics() {
         ..Sender::default()
     };
     let voters = [1, 2, 3].map(|number| cluster.id(number)).to_vec();
+    let term = cluster.list(leader, false).await.header.unwrap().raft_term;
     let message = RaftMessage {
         kind: SNAPSHOT,
         to: sender.to,
         from: sender.member_id,
-        term: cluster.list(leader, false).await.header.unwrap().raft_term,
-        snapshot: Some(RaftSnapshot { term: 1, index: 1_000, voters, ..RaftSnapshot::default() }),
+        term,
+        snapshot: Some(RaftSnapshot { term, index: 1_000, voters, ..RaftSnapshot::default() }),
         ..RaftMessage::default()
     };
     let (send, requests) = mpsc::unbounded_channel();

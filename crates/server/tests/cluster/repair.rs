@@ -25,7 +25,7 @@ async fn started<const N: usize>() -> (TestCluster, [usize; N]) {
     let cluster = TestCluster::start(N, &[]).await;
     let all = cluster.members();
     let knows_all = |number: &usize| cluster.member(*number).node.view().members().iter().all(|m| m.held_index > 0);
-    until(|| all.iter().all(knows_all)).await;
+    until(|| N == 1 || all.iter().all(knows_all)).await;
     let leader = cluster.until_leader(&all).await;
     (cluster, std::array::from_fn(|n| (leader - 1 + n) % N + 1))
 }

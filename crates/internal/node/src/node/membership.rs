@@ -111,7 +111,7 @@ impl Membership {
         // The store doesn't contain this member yet, or no longer does.
         let Some(known) = members.get(identity.member_id) else { return Ok(false) };
         let is_known = MemberRecord { held_index: known.held_index, ..self.own_record(known) } == *known;
-        let has_returned = known.held_index > 0 && members.iter().count() > 1;
+        let has_returned = cluster::has_started(known) && members.iter().count() > 1;
         if is_known && !has_returned && lineage.id != 0 && members.common_version() <= store.version() {
             return Ok(true);
         }
