@@ -1,6 +1,7 @@
 //! Notices that the source has a CORRUPT alarm: another relay has taken over from it, or it is damaged. It still
 //! answers reads then, but its data can't be relied on.
 
+use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -8,12 +9,15 @@ use futures::future::BoxFuture;
 use stentor_client::ErrorKind;
 use stentor_client::admin::AlarmKind;
 use stentor_proto::EtcdError;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
 use crate::relay::Relay;
 
-/// Maximum age of the last check on which a linearizable read relies. The relay checks every second.
+/// Time between two checks.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// Maximum age of the last check on which a linearizable read relies.
 pub(crate) const MAX_AGE: Duration = Duration::from_secs(2);
 
 /// Maximum time for a check.
@@ -45,6 +49,15 @@ impl Relay {
             timeout(CHECK_TIME, checking).await.ok().flatten().ok_or(EtcdError::NoLeader)?;
         }
         if self.status().borrow().is_fenced { Err(EtcdError::NoLeader) } else { Ok(()) }
+    }
+}
+
+/// Checks periodically, so that reads needn't wait for it, and probes show the result.
+pub(crate) async fn poll(relay: &Relay) -> Infallible {
+    loop {
+        sleep(INTERVAL).await;
+        // The result is recorded.
+        let _ = relay.ensure_unfenced(INTERVAL / 2).await;
     }
 }
 

@@ -15,7 +15,7 @@ use tracing::{info, warn};
 use crate::copy::{self, CopyError};
 use crate::promotion::inherited;
 use crate::relay::{MAX_LAG, Relay};
-use crate::verify;
+use crate::{alarm, verify};
 
 /// Time between two measurements, and before a retry.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -56,6 +56,7 @@ async fn run(relay: &Relay) -> CopyError {
         state = node.promotion.wait_for(|state| matches!(state.phase(), Phase::Promoted | Phase::Outdated)) => state,
         error = copy_as_leader(relay, &mut cause) => return error,
         never = poll_source(relay) => match never {},
+        never = alarm::poll(relay) => match never {},
         never = report_lag(relay) => match never {},
         never = clean_up(relay) => match never {},
     };
@@ -142,9 +143,7 @@ async fn poll_source(relay: &Relay) -> Infallible {
     loop {
         sleep(INTERVAL).await;
         let asked_at = Instant::now();
-        // Only the recorded result of the second check is needed.
-        let (newest, _) = tokio::join!(timeout(MAX_LAG, relay.source().newest()), relay.ensure_unfenced(INTERVAL / 2));
-        let newest = newest.ok().and_then(Result::ok);
+        let newest = timeout(MAX_LAG, relay.source().newest()).await.ok().and_then(Result::ok);
         let newest = newest.filter(|newest| newest.cluster_id() == node.identity().cluster_id);
         relay.contact.set_reachable(newest.is_some());
         if let Some(newest) = &newest {

@@ -19,7 +19,7 @@ use stentor_proto::{KeyRange, Revision};
 use stentor_state::View;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
-use tracing::{debug, info, warn};
+use tracing::{info, warn};
 
 use crate::copy::CopyError;
 use crate::pair::{to_client_range, to_wire};
@@ -150,15 +150,21 @@ pub(crate) fn run(relay: &Relay) -> BoxFuture<'_, CopyError> {
 /// Compares all keys, with retries. The pauses grow with the time that the source takes to answer, so that many relays
 /// leave it room for its other clients.
 async fn compare_patiently(relay: &Relay, is_routine: bool) -> Result<(), CopyError> {
+    // A follower may still lack the very changes that the source has lost.
+    while relay.node().reads.catch_up().await.is_err() {
+        sleep(RETRY_DELAY).await;
+    }
     let (start, revision) = (Instant::now(), relay.revision());
     let mut next = Some(relay.source().first_key());
     while let Some(from) = next.clone() {
         let begun = Instant::now();
         match compare_part(relay, from).await {
             Ok(rest) => next = rest,
-            // The revision of the copy may have been compacted. The next attempt uses a later one.
             Err(VerifyError::Source(error)) => {
-                debug!(%error, "can't compare the copy with the source: retrying");
+                // The next attempt uses a later revision.
+                if error.kind() != ErrorKind::Compacted {
+                    warn!(%error, "can't compare the copy with the source: retrying");
+                }
                 sleep(RETRY_DELAY).await;
             }
             Err(VerifyError::Differs(what)) => return Err(differs(relay, &what, revision)),

@@ -18,6 +18,9 @@ use crate::source::client_name;
 /// Maximum number of leases, and of watching clients, that are described.
 const MAX_LISTED: usize = 20;
 
+/// Maximum length of a key in a description.
+const MAX_KEY_BYTES: usize = 256;
+
 /// Maximum number of streams that a member lists.
 const MAX_STREAMS: u32 = 10_000;
 
@@ -32,7 +35,9 @@ pub(super) async fn with_leases(relay: &Relay, leases: &[LeaseRecord]) -> Vec<St
     let view = relay.node().view();
     let describe = |lease: &LeaseRecord| {
         let key = LeaseId::new(lease.id).and_then(|id| view.attachments().last_key_of(id));
-        let key = key.map_or("no keys".to_owned(), |key| format!("the key {}", key.escape_ascii()));
+        let key = key.map_or("no keys".to_owned(), |key| {
+            format!("the key {}", key.get(..MAX_KEY_BYTES).unwrap_or(key).escape_ascii())
+        });
         format!(
             "lease {:016x} with {key}, renewed or granted {} s ago (TTL {} s)",
             lease.id,
