@@ -44,7 +44,7 @@ pub enum LogEntryError {
     #[error("the log has an entry of a type that this version doesn't support: run a newer version")]
     UnknownKind,
     /// The entry is truncated or corrupt.
-    #[error("the log has an entry that can't be read ({0}): restore a snapshot or rebuild this member")]
+    #[error("the log has an entry that can't be read ({0})")]
     Malformed(String),
 }
 

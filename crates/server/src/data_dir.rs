@@ -253,6 +253,13 @@ pub(crate) fn is_unclaimed(storage: &Storage) -> Result<bool, DataDirError> {
     Ok(stentor_state::identity(engine)?.is_none() && stentor_mvcc::applied_position(engine)?.is_none())
 }
 
+/// Returns whether a member has rejoined its cluster, but has not received the data yet.
+pub(crate) fn awaits_repair(storage: &Storage) -> Result<bool, DataDirError> {
+    let engine = &*storage.engine;
+    let has_rejoined = stentor_state::identity(engine)?.is_some_and(|identity| identity.repair.is_some());
+    Ok(has_rejoined && stentor_mvcc::applied_position(engine)?.is_none_or(|applied| applied.index == 0))
+}
+
 /// Restores the snapshot `source` to the directory `restoring`, and syncs it to disk.
 fn build(path: &Path, source: &Path, restoring: &Path) -> Result<(), DataDirError> {
     let failed = |cause| DataDirError::io(path, cause);

@@ -260,11 +260,7 @@ async fn serve(
 
     let (tls, peer_tls) = (client_tls(config)?, peer_tls(config)?);
     let environment = Environment { dialer: dialer(config)?, ..Environment::system() };
-    // Receiving the store takes a while, and a supervisor would end that if its probes got no answer.
-    let clients = match rejoined {
-        Some(_) => Either::Right(Standby::start(config, &metrics, "receiving the data", clients, Vec::new())?),
-        None => Either::Left(clients),
-    };
+    let has_rejoined = rejoined.is_some();
     let is_new = config.is_in_memory() || Contents::of(&config.data_dir, &config.wal_dir)?.is_new();
     // The other members are asked first, so that a refused start leaves no files behind.
     let mut joined = if is_new { introduce(config, &environment).await? } else { rejoined };
@@ -273,6 +269,11 @@ async fn serve(
     if let Some(member) = Ownership::stored(&*storage.engine).map_err(DataDirError::from)? {
         repair::ensure_same_cluster(config, &environment.dialer, &member).await?;
     }
+    // Receiving the store takes a while, and a supervisor would end that if its probes got no answer.
+    let clients = match has_rejoined || data_dir::awaits_repair(&storage)? {
+        true => Either::Right(Standby::start(config, &metrics, "receiving the data", clients, Vec::new())?),
+        false => Either::Left(clients),
+    };
     let source = match &config.relay {
         Some(_) if stentor_state::is_detached(&*storage.engine).map_err(DataDirError::from)? => {
             info!("this member was promoted: `relay` and the --source flags have no effect, and can be removed");

@@ -99,7 +99,7 @@ pub(crate) async fn ready(requests: &Requests, patience: Duration) {
 
 /// Returns the configuration with the place of the data, if `stentor relay` has created the data directory.
 pub(crate) fn locate_data(config: &Config) -> Result<Cow<'_, Config>, DataDirError> {
-    if config.relay.is_some() || Contents::of(&config.data_dir, &config.wal_dir)?.holds_keys() {
+    if config.relay.is_some() || Contents::of(&config.data_dir, &config.wal_dir)?.is_of_member() {
         return Ok(Cow::Borrowed(config));
     }
     let data_dir = config.data_dir.join(COPY);
@@ -139,8 +139,7 @@ fn client(relay: &RelayConfig, endpoints: &[String]) -> ClientBuilder {
 /// Prepares the directory around the copy. An old copy that was being removed is gone afterwards.
 pub(crate) fn prepare(config: &Config, relay: &RelayConfig) -> Result<(), RelayError> {
     let Some(directory) = &relay.directory else { return Ok(()) };
-    let around = Contents::of(directory, &directory.join(LOG))?;
-    if around.holds_keys() || around.ownership().is_some() {
+    if Contents::of(directory, &directory.join(LOG))?.is_of_member() {
         return Err(RelayError::OfMember);
     }
     data_dir::keep_etcd_out(directory)?;

@@ -20,7 +20,7 @@ pub enum EngineError {
     #[error("stored data is damaged ({0})")]
     Corrupt(String),
     /// The data is open in another engine, in this or another process.
-    #[error("the data is in use ({0}): stop the other process, or use another data directory")]
+    #[error("the data is in use ({0}): stop the other process")]
     Locked(String),
     /// The data was written without a write-ahead log, and needs an external log to recover.
     #[error("the data needs its separate log ({0}): open it with the program that maintains this log")]

@@ -6,6 +6,7 @@ use stentor_raft::log;
 
 use super::member_file::{FORMAT, Found, MemberFile, Ownership};
 use super::{DataDirError, Fault, SNAPSHOT, TAKEN, aside, files, stores};
+use crate::config::relay::COPY;
 
 /// The parts of a member's data that exist.
 #[derive(Debug)]
@@ -40,7 +41,7 @@ impl Contents {
         };
         let path = path.to_path_buf();
         match contents.member {
-            Found::Directory if contents.has_store || contents.has_snapshot => Err(DataDirError::UsedByEtcd { path }),
+            Found::Directory if contents.holds_keys() || has(COPY) => Err(DataDirError::UsedByEtcd { path }),
             Found::Directory => Err(DataDirError::OfEtcd { path }),
             Found::Newer(found) => Err(DataDirError::TooNew { path, found, supported: FORMAT }),
             _ => Ok(contents),
@@ -56,6 +57,12 @@ impl Contents {
     /// Returns whether there is a store, or a snapshot that becomes one.
     pub(crate) fn holds_keys(&self) -> bool {
         self.has_store || self.has_snapshot
+    }
+
+    /// Returns whether a member has its data here, or had it. Otherwise the directory may be a relay's, whose copy is in a
+    /// subdirectory.
+    pub(crate) fn is_of_member(&self) -> bool {
+        self.holds_keys() || self.ownership().is_some()
     }
 
     /// Returns the member that the file `member` names.
