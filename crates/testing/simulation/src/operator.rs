@@ -78,14 +78,15 @@ async fn step(world: &World, calls: &Calls, changes: bool, closing: bool, random
         let state = world.lock();
         !had_incident && !state.has_incident && state.lineages.logs().len() == lineages
     };
-    let changes = is_current && (changes || world.lock().regrows && members.len() < MIN_VOTERS);
+    let is_small = members.values().filter(|member| !member.is_learner).count() < MIN_VOTERS;
+    let changes = is_current && (changes || world.lock().regrows && is_small);
     if is_current {
         start_added(world, &members);
     }
     if closing {
         return Ok(());
     }
-    let is_urgent = changes && members.len() < MIN_VOTERS;
+    let is_urgent = changes && is_small;
     if !is_urgent && random.one_in(3) {
         return compare_hashes(world, calls, random).await;
     }
@@ -114,7 +115,8 @@ async fn step(world: &World, calls: &Calls, changes: bool, closing: bool, random
     let spare = (0..calls.members()).find(|number| is_spare(world, *number, &members));
     match spare {
         Some(spare) if voters.len() <= MIN_VOTERS || random.one_in(2) => {
-            let is_learner = !random.one_in(3);
+            // A second voter that never starts would cost the quorum for good.
+            let is_learner = !random.one_in(3) || is_small;
             let request = MemberAddRequest { peer_ur_ls: vec![member::peer_url(spare)], is_learner };
             answer(client.member_add(request)).await?;
             world.lock().reached.additions += 1;
