@@ -160,6 +160,10 @@ fn damage(path: &Path, harm: Harm) {
         _ if used == 0 => {}
         // The end of a table is read when it is opened, but its first block only when that is needed.
         Harm::Flip if path.extension().is_some_and(|kind| kind == "sst") => bytes[20] ^= 1,
+        // Each frame and each sector of the log ends with eight bytes that no longer matter once they are written.
+        Harm::Flip if path.extension().is_some_and(|kind| kind == "log") => {
+            bytes[used - if (used - 20) % 512 < 504 { 20 } else { 28 }] ^= 1;
+        }
         Harm::Flip => bytes[used.saturating_sub(3)] ^= 1,
         Harm::Cut => bytes.truncate(if last_sector > 0 { last_sector } else { used / 2 }),
         Harm::Zero => bytes[last_sector..].fill(0),

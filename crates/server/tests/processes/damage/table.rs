@@ -81,13 +81,19 @@ impl Subject {
 
     /// Writes such that the archive, the tables and the log each have something that the others lack.
     async fn write(&mut self) {
-        let old = self.put(0).await;
-        self.archived = (old, self.written.0["k0"].0.clone());
-        self.put(0).await;
-        let revision = self.put(1).await;
-        let channel = connect(&self.servers[0]);
-        KvClient::new(channel.clone()).compact(CompactionRequest { revision, physical: true }).await.unwrap();
-        assert_eq!(self.read_archive().await.as_ref(), Some(&self.archived.1), "{}", self.servers[0].log_tail());
+        let (channel, due) = (connect(&self.servers[0]), Instant::now() + TIMEOUT);
+        // A new archive may begin only after the first of these compactions.
+        loop {
+            let old = self.put(0).await;
+            self.archived = (old, self.written.0["k0"].0.clone());
+            self.put(0).await;
+            let revision = self.put(1).await;
+            KvClient::new(channel.clone()).compact(CompactionRequest { revision, physical: true }).await.unwrap();
+            if self.read_archive().await.is_some() {
+                break;
+            }
+            assert!(Instant::now() < due, "it keeps no history:\n{}", self.servers[0].log_tail());
+        }
         MaintenanceClient::new(channel).defragment(DefragmentRequest {}).await.unwrap();
         for key in 2..10 {
             self.put(key).await;
