@@ -243,8 +243,12 @@ async fn a_slow_replay_costs_the_source_one_watch_and_its_size() {
     }
     let streams =
         r#"grpc_server_started_total{grpc_method="Watch",grpc_service="etcdserverpb.Watch",grpc_type="bidi_stream"}"#;
-    let cost = || [streams, "etcd_debugging_mvcc_events_total"].map(|name| metric(&source, name));
-    let before = cost();
+    let cost = async || {
+        // Events are counted only for a scrape.
+        source.http("/metrics").await;
+        [streams, "etcd_debugging_mvcc_events_total"].map(|name| metric(&source, name))
+    };
+    let before = cost().await;
     let mut watching = Watching::open(levels[1].member.channel()).await;
     let id = watching.watch(from(2, everything())).await;
     for revision in (1..=REVISIONS + 1).step_by(10).skip(1) {
@@ -253,5 +257,5 @@ async fn a_slow_replay_costs_the_source_one_watch_and_its_size() {
         sleep(Duration::from_secs(if revision == 11 { 60 } else { 1 })).await;
     }
     assert_eq!(watching.revisions(id), Vec::from_iter(2..=REVISIONS + 1));
-    assert_eq!(cost(), [before[0] + 1, before[1] + REVISIONS as u64]);
+    assert_eq!(cost().await, [before[0] + 1, before[1] + REVISIONS as u64]);
 }
