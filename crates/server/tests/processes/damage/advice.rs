@@ -7,12 +7,13 @@ use std::time::Instant;
 use stentor_harness::process::{Peer, Server};
 use stentor_harness::programs::Release;
 use stentor_proto::etcdserverpb::cluster_client::ClusterClient;
-use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use stentor_proto::etcdserverpb::{DefragmentRequest, MemberAddRequest, MemberListRequest, MemberRemoveRequest};
+use stentor_proto::etcdserverpb::{MemberAddRequest, MemberListRequest, MemberRemoveRequest};
 use tokio::time::sleep;
 
 use super::files::{Harm, Part};
-use super::{POLL_INTERVAL, QUICK, STENTOR, Written, connect, failure, refusal, salvage, set_aside, start_three};
+use super::{
+    POLL_INTERVAL, QUICK, SCRUBBED, STENTOR, Written, connect, failure, refusal, salvage, set_aside, start_three,
+};
 use crate::harness::TIMEOUT;
 use crate::processes::{start, stop, unstarted};
 
@@ -156,11 +157,12 @@ async fn a_restart_does_not_forget_damage() {
     let written = Written::to(&server).await;
     stop(&mut server).await;
     server.restart().unwrap();
+    server.wait_for_log(SCRUBBED).unwrap();
     // The table is damaged only while the server runs, as by a faulty cable.
     let table = Part::Table.find(&server.data_dir()).remove(0);
     let intact = fs::read(&table).unwrap();
     Part::Table.damage(&server.data_dir(), Harm::Flip);
-    MaintenanceClient::new(connect(&server)).defragment(DefragmentRequest {}).await.ok();
+    assert_eq!(Written::read(&mut server).await.unwrap(), None);
     failure(&mut server).await.unwrap();
     fs::write(&table, intact).unwrap();
 

@@ -24,6 +24,9 @@ use crate::harness::{TIMEOUT, prefixed, put, revision};
 /// Short timeouts, since a repair waits for several of them.
 const QUICK: [&str; 2] = ["--heartbeat-interval=20", "--election-timeout=400"];
 
+/// Log message of a member that has read its whole store.
+const SCRUBBED: &str = "scrubbed the store and found no damage";
+
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The acknowledged value and revision of each key.

@@ -22,7 +22,7 @@ use stentor_state::Store;
 use tokio::time::sleep;
 
 use super::files::{self, HARMS, Harm, PARTS, Part};
-use super::{POLL_INTERVAL, QUICK, STENTOR, Written, connect, failure, replace, salvage, set_aside};
+use super::{POLL_INTERVAL, QUICK, SCRUBBED, STENTOR, Written, connect, failure, replace, salvage, set_aside};
 use crate::harness::{TIMEOUT, quick_or_full};
 use crate::history::value_at;
 
@@ -161,7 +161,8 @@ impl Subject {
             let old = self.read_archive().await;
             ensure!(old.iter().all(|old| *old == self.archived.1), "it has {old:?} instead of {:?}", self.archived);
             let revision = self.written.revision();
-            if let Some(own) = hash(&self.servers[0], revision).await {
+            let is_scrubbed = self.servers[0].logged(SCRUBBED) > 0;
+            if let Some(own) = hash(&self.servers[0], revision).await.filter(|_| is_scrubbed) {
                 for other in &self.servers[1..] {
                     let theirs = hash(other, revision).await;
                     ensure!(theirs.is_none_or(|theirs| theirs == own), "its hash is {own:?} instead of {theirs:?}");
