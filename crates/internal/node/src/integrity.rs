@@ -51,7 +51,7 @@ pub enum Damage {
         last: LogPosition,
     },
     /// The data belongs to a member of this cluster other than the one that the flags describe.
-    #[error("the data belongs to member {owner:x}, but the name and the peer URLs are those of member {own:x}")]
+    #[error("the data belongs to member {owner:x}, but the name and the URLs are those of member {own:x}")]
     OfAnotherMember {
         /// Id of the member that wrote the data.
         owner: u64,

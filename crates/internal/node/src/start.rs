@@ -429,10 +429,9 @@ pub fn diagnose(store: &Store, log: Option<&Log>, settings: &Settings) -> Result
     damage.map_or(Ok(()), |damage| Err(damage.into()))
 }
 
-/// Checks whether the flags describe another member than the owner of the data. Members may be renamed and moved, and
-/// their initial URLs may be outdated, so only the name and the URLs together are proof.
+/// Checks whether the flags describe another member than the owner of the data.
 fn of_another(members: &Members, identity: &Identity, settings: &Settings) -> Option<Damage> {
     let owner = members.get(identity.member_id).filter(|owner| owner.name != settings.name)?;
-    let own = members.iter().find(|member| member.name == settings.name && cluster::is_own(settings, member))?;
+    let own = members.iter().find(|member| cluster::is_described(settings, member))?;
     (!settings.force_new_cluster).then_some(Damage::OfAnotherMember { owner: owner.id, own: own.id })
 }

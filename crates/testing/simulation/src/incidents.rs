@@ -162,6 +162,8 @@ impl Incidents {
         }
         let mut voters = state.settled_voters().filter(|_| !self.backups.is_empty())?;
         self.random.shuffle(&mut voters);
+        // Members must not forget in a crash that the others have started.
+        state.hosts.iter().for_each(|host| host.disks.engine().write_back());
         let has_relays = state.relay(state.settings.members).is_some();
         match (self.theme, self.random.below(8)) {
             (Theme::Recovery, 0..=2) => Some(self.plan_restore(state)),

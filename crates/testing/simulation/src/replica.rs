@@ -32,13 +32,15 @@ impl ReplicaChecker {
     }
 
     fn check(&self, check: impl FnOnce(&mut State, &View) -> Result<(), String>) {
-        let Some(view) = self.store.upgrade().map(|store| store.view()) else { return };
-        let mut state = self.world.lock();
+        let Some(store) = self.store.upgrade() else { return };
+        let (view, mut state) = (store.view(), self.world.lock());
         if state.relay(self.number).is_some() {
             if view.is_relay() || view.compacted().is_none() {
                 return;
             }
             state.promoted = Some(self.number);
+            // A relay has times of its own for the revisions that it has copied.
+            state.times.remove(&store.promotion().revision);
         }
         // Until then, the store may have revisions that no lineage has committed, and which no client may see.
         if view.awaits_lineage() {

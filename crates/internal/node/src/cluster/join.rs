@@ -163,6 +163,13 @@ pub(crate) fn is_own(settings: &Settings, member: &MemberRecord) -> bool {
     urls == own
 }
 
+/// Returns whether the flags describe this member beyond doubt. Members may be renamed, so the name alone is no proof.
+/// The initial peer URLs may be outdated, but each start announces the client URLs again.
+pub(crate) fn is_described(settings: &Settings, member: &MemberRecord) -> bool {
+    let has_url = |url: &Url| !url.is_loopback() && member.client_urls.iter().any(|known| known == url.as_str());
+    member.name == settings.name && (is_own(settings, member) || settings.advertise_client_urls.iter().any(has_url))
+}
+
 /// Asks all other members of `--initial-cluster` and returns the answers.
 async fn ask_all(settings: &Settings, dialer: &Dialer) -> Vec<MembersResponse> {
     let others = settings.initial_cluster.iter().filter(|(name, _)| **name != settings.name);

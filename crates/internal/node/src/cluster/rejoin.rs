@@ -16,7 +16,7 @@ use tonic::Status;
 use tracing::{info, warn};
 
 use super::bootstrap::{Joined, several_members};
-use super::join::{MEMBERS_TIMEOUT, ask, changes, is_own};
+use super::join::{MEMBERS_TIMEOUT, ask, changes, is_described, is_own};
 use crate::dial::Dialer;
 use crate::settings::Settings;
 
@@ -201,8 +201,10 @@ fn own_id(settings: &Settings, remembered: &Remembered, answer: &MembersResponse
     let at_own_urls = answer.members.iter().find(|member| is_own(settings, member));
     let (initial, _) = several_members(settings);
     // The flags come first if they leave no doubt, since the data may have been copied from another member.
-    let own: Option<&MemberRecord> = at_own_urls
-        .filter(|member| member.name == settings.name)
+    let own: Option<&MemberRecord> = answer
+        .members
+        .iter()
+        .find(|member| is_described(settings, member))
         .or_else(|| with_id(remembered.member_id?))
         .or(at_own_urls)
         .or_else(|| with_id(initial.member_id).filter(|_| initial.cluster_id == answer.cluster_id));
@@ -222,7 +224,13 @@ mod tests {
     /// Returns the id of member `b` in cluster 9.
     fn id_of_b(remembered: (Option<u64>, Option<u64>), members: &[MemberRecord]) -> Result<u64, RejoinError> {
         let initial_advertise_peer_urls = vec![Url::parse_peer("http://b:1").unwrap()];
-        let settings = Settings { name: "b".to_owned(), initial_advertise_peer_urls, ..Settings::default() };
+        let advertise_client_urls = vec![Url::parse_peer("http://b:2").unwrap()];
+        let settings = Settings {
+            name: "b".to_owned(),
+            initial_advertise_peer_urls,
+            advertise_client_urls,
+            ..Settings::default()
+        };
         let remembered = Remembered { cluster_id: remembered.0, member_id: remembered.1, ..Remembered::default() };
         own_id(
             &settings,
@@ -238,6 +246,9 @@ mod tests {
         assert_eq!(id_of_b((Some(9), Some(3)), &all), Ok(2), "it has the data of c");
         let moved = [member(1, "a"), member(2, "elsewhere"), member(3, "c")];
         assert_eq!(id_of_b((Some(9), Some(2)), &moved), Ok(2));
+        let mut started = moved.clone();
+        started[1].client_urls = vec!["http://b:2".to_owned()];
+        assert_eq!(id_of_b((Some(9), Some(3)), &started), Ok(2), "it was moved, and has the data of c");
         assert_eq!(id_of_b((Some(9), Some(4)), &moved), Err(RejoinError::NotAMember));
         assert_eq!(id_of_b((Some(8), Some(2)), &all), Err(RejoinError::OtherCluster { own: 8, theirs: 9 }));
     }
