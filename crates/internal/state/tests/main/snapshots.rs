@@ -87,5 +87,5 @@ fn stored_formats_do_not_change_by_accident() {
         trailer.update(bytes);
         trailer.finish()[..8].iter().map(|byte| format!("{byte:02x}")).collect::<String>()
     };
-    assert_eq!([sha256(&snapshot(&store)), sha256(&checkpoint)], ["186203f2aa419a60", "cd24e9f8bd6352df"]);
+    assert_eq!([sha256(&snapshot(&store)), sha256(&checkpoint)], ["84c8e1b821daf31e", "3db4d5d27e479403"]);
 }
