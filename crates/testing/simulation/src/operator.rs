@@ -49,6 +49,8 @@ pub(crate) async fn promote(world: World, hosts: usize, mut random: Random) -> t
                 state.trace_event(now(), format_args!("{NAME}: m{host} is promoted at revision {}", response.revision));
                 state.reached.relay_promotions += u64::from(response.fence_id != 0);
                 state.reached.relay_promotions_forced += u64::from(response.fence_id == 0);
+                // Its checker learns of that only with the next change.
+                state.promoted = Some(host);
                 break host;
             }
             Err(error) => world.trace_event(format_args!("{NAME}: {}", error.message())),
