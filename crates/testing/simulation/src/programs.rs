@@ -31,13 +31,14 @@ pub(crate) async fn run(world: World, name: String, calls: Calls, mut workload: 
             compact(&world, member, kv.clone(), revision).await;
         }
         let Some((at, request)) = draw(&world, &mut workload, &format!("{name}.{number} by m{member}")) else { return };
+        let asked_at = crate::world::now();
         let answered = in_time(perform(kv, &request)).await;
         let mut state = world.lock();
         match answered {
             Ok((revision, answer)) => {
                 // The source of a promoted relay refuses writes, but answers reads with what it has.
-                if state.promoted.is_some()
-                    && state.relay(member).is_none()
+                if state.promoted.is_some_and(|promoted| promoted != member)
+                    && (state.relay(member).is_none() || state.may_miss_fence(asked_at))
                     && let ClientRequest::Read { serializable, .. } = &mut state.history.operations[at].request
                 {
                     *serializable = true;

@@ -39,6 +39,7 @@ impl ReplicaChecker {
                 return;
             }
             state.promoted = Some(self.number);
+            state.promoted_at.get_or_insert_with(crate::world::now);
             // A relay has times of its own for the revisions that it has copied.
             state.times.remove(&store.promotion().revision);
         }

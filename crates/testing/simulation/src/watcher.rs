@@ -235,7 +235,7 @@ async fn follow(world: World, client: Client, number: usize, slot: usize, mut ra
             let options = WatchOptions::draw(&mut random, state.log().revision, state.log().compacted());
             let (name, requested_at) = (format!("c{number}.{slot}.{run}"), now());
             state.trace_event(requested_at, format_args!("{name} requests {options:?}"));
-            let requested_revision = state.history.known;
+            let requested_revision = if state.may_miss_fence(requested_at) { 0 } else { state.history.known };
             let (created, items, position, leaderless, end) = (None, Vec::new(), None, None, None);
             let record = Record {
                 name,

@@ -40,6 +40,7 @@ pub(crate) struct State {
     pub(crate) promotion: Option<(usize, bool)>,
     /// The relay that was promoted.
     pub(crate) promoted: Option<usize>,
+    pub(crate) promoted_at: Option<Duration>,
     /// Set during an incident. The operator leaves the membership alone.
     pub(crate) has_incident: bool,
     /// Set while a change of the membership may be under way. No incident begins.
@@ -161,6 +162,7 @@ impl World {
             skipped_ms: 0,
             promotion: None,
             promoted: None,
+            promoted_at: None,
             has_incident: false,
             is_reconfiguring: false,
             regrows: false,
@@ -192,6 +194,11 @@ impl State {
     /// Returns the log of the lineage in use.
     pub(crate) fn log(&self) -> &Log {
         self.lineages.of(self.in_use)
+    }
+
+    /// Returns whether a request came too soon after a promotion for the other relays to have noticed the fence.
+    pub(crate) fn may_miss_fence(&self, asked_at: Duration) -> bool {
+        self.promoted_at.is_some_and(|at| asked_at < at + Duration::from_secs(2))
     }
 
     /// Returns the running members of the cluster. A promoted relay takes their place.
