@@ -88,6 +88,11 @@ impl Harm {
     /// Damages disks. `other` has the older copy, the other member's data, or the restored backup.
     pub(crate) fn inflict(self, disks: &mut Disks, other: &Disks, random: &mut Random) {
         let log = disks.log.clone();
+        if self != Harm::DamageStore {
+            // RocksDB loses what it has not flushed even if only the process dies. A store that is ahead of the log
+            // would reveal the damage.
+            disks.engine().crash();
+        }
         match self {
             Harm::FlipLog => {
                 let (segment, end) = last_segment(&log);

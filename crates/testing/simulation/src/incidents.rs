@@ -41,6 +41,8 @@ pub(crate) enum Theme {
 #[derive(Clone, Debug)]
 enum Step {
     Pause(Duration),
+    /// Waits for the next write, at most until this time.
+    AwaitWrite(Duration),
     Kill(usize),
     Start(usize),
     /// Blocks or repairs all links between a relay and the members.
@@ -91,6 +93,8 @@ pub(crate) struct Incidents {
     copies: Vec<Disks>,
     /// The end of the log that a rollback waits for, and the number of starts of its member.
     promised: Option<(LogPosition, u64)>,
+    /// The revision at which [`Step::AwaitWrite`] has begun.
+    last_write: Option<i64>,
 }
 
 impl Incidents {
@@ -107,6 +111,7 @@ impl Incidents {
             chosen: None,
             copies: (0..hosts).map(|_| Disks::new()).collect(),
             promised: None,
+            last_write: None,
         }
     }
 
@@ -133,7 +138,8 @@ impl Incidents {
                 continue;
             };
             if !self.execute(&step, sim, world, disruptions)? {
-                self.next_at = now + POLL_INTERVAL;
+                self.next_at =
+                    now + if matches!(step, Step::AwaitWrite(_)) { Duration::from_millis(1) } else { POLL_INTERVAL };
             } else if !matches!(self.steps.pop_front(), Some(Step::Pause(_))) {
                 world.lock().trace_event(now, format_args!("incident: {step:?}"));
             }
@@ -169,7 +175,7 @@ impl Incidents {
             (Theme::Recovery, 0..=2) => Some(self.plan_restore(state)),
             // Without an operator who adds members, the cluster would stay at one.
             (Theme::Recovery, 3..=5) if !has_relays && voters.len() > 1 => self.plan_fork(&voters, state),
-            _ if voters.len() >= 3 => Some(self.plan_damage(voters, state)),
+            _ if voters.len() >= 3 => Some(self.plan_damage(now, voters, state)),
             _ => None,
         }
     }
@@ -178,7 +184,7 @@ impl Incidents {
         Step::Pause(self.random.millis(low, high))
     }
 
-    fn plan_damage(&mut self, mut voters: Vec<usize>, state: &mut State) -> Vec<Step> {
+    fn plan_damage(&mut self, now: Duration, mut voters: Vec<usize>, state: &mut State) -> Vec<Step> {
         let minority = (voters.len() - 1) / 2;
         // The members that will lag are the last ones, so the leader must not be there.
         if let Some(leader) = voters.iter().position(|host| state.leader() == Some(*host)) {
@@ -201,12 +207,13 @@ impl Incidents {
         let (lagging, witnesses) = if self.random.one_in(3) { (&[][..], &[][..]) } else { (lagging, witnesses) };
         state.reached.ambushes += u64::from(!lagging.is_empty());
         steps.extend(lagging.iter().copied().map(Step::Kill));
-        steps.push(self.pause(100, 1_500));
+        // The last frame of a log then tends to hold a committed write.
+        steps.extend([self.pause(100, 1_000), Step::AwaitWrite(now + Duration::from_secs(3))]);
         steps.extend(witnesses.iter().copied().map(Step::Kill));
         steps.extend(harms.iter().map(|(host, harm)| Step::Harm(*host, *harm)));
         steps.push(self.pause(0, 300));
         steps.extend(victims.iter().chain(lagging).copied().map(Step::Start));
-        steps.push(self.pause(2_000, 4_000));
+        steps.push(self.pause(2_500, 4_500));
         steps.extend(witnesses.iter().copied().map(Step::Start));
         for (host, _) in harms.iter().filter(|(_, harm)| *harm == Harm::Restore) {
             // The member advises to move the directory away.
@@ -301,6 +308,13 @@ impl Incidents {
         let state = &mut *world.lock();
         match *step {
             Step::Pause(time) => self.next_at = now + time,
+            Step::AwaitWrite(until) => {
+                let revision = state.log().revision;
+                if *self.last_write.get_or_insert(revision) == revision && now < until {
+                    return Ok(false);
+                }
+                self.last_write = None;
+            }
             Step::Kill(_) | Step::Start(_) => {}
             Step::Cut(relay, is_cut) => (0..relay).for_each(|host| match is_cut {
                 true => sim.partition(member::name(host), member::name(relay)),
