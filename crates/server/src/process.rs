@@ -269,6 +269,11 @@ async fn serve(
     if let Some(member) = Ownership::stored(&*storage.engine).map_err(DataDirError::from)? {
         repair::ensure_same_cluster(config, &environment.dialer, &member).await?;
     }
+    if let Some(directory) = directory.filter(|_| config.force_new_cluster)
+        && let Some(member) = directory.contents()?.ownership()
+    {
+        stentor_node::ensure_no_majority(&member.others, &environment.dialer, member.cluster_id.0).await?;
+    }
     // Receiving the store takes a while, and a supervisor would end that if its probes got no answer.
     let clients = match has_rejoined || data_dir::awaits_repair(&storage)? {
         true => Either::Right(Standby::start(config, &metrics, "receiving the data", clients, Vec::new())?),

@@ -52,7 +52,7 @@ pub use auth::{Jwt, JwtError, JwtSettings, Key};
 pub use auth::{KeyError, TokenError, TokenKind};
 pub use cluster::{
     BEFORE_FIRST, JoinError, Joined, RejoinError, Remembered, RestoredError, begin_restored, ensure_cluster,
-    ensure_new, join, rejoin,
+    ensure_new, ensure_no_majority, join, rejoin,
 };
 pub use corruption::InitialCheckError;
 pub use dial::{DialFuture, Dialer, PeerIo, Target};

@@ -26,11 +26,15 @@ pub(crate) const FORK_KEY: &[u8] = b"fork";
 /// Number of revisions that a bump skips if the clock is of no use.
 const FALLBACK_BUMP: i64 = 1_000_000_000;
 
-/// A clock that shows an earlier time than this one in 2001 was never set. In microseconds since 1970.
-const EARLIEST_MICROS: i64 = 1_000_000_000_000_000;
+/// Start of 2020 in milliseconds since 1970. A clock that shows an earlier time was never set.
+const ORIGIN_UNIX_MS: u64 = 1_577_836_800_000;
 
-/// Later times count as this one, so that no clock can use up the revisions.
-const LATEST_MICROS: i64 = 1 << 62;
+/// Revisions that each millisecond since the origin stands for. They keep to 14 digits until 2051: Lua's JSON library
+/// rounds longer numbers, so APISIX would resume its watches at wrong revisions.
+const REVISIONS_PER_MS: u64 = 100;
+
+/// Highest revision that a time stands for, so that no clock can use up the revisions.
+const HIGHEST_BY_TIME: u64 = 1 << 62;
 
 fn record<M: Message + Default>(engine: &dyn Engine, key: &[u8]) -> Result<Option<M>, Error> {
     let stored = engine.get(Family::Meta, key)?.map(M::decode).transpose();
@@ -169,14 +173,13 @@ fn bump(group: &mut Group<'_>, unix_ms: u64) -> Result<(), Error> {
     Ok(())
 }
 
-/// Returns the revision at which a lineage continues: the time in microseconds. No cluster makes a million revisions per
-/// second, so every earlier lineage is below that, whichever backup this one comes from.
+/// Returns the revision at which a lineage continues: the one that the time stands for. No cluster averages 100,000
+/// revisions per second over its life, so every earlier lineage is below that, whichever backup this one comes from.
 ///
 /// It must not be any higher while the clock is of use: the next lineage could then begin below this one.
 fn bumped(revision: Revision, unix_ms: u64) -> Revision {
-    let now = i64::try_from(unix_ms.saturating_mul(1000)).unwrap_or(i64::MAX).min(LATEST_MICROS);
-    let is_usable = now > revision.get().max(EARLIEST_MICROS);
-    let bumped = if is_usable { now } else { now.max(revision.get().saturating_add(FALLBACK_BUMP)) };
+    let now = unix_ms.saturating_sub(ORIGIN_UNIX_MS).saturating_mul(REVISIONS_PER_MS).min(HIGHEST_BY_TIME) as i64;
+    let bumped = if now > revision.get() { now } else { revision.get().saturating_add(FALLBACK_BUMP) };
     Revision::new(bumped).unwrap_or(revision)
 }
 
@@ -185,7 +188,7 @@ mod tests {
     use super::*;
 
     const NOW_MS: u64 = 1_800_000_000_000;
-    const NOW: i64 = 1_800_000_000_000_000;
+    const NOW: i64 = 22_216_320_000_000;
 
     fn after(revision: i64, unix_ms: u64) -> i64 {
         bumped(Revision::new(revision).unwrap(), unix_ms).get()
@@ -197,7 +200,7 @@ mod tests {
         let of_first = after(first + 500, NOW_MS + 1_000);
         let of_first_again = after(first + 500, NOW_MS + 2_000);
         let of_oldest = after(7, NOW_MS + 3_000);
-        assert_eq!([first, of_first, of_first_again, of_oldest], [0, 1, 2, 3].map(|s| NOW + s * 1_000_000));
+        assert_eq!([first, of_first, of_first_again, of_oldest], [0, 1, 2, 3].map(|s| NOW + s * 100_000));
     }
 
     #[test]
@@ -205,7 +208,7 @@ mod tests {
         assert_eq!(after(7, 0), 7 + FALLBACK_BUMP);
         assert_eq!(after(7, 5), 7 + FALLBACK_BUMP);
         assert_eq!(after(NOW, NOW_MS - 1), NOW + FALLBACK_BUMP);
-        assert_eq!(after(7, u64::MAX), LATEST_MICROS);
+        assert_eq!(after(7, u64::MAX), 1 << 62);
         assert_eq!(after(i64::MAX, u64::MAX), i64::MAX);
     }
 }

@@ -11,8 +11,8 @@ use tonic::Code;
 
 use crate::harness::{get, refused, until};
 
-/// The wall clock of the harness at the start of a cluster, in microseconds.
-const START_MICROS: i64 = 1_700_000_000_000_000;
+/// The revision that the wall clock of the harness stands for at the start of a cluster.
+const START_BY_TIME: i64 = 12_216_320_000_000;
 
 async fn lineage(cluster: &TestCluster, number: usize) -> u64 {
     let node = &cluster.member(number).node;
@@ -69,7 +69,7 @@ async fn the_members_that_a_forced_one_has_left_stop_serving() {
     cluster.restart_with(1, "--force-new-cluster").await;
     assert_ne!(lineage(&cluster, 1).await, old);
     let (revision, compacted) = revisions(&cluster, 1);
-    assert!(revision >= START_MICROS && compacted == Some(revision));
+    assert!(revision >= START_BY_TIME && compacted == Some(revision));
     for number in [2, 3] {
         until(|| !cluster.member(number).node.leadership.watch().has_current_lineage()).await;
         let read = RangeRequest { serializable: true, ..get("k") };
@@ -113,7 +113,7 @@ async fn an_unfinished_fork_is_completed_once() {
     cluster.restart(1).await;
     let new = lineage(&cluster, 1).await;
     let bumped = revisions(&cluster, 1);
-    assert!(new != old && bumped.0 >= START_MICROS && bumped.1 == Some(bumped.0));
+    assert!(new != old && bumped.0 >= START_BY_TIME && bumped.1 == Some(bumped.0));
     cluster.add(true).await.unwrap();
     cluster.kill(1).await;
     cluster.restart(1).await;

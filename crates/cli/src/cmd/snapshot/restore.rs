@@ -42,7 +42,7 @@ pub(super) struct Restore {
     #[arg(long)]
     skip_hash_check: bool,
     /// Increase revisions by this number and mark all earlier ones as compacted, so that clients notice the restore. 0
-    /// keeps revisions and history [default: up to the current time in microseconds, which is above all earlier revisions]
+    /// keeps revisions and history [default: derived from the time, so that it ends above all earlier revisions]
     #[arg(long, value_name = "N")]
     bump_revision: Option<u64>,
     /// Implied unless --bump-revision is 0

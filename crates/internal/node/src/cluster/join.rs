@@ -67,6 +67,12 @@ pub enum JoinError {
         /// Id of the cluster that has answered.
         theirs: u64,
     },
+    /// The member was told to continue alone, although its cluster works.
+    #[error(
+        "--force-new-cluster would split a cluster that is running, and lose its latest writes: start this one \
+         without the flag. To give up the other members nevertheless, stop them first"
+    )]
+    StillRunning,
     /// `--initial-cluster` doesn't match the members of the cluster.
     #[error(
         "--initial-cluster doesn't match the members of the cluster, which are {0}: correct the flag, or the URLs of \
@@ -146,6 +152,26 @@ pub fn ensure_cluster<'a>(
             }
             _ => Ok(()),
         }
+    })
+}
+
+/// Ensures that the other voters of a cluster, at these peer URLs, are no majority that is running. Otherwise
+/// `--force-new-cluster` was most likely left over from an earlier start.
+///
+/// # Errors
+/// Returns [`JoinError::StillRunning`] if they are.
+pub fn ensure_no_majority<'a>(
+    urls: &'a [String],
+    dialer: &'a Dialer,
+    cluster_id: u64,
+) -> BoxFuture<'a, Result<(), JoinError>> {
+    Box::pin(async move {
+        let answers = join_all(urls.iter().map(|url| timeout(MEMBERS_TIMEOUT, ask(url, dialer)))).await;
+        let answers: Vec<_> = answers.into_iter().flatten().flatten().filter(|a| a.cluster_id == cluster_id).collect();
+        let Some(newest) = answers.iter().max_by_key(|answer| changes(answer)) else { return Ok(()) };
+        let voters = newest.members.iter().filter(|member| !member.is_learner);
+        let running = voters.clone().filter(|voter| answers.iter().any(|answer| answer.member_id == voter.id));
+        if running.count() > voters.count() / 2 { Err(JoinError::StillRunning) } else { Ok(()) }
     })
 }
 

@@ -13,7 +13,7 @@ use stentor_state::Members;
 pub use self::bootstrap::{BEFORE_FIRST, Joined, RestoredError, begin_restored};
 pub(crate) use self::bootstrap::{begin, floor};
 pub(crate) use self::ids::new_member_id;
-pub use self::join::{JoinError, ensure_cluster, ensure_new, join};
+pub use self::join::{JoinError, ensure_cluster, ensure_new, ensure_no_majority, join};
 pub(crate) use self::join::{has_started, is_described};
 pub(crate) use self::lineage::{awaited_lineage, fork_if_needed, new_lineage_id};
 pub(crate) use self::reconfiguration::{change_of, may_add, may_promote, may_remove};

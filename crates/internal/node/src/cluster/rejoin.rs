@@ -247,7 +247,7 @@ mod tests {
         let moved = [member(1, "a"), member(2, "elsewhere"), member(3, "c")];
         assert_eq!(id_of_b((Some(9), Some(2)), &moved), Ok(2));
         let mut started = moved.clone();
-        started[1].client_urls = vec!["http://b:2".to_owned()];
+        (started[1].name, started[1].client_urls) = ("b".to_owned(), vec!["http://b:2".to_owned()]);
         assert_eq!(id_of_b((Some(9), Some(3)), &started), Ok(2), "it was moved, and has the data of c");
         assert_eq!(id_of_b((Some(9), Some(4)), &moved), Err(RejoinError::NotAMember));
         assert_eq!(id_of_b((Some(8), Some(2)), &all), Err(RejoinError::OtherCluster { own: 8, theirs: 9 }));

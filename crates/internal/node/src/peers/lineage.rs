@@ -25,10 +25,11 @@ const LOG_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Advice for the operator, who alone knows which data is wanted.
 const HELP: &str = "a member was restored from a backup, started with --force-new-cluster, or has the data directory of \
-    another cluster. No data was changed. If most members have the data that you want, stop each of the others, move \
-    its data directory away, and start it again: it then copies the data. To go back to a backup, stop ALL members and \
-    restore the same file on each. To keep a cluster that was forced, move the other members' data directories away \
-    and add them again (`stentorctl member add`)";
+    another cluster; or members without their data have begun a new, empty cluster. No data was changed. Delete no data \
+    directory, and first find out which members have the data that you want. If most do, stop each of the others, move \
+    its data directory away, and start it again: it then copies the data. If only a minority does, stop ALL members, \
+    start one of that minority once with --force-new-cluster, move the data directories of the others away, and add \
+    them again (`stentorctl member add`). To go back to a backup, stop ALL members and restore the same file on each";
 
 /// Returns what a member with this state tells member `to` about its lineage.
 pub(crate) fn describe(view: &View, to: u64) -> Lineage {

@@ -177,7 +177,7 @@ async fn no_watcher_skips_the_changes_that_a_forced_promotion_loses() {
     let before = lineage(1);
     let promoted = standby.promote(1, FORCE).await.unwrap();
     let continued = promoted.lineage_revision;
-    assert!(promoted.revision == copied && continued > 1_700_000_000_000_000, "{promoted:?}");
+    assert!(promoted.revision == copied && continued > 12_216_320_000_000, "{promoted:?}");
     for id in ids {
         assert_eq!(early.until_compacted(id).await, continued);
     }

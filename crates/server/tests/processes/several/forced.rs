@@ -57,6 +57,10 @@ async fn a_copied_data_directory_can_become_a_new_cluster() {
     three.converge().await.unwrap();
     let before = three.kv(1).range(prefixed("k")).await.unwrap().into_inner();
     let (id, mut bumped) = (before.header.unwrap().member_id, None);
+    three[1].kill();
+    three[1].flags = vec!["--force-new-cluster".to_owned()];
+    assert!(three[1].restart().is_err(), "the other two are still running");
+    assert!(three[1].log().contains("would split a cluster that is running"), "{}", three[1].log());
     three.servers.iter_mut().for_each(Server::kill);
     let alone = &mut three[1];
     assert!(Command::new("cp").arg("-a").arg(alone.data_dir()).arg(alone.path("copy")).status().unwrap().success());
