@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use rustix::io::Errno;
+use stentor_mvcc::engine::Durability;
 use stentor_mvcc::engine::rocksdb::{Options, RocksDbEngine};
 use stentor_mvcc::{LogPosition, Options as StoreOptions};
 use stentor_node::{BEFORE_FIRST, Environment};
@@ -275,7 +276,7 @@ impl Salvage<'_> {
     fn empty_store(&mut self, config: &Config) -> Result<(Candidate, Option<Remains>), SalvageError> {
         let path = self.new_copy()?;
         let engine = RocksDbEngine::open(&path, &Options::replayed()).map_err(DataDirError::from)?;
-        let store = Store::open(engine, StoreOptions::default())?;
+        let store = Store::open(engine, store_options())?;
         let (cluster_id, id, name, peer_urls) = match self.contents.ownership().cloned() {
             Some(Ownership { cluster_id, id, name, peer_urls, .. }) => (cluster_id.0, id.0, name, peer_urls),
             None => {
@@ -415,11 +416,16 @@ fn decode(entry: log::Entry) -> Result<Option<LogEntry>, Option<LogEntryError>> 
     Ok(Some(entry))
 }
 
+/// Returns options with which the store is flushed once at the end, and not after each entry.
+fn store_options() -> StoreOptions {
+    StoreOptions { durability: Durability::Buffered, ..StoreOptions::default() }
+}
+
 /// Opens a store, after reading all of it.
 fn open_verified(path: &Path) -> Result<Store, stentor_mvcc::Error> {
     let engine = RocksDbEngine::open_existing(path, &Options::replayed())?;
     stentor_mvcc::verify(&engine)?;
-    Store::open(engine, StoreOptions::default())
+    Store::open(engine, store_options())
 }
 
 /// Copies the directory of a store. Tables never change, so they are linked if possible, and take no space.
