@@ -45,11 +45,15 @@ use crate::replication::Mark;
 use crate::status::store_status;
 use crate::storage::Received;
 
+/// Time after an empty start in which the members of a forgotten cluster are expected to call. They retry within seconds.
+const NEW_TIME: Duration = Duration::from_secs(30);
+
 /// Returns the service for the other members, which answers for `node` until `stop`. Stores that they send are stored
 /// in `received`.
 pub fn peer_service(node: Arc<Node>, received: Arc<dyn Received>, stop: CancellationToken) -> Routes {
     let limit = node.local.settings.max_message_bytes();
-    let service = PeerService { node, received, receiving: Arc::new(Semaphore::new(1)), stop };
+    let new_until = (node.view().revision() == Revision::FIRST).then(|| Instant::now() + NEW_TIME);
+    let service = PeerService { node, received, new_until, receiving: Arc::new(Semaphore::new(1)), stop };
     Routes::new(PeerServer::new(service).max_decoding_message_size(limit).max_encoding_message_size(limit))
 }
 
@@ -60,6 +64,8 @@ struct PeerService {
     received: Arc<dyn Received>,
     /// Allows one incoming store at a time.
     receiving: Arc<Semaphore>,
+    /// End of the [`NEW_TIME`], if the member has started without any key.
+    new_until: Option<Instant>,
     stop: CancellationToken,
 }
 
@@ -70,7 +76,12 @@ impl PeerService {
         self.check_integrity()?;
         let sender = sender.ok_or_else(|| Status::invalid_argument("stentor: the request doesn't name its sender"))?;
         let identity = self.node.identity();
+        let their_lineage = sender.lineage.map_or(0, |lineage| lineage.id);
         if sender.cluster_id != identity.cluster_id {
+            // Any misconfigured member may call, so this counts only while a lost directory would explain it.
+            if their_lineage != 0 && self.new_until.is_some_and(|until| Instant::now() < until) {
+                self.claim_if_sole_voter(sender);
+            }
             let other =
                 "it belongs to another cluster. If it should not, one of the two was restored without the other";
             self.node.replication.peers.reject(sender.member_id, "cluster", &other);
@@ -84,11 +95,22 @@ impl PeerService {
             return Err(Status::failed_precondition(REMOVED));
         }
         if !self.node.replication.peers.is_member(sender.member_id).await {
+            // The sender has joined this very lineage, so this member has gone back to an older copy.
+            if their_lineage != 0 && their_lineage == self.node.view().lineage().id {
+                self.claim_if_sole_voter(sender);
+            }
             let unknown = "stentor: the sender is no member of this cluster";
             self.node.replication.peers.reject(sender.member_id, "sender", &unknown);
             return Err(Status::permission_denied(unknown));
         }
         Ok(sender.member_id)
+    }
+
+    /// Takes a sole voter out of service. Other members find out by their own calls, which can't be forged.
+    fn claim_if_sole_voter(&self, sender: &Sender) {
+        if self.node.view().members().voters().eq([self.node.identity().member_id]) {
+            self.node.replication.peers.claimed(sender.member_id);
+        }
     }
 
     fn check_lineage(&self, from: u64, theirs: Option<Lineage>) -> Result<(), Status> {

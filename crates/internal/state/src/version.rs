@@ -1,7 +1,7 @@
 //! The cluster version, which says what the log and the store may contain. See docs/design/integrity.md.
 //!
 //! To add a kind of entry or record, raise [`SUPPORTED`], and give the kind that version in
-//! [`log_entry::introduced_in`](stentor_proto::log_entry::introduced_in) or in [`introduced_in`].
+//! [`log_entry::introduced_in`](stentor_proto::log_entry::introduced_in) or in this module's `introduced_in`.
 
 use stentor_mvcc::Error;
 use stentor_mvcc::engine::{Engine, Family};

@@ -143,7 +143,8 @@ async fn rejoin(config: &Config, damage: &RunError) -> Result<Joined, RunError> 
         );
     }
     if let Some(folder) = directory.set_aside(&joined)? {
-        warn!(folder = %folder.display(), "moved the damaged data aside: delete it once you have found the cause");
+        warn!(folder = %folder.display(), "moved the damaged data aside. Keep it until you have found the cause: if other members have lost data \
+             too, it may have writes that the cluster lacks");
     }
     standby.stop().await;
     info!("starting again, to receive the data from the leader");
@@ -169,8 +170,10 @@ async fn lock_when_closed(config: &Config) -> Result<DataDir, DataDirError> {
 /// Refuses data of another cluster than the one that the flags describe. Only the operator knows which is wanted.
 pub(super) async fn ensure_same_cluster(config: &Config, dialer: &Dialer, member: &Ownership) -> Result<(), JoinError> {
     let mut advertised = config.initial_advertise_peer_urls.iter();
+    let has_same_url = advertised.any(|url| member.peer_urls.iter().any(|own| own == url.as_str()));
+    let is_unexpectedly_alone = member.others.is_empty() && config.initial_cluster.len() > 1;
     // Usually the flags match the data, and the start needn't wait for other members.
-    if config.force_new_cluster || advertised.any(|url| member.peer_urls.iter().any(|own| own == url.as_str())) {
+    if config.force_new_cluster || (has_same_url && !is_unexpectedly_alone) {
         return Ok(());
     }
     stentor_node::ensure_cluster(&config.node(), dialer, member.cluster_id.0).await

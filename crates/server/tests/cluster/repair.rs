@@ -260,3 +260,24 @@ async fn a_learner_is_repaired() {
     cluster.until_caught_up(learner, a).await;
     assert_eq!((cluster.id(learner), cluster.hash(learner)), (id, cluster.hash(a)));
 }
+
+/// A sole voter elects itself and calls nobody, so only the calls of the others reveal that it has forgotten them.
+#[tokio::test(start_paused = true)]
+async fn the_first_member_stops_serving_if_it_forgets_that_the_cluster_has_grown() {
+    for has_copy in [true, false] {
+        let (mut cluster, [first]) = started().await;
+        let url = cluster.member(first).node.view().members().iter().next().unwrap().peer_urls[0].clone();
+        cluster.stop(first).await;
+        let before = if has_copy { copy(&cluster, first) } else { Disks::new() };
+        cluster.restart(first).await;
+        let learner = cluster.add_and_join(true).await.unwrap();
+        write(&cluster, first).await;
+        cluster.until_caught_up(learner, first).await;
+        cluster.stop(first).await;
+        cluster.set_disks(first, before);
+        cluster.restart_with(first, &format!("--initial-cluster=m{first}={url}")).await;
+        until(|| !cluster.member(first).node.leadership.watch().has_current_lineage()).await;
+        assert!(cluster.put(first, "k0", "other").await.is_err(), "{has_copy}");
+        assert!(cluster.http(first, "/readyz").await.contains(" 503 "), "{has_copy}");
+    }
+}

@@ -1,7 +1,7 @@
 //! Incidents: damaged disks, and an operator who restores, forces and promotes, often at the worst moment.
 //!
 //! An incident is a list of steps. It begins when the cluster has recovered from the previous one, and harms only a
-//! minority, since nothing can be promised otherwise. The [faults](crate::faults) continue meanwhile.
+//! minority, since nothing can be promised otherwise. The [faults] continue meanwhile.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -1,6 +1,7 @@
 //! Keeps members of different lineages apart, and tells a member that the others refuse it.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -27,9 +28,16 @@ const LOG_INTERVAL: Duration = Duration::from_secs(30);
 const HELP: &str = "a member was restored from a backup, started with --force-new-cluster, or has the data directory of \
     another cluster; or members without their data have begun a new, empty cluster. No data was changed. Delete no data \
     directory, and first find out which members have the data that you want. If most do, stop each of the others, move \
-    its data directory away, and start it again: it then copies the data. If only a minority does, stop ALL members, \
-    start one of that minority once with --force-new-cluster, move the data directories of the others away, and add \
-    them again (`stentorctl member add`). To go back to a backup, stop ALL members and restore the same file on each";
+    its data directory away, and start it with all members in --initial-cluster: it then copies the data, unless it was \
+    removed. If only a minority does, stop ALL members, start one of that minority once with --force-new-cluster, move \
+    the data directories of the others away, and add them again (`stentorctl member add`). To go back to a backup, stop \
+    ALL members and restore the same file on each";
+
+/// Advice for the operator of a sole voter that another cluster counts on.
+const CLAIMED_HELP: &str = "this member was part of a larger cluster, but its data directory is now empty, or a copy from \
+    before the cluster grew. If that cluster has the data that you want, stop this member, move its data directory away, \
+    and start it with ALL members in --initial-cluster (see `stentorctl member list`): it then copies the data. If that \
+    cluster is obsolete, stop its members, and restart this one";
 
 /// Returns what a member with this state tells member `to` about its lineage.
 pub(crate) fn describe(view: &View, to: u64) -> Lineage {
@@ -85,6 +93,8 @@ impl Standing {
 pub(super) struct Refusals {
     /// A refusal lasts until the other member accepts this one, even if it becomes unreachable.
     by_member: Mutex<BTreeMap<u64, Refusal>>,
+    /// See [`Refusals::claimed`].
+    is_claimed: AtomicBool,
     pub(super) standing: watch::Sender<Standing>,
 }
 
@@ -114,6 +124,16 @@ impl Refusals {
         }
     }
 
+    /// Notes that a cluster which this member doesn't know counts it as one of its own. This lasts until a restart.
+    ///
+    /// It is the only evidence that a sole voter gets, since it calls nobody who could refuse it.
+    pub(super) fn claimed(&self, store: &Store, by: u64) {
+        if !self.is_claimed.swap(true, Ordering::SeqCst) {
+            error!(help = CLAIMED_HELP, "not serving clients, because member {by:x} expects data that this one lacks");
+            self.update(store);
+        }
+    }
+
     /// Notes that a member has accepted this one.
     pub(super) fn accepted(&self, store: &Store, by: u64) {
         self.by_member.lock().remove(&by);
@@ -132,7 +152,9 @@ impl Refusals {
         let now = Standing {
             has_begun: view.lineage().id != 0,
             is_awaited: view.awaits_lineage(),
-            is_refused: is_superseded || (accepting < voters && accepting <= voters / 2),
+            is_refused: is_superseded
+                || self.is_claimed.load(Ordering::SeqCst)
+                || (accepting < voters && accepting <= voters / 2),
         };
         self.standing.send_if_modified(|standing| std::mem::replace(standing, now) != now);
     }

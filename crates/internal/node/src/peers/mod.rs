@@ -95,6 +95,11 @@ impl Peers {
         self.shared.refusals.standing.subscribe()
     }
 
+    /// Stops this member from serving clients, because a member of a cluster that it has forgotten has called it.
+    pub(crate) fn claimed(&self, by: u64) {
+        self.shared.refusals.claimed(&self.shared.parts.store, by);
+    }
+
     /// Returns whether there is a link to a member.
     pub(crate) fn knows(&self, id: u64) -> bool {
         self.links.lock().contains_key(&id)

@@ -197,12 +197,11 @@ fn contents_in(mut buffer: BytesMut, name: &str, file: &dyn File) -> Result<Byte
     Ok(buffer.freeze())
 }
 
-/// Reads consecutive segments, at least one. Returns the fields `older`, `current`, `end` and `possibly_unsynced` of a
-/// [`RecoveredLog`].
-fn replay(
-    mut chain: VecDeque<OpenSegment>,
-    state: &mut Replay,
-) -> Result<(VecDeque<Segment>, Segment, u64, (u64, Bytes)), LogError> {
+/// The fields `older`, `current`, `end` and `possibly_unsynced` of a [`RecoveredLog`].
+type Replayed = (VecDeque<Segment>, Segment, u64, (u64, Bytes));
+
+/// Reads consecutive segments, at least one.
+fn replay(mut chain: VecDeque<OpenSegment>, state: &mut Replay) -> Result<Replayed, LogError> {
     let mut older = VecDeque::new();
     // Reuse the buffer: mapping new pages takes as long as reading.
     let mut buffer = BytesMut::new();
