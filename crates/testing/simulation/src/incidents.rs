@@ -230,7 +230,9 @@ impl Incidents {
         let added = (members.len()..state.hosts.len()).filter(|host| state.relay(*host).is_none());
         let mut steps: Vec<_> = added.map(Step::Retire).collect();
         steps.push(Step::ChooseBackup);
-        let is_rolling = self.random.one_in(2);
+        // Otherwise the old cluster could keep its majority while the new one has one too.
+        let all_vote = state.settled_voters().is_some_and(|voters| members.iter().all(|host| voters.contains(host)));
+        let is_rolling = self.random.one_in(2) && all_vote;
         state.reached.rolling_restores += u64::from(is_rolling);
         for host in &members {
             steps.extend([Step::Restore(*host), Step::Start(*host)]);

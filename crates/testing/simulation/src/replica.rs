@@ -69,7 +69,7 @@ impl State {
         let published = self.lineages.of(view.revision().get()).revision;
         let Some(from) = Revision::new(published + 1).filter(|from| *from <= view.revision()) else { return Ok(()) };
         if view.compacted() > Some(from) {
-            return self.begin_lineage(view);
+            return self.begin_lineage(view.revision().get(), view);
         }
         let records = view.history(from, view.revision()).map_err(|error| error.to_string())?;
         let records = records.collect::<Result<Vec<_>, _>>().map_err(|error| error.to_string())?;
@@ -86,10 +86,12 @@ impl State {
             self.trace_event(now(), format_args!("m{host} has received a store at {revision}"));
             return Ok(());
         }
-        let log = self.lineages.of(revision);
-        if log.revision < revision && commit.compacted == Some(commit.revision) && revision > last + 1 {
-            return self.begin_lineage(view);
+        // A lease may expire in the same group of entries that begins a lineage.
+        let newest = self.lineages.of(revision).revision.max(last + 1);
+        if let Some(base) = commit.compacted.filter(|compacted| compacted.get() > newest) {
+            self.begin_lineage(base.get(), view)?;
         }
+        let log = self.lineages.of(revision);
         // Changes before a lineage were either published in their own, or never committed.
         last = last.max(log.base);
         let base = log.base;
@@ -130,12 +132,11 @@ impl State {
     }
 
     /// Records a lineage that begins with this state.
-    fn begin_lineage(&mut self, view: &View) -> Result<(), String> {
-        let base = view.revision().get();
+    fn begin_lineage(&mut self, base: i64, view: &View) -> Result<(), String> {
         let (origin, is_stray) =
             self.next_lineage.take().ok_or_else(|| format!("a lineage that nobody asked for begins at {base}"))?;
         let (key, range_end) = KeyRange::all().to_wire();
-        let all = view.range(&RangeRequest { key, range_end, ..RangeRequest::default() });
+        let all = view.range(&RangeRequest { key, range_end, revision: base, ..RangeRequest::default() });
         let pairs = pairs(&all.map_err(|error| error.to_string())?.kvs).map_err(|error| error.to_string())?;
         self.trace_event(now(), format_args!("a lineage begins at revision {base}"));
         self.lineages.begin(origin, base, pairs)?;
