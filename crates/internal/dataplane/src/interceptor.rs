@@ -4,7 +4,9 @@
 use std::sync::Arc;
 
 use futures::FutureExt;
+use futures::future::WeakShared;
 use http::HeaderMap;
+use parking_lot::Mutex;
 use stentor_grpc::{Access, Learner, MethodKind, methods};
 use stentor_node::{Accounts, Integrity, LeaderWatch, Local, Node, ProposeError, Reads, TokenError};
 use stentor_proto::EtcdError;
@@ -33,7 +35,12 @@ const NO_LEADER: (Code, &str) = (Code::Unavailable, "etcdserver: no leader");
 pub fn interceptor(node: &Node, learner_serves: bool, metrics: Arc<ClientMetrics>) -> Interceptor {
     let authentication =
         Authentication { local: node.local.clone(), reads: node.reads.clone(), accounts: node.accounts.clone() };
-    let availability = Availability { local: node.local.clone(), leader: node.leadership.watch(), learner_serves };
+    let availability = Availability {
+        local: node.local.clone(),
+        leader: node.leadership.watch(),
+        learner_serves,
+        interruptions: Mutex::default(),
+    };
     Interceptor::new(move |call| {
         let version = client_version(call.headers).map_err(Status::from)?;
         if let Some(kind) = call.kind {
@@ -65,6 +72,9 @@ struct Availability {
     local: Arc<Local>,
     leader: LeaderWatch,
     learner_serves: bool,
+    /// The futures that open streams share, by whether they require a leader and whether they survive a dispute. Each
+    /// takes two kilobytes, which is too much for every idle stream.
+    interruptions: Mutex<[[Option<WeakShared<Interruption>>; 2]; 2]>,
 }
 
 impl Availability {
@@ -90,11 +100,20 @@ impl Availability {
     /// require one, and otherwise when this member has halted. Also ends it when the others refuse this member, and when
     /// its data is damaged or disputed.
     fn lost(&self, CallInfo { path, headers, .. }: CallInfo<'_>) -> Interruption {
+        let (requires_leader, survives_dispute) = (asks_for_leader(headers), is_served_in_dispute(path));
+        let known = &mut self.interruptions.lock()[usize::from(requires_leader)][usize::from(survives_dispute)];
+        let pending = known.as_ref().and_then(WeakShared::upgrade).filter(|shared| shared.peek().is_none());
+        let shared = pending.unwrap_or_else(|| self.interruption(requires_leader, survives_dispute).shared());
+        *known = shared.downgrade();
+        shared.boxed()
+    }
+
+    fn interruption(&self, requires_leader: bool, survives_dispute: bool) -> Interruption {
         let (leader, refused) = (self.leader.clone(), self.leader.clone().refused());
-        let (damaged, requires_leader) = (self.local.integrity.damaged(), asks_for_leader(headers));
+        let (damaged, disputed) = (self.local.integrity.damaged(), self.local.integrity.disputed());
         let lost = async move { if requires_leader { leader.lost().await } else { leader.halted().await } };
-        let (disputed, survives_dispute) = (self.local.integrity.disputed(), is_served_in_dispute(path));
-        Box::pin(async move {
+        // Otherwise one stream that has used up its budget would wake all others.
+        Box::pin(tokio::task::unconstrained(async move {
             tokio::select! {
                 biased;
                 _ = damaged => Integrity::REFUSAL,
@@ -102,7 +121,7 @@ impl Availability {
                 () = lost => NO_LEADER,
                 () = refused => NO_LEADER,
             }
-        })
+        }))
     }
 }
 
