@@ -25,7 +25,7 @@ pub(crate) const GREET: &str = "greet";
 const DEFAULT_URL: &str = "http://127.0.0.1:2379";
 
 /// CPU time of a first build. See docs/development/build.md for the measurement.
-const FIRST_BUILD: Duration = Duration::from_secs(1040);
+const FIRST_BUILD: Duration = Duration::from_secs(700);
 
 pub(crate) fn run(args: Args) -> Result<()> {
     let flags = args.rest();
