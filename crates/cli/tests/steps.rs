@@ -97,6 +97,8 @@ fn mask_id(out: &str, id: &str) -> String {
                 left >>= 7;
             }
             let varint = varint.escape_ascii().to_string();
+            // Both tools pad a member's id to 16 characters.
+            let out = out.replace(&format!("Member {id:>16} "), "Member <id> ");
             out.replace(id, "<id>").replace(&number.to_string(), "<id>").replace(&varint, "<id>")
         }
     }
