@@ -22,7 +22,7 @@ A MOMENT is one of:
 pub(crate) const UNRELIABLE: &str = "the revision of that time is uncertain, because the servers' clocks have jumped or \
 disagree, or because the store was restored or promoted since";
 
-/// Warns if a time may stand for another revision than the one that was found.
+/// Warns if wrong clocks may have led to the wrong revision.
 pub(crate) fn warn_if_unreliable(found: Stamp) {
     if !found.is_reliable {
         eprintln!("Warning: {UNRELIABLE}. Using {}.", crate::print::stamp(found));

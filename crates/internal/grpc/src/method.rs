@@ -126,7 +126,7 @@ pub enum Handling {
     Forward,
     /// Forwarded unless the source is fenced: a linearizable read.
     ForwardRead,
-    /// Forwarded: the grant of a lease, whose id the relay notes.
+    /// Forwarded to the source. The relay records the id of the granted lease.
     Grant,
     /// Forwarded after the copy was compared with the source, so that the source's hash stands for both.
     Hash,

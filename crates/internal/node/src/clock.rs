@@ -90,7 +90,7 @@ impl Clock {
     }
 }
 
-/// The origin of a clock, as far as it is known: both ends are included.
+/// Inclusive bounds for the origin of a clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Bounds {
     pub(crate) low: i64,

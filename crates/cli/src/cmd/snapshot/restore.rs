@@ -104,7 +104,7 @@ impl Restore {
     fn members(&self) -> Result<Vec<MemberRecord>> {
         let urls = self.initial_advertise_peer_urls.as_deref().map(|urls| sorted(urls.split(',')));
         let Some(cluster) = &self.initial_cluster else {
-            // One member of several would otherwise become a cluster of its own, and serve the backup next to the others.
+            // Without the list, this member would start as a single node and serve old data beside the real cluster.
             let incomplete =
                 "--initial-advertise-peer-urls requires --initial-cluster, with all members of the new cluster";
             return if urls.is_some() { Err(Failure::args(incomplete)) } else { Ok(Vec::new()) };

@@ -66,7 +66,7 @@ pub enum Unusable {
     /// Some of its data can't be read.
     #[error("it is damaged")]
     Damaged,
-    /// It was written with another id.
+    /// The archive has the id of another store.
     #[error("it belongs to another store")]
     Foreign,
     /// The store no longer has the changes that follow it.
@@ -108,7 +108,7 @@ pub struct Archive {
     work: Mutex<Work>,
 }
 
-/// What one step leaves for the next.
+/// State that is kept between steps.
 #[derive(Default)]
 struct Work {
     writer: Option<Writer>,
@@ -200,7 +200,7 @@ impl Archive {
         now: Duration,
     ) -> Result<Step, ArchiveError> {
         let space = self.disk.space();
-        // After the retention, all changes in them have expired.
+        // Archives that were set aside are removed when their changes have expired, or when space runs out.
         let is_due = |since| space == Space::Exhausted || now.saturating_sub(since) > self.retention.age;
         if work.set_aside_at.take_if(|since| is_due(*since)).is_some() {
             self.disk.remove_set_aside()?;
@@ -229,7 +229,7 @@ impl Archive {
             if state.bytes > 0 {
                 return self.set_aside(work, why, now);
             }
-            // It has no changes.
+            // An empty archive isn't worth setting aside.
             self.close(work);
             self.disk.remove()?;
             return Ok(Step::Worked);

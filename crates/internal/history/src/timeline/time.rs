@@ -33,7 +33,7 @@ struct Era {
     /// The newest revision when the era began, and when it ended.
     began_at: i64,
     ended_at: i64,
-    /// What its clock showed then.
+    /// The time when the era began, and when it ended.
     began_ms: u64,
     ended_ms: u64,
     /// True if its clock agrees with the current one.

@@ -105,7 +105,7 @@ fn changes_expire_by_running_time_whatever_their_times_are() {
     fixture.compact();
     fixture.pass(60_000);
     fixture.pass(3_000_000);
-    // Nothing confirms how long the member was stopped.
+    // Downtime doesn't count towards the retention.
     fixture.now_ms += 1 << 30;
     let mut fixture = fixture.crash_as(1);
     fixture.pass(599_000);

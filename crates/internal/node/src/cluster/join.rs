@@ -56,7 +56,7 @@ pub enum JoinError {
         /// Highest version that this member supports.
         supported: u32,
     },
-    /// The data is from another cluster than the one that the flags describe.
+    /// The data and the flags belong to different clusters.
     #[error(
         "the data belongs to cluster {own:x}, but the peer URLs in the flags are those of a member of cluster \
          {theirs:x}: correct --data-dir or the flags. To run that member without this data, give it a new --data-dir"
