@@ -14,6 +14,7 @@ mod listener; // Sources of connections, and their limit.
 mod server; // Accepts connections, and shuts them down.
 mod wire; // The bytes of a connection, below the HTTP/2 library.
 
+mod client;
 mod metrics;
 mod settings;
 mod state;
@@ -27,8 +28,9 @@ mod tests;
 
 pub use call::interceptor::{Admitted, CallInfo, Interceptor, Interruption, Refusal};
 pub use call::local::LocalGrpc;
-pub use call::service::{App, CertificateName, Encrypted, PeerAddr};
+pub use call::service::{App, CertificateName, Encrypted};
 pub use call::status::{interrupted, message_too_large};
+pub use client::ClientId;
 pub use listener::limit::{ConnectionLimit, Limited, LimitedIo};
 pub use listener::memory::{MemoryListener, MemoryPort};
 #[cfg(unix)]

@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use stentor_metrics::GaugeGuard;
@@ -10,6 +11,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::call::messages::MessageLimits;
 use crate::call::service::{App, ConnectionService, Shared};
+use crate::client::ClientId;
 use crate::connection::busy::BusyQueue;
 use crate::connection::{self, ByteStream};
 use crate::listener::Listener;
@@ -27,6 +29,8 @@ pub struct Server {
     settings: Settings,
     pub(crate) messages: Option<MessageLimits>,
     metrics: Arc<Metrics>,
+    /// Number of connections that all listeners have accepted.
+    accepted: Arc<AtomicU64>,
     /// Starts the graceful shutdown: no new connections and calls.
     stop: CancellationToken,
     /// Aborts connections and calls.
@@ -43,6 +47,7 @@ impl Server {
             settings,
             messages: settings.max_message_bytes.map(|bytes| MessageLimits::new(bytes, unfinished.clone())),
             metrics,
+            accepted: Arc::default(),
             stop,
             kill: CancellationToken::new(),
             tasks: TaskTracker::new(),
@@ -65,6 +70,7 @@ impl Server {
         let acceptor = Acceptor {
             shared: Arc::new(shared),
             settings: self.settings,
+            accepted: self.accepted.clone(),
             tasks: self.tasks.clone(),
             kill: self.kill.clone(),
         };
@@ -97,6 +103,7 @@ impl Drop for Server {
 struct Acceptor {
     shared: Arc<Shared>,
     settings: Settings,
+    accepted: Arc<AtomicU64>,
     tasks: TaskTracker,
     kill: CancellationToken,
 }
@@ -129,7 +136,8 @@ impl Acceptor {
 
     /// Serves a connection in a task of its own. `name` is the common name of the client's certificate.
     fn serve(&self, stream: Box<dyn ByteStream>, peer: SocketAddr, name: Option<String>, busy: &BusyQueue) {
-        let service = ConnectionService::new(Arc::clone(&self.shared), peer, name);
+        let id = ClientId::new(peer, self.accepted.fetch_add(1, Relaxed) + 1);
+        let service = ConnectionService::new(Arc::clone(&self.shared), id, name);
         let open = GaugeGuard::increment(&self.shared.metrics.open_connections);
         let run =
             connection::run(stream, service, self.settings, busy.handle(), self.shared.stop.clone(), self.kill.clone());

@@ -13,7 +13,7 @@ use stentor_grpc::Method;
 use stentor_grpc::framing::{self, PREFIX_BYTES, Prefix};
 use stentor_proto::{EtcdError, KeyRange, RangeEnd};
 use stentor_state::Caller;
-use stentor_transport::{CertificateName, PeerAddr};
+use stentor_transport::{CertificateName, ClientId};
 use tonic::Status;
 
 /// Number of bytes kept of a response: enough for the header, and for the id of a new lease or member after it.
@@ -71,7 +71,7 @@ impl Entry {
             method,
             user,
             certificate: extensions.get().map(|CertificateName(name)| name.clone()).filter(|name| !name.is_empty()),
-            remote: extensions.get().map(|PeerAddr(address)| *address),
+            remote: extensions.get::<ClientId>().map(|client| client.peer()),
             request,
             outcome: Outcome::Unanswered,
         }

@@ -18,7 +18,7 @@ use stentor_proto::etcdserverpb::{
 use stentor_proto::storagepb::auth_change::Change;
 use stentor_state::Caller;
 use stentor_state::auth::Request as Access;
-use stentor_transport::PeerAddr;
+use stentor_transport::ClientId;
 use tonic::{Extensions, Request, Response, Status};
 use tracing::warn;
 
@@ -77,7 +77,7 @@ impl Auth for AuthService {
         &self,
         request: Request<AuthenticateRequest>,
     ) -> Result<Response<AuthenticateResponse>, Status> {
-        let remote = request.extensions().get::<PeerAddr>().map(|peer| peer.0);
+        let remote = request.extensions().get::<ClientId>().map(|client| client.peer());
         let AuthenticateRequest { name, password } = request.into_inner();
         let token = self.accounts.log_in(&name, &password).await.inspect_err(|error| {
             if matches!(error, ProposeError::Etcd(EtcdError::AuthFailed)) {

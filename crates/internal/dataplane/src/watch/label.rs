@@ -3,7 +3,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use http::Request;
-use stentor_transport::PeerAddr;
+use stentor_transport::ClientId;
 
 /// Maximum length of the user agent that is stored for each stream, since clients can send any text.
 const USER_AGENT_BYTES: usize = 128;
@@ -22,7 +22,7 @@ pub struct StreamLabel {
 impl StreamLabel {
     /// Creates the label from a request's connection information.
     pub fn of<T>(request: &Request<T>, opened_unix_ms: u64) -> StreamLabel {
-        let peer = request.extensions().get::<PeerAddr>().map(|peer| peer.0);
+        let peer = request.extensions().get::<ClientId>().map(|client| client.peer());
         let user_agent = request.headers().get(http::header::USER_AGENT).map_or(&[][..], |value| value.as_bytes());
         StreamLabel { opened_unix_ms, peer, user_agent: printable(user_agent) }
     }
@@ -77,7 +77,7 @@ mod tests {
     fn request(user_agent: &[u8]) -> Request<()> {
         let mut request = Request::new(());
         request.headers_mut().insert(http::header::USER_AGENT, http::HeaderValue::from_bytes(user_agent).unwrap());
-        request.extensions_mut().insert(PeerAddr("[::1]:4711".parse().unwrap()));
+        request.extensions_mut().insert(ClientId::new("[::1]:4711".parse().unwrap(), 1));
         request
     }
 

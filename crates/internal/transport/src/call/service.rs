@@ -1,7 +1,6 @@
 //! Routes the requests of a connection to the services.
 
 use std::convert::Infallible;
-use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::Poll;
@@ -25,14 +24,11 @@ use crate::call::interceptor::{CallInfo, Interceptor};
 use crate::call::local::LocalGrpc;
 use crate::call::messages::{MessageLimits, Messages};
 use crate::call::status;
+use crate::client::ClientId;
 use crate::metrics::{Call, MethodKind, Metrics};
 use crate::state::{ConnectionState, OpenStream};
 
 const GRPC: &str = "application/grpc";
-
-/// Address of the client, available as an extension of every request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PeerAddr(pub SocketAddr);
 
 /// Marks requests that arrived over TLS, as an extension of the request.
 #[derive(Clone, Copy, Debug)]
@@ -121,14 +117,14 @@ pub(crate) struct ConnectionService {
 /// Information about a client, which becomes part of its requests' extensions.
 #[derive(Clone, Debug)]
 pub(crate) struct Client {
-    peer: PeerAddr,
+    id: ClientId,
     certificate: Option<CertificateName>,
     is_encrypted: bool,
 }
 
 impl Client {
     fn describe(&self, extensions: &mut Extensions) {
-        extensions.insert(self.peer);
+        extensions.insert(self.id);
         if self.is_encrypted {
             extensions.insert(Encrypted);
         }
@@ -139,9 +135,9 @@ impl Client {
 }
 
 impl ConnectionService {
-    pub(crate) fn new(shared: Arc<Shared>, peer: SocketAddr, certificate: Option<String>) -> Self {
+    pub(crate) fn new(shared: Arc<Shared>, id: ClientId, certificate: Option<String>) -> Self {
         let certificate = certificate.map(|name| CertificateName(name.into()));
-        let client = Client { peer: PeerAddr(peer), certificate, is_encrypted: shared.is_encrypted };
+        let client = Client { id, certificate, is_encrypted: shared.is_encrypted };
         ConnectionService { shared, state: Arc::default(), client }
     }
 
@@ -242,7 +238,7 @@ where
         call.set_code(code);
     }
     if let Some(path) = path {
-        warn_if_slow(&path, begun.elapsed(), shared.slow_call, client.peer);
+        warn_if_slow(&path, begun.elapsed(), shared.slow_call, client.id);
     }
     let stop = kind.is_some_and(MethodKind::server_streams).then(|| Box::pin(shared.stop.clone().cancelled_owned()));
     let ends = EndConditions { deadline, stop, interruption, ..EndConditions::default() };
@@ -271,13 +267,13 @@ fn deadline_response() -> Response<Body> {
     response
 }
 
-fn warn_if_slow(path: &str, took: Duration, limit: Duration, peer: PeerAddr) {
+fn warn_if_slow(path: &str, took: Duration, limit: Duration, client: ClientId) {
     if took > limit && !limit.is_zero() {
         tracing::warn!(
             method = path,
             took_ms = took.as_millis() as u64,
             expected_ms = limit.as_millis() as u64,
-            remote = %peer.0,
+            remote = %client.peer(),
             "call took longer than expected"
         );
     }

@@ -1,0 +1,60 @@
+//! Identifies clients by their network origin, which is known even if authentication is off.
+
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+
+/// The connection on which a request has arrived, available as an extension of every request.
+///
+/// Resources are shared in two levels: first between [addresses](Self::address), and then between the connections of
+/// one address. A client is therefore safe from many connections elsewhere, and from a neighbour behind the same NAT.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct ClientId {
+    peer: SocketAddr,
+    connection: u64,
+}
+
+impl ClientId {
+    /// Identifies the connection with the number `connection`, which comes from `peer`.
+    pub const fn new(peer: SocketAddr, connection: u64) -> ClientId {
+        ClientId { peer, connection }
+    }
+
+    /// Returns the address and port of the client, for logs.
+    pub fn peer(self) -> SocketAddr {
+        self.peer
+    }
+
+    /// Returns the address that shares go by. For IPv6 that is the /64 network, since one machine may own all of it.
+    pub fn address(self) -> IpAddr {
+        match self.peer.ip().to_canonical() {
+            IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
+            address => address,
+        }
+    }
+
+    /// Returns the number of the connection, which is unique within its server.
+    pub fn connection(self) -> u64 {
+        self.connection
+    }
+}
+
+impl Default for ClientId {
+    /// Stands for a request that didn't arrive on a connection.
+    fn default() -> ClientId {
+        ClientId::new(([0, 0, 0, 0], 0).into(), 0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_ipv6_network_is_one_address() {
+        let address = |peer: &str| ClientId::new(peer.parse().unwrap(), 1).address();
+        assert_eq!(address("[2001:db8:0:1::1]:1"), address("[2001:db8:0:1:ffff::2]:2"));
+        assert_ne!(address("[2001:db8:0:1::1]:1"), address("[2001:db8:0:2::1]:1"));
+        // A socket that listens on IPv6 and IPv4 reports all IPv4 clients within one /64.
+        assert_eq!(address("[::ffff:10.0.0.1]:1"), address("10.0.0.1:2"));
+        assert_ne!(address("[::ffff:10.0.0.1]:1"), address("[::ffff:10.0.0.2]:1"));
+    }
+}
