@@ -49,7 +49,7 @@ fn term(high: u32, low: u32) -> u64 {
     mix(u64::from(high) << 32 | u64::from(low))
 }
 
-/// One step of SplitMix64. CRCs are linear, so the same error in two changes could otherwise cancel out.
+/// Applies one step of SplitMix64. CRCs are linear, so the same error in two changes could otherwise cancel out.
 fn mix(n: u64) -> u64 {
     let n = n.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let n = (n ^ (n >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

@@ -33,7 +33,7 @@ pub enum Error {
     /// The data is intact, but a newer version has written it.
     #[error("the data is from a newer version ({detail}): keep it as it is, and run that version")]
     TooNew {
-        /// What this version doesn't support.
+        /// Description of the unsupported feature.
         detail: String,
     },
     /// The program has a bug. Nothing was changed. Retries can fail in the same way.

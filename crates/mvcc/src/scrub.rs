@@ -21,7 +21,7 @@ pub fn verify(engine: &dyn Engine) -> Result<(), Error> {
     Ok(())
 }
 
-/// One pass over the files and entries of a store, which finds damage before a reader needs the data.
+/// A pass over the files and entries of a store, which finds damage before a reader needs the data.
 ///
 /// It holds nothing between its steps and fills no cache of the store, so it can be spread over any time.
 #[derive(Debug, Default)]

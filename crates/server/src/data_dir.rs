@@ -67,7 +67,7 @@ impl DataDir {
     /// # Errors
     /// Returns the errors of [`Contents::of`], and [`DataDirError::InUse`].
     pub(crate) fn lock(path: &Path, log_path: &Path) -> Result<DataDir, DataDirError> {
-        // Nothing is created in a directory of etcd or of a newer version.
+        // Refuse a directory of etcd or of a newer version before creating any file in it.
         Contents::of(path, log_path)?;
         let failed = |directory| move |cause| DataDirError::io(directory, cause).or_wrong_owner(&[path, log_path]);
         let lock = create_private(path).and_then(|()| files::lock(&path.join(LOCK))).map_err(failed(path))?;
@@ -115,7 +115,7 @@ impl DataDir {
 
     /// Adds the ids of a member that has just started to the file `member`, unless it has them.
     pub(crate) fn claim(&self, node: &Node) -> Result<(), DataDirError> {
-        // After a crash, the store knows less than the file until the log is applied.
+        // Prefer the file: after a crash, the store lags behind it until the log is applied.
         match self.read()?.member {
             Some(named) if named.log_id.is_some() => Ok(()),
             _ => self.record(Ownership::of(node)),

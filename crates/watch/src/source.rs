@@ -18,8 +18,8 @@ pub trait Source: Send + Sync {
     /// Starts to read events, until the feed is dropped. The request has a start revision.
     fn watch(&self, request: WatchCreateRequest) -> Box<dyn Feed>;
 
-    /// Returns a revision if the events that watchers have received below it may not be those that the source has now.
-    /// All of these watchers are then cancelled as compacted, so that their clients read their keys again. Call
+    /// Returns the revision below which delivered events may differ from the source's current history, if any. All of
+    /// these watchers are then cancelled as compacted, so that their clients read their keys again. Call
     /// [`Hub::permissions_changed`](crate::Hub::permissions_changed) to reach idle streams.
     fn void_below(&self) -> Option<Revision>;
 

@@ -1,4 +1,4 @@
-//! Whether the data of this member can be trusted. See docs/design/integrity.md.
+//! Tracks whether this member's data can be trusted. See docs/design/integrity.md.
 
 use std::sync::Arc;
 
@@ -11,8 +11,8 @@ use tracing::error;
 use crate::metrics::CorruptionMetrics;
 use crate::proposals::Halt;
 
-/// What is wrong with the data of this member. A restart doesn't help: the member must [`rejoin`](crate::rejoin) its
-/// cluster without this data.
+/// A defect in this member's data. A restart doesn't help: the member must [`rejoin`](crate::rejoin) its cluster
+/// without this data.
 ///
 /// The messages give no advice, since that depends on the cluster and on where the data is stored.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -50,7 +50,7 @@ pub enum Damage {
         /// Position of the last entry of the log.
         last: LogPosition,
     },
-    /// The data belongs to a member of this cluster other than the one that the flags describe.
+    /// The data and the flags describe different members of this cluster.
     #[error("the data belongs to member {owner:x}, but the name and the URLs are those of member {own:x}")]
     OfAnotherMember {
         /// Id of the member that wrote the data.
@@ -61,7 +61,7 @@ pub enum Damage {
     /// There is no data, but the other members know that this one has run before.
     #[error("this member has been part of its cluster before, but has no data")]
     Empty,
-    /// Another member knows that this one had entries which it now lacks.
+    /// This member lacks entries that another member saw it acknowledge.
     #[error("member {witness:x} knows that this member once had log entry {held}, but its log ends with entry {last}")]
     Forgotten {
         /// Id of the other member.
@@ -95,7 +95,7 @@ pub struct Integrity {
     damage: watch::Sender<Option<Damage>>,
     is_damaged: Gauge,
     disputed: watch::Sender<bool>,
-    /// The same as `disputed`, which every call can read without a lock.
+    /// A copy of `disputed` that calls can read without a lock.
     is_disputed: Gauge,
 }
 

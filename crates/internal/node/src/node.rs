@@ -40,7 +40,7 @@ use crate::replication::Handle;
 pub struct Node {
     /// Store, settings, metrics and response headers.
     pub local: Arc<Local>,
-    /// Whether the data of this member is damaged.
+    /// Reports damage to this member's data.
     pub integrity: Arc<Integrity>,
     /// Linearizable reads, and the limits for large ones.
     pub reads: Arc<Reads>,

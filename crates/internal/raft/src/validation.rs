@@ -179,8 +179,8 @@ pub(crate) fn validate(message: &Message, state: &State) -> Result<(), InvalidMe
         }
         MessageType::MsgTimeoutNow => validate_leader(message, state),
         MessageType::MsgAppendResponse => validate_acknowledgement(message, state),
-        // It acknowledges no entries. A sender that has committed more than this leader has must be sent entries, so
-        // that it notices the conflict.
+        // A heartbeat response acknowledges no entries. A sender that has committed more than this leader has must be
+        // sent entries, so that it notices the conflict.
         MessageType::MsgHeartbeatResponse => Ok(()),
         MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
             validate_position(message.index, message.log_term, message.term - 1)?;

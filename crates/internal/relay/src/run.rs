@@ -20,7 +20,7 @@ use crate::{alarm, verify};
 /// Time between two measurements, and before a retry.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Time between two removals of ended leases from those that this member has forwarded.
+/// Interval at which this member forgets forwarded leases that have ended.
 const CLEAN_UP_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Time in which cancelled watchers are told so, before the member stops.

@@ -231,8 +231,8 @@ fn compare_pair(view: &View, theirs: &KeyValue) -> Result<(), VerifyError> {
     if is_same { Ok(()) } else { Err(differs_in(&theirs.key)) }
 }
 
-/// Compares the newest changes, which are those that a restore loses first. This finds most restores at once, before
-/// a change of the restored source gets into the copy.
+/// Compares the newest changes, since a restore loses them first. This finds most restores at once, before a change of
+/// the restored source gets into the copy.
 pub(crate) fn recent_changes(relay: &Relay) -> BoxFuture<'_, Result<(), VerifyError>> {
     let changed = |view: &View| {
         let oldest = Revision::new(view.revision().get() + 1 - RECENT_CHANGES as i64).unwrap_or_default();

@@ -173,10 +173,10 @@ fn bump(group: &mut Group<'_>, unix_ms: u64) -> Result<(), Error> {
     Ok(())
 }
 
-/// Returns the revision at which a lineage continues: the one that the time stands for. No cluster averages 100,000
-/// revisions per second over its life, so every earlier lineage is below that, whichever backup this one comes from.
+/// Returns the revision at which a lineage continues, derived from the time. No cluster averages 100,000 revisions per
+/// second over its life, so every earlier lineage is below that, whichever backup this one comes from.
 ///
-/// It must not be any higher while the clock is of use: the next lineage could then begin below this one.
+/// If the clock is usable, the result must not run ahead of it, or the next lineage could begin below this one.
 fn bumped(revision: Revision, unix_ms: u64) -> Revision {
     let now = unix_ms.saturating_sub(ORIGIN_UNIX_MS).saturating_mul(REVISIONS_PER_MS).min(HIGHEST_BY_TIME) as i64;
     let bumped = if now > revision.get() { now } else { revision.get().saturating_add(FALLBACK_BUMP) };

@@ -47,7 +47,7 @@ pub(super) fn set_aside(path: &Path, log: &Path, next: &MemberFile) -> io::Resul
     if !moving.join(MEMBER_FILE).try_exists()? {
         unless_missing(fs::rename(path.join(MEMBER_FILE), moving.join(MEMBER_FILE)))?;
     }
-    // If the rest is interrupted, this says whom to ask, and that the remaining files must not be used.
+    // If the move is interrupted, the next start finds the peers here, and doesn't use the remaining files.
     MemberFile { damage: Some("a repair was interrupted".to_owned()), ..next.clone() }.write(path)?;
     move_all(&parts, path, &moving)?;
     match move_all(&log_files, log, &moving.join("log")) {

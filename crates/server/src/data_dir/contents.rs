@@ -1,4 +1,4 @@
-//! What a data directory contains, judging by the names of its files and by the file `member`.
+//! Determines the contents of a data directory from its file names and from the file `member`.
 
 use std::path::Path;
 
@@ -12,13 +12,13 @@ use crate::config::relay::COPY;
 #[derive(Debug)]
 pub(crate) struct Contents {
     pub(super) member: Found,
-    /// Whether there is a store, even an empty one, or a record of which store is the current one.
+    /// True if there is a store, even an empty one, or a record of which store is the current one.
     pub(super) has_store: bool,
-    /// Whether there is a file of the log, or the note of its end.
+    /// True if there is a file of the log, or the note of its end.
     pub(super) has_log: bool,
-    /// Whether there is a snapshot to restore.
+    /// True if there is a snapshot to restore.
     pub(super) has_snapshot: bool,
-    /// Whether a repair was interrupted while it moved the files aside.
+    /// True if a repair was interrupted while it moved the files aside.
     is_half_moved: bool,
 }
 

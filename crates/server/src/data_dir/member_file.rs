@@ -22,7 +22,7 @@ use super::files;
 /// Version of the layout of the data directory. The store and the log have versions of their own.
 pub(super) const FORMAT: u32 = 1;
 
-/// What a directory has under the name of the file.
+/// The result of reading the file.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Found {
     Missing,
@@ -43,7 +43,7 @@ pub(super) struct MemberFile {
     /// `None` until the first start is complete.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) member: Option<Ownership>,
-    /// Where the log was put with `--wal-dir`, so that a salvage without that flag doesn't take it for lost.
+    /// The value of `--wal-dir`, so that a salvage without that flag still finds the log.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) wal_dir: Option<String>,
     /// Damage that was found while the member was running, and that a start might not find again.
@@ -62,7 +62,7 @@ pub(crate) struct Ownership {
     pub(crate) lineage: Option<Id>,
     /// `None` from the moment when a repair has moved the old files aside, until there is a new log.
     pub(crate) log_id: Option<Id>,
-    /// Whether the store is a relay's copy.
+    /// True if the store is a relay's copy.
     pub(crate) is_copy: bool,
     /// Peer URLs of the other members.
     pub(crate) others: Vec<String>,

@@ -60,7 +60,7 @@ pub(crate) enum SalvageError {
     Entry(LogEntryError),
 }
 
-/// What was saved.
+/// The result of a salvage.
 #[derive(Debug)]
 pub(crate) struct Salvaged {
     /// The damage that was found.
@@ -91,7 +91,7 @@ impl Candidate {
     }
 }
 
-/// One attempt. Dropping it removes its copies.
+/// A salvage in progress. Dropping it removes its copies.
 struct Salvage<'a> {
     directory: &'a DataDir,
     contents: Contents,
@@ -390,7 +390,7 @@ impl Salvage<'_> {
     }
 }
 
-/// An entry whose proposer is long gone, so that a transaction needn't read its answer.
+/// An entry that no client waits for, so its transaction needn't build an answer.
 struct Unanswered(LogEntry);
 
 impl stentor_state::Input for Unanswered {

@@ -167,7 +167,7 @@ async fn lock_when_closed(config: &Config) -> Result<DataDir, DataDirError> {
     }
 }
 
-/// Refuses data of another cluster than the one that the flags describe. Only the operator knows which is wanted.
+/// Refuses to start if the data and the flags describe different clusters. Only the operator knows which is wanted.
 pub(super) async fn ensure_same_cluster(config: &Config, dialer: &Dialer, member: &Ownership) -> Result<(), JoinError> {
     let mut advertised = config.initial_advertise_peer_urls.iter();
     let has_same_url = advertised.any(|url| member.peer_urls.iter().any(|own| own == url.as_str()));

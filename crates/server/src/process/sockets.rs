@@ -20,7 +20,7 @@ const BIND_PAUSE: Duration = Duration::from_millis(20);
 
 /// The sockets for clients.
 pub(super) struct ClientSockets {
-    /// For gRPC, and for HTTP too unless that has sockets of its own.
+    /// Sockets for gRPC. They also serve HTTP unless it has its own.
     pub(super) grpc: Vec<Bound>,
     pub(super) http: Vec<Bound>,
 }

@@ -163,7 +163,7 @@ async fn forged_claims_of_a_difference_stop_nobody() {
     assert!(serves(&cluster, 1).await);
 }
 
-/// Nobody reads the damaged record except for the transfer of the store.
+/// Only the transfer of the store reads the damaged record.
 #[tokio::test(start_paused = true)]
 async fn an_idle_leader_that_cannot_send_its_store_steps_down() {
     let mut cluster = TestCluster::start(3, &["--snapshot-count=10", "--snapshot-catchup-entries=10"]).await;

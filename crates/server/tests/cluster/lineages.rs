@@ -75,7 +75,7 @@ async fn the_members_that_a_forced_one_has_left_stop_serving() {
         let read = RangeRequest { serializable: true, ..get("k") };
         refused(cluster.kv(number).range(read).await, EtcdError::NoLeader);
     }
-    // They have lost nothing, and continue if the operator prefers them.
+    // The original members have lost nothing, and continue if the operator chooses them.
     cluster.stop(1).await;
     for number in [2, 3] {
         cluster.stop(number).await;

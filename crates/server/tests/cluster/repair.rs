@@ -114,7 +114,7 @@ async fn a_damaged_member_waits_for_the_one_that_has_the_writes() {
     }
 }
 
-/// Starts `b` while nobody can tell it that it has lost data, and then the member that lacks the writes.
+/// Starts `b` while no member can tell it that it has lost data, and then the member that lacks the writes.
 async fn assert_loss_is_noticed(mut cluster: TestCluster, [a, b, c]: [usize; 3], disks: Disks) {
     write_without(&mut cluster, [a, b, c]).await;
     cluster.set_disks(b, disks);
@@ -162,7 +162,7 @@ async fn the_leader_reveals_a_recent_copy() {
     assert_repaired(&mut cluster, b).await;
 }
 
-/// Nothing could tell `b` of its loss in time. The former leader must not serve the writes that the others have replaced.
+/// `b` doesn't learn of its loss in time. The former leader must not serve the writes that the others have replaced.
 #[tokio::test(start_paused = true)]
 async fn a_member_that_contradicts_its_leader_stops() {
     let (mut cluster, [a, b, c]) = started().await;
@@ -261,7 +261,7 @@ async fn a_learner_is_repaired() {
     assert_eq!((cluster.id(learner), cluster.hash(learner)), (id, cluster.hash(a)));
 }
 
-/// A sole voter elects itself and calls nobody, so only the calls of the others reveal that it has forgotten them.
+/// A sole voter elects itself and makes no calls, so only the calls of the others reveal that it has forgotten them.
 #[tokio::test(start_paused = true)]
 async fn the_first_member_stops_serving_if_it_forgets_that_the_cluster_has_grown() {
     for has_copy in [true, false] {

@@ -84,7 +84,7 @@ async fn one_wrong_clock_of_three_has_no_effect() {
         writer.write_to_all(&cluster).await;
         assert_eq!(cluster.metric(wrong, "stentor_clock_offset_seconds").map(f64::round), Some(offset_ms as f64 / 1e3));
 
-        // It writes before it has compared its clock.
+        // The member writes before it has compared its clock.
         cluster.stop(wrong).await;
         cluster.restart(wrong).await;
         writer.write(cluster.channel(wrong), 1).await;
@@ -94,7 +94,7 @@ async fn one_wrong_clock_of_three_has_no_effect() {
         cluster.stop(stopped).await;
         writer.write(cluster.channel(wrong), 3).await;
 
-        // Nobody remembers the cluster time.
+        // Restart all members, so that none remembers the cluster time.
         for member in cluster.others(stopped) {
             cluster.stop(member).await;
         }

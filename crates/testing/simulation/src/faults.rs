@@ -287,7 +287,7 @@ pub(crate) fn client_name(client: usize) -> String {
     format!("c{client}")
 }
 
-/// What fails when a host is killed.
+/// The kind of failure that kills a host.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Crash {
     Process,

@@ -34,7 +34,7 @@ pub(crate) enum Harm {
     Restore,
 }
 
-/// What is copied.
+/// The files that are copied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Part {
     Store,

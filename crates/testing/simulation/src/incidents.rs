@@ -34,7 +34,7 @@ pub(crate) enum Theme {
     Damage,
     /// Damage, and whatever begins a lineage.
     Recovery,
-    /// One promotion of the first relay.
+    /// A promotion of the first relay.
     Promotion,
 }
 
@@ -353,7 +353,8 @@ impl Incidents {
             }
             Step::Adopt => (state.in_use, state.regrows) = (state.lineages.of(i64::MAX).base, true),
             Step::Scrub(host) => state.hosts[host].needs_restart |= !harm::is_readable(&state.hosts[host].disks),
-            // A member that has lost its disk and reached nobody has created a cluster. It advises to move that away.
+            // A member that lost its disk and reached no peer has bootstrapped a new cluster. Follow its advice to move
+            // the directory away.
             Step::AwaitHealth(host) if state.is_in_another_cluster(host) => {
                 self.steps.insert(1, Step::Harm(host, Harm::LoseDisk));
                 self.steps.insert(2, Step::Start(host));

@@ -87,7 +87,7 @@ pub(crate) async fn run(world: World, number: usize, mut random: Random) -> turm
     std::future::pending().await
 }
 
-/// Why a member has ended.
+/// Reason why a member has ended.
 #[derive(PartialEq, Eq)]
 enum Exit {
     Stopped,

@@ -49,7 +49,7 @@ pub(crate) async fn promote(world: World, hosts: usize, mut random: Random) -> t
                 state.trace_event(now(), format_args!("{NAME}: m{host} is promoted at revision {}", response.revision));
                 state.reached.relay_promotions += u64::from(response.fence_id != 0);
                 state.reached.relay_promotions_forced += u64::from(response.fence_id == 0);
-                // Its checker learns of that only with the next change.
+                // The relay's checker would notice the promotion only at the next change.
                 state.promoted = Some(host);
                 break host;
             }

@@ -34,8 +34,8 @@ pub(crate) fn fork_if_needed(
     if view.applied() == LogPosition::default() || log.last().index < floor(identity).index {
         return Err(StartError::NothingToForce);
     }
-    // Other voters may have acknowledged writes that this member lacks. Without any, a forgotten flag must not compact
-    // the history at each start.
+    // Bump only if other voters may have acknowledged writes that this member lacks. Otherwise a forgotten flag would
+    // compact the history at each start.
     let needs_bump = view.fork().is_some_and(|fork| fork.needs_bump)
         || view.members().voters().any(|voter| voter != id)
         || may_add_voter(log, view.applied().index, id);

@@ -26,7 +26,8 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// Election timeouts for which the answers must rule out a return, since their senders may still be catching up.
 const REFUSAL_TIMEOUTS: u32 = 5;
 
-/// What a member without usable data still knows about itself. Anything may be missing: the flags fill the gaps.
+/// The identity and peers that a member remembers after losing its data. Anything may be missing: the flags fill the
+/// gaps.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Remembered {
     /// Id of the cluster. Other clusters are not joined.
@@ -59,7 +60,7 @@ pub enum RejoinError {
     /// No other member is known.
     #[error("no other member is known that could supply the data")]
     Alone,
-    /// The other voters are no majority: this member is the only voter, or one of two.
+    /// This member is the only voter, or one of two, so the others can't form a majority.
     #[error("the other members are no majority without this one, since the cluster has only {voters} voting members")]
     TooFewVoters {
         /// Number of voters, including this member.
@@ -141,7 +142,7 @@ struct Search<'a> {
     settings: &'a Settings,
     dialer: &'a Dialer,
     remembered: &'a Remembered,
-    /// Peer URLs of the other members, including those that answers have named.
+    /// Peer URLs of the other members, including any learned from their answers.
     urls: BTreeSet<String>,
 }
 

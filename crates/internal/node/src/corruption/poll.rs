@@ -12,7 +12,7 @@ pub(super) struct Poll {
     by_member: BTreeMap<u64, u64>,
 }
 
-/// What a poll says about the data of this member.
+/// The result of a poll for this member's data.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     /// A majority of all voters has the same data.

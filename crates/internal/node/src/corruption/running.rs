@@ -29,7 +29,7 @@ pub(crate) async fn settle_doubts(node: Arc<Node>) {
     }
 }
 
-/// Polls the voters, and takes this member out of service unless it is confirmed or nobody contradicts it. Cancel safe.
+/// Polls the voters, and takes this member out of service unless its checksum is confirmed or undisputed. Cancel safe.
 pub(crate) fn compare_checksums<'a>(local: &'a Local, peers: &'a Peers) -> BoxFuture<'a, ()> {
     Box::pin(async move {
         let Some(own) = peers.checksums().newest() else { return };

@@ -41,7 +41,7 @@ pub struct Local {
     pub environment: Environment,
     /// Metrics of the member.
     pub metrics: Metrics,
-    /// Whether the data of this member is damaged.
+    /// Reports damage to this member's data.
     pub integrity: Arc<Integrity>,
     pub(crate) clock: Arc<Clock>,
     pub(crate) raft_status: watch::Receiver<RaftStatus>,

@@ -116,7 +116,7 @@ impl Membership {
             return Ok(true);
         }
         if lineage.restore_id != 0 && !cluster::has_started(known) {
-            // From now on, the others refuse this member if it lacks the lineage: it would have been restored again.
+            // The lineage must be on disk first: after the announcement, peers take its absence for a second restore.
             let store = store.clone();
             let flushed = environment.workers.blocking(move || store.flush()).await;
             flushed.map_err(|_| EtcdError::Stopped)?.map_err(Halt::Store)?;

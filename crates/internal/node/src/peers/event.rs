@@ -34,7 +34,7 @@ pub(crate) enum Event {
     Held(u64, oneshot::Sender<()>),
     /// Requests what the replica knows about the log of another member.
     Witness(u64, WitnessRequest, oneshot::Sender<WitnessResponse>),
-    /// The other members have answered a doubt.
+    /// Answers from the other members about a suspected loss of data.
     Testimony(Testimony),
 }
 

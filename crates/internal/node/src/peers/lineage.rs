@@ -24,7 +24,7 @@ const SUPERSEDED: &str = "stentor: the receiver has begun a new lineage without 
 /// Minimum interval between two log lines about the same member.
 const LOG_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Advice for the operator, who alone knows which data is wanted.
+/// Advice for the operator, since a member can't know which data is wanted.
 const HELP: &str = "a member was restored from a backup, started with --force-new-cluster, or has the data directory of \
     another cluster; or members without their data have begun a new, empty cluster. No data was changed. Delete no data \
     directory, and first find out which members have the data that you want. If most do, stop each of the others, move \
@@ -70,7 +70,7 @@ fn is_shared(a: Lineage, b: Lineage) -> bool {
     }
 }
 
-/// Where a member stands with its lineage.
+/// The state of a member's lineage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Standing {
     /// The lineage has begun.
@@ -124,9 +124,9 @@ impl Refusals {
         }
     }
 
-    /// Notes that a cluster which this member doesn't know counts it as one of its own. This lasts until a restart.
+    /// Records that an unknown cluster lists this member. This lasts until a restart.
     ///
-    /// It is the only evidence that a sole voter gets, since it calls nobody who could refuse it.
+    /// A sole voter makes no calls that could be refused, so this is its only evidence.
     pub(super) fn claimed(&self, store: &Store, by: u64) {
         if !self.is_claimed.swap(true, Ordering::SeqCst) {
             error!(help = CLAIMED_HELP, "not serving clients, because member {by:x} expects data that this one lacks");

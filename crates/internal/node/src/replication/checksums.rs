@@ -15,7 +15,7 @@ pub(crate) struct Mark {
     pub(crate) checksum: u64,
 }
 
-/// A ring of recent checksums. Only the applier writes to it, and nobody waits for a lock.
+/// A ring of recent checksums. It is lock-free, and only the applier writes to it.
 pub(crate) struct Checksums {
     slots: Box<[AtomicU64]>,
     /// Raised before a slot is overwritten.

@@ -547,7 +547,7 @@ impl Driver {
         }
     }
 
-    /// Hands out the floors that are committed, and drops those that never will be.
+    /// Answers requests for a floor once it is committed, and drops them if it never will be.
     fn serve_floors(&mut self) {
         if self.floors.is_empty() {
             return;

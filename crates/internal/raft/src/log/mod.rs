@@ -225,7 +225,7 @@ impl Log {
         log.synced = log.next.saturating_sub(1);
         log.begin_epoch(newest_epoch.saturating_add(1))?;
         if is_note_foreign {
-            // It may be the log that is in the wrong place. Keep the note until the caller changes the log.
+            // The log may be the misplaced file, not the note. Keep the note until the caller changes the log.
             log.unnoted = None;
         }
         log.begin_note()?;

@@ -59,7 +59,7 @@ impl End {
     }
 }
 
-/// What was found in place of the note.
+/// The result of reading the note.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Noted {
     Missing,

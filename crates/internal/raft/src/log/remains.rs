@@ -50,7 +50,7 @@ impl Remains {
                 remains.segments.insert(number, (file, Mark::new(salt, number)));
             }
         }
-        // The entries may be from before those that led to the position, and have been replaced by them.
+        // These entries may be stale: a later leader may have overwritten them before the position was reached.
         let term = |index| remains.index.term(index).ok();
         let is_other = after.index > remains.index.start().index && term(after.index) != Some(after.term);
         if is_other || term(after.index + 1).is_none_or(|next| next < after.term) {

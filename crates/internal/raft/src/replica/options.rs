@@ -16,8 +16,8 @@ pub struct Options {
     pub applied: LogPosition,
     /// The membership as of `applied`.
     pub membership: Membership,
-    /// For a member that has lost its earlier data, the result of [`Replica::forget`](crate::Replica::forget) on the
-    /// leader. Pass it at every later start. The member takes no part in elections until its log reaches this entry.
+    /// The result of [`Replica::forget`](crate::Replica::forget) on the leader, if this member has lost its earlier
+    /// data. Pass it at every later start. The member takes no part in elections until its log reaches this entry.
     pub floor: LogPosition,
     /// Determines whether acknowledged entries survive a power failure.
     pub durability: Durability,

@@ -1,7 +1,6 @@
 //! Finds the clients that use the source without this relay.
 //!
-//! No server lists the clients that only read or write. Leases show those that hold locks, and Stentor also lists those
-//! that watch.
+//! No server lists the clients that only read or write. Leases reveal lock holders, and Stentor also lists watchers.
 
 use std::collections::{BTreeMap, HashSet};
 

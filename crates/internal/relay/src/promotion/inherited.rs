@@ -34,10 +34,10 @@ const MAX_DELAY_SECONDS: u64 = 3600;
 /// Time between warnings while the source doesn't answer.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-/// What the source says about a lease.
+/// The state of a lease at the source.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Answer {
-    /// It can't be renewed any more.
+    /// The lease can no longer be renewed.
     Expired,
     /// Unless it is renewed, it expires within this time.
     Lasts(Duration),

@@ -1,4 +1,4 @@
-//! Locks whose holders are still at the source: nobody else gets them after a promotion.
+//! After a promotion, a lock stays with a holder that still uses the source.
 
 use std::time::Duration;
 

@@ -35,18 +35,18 @@ struct Lane {
     is_killed: bool,
 }
 
-/// What a member does with damaged files. Anything else fails the test.
+/// The allowed reactions of a member to damaged files. Anything else fails the test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Outcome {
-    /// It serves all acknowledged writes without help.
+    /// Serves all acknowledged writes without help.
     Serves,
-    /// It does so after it has moved its files aside.
+    /// Moves its files aside, and then serves all acknowledged writes.
     Repairs,
-    /// It exits, and `stentor salvage` recovers all keys.
+    /// Exits, and `stentor salvage` recovers all keys.
     SalvagesAll,
-    /// It exits, and `stentor salvage` recovers an earlier state.
+    /// Exits, and `stentor salvage` recovers an earlier state.
     SalvagesPart,
-    /// It exits, and `stentor salvage` says that only a backup helps.
+    /// Exits, and `stentor salvage` says that only a backup helps.
     NeedsBackup,
 }
 

@@ -29,7 +29,7 @@ pub(super) struct Reading {
     pub(super) is_doubtful: bool,
 }
 
-/// What one comparison of the clocks leaves for the next.
+/// State kept between comparisons of the clocks.
 #[derive(Default)]
 pub(super) struct Comparisons {
     /// When the cluster time jumps to the median, if that still differs.

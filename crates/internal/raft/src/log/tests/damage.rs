@@ -217,7 +217,7 @@ fn a_useless_note_is_replaced() {
         disk.replace_directory(&before);
         open(&disk).unwrap_err();
     }
-    // It is the log that is wrong, as the caller sees from its id. The note is still needed.
+    // The caller sees from the id that the log is the wrong one, so the note is still needed.
     let note = disk.contents(NOTE);
     disk.replace_directory(&other);
     assert_ne!(open(&disk).unwrap().id(), log.id());
