@@ -1,6 +1,8 @@
 //! Tests of the binary.
 
 mod damage;
+#[cfg(target_os = "linux")]
+mod entrances;
 mod formats;
 mod logs;
 mod resources;

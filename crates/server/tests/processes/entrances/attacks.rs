@@ -1,0 +1,248 @@
+//! What each attack sends to an entrance.
+
+use std::io::Write as _;
+use std::iter::{once, repeat_n};
+use std::sync::LazyLock;
+
+use bytes::Bytes;
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use stentor_grpc::framing::Prefix;
+
+use super::attacker::{Call, Proof};
+use super::list::{self, EVENTS, Entrance, Port, Protocol};
+use super::requests::{self, Cost, LARGE_REVISION, framed, message};
+use crate::harness::quick_or_full;
+use crate::processes::resources::IDLE;
+
+/// Almost the largest message that a client may send.
+const MESSAGE_BYTES: usize = 2_000_000;
+/// Size of the piece that an endless request repeats.
+const PIECE_BYTES: usize = 64 << 10;
+/// Length of a long header. Two of them fit into a request.
+const HEADER_BYTES: usize = 30_000;
+
+/// These would change the server for everybody, so the attacker calls them without a token. It calls all others as
+/// `root`, whose requests get furthest.
+const FORBIDDEN: [&str; 4] = ["AuthEnable", "AuthDisable", "RelayPromote", "RelayDetach"];
+
+static PADDING: LazyLock<Bytes> = LazyLock::new(|| vec![b' '; MESSAGE_BYTES].into());
+
+/// Compressed messages, each of which is a thousand times as large when it is decompressed. Their only field is unknown
+/// to all methods.
+static GZIP: LazyLock<Bytes> = LazyLock::new(|| {
+    let mut message = Vec::new();
+    prost::encoding::bytes::encode(1000, &*PADDING, &mut message);
+    let mut encoder = GzEncoder::new(Vec::new(), Compression::best());
+    encoder.write_all(&message).unwrap();
+    let mut compressed = framed(&encoder.finish().unwrap());
+    compressed[0] = 1;
+    compressed.repeat(quick_or_full(16, 256)).into()
+});
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Attack {
+    /// Sends the most expensive requests, and reads their answers.
+    Expensive,
+    /// Sends them, and doesn't read their answers.
+    Stalled,
+    /// Sends all but the end of a large request.
+    Unfinished,
+    /// Sends more and more, plain and compressed.
+    Endless,
+    /// Sends a long text in each field and in headers.
+    Long,
+    /// Opens more connections than a port allows.
+    Crowd,
+}
+
+impl Attack {
+    pub(super) const ALL: [Attack; 6] =
+        [Attack::Expensive, Attack::Stalled, Attack::Unfinished, Attack::Endless, Attack::Long, Attack::Crowd];
+
+    /// Returns the calls of this attack on all entrances. `token` is that of `root`.
+    pub(super) fn calls(self, token: &str) -> Vec<Call> {
+        let calls: fn(Call) -> Vec<Call> = match self {
+            Attack::Expensive => expensive,
+            Attack::Stalled => stalled,
+            Attack::Unfinished => unfinished,
+            Attack::Endless => endless,
+            Attack::Long => long,
+            Attack::Crowd => return crowd(),
+        };
+        list::all().into_iter().flat_map(|entrance| calls(empty_call(entrance, token))).collect()
+    }
+}
+
+fn empty_call(entrance: Entrance, token: &str) -> Call {
+    let method = entrance.method;
+    let mut call = Call::new(entrance);
+    if !method.is_some_and(|method| FORBIDDEN.contains(&method.name)) {
+        call.headers.insert("authorization", token.to_owned());
+    }
+    // These may have nothing to say until the timeout, whose error then shows that they were called.
+    if method.is_some_and(|method| method.waits() || method.name == "Observe") {
+        call.headers.insert("grpc-timeout", "1S".to_owned());
+    }
+    if call.entrance.path == EVENTS {
+        call.query = format!("?prefix=large/&rev={LARGE_REVISION}");
+    }
+    call
+}
+
+/// Returns complete calls with the most expensive requests. A stream has each request `repeats` times.
+fn with_costs(call: Call, repeats: usize) -> Vec<(Call, Cost)> {
+    let repeats = if call.entrance.client_streams { repeats } else { 1 };
+    match (call.entrance.method, call.entrance.protocol) {
+        (Some(method), _) => {
+            let requests = requests::expensive(method).into_iter();
+            requests.map(|request| (whole(&call, &request.json, repeats), request.cost)).collect()
+        }
+        (None, Protocol::Get) => {
+            let cost = if call.entrance.path == EVENTS { Cost::Answer } else { Cost::Work };
+            vec![(whole(&call, "", 1), cost)]
+        }
+        (None, _) => vec![(whole(&call, &requests::plain(&call.entrance.path), repeats), Cost::Other)],
+    }
+}
+
+fn expensive(call: Call) -> Vec<Call> {
+    let calls = with_costs(call, 1).into_iter().map(|(call, cost)| match cost {
+        Cost::Answer | Cost::Work => Call { proof: Proof::Served, copies: quick_or_full(1, 4), ..call },
+        Cost::Apply => Call { proof: Proof::Served, copies: quick_or_full(12, 48), ..call },
+        Cost::Other => Call { copies: quick_or_full(1, 2), ..call },
+    });
+    calls.collect()
+}
+
+fn stalled(call: Call) -> Vec<Call> {
+    let calls = with_costs(call, 100).into_iter().map(|(call, cost)| match cost {
+        Cost::Answer => Call { reads: false, proof: Proof::Valid, copies: quick_or_full(8, 20), ..call },
+        _ => Call { reads: false, ..call },
+    });
+    calls.collect()
+}
+
+fn unfinished(call: Call) -> Vec<Call> {
+    let almost_all = PADDING.slice(1..);
+    let (pieces, copies) = match call.entrance.protocol {
+        Protocol::Grpc => (vec![Prefix::encode(MESSAGE_BYTES as u32).to_vec().into(), almost_all], 2),
+        // The server answers `expect` when it begins to read the body.
+        Protocol::Json => (
+            vec![call.head(&format!("expect: 100-continue\r\ncontent-length: {MESSAGE_BYTES}\r\n\r\n")), almost_all],
+            2,
+        ),
+        Protocol::WebSocket => (vec![call.head(UPGRADE), frame_header(true, MESSAGE_BYTES), almost_all], 24),
+        // The answer to the first request shows that the server reads the connection.
+        Protocol::Get => (vec![Bytes::from(VERSION), call.head("padding: x"), PADDING.slice(..HEADER_BYTES)], 8),
+    };
+    vec![Call { pieces, copies: copies * quick_or_full(1, 2), ..call }]
+}
+
+fn endless(call: Call) -> Vec<Call> {
+    // More than the largest request in JSON. A stream would take requests forever, so it gets fewer.
+    let (beyond_limit, for_stream) = (160, quick_or_full(2, 16));
+    let count = if call.entrance.client_streams { for_stream } else { beyond_limit };
+    let request = encode(&call.entrance, &requests::plain(call.entrance.grpc_path()));
+    let piece = Bytes::from(request.repeat(PIECE_BYTES / request.len()));
+    let chunk = |data: &[u8]| Bytes::from([format!("{:x}\r\n", data.len()).as_bytes(), data, b"\r\n"].concat());
+    let chunked = "expect: 100-continue\r\ntransfer-encoding: chunked\r\n\r\n";
+    let send = |call: &Call, start: Vec<Bytes>, piece, count| Call {
+        pieces: start.into_iter().chain(repeat_n(piece, count)).collect(),
+        ..call.clone()
+    };
+    let mut calls = match call.entrance.protocol {
+        Protocol::Grpc => {
+            let compressed = call.with_header("grpc-encoding", "gzip");
+            vec![send(&call, vec![], piece, count), send(&compressed, vec![], GZIP.clone(), 1)]
+        }
+        Protocol::Json => {
+            let compressed = call.with_header("content-encoding", "gzip");
+            vec![
+                send(&call, vec![call.head(chunked)], chunk(&piece), beyond_limit),
+                send(&compressed, vec![compressed.head(chunked)], chunk(&GZIP), 1),
+            ]
+        }
+        Protocol::WebSocket => {
+            let messages = [&frame_header(true, piece.len())[..], &piece[..]].concat();
+            // One message in fragments: all but the first have the opcode 0.
+            let first = Bytes::from([&frame_header(false, piece.len())[..], &piece[..]].concat());
+            let fragment = [&[0], &first[1..]].concat();
+            vec![
+                send(&call, vec![call.head(UPGRADE)], messages.into(), count),
+                send(&call, vec![call.head(UPGRADE), first], fragment.into(), beyond_limit),
+            ]
+        }
+        Protocol::Get => {
+            let start = vec![Bytes::from(VERSION), call.head("padding: x")];
+            vec![send(&call, start, PADDING.slice(..PIECE_BYTES), beyond_limit)]
+        }
+    };
+    // Each request of a stream may be refused, and the refusal recorded.
+    if call.entrance.client_streams && call.entrance.protocol == Protocol::Grpc {
+        let mut anonymous = calls[0].clone();
+        anonymous.headers.remove("authorization");
+        calls.push(anonymous);
+    }
+    calls
+}
+
+fn long(call: Call) -> Vec<Call> {
+    let header = "x".repeat(HEADER_BYTES);
+    let call = call.with_header("user-agent", &header);
+    let path = call.entrance.grpc_path();
+    let bad_token = Call { has_valid_token: false, ..call.with_header("authorization", &header) };
+    let mut calls = vec![whole(&bad_token, &requests::plain(path), 1)];
+    if call.entrance.protocol == Protocol::Get {
+        calls.extend(["origin", "host"].map(|name| whole(&call.with_header(name, &header), "", 1)));
+        let queries = [format!("?key={header}"), format!("?rev={header}"), format!("/{header}")];
+        calls.extend(queries.map(|query| whole(&Call { query, ..call.clone() }, "", 1)));
+    } else {
+        let text = "x".repeat(quick_or_full(200_000, 1_500_000));
+        calls.extend(requests::with_text(path, &text).iter().map(|json| whole(&call, json, 1)));
+    }
+    calls
+}
+
+fn crowd() -> Vec<Call> {
+    let mut calls = Vec::new();
+    for (port, connections) in [(Port::Client, IDLE), (Port::Metrics, IDLE / 10), (Port::Peer, IDLE / 10)] {
+        // Connections that send nothing, one byte, or one request.
+        for sent in ["", "G", VERSION] {
+            let call = Call::new(Entrance::get(port, "/version"));
+            calls.push(Call { pieces: vec![sent.into()], copies: connections / 3, proof: Proof::Connected, ..call });
+        }
+    }
+    calls
+}
+
+const VERSION: &str = "GET /version HTTP/1.1\r\nhost: localhost\r\n\r\n";
+const UPGRADE: &str = "connection: upgrade\r\nupgrade: websocket\r\nsec-websocket-version: 13\r\n\
+                       sec-websocket-key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n";
+
+/// Returns the call with a complete request, which has this message `repeats` times.
+fn whole(call: &Call, json: &str, repeats: usize) -> Call {
+    let body = Bytes::from(encode(&call.entrance, json).repeat(repeats));
+    let pieces = match call.entrance.protocol {
+        Protocol::Grpc => vec![body],
+        Protocol::Json => {
+            vec![call.head(&format!("connection: close\r\ncontent-length: {}\r\n\r\n", body.len())), body]
+        }
+        Protocol::WebSocket => vec![call.head(UPGRADE), frame_header(true, body.len()), body],
+        Protocol::Get => vec![call.head("connection: close\r\n\r\n")],
+    };
+    Call { pieces, is_complete: true, ..call.clone() }
+}
+
+fn encode(entrance: &Entrance, json: &str) -> Vec<u8> {
+    match entrance.protocol {
+        Protocol::Grpc => framed(&message(entrance.grpc_path(), json)),
+        _ => json.into(),
+    }
+}
+
+/// Returns the header of a WebSocket frame with text. Its mask of zeros leaves the text as it is.
+fn frame_header(is_last: bool, length: usize) -> Bytes {
+    let first = if is_last { 0x81 } else { 0x01 };
+    once(first).chain([0xff]).chain((length as u64).to_be_bytes()).chain([0; 4]).collect()
+}

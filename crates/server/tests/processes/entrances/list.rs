@@ -1,0 +1,90 @@
+//! The entrances of a server: every way in which a request can reach it.
+
+use std::fmt;
+use std::sync::LazyLock;
+
+use prost::Message as _;
+use prost_types::FileDescriptorSet;
+use stentor_grpc::Method;
+use stentor_grpc::methods::METHODS;
+
+pub(super) static DESCRIPTORS: LazyLock<FileDescriptorSet> =
+    LazyLock::new(|| FileDescriptorSet::decode(stentor_proto::FILE_DESCRIPTORS).unwrap());
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Port {
+    Client,
+    Metrics,
+    Peer,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Protocol {
+    Grpc,
+    Json,
+    WebSocket,
+    /// A plain HTTP request without a body.
+    Get,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Entrance {
+    pub(super) port: Port,
+    pub(super) protocol: Protocol,
+    pub(super) path: String,
+    /// The row in the table of methods. Plain HTTP and the peer port have none.
+    pub(super) method: Option<&'static Method>,
+    pub(super) client_streams: bool,
+}
+
+impl Entrance {
+    pub(super) fn get(port: Port, path: &str) -> Entrance {
+        Entrance { port, protocol: Protocol::Get, path: path.to_owned(), method: None, client_streams: false }
+    }
+
+    /// Returns the path of the gRPC method behind the entrance.
+    pub(super) fn grpc_path(&self) -> &str {
+        self.method.map_or(&self.path, |method| method.path)
+    }
+}
+
+impl fmt::Display for Entrance {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?} {:.60} on the {:?} port", self.protocol, self.path, self.port)
+    }
+}
+
+/// Path of Server-Sent Events.
+pub(super) const EVENTS: &str = "/watch";
+
+pub(super) fn all() -> Vec<Entrance> {
+    let mut all = Vec::new();
+    for method in METHODS {
+        let client_streams = method.kind.client_streams();
+        let mut add = |protocol, path| {
+            all.push(Entrance { port: Port::Client, protocol, path, method: Some(method), client_streams });
+        };
+        add(Protocol::Grpc, method.path.to_owned());
+        for path in method.json_paths {
+            add(Protocol::Json, format!("/v3/{path}"));
+            if client_streams {
+                add(Protocol::WebSocket, format!("/v3/{path}"));
+            }
+        }
+    }
+    all.extend([EVENTS, "/ui/"].map(|path| Entrance::get(Port::Client, path)));
+    for port in [Port::Client, Port::Metrics] {
+        all.extend(["/metrics", "/health", "/livez", "/readyz", "/version"].map(|path| Entrance::get(port, path)));
+    }
+    let peer = DESCRIPTORS.file.iter().find(|file| file.package() == "stentor.peer.v1").unwrap();
+    for service in &peer.service {
+        all.extend(service.method.iter().map(|method| Entrance {
+            port: Port::Peer,
+            protocol: Protocol::Grpc,
+            path: format!("/{}.{}/{}", peer.package(), service.name(), method.name()),
+            method: None,
+            client_streams: method.client_streaming(),
+        }));
+    }
+    all
+}

@@ -1,0 +1,208 @@
+//! Attacks every entrance of a member and of a relay, while a well-behaved client uses both.
+//!
+//! The entrances come from the table of methods, so a new method is attacked too. `STENTOR_TEST_ATTACK=Stalled` runs
+//! only one [`Attack`].
+
+mod attacker;
+mod attacks;
+mod list;
+mod requests;
+mod steady;
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use futures::future::try_join_all;
+use stentor_harness::process::{Server, free_port};
+use stentor_harness::programs;
+use tokio::task::JoinSet;
+
+use self::attacker::Attacker;
+use self::attacks::Attack;
+use self::list::Port;
+use self::steady::Steady;
+use super::channel;
+use super::resources::{FEW_FILES, allow_connections_or_skip, prepare_with_shell};
+use crate::auth::{self, Token};
+use crate::harness::quick_or_full;
+
+/// Bound for the peak resident memory of each process.
+const MEMORY_BYTES: usize = 512 << 20;
+/// Bound for the descriptors of each process, which leaves some of [`FEW_FILES`] to the store.
+const DESCRIPTORS: usize = 960;
+/// Bounds for the server's log: in total, and for a line.
+const LOG_BYTES: (usize, usize) = (1 << 20, 16 << 10);
+/// Bounds for the audit log.
+const AUDIT_BYTES: (usize, usize) = (16 << 20, 16 << 10);
+
+const FLAGS: &[&str] = &["--bcrypt-cost=4", "--audit-log-reads", "--stentor-max-answer-bytes=67108864"];
+
+/// Minimum time of a round of the well-behaved client.
+const ROUND_TIME: Duration = Duration::from_millis(50);
+/// An attack has reached its full effect when it has moved no bytes for this many rounds.
+const QUIET_ROUNDS: usize = 6;
+/// Maximum time until all calls of an attack have arrived.
+const ARRIVAL_TIME: Duration = Duration::from_secs(45);
+
+/// A process under attack.
+struct Target {
+    name: &'static str,
+    server: Server,
+    metrics_port: u16,
+}
+
+impl Target {
+    fn start(name: &'static str, source: Option<&Server>) -> Target {
+        let (mut server, metrics_port) = (Server::new(programs::stentor(), FLAGS).unwrap(), free_port());
+        server.flags.push(format!("--listen-metrics-urls=http://127.0.0.1:{metrics_port}"));
+        server.flags.push(format!("--audit-log={}", server.path("audit").display()));
+        if let Some(source) = source {
+            let password = server.path("password");
+            fs::write(&password, "root's").unwrap();
+            server.source = Some(source.endpoint());
+            server.flags.push("--source-user=root".to_owned());
+            server.flags.push(format!("--source-password-file={}", password.display()));
+        }
+        prepare_with_shell(&mut server, FEW_FILES);
+        server.restart().unwrap();
+        Target { name, server, metrics_port }
+    }
+
+    fn port(&self, port: Port) -> u16 {
+        let peer_url = &self.server.peer.as_ref().unwrap().listen_url;
+        match port {
+            Port::Client => self.server.port,
+            Port::Metrics => self.metrics_port,
+            Port::Peer => peer_url.rsplit(':').next().unwrap().parse().unwrap(),
+        }
+    }
+
+    fn proc(&self, name: &str) -> PathBuf {
+        format!("/proc/{}/{name}", self.server.pid().unwrap()).into()
+    }
+
+    /// Returns the peak of resident memory in bytes.
+    fn memory(&self) -> Result<usize> {
+        let status = fs::read_to_string(self.proc("status"))?;
+        let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.strip_suffix("kB"));
+        let peak = peak.with_context(|| format!("the {} has ended:\n{}", self.name, self.server.log_tail()))?;
+        Ok(peak.trim().parse::<usize>()? << 10)
+    }
+
+    /// Checks the descriptors and the logs, and describes what the process has used.
+    fn check(&self) -> Result<String> {
+        let descriptors = fs::read_dir(self.proc("fd"))?.count();
+        ensure!(descriptors <= DESCRIPTORS, "the {} has {descriptors} descriptors", self.name);
+        let mut used = format!("{}: {} MiB, {descriptors} descriptors", self.name, self.memory()? >> 20);
+        let logs = [("log", self.server.log_file(), LOG_BYTES), ("audit log", self.server.path("audit"), AUDIT_BYTES)];
+        for (log, path, (most, most_in_line)) in logs {
+            let text = fs::read_to_string(path)?;
+            let line = text.lines().max_by_key(|line| line.len()).unwrap_or_default();
+            let size = format!("{log} of {} bytes, up to {} in a line", text.len(), line.len());
+            ensure!(text.len() <= most && line.len() <= most_in_line, "the {} has a {size}: {line:.400}", self.name);
+            used += &format!(", {size}");
+        }
+        Ok(used)
+    }
+}
+
+/// Returns an error as soon as a process has used too much memory, so that the test doesn't exhaust the machine.
+async fn watch_memory(targets: &[Target]) -> Result<()> {
+    loop {
+        for target in targets {
+            let peak = target.memory()?;
+            ensure!(peak <= MEMORY_BYTES, "the {} has used {} MiB", target.name, peak >> 20);
+        }
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}
+
+/// Runs the well-behaved clients until all calls have arrived, and have had their effect.
+async fn endure(targets: &[Target], clients: &mut [Steady], attackers: &[(&str, Arc<Attacker>)]) -> Result<()> {
+    let started = Instant::now();
+    let (mut moved, mut quiet_rounds, mut rounds_since_arrival) = (0, 0, 0);
+    // A server may also let an attack trickle for a long time.
+    while rounds_since_arrival < quick_or_full(30, 300) && quiet_rounds.min(rounds_since_arrival) < QUIET_ROUNDS {
+        let rounds = clients.iter_mut().zip(targets).map(async |(client, target)| {
+            client.round().await.with_context(|| format!("the well-behaved client of the {}", target.name))
+        });
+        tokio::join!(try_join_all(rounds), tokio::time::sleep(ROUND_TIME)).0?;
+        let now: usize = attackers.iter().map(|(_, attacker)| attacker.bytes.load(Relaxed)).sum();
+        (moved, quiet_rounds) = (now, if now == moved { quiet_rounds + 1 } else { 0 });
+
+        let missing = attackers.iter().filter(|(_, attacker)| !attacker.has_arrived());
+        let missing: Vec<_> = missing
+            .map(|(name, attacker)| format!("{name}: {}: {:?}", attacker.call.entrance, attacker.events.lock()))
+            .collect();
+        if missing.is_empty() {
+            rounds_since_arrival += 1;
+        } else if started.elapsed() > ARRIVAL_TIME {
+            bail!("these calls haven't arrived:\n{}", missing.join("\n"));
+        }
+    }
+    Ok(())
+}
+
+async fn run(attack: Attack, targets: &[Target], clients: &mut [Steady], root: &Token) -> Result<()> {
+    let (calls, started) = (attack.calls(&root.0), Instant::now());
+    let (mut tasks, mut attackers) = (JoinSet::new(), Vec::new());
+    for target in targets {
+        for call in &calls {
+            attackers.push((target.name, Attacker::start(call.clone(), target.port(call.entrance.port), &mut tasks)));
+        }
+    }
+    let result = tokio::select! {
+        biased;
+        result = watch_memory(targets) => result,
+        result = endure(targets, clients, &attackers) => result,
+    };
+    let (mut bytes, mut events) = (0, BTreeMap::new());
+    for (_, attacker) in &attackers {
+        bytes += attacker.bytes.load(Relaxed);
+        attacker.events.lock().iter().for_each(|event| *events.entry(*event).or_insert(0) += 1);
+    }
+    println!(
+        "{attack:?}: {} calls moved {} MiB in {:.1?}: {events:?}",
+        attackers.len(),
+        bytes >> 20,
+        started.elapsed()
+    );
+    result?;
+    for target in targets {
+        println!("  {}", target.check()?);
+        ensure!(target.memory()? <= MEMORY_BYTES, "the {} has used too much memory", target.name);
+    }
+    tasks.shutdown().await;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn no_entrance_lets_a_client_exceed_the_bounds_or_disturb_another() {
+    if !allow_connections_or_skip() {
+        return;
+    }
+    let member = Target::start("member", None);
+    let connection = channel(&member.server).await;
+    requests::fill(connection.clone()).await;
+    auth::set_up(connection.clone()).await;
+    let (root, alice) = (auth::log_in(connection.clone(), "root").await, auth::log_in(connection, "alice").await);
+    let relay = Target::start("relay", Some(&member.server));
+    let mut clients = [Steady::connect(&member, &alice).await, Steady::connect(&relay, &alice).await];
+    let targets = [member, relay];
+
+    let only = std::env::var("STENTOR_TEST_ATTACK").ok();
+    let attacks =
+        Attack::ALL.into_iter().filter(|attack| only.as_ref().is_none_or(|only| *only == format!("{attack:?}")));
+    let attacks: Vec<_> = attacks.collect();
+    assert!(!attacks.is_empty(), "the attacks are {:?}", Attack::ALL);
+    for attack in attacks {
+        if let Err(error) = run(attack, &targets, &mut clients, &root).await {
+            panic!("{attack:?}: {error:#}");
+        }
+    }
+}

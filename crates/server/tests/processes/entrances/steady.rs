@@ -1,0 +1,106 @@
+//! The well-behaved client.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use stentor_proto::etcdserverpb::kv_client::KvClient;
+use stentor_proto::etcdserverpb::lease_client::LeaseClient;
+use stentor_proto::etcdserverpb::watch_client::WatchClient;
+use stentor_proto::etcdserverpb::watch_request::RequestUnion;
+use stentor_proto::etcdserverpb::{
+    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, PutRequest, WatchCreateRequest, WatchRequest,
+    WatchResponse,
+};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::sync::mpsc;
+use tokio_stream::StreamExt as _;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Streaming;
+
+use super::Target;
+use super::requests::base64;
+use crate::auth::{Calls, Token};
+use crate::harness::{get, put};
+use crate::processes::channel;
+
+/// Maximum time of one step. It is above the server's own time limit, whose error says more.
+const STEP_TIME: Duration = Duration::from_secs(20);
+
+/// Uses one server as `alice`, and never retries.
+pub(super) struct Steady {
+    key: String,
+    token: String,
+    ports: [u16; 2],
+    kv: KvClient<Calls>,
+    events: Streaming<WatchResponse>,
+    lease: i64,
+    renew: mpsc::Sender<LeaseKeepAliveRequest>,
+    renewals: Streaming<LeaseKeepAliveResponse>,
+    rounds: usize,
+}
+
+impl Steady {
+    pub(super) async fn connect(target: &Target, token: &Token) -> Steady {
+        let (channel, key) = (channel(&target.server).await, format!("a/{}", target.name));
+        let create = WatchCreateRequest { key: key.clone().into(), ..WatchCreateRequest::default() };
+        let create = tokio_stream::once(WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) });
+        let mut watches = WatchClient::with_interceptor(channel.clone(), token.clone());
+        let mut events = watches.watch(create.chain(tokio_stream::pending())).await.unwrap().into_inner();
+        assert!(!events.message().await.unwrap().unwrap().canceled);
+
+        let mut leases = LeaseClient::with_interceptor(channel.clone(), token.clone());
+        let lease = leases.lease_grant(LeaseGrantRequest { id: 0, ttl: 60 }).await.unwrap().into_inner().id;
+        let (renew, requests) = mpsc::channel(1);
+        renew.send(LeaseKeepAliveRequest { id: lease }).await.unwrap();
+        let mut renewals = leases.lease_keep_alive(ReceiverStream::new(requests)).await.unwrap().into_inner();
+        renewals.message().await.unwrap().unwrap();
+
+        let kv = KvClient::with_interceptor(channel, token.clone());
+        let ports = [target.server.port, target.metrics_port];
+        Steady { key, token: token.0.clone(), ports, kv, events, lease, renew, renewals, rounds: 0 }
+    }
+
+    /// Does each thing once.
+    pub(super) async fn round(&mut self) -> Result<()> {
+        self.rounds += 1;
+        // Every other value is too large for the shortcuts that small requests and answers take.
+        let value = vec![self.rounds as u8; [10, 100_000][self.rounds % 2]];
+        step("put", self.kv.put(PutRequest { lease: self.lease, ..put(&self.key, value.clone()) })).await?;
+        let found = step("get", self.kv.range(get(&self.key))).await?.into_inner().kvs;
+        ensure!(found.first().is_some_and(|pair| pair.value == value), "get: the value is wrong");
+        loop {
+            let response = step("watch", self.events.message()).await?.context("watch: the stream has ended")?;
+            ensure!(!response.canceled, "watch: {}", response.cancel_reason);
+            // The others are notifications of progress.
+            if let Some(event) = response.events.first() {
+                ensure!(event.kv.as_ref() == found.first(), "watch: the event is wrong");
+                break;
+            }
+        }
+        step("lease", self.renew.send(LeaseKeepAliveRequest { id: self.lease })).await?;
+        ensure!(step("lease", self.renewals.message()).await?.is_some_and(|lease| lease.ttl > 0), "lease: it is lost");
+
+        let json = format!(r#"{{"key":{}}}"#, base64("a/json"));
+        let rest = format!("authorization: {}\r\ncontent-length: {}\r\n\r\n{json}", self.token, json.len());
+        step("put in JSON", http(self.ports[0], "POST /v3/kv/put", &rest)).await?;
+        step("/livez on the client port", http(self.ports[0], "GET /livez", "\r\n")).await?;
+        step("/livez on the metrics port", http(self.ports[1], "GET /livez", "\r\n")).await
+    }
+}
+
+async fn step<T, E: Into<anyhow::Error>>(name: &'static str, step: impl Future<Output = Result<T, E>>) -> Result<T> {
+    tokio::time::timeout(STEP_TIME, step).await.context(name)?.map_err(|error| error.into().context(name))
+}
+
+/// Makes a request on a new connection.
+async fn http(port: u16, request: &str, rest: &str) -> Result<()> {
+    let mut socket = TcpStream::connect(("127.0.0.1", port)).await?;
+    socket
+        .write_all(format!("{request} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n{rest}").as_bytes())
+        .await?;
+    let mut answer = String::new();
+    socket.read_to_string(&mut answer).await?;
+    ensure!(answer.starts_with("HTTP/1.1 200"), "the answer is {answer:?}");
+    Ok(())
+}
