@@ -75,6 +75,8 @@ impl Noted {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Noted::Missing),
             Err(error) => return Err(LogError::io("open", NOTE, error)),
         };
+        // The note may be the only evidence of damage. A power failure must not make a refused log look intact again.
+        let _ = file.sync();
         let mut bytes = [0; BYTES];
         let end = file.read(&mut bytes, 0).ok().and_then(|()| End::decode(&bytes));
         Ok(end.map_or(Noted::Unreadable, Noted::End))

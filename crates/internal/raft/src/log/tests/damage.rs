@@ -243,6 +243,18 @@ fn the_note_survives_a_power_failure_after_a_clean_stop_or_an_idle_moment() {
     }
 }
 
+#[test]
+fn a_refused_log_is_still_refused_after_a_power_failure() {
+    let (disk, mut log, _) = three_segments(OPTIONS);
+    log.settle().unwrap();
+    let older = disk.copy();
+    log.append(None, &[entry(1, log.last().index + 1)], Durability::Synced).unwrap();
+    disk.replace_directory(&older);
+    open(&disk).unwrap_err();
+    disk.crash(&mut || 0);
+    open(&disk).unwrap_err();
+}
+
 /// Tries each subset of the sectors of an append, over the frames of a recycled segment, and each length of its write.
 #[test]
 fn torn_appends_are_not_damage() {
