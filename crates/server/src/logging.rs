@@ -2,8 +2,8 @@
 //!
 //! `{"level":"info","ts":"2026-01-02T15:04:05.999999Z","caller":"server/main.rs:12","msg":"...",...}`
 //!
-//! Lines that are repeated too often are suppressed and counted, regardless of their cause. Log files can be rotated
-//! and reopened.
+//! Lines that are repeated too often are suppressed and counted, and long texts are truncated, regardless of their
+//! cause. Log files can be rotated and reopened.
 
 mod backups;
 mod file;

@@ -14,6 +14,9 @@ const SAME_MESSAGE: u32 = 10;
 /// Maximum number of lines per period from the same place in the code. Messages may contain data from clients, so a
 /// limit for each message is not enough.
 const SAME_PLACE: u32 = 100;
+/// Number of bytes per period after which a place in the code logs no more lines. There is no limit for all places
+/// together, with which a client could hide other lines.
+const PLACE_BYTES: usize = 32 << 10;
 /// Message that stands for all further messages of a place.
 const OTHERS: &str = "(several messages)";
 
@@ -29,7 +32,8 @@ struct Place {
     level: &'static str,
     caller: String,
     logged: u32,
-    /// Counts by message. Bounded by [`SAME_PLACE`] and [`OTHERS`].
+    bytes: usize,
+    /// Counts for the messages that were logged, and for [`OTHERS`].
     messages: HashMap<String, Count>,
 }
 
@@ -50,15 +54,17 @@ impl Limiter {
             level: line.level(),
             caller: line.caller().to_owned(),
             logged: 0,
+            bytes: 0,
             messages: HashMap::new(),
         });
-        let is_known = place.messages.contains_key(line.msg()) || place.messages.len() < SAME_PLACE as usize;
-        let message = if is_known { line.msg() } else { OTHERS };
+        let has_room = place.logged < SAME_PLACE && place.bytes < PLACE_BYTES;
+        let message = if has_room || place.messages.contains_key(line.msg()) { line.msg() } else { OTHERS };
         let count = place.messages.entry(message.to_owned()).or_default();
-        let is_admitted = count.logged < SAME_MESSAGE && place.logged < SAME_PLACE;
+        let is_admitted = has_room && count.logged < SAME_MESSAGE;
         if is_admitted {
             count.logged += 1;
             place.logged += 1;
+            place.bytes += line.json().len();
         } else {
             count.suppressed += 1;
         }

@@ -10,6 +10,12 @@ use tracing::{Event, Level};
 /// Names of fields that every line has. A field of an event with the same name gets a suffix.
 const RESERVED: [&str; 4] = ["level", "ts", "caller", "msg"];
 
+/// Maximum size of a message or a field in bytes, including escapes. Any of them may contain data from clients.
+const FIELD_BYTES: usize = 4 << 10;
+
+/// End of a text that was too long.
+const TRUNCATED: &str = "... (truncated)";
+
 #[derive(Debug)]
 pub(super) struct Record {
     level: &'static str,
@@ -82,7 +88,7 @@ impl Record {
 
     /// Formats the line as text for humans, including the line break.
     pub(super) fn console(&self) -> String {
-        let msg = self.msg.replace('\n', " ");
+        let msg = self.msg.replace(char::is_control, " ");
         let mut out = format!("{}\t{}\t{}\t{msg}", self.ts, self.level, self.caller);
         if !self.fields.is_empty() {
             let fields: Map<String, Value> = self.fields.iter().cloned().collect();
@@ -95,7 +101,7 @@ impl Record {
 
 impl Visit for Record {
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
-        let text = format!("{value:?}");
+        let text = bounded(format_args!("{value:?}"));
         if field.name() == "message" {
             self.msg = text;
         } else {
@@ -104,11 +110,7 @@ impl Visit for Record {
     }
 
     fn record_str(&mut self, field: &Field, value: &str) {
-        if field.name() == "message" {
-            self.msg = value.to_owned();
-        } else {
-            self.add(field.name(), value.into());
-        }
+        self.record_debug(field, &format_args!("{value}"));
     }
 
     fn record_bool(&mut self, field: &Field, value: bool) {
@@ -128,8 +130,37 @@ impl Visit for Record {
     }
 
     fn record_error(&mut self, field: &Field, value: &(dyn std::error::Error + 'static)) {
-        self.add(field.name(), Value::String(value.to_string()));
+        self.record_debug(field, &format_args!("{value}"));
     }
+}
+
+/// Formats a text, and stops at [`FIELD_BYTES`].
+fn bounded(text: fmt::Arguments<'_>) -> String {
+    struct Bounded {
+        text: String,
+        room: usize,
+    }
+
+    impl fmt::Write for Bounded {
+        fn write_str(&mut self, text: &str) -> fmt::Result {
+            for character in text.chars() {
+                let in_json = match character {
+                    '\0'..' ' => 6,
+                    '"' | '\\' => 2,
+                    _ => character.len_utf8(),
+                };
+                self.room = self.room.checked_sub(in_json).ok_or(fmt::Error)?;
+                self.text.push(character);
+            }
+            Ok(())
+        }
+    }
+
+    let mut out = Bounded { text: String::new(), room: FIELD_BYTES - TRUNCATED.len() };
+    if out.write_fmt(text).is_err() {
+        out.text.push_str(TRUNCATED);
+    }
+    out.text
 }
 
 /// Returns the file name with its last meaningful directory, and the line number. The full path is omitted, since it is

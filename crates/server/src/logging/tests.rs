@@ -89,6 +89,28 @@ fn repeated_log_lines_are_suppressed() {
     assert_eq!(count("another line"), 1);
 }
 
+#[test]
+fn the_log_is_limited_in_bytes() {
+    for unit in ["a", "\0", "\"", "é"] {
+        let long = unit.repeat(100_000);
+        let error = io::Error::other(long.clone());
+        let lines = lines(LogFormat::Json, LogLevel::Info, || {
+            for n in 0..100 {
+                let error = &error as &dyn std::error::Error;
+                tracing::warn!(text = long, shown = %long, debug = ?long, error, last = n, "{n} {long}");
+            }
+            tracing::info!("another line");
+        });
+        let first: serde_json::Value = serde_json::from_str(&lines[0]).unwrap();
+        for name in ["msg", "text", "shown", "debug", "error"] {
+            let text = first[name].to_string();
+            assert!(text.len() <= 4096 + 2 && text.ends_with("(truncated)\""), "{name}: {} bytes", text.len());
+        }
+        assert_eq!(first["last"], 0);
+        assert!(lines.concat().len() < 64 << 10 && lines.last().unwrap().contains("another line"));
+    }
+}
+
 /// Checks that a panic in any thread writes one line to the log and ends the process. The test runs its own binary as
 /// that process.
 #[test]
