@@ -2,7 +2,7 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::thread::{self, JoinHandle};
 
@@ -42,7 +42,7 @@ impl LogFile {
         LogFile::open_with_mode(path, rotation, 0o666)
     }
 
-    /// Like [`LogFile::open`], but only the owner can access a new file.
+    /// Like [`LogFile::open`], but only the owner can access a new file, and only the owner and the group an old one.
     pub(crate) fn open_private(path: &Path, rotation: Option<LogRotation>) -> io::Result<LogFile> {
         LogFile::open_with_mode(path, rotation, 0o600)
     }
@@ -103,8 +103,9 @@ impl LogFile {
     /// Returns an error if the path can't be opened. The previous file then remains in use.
     pub(crate) fn reopen(&self) -> io::Result<()> {
         let mut current = self.current.lock();
+        let (permissions, is_new) = (current.file.metadata()?.permissions(), !self.path.exists());
         (current.file, current.size) = open(&self.path, self.mode)?;
-        Ok(())
+        if is_new { current.file.set_permissions(permissions) } else { Ok(()) }
     }
 
     fn rotate(&self, backups: &Backups, current: &mut Current) -> io::Result<()> {
@@ -173,14 +174,20 @@ fn open(path: &Path, mode: u32) -> io::Result<(File, u64)> {
     let file = opened.map_err(|error| {
         io::Error::new(error.kind(), format!("can't open the log file {}: {error}", path.display()))
     })?;
-    let size = file.metadata()?.len();
-    Ok((file, size))
+    let found = file.metadata()?;
+    // The group keeps its access, which is how an operator lets a collector read the file.
+    let (old, excess) = (found.permissions().mode(), 0o006 & !mode);
+    if found.is_file()
+        && old & excess != 0
+        && let Err(error) = file.set_permissions(fs::Permissions::from_mode(old & !excess))
+    {
+        tracing::warn!(path = %path.display(), %error, "can't make a log file private: other users have access to it");
+    }
+    Ok((file, found.len()))
 }
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::PermissionsExt as _;
-
     use super::*;
 
     fn rotation(max_size: u64) -> Option<LogRotation> {

@@ -100,21 +100,22 @@ pub(super) struct Partial {
 impl Partial {
     /// Creates the file, readable only by its owner. Replaces one that was left by a crash.
     pub(super) fn create(target: &Path) -> Result<Partial> {
-        Partial::open(target, OpenOptions::new().create(true).truncate(true))
+        // An old file would keep its owner and its permissions. If it can't be removed, creating the new one fails.
+        let _ = std::fs::remove_file(Partial::path(target));
+        Partial::create_new(target)
+    }
+
+    fn path(target: &Path) -> PathBuf {
+        let mut path = target.as_os_str().to_owned();
+        path.push(".part");
+        path.into()
     }
 
     /// Creates the file, unless another process is writing it.
     pub(super) fn create_new(target: &Path) -> Result<Partial> {
-        Partial::open(target, OpenOptions::new().create_new(true))
-    }
-
-    fn open(target: &Path, options: &mut OpenOptions) -> Result<Partial> {
-        let mut path = target.as_os_str().to_owned();
-        path.push(".part");
-        let path = PathBuf::from(path);
-        let options = options.write(true).mode(0o600);
+        let path = Partial::path(target);
         let open = || {
-            let file = options.open(&path)?;
+            let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path)?;
             Ok((file, TempPath::try_from_path(&path)?))
         };
         let (file, temporary) = open().map_err(|e| failed("open", &path, &e))?;

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Write as _};
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
 
@@ -170,7 +171,7 @@ fn place(
     dir: &Path,
     write_snapshot: impl FnOnce(&mut BufWriter<&File>) -> Result<()>,
 ) -> Result<()> {
-    fs::create_dir_all(dir).map_err(|e| failed("create", dir, &e))?;
+    fs::DirBuilder::new().mode(0o700).recursive(true).create(dir).map_err(|e| failed("create", dir, &e))?;
     // The note comes first, so that no server takes the directory for a new one if this process is killed.
     let note = dir.join(MEMBER_FILE);
     let noted = File::create_new(&note).and_then(|mut file| file.write_all(RESTORE_NOTE.as_bytes()).map(|()| file));
