@@ -34,6 +34,8 @@ pub(crate) use self::error::{DataDirError, Fault};
 use self::files::{create_private, sync};
 pub(crate) use self::member_file::Ownership;
 use self::member_file::{Found, Id, MemberFile};
+use crate::config::tls::OWN_DIRECTORY;
+use crate::private;
 
 /// Name of the log's directory within the data directory, unless `--wal-dir` is set.
 pub(crate) const LOG: &str = "log";
@@ -72,6 +74,8 @@ impl DataDir {
         let failed = |directory| move |cause| DataDirError::io(directory, cause).or_wrong_owner(&[path, log_path]);
         let lock = create_private(path).and_then(|()| files::lock(&path.join(LOCK))).map_err(failed(path))?;
         let log = create_private(log_path).and_then(|()| SystemDisk::new(log_path, path)).map_err(failed(log_path))?;
+        private::protect(path, holds_data);
+        private::protect(log_path, holds_data);
         Ok(DataDir { path: path.to_path_buf(), log_path: log_path.to_path_buf(), log, _lock: lock })
     }
 
@@ -221,6 +225,14 @@ impl DataDir {
         self.write(&MemberFile::default())?;
         fs::remove_file(&taken).and_then(|()| sync(path)).map_err(failed)
     }
+}
+
+/// Returns whether an entry of a data directory or a log directory belongs to the server, and may hold secrets.
+pub(crate) fn holds_data(name: &str) -> bool {
+    [LOG, SNAPSHOT, TAKEN, RESTORING, history::HISTORY, salvage::WORK, OWN_DIRECTORY].contains(&name)
+        || name.starts_with(aside::PREFIX)
+        || stores::is_part(name)
+        || stentor_raft::log::is_log_file(name)
 }
 
 /// Checks the ids of a store against those in the file `member`. [`Node::start`] checks the log against the store.

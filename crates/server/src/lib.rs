@@ -16,6 +16,8 @@ mod descriptors;
 mod failpoints;
 pub mod logging;
 #[cfg(all(feature = "binary", feature = "rocksdb"))]
+mod private;
+#[cfg(all(feature = "binary", feature = "rocksdb"))]
 pub mod process;
 #[cfg(all(feature = "binary", feature = "rocksdb"))]
 mod relay;

@@ -18,7 +18,7 @@ use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::RangeRequest;
 use stentor_relay::Promoter;
 use stentor_relay::requests::Requests;
-use stentor_transport::{App, Interceptor, LocalGrpc, Server};
+use stentor_transport::{App, BrowserRules, Interceptor, LocalGrpc, Server};
 use stentor_watch::Hub;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -27,7 +27,7 @@ use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
 use crate::audit::AuditLog;
-use crate::config::{Config, HttpAccess};
+use crate::config::Config;
 use crate::coordination::{Background, Coordination};
 use crate::http::{self, Alarm, Probe, ProbeFuture};
 use crate::metrics::Metrics;
@@ -75,7 +75,8 @@ pub struct Member {
     health: HealthReporter,
     running: Running,
     metrics: Metrics,
-    http_access: HttpAccess,
+    client_rules: BrowserRules,
+    metrics_rules: BrowserRules,
     /// Endpoints of the JSON gateway and the console; none if the gateway is disabled.
     gateway: Router,
     /// Cancelled when the member stops, or earlier.
@@ -169,7 +170,8 @@ impl Member {
             health,
             running,
             metrics,
-            http_access: config.http_access.clone(),
+            client_rules: config.browser_rules.clone(),
+            metrics_rules: config.metrics_browser_rules(),
             gateway,
             serving,
         })
@@ -213,13 +215,17 @@ impl Member {
 
     /// Returns the gRPC services and the HTTP endpoints for clients, for a single port.
     pub fn app(&self) -> App {
-        let http = self.http(self.http_access.clone(), self.gateway.clone());
-        App::new(self.routes.clone(), http).with_interceptor(self.interceptor.clone())
+        self.client_app(self.http(self.gateway.clone()))
     }
 
     /// Returns only the gRPC services for clients.
     pub fn grpc_app(&self) -> App {
-        App::grpc_only(self.routes.clone()).with_interceptor(self.interceptor.clone())
+        self.client_app(Router::new())
+    }
+
+    fn client_app(&self, http: Router) -> App {
+        let app = App::new(self.routes.clone(), http).with_interceptor(self.interceptor.clone());
+        app.with_browser_rules(self.client_rules.clone())
     }
 
     /// Returns only the HTTP endpoints for clients.
@@ -227,14 +233,13 @@ impl Member {
         self.app().with_local_grpc_only()
     }
 
-    /// Returns the HTTP endpoints for monitoring, which accept any host name.
+    /// Returns the HTTP endpoints for monitoring.
     pub fn metrics_app(&self) -> App {
-        let access = HttpAccess { hosts: None, ..self.http_access.clone() };
-        App::http_only(self.http(access, Router::new()))
+        App::http_only(self.http(Router::new())).with_browser_rules(self.metrics_rules.clone())
     }
 
-    fn http(&self, access: HttpAccess, gateway: Router) -> Router {
-        http::router(self.probe.clone(), self.metrics.clone(), access, gateway)
+    fn http(&self, gateway: Router) -> Router {
+        http::router(self.probe.clone(), self.metrics.clone(), gateway)
     }
 
     /// Sets whether gRPC health checks and HTTP probes report that clients are served.

@@ -19,7 +19,7 @@ use stentor_proto::storagepb::promotion_record::Phase;
 use stentor_relay::requests::Requests;
 use stentor_relay::{CopyError, Relay};
 use stentor_transport::tls::{self, TlsError};
-use stentor_transport::{ConnectionLimit, Server};
+use stentor_transport::{ConnectionLimit, Port, Server};
 use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::JoinSet;
@@ -38,7 +38,7 @@ use crate::logging::{self, Logger};
 use crate::member::{Member, MemberError};
 use crate::metrics::Metrics;
 use crate::relay::{self, RelayError};
-use crate::{descriptors, systemd, version};
+use crate::{descriptors, private, systemd, version};
 
 /// Maximum time for a leader to hand over before it stops. Otherwise the followers wait for an election timeout.
 const HAND_OVER_TIME: Duration = Duration::from_millis(500);
@@ -130,6 +130,8 @@ pub fn run(config: &Config, warnings: &[String]) -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
+    // Only now, since the log holds no data, and other users may collect it.
+    private::set_umask();
     for warning in warnings {
         warn!("{warning}");
     }
@@ -243,9 +245,9 @@ async fn serve(
     let audit_log = config.audit.as_ref().map(|settings| AuditLog::open(settings, &metrics.audit)).transpose()?;
     descriptors::raise_limit();
     let connections = descriptors::connections(descriptors::limit())?;
-    let for_clients = ConnectionLimit::new("clients", connections.clients, &metrics.transport);
-    let for_members = ConnectionLimit::new("members", connections.members, &metrics.transport);
-    let for_metrics = ConnectionLimit::new("metrics", connections.metrics, &metrics.transport);
+    let for_clients = ConnectionLimit::new(Port::Clients, connections.clients, &metrics.transport);
+    let for_members = ConnectionLimit::new(Port::Members, connections.members, &metrics.transport);
+    let for_metrics = ConnectionLimit::new(Port::Metrics, connections.metrics, &metrics.transport);
     // Background tasks, which end with this function.
     let mut chores = JoinSet::new();
     chores.spawn(keep_log(log.clone(), audit_log.as_ref().map(AuditLog::reopener), signal(SignalKind::hangup())?));

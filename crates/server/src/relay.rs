@@ -18,6 +18,7 @@ use crate::config::relay::COPY;
 use crate::config::{Config, RelayConfig};
 use crate::data_dir::{self, Contents, DataDirError, LOG};
 use crate::member::Member;
+use crate::private;
 
 /// Name of a copy that is being removed.
 const REMOVED: &str = "copy.removed";
@@ -143,6 +144,7 @@ pub(crate) fn prepare(config: &Config, relay: &RelayConfig) -> Result<(), RelayE
         return Err(RelayError::OfMember);
     }
     data_dir::keep_etcd_out(directory)?;
+    private::protect(directory, |name| [COPY, PREVIOUS].contains(&name) || data_dir::holds_data(name));
     finish_removing(directory).map_err(RelayError::Remove)?;
     let has_copy = Contents::of(&config.data_dir, &config.wal_dir)?.holds_keys();
     let prefix = copied_prefix(directory, &relay.prefix, has_copy).map_err(RelayError::PrefixFile)?;

@@ -61,7 +61,8 @@ fn respond(name: &str, content: &'static [u8], request: &HeaderMap) -> Response 
         (CONTENT_TYPE, files::content_type(name)),
         (CONTENT_SECURITY_POLICY, POLICY),
         (X_CONTENT_TYPE_OPTIONS, "nosniff"),
-        (REFERRER_POLICY, "no-referrer"),
+        // With `no-referrer`, a browser may send `Origin: null`, which the server refuses.
+        (REFERRER_POLICY, "same-origin"),
         // Browsers must ask each time, so that they don't mix the files of two versions after an upgrade.
         (CACHE_CONTROL, "no-cache"),
         (ETAG, &tag),

@@ -3,7 +3,7 @@
 //! A [`Server`] accepts connections from any number of [`Listener`]s and passes their requests to an [`App`]. It limits
 //! every resource that a client can exhaust: connections ([`ConnectionLimit`]), handshakes, streams, headers,
 //! incomplete messages, and pings. [`Server::shutdown`] finishes running calls and tells clients to reconnect
-//! elsewhere.
+//! elsewhere. Requests of foreign web pages are refused ([`BrowserRules`]).
 //!
 //! This crate is independent of the store and the services. Its caller provides [`Settings`], [`Metrics`] and
 //! optionally an [`Interceptor`], which decides for each call whether to serve it.
@@ -14,6 +14,7 @@ mod listener; // Sources of connections, and their limit.
 mod server; // Accepts connections, and shuts them down.
 mod wire; // The bytes of a connection, below the HTTP/2 library.
 
+mod browsers;
 mod client;
 mod metrics;
 mod settings;
@@ -26,12 +27,13 @@ mod url;
 #[cfg(test)]
 mod tests;
 
+pub use browsers::{BrowserRules, HostCheck};
 pub use call::interceptor::{Admitted, CallInfo, Interceptor, Interruption, Refusal};
 pub use call::local::LocalGrpc;
 pub use call::service::{App, CertificateName, Encrypted};
 pub use call::status::{interrupted, message_too_large};
 pub use client::ClientId;
-pub use listener::limit::{ConnectionLimit, Limited, LimitedIo};
+pub use listener::limit::{ConnectionLimit, Limited, LimitedIo, Port, Slot};
 pub use listener::memory::{MemoryListener, MemoryPort};
 #[cfg(unix)]
 pub use listener::socket::{SocketAcceptor, UnixAcceptor};

@@ -119,10 +119,7 @@ impl Acceptor {
                 accepted = listener.accept() => accepted,
             };
             match accepted {
-                Ok((stream, peer)) => {
-                    let name = L::certificate_name(&stream);
-                    self.serve(Box::new(stream), peer, name, &busy);
-                }
+                Ok((stream, peer)) => self.serve::<L>(stream, peer, &busy),
                 Err(error) => {
                     tracing::warn!(%error, "can't accept a connection");
                     tokio::select! {
@@ -134,10 +131,15 @@ impl Acceptor {
         }
     }
 
-    /// Serves a connection in a task of its own. `name` is the common name of the client's certificate.
-    fn serve(&self, stream: Box<dyn ByteStream>, peer: SocketAddr, name: Option<String>, busy: &BusyQueue) {
+    /// Serves a connection in a task of its own.
+    fn serve<L: Listener>(&self, stream: L::Io, peer: SocketAddr, busy: &BusyQueue) {
+        let name = L::certificate_name(&stream);
         let id = ClientId::new(peer, self.accepted.fetch_add(1, Relaxed) + 1);
         let service = ConnectionService::new(Arc::clone(&self.shared), id, name);
+        if let Some(slot) = L::slot(&stream) {
+            slot.observe(service.state());
+        }
+        let stream: Box<dyn ByteStream> = Box::new(stream);
         let open = GaugeGuard::increment(&self.shared.metrics.open_connections);
         let run =
             connection::run(stream, service, self.settings, busy.handle(), self.shared.stop.clone(), self.kill.clone());

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering::Relaxed};
 #[derive(Debug, Default)]
 pub(crate) struct ConnectionState {
     established: AtomicBool,
+    used: AtomicBool,
     open: AtomicUsize,
     unfinished: AtomicI64,
 }
@@ -18,6 +19,11 @@ impl ConnectionState {
 
     pub(crate) fn is_established(&self) -> bool {
         self.established.load(Relaxed)
+    }
+
+    /// Returns whether the connection has had a request.
+    pub(crate) fn is_used(&self) -> bool {
+        self.used.load(Relaxed)
     }
 
     /// Returns the number of unfinished requests.
@@ -37,6 +43,7 @@ pub(crate) struct OpenStream(Arc<ConnectionState>);
 
 impl OpenStream {
     pub(crate) fn new(state: &Arc<ConnectionState>) -> Self {
+        state.used.store(true, Relaxed);
         state.open.fetch_add(1, Relaxed);
         OpenStream(Arc::clone(state))
     }

@@ -1,49 +1,57 @@
 //! `--cors` and `--host-whitelist`: which requests of web pages are served.
 
-use http::Uri;
+use stentor_transport::{BrowserRules, HostCheck};
 
+use super::Config;
 use super::error::ConfigError;
 use super::values::{Values, list};
 
 /// Stands for every origin or host.
 const ANY: &str = "*";
 
-/// Rules for HTTP requests, which web pages can also send. They don't apply to gRPC, since browsers can't send it.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct HttpAccess {
-    /// Origins allowed by CORS, in the form `scheme://host:port`. `None` allows all.
-    pub origins: Option<Vec<String>>,
-    /// Host names accepted in requests without TLS. `None` allows all.
-    pub hosts: Option<Vec<String>>,
-}
-
-pub(super) fn http_access(values: &Values) -> Result<HttpAccess, ConfigError> {
-    let only = |flag: &str| {
-        let names: Vec<_> = list(values.text(flag)).map(str::to_owned).collect();
-        Some(names).filter(|names| !names.is_empty() && !names.iter().any(|name| name == ANY))
-    };
-    let origins = only("cors").map(|origins| {
-        let parsed = origins.iter().map(|text| {
-            origin(text).ok_or_else(|| {
-                ConfigError::Usage(format!(
-                    "--cors: {text} is not an origin: write it as http://HOST or http://HOST:PORT"
-                ))
-            })
-        });
-        parsed.collect()
+pub(super) fn browser_rules(
+    values: &Values,
+    has_client_certificates: bool,
+    warnings: &mut Vec<String>,
+) -> Result<BrowserRules, ConfigError> {
+    let named = |flag| list(values.text(flag)).filter(|name| *name != ANY);
+    let has_any = |flag| list(values.text(flag)).any(|name| name == ANY);
+    for flag in ["cors", "host-whitelist"].into_iter().filter(|flag| has_any(flag)) {
+        warnings.push(format!(
+            "--{flag}={ANY} lets any web page use this server through the browser of a visitor who can reach it: list \
+             the names that you need instead"
+        ));
+    }
+    let origins = named("cors").map(|text| {
+        BrowserRules::parse_origin(text).ok_or_else(|| {
+            ConfigError::Usage(format!("--cors: {text} is not an origin: write it as http://HOST or http://HOST:PORT"))
+        })
     });
-    Ok(HttpAccess { origins: origins.transpose()?, hosts: only("host-whitelist") })
+    let mut hosts: Vec<_> = named("host-whitelist").map(str::to_owned).collect();
+    let host_check = match has_any("host-whitelist") {
+        true => HostCheck::Nobody,
+        false if hosts.is_empty() => HostCheck::Browsers,
+        // etcd applies the list to programs too.
+        false => HostCheck::Everybody,
+    };
+    let advertised = values.urls("advertise-client-urls")?;
+    hosts.extend(advertised.iter().filter(|url| url.socket().is_none()).map(|url| url.host().to_owned()));
+    Ok(BrowserRules {
+        origins: origins.collect::<Result<_, _>>()?,
+        allows_any_origin: has_any("cors"),
+        has_client_certificates,
+        hosts,
+        host_check,
+    })
 }
 
-/// Normalizes an origin by adding the default port, which browsers omit. `None` if the text is not an HTTP origin.
-pub(crate) fn origin(text: &str) -> Option<String> {
-    let uri: Uri = text.parse().ok()?;
-    let (scheme, host) = (uri.scheme_str()?, uri.host()?);
-    let port = match scheme {
-        "http" => 80,
-        "https" => 443,
-        _ => return None,
-    };
-    let is_origin = uri.path() == "/" && uri.query().is_none();
-    is_origin.then(|| format!("{scheme}://{}:{}", host.to_ascii_lowercase(), uri.port_u16().unwrap_or(port)))
+impl Config {
+    /// Returns the rules for `--listen-metrics-urls`, where programs may always use any host name.
+    pub(crate) fn metrics_browser_rules(&self) -> BrowserRules {
+        let host_check = match self.browser_rules.host_check {
+            HostCheck::Everybody => HostCheck::Browsers,
+            check => check,
+        };
+        BrowserRules { host_check, ..self.browser_rules.clone() }
+    }
 }

@@ -48,6 +48,7 @@ pub(crate) fn build(values: &Values, warnings: &mut Vec<String>) -> Result<Confi
     };
     let listen_client_urls = listen_client_urls(values)?;
     let (client_tls, peer_tls) = tls::both(values, &data_dir, warnings)?;
+    let has_client_certificates = client_tls.as_ref().is_some_and(|tls| tls.trusted_ca.is_some());
     let gates = Gates::read(values, warnings)?;
     Ok(Config {
         data_dir,
@@ -55,7 +56,7 @@ pub(crate) fn build(values: &Values, warnings: &mut Vec<String>) -> Result<Confi
         listen_client_urls,
         listen_client_http_urls: values.listen_urls("listen-client-http-urls")?,
         listen_metrics_urls: values.listen_urls("listen-metrics-urls")?,
-        http_access: access::http_access(values)?,
+        browser_rules: access::browser_rules(values, has_client_certificates, warnings)?,
         serves_json: values.bool("enable-grpc-gateway"),
         console: values.bool("ui").then(|| stentor_console::Settings { is_writable: values.bool("ui-write") }),
         client_tls,

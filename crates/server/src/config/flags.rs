@@ -234,8 +234,8 @@ pub(crate) const FLAGS: &[Flag] = &[
     row(Security, Acts, Text, "cipher-suites", "", "Comma-separated cipher suites for TLS 1.2, all by default; those of TLS 1.3 are always enabled"),
     row(Security, Acts, Text, "tls-min-version", "TLS1.2", "Minimum TLS version: TLS1.2 or TLS1.3"),
     row(Security, Acts, Text, "tls-max-version", "", "Maximum TLS version: TLS1.2 or TLS1.3; the latest by default"),
-    row(Security, Acts, Text, "cors", "*", "Comma-separated origins whose web pages may read HTTP responses (CORS); * for all"),
-    row(Security, Acts, Text, "host-whitelist", "*", "Comma-separated host names to accept in HTTP requests without TLS; * for all"),
+    row(Security, Acts, Text, "cors", "", "Comma-separated origins whose web pages may use the server, besides its own; * for all"),
+    row(Security, Acts, Text, "host-whitelist", "", "Comma-separated host names to accept in HTTP requests without TLS, besides advertised ones; * for all. By default, only browsers are checked"),
 
     row(Auth, Acts, Text, "auth-token", "simple", "Type of authentication tokens: 'simple', or 'jwt,sign-method=...,pub-key=FILE,priv-key=FILE,ttl=5m'"),
     row(Auth, Acts, Uint, "bcrypt-cost", "10", "Cost of hashing passwords with bcrypt, from 4 to 31; each step doubles the time of a login"),

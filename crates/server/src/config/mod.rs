@@ -22,7 +22,7 @@ pub(crate) mod relay;
 mod suites;
 #[cfg(test)]
 mod tests;
-mod tls;
+pub(crate) mod tls;
 mod tokens;
 mod transport;
 mod values;
@@ -32,8 +32,6 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
-pub use access::HttpAccess;
-pub(crate) use access::origin;
 pub use error::ConfigError;
 #[cfg(all(feature = "binary", feature = "rocksdb"))]
 pub(crate) use memory::default_cache_bytes;
@@ -42,7 +40,7 @@ pub use relay::RelayConfig;
 use stentor_history::Retention;
 use stentor_node::{AutoCompaction, CorruptionChecks, Quota, TokenKind};
 use stentor_transport::tls_config::TlsConfig;
-use stentor_transport::{Keepalive, Url};
+use stentor_transport::{BrowserRules, Keepalive, Url};
 
 use args::Asked;
 use values::Values;
@@ -86,7 +84,7 @@ pub struct Config {
     /// Addresses that serve only metrics and health checks.
     pub listen_metrics_urls: Vec<Url>,
     /// Restrictions for requests from web pages.
-    pub http_access: HttpAccess,
+    pub browser_rules: BrowserRules,
     /// Serves the protocol as JSON over HTTP.
     pub serves_json: bool,
     /// Settings of the web console, which is served only together with JSON; `None` disables it.

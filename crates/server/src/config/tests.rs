@@ -241,11 +241,16 @@ fn ignored_flags_are_named_once() {
 
 #[test]
 fn parses_cors_origins_and_host_whitelists() {
-    assert_eq!(ok(&[]).http_access, HttpAccess::default());
-    assert_eq!(ok(&["--cors=http://a:1,*", "--host-whitelist="]).http_access, HttpAccess::default());
-    let access = ok(&["--cors=http://A.example,https://b:1/", "--host-whitelist=a.example, 127.0.0.1"]).http_access;
-    assert_eq!(access.origins.unwrap(), ["http://a.example:80", "https://b:1"]);
-    assert_eq!(access.hosts.unwrap(), ["a.example", "127.0.0.1"]);
+    use stentor_transport::HostCheck;
+    let rules = ok(&["--cors=", "--host-whitelist="]).browser_rules;
+    assert_eq!(rules, ok(&[]).browser_rules);
+    assert_eq!((rules.origins.len(), rules.allows_any_origin, rules.host_check), (0, false, HostCheck::Browsers));
+    let (open, warnings) = run(&["--cors=http://a:1,*", "--host-whitelist=*"], &[]).unwrap();
+    let rules = open.browser_rules;
+    assert_eq!((rules.allows_any_origin, rules.host_check, warnings.len()), (true, HostCheck::Nobody, 2));
+    let rules = ok(&["--cors=http://A.example,https://b:1/", "--host-whitelist=a.example, b"]).browser_rules;
+    assert_eq!(rules.origins, ["http://a.example:80", "https://b:1"]);
+    assert_eq!(rules.hosts[..2], ["a.example", "b"]);
     for bad in ["a.example", "ftp://a", "http://a/path"] {
         let ConfigError::Usage(text) = run(&[&format!("--cors={bad}")], &[]).unwrap_err() else { panic!("{bad}") };
         assert!(text.contains(bad) && text.contains("http://HOST"), "{text}");

@@ -61,7 +61,7 @@ const PEERS: Side = Side {
 };
 
 /// Directory for self-signed certificates within the data directory, as in etcd.
-const OWN_DIRECTORY: &str = "fixtures";
+pub(crate) const OWN_DIRECTORY: &str = "fixtures";
 
 /// Returns the TLS settings for clients and for other members.
 pub(crate) fn both(

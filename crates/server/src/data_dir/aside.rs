@@ -16,7 +16,7 @@ use super::member_file::MemberFile;
 use super::{history, stores};
 
 /// Prefix of the folders, followed by the time.
-const PREFIX: &str = "damaged.";
+pub(super) const PREFIX: &str = "damaged.";
 
 /// Name of the folder until it is complete.
 pub(super) const MOVING: &str = "damaged.moving";

@@ -27,7 +27,7 @@ use super::{Contents, DataDir, DataDirError, LOG, Ownership, STORE, aside, compa
 use crate::config::Config;
 
 /// Name of the folder with the copies.
-const WORK: &str = "salvage";
+pub(super) const WORK: &str = "salvage";
 
 /// Reason why nothing was salvaged.
 #[derive(Debug, thiserror::Error)]

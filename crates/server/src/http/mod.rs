@@ -1,6 +1,5 @@
 //! The HTTP endpoints: health checks, the version, metrics, and the JSON gateway.
 
-mod access;
 mod health;
 mod probe;
 #[cfg(test)]
@@ -11,7 +10,6 @@ use std::sync::Arc;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{Path, RawQuery, State};
-use axum::middleware;
 use axum::response::Response;
 use axum::routing::any;
 use http::header::{ALLOW, CONTENT_TYPE, HeaderName};
@@ -20,7 +18,6 @@ use stentor_node::Consistency;
 
 pub use probe::{Alarm, Probe, ProbeFuture};
 
-use crate::config::HttpAccess;
 use crate::metrics::{self, Metrics};
 use crate::version;
 
@@ -34,9 +31,8 @@ struct Context {
     metrics: Metrics,
 }
 
-/// Returns the HTTP endpoints for client and metrics ports, including those of `gateway`. `access` restricts requests
-/// from web pages.
-pub fn router(probe: Arc<dyn Probe>, metrics: Metrics, access: HttpAccess, gateway: Router) -> Router {
+/// Returns the HTTP endpoints for client and metrics ports, including those of `gateway`.
+pub fn router(probe: Arc<dyn Probe>, metrics: Metrics, gateway: Router) -> Router {
     Router::new()
         .route("/health", any(health))
         .route("/livez", any(live))
@@ -48,7 +44,6 @@ pub fn router(probe: Arc<dyn Probe>, metrics: Metrics, access: HttpAccess, gatew
         .fallback(|| async { not_found() })
         .with_state(Context { probe, metrics })
         .merge(gateway)
-        .layer(middleware::from_fn_with_state(Arc::new(access), access::control))
 }
 
 async fn health(State(context): State<Context>, method: Method, RawQuery(query): RawQuery) -> Response {

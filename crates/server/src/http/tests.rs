@@ -56,7 +56,7 @@ impl Probe for Fake {
 
 async fn ask(fake: &Arc<Fake>, method: &str, path: &str) -> (u16, String) {
     let probe: Arc<dyn Probe> = Arc::<Fake>::clone(fake);
-    let mut router = router(probe, Metrics::new(MetricsLevel::Basic), HttpAccess::default(), Router::new());
+    let mut router = router(probe, Metrics::new(MetricsLevel::Basic), Router::new());
     let request = Request::builder().method(method).uri(path).body(Body::empty()).unwrap();
     let response = router.call(request).await.unwrap();
     let status = response.status().as_u16();
@@ -166,93 +166,4 @@ async fn health_returns_its_reason() {
         assert_eq!((status, json["reason"].as_str()), (want, Some(reason)), "{path}");
         assert_eq!(json["health"], if want == 200 { "true" } else { "false" });
     }
-}
-
-/// Returns the response to a request with these headers, both of which are optional.
-async fn browse(access: &HttpAccess, method: &str, path: &str, host: Option<&str>, origin: Option<&str>) -> Response {
-    let mut router =
-        router(Arc::new(Fake::default()), Metrics::new(MetricsLevel::Basic), access.clone(), Router::new());
-    let mut request = Request::builder().method(method).uri(path);
-    for (name, value) in [("host", host), ("origin", origin)] {
-        if let Some(value) = value {
-            request = request.header(name, value);
-        }
-    }
-    router.call(request.body(Body::empty()).unwrap()).await.unwrap()
-}
-
-/// Returns the origin that may read a response, according to its headers.
-fn readable_by(response: &Response) -> Option<&str> {
-    let headers = response.headers();
-    let origin = headers.get("access-control-allow-origin").map(|origin| origin.to_str().unwrap());
-    assert_eq!(headers.contains_key("access-control-allow-methods"), origin.is_some());
-    assert_eq!(headers.contains_key("access-control-allow-headers"), origin.is_some());
-    origin
-}
-
-#[tokio::test]
-async fn options_succeeds_at_every_path() {
-    for path in ["/", "*", "/health", "/metrics", "/v3/kv/range", "/nosuch"] {
-        let answer = browse(&HttpAccess::default(), "OPTIONS", path, None, None).await;
-        assert_eq!((answer.status(), readable_by(&answer)), (StatusCode::OK, Some("*")), "{path}");
-        assert!(answer.into_body().collect().await.unwrap().to_bytes().is_empty());
-    }
-    let missing = browse(&HttpAccess::default(), "GET", "/nosuch", None, None).await;
-    assert_eq!((missing.status(), readable_by(&missing)), (StatusCode::NOT_FOUND, Some("*")));
-}
-
-#[tokio::test]
-async fn cors_allows_configured_origins() {
-    let origins = Some(vec!["http://a.example:80".to_owned(), "https://b.example:8443".to_owned()]);
-    let access = HttpAccess { origins, hosts: None };
-    for (origin, is_allowed) in [
-        (Some("http://a.example"), true),
-        (Some("http://a.example:80"), true),
-        (Some("https://b.example:8443"), true),
-        (Some("https://a.example"), false),
-        (Some("https://b.example"), false),
-        (Some("null"), false),
-        (None, false),
-    ] {
-        for method in ["GET", "OPTIONS"] {
-            let answer = browse(&access, method, "/health", None, origin).await;
-            assert_eq!(answer.status(), StatusCode::OK);
-            assert_eq!(readable_by(&answer), origin.filter(|_| is_allowed), "{method} from {origin:?}");
-        }
-    }
-}
-
-#[tokio::test]
-async fn cors_applies_to_websockets() {
-    let access = HttpAccess { origins: Some(vec!["http://a.example:80".to_owned()]), hosts: None };
-    for (origin, status) in [(Some("http://a.example"), 200), (Some("http://b.example"), 403), (None, 200)] {
-        let mut router =
-            router(Arc::new(Fake::default()), Metrics::new(MetricsLevel::Basic), access.clone(), Router::new());
-        let request = Request::get("/health").header("upgrade", "websocket");
-        let request = origin.into_iter().fold(request, |request, origin| request.header("origin", origin));
-        let response = router.call(request.body(Body::empty()).unwrap()).await.unwrap();
-        assert_eq!(response.status(), status, "{origin:?}");
-    }
-}
-
-/// CVE-2018-5702: DNS rebinding lets a web page access a local server.
-#[tokio::test]
-async fn other_host_names_are_refused_without_tls() {
-    let access = HttpAccess { origins: None, hosts: Some(vec!["a.example".into(), "::1".into()]) };
-    for (host, is_allowed) in [
-        (Some("a.example"), true),
-        (Some("A.example:2379"), true),
-        (Some("[::1]:2379"), true),
-        (Some("evil.example:2379"), false),
-        (Some("evil.example/a.example"), false),
-        (None, false),
-    ] {
-        for method in ["GET", "OPTIONS"] {
-            let status = browse(&access, method, "/health", host, None).await.status();
-            assert_eq!(status, if is_allowed { StatusCode::OK } else { StatusCode::MISDIRECTED_REQUEST }, "{host:?}");
-        }
-    }
-    let mut router = router(Arc::new(Fake::default()), Metrics::new(MetricsLevel::Basic), access, Router::new());
-    let request = Request::get("/health").header("host", "evil.example").extension(stentor_transport::Encrypted);
-    assert_eq!(router.call(request.body(Body::empty()).unwrap()).await.unwrap().status(), StatusCode::OK);
 }

@@ -6,11 +6,12 @@ use std::process::ExitCode;
 use super::repair::quoted;
 use crate::config::Config;
 use crate::data_dir::salvage::{self as saving, SalvageError, Salvaged};
-use crate::{descriptors, relay};
+use crate::{descriptors, private, relay};
 
 /// Salvages the data directory of a stopped member, and prints the result. Returns status 0 if the member can be started
 /// afterwards. `is_forced` allows this for a member of a cluster with other voters.
 pub fn salvage(config: &Config, is_forced: bool) -> ExitCode {
+    private::set_umask();
     descriptors::raise_limit();
     let located = relay::locate_data(config);
     // Salvaging reports the same error.

@@ -10,6 +10,7 @@ use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use crate::config::Config;
+use crate::private;
 
 /// Maximum time for retries if an address is in use. After a process was killed, the kernel needs a moment to release
 /// its ports.
@@ -66,6 +67,9 @@ pub(super) async fn bind(urls: &[Url], patience: Instant) -> std::io::Result<Vec
                 socket => break socket?,
             }
         };
+        if let Some(path) = url.socket() {
+            private::share_socket(path)?;
+        }
         bound.push((socket, url.is_secure()));
     }
     Ok(bound)
@@ -113,8 +117,7 @@ pub(super) fn attach(
         let socket = Limited::new(socket, limit.clone());
         let listener = match tls {
             _ if !is_secure => MaybeTls::Plain(socket),
-            // Unfinished handshakes must not use up all connections.
-            Some(tls) => MaybeTls::Tls(TlsListener::new(socket, tls.clone()).with_handshakes(limit.most() / 2)),
+            Some(tls) => MaybeTls::Tls(TlsListener::new(socket, tls.clone())),
             None => return Err(TlsError::Settings("there is no certificate".into())),
         };
         server.serve(listener, app.clone());

@@ -6,13 +6,13 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::Body;
 use axum::routing::any;
-use stentor_transport::{App, ConnectionLimit, Server};
+use stentor_transport::{App, ConnectionLimit, Port, Server};
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
 use super::RunError;
 use super::sockets::{Bound, ClientSockets, attach, client_tls};
-use crate::config::{Config, HttpAccess};
+use crate::config::Config;
 use crate::descriptors;
 use crate::http::{self, Alarm, Probe, ProbeFuture};
 use crate::metrics::Metrics;
@@ -36,14 +36,15 @@ impl Standby {
         let refuse = async || tonic::Status::unavailable("this member is being repaired").into_http::<Body>();
         let grpc = Routes::from(Router::new().route("/{service}/{method}", any(refuse)));
         let gateway = Router::new().route("/v3/{*method}", any(::http::StatusCode::SERVICE_UNAVAILABLE));
-        let app = App::new(grpc, http::router(probe.clone(), metrics.clone(), config.http_access.clone(), gateway));
-        let any_host = HttpAccess { hosts: None, ..config.http_access.clone() };
-        let metrics_app = App::http_only(http::router(probe, metrics.clone(), any_host, Router::new()));
+        let app = App::new(grpc, http::router(probe.clone(), metrics.clone(), gateway))
+            .with_browser_rules(config.browser_rules.clone());
+        let metrics_app = App::http_only(http::router(probe, metrics.clone(), Router::new()))
+            .with_browser_rules(config.metrics_browser_rules());
 
         let server = Server::new(config.client_transport(), metrics.transport.clone(), CancellationToken::new());
         let (tls, connections) = (client_tls(config)?, descriptors::connections(descriptors::limit())?);
-        let for_clients = ConnectionLimit::new("clients", connections.clients, &metrics.transport);
-        let for_metrics = ConnectionLimit::new("metrics", connections.metrics, &metrics.transport);
+        let for_clients = ConnectionLimit::new(Port::Clients, connections.clients, &metrics.transport);
+        let for_metrics = ConnectionLimit::new(Port::Metrics, connections.metrics, &metrics.transport);
         attach(&server, clients.grpc, &for_clients, &app, tls.as_ref())?;
         attach(&server, clients.http, &for_clients, &app, tls.as_ref())?;
         attach(&server, metrics_only, &for_metrics, &metrics_app, tls.as_ref())?;

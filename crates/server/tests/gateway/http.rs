@@ -20,9 +20,10 @@ impl Response {
     /// Sends a request and waits for the headers of its response.
     pub(super) async fn to(server: &TestMember, request: &str, headers: &[(&str, &str)], body: &str) -> Response {
         let mut pipe = server.pipe();
-        let headers: String = headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
+        let host = headers.iter().all(|(name, _)| *name != "Host").then_some(&("Host", "x"));
+        let headers: String = headers.iter().chain(host).map(|(name, value)| format!("{name}: {value}\r\n")).collect();
         let length = body.len();
-        let text = format!("{request} HTTP/1.1\r\nHost: x\r\n{headers}Content-Length: {length}\r\n\r\n{body}");
+        let text = format!("{request} HTTP/1.1\r\n{headers}Content-Length: {length}\r\n\r\n{body}");
         // The server refuses a large body before it has received all of it.
         let _ = pipe.write_all(text.as_bytes()).await;
         let mut response = Response { status: 0, headers: BTreeMap::new(), pipe, received: Vec::new() };

@@ -1,5 +1,6 @@
 //! The JSON gateway, and watches through HTTP.
 
+mod browsers;
 #[cfg(unix)]
 mod guide;
 mod http;
@@ -80,7 +81,6 @@ async fn other_methods_and_paths_are_refused() {
     ] {
         let mut response = Response::to(&server, request, &[], "").await;
         assert_eq!((response.status, &response.body().await[..]), (status, body), "{request}");
-        assert_eq!(response.headers["access-control-allow-origin"], "*", "{request}");
     }
     let moved = Response::to(&server, "POST /v3//kv/range", &[], "{}").await;
     assert_eq!((moved.status, &moved.headers["location"][..]), (307, "/v3/kv/range"));

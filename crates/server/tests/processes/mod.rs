@@ -5,6 +5,7 @@ mod damage;
 mod entrances;
 mod formats;
 mod logs;
+mod private;
 mod resources;
 mod salvage;
 mod several;

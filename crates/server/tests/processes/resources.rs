@@ -1,6 +1,7 @@
 //! Tests of the binary without file descriptors, disk space or a free port.
 
 use std::fs;
+use std::io::Write as _;
 use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
@@ -93,6 +94,22 @@ async fn idle_connections_do_not_stop_writes_or_new_clients() {
     drop(idle);
     server.wait_for_log("accepting new connections again").unwrap();
     stop(&mut server).await;
+}
+
+#[test]
+fn idle_connections_do_not_hide_the_metrics_port() {
+    let port = free_port();
+    let _server = start(&[&format!("--listen-metrics-urls=http://127.0.0.1:{port}")]);
+    let http2 = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+    let mut idle = Vec::new();
+    for sent in ["", "G", "GET /version HTTP/1.1\r\nHost: x\r\n\r\n", http2] {
+        for _ in 0..20 {
+            let mut connection = TcpStream::connect(("127.0.0.1", port)).unwrap();
+            connection.write_all(sent.as_bytes()).unwrap();
+            idle.push(connection);
+        }
+        assert!(http_get(port, "/livez").starts_with("HTTP/1.1 200"), "after {sent:?}");
+    }
 }
 
 #[tokio::test]

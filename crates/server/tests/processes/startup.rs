@@ -65,7 +65,7 @@ async fn grpc_health_and_shutdown_of_streams() {
 fn options_over_http_1_0_returns_200() {
     let server = start(&[]);
     let answer = http(server.port, "OPTIONS / HTTP/1.0").to_lowercase();
-    assert!(answer.starts_with("http/1.0 200") && answer.contains("\naccess-control-allow-origin: *\r"), "{answer}");
+    assert!(answer.starts_with("http/1.0 200"), "{answer}");
 }
 
 #[test]
@@ -154,4 +154,27 @@ fn a_closed_log_pipe_does_not_stop_the_server() {
     let is_healthy = is_ready && (0..50).all(|_| http_get(server.port, "/health").contains("true"));
     kill_process(Pid::from_child(&child), Signal::TERM).unwrap();
     assert_eq!((is_healthy, child.wait().unwrap().code()), (true, Some(0)));
+}
+
+#[test]
+fn every_port_of_members_and_relays_refuses_foreign_web_pages() {
+    let source = start(&[]);
+    for is_relay in [false, true] {
+        let ports = [(); 3].map(|()| free_port());
+        let mut server = super::unstarted(&[]);
+        server.source = is_relay.then(|| source.endpoint());
+        let flags = ["client-http", "metrics", "peer"].iter().zip(ports);
+        server.flags.extend(flags.map(|(kind, port)| format!("--listen-{kind}-urls=http://127.0.0.1:{port}")));
+        server.restart().unwrap();
+        for port in ports.into_iter().chain([server.port]) {
+            for (headers, status) in [
+                ("Host: 127.0.0.1\r\nOrigin: http://evil.example", "403"),
+                ("Host: 127.0.0.1\r\nSec-Fetch-Site: cross-site", "403"),
+                ("Host: evil.example\r\nAccept-Language: en", "421"),
+            ] {
+                let answer = http(port, &format!("GET /metrics HTTP/1.1\r\n{headers}\r\nConnection: close"));
+                assert_eq!(answer.split(' ').nth(1), Some(status), "{headers} at {port} of {:?}", server.flags);
+            }
+        }
+    }
 }

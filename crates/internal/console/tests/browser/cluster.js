@@ -28,7 +28,7 @@ export async function until(what, probe) {
 }
 
 /** Returns addresses that stay free while a member is down, because no other program uses their loopback address. */
-async function freeAddresses(count) {
+export async function freeAddresses(count) {
   const host = `127.${randomInt(1, 255)}.${randomInt(256)}.${randomInt(1, 255)}`;
   const servers = Array.from({ length: count }, () => createServer().listen(0, host));
   await Promise.all(servers.map((server) => once(server, "listening")));
@@ -99,7 +99,7 @@ class Member {
   }
 }
 
-/** Starts a member for each list of additional flags. Returns `{ members, stop }`. */
+/** Starts a member for each list of additional flags, or function from `{ client }` to one. Returns `{ members, stop }`. */
 export async function startCluster(flagsOfMembers) {
   const directory = mkdtempSync(join(tmpdir(), "stentor-console-"));
   const addresses = await freeAddresses(flagsOfMembers.length * 2);
@@ -115,12 +115,12 @@ export async function startCluster(flagsOfMembers) {
         `--name=${name}`,
         `--data-dir=${join(directory, name)}`,
         `--listen-client-urls=http://${client}`,
-        `--advertise-client-urls=http://${client}`,
+        `--advertise-client-urls=http://${client},http://${name}:2379`,
         `--listen-peer-urls=http://${peer}`,
         `--initial-advertise-peer-urls=http://${peer}`,
         `--initial-cluster=${plans.map(({ name, peer }) => `${name}=http://${peer}`).join(",")}`,
         "--bcrypt-cost=4",
-        ...flags,
+        ...(typeof flags === "function" ? flags({ client }) : flags),
       ]),
   );
   for (const member of members) member.start();

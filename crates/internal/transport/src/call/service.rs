@@ -19,6 +19,7 @@ use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
 use tower::Service;
 
+use crate::browsers::BrowserRules;
 use crate::call::body::{EndConditions, Received, RequestBody, ResponseBody};
 use crate::call::interceptor::{CallInfo, Interceptor};
 use crate::call::local::LocalGrpc;
@@ -46,27 +47,33 @@ pub struct App {
     interceptor: Option<Interceptor>,
     /// False if only HTTP handlers may call the gRPC services, through [`LocalGrpc`].
     serves_grpc: bool,
+    browsers: BrowserRules,
 }
 
 impl App {
     /// Creates an app that serves gRPC and HTTP on the same port.
     pub fn new(grpc: Routes, http: Router) -> App {
-        App { grpc: grpc_router(grpc), http, interceptor: None, serves_grpc: true }
+        App { grpc: grpc_router(grpc), ..App::http_only(http) }
     }
 
     /// Creates an app that serves only gRPC.
     pub fn grpc_only(grpc: Routes) -> App {
-        App { grpc: grpc_router(grpc), http: Router::new(), interceptor: None, serves_grpc: true }
+        App::new(grpc, Router::new())
     }
 
     /// Creates an app that serves only HTTP.
     pub fn http_only(http: Router) -> App {
-        App { grpc: Router::new(), http, interceptor: None, serves_grpc: true }
+        App { grpc: Router::new(), http, interceptor: None, serves_grpc: true, browsers: BrowserRules::default() }
     }
 
     /// Refuses gRPC requests of clients. HTTP handlers can still call the services through [`LocalGrpc`].
     pub fn with_local_grpc_only(self) -> App {
         App { serves_grpc: false, ..self }
+    }
+
+    /// Serves the web pages that these rules allow.
+    pub fn with_browser_rules(self, browsers: BrowserRules) -> App {
+        App { browsers, ..self }
     }
 
     /// Calls `interceptor` before each gRPC call.
@@ -77,7 +84,7 @@ impl App {
     /// Creates an app with a handler in place of the gRPC services.
     #[cfg(test)]
     pub(crate) fn raw(grpc: Router) -> App {
-        App { grpc, http: Router::new(), interceptor: None, serves_grpc: true }
+        App { grpc, ..App::http_only(Router::new()) }
     }
 }
 
@@ -156,7 +163,9 @@ impl hyper::service::Service<Request<Incoming>> for ConnectionService {
     fn call(&self, request: Request<Incoming>) -> Self::Future {
         self.state.set_established();
         let open = OpenStream::new(&self.state);
-        if self.shared.app.serves_grpc && is_grpc(&request) {
+        let Shared { app, is_encrypted, .. } = &*self.shared;
+        // A call of a foreign web page is refused like its other requests.
+        if app.serves_grpc && is_grpc(&request) && app.browsers.allows_grpc(&request, *is_encrypted) {
             Box::pin(answer_grpc(Arc::clone(&self.shared), request, self.client.clone(), open))
         } else {
             Box::pin(answer_http(Arc::clone(&self.shared), request, self.client.clone(), open))
@@ -164,8 +173,7 @@ impl hyper::service::Service<Request<Incoming>> for ConnectionService {
     }
 }
 
-/// Returns whether a request is a gRPC call. gRPC requires HTTP/2. Browsers support HTTP/2 only over TLS, so a web page
-/// can't reach gRPC by DNS rebinding.
+/// Returns whether a request is a gRPC call. gRPC requires HTTP/2.
 fn is_grpc(request: &Request<Incoming>) -> bool {
     if request.version() != Version::HTTP_2 {
         return false;
@@ -178,7 +186,8 @@ async fn answer_http(shared: Arc<Shared>, request: Request<Incoming>, client: Cl
     let mut request = request.map(|body| Body::new(RequestBody::http(body)));
     request.extensions_mut().insert(LocalGrpc::new(shared.clone(), open.connection().clone(), client.clone()));
     client.describe(request.extensions_mut());
-    let response = shared.app.http.clone().call(request).await?;
+    let serve = |request| shared.app.http.clone().call(request);
+    let response = shared.app.browsers.answer(request, shared.is_encrypted, serve).await?;
     let unsent = &shared.metrics.unsent_answer_bytes;
     Ok(response.map(|body| ResponseBody::new(body, None, EndConditions::default(), unsent, open)))
 }

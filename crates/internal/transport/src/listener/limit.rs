@@ -1,30 +1,62 @@
 //! Limits open connections, so that file descriptors are left for the log and the store.
 //!
-//! Connections over the limit are accepted and closed immediately. In the kernel's backlog they would look open to
-//! clients, which would wait until their own timeout; closing them lets clients fail over to another member or retry.
+//! At the limit, a new connection replaces another one: see [`Table::choose`]. If it can't, it is accepted and closed
+//! immediately. In the kernel's backlog it would look open to the client, which would wait until its own timeout instead
+//! of trying another member.
 //!
-//! When the limit is reached, a new connection replaces the oldest one on which nothing was ever received.
+//! The locks of the table and of a socket are never held together.
 
-use std::collections::VecDeque;
-use std::io;
-use std::net::SocketAddr;
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Weak};
-use std::task::{Context, Poll};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
+use std::{fmt, io, mem};
 
-use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
+use crate::client::ClientId;
+use crate::connection::ByteStream;
 use crate::listener::Listener;
 use crate::metrics::{ConnectionGauges, Metrics};
+use crate::state::ConnectionState;
 
-/// Minimum time before a silent connection can be replaced.
-const SILENT_TIME: Duration = Duration::from_secs(1);
+/// Time after which a connection that is still in its handshake is the first to be replaced.
+const HANDSHAKE_GRACE: Duration = Duration::from_secs(1);
+
+/// Choosing visits every connection, so it closes up to one in this many, which makes room for a while.
+const CONNECTIONS_PER_CLOSED: usize = 256;
+
+/// Time for which an address is refused without another search, after one has found nothing to replace.
+const REFUSAL_TIME: Duration = Duration::from_millis(100);
+
+/// Purpose of a listener, which decides whether a connection with running calls may be replaced.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Port {
+    /// Busy connections are replaced if their address has more than its share.
+    Clients,
+    /// Busy connections are never replaced, since the cluster depends on their calls.
+    Members,
+    /// Any connection may be replaced, since requests are short unless the client stalls them.
+    Metrics,
+}
+
+impl Port {
+    /// Returns the label in metrics and logs.
+    fn label(self) -> &'static str {
+        match self {
+            Port::Clients => "clients",
+            Port::Members => "members",
+            Port::Metrics => "metrics",
+        }
+    }
+}
 
 /// Maximum number of open connections, shared by all listeners that use a clone of it.
 #[derive(Clone, Debug)]
@@ -32,103 +64,175 @@ pub struct ConnectionLimit(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
-    /// Label in metrics and logs.
-    from: &'static str,
+    port: Port,
     most: usize,
-    open: AtomicUsize,
-    /// True after the limit was logged, until recovery is logged.
-    is_reached: AtomicBool,
-    /// Connections that may still be silent, oldest first.
-    silent: Mutex<VecDeque<(Instant, Weak<Silent>)>>,
+    /// Number of connections so far. It orders their activity without a clock.
+    accepted: AtomicU64,
+    table: Mutex<Table>,
     gauges: ConnectionGauges,
 }
 
-/// State of a connection on which nothing was received yet.
+/// The open connections.
 #[derive(Debug, Default)]
-struct Silent {
-    is_evicted: AtomicBool,
-    reader: AtomicWaker,
+struct Table {
+    addresses: BTreeMap<IpAddr, Address>,
+    open: usize,
+    /// True after the limit was logged, until recovery is logged.
+    is_reached: bool,
+}
+
+#[derive(Debug, Default)]
+struct Address {
+    /// Connections by their number.
+    slots: BTreeMap<u64, Arc<Slot>>,
+    refused_until: Option<Instant>,
+}
+
+/// A connection that counts towards a limit.
+pub struct Slot {
+    id: ClientId,
+    opened: Instant,
+    /// Value of [`Shared::accepted`] when data was last transferred.
+    active: AtomicU64,
+    /// Set after the TLS handshake, if there is one.
+    state: OnceLock<Arc<ConnectionState>>,
+    /// The limit closes the socket itself, since the task of the connection may be waiting for something else.
+    socket: Mutex<Option<Socket>>,
+}
+
+struct Socket {
+    stream: Box<dyn ByteStream>,
+    /// The tasks that last waited to [`READ`] and to [`WRITE`].
+    waiting: [Waker; 2],
+}
+
+const READ: usize = 0;
+const WRITE: usize = 1;
+
+impl Slot {
+    /// Lets the limit see the requests of the connection.
+    pub(crate) fn observe(&self, state: &Arc<ConnectionState>) {
+        self.state.get_or_init(|| state.clone());
+    }
+
+    fn is(&self, test: impl FnOnce(&ConnectionState) -> bool) -> bool {
+        self.state.get().is_some_and(|state| test(state))
+    }
+
+    fn close(&self) {
+        let socket = self.socket.lock().take();
+        socket.into_iter().flat_map(|socket| socket.waiting).for_each(Waker::wake);
+    }
+}
+
+impl fmt::Debug for Slot {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Slot").field("id", &self.id).finish_non_exhaustive()
+    }
+}
+
+impl Table {
+    /// Returns the connections that make room for a new one from `newcomer`.
+    ///
+    /// Connections without any request so far go first, if they are stuck in their handshake or take half of all
+    /// places. Otherwise the address with the most connections pays, with the one that has been idle for longest. No
+    /// address pays for one that has more.
+    fn choose(&self, port: Port, newcomer: IpAddr, now: Instant) -> Vec<Arc<Slot>> {
+        let own = self.addresses.get(&newcomer).map_or(0, |address| address.slots.len());
+        let all = || self.addresses.values().flat_map(|Address { slots, .. }| slots.values().map(|s| (slots.len(), s)));
+        let unused = all().filter(|(_, slot)| !slot.is(ConnectionState::is_used)).count();
+        let rank = |held: usize, slot: &Slot| {
+            let is_stuck = !slot.is(ConnectionState::is_established) && now >= slot.opened + HANDSHAKE_GRACE;
+            let goes_first = is_stuck || (unused * 2 > self.open && !slot.is(ConnectionState::is_used));
+            let is_busy = port != Port::Metrics && slot.is(|state| state.open_streams() > 0);
+            // With a difference of one, two addresses would keep interrupting each other's calls.
+            let may_go = if is_busy { port == Port::Clients && held > own + 1 } else { goes_first || held >= own };
+            let active = if port == Port::Metrics { 0 } else { slot.active.load(Relaxed) };
+            may_go.then_some(((!goes_first, Reverse(held), is_busy), active, slot.id.connection()))
+        };
+        let mut ranked: Vec<_> = all().filter_map(|(held, slot)| Some((rank(held, slot)?, slot))).collect();
+        let Some(first) = ranked.iter().map(|((class, ..), _)| *class).min() else { return Vec::new() };
+        ranked.retain(|((class, ..), _)| *class == first);
+        let count = self.open.div_ceil(CONNECTIONS_PER_CLOSED);
+        if count < ranked.len() {
+            ranked.select_nth_unstable_by_key(count, |(rank, _)| *rank);
+        }
+        ranked.into_iter().take(count).map(|(_, slot)| slot.clone()).collect()
+    }
+
+    /// Makes room for a connection from `newcomer` if possible, and returns the connections to close.
+    fn make_room(&mut self, port: Port, newcomer: IpAddr, now: Instant) -> Vec<Arc<Slot>> {
+        if self.addresses.get(&newcomer).and_then(|address| address.refused_until).is_some_and(|until| now < until) {
+            return Vec::new();
+        }
+        let chosen = self.choose(port, newcomer, now);
+        if let Some(address) = self.addresses.get_mut(&newcomer).filter(|_| chosen.is_empty()) {
+            address.refused_until = Some(now + REFUSAL_TIME);
+        }
+        for slot in &chosen {
+            self.remove(slot.id);
+        }
+        chosen
+    }
+
+    /// Returns false if the connection was removed before.
+    fn remove(&mut self, id: ClientId) -> bool {
+        let Some(address) = self.addresses.get_mut(&id.address()) else { return false };
+        let was_open = address.slots.remove(&id.connection()).is_some();
+        if address.slots.is_empty() {
+            self.addresses.remove(&id.address());
+        }
+        self.open -= usize::from(was_open);
+        was_open
+    }
 }
 
 impl ConnectionLimit {
-    /// Allows `most` open connections. `from` is their label in metrics and logs.
-    pub fn new(from: &'static str, most: usize, metrics: &Metrics) -> ConnectionLimit {
-        let gauges = metrics.connections.of(from);
+    /// Allows `most` open connections.
+    pub fn new(port: Port, most: usize, metrics: &Metrics) -> ConnectionLimit {
+        let gauges = metrics.connections.of(port.label());
         gauges.limit.set(i64::try_from(most).unwrap_or(i64::MAX));
-        let (open, is_reached, silent) = Default::default();
-        ConnectionLimit(Arc::new(Shared { from, most, open, is_reached, silent, gauges }))
+        ConnectionLimit(Arc::new(Shared { port, most, accepted: AtomicU64::new(0), table: Mutex::default(), gauges }))
     }
 
-    /// Returns the maximum number of open connections.
-    pub fn most(&self) -> usize {
-        self.0.most
-    }
+    /// Admits a connection, or closes it if there is no room.
+    fn admit(&self, stream: Box<dyn ByteStream>, peer: SocketAddr) -> Option<LimitedIo> {
+        let Shared { port, most, accepted, table, gauges } = &*self.0;
+        let id = ClientId::new(peer, accepted.fetch_add(1, Relaxed) + 1);
+        let socket = Mutex::new(Some(Socket { stream, waiting: [Waker::noop().clone(), Waker::noop().clone()] }));
+        let (opened, active) = (Instant::now(), AtomicU64::new(id.connection()));
+        let slot = Arc::new(Slot { id, opened, active, state: OnceLock::new(), socket });
 
-    /// Admits a connection, or returns `None` at the limit.
-    fn admit(&self) -> Option<OpenConnection> {
-        let Shared { from, most, open, is_reached, gauges, .. } = &*self.0;
-        if open.load(Ordering::SeqCst) < *most || self.close_oldest_silent() {
-            open.fetch_add(1, Ordering::SeqCst);
-            gauges.open.inc();
-            return Some(OpenConnection(self.clone()));
+        let mut table = table.lock();
+        let is_full = table.open >= *most;
+        let replaced = if is_full { table.make_room(*port, id.address(), opened) } else { Vec::new() };
+        let has_room = table.open < *most;
+        if has_room {
+            table.addresses.entry(id.address()).or_default().slots.insert(id.connection(), slot.clone());
+            table.open += 1;
         }
-        gauges.refused.inc();
-        if !is_reached.swap(true, Ordering::SeqCst) {
+        let is_news = is_full && !mem::replace(&mut table.is_reached, true);
+        drop(table);
+
+        for slot in replaced {
+            slot.close();
+            gauges.open.dec();
+            gauges.replaced.inc();
+        }
+        if is_news {
             warn!(
-                from,
-                open = most,
+                from = port.label(),
                 limit = most,
-                "connection limit reached: new connections are refused until others are closed; to allow more, raise \
+                "connection limit reached: new connections replace others or are refused; to allow more clients, raise \
                  the file descriptor limit (ulimit -n, LimitNOFILE=)"
             );
         }
-        None
-    }
-}
-
-impl ConnectionLimit {
-    fn add_silent(&self) -> Arc<Silent> {
-        let silent = Arc::<Silent>::default();
-        let mut all = self.0.silent.lock();
-        while all.front().is_some_and(|(_, first)| first.strong_count() == 0) {
-            all.pop_front();
+        if !has_room {
+            gauges.refused.inc();
+            return None;
         }
-        all.push_back((Instant::now(), Arc::downgrade(&silent)));
-        silent
-    }
-
-    /// Closes the oldest silent connection. Returns false if there is none that is old enough.
-    fn close_oldest_silent(&self) -> bool {
-        let mut all = self.0.silent.lock();
-        while let Some((since, first)) = all.front() {
-            match first.upgrade() {
-                Some(_) if since.elapsed() < SILENT_TIME => return false,
-                Some(silent) => {
-                    silent.is_evicted.store(true, Ordering::SeqCst);
-                    silent.reader.wake();
-                    all.pop_front();
-                    return true;
-                }
-                None => drop(all.pop_front()),
-            }
-        }
-        false
-    }
-}
-
-/// Counts an open connection until it is dropped.
-#[derive(Debug)]
-struct OpenConnection(ConnectionLimit);
-
-impl Drop for OpenConnection {
-    fn drop(&mut self) {
-        let Shared { from, most, open, is_reached, gauges, .. } = &*self.0.0;
-        gauges.open.dec();
-        let left = open.fetch_sub(1, Ordering::SeqCst) - 1;
-        // The margin prevents the log from alternating between the two lines.
-        if left <= most - most.div_ceil(8) && is_reached.swap(false, Ordering::SeqCst) {
-            info!(from, open = left, limit = most, "accepting new connections again");
-        }
+        gauges.open.inc();
+        Some(LimitedIo { slot, limit: self.clone() })
     }
 }
 
@@ -147,20 +251,23 @@ impl<L: Listener> Limited<L> {
 }
 
 impl<L: Listener> Listener for Limited<L> {
-    type Io = LimitedIo<L::Io>;
+    type Io = LimitedIo;
 
-    async fn accept(&mut self) -> io::Result<(Self::Io, SocketAddr)> {
+    async fn accept(&mut self) -> io::Result<(LimitedIo, SocketAddr)> {
         loop {
+            // During a flood, a connection must get its turn before later ones replace it.
+            if self.limit.0.table.lock().is_reached {
+                tokio::task::yield_now().await;
+            }
             let (stream, from) = self.listener.accept().await?;
-            if let Some(place) = self.limit.admit() {
-                let silent = Some(self.limit.add_silent());
-                return Ok((LimitedIo { stream, silent, _open: place }, from));
+            if let Some(admitted) = self.limit.admit(Box::new(stream), from) {
+                return Ok((admitted, from));
             }
         }
     }
 
-    fn certificate_name(connection: &Self::Io) -> Option<String> {
-        L::certificate_name(&connection.stream)
+    fn slot(connection: &LimitedIo) -> Option<&Slot> {
+        Some(&connection.slot)
     }
 
     fn local_addr(&self) -> SocketAddr {
@@ -168,54 +275,77 @@ impl<L: Listener> Listener for Limited<L> {
     }
 }
 
-/// Connection that counts towards a limit until it is dropped.
+/// Connection that counts towards a limit until it is dropped or replaced.
 #[derive(Debug)]
-pub struct LimitedIo<S> {
-    stream: S,
-    /// `None` once something was received.
-    silent: Option<Arc<Silent>>,
-    _open: OpenConnection,
+pub struct LimitedIo {
+    slot: Arc<Slot>,
+    limit: ConnectionLimit,
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for LimitedIo<S> {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let Some(silent) = &self.silent else { return Pin::new(&mut self.stream).poll_read(cx, buffer) };
-        silent.reader.register(cx.waker());
-        if silent.is_evicted.load(Ordering::SeqCst) {
-            return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
-        }
-        let filled = buffer.filled().len();
-        let polled = Pin::new(&mut self.stream).poll_read(cx, buffer);
-        if buffer.filled().len() > filled {
-            self.silent = None;
+impl LimitedIo {
+    fn poll<T>(
+        &self,
+        direction: usize,
+        cx: &mut Context<'_>,
+        poll: impl FnOnce(Pin<&mut dyn ByteStream>, &mut Context<'_>) -> Poll<io::Result<T>>,
+    ) -> Poll<io::Result<T>> {
+        let mut socket = self.slot.socket.lock();
+        let Some(socket) = &mut *socket else { return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into())) };
+        let polled = poll(Pin::new(&mut *socket.stream), cx);
+        match polled {
+            Poll::Pending => socket.waiting[direction].clone_from(cx.waker()),
+            Poll::Ready(_) => self.slot.active.store(self.limit.0.accepted.load(Relaxed), Relaxed),
         }
         polled
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for LimitedIo<S> {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(cx, bytes)
+impl Drop for LimitedIo {
+    fn drop(&mut self) {
+        let Shared { port, most, table, gauges, .. } = &*self.limit.0;
+        let mut table = table.lock();
+        if table.remove(self.slot.id) {
+            gauges.open.dec();
+        }
+        let open = table.open;
+        // The margin prevents the log from alternating between the two lines.
+        let has_recovered = open <= most - most.div_ceil(8) && mem::take(&mut table.is_reached);
+        drop(table);
+        if has_recovered {
+            info!(from = port.label(), open, limit = most, "accepting new connections again");
+        }
+    }
+}
+
+impl AsyncRead for LimitedIo {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        self.poll(READ, cx, |stream, cx| stream.poll_read(cx, buffer))
+    }
+}
+
+impl AsyncWrite for LimitedIo {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.poll(WRITE, cx, |stream, cx| stream.poll_write(cx, bytes))
     }
 
     fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(cx, slices)
+        self.poll(WRITE, cx, |stream, cx| stream.poll_write_vectored(cx, slices))
     }
 
     fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
+        self.slot.socket.lock().as_ref().is_some_and(|socket| socket.stream.is_write_vectored())
     }
 
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(cx)
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.poll(WRITE, cx, |stream, cx| stream.poll_flush(cx))
     }
 
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(cx)
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.poll(WRITE, cx, |stream, cx| stream.poll_shutdown(cx))
     }
 }
 
@@ -224,79 +354,92 @@ mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
 
     use super::*;
+    use crate::state::OpenStream;
     use crate::tests::metrics;
 
-    /// Connects without end.
-    struct Endless(Vec<DuplexStream>);
+    #[derive(Clone, Copy, PartialEq)]
+    enum Kind {
+        Silent,
+        Idle,
+        Busy,
+    }
+    use Kind::{Busy, Idle, Silent};
 
-    impl Listener for Endless {
-        type Io = DuplexStream;
-
-        async fn accept(&mut self) -> io::Result<(DuplexStream, SocketAddr)> {
-            if self.0.len() == 12 {
-                return std::future::pending().await;
-            }
-            let (client, server) = duplex(64);
-            self.0.push(client);
-            Ok((server, self.local_addr()))
-        }
-
-        fn local_addr(&self) -> SocketAddr {
-            ([127, 0, 0, 1], 1).into()
-        }
+    struct Connection {
+        io: LimitedIo,
+        client: DuplexStream,
+        _call: Option<OpenStream>,
     }
 
-    /// Returns a listener with a limit of eight connections, all of them in use.
-    async fn filled(metrics: &Metrics) -> (Limited<Endless>, Vec<LimitedIo<DuplexStream>>) {
-        let limit = ConnectionLimit::new("clients", 8, metrics);
-        let mut listener = Limited::new(Endless(Vec::new()), limit);
-        let mut accepted = Vec::new();
-        for _ in 0..8 {
-            accepted.push(listener.accept().await.unwrap().0);
-        }
-        (listener, accepted)
+    fn connect(limit: &ConnectionLimit, address: u8, kind: Kind) -> Option<Connection> {
+        let (client, server) = duplex(64);
+        let io = limit.admit(Box::new(server), ([10, 0, 0, address], 1).into())?;
+        let state = Arc::<ConnectionState>::default();
+        io.slot.observe(&state);
+        let call = (kind != Silent).then(|| {
+            state.set_established();
+            OpenStream::new(&state)
+        });
+        Some(Connection { io, client, _call: call.filter(|_| kind == Busy) })
+    }
+
+    fn filled(port: Port, open: &[(u8, Kind)]) -> (ConnectionLimit, Vec<Connection>) {
+        let limit = ConnectionLimit::new(port, open.len(), &metrics().1);
+        let open = open.iter().map(|&(address, kind)| connect(&limit, address, kind).unwrap()).collect();
+        (limit, open)
+    }
+
+    /// Returns the position of the connection that one from `address` replaces.
+    fn replaced(limit: &ConnectionLimit, open: &[Connection], address: u8) -> Option<usize> {
+        let new = connect(limit, address, Silent);
+        let closed = open.iter().position(|connection| connection.io.slot.socket.lock().is_none());
+        let ConnectionGauges { open: count, refused, replaced, .. } = &limit.0.gauges;
+        let expected = (open.len() as i64, u64::from(new.is_none()), u64::from(closed.is_some()));
+        assert_eq!((count.get(), refused.get(), replaced.get()), expected);
+        assert_eq!(new.is_some(), closed.is_some());
+        closed
     }
 
     #[tokio::test(start_paused = true)]
-    async fn silent_connections_are_replaced_by_new_ones() {
-        let (mut listener, mut accepted) = filled(&metrics().1).await;
-        listener.listener.0[0].write_all(b"x").await.unwrap();
-        assert_eq!(accepted[0].read(&mut [0]).await.unwrap(), 1);
-        let mut second = accepted.remove(1);
-        let reading = tokio::spawn(async move { second.read(&mut [0]).await });
-        tokio::time::sleep(SILENT_TIME).await;
-        listener.accept().await.unwrap();
+    async fn the_address_with_the_most_connections_makes_room() {
+        for (port, open, newcomer, expected) in [
+            (Port::Clients, [(1, Idle), (2, Busy), (2, Idle), (2, Idle)], 3, Some(2)),
+            (Port::Clients, [(1, Idle), (2, Busy), (2, Idle), (2, Idle)], 2, Some(2)),
+            (Port::Clients, [(1, Idle), (2, Busy), (2, Busy), (2, Busy)], 1, Some(1)),
+            (Port::Clients, [(1, Idle), (2, Busy), (2, Busy), (2, Busy)], 2, None),
+            (Port::Clients, [(1, Busy), (2, Busy), (3, Busy), (4, Busy)], 5, None),
+            // A new connection has time for its first request, unless there is a crowd of them.
+            (Port::Clients, [(1, Idle), (1, Idle), (1, Idle), (1, Silent)], 1, Some(0)),
+            (Port::Clients, [(1, Idle), (1, Silent), (1, Silent), (1, Silent)], 1, Some(1)),
+            (Port::Members, [(1, Busy), (1, Busy), (1, Busy), (1, Busy)], 2, None),
+            (Port::Members, [(1, Busy), (1, Busy), (1, Busy), (2, Idle)], 3, Some(3)),
+            (Port::Metrics, [(1, Idle), (2, Busy), (2, Busy), (2, Silent)], 2, Some(1)),
+        ] {
+            let (limit, open) = filled(port, &open);
+            assert_eq!(replaced(&limit, &open, newcomer), expected, "{port:?}, from {newcomer}: {limit:#?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stuck_handshake_is_replaced_first() {
+        let (limit, open) = filled(Port::Clients, &[(1, Idle), (1, Idle), (2, Silent)]);
+        tokio::time::advance(HANDSHAKE_GRACE).await;
+        assert_eq!(replaced(&limit, &open, 1), Some(2));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_connection_that_was_idle_for_longest_is_closed_at_once() {
+        let (limit, mut open) = filled(Port::Clients, &[(1, Idle); 3]);
+        open[0].io.write_all(b"x").await.unwrap();
+        let Connection { mut io, mut client, .. } = open.remove(1);
+        let reading = tokio::spawn(async move { io.read(&mut [0]).await });
+        tokio::task::yield_now().await;
+        let new = connect(&limit, 1, Idle).unwrap();
+        assert_eq!(client.read(&mut [0]).await.unwrap(), 0);
         assert_eq!(reading.await.unwrap().unwrap_err().kind(), io::ErrorKind::ConnectionAborted);
-        // The connection that has sent data stays open.
-        listener.listener.0[0].write_all(b"y").await.unwrap();
-        assert_eq!(accepted[0].read(&mut [0]).await.unwrap(), 1);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn connections_beyond_the_limit_are_closed_at_once() {
-        let metrics = metrics().1;
-        let (mut listener, mut accepted) = filled(&metrics).await;
-        let limit = listener.limit.clone();
-        // `accept` closes connections over the limit, and continues to wait.
-        tokio::select! {
-            biased;
-            _ = listener.accept() => panic!("more than the limit"),
-            () = std::future::ready(()) => {}
-        }
-        let closed = &mut listener.listener.0[8..];
-        for client in &mut *closed {
-            assert_eq!(client.read(&mut [0]).await.unwrap(), 0, "the connection must be closed");
-        }
-        let gauges = metrics.connections.of("clients");
-        assert_eq!((gauges.open.get(), gauges.limit.get(), gauges.refused.get()), (8, 8, 4));
-        assert!(limit.0.is_reached.load(Ordering::SeqCst));
-        // Closing a connection makes room for a new one. Recovery is logged only after several were closed.
-        accepted.pop();
-        let place = limit.admit().unwrap();
-        assert!(limit.admit().is_none());
-        drop(place);
-        accepted.pop();
-        assert!(!limit.0.is_reached.load(Ordering::SeqCst));
-        assert_eq!(gauges.open.get(), 6);
+        assert!(limit.0.table.lock().is_reached);
+        drop((new, open));
+        let table = limit.0.table.lock();
+        assert!(!table.is_reached && table.addresses.is_empty() && limit.0.gauges.open.get() == 0, "{table:?}");
     }
 }

@@ -12,6 +12,7 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
+use crate::listener::limit::Slot;
 use crate::url::Url;
 
 /// Length of the kernel's accept queue: after a restart all clients reconnect at once.
@@ -34,6 +35,11 @@ pub trait Listener: Send + 'static {
 
     /// Returns the common name of the client's certificate, if the client has presented one that was verified.
     fn certificate_name(_connection: &Self::Io) -> Option<String> {
+        None
+    }
+
+    /// Returns the place of a connection in its [`ConnectionLimit`](crate::ConnectionLimit), if it has one.
+    fn slot(_connection: &Self::Io) -> Option<&Slot> {
         None
     }
 

@@ -14,6 +14,7 @@ pub(crate) struct ConnectionMetrics {
     open: Family<From, Gauge>,
     limit: Family<From, Gauge>,
     refused: Family<From, Counter>,
+    replaced: Family<From, Counter>,
 }
 
 /// Handles for one value of the label.
@@ -22,6 +23,7 @@ pub(crate) struct ConnectionGauges {
     pub(crate) open: Gauge,
     pub(crate) limit: Gauge,
     pub(crate) refused: Counter,
+    pub(crate) replaced: Counter,
 }
 
 impl ConnectionMetrics {
@@ -38,6 +40,11 @@ impl ConnectionMetrics {
             "Number of connections refused because the limit was reached",
             metrics.refused.clone(),
         );
+        registry.register(
+            "stentor_connections_replaced",
+            "Number of connections closed to make room for new ones",
+            metrics.replaced.clone(),
+        );
         metrics
     }
 
@@ -48,6 +55,7 @@ impl ConnectionMetrics {
             open: self.open.get_or_create_owned(&label),
             limit: self.limit.get_or_create_owned(&label),
             refused: self.refused.get_or_create_owned(&label),
+            replaced: self.replaced.get_or_create_owned(&label),
         }
     }
 }

@@ -12,7 +12,7 @@ use tokio_util::either::Either;
 
 use super::accepting::{Acceptor, Refused};
 use super::rules::common_name;
-use crate::Listener;
+use crate::{Listener, Slot};
 
 /// Limits of concurrent handshakes.
 #[derive(Clone, Copy, Debug)]
@@ -47,12 +47,6 @@ impl<L: Listener> TlsListener<L> {
     /// Encrypts the connections of `listener`.
     pub fn new(listener: L, acceptor: Acceptor) -> TlsListener<L> {
         Self::with_limits(listener, acceptor, LIMITS)
-    }
-
-    /// Limits the number of concurrent handshakes.
-    pub fn with_handshakes(mut self, most: usize) -> TlsListener<L> {
-        self.limits.at_once = self.limits.at_once.min(most.max(1));
-        self
     }
 
     pub(super) fn with_limits(listener: L, acceptor: Acceptor, limits: HandshakeLimits) -> TlsListener<L> {
@@ -125,6 +119,10 @@ impl<L: Listener> Listener for TlsListener<L> {
         common_name(connection.get_ref().1.peer_certificates()?.first()?)
     }
 
+    fn slot(connection: &Self::Io) -> Option<&Slot> {
+        L::slot(connection.get_ref().0)
+    }
+
     fn local_addr(&self) -> SocketAddr {
         self.listener.local_addr()
     }
@@ -157,6 +155,13 @@ impl<L: Listener> Listener for MaybeTls<L> {
         match connection {
             Either::Left(plain) => L::certificate_name(plain),
             Either::Right(encrypted) => TlsListener::<L>::certificate_name(encrypted),
+        }
+    }
+
+    fn slot(connection: &Self::Io) -> Option<&Slot> {
+        match connection {
+            Either::Left(plain) => L::slot(plain),
+            Either::Right(encrypted) => TlsListener::<L>::slot(encrypted),
         }
     }
 

@@ -1,0 +1,66 @@
+//! Requests of web pages. The console's tests send them from a real browser.
+
+use stentor_proto::etcdserverpb::PutRequest;
+
+use super::http::Response;
+use crate::harness::TestMember;
+
+const PUT: &str = r#"{"key":"YQ=="}"#;
+const LOCAL: (&str, &str) = ("Host", "127.0.0.1:2379");
+
+#[tokio::test(start_paused = true)]
+async fn pages_of_other_origins_are_refused() {
+    for flags in [&[][..], &["--cors=http://a.example"]] {
+        let server = TestMember::start(flags).await;
+        let before = server.revision();
+        for page in [("Origin", "http://evil.example"), ("Origin", "null"), ("Sec-Fetch-Site", "cross-site")] {
+            for request in ["POST /v3/kv/put", "OPTIONS /v3/kv/put", "GET /watch?key=a", "GET /metrics"] {
+                let response = Response::to(&server, request, &[LOCAL, page], PUT).await;
+                assert_eq!(response.status, 403, "{request} with {page:?}");
+            }
+            let upgrade = [LOCAL, page, ("Upgrade", "websocket"), ("Sec-WebSocket-Key", "a")];
+            assert_eq!(Response::to(&server, "GET /v3/watch", &upgrade, "").await.status, 403, "{page:?}");
+
+            let mut call = tonic::Request::new(PutRequest { key: "a".into(), ..PutRequest::default() });
+            let name: tonic::metadata::AsciiMetadataKey = page.0.parse().unwrap();
+            call.metadata_mut().insert(name, page.1.parse().unwrap());
+            server.kv().put(call).await.unwrap_err();
+        }
+        assert_eq!(server.revision(), before);
+        server.stop().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn cors_lets_other_origins_read_responses() {
+    for (flag, origin, reader) in [
+        ("--cors=", "http://127.0.0.1:2379", None),
+        ("--cors=http://a.example:80", "http://a.example", Some("http://a.example")),
+        ("--cors=*", "http://a.example", Some("*")),
+    ] {
+        let server = TestMember::start(&[flag]).await;
+        for request in ["POST /v3/kv/put", "OPTIONS /v3/kv/put", "OPTIONS *"] {
+            let response = Response::to(&server, request, &[LOCAL, ("Origin", origin)], PUT).await;
+            let allowed = response.headers.get("access-control-allow-origin").map(String::as_str);
+            assert_eq!((response.status, allowed), (200, reader), "{request} with {flag}");
+        }
+        server.stop().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_browsers_must_use_an_advertised_name() {
+    let server = TestMember::start(&["--advertise-client-urls=http://db.example:2379"]).await;
+    server.put("a", "").await;
+    for (host, for_browsers) in [("db.example:2379", 200), ("localhost:2379", 200), ("other.example:2379", 421)] {
+        let origin = format!("http://{host}");
+        for (request, of_browser) in
+            [("POST /v3/kv/put", ("Origin", &origin[..])), ("GET /watch?key=a&rev=1", ("Accept-Language", "en"))]
+        {
+            let status = async |header| Response::to(&server, request, &[("Host", host), header], PUT).await.status;
+            assert_eq!(status(("User-Agent", "curl/8.5.0")).await, 200, "{request} at {host}");
+            assert_eq!(status(of_browser).await, for_browsers, "{request} at {host}");
+        }
+    }
+    server.stop().await;
+}
