@@ -34,7 +34,7 @@ mod relay;
 use std::sync::Arc;
 
 pub use crate::endpoint::InvalidEndpoint;
-pub use crate::transport::Purpose;
+pub use crate::transport::{CONNECTION_WINDOW_BYTES, Purpose, STREAM_WINDOW_BYTES};
 pub use auth::Auth;
 pub use cluster::Cluster;
 pub use error::{Error, Result};

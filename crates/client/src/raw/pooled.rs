@@ -52,6 +52,11 @@ impl PooledChannel {
         &self.connection.endpoint
     }
 
+    /// Returns the server's limit for the concurrent calls on this connection, if it has one. Further calls wait.
+    pub fn max_streams(&self) -> Option<u32> {
+        self.connection.max_streams()
+    }
+
     /// Records that the endpoint has answered a call.
     pub fn succeeded(&self) {
         self.pool.succeeded(&self.connection);

@@ -43,7 +43,7 @@ impl Core {
     /// Fails after `timeout` if the queue doesn't move because no server is available.
     pub(crate) async fn turn(&self, purpose: Purpose, timeout: Option<Duration>) -> Result<SemaphorePermit<'_>> {
         let queue = match purpose {
-            Purpose::Call => &self.in_flight.calls,
+            Purpose::Call | Purpose::Waiting => &self.in_flight.calls,
             Purpose::Bulk => &self.in_flight.lists,
             Purpose::Lease => &self.in_flight.leases,
             Purpose::Watch => &self.in_flight.watches,

@@ -52,6 +52,8 @@ pub use connection::Purpose;
 pub use connection::Tls;
 #[cfg(feature = "tls")]
 pub(crate) use connection::TlsConnector;
+#[cfg(feature = "raw")]
+pub use connection::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES};
 pub(crate) use connection::{Connection, Dial, DialOptions, KeepAlive, Resolver, user_agent};
 #[cfg(feature = "raw")]
 pub(crate) use connection::{DialHistory, Dialed};

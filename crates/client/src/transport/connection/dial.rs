@@ -95,8 +95,13 @@ pub(crate) fn user_agent(program: &str) -> Result<HeaderValue, Fault> {
     if name.is_ascii() { HeaderValue::from_str(name.trim_start()).map_err(|_| Fault::Name) } else { Err(Fault::Name) }
 }
 
-/// Window of a connection. A stream that isn't read keeps its own window of 2 MiB, which must not block the others.
-const CONNECTION_WINDOW_BYTES: u32 = 256 << 20;
+/// Flow-control window of a stream: the server may send this much before the stream is read.
+#[cfg_attr(not(feature = "raw"), allow(unreachable_pub))]
+pub const STREAM_WINDOW_BYTES: u32 = 2 << 20;
+
+/// Flow-control window of a connection. A stream that isn't read keeps its own window, which must not block the others.
+#[cfg_attr(not(feature = "raw"), allow(unreachable_pub))]
+pub const CONNECTION_WINDOW_BYTES: u32 = 256 << 20;
 
 const TIMED_OUT: &str = "connection timed out";
 const SILENT: &str = "the server accepts connections, but does not answer";
@@ -162,6 +167,7 @@ impl DialOptions {
     pub(crate) async fn open(&self, endpoint: &Endpoint, history: &Arc<DialHistory>) -> Result<Dialed, Fault> {
         let unreachable = |reason| Fault::Unreachable { endpoint: endpoint.to_string(), reason };
         let mut transport = Channel::builder(endpoint.uri().clone()).keep_alive_while_idle(false);
+        transport = transport.initial_stream_window_size(STREAM_WINDOW_BYTES);
         transport = transport.initial_connection_window_size(CONNECTION_WINDOW_BYTES);
         let pings = self.keep_alive.as_ref().map(KeepAlive::for_connection);
         if let Some(pings) = &pings {

@@ -48,11 +48,19 @@ struct IoStatus {
     open: usize,
     /// Reason why the last stream could not be used.
     failure: Option<Unusable>,
+    /// The server's limit for concurrent HTTP/2 streams.
+    #[cfg_attr(not(feature = "raw"), allow(dead_code))]
+    max_streams: Option<u32>,
 }
 
 impl IoState {
     pub(crate) fn is_open(&self) -> bool {
         self.status.borrow().open > 0
+    }
+
+    #[cfg(feature = "raw")]
+    pub(crate) fn max_streams(&self) -> Option<u32> {
+        self.status.borrow().max_streams
     }
 
     /// Returns when the host last sent anything, including the end of the stream; `None` if it never did.
@@ -72,7 +80,7 @@ impl IoState {
         let mut status = self.status.subscribe();
         // The sender lives as long as `self`.
         match status.wait_for(|status| status.open > 0 || status.failure.is_some()).await.as_deref() {
-            Ok(IoStatus { open: 0, failure: Some(failure) }) => Err(failure.clone()),
+            Ok(IoStatus { open: 0, failure: Some(failure), .. }) => Err(failure.clone()),
             _ => Ok(()),
         }
     }
@@ -124,8 +132,8 @@ impl<T> MonitoredIo<T> {
     }
 
     fn opened(&mut self) {
-        self.preface = None;
-        self.state.status.send_modify(|status| status.open += 1);
+        let max_streams = self.preface.take().and_then(|preface| preface.max_streams());
+        self.state.status.send_modify(|status| (status.open, status.max_streams) = (status.open + 1, max_streams));
         if self.history.was_open.swap(true, Ordering::Relaxed) {
             self.observer.count(Counter::Reconnects, 1);
             self.observer.emit(|| ClientEvent::Reconnected { endpoint: self.endpoint.clone() });

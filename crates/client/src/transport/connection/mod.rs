@@ -26,6 +26,8 @@ use tonic::transport::Channel;
 use crate::endpoint::Endpoint;
 use crate::fault::Fault;
 
+#[cfg(feature = "raw")]
+pub use dial::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES};
 pub(crate) use dial::{Dial, DialOptions, Dialed, user_agent};
 pub(crate) use io::DialHistory;
 pub(super) use io::{CertificateRefusal, IoState};
@@ -48,6 +50,9 @@ pub enum Purpose {
     Watch,
     /// Lease renewals, which must not wait.
     Lease,
+    /// Calls that wait for other clients, and may therefore use up the streams of a connection.
+    #[cfg_attr(not(feature = "raw"), allow(dead_code))]
+    Waiting,
 }
 
 /// An open connection to an endpoint.
@@ -72,6 +77,12 @@ impl Connection {
     /// Returns when the server last gave a sign of life on this connection.
     pub(crate) fn last_received(&self) -> Option<Instant> {
         self.io_state.last_received()
+    }
+
+    /// Returns the server's limit for concurrent streams, if it has one.
+    #[cfg(feature = "raw")]
+    pub(crate) fn max_streams(&self) -> Option<u32> {
+        self.io_state.max_streams()
     }
 
     /// Returns whether the connection is open. A closed one would reconnect within the next call, which costs time and

@@ -27,6 +27,8 @@ pub(super) struct ServerPreface(Vec<u8>);
 /// Length, type, flags and stream of a frame.
 const FRAME_HEADER: usize = 9;
 const SETTINGS: u8 = 4;
+/// Id of the setting for concurrent streams.
+const MAX_CONCURRENT_STREAMS: u8 = 3;
 const TLS_ALERT: u8 = 21;
 const TLS_HANDSHAKE: u8 = 22;
 /// Maximum number of bytes of a foreign protocol's answer shown in an error.
@@ -39,7 +41,7 @@ impl ServerPreface {
         match self.0[..] {
             [] => None,
             // The length of a SETTINGS frame never reaches the highest of its three bytes.
-            [0, _, _, SETTINGS, _, 0, 0, 0, 0, ..] => Some(Ok(())),
+            [0, _, _, SETTINGS, _, 0, 0, 0, 0, ..] => self.settings().map(|_| Ok(())),
             [0, ..] if self.0.len() < FRAME_HEADER => None,
             [TLS_ALERT | TLS_HANDSHAKE, 3, ..] => Some(Err(Unusable::ExpectsTls)),
             [TLS_ALERT | TLS_HANDSHAKE] => None,
@@ -50,6 +52,20 @@ impl ServerPreface {
                 Some(Err(Unusable::OtherProtocol(shown)))
             }
         }
+    }
+
+    /// Returns the limit for concurrent streams in the SETTINGS frame, if there is one.
+    pub(super) fn max_streams(&self) -> Option<u32> {
+        self.settings()?.chunks(6).find_map(|setting| match *setting {
+            [0, MAX_CONCURRENT_STREAMS, a, b, c, d] => Some(u32::from_be_bytes([a, b, c, d])),
+            _ => None,
+        })
+    }
+
+    /// Returns the payload of the SETTINGS frame, if it is complete.
+    fn settings(&self) -> Option<&[u8]> {
+        let (&[_, high, low, ..], payload) = self.0.split_first_chunk::<FRAME_HEADER>()?;
+        payload.get(..usize::from(u16::from_be_bytes([high, low])))
     }
 }
 
@@ -65,6 +81,7 @@ mod tests {
             let mut preface = ServerPreface::default();
             let decided = frames.chunks(size).find_map(|chunk| preface.receive(chunk));
             assert_eq!(decided, Some(Ok(())), "in pieces of {size}");
+            assert_eq!(preface.max_streams(), Some(100));
         }
     }
 

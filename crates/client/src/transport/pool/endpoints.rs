@@ -29,6 +29,7 @@ struct Slots {
     bulk: Slot,
     watch: Slot,
     lease: Slot,
+    waiting: Slot,
 }
 
 /// The connection of one purpose to one endpoint.
@@ -83,6 +84,7 @@ impl PooledEndpoint {
             Purpose::Bulk => &self.slots.bulk,
             Purpose::Watch => &self.slots.watch,
             Purpose::Lease => &self.slots.lease,
+            Purpose::Waiting => &self.slots.waiting,
         }
     }
 }
