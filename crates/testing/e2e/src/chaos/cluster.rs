@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use stentor_harness::cluster::Cluster as _;
-use stentor_harness::process::{ENDS_WITH_PARENT, Processes, free_port};
+use stentor_harness::process::{ENDS_WITH_PARENT, Processes, Server, free_port};
 use stentor_proto::etcdserverpb::RangeRequest;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -35,6 +35,21 @@ pub(super) struct Setup {
     pub(super) open_files: Option<u64>,
     /// Size of each member's disk, in the notation of tmpfs.
     pub(super) disk_size: &'static str,
+}
+
+impl Setup {
+    /// Sets the limits and the ports of a server. Returns its client URL with TLS, if that is enabled.
+    pub(super) fn apply(&self, server: &mut Server) -> Option<String> {
+        server.wrapper = ENDS_WITH_PARENT.map(String::from).into();
+        if let Some(limit) = self.open_files {
+            // This sets the hard limit as well, so that the server can't raise its own limit.
+            server.wrapper.extend(["prlimit".to_owned(), format!("--nofile={limit}")]);
+        }
+        let url = self.has_tls.then(|| format!("https://127.0.0.1:{}", free_port()))?;
+        let flag = format!("--listen-client-urls={},{url}", server.endpoint());
+        server.flags.extend([flag, "--auto-tls".to_owned()]);
+        Some(url)
+    }
 }
 
 /// A member of the cluster.
@@ -69,15 +84,7 @@ impl Cluster {
             let at = directory.join(&peer.name);
             let disk = options.own_mounts.then(|| Disk::mount(&at, setup.disk_size)).transpose()?.map(Arc::new);
             server.set_data_dir(at.join("data"));
-            server.wrapper = ENDS_WITH_PARENT.map(String::from).into();
-            if let Some(limit) = setup.open_files {
-                // This sets the hard limit as well, so that the server can't raise its own limit.
-                server.wrapper.extend(["prlimit".to_owned(), format!("--nofile={limit}")]);
-            }
-            let tls_endpoint = setup.has_tls.then(|| format!("https://127.0.0.1:{}", free_port()));
-            if let Some(url) = &tls_endpoint {
-                server.flags.extend([format!("--listen-client-urls={endpoint},{url}"), "--auto-tls".to_owned()]);
-            }
+            let tls_endpoint = setup.apply(server);
             let client = Client::lazy(&endpoint)?;
             members.push(Member {
                 name: peer.name,
@@ -150,14 +157,6 @@ impl Cluster {
         Ok(count)
     }
 
-    /// Returns the physical memory used by a member, in bytes.
-    pub(super) fn memory(&self, member: usize) -> Result<u64> {
-        let process = self.processes[member].pid().context("the process is not running")?;
-        let status = std::fs::read_to_string(format!("/proc/{process}/status"))?;
-        let kib = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.split_whitespace().next());
-        Ok(kib.context("the memory usage of the process is unavailable")?.parse::<u64>()? << 10)
-    }
-
     /// Returns how often a member has logged that its disk is full, since its latest start.
     pub(super) fn full_disk_reports(&self, member: usize) -> usize {
         let halts = |line: &&str| {
@@ -173,6 +172,14 @@ impl Member {
     pub(super) fn disk(&self) -> Result<&Arc<Disk>> {
         self.disk.as_ref().context("the member has no private disk")
     }
+}
+
+/// Returns the physical memory used by a server, in bytes.
+pub(super) fn memory(server: &Server) -> Result<u64> {
+    let process = server.pid().context("the process is not running")?;
+    let status = std::fs::read_to_string(format!("/proc/{process}/status"))?;
+    let kib = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.split_whitespace().next());
+    Ok(kib.context("the memory usage of the process is unavailable")?.parse::<u64>()? << 10)
 }
 
 /// Returns whether a server answers a linearizable read.

@@ -35,6 +35,11 @@ pub(super) async fn fill(clients: &[Client]) -> Result<i64> {
     Ok(revision)
 }
 
+/// Returns a request for the first pairs, whose values have about this many bytes.
+pub(super) fn first(bytes: usize) -> RangeRequest {
+    RangeRequest { key: "bulk/".into(), range_end: format!("bulk/{:06}", bytes / VALUE).into(), ..Default::default() }
+}
+
 /// Returns a request that sorts all pairs by value and returns the first `limit`, or all if that is 0.
 pub(super) fn sorted(limit: i64) -> RangeRequest {
     RangeRequest {

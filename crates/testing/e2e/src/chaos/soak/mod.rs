@@ -1,10 +1,10 @@
-//! Attacks a cluster of three processes while a well-behaved client writes, reads and watches. The attacks run one
-//! after the other. A run checks that
+//! Attacks a cluster of three processes and its relay while a well-behaved client writes, reads and watches. The
+//! attacks run one after the other. A run checks that
 //!
 //! - no acknowledged write is lost, and every watch receives every event once and in order;
-//! - the client's p99 latency stays below a multiple of its baseline;
-//! - no member uses more than `MAX_MEMORY` bytes of memory, or logs more than `MAX_LOG_RATE` bytes per second;
-//! - all members work normally within `MAX_RECOVERY` of the attack's end, without a restart. A full disk may take twice
+//! - the client's p99 latency stays below a multiple of its baseline, at the members and through the relay;
+//! - no server uses more than `MAX_MEMORY` bytes of memory, or logs more than `MAX_LOG_RATE` bytes per second;
+//! - all servers work normally within `MAX_RECOVERY` of the attack's end, without a restart. A full disk may take twice
 //!   as long.
 //!
 //! If a cluster doesn't recover, a new one replaces it for the remaining attacks. A single run therefore reports every
@@ -13,6 +13,7 @@
 mod attacker;
 mod attacks;
 mod bulk;
+mod relay;
 mod steady;
 
 use std::fmt;
@@ -25,15 +26,17 @@ use rand::{Rng, SeedableRng};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use stentor_checks::history::ClientRequest;
 use stentor_checks::log::Log;
+use stentor_harness::process::Server;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::cluster::{Cluster, MEMBERS, Setup};
+use super::cluster::{self, Cluster, MEMBERS, Setup};
 use super::load::{self, Load};
 use super::{Options, ending, unless_interrupted};
 use crate::client::Client;
 use crate::crash::Report;
 use attacker::Attacker;
 use attacks::{ATTACKS, Attack, Target, Targets};
+use relay::Relay;
 use steady::SteadyClient;
 
 /// Lower limit for the baseline p99. The test uses disks in memory, which respond faster than any real disk.
@@ -106,7 +109,7 @@ fn selected_attacks(options: &Options, only: Option<&str>) -> Result<Vec<&'stati
 
 /// Raises the file limit of this process, which holds the client side of all connections.
 fn allow_open_files() -> Result<()> {
-    let needed = MEMBERS as u64 * 2 * OPEN_FILES;
+    let needed = (MEMBERS as u64 + 1) * 2 * OPEN_FILES;
     let maximum = getrlimit(Resource::Nofile).maximum;
     ensure!(maximum.is_none_or(|maximum| maximum >= needed), "raise the hard limit of open files to {needed}");
     setrlimit(Resource::Nofile, Rlimit { current: Some(needed), maximum })?;
@@ -123,7 +126,7 @@ async fn run_attacks(options: &Options, attacks: &[&'static Attack], max_slowdow
     while !is_over(made, &violations) {
         let directory = tempfile::tempdir().context("cannot create a directory")?;
         let mut cluster = Cluster::new(options, &SETUP, directory.path())?;
-        let mut attacked = AttackedCluster::start(&mut cluster, periods, rng.random()).await?;
+        let mut attacked = AttackedCluster::start(options, &mut cluster, periods, rng.random()).await?;
         let (mut names, violations_before, mut has_recovered) = (Vec::new(), violations.len(), true);
         while has_recovered && !is_over(made, &violations) {
             if left.is_empty() {
@@ -138,6 +141,7 @@ async fn run_attacks(options: &Options, attacks: &[&'static Attack], max_slowdow
             violations.extend(outcome.violations.iter().map(|violation| format!("{}: {violation}", attack.name)));
             has_recovered = outcome.recovery.is_some();
         }
+        let relay_log = attacked.relay.server.log();
         if !has_recovered {
             attacked.abandon();
         } else {
@@ -148,6 +152,7 @@ async fn run_attacks(options: &Options, attacks: &[&'static Attack], max_slowdow
         }
         if violations.len() > violations_before {
             cluster.keep(directory.path());
+            std::fs::write(directory.path().join("relay.log"), relay_log)?;
             println!("data and logs: {}", directory.keep().display());
         }
     }
@@ -158,11 +163,13 @@ async fn run_attacks(options: &Options, attacks: &[&'static Attack], max_slowdow
 /// A cluster under attack, with its well-behaved client.
 struct AttackedCluster<'a> {
     cluster: &'a mut Cluster,
+    relay: Relay,
     load: Load,
-    steady: SteadyClient,
+    /// One client of the members, and one of the relay.
+    steady: [SteadyClient; 2],
     periods: Periods,
-    /// p99 latency of the client before the first attack.
-    baseline: Duration,
+    /// p99 latency of each client before the first attack.
+    baseline: [Duration; 2],
 }
 
 /// Result of an attack.
@@ -170,8 +177,9 @@ struct Outcome {
     attack: &'static str,
     /// Number of completed attack operations.
     done: u64,
-    p99: Option<Duration>,
-    /// Highest memory usage of any member, in bytes.
+    /// At the members, and through the relay.
+    p99: [Option<Duration>; 2],
+    /// Highest memory usage of any server, in bytes.
     memory: u64,
     /// `None` if the cluster did not recover in time.
     recovery: Option<Duration>,
@@ -179,25 +187,35 @@ struct Outcome {
 }
 
 impl AttackedCluster<'_> {
-    async fn start(cluster: &mut Cluster, periods: Periods, seed: u64) -> Result<AttackedCluster<'_>> {
+    async fn start<'a>(
+        options: &Options,
+        cluster: &'a mut Cluster,
+        periods: Periods,
+        seed: u64,
+    ) -> Result<AttackedCluster<'a>> {
         cluster.start().await?;
         let clients: Vec<Client> = cluster.members.iter().map(|member| member.client.clone()).collect();
         let base = bulk::fill(&clients).await.context("cannot fill the store")?;
         // Wait until every member has applied these writes, so that no watch starts before them.
         cluster.wait_until_healthy().await?;
+        let endpoints: Vec<_> = cluster.members.iter().map(|member| member.endpoint.clone()).collect();
+        let relay = Relay::start(&options.server, &endpoints)?;
         let load = load::start(&clients, Log::after(base), seed);
-        let steady = SteadyClient::start(&load.shared, cluster)?;
+        let steady = [
+            SteadyClient::start(&load.shared, &endpoints)?,
+            SteadyClient::start(&load.shared, &[relay.server.endpoint()])?,
+        ];
         let begun = Instant::now();
         sleep(periods.baseline + RESPONSE_TIME).await;
-        let baseline =
-            steady.latencies(begun, periods.baseline).p99(Duration::ZERO).context("the client gets no responses")?;
-        println!("baseline p99 {baseline:.1?}");
-        Ok(AttackedCluster { cluster, load, steady, periods, baseline })
+        let p99 = steady.each_ref().map(|steady| steady.latencies(begun, periods.baseline).p99(Duration::ZERO));
+        let [Some(direct), Some(relayed)] = p99 else { bail!("a client gets no responses: {p99:?}") };
+        println!("baseline p99 {direct:.1?}, through the relay {relayed:.1?}");
+        Ok(AttackedCluster { cluster, relay, load, steady, periods, baseline: [direct, relayed] })
     }
 
     /// Runs an attack, and checks all guarantees.
     async fn run_attack(&mut self, attack: &'static Attack, max_slowdown: u32) -> Result<Outcome> {
-        let limit = self.current_baseline().await * max_slowdown;
+        let limits = self.current_baseline().await.map(|baseline| baseline * max_slowdown);
         let targets = self.targets().await?;
         let (done, begun) = (targets.done.clone(), Instant::now());
         let logs_before = self.log_sizes()?;
@@ -226,13 +244,16 @@ impl AttackedCluster<'_> {
         if recovery.is_ok() {
             sleep(RESPONSE_TIME).await;
         }
-        let p99 = self.steady.latencies(begun, lasted).p99(attack.pause);
-        if p99.is_none_or(|p99| p99 > limit) {
-            violations.push(format!("the client's p99 is {}, but at most {limit:.0?} is allowed", DisplayLatency(p99)));
+        let p99 = self.steady.each_ref().map(|steady| steady.latencies(begun, lasted).p99(attack.pause));
+        for ((place, p99), limit) in ["at the members", "through the relay"].into_iter().zip(p99).zip(limits) {
+            if p99.is_none_or(|p99| p99 > limit) {
+                violations
+                    .push(format!("the p99 {place} is {}, but at most {limit:.0?} is allowed", DisplayLatency(p99)));
+            }
         }
         if memory > MAX_MEMORY {
             violations.push(format!(
-                "a member uses {} MiB, but at most {} are allowed",
+                "a server uses {} MiB, but at most {} are allowed",
                 memory >> 20,
                 MAX_MEMORY >> 20
             ));
@@ -240,7 +261,7 @@ impl AttackedCluster<'_> {
         let grown = logs.iter().zip(&logs_before).map(|(after, before)| after - before).max().unwrap_or_default();
         let rate = grown * 1000 / lasted.as_millis().max(1000) as u64;
         if rate > MAX_LOG_RATE {
-            violations.push(format!("a member logs {rate} bytes per second, but at most {MAX_LOG_RATE} are allowed"));
+            violations.push(format!("a server logs {rate} bytes per second, but at most {MAX_LOG_RATE} are allowed"));
         }
         let done = done.load(std::sync::atomic::Ordering::Relaxed);
         if done == 0 {
@@ -250,36 +271,42 @@ impl AttackedCluster<'_> {
         Ok(Outcome { attack: attack.name, done, p99, memory, recovery, violations })
     }
 
-    /// Returns the p99 latency with which that of an attack is compared, if it starts now.
-    async fn current_baseline(&self) -> Duration {
+    /// Returns the p99 latencies with which those of an attack are compared, if it starts now.
+    async fn current_baseline(&self) -> [Duration; 2] {
         let begun = Instant::now();
         sleep(self.periods.rest + RESPONSE_TIME).await;
-        let now = self.steady.latencies(begun, self.periods.rest).p99(Duration::ZERO).unwrap_or_default();
-        self.baseline.max(now).max(MIN_BASELINE_P99)
+        std::array::from_fn(|n| {
+            let now = self.steady[n].latencies(begun, self.periods.rest).p99(Duration::ZERO).unwrap_or_default();
+            self.baseline[n].max(now).max(MIN_BASELINE_P99)
+        })
     }
 
     async fn targets(&mut self) -> Result<Targets> {
         let leader = self.cluster.leader().await?;
         let members = self.cluster.members.iter().map(Target::new).collect::<Result<_>>()?;
-        Ok(Targets { members, leader, done: Default::default() })
+        Ok(Targets { members, leader, relay: Target::of_relay(&self.relay)?, done: Default::default() })
     }
 
-    /// Returns the highest memory usage of any member, in bytes.
+    fn servers(&self) -> impl Iterator<Item = &Server> {
+        self.cluster.processes.servers.iter().chain([&self.relay.server])
+    }
+
+    /// Returns the highest memory usage of any server, in bytes.
     fn memory(&self) -> Result<u64> {
-        let each = (0..MEMBERS).map(|member| self.cluster.memory(member)).collect::<Result<Vec<_>>>()?;
+        let each = self.servers().map(cluster::memory).collect::<Result<Vec<_>>>()?;
         Ok(each.into_iter().max().unwrap_or_default())
     }
 
     fn log_sizes(&self) -> Result<Vec<u64>> {
-        self.cluster.processes.servers.iter().map(|server| Ok(server.log_file().metadata()?.len())).collect()
+        self.servers().map(|server| Ok(server.log_file().metadata()?.len())).collect()
     }
 
-    /// Waits until every member accepts writes on new connections and all watchers have received them. Returns the time
+    /// Waits until every server accepts writes on new connections and all watchers have received them. Returns the time
     /// that this took, or an error if it exceeds `limit`.
     async fn recover(&mut self, limit: Duration) -> Result<Duration> {
         let begun = Instant::now();
         let mut missing = String::new();
-        match timeout(limit, recover(self.cluster, &self.load, &mut missing)).await {
+        match timeout(limit, recover(self.cluster, &mut self.relay, &self.load, &mut missing)).await {
             Ok(recovered) => recovered.map(|()| begun.elapsed()),
             Err(_) => bail!("{missing} {limit:?} after the end of the attack"),
         }
@@ -292,22 +319,26 @@ impl AttackedCluster<'_> {
 
     /// Compares everything that clients observed with the data of the members.
     async fn finish(self) -> Result<Report> {
-        self.steady.stop().await?;
+        for steady in self.steady {
+            steady.stop().await?;
+        }
+        ensure!(self.relay.server.logged("internal error") == 0, "the relay has violated an invariant: see its log");
         ending::check(self.cluster, self.load, Report::default()).await
     }
 }
 
-/// Waits until all members work normally. Meanwhile `missing` describes the remaining problem.
-async fn recover(cluster: &mut Cluster, load: &Load, missing: &mut String) -> Result<()> {
-    for member in 0..MEMBERS {
-        *missing = format!("m{member} accepts no writes");
+/// Waits until all servers work normally. Meanwhile `missing` describes the remaining problem.
+async fn recover(cluster: &mut Cluster, relay: &mut Relay, load: &Load, missing: &mut String) -> Result<()> {
+    let names = cluster.members.iter().map(|member| member.name.as_str()).chain(["the relay"]);
+    for (name, server) in names.zip(cluster.processes.servers.iter_mut().chain([&mut relay.server])) {
+        *missing = format!("{name} accepts no writes");
         let put = |value| ClientRequest::Put { key: "/c".to_owned(), value, lease: 0 };
         loop {
-            cluster.is_alive(member)?;
-            let client = Client::lazy(&cluster.members[member].endpoint)?;
-            match load.shared.operate(&client, "recovery", put).await {
+            let ended = server.exit_status()?;
+            ensure!(ended.is_none(), "{name} has ended unexpectedly: {ended:?}");
+            match load.shared.operate(&Client::lazy(&server.endpoint())?, "recovery", put).await {
                 Ok(()) => break,
-                Err(error) => *missing = format!("m{member} accepts no writes ({})", error.message()),
+                Err(error) => *missing = format!("{name} accepts no writes ({})", error.message()),
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -335,8 +366,8 @@ impl fmt::Display for DisplayLatency {
 impl fmt::Display for Outcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Outcome { attack, done, p99, memory, recovery, violations } = self;
-        let p99 = DisplayLatency(*p99).to_string();
-        write!(f, "{attack:<24} {done:>8} times, p99 {p99:>9}, {:>5} MiB, ", memory >> 20)?;
+        let [direct, relayed] = p99.map(|p99| DisplayLatency(p99).to_string());
+        write!(f, "{attack:<24} {done:>8} times, p99 {direct:>9} (relay {relayed:>9}), {:>5} MiB, ", memory >> 20)?;
         match recovery {
             Some(recovery) => write!(f, "recovered after {recovery:.1?}")?,
             None => f.write_str("NOT RECOVERED")?,

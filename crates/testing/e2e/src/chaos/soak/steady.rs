@@ -11,7 +11,6 @@ use stentor_checks::workload::KEYS;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::super::cluster::Cluster;
 use super::super::load::Shared;
 use crate::client::Client;
 
@@ -45,11 +44,11 @@ pub(super) struct Latencies {
 }
 
 impl SteadyClient {
-    /// Starts the client on its own connections.
-    pub(super) fn start(shared: &Arc<Shared>, cluster: &Cluster) -> Result<SteadyClient> {
+    /// Starts the client on its own connections to these endpoints.
+    pub(super) fn start(shared: &Arc<Shared>, endpoints: &[String]) -> Result<SteadyClient> {
         let mut steady = SteadyClient { samples: Arc::default(), is_over: Arc::default(), tasks: JoinSet::new() };
         for number in 0..TASKS {
-            let clients = cluster.members.iter().map(|member| Client::lazy(&member.endpoint)).collect::<Result<_>>()?;
+            let clients = endpoints.iter().map(|endpoint| Client::lazy(endpoint)).collect::<Result<_>>()?;
             let (samples, is_over) = (steady.samples.clone(), steady.is_over.clone());
             steady.tasks.spawn(work(shared.clone(), clients, number, samples, is_over));
         }

@@ -13,6 +13,7 @@ mod raw;
 mod sorted_ranges;
 mod sorting_transactions;
 mod unfinished_messages;
+mod unread_answers;
 
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -26,6 +27,7 @@ use tokio::task::JoinSet;
 use super::super::cluster::Member;
 use super::super::disk::Disk;
 use super::MAX_RECOVERY;
+use super::relay::Relay;
 
 type Running = Pin<Box<dyn Future<Output = Result<()>>>>;
 
@@ -42,16 +44,18 @@ pub(super) struct Attack {
     pub(super) run: fn(Targets) -> Running,
 }
 
-/// Members to attack.
+/// Servers to attack.
 pub(super) struct Targets {
     pub(super) members: Vec<Target>,
     /// Index of the leader in `members`.
     pub(super) leader: usize,
+    /// A relay of the members.
+    pub(super) relay: Target,
     /// Number of completed attack operations.
     pub(super) done: Arc<AtomicU64>,
 }
 
-/// Addresses of a member.
+/// Addresses of a member or a relay.
 #[derive(Clone)]
 pub(super) struct Target {
     endpoint: String,
@@ -66,7 +70,7 @@ const fn attack(name: &'static str, run: fn(Targets) -> Running) -> Attack {
 }
 
 /// Every attack.
-pub(super) const ATTACKS: [Attack; 12] = [
+pub(super) const ATTACKS: [Attack; 13] = [
     attack("idle-connections", |targets| Box::pin(idle_connections::run(targets))),
     attack("half-handshakes", |targets| Box::pin(half_handshakes::run(targets))),
     attack("failed-handshakes", |targets| Box::pin(failed_handshakes::run(targets))),
@@ -74,6 +78,7 @@ pub(super) const ATTACKS: [Attack; 12] = [
     attack("sorting-transactions", |targets| Box::pin(sorting_transactions::run(targets))),
     attack("sorted-ranges", |targets| Box::pin(sorted_ranges::run(targets))),
     attack("large-answers", |targets| Box::pin(large_answers::run(targets))),
+    attack("unread-answers", |targets| Box::pin(unread_answers::run(targets))),
     attack("lease-grants", |targets| Box::pin(lease_grants::run(targets))),
     attack("huge-watch-keys", |targets| Box::pin(huge_watch_keys::run(targets))),
     attack("forged-messages", |targets| Box::pin(forged_messages::run(targets))),
@@ -97,6 +102,15 @@ impl Target {
         })
     }
 
+    pub(super) fn of_relay(relay: &Relay) -> Result<Target> {
+        Ok(Target {
+            endpoint: relay.server.endpoint(),
+            tls_endpoint: relay.tls_endpoint.clone().context("no port for TLS")?,
+            peer_endpoint: relay.server.peer.as_ref().context("no peer URL")?.listen_url.clone(),
+            disk: None,
+        })
+    }
+
     fn address(&self) -> Result<SocketAddr> {
         address(&self.endpoint)
     }
@@ -111,7 +125,7 @@ fn address(endpoint: &str) -> Result<SocketAddr> {
 }
 
 impl Targets {
-    /// Runs `tasks` tasks against each member, until one of them fails or all have ended.
+    /// Runs `tasks` tasks against each member and the relay, until one of them fails or all have ended.
     async fn attack_all<F>(&self, tasks: usize, attack: impl Fn(Target, Done) -> F) -> Result<()>
     where
         F: Future<Output = Result<()>> + Send + 'static,
@@ -119,7 +133,7 @@ impl Targets {
         self.attack(&self.members, tasks, attack).await
     }
 
-    /// Attacks only the leader, to use as much of its memory as possible.
+    /// Attacks only the leader and the relay, to use as much of their memory as possible.
     async fn attack_leader<F>(&self, tasks: usize, attack: impl Fn(Target, Done) -> F) -> Result<()>
     where
         F: Future<Output = Result<()>> + Send + 'static,
@@ -127,12 +141,13 @@ impl Targets {
         self.attack(&self.members[self.leader..=self.leader], tasks, attack).await
     }
 
+    /// Attacks these members and the relay.
     async fn attack<F>(&self, members: &[Target], tasks: usize, attack: impl Fn(Target, Done) -> F) -> Result<()>
     where
         F: Future<Output = Result<()>> + Send + 'static,
     {
         let mut running = JoinSet::new();
-        for target in members {
+        for target in members.iter().chain([&self.relay]) {
             (0..tasks).for_each(|_| drop(running.spawn(attack(target.clone(), Done(self.done.clone())))));
         }
         while let Some(ended) = running.join_next().await {
