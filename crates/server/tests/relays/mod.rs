@@ -7,6 +7,7 @@ mod levels;
 mod permissions;
 mod prefix;
 mod reads;
+mod sharing;
 mod watches;
 
 use std::pin::pin;

@@ -2,16 +2,18 @@
 
 use std::time::Duration;
 
+use stentor_harness::network::Mode;
 use stentor_proto::EtcdError;
 use stentor_proto::authpb::Permission;
 use stentor_proto::etcdserverpb::auth_client::AuthClient;
 use stentor_proto::etcdserverpb::kv_client::KvClient;
 use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use stentor_proto::etcdserverpb::{
-    AuthRoleGrantPermissionRequest, CompactionRequest, Compare, DefragmentRequest, RangeRequest, TxnRequest,
+    AuthRoleGrantPermissionRequest, AuthUserChangePasswordRequest, AuthUserDeleteRequest, CompactionRequest, Compare,
+    DefragmentRequest, RangeRequest, TxnRequest,
 };
 
-use super::{CLUSTER, Pair, RELAY, member};
+use super::{CLUSTER, Pair, RELAY, member, serializable};
 use crate::auth::{Token, log_in, revoke, set_up};
 use crate::harness::{TestMember, get, put, refused, revision};
 use crate::watch::client::{Watching, key};
@@ -21,6 +23,31 @@ async fn pair() -> Pair {
     let source = TestMember::start(&["--bcrypt-cost=4", CLUSTER, "--stentor-member-id=0xa1"]).await;
     set_up(source.channel()).await;
     Pair::relay(source, |client| client.credentials("root", "root's")).await
+}
+
+/// Starts a relay of a cluster that has no authentication yet.
+async fn open_pair() -> Pair {
+    let source = TestMember::start(&["--bcrypt-cost=4", CLUSTER]).await;
+    Pair::relay(source, |client| client.credentials("root", "root's")).await
+}
+
+async fn watch_as_alice(relay: &TestMember) -> Watching {
+    let Token(alice) = log_in(relay.channel(), "alice").await;
+    let identify =
+        |request: &mut tonic::Request<_>| drop(request.metadata_mut().insert("token", alice.parse().unwrap()));
+    Watching::open_with(relay.channel(), identify).await.unwrap()
+}
+
+/// Writes a key at the source.
+async fn put_as(pair: &Pair, token: &Token, key: &str) {
+    KvClient::with_interceptor(pair.source.channel(), token.clone()).put(put(key, "secret")).await.unwrap();
+}
+
+/// Checks that the next thing on a stream is the refusal of a watcher, or the end.
+async fn is_cut_off(watching: &mut Watching) {
+    if let Ok(response) = watching.next().await {
+        assert!(response.canceled && response.events.is_empty(), "{response:?}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -50,11 +77,7 @@ async fn reads_need_the_permissions_of_the_source() {
 #[tokio::test(start_paused = true)]
 async fn watchers_are_refused_one_by_one() {
     let pair = pair().await;
-    let Token(alice) = log_in(pair.relay.channel(), "alice").await;
-    let identify = |request: &mut tonic::Request<_>| {
-        request.metadata_mut().insert("token", alice.parse().unwrap());
-    };
-    let mut watching = Watching::open_with(pair.relay.channel(), identify).await.unwrap();
+    let mut watching = watch_as_alice(&pair.relay).await;
     for name in ["a", "x", "b"] {
         watching.create(key(name));
     }
@@ -82,7 +105,7 @@ async fn administrators_of_the_source_administer_the_relay() {
 
 /// Lets simulated time pass until the relay has checked for changed permissions.
 async fn permissions_are_checked() {
-    tokio::time::sleep(Duration::from_secs(6)).await;
+    tokio::time::sleep(Duration::from_secs(2)).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -92,10 +115,7 @@ async fn a_revoked_permission_ends_only_its_watchers() {
     let perm = Some(Permission { key: "x".into(), ..Permission::default() });
     let mut auth = AuthClient::with_interceptor(pair.source.channel(), root.clone());
     auth.role_grant_permission(AuthRoleGrantPermissionRequest { name: "app".to_owned(), perm }).await.unwrap();
-    let Token(alice) = log_in(pair.relay.channel(), "alice").await;
-    let identify =
-        |request: &mut tonic::Request<_>| drop(request.metadata_mut().insert("token", alice.parse().unwrap()));
-    let mut watching = Watching::open_with(pair.relay.channel(), identify).await.unwrap();
+    let mut watching = watch_as_alice(&pair.relay).await;
     let (revoked, kept) = (watching.watch(key("a")).await, watching.watch(key("x")).await);
     permissions_are_checked().await;
     watching.settle().await;
@@ -111,8 +131,7 @@ async fn a_revoked_permission_ends_only_its_watchers() {
 
 #[tokio::test(start_paused = true)]
 async fn enabling_authentication_ends_anonymous_watchers() {
-    let source = TestMember::start(&["--bcrypt-cost=4", CLUSTER]).await;
-    let pair = Pair::relay(source, |client| client.credentials("root", "root's")).await;
+    let pair = open_pair().await;
     let mut watching = Watching::open(pair.relay.channel()).await;
     watching.watch(key("a")).await;
     set_up(pair.source.channel()).await;
@@ -120,7 +139,103 @@ async fn enabling_authentication_ends_anonymous_watchers() {
     let root = log_in(pair.source.channel(), "root").await;
     KvClient::with_interceptor(pair.source.channel(), root).put(put("a", "secret")).await.unwrap();
     assert!(watching.response().await.cancel_reason.ends_with(EtcdError::UserEmpty.text()));
-    refused(pair.relay.kv().range(super::serializable("a")).await, EtcdError::UserEmpty);
+    refused(pair.relay.kv().range(serializable("a")).await, EtcdError::UserEmpty);
+}
+
+#[tokio::test(start_paused = true)]
+async fn enabling_authentication_at_the_source_applies_to_the_next_call() {
+    // Each call gets a new relay, since any of them teaches it.
+    for call in 0..5 {
+        let pair = open_pair().await;
+        pair.source.put("x", "secret").await;
+        pair.caught_up().await;
+        set_up(pair.source.channel()).await;
+        match call {
+            0 => refused(pair.relay.kv().range(serializable("x")).await, EtcdError::UserEmpty),
+            1 => {
+                let alice = log_in(pair.source.channel(), "alice").await;
+                let mut kv = KvClient::with_interceptor(pair.relay.channel(), alice);
+                refused(kv.range(serializable("x")).await, EtcdError::PermissionDenied);
+            }
+            2 => refused(pair.relay.maintenance().defragment(DefragmentRequest {}).await, EtcdError::UserEmpty),
+            _ => {
+                let mut watching = match call {
+                    3 => Watching::open(pair.relay.channel()).await,
+                    _ => watch_as_alice(&pair.relay).await,
+                };
+                watching.create(key("x"));
+                is_cut_off(&mut watching).await;
+            }
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_second_level_checks_permissions_at_once_too() {
+    let first = open_pair().await;
+    let second = Pair::relay(first.relay, |client| client.credentials("root", "root's")).await;
+    set_up(first.source.channel()).await;
+    refused(second.relay.kv().range(serializable("x")).await, EtcdError::UserEmpty);
+    let mut watching = watch_as_alice(&second.relay).await;
+    watching.watch(key("a")).await;
+    let root = log_in(first.source.channel(), "root").await;
+    revoke(&second.relay, &root).await;
+    KvClient::with_interceptor(first.source.channel(), root).put(put("a", "secret")).await.unwrap();
+    is_cut_off(&mut watching).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_change_through_the_relay_applies_to_running_watches_before_it_is_answered() {
+    let open = open_pair().await;
+    let mut watching = Watching::open(open.relay.channel()).await;
+    watching.watch(key("a")).await;
+    set_up(open.relay.channel()).await;
+    put_as(&open, &log_in(open.source.channel(), "root").await, "a").await;
+    is_cut_off(&mut watching).await;
+
+    for change in 0..3 {
+        let pair = pair().await;
+        let root = log_in(pair.source.channel(), "root").await;
+        let mut watching = watch_as_alice(&pair.relay).await;
+        watching.watch(key("a")).await;
+        let (mut auth, name) = (AuthClient::with_interceptor(pair.relay.channel(), root.clone()), "alice".to_owned());
+        match change {
+            0 => revoke(&pair.relay, &root).await,
+            1 => drop(auth.user_delete(AuthUserDeleteRequest { name }).await.unwrap()),
+            _ => {
+                let change = AuthUserChangePasswordRequest { name, password: "new".to_owned(), ..Default::default() };
+                auth.user_change_password(change).await.unwrap();
+            }
+        }
+        put_as(&pair, &root, "a").await;
+        is_cut_off(&mut watching).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn changes_that_were_made_while_the_source_was_lost_wait_for_a_check() {
+    let pair = pair().await;
+    let root = log_in(pair.source.channel(), "root").await;
+    let mut watching = watch_as_alice(&pair.relay).await;
+    watching.watch(key("a")).await;
+    permissions_are_checked().await;
+    watching.settle().await;
+    // The connection of the copy stays open, so the event is the first thing to arrive.
+    pair.link.set(Mode::Held);
+    revoke(&pair.source, &root).await;
+    put_as(&pair, &root, "a").await;
+    tokio::time::sleep(Duration::from_secs(4)).await;
+    pair.link.set(Mode::Slow(Duration::from_millis(100)));
+    is_cut_off(&mut watching).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn without_the_source_a_token_permits_nothing() {
+    let pair = open_pair().await;
+    pair.link.set(Mode::Down);
+    let mut kv = KvClient::with_interceptor(pair.relay.channel(), Token("unknown".to_owned()));
+    refused(kv.range(serializable("x")).await, EtcdError::NoLeader);
+    pair.relay.kv().range(serializable("x")).await.unwrap();
 }
 
 /// Opens a stream with a watcher of `a`, and waits until its token has expired.
@@ -128,10 +243,7 @@ async fn watch_with_expired_token() -> (Pair, Watching, i64) {
     let source = TestMember::start(&["--bcrypt-cost=4", "--auth-token-ttl=10", CLUSTER]).await;
     set_up(source.channel()).await;
     let pair = Pair::relay(source, |client| client.credentials("root", "root's")).await;
-    let Token(alice) = log_in(pair.relay.channel(), "alice").await;
-    let identify =
-        |request: &mut tonic::Request<_>| drop(request.metadata_mut().insert("token", alice.parse().unwrap()));
-    let mut watching = Watching::open_with(pair.relay.channel(), identify).await.unwrap();
+    let mut watching = watch_as_alice(&pair.relay).await;
     let id = watching.watch(key("a")).await;
     // The clock is paused, so this takes no real time.
     tokio::time::sleep(Duration::from_secs(30)).await;

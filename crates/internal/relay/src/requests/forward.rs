@@ -1,45 +1,134 @@
 //! Passes calls to the source and their answers back, as bytes: methods, messages and errors needn't be known here.
+//!
+//! All clients share a few connections to the source, so none of them may use up a connection's window or its streams,
+//! or make an endpoint look unhealthy.
 
+use std::convert::Infallible;
 use std::future::poll_fn;
-use std::pin::Pin;
-use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use async_stream::stream;
 use axum::body::Body;
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
+use futures::stream::BoxStream;
+use futures::{StreamExt as _, stream};
 use http::header::{CONTENT_LENGTH, HOST};
 use http::{HeaderMap, Request, Response};
 use http_body::Frame;
-use stentor_client::raw::Purpose;
+use http_body_util::{BodyExt as _, BodyStream, StreamBody};
+use stentor_client::raw::{Purpose, STREAM_WINDOW_BYTES};
+use stentor_grpc::framing::Prefix;
+use stentor_grpc::methods;
 use stentor_proto::EtcdError;
+use stentor_transport::ClientId;
+use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::Status;
 use tower::Service as _;
 
+use super::Requests;
 use super::credentials::Credentials;
-use crate::source::{Source, SourceConnection};
+use super::read_ahead::{Discarded, MAX_WAITING_BYTES, ReadAhead};
+use super::shares::Share;
+use crate::source::SourceConnection;
 
 /// Maximum time to wait for a connection to the source. etcd also waits about that long for a leader.
 pub(super) const CONNECTION_TIME: Duration = Duration::from_secs(5);
 
-/// Forwards a call with the caller's metadata, which includes its credentials and its deadline.
-pub(super) async fn call(source: &Source, request: Request<Body>, purpose: Purpose) -> Response<Body> {
-    let Ok(connection) = tokio::time::timeout(CONNECTION_TIME, source.connection(purpose)).await else {
-        // Certain not to have been executed, like a write that a member without a leader refuses.
-        return Status::from(EtcdError::NoLeader).into_http();
-    };
-    match send(&connection, request).await {
-        Ok(response) => {
-            match Status::from_header_map(response.headers()) {
-                Some(status) if status.code() != tonic::Code::Ok => drop(connection.failed(&status)),
-                _ => connection.succeeded(),
+/// Size in bytes up to which a single answer is received completely and passed on in one piece.
+const SMALL_ANSWER_BYTES: usize = 16 << 10;
+
+/// Size in bytes below which received data is copied, since it would keep the connection's whole buffer in memory.
+const COPIED_BYTES: usize = 4 << 10;
+
+/// Message for a call that has lost its share.
+const REVOKED: &str = "stentor: this client uses too much of the relay's connections to its source: read answers faster, \
+                       or keep fewer calls open";
+
+type Frames = BoxStream<'static, Frame<Bytes>>;
+
+impl Requests {
+    /// Forwards a call with the caller's metadata, which includes its credentials and its deadline. The first frame of
+    /// a single answer includes its response header.
+    pub(super) async fn forward(&self, mut request: Request<Body>, purpose: Purpose) -> Response<Body> {
+        let Ok(connection) = tokio::time::timeout(CONNECTION_TIME, self.relay.source().connection(purpose)).await
+        else {
+            // Certain not to have been executed, like a write that a member without a leader refuses.
+            return Status::from(EtcdError::NoLeader).into_http();
+        };
+        let client = request.extensions().get::<ClientId>().copied().unwrap_or_default();
+        let is_stream = methods::find(request.uri().path()).is_some_and(|method| method.kind.server_streams());
+        let revoked = CancellationToken::new();
+        let stream_share = self.stream_share(&connection, purpose, client, &revoked);
+        let mut end_requests = None;
+        if is_stream {
+            let ended = CancellationToken::new();
+            end_requests = Some(ended.clone().drop_guard());
+            let until_ended = |body: Body| BodyStream::new(body).take_until(ended.cancelled_owned());
+            request = request.map(|body| Body::new(StreamBody::new(until_ended(body))));
+        }
+        let sent = tokio::select! {
+            biased;
+            () = revoked.cancelled() => Err(Status::unavailable(REVOKED)),
+            sent = send(&connection, request) => sent.map_err(|status| interrupted(&status)),
+        };
+        let (parts, body) = match sent {
+            Ok(response) => response.into_parts(),
+            Err(status) => return status.into_http(),
+        };
+        if let Some(status) = Status::from_header_map(&parts.headers) {
+            // Other failures may be the client's doing. A broken connection is noticed without a report.
+            if EtcdError::from_text(status.message()).is_some() {
+                connection.failed(&status);
             }
-            response.map(|body| Body::new(Relayed { body, connection, has_failed: false }))
+            return Response::from_parts(parts, Body::empty());
         }
-        Err(status) => {
-            connection.failed(&status);
-            interrupted(&status).into_http()
+        connection.succeeded();
+        let held = Held { _stream_share: stream_share, _end_requests: end_requests };
+        let (mut frames, mut unread_bytes) = (frames(body, held), STREAM_WINDOW_BYTES as usize);
+        if !is_stream {
+            let (start, end) = receive_start(&mut frames).await;
+            unread_bytes = unread_bytes.min(Prefix::read(&start).map_or(0, Prefix::framed_length));
+            let is_complete = start.len() <= SMALL_ANSWER_BYTES;
+            let start = stream::iter((!start.is_empty()).then(|| Frame::data(start)).into_iter().chain(end));
+            if is_complete {
+                return Response::from_parts(parts, body_of(start.boxed()));
+            }
+            frames = start.chain(frames).boxed();
         }
+        // If the source limits the streams of a connection, answers that wait for clients may have half of them.
+        let for_stream = connection.max_streams().map_or(0, |max| MAX_WAITING_BYTES / (max as usize / 2).max(2));
+        let size = |frame: &Frame<Bytes>| frame.data_ref().map_or(0, Bytes::len);
+        let frames =
+            ReadAhead::start(frames, size, unread_bytes.max(for_stream), self.waiting_bytes.share(client, revoked));
+        let frames = frames.map(|frame| frame.unwrap_or_else(|Discarded| trailers(&Status::unavailable(REVOKED))));
+        Response::from_parts(parts, body_of(frames.boxed()))
     }
+
+    /// Takes one of the connection's streams for a call that may never end, if the source limits them.
+    fn stream_share(
+        &self,
+        connection: &SourceConnection,
+        purpose: Purpose,
+        client: ClientId,
+        revoked: &CancellationToken,
+    ) -> Option<Share> {
+        let streams = match purpose {
+            Purpose::Waiting => &self.waiting_streams,
+            Purpose::Lease => &self.renewal_streams,
+            Purpose::Call | Purpose::Bulk | Purpose::Watch => return None,
+        };
+        let max = connection.max_streams()?;
+        let mut share = streams.share(client, revoked.clone());
+        share.resize(1, max as usize);
+        Some(share)
+    }
+}
+
+/// What a call holds until the source has sent its whole answer.
+struct Held {
+    _stream_share: Option<Share>,
+    /// Ends the requests, which would otherwise keep the stream open.
+    _end_requests: Option<DropGuard>,
 }
 
 async fn send(connection: &SourceConnection, request: Request<Body>) -> Result<Response<tonic::body::Body>, Status> {
@@ -71,35 +160,49 @@ fn interrupted(status: &Status) -> Status {
     }
 }
 
-/// Body of an answer from the source. If the connection breaks, the call ends with a status instead of a reset, which
-/// clients wouldn't retry.
-struct Relayed {
-    body: tonic::body::Body,
-    connection: SourceConnection,
-    has_failed: bool,
+/// Returns the frames of an answer from the source. If the connection breaks, the call ends with a status instead of a
+/// reset, which clients wouldn't retry.
+fn frames(mut body: tonic::body::Body, held: Held) -> Frames {
+    Box::pin(stream! {
+        let _held = held;
+        while let Some(frame) = body.frame().await {
+            match frame {
+                Ok(frame) => {
+                    yield frame.map_data(|data| {
+                        if data.len() < COPIED_BYTES { Bytes::copy_from_slice(&data) } else { data }
+                    });
+                }
+                Err(status) => {
+                    yield trailers(&interrupted(&status));
+                    return;
+                }
+            }
+        }
+    })
 }
 
-impl http_body::Body for Relayed {
-    type Data = Bytes;
-    type Error = Status;
-
-    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let this = self.get_mut();
-        if this.has_failed {
-            return Poll::Ready(None);
+/// Receives data until there is more than [`SMALL_ANSWER_BYTES`], or the answer ends. Returns it, and any trailers.
+async fn receive_start(frames: &mut Frames) -> (Bytes, Option<Frame<Bytes>>) {
+    let mut start = BytesMut::new();
+    while start.len() <= SMALL_ANSWER_BYTES
+        && let Some(frame) = frames.next().await
+    {
+        match frame.into_data() {
+            Ok(data) => start.extend_from_slice(&data),
+            Err(trailers) => return (start.freeze(), Some(trailers)),
         }
-        let status = match ready!(Pin::new(&mut this.body).poll_frame(cx)) {
-            Some(Err(status)) => status,
-            frame => return Poll::Ready(frame),
-        };
-        this.has_failed = true;
-        this.connection.failed(&status);
-        let mut trailers = HeaderMap::new();
-        interrupted(&status).add_header(&mut trailers)?;
-        Poll::Ready(Some(Ok(Frame::trailers(trailers))))
     }
+    (start.freeze(), None)
+}
 
-    fn is_end_stream(&self) -> bool {
-        self.has_failed || self.body.is_end_stream()
-    }
+fn body_of(frames: Frames) -> Body {
+    Body::new(StreamBody::new(frames.map(Ok::<_, Infallible>)))
+}
+
+/// Returns the frame that ends a call with `status`.
+pub(super) fn trailers(status: &Status) -> Frame<Bytes> {
+    let mut trailers = HeaderMap::new();
+    // Only the message can fail to be encoded, and the code comes before it.
+    let _ = status.add_header(&mut trailers);
+    Frame::trailers(trailers)
 }

@@ -4,6 +4,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | `forward` | passes calls to the source and back, as bytes |
+//! | `read_ahead`, `shares` | keep a client that doesn't read from stopping the others |
 //! | `write` | holds the answer of a write back until local reads see it |
 //! | `permissions` | asks the source what a caller may read, and for its newest revision |
 //! | `read` | answers ranges and read-only transactions from the local store |
@@ -15,6 +16,8 @@ mod forward;
 mod messages;
 mod permissions;
 mod read;
+mod read_ahead;
+mod shares;
 mod streams;
 mod takeover;
 mod watch;
@@ -27,7 +30,7 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::middleware::{self, Next};
 use futures::future::BoxFuture;
-use http::{Request, Response};
+use http::{HeaderMap, Request, Response};
 use http_body_util::BodyExt as _;
 use stentor_client::raw::Purpose;
 use stentor_grpc::{Handling, methods};
@@ -38,8 +41,13 @@ use tonic::Status;
 use tonic::service::Routes;
 
 use self::permissions::Permissions;
+use self::shares::Shares;
 use crate::alarm;
 use crate::relay::Relay;
+
+/// Maximum size of a call's path and metadata in bytes. The source may answer larger ones by closing the connection,
+/// which all clients share.
+const MAX_METADATA_BYTES: usize = 16 << 10;
 
 /// The calls of a relay's clients.
 #[derive(Clone)]
@@ -48,23 +56,28 @@ pub struct Requests {
     pub(crate) permissions: Arc<Permissions>,
     /// Limits the watches of clients that apply backpressure at the source.
     backpressure: Arc<Semaphore>,
-    /// Task that notices changed permissions. It ends with the last clone.
+    /// Data from the source that waits for clients.
+    waiting_bytes: Shares,
+    /// Streams of the connections for waiting calls and for renewals, if the source limits them.
+    waiting_streams: Shares,
+    renewal_streams: Shares,
+    /// Task that asks the source about permissions. It ends with the last clone.
     _monitor: Arc<AbortOnDropHandle<()>>,
 }
 
 impl Requests {
     /// Creates the layer for the clients of `relay`. Call this within a runtime.
     pub fn new(relay: Arc<Relay>) -> Requests {
-        let permissions = Arc::new(Permissions::new(relay.source().clone(), relay.contact.clone()));
-        let (monitored, promotion) = (permissions.clone(), relay.node().promotion.clone());
-        let monitor = AbortOnDropHandle::new(tokio::spawn(async move {
-            tokio::select! {
-                () = monitored.monitor() => {}
-                () = promotion.promoted() => {}
-            }
-        }));
-        let backpressure = Arc::new(Semaphore::new(watch::MAX_WITH_BACKPRESSURE));
-        Requests { relay, permissions, backpressure, _monitor: Arc::new(monitor) }
+        let permissions = Permissions::new(&relay);
+        Requests {
+            _monitor: Arc::new(AbortOnDropHandle::new(tokio::spawn(permissions.clone().run()))),
+            relay,
+            permissions,
+            backpressure: Arc::new(Semaphore::new(watch::MAX_WITH_BACKPRESSURE)),
+            waiting_bytes: Shares::default(),
+            waiting_streams: Shares::default(),
+            renewal_streams: Shares::default(),
+        }
     }
 
     /// Waits until all calls can be answered: the copy has caught up with the source, and it is known whether the source
@@ -92,7 +105,6 @@ impl Requests {
 
     /// Answers a call before a promotion.
     async fn as_relay(&self, handling: Handling, request: Request<Body>, next: Next) -> Response<Body> {
-        let source = self.relay.source();
         match handling {
             Handling::Local => next.run(request).await,
             Handling::Administration => match self.permissions.administration(request.headers()).await {
@@ -102,22 +114,23 @@ impl Requests {
             Handling::Range => self.range(request, next).await,
             Handling::Transaction => self.transaction(request, next).await,
             Handling::Watch => self.watch(request, next).await,
-            Handling::Write | Handling::WaitingWrite => self.write(request).await,
+            Handling::Write => self.write(request, Purpose::Call).await,
+            Handling::WaitingWrite => self.write(request, Purpose::Waiting).await,
             Handling::Compaction => self.compact(request).await,
-            Handling::Forward | Handling::AccountChange => forward::call(source, request, Purpose::Call).await,
+            Handling::Forward | Handling::AccountChange => self.forward(request, Purpose::Call).await,
             Handling::ForwardRead => match self.relay.ensure_unfenced(alarm::MAX_AGE).await {
-                Ok(()) => forward::call(source, request, Purpose::Call).await,
+                Ok(()) => self.forward(request, Purpose::Call).await,
                 Err(error) => Status::from(error).into_http(),
             },
             Handling::Grant => self.grant(request).await,
             Handling::Hash => self.hash(request).await.unwrap_or_else(Status::into_http),
-            Handling::ForwardLarge => forward::call(source, request, Purpose::Bulk).await,
+            Handling::ForwardLarge => self.forward(request, Purpose::Bulk).await,
             Handling::ForwardRenewals | Handling::ForwardStream => self.stream(handling, request, next),
         }
     }
 
     async fn grant(&self, request: Request<Body>) -> Response<Body> {
-        let response = forward::call(self.relay.source(), request, Purpose::Call).await;
+        let response = self.forward(request, Purpose::Call).await;
         let layer = self.clone();
         let noted = move |frame: http_body::Frame<_>| {
             frame.data_ref().into_iter().for_each(|message| layer.note_lease(message));
@@ -136,7 +149,7 @@ impl Requests {
                 false => EtcdError::NoLeader.into(),
             });
         }
-        Ok(forward::call(self.relay.source(), request, Purpose::Call).await)
+        Ok(self.forward(request, Purpose::Call).await)
     }
 }
 
@@ -146,11 +159,21 @@ impl fmt::Debug for Requests {
     }
 }
 
+/// Returns the size of a call's head. HTTP/2 counts 32 bytes for each field, in addition to its name and value.
+fn metadata_bytes(uri: &http::Uri, headers: &HeaderMap) -> usize {
+    let fields = headers.iter().map(|(name, value)| name.as_str().len() + value.len() + 32);
+    fields.sum::<usize>() + uri.query().map_or(0, str::len)
+}
+
 async fn answer(State(requests): State<Requests>, request: Request<Body>, next: Next) -> Response<Body> {
     // The local services refuse methods that they don't know.
     match methods::find(request.uri().path()).map_or(Handling::Local, |method| method.relay) {
         Handling::Local => next.run(request).await,
         _ if requests.relay.promotion().is_promoted() => requests.as_promoted(request, next).await,
+        _ if metadata_bytes(request.uri(), request.headers()) > MAX_METADATA_BYTES => {
+            let text = format!("stentor: a relay accepts at most {MAX_METADATA_BYTES} bytes of metadata");
+            Status::invalid_argument(text).into_http()
+        }
         // Streams handle a promotion by themselves.
         handling @ (Handling::Watch | Handling::ForwardRenewals | Handling::ForwardStream) => {
             requests.as_relay(handling, request, next).await

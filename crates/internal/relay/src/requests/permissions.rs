@@ -5,23 +5,29 @@
 //! revision in the answer includes every write that was acknowledged before the call.
 //!
 //! While the source requires no authentication, all reads that wait share one call.
+//!
+//! Every read and every new watcher is checked by a call that begins after its arrival. Earlier answers are relied on
+//! in two cases only: for running watches, and for callers without a token while a source without authentication doesn't
+//! answer. In both cases, they hold only for changes that were copied within [`MAX_AGE`] of the last check.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use http::HeaderMap;
-use parking_lot::Mutex;
 use stentor_client::ErrorKind;
 use stentor_client::raw::{Error as Fault, Purpose};
-use stentor_node::Consistency;
+use stentor_mvcc::{Commit, Observer};
+use stentor_node::Promotion;
 use stentor_proto::etcdserverpb::auth_client::AuthClient;
 use stentor_proto::etcdserverpb::kv_client::KvClient;
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{AuthUserListRequest, RangeRequest, RequestOp, ResponseHeader, TxnRequest};
 use stentor_proto::{EtcdError, KeyRange, Revision};
-use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tonic::Code;
 use tonic::transport::Channel;
 use tracing::info;
@@ -29,10 +35,20 @@ use tracing::info;
 use super::credentials::Credentials;
 use super::forward::CONNECTION_TIME;
 use crate::contact::Contact;
+use crate::relay::Relay;
 use crate::source::Source;
 
 /// Time between two checks whether authentication was enabled, or permissions were changed.
-const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Maximum time from the start of a check to the arrival of a change for which it still holds.
+const MAX_AGE: Duration = Duration::from_secs(3);
+
+/// Maximum time for which a caller without a token waits for a source that has required no authentication so far.
+const PATIENCE: Duration = Duration::from_secs(1);
+
+/// Time after which a source that has refused its auth status is asked for it again. It may have been upgraded.
+const STATUS_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// Maximum number of ranges in a question. More could exceed the source's limit for the operations of a transaction.
 pub(super) const MAX_RANGES: usize = 64;
@@ -62,37 +78,77 @@ pub(super) type WireRange = (Bytes, Bytes);
 pub(crate) struct Permissions {
     contact: Arc<Contact>,
     source: Source,
-    /// Orders the arrivals of reads and the calls to the source.
-    clock: AtomicU64,
-    latest: tokio::sync::Mutex<Option<Answer>>,
-    /// Whether the source requires authentication, as of its last answer to a call without credentials.
-    is_required: Mutex<Option<bool>>,
-    version: AtomicU64,
+    promotion: Arc<Promotion>,
+    /// Number of shared calls that have begun.
+    asked: AtomicU64,
+    /// Requests another shared call.
+    wanted: Notify,
+    /// The last answer to a shared call, with the number of that call.
+    latest: watch::Sender<(u64, Result<Newest, tonic::Status>)>,
+    /// No other lock is taken while this is borrowed.
+    known: watch::Sender<Known>,
+    /// Number of times that permissions were found to have changed.
+    changes: AtomicU64,
+    /// Number of commits for which the last check didn't hold.
+    doubts: AtomicU64,
 }
 
-/// The last answer to a call without credentials, which all reads share that arrived before the call.
-struct Answer {
-    asked_at: u64,
-    newest: Result<Newest, tonic::Status>,
+/// What earlier answers of the source have shown.
+struct Known {
+    /// Whether the source requires authentication. `None` before its first answer, and if that may have changed.
+    is_required: Option<bool>,
+    /// True if the source has kept a caller waiting, and has not answered since.
+    is_silent: bool,
+    /// Start of the last check that has noticed all changes of permissions before it.
+    checked_at: Option<Instant>,
+    /// Newest revision of the copy, and the time of its arrival.
+    copied: (Revision, Instant),
+}
+
+impl Known {
+    /// Returns whether the last check holds for everything in the copy.
+    fn is_current(&self) -> bool {
+        self.checked_at.is_some_and(|at| self.copied.1 < at + MAX_AGE)
+    }
 }
 
 impl Permissions {
-    pub(super) fn new(source: Source, contact: Arc<Contact>) -> Permissions {
-        Permissions {
-            contact,
-            source,
-            clock: AtomicU64::new(0),
-            latest: tokio::sync::Mutex::default(),
-            is_required: Mutex::default(),
-            version: AtomicU64::new(0),
-        }
+    /// Creates the checks for the clients of `relay`. They need [`Permissions::run`].
+    pub(super) fn new(relay: &Relay) -> Arc<Permissions> {
+        let copied = (relay.revision(), Instant::now());
+        let permissions = Arc::new(Permissions {
+            contact: relay.contact.clone(),
+            source: relay.source().clone(),
+            promotion: relay.node().promotion.clone(),
+            asked: AtomicU64::new(0),
+            wanted: Notify::new(),
+            latest: watch::Sender::new((0, Err(EtcdError::NoLeader.into()))),
+            known: watch::Sender::new(Known { is_required: None, is_silent: false, checked_at: None, copied }),
+            changes: AtomicU64::new(0),
+            doubts: AtomicU64::new(0),
+        });
+        relay.node().store().mvcc().observe(&permissions);
+        permissions
+    }
+
+    /// Makes the shared calls, and checks for changed permissions until a promotion. Never returns.
+    pub(super) fn run(self: Arc<Self>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let monitoring = async {
+                tokio::select! {
+                    biased;
+                    () = self.promotion.promoted() => {}
+                    () = self.monitor() => {}
+                }
+            };
+            futures::future::join(self.make_shared_calls(), monitoring).await;
+        })
     }
 
     /// Waits until it is known whether the source requires authentication. Cancel safe.
     pub(super) async fn learned(&self) {
-        while self.requires_authentication().await.is_err() {
-            sleep(RETRY_DELAY).await;
-        }
+        // The sender lives as long as `self`.
+        let _ = self.known.subscribe().wait_for(|known| known.is_required.is_some()).await;
     }
 
     /// Checks that the caller may read these ranges. Returns a revision that includes every write that was acknowledged
@@ -101,31 +157,23 @@ impl Permissions {
     /// # Errors
     /// Returns the refusal of the source, or `NoLeader` if it can't be reached.
     pub(super) async fn confirm(&self, caller: &Credentials, ranges: &[WireRange]) -> Result<Newest, tonic::Status> {
-        let is_required = self.is_required.lock().unwrap_or(true);
-        if caller.is_anonymous() || !is_required {
+        if caller.is_anonymous() || self.is_open() {
             match self.newest_revision().await {
                 // Authentication was enabled since the last call.
                 Err(refusal) if !caller.is_anonymous() && is_user_missing(&refusal) => {}
                 answer => return answer,
             }
         }
-        self.ask(caller, ranges, Consistency::Linearizable).await
+        self.ask(caller, ranges).await
     }
 
-    /// Checks that the caller may read these ranges, without asking for the newest revision. If the source requires no
-    /// authentication, this needs no call. Cancel safe.
+    /// Checks that the caller may read these ranges. Unlike [`Permissions::confirm`], this can succeed without the
+    /// source. Cancel safe.
     ///
     /// # Errors
     /// Returns the refusal of the source, or `NoLeader` if it can't be reached and its permissions are needed.
     pub(super) async fn permit(&self, caller: &Credentials, ranges: &[WireRange]) -> Result<(), tonic::Status> {
-        if !self.requires_authentication().await? {
-            return Ok(());
-        }
-        if caller.is_anonymous() {
-            // Authentication may have been disabled since the last call.
-            return self.newest_revision().await.map(drop);
-        }
-        self.ask(caller, ranges, Consistency::Serializable).await.map(drop)
+        self.unless_lost(caller, Box::pin(async { self.confirm(caller, ranges).await.map(drop) })).await
     }
 
     /// Checks that the caller is an administrator of the source. Cancel safe.
@@ -133,18 +181,46 @@ impl Permissions {
     /// # Errors
     /// Returns the refusal of the source, or `NoLeader` if it can't be reached and its permissions are needed.
     pub(super) async fn administration(&self, headers: &HeaderMap) -> Result<(), tonic::Status> {
-        if !self.requires_authentication().await? {
+        let asking = async {
+            match self.newest_revision().await {
+                Err(refusal) if is_user_missing(&refusal) => self.ask_administration(headers).await,
+                answer => answer.map(drop),
+            }
+        };
+        self.unless_lost(&Credentials::of(headers), Box::pin(asking)).await
+    }
+
+    /// Returns the result of `asking`. If the source doesn't answer, permits a caller without a token, provided that
+    /// everything in the copy was open to all.
+    async fn unless_lost(
+        &self,
+        caller: &Credentials,
+        mut asking: BoxFuture<'_, Result<(), tonic::Status>>,
+    ) -> Result<(), tonic::Status> {
+        let was_open = || caller.is_anonymous() && self.is_open() && self.known.borrow().is_current();
+        if !was_open() {
+            return asking.await;
+        }
+        if self.known.borrow().is_silent {
             return Ok(());
         }
-        self.ask_administration(headers).await
+        match timeout(PATIENCE, &mut asking).await {
+            Ok(Err(failure)) if failure.code() == Code::Unavailable && was_open() => Ok(()),
+            Ok(answer) => answer,
+            Err(_) if was_open() => {
+                self.known.send_modify(|known| known.is_silent = true);
+                Ok(())
+            }
+            Err(_) => asking.await,
+        }
     }
 
     /// Returns whether the source is known to require no authentication, as of its last answer.
     pub(crate) fn is_open(&self) -> bool {
-        *self.is_required.lock() == Some(false)
+        self.known.borrow().is_required == Some(false)
     }
 
-    /// Like [`Permissions::administration`], but always asks the source.
+    /// Like [`Permissions::administration`], but never succeeds without the source.
     pub(crate) async fn ask_administration(&self, headers: &HeaderMap) -> Result<(), tonic::Status> {
         let caller = Credentials::of(headers);
         // Only administrators may list the users.
@@ -155,33 +231,67 @@ impl Permissions {
         self.call(call).await
     }
 
+    /// Applies a change of users or roles that has gone through this relay. Call this before it is answered.
+    pub(super) async fn accounts_changed(&self) {
+        let Err(failure) = self.newest_revision().await else { return };
+        if !is_user_missing(&failure) {
+            // The change may have enabled authentication.
+            self.known.send_modify(|known| known.is_required = known.is_required.filter(|is_required| *is_required));
+        }
+        self.changed();
+    }
+
     /// Returns a number that grows whenever permissions are found to have changed.
+    pub(super) fn changes(&self) -> u64 {
+        self.changes.load(Ordering::SeqCst)
+    }
+
+    /// Returns a number that grows with [`Permissions::changes`], and whenever streams must wait for
+    /// [`Permissions::checked`].
     pub(super) fn version(&self) -> u64 {
-        self.version.load(Ordering::SeqCst)
+        self.changes() + self.doubts.load(Ordering::SeqCst)
+    }
+
+    /// Waits until the last check holds for everything in the copy. Cancel safe.
+    pub(super) async fn checked(&self) {
+        // The sender lives as long as `self`.
+        let _ = self.known.subscribe().wait_for(Known::is_current).await;
+    }
+
+    fn changed(&self) {
+        self.changes.fetch_add(1, Ordering::SeqCst);
     }
 
     /// Periodically checks whether authentication was enabled, or permissions were changed. Never returns.
-    pub(super) async fn monitor(&self) {
-        let mut known = None;
-        let mut has_status = true;
+    async fn monitor(&self) {
+        let (mut auth_revision, mut refused_at) = (None, None::<Instant>);
         // The first check makes all streams ask again, so it runs at once, before there are any.
         let mut ticks = interval(CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
-            if !self.newest_revision().await.is_err_and(|refusal| is_user_missing(&refusal)) || !has_status {
+            if !self.newest_revision().await.is_err_and(|refusal| is_user_missing(&refusal)) {
                 continue;
             }
-            match self.source.client().auth_status().await {
-                Ok(status) if known.replace(status.revision) == Some(status.revision) => {}
-                Ok(_) => drop(self.version.fetch_add(1, Ordering::SeqCst)),
-                // etcd 3.4 lacks the method, and some later versions allow it only to administrators.
-                Err(error) if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::Unsupported) => {
-                    info!(%error, "can't notice changed permissions: as in etcd, they don't affect running watches");
-                    has_status = false;
+            let asked_at = Instant::now();
+            if refused_at.is_none_or(|at| at.elapsed() >= STATUS_RETRY_DELAY) {
+                let Ok(status) = timeout(CONNECTION_TIME, self.source.client().auth_status()).await else { continue };
+                match status {
+                    Ok(status) if auth_revision.replace(status.revision) == Some(status.revision) => {}
+                    // etcd 3.4 lacks the method, and some later versions allow it only to administrators.
+                    Err(error) if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::Unsupported) => {
+                        if refused_at.replace(asked_at).is_none() {
+                            info!(%error, "can't notice changed permissions: as in etcd, they don't affect running watches");
+                        }
+                    }
+                    Err(error) if matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::DeadlineExceeded) => {
+                        continue;
+                    }
+                    // If the relay itself can't log in, each stream has to ask with its own token.
+                    Ok(_) | Err(_) => self.changed(),
                 }
-                Err(_) => {}
             }
+            self.known.send_modify(|known| known.checked_at = known.checked_at.max(Some(asked_at)));
         }
     }
 
@@ -214,56 +324,45 @@ impl Permissions {
         Some(refused)
     }
 
-    /// Returns whether the source requires authentication, as of its last answer. Asks only if there was none yet.
-    async fn requires_authentication(&self) -> Result<bool, tonic::Status> {
-        if let Some(is_required) = *self.is_required.lock() {
-            return Ok(is_required);
-        }
-        match self.newest_revision().await {
-            Err(refusal) if is_user_missing(&refusal) => Ok(true),
-            answer => answer.map(|_| false),
-        }
-    }
-
-    fn learn(&self, is_required: bool) {
-        if self.is_required.lock().replace(is_required) == Some(false) && is_required {
-            self.version.fetch_add(1, Ordering::SeqCst);
-        }
-    }
-
-    /// Returns the newest revision of a source without authentication. Only one call is in progress at a time; the next
-    /// one answers everybody who arrived in the meantime.
+    /// Returns the newest revision of a source without authentication, from a call that begins after this one. Cancel
+    /// safe.
     async fn newest_revision(&self) -> Result<Newest, tonic::Status> {
-        let arrived_at = self.clock.fetch_add(1, Ordering::SeqCst);
-        let mut latest = self.latest.lock().await;
-        if let Some(answer) = latest.as_ref().filter(|answer| answer.asked_at > arrived_at) {
-            return answer.newest.clone();
-        }
-        let asked_at = self.clock.fetch_add(1, Ordering::SeqCst);
-        let any_key = (self.source.first_key(), Bytes::new());
-        let newest = self.ask(&Credentials::default(), &[any_key], Consistency::Linearizable).await;
-        match &newest {
-            Ok(_) => self.learn(false),
-            Err(refusal) if is_user_missing(refusal) => self.learn(true),
-            Err(_) => {}
-        }
-        *latest = Some(Answer { asked_at, newest: newest.clone() });
-        newest
+        let (begun, mut latest) = (self.asked.load(Ordering::SeqCst), self.latest.subscribe());
+        self.wanted.notify_one();
+        // The sender lives as long as `self`.
+        let _ = latest.wait_for(|(number, _)| *number > begun).await;
+        latest.borrow().1.clone()
     }
 
-    /// Asks whether the caller may read these ranges, and for the newest revision. Any member of the source may answer
-    /// a serializable question from its own state.
-    async fn ask(
-        &self,
-        caller: &Credentials,
-        ranges: &[WireRange],
-        consistency: Consistency,
-    ) -> Result<Newest, tonic::Status> {
+    /// Makes the calls without credentials, one at a time. Each answers everybody who arrived before it. Callers don't
+    /// make them by themselves, since a stream isn't polled while its client doesn't read. Never returns.
+    async fn make_shared_calls(&self) {
+        loop {
+            self.wanted.notified().await;
+            let (number, asked_at) = (self.asked.fetch_add(1, Ordering::SeqCst) + 1, Instant::now());
+            let any_key = (self.source.first_key(), Bytes::new());
+            let newest = self.ask(&Credentials::default(), &[any_key]).await;
+            self.known.send_modify(|known| match &newest {
+                Ok(_) => (known.is_required, known.is_silent, known.checked_at) = (Some(false), false, Some(asked_at)),
+                Err(refusal) if is_user_missing(refusal) => {
+                    known.is_silent = false;
+                    if known.is_required.replace(true) != Some(true) {
+                        self.changed();
+                    }
+                }
+                Err(_) => known.is_silent = true,
+            });
+            self.latest.send_modify(|latest| *latest = (number, newest));
+        }
+    }
+
+    /// Asks whether the caller may read these ranges, and for the newest revision. The question is linearizable, since
+    /// a member that is behind may have older permissions than the copy has keys.
+    async fn ask(&self, caller: &Credentials, ranges: &[WireRange]) -> Result<Newest, tonic::Status> {
         let range = |(key, range_end): &WireRange| RequestOp {
             request: Some(Request::RequestRange(RangeRequest {
                 key: key.clone(),
                 range_end: range_end.clone(),
-                serializable: consistency == Consistency::Serializable,
                 ..RangeRequest::default()
             })),
         };
@@ -310,6 +409,20 @@ impl Permissions {
             Err(EtcdError::NoLeader.into())
         };
         timeout(CONNECTION_TIME, calling).await.unwrap_or_else(|_| Err(EtcdError::NoLeader.into()))
+    }
+}
+
+impl Observer for Permissions {
+    fn committed(&self, commit: &Commit) {
+        let is_promoted = self.promotion.is_promoted();
+        // Nobody waits for this change.
+        self.known.send_if_modified(|known| {
+            if commit.revision > known.copied.0 && !is_promoted {
+                known.copied = (commit.revision, Instant::now());
+                self.doubts.fetch_add(u64::from(!known.is_current()), Ordering::SeqCst);
+            }
+            false
+        });
     }
 }
 

@@ -23,7 +23,7 @@ use tonic::Status;
 
 use super::credentials::Credentials;
 use super::permissions::{MAX_RANGES, UNVERIFIED, WireRange};
-use super::{Requests, forward, messages};
+use super::{Requests, messages};
 use crate::alarm;
 
 /// Maximum time for the local store to reach the revision of a linearizable read, which is then forwarded.
@@ -33,7 +33,7 @@ const CATCH_UP_TIME: Duration = Duration::from_secs(1);
 struct Read {
     ranges: Vec<WireRange>,
     consistency: Consistency,
-    /// Revisions that it names explicitly.
+    /// The lowest and the highest revision that it names explicitly.
     revisions: Vec<Revision>,
 }
 
@@ -58,18 +58,17 @@ impl Requests {
             Ok(received) => received,
             Err(status) => return status.into_http(),
         };
-        match messages::decode::<TxnRequest>(&message) {
-            Some(request) if !txn::is_read_only(&request) => {
-                self.write(Request::from_parts(parts, Body::from(message))).await
-            }
-            request => {
-                let read = request.map(|request| Read {
-                    consistency: Consistency::from_serializable(txn::is_serializable(&request)),
-                    revisions: revisions(&request),
-                    ranges: ranges(request),
-                });
-                self.read(parts, message, read, next).await
-            }
+        // A decoded transaction can be a hundred times larger than its message, so it isn't kept while the call waits.
+        let read = messages::decode::<TxnRequest>(&message).map(|request| {
+            txn::is_read_only(&request).then(|| Read {
+                consistency: Consistency::from_serializable(txn::is_serializable(&request)),
+                revisions: revisions(&request),
+                ranges: ranges(request),
+            })
+        });
+        match read {
+            Some(None) => self.write(Request::from_parts(parts, Body::from(message)), Purpose::Call).await,
+            read => self.read(parts, message, read.flatten(), next).await,
         }
     }
 
@@ -115,7 +114,7 @@ impl Requests {
         if node.promotion.is_promoted() {
             return self.as_promoted(request, next).await;
         }
-        let mut response = forward::call(self.relay.source(), request, Purpose::Bulk).await;
+        let mut response = self.forward(request, Purpose::Bulk).await;
         if !self.relay.verification.is_verified() {
             response.headers_mut().insert(UNVERIFIED, HeaderValue::from_static("true"));
         }
@@ -165,23 +164,23 @@ fn named_revision(range: &RangeRequest) -> Option<Revision> {
     Revision::new(range.revision).filter(|revision| *revision > Revision::ZERO)
 }
 
-/// Returns the revisions that the ranges of a transaction name, in any branch.
+/// Returns the lowest and the highest revision that the ranges of a transaction name, in any branch.
 fn revisions(request: &TxnRequest) -> Vec<Revision> {
     let named = request.success.iter().chain(&request.failure).filter_map(|op| match &op.request {
         Some(request_op::Request::RequestRange(range)) => named_revision(range),
         _ => None,
     });
-    named.collect()
+    named.clone().min().into_iter().chain(named.max()).collect()
 }
 
-/// Reads the request of a call with one message. The connection has checked its size.
+/// Reads the request of a call with one message. The transport limits its size, and refuses a second one.
 pub(super) async fn receive(request: Request<Body>) -> Result<(Parts, Bytes), Status> {
     let (parts, body) = request.into_parts();
     let message = body.collect().await.map_err(|error| Status::from_error(error.into()))?;
     Ok((parts, message.to_bytes()))
 }
 
-/// Returns the ranges that a transaction reads or compares, in any branch.
+/// Returns the ranges that a transaction reads or compares, in any branch, but at most one more than [`MAX_RANGES`].
 fn ranges(request: TxnRequest) -> Vec<WireRange> {
     let compared = request.compare.into_iter().map(|compare| (compare.key, compare.range_end));
     let read = request.success.into_iter().chain(request.failure).filter_map(|op| match op.request {
@@ -191,5 +190,7 @@ fn ranges(request: TxnRequest) -> Vec<WireRange> {
     let mut ranges: Vec<WireRange> = compared.chain(read).collect();
     ranges.sort_unstable();
     ranges.dedup();
+    ranges.truncate(MAX_RANGES + 1);
+    ranges.shrink_to_fit();
     ranges
 }

@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll, Waker, ready};
 
 use async_stream::stream;
 use axum::body::Body;
@@ -12,20 +12,26 @@ use axum::middleware::Next;
 use bytes::{Bytes, BytesMut};
 use futures::{Stream, StreamExt as _, future, stream};
 use http::header::CONTENT_TYPE;
-use http::{HeaderMap, HeaderValue, Request, Response};
+use http::{HeaderValue, Request, Response};
 use http_body::Frame;
 use http_body_util::{BodyStream, StreamBody};
 use parking_lot::Mutex;
+use prost::Message as _;
 use stentor_client::raw::Purpose;
 use stentor_grpc::{Handling, framing};
-use stentor_proto::etcdserverpb::LeaseKeepAliveResponse;
+use stentor_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
 use stentor_proto::storagepb::promotion_record::Phase;
 use tonic::Status;
 
-use super::{Requests, forward, messages};
+use super::forward::trailers;
+use super::{Requests, messages};
 
 /// Maximum number of responses that share a check for a promotion.
 const BATCH: usize = 64;
+
+/// Maximum number of renewals of a stream that were forwarded, and whose responses the client hasn't taken. The source
+/// therefore never waits for the client, and never leaves requests unread in the window of the shared connection.
+const MAX_OPEN: usize = 512;
 
 type Received = Result<Frame<Bytes>, axum::Error>;
 
@@ -33,29 +39,79 @@ type Received = Result<Frame<Bytes>, axum::Error>;
 #[derive(Default)]
 struct Incoming {
     body: Body,
-    /// Forwarded requests that the local service would have to answer. Flow control limits their number.
+    is_renewals: bool,
+    /// Requests that were not forwarded yet. The connection delivers only whole messages.
+    received: Bytes,
+    /// Forwarded requests that the local service would have to answer.
     open: VecDeque<Bytes>,
+    /// Woken when another request may be forwarded.
+    forwarder: Option<Waker>,
+    /// Reason why the requests have ended early.
+    failure: Option<Status>,
 }
 
 impl Incoming {
+    /// Returns the next requests for the source. A failure ends them, and is reported when the source has answered.
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Received>> {
-        let received = ready!(http_body::Body::poll_frame(Pin::new(&mut self.body), cx));
-        match &received {
-            // The connection delivers only whole messages.
-            Some(Ok(frame)) => {
-                let mut data = frame.data_ref().cloned().unwrap_or_default();
-                self.open.extend(std::iter::from_fn(|| framing::split_first(&mut data)));
+        let mut forwarded = BytesMut::new();
+        while self.failure.is_none() {
+            if self.open.len() >= MAX_OPEN {
+                self.forwarder = Some(cx.waker().clone());
+                if forwarded.is_empty() {
+                    return Poll::Pending;
+                }
+                break;
             }
-            _ => self.body = Body::empty(),
+            if let Some(message) = framing::split_first(&mut self.received) {
+                match if self.is_renewals { plain_renewal(&message) } else { Some(message) } {
+                    Some(message) => {
+                        forwarded.extend_from_slice(&message);
+                        self.open.push_back(message);
+                    }
+                    None => self.failure = Some(Status::internal("stentor: can't decode the renewal of a lease")),
+                }
+                continue;
+            }
+            // An empty slice would keep the buffer in memory.
+            self.received = Bytes::new();
+            if !forwarded.is_empty() {
+                break;
+            }
+            match ready!(http_body::Body::poll_frame(Pin::new(&mut self.body), cx)) {
+                Some(Ok(frame)) => self.received = frame.into_data().unwrap_or_default(),
+                Some(Err(error)) => self.failure = Some(Status::from_error(error.into_inner())),
+                None => {
+                    self.body = Body::empty();
+                    break;
+                }
+            }
         }
-        Poll::Ready(received)
+        Poll::Ready((!forwarded.is_empty()).then(|| Ok(Frame::data(forwarded.freeze()))))
+    }
+
+    /// Records that the oldest open request was answered.
+    fn answered(&mut self) {
+        self.open.pop_front();
+        self.forwarder.take().into_iter().for_each(Waker::wake);
     }
 
     /// Returns the open requests, followed by all later ones.
     fn into_body(self) -> Body {
-        let open = stream::iter(self.open).map(|message| Ok(Frame::data(message)));
-        Body::new(StreamBody::new(open.chain(BodyStream::new(self.body))))
+        let known = self.open.into_iter().chain([self.received]).filter(|messages| !messages.is_empty());
+        let known = stream::iter(known).map(|messages| Ok(Frame::data(messages)));
+        let later = match self.failure {
+            Some(failure) => stream::once(future::ready(Err(axum::Error::new(failure)))).left_stream(),
+            None => BodyStream::new(self.body).right_stream(),
+        };
+        Body::new(StreamBody::new(known.chain(later)))
     }
+}
+
+/// Returns a renewal without unknown fields, which could make it as large as any request. `None` if it is invalid.
+fn plain_renewal(framed: &Bytes) -> Option<Bytes> {
+    let (renewal, mut plain) = (messages::decode::<LeaseKeepAliveRequest>(framed)?, Vec::new());
+    framing::append(&mut plain, |to| renewal.encode(to)).ok()?;
+    Some(plain.into())
 }
 
 impl Requests {
@@ -63,17 +119,19 @@ impl Requests {
     pub(super) fn stream(&self, handling: Handling, request: Request<Body>, next: Next) -> Response<Body> {
         let (layer, (parts, body)) = (self.clone(), request.into_parts());
         let responses = stream! {
-            let incoming = Arc::new(Mutex::new(Incoming { body, open: VecDeque::new() }));
+            let is_renewals = handling == Handling::ForwardRenewals;
+            let incoming = Arc::new(Mutex::new(Incoming { body, is_renewals, ..Incoming::default() }));
             let shared = incoming.clone();
             let requests = Body::new(StreamBody::new(stream::poll_fn(move |cx| shared.lock().poll_next(cx))));
             let request = Request::from_parts(parts.clone(), requests);
-            let forwarded = layer.until_promoted(handling, request, &incoming);
+            let forwarded = layer.until_promoted(is_renewals, request, &incoming);
             for await received in forwarded {
-                let is_last = !received.as_ref().is_ok_and(Frame::is_data);
-                yield received;
-                if is_last {
+                if !received.as_ref().is_ok_and(Frame::is_data) {
+                    let failure = incoming.lock().failure.take();
+                    yield failure.map_or(received, |failure| Ok(trailers(&failure)));
                     return;
                 }
+                yield received;
             }
             if layer.relay.promotion().is_promoted() {
                 let requests = std::mem::take(&mut *incoming.lock()).into_body();
@@ -99,14 +157,13 @@ impl Requests {
     /// Returns the responses of the source as whole messages. Ends without trailers at a promotion.
     fn until_promoted(
         &self,
-        handling: Handling,
+        is_renewals: bool,
         request: Request<Body>,
         incoming: &Mutex<Incoming>,
     ) -> impl Stream<Item = Received> {
-        let is_renewals = handling == Handling::ForwardRenewals;
-        let purpose = if is_renewals { Purpose::Lease } else { Purpose::Call };
+        let purpose = if is_renewals { Purpose::Lease } else { Purpose::Waiting };
         stream! {
-            let forwarded = stream::once(forward::call(self.relay.source(), request, purpose)).flat_map(frames);
+            let forwarded = stream::once(self.forward(request, purpose)).flat_map(frames);
             // Responses that arrive together share a check.
             let mut forwarded = pin!(forwarded.take_until(self.relay.promotion().promoted()).ready_chunks(BATCH));
             let mut partial = BytesMut::new();
@@ -116,7 +173,7 @@ impl Requests {
                     Ok(state) if state.phase() == Phase::Promoted => return,
                     Ok(_) => {}
                     Err(status) => {
-                        yield trailers(&status);
+                        yield Ok(trailers(&status));
                         return;
                     }
                 }
@@ -128,7 +185,7 @@ impl Requests {
                     while let Some(length) = framing::first_length(&partial) {
                         let message = partial.split_to(length).freeze();
                         if is_renewals {
-                            incoming.lock().open.pop_front();
+                            incoming.lock().answered();
                             self.note_lease(&message);
                         }
                         yield Ok(Frame::data(message));
@@ -142,13 +199,7 @@ impl Requests {
 /// Returns the frames of a response. A status in its headers becomes trailers.
 fn frames(response: Response<Body>) -> impl Stream<Item = Received> {
     match Status::from_header_map(response.headers()) {
-        Some(status) => stream::once(future::ready(trailers(&status))).left_stream(),
+        Some(status) => stream::once(future::ready(Ok(trailers(&status)))).left_stream(),
         None => BodyStream::new(response.into_body()).right_stream(),
     }
-}
-
-fn trailers(status: &Status) -> Received {
-    let mut trailers = HeaderMap::new();
-    status.add_header(&mut trailers).map_err(axum::Error::new)?;
-    Ok(Frame::trailers(trailers))
 }

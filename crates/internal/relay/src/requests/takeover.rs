@@ -15,7 +15,7 @@ use stentor_proto::storagepb::PromotionRecord;
 use stentor_proto::storagepb::promotion_record::Phase;
 use stentor_state::Caller;
 use tokio::time::timeout;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::Requests;
 use super::read::receive;
@@ -55,6 +55,10 @@ impl Requests {
                 // The caller's key was copied, so it keeps its place in the queue.
                 () = node.promotion.promoted(), if handling == Handling::WaitingWrite => continue,
             };
+            // After an unknown outcome, which any client can cause, the periodic check notices the change.
+            if handling == Handling::AccountChange && status.as_ref().is_none_or(|status| status.code() == Code::Ok) {
+                self.permissions.accounts_changed().await;
+            }
             let is = |error: EtcdError| status.as_ref().is_some_and(|status| status.message() == error.text());
             if is(EtcdError::Corrupt) {
                 if self.wait_for_phase(is_over).await? != before {

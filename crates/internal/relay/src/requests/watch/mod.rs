@@ -15,6 +15,7 @@ use std::sync::Arc;
 use axum::body::Body;
 use axum::middleware::Next;
 use http::{Request, Response};
+use stentor_transport::ClientId;
 use stentor_watch::{Authority, Source};
 
 use self::requests::WatchRequests;
@@ -34,9 +35,8 @@ impl Requests {
         let verdict = Arc::<Verdict>::default();
         let caller = Credentials::of(&parts.headers);
         parts.extensions.insert::<Arc<dyn Authority>>(verdict.clone());
-        parts
-            .extensions
-            .insert::<Arc<dyn Source>>(Arc::new(CallerSource { layer: self.clone(), caller: caller.clone() }));
+        let client = parts.extensions.get::<ClientId>().copied().unwrap_or_default();
+        parts.extensions.insert::<Arc<dyn Source>>(Arc::new(CallerSource::new(self.clone(), caller.clone(), client)));
         let requests = WatchRequests::new(self.clone(), caller, verdict, body);
         next.run(Request::from_parts(parts, requests.into_body())).await
     }

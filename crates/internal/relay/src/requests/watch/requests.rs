@@ -29,11 +29,14 @@ pub(super) struct WatchRequests {
     body: Body,
     /// Received messages that have not been handled. The connection delivers only whole messages.
     received: Bytes,
+    /// Set if the source was found to require no authentication after these messages had arrived, so that they needn't
+    /// ask one by one. The value is the number of changes of permissions until then.
+    open_after: Option<u64>,
 }
 
 impl WatchRequests {
     pub(super) fn new(layer: Requests, caller: Credentials, verdict: Arc<Verdict>, body: Body) -> WatchRequests {
-        WatchRequests { layer, caller, verdict, body, received: Bytes::new() }
+        WatchRequests { layer, caller, verdict, body, received: Bytes::new(), open_after: None }
     }
 
     /// Returns the requests for the local service.
@@ -62,7 +65,7 @@ impl WatchRequests {
                 return Some(Ok(message));
             }
             match self.body.frame().await? {
-                Ok(frame) => self.received = frame.into_data().unwrap_or_default(),
+                Ok(frame) => (self.received, self.open_after) = (frame.into_data().unwrap_or_default(), None),
                 Err(error) => return Some(Err(error)),
             }
         }
@@ -81,7 +84,12 @@ impl WatchRequests {
             // fails, it starts earlier, as on a member that is behind.
             let _ = self.layer.catch_up(&self.caller, &[range.to_wire()]).await;
         }
-        let refusal = if range.is_empty() { None } else { refusal(&self.layer, &self.caller, &range).await };
+        let (permissions, changes) = (&self.layer.permissions, self.layer.permissions.changes());
+        if range.is_empty() || self.open_after == Some(changes) {
+            return self.verdict.set(None);
+        }
+        let refusal = refusal(&self.layer, &self.caller, &range).await;
+        self.open_after = (refusal.is_none() && permissions.is_open()).then_some(changes);
         self.verdict.set(refusal);
     }
 }
@@ -94,10 +102,10 @@ async fn refusal(layer: &Requests, caller: &Credentials, range: &KeyRange) -> Op
         if layer.relay.promotion().is_promoted() {
             return None;
         }
-        let version = layer.permissions.version();
+        let changes = layer.permissions.changes();
         match layer.permissions.permit(caller, &ranges).await {
             // The stream may have checked its watchers for this change already, without the new one.
-            Ok(()) if layer.permissions.version() != version => {}
+            Ok(()) if layer.permissions.changes() != changes => {}
             Ok(()) => return None,
             Err(failure) if failure.code() == tonic::Code::Unavailable => sleep(RETRY_TIME).await,
             Err(refusal) => {

@@ -1,21 +1,24 @@
 //! Gives a watch stream access to the source: to events that the copy lacks, and to the permissions of its caller.
 
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use async_stream::stream;
-use futures::stream::BoxStream;
 use futures::{Stream, StreamExt as _};
+use prost::Message as _;
 use stentor_client::request::{ReadPoint, WatchBuilder};
 use stentor_client::{Error, ErrorKind, EventKind, Interruption, Prev, WatchEvent, WatchItem};
 use stentor_proto::etcdserverpb::WatchCreateRequest;
 use stentor_proto::etcdserverpb::watch_create_request::FilterType;
 use stentor_proto::mvccpb::{self, event::EventType};
 use stentor_proto::{KeyRange, Revision};
+use stentor_transport::ClientId;
 use stentor_watch::{Feed, FeedItem, PermissionCheck, Source};
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
 
 use super::requests::range_of;
 use crate::copy::CopyError;
@@ -24,6 +27,7 @@ use crate::prefix::REPEAT_INTERVAL;
 use crate::relay::Relay;
 use crate::requests::Requests;
 use crate::requests::credentials::Credentials;
+use crate::requests::read_ahead::{Discarded, ReadAhead};
 
 /// Approximate limit in bytes for the events that wait for one watcher. Beyond it, its watch at the source waits.
 const BUFFER_BYTES: usize = 1 << 20;
@@ -34,8 +38,17 @@ const STALL_TIME: Duration = Duration::from_secs(3);
 
 /// The source as one caller sees it.
 pub(super) struct CallerSource {
-    pub(super) layer: Requests,
-    pub(super) caller: Credentials,
+    layer: Requests,
+    caller: Credentials,
+    client: ClientId,
+    /// Number of changes of permissions that the stream's watchers were checked for.
+    checked: Arc<AtomicU64>,
+}
+
+impl CallerSource {
+    pub(super) fn new(layer: Requests, caller: Credentials, client: ClientId) -> CallerSource {
+        CallerSource { checked: Arc::new(AtomicU64::new(layer.permissions.changes())), layer, caller, client }
+    }
 }
 
 impl Source for CallerSource {
@@ -44,9 +57,8 @@ impl Source for CallerSource {
     }
 
     fn watch(&self, request: WatchCreateRequest) -> Box<dyn Feed> {
-        let progress = Arc::new(Notify::new());
-        let items = items(self.layer.relay.clone(), self.layer.backpressure.clone(), request, progress.clone()).boxed();
-        Box::new(SourceFeed { items, progress })
+        let (layer, client) = (self.layer.clone(), self.client);
+        Box::new(SourceFeed { layer, client, request, items: None, progress: Arc::default() })
     }
 
     fn void_below(&self) -> Option<Revision> {
@@ -58,30 +70,76 @@ impl Source for CallerSource {
     }
 
     fn check_permissions(&self, ranges: Vec<KeyRange>) -> PermissionCheck {
-        let (layer, caller) = (self.layer.clone(), self.caller.clone());
+        let (layer, caller, checked) = (self.layer.clone(), self.caller.clone(), self.checked.clone());
         Box::pin(async move {
+            let checking = async {
+                layer.permissions.checked().await;
+                let changes = layer.permissions.changes();
+                if checked.swap(changes, Ordering::SeqCst) == changes {
+                    return Some(Vec::new());
+                }
+                layer.permissions.refused(&caller, &ranges).await
+            };
             tokio::select! {
                 biased;
                 // Only the source knows the caller's token.
-                () = layer.relay.promotion().promoted() => None,
-                refused = layer.permissions.refused(&caller, &ranges) => refused,
+                () = layer.relay.promotion().promoted() => (!layer.has_own_users()).then(Vec::new),
+                refused = checking => refused,
             }
         })
     }
 }
 
 struct SourceFeed {
-    items: BoxStream<'static, FeedItem>,
+    layer: Requests,
+    client: ClientId,
+    /// Starts after the last item that the stream has taken.
+    request: WatchCreateRequest,
+    /// `None` until the stream wants an item.
+    items: Option<ReadAhead<FeedItem>>,
     progress: Arc<Notify>,
 }
 
 impl Feed for SourceFeed {
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<FeedItem> {
-        self.items.poll_next_unpin(cx).map(|item| item.unwrap_or(FeedItem::Lost))
+        loop {
+            let read_ahead = self.items.get_or_insert_with(|| {
+                let Requests { relay, backpressure, waiting_bytes, .. } = &self.layer;
+                let items = items(relay.clone(), backpressure.clone(), self.request.clone(), self.progress.clone());
+                ReadAhead::start(
+                    items.boxed(),
+                    size,
+                    BUFFER_BYTES,
+                    waiting_bytes.share(self.client, CancellationToken::new()),
+                )
+            });
+            match ready!(read_ahead.poll_next_unpin(cx)) {
+                Some(Ok(item)) => {
+                    let last = match &item {
+                        FeedItem::Events(events) => events.last().and_then(|e| e.kv.as_ref()).map(|kv| kv.mod_revision),
+                        FeedItem::Progress(revision) => Some(revision.get()),
+                        _ => None,
+                    };
+                    let next = last.unwrap_or(0).saturating_add(1);
+                    self.request.start_revision = self.request.start_revision.max(next);
+                    return Poll::Ready(item);
+                }
+                // The source sends the events again.
+                Some(Err(Discarded)) => self.items = None,
+                None => return Poll::Ready(FeedItem::Lost),
+            }
+        }
     }
 
     fn request_progress(&mut self) {
         self.progress.notify_one();
+    }
+}
+
+fn size(item: &FeedItem) -> usize {
+    match item {
+        FeedItem::Events(events) => events.iter().map(|event| event.encoded_len() + size_of_val(event)).sum(),
+        _ => 0,
     }
 }
 

@@ -1,0 +1,137 @@
+//! Reads from the source on behalf of a client, whether or not that client reads.
+//!
+//! All clients share the connections to the source. What the source has sent on a stream that nobody reads uses memory,
+//! and a part of the connection's flow-control window. Without a limit, a few such streams would stop all others.
+
+use std::collections::VecDeque;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+
+use futures::stream::BoxStream;
+use futures::{Stream, StreamExt as _};
+use parking_lot::Mutex;
+use stentor_client::raw::CONNECTION_WINDOW_BYTES;
+use tokio::sync::Notify;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::shares::Share;
+
+/// Maximum number of bytes that wait for all clients together. The rest of a connection's window stays free for the
+/// clients that read.
+pub(super) const MAX_WAITING_BYTES: usize = CONNECTION_WINDOW_BYTES as usize / 4 * 3;
+
+/// Size of a queue in bytes from which the source has to wait for the client.
+const QUEUE_BYTES: usize = 64 << 10;
+
+/// Approximate memory of an item in bytes, apart from its data.
+const ITEM_BYTES: usize = 64;
+
+/// The items of a stream from the source. Dropping this drops that stream.
+pub(super) struct ReadAhead<T> {
+    shared: Arc<Shared<T>>,
+    _task: AbortOnDropHandle<()>,
+}
+
+/// Ends a [`ReadAhead`] whose client held the most of a resource that was short. Its waiting items were discarded.
+pub(super) struct Discarded;
+
+struct Shared<T> {
+    /// No other lock of the relay is taken while this is locked.
+    queue: Mutex<Queue<T>>,
+    taken: Notify,
+}
+
+struct Queue<T> {
+    /// Items with their sizes in bytes.
+    items: VecDeque<(Result<T, Discarded>, usize)>,
+    bytes: usize,
+    has_ended: bool,
+    reader: Option<Waker>,
+}
+
+impl<T: Send + 'static> ReadAhead<T> {
+    /// Starts to read `items`. While the queue is full, up to `unread_bytes` more may pile up in that stream, which
+    /// count towards `share` as well.
+    pub(super) fn start(
+        items: BoxStream<'static, T>,
+        size: fn(&T) -> usize,
+        unread_bytes: usize,
+        share: Share,
+    ) -> ReadAhead<T> {
+        let queue = Queue { items: VecDeque::new(), bytes: 0, has_ended: false, reader: None };
+        let shared = Arc::new(Shared { queue: Mutex::new(queue), taken: Notify::new() });
+        let task = tokio::spawn(shared.clone().fill(items, size, unread_bytes, share));
+        ReadAhead { shared, _task: AbortOnDropHandle::new(task) }
+    }
+}
+
+impl<T> Shared<T> {
+    /// Fills the queue, and accounts for it until the reader has taken everything.
+    async fn fill(
+        self: Arc<Self>,
+        mut items: BoxStream<'static, T>,
+        size: fn(&T) -> usize,
+        unread_bytes: usize,
+        mut share: Share,
+    ) {
+        let mut has_ended = false;
+        loop {
+            let bytes = self.queue.lock().bytes;
+            if has_ended && bytes == 0 {
+                return;
+            }
+            let is_full = bytes >= QUEUE_BYTES;
+            let waiting = if is_full { bytes + unread_bytes } else { bytes };
+            // A single item must get through, however large it is.
+            share.resize(waiting.min(MAX_WAITING_BYTES / 2), MAX_WAITING_BYTES);
+            tokio::select! {
+                biased;
+                () = share.revoked() => {
+                    return self.change(|queue| {
+                        (queue.items, queue.bytes, queue.has_ended) = ([(Err(Discarded), 0)].into(), 0, true);
+                    });
+                }
+                item = items.next(), if !is_full && !has_ended => {
+                    has_ended = item.is_none();
+                    self.change(|queue| {
+                        queue.has_ended = has_ended;
+                        if let Some(item) = item {
+                            let bytes = size(&item) + ITEM_BYTES;
+                            queue.items.push_back((Ok(item), bytes));
+                            queue.bytes += bytes;
+                        }
+                    });
+                }
+                () = self.taken.notified() => {}
+            }
+        }
+    }
+
+    /// Changes the queue, and wakes its reader.
+    fn change(&self, change: impl FnOnce(&mut Queue<T>)) {
+        let mut queue = self.queue.lock();
+        change(&mut queue);
+        let reader = queue.reader.take();
+        drop(queue);
+        reader.into_iter().for_each(Waker::wake);
+    }
+}
+
+impl<T> Stream for ReadAhead<T> {
+    type Item = Result<T, Discarded>;
+
+    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let mut queue = self.shared.queue.lock();
+        if let Some((item, bytes)) = queue.items.pop_front() {
+            queue.bytes -= bytes;
+            self.shared.taken.notify_one();
+            return Poll::Ready(Some(item));
+        }
+        if queue.has_ended {
+            return Poll::Ready(None);
+        }
+        queue.reader = Some(cx.waker().clone());
+        Poll::Pending
+    }
+}

@@ -1,0 +1,146 @@
+//! Shares a resource of the connections to the source between the relay's clients.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use stentor_transport::ClientId;
+use tokio_util::sync::CancellationToken;
+
+/// A resource. When it is short, the client that holds the most loses its largest share. Clones refer to the same one.
+#[derive(Clone, Default)]
+pub(super) struct Shares(Arc<Mutex<Ledger>>);
+
+/// The part of a resource that one call holds. It is returned when this is dropped.
+pub(super) struct Share {
+    shares: Shares,
+    client: ClientId,
+    key: Key,
+    revoked: CancellationToken,
+}
+
+/// Orders the shares of a client. Of equal ones, the newest is revoked first, so that older calls can finish.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Key {
+    amount: usize,
+    number: u64,
+}
+
+/// No other lock of the relay is taken while this is locked.
+#[derive(Default)]
+struct Ledger {
+    total: usize,
+    created: u64,
+    /// Only the clients that hold something.
+    holders: BTreeMap<ClientId, Holder>,
+}
+
+#[derive(Default)]
+struct Holder {
+    total: usize,
+    shares: BTreeMap<Key, CancellationToken>,
+}
+
+impl Shares {
+    /// Returns an empty share for a call of `client`. The shares of one call can have the same token `revoked`.
+    pub(super) fn share(&self, client: ClientId, revoked: CancellationToken) -> Share {
+        let mut ledger = self.0.lock();
+        ledger.created += 1;
+        let key = Key { amount: 0, number: ledger.created };
+        Share { shares: self.clone(), client, key, revoked }
+    }
+}
+
+impl Share {
+    /// Changes the amount, and revokes shares until all of them together are within `limit`. This one may be among them.
+    pub(super) fn resize(&mut self, amount: usize, limit: usize) {
+        if amount == self.key.amount {
+            return;
+        }
+        let mut ledger = self.shares.0.lock();
+        ledger.remove(self.client, self.key);
+        self.key.amount = amount;
+        if amount == 0 || self.revoked.is_cancelled() {
+            return;
+        }
+        ledger.insert(self.client, self.key, self.revoked.clone());
+        while ledger.total > limit
+            && let Some((client, key)) = ledger.heaviest()
+            && let Some(revoked) = ledger.remove(client, key)
+        {
+            revoked.cancel();
+        }
+    }
+
+    /// Waits until the share is revoked. Its owner must then release what it holds. Cancel safe.
+    pub(super) async fn revoked(&self) {
+        self.revoked.cancelled().await;
+    }
+}
+
+impl Drop for Share {
+    fn drop(&mut self) {
+        self.resize(0, usize::MAX);
+    }
+}
+
+impl Ledger {
+    fn insert(&mut self, client: ClientId, key: Key, revoked: CancellationToken) {
+        let holder = self.holders.entry(client).or_default();
+        holder.shares.insert(key, revoked);
+        holder.total += key.amount;
+        self.total += key.amount;
+    }
+
+    fn remove(&mut self, client: ClientId, key: Key) -> Option<CancellationToken> {
+        let holder = self.holders.get_mut(&client)?;
+        let revoked = holder.shares.remove(&key)?;
+        holder.total -= key.amount;
+        self.total -= key.amount;
+        if holder.shares.is_empty() {
+            self.holders.remove(&client);
+        }
+        Some(revoked)
+    }
+
+    /// Returns the largest share of the heaviest connection of the heaviest address.
+    fn heaviest(&self) -> Option<(ClientId, Key)> {
+        let mut addresses = BTreeMap::<IpAddr, usize>::new();
+        for (client, holder) in &self.holders {
+            *addresses.entry(client.address()).or_default() += holder.total;
+        }
+        let weights = self.holders.iter().filter_map(|(client, holder)| {
+            Some((addresses.get(&client.address()), holder.total, *holder.shares.last_key_value()?.0, *client))
+        });
+        weights.max().map(|(_, _, key, client)| (client, key))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_heaviest_connection_of_the_heaviest_address_pays() {
+        let shares = Shares::default();
+        let take = |host: u8, connection, amount| {
+            let mut share =
+                shares.share(ClientId::new(([10, 0, 0, host], 1).into(), connection), CancellationToken::new());
+            share.resize(amount, 100);
+            share
+        };
+        let mut held = vec![take(1, 1, 40), take(2, 2, 25), take(2, 3, 10), take(2, 3, 20)];
+        let revoked = |held: &[Share]| Vec::from_iter(held.iter().map(|share| share.revoked.is_cancelled()));
+        assert_eq!(revoked(&held), [false; 4]);
+        held.push(take(3, 4, 10));
+        assert_eq!(revoked(&held), [false, false, false, true, false]);
+        // A revoked share takes nothing from others any more.
+        held[3].resize(90, 100);
+        held.push(take(1, 1, 41));
+        assert_eq!(revoked(&held), [false, false, false, true, false, true]);
+        drop(held);
+        let ledger = shares.0.lock();
+        assert!(ledger.total == 0 && ledger.holders.is_empty());
+    }
+}

@@ -1,0 +1,156 @@
+//! All clients of a relay share its connections to the source, and none of them can stop the others.
+
+use std::time::Duration;
+
+use futures::{StreamExt as _, stream};
+use http_body_util::BodyExt as _;
+use prost::Message;
+use stentor_grpc::framing;
+use stentor_proto::etcdserverpb::lease_client::LeaseClient;
+use stentor_proto::etcdserverpb::request_op::Request;
+use stentor_proto::etcdserverpb::{DeleteRangeRequest, LeaseKeepAliveRequest, RangeRequest, RequestOp, TxnRequest};
+use stentor_proto::v3electionpb::election_client::ElectionClient;
+use stentor_proto::v3electionpb::{CampaignRequest, LeaderRequest};
+use stentor_proto::v3lockpb::LockRequest;
+use stentor_proto::v3lockpb::lock_client::LockClient;
+use tokio::time::{sleep, timeout};
+use tonic::body::Body;
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+use tower::ServiceExt as _;
+
+use super::{CLUSTER, Pair};
+use crate::harness::{TIMEOUT, TestMember, get, put};
+use crate::watch::client::{Watching, everything, from};
+
+/// Starts a call with these bytes as its requests. Returns the body of the answer unread.
+async fn call(channel: &Channel, path: &str, requests: Vec<u8>) -> Body {
+    let request = http::Request::post(path).header("content-type", "application/grpc").header("te", "trailers");
+    let request = request.body(Body::new(axum::body::Body::from(requests))).unwrap();
+    timeout(TIMEOUT, channel.clone().oneshot(request)).await.expect("the relay has stalled").unwrap().into_body()
+}
+
+fn framed(message: &impl Message) -> Vec<u8> {
+    let mut framed = Vec::new();
+    framing::append(&mut framed, |to| message.encode(to)).unwrap();
+    framed
+}
+
+/// Checks that another client can write, read and renew a lease.
+async fn others_are_served(pair: &Pair) {
+    let working = async {
+        pair.relay.kv().put(put("other", "1")).await.unwrap();
+        assert_eq!(pair.read(get("other")).await.0.unwrap(), "1");
+        let renewals = tokio_stream::iter([LeaseKeepAliveRequest { id: pair.relay.grant(0, 60).await }]);
+        let mut renewed = pair.relay.lease().lease_keep_alive(renewals).await.unwrap().into_inner();
+        assert_eq!(renewed.message().await.unwrap().unwrap().ttl, 60);
+    };
+    timeout(TIMEOUT, working).await.expect("the relay has stalled");
+}
+
+#[tokio::test(start_paused = true)]
+async fn unread_answers_stop_only_their_client() {
+    let pair = Pair::start().await;
+    for key in ["big/1", "big/2", "big/3"] {
+        pair.source.put(key, vec![0; 800_000]).await;
+    }
+    let delete = Request::RequestDeleteRange(DeleteRangeRequest { key: "none".into(), ..Default::default() });
+    let range = Request::RequestRange(RangeRequest { range_end: "big0".into(), ..get("big/") });
+    let success = [delete, range].map(|request| RequestOp { request: Some(request) }).into();
+    let transaction = TxnRequest { success, ..TxnRequest::default() };
+    let slow = call(&pair.relay.channel(), "/etcdserverpb.KV/Txn", framed(&transaction)).await;
+    // Each of them takes 2 MiB of a window of 256 MiB.
+    let (attacker, mut unread) = (pair.relay.channel(), Vec::new());
+    for _ in 0..140 {
+        unread.push(call(&attacker, "/etcdserverpb.KV/Txn", framed(&transaction)).await);
+    }
+    others_are_served(&pair).await;
+    assert_eq!(pair.relay.kv().txn(transaction).await.unwrap().into_inner().responses.len(), 2);
+    let answer = slow.collect().await.unwrap();
+    assert_eq!(Status::from_header_map(answer.trailers().unwrap()).unwrap().code(), Code::Ok);
+    assert!(answer.to_bytes().len() > 2_400_000);
+}
+
+#[tokio::test(start_paused = true)]
+async fn open_calls_leave_streams_for_others() {
+    const STREAMS: i64 = 8;
+    let source = TestMember::start(&[CLUSTER, &format!("--max-concurrent-streams={STREAMS}")]).await;
+    let pair = Pair::relay(source, |client| client).await;
+    let lock = |name: &'static str, lease| LockRequest { name: name.into(), lease };
+    for lease in 1..=STREAMS + 1 {
+        pair.source.grant(lease, 600).await;
+    }
+    LockClient::new(pair.source.channel()).lock(lock("held", STREAMS + 1)).await.unwrap();
+    let attacker = pair.relay.channel();
+    let mut calls = tokio::task::JoinSet::new();
+    let mut open = Vec::new();
+    for lease in 1..=STREAMS {
+        let mut locks = LockClient::new(attacker.clone());
+        calls.spawn(async move { locks.lock(lock("held", lease)).await.map(drop) });
+        open.push(call(&attacker, "/v3electionpb.Election/Observe", framed(&LeaderRequest { name: "e".into() })).await);
+        let mut leases = LeaseClient::new(attacker.clone());
+        calls.spawn(async move {
+            leases
+                .lease_keep_alive(stream::pending::<LeaseKeepAliveRequest>())
+                .await?
+                .into_inner()
+                .message()
+                .await
+                .map(drop)
+        });
+    }
+    // The clock is paused, so this ends when all calls have got as far as they can.
+    sleep(Duration::from_millis(100)).await;
+    others_are_served(&pair).await;
+    let campaign = CampaignRequest { name: "other".into(), lease: 1, value: "v".into() };
+    timeout(TIMEOUT, ElectionClient::new(pair.relay.channel()).campaign(campaign)).await.unwrap().unwrap();
+    assert_eq!(calls.join_next().await.unwrap().unwrap().unwrap_err().code(), Code::Unavailable);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_burst_of_renewals_is_answered_completely() {
+    let pair = Pair::start().await;
+    pair.source.grant(7, 600).await;
+    // More than a relay forwards at a time.
+    let renewals = stream::repeat(LeaseKeepAliveRequest { id: 7 }).take(2_000);
+    let renewed = pair.relay.lease().lease_keep_alive(renewals).await.unwrap().into_inner();
+    assert_eq!(renewed.map(Result::unwrap).count().await, 2_000);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_faulty_call_leaves_the_connections_to_the_source_alone() {
+    let pair = Pair::start().await;
+    others_are_served(&pair).await;
+    let (attacker, accepted) = (pair.relay.channel(), pair.link.accepted());
+    let renewal = framed(&LeaseKeepAliveRequest { id: 7 });
+    // A message that is too large, one that is cut off, and one that is invalid.
+    for faulty in [&[0, 0x7f, 0, 0, 0][..], &[0, 0, 0, 0, 9, 8], &[0, 0, 0, 0, 1, 0xff]] {
+        let answer = call(&attacker, "/etcdserverpb.Lease/LeaseKeepAlive", [&renewal, faulty].concat()).await;
+        let answer = answer.collect().await.unwrap();
+        assert!(answer.trailers().and_then(Status::from_header_map).is_none_or(|status| status.code() != Code::Ok));
+        others_are_served(&pair).await;
+    }
+    let mut request = tonic::Request::new(put("k", "v"));
+    request.metadata_mut().insert("token", "x".repeat(60_000).parse().unwrap());
+    assert_eq!(pair.relay.kv().put(request).await.unwrap_err().code(), Code::InvalidArgument);
+    assert_eq!(pair.link.accepted(), accepted);
+}
+
+#[tokio::test(start_paused = true)]
+async fn watchers_that_lose_their_waiting_events_miss_nothing() {
+    // Each of them counts with its buffer of 1 MiB, and the relay keeps 192 MiB.
+    const WATCHERS: i64 = 250;
+    let pair = Pair::start().await;
+    for _ in 0..3 {
+        pair.source.put("k", vec![0; 70_000]).await;
+    }
+    pair.caught_up().await;
+    pair.copy.compact(pair.copy.revision()).await.unwrap();
+    let mut watching = Watching::open(pair.relay.channel()).await;
+    (0..WATCHERS).for_each(|_| watching.create(from(2, everything())));
+    // The clock is paused, so this ends when all watchers have got as far as they can.
+    sleep(Duration::from_millis(100)).await;
+    others_are_served(&pair).await;
+    watching.events(WATCHERS as usize * 4).await;
+    assert!((0..WATCHERS).all(|id| watching.revisions(id) == [2, 3, 4, 5]));
+}
