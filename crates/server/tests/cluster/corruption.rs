@@ -19,6 +19,7 @@ use stentor_proto::{EtcdError, Revision};
 use tokio::time::sleep;
 
 use crate::harness::{put, quick_or_full, refused, until};
+use crate::watch::client::{Watching, everything, from};
 
 const PERIOD: Duration = Duration::from_secs(5);
 const NEWEST: &str = "--corrupt-check-time=5s";
@@ -190,6 +191,25 @@ async fn the_scrub_finds_damage_that_nobody_reads() {
     let server = server.restart().await;
     server.disk().damage(Family::History, &change(revision));
     until_within(Duration::from_secs(1), || server.member.node.integrity.damage().is_some()).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_watcher_that_finds_damage_can_resume_elsewhere() {
+    let server = TestMember::start(&[]).await;
+    let revision = server.put("k", "v").await;
+    let server = server.restart().await;
+    // Lets the scrub pass first.
+    sleep(PERIOD).await;
+    server.disk().damage(Family::History, &change(revision));
+    let mut watching = Watching::open(server.channel()).await;
+    watching.create(from(revision, everything()));
+    let status = loop {
+        match watching.next().await {
+            Ok(response) => assert!(!response.canceled, "{response:?}"),
+            Err(status) => break status,
+        }
+    };
+    assert_eq!((status.code(), status.message()), Integrity::REFUSAL);
 }
 
 /// Returns the key of the first change of a revision in the engine.

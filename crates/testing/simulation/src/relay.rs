@@ -26,6 +26,9 @@ pub(crate) const PER_LEVEL: usize = 2;
 /// Prefix of most keys of the workload.
 const PREFIX: &str = "/a/";
 
+/// Maximum time from a request that reveals a lower revision until a client or a relay has acted on the answer.
+pub(crate) const ANSWER_TIME: Duration = Duration::from_secs(2);
+
 /// Settings of a relay.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Relay {
@@ -144,6 +147,8 @@ impl State {
         match error {
             CopyError::Compacted if is_compacted => self.reached.relay_copies_compacted += 1,
             CopyError::Replaced(_) | CopyError::Restored(_) if is_replaced => self.reached.relay_copies_replaced += 1,
+            // It has gone from the promoted relay to one that is still at the old revision.
+            CopyError::Replaced(_) if self.may_miss_fence(now().saturating_sub(ANSWER_TIME)) => self.is_misled = true,
             // The relay was killed while it created or gave up a copy.
             CopyError::Incomplete | CopyError::Outdated => {}
             error => return Err(format!("m{number} gives up its copy at revision {revision}: {error}").into()),

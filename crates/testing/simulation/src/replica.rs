@@ -73,6 +73,11 @@ impl State {
         }
         let records = view.history(from, view.revision()).map_err(|error| error.to_string())?;
         let records = records.collect::<Result<Vec<_>, _>>().map_err(|error| error.to_string())?;
+        let is_empty = records.first().is_none_or(|first| first.id.revision > from);
+        if is_empty && self.promoted.is_some() && view.compacted() == Some(from) {
+            // A promotion may add an empty revision.
+            self.lineages.of_mut(from.get()).publish(from.get(), &[], now())?;
+        }
         records.chunk_by(|a, b| a.id.revision == b.id.revision).try_for_each(|records| self.publish(records, view))
     }
 

@@ -11,7 +11,7 @@ use crate::ending;
 use crate::faults::{self, Faults, client_name, network};
 use crate::incidents::{Incidents, Theme};
 use crate::reached::Reached;
-use crate::world::{Role, Settings, World};
+use crate::world::{FENCE_TIME, Role, Settings, World};
 use crate::{member, operator, relay, watcher};
 
 const WATCHES: usize = 3;
@@ -225,12 +225,16 @@ impl Run {
         unfinished
     }
 
-    fn finish(self, ended: Result<(), String>) -> Outcome {
+    fn finish(mut self, ended: Result<(), String>) -> Outcome {
         let mut state = self.world.lock();
         let state = &mut *state;
         let mut wrong = std::mem::take(&mut state.wrong);
         let has_settled = ended.is_ok();
         wrong.extend(ended.err());
+        self.disruptions.is_misled = state.is_misled;
+        if let Some(at) = state.promoted_at {
+            self.disruptions.unfenced = at..at + FENCE_TIME + relay::ANSWER_TIME;
+        }
         for record in &state.records {
             state.reached.count(record);
             if let Err(error) = check(record, &state.lineages, &self.disruptions) {

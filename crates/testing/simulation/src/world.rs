@@ -18,6 +18,9 @@ use crate::reached::{ClientCounters, Reached};
 use crate::relay::Relay;
 use crate::watcher::Record;
 
+/// Time after a promotion in which the other relays notice the fence.
+pub(crate) const FENCE_TIME: Duration = Duration::from_secs(2);
+
 /// The client's default interval between pings.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -41,6 +44,8 @@ pub(crate) struct State {
     /// The relay that was promoted.
     pub(crate) promoted: Option<usize>,
     pub(crate) promoted_at: Option<Duration>,
+    /// True if a relay has given up its copy because another one had not noticed the fence yet.
+    pub(crate) is_misled: bool,
     /// Set during an incident. The operator leaves the membership alone.
     pub(crate) has_incident: bool,
     /// Set while a change of the membership may be under way. No incident begins.
@@ -163,6 +168,7 @@ impl World {
             promotion: None,
             promoted: None,
             promoted_at: None,
+            is_misled: false,
             has_incident: false,
             is_reconfiguring: false,
             regrows: false,
@@ -198,7 +204,7 @@ impl State {
 
     /// Returns whether a request came too soon after a promotion for the other relays to have noticed the fence.
     pub(crate) fn may_miss_fence(&self, asked_at: Duration) -> bool {
-        self.promoted_at.is_some_and(|at| asked_at < at + Duration::from_secs(2))
+        self.promoted_at.is_some_and(|at| asked_at < at + FENCE_TIME)
     }
 
     /// Returns the running members of the cluster. A promoted relay takes their place.

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::{HeaderMap, HeaderValue};
 use http_body::Frame;
-use stentor_node::Stopping;
+use stentor_node::{ProposeError, Stopping};
 use stentor_proto::EtcdError;
 use stentor_watch::{Next, Read, ReadDone, StreamError, WatchStream};
 use tokio::time::{Instant, Sleep, sleep};
@@ -86,7 +86,7 @@ impl Call {
                 {
                     quick_reads += 1;
                     self.count_read();
-                    self.stream.read_done(read.run());
+                    self.finish_read(read.run())?;
                     continue;
                 }
                 Next::Read(_) | Next::Idle if self.drain_until.is_some() => {
@@ -166,13 +166,21 @@ impl Call {
         self.reading = Some(Box::pin(workers.blocking(move || read.run())));
     }
 
+    /// Ends the call if the read has found damage. The stream would cancel the watchers for good, although their client
+    /// can resume them at another member.
+    fn finish_read(&mut self, done: ReadDone) -> Result<(), Status> {
+        self.shared.local.integrity.check().map_err(ProposeError::from)?;
+        self.stream.read_done(done);
+        Ok(())
+    }
+
     /// Returns `Ready` when no history is being read.
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Status>> {
         if let Some(reading) = &mut self.reading {
             let done = ready!(reading.as_mut().poll(cx));
             self.reading = None;
             self.is_idle = false;
-            self.stream.read_done(done.map_err(|_| stopped())?);
+            self.finish_read(done.map_err(|_| stopped())?)?;
         }
         Poll::Ready(Ok(()))
     }
