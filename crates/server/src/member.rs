@@ -69,6 +69,8 @@ pub struct Member {
     /// Replicated state of the member.
     pub node: Arc<Node>,
     routes: Routes,
+    /// Answers the calls of clients, if this member is a relay.
+    requests: Option<Requests>,
     peers: Routes,
     interceptor: Interceptor,
     probe: Arc<MemberProbe>,
@@ -164,6 +166,7 @@ impl Member {
         Ok(Member {
             node,
             routes,
+            requests: None,
             peers,
             interceptor,
             probe,
@@ -184,7 +187,7 @@ impl Member {
         // Set only here, since a member has at most one source.
         let _ = self.probe.relay.relay.set(requests.relay().clone());
         requests.relay().set_hub(&self.probe.hub);
-        Member { routes: requests.wrap(self.routes), ..self }
+        Member { routes: requests.wrap(self.routes), requests: Some(requests.clone()), ..self }
     }
 
     /// Lets clients promote this relay.
@@ -199,7 +202,7 @@ impl Member {
     #[must_use]
     pub fn with_audit_log(self, log: &AuditLog) -> Member {
         let interceptor = log.observe(self.interceptor, self.node.accounts.clone());
-        Member { routes: log.wrap(self.routes), interceptor, ..self }
+        Member { routes: log.wrap(self.routes, self.requests.clone()), interceptor, ..self }
     }
 
     /// Returns the services for other members.

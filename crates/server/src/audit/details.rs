@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use prost::Message;
+use stentor_grpc::{Audit, Method, framing};
 use stentor_proto::KeyRange;
 use stentor_proto::authpb::permission;
 use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
@@ -19,13 +20,49 @@ use stentor_proto::historypb::{BrowseRequest, ChangesRequest, DiffRequest, Range
 use stentor_proto::v3electionpb::{CampaignRequest, LeaderRequest, ProclaimRequest, ResignRequest};
 use stentor_proto::v3lockpb::{LockRequest, UnlockRequest};
 
-use super::entry::Answer;
+use super::entry::{Answer, Entry, Outcome};
 use super::line::Line;
+use crate::config::AuditConfig;
 use crate::rpc::history::HistoryRequest;
+
+/// Selects what to record.
+#[derive(Debug)]
+pub(super) struct Selection {
+    reads: bool,
+    /// Ranges of the keys to record; none for all keys.
+    prefixes: Vec<KeyRange>,
+}
+
+impl Selection {
+    pub(super) fn new(config: &AuditConfig) -> Selection {
+        Selection { reads: config.reads, prefixes: config.prefixes.iter().cloned().map(KeyRange::prefix).collect() }
+    }
+
+    /// Returns whether calls of a method may be recorded although they are not refused.
+    pub(super) fn has_method(&self, method: &Method) -> bool {
+        method.audit == Audit::Always || (method.audit == Audit::Reads && self.reads)
+    }
+
+    /// Returns the details of a call that should be recorded.
+    pub(super) fn details(&self, entry: &Entry) -> Option<Details> {
+        let answer = if let Outcome::Answered(answer) = &entry.outcome { Some(answer) } else { None };
+        let mut details = Details::of(entry.method.name, entry.request.clone(), answer);
+        if entry.is_refused() {
+            return Some(details);
+        }
+        let has_keys = !details.operations.is_empty();
+        details.operations.retain(|(access, range)| {
+            let has_prefix = self.prefixes.is_empty() || self.prefixes.iter().any(|prefix| prefix.overlaps(range));
+            has_prefix && (self.reads || access.is_write())
+        });
+        let is_selected = if has_keys { !details.operations.is_empty() } else { self.reads || !details.only_reads };
+        is_selected.then_some(details)
+    }
+}
 
 /// Kind of access to a range of keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Access {
+enum Access {
     Put,
     Delete,
     Read,
@@ -33,7 +70,7 @@ pub(super) enum Access {
 }
 
 impl Access {
-    pub(super) fn is_write(self) -> bool {
+    fn is_write(self) -> bool {
         matches!(self, Access::Put | Access::Delete)
     }
 }
@@ -42,7 +79,7 @@ impl Access {
 #[derive(Debug, Default)]
 pub(super) struct Details {
     /// Accessed keys. In a transaction, those of the branch that was executed, if it is known.
-    pub(super) operations: Vec<(Access, KeyRange)>,
+    operations: Vec<(Access, KeyRange)>,
     /// True if the request changes nothing, although other requests of its method do.
     pub(super) only_reads: bool,
     facts: Line<'static>,
@@ -61,37 +98,34 @@ fn history_keys(method: &str, message: Bytes) -> Option<KeyRange> {
 }
 
 impl Details {
-    /// Returns the details of a watcher.
-    pub(super) fn of_watcher(range: KeyRange) -> Details {
-        Details { operations: vec![(Access::Watch, range)], ..Details::default() }
-    }
-
-    /// Decodes a request. `answer` is the beginning of a successful response. A request that can't be decoded has no
-    /// details: its service refuses it.
-    pub(super) fn of(method: &str, messages: &[Bytes], answer: Option<&Answer>) -> Details {
+    /// Decodes a framed request. `answer` is the beginning of a successful response. A request that can't be decoded has
+    /// no details: its service refuses it.
+    fn of(method: &str, request: Bytes, answer: Option<&Answer>) -> Details {
         let mut details = Details::default();
-        match details.read(method, messages, answer) {
-            Some(()) => details,
-            None => Details::default(),
+        if details.read(method, request, answer).is_none() {
+            details = Details::default();
+            // The source of a relay may be more tolerant.
+            if answer.is_some() {
+                details.facts.flag("unreadable", true);
+            }
         }
+        details
     }
 
-    fn read(&mut self, method: &str, messages: &[Bytes], answer: Option<&Answer>) -> Option<()> {
-        if method == "LeaseKeepAlive" {
-            // The refused message is usually alone. Otherwise, it is one of these.
-            messages.iter().try_for_each(|message| {
-                self.lease(LeaseKeepAliveRequest::decode(message.clone()).ok()?.id);
-                Some(())
-            })?;
-            return Some(());
-        }
-        let message = messages.first()?.clone();
+    fn read(&mut self, method: &str, mut request: Bytes, answer: Option<&Answer>) -> Option<()> {
+        let message = framing::unframe(framing::split_first(&mut request)?);
         macro_rules! decode {
             ($message:ident) => {
                 $message::decode(message).ok()?
             };
         }
         match method {
+            // If several renewals have arrived together, it is unknown which one was refused.
+            "LeaseKeepAlive" if request.is_empty() => self.lease(decode!(LeaseKeepAliveRequest).id),
+            "Watch" => {
+                let RangeRequest { key, range_end, .. } = decode!(RangeRequest);
+                self.operations.push((Access::Watch, KeyRange::from_wire(key, range_end)));
+            }
             "Range" | "RangeStream" => self.range(decode!(RangeRequest)),
             "Put" => self.put(decode!(PutRequest)),
             "DeleteRange" => {
@@ -144,18 +178,6 @@ impl Details {
             "Versions" | "RangeAt" | "Diff" | "Changes" | "Browse" => {
                 self.operations.push((Access::Read, history_keys(method, message)?));
             }
-            _ => return self.read_administration(method, message, answer),
-        }
-        Some(())
-    }
-
-    fn read_administration(&mut self, method: &str, message: Bytes, answer: Option<&Answer>) -> Option<()> {
-        macro_rules! decode {
-            ($message:ident) => {
-                $message::decode(message).ok()?
-            };
-        }
-        match method {
             "MemberAdd" => {
                 let MemberAddRequest { peer_ur_ls, is_learner } = decode!(MemberAddRequest);
                 if let Some(id) = answer.and_then(|answer| answer.message().nested(2)?.number(1)) {
@@ -309,12 +331,10 @@ mod tests {
     }
 
     fn described(method: &str, request: &impl Message, answer: Option<&Answer>) -> Value {
-        let details = Details::of(method, &[request.encode_to_vec().into()], answer);
+        let details = Details::of(method, framed(request).into(), answer);
         let mut line = Line::default();
         details.describe(&mut line);
-        let mut out = Vec::new();
-        line.write(&mut out);
-        serde_json::from_slice(&out).unwrap()
+        serde_json::from_slice(&line.encode()).unwrap()
     }
 
     fn answer(response: &impl Message) -> Answer {
@@ -386,8 +406,8 @@ mod tests {
 
     #[test]
     fn invalid_requests_have_no_details() {
-        let details = Details::of("Put", &["\u{ff}".into()], None);
-        assert!(details.operations.is_empty());
-        assert!(Details::of("Put", &[], None).operations.is_empty());
+        let invalid = Bytes::from_static(&[0, 0, 0, 0, 1, 0xff]);
+        assert!(Details::of("Put", invalid, None).operations.is_empty());
+        assert!(Details::of("Put", Bytes::new(), None).operations.is_empty());
     }
 }

@@ -1,99 +1,121 @@
 //! Entries of the audit log, recorded when a call has been answered. Their requests are not decoded yet.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use http::Extensions;
 use jiff::Timestamp;
-use parking_lot::Mutex;
 use prost::encoding::{WireType, decode_key, decode_varint};
-use stentor_dataplane::caller;
-use stentor_grpc::Method;
-use stentor_grpc::framing::{self, PREFIX_BYTES, Prefix};
-use stentor_proto::{EtcdError, KeyRange, RangeEnd};
+use stentor_grpc::framing::{PREFIX_BYTES, Prefix};
+use stentor_grpc::{Audit, Handling, Method};
+use stentor_proto::EtcdError;
 use stentor_state::Caller;
 use stentor_transport::{CertificateName, ClientId};
-use tonic::Status;
+use tonic::{Code, Status};
 
 /// Number of bytes kept of a response: enough for the header, and for the id of a new lease or member after it.
 const ANSWER_BYTES: usize = 128;
 
-/// Maximum size of a message that is copied. A reference to a small message would keep the buffer in memory in which it
-/// was received, which may be much larger.
-const COPIED_BYTES: usize = 16 << 10;
+/// Maximum number of characters kept of an error, which may quote the request.
+const ERROR_CHARS: usize = 256;
 
 /// A call for the audit log.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Entry {
     /// Time at which the call began.
     pub(super) time: Timestamp,
     pub(super) method: &'static Method,
     /// Name of the user, if authenticated.
     pub(super) user: Option<Arc<str>>,
+    /// True if authentication is enabled, and the caller has no valid credentials.
+    pub(super) is_stranger: bool,
     /// Common name of the client's certificate.
     pub(super) certificate: Option<Arc<str>>,
-    pub(super) remote: Option<SocketAddr>,
-    pub(super) request: Request,
+    pub(super) client: ClientId,
+    /// Framed messages; none if they were not read. For a watcher, a `RangeRequest` with its keys.
+    pub(super) request: Bytes,
+    /// True if the service has received the request.
+    pub(super) was_served: bool,
     pub(super) outcome: Outcome,
-}
-
-/// Request of a call.
-#[derive(Debug)]
-pub(super) enum Request {
-    /// The call was refused before its message was read.
-    Unread,
-    Message(Arc<Message>),
-    /// Watcher of a watch call.
-    Watcher(KeyRange),
+    /// Room that is reserved in the queue, in bytes.
+    pub(super) room: usize,
 }
 
 /// Result of a call.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) enum Outcome {
     /// The call succeeded, and its response begins with these bytes.
     Answered(Answer),
-    Failed(Box<Status>),
+    Failed(Code, String),
     /// The call ended before its result was known, because the client left or its deadline passed. A write may have
     /// been applied.
     Unanswered,
 }
 
+impl Outcome {
+    pub(super) fn failed(status: &Status) -> Outcome {
+        Outcome::Failed(status.code(), status.message().chars().take(ERROR_CHARS).collect())
+    }
+
+    pub(super) fn code(&self) -> Code {
+        match self {
+            Outcome::Answered(_) => Code::Ok,
+            Outcome::Failed(code, _) => *code,
+            Outcome::Unanswered => Code::Cancelled,
+        }
+    }
+}
+
 impl Entry {
-    /// Creates an entry for a call that begins now. The extensions of its request identify the client.
-    pub(super) fn new(method: &'static Method, extensions: &Extensions, request: Request) -> Entry {
-        let user = match caller(extensions) {
-            Caller::User(identity) => Some(identity.name),
-            Caller::Anonymous | Caller::Unidentified(_) | Caller::Member => None,
-        };
+    /// Creates an entry for a call that begins now. There is a `caller` only if the call needs authentication.
+    pub(super) fn new(method: &'static Method, extensions: &Extensions, caller: Option<&Caller>) -> Entry {
         Entry {
             time: Timestamp::now(),
             method,
-            user,
+            user: if let Some(Caller::User(identity)) = caller { Some(identity.name.clone()) } else { None },
+            is_stranger: matches!(caller, Some(Caller::Anonymous | Caller::Unidentified(_))),
             certificate: extensions.get().map(|CertificateName(name)| name.clone()).filter(|name| !name.is_empty()),
-            remote: extensions.get::<ClientId>().map(|client| client.peer()),
-            request,
+            client: extensions.get().copied().unwrap_or_default(),
+            request: Bytes::new(),
+            was_served: false,
             outcome: Outcome::Unanswered,
+            room: 0,
         }
+    }
+
+    #[cfg(test)]
+    pub(super) fn of_put(address: u8, connection: u64) -> Entry {
+        let client = ClientId::new(([10, 0, 0, address], 1).into(), connection);
+        Entry { client, ..Entry::new(super::audited("/etcdserverpb.KV/Put").unwrap(), &Extensions::new(), None) }
     }
 
     /// Returns the approximate memory used by the entry, in bytes.
     pub(super) fn memory_bytes(&self) -> usize {
-        let request = match &self.request {
-            Request::Unread => 0,
-            Request::Message(message) => message.0.lock().len(),
-            Request::Watcher(range) => {
-                range.start().len() + if let RangeEnd::Before(end) = range.end() { end.len() } else { 0 }
-            }
-        };
-        size_of::<Entry>() + request
+        size_of::<Entry>() + self.request.len()
+    }
+
+    /// Returns whether the call may take any time until it is recorded.
+    pub(super) fn is_open_ended(&self) -> bool {
+        self.method.waits() || matches!(self.method.relay, Handling::Watch | Handling::ForwardStream)
+    }
+
+    /// Returns whether it is certain that the call has changed nothing, and has shown nothing that needs a permission.
+    pub(super) fn has_no_effect(&self) -> bool {
+        let Method { name, audit, .. } = *self.method;
+        let code = self.outcome.code();
+        if code == Code::Ok {
+            return self.is_stranger && matches!(name, "AuthStatus" | "Status" | "RelayStatus");
+        }
+        let can_write = self.was_served && !self.is_stranger && audit == Audit::Always && name != "Authenticate";
+        // A call that waits can be refused after it has put its key.
+        !can_write || (!self.method.waits() && (code == Code::InvalidArgument || self.is_refused()))
     }
 
     /// Returns whether the call failed because the client couldn't be authenticated or lacked a permission.
     pub(super) fn is_refused(&self) -> bool {
-        let Outcome::Failed(status) = &self.outcome else { return false };
+        let Outcome::Failed(_, error) = &self.outcome else { return false };
         matches!(
-            EtcdError::from_text(status.message()),
+            EtcdError::from_text(error),
             Some(
                 EtcdError::AuthFailed
                     | EtcdError::AuthOldRevision
@@ -103,24 +125,6 @@ impl Entry {
                     | EtcdError::UserEmpty
             )
         )
-    }
-}
-
-/// Data of a request: whole messages with their prefixes.
-#[derive(Debug, Default)]
-pub(super) struct Message(Mutex<Bytes>);
-
-impl Message {
-    /// Replaces the data.
-    pub(super) fn set(&self, data: &Bytes) {
-        let data = if data.len() <= COPIED_BYTES { Bytes::copy_from_slice(data) } else { data.clone() };
-        *self.0.lock() = data;
-    }
-
-    /// Returns the messages without their prefixes.
-    pub(super) fn messages(&self) -> impl Iterator<Item = Bytes> + use<> {
-        let mut rest = self.0.lock().clone();
-        std::iter::from_fn(move || framing::split_first(&mut rest)).map(framing::unframe)
     }
 }
 
@@ -240,13 +244,5 @@ mod tests {
         assert!(!answer.is_complete());
         answer.push(&framed(&[]));
         assert!(answer.is_complete() && answer.message().number(1).is_none());
-    }
-
-    #[test]
-    fn all_messages_of_a_request_are_found() {
-        let message = Message::default();
-        assert_eq!(message.messages().count(), 0);
-        message.set(&[framed(b"one"), framed(b""), framed(b"three"), vec![0, 0, 0, 0, 9, 1]].concat().into());
-        assert_eq!(message.messages().collect::<Vec<_>>(), [&b"one"[..], b"", b"three"]);
     }
 }

@@ -1,44 +1,76 @@
 //! Notes the calls of all services.
 
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
 
+use async_stream::stream;
 use axum::body::Body;
 use axum::extract::State;
 use axum::middleware::Next;
 use bytes::Bytes;
+use futures::{StreamExt as _, stream};
 use http::{Request, Response};
-use http_body::{Frame, SizeHint};
+use http_body::Frame;
+use http_body_util::{BodyExt as _, BodyStream, StreamBody};
+use parking_lot::Mutex;
+use prost::Message as _;
 use stentor_dataplane::WatchAudit;
-use stentor_grpc::Audit;
+use stentor_grpc::{Handling, framing};
+use stentor_proto::etcdserverpb::RangeRequest;
 use stentor_proto::{EtcdError, KeyRange};
-use tonic::Status;
+use stentor_relay::requests::Requests;
+use stentor_transport::interrupted;
+use tonic::{Code, Status};
 
-use super::entry::{self, Answer, Entry, Message, Outcome};
-use super::{Recorder, audited, entry::Request::Watcher};
+use super::entry::{Answer, Entry, Outcome};
+use super::{Recorder, audited};
 
-const WATCH: &str = "Watch";
+/// Maximum size of a message that is copied. A reference to a small message would keep the buffer in memory in which it
+/// was received, which may be much larger.
+const COPIED_BYTES: usize = 16 << 10;
+
+/// Maximum size of the renewals of leases that a stream keeps, in case they are refused.
+const RENEWAL_BYTES: usize = 256;
 
 /// Middleware that records a call.
-pub(super) async fn record(State(recorder): State<Recorder>, mut request: Request<Body>, next: Next) -> Response<Body> {
+pub(super) async fn record(
+    State((recorder, relay)): State<(Arc<Recorder>, Option<Requests>)>,
+    request: Request<Body>,
+    next: Next,
+) -> Response<Body> {
     let Some(method) = audited(request.uri().path()) else { return next.run(request).await };
-    if method.name == WATCH {
-        let entry = Entry::new(method, request.extensions(), entry::Request::Unread);
-        request.extensions_mut().insert::<Arc<dyn WatchAudit>>(Arc::new(Watchers { recorder, call: entry }));
-        return next.run(request).await;
+    let (mut parts, mut body) = request.into_parts();
+    let at_source = if let Some(relay) = &relay { relay.caller(&parts.headers).await } else { None };
+    let entry = Entry::new(method, &parts.extensions, at_source.as_ref().or(parts.extensions.get()));
+    let is_selected = recorder.selection.has_method(method);
+    if method.relay == Handling::Watch {
+        let watchers = Arc::new(Watchers { recorder, call: entry });
+        if is_selected {
+            body = watchers.clone().pace(body);
+        }
+        parts.extensions.insert::<Arc<dyn WatchAudit>>(watchers);
+        return next.run(Request::from_parts(parts, body)).await;
     }
-    let message = Arc::<Message>::default();
-    let entry = Entry::new(method, request.extensions(), entry::Request::Message(message.clone()));
-    let mut call = Call { entry: Some(Box::new(entry)), answer: Answer::default(), recorder };
-    let keeps_newest = method.audit == Audit::Refusals;
-    let request = request.map(|body| Body::new(RequestBody { body, message, has_message: false, keeps_newest }));
-    let response = next.run(request).await;
+    let mut call = Call { entry: Some(Box::new(entry)), answer: Answer::default(), renewals: None, recorder };
+    let response = match call.receive(body).await {
+        Ok(body) => next.run(Request::from_parts(parts, body)).await,
+        Err(status) => status.into_http(),
+    };
     if let Some(status) = Status::from_header_map(response.headers()) {
-        call.end(status);
+        call.end(&status);
         return response;
     }
-    response.map(|body| Body::new(ResponseBody { body, call }))
+    if !is_selected || method.relay == Handling::ForwardStream {
+        return response.map(|body| Body::new(body.map_frame(move |frame| call.observe(frame))));
+    }
+    // The result is read here. A client that takes no data could otherwise put off its record forever.
+    let (parts, body) = response.into_parts();
+    let (mut start, mut rest) = (Vec::new(), futures::StreamExt::fuse(BodyStream::new(body)));
+    while call.entry.is_some()
+        && let Some(frame) = rest.next().await
+    {
+        start.push(frame.map(|frame| call.observe(frame)).inspect_err(|_| call.finish(Outcome::Unanswered)));
+    }
+    Response::from_parts(parts, Body::new(StreamBody::new(stream::iter(start).chain(rest))))
 }
 
 /// A call that has not been recorded yet. If it is dropped, for example because the client has left, it is recorded as
@@ -47,32 +79,57 @@ struct Call {
     /// `None` after the call was recorded.
     entry: Option<Box<Entry>>,
     answer: Answer,
-    recorder: Recorder,
+    /// The newest messages of a stream that renews leases, which can be refused at any time.
+    renewals: Option<Arc<Mutex<Bytes>>>,
+    recorder: Arc<Recorder>,
 }
 
 impl Call {
-    /// Processes data of the response. Its first message means that the call has succeeded.
-    fn answered(&mut self, data: &[u8]) {
-        let Some(entry) = &self.entry else { return };
-        // The calls of these methods can be refused later.
-        if entry.method.audit != Audit::Refusals {
+    /// Keeps the request for the log, and returns it when the call may be served.
+    async fn receive(&mut self, body: Body) -> Result<Body, Status> {
+        let Some(entry) = &mut self.entry else { return Ok(body) };
+        if entry.method.kind.client_streams() {
+            let newest = self.renewals.insert(Arc::default()).clone();
+            return Ok(Body::new(body.map_frame(move |frame| {
+                if let Some(data) = frame.data_ref() {
+                    *newest.lock() = Bytes::copy_from_slice(if data.len() <= RENEWAL_BYTES { &data[..] } else { &[] });
+                }
+                frame
+            })));
+        }
+        // Room is reserved only for a complete request, so that a slow client can't keep it.
+        let request = body.collect().await.map_err(|error| interrupted(error.into()))?.to_bytes();
+        entry.request = if request.len() <= COPIED_BYTES { Bytes::copy_from_slice(&request) } else { request.clone() };
+        if self.recorder.selection.has_method(entry.method) {
+            self.recorder.admit(entry).await?;
+        }
+        entry.was_served = true;
+        Ok(request.into())
+    }
+
+    /// Processes a frame of the response. The first message means that the call has succeeded.
+    fn observe(&mut self, frame: Frame<Bytes>) -> Frame<Bytes> {
+        if let Some(status) = frame.trailers_ref().and_then(Status::from_header_map) {
+            self.end(&status);
+        } else if let Some(data) = frame.data_ref().filter(|_| self.entry.is_some() && self.renewals.is_none()) {
             self.answer.push(data);
             if self.answer.is_complete() {
                 self.finish(Outcome::Answered(self.answer));
             }
         }
+        frame
     }
 
     /// Processes the status with which the call ends.
-    fn end(&mut self, status: Status) {
-        self.finish(match status.code() {
-            tonic::Code::Ok => Outcome::Answered(self.answer),
-            _ => Outcome::Failed(Box::new(status)),
-        });
+    fn end(&mut self, status: &Status) {
+        self.finish(if status.code() == Code::Ok { Outcome::Answered(self.answer) } else { Outcome::failed(status) });
     }
 
     fn finish(&mut self, outcome: Outcome) {
         if let Some(mut entry) = self.entry.take() {
+            if let Some(newest) = &self.renewals {
+                entry.request = newest.lock().clone();
+            }
             entry.outcome = outcome;
             self.recorder.record(entry);
         }
@@ -85,138 +142,43 @@ impl Drop for Call {
     }
 }
 
-/// Body of a request, which keeps a message for the log. The connection delivers only whole messages.
-struct RequestBody {
-    body: Body,
-    message: Arc<Message>,
-    has_message: bool,
-    /// Keeps the newest message instead of the first one.
-    keeps_newest: bool,
-}
-
-impl http_body::Body for RequestBody {
-    type Data = Bytes;
-    type Error = axum::Error;
-
-    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        let this = self.get_mut();
-        let frame = ready!(Pin::new(&mut this.body).poll_frame(cx));
-        if let Some(Ok(frame)) = &frame
-            && let Some(data) = frame.data_ref()
-            && (this.keeps_newest || !std::mem::replace(&mut this.has_message, true))
-        {
-            this.message.set(data);
-        }
-        Poll::Ready(frame)
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
-    }
-}
-
-/// Body of a response, from which the result of the call is taken.
-struct ResponseBody {
-    body: Body,
-    call: Call,
-}
-
-impl http_body::Body for ResponseBody {
-    type Data = Bytes;
-    type Error = axum::Error;
-
-    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        let this = self.get_mut();
-        let frame = ready!(Pin::new(&mut this.body).poll_frame(cx));
-        if let Some(Ok(frame)) = &frame
-            && this.call.entry.is_some()
-        {
-            if let Some(data) = frame.data_ref() {
-                this.call.answered(data);
-            } else if let Some(status) = frame.trailers_ref().and_then(Status::from_header_map) {
-                this.call.end(status);
-            }
-        }
-        Poll::Ready(frame)
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
-    }
-}
-
 /// Records the watchers of a call.
 struct Watchers {
-    recorder: Recorder,
+    recorder: Arc<Recorder>,
     call: Entry,
+}
+
+impl Watchers {
+    /// Passes each request on when there is room for the entry of a watcher. The connection delivers whole messages.
+    fn pace(self: Arc<Self>, body: Body) -> Body {
+        Body::from_stream(stream! {
+            for await data in body.into_data_stream() {
+                match data {
+                    Ok(mut data) => {
+                        while let Some(message) = framing::split_first(&mut data) {
+                            let admitted = Box::pin(async { self.recorder.admit(&mut self.call.clone()).await }).await;
+                            yield admitted.map(|()| message);
+                        }
+                    }
+                    Err(error) => yield Err(interrupted(error.into())),
+                }
+            }
+        })
+    }
 }
 
 impl WatchAudit for Watchers {
     fn checked(&self, range: &KeyRange, result: &Result<(), EtcdError>) {
         let outcome = match result {
-            Ok(()) if !self.recorder.reads => return,
+            Ok(()) if range.is_empty() || !self.recorder.selection.has_method(self.call.method) => return,
             Ok(()) => Outcome::Answered(Answer::default()),
-            Err(refusal) => Outcome::Failed(Box::new((*refusal).into())),
+            Err(refusal) => Outcome::failed(&(*refusal).into()),
         };
-        let Entry { method, user, certificate, remote, .. } = &self.call;
-        self.recorder.record(Box::new(Entry {
-            time: jiff::Timestamp::now(),
-            method,
-            user: user.clone(),
-            certificate: certificate.clone(),
-            remote: *remote,
-            request: Watcher(range.clone()),
-            outcome,
-        }));
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::future::pending;
-    use std::sync::Arc;
-    use std::time::Duration;
-
-    use axum::Router;
-    use axum::middleware::from_fn_with_state;
-    use axum::routing::post;
-    use futures::FutureExt as _;
-    use prometheus_client::metrics::counter::Counter;
-    use tower::ServiceExt as _;
-
-    use super::super::queue::Queue;
-    use super::*;
-
-    /// Calls a method whose service receives the request but never responds. Returns the entry that is recorded when
-    /// the client gives up.
-    async fn abandoned(path: &str) -> Option<Box<Entry>> {
-        let queue = Arc::new(Queue::new(usize::MAX, Counter::default()));
-        let recorder = Recorder { queue: queue.clone(), reads: false };
-        let service = |body: Body| async {
-            axum::body::to_bytes(body, usize::MAX).await.unwrap();
-            pending::<()>().await;
-        };
-        let router = Router::new().route(path, post(service)).layer(from_fn_with_state(recorder, record));
-        let request = Request::post(path).body(Body::from(vec![0, 0, 0, 0, 1, 7])).unwrap();
-        assert!(router.oneshot(request).now_or_never().is_none());
-        queue.close(Duration::ZERO);
-        queue.take()?.entries.pop()
-    }
-
-    #[tokio::test]
-    async fn a_write_is_recorded_even_if_its_client_leaves() {
-        let entry = abandoned("/etcdserverpb.KV/Put").await.unwrap();
-        assert!(matches!(entry.outcome, Outcome::Unanswered));
-        let entry::Request::Message(message) = &entry.request else { panic!("{entry:?}") };
-        assert_eq!(message.messages().collect::<Vec<_>>(), [&[7][..]]);
-        assert!(abandoned("/etcdserverpb.KV/Range").await.is_none());
+        // A copy, since the range may refer to a much larger request.
+        let ((key, range_end), mut request) = (range.to_wire(), Vec::new());
+        // A vector takes all data.
+        let _ = framing::append(&mut request, |to| RangeRequest { key, range_end, ..Default::default() }.encode(to));
+        let (time, request) = (jiff::Timestamp::now(), request.into());
+        self.recorder.record(Box::new(Entry { time, request, was_served: true, outcome, ..self.call.clone() }));
     }
 }

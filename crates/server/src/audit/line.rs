@@ -1,23 +1,22 @@
 //! The format of the log. It is documented for users in docs/guides/audit-log.md.
 
 use std::borrow::Cow;
+use std::collections::HashSet;
 use std::fmt::Write as _;
 
 use jiff::Timestamp;
 use serde::ser::{Serialize, SerializeMap as _, Serializer};
+use sha2::{Digest as _, Sha256};
 use stentor_proto::KeyRange;
 
-/// Maximum length of a key or text in bytes. Clients choose them, so they could fill the disk otherwise.
+/// Maximum length of a key or text in bytes. A longer one is cut, and ends with its [`hash`].
 const TEXT_BYTES: usize = 1 << 10;
-
-/// Maximum number of items in a list.
-const ITEMS: usize = 100;
 
 /// A line of the log: an object of JSON with these fields, in the order in which they were added.
 #[derive(Debug, Default)]
 pub(super) struct Line<'a> {
     fields: Vec<(&'static str, Value<'a>)>,
-    /// True if a text or list was too long.
+    /// True if a key or text was too long.
     is_truncated: bool,
 }
 
@@ -55,6 +54,13 @@ impl<'a> Line<'a> {
         line
     }
 
+    /// Creates a line about the log itself.
+    pub(super) fn event(name: &'static str) -> Line<'a> {
+        let mut line = Line::new(Timestamp::now());
+        line.text("event", name);
+        line
+    }
+
     /// Adds all fields of another line.
     pub(super) fn append(&mut self, other: Line<'a>) {
         self.fields.extend(other.fields);
@@ -86,26 +92,25 @@ impl<'a> Line<'a> {
     }
 
     pub(super) fn texts(&mut self, name: &'static str, texts: Vec<String>) {
-        self.is_truncated |= texts.len() > ITEMS;
-        let texts = texts.into_iter().take(ITEMS).map(|text| self.shorten(text.into()).into_owned()).collect();
+        let texts = texts.into_iter().map(|text| self.shorten(text.into()).into_owned()).collect();
         self.fields.push((name, Value::Texts(texts)));
     }
 
-    /// Adds ranges of keys, unless there are none.
+    /// Adds each of these ranges once, unless there are none.
     pub(super) fn keys<'k>(&mut self, name: &'static str, ranges: impl IntoIterator<Item = &'k KeyRange>) {
-        let mut ranges = ranges.into_iter();
-        let keys: Vec<Keys> = ranges.by_ref().take(ITEMS).map(|range| self.range(range)).collect();
-        self.is_truncated |= ranges.next().is_some();
+        let mut seen = HashSet::new();
+        let keys: Vec<_> = ranges.into_iter().filter(|range| seen.insert(*range)).map(|new| self.range(new)).collect();
         if !keys.is_empty() {
             self.fields.push((name, Value::Keys(keys)));
         }
     }
 
-    /// Appends the line to `out`, including its line break.
-    pub(super) fn write(&self, out: &mut Vec<u8>) {
-        // This can't fail: all names are text, and a vector takes all data.
-        let _ = serde_json::to_writer(&mut *out, self);
-        out.push(b'\n');
+    /// Returns the line with its line break.
+    pub(super) fn encode(&self) -> Vec<u8> {
+        // This can't fail: all names are text.
+        let mut line = serde_json::to_vec(self).unwrap_or_default();
+        line.push(b'\n');
+        line
     }
 
     fn range(&mut self, range: &KeyRange) -> Keys {
@@ -124,8 +129,11 @@ impl<'a> Line<'a> {
     }
 
     fn key(&mut self, key: &[u8]) -> String {
-        self.is_truncated |= key.len() > TEXT_BYTES;
-        escape(key.get(..TEXT_BYTES).unwrap_or(key))
+        if key.len() <= TEXT_BYTES {
+            return escape(key);
+        }
+        self.is_truncated = true;
+        escape(key.get(..TEXT_BYTES).unwrap_or(key)) + &hash(key)
     }
 
     fn shorten<'t>(&mut self, text: Cow<'t, str>) -> Cow<'t, str> {
@@ -134,7 +142,7 @@ impl<'a> Line<'a> {
         }
         self.is_truncated = true;
         let end = (0..=TEXT_BYTES).rev().find(|end| text.is_char_boundary(*end)).unwrap_or(0);
-        text.get(..end).unwrap_or_default().to_owned().into()
+        (text.get(..end).unwrap_or_default().to_owned() + &hash(text.as_bytes())).into()
     }
 }
 
@@ -147,6 +155,11 @@ impl Serialize for Line<'_> {
         }
         map.end()
     }
+}
+
+/// Returns the end of a key or text that was cut, which identifies the whole. No escaped key contains `%s`.
+fn hash(whole: &[u8]) -> String {
+    format!("%sha256:{:x}", Sha256::digest(whole))
 }
 
 /// Returns a key as text. As in URLs, `%` and two hexadecimal digits stand for a byte: of data that isn't UTF-8, of a
@@ -194,8 +207,7 @@ mod tests {
     use super::*;
 
     fn written(line: &Line<'_>) -> serde_json::Value {
-        let mut out = Vec::new();
-        line.write(&mut out);
+        let out = line.encode();
         assert_eq!(out.iter().filter(|byte| **byte == b'\n').count(), 1);
         serde_json::from_slice(&out).unwrap()
     }
@@ -237,23 +249,10 @@ mod tests {
     }
 
     #[test]
-    fn long_lines_are_truncated_and_marked() {
-        let long = "\u{fc}".repeat(TEXT_BYTES);
-        let mut line = Line::new(Timestamp::UNIX_EPOCH);
-        line.text("whole", "x".repeat(TEXT_BYTES));
-        assert_eq!(written(&line).get("truncated"), None);
-        let add: [fn(&mut Line<'_>, &str); 4] = [
-            |line, long| line.text("x", long.to_owned()),
-            |line, long| line.texts("x", vec![long.to_owned()]),
-            |line, long| line.keys("x", &[KeyRange::key(long.to_owned())]),
-            |line, _| line.keys("x", &vec![KeyRange::key("a"); ITEMS + 1]),
-        ];
-        for add in add {
-            let mut line = Line::new(Timestamp::UNIX_EPOCH);
-            add(&mut line, &long);
-            let written = written(&line);
-            assert_eq!(written["truncated"], true);
-            assert!(written.to_string().len() < 2 * TEXT_BYTES);
-        }
+    fn long_texts_are_cut_between_characters() {
+        let (mut line, long) = (Line::default(), "x".to_owned() + &"\u{fc}".repeat(TEXT_BYTES));
+        line.text("x", long.as_str());
+        let want = long[..TEXT_BYTES - 1].to_owned() + &hash(long.as_bytes());
+        assert_eq!(written(&line), json!({"x": want, "truncated": true}));
     }
 }

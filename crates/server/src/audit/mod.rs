@@ -1,53 +1,55 @@
 //! The audit log: the user, method, keys and result of each call.
 //!
-//! It wraps the services, so that no method can be forgotten, and never delays a call:
+//! It wraps the services, so that no method and no entrance can be forgotten:
 //!
-//! 1. `layer.rs` notes what is known of a call, and keeps its request message as it is. Calls that the interceptor of
-//!    the services refuses don't get there, and are noted separately.
-//! 2. `queue.rs` passes these entries to the thread of the log. If the thread can't keep up, for example because the
-//!    disk is full, entries are dropped and counted.
+//! 1. `layer.rs` receives the request of a call, and serves it when there is room for its entry. Calls that the
+//!    interceptor of the services refuses don't get there, and are noted separately.
+//! 2. `queue.rs` shares this room between the clients, and passes the entries to the thread of the log.
 //! 3. `writer.rs`, on that thread, decodes the requests (`details.rs`), selects what to record, and writes a line of
-//!    JSON for each call (`line.rs`).
+//!    JSON for each call (`line.rs`). Floods of calls without effect are only counted (`summary.rs`).
 
 mod details;
 mod entry;
 mod layer;
 mod line;
 mod queue;
+mod summary;
 mod writer;
 
 use std::io;
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use axum::middleware;
 use stentor_grpc::{Audit, Method, methods};
 use stentor_node::Accounts;
+use stentor_relay::requests::Requests;
 use stentor_transport::Interceptor;
+use tonic::Status;
 use tonic::service::Routes;
 
 use crate::config::AuditConfig;
 use crate::logging::LogFile;
 use crate::metrics::AuditMetrics;
 
-use entry::{Entry, Outcome, Request};
+use details::Selection;
+use entry::{Entry, Outcome};
 pub(crate) use line::unescape;
 use queue::Queue;
 use writer::Writer;
 
-/// Maximum memory for entries that have not been written yet, in bytes.
-const QUEUE_BYTES: usize = 64 << 20;
-
-/// Maximum time to write the last entries when the log is closed.
+/// Maximum time for the disk to respond when the log is closed.
 const CLOSE_TIME: Duration = Duration::from_secs(1);
 
-/// An open audit log. It is closed when dropped, which waits up to a second for its last lines.
+/// Methods that are recorded like writes, but that an operator needs to deal with a full disk.
+const FOR_REPAIRS: [&str; 6] = ["Authenticate", "Alarm", "Compact", "Defragment", "MoveLeader", "Snapshot"];
+
+/// An open audit log. It is closed when dropped, which waits for its last lines unless the disk hangs.
 #[derive(Debug)]
 pub struct AuditLog {
-    recorder: Recorder,
-    /// Taken when the log is closed.
-    thread: Option<JoinHandle<()>>,
+    recorder: Arc<Recorder>,
+    thread: JoinHandle<()>,
 }
 
 impl AuditLog {
@@ -57,21 +59,22 @@ impl AuditLog {
     /// Returns an error if the file can't be opened or the thread can't be started.
     pub fn open(config: &AuditConfig, metrics: &AuditMetrics) -> io::Result<AuditLog> {
         let file = LogFile::open_private(&config.path, config.rotation)?;
-        let queue = Arc::new(Queue::new(QUEUE_BYTES, metrics.dropped.clone()));
-        let writer = Writer::new(queue.clone(), file, config, metrics.clone());
+        let queue = Queue::new(config.is_required, metrics.dropped.clone());
+        let recorder = Arc::new(Recorder { queue, selection: Selection::new(config) });
+        let writer = Writer::open(recorder.clone(), file, metrics.clone());
         let thread = thread::Builder::new().name("audit-log".to_owned()).spawn(move || writer.run())?;
-        Ok(AuditLog { recorder: Recorder { queue, reads: config.reads }, thread: Some(thread) })
+        Ok(AuditLog { recorder, thread })
     }
 
     /// Returns a function that opens the file again, after another program has moved it.
     pub fn reopener(&self) -> impl Fn() + Send + Sync + use<> {
-        let queue = self.recorder.queue.clone();
-        move || queue.reopen()
+        let recorder = self.recorder.clone();
+        move || recorder.queue.reopen()
     }
 
-    /// Records the calls of these services.
-    pub(crate) fn wrap(&self, routes: Routes) -> Routes {
-        let layer = middleware::from_fn_with_state(self.recorder.clone(), layer::record);
+    /// Records the calls of these services. A `relay` knows the users of its source.
+    pub(crate) fn wrap(&self, routes: Routes, relay: Option<Requests>) -> Routes {
+        let layer = middleware::from_fn_with_state((self.recorder.clone(), relay), layer::record);
         Routes::from(routes.into_axum_router().layer(layer))
     }
 
@@ -80,12 +83,8 @@ impl AuditLog {
         let recorder = self.recorder.clone();
         interceptor.on_refusal(move |call, status| {
             if let Some(method) = audited(call.path) {
-                let entry = Entry {
-                    user: stentor_dataplane::user(&accounts, call),
-                    outcome: Outcome::Failed(Box::new(status.clone())),
-                    ..Entry::new(method, call.extensions, Request::Unread)
-                };
-                recorder.record(Box::new(entry));
+                let (user, outcome) = (stentor_dataplane::user(&accounts, call), Outcome::failed(status));
+                recorder.record(Box::new(Entry { user, outcome, ..Entry::new(method, call.extensions, None) }));
             }
         })
     }
@@ -93,12 +92,15 @@ impl AuditLog {
 
 impl Drop for AuditLog {
     fn drop(&mut self) {
-        if !self.recorder.queue.close(CLOSE_TIME) {
-            // The disk may never respond.
-            tracing::warn!("the last records of the audit log may be lost, because the disk doesn't respond");
-        } else if let Some(thread) = self.thread.take() {
-            // The thread has nothing left to do. A panic has been reported already.
-            let _ = thread.join();
+        self.recorder.queue.close();
+        let begun = Instant::now();
+        // Only the disk has a time limit. Otherwise, a client could cause a gap by filling the queue.
+        while !self.thread.is_finished() {
+            if begun.elapsed() > CLOSE_TIME && self.recorder.queue.disk().is_busy_for(CLOSE_TIME) {
+                tracing::warn!("the last records of the audit log may be lost, because the disk doesn't respond");
+                return;
+            }
+            thread::sleep(Duration::from_millis(1));
         }
     }
 }
@@ -109,23 +111,36 @@ fn audited(path: &str) -> Option<&'static Method> {
 }
 
 /// Adds entries to the audit log.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 struct Recorder {
-    queue: Arc<Queue>,
-    /// True if successful reads are recorded.
-    reads: bool,
+    queue: Queue,
+    selection: Selection,
 }
 
 impl Recorder {
+    /// Waits until a call may be served. Cancel safe.
+    ///
+    /// # Errors
+    /// Returns the refusal of a call that can't be recorded, if the log is required.
+    async fn admit(&self, entry: &mut Entry) -> Result<(), Status> {
+        let has_room = self.queue.reserve(entry).await;
+        if self.queue.is_required
+            && (!has_room || self.queue.disk().is_failing())
+            && let Some(details) = self.selection.details(entry)
+        {
+            let Method { audit, name, .. } = entry.method;
+            if !has_room || (*audit == Audit::Always && !details.only_reads && !FOR_REPAIRS.contains(name)) {
+                return Err(Status::unavailable(
+                    "stentor: the call was refused, because this member can't write its audit log: try another member",
+                ));
+            }
+        }
+        Ok(())
+    }
+
     /// Queues an entry, unless it is certain that it won't be recorded.
     fn record(&self, entry: Box<Entry>) {
-        let is_wanted = match entry.method.audit {
-            Audit::Always => true,
-            Audit::Reads if self.reads => true,
-            // The writer determines whether the failure is a refusal.
-            _ => matches!(entry.outcome, Outcome::Failed(_)),
-        };
-        if is_wanted {
+        if self.selection.has_method(entry.method) || entry.is_refused() {
             self.queue.push(entry);
         }
     }

@@ -1,37 +1,68 @@
-//! The queue between the calls and the thread that writes the log.
+//! The queue between the calls and the thread that writes the log, and its room.
+//!
+//! A call reserves room before it is served, and the thread releases it when the entry has become a line. A client may
+//! use only as much as remains free for the others, so the one that holds the most waits first.
 
-use std::time::Duration;
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
 
-use jiff::Timestamp;
 use parking_lot::{Condvar, Mutex};
 use prometheus_client::metrics::counter::Counter;
+use stentor_transport::ClientId;
+use tokio::sync::Notify;
 
 use super::entry::Entry;
+use super::summary::{Count, Summary};
+
+/// Room for all entries, in bytes.
+const ROOM_BYTES: usize = 64 << 20;
+
+/// Part of the room that is kept for light connections, and the most that such a connection holds.
+const SPARE_BYTES: usize = 16 << 20;
+const LIGHT_BYTES: usize = 64 << 10;
 
 /// Time to collect further entries after the first one. The thread is then woken at most a hundred times per second,
 /// and writes many lines at once.
 const COLLECT_TIME: Duration = Duration::from_millis(10);
 
-/// Entries for one thread, which takes all of them at once. Adding an entry never waits for the thread.
-#[derive(Debug)]
+/// Interval at which the file is tried again after an error, and at which waiting calls check the disk.
+pub(super) const RETRY_TIME: Duration = Duration::from_secs(1);
+
+/// Time without progress after which calls no longer wait for the disk.
+const STUCK_TIME: Duration = Duration::from_secs(10);
+
+/// Entries for one thread, which takes all of them at once. Its two locks are never held together.
+#[derive(Debug, Default)]
 pub(super) struct Queue {
-    max_bytes: usize,
+    /// True if no entry may be dropped.
+    pub(super) is_required: bool,
+    pub(super) summary: Mutex<Summary>,
     /// Number of dropped entries.
     dropped: Counter,
     state: Mutex<State>,
+    /// Wakes the thread.
     changed: Condvar,
+    /// Wakes the calls that wait for room.
+    released: Notify,
 }
 
 #[derive(Debug, Default)]
 struct State {
     waiting: Batch,
-    /// Memory of the waiting entries.
-    bytes: usize,
+    /// Reserved room in bytes, without zeros.
+    held: HashMap<Holder, usize>,
+    disk: Disk,
     /// True if the thread waits for an entry, so that it has to be woken.
     is_idle: bool,
     is_closed: bool,
-    /// True if the thread has ended.
-    has_ended: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum Holder {
+    Connection(ClientId),
+    Address(IpAddr),
+    All,
 }
 
 /// Next step of the thread.
@@ -39,44 +70,100 @@ struct State {
 pub(super) struct Batch {
     #[expect(clippy::vec_box, reason = "a growing vector moves its items while the queue is locked")]
     pub(super) entries: Vec<Box<Entry>>,
-    /// Entries that were dropped.
-    pub(super) dropped: Option<Dropped>,
+    pub(super) dropped: Option<Count>,
     /// True if the file should be opened again.
     pub(super) reopen: bool,
 }
 
-/// Number of dropped entries, and when this happened.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Dropped {
-    pub(super) count: u64,
-    pub(super) first: Timestamp,
-    pub(super) last: Timestamp,
+/// What the thread knows about the disk.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Disk {
+    /// Since when the thread has done nothing but wait for the disk. Time for decoding doesn't count, because clients
+    /// determine it.
+    pub(super) busy_since: Option<Instant>,
+    /// True if the last attempt to write has failed.
+    pub(super) has_failed: bool,
 }
 
-impl Batch {
-    fn is_empty(&self) -> bool {
-        self.entries.is_empty() && self.dropped.is_none() && !self.reopen
+impl Disk {
+    pub(super) fn is_busy_for(self, time: Duration) -> bool {
+        self.busy_since.is_some_and(|since| since.elapsed() >= time)
+    }
+
+    pub(super) fn is_failing(self) -> bool {
+        self.has_failed || self.is_busy_for(STUCK_TIME)
+    }
+}
+
+fn holders(client: ClientId) -> [Holder; 3] {
+    [Holder::Connection(client), Holder::Address(client.address()), Holder::All]
+}
+
+impl State {
+    /// Returns whether what the connection holds, and its address, would still fit into the free room once more.
+    fn has_room(&self, entry: &Entry) -> bool {
+        let [connection, address, all] = holders(entry.client).map(|holder| *self.held.get(&holder).unwrap_or(&0));
+        // A request must fit even if the limit for requests was raised.
+        let connection = connection + entry.memory_bytes().min(SPARE_BYTES);
+        connection + address + all <= if connection <= LIGHT_BYTES { ROOM_BYTES } else { ROOM_BYTES - SPARE_BYTES }
+    }
+
+    fn hold(&mut self, entry: &mut Entry) {
+        entry.room = entry.memory_bytes();
+        holders(entry.client).into_iter().for_each(|holder| *self.held.entry(holder).or_default() += entry.room);
+    }
+
+    /// Returns whether it is useless to wait for room.
+    fn is_stuck(&self) -> bool {
+        self.is_closed || self.disk.is_busy_for(STUCK_TIME)
     }
 }
 
 impl Queue {
-    /// Creates a queue for entries of up to `max_bytes` together. `dropped` counts those for which there is no room.
-    pub(super) fn new(max_bytes: usize, dropped: Counter) -> Queue {
-        Queue { max_bytes, dropped, state: Mutex::default(), changed: Condvar::new() }
+    /// Creates an empty queue. `dropped` counts the entries that are lost.
+    pub(super) fn new(is_required: bool, dropped: Counter) -> Queue {
+        Queue { is_required, dropped, ..Queue::default() }
     }
 
-    /// Adds an entry. If there is no room, the entry is dropped and counted.
-    pub(super) fn push(&self, entry: Box<Entry>) {
-        let bytes = entry.memory_bytes();
+    /// Waits for room, and reserves it until the entry is [pushed](Queue::push) and written. Returns false if there is
+    /// none and the disk is stuck. Cancel safe.
+    pub(super) async fn reserve(&self, entry: &mut Entry) -> bool {
+        loop {
+            let released = self.released.notified();
+            {
+                let mut state = self.state.lock();
+                let has_room = state.has_room(entry);
+                // Otherwise, the waiters for a lock could keep its owner from releasing it.
+                if has_room && !entry.is_open_ended() {
+                    state.hold(entry);
+                }
+                if has_room || state.is_stuck() {
+                    return has_room;
+                }
+            }
+            let _ = tokio::time::timeout(RETRY_TIME, released).await;
+        }
+    }
+
+    /// Adds an entry, without waiting. One that has no room is only counted if its call had no effect. Any other is lost
+    /// only if the disk is stuck.
+    pub(super) fn push(&self, mut entry: Box<Entry>) {
+        let is_optional = entry.room == 0 && entry.has_no_effect();
+        // Saves the thread the work of a flood.
+        let is_flood = is_optional && self.summary.lock().allowance(&entry) == 0;
         let mut state = self.state.lock();
-        if state.is_closed || state.bytes.saturating_add(bytes) > self.max_bytes {
-            let now = Timestamp::now();
-            let dropped = state.waiting.dropped.get_or_insert(Dropped { count: 0, first: now, last: now });
-            dropped.count += 1;
-            dropped.last = now;
+        let has_room = entry.room > 0 || state.has_room(&entry);
+        if is_flood || (is_optional && !has_room) {
+            drop(state);
+            return self.summary.lock().count(&entry);
+        }
+        if state.is_closed || (!has_room && !self.is_required && state.is_stuck()) {
+            state.waiting.dropped.get_or_insert_default().add(entry.time);
             self.dropped.inc();
         } else {
-            state.bytes += bytes;
+            if entry.room == 0 {
+                state.hold(&mut entry);
+            }
             state.waiting.entries.push(entry);
         }
         if std::mem::take(&mut state.is_idle) {
@@ -85,125 +172,95 @@ impl Queue {
         }
     }
 
+    /// Releases the room of entries that were taken.
+    pub(super) fn release(&self, batch: Batch) {
+        for entry in batch.entries {
+            let mut state = self.state.lock();
+            for holder in holders(entry.client) {
+                if let Some(held) = state.held.remove(&holder).filter(|held| *held > entry.room) {
+                    state.held.insert(holder, held - entry.room);
+                }
+            }
+        }
+        self.released.notify_waiters();
+    }
+
+    pub(super) fn disk(&self) -> Disk {
+        self.state.lock().disk
+    }
+
+    pub(super) fn set_disk(&self, disk: Disk) {
+        self.state.lock().disk = disk;
+    }
+
     /// Asks the thread to open the file again.
     pub(super) fn reopen(&self) {
         self.state.lock().waiting.reopen = true;
         self.changed.notify_all();
     }
 
-    /// Lets the thread write the remaining entries and end, and waits for it. Returns false if it takes longer than
-    /// `time`.
-    pub(super) fn close(&self, time: Duration) -> bool {
-        let mut state = self.state.lock();
-        state.is_closed = true;
-        self.changed.notify_all();
-        self.changed.wait_while_for(&mut state, |state| !state.has_ended, time);
-        state.has_ended
-    }
-
-    /// Reports that the thread has ended.
-    pub(super) fn ended(&self) {
-        self.state.lock().has_ended = true;
+    /// Lets the thread write the remaining entries and end.
+    pub(super) fn close(&self) {
+        self.state.lock().is_closed = true;
         self.changed.notify_all();
     }
 
-    /// Waits for entries and takes all of them. Returns `None` after the queue was closed and everything was taken.
-    pub(super) fn take(&self) -> Option<Batch> {
+    /// Waits up to [`RETRY_TIME`] for entries, and takes all of them. Also returns whether they are the last ones.
+    pub(super) fn take(&self) -> (Batch, bool) {
         let mut state = self.state.lock();
-        while state.waiting.is_empty() {
-            if state.is_closed {
-                return None;
-            }
+        if state.waiting.entries.is_empty() && !state.waiting.reopen && !state.is_closed {
             state.is_idle = true;
-            self.changed.wait(&mut state);
+            self.changed.wait_for(&mut state, RETRY_TIME);
         }
         if !state.is_closed {
             self.changed.wait_for(&mut state, COLLECT_TIME);
         }
-        state.bytes = 0;
-        Some(std::mem::take(&mut state.waiting))
+        (std::mem::take(&mut state.waiting), state.is_closed)
     }
 
-    /// Waits until the file should be tried again: after `time`, or when it should be opened again.
-    pub(super) fn wait_to_retry(&self, time: Duration) -> Retry {
+    /// Waits until the file should be tried again. Returns whether to open it again, or `None` if the queue is closed.
+    pub(super) fn wait_to_retry(&self) -> Option<bool> {
         let mut state = self.state.lock();
-        self.changed.wait_while_for(&mut state, |state| !state.is_closed && !state.waiting.reopen, time);
-        match std::mem::take(&mut state.waiting.reopen) {
-            _ if state.is_closed => Retry::GiveUp,
-            true => Retry::Reopen,
-            false => Retry::Same,
-        }
+        self.changed.wait_while_for(&mut state, |state| !state.is_closed && !state.waiting.reopen, RETRY_TIME);
+        (!state.is_closed).then(|| std::mem::take(&mut state.waiting.reopen))
     }
-}
-
-/// Next step after the file could not be written.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Retry {
-    /// Try the same file.
-    Same,
-    /// Open the file again and try it.
-    Reopen,
-    /// The log is being closed.
-    GiveUp,
 }
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-    use std::thread;
+    use futures::FutureExt as _;
 
-    use http::Extensions;
-
-    use super::super::audited;
-    use super::super::entry::Request;
     use super::*;
 
-    const LONG: Duration = Duration::from_secs(60);
-
-    fn entry() -> Box<Entry> {
-        Box::new(Entry::new(audited("/etcdserverpb.KV/Put").unwrap(), &Extensions::new(), Request::Unread))
+    /// Queues a put if it needn't wait. Returns whether it had room.
+    fn put(queue: &Queue, address: u8, connection: u64, bytes: usize) -> Option<bool> {
+        let request = vec![0; bytes].into();
+        let mut entry = Entry { request, was_served: true, ..Entry::of_put(address, connection) };
+        let has_room = queue.reserve(&mut entry).now_or_never()?;
+        queue.push(Box::new(entry));
+        Some(has_room)
     }
 
-    #[test]
-    fn entries_without_room_are_dropped_and_counted() {
-        let dropped = Counter::default();
-        let queue = Queue::new(3 * entry().memory_bytes(), dropped.clone());
-        (0..5).for_each(|_| queue.push(entry()));
-        let batch = queue.take().unwrap();
-        assert_eq!((batch.entries.len(), batch.dropped.unwrap().count, dropped.get()), (3, 2, 2));
-        assert!(batch.dropped.unwrap().first <= batch.dropped.unwrap().last);
-        queue.push(entry());
-        let batch = queue.take().unwrap();
-        assert_eq!((batch.entries.len(), batch.dropped), (1, None));
+    #[tokio::test]
+    async fn only_the_client_that_holds_the_most_waits() {
+        let queue = Queue::default();
+        let fill = |connection, bytes| while put(&queue, 1, connection, bytes).is_some() {};
+        fill(0, 1 << 20);
+        assert_eq!(put(&queue, 1, 1, 1 << 20), Some(true));
+        (1..100).for_each(|connection| fill(connection, 1 << 20));
+        assert_eq!((put(&queue, 1, 100, 1_000), put(&queue, 2, 101, 1 << 20)), (Some(true), Some(true)));
+        queue.release(queue.take().0);
+        assert!(queue.state.lock().held.is_empty());
     }
 
-    #[test]
-    fn everything_is_taken_before_a_closed_queue_ends() {
-        let queue = Arc::new(Queue::new(usize::MAX, Counter::default()));
-        let taking = queue.clone();
-        let thread = thread::spawn(move || {
-            let taken = std::iter::from_fn(|| taking.take()).map(|batch| batch.entries.len()).sum::<usize>();
-            taking.ended();
-            taken
-        });
-        (0..100).for_each(|_| queue.push(entry()));
-        assert!(queue.close(LONG));
-        assert_eq!(thread.join().unwrap(), 100);
-    }
-
-    #[test]
-    fn a_stalled_thread_does_not_delay_closing_forever() {
-        let queue = Queue::new(usize::MAX, Counter::default());
-        queue.push(entry());
-        assert!(!queue.close(Duration::from_millis(1)));
-        assert_eq!(queue.wait_to_retry(LONG), Retry::GiveUp);
-    }
-
-    #[test]
-    fn reopening_interrupts_the_pause_after_an_error() {
-        let queue = Queue::new(usize::MAX, Counter::default());
-        queue.reopen();
-        assert_eq!(queue.wait_to_retry(LONG), Retry::Reopen);
-        assert_eq!(queue.wait_to_retry(Duration::ZERO), Retry::Same);
+    #[tokio::test]
+    async fn entries_are_dropped_only_if_the_disk_is_stuck() {
+        for is_required in [false, true] {
+            let queue = Queue::new(is_required, Counter::default());
+            while put(&queue, 1, 1, 1 << 20).is_some() {}
+            queue.set_disk(Disk { busy_since: Instant::now().checked_sub(STUCK_TIME), has_failed: false });
+            assert_eq!((put(&queue, 1, 1, 1 << 20), put(&queue, 1, 2, 1)), (Some(false), Some(true)));
+            assert_eq!(queue.take().0.dropped.map(|dropped| dropped.calls), (!is_required).then_some(1));
+        }
     }
 }

@@ -1,125 +1,151 @@
 //! The thread that writes the log.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use bytes::Bytes;
-use jiff::Timestamp;
-use stentor_grpc::Audit;
-use stentor_proto::KeyRange;
 use stentor_transport::code_name;
-use tonic::Code;
 
+use super::Recorder;
 use super::details::Details;
-use super::entry::{Answer, Entry, Outcome, Request};
+use super::entry::{Entry, Outcome};
 use super::line::Line;
-use super::queue::{Dropped, Queue, Retry};
-use crate::config::AuditConfig;
+use super::queue::{Disk, RETRY_TIME};
 use crate::logging::LogFile;
 use crate::metrics::AuditMetrics;
 
 /// Size in bytes at which lines are written, although there are more.
 const CHUNK_BYTES: usize = 256 << 10;
 
-/// Interval at which the file is tried again after an error.
-const RETRY_TIME: Duration = Duration::from_secs(1);
+/// Maximum size of the lines that wait for a disk that fails, in bytes.
+const BACKLOG_BYTES: usize = 64 << 20;
+
+const MINUTE: Duration = Duration::from_secs(60);
 
 /// Writes the entries of a queue to a file.
 #[derive(Debug)]
 pub(super) struct Writer {
-    queue: Arc<Queue>,
+    recorder: Arc<Recorder>,
     file: LogFile,
-    selection: Selection,
     metrics: AuditMetrics,
-    /// Formatted lines that have not been written yet, and their number.
-    lines: Vec<u8>,
-    count: u64,
+    /// Chunks of lines that have not been written yet, each with its number of calls.
+    chunks: VecDeque<(Vec<u8>, u64)>,
+    /// Total size of the chunks.
+    bytes: usize,
+    /// Time of the next attempt, if the last one has failed.
+    retry_at: Option<Instant>,
 }
 
 impl Writer {
-    pub(super) fn new(queue: Arc<Queue>, file: LogFile, config: &AuditConfig, metrics: AuditMetrics) -> Writer {
-        let prefixes = config.prefixes.iter().cloned().map(KeyRange::prefix).collect();
-        let selection = Selection { reads: config.reads, prefixes };
-        Writer { queue, file, selection, metrics, lines: Vec::new(), count: 0 }
+    /// Writes the first line, so that a full disk is known before the first call.
+    pub(super) fn open(recorder: Arc<Recorder>, file: LogFile, metrics: AuditMetrics) -> Writer {
+        let mut writer = Writer { recorder, file, metrics, chunks: VecDeque::new(), bytes: 0, retry_at: None };
+        // Between `opened` and `closed`, the log has all calls. A reader notices if the server ran without the log.
+        writer.add(&Line::event("opened").encode(), 0);
+        writer.write();
+        writer
     }
 
     /// Writes entries until the queue is closed.
     pub(super) fn run(mut self) {
-        // Between these two events, the log has all calls. A reader notices if the server ran without the log.
-        self.event("opened", |_| {});
-        self.write();
-        while let Some(batch) = self.queue.take() {
+        let recorder = self.recorder.clone();
+        let Recorder { queue, selection } = &*recorder;
+        let (mut minute, mut hour) = (Instant::now(), Instant::now());
+        loop {
+            let (batch, is_last) = queue.take();
             if batch.reopen {
                 self.reopen();
             }
-            for entry in batch.entries {
-                if let Some(line) = self.selection.line(&entry) {
-                    self.add(&line);
+            for entry in &batch.entries {
+                let Some(details) = selection.details(entry) else { continue };
+                let line = describe(entry, details).encode();
+                if !entry.has_no_effect() || queue.summary.lock().admit(entry, line.len()) {
+                    self.add(&line, 1);
                 }
             }
-            if let Some(Dropped { count, first, last }) = batch.dropped {
-                self.event("dropped", |line| {
-                    line.number("count", count as i64);
-                    line.time("first", first);
-                    line.time("last", last);
-                });
+            let mut events = Vec::from_iter(batch.dropped.map(|dropped| dropped.line("dropped")));
+            queue.release(batch);
+            if is_last || minute.elapsed() >= MINUTE {
+                minute = Instant::now();
+                events.extend(queue.summary.lock().take());
+            }
+            if hour.elapsed() >= 60 * MINUTE {
+                hour = Instant::now();
+                queue.summary.lock().renew();
+            }
+            events.iter().for_each(|event| self.add(&event.encode(), 0));
+            if is_last {
+                break;
             }
             self.write();
         }
-        self.event("closed", |_| {});
+        self.add(&Line::event("closed").encode(), 0);
+        self.retry_at = self.retry_at.map(|_| Instant::now());
         self.write();
-        self.queue.ended();
+        if !self.chunks.is_empty() {
+            let records: u64 = self.chunks.iter().map(|(_, calls)| calls).sum();
+            tracing::error!(records, "lost the last records of the audit log");
+            self.metrics.dropped.inc_by(records);
+        }
     }
 
-    /// Adds a line about the log itself.
-    fn event(&mut self, name: &'static str, describe: impl FnOnce(&mut Line<'_>)) {
-        let mut line = Line::new(Timestamp::now());
-        line.text("event", name);
-        describe(&mut line);
-        line.write(&mut self.lines);
-    }
-
-    /// Adds the line of a call.
-    fn add(&mut self, line: &Line<'_>) {
-        line.write(&mut self.lines);
-        self.count += 1;
-        if self.lines.len() >= CHUNK_BYTES {
+    /// Adds a line that stands for one call, or for none.
+    fn add(&mut self, line: &[u8], calls: u64) {
+        if self.chunks.back().is_none_or(|(lines, _)| lines.len() >= CHUNK_BYTES) {
             self.write();
+            self.chunks.back_mut().into_iter().for_each(|(lines, _)| lines.shrink_to_fit());
+            self.chunks.push_back(Default::default());
+        }
+        if let Some((lines, count)) = self.chunks.back_mut() {
+            lines.extend_from_slice(line);
+            *count += calls;
+            self.bytes += line.len();
         }
     }
 
-    /// Writes the formatted lines. If that fails, tries again until the log is closed. Further entries wait in the
-    /// queue meanwhile.
+    /// Writes the lines. After an error they stay in memory, where they take less room than padded requests. If there
+    /// are too many, tries again until the log is closed.
     fn write(&mut self) {
-        if self.lines.is_empty() {
-            return;
+        let recorder = self.recorder.clone();
+        let (queue, mut busy_since) = (&recorder.queue, Instant::now());
+        while !self.chunks.is_empty() {
+            queue.set_disk(Disk { busy_since: Some(busy_since), has_failed: self.retry_at.is_some() });
+            if self.retry_at.is_some_and(|time| Instant::now() < time) {
+                let Some(reopen) = (self.bytes >= BACKLOG_BYTES).then(|| queue.wait_to_retry()).flatten() else {
+                    break;
+                };
+                if reopen {
+                    self.reopen();
+                }
+            }
+            if self.write_chunk() {
+                busy_since = Instant::now();
+            }
         }
-        if let Err(error) = self.file.make_room(self.lines.len()) {
+        queue.set_disk(Disk { busy_since: None, has_failed: self.retry_at.is_some() });
+    }
+
+    /// Writes the oldest chunk. Returns whether that has worked.
+    fn write_chunk(&mut self) -> bool {
+        let Some((lines, calls)) = self.chunks.front() else { return true };
+        if let Err(error) = self.file.make_room(lines.len()) {
             tracing::warn!(%error, "can't rotate the audit log");
         }
-        let mut has_failed = false;
-        while let Err(error) = self.file.append(&self.lines) {
-            if !std::mem::replace(&mut has_failed, true) {
-                tracing::error!(%error, "can't write to the audit log: retrying every second");
+        if let Err(error) = self.file.append(lines) {
+            self.metrics.write_errors.inc();
+            if self.retry_at.replace(Instant::now() + RETRY_TIME).is_none() {
+                let refuses_writes = self.recorder.queue.is_required;
+                tracing::error!(%error, refuses_writes, "can't write to the audit log: retrying every second");
             }
-            match self.queue.wait_to_retry(RETRY_TIME) {
-                Retry::Same => {}
-                Retry::Reopen => self.reopen(),
-                Retry::GiveUp => {
-                    tracing::error!(%error, records = self.count, "lost the last records of the audit log");
-                    self.metrics.dropped.inc_by(std::mem::take(&mut self.count));
-                    self.lines.clear();
-                    return;
-                }
-            }
+            return false;
         }
-        if has_failed {
+        if self.retry_at.take().is_some() {
             tracing::info!("writing to the audit log works again");
         }
-        self.metrics.records.inc_by(std::mem::take(&mut self.count));
-        self.lines.clear();
-        // A rare long line should not keep its memory.
-        self.lines.shrink_to(2 * CHUNK_BYTES);
+        self.metrics.records.inc_by(*calls);
+        self.bytes -= lines.len();
+        self.chunks.pop_front();
+        true
     }
 
     fn reopen(&self) {
@@ -129,82 +155,30 @@ impl Writer {
     }
 }
 
-/// Selects what to record.
-#[derive(Debug)]
-struct Selection {
-    reads: bool,
-    /// Ranges of the keys to record; none for all keys.
-    prefixes: Vec<KeyRange>,
-}
-
-impl Selection {
-    /// Returns the line for a call, or `None` if it isn't recorded.
-    fn line<'e>(&self, entry: &'e Entry) -> Option<Line<'e>> {
-        let answer = if let Outcome::Answered(answer) = &entry.outcome { Some(answer) } else { None };
-        let mut details = match &entry.request {
-            Request::Unread => Details::default(),
-            Request::Message(message) => {
-                let messages: Vec<Bytes> = message.messages().collect();
-                Details::of(entry.method.name, &messages, answer)
-            }
-            Request::Watcher(range) => Details::of_watcher(range.clone()),
-        };
-        if !entry.is_refused() && !self.select(entry.method.audit, &mut details) {
-            return None;
-        }
-        let mut line = Line::new(entry.time);
-        line.text("method", entry.method.path);
-        if let Some(user) = &entry.user {
-            line.text("user", &**user);
-        }
-        if let Some(name) = &entry.certificate {
-            line.text("certificate", &**name);
-        }
-        if let Some(address) = entry.remote {
-            line.text("remote", address.to_string());
-        }
-        match &entry.outcome {
-            Outcome::Answered(answer) => {
-                line.text("result", code_name(Code::Ok));
-                if let Some(revision) = revision(entry.method.name, answer) {
-                    line.number("revision", revision as i64);
-                }
-            }
-            Outcome::Failed(status) => {
-                line.text("result", code_name(status.code()));
-                line.text("error", status.message());
-            }
-            Outcome::Unanswered => {
-                line.text("result", code_name(Code::Cancelled));
-                line.text("error", "the call ended before its answer");
-            }
-        }
-        details.describe(&mut line);
-        Some(line)
+/// Returns the line for a call.
+fn describe(entry: &Entry, details: Details) -> Line<'_> {
+    let mut line = Line::new(entry.time);
+    line.text("method", entry.method.path);
+    if let Some(user) = &entry.user {
+        line.text("user", &**user);
     }
-
-    /// Removes the operations that should not be recorded. Returns whether to record the call.
-    fn select(&self, audit: Audit, details: &mut Details) -> bool {
-        let is_selected = match audit {
-            Audit::Always => self.reads || !details.only_reads,
-            Audit::Reads => self.reads,
-            Audit::Refusals | Audit::Never => false,
-        };
-        if details.operations.is_empty() {
-            return is_selected;
-        }
-        details.operations.retain(|(access, range)| {
-            let has_prefix = self.prefixes.is_empty() || self.prefixes.iter().any(|prefix| prefix.overlaps(range));
-            has_prefix && (self.reads || access.is_write())
-        });
-        is_selected && !details.operations.is_empty()
+    if let Some(name) = &entry.certificate {
+        line.text("certificate", &**name);
     }
-}
-
-/// Returns the revision in the header of a response.
-fn revision(method: &str, answer: &Answer) -> Option<u64> {
-    let message = answer.message();
-    // The messages of this method contain a response of `Range`.
-    let message = if method == "RangeStream" { message.nested(1)? } else { message };
-    message.nested(1)?.number(3)
+    line.text("remote", entry.client.peer().to_string());
+    line.text("result", code_name(entry.outcome.code()));
+    match &entry.outcome {
+        Outcome::Answered(answer) => {
+            // The messages of this method contain a response of `Range`.
+            let message =
+                if entry.method.name == "RangeStream" { answer.message().nested(1) } else { Some(answer.message()) };
+            if let Some(revision) = message.and_then(|message| message.nested(1)?.number(3)) {
+                line.number("revision", revision as i64);
+            }
+        }
+        Outcome::Failed(_, error) => line.text("error", error.as_str()),
+        Outcome::Unanswered => line.text("error", "the call ended before its answer"),
+    }
+    details.describe(&mut line);
+    line
 }

@@ -12,6 +12,7 @@ use crate::audit::unescape;
 pub(super) fn audit(values: &Values) -> Result<Option<AuditConfig>, ConfigError> {
     let Some(path) = values.path("audit-log") else {
         let has_settings = values.bool("audit-log-reads")
+            || values.bool("audit-log-required")
             || ["audit-log-prefixes", "audit-log-rotation-config-json"]
                 .iter()
                 .any(|flag| !values.text(flag).is_empty());
@@ -29,6 +30,7 @@ pub(super) fn audit(values: &Values) -> Result<Option<AuditConfig>, ConfigError>
     Ok(Some(AuditConfig {
         path,
         reads: values.bool("audit-log-reads"),
+        is_required: values.bool("audit-log-required"),
         prefixes: prefixes.collect::<Result<_, _>>()?,
         rotation: log_rotation::read_audit(values)?,
     }))

@@ -255,6 +255,7 @@ pub(crate) const FLAGS: &[Flag] = &[
     row(Logging, Acts, Text, "log-rotation-config-json", log_rotation::DEFAULT, "Log rotation settings: maxsize in megabytes, maxage in days and maxbackups (0 for no limit), localtime in file names, compress with gzip"),
     row(Logging, Acts, Text, "audit-log", "", "File that records each write, login and refused call as a line of JSON; disabled by default"),
     row(Logging, Acts, Bool, "audit-log-reads", "false", "Also record reads and watches in the audit log"),
+    row(Logging, Acts, Bool, "audit-log-required", "false", "Refuse writes while the audit log can't be written"),
     row(Logging, Acts, Text, "audit-log-prefixes", "", "Comma-separated key prefixes to which the audit log is limited; write a comma as %2C"),
     row(Logging, Acts, Text, "audit-log-rotation-config-json", "", "Rotation of the audit log; the settings of other log files by default"),
     row(Logging, Ignored, Text, "log-package-levels", "", "Log levels by package (etcd 3.4)"),

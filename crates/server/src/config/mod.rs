@@ -227,6 +227,8 @@ pub struct AuditConfig {
     pub path: PathBuf,
     /// Also records successful reads.
     pub reads: bool,
+    /// Refuses writes while the file can't be written.
+    pub is_required: bool,
     /// Records only operations on keys with one of these prefixes, and calls that don't access keys. Empty for all
     /// keys.
     pub prefixes: Vec<Vec<u8>>,

@@ -11,6 +11,8 @@ pub struct AuditMetrics {
     pub records: Counter,
     /// Number of records that were lost because the file could not be written in time.
     pub dropped: Counter,
+    /// Number of failed attempts to write the file.
+    pub write_errors: Counter,
 }
 
 impl AuditMetrics {
@@ -23,6 +25,7 @@ impl AuditMetrics {
             "dropped_records",
             "Number of records lost because the audit log could not be written in time",
         );
+        s.add(&metrics.write_errors, "write_errors", "Number of failed attempts to write the audit log");
         metrics
     }
 }

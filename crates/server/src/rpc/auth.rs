@@ -16,9 +16,11 @@ use stentor_proto::etcdserverpb::{
     AuthUserRevokeRoleResponse, AuthenticateRequest, AuthenticateResponse, ResponseHeader,
 };
 use stentor_proto::storagepb::auth_change::Change;
+use stentor_relay::requests::USER_METADATA;
 use stentor_state::Caller;
 use stentor_state::auth::Request as Access;
 use stentor_transport::ClientId;
+use tonic::metadata::MetadataValue;
 use tonic::{Extensions, Request, Response, Status};
 use tracing::warn;
 
@@ -64,13 +66,17 @@ impl Auth for AuthService {
 
     async fn auth_status(&self, request: Request<AuthStatusRequest>) -> Result<Response<AuthStatusResponse>, Status> {
         // Clients without a token ask whether they need one.
-        if let Caller::Unidentified(refusal) = caller(request.extensions()) {
+        let caller = caller(request.extensions());
+        if let Caller::Unidentified(refusal) = caller {
             return Err(refusal.into());
         }
         let view = self.reads.read(Consistency::Linearizable).await?;
         let header = Some(self.local.header(view.revision()));
         let (enabled, auth_revision) = (view.auth().is_enabled(), view.auth().revision());
-        Ok(Response::new(AuthStatusResponse { header, enabled, auth_revision }))
+        let mut response = Response::new(AuthStatusResponse { header, enabled, auth_revision });
+        let user = MetadataValue::from_bytes(caller.user().unwrap_or_default().as_bytes());
+        response.metadata_mut().insert_bin(USER_METADATA, user);
+        Ok(response)
     }
 
     async fn authenticate(

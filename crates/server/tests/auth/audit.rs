@@ -1,13 +1,19 @@
-//! The audit log: what is recorded of which call, and that a disk which can't be written doesn't affect clients.
+//! The audit log: what is recorded of which call, that no client can evade it, and what a failing disk does.
 
-use std::fs::{self, OpenOptions};
+use std::fs::{self, File, OpenOptions};
 use std::io::{BufRead as _, BufReader};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
+use std::pin::pin;
 use std::process::Command;
+use std::thread::JoinHandle;
+use std::time::Duration;
 
 use futures::StreamExt as _;
+use prost::Message as _;
 use serde_json::{Value, json};
+use sha2::{Digest as _, Sha256};
+use stentor_grpc::framing;
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::auth_client::AuthClient;
 use stentor_proto::etcdserverpb::cluster_client::ClusterClient;
@@ -19,7 +25,11 @@ use stentor_proto::etcdserverpb::{
     LeaseKeepAliveRequest, LeaseRevokeRequest, MemberListRequest, PutRequest, RangeRequest, RequestOp, SnapshotRequest,
     StatusRequest, TxnRequest,
 };
+use stentor_proto::v3lockpb::LockRequest;
+use stentor_proto::v3lockpb::lock_client::LockClient;
 use tempfile::TempDir;
+use tokio::time::timeout;
+use tonic::Code;
 
 use super::permissions::{next, watch};
 use super::{Token, auth, kv, log_in, revoke, start_member};
@@ -41,6 +51,12 @@ impl Log {
         format!("--audit-log={}", self.path().display())
     }
 
+    /// Makes the log a pipe, and returns its other end. Writing blocks when the pipe is full.
+    fn stall(&self) -> File {
+        assert!(Command::new("mkfifo").arg(self.path()).status().unwrap().success());
+        OpenOptions::new().read(true).write(true).open(self.path()).unwrap()
+    }
+
     /// Stops the member, and returns the records of calls with the fields that are the same in each run.
     async fn records(&self, server: TestMember) -> Vec<Value> {
         server.stop().await;
@@ -56,7 +72,7 @@ fn stable(mut record: Value) -> Value {
     let fields = record.as_object_mut().unwrap();
     assert!(fields.remove("ts").unwrap().as_str().unwrap().ends_with('Z'));
     if let Some(remote) = fields.remove("remote") {
-        assert_eq!(remote, "127.0.0.1:1");
+        assert_eq!(remote, if fields.contains_key("event") { "127.0.0.1" } else { "127.0.0.1:1" });
     }
     record
 }
@@ -115,10 +131,12 @@ async fn refused_calls_are_recorded_even_if_they_only_read() {
     // A refusal ends only this watcher.
     assert!(next(&mut watch(&server, &alice, vec![("x", "")]).await).await.unwrap().canceled);
     // The first renewal succeeds.
-    let renewals = futures::stream::iter([1, 2].map(|id| LeaseKeepAliveRequest { id }));
+    let (renew, renewals) = futures::channel::mpsc::unbounded();
+    renew.unbounded_send(LeaseKeepAliveRequest { id: 1 }).unwrap();
     let mut lease = LeaseClient::with_interceptor(server.channel(), alice.clone());
     let mut renewed = lease.lease_keep_alive(renewals).await.unwrap().into_inner();
     renewed.message().await.unwrap().unwrap();
+    renew.unbounded_send(LeaseKeepAliveRequest { id: 2 }).unwrap();
     renewed.message().await.unwrap_err();
     // A failure that is no refusal.
     refused(kv(&server, &alice).range(RangeRequest { revision: 99, ..get("a") }).await, EtcdError::FutureRev);
@@ -284,9 +302,7 @@ async fn counter(server: &TestMember, name: &str) -> u64 {
 async fn a_stalled_disk_does_not_delay_writes() {
     const PUTS: usize = 1_000;
     let log = Log::new();
-    // This pipe has no reader, so writing to it blocks when it is full.
-    assert!(Command::new("mkfifo").arg(log.path()).status().unwrap().success());
-    let pipe = OpenOptions::new().read(true).write(true).open(log.path()).unwrap();
+    let pipe = log.stall();
     let server = TestMember::start(&[&log.flag()]).await;
     let key = "k".repeat(500);
     for _ in 0..PUTS {
@@ -295,12 +311,124 @@ async fn a_stalled_disk_does_not_delay_writes() {
     assert!(counter(&server, "stentor_audit_records_total").await < PUTS as u64);
     assert_eq!(counter(&server, "stentor_audit_dropped_records_total").await, 0);
     // When the disk works again, nothing is missing.
-    let reading = std::thread::spawn(move || {
-        let lines = BufReader::new(pipe).lines().map(Result::unwrap);
-        lines.take_while(|line| !line.contains("closed")).filter(|line| line.contains(&key)).count()
-    });
+    let reading = count_lines(pipe, key);
     server.stop().await;
     assert_eq!(reading.join().unwrap(), PUTS);
+}
+
+/// Reads a log until it is closed, and counts the lines with a text.
+fn count_lines(pipe: File, text: String) -> JoinHandle<usize> {
+    let lines = BufReader::new(pipe).lines().map(Result::unwrap).take_while(|line| !line.contains("closed"));
+    std::thread::spawn(move || lines.filter(|line| line.contains(&text)).count())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_outruns_the_log_waits_alone() {
+    const PUTS: usize = 55;
+    let log = Log::new();
+    let pipe = log.stall();
+    let server = TestMember::start(&[&log.flag()]).await;
+    // This line is longer than the pipe.
+    let success = ops((0..100).map(|key| Op::RequestPut(put(&format!("{key:01000}"), ""))).collect());
+    server.kv().txn(TxnRequest { success, ..Default::default() }).await.unwrap();
+    let (mut kv, padded) = (server.kv(), put("padded", vec![0; 1_400_000]));
+    let mut putting = pin!(async move {
+        for _ in 0..PUTS {
+            kv.put(padded.clone()).await.unwrap();
+        }
+    });
+    assert!(timeout(Duration::from_secs(5), &mut putting).await.is_err(), "all puts were served");
+    server.put("other", vec![0; 100_000]).await;
+    let reading = count_lines(pipe, "padded".to_owned());
+    putting.await;
+    server.stop().await;
+    assert_eq!(reading.join().unwrap(), PUTS);
+}
+
+#[tokio::test(start_paused = true)]
+async fn every_key_of_a_transaction_is_identified() {
+    let log = Log::new();
+    let server = TestMember::start(&[&log.flag()]).await;
+    let delete = |key: String| Op::RequestDeleteRange(DeleteRangeRequest { key: key.into(), ..Default::default() });
+    let txn = |requests| TxnRequest { success: ops(requests), ..Default::default() };
+    let dummies = |outer| Op::RequestTxn(txn((0..100).map(|inner| delete(format!("{outer}/{inner}"))).collect()));
+    let long = "k".repeat(2_000);
+    let last = Op::RequestTxn(txn(vec![delete("victim".to_owned()), delete(long.clone())]));
+    server.kv().txn(txn(vec![dummies(0), dummies(1), last])).await.unwrap();
+    let records = log.records(server).await;
+    let cut = format!("{}%sha256:{:x}", &long[..1024], Sha256::digest(&long));
+    let deleted = records[0]["delete"].as_array().unwrap();
+    assert_eq!(deleted.get(200..), Some(&[json!({"key": "victim"}), json!({"key": cut})][..]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_leaves_or_takes_no_answer_is_recorded() {
+    let log = Log::new();
+    let server = TestMember::start(&[&log.flag()]).await;
+    let lock = |lease| LockRequest { name: "jobs".into(), lease };
+    let (owner, waiter) = (server.grant(1, 600).await, server.grant(2, 600).await);
+    let mut locks = LockClient::new(server.channel());
+    locks.lock(lock(owner)).await.unwrap();
+    timeout(Duration::from_secs(1), locks.lock(lock(waiter))).await.unwrap_err();
+
+    let connecting = h2::client::Builder::new().initial_window_size(0).handshake::<_, bytes::Bytes>(server.pipe());
+    let (mut client, connection) = connecting.await.unwrap();
+    let connection = tokio::spawn(connection);
+    let request = http::Request::post("http://x/etcdserverpb.KV/Put").header("content-type", "application/grpc");
+    let (response, mut body) = client.send_request(request.body(()).unwrap(), false).unwrap();
+    let mut message = Vec::new();
+    framing::append(&mut message, |to| put("unread", "1").encode(to)).unwrap();
+    body.send_data(message.into(), true).unwrap();
+    let _unread = response.await.unwrap();
+    connection.abort();
+
+    let records = log.records(server).await;
+    let has = |keys: Value, result| records.iter().any(|record| record["put"] == keys && record["result"] == result);
+    assert!(has(json!([{"prefix": "jobs/"}]), "Canceled"), "{records:?}");
+    assert!(has(json!([{"key": "unread"}]), "OK"), "{records:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_flood_of_refusals_is_counted_and_hides_nobody_else() {
+    const CALLS: usize = 1_000;
+    let log = Log::new();
+    let server = start_member(&[&log.flag(), "--audit-log-reads"]).await;
+    let (nobody, alice) = (Token(String::new()), log_in(server.channel(), "alice").await);
+    let mut watching = watch(&server, &nobody, vec![("x", ""); CALLS]).await;
+    let mut anonymous = kv(&server, &nobody);
+    for _ in 0..CALLS {
+        assert!(next(&mut watching).await.unwrap().canceled);
+        // This is invalid, which is noticed before the missing user.
+        anonymous.put(put("", "")).await.unwrap_err();
+    }
+    drop(watching);
+    refused(kv(&server, &alice).put(put("x", "")).await, EtcdError::PermissionDenied);
+    let records = after_set_up(log.records(server).await);
+    assert!(fs::metadata(log.path()).unwrap().len() < 70 << 10);
+    for method in ["/etcdserverpb.Watch/Watch", "/etcdserverpb.KV/Put"] {
+        let anonymous = records.iter().filter(|record| record["method"] == method && record["user"].is_null());
+        assert_eq!(anonymous.map(|record| record["count"].as_u64().unwrap_or(1)).sum::<u64>(), CALLS as u64);
+    }
+    assert!(records.iter().any(|record| record["user"] == "alice" && record["put"] == json!([{"key": "x"}])));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_required_log_refuses_writes_but_allows_repairs() {
+    let server = TestMember::start(&["--audit-log=/dev/full", "--audit-log-required"]).await;
+    let txn = |request| TxnRequest { success: ops(vec![request]), ..Default::default() };
+    let refusals = [
+        server.kv().put(put("a", "1")).await.unwrap_err(),
+        server.kv().txn(txn(Op::RequestPut(put("a", "1")))).await.unwrap_err(),
+        LockClient::new(server.channel()).lock(LockRequest { name: "a".into(), lease: 0 }).await.unwrap_err(),
+    ];
+    for refusal in refusals {
+        assert!(refusal.code() == Code::Unavailable && refusal.message().contains("audit log"), "{refusal}");
+    }
+    assert_eq!(server.revision(), 1);
+    server.kv().range(get("a")).await.unwrap();
+    server.kv().txn(txn(Op::RequestRange(get("a")))).await.unwrap();
+    server.kv().compact(CompactionRequest { revision: 1, physical: false }).await.unwrap();
+    server.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -321,7 +449,7 @@ fn a_file_that_cannot_be_opened_is_named() {
     use stentor_server::metrics::AuditMetrics;
 
     let path = Path::new("/no/such/folder/audit.log").to_owned();
-    let config = AuditConfig { path, reads: false, prefixes: Vec::new(), rotation: None };
+    let config = AuditConfig { path, reads: false, is_required: false, prefixes: Vec::new(), rotation: None };
     let error = AuditLog::open(&config, &AuditMetrics::default()).unwrap_err();
     assert!(error.to_string().contains("/no/such/folder/audit.log"), "{error}");
 }

@@ -2,6 +2,7 @@
 //!
 //! The tests decide when the relay copies changes, and when it can reach the source.
 
+mod audit;
 mod calls;
 mod levels;
 mod permissions;
@@ -55,12 +56,22 @@ impl Pair {
         prefix: &'static str,
         credentials: impl FnOnce(ClientBuilder) -> ClientBuilder,
     ) -> Pair {
+        Pair::relay_with(source, prefix, &[], credentials).await
+    }
+
+    /// Like [`Pair::relay_prefix`], with further flags for the relay.
+    async fn relay_with(
+        source: TestMember,
+        prefix: &'static str,
+        flags: &[&str],
+        credentials: impl FnOnce(ClientBuilder) -> ClientBuilder,
+    ) -> Pair {
         let (link, is_copying) = (Link::default(), watch::Sender::new(true));
         let (route, port) = (link.clone(), source.port());
         let connect = move |_| std::future::ready(route.connect(|| port.connect()));
         let client = credentials(Client::builder(["source:1"]).connector(connect)).build().unwrap();
         let mut layer = None;
-        let setup = Setup::new(&[CLUSTER, "--stentor-member-id=0xf1"]);
+        let setup = Setup::new(&[&[CLUSTER, "--stentor-member-id=0xf1"], flags].concat());
         let relay = setup
             .start_with(|member| {
                 let relay =

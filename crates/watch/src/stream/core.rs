@@ -251,7 +251,7 @@ impl Core {
             return false;
         }
         let refused =
-            |watcher: &Watcher| Some((watcher.id, self.options.authority.check(&watcher.span.range()).err()?));
+            |watcher: &Watcher| Some((watcher.id, self.options.authority.check_again(&watcher.span.range()).err()?));
         let local = self.watchers.iter().map(|(_, watcher)| watcher);
         let refused = local.chain(self.remote_watchers().map(|remote| &remote.watcher)).filter_map(refused).collect();
         self.revoke(shared, refused) == Work::Done

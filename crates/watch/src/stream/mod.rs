@@ -82,6 +82,14 @@ pub trait Authority: Send + Sync {
     /// # Errors
     /// Returns the reason for a refusal.
     fn check(&self, range: &KeyRange) -> Result<(), EtcdError>;
+
+    /// Returns whether the client may keep a watcher after its permissions have changed.
+    ///
+    /// # Errors
+    /// Returns the reason for a refusal.
+    fn check_again(&self, range: &KeyRange) -> Result<(), EtcdError> {
+        self.check(range)
+    }
 }
 
 /// Lets the client watch everything.

@@ -10,8 +10,8 @@ use stentor_watch::Authority;
 
 /// Optional extension of watch requests, to which the service reports its watchers. A call can have any number of them.
 pub trait WatchAudit: Send + Sync {
-    /// Records that the permission to watch a range was checked: when the watcher was created, or after the permissions
-    /// have changed.
+    /// Records that the permission to watch a range was checked: when the watcher was created, or when it has lost
+    /// the permission.
     fn checked(&self, range: &KeyRange, result: &Result<(), EtcdError>);
 }
 
@@ -40,6 +40,13 @@ impl ClientAuthority {
     pub(crate) fn with_audit(self, audit: Option<Arc<dyn WatchAudit>>) -> ClientAuthority {
         ClientAuthority { audit, ..self }
     }
+
+    fn decide(&self, range: &KeyRange) -> Result<(), EtcdError> {
+        match &self.source {
+            Some(source) => source.check(range),
+            None => self.local.view().authorize(&self.caller, &Request::Watch(range)),
+        }
+    }
 }
 
 impl Authority for ClientAuthority {
@@ -48,13 +55,14 @@ impl Authority for ClientAuthority {
     }
 
     fn check(&self, range: &KeyRange) -> Result<(), EtcdError> {
-        let result = match &self.source {
-            Some(source) => source.check(range),
-            None => self.local.view().authorize(&self.caller, &Request::Watch(range)),
-        };
+        let result = self.decide(range);
         if let Some(audit) = &self.audit {
             audit.checked(range, &result);
         }
         result
+    }
+
+    fn check_again(&self, range: &KeyRange) -> Result<(), EtcdError> {
+        self.decide(range).inspect_err(|refusal| self.audit.iter().for_each(|log| log.checked(range, &Err(*refusal))))
     }
 }

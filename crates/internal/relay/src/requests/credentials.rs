@@ -25,6 +25,12 @@ impl Credentials {
         self.0.is_none()
     }
 
+    /// Returns the token without its scheme, if there is one and it is text.
+    pub(super) fn token(&self) -> Option<&str> {
+        let token = self.0.as_ref()?.1.to_str().ok()?;
+        Some(token.strip_prefix("Bearer ").unwrap_or(token))
+    }
+
     /// Adds the credentials to the metadata of a call to the source, which must not take the caller for the relay.
     pub(super) fn add_to(&self, headers: &mut HeaderMap) {
         headers.insert(IGNORE_CERTIFICATE, HeaderValue::from_static("*/*"));

@@ -9,6 +9,7 @@
 //! | `permissions` | asks the source what a caller may read, and for its newest revision |
 //! | `read` | answers ranges and read-only transactions from the local store |
 //! | `watch` | serves watches locally, with events from the source if the copy lacks them |
+//! | `users` | learns whom a token belongs to, for the audit log |
 //! | `takeover`, `streams` | move calls and streams to the local services during a promotion |
 
 mod credentials;
@@ -20,6 +21,7 @@ mod read_ahead;
 mod shares;
 mod streams;
 mod takeover;
+mod users;
 mod watch;
 mod write;
 
@@ -42,6 +44,8 @@ use tonic::service::Routes;
 
 use self::permissions::Permissions;
 use self::shares::Shares;
+pub use self::users::USER_METADATA;
+use self::users::Users;
 use crate::alarm;
 use crate::relay::Relay;
 
@@ -54,6 +58,7 @@ const MAX_METADATA_BYTES: usize = 16 << 10;
 pub struct Requests {
     relay: Arc<Relay>,
     pub(crate) permissions: Arc<Permissions>,
+    users: Arc<Users>,
     /// Limits the watches of clients that apply backpressure at the source.
     backpressure: Arc<Semaphore>,
     /// Data from the source that waits for clients.
@@ -73,6 +78,7 @@ impl Requests {
             _monitor: Arc::new(AbortOnDropHandle::new(tokio::spawn(permissions.clone().run()))),
             relay,
             permissions,
+            users: Arc::default(),
             backpressure: Arc::new(Semaphore::new(watch::MAX_WITH_BACKPRESSURE)),
             waiting_bytes: Shares::default(),
             waiting_streams: Shares::default(),
@@ -117,6 +123,7 @@ impl Requests {
             Handling::Write => self.write(request, Purpose::Call).await,
             Handling::WaitingWrite => self.write(request, Purpose::Waiting).await,
             Handling::Compaction => self.compact(request).await,
+            Handling::Forward if request.uri().path() == takeover::AUTHENTICATE => self.log_in(request).await,
             Handling::Forward | Handling::AccountChange => self.forward(request, Purpose::Call).await,
             Handling::ForwardRead => match self.relay.ensure_unfenced(alarm::MAX_AGE).await {
                 Ok(()) => self.forward(request, Purpose::Call).await,

@@ -21,7 +21,7 @@ use super::Requests;
 use super::read::receive;
 
 /// The only forwarded method that needs no token.
-const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
+pub(super) const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
 
 impl Requests {
     /// Answers a call with one request, and repeats it if a promotion has kept it from taking effect.
