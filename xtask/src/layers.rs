@@ -61,7 +61,7 @@ const LAYERS: &[Layer] = &[
     Layer {
         package: "stentor-gateway",
         default_features: true,
-        never: &["librocksdb-sys", "stentor-transport", "stentor-node", "stentor-mvcc", "stentor-watch", "aws-lc-sys"],
+        never: &["librocksdb-sys", "stentor-node", "stentor-mvcc", "stentor-watch", "aws-lc-sys"],
     },
     Layer { package: "stentor-console", default_features: true, never: &["tonic", "stentor-proto", "stentor-gateway"] },
     Layer {

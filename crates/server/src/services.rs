@@ -75,7 +75,7 @@ pub(crate) fn routes(
         .add_service(reflection().build_v1alpha()?);
     let generated = routes.into_axum_router().layer(map_response(hold_share));
     let kv = KvService::new(local(), reads(), writes(), node.compactor.clone());
-    let router = generated.merge(kv.routes(limit)).merge(watch.routes());
+    let router = generated.merge(kv.routes()).merge(watch.routes());
     Ok((Routes::from(router), reporter))
 }
 

@@ -37,14 +37,14 @@ impl KvService {
         KvService { local, reads, writes, compactor }
     }
 
-    /// Returns the routes of the methods, which accept requests of up to `message_limit` bytes.
-    pub fn routes(self, message_limit: usize) -> Router {
+    /// Returns the routes of the methods.
+    pub fn routes(self) -> Router {
         let kv = Arc::new(self);
         macro_rules! method {
             ($serve:ident, $answer:ident) => {{
                 let kv = kv.clone();
                 post(async move |request| {
-                    raw::$serve(message_limit, request, async |caller, message| kv.$answer(caller, message).await).await
+                    raw::$serve(request, async |caller, message| kv.$answer(caller, message).await).await
                 })
             }};
         }

@@ -2,7 +2,7 @@
 //! buffer. With the stub, a large list would be in memory three times.
 //!
 //! A large answer holds its share of the memory budget ([`stentor_node::ReadAdmission`]) until the client has received it. Clients
-//! that stop reading are disconnected after a while, because the budget is shared.
+//! that stop reading lose their answer after a while, or within seconds if others are waiting for that memory.
 
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
@@ -14,14 +14,14 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use futures::stream::BoxStream;
 use http::{HeaderMap, HeaderValue, Request, Response};
 use http_body::Frame;
-use http_body_util::{BodyExt, Limited};
+use http_body_util::BodyExt;
 use parking_lot::Mutex;
 use prost::Message;
 use stentor_grpc::framing::{self, PREFIX_BYTES, Prefix};
 use stentor_mvcc::Segments;
 use stentor_node::Admitted;
 use stentor_state::Caller;
-use stentor_transport::{interrupted, message_too_large};
+use stentor_transport::interrupted;
 use tokio::time::sleep;
 use tonic::Status;
 
@@ -36,6 +36,15 @@ const SLICE_BYTES: usize = 32 << 10;
 
 /// Maximum time without progress. A client that takes no data of a large answer for this long is disconnected.
 pub const STALL_TIME: Duration = Duration::from_secs(30);
+
+/// Interval at which the progress of a large answer is checked.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A client is slow while it reads at a rate at which its whole answer would take more than this many intervals.
+const SLOW_INTERVALS: usize = 60;
+
+/// Time after which a slow client loses its answer if other reads are waiting. They wait longer than this.
+const SLOW_TIME: Duration = Duration::from_secs(2);
 
 /// An encoded response, with its share of the memory budget if it is large.
 pub(crate) struct Answer {
@@ -54,13 +63,12 @@ pub(crate) type Answers = BoxStream<'static, Result<Answer, Status>>;
 
 /// Serves one call of a method with one request and a stream of answers.
 pub(crate) async fn serve_stream<M: Message + Default>(
-    message_limit: usize,
     request: Request<Body>,
     handle: impl AsyncFnOnce(Caller, M) -> Result<Answers, Status>,
 ) -> Response<Body> {
     let answers = async {
         let caller = caller(request.extensions());
-        let message = read_message(request.into_body(), message_limit).await?;
+        let message = read_message(request.into_body()).await?;
         handle(caller, message).await
     };
     respond(answers.await.map(|answers| AnswerBody { current: None, answers: Some(answers), trailers: true }))
@@ -68,13 +76,12 @@ pub(crate) async fn serve_stream<M: Message + Default>(
 
 /// Serves one call of a method with one request and one answer.
 pub(crate) async fn serve<M: Message + Default>(
-    message_limit: usize,
     request: Request<Body>,
     handle: impl AsyncFnOnce(Caller, M) -> Result<Answer, Status>,
 ) -> Response<Body> {
     let answer = async {
         let caller = caller(request.extensions());
-        let message = read_message(request.into_body(), message_limit).await?;
+        let message = read_message(request.into_body()).await?;
         handle(caller, message).await
     };
     respond(answer.await.and_then(AnswerBody::new))
@@ -103,38 +110,14 @@ fn respond(body: Result<AnswerBody, Status>) -> Response<Body> {
     }
 }
 
-async fn read_message<M: Message + Default>(mut body: Body, limit: usize) -> Result<M, Status> {
-    let first = loop {
-        match body.frame().await {
-            None => break Bytes::new(),
-            Some(Err(error)) => return Err(interrupted(error.into())),
-            Some(Ok(frame)) => {
-                if let Ok(data) = frame.into_data() {
-                    break data;
-                }
-            }
-        }
-    };
-    // Messages above the limit are refused before they are read, based on the length in their prefix.
-    if let Some(prefix) = Prefix::read(&first).filter(|prefix| prefix.length > limit) {
-        return Err(message_too_large(prefix.length, limit));
+/// Decodes the message of a request, which the transport has received, checked and decompressed.
+async fn read_message<M: Message + Default>(mut body: Body) -> Result<M, Status> {
+    let mut framed = Bytes::new();
+    while let Some(frame) = body.frame().await {
+        framed = frame.map_err(|error| interrupted(error.into()))?.into_data().unwrap_or(framed);
     }
-    let rest = Limited::new(body, (limit + PREFIX_BYTES).saturating_sub(first.len())).collect().await;
-    let rest = rest.map_err(|error| match error.downcast::<http_body_util::LengthLimitError>() {
-        Ok(_) => message_too_large(limit + 1, limit),
-        Err(error) => interrupted(error),
-    })?;
-    let mut bytes = first.chain(rest.aggregate());
-    let framed = bytes.copy_to_bytes(bytes.remaining());
-    let Some(prefix) = Prefix::read(&framed) else { return Err(Status::internal("the request has no message")) };
-    if prefix.flag != 0 {
-        return Err(Status::unimplemented("grpc: compressed messages are not supported"));
-    }
-    if prefix.length > limit {
-        return Err(message_too_large(prefix.length, limit));
-    }
-    if prefix.framed_length() != framed.len() {
-        return Err(Status::internal("the request is not a single complete message"));
+    if framing::first_length(&framed) != Some(framed.len()) {
+        return Err(Status::internal("the request has no message"));
     }
     M::decode(framing::unframe(framed)).map_err(|e| Status::internal(format!("the request can't be read: {e}")))
 }
@@ -180,8 +163,6 @@ struct Large {
 struct LargeState {
     rest: Segments,
     admitted: Option<Arc<Admitted>>,
-    /// True if the client has taken data since the last check.
-    moved: bool,
     cut: bool,
 }
 
@@ -211,12 +192,13 @@ impl AnswerBody {
 impl Outgoing {
     fn new(Answer { message, admitted }: Answer) -> Result<Outgoing, Status> {
         let prefix = Prefix::encode(frame_length(message.len())?);
+        let length = message.len();
         let rest = match admitted {
             None => Rest::Small(message),
             Some(_) => {
-                let state = LargeState { rest: message, admitted, moved: true, cut: false };
+                let state = LargeState { rest: message, admitted, cut: false };
                 let large = Arc::new(Large { state: Mutex::new(state) });
-                tokio::spawn(cut_when_stalled(Arc::downgrade(&large)));
+                tokio::spawn(cut_when_stalled(Arc::downgrade(&large), length));
                 Rest::Large(large)
             }
         };
@@ -226,10 +208,8 @@ impl Outgoing {
     /// Returns the next slice, or `None` at the end.
     fn next(&mut self) -> Result<Option<Bytes>, h2::Error> {
         let prefix = self.prefix.take();
-        if let (Some(prefix), Rest::Small(rest)) = (&prefix, &mut self.rest)
-            && rest.len() <= SLICE_BYTES
-        {
-            // A small answer is sent in one frame.
+        if let (Some(prefix), Rest::Small(rest)) = (&prefix, &mut self.rest) {
+            // A small answer is sent in one frame, so that the transport charges all of it.
             let mut whole = BytesMut::with_capacity(PREFIX_BYTES + rest.len());
             whole.extend_from_slice(prefix);
             whole.put(std::mem::take(rest));
@@ -238,33 +218,30 @@ impl Outgoing {
         if let Some(prefix) = prefix {
             return Ok(Some(Bytes::copy_from_slice(&prefix)));
         }
-        // The slice is a copy: a reference that waits to be sent would keep more than itself in memory, even after a stall.
-        let slice = |rest: &mut Segments| (!rest.is_empty()).then(|| rest.copy_to_bytes(rest.len().min(SLICE_BYTES)));
-        match &mut self.rest {
-            Rest::Small(rest) => Ok(slice(rest)),
-            Rest::Large(large) => {
-                let mut state = large.state.lock();
-                if state.cut {
-                    // gRPC clients report this as "resource exhausted".
-                    return Err(h2::Reason::ENHANCE_YOUR_CALM.into());
-                }
-                state.moved = true;
-                Ok(slice(&mut state.rest))
-            }
+        let Rest::Large(large) = &self.rest else { return Ok(None) };
+        let LargeState { rest, cut, .. } = &mut *large.state.lock();
+        if *cut {
+            // gRPC clients report this as "resource exhausted".
+            return Err(h2::Reason::ENHANCE_YOUR_CALM.into());
         }
+        // The slice is a copy: a reference that waits to be sent would keep more than itself in memory, even after a stall.
+        Ok((!rest.is_empty()).then(|| rest.copy_to_bytes(rest.len().min(SLICE_BYTES))))
     }
 }
 
-/// Releases a large answer if the client has taken no data between two checks. Ends with the answer.
-async fn cut_when_stalled(large: Weak<Large>) {
+/// Releases a large answer of `length` bytes if its client has stalled, or is slow and keeps others waiting. Ends with
+/// the answer.
+async fn cut_when_stalled(large: Weak<Large>, length: usize) {
+    let (mut left, mut stalled, mut slow) = (length, Duration::ZERO, Duration::ZERO);
     loop {
-        sleep(STALL_TIME).await;
+        sleep(CHECK_INTERVAL).await;
         let Some(large) = large.upgrade() else { return };
         let mut state = large.state.lock();
-        if !std::mem::take(&mut state.moved) {
-            state.cut = true;
-            state.rest = Segments::default();
-            state.admitted = None;
+        let taken = std::mem::replace(&mut left, state.rest.len()) - state.rest.len();
+        stalled = if taken == 0 { stalled + CHECK_INTERVAL } else { Duration::ZERO };
+        slow = if taken < length / SLOW_INTERVALS { slow + CHECK_INTERVAL } else { Duration::ZERO };
+        if stalled >= STALL_TIME || slow >= SLOW_TIME && state.admitted.as_deref().is_some_and(Admitted::is_awaited) {
+            *state = LargeState { rest: Segments::default(), admitted: None, cut: true };
             return;
         }
     }
@@ -330,13 +307,29 @@ mod tests {
             sleep(STALL_TIME / 2).await;
         }
         assert!(slow.frame().await.unwrap().is_ok());
-        // The first check sees progress, and the second one finds that no data was taken.
-        sleep(STALL_TIME).await;
         assert_eq!(reads.in_flight_bytes(), 1 << 20);
         assert!(stalled.frame().await.unwrap().is_ok(), "the prefix");
         assert!(stalled.frame().await.unwrap().is_err());
         drop(slow);
         assert_eq!(reads.in_flight_bytes(), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_slow_clients_make_room_for_waiting_reads() {
+        const BYTES: usize = 8 << 20;
+        for (slices_per_second, is_cut) in [(1, true), (16, false)] {
+            let reads = ReadAdmission::new(Workers::Tasks, BYTES as u64, STALL_TIME, &EvictedBytes::default());
+            let mut body = large(&reads, BYTES).await;
+            let reading = async move {
+                while let Some(frame) = body.frame().await {
+                    frame?;
+                    sleep(Duration::from_secs(1) / slices_per_second).await;
+                }
+                Ok::<_, h2::Error>(())
+            };
+            let (read, admitted) = tokio::join!(reading, reads.admit(BYTES as u64));
+            assert_eq!((read.is_err(), admitted.is_ok()), (is_cut, true));
+        }
     }
 
     #[tokio::test(start_paused = true)]

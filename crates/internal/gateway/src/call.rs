@@ -4,15 +4,13 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use axum::body::Body;
-use bytes::{Buf, Bytes, BytesMut};
 use futures::future::BoxFuture;
-use http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, TE};
+use http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderName, HeaderValue, TE};
 use http::request::Parts;
 use http::{Extensions, Method, Request, Response};
-use http_body_util::BodyExt as _;
 use hyper::rt::Executor;
-use stentor_grpc::framing::{PREFIX_BYTES, Prefix};
-use tonic::{Code, Status};
+use stentor_transport::MemoryAccount;
+use tonic::Status;
 use tower::Service;
 
 /// Prefix of HTTP headers that become metadata.
@@ -67,6 +65,11 @@ pub(crate) type Grpc = Arc<dyn Calls>;
 /// Finds the gRPC services among the extensions of a request.
 pub(crate) type FindGrpc = fn(&Extensions) -> Option<Grpc>;
 
+/// Returns the account of the client that has sent a request.
+pub(crate) fn account(extensions: &Extensions) -> MemoryAccount {
+    extensions.get().cloned().unwrap_or_default()
+}
+
 /// Returns the request of a gRPC call with the metadata and the extensions of an HTTP request.
 ///
 /// # Errors
@@ -103,100 +106,4 @@ fn valid_timeout(timeout: &HeaderValue) -> Result<&HeaderValue, Status> {
     };
     let text = String::from_utf8_lossy(timeout.as_bytes());
     if is_valid { Ok(timeout) } else { Err(Status::invalid_argument(format!("invalid grpc-timeout: {text}"))) }
-}
-
-/// The answers of a call. Dropping it cancels the call.
-#[derive(Debug)]
-pub(crate) struct Answers {
-    body: Body,
-    received: BytesMut,
-    has_ended: bool,
-}
-
-impl Answers {
-    /// Starts a call.
-    ///
-    /// # Errors
-    /// Returns the status of a call that was refused.
-    pub(crate) async fn of(grpc: Grpc, request: Request<Body>) -> Result<Answers, Status> {
-        let response = grpc.call(request).await;
-        // A call without answers may have its status in the headers.
-        let has_ended = checked(response.headers())?;
-        Ok(Answers { body: response.into_body(), received: BytesMut::new(), has_ended })
-    }
-
-    /// Returns the next answer, or `None` at the end of a successful call. No answer is lost if the future is dropped.
-    ///
-    /// # Errors
-    /// Returns the status of a failed call.
-    pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, Status> {
-        let Some(length) = self.next_length().await? else { return Ok(None) };
-        while self.received.len() < PREFIX_BYTES + length {
-            self.receive_more().await?;
-        }
-        self.received.advance(PREFIX_BYTES);
-        Ok(Some(self.received.split_to(length).freeze()))
-    }
-
-    /// Returns the length of the next answer in bytes, or `None` at the end of a successful call.
-    pub(crate) async fn next_length(&mut self) -> Result<Option<usize>, Status> {
-        loop {
-            if let Some(prefix) = Prefix::read(&self.received) {
-                return Ok(Some(prefix.length));
-            }
-            if !self.receive().await? {
-                return if self.received.is_empty() { Ok(None) } else { Err(cut()) };
-            }
-        }
-    }
-
-    /// Takes the prefix of the next answer. [`Answers::received`] then returns its content.
-    pub(crate) fn skip_prefix(&mut self) {
-        self.received.advance(PREFIX_BYTES.min(self.received.len()));
-    }
-
-    /// Received bytes that have not been taken.
-    pub(crate) fn received(&mut self) -> &mut BytesMut {
-        &mut self.received
-    }
-
-    /// Waits for more bytes of an answer.
-    ///
-    /// # Errors
-    /// Fails if the call ends instead.
-    pub(crate) async fn receive_more(&mut self) -> Result<(), Status> {
-        if self.receive().await? { Ok(()) } else { Err(cut()) }
-    }
-
-    /// Waits for more bytes. Returns false at the end of a successful call.
-    async fn receive(&mut self) -> Result<bool, Status> {
-        while !self.has_ended {
-            let Some(frame) = self.body.frame().await else { return Err(cut()) };
-            let frame = frame.map_err(|error| Status::from_error(error.into()))?;
-            match frame.into_data() {
-                Ok(data) => {
-                    self.received.extend_from_slice(&data);
-                    return Ok(true);
-                }
-                Err(frame) => self.has_ended = frame.trailers_ref().map_or(Ok(false), checked)?,
-            }
-        }
-        Ok(false)
-    }
-}
-
-/// Returns whether `headers` have a status.
-///
-/// # Errors
-/// Returns the status unless it is OK.
-fn checked(headers: &HeaderMap) -> Result<bool, Status> {
-    match Status::from_header_map(headers) {
-        Some(status) if status.code() == Code::Ok => Ok(true),
-        Some(status) => Err(status),
-        None => Ok(false),
-    }
-}
-
-fn cut() -> Status {
-    Status::internal("the service ended the call without a status")
 }

@@ -6,22 +6,25 @@ use std::sync::Arc;
 use axum::body::Body;
 use axum::extract::State;
 use bytes::Bytes;
-use futures::Stream;
+use futures::stream::BoxStream;
+use futures::{Stream, StreamExt as _};
 use http::header::{CONTENT_TYPE, HeaderName, HeaderValue, LOCATION};
 use http::request::Parts;
 use http::{Method, Request, Response, StatusCode};
+use http_body_util::BodyExt as _;
 use percent_encoding::percent_decode_str;
 use stentor_grpc::framing;
 use stentor_grpc::methods::METHODS;
 use stentor_invariants::bug;
 use stentor_json::from_json::{self, JsonError};
 use stentor_json::schema::{self, MessageId, Schema, SchemaError};
-use stentor_json::to_json::{self, Malformed, ObjectWriter, Style};
+use stentor_json::to_json::{PieceWriter, Style};
 use stentor_proto::FILE_DESCRIPTORS;
+use stentor_transport::{Charge, JSON_FACTOR};
 use tonic::{Code, Status};
 
-use crate::bodies::BodyLimits;
-use crate::call::{self, Answers, FindGrpc, Grpc};
+use crate::answers::{Answers, PIECE_BYTES};
+use crate::call::{self, FindGrpc, Grpc};
 use crate::error;
 use crate::websocket;
 
@@ -29,19 +32,16 @@ use crate::websocket;
 /// isn't known in advance.
 const WHOLE_BYTES: usize = 1 << 20;
 
-/// Approximate size in bytes of the pieces of large answers.
-const PIECE_BYTES: usize = 64 << 10;
-
 /// HTTP clients receive errors of these services without their codes, as in etcd.
 const WITHOUT_CODES: [&str; 2] = ["/v3lockpb.Lock/", "/v3electionpb.Election/"];
 
 /// Converts between HTTP requests and gRPC calls.
 #[derive(Debug)]
 pub(crate) struct Gateway {
-    schema: Arc<Schema>,
+    schema: Schema,
     /// Methods by their path below `/v3/`.
     routes: HashMap<&'static str, Route>,
-    bodies: BodyLimits,
+    max_message_bytes: usize,
     pub(crate) find_grpc: FindGrpc,
 }
 
@@ -49,6 +49,22 @@ pub(crate) struct Gateway {
 pub(crate) struct Route {
     pub(crate) grpc_path: &'static str,
     pub(crate) method: schema::Method,
+}
+
+/// A part of the JSON for an answer of a stream.
+pub(crate) struct Piece {
+    pub(crate) json: Vec<u8>,
+    pub(crate) is_last: bool,
+    /// Charge for `json`.
+    pub(crate) charge: Charge,
+}
+
+/// Whether the client of a stream can tell if an answer arrives in several pieces.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Splitting {
+    Freely,
+    /// An answer is split only if it is larger than a request may be, and the memory budget has little room.
+    Reluctantly,
 }
 
 impl Gateway {
@@ -62,7 +78,7 @@ impl Gateway {
                 routes.insert(*json_path, Route { grpc_path: row.path, method });
             }
         }
-        Ok(Gateway { schema: Arc::new(schema), routes, bodies: BodyLimits::new(max_message_bytes), find_grpc })
+        Ok(Gateway { schema, routes, max_message_bytes, find_grpc })
     }
 
     /// Returns the method of a path, with or without escapes.
@@ -96,23 +112,44 @@ impl Gateway {
         Ok(framed)
     }
 
-    /// Converts an answer of a stream.
-    pub(crate) fn result(&self, id: MessageId, answer: &[u8]) -> Result<Vec<u8>, Status> {
-        let mut json = Vec::with_capacity(answer.len() * 2 + 128);
-        json.extend_from_slice(br#"{"result":"#);
-        to_json::convert(&self.schema, id, answer, Style::Compact, &mut json).map_err(malformed_answer)?;
-        json.push(b'}');
-        Ok(json)
+    /// Converts the answers of a stream while they arrive. The result ends after its first error.
+    pub(crate) fn results(
+        self: Arc<Self>,
+        message: MessageId,
+        mut answers: Answers,
+        splitting: Splitting,
+    ) -> BoxStream<'static, Result<Piece, Status>> {
+        Box::pin(async_stream::try_stream! {
+            let account = answers.account().clone();
+            while let Some(length) = answers.begin().await? {
+                let (mut json, mut charge) = (buffer(length), account.for_response());
+                json.extend_from_slice(br#"{"result":"#);
+                let mut writer = PieceWriter::new(&self.schema, message, length, Style::Compact, &mut json);
+                let mut is_whole = splitting == Splitting::Reluctantly;
+                while !answers.convert(&mut writer, &mut json).await? {
+                    charge.set(json.len());
+                    is_whole &= length <= self.max_message_bytes || account.has_plenty();
+                    if !is_whole {
+                        let charge = std::mem::replace(&mut charge, account.for_response());
+                        yield Piece { json: std::mem::take(&mut json), is_last: false, charge };
+                    }
+                }
+                json.push(b'}');
+                charge.set(json.len());
+                yield Piece { json, is_last: true, charge };
+            }
+        })
     }
 
     /// Returns the maximum size of a request in JSON.
     pub(crate) fn max_body_bytes(&self) -> usize {
-        self.bodies.max_bytes
+        self.max_message_bytes.saturating_mul(JSON_FACTOR)
     }
 
     /// Converts an HTTP request to a gRPC request.
     async fn request(&self, route: Route, parts: Parts, body: Body) -> Result<Request<Body>, Status> {
-        let json = self.bodies.read(body).await?;
+        // The transport has received the body, within its limits.
+        let json = body.collect().await.map_err(|error| Status::from_error(error.into()))?.to_bytes();
         let messages = match route.method.client_streams {
             true => self.messages(route.method.input, &json)?,
             false => self.message(route.method.input, &json)?,
@@ -121,20 +158,24 @@ impl Gateway {
     }
 
     /// Makes a call with one answer.
-    async fn unary(&self, grpc: Grpc, route: Route, request: Request<Body>) -> Result<Response<Body>, Status> {
+    async fn unary(
+        self: Arc<Self>,
+        grpc: Grpc,
+        route: Route,
+        request: Request<Body>,
+    ) -> Result<Response<Body>, Status> {
         let mut answers = Answers::of(grpc, request).await?;
-        let output = route.method.output;
-        if let Some(length) = answers.next_length().await?
-            && length > WHOLE_BYTES
-        {
-            let pieces = large_answer(self.schema.clone(), output, answers, length);
+        let Some(length) = answers.begin().await? else { return Err(Status::internal("the service sent no answer")) };
+        let mut charge = answers.account().for_response();
+        let mut pieces = answer(self, route.method.output, answers, length);
+        if length > WHOLE_BYTES {
             return Ok(json_response(Body::from_stream(pieces)));
         }
-        let Some(answer) = answers.next().await? else { return Err(Status::internal("the service sent no answer")) };
-        // The status follows the answer.
-        answers.next().await?;
-        let mut json = Vec::with_capacity(answer.len() * 2 + 128);
-        to_json::convert(&self.schema, output, &answer, Style::Spaced, &mut json).map_err(malformed_answer)?;
+        let mut json = pieces.next().await.transpose()?.unwrap_or_default();
+        while let Some(piece) = pieces.next().await {
+            json.append(&mut piece?);
+            charge.set(json.len());
+        }
         Ok(json_response(Body::from(json)))
     }
 
@@ -146,8 +187,10 @@ impl Gateway {
         request: Request<Body>,
     ) -> Result<Response<Body>, Status> {
         let mut answers = Answers::of(grpc, request).await?;
-        let Some(first) = answers.next().await? else { return Ok(Response::default()) };
-        Ok(json_response(Body::from_stream(lines(self, route.method.output, first, answers))))
+        if answers.next_length().await?.is_none() {
+            return Ok(Response::default());
+        }
+        Ok(json_response(Body::from_stream(lines(self.results(route.method.output, answers, Splitting::Reluctantly)))))
     }
 }
 
@@ -223,66 +266,52 @@ fn malformed_request(error: JsonError) -> Status {
     Status::invalid_argument(error.to_string())
 }
 
-fn malformed_answer(_: Malformed) -> Status {
-    Status::internal("the service returned an invalid response")
+/// Returns a buffer for the first piece of an answer of `length` bytes.
+fn buffer(length: usize) -> Vec<u8> {
+    Vec::with_capacity(length.min(PIECE_BYTES) * 2 + 128)
 }
 
-/// Converts an answer of `length` bytes as it arrives.
-fn large_answer(
-    schema: Arc<Schema>,
+/// Converts the only answer of a call, which has `length` bytes, while it arrives.
+fn answer(
+    gateway: Arc<Gateway>,
     message: MessageId,
     mut answers: Answers,
     length: usize,
-) -> impl Stream<Item = Result<Bytes, Status>> + Send {
-    async_stream::try_stream! {
-        let mut json = Vec::with_capacity(PIECE_BYTES * 2);
-        let mut object = ObjectWriter::new(&schema, message, Style::Spaced, &mut json);
-        answers.skip_prefix();
-        let mut rest = length;
-        while rest > 0 {
-            let received = answers.received();
-            let available = received.get(..rest.min(received.len())).unwrap_or_default();
-            let used = object.push(available, &mut json).map_err(malformed_answer)?;
-            bytes::Buf::advance(received, used);
-            rest -= used;
-            if json.len() >= PIECE_BYTES {
-                yield Bytes::from(std::mem::replace(&mut json, Vec::with_capacity(PIECE_BYTES * 2)));
-            }
-            if rest > 0 {
-                answers.receive_more().await?;
-            }
+) -> BoxStream<'static, Result<Vec<u8>, Status>> {
+    Box::pin(async_stream::try_stream! {
+        let mut json = buffer(length);
+        let mut writer = PieceWriter::new(&gateway.schema, message, length, Style::Spaced, &mut json);
+        while !answers.convert(&mut writer, &mut json).await? {
+            yield std::mem::take(&mut json);
         }
-        object.end(&mut json);
         // The status follows the answer.
-        answers.next().await?;
-        yield Bytes::from(json);
-    }
+        answers.begin().await?;
+        yield json;
+    })
 }
 
-/// Converts the answers of a stream to lines. Each line is one item, and so one chunk in HTTP/1.1, since some clients
-/// parse each chunk as one object.
-fn lines(
-    gateway: Arc<Gateway>,
-    message: MessageId,
-    first: Bytes,
-    mut answers: Answers,
-) -> impl Stream<Item = Result<Bytes, Status>> + Send {
+/// Converts the answers of a stream to lines. Each piece is one chunk in HTTP/1.1, and some clients parse each chunk as
+/// one object.
+fn lines(mut pieces: BoxStream<'static, Result<Piece, Status>>) -> impl Stream<Item = Result<Bytes, Status>> + Send {
     async_stream::stream! {
-        let mut next = Ok(Some(first));
-        loop {
-            let result = match next {
-                Ok(Some(answer)) => gateway.result(message, &answer),
-                Ok(None) => break,
-                Err(status) => Err(status),
+        let mut is_within_line = false;
+        while let Some(piece) = pieces.next().await {
+            let mut json = match piece {
+                Ok(piece) => {
+                    is_within_line = !piece.is_last;
+                    piece.json
+                }
+                Err(status) if is_within_line => {
+                    // The connection is broken off, so that the client doesn't take the part for the whole.
+                    yield Err(status);
+                    break;
+                }
+                Err(status) => error::stream_json(&status),
             };
-            let has_failed = result.is_err();
-            let mut line = result.unwrap_or_else(|status| error::stream_json(&status));
-            line.push(b'\n');
-            yield Ok(Bytes::from(line));
-            if has_failed {
-                break;
+            if !is_within_line {
+                json.push(b'\n');
             }
-            next = answers.next().await;
+            yield Ok(Bytes::from(json));
         }
     }
 }

@@ -8,9 +8,10 @@
 //! - `/watch` sends changes of keys to browsers, as server-sent events, and to shell scripts, by long polling.
 //!
 //! The crate knows the protocol but no store: it needs only a [`GrpcService`], which it finds among the extensions of
-//! each request.
+//! each request. There it also finds the client's [`MemoryAccount`](stentor_transport::MemoryAccount), to which it charges the
+//! memory of its conversions.
 
-mod bodies;
+mod answers;
 mod call;
 mod error;
 mod gateway;

@@ -1,6 +1,10 @@
 //! Streams through WebSockets, which browsers can open: each text message is a request, or an answer.
 
+use std::io;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::task::{Context, Poll, ready};
 
 use axum::body::Body;
 use bytes::Bytes;
@@ -14,19 +18,51 @@ use http::request::Parts;
 use http::{Response, StatusCode};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
-use tokio::io::AsyncWriteExt as _;
+use stentor_transport::Charge;
+use tokio::io::{AsyncRead, AsyncWriteExt as _, ReadBuf};
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
+use tokio_tungstenite::tungstenite::protocol::frame::Frame;
+use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
 use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 use tokio_tungstenite::tungstenite::{Error, Message};
 use tonic::Status;
 
-use crate::call::{self, Answers, Grpc};
+use crate::answers::Answers;
+use crate::call::{self, Grpc};
 use crate::error;
-use crate::gateway::{Gateway, Route};
+use crate::gateway::{Gateway, Piece, Route, Splitting};
 
 /// Subprotocol that announces a token. Browsers can't set other headers.
 const BEARER: HeaderValue = HeaderValue::from_static("Bearer");
+
+/// Maximum size of a frame that is sent, and initial size of the buffer for those that are received. The library's
+/// buffers grow with the largest frame, and never shrink.
+const FRAME_BYTES: usize = 16 << 10;
+
+/// Size of the header of a control frame from a client.
+const CONTROL_HEADER_BYTES: usize = 6;
+
+/// Charges the memory of the messages that a WebSocket receives.
+struct Metered<R> {
+    reader: R,
+    /// Number of bytes that were read since the last complete message.
+    unfinished: Arc<AtomicUsize>,
+    charge: Charge,
+}
+
+impl<R: AsyncRead + Unpin> AsyncRead for Metered<R> {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let before = buffer.filled().len();
+        ready!(Pin::new(&mut self.reader).poll_read(cx, buffer))?;
+        let read = buffer.filled().len() - before;
+        let unfinished = self.unfinished.fetch_add(read, Relaxed) + read;
+        // The buffer keeps the size of the largest message, and a converted copy may wait for the service.
+        let bytes = self.charge.bytes().max(unfinished * 2);
+        self.charge.set(bytes);
+        Poll::Ready(Ok(()))
+    }
+}
 
 /// Returns whether a request asks for a WebSocket.
 pub(crate) fn is_requested(headers: &HeaderMap) -> bool {
@@ -54,10 +90,27 @@ pub(crate) fn accept(gateway: Arc<Gateway>, grpc: Grpc, route: Option<Route>, mu
     spawner.spawn(Box::pin(async move {
         if let Ok(connection) = upgrade.await {
             let limit = Some(gateway.max_body_bytes());
-            let config = WebSocketConfig::default().max_message_size(limit).max_frame_size(limit);
-            let mut socket =
-                WebSocketStream::from_raw_socket(TokioIo::new(connection), Role::Server, Some(config)).await;
-            serve(&gateway, grpc, route, request, &mut socket).await;
+            let config = WebSocketConfig::default()
+                .max_message_size(limit)
+                .max_frame_size(limit)
+                .read_buffer_size(FRAME_BYTES)
+                .write_buffer_size(0)
+                // Bounds the answers to the pings of a client that reads nothing.
+                .max_write_buffer_size(FRAME_BYTES * 4);
+            let (reader, writer) = tokio::io::split(TokioIo::new(connection));
+            let (unfinished, charge) =
+                (Arc::<AtomicUsize>::default(), call::account(&request.extensions).for_request());
+            let connection = tokio::io::join(Metered { reader, unfinished: unfinished.clone(), charge }, writer);
+            let mut socket = WebSocketStream::from_raw_socket(connection, Role::Server, Some(config)).await;
+            let metered = (&mut socket).inspect(|message| match message {
+                // These may arrive between the frames of a message.
+                Ok(Message::Ping(data) | Message::Pong(data)) => {
+                    unfinished
+                        .store(unfinished.load(Relaxed).saturating_sub(CONTROL_HEADER_BYTES + data.len()), Relaxed);
+                }
+                _ => unfinished.store(0, Relaxed),
+            });
+            serve(&gateway, grpc, route, request, metered).await;
             // The answer to a close message has been written, but not flushed.
             let _ = socket.get_mut().shutdown().await;
         }
@@ -73,7 +126,7 @@ fn token(headers: &HeaderMap) -> Option<HeaderValue> {
 }
 
 /// Serves a connection until the call ends or the client leaves.
-async fn serve<S>(gateway: &Gateway, grpc: Grpc, route: Option<Route>, request: Parts, socket: S)
+async fn serve<S>(gateway: &Arc<Gateway>, grpc: Grpc, route: Option<Route>, request: Parts, socket: S)
 where
     S: Stream<Item = Result<Message, Error>> + Sink<Message, Error = Error> + Send,
 {
@@ -116,19 +169,31 @@ async fn receive(
     }
 }
 
-/// Sends the answers of a call.
+/// Sends the answers of a call, and returns its status unless the client can't be told.
 async fn answer(
-    gateway: &Gateway,
+    gateway: &Arc<Gateway>,
     grpc: Grpc,
     route: Route,
     request: Parts,
     requests: Body,
     to_client: &mut (impl Sink<Message, Error = Error> + Unpin),
 ) -> Result<(), Status> {
-    let mut answers = Answers::of(grpc, call::request(request, route.grpc_path, requests)?).await?;
-    while let Some(answer) = answers.next().await? {
-        if to_client.send(message(gateway.result(route.method.output, &answer)?)).await.is_err() {
-            break;
+    let answers = Answers::of(grpc, call::request(request, route.grpc_path, requests)?).await?;
+    let mut pieces = gateway.clone().results(route.method.output, answers, Splitting::Freely);
+    let mut kind = Data::Text;
+    while let Some(piece) = pieces.next().await {
+        let Piece { json, is_last, charge: _charge } = match piece {
+            Err(_) if kind == Data::Continue => break,
+            piece => piece?,
+        };
+        let mut json = Bytes::from(json);
+        while !json.is_empty() {
+            let data = json.split_to(json.len().min(FRAME_BYTES));
+            let is_final = is_last && json.is_empty();
+            if to_client.send(Message::Frame(Frame::message(data, OpCode::Data(kind), is_final))).await.is_err() {
+                return Ok(());
+            }
+            kind = if is_final { Data::Text } else { Data::Continue };
         }
     }
     Ok(())

@@ -10,7 +10,7 @@ use rand::{Rng as _, SeedableRng as _};
 use stentor_proto::FILE_DESCRIPTORS;
 
 use crate::schema::Schema;
-use crate::to_json::Style;
+use crate::to_json::{PieceWriter, Style};
 use crate::{from_json, to_json};
 
 /// Number of messages of each type.
@@ -97,6 +97,15 @@ fn all_messages_are_converted_in_both_directions() {
             to_json::convert(&schema, id, &binary, Style::Spaced, &mut json).unwrap();
             let written: serde_json::Value = serde_json::from_slice(&json).unwrap();
             assert_eq!(written, reference(&original, true), "{}", message.name);
+
+            let (mut pieces, mut received) = (Vec::new(), Vec::new());
+            let mut writer = PieceWriter::new(&schema, id, binary.len(), Style::Spaced, &mut pieces);
+            for piece in binary.chunks(1 + case % 20).chain([&b"next"[..]]) {
+                received.extend_from_slice(piece);
+                let used = writer.push(&received, &mut pieces).unwrap();
+                received.drain(..used);
+            }
+            assert!(writer.is_complete() && pieces == json && received == b"next", "{}", message.name);
 
             let mut wire = Vec::new();
             let text = reference(&original, case % 2 == 0).to_string();

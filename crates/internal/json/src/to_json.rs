@@ -62,9 +62,61 @@ pub fn convert_oneof<'s>(
     Ok(None)
 }
 
-/// Writes a message as a JSON object, as its fields arrive. Elements of a list must follow each other.
+/// Returns the number of bytes of the first field in `wire`, or `None` if it is incomplete.
+pub fn field_length(wire: &[u8]) -> Result<Option<usize>, Malformed> {
+    let mut rest = wire;
+    Ok(next_field(&mut rest)?.map(|_| wire.len() - rest.len()))
+}
+
+/// Writes a message as a JSON object while it arrives. Of the messages within it, too, only the current string or byte
+/// string has to be in memory.
 #[derive(Debug)]
-pub struct ObjectWriter<'s> {
+pub struct PieceWriter<'s> {
+    /// The unfinished objects, outermost first, each with the number of bytes that remain of it after those within it.
+    open: Vec<(ObjectWriter<'s>, usize)>,
+}
+
+impl<'s> PieceWriter<'s> {
+    /// Appends the start of a message of `length` bytes.
+    pub fn new(schema: &'s Schema, message: MessageId, length: usize, style: Style, to: &mut Vec<u8>) -> Self {
+        PieceWriter { open: vec![(ObjectWriter::new(schema, message, style, to), length)] }
+    }
+
+    /// Appends as much of `wire` as possible, and returns the number of bytes that this takes.
+    pub fn push(&mut self, wire: &[u8], to: &mut Vec<u8>) -> Result<usize, Malformed> {
+        let mut used = 0;
+        while let Some((object, left)) = self.open.last_mut() {
+            let rest = wire.get(used..).unwrap_or_default();
+            let rest = rest.get(..*left).unwrap_or(rest);
+            let (complete, incomplete) = rest.split_at(object.push(rest, to)?);
+            used += complete.len();
+            *left -= complete.len();
+            if *left == 0 {
+                self.open.pop().into_iter().for_each(|(object, _)| object.end(to));
+                continue;
+            }
+            if incomplete.len() == *left {
+                return Err(Malformed);
+            }
+            let mut content = incomplete;
+            let Some((inner, length)) = object.enter(&mut content, to)? else { break };
+            let head = incomplete.len() - content.len();
+            used += head;
+            *left = (*left - head).checked_sub(length).ok_or(Malformed)?;
+            self.open.push((inner, length));
+        }
+        Ok(used)
+    }
+
+    /// Returns whether the whole message was written.
+    pub fn is_complete(&self) -> bool {
+        self.open.is_empty()
+    }
+}
+
+/// Writes a message as a JSON object, field by field. Elements of a list must follow each other.
+#[derive(Debug)]
+struct ObjectWriter<'s> {
     schema: &'s Schema,
     message: &'s Message,
     style: Style,
@@ -75,13 +127,13 @@ pub struct ObjectWriter<'s> {
 
 impl<'s> ObjectWriter<'s> {
     /// Appends the start of the object.
-    pub fn new(schema: &'s Schema, message: MessageId, style: Style, to: &mut Vec<u8>) -> ObjectWriter<'s> {
+    fn new(schema: &'s Schema, message: MessageId, style: Style, to: &mut Vec<u8>) -> ObjectWriter<'s> {
         to.push(b'{');
         ObjectWriter { schema, message: schema.message(message), style, is_empty: true, list: None }
     }
 
     /// Appends all fields that are complete in `wire`, and returns the number of bytes that they take.
-    pub fn push(&mut self, wire: &[u8], to: &mut Vec<u8>) -> Result<usize, Malformed> {
+    fn push(&mut self, wire: &[u8], to: &mut Vec<u8>) -> Result<usize, Malformed> {
         let mut rest = wire;
         while let Some((number, value)) = next_field(&mut rest)? {
             match (self.message.field_numbered(number), value) {
@@ -98,8 +150,23 @@ impl<'s> ObjectWriter<'s> {
         Ok(wire.len() - rest.len())
     }
 
+    /// If `wire` begins with the key and the length of a field that is a message, takes them and appends the start of
+    /// that message. Returns its writer and its length.
+    fn enter(&mut self, wire: &mut &[u8], to: &mut Vec<u8>) -> Result<Option<(ObjectWriter<'s>, usize)>, Malformed> {
+        let Some(key) = varint(wire)?.filter(|key| key & 7 == WireType::LengthDelimited as u64) else {
+            return Ok(None);
+        };
+        let field = self.message.field_numbered(u32::try_from(key >> 3).map_err(|_| Malformed)?);
+        let (Some(field @ Field { kind: Kind::Message(id), .. }), Some(length)) = (field, varint(wire)?) else {
+            return Ok(None);
+        };
+        self.name(field, to);
+        let length = usize::try_from(length).map_err(|_| Malformed)?;
+        Ok(Some((ObjectWriter::new(self.schema, *id, self.style, to), length)))
+    }
+
     /// Appends the end of the object.
-    pub fn end(self, to: &mut Vec<u8>) {
+    fn end(self, to: &mut Vec<u8>) {
         to.extend_from_slice(if self.list.is_some() { b"]}" } else { b"}" });
     }
 
@@ -109,9 +176,14 @@ impl<'s> ObjectWriter<'s> {
         {
             return Ok(());
         }
+        self.name(field, to);
+        self.value(field, value, to)
+    }
+
+    /// Appends what precedes the value of a field.
+    fn name(&mut self, field: &Field, to: &mut Vec<u8>) {
         if self.list == Some(field.number) {
-            to.extend_from_slice(self.style.comma());
-            return self.value(field, value, to);
+            return to.extend_from_slice(self.style.comma());
         }
         if self.list.take().is_some() {
             to.push(b']');
@@ -126,7 +198,6 @@ impl<'s> ObjectWriter<'s> {
             to.push(b'[');
             self.list = Some(field.number);
         }
-        self.value(field, value, to)
     }
 
     /// Appends the elements of a list of numbers, which are a single field.

@@ -81,6 +81,11 @@ impl Admitted {
         self.bytes = self.bytes.min(bytes);
     }
 
+    /// Returns whether other reads are waiting for the part of the budget that this share belongs to.
+    pub fn is_awaited(&self) -> bool {
+        self.units.as_ref().is_some_and(Permits::are_awaited)
+    }
+
     /// Returns whether it holds any of the budget. Small reads don't.
     pub fn is_share(&self) -> bool {
         self.units.is_some()

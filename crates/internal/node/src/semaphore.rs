@@ -171,6 +171,10 @@ impl FairSemaphore {
 }
 
 impl Queue {
+    fn waiting(&self) -> usize {
+        self.waiting.len()
+    }
+
     /// Schedules a call of a client.
     fn next_turn(&mut self, client: Client, cost: u64) -> Turn {
         let begin = self.ends.get(&client).map_or(self.now, |end| self.now.max(*end));
@@ -242,6 +246,11 @@ impl Permits {
             call()
         };
         workers.blocking(call).await.map_err(|_| EtcdError::Stopped)
+    }
+
+    /// Returns whether other calls are waiting for permits.
+    pub(crate) fn are_awaited(&self) -> bool {
+        self.queue.lock().waiting() > 0
     }
 
     /// Releases permits until only this number is held.

@@ -2,12 +2,13 @@
 //!
 //! A [`Server`] accepts connections from any number of [`Listener`]s and passes their requests to an [`App`]. It limits
 //! every resource that a client can exhaust: connections ([`ConnectionLimit`]), handshakes, streams, headers,
-//! incomplete messages, and pings. [`Server::shutdown`] finishes running calls and tells clients to reconnect
-//! elsewhere. Requests of foreign web pages are refused ([`BrowserRules`]).
+//! pings, and the memory of requests and responses ([`MemoryAccount`]). [`Server::shutdown`] finishes running calls and
+//! tells clients to reconnect elsewhere. Requests of foreign web pages are refused ([`BrowserRules`]).
 //!
 //! This crate is independent of the store and the services. Its caller provides [`Settings`], [`Metrics`] and
 //! optionally an [`Interceptor`], which decides for each call whether to serve it.
 
+mod budget; // The memory for requests and responses.
 mod call; // One call: routing, messages and status.
 mod connection; // The task that serves one connection.
 mod listener; // Sources of connections, and their limit.
@@ -28,8 +29,10 @@ mod url;
 mod tests;
 
 pub use browsers::{BrowserRules, HostCheck};
+pub use budget::{Charge, MemoryAccount};
 pub use call::interceptor::{Admitted, CallInfo, Interceptor, Interruption, Refusal};
 pub use call::local::LocalGrpc;
+pub use call::request::JSON_FACTOR;
 pub use call::service::{App, CertificateName, Encrypted};
 pub use call::status::{interrupted, message_too_large};
 pub use client::ClientId;

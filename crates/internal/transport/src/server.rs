@@ -9,7 +9,7 @@ use stentor_metrics::GaugeGuard;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::call::messages::MessageLimits;
+use crate::budget::Budget;
 use crate::call::service::{App, ConnectionService, Shared};
 use crate::client::ClientId;
 use crate::connection::busy::BusyQueue;
@@ -27,7 +27,7 @@ const CUT_TIME: Duration = Duration::from_millis(200);
 #[derive(Debug)]
 pub struct Server {
     settings: Settings,
-    pub(crate) messages: Option<MessageLimits>,
+    budget: Arc<Budget>,
     metrics: Arc<Metrics>,
     /// Number of connections that all listeners have accepted.
     accepted: Arc<AtomicU64>,
@@ -42,10 +42,10 @@ impl Server {
     /// Creates a server without listeners. When `stop` is cancelled, it stops accepting connections and calls, tells
     /// clients so (GOAWAY), ends the streams that it sends with the status Unavailable, and finishes all other calls.
     pub fn new(settings: Settings, metrics: Arc<Metrics>, stop: CancellationToken) -> Server {
-        let unfinished = &metrics.unfinished_request_bytes;
+        let message_bytes = settings.max_message_bytes.unwrap_or(0);
         Server {
             settings,
-            messages: settings.max_message_bytes.map(|bytes| MessageLimits::new(bytes, unfinished.clone())),
+            budget: Budget::new(settings.max_buffer_bytes, message_bytes, metrics.budget.clone()),
             metrics,
             accepted: Arc::default(),
             stop,
@@ -63,14 +63,14 @@ impl Server {
             slow_call: self.settings.slow_call,
             waiting_calls: self.settings.waiting_calls,
             is_encrypted: listener.is_encrypted(),
-            messages: self.messages.clone(),
+            max_message_bytes: self.settings.max_message_bytes,
             tasks: self.tasks.clone(),
-            kill: self.kill.clone(),
         };
         let acceptor = Acceptor {
             shared: Arc::new(shared),
             settings: self.settings,
             accepted: self.accepted.clone(),
+            budget: self.budget.clone(),
             tasks: self.tasks.clone(),
             kill: self.kill.clone(),
         };
@@ -104,6 +104,7 @@ struct Acceptor {
     shared: Arc<Shared>,
     settings: Settings,
     accepted: Arc<AtomicU64>,
+    budget: Arc<Budget>,
     tasks: TaskTracker,
     kill: CancellationToken,
 }
@@ -135,14 +136,15 @@ impl Acceptor {
     fn serve<L: Listener>(&self, stream: L::Io, peer: SocketAddr, busy: &BusyQueue) {
         let name = L::certificate_name(&stream);
         let id = ClientId::new(peer, self.accepted.fetch_add(1, Relaxed) + 1);
-        let service = ConnectionService::new(Arc::clone(&self.shared), id, name);
+        let kill = self.kill.child_token();
+        let account = self.budget.account(id, kill.clone());
+        let service = ConnectionService::new(Arc::clone(&self.shared), id, name, account);
         if let Some(slot) = L::slot(&stream) {
             slot.observe(service.state());
         }
         let stream: Box<dyn ByteStream> = Box::new(stream);
         let open = GaugeGuard::increment(&self.shared.metrics.open_connections);
-        let run =
-            connection::run(stream, service, self.settings, busy.handle(), self.shared.stop.clone(), self.kill.clone());
+        let run = connection::run(stream, service, self.settings, busy.handle(), self.shared.stop.clone(), kill);
         self.tasks.spawn(async move {
             let _open = open;
             run.await;

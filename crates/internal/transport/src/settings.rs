@@ -14,6 +14,9 @@ pub struct Settings {
     ///
     /// `None` is for trusted clients, which may send messages of any size, as slowly as they like.
     pub max_message_bytes: Option<usize>,
+    /// Memory budget in bytes for the requests and responses of all connections. It is raised to 16 messages of the
+    /// maximum size.
+    pub max_buffer_bytes: usize,
     /// Duration above which a unary call is logged as slow. Zero disables this.
     pub slow_call: Duration,
     /// Paths of unary calls that wait for other clients, and are therefore never logged as slow.

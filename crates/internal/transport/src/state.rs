@@ -1,18 +1,25 @@
 //! State of a connection that is shared by its byte stream and its requests.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 
-/// Progress of the handshake, and the open requests of a connection.
+use crate::budget::MemoryAccount;
+
+/// Progress of the handshake, the open requests and the memory of a connection.
 #[derive(Debug, Default)]
 pub(crate) struct ConnectionState {
     established: AtomicBool,
     used: AtomicBool,
     open: AtomicUsize,
-    unfinished: AtomicI64,
+    pub(crate) account: MemoryAccount,
 }
 
 impl ConnectionState {
+    pub(crate) fn new(account: MemoryAccount) -> ConnectionState {
+        let (established, used, open) = Default::default();
+        ConnectionState { established, used, open, account }
+    }
+
     pub(crate) fn set_established(&self) {
         self.established.store(true, Relaxed);
     }
@@ -30,11 +37,6 @@ impl ConnectionState {
     pub(crate) fn open_streams(&self) -> usize {
         self.open.load(Relaxed)
     }
-
-    /// Adds to the memory used by incomplete messages, in bytes, and returns the new total.
-    pub(crate) fn add_unfinished(&self, bytes: i64) -> i64 {
-        self.unfinished.fetch_add(bytes, Relaxed) + bytes
-    }
 }
 
 /// Counts a request as open until it is dropped.
@@ -50,6 +52,10 @@ impl OpenStream {
 
     pub(crate) fn connection(&self) -> &Arc<ConnectionState> {
         &self.0
+    }
+
+    pub(crate) fn account(&self) -> &MemoryAccount {
+        &self.0.account
     }
 }
 

@@ -96,6 +96,7 @@ pub(crate) fn build(values: &Values, warnings: &mut Vec<String>) -> Result<Confi
             _ => bounded(values, "stentor-cache-bytes")?,
         },
         max_answer_bytes: bounded(values, "stentor-max-answer-bytes")?,
+        max_buffer_bytes: bounded(values, "stentor-max-buffer-bytes")?,
         max_concurrent_streams: bounded(values, "max-concurrent-streams")?,
         keepalive: keepalive(values),
         auto_compaction: auto_compaction(values)?,

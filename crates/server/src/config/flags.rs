@@ -304,6 +304,7 @@ pub(crate) const FLAGS: &[Flag] = &[
     row(Group::Own, Acts, Text, "stentor-cluster-id", "", "ID of a new cluster, in decimal or as 0x...; by default random for a single node, otherwise derived from its members"),
     row(Group::Own, Acts, Bool, "stentor-keep-log", "false", "Never truncate the write-ahead log, so that `stentorctl log dump` shows all entries. It grows without limit"),
     row(Group::Own, Acts, Uint, "stentor-max-answer-bytes", "536870912", "Maximum total size of large responses in progress, in bytes; further large reads wait"),
+    row(Group::Own, Acts, Uint, "stentor-max-buffer-bytes", "268435456", "Maximum total size of unanswered requests and unread responses, in bytes, and at least 16 times the largest request; the clients that hold the most are slowed down, refused or disconnected"),
     row(Group::Own, Acts, Text, "stentor-member-id", "", "Member ID of a new single node, in decimal or as 0x...; random by default"),
     row(Group::Own, Acts, Bool, "stentor-read-only-after-disk-failure", "false", "Keep serving reads after a permanent disk failure, instead of exiting with status 1"),
     row(Group::Own, Acts, Duration, "stentor-slow-watcher-time", "10s", "Log and count a watcher as slow if it is behind for longer than this; 0 to disable"),

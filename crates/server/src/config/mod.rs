@@ -141,6 +141,8 @@ pub struct Config {
     pub max_request_bytes: usize,
     /// Maximum memory for large answers that are being sent to clients, in bytes.
     pub max_answer_bytes: u64,
+    /// Maximum memory for unanswered requests, and for responses that clients have not read, in bytes.
+    pub max_buffer_bytes: usize,
     /// Memory for caches of key-value pairs, in bytes.
     pub cache_bytes: usize,
     /// Maximum number of concurrent streams on one client connection.

@@ -43,6 +43,7 @@ impl Config {
             max_concurrent_streams: Some(self.max_concurrent_streams).filter(|max| *max != u32::MAX),
             keepalive: self.keepalive,
             max_message_bytes: Some(self.max_message_bytes()),
+            max_buffer_bytes: self.max_buffer_bytes,
             slow_call: self.warning_unary_request_duration,
             waiting_calls: &WAITING,
         }
@@ -54,6 +55,7 @@ impl Config {
             max_concurrent_streams: None,
             keepalive: PEER_KEEPALIVE,
             max_message_bytes: None,
+            max_buffer_bytes: usize::MAX,
             slow_call: self.warning_unary_request_duration,
             waiting_calls: &[],
         }

@@ -21,11 +21,11 @@ const BUDGET: u64 = 4 << 20;
 /// Share of the budget available to large reads.
 const FOR_LARGE: u64 = BUDGET / 8 * 7;
 
-/// Flag that lets reads wait up to 65 s for admission, which is longer than a stalled client is tolerated.
+/// Flag that lets reads wait up to 65 s for admission.
 const PATIENT: &str = "--election-timeout=30000";
 
 /// Time after which a client that reads nothing has been disconnected.
-const STALLED: Duration = Duration::from_secs(61);
+const STALLED: Duration = Duration::from_secs(32);
 
 /// Starts a member that caches nothing, so that all of an answer counts towards the budget.
 async fn start_member(flags: &[&str]) -> TestMember {
@@ -127,7 +127,7 @@ async fn disconnected_clients_release_their_memory() {
     assert!((3000 * 1024..3000 * 1100).contains(&in_flight(&server)), "{}", in_flight(&server));
     let mut second = SlowCall::begin(&server, RANGE, &prefixed("k")).await;
     assert!(
-        timeout(Duration::from_secs(5), second.headers()).await.is_err(),
+        timeout(Duration::from_millis(500), second.headers()).await.is_err(),
         "the second answer must wait for the budget"
     );
     drop(first);
@@ -155,7 +155,7 @@ async fn answers_share_cached_pairs() {
     let newer = stalled(&server, RANGE, &prefixed("k")).await;
     assert!(in_flight(&server) > PAIRS as u64 * 1024, "{}", in_flight(&server));
     let mut waiting = SlowCall::begin(&server, RANGE, &prefixed("k")).await;
-    assert!(timeout(Duration::from_secs(5), waiting.headers()).await.is_err(), "evicted pairs count");
+    assert!(timeout(Duration::from_millis(500), waiting.headers()).await.is_err(), "evicted pairs count");
     for mut list in lists {
         assert_eq!(list.finish().await, ok());
         assert!(list.taken > PAIRS * 1024);
@@ -240,7 +240,7 @@ async fn reads_without_memory_time_out_with_an_error() {
         success: vec![RequestOp { request: Some(Request::RequestRange(prefixed("k"))) }],
         ..TxnRequest::default()
     };
-    let holding = stalled(&server, RANGE, &prefixed("k")).await;
+    let holding = server.member.node.reads.admission().admit(BUDGET).await.unwrap();
     let mut kv = server.kv();
     for round in 0..2 {
         let asked = Instant::now();
@@ -260,7 +260,7 @@ async fn reads_without_memory_time_out_with_an_error() {
 /// A client that doesn't read its response must not keep others from being served.
 #[tokio::test(start_paused = true)]
 async fn stalled_clients_are_disconnected() {
-    let server = filled_with(3000, &[PATIENT]).await;
+    let server = filled(3000).await;
     let txn = TxnRequest {
         success: vec![RequestOp { request: Some(Request::RequestRange(prefixed("k"))) }],
         ..TxnRequest::default()
@@ -275,7 +275,7 @@ async fn stalled_clients_are_disconnected() {
         let stalled_at = Instant::now();
         let mut second = SlowCall::begin(&server, RANGE, &prefixed("k")).await;
         assert_eq!(second.finish().await, ok());
-        assert!(stalled_at.elapsed() < STALLED, "{:?}", stalled_at.elapsed());
+        assert!(stalled_at.elapsed() < Duration::from_secs(4), "{:?}", stalled_at.elapsed());
         sleep(STALLED).await;
         assert_eq!(in_flight(&server), 0, "round {round}");
         // Data in flight still arrives, followed by the reset that gRPC clients map to "resource exhausted".

@@ -4,6 +4,7 @@ mod browsers;
 #[cfg(unix)]
 mod guide;
 mod http;
+mod memory;
 mod streams;
 mod watch;
 

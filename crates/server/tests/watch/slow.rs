@@ -14,6 +14,8 @@ use crate::harness::{Setup, TestMember, until};
 
 /// Additional bytes that the server may hold for a stream: a frame and the beginning of the next one.
 const HELD: u64 = 20 << 10;
+/// What is charged in addition for a stalled stream: the rest of its response, and the overhead of its frames.
+const CHARGED: u64 = 56 << 10;
 /// Bytes collected for a connection before they are written.
 const GATHERED: u64 = 64 << 10;
 /// Window that fills up immediately.
@@ -38,7 +40,7 @@ async fn a_paused_reader_receives_everything_and_delays_nobody() {
     }
     assert_eq!(metric(&server, HISTORY_READS), 0, "clients that keep up are served from memory");
     let unsent = metric(&server, UNSENT_BYTES);
-    assert!((1..=SEND_BUFFER as u64 + HELD).contains(&unsent), "{unsent} bytes in HTTP/2");
+    assert!((1..=SEND_BUFFER as u64 + HELD + CHARGED).contains(&unsent), "{unsent} bytes in HTTP/2");
     assert_eq!(stalled.settle().await, server.revision());
     assert_eq!(metric(&server, UNSENT_BYTES), 0);
     assert!(metric(&server, HISTORY_READS) > 0);

@@ -13,7 +13,8 @@ use stentor_proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchRespons
 use stentor_proto::mvccpb::Event;
 use tonic::{Code, Status};
 
-use crate::call::{self, Answers, Grpc};
+use crate::answers::Answers;
+use crate::call::{self, Grpc};
 
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 
@@ -23,8 +24,8 @@ const HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
 /// Item of [`Changes`].
 #[derive(Debug, PartialEq)]
 pub(super) enum ChangesItem {
-    /// Changes of one revision in the range.
-    Changed { revision: i64, events: Vec<Event> },
+    /// This revision has changes in the range, which [`Changes::event`] returns.
+    Changed(i64),
     /// There are no further changes up to this revision.
     Position(i64),
     /// The changes from the revision `wanted` until before `available` are compacted. The watch continues with
@@ -41,12 +42,17 @@ pub(super) struct Changes {
     /// First revision that has not been received; 0 for the next one.
     next: i64,
     answers: Option<Answers>,
+    /// The fields of the current answer that have arrived, with at most one event, since a revision may be huge.
+    answer: WatchResponse,
+    /// True if events were taken from `answer`.
+    had_events: bool,
     pending: VecDeque<ChangesItem>,
 }
 
 impl Changes {
     pub(super) fn new(grpc: Grpc, request: Parts, range: KeyRange, start: i64) -> Changes {
-        Changes { grpc, request, range, next: start, answers: None, pending: VecDeque::new() }
+        let (answer, had_events, pending) = Default::default();
+        Changes { grpc, request, range, next: start, answers: None, answer, had_events, pending }
     }
 
     /// Creates the watcher, unless there is one.
@@ -72,7 +78,9 @@ impl Changes {
         // A member without a leader would be silent.
         request.headers_mut().insert(HAS_LEADER, HeaderValue::from_static("true"));
         let mut answers = Answers::of(self.grpc.clone(), request).await?;
-        let created = answer(&mut answers).await?;
+        let mut created = WatchResponse::default();
+        answers.begin().await?.ok_or_else(ended)?;
+        while answers.merge_field(&mut created).await? {}
         if created.canceled {
             return self.receive(created);
         }
@@ -96,12 +104,38 @@ impl Changes {
                 return Ok(news);
             }
             self.open().await?;
-            let Some(answers) = &mut self.answers else { continue };
-            let answer = answer(answers).await?;
-            self.receive(answer)?;
+            if let Some(revision) = self.next_revision().await? {
+                (self.next, self.had_events) = (revision + 1, true);
+                return Ok(ChangesItem::Changed(revision));
+            }
+            let answer = std::mem::take(&mut self.answer);
+            if answer.header.is_some() || answer.canceled {
+                self.receive(answer)?;
+            } else if let Some(answers) = &mut self.answers {
+                answers.begin().await?.ok_or_else(ended)?;
+            }
         }
     }
 
+    /// Returns the next event of the revision that [`Changes::next`] has announced, or `None` after its last one.
+    ///
+    /// # Errors
+    /// Returns the status with which the watch has ended.
+    pub(super) async fn event(&mut self) -> Result<Option<Event>, Status> {
+        let is_same = self.next_revision().await? == Some(self.next - 1);
+        Ok(self.answer.events.pop_if(|_| is_same))
+    }
+
+    /// Returns the revision of the next event in the current answer, or `None` at its end.
+    async fn next_revision(&mut self) -> Result<Option<i64>, Status> {
+        while self.answer.events.is_empty()
+            && let Some(answers) = &mut self.answers
+            && answers.merge_field(&mut self.answer).await?
+        {}
+        Ok(self.answer.events.first().map(|event| event.kv.as_ref().map_or(0, |pair| pair.mod_revision)))
+    }
+
+    /// Processes a complete answer, whose events were taken.
     fn receive(&mut self, answer: WatchResponse) -> Result<(), Status> {
         if answer.canceled {
             self.answers = None;
@@ -113,25 +147,16 @@ impl Changes {
             self.pending.push_back(ChangesItem::Compacted { wanted, available });
         }
         let position = answer.header.unwrap_or_default().revision;
-        if answer.events.is_empty() && !answer.canceled && position >= self.next {
+        if !std::mem::take(&mut self.had_events) && !answer.canceled && position >= self.next {
             self.next = position + 1;
             self.pending.push_back(ChangesItem::Position(position));
-        }
-        for event in answer.events {
-            let changed = event.kv.as_ref().map_or(0, |pair| pair.mod_revision);
-            match self.pending.back_mut() {
-                Some(ChangesItem::Changed { revision, events }) if *revision == changed => events.push(event),
-                _ => self.pending.push_back(ChangesItem::Changed { revision: changed, events: vec![event] }),
-            }
-            self.next = changed + 1;
         }
         Ok(())
     }
 }
 
-async fn answer(answers: &mut Answers) -> Result<WatchResponse, Status> {
-    let Some(message) = answers.next().await? else { return Err(Status::unavailable("the watch has ended")) };
-    WatchResponse::decode(message).map_err(|error| Status::internal(error.to_string()))
+fn ended() -> Status {
+    Status::unavailable("the watch has ended")
 }
 
 /// Returns the status that the server has written into the reason of a cancellation.

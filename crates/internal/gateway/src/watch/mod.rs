@@ -9,7 +9,8 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::extract::State;
 use bytes::Bytes;
-use futures::Stream;
+use futures::stream::BoxStream;
+use futures::{Stream, StreamExt as _, stream};
 use http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderName, HeaderValue};
 use http::{Method, Request, Response, StatusCode};
 use stentor_invariants::bug;
@@ -19,6 +20,7 @@ use stentor_proto::mvccpb::event::EventType;
 use tokio::time::timeout;
 use tonic::{Code, Status};
 
+use crate::answers::PIECE_BYTES;
 use crate::error;
 use crate::gateway::Gateway;
 
@@ -74,18 +76,27 @@ fn comment(text: &str) -> String {
 
 /// Waits for the first revision with changes.
 async fn poll(mut changes: Changes, encoding: Encoding) -> Result<Response<Body>, Status> {
-    loop {
-        let (status, mut json) = match changes.next().await? {
-            ChangesItem::Changed { revision, events } => (StatusCode::OK, changed(revision, &events, encoding)),
-            ChangesItem::Compacted { wanted, available } => (StatusCode::GONE, compacted(wanted, available)),
-            ChangesItem::Position(_) => continue,
-        };
-        json.push(b'\n');
-        let mut response = Response::new(Body::from(json));
-        *response.status_mut() = status;
-        response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-        return Ok(response);
-    }
+    let (status, body) = loop {
+        match changes.next().await? {
+            ChangesItem::Changed(revision) => {
+                let mut writer = RevisionWriter::new("", revision, "\n", encoding);
+                let first = writer.piece(&mut changes).await?;
+                let body = match writer.is_complete {
+                    true => Body::from(first),
+                    false => Body::from_stream(stream::iter([Ok(first)]).chain(writer.rest(changes))),
+                };
+                break (StatusCode::OK, body);
+            }
+            ChangesItem::Compacted { wanted, available } => {
+                break (StatusCode::GONE, Body::from(compacted(wanted, available) + "\n"));
+            }
+            ChangesItem::Position(_) => {}
+        }
+    };
+    let mut response = Response::new(body);
+    *response.status_mut() = status;
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    Ok(response)
 }
 
 /// Returns a stream of server-sent events, one for each revision. The id of an event is its revision, where the browser
@@ -93,55 +104,94 @@ async fn poll(mut changes: Changes, encoding: Encoding) -> Result<Response<Body>
 fn events(mut changes: Changes, encoding: Encoding) -> impl Stream<Item = Result<Bytes, Status>> + Send {
     async_stream::stream! {
         loop {
-            let event = match timeout(HEARTBEAT, changes.next()).await {
-                Err(_) => comment("").into_bytes(),
+            let text = match timeout(HEARTBEAT, changes.next()).await {
+                Err(_) => comment(""),
                 // An id alone is no event, but the browser remembers it.
-                Ok(Ok(ChangesItem::Position(revision))) => format!("id: {revision}\n\n").into_bytes(),
-                Ok(Ok(ChangesItem::Changed { revision, events })) => {
-                    event(&format!("id: {revision}"), &changed(revision, &events, encoding))
+                Ok(Ok(ChangesItem::Position(revision))) => format!("id: {revision}\n\n"),
+                Ok(Ok(ChangesItem::Changed(revision))) => {
+                    let mut writer = RevisionWriter::new(&format!("id: {revision}\ndata: "), revision, "\n\n", encoding);
+                    while !writer.is_complete {
+                        // Browsers discard an unfinished event, and its id. A comment would finish it.
+                        let Ok(piece) = writer.piece(&mut changes).await else { return };
+                        yield Ok(Bytes::from(piece));
+                    }
+                    continue;
                 }
                 Ok(Ok(ChangesItem::Compacted { wanted, available })) => {
-                    let head = format!("id: {}\nevent: compacted", available - 1);
-                    event(&head, &compacted(wanted, available))
+                    format!("id: {}\nevent: compacted\ndata: {}\n\n", available - 1, compacted(wanted, available))
                 }
                 Ok(Err(status)) => {
                     yield Ok(Bytes::from(comment(status.message())));
                     break;
                 }
             };
-            yield Ok(Bytes::from(event));
+            yield Ok(Bytes::from(text));
         }
     }
 }
 
-fn event(head: &str, json: &[u8]) -> Vec<u8> {
-    [head.as_bytes(), b"\ndata: ", json, b"\n\n"].concat()
+fn compacted(wanted: i64, available: i64) -> String {
+    format!(r#"{{"compacted":true,"wanted_revision":{wanted},"available_revision":{available}}}"#)
 }
 
-fn compacted(wanted: i64, available: i64) -> Vec<u8> {
-    format!(r#"{{"compacted":true,"wanted_revision":{wanted},"available_revision":{available}}}"#).into_bytes()
+/// Converts the changes of a revision to JSON, while they arrive.
+struct RevisionWriter {
+    /// What precedes the first change, until that is written.
+    head: Option<Vec<u8>>,
+    tail: &'static str,
+    encoding: Encoding,
+    is_complete: bool,
 }
 
-/// Returns the changes of a revision as JSON.
-fn changed(revision: i64, events: &[Event], encoding: Encoding) -> Vec<u8> {
-    let mut json = format!(r#"{{"revision":{revision},"changes":["#).into_bytes();
-    for (index, event) in events.iter().enumerate() {
-        if index > 0 {
-            json.push(b',');
-        }
-        let Some(pair) = &event.kv else { continue };
-        let is_put = event.r#type() == EventType::Put;
-        json.extend_from_slice(if is_put { br#"{"type":"put","# } else { br#"{"type":"delete","# });
-        member("key", &pair.key, encoding, &mut json);
-        if is_put {
-            json.push(b',');
-            member("value", &pair.value, encoding, &mut json);
-            json.extend_from_slice(format!(r#","version":{}"#, pair.version).as_bytes());
-        }
-        json.push(b'}');
+impl RevisionWriter {
+    /// Creates a writer that puts the JSON between `head` and `tail`.
+    fn new(head: &str, revision: i64, tail: &'static str, encoding: Encoding) -> RevisionWriter {
+        let head = format!(r#"{head}{{"revision":{revision},"changes":["#).into_bytes();
+        RevisionWriter { head: Some(head), tail, encoding, is_complete: false }
     }
-    json.extend_from_slice(b"]}");
-    json
+
+    /// Returns the next piece.
+    async fn piece(&mut self, changes: &mut Changes) -> Result<Vec<u8>, Status> {
+        let mut is_first = self.head.is_some();
+        let mut json = self.head.take().unwrap_or_default();
+        while json.len() < PIECE_BYTES {
+            let Some(event) = changes.event().await? else {
+                json.extend_from_slice(b"]}");
+                json.extend_from_slice(self.tail.as_bytes());
+                self.is_complete = true;
+                break;
+            };
+            if !std::mem::take(&mut is_first) {
+                json.push(b',');
+            }
+            change(&event, self.encoding, &mut json);
+        }
+        Ok(json)
+    }
+
+    /// Returns the remaining pieces.
+    fn rest(mut self, mut changes: Changes) -> BoxStream<'static, Result<Vec<u8>, Status>> {
+        Box::pin(async_stream::try_stream! {
+            while !self.is_complete {
+                let piece = self.piece(&mut changes).await?;
+                yield piece;
+            }
+        })
+    }
+}
+
+/// Appends a change as an object.
+fn change(event: &Event, encoding: Encoding, json: &mut Vec<u8>) {
+    let Some(pair) = &event.kv else { return };
+    let is_put = event.r#type() == EventType::Put;
+    json.extend_from_slice(if is_put { br#"{"type":"put","# } else { br#"{"type":"delete","# });
+    member("key", &pair.key, encoding, json);
+    if is_put {
+        json.push(b',');
+        member("value", &pair.value, encoding, json);
+        json.extend_from_slice(format!(r#","version":{}"#, pair.version).as_bytes());
+    }
+    json.push(b'}');
 }
 
 /// Appends bytes as a member of an object. Bytes that are not text are in base64, under a name that says so.

@@ -11,7 +11,7 @@ use stentor_proto::log_entry::{self, ProposalId};
 use stentor_proto::storagepb::{LogEntry, log_entry::Op};
 use stentor_raft::Change;
 use stentor_state::{Answer, Store};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::error::ProposeError;
@@ -20,6 +20,13 @@ use super::pending::Pending;
 use crate::clock::Clock;
 use crate::cluster;
 use crate::metrics::{Metrics, RequestKind};
+
+/// Maximum size of the large entries in the queue. A queued entry stays there even if its caller is cancelled, so the
+/// memory budget of the callers doesn't limit them.
+const QUEUED_BYTES: usize = 32 << 20;
+
+/// Entries up to this size are limited only by the length of the queue.
+const SMALL_BYTES: usize = 8 << 10;
 
 /// Limits of proposals and warnings.
 pub(crate) struct Limits {
@@ -34,6 +41,8 @@ pub(crate) struct Limits {
 #[derive(Clone)]
 pub(crate) struct Proposer {
     queue: mpsc::Sender<Proposal>,
+    /// Free part of [`QUEUED_BYTES`].
+    room: Arc<Semaphore>,
     pending: Arc<Pending>,
     store: Arc<Store>,
     max_request_bytes: usize,
@@ -49,6 +58,8 @@ pub(crate) struct Proposal {
     /// Membership change contained in the entry.
     pub(crate) change: Option<Change>,
     pub(crate) data: Bytes,
+    /// Room of a large entry in the queue.
+    pub(crate) _room: Option<OwnedSemaphorePermit>,
 }
 
 impl Proposer {
@@ -63,6 +74,7 @@ impl Proposer {
     ) -> Proposer {
         Proposer {
             queue,
+            room: Arc::new(Semaphore::new(QUEUED_BYTES)),
             pending,
             store,
             max_request_bytes: limits.max_request_bytes,
@@ -110,6 +122,12 @@ impl Proposer {
         }
     }
 
+    /// Waits until the queue has room for an entry of `bytes`.
+    async fn wait_for_room(&self, limit: Duration, bytes: usize) -> Result<OwnedSemaphorePermit, EtcdError> {
+        let room = self.room.clone().acquire_many_owned(bytes.min(QUEUED_BYTES) as u32);
+        timeout(limit, room).await.ok().and_then(Result::ok).ok_or(EtcdError::RequestTooManyRequests)
+    }
+
     async fn propose_and_wait(
         &self,
         begun: Instant,
@@ -120,7 +138,8 @@ impl Proposer {
         entry.time_unix_ms = time.unwrap_or_else(|| self.clock.unix_ms());
         // A revision of the source can't be split, however many keys it deletes. Nor can a promotion.
         let is_limited = !matches!(entry.op, Some(Op::Relayed(_) | Op::Promotion(_)));
-        if is_limited && entry.encoded_len() > self.max_request_bytes {
+        let bytes = if is_limited { entry.encoded_len() } else { 0 };
+        if bytes > self.max_request_bytes {
             return Err(EtcdError::RequestTooLarge.into());
         }
         let (needed, cluster) = (entry.op.as_ref().and_then(log_entry::introduced_in), self.store.version());
@@ -130,10 +149,16 @@ impl Proposer {
         if let Some(halt) = self.health.obstacle() {
             return Err(halt.into());
         }
+        let allowed = limit;
+        let mut room = None;
+        if bytes > SMALL_BYTES {
+            room = Some(Box::pin(self.wait_for_room(limit, bytes)).await?);
+            limit = allowed.saturating_sub(begun.elapsed());
+        }
         if time.is_none() {
             // Boxed, so that this rare case doesn't enlarge the future of every write.
             Box::pin(self.wait_for_clock(limit, &entry)).await?;
-            (entry.time_unix_ms, limit) = (self.clock.unix_ms(), limit.saturating_sub(begun.elapsed()));
+            (entry.time_unix_ms, limit) = (self.clock.unix_ms(), allowed.saturating_sub(begun.elapsed()));
         }
         let place = self.queue.try_reserve().map_err(|e| match e {
             mpsc::error::TrySendError::Full(()) => EtcdError::RequestTooManyRequests,
@@ -149,7 +174,7 @@ impl Proposer {
         if let Some(halt) = self.health.obstacle() {
             return Err(halt.into());
         }
-        place.send(Proposal { id, change, data });
+        place.send(Proposal { id, change, data, _room: room });
         let _pending = GaugeGuard::increment(&self.metrics.server.proposals_pending);
         match timeout(limit, answered).await {
             Ok(Ok(Ok(outcome))) => Ok(outcome?),

@@ -172,7 +172,7 @@ impl Driver {
         let time_unix_ms = (environment.wall_unix_ms)();
         let entry = LogEntry { time_unix_ms, by_member: true, op: Some(op), ..LogEntry::default() };
         let id = self.pending.next_id();
-        self.propose(Proposal { id, change: None, data: log_entry::encode(id, &entry) });
+        self.propose(Proposal { id, change: None, data: log_entry::encode(id, &entry), _room: None });
         self.elect_alone(applier)?;
         if self.store.view().awaits_lineage() {
             return Err(Halt::Internal("the only voter can't begin its lineage"));
@@ -412,7 +412,7 @@ impl Driver {
         self.is_busy = count > 1;
     }
 
-    fn propose(&mut self, Proposal { id, change, data }: Proposal) {
+    fn propose(&mut self, Proposal { id, change, data, .. }: Proposal) {
         let proposed = match change {
             Some(change) => self.replica.propose_change(bytes::Bytes::new(), change, data),
             None => self.replica.propose(bytes::Bytes::new(), data),

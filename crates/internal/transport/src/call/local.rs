@@ -14,7 +14,7 @@ use hyper::rt::Executor;
 use stentor_metrics::GaugeGuard;
 use tower::Service;
 
-use crate::call::service::{Client, Shared, answer_grpc};
+use crate::call::service::{Client, Entrance, Shared, answer_grpc};
 use crate::state::{ConnectionState, OpenStream};
 
 /// Calls the gRPC services of the same port, for the client of an HTTP request. Available as an extension of every HTTP
@@ -45,7 +45,13 @@ impl Service<Request<Body>> for LocalGrpc {
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let answer = answer_grpc(self.shared.clone(), request, self.client.clone(), OpenStream::new(&self.connection));
+        let answer = answer_grpc(
+            self.shared.clone(),
+            request,
+            self.client.clone(),
+            OpenStream::new(&self.connection),
+            Entrance::Local,
+        );
         Box::pin(async {
             let response = answer.await?;
             Ok(response.map(|body| {
@@ -55,14 +61,15 @@ impl Service<Request<Body>> for LocalGrpc {
     }
 }
 
-/// Runs tasks that serve an upgraded connection. They count as a connection, and end with the server.
+/// Runs tasks that serve an upgraded connection. They count as a connection, and end with the server, or when
+/// the memory budget closes the connection.
 impl<F> Executor<F> for LocalGrpc
 where
     F: Future<Output = ()> + Send + 'static,
 {
     fn execute(&self, task: F) {
         let open = GaugeGuard::increment(&self.shared.metrics.open_connections);
-        let kill = self.shared.kill.clone();
+        let kill = self.connection.account.close_token().clone();
         self.shared.tasks.spawn(async move {
             let _open = open;
             kill.run_until_cancelled(task).await;

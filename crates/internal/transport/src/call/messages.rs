@@ -1,48 +1,37 @@
 //! Assembles and decompresses the gRPC messages of requests, and limits their size.
 
 use std::io::{self, Read as _};
-use std::sync::Arc;
 
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes};
 use flate2::read::MultiGzDecoder;
 use http::HeaderMap;
-use prometheus_client::metrics::gauge::Gauge;
 use stentor_grpc::framing::{self, PREFIX_BYTES, Prefix};
 use tonic::Status;
 
+use crate::budget::Charge;
 use crate::call::status::message_too_large;
-use crate::state::ConnectionState;
 
-/// Memory for incomplete messages of all connections together, in bytes. At least eight messages of the maximum size
-/// must fit, so a high limit for messages increases it.
-const UNFINISHED_BYTES: usize = 256 << 20;
 const ENCODING: &str = "grpc-encoding";
 
-/// Limits common to all requests of a server.
-#[derive(Clone, Debug)]
-pub(crate) struct MessageLimits {
-    /// Maximum size of a message in bytes, both compressed and decompressed.
-    message: usize,
-    /// Memory used by incomplete messages, in bytes.
-    unfinished: Gauge,
-    pub(crate) max_unfinished: usize,
-}
-
-impl MessageLimits {
-    /// Creates limits for messages of up to `message` bytes. `unfinished` measures the memory of incomplete messages.
-    pub(crate) fn new(message: usize, unfinished: Gauge) -> MessageLimits {
-        MessageLimits { message, unfinished, max_unfinished: UNFINISHED_BYTES.max(message.saturating_mul(8)) }
-    }
-}
+/// Small messages that arrive together are passed on together, up to this number of bytes.
+const BATCH_BYTES: usize = 4 << 10;
 
 /// Assembles the messages of one request, which may arrive in pieces of any size.
 #[derive(Debug)]
 pub(crate) struct Messages {
-    limits: MessageLimits,
+    /// Maximum size of a message in bytes, both compressed and decompressed.
+    limit: usize,
     encoding: Encoding,
     /// Received part of an incomplete message.
     partial: Vec<u8>,
-    share: Share,
+    /// Received bytes that have not been looked at.
+    rest: Bytes,
+    /// Size of the buffer that `rest` is a part of.
+    rest_capacity: usize,
+    /// Size of the largest message that was passed on, unless it is small. The service keeps either the message or,
+    /// for a stream, a buffer of that size.
+    largest: usize,
+    charge: Charge,
 }
 
 /// Compression of the messages marked as compressed.
@@ -54,16 +43,16 @@ enum Encoding {
 }
 
 /// Complete, decompressed messages with their prefixes.
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Debug)]
 pub(crate) struct Complete {
     pub(crate) bytes: Bytes,
     pub(crate) count: u64,
 }
 
 impl Messages {
-    /// Creates the state for a request with `headers`. Removes the compression header, since services receive
-    /// uncompressed messages.
-    pub(crate) fn new(limits: MessageLimits, connection: Arc<ConnectionState>, headers: &mut HeaderMap) -> Messages {
+    /// Creates the state for a request with `headers`, whose messages have up to `limit` bytes. Removes the compression
+    /// header, since services receive uncompressed messages.
+    pub(crate) fn new(limit: usize, charge: Charge, headers: &mut HeaderMap) -> Messages {
         let encoding = match headers.remove(ENCODING) {
             None => Encoding::Identity,
             Some(name) => match name.as_bytes() {
@@ -72,84 +61,93 @@ impl Messages {
                 other => Encoding::Unknown(String::from_utf8_lossy(other).into_owned()),
             },
         };
-        let share = Share { bytes: 0, connection, unfinished: limits.unfinished.clone() };
-        Messages { limits, encoding, partial: Vec::new(), share }
+        Messages { limit, encoding, partial: Vec::new(), rest: Bytes::new(), rest_capacity: 0, largest: 0, charge }
     }
 
-    /// Returns whether there is an incomplete message.
+    /// Returns whether there are bytes that [`Messages::next`] has not returned.
     pub(crate) fn is_unfinished(&self) -> bool {
-        !self.partial.is_empty()
+        !self.partial.is_empty() || !self.rest.is_empty()
     }
 
-    /// Processes the next bytes of the request, and returns the messages that they complete.
+    /// Adds the next bytes of the request, after [`Messages::next`] has returned `None`.
+    pub(crate) fn push(&mut self, data: Bytes) {
+        self.rest_capacity = data.len();
+        self.rest = data;
+    }
+
+    /// Returns the next message, or a few small ones. Each is decompressed only when it is asked for.
     ///
     /// # Errors
-    /// Fails if a message is too large or can't be decompressed, or if the connection's incomplete messages use too
-    /// much memory.
-    pub(crate) fn push(&mut self, data: Bytes) -> Result<Complete, Status> {
-        let mut bytes = if self.partial.is_empty() {
-            data
-        } else {
-            self.append(&data)?;
-            if self.first_length(&self.partial)?.is_none_or(|length| length > self.partial.len()) {
-                return Ok(Complete::default());
-            }
-            Bytes::from(std::mem::take(&mut self.partial))
-        };
-        let (mut end, mut count, mut is_compressed) = (0, 0, false);
-        while let Some(rest) = bytes.get(end..)
-            && let Some(length) = self.first_length(rest)?
-            && length <= rest.len()
-        {
-            is_compressed |= rest.first() != Some(&0);
-            (end, count) = (end + length, count + 1);
+    /// Fails if a message is too large or can't be decompressed, or if the memory budget has no room for it.
+    pub(crate) fn next(&mut self) -> Result<Option<Complete>, Status> {
+        if self.rest.is_empty() {
+            return Ok(None);
         }
-        // Copies the rest, since a slice would keep the whole buffer in memory.
-        self.partial = bytes.split_off(end).to_vec();
-        self.share.resize(self.partial.capacity(), self.limits.max_unfinished)?;
-        Ok(Complete { bytes: if is_compressed { self.decompress(&bytes)? } else { bytes }, count })
+        let complete = match self.batch() {
+            Some(batch) => Some(batch),
+            None => self.assemble()?.map(|bytes| Complete { bytes, count: 1 }),
+        };
+        if self.rest.is_empty() {
+            // An empty slice would still keep its buffer in memory.
+            self.push(Bytes::new());
+        }
+        if let Some(complete) = complete.as_ref().filter(|complete| complete.bytes.len() > BATCH_BYTES) {
+            self.largest = self.largest.max(complete.bytes.len());
+        }
+        self.charge.try_set(self.partial.capacity() + self.rest_capacity + self.largest)?;
+        Ok(complete)
     }
 
-    fn append(&mut self, data: &[u8]) -> Result<(), Status> {
-        let needed = self.partial.len() + data.len();
+    /// Takes the plain messages at the start of `rest` that need no copy.
+    fn batch(&mut self) -> Option<Complete> {
+        let (mut end, mut count) = (0, 0);
+        while self.partial.is_empty()
+            && let Some(rest @ [0, ..]) = self.rest.get(end..)
+            && let Some(length) = framing::first_length(rest)
+            && length - PREFIX_BYTES <= self.limit
+            && (count == 0 || end + length <= BATCH_BYTES)
+        {
+            (end, count) = (end + length, count + 1);
+        }
+        (count > 0).then(|| Complete { bytes: self.rest.split_to(end), count })
+    }
+
+    /// Moves bytes from `rest` to the incomplete message, and returns it if that completes it.
+    fn assemble(&mut self) -> Result<Option<Bytes>, Status> {
+        self.fill(PREFIX_BYTES)?;
+        let Some(prefix) = Prefix::read(&self.partial) else { return Ok(None) };
+        if prefix.length > self.limit {
+            return Err(message_too_large(prefix.length, self.limit));
+        }
+        self.fill(prefix.framed_length())?;
+        if self.partial.len() < prefix.framed_length() {
+            return Ok(None);
+        }
+        let framed = Bytes::from(std::mem::take(&mut self.partial));
+        match prefix.flag {
+            0 => Ok(Some(framed)),
+            1 => self.decompress(&framing::unframe(framed)).map(Some),
+            flag => Err(Status::internal(format!("grpc: received unexpected payload format {flag}"))),
+        }
+    }
+
+    /// Moves bytes from `rest` to the incomplete message, until that has `length` bytes.
+    fn fill(&mut self, length: usize) -> Result<(), Status> {
+        let more = length.saturating_sub(self.partial.len()).min(self.rest.len());
+        let needed = self.partial.len() + more;
         if needed > self.partial.capacity() {
-            // Doubles the capacity, up to the size of the message.
-            let whole = self.first_length(&self.partial)?.unwrap_or(0);
-            let capacity = (self.partial.capacity() * 2).min(whole).max(needed);
-            self.share.resize(capacity, self.limits.max_unfinished)?;
+            // The announced length is only an upper bound, since it costs the client nothing.
+            let capacity = (self.partial.capacity() * 2).min(length).max(needed);
+            self.charge.try_set(capacity + self.rest_capacity + self.largest)?;
             self.partial.reserve_exact(capacity - self.partial.len());
         }
-        self.partial.extend_from_slice(data);
+        self.partial.extend_from_slice(self.rest.get(..more).unwrap_or_default());
+        self.rest.advance(more);
         Ok(())
     }
 
-    /// Returns the length of the first message in `bytes` including its prefix, or `None` if the prefix is incomplete.
-    fn first_length(&self, bytes: &[u8]) -> Result<Option<usize>, Status> {
-        let Some(prefix) = Prefix::read(bytes) else { return Ok(None) };
-        if prefix.length > self.limits.message {
-            return Err(message_too_large(prefix.length, self.limits.message));
-        }
-        Ok(Some(prefix.framed_length()))
-    }
-
-    fn decompress(&self, mut messages: &[u8]) -> Result<Bytes, Status> {
-        let mut all = Vec::new();
-        while let Some(length) = self.first_length(messages)?
-            && let Some((framed, rest)) = messages.split_at_checked(length)
-            && let Some((prefix, body)) = framed.split_first_chunk::<PREFIX_BYTES>()
-        {
-            match Prefix::decode(prefix).flag {
-                0 => all.extend_from_slice(framed),
-                1 => self.decompress_one(body, &mut all)?,
-                flag => return Err(Status::internal(format!("grpc: received unexpected payload format {flag}"))),
-            }
-            messages = rest;
-        }
-        Ok(all.into())
-    }
-
-    /// Decompresses a message and appends it, with its prefix.
-    fn decompress_one(&self, body: &[u8], to: &mut Vec<u8>) -> Result<(), Status> {
+    /// Decompresses a message, and returns it with its prefix.
+    fn decompress(&self, body: &[u8]) -> Result<Bytes, Status> {
         match &self.encoding {
             Encoding::Gzip => {}
             Encoding::Identity => {
@@ -160,53 +158,22 @@ impl Messages {
                 return Err(Status::unimplemented(text));
             }
         }
-        let limit = self.limits.message;
+        let limit = self.limit;
         let mut decoder = MultiGzDecoder::new(body).take(limit as u64 + 1);
-        let length = framing::append(to, |to| decoder.read_to_end(to)).map_err(|error: io::Error| {
+        let mut framed = Vec::new();
+        let length = framing::append(&mut framed, |to| decoder.read_to_end(to)).map_err(|error: io::Error| {
             Status::internal(format!("grpc: failed to decompress the received message: {error}"))
         })?;
         if length > limit {
             let text = format!("grpc: received message after decompression larger than max {limit}");
             return Err(Status::resource_exhausted(text));
         }
-        Ok(())
+        // Spare capacity would not be charged.
+        Ok(framed.into_boxed_slice().into())
     }
-}
 
-/// Memory used by an incomplete message, counted towards the limit for all connections.
-///
-/// A connection may use at most as much memory as remains free. A single connection can therefore use half of the
-/// memory. Several connections share it evenly, and the same amount remains free for the next one.
-#[derive(Debug)]
-struct Share {
-    bytes: usize,
-    connection: Arc<ConnectionState>,
-    unfinished: Gauge,
-}
-
-impl Share {
-    /// Changes the amount of memory in use.
-    fn resize(&mut self, bytes: usize, max: usize) -> Result<(), Status> {
-        let more = bytes as i64 - self.bytes as i64;
-        if more == 0 {
-            return Ok(());
-        }
-        let of_all = self.unfinished.inc_by(more) + more;
-        let of_connection = self.connection.add_unfinished(more);
-        self.bytes = bytes;
-        if more > 0 && of_connection > max as i64 - of_all {
-            return Err(Status::resource_exhausted(
-                "stentor: too many partially received requests on this connection: send fewer large requests at the \
-                 same time",
-            ));
-        }
-        Ok(())
-    }
-}
-
-impl Drop for Share {
-    fn drop(&mut self) {
-        // Releasing memory can't fail.
-        let _ = self.resize(0, 0);
+    /// Returns the charge for the messages that were passed on.
+    pub(crate) fn into_charge(self) -> Charge {
+        self.charge
     }
 }

@@ -1,9 +1,11 @@
 //! A call, from its request to the end of its response.
 
-mod body;
+mod ahead;
 pub(crate) mod interceptor;
 pub(crate) mod local;
 pub(crate) mod messages;
+pub(crate) mod request;
+mod response;
 pub(crate) mod service;
 pub(crate) mod status;
 mod unsent;

@@ -12,7 +12,9 @@ use bytes::Bytes;
 use http::header::CONTENT_TYPE;
 use http::request::Parts;
 use http::{Extensions, HeaderValue, Request, Response, Version};
+use http_body::Body as _;
 use hyper::body::Incoming;
+use hyper::rt::Executor as _;
 use tokio::time::{Instant, Sleep, sleep};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -20,12 +22,16 @@ use tonic::service::Routes;
 use tower::Service;
 
 use crate::browsers::BrowserRules;
-use crate::call::body::{EndConditions, Received, RequestBody, ResponseBody};
+use crate::budget::MemoryAccount;
+use crate::call::ahead::read_ahead;
 use crate::call::interceptor::{CallInfo, Interceptor};
 use crate::call::local::LocalGrpc;
-use crate::call::messages::{MessageLimits, Messages};
+use crate::call::messages::Messages;
+use crate::call::request::{JSON_FACTOR, Received, RequestBody, head_bytes, read_http};
+use crate::call::response::{EndConditions, Pace, ResponseBody};
 use crate::call::status;
 use crate::client::ClientId;
+use crate::connection::requests::Begun;
 use crate::metrics::{Call, MethodKind, Metrics};
 use crate::state::{ConnectionState, OpenStream};
 
@@ -106,19 +112,26 @@ pub(crate) struct Shared {
     pub(crate) is_encrypted: bool,
     /// `None` if the size of messages is unlimited; see
     /// [`Settings::max_message_bytes`](crate::Settings::max_message_bytes).
-    pub(crate) messages: Option<MessageLimits>,
+    pub(crate) max_message_bytes: Option<usize>,
     /// Tasks of the server, which end before it does.
     pub(crate) tasks: TaskTracker,
-    /// Aborts these tasks.
-    pub(crate) kill: CancellationToken,
 }
 
 /// Answers the requests of one connection.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(crate) struct ConnectionService {
     shared: Arc<Shared>,
     state: Arc<ConnectionState>,
     client: Client,
+    begun: Begun,
+}
+
+/// Where a gRPC call comes from.
+pub(crate) enum Entrance {
+    /// A connection, whose task runs what is passed to this executor.
+    Connection(Begun),
+    /// An HTTP handler, which has charged what it hasn't passed on yet.
+    Local,
 }
 
 /// Information about a client, which becomes part of its requests' extensions.
@@ -142,10 +155,15 @@ impl Client {
 }
 
 impl ConnectionService {
-    pub(crate) fn new(shared: Arc<Shared>, id: ClientId, certificate: Option<String>) -> Self {
+    pub(crate) fn new(shared: Arc<Shared>, id: ClientId, certificate: Option<String>, account: MemoryAccount) -> Self {
         let certificate = certificate.map(|name| CertificateName(name.into()));
         let client = Client { id, certificate, is_encrypted: shared.is_encrypted };
-        ConnectionService { shared, state: Arc::default(), client }
+        ConnectionService { shared, state: Arc::new(ConnectionState::new(account)), client, begun: Begun::default() }
+    }
+
+    /// Returns the executor for the requests of the connection.
+    pub(crate) fn begun(&self) -> &Begun {
+        &self.begun
     }
 
     pub(crate) fn state(&self) -> &Arc<ConnectionState> {
@@ -166,7 +184,8 @@ impl hyper::service::Service<Request<Incoming>> for ConnectionService {
         let Shared { app, is_encrypted, .. } = &*self.shared;
         // A call of a foreign web page is refused like its other requests.
         if app.serves_grpc && is_grpc(&request) && app.browsers.allows_grpc(&request, *is_encrypted) {
-            Box::pin(answer_grpc(Arc::clone(&self.shared), request, self.client.clone(), open))
+            let entrance = Entrance::Connection(self.begun.clone());
+            Box::pin(answer_grpc(Arc::clone(&self.shared), request, self.client.clone(), open, entrance))
         } else {
             Box::pin(answer_http(Arc::clone(&self.shared), request, self.client.clone(), open))
         }
@@ -183,20 +202,34 @@ fn is_grpc(request: &Request<Incoming>) -> bool {
 }
 
 async fn answer_http(shared: Arc<Shared>, request: Request<Incoming>, client: Client, open: OpenStream) -> Answer {
-    let mut request = request.map(|body| Body::new(RequestBody::http(body)));
+    let (parts, body) = request.into_parts();
+    let mut charge = open.account().for_request();
+    charge.set(head_bytes(&parts));
+    let limit = shared.max_message_bytes.unwrap_or(0).saturating_mul(JSON_FACTOR);
+    let body = match read_http(body, limit, &mut charge).await {
+        Ok(whole) => Body::from(whole),
+        // The handler knows the format in which its clients expect errors.
+        Err(status) => {
+            charge.set(head_bytes(&parts));
+            Body::from_stream(futures::stream::iter([Err::<Bytes, _>(status)]))
+        }
+    };
+    let mut request = Request::from_parts(parts, body);
+    request.extensions_mut().insert(open.account().clone());
     request.extensions_mut().insert(LocalGrpc::new(shared.clone(), open.connection().clone(), client.clone()));
     client.describe(request.extensions_mut());
     let serve = |request| shared.app.http.clone().call(request);
     let response = shared.app.browsers.answer(request, shared.is_encrypted, serve).await?;
-    let unsent = &shared.metrics.unsent_answer_bytes;
-    Ok(response.map(|body| ResponseBody::new(body, None, EndConditions::default(), unsent, open)))
+    let pace = if response.body().size_hint().exact().is_some() { Pace::Whole } else { Pace::Stream };
+    Ok(response.map(|body| ResponseBody::new(body, None, EndConditions::default(), pace, [Some(charge), None], open)))
 }
 
 pub(crate) async fn answer_grpc<B>(
     shared: Arc<Shared>,
-    mut request: Request<B>,
+    request: Request<B>,
     client: Client,
     open: OpenStream,
+    entrance: Entrance,
 ) -> Answer
 where
     B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + Unpin + 'static,
@@ -216,29 +249,63 @@ where
     let path = may_be_slow.then(|| path.to_owned());
     let begun = Instant::now();
 
-    let is_stream = shared.messages.is_none() || kind.is_some_and(MethodKind::client_streams);
-    let limits = shared.messages.clone();
-    let messages = limits.map(|limits| Messages::new(limits, open.connection().clone(), request.headers_mut()));
-    let mut request = request.map(|body| Body::new(RequestBody::grpc(body, received, messages, is_stream)));
-    client.describe(request.extensions_mut());
-    let answer = pin!(async {
-        let mut interruption = None;
-        if let Some(interceptor) = &shared.app.interceptor {
-            let (parts, body) = request.into_parts();
-            let Parts { uri, headers, extensions, .. } = &parts;
-            let info = CallInfo { path: uri.path(), kind, headers, extensions };
-            let admitted = match interceptor.intercept(info).await {
-                Ok(admitted) => admitted,
-                Err(refusal) => return Ok((refusal.into_http(), None)),
+    let pace = match (kind.is_some_and(MethodKind::server_streams), &entrance) {
+        (false, _) => Pace::Whole,
+        (true, Entrance::Connection(_)) => Pace::Stream,
+        (true, Entrance::Local) => Pace::LocalStream,
+    };
+    let account = open.account();
+    let (mut head, mut message) = (account.for_request(), None);
+    let (mut parts, body) = request.into_parts();
+    client.describe(&mut parts.extensions);
+    let messages =
+        shared.max_message_bytes.map(|limit| Messages::new(limit, account.for_request(), &mut parts.headers));
+    let answered = {
+        let answer = pin!(async {
+            if let Err(refusal) = head.try_set(head_bytes(&parts)) {
+                return Ok((refusal.into_http(), None));
+            }
+            // Requests are read before anything else may wait, since bytes that stay in the HTTP/2 library can't be charged.
+            let body = match entrance {
+                _ if messages.is_some() && kind.is_some_and(|kind| !kind.client_streams()) => {
+                    match RequestBody::new(body, received, messages).single().await {
+                        Ok((bytes, charge)) => {
+                            message = charge;
+                            Body::from(bytes)
+                        }
+                        Err(refusal) => return Ok((refusal.into_http(), None)),
+                    }
+                }
+                Entrance::Connection(begun) if messages.is_some() => {
+                    let (body, reading) = read_ahead(Body::new(body), account.for_request());
+                    begun.execute(reading);
+                    Body::new(RequestBody::new(body, received, messages))
+                }
+                _ => Body::new(RequestBody::new(body, received, messages)),
             };
-            interruption = admitted.interruption;
-            request = Request::from_parts(parts, body);
-            request.extensions_mut().extend(admitted.extensions);
-        }
-        let response = shared.app.grpc.clone().call(request).await?;
-        Ok::<_, Infallible>((response, interruption))
-    });
-    let (mut response, interruption) = match within(answer, &mut deadline).await {
+            if pace == Pace::Whole && account.must_wait() {
+                account.room().await;
+            }
+            let mut request = Request::from_parts(parts, body);
+            let mut interruption = None;
+            if let Some(interceptor) = &shared.app.interceptor {
+                let (parts, body) = request.into_parts();
+                let Parts { uri, headers, extensions, .. } = &parts;
+                let info = CallInfo { path: uri.path(), kind, headers, extensions };
+                let admitted = match interceptor.intercept(info).await {
+                    Ok(admitted) => admitted,
+                    Err(refusal) => return Ok((refusal.into_http(), None)),
+                };
+                interruption = admitted.interruption;
+                request = Request::from_parts(parts, body);
+                request.extensions_mut().extend(admitted.extensions);
+            }
+            let response = shared.app.grpc.clone().call(request).await?;
+            Ok::<_, Infallible>((response, interruption))
+        });
+        within(answer, &mut deadline).await
+    };
+    let (mut response, interruption) = match answered {
         Some(answered) => answered?,
         None => (deadline_response(), None),
     };
@@ -251,7 +318,7 @@ where
     }
     let stop = kind.is_some_and(MethodKind::server_streams).then(|| Box::pin(shared.stop.clone().cancelled_owned()));
     let ends = EndConditions { deadline, stop, interruption, ..EndConditions::default() };
-    Ok(response.map(|body| ResponseBody::new(body, grpc, ends, &shared.metrics.unsent_answer_bytes, open)))
+    Ok(response.map(|body| ResponseBody::new(body, grpc, ends, pace, [Some(head), message], open)))
 }
 
 /// Returns the result of `future`, or `None` if the deadline expires first.

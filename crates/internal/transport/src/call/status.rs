@@ -15,6 +15,8 @@ const TIMEOUT: &str = "grpc-timeout";
 pub(crate) const DEADLINE: (Code, &str) = (Code::DeadlineExceeded, "etcdserver: context deadline exceeded");
 /// The server is shutting down. Clients switch to another member only for this code.
 pub(crate) const STOPPED: (Code, &str) = (Code::Unavailable, "etcdserver: server stopped");
+/// The memory budget has no room for a request. Clients retry it after a pause.
+pub(crate) const TOO_MANY_REQUESTS: (Code, &str) = (Code::ResourceExhausted, "etcdserver: too many requests");
 
 /// Prefix of tonic's message for a request above the size limit, and its code.
 const TONIC_TOO_LARGE: &str = "Error, decoded message length too large";
@@ -92,7 +94,11 @@ mod tests {
 
     #[test]
     fn call_failures_map_to_etcds_errors() {
-        for ((code, text), error) in [(DEADLINE, EtcdError::DeadlineExceeded), (STOPPED, EtcdError::Stopped)] {
+        for ((code, text), error) in [
+            (DEADLINE, EtcdError::DeadlineExceeded),
+            (STOPPED, EtcdError::Stopped),
+            (TOO_MANY_REQUESTS, EtcdError::RequestTooManyRequests),
+        ] {
             assert_eq!((code, text), (tonic::Status::from(error).code(), error.text()));
         }
     }

@@ -1,7 +1,7 @@
 //! Lifecycle of a connection, and its HTTP/2 flow control: window sizes, concurrent streams and keepalive pings.
 
 pub(crate) mod busy;
-mod requests;
+pub(crate) mod requests;
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ const HTTP1_HEADER_TIME: Duration = Duration::from_secs(30);
 const HTTP1_BUFFER: usize = 64 << 10;
 const HTTP1_HEADERS: usize = 64;
 /// Flow control window of a stream in bytes. A request of the default maximum size nearly fits.
-const STREAM_WINDOW: u32 = 1 << 20;
+pub(crate) const STREAM_WINDOW: u32 = 1 << 20;
 /// Flow control window of a connection in bytes. h2 also derives from it how many small unread DATA frames it accepts
 /// before it closes the connection (ENHANCE_YOUR_CALM): 16 MiB allow over 30,000, and 10,000 concurrent puts are
 /// normal.
@@ -57,6 +57,8 @@ fn builder(settings: &Settings, begun: Begun) -> auto::Builder<Begun> {
         .header_read_timeout(HTTP1_HEADER_TIME)
         .max_buf_size(HTTP1_BUFFER)
         .max_headers(HTTP1_HEADERS)
+        // Otherwise hyper copies each frame into a buffer that never shrinks, where the memory budget can't count it.
+        .writev(true)
         .keep_alive(true);
     builder
         .http2()
@@ -86,7 +88,7 @@ pub(crate) async fn run(
 ) {
     let state = Arc::clone(service.state());
     let io = TokioIo::new(ServerIo::new(stream, PingRule::new(settings.keepalive.min_time), Arc::clone(&state)));
-    let begun = Begun::default();
+    let begun = service.begun().clone();
     let builder = builder(&settings, begun.clone());
     let mut connection = std::pin::pin!(builder.serve_connection_with_upgrades(io, service));
     let mut requests = Requests::new(begun, busy);

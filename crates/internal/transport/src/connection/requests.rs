@@ -21,9 +21,9 @@ use crate::connection::busy::BusyHandle;
 /// transfer 64 KiB.
 const MAX_TURNS: usize = 4;
 
-/// Collects the requests that hyper starts on a connection.
+/// Collects the requests that hyper starts on a connection, and what they start in turn.
 #[derive(Clone, Default)]
-pub(super) struct Begun(Arc<Mutex<Vec<BoxFuture<'static, ()>>>>);
+pub(crate) struct Begun(Arc<Mutex<Vec<BoxFuture<'static, ()>>>>);
 
 impl<F> hyper::rt::Executor<F> for Begun
 where
@@ -84,11 +84,11 @@ impl Requests {
                 if let Poll::Ready(output) = connection.as_mut().poll(&mut cx) {
                     return Poll::Ready(output);
                 }
-                let begun = std::mem::take(&mut *self.begun.0.lock());
-                if !begun.is_empty() {
-                    self.running.extend(begun);
-                    self.of_requests.wake_by_ref();
-                }
+            }
+            let begun = std::mem::take(&mut *self.begun.0.lock());
+            if !begun.is_empty() {
+                self.running.extend(begun);
+                self.of_requests.wake_by_ref();
             }
             if self.wakes.end() {
                 return Poll::Pending;

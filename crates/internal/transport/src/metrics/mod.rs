@@ -16,6 +16,7 @@ pub(crate) use grpc::{Call, MethodMetrics};
 pub use grpc::{Method, code_name};
 pub use stentor_grpc::MethodKind;
 
+use crate::budget::BudgetMetrics;
 use connections::ConnectionMetrics;
 use grpc::GrpcMetrics;
 
@@ -27,8 +28,7 @@ pub struct Metrics {
     pub(crate) open_connections: Gauge,
     pub(crate) received_bytes: Counter,
     pub(crate) sent_bytes: Counter,
-    pub(crate) unsent_answer_bytes: Gauge,
-    pub(crate) unfinished_request_bytes: Gauge,
+    pub(crate) budget: BudgetMetrics,
     /// Unix time at which the first certificate in a file expires.
     certificate_expiry: Family<[(&'static str, String); 1], Gauge>,
 }
@@ -43,8 +43,7 @@ impl Metrics {
             open_connections: Gauge::default(),
             received_bytes: Counter::default(),
             sent_bytes: Counter::default(),
-            unsent_answer_bytes: Gauge::default(),
-            unfinished_request_bytes: Gauge::default(),
+            budget: BudgetMetrics::default(),
             certificate_expiry: Family::default(),
         };
         let s = &mut Scope::new(registry, "etcd_network_");
@@ -53,14 +52,19 @@ impl Metrics {
         let s = &mut Scope::new(registry, "stentor_");
         s.add(&metrics.open_connections, "client_connections", "Number of open client connections");
         s.add(
-            &metrics.unsent_answer_bytes,
+            &metrics.budget.response_bytes,
             "unsent_answer_bytes",
-            "Bytes of responses and events buffered by HTTP/2 until the clients read them",
+            "Bytes of memory used by responses and events until the clients read them, limited by --stentor-max-buffer-bytes",
         );
         s.add(
-            &metrics.unfinished_request_bytes,
+            &metrics.budget.request_bytes,
             "unfinished_request_bytes",
-            "Bytes of memory used by partially received requests",
+            "Bytes of memory used by requests until they are answered, limited by --stentor-max-buffer-bytes",
+        );
+        s.add(
+            &metrics.budget.closed,
+            "connections_closed_for_memory",
+            "Number of connections that were closed because they held the most of --stentor-max-buffer-bytes",
         );
         s.add(
             &metrics.certificate_expiry,

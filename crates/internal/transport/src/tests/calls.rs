@@ -15,15 +15,15 @@ async fn a_call_is_counted_with_its_result() {
     let (mut send, _) = harness.h2().await;
     let (response, mut body) = send.send_request(grpc(PUT), false).unwrap();
     body.send_data(message(5), false).unwrap();
-    body.send_data(message(0), true).unwrap();
+    body.send_data(Bytes::new(), true).unwrap();
     let (headers, data) = finish(response).await.unwrap();
     assert_eq!((headers["grpc-status"].as_str(), data.len()), ("0", 8));
     assert_eq!(harness.metric("grpc_server_started_total", &["Put"]), 1.0);
     assert_eq!(harness.metric("grpc_server_handled_total", &["Put", "OK"]), 1.0);
     assert_eq!(harness.metric("grpc_server_handled_total", &["Put", "Canceled"]), 0.0);
-    assert_eq!(harness.metric("grpc_server_msg_received_total", &["Put"]), 2.0);
+    assert_eq!(harness.metric("grpc_server_msg_received_total", &["Put"]), 1.0);
     assert_eq!(harness.metric("grpc_server_msg_sent_total", &["Put"]), 1.0);
-    assert_eq!(harness.metric("etcd_network_client_grpc_received_bytes_total", &[]), 15.0);
+    assert_eq!(harness.metric("etcd_network_client_grpc_received_bytes_total", &[]), 10.0);
     assert_eq!(harness.metric("etcd_network_client_grpc_sent_bytes_total", &[]), 8.0);
 }
 
@@ -57,7 +57,7 @@ async fn a_disconnected_client_counts_as_canceled() {
         }
     }));
     let (mut send, connection) = harness.h2().await;
-    let (response, body) = send.send_request(grpc(PUT), false).unwrap();
+    let (response, body) = send.send_request(grpc(PUT), true).unwrap();
     seen_here.recv().await.unwrap();
     drop((response, body));
     let (watch, _body) = send.send_request(grpc(WATCH), false).unwrap();
@@ -87,17 +87,17 @@ async fn an_aborted_request_counts_as_canceled() {
         }
     }));
     let (mut send, _) = harness.h2().await;
-    let (_response, mut body) = send.send_request(grpc(PUT), false).unwrap();
+    let (_response, mut body) = send.send_request(grpc(WATCH), false).unwrap();
     body.send_data(message(9), false).unwrap();
     seen_here.recv().await.unwrap();
     body.send_reset(h2::Reason::CANCEL);
     let counted = async {
-        while harness.metric("grpc_server_handled_total", &["Put", "Canceled"]) < 1.0 {
+        while harness.metric("grpc_server_handled_total", &["Watch", "Canceled"]) < 1.0 {
             tokio::task::yield_now().await;
         }
     };
     tokio::time::timeout(Duration::from_secs(60), counted).await.unwrap();
-    assert_eq!(harness.metric("grpc_server_handled_total", &["Put", "Unknown"]), 0.0);
+    assert_eq!(harness.metric("grpc_server_handled_total", &["Watch", "Unknown"]), 0.0);
 }
 
 #[tokio::test(start_paused = true)]

@@ -89,7 +89,7 @@ async fn a_slow_body_times_out_alone() {
     let (quick, _) = send.send_request(grpc(PUT), true).unwrap();
     assert_eq!(finish(quick).await.unwrap().0["grpc-status"], "0");
     assert!(begun.elapsed() < Duration::from_secs(1));
-    assert_eq!(finish(slow).await.unwrap().0["grpc-status"], "1");
+    assert_eq!(finish(slow).await.unwrap().0["grpc-status"], "4");
     assert!(begun.elapsed() <= Duration::from_secs(61), "{:?}", begun.elapsed());
 }
 

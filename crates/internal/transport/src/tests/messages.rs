@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use super::*;
 
 /// Responds with the data that the service has received, or with the error of the request.
-async fn echo(request: Request<Body>) -> Response<Body> {
+pub(super) async fn echo(request: Request<Body>) -> Response<Body> {
     match request.into_body().collect().await {
         Ok(body) => {
             let trailers = async { Some(Ok(ok_trailers())) };
@@ -20,11 +20,11 @@ async fn echo(request: Request<Body>) -> Response<Body> {
     }
 }
 
-fn framed(flag: u8, message: &[u8]) -> Vec<u8> {
+pub(super) fn framed(flag: u8, message: &[u8]) -> Vec<u8> {
     [&[flag][..], &(message.len() as u32).to_be_bytes(), message].concat()
 }
 
-fn gzip(message: &[u8]) -> Vec<u8> {
+pub(super) fn gzip(message: &[u8]) -> Vec<u8> {
     let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
     encoder.write_all(message).unwrap();
     encoder.finish().unwrap()
@@ -33,7 +33,7 @@ fn gzip(message: &[u8]) -> Vec<u8> {
 /// Sends a request in pieces. Returns the status code, the message and the data of the response.
 async fn call(harness: &Harness, encoding: Option<&str>, sent: &[u8], piece: usize) -> (String, String, Vec<u8>) {
     let (mut send, _) = harness.h2().await;
-    let mut request = grpc(PUT);
+    let mut request = grpc(WATCH);
     if let Some(encoding) = encoding {
         request.headers_mut().insert("grpc-encoding", encoding.parse().unwrap());
     }
@@ -60,7 +60,7 @@ async fn compressed_messages_arrive_as_they_were() {
         assert!(data == expected, "in pieces of {piece}: {} bytes", data.len());
     }
     assert_eq!(harness.metric("stentor_unfinished_request_bytes", &[]), 0.0);
-    assert_eq!(harness.metric("grpc_server_msg_received_total", &["Put"]), 16.0);
+    assert_eq!(harness.metric("grpc_server_msg_received_total", &["Watch"]), 16.0);
 }
 
 #[tokio::test]
@@ -108,64 +108,19 @@ async fn incomplete_messages_time_out() {
     assert!(lived >= Duration::from_secs(60) && lived < Duration::from_secs(62), "{lived:?}");
 }
 
-const UNFINISHED: usize = 16 << 20;
-const MESSAGE: usize = 100_000;
-
-fn server_with_little_room(metrics: Arc<Metrics>, stop: CancellationToken) -> Server {
-    let mut server = Server::new(SETTINGS, metrics, stop);
-    server.messages.as_mut().unwrap().max_unfinished = UNFINISHED;
-    server
-}
-
-/// Starts incomplete requests until the server refuses one, and returns the others.
-async fn begin_until_refused(harness: &Harness) -> (SendRequest<Bytes>, Vec<h2::SendStream<Bytes>>) {
+#[tokio::test(start_paused = true)]
+async fn anything_after_the_message_of_a_unary_call_is_refused_at_once() {
+    let harness = Harness::new(app(echo));
     let (mut send, _) = harness.h2().await;
-    let begun = Bytes::from(framed(0, &vec![1; MESSAGE])).slice(..MESSAGE);
-    let unfinished = &harness.metrics.unfinished_request_bytes;
-    let mut open = Vec::new();
-    while open.len() * MESSAGE < UNFINISHED {
-        send = send.ready().await.unwrap();
-        let (response, mut body) = send.send_request(grpc(PUT), false).unwrap();
-        let expected = unfinished.get() + MESSAGE as i64;
-        body.send_data(begun.clone(), false).unwrap();
-        let held = async {
-            while unfinished.get() < expected {
-                tokio::task::yield_now().await;
-            }
-        };
-        tokio::select! {
-            refused = finish(response) => {
-                let (headers, _) = refused.unwrap();
-                assert!(headers["grpc-status"] == "8" && headers["grpc-message"].contains("partially%20received"), "{headers:?}");
-                return (send, open);
-            }
-            () = held => open.push(body),
-        }
+    let large = framed(1, &gzip(&vec![0; 1 << 20]));
+    let small = message(3).to_vec();
+    for pieces in [vec![large.repeat(2)], vec![large.clone(), large], vec![small.repeat(2)], vec![small, vec![0]]] {
+        let mut request = grpc(PUT);
+        request.headers_mut().insert("grpc-encoding", "gzip".parse().unwrap());
+        let (response, mut body) = send.send_request(request, false).unwrap();
+        pieces.into_iter().for_each(|piece| body.send_data(piece.into(), false).unwrap());
+        let begun = Instant::now();
+        let (headers, _) = finish(response).await.unwrap();
+        assert_eq!((&headers["grpc-status"][..], begun.elapsed()), ("13", Duration::ZERO), "{headers:?}");
     }
-    panic!("nothing was refused");
-}
-
-#[tokio::test]
-async fn incomplete_messages_share_a_memory_limit_fairly() {
-    let harness = Harness::by(server_with_little_room, app(echo));
-    let mut clients = Vec::new();
-    // Every client can use half of the remaining memory.
-    for share in [2, 4, 8] {
-        let client = begin_until_refused(&harness).await;
-        let (held, expected) = (client.1.len() * MESSAGE, UNFINISHED / share);
-        assert!(held.abs_diff(expected) < expected / 10, "{held} of {expected}");
-        clients.push(client);
-    }
-    assert_eq!(call(&harness, None, &framed(0, &vec![1; 1 << 20]), 1000).await.0, "0", "another client is served");
-    let send = &mut clients[0].0;
-    let (small, mut body) = send.send_request(grpc(PUT), false).unwrap();
-    body.send_data(message(9), true).unwrap();
-    assert_eq!(finish(small).await.unwrap().0["grpc-status"], "0", "the connection must remain usable");
-    drop(clients);
-    let freed = async {
-        while harness.metrics.unfinished_request_bytes.get() > 0 {
-            tokio::task::yield_now().await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(60), freed).await.unwrap();
 }

@@ -1,6 +1,7 @@
 //! Tests of whole connections, in memory and over the loopback interface.
 
 mod authority;
+mod budget;
 mod calls;
 mod limits;
 mod messages;
@@ -35,6 +36,7 @@ const SETTINGS: Settings = Settings {
         timeout: Duration::from_secs(20),
     },
     max_message_bytes: Some(2 << 20),
+    max_buffer_bytes: 32 << 20,
     slow_call: Duration::from_millis(300),
     waiting_calls: &[],
 };
@@ -68,12 +70,8 @@ impl Harness {
     }
 
     fn with(app: App, settings: Settings) -> Harness {
-        Self::by(|metrics, stop| Server::new(settings, metrics, stop), app)
-    }
-
-    fn by(new: impl FnOnce(Arc<Metrics>, CancellationToken) -> Server, app: App) -> Harness {
         let (registry, metrics) = metrics();
-        let server = new(metrics.clone(), CancellationToken::new());
+        let server = Server::new(settings, metrics.clone(), CancellationToken::new());
         let port = MemoryPort::with_buffer(1 << 20);
         server.serve(port.listen(), app);
         Harness { server, registry, metrics, port }

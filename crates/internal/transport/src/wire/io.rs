@@ -9,6 +9,7 @@ use bytes::{Buf, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Instant;
 
+use crate::budget::Charge;
 use crate::state::ConnectionState;
 use crate::wire::frames::{self, FrameScanner, PREFACE};
 use crate::wire::inbound::Inbound;
@@ -36,12 +37,16 @@ const MAX_FRAME_BYTES: usize = 16 << 10;
 /// Above this number of bytes, more data is likely to follow immediately.
 const MUCH_BYTES: usize = 8 << 10;
 
+/// Memory that is charged for the headers of a response, with their stream.
+const HEADERS_BYTES: usize = 1 << 10;
+
 /// Wraps an accepted stream:
 ///
 /// - Batches writes. System calls are the most expensive part of delivering an event, and the HTTP/2 library makes one
 ///   for each larger frame. This wrapper collects its writes, and delays the flush by one poll of the connection's task
 ///   if there is much data or several streams are open, so that streams woken by the same commit can add their frames.
 /// - Counts pings, and closes the connection if there are too many.
+/// - Charges calls that begin while the client reads nothing. Even a refusal stays in the HTTP/2 library until it is sent.
 /// - Detects the end of the handshake.
 /// - Makes every `:authority` acceptable to the HTTP/2 library
 ///   ([`AuthorityFilter`](crate::wire::authority::AuthorityFilter)).
@@ -52,6 +57,8 @@ pub(crate) struct ServerIo<S> {
     gathered: BytesMut,
     /// True if a flush was delayed, so that the next one must write.
     has_waited: bool,
+    /// Charge for the calls that have begun since a write had to wait. `None` after a complete flush.
+    backlog: Option<Charge>,
     reading: Reading,
     writing: FrameScanner,
     pings: PingRule,
@@ -66,6 +73,7 @@ impl<S> ServerIo<S> {
             stream,
             gathered: BytesMut::new(),
             has_waited: false,
+            backlog: None,
             reading: Reading::Preface(0),
             writing: FrameScanner::default(),
             pings,
@@ -107,6 +115,9 @@ impl<S> ServerIo<S> {
         inbound.take(buf, start, |frame| {
             // The first frame contains the client's settings, so the handshake is complete.
             self.state.set_established();
+            if let (frames::HEADERS, Some(backlog)) = (frame.kind, &mut self.backlog) {
+                backlog.set(backlog.bytes() + HEADERS_BYTES);
+            }
             if frame.kind == frames::PING
                 && frame.flags & frames::FLAG_ACK == 0
                 && self.pings.is_too_many(Instant::now(), self.state.open_streams())
@@ -121,6 +132,9 @@ impl<S> ServerIo<S> {
             self.writing.feed(bytes, |frame| {
                 if matches!(frame.kind, frames::DATA | frames::HEADERS) {
                     self.pings.sent_data();
+                }
+                if let (frames::HEADERS, Some(backlog)) = (frame.kind, &mut self.backlog) {
+                    backlog.set(backlog.bytes().saturating_sub(HEADERS_BYTES));
                 }
             });
         }
@@ -182,7 +196,11 @@ impl<S: AsyncWrite + Unpin> ServerIo<S> {
     /// Writes all gathered bytes to the stream.
     fn poll_drain(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.gathered.is_empty() {
-            match ready!(Pin::new(&mut self.stream).poll_write(cx, &self.gathered))? {
+            let Poll::Ready(written) = Pin::new(&mut self.stream).poll_write(cx, &self.gathered) else {
+                self.backlog.get_or_insert_with(|| self.state.account.for_response());
+                return Poll::Pending;
+            };
+            match written? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
                 written => self.gathered.advance(written),
             }
@@ -219,6 +237,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for ServerIo<S> {
         // Frees the buffer, so that an idle connection uses no memory for it.
         this.gathered = BytesMut::new();
         this.has_waited = false;
+        this.backlog = None;
         Pin::new(&mut this.stream).poll_flush(cx)
     }
 

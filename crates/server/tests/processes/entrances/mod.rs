@@ -40,7 +40,12 @@ const LOG_BYTES: (usize, usize) = (1 << 20, 16 << 10);
 /// Bounds for the audit log.
 const AUDIT_BYTES: (usize, usize) = (16 << 20, 16 << 10);
 
-const FLAGS: &[&str] = &["--bcrypt-cost=4", "--audit-log-reads", "--stentor-max-answer-bytes=67108864"];
+const FLAGS: &[&str] = &[
+    "--bcrypt-cost=4",
+    "--audit-log-reads",
+    "--stentor-max-answer-bytes=67108864",
+    "--stentor-max-buffer-bytes=67108864",
+];
 
 /// Minimum time of a round of the well-behaved client.
 const ROUND_TIME: Duration = Duration::from_millis(50);

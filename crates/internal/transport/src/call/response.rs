@@ -1,145 +1,39 @@
-//! Request and response bodies: counts messages and bytes, and enforces time limits.
+//! Bodies of responses: counts their messages and bytes, charges their memory, and ends them early.
 
-use std::error::Error;
 use std::fmt;
 use std::pin::Pin;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use http::HeaderMap;
 use http_body::{Body, Frame, SizeHint};
-use hyper::body::Incoming;
 use prometheus_client::metrics::counter::Counter;
-use prometheus_client::metrics::gauge::Gauge;
 use tokio::time::Sleep;
 use tokio_util::sync::WaitForCancellationFutureOwned;
-use tonic::{Code, Status};
+use tonic::Code;
 
+use crate::budget::Charge;
 use crate::call::interceptor::Interruption;
-use crate::call::messages::Messages;
+use crate::call::request::CALL_BYTES;
 use crate::call::status;
 use crate::call::unsent::UnsentBytes;
-use crate::metrics::{Call, MethodMetrics};
+use crate::metrics::Call;
 use crate::state::OpenStream;
 use crate::wire::frames::MessageScanner;
 
-/// Maximum time to receive the body of a unary request, or one message of a stream from its first to its last byte. The
-/// largest message that can be configured takes 20 s at 100 kB/s.
-const MESSAGE_TIME: Duration = Duration::from_secs(60);
+/// Memory that is charged for a frame of a stream, apart from its data.
+const FRAME_BYTES: usize = 512;
 
-/// Counters for the received part of a gRPC request.
-#[derive(Debug)]
-pub(crate) struct Received {
-    pub(crate) method: Arc<MethodMetrics>,
-    pub(crate) bytes: Counter,
-    pub(crate) client_left: Arc<AtomicBool>,
-}
+/// A frame of this size is usually a part of something longer.
+const FULL_FRAME_BYTES: usize = 16 << 10;
 
-/// Body of a request, which comes from a connection or from this process.
-#[derive(Debug)]
-pub(crate) struct RequestBody<B = Incoming> {
-    body: B,
-    grpc: Option<Received>,
-    /// Assembles messages, so that the service receives only complete ones.
-    messages: Option<Messages>,
-    is_stream: bool,
-    /// Deadline for the body, or for the current message of a stream. Set when the connection first waits for data.
-    due: Option<Pin<Box<Sleep>>>,
-}
+/// Memory that is charged after a full frame of a stream, for the rest that its service has prepared.
+const PREPARED_BYTES: usize = 48 << 10;
 
-impl<B> RequestBody<B> {
-    /// Creates the body of a plain HTTP request.
-    pub(crate) fn http(body: B) -> Self {
-        RequestBody { body, grpc: None, messages: None, is_stream: false, due: None }
-    }
-
-    /// Creates the body of a gRPC request. Without `messages`, the service receives data in pieces of any size. A
-    /// stream has no time limit.
-    pub(crate) fn grpc(body: B, grpc: Option<Received>, messages: Option<Messages>, is_stream: bool) -> Self {
-        RequestBody { body, grpc, messages, is_stream, due: None }
-    }
-
-    /// Ready with an error after the deadline.
-    fn poll_due(&mut self, cx: &mut Context<'_>) -> Poll<Status> {
-        if self.is_stream && !self.messages.as_ref().is_some_and(Messages::is_unfinished) {
-            return Poll::Pending;
-        }
-        let due = self.due.get_or_insert_with(|| Box::pin(tokio::time::sleep(MESSAGE_TIME)));
-        ready!(due.as_mut().poll(cx));
-        Poll::Ready(Status::deadline_exceeded("timed out waiting for the request body"))
-    }
-
-    /// Processes received data, and returns the part that the service can receive now.
-    fn take_data(&mut self, data: Bytes) -> Result<Bytes, Status> {
-        if let Some(received) = &self.grpc {
-            received.bytes.inc_by(data.len() as u64);
-        }
-        let Some(messages) = &mut self.messages else { return Ok(data) };
-        let complete = messages.push(data)?;
-        if complete.count > 0 && self.is_stream {
-            self.due = None;
-        }
-        if let Some(received) = &self.grpc {
-            received.method.received.inc_by(complete.count);
-        }
-        Ok(complete.bytes)
-    }
-
-    /// Returns whether the client ended the request in the middle of a message. Returns true only once.
-    fn is_cut(&mut self) -> bool {
-        self.messages.take().is_some_and(|messages| messages.is_unfinished())
-    }
-}
-
-impl<B> Body for RequestBody<B>
-where
-    B: Body<Data = Bytes, Error: Into<Box<dyn Error + Send + Sync>>> + Unpin,
-{
-    type Data = Bytes;
-    type Error = Box<dyn Error + Send + Sync>;
-
-    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
-        let this = self.get_mut();
-        loop {
-            let Poll::Ready(frame) = Pin::new(&mut this.body).poll_frame(cx) else {
-                return this.poll_due(cx).map(|late| Some(Err(late.into())));
-            };
-            let frame = match frame {
-                Some(Ok(frame)) => frame,
-                Some(Err(error)) => {
-                    if let Some(received) = &this.grpc {
-                        received.client_left.store(true, Relaxed);
-                    }
-                    return Poll::Ready(Some(Err(error.into())));
-                }
-                None if this.is_cut() => {
-                    let cut = Status::internal("the request ends within a message");
-                    return Poll::Ready(Some(Err(cut.into())));
-                }
-                None => return Poll::Ready(None),
-            };
-            match frame.into_data() {
-                Ok(data) => match this.take_data(data) {
-                    Ok(data) if data.is_empty() => {}
-                    data => return Poll::Ready(Some(data.map(Frame::data).map_err(Into::into))),
-                },
-                Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
-            }
-        }
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream() && !self.messages.as_ref().is_some_and(Messages::is_unfinished)
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        // The client's size hint is wrong for compressed bodies.
-        if self.messages.is_some() { SizeHint::default() } else { self.body.size_hint() }
-    }
-}
+/// A request that was charged more than this stays charged during its response, since a stream may keep it. Smaller
+/// ones don't, so that idle streams use none of the budget.
+const KEPT_BYTES: usize = 16 << 10;
 
 /// Conditions that end a response before the service does.
 #[derive(Default)]
@@ -185,17 +79,31 @@ impl EndConditions {
     }
 }
 
+/// How a response is produced.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Pace {
+    /// It exists already, so holding it back would save no memory.
+    Whole,
+    /// It is made as the client reads it, and waits while the connection has too much memory.
+    Stream,
+    /// A stream for an HTTP handler, whose own response waits.
+    LocalStream,
+}
+
 /// Body of a response.
-#[derive(Debug)]
 pub(crate) struct ResponseBody {
     /// `None` after the response was ended early.
     body: Option<axum::body::Body>,
     grpc: Option<(Call, Counter)>,
     messages: MessageScanner,
     ends: EndConditions,
-    /// Bytes buffered by the HTTP/2 library, for all responses together.
-    unsent: Gauge,
-    _open: OpenStream,
+    pace: Pace,
+    /// Wait for room in the memory budget.
+    room: Option<BoxFuture<'static, ()>>,
+    /// Charge for what the service of a stream has prepared beyond the last frame.
+    prepared: Option<Charge>,
+    _request: Option<Box<[Charge]>>,
+    open: OpenStream,
 }
 
 impl ResponseBody {
@@ -204,11 +112,41 @@ impl ResponseBody {
         body: axum::body::Body,
         grpc: Option<(Call, Counter)>,
         ends: EndConditions,
-        unsent: &Gauge,
+        pace: Pace,
+        request: [Option<Charge>; 2],
         open: OpenStream,
     ) -> Self {
-        let (messages, unsent) = (MessageScanner::default(), unsent.clone());
-        ResponseBody { body: Some(body), grpc, messages, ends, unsent, _open: open }
+        let is_kept = request.iter().flatten().map(Charge::bytes).sum::<usize>() > KEPT_BYTES;
+        let _request = is_kept.then(|| request.into_iter().flatten().collect());
+        let messages = MessageScanner::default();
+        ResponseBody { body: Some(body), grpc, messages, ends, pace, room: None, prepared: None, _request, open }
+    }
+
+    /// Ready when the service may be asked for more. A stream that has prepared data continues, since that frees it.
+    fn poll_room(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let account = self.open.account();
+        if self.room.is_none() && self.pace == Pace::Stream && self.prepared.is_none() && account.must_wait() {
+            self.room = Some(account.room());
+        }
+        if let Some(room) = &mut self.room {
+            ready!(room.as_mut().poll(cx));
+            self.room = None;
+        }
+        Poll::Ready(())
+    }
+
+    fn charge(&mut self, bytes: Bytes) -> UnsentBytes {
+        let account = self.open.account();
+        if self.pace == Pace::Whole {
+            // The call stays in memory until this is sent.
+            return UnsentBytes::new(bytes, CALL_BYTES, account);
+        }
+        if bytes.len() >= FULL_FRAME_BYTES {
+            self.prepared.get_or_insert_with(|| account.for_response()).set(PREPARED_BYTES);
+        } else {
+            self.prepared = None;
+        }
+        UnsentBytes::new(bytes, FRAME_BYTES, account)
     }
 
     fn note(&mut self, frame: &mut Frame<Bytes>) {
@@ -222,7 +160,7 @@ impl ResponseBody {
     }
 
     fn cut(&mut self, (code, message): (Code, &'static str)) -> Frame<UnsentBytes> {
-        self.body = None;
+        (self.body, self.room) = (None, None);
         if let Some((call, _)) = &mut self.grpc {
             call.set_code(code);
         }
@@ -238,15 +176,22 @@ impl Body for ResponseBody {
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<UnsentBytes>, axum::Error>>> {
         let this = self.get_mut();
+        if this.open.account().is_closed() {
+            // The other calls of the connection would take more memory until its task notices.
+            return Poll::Ready(Some(Err(axum::Error::new("the connection is being closed"))));
+        }
+        let has_room = this.body.is_none() || this.poll_room(cx).is_ready();
         let Some(body) = &mut this.body else { return Poll::Ready(None) };
-        let Poll::Ready(frame) = Pin::new(body).poll_frame(cx) else {
+        let polled = if has_room { Pin::new(body).poll_frame(cx) } else { Poll::Pending };
+        let Poll::Ready(frame) = polled else {
+            this.prepared = None;
             let end = ready!(this.ends.poll(cx));
             return Poll::Ready(Some(Ok(this.cut(end))));
         };
         Poll::Ready(match frame {
             Some(Ok(mut frame)) => {
                 this.note(&mut frame);
-                Some(Ok(frame.map_data(|bytes| UnsentBytes::new(bytes, &this.unsent))))
+                Some(Ok(frame.map_data(|bytes| this.charge(bytes))))
             }
             Some(Err(error)) => {
                 if let Some((call, _)) = &mut this.grpc {
@@ -269,6 +214,8 @@ impl Body for ResponseBody {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use bytes::Buf as _;
     use futures::FutureExt as _;
     use http_body_util::BodyExt as _;
@@ -308,7 +255,7 @@ mod tests {
         let ends = EndConditions { stop: Some(Box::pin(stop.clone().cancelled_owned())), ..EndConditions::default() };
         let body = axum::body::Body::new(Last { stop, has_said: false });
         let open = OpenStream::new(&Arc::new(ConnectionState::default()));
-        let mut body = ResponseBody::new(body, None, ends, &Gauge::default(), open);
+        let mut body = ResponseBody::new(body, None, ends, Pace::Stream, [None, None], open);
         let last = body.frame().await.unwrap().unwrap().into_data().unwrap();
         assert_eq!(last.remaining(), 4);
         assert!(body.frame().await.unwrap().unwrap().is_trailers());

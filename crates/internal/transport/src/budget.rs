@@ -1,0 +1,394 @@
+//! The memory budget for the requests and responses of all clients; see docs/design/security.md.
+//!
+//! Each connection has an [`MemoryAccount`], and whatever keeps bytes for it holds a [`Charge`]. The fuller the budget, the
+//! more a connection above its fair share pays:
+//!
+//! | budget in use | consequence |
+//! |---|---|
+//! | a half | its calls wait until it has read the responses that it was sent |
+//! | three quarters | its requests are refused |
+//! | all | the heaviest connection is closed, which also frees what the HTTP library buffers for it |
+//!
+//! The budget counts whole blocks, so a connection with a few small calls never takes its lock. No other lock is taken
+//! while that one is held.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::gauge::Gauge;
+use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+
+use crate::call::status::TOO_MANY_REQUESTS;
+use crate::client::ClientId;
+
+/// Unit in which the budget counts the memory of a connection, rounding down.
+const BLOCK_BYTES: usize = 64 << 10;
+
+/// Minimum size of the budget, in messages of the maximum size. As JSON, one of them may take six times its size.
+const MIN_MESSAGES: usize = 16;
+
+/// A connection is light while it holds no more than this many messages of the maximum size. Its requests are never
+/// refused, so that a crowd on its address can't shrink its share below one request.
+const LIGHT_MESSAGES: usize = 2;
+
+/// Calls never wait while their connection has at most this many bytes queued.
+const QUEUED_BYTES: usize = 32 << 10;
+
+/// Interval at which a waiting connection checks whether others have released memory.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Metrics of a [`Budget`].
+#[derive(Clone, Debug, Default)]
+pub(crate) struct BudgetMetrics {
+    pub(crate) request_bytes: Gauge,
+    pub(crate) response_bytes: Gauge,
+    pub(crate) closed: Counter,
+}
+
+/// The memory that the connections of a server share.
+#[derive(Debug)]
+pub(crate) struct Budget {
+    bytes: usize,
+    light_bytes: usize,
+    /// Sum of the ledger, which can be read without its lock.
+    used: AtomicUsize,
+    ledger: Mutex<Ledger>,
+    metrics: BudgetMetrics,
+}
+
+/// The connections that hold at least one block, by address.
+#[derive(Debug, Default)]
+struct Ledger {
+    addresses: BTreeMap<IpAddr, Address>,
+    bytes: usize,
+    /// Number of entries that were ever made.
+    entries: u64,
+}
+
+#[derive(Debug, Default)]
+struct Address {
+    connections: BTreeMap<u64, Entry>,
+    bytes: usize,
+}
+
+#[derive(Debug)]
+struct Entry {
+    account: MemoryAccount,
+    bytes: usize,
+    /// Lower for a connection that has been holding memory for longer.
+    number: u64,
+}
+
+impl Budget {
+    /// Creates a budget of `bytes`, or more if messages of up to `message_bytes` need it.
+    pub(crate) fn new(bytes: usize, message_bytes: usize, metrics: BudgetMetrics) -> Arc<Budget> {
+        Arc::new(Budget {
+            bytes: bytes.max(message_bytes.saturating_mul(MIN_MESSAGES)),
+            light_bytes: message_bytes.saturating_mul(LIGHT_MESSAGES),
+            used: AtomicUsize::new(0),
+            ledger: Mutex::default(),
+            metrics,
+        })
+    }
+
+    /// Opens the account of a connection, which must end when `close` is cancelled.
+    pub(crate) fn account(self: &Arc<Self>, client: ClientId, close: CancellationToken) -> MemoryAccount {
+        let (held, queued, is_closed, sent, turn) = Default::default();
+        MemoryAccount(Arc::new(Balance { budget: self.clone(), client, held, queued, is_closed, close, sent, turn }))
+    }
+
+    /// Enters what an account holds now, and closes connections until the rest fits into the budget.
+    fn update(&self, account: &MemoryAccount) {
+        let mut closed = Vec::new();
+        let mut ledger = self.ledger.lock();
+        let blocks = if account.is_closed() { 0 } else { account.0.held.load(Relaxed) / BLOCK_BYTES };
+        ledger.set(account, blocks * BLOCK_BYTES);
+        while ledger.bytes > self.bytes
+            && let Some(heaviest) = ledger.heaviest(self.light_bytes)
+        {
+            // Its memory counts as free from now on, or else others would be closed before its task has ended.
+            heaviest.0.is_closed.store(true, Relaxed);
+            ledger.set(&heaviest, 0);
+            closed.push(heaviest);
+        }
+        self.used.store(ledger.bytes, Relaxed);
+        drop(ledger);
+        for MemoryAccount(balance) in closed {
+            self.metrics.closed.inc();
+            tracing::warn!(
+                remote = %balance.client.peer(),
+                held_bytes = balance.held.load(Relaxed),
+                budget_bytes = self.bytes,
+                "closed the connection that holds the most memory in unfinished requests and unread responses; if the \
+                 client is behaving well, raise --stentor-max-buffer-bytes"
+            );
+            balance.close.cancel();
+        }
+    }
+
+    /// Returns whether `limit` bytes are in use, and `client` has at least its fair share of them.
+    fn is_short_for(&self, client: ClientId, limit: usize) -> bool {
+        self.used.load(Relaxed) >= limit && self.ledger.lock().has_share(client, limit)
+    }
+}
+
+impl Ledger {
+    fn set(&mut self, account: &MemoryAccount, bytes: usize) {
+        let client = account.0.client;
+        let address = self.addresses.entry(client.address()).or_default();
+        let entry = address.connections.entry(client.connection()).or_insert_with(|| {
+            self.entries += 1;
+            Entry { account: account.clone(), bytes: 0, number: self.entries }
+        });
+        let before = std::mem::replace(&mut entry.bytes, bytes);
+        address.bytes = address.bytes - before + bytes;
+        self.bytes = self.bytes - before + bytes;
+        if address.bytes == 0 {
+            self.addresses.remove(&client.address());
+        } else if bytes == 0 {
+            address.connections.remove(&client.connection());
+        }
+    }
+
+    /// Returns whether both the address and the connection of `client` hold at least their even share of `bytes`.
+    fn has_share(&self, client: ClientId, bytes: usize) -> bool {
+        let Some(address) = self.addresses.get(&client.address()) else { return false };
+        let Some(entry) = address.connections.get(&client.connection()) else { return false };
+        let share = bytes / self.addresses.len();
+        address.bytes >= share && entry.bytes >= share / address.connections.len()
+    }
+
+    /// Returns the heaviest connection of the heaviest address. Among light ones, it is the one that has held its memory
+    /// longest: a request that is being served passes quickly, whereas one that has stalled stays.
+    fn heaviest(&self, light_bytes: usize) -> Option<MemoryAccount> {
+        let weight = |bytes: usize, number: u64| (bytes.max(light_bytes), Reverse(number));
+        let most = self.addresses.values().map(|address| address.bytes.max(light_bytes)).max()?;
+        let addresses = self.addresses.values().filter(|address| address.bytes.max(light_bytes) == most);
+        let entries = addresses.flat_map(|address| address.connections.values());
+        entries.max_by_key(|entry| weight(entry.bytes, entry.number)).map(|entry| entry.account.clone())
+    }
+}
+
+/// The part of the memory budget that one connection holds. Available as an extension of every HTTP request.
+///
+/// Request bodies and the frames of responses are charged without the handler's help. A handler must charge what else
+/// it keeps while it waits for the client.
+#[derive(Clone)]
+pub struct MemoryAccount(Arc<Balance>);
+
+struct Balance {
+    budget: Arc<Budget>,
+    client: ClientId,
+    /// Sum of all charges.
+    held: AtomicUsize,
+    /// The part of `held` that the HTTP library releases as the client reads.
+    queued: AtomicUsize,
+    is_closed: AtomicBool,
+    close: CancellationToken,
+    /// Notified when queued bytes were sent.
+    sent: Notify,
+    /// Queue of the calls that wait for room.
+    turn: tokio::sync::Mutex<()>,
+}
+
+impl MemoryAccount {
+    /// Returns an empty charge for bytes of a request.
+    pub fn for_request(&self) -> Charge {
+        Charge { account: self.clone(), purpose: Purpose::Request, bytes: 0 }
+    }
+
+    /// Returns an empty charge for bytes of a response.
+    pub fn for_response(&self) -> Charge {
+        Charge { account: self.clone(), purpose: Purpose::Response, bytes: 0 }
+    }
+
+    /// Returns an empty charge for bytes that were passed to the HTTP library.
+    pub(crate) fn for_queue(&self) -> Charge {
+        Charge { account: self.clone(), purpose: Purpose::Queue, bytes: 0 }
+    }
+
+    /// Returns whether less than a quarter of the budget is in use, so that there is memory for mere convenience.
+    pub fn has_plenty(&self) -> bool {
+        self.0.budget.used.load(Relaxed) < self.0.budget.bytes / 4
+    }
+
+    /// Returns whether the connection is being closed for lack of memory.
+    pub(crate) fn is_closed(&self) -> bool {
+        self.0.is_closed.load(Relaxed)
+    }
+
+    /// Returns the token that ends the connection and its tasks.
+    pub(crate) fn close_token(&self) -> &CancellationToken {
+        &self.0.close
+    }
+
+    /// Returns whether the client must read some of its responses before further ones are made.
+    pub(crate) fn must_wait(&self) -> bool {
+        let Balance { budget, client, queued, .. } = &*self.0;
+        queued.load(Relaxed) > QUEUED_BYTES && budget.is_short_for(*client, budget.bytes / 2)
+    }
+
+    /// Waits until [`MemoryAccount::must_wait`] is false. The calls of a connection continue one by one, in order.
+    pub(crate) fn room(&self) -> BoxFuture<'static, ()> {
+        let account = self.clone();
+        Box::pin(async move {
+            let _turn = account.0.turn.lock().await;
+            while account.must_wait() {
+                let _ = tokio::time::timeout(RECHECK_INTERVAL, account.0.sent.notified()).await;
+            }
+        })
+    }
+}
+
+impl Default for MemoryAccount {
+    /// Creates an account without a limit, for a request that didn't arrive on a connection.
+    fn default() -> MemoryAccount {
+        Budget::new(usize::MAX, 0, BudgetMetrics::default()).account(ClientId::default(), CancellationToken::new())
+    }
+}
+
+impl fmt::Debug for MemoryAccount {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("MemoryAccount")
+            .field("client", &self.0.client)
+            .field("held", &self.0.held)
+            .finish_non_exhaustive()
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Purpose {
+    Request,
+    Response,
+    Queue,
+}
+
+/// Bytes that count towards the memory budget until the charge is dropped.
+#[derive(Debug)]
+pub struct Charge {
+    account: MemoryAccount,
+    purpose: Purpose,
+    bytes: usize,
+}
+
+impl Charge {
+    /// Returns the number of bytes.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Changes the number of bytes. If they exceed the budget, the heaviest connection is closed, which may be this one.
+    pub fn set(&mut self, bytes: usize) {
+        // A decrease wraps around, and so does each sum that it is added to.
+        let more = bytes.wrapping_sub(self.bytes);
+        if more == 0 {
+            return;
+        }
+        self.bytes = bytes;
+        let Balance { budget, held, queued, sent, .. } = &*self.account.0;
+        let BudgetMetrics { request_bytes, response_bytes, .. } = &budget.metrics;
+        let gauge = if self.purpose == Purpose::Request { request_bytes } else { response_bytes };
+        gauge.inc_by(more as isize as i64);
+        let before = held.fetch_add(more, Relaxed);
+        if before / BLOCK_BYTES != before.wrapping_add(more) / BLOCK_BYTES {
+            budget.update(&self.account);
+        }
+        if self.purpose == Purpose::Queue && queued.fetch_add(more, Relaxed) > QUEUED_BYTES && bytes == 0 {
+            sent.notify_one();
+        }
+    }
+
+    /// Like [`Charge::set`], for a request that can still be refused.
+    ///
+    /// # Errors
+    /// Refuses an increase if memory is short and the connection has its share. The client may try again.
+    pub(crate) fn try_set(&mut self, bytes: usize) -> Result<(), Status> {
+        let Balance { budget, client, held, .. } = &*self.account.0;
+        if bytes > self.bytes {
+            let is_light = held.load(Relaxed) + (bytes - self.bytes) <= budget.light_bytes;
+            if self.account.is_closed() || !is_light && budget.is_short_for(*client, budget.bytes / 4 * 3) {
+                return Err(Status::new(TOO_MANY_REQUESTS.0, TOO_MANY_REQUESTS.1));
+            }
+        }
+        self.set(bytes);
+        Ok(())
+    }
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        self.set(0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: usize = 1 << 20;
+
+    /// Returns a budget of 64 MiB, in which a connection with up to 2 MiB is light.
+    fn budget() -> Arc<Budget> {
+        Budget::new(64 * MIB, MIB, BudgetMetrics::default())
+    }
+
+    fn hold(budget: &Arc<Budget>, host: u8, connection: u64, bytes: usize) -> Charge {
+        let client = ClientId::new(([10, 0, 0, host], 1).into(), connection);
+        let mut charge = budget.account(client, CancellationToken::new()).for_request();
+        charge.set(bytes);
+        charge
+    }
+
+    fn closed(charges: &[Charge]) -> Vec<u64> {
+        let closed = charges.iter().filter(|charge| charge.account.close_token().is_cancelled());
+        closed.map(|charge| charge.account.0.client.connection()).collect()
+    }
+
+    #[test]
+    fn only_connections_with_their_share_are_refused() {
+        let budget = budget();
+        let mut heavy = hold(&budget, 1, 1, 40 * MIB);
+        heavy.try_set(50 * MIB).unwrap();
+        assert!(heavy.try_set(51 * MIB).is_err());
+        for (host, connection) in [(1, 2), (2, 3)] {
+            hold(&budget, host, connection, 5 * MIB).try_set(10 * MIB).unwrap();
+        }
+        heavy.try_set(49 * MIB).unwrap();
+        drop(heavy);
+        assert!(budget.ledger.lock().addresses.is_empty());
+        assert_eq!((budget.used.load(Relaxed), budget.metrics.request_bytes.get()), (0, 0));
+    }
+
+    #[test]
+    fn a_crowd_pays_before_a_heavier_connection_elsewhere() {
+        let budget = budget();
+        let mut charges = vec![hold(&budget, 1, 0, 20 * MIB)];
+        charges.extend((1..=46).map(|connection| hold(&budget, 2, connection, MIB)));
+        assert_eq!(closed(&charges), [1, 2]);
+        charges[0].try_set(21 * MIB).unwrap();
+        assert_eq!(closed(&charges), [1, 2, 3]);
+        assert_eq!((budget.used.load(Relaxed), budget.metrics.closed.get()), (64 * MIB, 3));
+    }
+
+    #[test]
+    fn a_light_newcomer_displaces_those_that_have_stalled() {
+        let hosts: [fn(u64) -> u8; 2] = [|_| 1, |connection| connection as u8];
+        for host_of in hosts {
+            let budget = budget();
+            let mut charges: Vec<_> = (0..128).map(|n| hold(&budget, host_of(n), n, MIB / 2)).collect();
+            charges.push(hold(&budget, host_of(128), 128, MIB / 2));
+            charges[128].try_set(2 * MIB).unwrap();
+            assert_eq!(closed(&charges), [0, 1, 2, 3]);
+        }
+    }
+}

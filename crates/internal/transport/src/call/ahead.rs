@@ -1,0 +1,103 @@
+//! Reads a client's stream ahead of its service.
+//!
+//! While a service takes no requests, for example because the client reads no responses, the HTTP/2 library buffers
+//! what arrives, without telling how much. Reading ahead moves these bytes to where the memory budget can count them.
+
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+
+use axum::body::Body;
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use http_body::{Body as _, Frame};
+use parking_lot::Mutex;
+
+use crate::budget::Charge;
+use crate::connection::STREAM_WINDOW;
+
+/// Number of bytes after which reading ahead stops, so that flow control slows the client down. The stream is then
+/// charged for the whole window that the client may still fill.
+const AHEAD_BYTES: usize = 64 << 10;
+
+/// The service's end of a body that is read ahead.
+pub(crate) struct Ahead(Arc<Mutex<Inbox>>);
+
+struct Inbox {
+    bytes: Vec<u8>,
+    charge: Charge,
+    /// How the body has ended. `Ok` also once the service has dropped its end.
+    end: Option<Result<(), axum::Error>>,
+    service: Option<Waker>,
+    reader: Option<Waker>,
+}
+
+/// Returns a body with the data of `body`, and the future that reads it, which ends with either body.
+pub(crate) fn read_ahead(mut body: Body, charge: Charge) -> (Ahead, BoxFuture<'static, ()>) {
+    let inbox = Arc::new(Mutex::new(Inbox { bytes: Vec::new(), charge, end: None, service: None, reader: None }));
+    let ahead = Ahead(inbox.clone());
+    (ahead, Box::pin(poll_fn(move |cx| inbox.lock().poll_fill(&mut body, cx))))
+}
+
+impl Inbox {
+    fn poll_fill(&mut self, body: &mut Body, cx: &mut Context<'_>) -> Poll<()> {
+        while self.end.is_none()
+            && !self.is_full()
+            && let Poll::Ready(frame) = Pin::new(&mut *body).poll_frame(cx)
+        {
+            match frame {
+                Some(Ok(frame)) => self.bytes.extend_from_slice(frame.data_ref().map_or(&[][..], |data| &data[..])),
+                Some(Err(error)) => self.end = Some(Err(error)),
+                None => self.end = Some(Ok(())),
+            }
+            wake(&mut self.service);
+        }
+        let window = if self.is_full() { STREAM_WINDOW as usize } else { 0 };
+        self.charge.set(self.bytes.capacity() + window);
+        if self.end.is_some() {
+            return Poll::Ready(());
+        }
+        self.reader = Some(cx.waker().clone());
+        Poll::Pending
+    }
+
+    fn is_full(&self) -> bool {
+        self.bytes.len() >= AHEAD_BYTES
+    }
+}
+
+fn wake(waker: &mut Option<Waker>) {
+    if let Some(waker) = waker.take() {
+        waker.wake();
+    }
+}
+
+impl http_body::Body for Ahead {
+    type Data = Bytes;
+    type Error = axum::Error;
+
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+        let inbox = &mut *self.0.lock();
+        if !inbox.bytes.is_empty() {
+            if inbox.is_full() {
+                wake(&mut inbox.reader);
+            }
+            inbox.charge.set(0);
+            return Poll::Ready(Some(Ok(Frame::data(std::mem::take(&mut inbox.bytes).into()))));
+        }
+        let Some(end) = &mut inbox.end else {
+            inbox.service = Some(cx.waker().clone());
+            return Poll::Pending;
+        };
+        Poll::Ready(std::mem::replace(end, Ok(())).err().map(Err))
+    }
+}
+
+impl Drop for Ahead {
+    fn drop(&mut self) {
+        let mut inbox = self.0.lock();
+        inbox.end = Some(Ok(()));
+        wake(&mut inbox.reader);
+    }
+}

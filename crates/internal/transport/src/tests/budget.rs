@@ -1,0 +1,119 @@
+//! Tests of the memory budget, with clients that send without end or read nothing.
+
+use futures::future::join_all;
+use http_body_util::BodyExt as _;
+use tokio::io::AsyncWriteExt as _;
+
+use super::messages::{echo, framed, gzip};
+use super::*;
+
+const BUDGET: f64 = SETTINGS.max_buffer_bytes as f64;
+const MIB: usize = 1 << 20;
+
+/// Waits until all tasks are idle, since only then does a paused clock advance.
+async fn settle() {
+    tokio::time::sleep(Duration::from_millis(1)).await;
+}
+
+impl Harness {
+    fn held(&self) -> f64 {
+        self.metric("stentor_unfinished_request_bytes", &[]) + self.metric("stentor_unsent_answer_bytes", &[])
+    }
+
+    fn closed(&self) -> f64 {
+        self.metric("stentor_connections_closed_for_memory_total", &[])
+    }
+
+    /// Checks that a new client can make a large call.
+    async fn serves_another_client(&self) {
+        let (response, mut body) = self.h2().await.0.send_request(grpc(PUT), false).unwrap();
+        body.send_data(framed(0, &vec![1; MIB]).into(), true).unwrap();
+        assert_eq!(finish(response).await.unwrap().0["grpc-status"], "0");
+    }
+}
+
+/// Answers a watch with `frames` full frames and reads none of its requests. Echoes other calls.
+fn streaming(frames: usize) -> App {
+    app(move |request: Request<Body>| async move {
+        if request.uri().path() != WATCH {
+            return echo(request).await;
+        }
+        let data = Body::from_stream(async_stream::stream! {
+            let _unread = request;
+            for _ in 0..frames {
+                yield Ok::<_, io::Error>(Bytes::from_static(&[0; 16 << 10]));
+            }
+        });
+        grpc_response(Body::new(data.with_trailers(async { Some(Ok(ok_trailers())) })))
+    })
+}
+
+#[tokio::test(start_paused = true)]
+async fn unfinished_calls_are_refused_once_their_connection_has_its_share() {
+    let whole = framed(1, &gzip(&vec![0; MIB]));
+    for sent in [Bytes::from(whole), Bytes::from(framed(0, &vec![0; MIB])).slice(..MIB)] {
+        let harness = Harness::new(app(echo));
+        let (mut send, connection) = harness.h2().await;
+        let mut calls = Vec::new();
+        for _ in 0..40 {
+            let mut request = grpc(PUT);
+            request.headers_mut().insert("grpc-encoding", "gzip".parse().unwrap());
+            let (response, mut body) = send.send_request(request, false).unwrap();
+            body.send_data(sent.clone(), false).unwrap();
+            calls.push((response, body));
+            settle().await;
+        }
+        assert!((BUDGET / 2.0..BUDGET).contains(&harness.held()), "{}", harness.held());
+        let (refused, _) = finish(calls.pop().unwrap().0).await.unwrap();
+        assert_eq!(refused["grpc-message"].replace("%20", " "), "etcdserver: too many requests");
+        harness.serves_another_client().await;
+        assert!(!connection.is_finished());
+        drop(calls);
+        settle().await;
+        assert_eq!(harness.held(), 0.0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn unfinished_http_bodies_make_room_for_others() {
+    let harness = Harness::new(app(echo));
+    let mut pipes = Vec::new();
+    for _ in 0..40 {
+        let mut pipe = harness.pipe();
+        pipe.write_all(b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 1048577\r\n\r\n").await.unwrap();
+        pipe.write_all(&vec![b' '; MIB]).await.unwrap();
+        pipes.push(pipe);
+        settle().await;
+    }
+    assert!((BUDGET / 2.0..BUDGET * 1.1).contains(&harness.held()), "{}", harness.held());
+    harness.serves_another_client().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn requests_that_a_service_does_not_take_are_charged() {
+    let harness = Harness::new(streaming(usize::MAX));
+    let mut clients = Vec::new();
+    for _ in 0..40 {
+        let (response, mut body) = harness.h2().await.0.send_request(grpc(WATCH), false).unwrap();
+        body.send_data(vec![0; 100_000].into(), false).unwrap();
+        clients.push((response, body));
+        settle().await;
+    }
+    assert!(harness.closed() > 0.0 && harness.held() < BUDGET * 1.1, "{}", harness.held());
+    harness.serves_another_client().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn many_streams_of_one_connection_wait_for_their_client() {
+    let harness = Harness::new(streaming(8));
+    let (mut send, _) = harness.h2().await;
+    let responses: Vec<_> = (0..1000).map(|_| send.send_request(grpc(WATCH), true).unwrap().0).collect();
+    settle().await;
+    assert!((BUDGET / 4.0..BUDGET).contains(&harness.held()), "{}", harness.held());
+    harness.serves_another_client().await;
+    for finished in join_all(responses.into_iter().map(finish)).await {
+        assert_eq!(finished.unwrap().1.len(), 8 << 14);
+    }
+    settle().await;
+    assert_eq!((harness.held(), harness.closed()), (0.0, 0.0));
+}
