@@ -47,9 +47,9 @@ mod start;
 mod status;
 
 pub use admission::{Admitted, ReadAdmission, SMALL_BYTES};
+pub use auth::{Attempt, KeyError, LoginClient, LoginThrottle, Outcome, TokenError, TokenKind};
 #[cfg(feature = "jwt")]
 pub use auth::{Jwt, JwtError, JwtSettings, Key};
-pub use auth::{KeyError, TokenError, TokenKind};
 pub use cluster::{
     BEFORE_FIRST, JoinError, Joined, RejoinError, Remembered, RestoredError, begin_restored, ensure_cluster,
     ensure_new, ensure_no_majority, join, rejoin,

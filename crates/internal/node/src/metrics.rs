@@ -194,16 +194,11 @@ impl Default for LeaseMetrics {
 }
 
 /// Logins with a password.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct LoginMetrics {
-    succeeded: Counter,
-    failed: Counter,
-}
-
-impl LoginMetrics {
-    pub(crate) fn count(&self, succeeded: bool) {
-        if succeeded { &self.succeeded } else { &self.failed }.inc();
-    }
+    pub(crate) succeeded: Counter,
+    pub(crate) failed: Counter,
+    pub(crate) throttled: Counter,
 }
 
 /// `To` or `From` a member, by its id in hexadecimal.
@@ -441,6 +436,11 @@ fn logins(registry: &mut Registry) -> LoginMetrics {
         &metrics.failed,
         "failed_logins",
         "Number of logins that failed because of an unknown user or a wrong password",
+    );
+    s.add(
+        &metrics.throttled,
+        "throttled_logins",
+        "Number of logins that were refused or abandoned while they waited for their password to be checked",
     );
     metrics
 }

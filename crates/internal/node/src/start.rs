@@ -239,7 +239,7 @@ impl Node {
         let put_bytes = Arc::new(PutBytes(metrics.clone()));
         store.observe(&put_bytes);
         metrics.server.set_id(identity.member_id);
-        let passwords = Passwords::new(settings.bcrypt_cost, &environment, time_limit);
+        let passwords = Passwords::new(settings.bcrypt_cost, &environment, metrics.logins.clone(), time_limit);
         let local = Arc::new(Local {
             store,
             identity,

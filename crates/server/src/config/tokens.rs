@@ -56,6 +56,8 @@ fn jwt(options: &str, warnings: &mut Vec<String>) -> Result<TokenKind, ConfigErr
     for option in options.split(',').filter(|option| !option.is_empty()) {
         let (name, value) = option.split_once('=').unwrap_or((option, ""));
         match name {
+            // As in etcd.
+            "pub-key" | "priv-key" | "ttl" if value.is_empty() => {}
             "sign-method" => value.clone_into(&mut settings.sign_method),
             "pub-key" => settings.public_key = Some(read(value)?),
             "priv-key" => settings.private_key = Some(read(value)?),

@@ -1,8 +1,9 @@
 //! Auth service: logins, users, roles and permissions.
 
+use std::mem::take;
 use std::sync::Arc;
 
-use stentor_node::{Accounts, Consistency, Local, ProposeError, Reads};
+use stentor_node::{Accounts, Consistency, Local, LoginClient, Reads};
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::auth_server::Auth;
 use stentor_proto::etcdserverpb::{
@@ -19,10 +20,8 @@ use stentor_proto::storagepb::auth_change::Change;
 use stentor_relay::requests::USER_METADATA;
 use stentor_state::Caller;
 use stentor_state::auth::Request as Access;
-use stentor_transport::ClientId;
 use tonic::metadata::MetadataValue;
 use tonic::{Extensions, Request, Response, Status};
-use tracing::warn;
 
 use super::caller;
 
@@ -83,13 +82,9 @@ impl Auth for AuthService {
         &self,
         request: Request<AuthenticateRequest>,
     ) -> Result<Response<AuthenticateResponse>, Status> {
-        let remote = request.extensions().get::<ClientId>().map(|client| client.peer());
-        let AuthenticateRequest { name, password } = request.into_inner();
-        let token = self.accounts.log_in(&name, &password).await.inspect_err(|error| {
-            if matches!(error, ProposeError::Etcd(EtcdError::AuthFailed)) {
-                warn!(user = name, remote = remote.map(tracing::field::display), "login failed");
-            }
-        })?;
+        let (metadata, extensions, AuthenticateRequest { name, password }) = request.into_parts();
+        let client = LoginClient::of(&metadata.into_headers(), &extensions);
+        let token = self.accounts.log_in(client, &name, &password).await?;
         let header = Some(self.local.current_header());
         Ok(Response::new(AuthenticateResponse { header, token }))
     }
@@ -97,9 +92,9 @@ impl Auth for AuthService {
     async fn user_add(&self, request: Request<AuthUserAddRequest>) -> Result<Response<AuthUserAddResponse>, Status> {
         let (_, extensions, mut request) = request.into_parts();
         // The log contains only the hash.
-        let password = std::mem::take(&mut request.password);
+        let (password, hashed) = (take(&mut request.password), take(&mut request.hashed_password));
         if !request.options.is_some_and(|options| options.no_password) {
-            request.hashed_password = self.accounts.hash_password(password).await?;
+            request.hashed_password = self.accounts.hash_password(password, hashed).await?;
         }
         let header = self.change(&extensions, Change::UserAdd(request)).await?;
         Ok(Response::new(AuthUserAddResponse { header }))
@@ -133,7 +128,8 @@ impl Auth for AuthService {
         request: Request<AuthUserChangePasswordRequest>,
     ) -> Result<Response<AuthUserChangePasswordResponse>, Status> {
         let (_, extensions, mut request) = request.into_parts();
-        request.hashed_password = self.accounts.hash_password(std::mem::take(&mut request.password)).await?;
+        let (password, hashed) = (take(&mut request.password), take(&mut request.hashed_password));
+        request.hashed_password = self.accounts.hash_password(password, hashed).await?;
         let header = self.change(&extensions, Change::UserChangePassword(request)).await?;
         Ok(Response::new(AuthUserChangePasswordResponse { header }))
     }

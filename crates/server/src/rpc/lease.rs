@@ -70,6 +70,7 @@ impl Lease for LeaseService {
             while let Some(request) = stop.run_until_cancelled(requests.message()).await.ok_or_else(stopped)?? {
                 // The header is created before the renewal, so that its revision is never newer than the renewal.
                 let header = Some(local.current_header());
+                local.ensure_unexpired(&caller)?;
                 reads.authorize(&caller, &Access::ChangeLease(request.id)).await?;
                 let renewed = stop.run_until_cancelled(leases.renew(request.id)).await;
                 let ttl = renewed.ok_or_else(stopped)??;

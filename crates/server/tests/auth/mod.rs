@@ -2,7 +2,10 @@
 
 mod audit;
 mod history;
+pub(crate) mod logins;
 mod permissions;
+#[cfg(feature = "jwt")]
+mod signed;
 mod tokens;
 
 use stentor_proto::authpb::{Permission, permission::Type};

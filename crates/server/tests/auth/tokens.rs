@@ -39,22 +39,6 @@ async fn failed_logins_reveal_nothing_and_are_counted() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn repeated_failures_of_a_user_are_slowed_down() {
-    let server = start_member(&[]).await;
-    let mut slowest = Duration::ZERO;
-    for _ in 0..15 {
-        let begun = tokio::time::Instant::now();
-        attempt(&server, "alice", "wrong").await.unwrap_err();
-        slowest = slowest.max(begun.elapsed());
-    }
-    assert!(slowest >= Duration::from_secs(5), "{slowest:?}");
-    // Tokens of other users are not affected.
-    let begun = tokio::time::Instant::now();
-    log_in(server.channel(), "root").await;
-    assert!(begun.elapsed() < Duration::from_secs(1));
-}
-
-#[tokio::test(start_paused = true)]
 async fn tokens_expire_when_they_are_not_used() {
     let server = start_member(&["--auth-token-ttl=60"]).await;
     let alice = log_in(server.channel(), "alice").await;

@@ -5,6 +5,7 @@
 mod audit;
 mod calls;
 mod levels;
+mod logins;
 mod permissions;
 mod prefix;
 mod reads;

@@ -57,6 +57,18 @@ async fn allowed_common_names_are_enforced() {
 }
 
 #[tokio::test]
+async fn the_last_of_several_common_names_counts() {
+    let scene = Scene::new();
+    let strict = scene.member("m1", &["--peer-cert-allowed-cn=m1,root"]);
+    let named = |names: [&str; 2]| {
+        let identity = scene.authority.sign_with_names(&names, &["a", HERE]);
+        Member::load(&scene.flags(&identity, names[0], &[])).unwrap()
+    };
+    assert_refused_there(named(["root", "alice"]).connect(&strict).await, "the common name \"alice\" is not allowed");
+    assert_eq!(named(["alice", "root"]).connect(&strict).await, (Ok(()), Ok(())));
+}
+
+#[tokio::test]
 async fn allowed_host_names_are_enforced() {
     let scene = Scene::new();
     let strict = scene.member("m1", &["--peer-cert-allowed-hostname=x.good.example,10.0.0.7"]);

@@ -59,11 +59,18 @@ impl Authority {
 
     /// Signs a certificate for both servers and clients, as members need it. An empty common name is left out.
     pub fn sign(&self, common_name: &str, hosts: &[&str]) -> Identity {
+        self.sign_with_names(&[common_name], hosts)
+    }
+
+    /// Like [`Authority::sign`], with up to two common names.
+    pub fn sign_with_names(&self, common_names: &[&str], hosts: &[&str]) -> Identity {
         let hosts: Vec<_> = hosts.iter().map(ToString::to_string).collect();
         let mut params = CertificateParams::new(hosts).unwrap();
         params.distinguished_name = DistinguishedName::new();
-        if !common_name.is_empty() {
-            params.distinguished_name.push(DnType::CommonName, common_name);
+        // rcgen keeps one value for each type, but doesn't notice that these two are the same.
+        let types = [DnType::CommonName, DnType::CustomDnType(vec![2, 5, 4, 3])];
+        for (kind, name) in types.into_iter().zip(common_names).filter(|(_, name)| !name.is_empty()) {
+            params.distinguished_name.push(kind, *name);
         }
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         let serial = SerialNumber::from(0x80 + number());

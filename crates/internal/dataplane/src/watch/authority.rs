@@ -55,7 +55,8 @@ impl Authority for ClientAuthority {
     }
 
     fn check(&self, range: &KeyRange) -> Result<(), EtcdError> {
-        let result = self.decide(range);
+        // As in etcd, watchers outlive their token, but an expired one creates no further watchers.
+        let result = self.local.ensure_unexpired(&self.caller).and_then(|()| self.decide(range));
         if let Some(audit) = &self.audit {
             audit.checked(range, &result);
         }

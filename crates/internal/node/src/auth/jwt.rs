@@ -1,14 +1,20 @@
-//! Signed tokens (JSON Web Tokens), with the claims of etcd: `username`, `revision` and `exp`.
+//! Signed tokens (JSON Web Tokens), with the claims of etcd: `username`, `revision`, `exp` and `nbf`.
+//!
+//! Like etcd, this accepts a token of any issuer that has the key, and ignores all other claims. The configuration chooses
+//! the algorithm, and nothing in a token is decoded before its signature is verified.
 
 use std::fmt;
-use std::str::FromStr;
 use std::time::Duration;
 
-use jsonwebtoken::jwk::Jwk;
-use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey, EncodingKey, Header, Validation, decode, encode};
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD as BASE64, Engine as _};
 use quick_cache::sync::Cache;
-use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 use stentor_state::auth::UserIdentity;
+
+use super::signatures::Keys;
+
+/// The claim `iss` of the tokens that members issue.
+const ISSUER: &str = "stentor";
 
 /// Number of verified tokens that are remembered, so that not every request verifies a signature.
 const REMEMBERED: usize = 10_000;
@@ -40,14 +46,21 @@ impl fmt::Debug for Key {
 #[derive(Debug, thiserror::Error)]
 pub enum JwtError {
     /// The algorithm is unknown.
-    #[error("sign-method={0} is not supported: use one of HS, RS, PS with 256, 384 or 512, ES256, ES384, or EdDSA")]
+    #[error("sign-method={0} is not supported: use one of HS, RS, PS, ES with 256, 384 or 512, or EdDSA")]
     SignMethod(String),
     /// A key is missing.
     #[error("{0} needs {1}")]
     MissingKey(String, &'static str),
     /// A key can't be read.
-    #[error("{0} can't be used with this sign-method: {1}")]
-    Key(&'static str, jsonwebtoken::errors::Error),
+    #[error("{option} must be {needed}, as PEM without a passphrase: {reason}")]
+    Key {
+        /// The option that names the file.
+        option: &'static str,
+        /// The kind of key that the algorithm needs.
+        needed: &'static str,
+        /// What is wrong with the file.
+        reason: String,
+    },
     /// The two keys don't belong together.
     #[error("pub-key is not the public key of priv-key")]
     Mismatch,
@@ -55,32 +68,32 @@ pub enum JwtError {
     #[error("tokens can be verified, but not issued: --auth-token has no priv-key")]
     OnlyVerifies,
     /// The token can't be signed.
-    #[error("a token can't be signed: {0}")]
-    Sign(jsonwebtoken::errors::Error),
+    #[error("a token can't be signed")]
+    Sign,
 }
 
-#[derive(Debug, Serialize, Deserialize)]
-struct Claims {
-    username: String,
-    revision: u64,
-    /// Time of expiry, in seconds since 1970.
-    exp: u64,
+/// Content of a token with a valid signature.
+#[derive(Clone, Debug)]
+pub(crate) struct Claims {
+    pub(crate) identity: UserIdentity,
+    /// True if a member has issued the token, so that its revision exists. Other issuers don't know the revision, and
+    /// choose a high one.
+    pub(crate) is_from_member: bool,
+    /// Time from which the token is valid, in milliseconds since 1970.
+    valid_from_unix_ms: u64,
 }
 
 /// Issues and verifies signed tokens.
 pub struct Jwt {
-    header: Header,
-    validation: Validation,
-    verifies: DecodingKey,
-    signs: Option<EncodingKey>,
+    algorithm: String,
+    keys: Keys,
     ttl: Duration,
-    /// Verified tokens, with their time of expiry in milliseconds since 1970.
-    verified: Cache<String, (UserIdentity, u64)>,
+    verified: Cache<String, Claims>,
 }
 
 impl fmt::Debug for Jwt {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Jwt").field("algorithm", &self.header.alg).finish_non_exhaustive()
+        f.debug_struct("Jwt").field("algorithm", &self.algorithm).finish_non_exhaustive()
     }
 }
 
@@ -90,74 +103,71 @@ impl Jwt {
     /// # Errors
     /// Returns a [`JwtError`] if the algorithm is unknown, or if a key is missing, malformed or doesn't match.
     pub fn new(settings: &JwtSettings) -> Result<Jwt, JwtError> {
-        let method = &settings.sign_method;
-        // etcd's name for it.
-        let name = if method == "EdDSA" || method == "Ed25519" { "EdDSA" } else { method.as_str() };
-        let algorithm = Algorithm::from_str(name).map_err(|_| JwtError::SignMethod(method.clone()))?;
-        let (verifies, signs) = keys(algorithm, settings)?;
-        let mut validation = Validation::new(algorithm);
-        // The time is checked here, with the member's clock.
-        validation.validate_exp = false;
-        validation.set_required_spec_claims::<&str>(&[]);
-        let (header, verified) = (Header::new(algorithm), Cache::new(REMEMBERED));
-        let jwt = Jwt { header, validation, verifies, signs, ttl: settings.ttl, verified };
-        if jwt.signs.is_some() {
-            let probe = UserIdentity { name: "".into(), issued_at: None };
-            let token = jwt.issue(&probe, 0)?;
-            jwt.identify(&token, 0).ok_or(JwtError::Mismatch)?;
-        }
-        Ok(jwt)
+        let algorithm = if settings.sign_method == "Ed25519" { "EdDSA" } else { settings.sign_method.as_str() };
+        let keys = Keys::new(algorithm, settings)?;
+        Ok(Jwt { algorithm: algorithm.to_owned(), keys, ttl: settings.ttl, verified: Cache::new(REMEMBERED) })
     }
 
-    /// Issues a token.
-    pub(crate) fn issue(&self, identity: &UserIdentity, now_unix_ms: u64) -> Result<String, JwtError> {
-        let key = self.signs.as_ref().ok_or(JwtError::OnlyVerifies)?;
+    /// Issues a token for a user whose password was verified as of an auth revision.
+    pub(crate) fn issue(&self, user: &str, revision: u64, now_unix_ms: u64) -> Result<String, JwtError> {
         // Tokens are valid for at least a second, the unit of their times.
         let exp = now_unix_ms / 1000 + self.ttl.as_secs().max(1);
-        let claims = Claims { username: identity.name.to_string(), revision: identity.issued_at.unwrap_or(0), exp };
-        encode(&self.header, &claims, key).map_err(JwtError::Sign)
+        let claims = json!({"username": user, "revision": revision, "exp": exp, "iss": ISSUER});
+        self.sign(&json!({"alg": self.algorithm, "typ": "JWT"}), &claims)
     }
 
-    /// Returns the identity in a token that is signed correctly and has not expired.
-    pub(crate) fn identify(&self, token: &str, now_unix_ms: u64) -> Option<UserIdentity> {
-        if let Some((identity, expiry)) = self.verified.get(token) {
-            return (now_unix_ms < expiry).then_some(identity);
+    fn sign(&self, header: &Value, claims: &Value) -> Result<String, JwtError> {
+        let message = format!("{}.{}", BASE64.encode(header.to_string()), BASE64.encode(claims.to_string()));
+        Ok(format!("{message}.{}", BASE64.encode(self.keys.sign(message.as_bytes())?)))
+    }
+
+    /// Returns the content of a token that is signed correctly and is valid at this time.
+    pub(crate) fn identify(&self, token: &str, now_unix_ms: u64) -> Option<Claims> {
+        let claims = self.verified.get(token).or_else(|| {
+            let claims = self.verify(token)?;
+            self.verified.insert(token.to_owned(), claims.clone());
+            Some(claims)
+        })?;
+        let has_expired = claims.identity.expires_unix_ms.is_some_and(|expiry| now_unix_ms >= expiry);
+        (now_unix_ms >= claims.valid_from_unix_ms && !has_expired).then_some(claims)
+    }
+
+    fn verify(&self, token: &str) -> Option<Claims> {
+        let (message, signature) = token.rsplit_once('.')?;
+        if !self.keys.verify(message.as_bytes(), &BASE64.decode(signature).ok()?) {
+            return None;
         }
-        let Claims { username, revision, exp } = decode(token, &self.verifies, &self.validation).ok()?.claims;
-        let identity = UserIdentity { name: username.into(), issued_at: Some(revision) };
-        let expiry = exp.saturating_mul(1000);
-        self.verified.insert(token.to_owned(), (identity.clone(), expiry));
-        (now_unix_ms < expiry).then_some(identity)
+        let decode = |part: &str| serde_json::from_slice::<Value>(&BASE64.decode(part).ok()?).ok();
+        let (header, claims) = message.split_once('.')?;
+        let (header, claims) = (decode(header)?, decode(claims)?);
+        if header.get("alg")?.as_str()? != self.algorithm {
+            return None;
+        }
+        // Numbers may have a fraction or an exponent. Times may be missing, but not of another type.
+        let number = |claim: &Value| claim.as_f64().map(|number| number as u64);
+        let time_ms = |name: &str| match claims.get(name) {
+            Some(seconds) => number(seconds).map(|seconds| Some(seconds.saturating_mul(1000))),
+            None => Some(None),
+        };
+        let identity = UserIdentity {
+            name: claims.get("username")?.as_str()?.into(),
+            issued_at: Some(number(claims.get("revision")?)?),
+            expires_unix_ms: time_ms("exp")?,
+        };
+        let is_from_member = claims.get("iss").and_then(Value::as_str) == Some(ISSUER);
+        Some(Claims { identity, is_from_member, valid_from_unix_ms: time_ms("nbf")?.unwrap_or(0) })
     }
-}
-
-/// Returns the keys to verify and to sign with.
-fn keys(algorithm: Algorithm, settings: &JwtSettings) -> Result<(DecodingKey, Option<EncodingKey>), JwtError> {
-    let family = algorithm.family();
-    let missing = |key| JwtError::MissingKey(settings.sign_method.clone(), key);
-    let private = settings.private_key.as_ref().map(|key| &key.0[..]);
-    let public = settings.public_key.as_ref().map(|key| &key.0[..]);
-    let signs = private.map(|key| match family {
-        AlgorithmFamily::Hmac => EncodingKey::from_secret(key),
-        AlgorithmFamily::Rsa => EncodingKey::from_rsa_pem(key),
-        AlgorithmFamily::Ec => EncodingKey::from_ec_pem(key),
-        AlgorithmFamily::Ed => EncodingKey::from_ed_pem(key),
-    });
-    let signs = signs.transpose().map_err(|error| JwtError::Key("priv-key", error))?;
-    let verifies = match (family, public, &signs) {
-        (AlgorithmFamily::Hmac, _, _) => DecodingKey::from_secret(private.ok_or_else(|| missing("priv-key"))?),
-        (AlgorithmFamily::Rsa, Some(key), _) => DecodingKey::from_rsa_pem(key),
-        (AlgorithmFamily::Ec, Some(key), _) => DecodingKey::from_ec_pem(key),
-        (AlgorithmFamily::Ed, Some(key), _) => DecodingKey::from_ed_pem(key),
-        (_, None, Some(key)) => Jwk::from_encoding_key(key, algorithm).and_then(|jwk| DecodingKey::from_jwk(&jwk)),
-        (_, None, None) => return Err(missing("pub-key, priv-key or both")),
-    };
-    Ok((verifies.map_err(|error| JwtError::Key("pub-key", error))?, signs))
 }
 
 #[cfg(test)]
 mod tests {
-    use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256, PKCS_ECDSA_P384_SHA384, PKCS_ED25519, PKCS_RSA_SHA256};
+    use aws_lc_rs::rand::SystemRandom;
+    use aws_lc_rs::signature::{RSA_PSS_SHA256, RsaKeyPair, RsaPssSaltLength, RsaSignatureEncoding};
+    use base64::prelude::BASE64_STANDARD;
+    use rcgen::{
+        CertificateParams, KeyPair, PKCS_ECDSA_P256_SHA256, PKCS_ECDSA_P384_SHA384, PKCS_ECDSA_P521_SHA512,
+        PKCS_ED25519, PKCS_RSA_SHA256,
+    };
 
     use super::*;
 
@@ -178,13 +188,23 @@ mod tests {
         }
     }
 
+    fn with_secret(method: &str, secret: &str) -> Jwt {
+        Jwt::new(&settings(method, Some(secret.to_owned()), None)).unwrap()
+    }
+
+    fn pem(label: &str, der: &[u8]) -> String {
+        format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", BASE64_STANDARD.encode(der))
+    }
+
     #[test]
     fn every_algorithm_signs_and_verifies() {
         let rsa = KeyPair::generate_for(&PKCS_RSA_SHA256).unwrap();
         let ec256 = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
         let ec384 = KeyPair::generate_for(&PKCS_ECDSA_P384_SHA384).unwrap();
+        let ec521 = KeyPair::generate_for(&PKCS_ECDSA_P521_SHA512).unwrap();
         let ed = KeyPair::from_pem(ED25519).unwrap();
-        let identity = UserIdentity { name: "alice".into(), issued_at: Some(7) };
+        let identity =
+            UserIdentity { name: "alice".into(), issued_at: Some(7), expires_unix_ms: Some(NOW_MS + 300_000) };
         for (method, pair) in [
             ("RS256", &rsa),
             ("RS384", &rsa),
@@ -194,6 +214,7 @@ mod tests {
             ("PS512", &rsa),
             ("ES256", &ec256),
             ("ES384", &ec384),
+            ("ES512", &ec521),
             ("EdDSA", &ed),
         ] {
             let (private, public) = (pair.serialize_pem(), pair.public_key_pem());
@@ -201,34 +222,88 @@ mod tests {
             // Members without the private key verify tokens, and the private key alone is enough for both.
             let verifier = Jwt::new(&settings(method, None, Some(public))).unwrap();
             let signer = Jwt::new(&settings(method, Some(private), None)).unwrap();
+            let certificate = CertificateParams::default().self_signed(pair).unwrap().pem();
+            let certified = Jwt::new(&settings(method, None, Some(certificate))).unwrap();
             for issuer in [&both, &signer] {
-                let token = issuer.issue(&identity, NOW_MS).unwrap();
-                for member in [&both, &verifier, &signer] {
-                    assert_eq!(member.identify(&token, NOW_MS), Some(identity.clone()), "{method}");
+                let token = issuer.issue("alice", 7, NOW_MS).unwrap();
+                for member in [&both, &verifier, &signer, &certified] {
+                    assert_eq!(member.identify(&token, NOW_MS).unwrap().identity, identity, "{method}");
                 }
             }
-            assert!(matches!(verifier.issue(&identity, NOW_MS), Err(JwtError::OnlyVerifies)));
+            assert!(matches!(verifier.issue("alice", 7, NOW_MS), Err(JwtError::OnlyVerifies)));
         }
         for method in ["HS256", "HS384", "HS512"] {
-            let jwt = Jwt::new(&settings(method, Some("a secret".to_owned()), None)).unwrap();
-            let token = jwt.issue(&identity, NOW_MS).unwrap();
-            assert_eq!(jwt.identify(&token, NOW_MS), Some(identity.clone()), "{method}");
-            let other = Jwt::new(&settings(method, Some("another secret".to_owned()), None)).unwrap();
-            assert_eq!(other.identify(&token, NOW_MS), None, "{method}");
+            let jwt = with_secret(method, "a secret");
+            let token = jwt.issue("alice", 7, NOW_MS).unwrap();
+            assert_eq!(jwt.identify(&token, NOW_MS).unwrap().identity, identity, "{method}");
+            let other = with_secret(method, "another secret");
+            assert!(other.identify(&token, NOW_MS).is_none(), "{method}");
         }
     }
 
     #[test]
     fn signed_tokens_expire() {
-        let jwt = Jwt::new(&settings("HS256", Some("a secret".to_owned()), None)).unwrap();
-        let token = jwt.issue(&UserIdentity { name: "alice".into(), issued_at: Some(7) }, NOW_MS).unwrap();
+        let jwt = with_secret("HS256", "a secret");
+        let token = jwt.issue("alice", 7, NOW_MS).unwrap();
         for _ in 0..2 {
             // The second time, the verified token is remembered.
             assert!(jwt.identify(&token, NOW_MS + 299_000).is_some());
             assert!(jwt.identify(&token, NOW_MS + 300_000).is_none());
         }
-        let late = Jwt::new(&settings("HS256", Some("a secret".to_owned()), None)).unwrap();
+        let late = with_secret("HS256", "a secret");
         assert!(late.identify(&token, NOW_MS + 300_000).is_none());
+    }
+
+    #[test]
+    fn rsa_keys_may_be_pkcs1_and_salts_long() {
+        static LONG_SALT: RsaSignatureEncoding = RSA_PSS_SHA256.with_pss_salt_length(RsaPssSaltLength::Max);
+        let pair = KeyPair::generate_for(&PKCS_RSA_SHA256).unwrap();
+        let pkcs8 = pair.serialize_der();
+        // For keys of this size, PKCS #8 is PKCS #1 behind 26 bytes.
+        let (private, public) = (pem("RSA PRIVATE KEY", &pkcs8[26..]), pem("RSA PUBLIC KEY", pair.public_key_raw()));
+        let jwt = Jwt::new(&settings("PS256", Some(private), Some(public))).unwrap();
+        let token = jwt.issue("alice", 7, NOW_MS).unwrap();
+        let (message, mut signature) = (token.rsplit_once('.').unwrap().0, [0; 256]);
+        let key = RsaKeyPair::from_pkcs8(&pkcs8).unwrap();
+        key.sign(&LONG_SALT, &SystemRandom::new(), message.as_bytes(), &mut signature).unwrap();
+        assert!(jwt.identify(&format!("{message}.{}", BASE64.encode(signature)), NOW_MS).is_some());
+    }
+
+    #[test]
+    fn claims_are_checked_as_in_etcd() {
+        let (jwt, now) = (with_secret("HS256", "a secret"), NOW_MS / 1000);
+        let is_valid = |header: Value, more: &Value| {
+            let mut claims = json!({"username": "alice", "revision": 7});
+            claims.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+            jwt.identify(&jwt.sign(&header, &claims).unwrap(), NOW_MS).is_some()
+        };
+        for more in [
+            json!({}),
+            json!({"aud": ["other"], "iss": 1, "sub": null, "iat": now + 1000}),
+            json!({"exp": now as f64 + 1.5, "nbf": now, "revision": 7.0}),
+        ] {
+            assert!(is_valid(json!({"alg": "HS256", "typ": 1, "crit": ["x"], "x": {}}), &more), "{more}");
+        }
+        for more in [
+            json!({"exp": now}),
+            json!({"exp": -1}),
+            json!({"exp": "2000000000"}),
+            json!({"exp": null}),
+            json!({"nbf": now + 1}),
+            json!({"nbf": "1"}),
+            json!({"username": 1}),
+            json!({"revision": "7"}),
+        ] {
+            assert!(!is_valid(json!({"alg": "HS256"}), &more), "{more}");
+        }
+        for header in [json!({"alg": "none"}), json!({"alg": "HS384"}), json!({})] {
+            assert!(!is_valid(header, &json!({})));
+        }
+        let token = jwt.issue("alice", 7, NOW_MS).unwrap();
+        let unsigned = token.rsplit_once('.').unwrap().0;
+        for token in ["", "..", unsigned, &format!("{unsigned}."), &format!("{token}.")] {
+            assert!(jwt.identify(token, NOW_MS).is_none(), "{token}");
+        }
     }
 
     #[test]
@@ -239,8 +314,10 @@ mod tests {
         assert!(matches!(error("none", None, None), JwtError::SignMethod(_)));
         assert!(matches!(error("RS256", None, None), JwtError::MissingKey(..)));
         assert!(matches!(error("HS256", None, Some("a secret".to_owned())), JwtError::MissingKey(..)));
-        assert!(matches!(error("RS256", Some("no PEM".to_owned()), None), JwtError::Key("priv-key", _)));
-        assert!(matches!(error("RS256", Some(one.serialize_pem()), None), JwtError::Key("priv-key", _)));
+        assert!(matches!(error("RS256", Some("no PEM".to_owned()), None), JwtError::Key { option: "priv-key", .. }));
+        assert!(matches!(error("RS256", Some(one.serialize_pem()), None), JwtError::Key { option: "priv-key", .. }));
+        assert!(matches!(error("HS256", Some(String::new()), None), JwtError::MissingKey(..)));
+        assert!(matches!(error("ES256", None, Some(one.public_key_pem())), JwtError::Key { option: "pub-key", .. }));
         let mismatch = error("EdDSA", Some(one.serialize_pem()), Some(other.public_key_pem()));
         assert!(matches!(mismatch, JwtError::Mismatch));
     }

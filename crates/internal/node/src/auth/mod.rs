@@ -4,14 +4,18 @@
 //! (`stentor_state::auth`). A token therefore remains valid when permissions change. It becomes invalid when it
 //! expires, when its user is deleted or gets another password, and when authentication is disabled.
 //!
+//! - `throttle/` decides when a password is checked, so that guessing is slow.
 //! - `passwords.rs` verifies passwords, without slowing down other requests.
 //! - `simple.rs` has random tokens. A login is an entry of the log, so that every member knows its token.
-//! - `jwt.rs` has signed tokens, which need no entry.
+//! - `jwt.rs` has signed tokens, which need no entry. `signatures.rs` has their algorithms and keys.
 
 #[cfg(feature = "jwt")]
 mod jwt;
 mod passwords;
+#[cfg(feature = "jwt")]
+mod signatures;
 pub(crate) mod simple;
+mod throttle;
 
 use std::time::Duration;
 
@@ -22,6 +26,7 @@ use stentor_state::Store;
 pub use self::jwt::{Jwt, JwtError, JwtSettings, Key};
 pub(crate) use self::passwords::Passwords;
 pub(crate) use self::simple::SimpleTokens;
+pub use self::throttle::{Attempt, LoginClient, LoginThrottle, Outcome};
 use crate::effects::{Effect, Subscriber};
 
 /// Without signed tokens, there are no keys that can be wrong.

@@ -1,47 +1,47 @@
-//! Verifies passwords. bcrypt is slow on purpose, so this runs beside the threads that serve requests.
+//! Verifies and hashes passwords. bcrypt is slow on purpose, so this runs beside the threads that serve requests.
 
-use std::collections::HashMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use bcrypt::HashParts;
 use quick_cache::sync::Cache;
 use sha2::{Digest, Sha256};
 use stentor_proto::EtcdError;
 use stentor_state::{Auth, auth::User};
-use tokio::sync::OnceCell;
-use tokio::time::sleep;
 
+use super::throttle::{LoginClient, LoginThrottle, Outcome};
 use crate::environment::{Environment, Workers};
+use crate::metrics::LoginMetrics;
 use crate::semaphore::FairSemaphore;
 
 /// Number of successful logins that are remembered. After an election or a restart of the clients, thousands of them
 /// may log in again at once.
 const REMEMBERED: usize = 10_000;
 
-/// Number of failures in a row after which further attempts are delayed.
-const FREE_FAILURES: u32 = 5;
+/// Number of bytes of a password that bcrypt uses.
+const MAX_PASSWORD_BYTES: usize = 72;
 
-/// Delay of the first attempt after that. It doubles with each failure.
-const FIRST_DELAY: Duration = Duration::from_millis(100);
+/// Lowest cost that bcrypt supports.
+const MIN_COST: u32 = 4;
 
-const MAX_DELAY: Duration = Duration::from_secs(5);
+/// Highest cost of a hash that a client has computed, unless the member's own is higher. Anyone can make the member
+/// verify it, and each step doubles the time.
+const MAX_GIVEN_COST: u32 = 14;
 
 /// Verifies and hashes passwords.
 pub(crate) struct Passwords {
     cost: u32,
     workers: Workers,
     random: Arc<dyn Fn() -> u64 + Send + Sync>,
-    /// Limits concurrent bcrypt calls.
+    /// Limits the passwords that are verified.
+    throttle: LoginThrottle,
+    /// Limits the new passwords that are hashed at a time.
     semaphore: FairSemaphore,
     /// Random key of the digests in `verified`.
     key: [u8; 32],
-    /// Passwords that were verified or are being verified, by digest. Clients with the same password wait for the same
-    /// result.
-    attempts: Cache<[u8; 32], Arc<OnceCell<bool>>>,
-    /// Failures since the last successful login, by user.
-    failures: Mutex<HashMap<String, u32>>,
+    /// Digests of right passwords.
+    verified: Arc<Cache<[u8; 32], ()>>,
     /// Hash without a matching password. It is verified for unknown users, so that the duration of a login doesn't
     /// reveal whether a user exists.
     unmatched: String,
@@ -49,17 +49,17 @@ pub(crate) struct Passwords {
 
 impl Passwords {
     /// `cost` is bcrypt's, from 4 to 31.
-    pub(crate) fn new(cost: u32, environment: &Environment, time_limit: Duration) -> Passwords {
+    pub(crate) fn new(cost: u32, environment: &Environment, metrics: LoginMetrics, time_limit: Duration) -> Passwords {
         // Half of the processors remain for requests.
         let threads = std::thread::available_parallelism().map_or(1, |n| n.get().div_ceil(2));
         Passwords {
             cost,
             workers: environment.workers,
             random: environment.random.clone(),
+            throttle: LoginThrottle::for_member(threads, metrics, time_limit),
             semaphore: FairSemaphore::new(threads, time_limit),
             key: random_bytes(&*environment.random),
-            attempts: Cache::new(REMEMBERED),
-            failures: Mutex::default(),
+            verified: Arc::new(Cache::new(REMEMBERED)),
             unmatched: format!("$2b${cost:02}${}", ".".repeat(53)),
         }
     }
@@ -67,56 +67,66 @@ impl Passwords {
     /// Verifies the password of a user.
     ///
     /// # Errors
-    /// Returns `AuthFailed` for an unknown user and a wrong password, `RequestTooManyRequests` if too many logins are
-    /// waiting, and `Timeout` if this one has waited for too long.
-    pub(crate) async fn verify(&self, auth: &Auth, name: &str, password: &str) -> Result<(), EtcdError> {
+    /// Returns `AuthFailed` for an unknown user and a wrong password, and the errors of [`LoginThrottle::start`].
+    pub(crate) async fn verify(
+        &self,
+        auth: &Auth,
+        client: LoginClient,
+        name: &str,
+        password: &str,
+    ) -> Result<(), EtcdError> {
+        // A quick answer reveals that the password is right. Even remembered ones therefore wait for their turn, and
+        // from then on a wrong one costs a whole check, whether or not its client waits for it.
+        let mut attempt = self.throttle.start(client, name, name.len() + password.len()).await?;
         let user = auth.user(name);
         let digest = self.digest(name, password, user.map_or(0, User::credentials_revision));
-        let hash = user.and_then(User::password_hash).and_then(|hash| std::str::from_utf8(hash).ok());
-        let hash = hash.unwrap_or(&self.unmatched);
-        // Boxed, since thousands of clients may wait for the same result.
-        let verify = || {
-            Box::pin(async {
-                sleep(self.delay(name)).await;
-                let (hash, given) = (hash.to_owned(), password.to_owned());
-                let matches =
-                    self.semaphore.run(self.workers, move || bcrypt::verify(given, &hash).unwrap_or(false)).await?;
-                if matches {
-                    self.failures.lock().remove(name);
-                } else if user.is_some() {
-                    *self.failures.lock().entry(name.to_owned()).or_default() += 1;
-                }
-                Ok::<_, EtcdError>(matches)
-            })
-        };
-        let attempt = self.attempts.get_or_insert_with(&digest, || Ok::<_, Infallible>(Arc::default()));
-        let attempt = attempt.unwrap_or_else(|never| match never {});
-        if *attempt.get_or_try_init(verify).await? {
+        if self.verified.get(&digest).is_some() {
+            attempt.set_outcome(Outcome::Succeeded);
             return Ok(());
         }
-        self.attempts.remove(&digest);
-        Err(EtcdError::AuthFailed)
+        attempt.set_outcome(Outcome::Failed);
+        let hash = user.and_then(User::password_hash).and_then(|hash| std::str::from_utf8(hash).ok());
+        let hash = hash.filter(|hash| cost_of(hash).is_some()).unwrap_or(&self.unmatched).to_owned();
+        let (password, verified) = (password.to_owned(), self.verified.clone());
+        let check = move || {
+            if !bcrypt::verify(password, &hash).unwrap_or(false) {
+                return Err(EtcdError::AuthFailed);
+            }
+            verified.insert(digest, ());
+            attempt.set_outcome(Outcome::Succeeded);
+            Ok(())
+        };
+        self.workers.blocking(check).await.map_err(|_| EtcdError::Stopped)?
     }
 
-    /// Hashes a new password.
+    /// Returns the hash to store for a new password, which is given as it is or else as a bcrypt hash in base64. Without
+    /// either, the hash is empty, and no password matches it.
     ///
     /// # Errors
-    /// Returns `InvalidAuthMgmt` for a password that is too long for bcrypt, and the errors of a waiting call.
-    pub(crate) async fn hash(&self, password: String) -> Result<String, EtcdError> {
-        let (cost, salt) = (self.cost, random_bytes(&*self.random));
-        let hash = move || bcrypt::non_truncating_hash_with_salt(password, cost, salt);
-        self.semaphore.run(self.workers, hash).await?.map(|hash| hash.to_string()).map_err(|error| {
-            tracing::info!(%error, "can't hash a password");
+    /// Returns `InvalidAuthMgmt` if the password is too long for bcrypt or the hash can't be used, and the errors of a
+    /// waiting call.
+    pub(crate) async fn hash(&self, password: String, hashed: &str) -> Result<String, EtcdError> {
+        let refuse = |reason: &str| {
+            tracing::info!(reason, "refused a new password");
             EtcdError::InvalidAuthMgmt
-        })
-    }
-
-    /// Returns the time by which the next attempt is delayed.
-    fn delay(&self, name: &str) -> Duration {
-        let failures = self.failures.lock().get(name).copied().unwrap_or(0);
-        match failures.checked_sub(FREE_FAILURES) {
-            Some(more) => FIRST_DELAY.saturating_mul(1 << more.min(10)).min(MAX_DELAY),
-            None => Duration::ZERO,
+        };
+        if password.len() > MAX_PASSWORD_BYTES {
+            return Err(refuse("it is longer than 72 bytes"));
+        }
+        if !password.is_empty() {
+            let (cost, salt) = (self.cost, random_bytes(&*self.random));
+            let hash = self.semaphore.run(self.workers, move || bcrypt::hash_with_salt(password, cost, salt)).await?;
+            return hash.map(|hash| hash.to_string()).map_err(|error| refuse(&error.to_string()));
+        }
+        if hashed.is_empty() {
+            return Ok(String::new());
+        }
+        let hash = BASE64_STANDARD.decode(hashed).ok().and_then(|hash| String::from_utf8(hash).ok());
+        let hash = hash.unwrap_or_default();
+        match cost_of(&hash) {
+            Some(cost) if cost <= MAX_GIVEN_COST.max(self.cost) => Ok(hash),
+            Some(_) => Err(refuse("the cost of hashedPassword is too high")),
+            None => Err(refuse("hashedPassword is not a bcrypt hash in base64")),
         }
     }
 
@@ -132,6 +142,11 @@ impl Passwords {
     }
 }
 
+/// Returns the cost of a bcrypt hash, or `None` if it isn't one.
+fn cost_of(hash: &str) -> Option<u32> {
+    Some(hash.parse::<HashParts>().ok()?.get_cost()).filter(|cost| *cost >= MIN_COST)
+}
+
 fn random_bytes<const N: usize>(random: &dyn Fn() -> u64) -> [u8; N] {
     let mut bytes = [0; N];
     bytes.chunks_mut(8).for_each(|chunk| chunk.copy_from_slice(&random().to_ne_bytes()[..chunk.len()]));
@@ -140,21 +155,52 @@ fn random_bytes<const N: usize>(random: &dyn Fn() -> u64) -> [u8; N] {
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt as _;
+
     use super::*;
+
+    fn passwords(metrics: LoginMetrics) -> Passwords {
+        Passwords::new(4, &Environment::system(), metrics, Duration::from_secs(10))
+    }
 
     /// Otherwise, the time of a login would reveal which users exist.
     #[tokio::test]
     async fn passwords_of_unknown_users_are_hashed_too() {
-        let passwords = Passwords::new(4, &Environment::system(), Duration::from_secs(10));
+        let passwords = passwords(LoginMetrics::default());
         assert!(!bcrypt::verify("secret", &passwords.unmatched).unwrap());
-        assert_eq!(passwords.verify(&Auth::default(), "nobody", "secret").await, Err(EtcdError::AuthFailed));
+        let verified = passwords.verify(&Auth::default(), LoginClient::default(), "nobody", "secret").await;
+        assert_eq!(verified, Err(EtcdError::AuthFailed));
+    }
+
+    #[test]
+    fn an_abandoned_guess_is_counted() {
+        let metrics = LoginMetrics::default();
+        let passwords = passwords(metrics.clone());
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+        runtime.block_on(async {
+            passwords.verify(&Auth::default(), LoginClient::default(), "nobody", "secret").now_or_never();
+        });
+        // Waits for the blocking threads.
+        drop(runtime);
+        assert_eq!(metrics.failed.get(), 1);
     }
 
     #[tokio::test]
     async fn hashes_match_their_password_only() {
-        let passwords = Passwords::new(4, &Environment::system(), Duration::from_secs(10));
-        let hash = passwords.hash("secret".to_owned()).await.unwrap();
+        let passwords = passwords(LoginMetrics::default());
+        let hash = passwords.hash("secret".to_owned(), "").await.unwrap();
         assert!(bcrypt::verify("secret", &hash).unwrap() && !bcrypt::verify("Secret", &hash).unwrap());
-        assert_eq!(passwords.hash("long".repeat(20)).await, Err(EtcdError::InvalidAuthMgmt));
+        passwords.hash("x".repeat(72), "").await.unwrap();
+        assert_eq!(passwords.hash("x".repeat(73), "").await, Err(EtcdError::InvalidAuthMgmt));
+    }
+
+    #[tokio::test]
+    async fn given_hashes_need_a_reasonable_cost() {
+        let passwords = passwords(LoginMetrics::default());
+        for (cost, is_accepted) in [(3, false), (4, true), (14, true), (15, false)] {
+            let hash = format!("$2a${cost:02}${}", ".".repeat(53));
+            let stored = passwords.hash(String::new(), &BASE64_STANDARD.encode(&hash)).await;
+            assert_eq!(stored.ok(), is_accepted.then_some(hash));
+        }
     }
 }

@@ -88,7 +88,11 @@ impl SimpleTokens {
     /// Adds the token of a login.
     pub(crate) fn insert(&self, login: &Login) {
         let now_ms = self.now_ms();
-        let identity = UserIdentity { name: login.user.as_str().into(), issued_at: Some(login.auth_revision) };
+        let identity = UserIdentity {
+            name: login.user.as_str().into(),
+            issued_at: Some(login.auth_revision),
+            expires_unix_ms: None,
+        };
         let mut tokens = self.tokens.write();
         tokens.by_letters.insert(login.token.clone(), Token { identity, used_ms: AtomicU64::new(now_ms) });
         if tokens.by_letters.len() > tokens.sweep_at {
@@ -139,7 +143,10 @@ mod tests {
         tokens.insert(&login("abc"));
         for _ in 0..3 {
             tokio::time::advance(Duration::from_secs(299)).await;
-            assert_eq!(tokens.get("abc.12"), Some(UserIdentity { name: "alice".into(), issued_at: Some(7) }));
+            assert_eq!(
+                tokens.get("abc.12"),
+                Some(UserIdentity { name: "alice".into(), issued_at: Some(7), expires_unix_ms: None })
+            );
         }
         tokio::time::advance(Duration::from_secs(300)).await;
         assert_eq!(tokens.get("abc.12"), None);

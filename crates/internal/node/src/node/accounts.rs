@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use super::local::Local;
 use super::reads::{Consistency, Reads};
 use super::writes::Writes;
-use crate::auth::{Passwords, TokenError, Tokens, simple};
+use crate::auth::{LoginClient, Passwords, TokenError, Tokens, simple};
 use crate::effects::{Effect, Signal};
 use crate::proposals::ProposeError;
 
@@ -61,7 +61,12 @@ impl Accounts {
     /// # Errors
     /// Returns `AuthNotEnabled`, `AuthFailed` for an unknown user or a wrong password, `RequestTooManyRequests` if too
     /// many logins are waiting, or another [`ProposeError`].
-    pub fn log_in<'a>(&'a self, user: &'a str, password: &'a str) -> BoxFuture<'a, Result<String, ProposeError>> {
+    pub fn log_in<'a>(
+        &'a self,
+        client: LoginClient,
+        user: &'a str,
+        password: &'a str,
+    ) -> BoxFuture<'a, Result<String, ProposeError>> {
         Box::pin(async move {
             loop {
                 let view = self.reads.read(Consistency::Linearizable).await?;
@@ -70,9 +75,7 @@ impl Accounts {
                 if !auth.is_enabled() {
                     return Err(EtcdError::AuthNotEnabled.into());
                 }
-                let verified = self.passwords.verify(&auth, user, password).await;
-                self.local.metrics.logins.count(verified.is_ok());
-                verified?;
+                self.passwords.verify(&auth, client, user, password).await?;
                 match self.issue(&auth, user).await {
                     // The password was changed while it was verified.
                     Err(ProposeError::Etcd(EtcdError::AuthOldRevision)) => {}
@@ -93,9 +96,7 @@ impl Accounts {
             #[cfg(feature = "jwt")]
             Tokens::Jwt(jwt) => {
                 let now_ms = (self.local.environment.wall_unix_ms)();
-                let identity =
-                    stentor_state::auth::UserIdentity { name: user.into(), issued_at: Some(auth.revision()) };
-                Ok(jwt.issue(&identity, now_ms).map_err(|error| {
+                Ok(jwt.issue(user, auth.revision(), now_ms).map_err(|error| {
                     tracing::warn!(%error, "can't issue a token");
                     EtcdError::InvalidAuthMgmt
                 })?)
@@ -131,19 +132,26 @@ impl Accounts {
             },
             #[cfg(feature = "jwt")]
             Tokens::Jwt(jwt) => match jwt.identify(token, (self.local.environment.wall_unix_ms)()) {
-                Some(identity) if identity.issued_at > Some(auth.revision()) => return Err(TokenError::NotAppliedYet),
-                found => found,
+                Some(claims)
+                    if claims.identity.issued_at > Some(auth.revision())
+                        && (claims.is_from_member || auth.user(&claims.identity.name).is_none()) =>
+                {
+                    return Err(TokenError::NotAppliedYet);
+                }
+                found => found.map(|claims| claims.identity),
             },
         };
         let identity = identity.filter(|identity| auth.identify(identity).is_ok());
         identity.map(|identity| Some(Caller::User(identity))).ok_or(TokenError::Invalid)
     }
 
-    /// Hashes a password for the log, which must not contain the password itself.
+    /// Returns the hash of a new password for the log, which must not contain the password itself. If `password` is
+    /// empty, `hashed` is its bcrypt hash in base64. If both are empty, no password matches the result.
     ///
     /// # Errors
-    /// Returns `InvalidAuthMgmt` if the password is longer than 72 bytes, and otherwise the errors of a waiting call.
-    pub fn hash_password(&self, password: String) -> BoxFuture<'_, Result<String, ProposeError>> {
-        Box::pin(async move { Ok(self.passwords.hash(password).await?) })
+    /// Returns `InvalidAuthMgmt` if the password is longer than 72 bytes or the hash can't be used, and otherwise the
+    /// errors of a waiting call.
+    pub fn hash_password(&self, password: String, hashed: String) -> BoxFuture<'_, Result<String, ProposeError>> {
+        Box::pin(async move { Ok(self.passwords.hash(password, &hashed).await?) })
     }
 }

@@ -3,12 +3,13 @@
 use std::sync::{Arc, OnceLock};
 
 use stentor_invariants::bug;
-use stentor_proto::Revision;
 use stentor_proto::etcdserverpb::ResponseHeader;
 use stentor_proto::storagepb::Identity;
 use stentor_proto::storagepb::promotion_record::Phase;
+use stentor_proto::{EtcdError, Revision};
 use stentor_raft::RaftStatus;
-use stentor_state::{Store, View};
+use stentor_state::auth::UserIdentity;
+use stentor_state::{Caller, Store, View};
 use tokio::sync::watch;
 
 use crate::clock::Clock;
@@ -54,6 +55,18 @@ impl Local {
     /// [`Reads::read`](crate::Reads::read).
     pub fn view(&self) -> View {
         self.store.view()
+    }
+
+    /// Checks that the token of a caller has not expired since its stream was opened.
+    ///
+    /// # Errors
+    /// Returns `InvalidAuthToken` if it has, unless authentication is disabled by now.
+    pub fn ensure_unexpired(&self, caller: &Caller) -> Result<(), EtcdError> {
+        let Caller::User(UserIdentity { expires_unix_ms: Some(expiry), .. }) = caller else { return Ok(()) };
+        if (self.environment.wall_unix_ms)() >= *expiry && self.view().auth().is_enabled() {
+            return Err(EtcdError::InvalidAuthToken);
+        }
+        Ok(())
     }
 
     /// Returns whether this member is a learner.

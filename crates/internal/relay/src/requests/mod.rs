@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `forward` | passes calls to the source and back, as bytes |
 //! | `read_ahead`, `shares` | keep a client that doesn't read from stopping the others |
+//! | `logins` | throttles logins before they are forwarded |
 //! | `write` | holds the answer of a write back until local reads see it |
 //! | `permissions` | asks the source what a caller may read, and for its newest revision |
 //! | `read` | answers ranges and read-only transactions from the local store |
@@ -14,6 +15,7 @@
 
 mod credentials;
 mod forward;
+mod logins;
 mod messages;
 mod permissions;
 mod read;
@@ -36,6 +38,7 @@ use http::{HeaderMap, Request, Response};
 use http_body_util::BodyExt as _;
 use stentor_client::raw::Purpose;
 use stentor_grpc::{Handling, methods};
+use stentor_node::LoginThrottle;
 use stentor_proto::EtcdError;
 use tokio::sync::Semaphore;
 use tokio_util::task::AbortOnDropHandle;
@@ -59,6 +62,7 @@ pub struct Requests {
     relay: Arc<Relay>,
     pub(crate) permissions: Arc<Permissions>,
     users: Arc<Users>,
+    logins: LoginThrottle,
     /// Limits the watches of clients that apply backpressure at the source.
     backpressure: Arc<Semaphore>,
     /// Data from the source that waits for clients.
@@ -76,6 +80,7 @@ impl Requests {
         let permissions = Permissions::new(&relay);
         Requests {
             _monitor: Arc::new(AbortOnDropHandle::new(tokio::spawn(permissions.clone().run()))),
+            logins: LoginThrottle::for_relay(&relay.node().local),
             relay,
             permissions,
             users: Arc::default(),
@@ -123,7 +128,9 @@ impl Requests {
             Handling::Write => self.write(request, Purpose::Call).await,
             Handling::WaitingWrite => self.write(request, Purpose::Waiting).await,
             Handling::Compaction => self.compact(request).await,
-            Handling::Forward if request.uri().path() == takeover::AUTHENTICATE => self.log_in(request).await,
+            Handling::Forward if request.uri().path() == logins::AUTHENTICATE => {
+                self.log_in(request).await.unwrap_or_else(Status::into_http)
+            }
             Handling::Forward | Handling::AccountChange => self.forward(request, Purpose::Call).await,
             Handling::ForwardRead => match self.relay.ensure_unfenced(alarm::MAX_AGE).await {
                 Ok(()) => self.forward(request, Purpose::Call).await,

@@ -18,10 +18,8 @@ use tokio::time::timeout;
 use tonic::{Code, Status};
 
 use super::Requests;
+use super::logins::AUTHENTICATE;
 use super::read::receive;
-
-/// The only forwarded method that needs no token.
-pub(super) const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
 
 impl Requests {
     /// Answers a call with one request, and repeats it if a promotion has kept it from taking effect.
@@ -107,7 +105,7 @@ impl Requests {
 }
 
 /// Returns the status of a response without messages. With TLS, etcd sends it after the headers instead of in them.
-async fn with_status(response: Response<Body>) -> (Response<Body>, Option<Status>) {
+pub(super) async fn with_status(response: Response<Body>) -> (Response<Body>, Option<Status>) {
     if let Some(status) = Status::from_header_map(response.headers()) {
         return (response, Some(status));
     }

@@ -5,23 +5,20 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use axum::body::Body;
 use futures::future::BoxFuture;
-use http::{HeaderMap, Request, Response};
-use http_body_util::BodyExt as _;
+use http::HeaderMap;
 use quick_cache::sync::Cache;
 use stentor_client::raw::Purpose;
 use stentor_proto::EtcdError;
+use stentor_proto::etcdserverpb::AuthStatusRequest;
 use stentor_proto::etcdserverpb::auth_client::AuthClient;
-use stentor_proto::etcdserverpb::{AuthStatusRequest, AuthenticateRequest, AuthenticateResponse};
 use stentor_state::Caller;
 use tokio::time::timeout;
 use tonic::Code;
 
 use super::credentials::Credentials;
 use super::forward::CONNECTION_TIME;
-use super::read::receive;
-use super::{MAX_METADATA_BYTES, Requests, messages};
+use super::{MAX_METADATA_BYTES, Requests};
 
 /// Metadata key of a response of `AuthStatus`, with the name of the calling user. The name is empty if there is none.
 pub const USER_METADATA: &str = "stentor-user-bin";
@@ -44,7 +41,7 @@ impl Default for Users {
 }
 
 impl Users {
-    fn remember(&self, token: &str, name: &str) {
+    pub(super) fn remember(&self, token: &str, name: &str) {
         if token.len() <= TOKEN_BYTES {
             self.by_token.insert(token.to_owned(), name.into());
         }
@@ -89,25 +86,5 @@ impl Requests {
             self.users.remember(token, &name);
             Some(Caller::named(name))
         })
-    }
-
-    /// Forwards a login, and remembers the user of the new token.
-    pub(super) async fn log_in(&self, request: Request<Body>) -> Response<Body> {
-        let (parts, message) = match receive(request).await {
-            Ok(received) => received,
-            Err(status) => return status.into_http(),
-        };
-        let name = messages::decode(&message).map(|AuthenticateRequest { name, .. }| name);
-        let response = self.forward(Request::from_parts(parts, Body::from(message)), Purpose::Call).await;
-        let users = self.users.clone();
-        let noted = move |frame: http_body::Frame<_>| {
-            if let Some(AuthenticateResponse { token, .. }) = frame.data_ref().and_then(messages::decode)
-                && let Some(name) = name.as_ref().filter(|_| !token.is_empty())
-            {
-                users.remember(&token, name);
-            }
-            frame
-        };
-        response.map(|body| Body::new(body.map_frame(noted)))
     }
 }

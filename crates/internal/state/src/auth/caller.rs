@@ -24,12 +24,14 @@ pub struct UserIdentity {
     pub name: Arc<str>,
     /// Auth revision at which the token was issued. `None` if the user is not identified by a token.
     pub issued_at: Option<u64>,
+    /// Time at which a signed token expires, in milliseconds since 1970. The state has no clock, and ignores it.
+    pub expires_unix_ms: Option<u64>,
 }
 
 impl Caller {
     /// Creates the caller for a user that is not identified by a token.
     pub fn named(name: impl Into<Arc<str>>) -> Caller {
-        Caller::User(UserIdentity { name: name.into(), issued_at: None })
+        Caller::User(UserIdentity { name: name.into(), issued_at: None, expires_unix_ms: None })
     }
 
     /// Returns the caller of a log entry.

@@ -129,7 +129,11 @@ impl Auth {
         if !self.is_enabled {
             return Err(EtcdError::AuthNotEnabled);
         }
-        let identity = UserIdentity { name: login.user.as_str().into(), issued_at: Some(login.auth_revision) };
+        let identity = UserIdentity {
+            name: login.user.as_str().into(),
+            issued_at: Some(login.auth_revision),
+            expires_unix_ms: None,
+        };
         self.identify(&identity).map(drop).map_err(|_| EtcdError::AuthOldRevision)
     }
 

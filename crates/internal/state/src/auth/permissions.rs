@@ -23,8 +23,10 @@ impl Permissions {
     }
 
     pub(super) fn of<'a>(granted: impl Iterator<Item = &'a Permission> + Clone) -> Permissions {
-        let keys = |other: Type| Keys::of(granted.clone().filter(|p| p.perm_type() != other).map(bounds));
-        Permissions::Keys { read: keys(Type::Write), write: keys(Type::Read) }
+        // An unknown type grants nothing, as in etcd.
+        let grants = |p: &Permission, kind: Type| p.perm_type == kind as i32 || p.perm_type == Type::Readwrite as i32;
+        let keys = |kind: Type| Keys::of(granted.clone().filter(|p| grants(p, kind)).map(bounds));
+        Permissions::Keys { read: keys(Type::Read), write: keys(Type::Write) }
     }
 
     pub(super) fn is_root(&self) -> bool {

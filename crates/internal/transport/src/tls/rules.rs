@@ -8,6 +8,7 @@ use rustls::client::verify_server_name;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, OtherError};
+use x509_parser::asn1_rs::Tag;
 use x509_parser::prelude::{CertificateRevocationList, FromDer as _, X509Certificate};
 
 use super::error::TlsError;
@@ -119,11 +120,19 @@ impl AllowedSubjects {
     }
 }
 
-/// Returns the common name of a certificate's subject.
+/// Returns the common name of a certificate's subject. Of several, the last one counts, as in etcd: it is the most
+/// specific, as in `/CN=Users/CN=alice`.
 pub(super) fn common_name(certificate: &CertificateDer<'_>) -> Option<String> {
     let parsed = parse(certificate).ok()?;
-    let name = parsed.subject().iter_common_name().next()?;
-    name.as_str().ok().map(str::to_owned)
+    let name = parsed.subject().iter_common_name().last()?;
+    match name.attr_value().tag() {
+        Tag::T61String => Some(name.as_slice().iter().copied().map(char::from).collect()),
+        Tag::BmpString => {
+            let unit = |bytes: &[u8]| char::from_u32(u16::from_be_bytes(bytes.try_into().ok()?).into());
+            name.as_slice().chunks(2).map(unit).collect()
+        }
+        _ => name.as_str().ok().map(str::to_owned),
+    }
 }
 
 /// Rewrites errors of webpki that require a new certificate, so that operators understand them.

@@ -205,7 +205,7 @@ fn users_and_roles_survive_restarts_and_snapshots() {
 fn tokens_end_with_their_credentials_and_not_with_other_changes() {
     let store = store_on(&Disk::new());
     let is_current = |issued_at| {
-        let identity = UserIdentity { name: "alice".into(), issued_at: Some(issued_at) };
+        let identity = UserIdentity { name: "alice".into(), issued_at: Some(issued_at), expires_unix_ms: None };
         store.view().auth().identify(&identity).is_ok()
     };
     let login = |auth_revision| {

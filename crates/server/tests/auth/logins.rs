@@ -1,0 +1,191 @@
+//! Setting passwords, and guessing them.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use futures::future::join_all;
+use stentor_proto::EtcdError;
+use stentor_proto::authpb::Permission;
+use stentor_proto::etcdserverpb::auth_client::AuthClient;
+use stentor_proto::etcdserverpb::{
+    AuthRoleGrantPermissionRequest, AuthUserAddRequest, AuthUserChangePasswordRequest, AuthenticateRequest,
+};
+use stentor_transport::{Listener, MemoryListener, MemoryPort};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+use tonic::transport::Channel;
+
+use super::{auth, kv, log_in, start_member};
+use crate::harness::{TestMember, get, refused};
+use crate::watch::client::metric;
+
+pub(crate) const FAILED: &str = "stentor_failed_logins_total";
+
+/// The bcrypt hash of `hashed`, in base64.
+const HASHED: &str = "JDJiJDA0JGFiY2RlZmdoaWprbG1ub3BxcnN0dXUzNjlMWWpKbGVnUWVHRDBDV3NqczU4ZkFTZVBLaldx";
+
+/// Time within which a login counts as not delayed.
+pub(crate) const AT_ONCE: Duration = Duration::from_millis(90);
+
+/// Listener for the clients at an address.
+struct Remote(MemoryListener, SocketAddr);
+
+impl Listener for Remote {
+    type Io = DuplexStream;
+
+    async fn accept(&mut self) -> std::io::Result<(DuplexStream, SocketAddr)> {
+        self.0.accept().await.map(|(pipe, _)| (pipe, self.1))
+    }
+
+    fn local_addr(&self) -> SocketAddr {
+        self.0.local_addr()
+    }
+}
+
+/// Returns a channel with its own connection from the address 10.0.0.`host`.
+pub(crate) fn channel_from(server: &TestMember, host: u8) -> Channel {
+    let port = MemoryPort::default();
+    server.serve_clients(Remote(port.listen(), ([10, 0, 0, host], 1).into()));
+    stentor_harness::in_process::channel(Box::new(move || port.connect()))
+}
+
+/// Returns whether a password is right.
+async fn is_right(channel: Channel, name: &str, password: &str) -> bool {
+    let request = AuthenticateRequest { name: name.to_owned(), password: password.to_owned() };
+    let result = AuthClient::new(channel).authenticate(request).await;
+    result.inspect_err(|status| assert_eq!(status.message(), EtcdError::AuthFailed.text())).is_ok()
+}
+
+/// Returns the time that a login with the right password takes.
+pub(crate) async fn time_to_log_in(channel: Channel, name: &str) -> Duration {
+    let begun = Instant::now();
+    log_in(channel, name).await;
+    begun.elapsed()
+}
+
+/// Guesses the password of `root` with ten calls at a time, each for another claimed address, until the result is dropped.
+pub(crate) fn guess(channel: &Channel) -> JoinSet<()> {
+    let guesser = |number: u32| {
+        let mut auth = AuthClient::new(channel.clone());
+        async move {
+            for round in 0.. {
+                let password = format!("{number} {round}");
+                let mut request = tonic::Request::new(AuthenticateRequest { name: "root".to_owned(), password });
+                request.metadata_mut().insert("x-forwarded-for", format!("11.0.{number}.{round}").parse().unwrap());
+                auth.authenticate(request).await.unwrap_err();
+            }
+        }
+    };
+    (0..10).map(guesser).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn hashed_passwords_are_used_and_missing_ones_match_nothing() {
+    let server = start_member(&[]).await;
+    let mut auth = auth(&server, &log_in(server.channel(), "root").await);
+    let add = |name: &str, hashed: &str| AuthUserAddRequest {
+        name: name.to_owned(),
+        hashed_password: hashed.to_owned(),
+        ..Default::default()
+    };
+    let change = |password: &str, hashed: &str| AuthUserChangePasswordRequest {
+        name: "alice".to_owned(),
+        password: password.to_owned(),
+        hashed_password: hashed.to_owned(),
+    };
+    let accepted = async |name: &str| {
+        let mut accepted = Vec::new();
+        for password in ["", "\0", "alice's", "hashed", "plain"] {
+            accepted.extend(is_right(server.channel(), name, password).await.then_some(password));
+        }
+        accepted
+    };
+    auth.user_change_password(change("", HASHED)).await.unwrap();
+    assert_eq!(accepted("alice").await, ["hashed"]);
+    auth.user_change_password(change("plain", HASHED)).await.unwrap();
+    for invalid in ["not base64", "bm90IGJjcnlwdA=="] {
+        refused(auth.user_change_password(change("", invalid)).await, EtcdError::InvalidAuthMgmt);
+        refused(auth.user_add(add("bob", invalid)).await, EtcdError::InvalidAuthMgmt);
+    }
+    assert_eq!(accepted("alice").await, ["plain"]);
+    auth.user_change_password(change("", "")).await.unwrap();
+    assert_eq!(accepted("alice").await, [""; 0]);
+    auth.user_add(add("bob", HASHED)).await.unwrap();
+    assert_eq!(accepted("bob").await, ["hashed"]);
+    auth.user_add(add("carol", "")).await.unwrap();
+    assert_eq!(accepted("carol").await, [""; 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_permission_of_an_unknown_type_grants_nothing() {
+    let server = start_member(&[]).await;
+    let (root, alice) = (log_in(server.channel(), "root").await, log_in(server.channel(), "alice").await);
+    let perm = Some(Permission { perm_type: 3, key: "x".into(), ..Default::default() });
+    let granted = AuthRoleGrantPermissionRequest { name: "app".to_owned(), perm };
+    auth(&server, &root).role_grant_permission(granted).await.unwrap();
+    refused(kv(&server, &alice).range(get("x")).await, EtcdError::PermissionDenied);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_remembered_password_is_not_revealed_to_an_impatient_guesser() {
+    let server = start_member(&[]).await;
+    log_in(server.channel(), "root").await;
+    let channel = channel_from(&server, 1);
+    let guesses = (0..50).map(|number| format!("guess {number}")).chain(["root's".to_owned()]);
+    let guesses = guesses.map(async |guess| timeout(AT_ONCE, is_right(channel.clone(), "root", &guess)).await);
+    let answers = join_all(guesses).await;
+    assert!(answers[50].is_err(), "the right password was answered out of turn");
+    assert_eq!(answers.iter().flatten().count(), 10);
+    assert_eq!(metric(&server, FAILED), 10);
+    crate::harness::until(|| metric(&server, "stentor_throttled_logins_total") == 41).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn wrong_passwords_lock_nobody_out_and_reveal_no_names() {
+    let server = start_member(&[]).await;
+    let mut times = Vec::new();
+    for (host, name) in [(1, "root"), (2, "nobody")] {
+        let begun = Instant::now();
+        for _ in 0..12 {
+            assert!(!is_right(channel_from(&server, host), name, "wrong").await);
+        }
+        times.push(begun.elapsed().as_millis() / 100);
+    }
+    assert_eq!(times, [10, 10], "tenths of a second");
+    assert!(time_to_log_in(channel_from(&server, 3), "root").await < AT_ONCE);
+    assert!(time_to_log_in(channel_from(&server, 2), "root").await < Duration::from_secs(1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_guesser_is_slow_and_its_neighbours_go_first() {
+    let server = start_member(&[]).await;
+    let _guessers = guess(&channel_from(&server, 1));
+    sleep(Duration::from_millis(10_100)).await;
+    assert_eq!(metric(&server, FAILED), 10 + 20);
+    assert!(time_to_log_in(channel_from(&server, 2), "root").await < AT_ONCE);
+    assert!(time_to_log_in(channel_from(&server, 1), "root").await < Duration::from_millis(600));
+}
+
+#[tokio::test(start_paused = true)]
+async fn many_right_passwords_from_one_address_are_not_delayed() {
+    let server = start_member(&[]).await;
+    let channel = server.channel();
+    let times = join_all((0..100).map(|_| time_to_log_in(channel.clone(), "alice"))).await;
+    assert!(times.iter().all(|time| *time < AT_ONCE), "{times:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn guesses_in_json_count_against_the_same_address() {
+    let server = start_member(&[]).await;
+    for number in 0..10 {
+        let body = format!(r#"{{"name":"user {number}","password":"wrong"}}"#);
+        let head = "POST /v3/auth/authenticate HTTP/1.1\r\nHost: localhost\r\nConnection: close";
+        let (mut pipe, mut response) = (server.pipe(), String::new());
+        pipe.write_all(format!("{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len()).as_bytes()).await.unwrap();
+        pipe.read_to_string(&mut response).await.unwrap();
+        assert!(response.contains(EtcdError::AuthFailed.text()), "{response}");
+    }
+    assert!(time_to_log_in(channel_from(&server, 1), "root").await < AT_ONCE);
+    assert!(time_to_log_in(server.channel(), "root").await > AT_ONCE);
+}

@@ -1,0 +1,38 @@
+//! Guessing passwords through a relay.
+
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use super::{CLUSTER, Pair};
+use crate::auth::logins::{AT_ONCE, FAILED, channel_from, guess, time_to_log_in};
+use crate::auth::set_up;
+use crate::harness::TestMember;
+use crate::watch::client::metric;
+
+async fn pair() -> Pair {
+    let source = TestMember::start(&["--bcrypt-cost=4", CLUSTER, "--stentor-member-id=0xa1"]).await;
+    set_up(source.channel()).await;
+    Pair::relay(source, |client| client.credentials("root", "root's")).await
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_guesser_is_slow_and_delays_no_other_client_of_the_relay() {
+    let pair = pair().await;
+    let _guessers = guess(&channel_from(&pair.relay, 1));
+    sleep(Duration::from_millis(10_500)).await;
+    assert_eq!([&pair.relay, &pair.source].map(|member| metric(member, FAILED)), [5 + 10; 2]);
+    for _ in 0..10 {
+        assert!(time_to_log_in(channel_from(&pair.relay, 2), "root").await < AT_ONCE);
+        sleep(Duration::from_millis(130)).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn other_clients_of_a_relay_go_ahead_of_many_guessers() {
+    let pair = pair().await;
+    let _guessers: Vec<_> = (1..6).map(|host| guess(&channel_from(&pair.relay, host))).collect();
+    sleep(Duration::from_millis(5_100)).await;
+    assert_eq!(metric(&pair.source, FAILED), 10 + 10);
+    assert!(time_to_log_in(channel_from(&pair.relay, 9), "root").await < Duration::from_millis(600));
+}
