@@ -124,6 +124,26 @@ async fn concurrent_puts_share_a_log_sync() {
     assert!(syncs <= 8, "{syncs} syncs for {PUTS} puts");
 }
 
+/// A cancelled write no longer counts towards the memory of its client, so it must not stay in memory without limit.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn cancelled_writes_do_not_pile_up_before_a_slow_log() {
+    const PUTS: usize = 48;
+    const REQUEST_BYTES: &str = "stentor_unfinished_request_bytes";
+    let cluster = TestCluster::start(1, &[]).await;
+    cluster.stall(1).set(true);
+    let mut puts = JoinSet::new();
+    for n in 0..PUTS {
+        let mut kv = cluster.kv(1);
+        puts.spawn(async move { kv.put(put(&format!("k{n}"), vec![0; 1 << 20])).await });
+    }
+    cluster.until_metric(1, REQUEST_BYTES, |bytes| bytes >= Some((PUTS << 20) as f64)).await;
+    puts.shutdown().await;
+    cluster.until_metric(1, REQUEST_BYTES, |bytes| bytes == Some(0.0)).await;
+    cluster.stall(1).set(false);
+    let last = cluster.kv(1).put(put("last", "v")).await.unwrap().into_inner().header.unwrap().revision;
+    assert!(last < 40, "the store has reached revision {last}");
+}
+
 /// Writes random operations until it is stopped or its member has ended.
 async fn write(mut kv: KvClient<Channel>, mut random: StdRng, acknowledged: Arc<AtomicU64>) {
     loop {
