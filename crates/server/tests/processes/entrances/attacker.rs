@@ -17,7 +17,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::task::JoinSet;
 
-use super::list::{Entrance, Protocol};
+use super::list::{Entrance, Port, Protocol};
 
 /// The attacker uses the address of the well-behaved client, and another one.
 const ADDRESSES: [Ipv4Addr; 2] = [Ipv4Addr::LOCALHOST, Ipv4Addr::new(127, 0, 0, 2)];
@@ -127,9 +127,11 @@ impl Attacker {
         let most = if call.entrance.protocol == Protocol::Grpc { ADDRESSES.len() } else { usize::MAX };
         let connections = call.copies.min(most);
         let streams = call.copies / connections;
+        // The few connections of the metrics port are safe only from other addresses.
+        let addresses = if call.entrance.port == Port::Metrics { &ADDRESSES[1..] } else { &ADDRESSES[..] };
         let attacker = Arc::new(Attacker { call, events: Mutex::default(), bytes: AtomicUsize::new(0) });
         for _ in 0..connections {
-            let (attacker, address) = (attacker.clone(), ADDRESSES[tasks.len() % ADDRESSES.len()]);
+            let (attacker, address) = (attacker.clone(), addresses[tasks.len() % addresses.len()]);
             tasks.spawn(async move {
                 loop {
                     if attacker.connect(address, port, streams).await.is_err() {

@@ -19,7 +19,7 @@ use crate::processes::resources::IDLE;
 const MESSAGE_BYTES: usize = 2_000_000;
 /// Size of the piece that an endless request repeats.
 const PIECE_BYTES: usize = 64 << 10;
-/// Length of a long header. Two of them fit into a request.
+/// Length of a long header.
 const HEADER_BYTES: usize = 30_000;
 
 /// These would change the server for everybody, so the attacker calls them without a token. It calls all others as
@@ -46,7 +46,7 @@ pub(super) enum Attack {
     Expensive,
     /// Sends them, and doesn't read their answers.
     Stalled,
-    /// Sends all but the end of a large request.
+    /// Sends all but the end of a large request, and leaves many streams open.
     Unfinished,
     /// Sends more and more, plain and compressed.
     Endless,
@@ -136,7 +136,13 @@ fn unfinished(call: Call) -> Vec<Call> {
         // The answer to the first request shows that the server reads the connection.
         Protocol::Get => (vec![Bytes::from(VERSION), call.head("padding: x"), PADDING.slice(..HEADER_BYTES)], 8),
     };
-    vec![Call { pieces, copies: copies * quick_or_full(1, 2), ..call }]
+    let mut calls = vec![Call { pieces, copies: copies * quick_or_full(1, 2), ..call.clone() }];
+    if call.entrance.client_streams && call.entrance.protocol == Protocol::Grpc {
+        let request = requests::plain(call.entrance.grpc_path());
+        let call = whole(&call.with_header("padding", &"x".repeat(HEADER_BYTES / 2)), &request, 1);
+        calls.push(Call { is_complete: false, copies: quick_or_full(200, 20_000), ..call });
+    }
+    calls
 }
 
 fn endless(call: Call) -> Vec<Call> {
@@ -189,10 +195,10 @@ fn endless(call: Call) -> Vec<Call> {
 
 fn long(call: Call) -> Vec<Call> {
     let header = "x".repeat(HEADER_BYTES);
-    let call = call.with_header("user-agent", &header);
     let path = call.entrance.grpc_path();
     let bad_token = Call { has_valid_token: false, ..call.with_header("authorization", &header) };
-    let mut calls = vec![whole(&bad_token, &requests::plain(path), 1)];
+    let with_headers = [bad_token, call.with_header("user-agent", &header)];
+    let mut calls = Vec::from(with_headers.map(|call| whole(&call, &requests::plain(path), 1)));
     if call.entrance.protocol == Protocol::Get {
         calls.extend(["origin", "host"].map(|name| whole(&call.with_header(name, &header), "", 1)));
         let queries = [format!("?key={header}"), format!("?rev={header}"), format!("/{header}")];

@@ -8,6 +8,7 @@ mod attacks;
 mod list;
 mod requests;
 mod steady;
+mod table;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -27,25 +28,26 @@ use self::attacks::Attack;
 use self::list::Port;
 use self::steady::Steady;
 use super::channel;
-use super::resources::{FEW_FILES, allow_connections_or_skip, prepare_with_shell};
+use super::resources::{allow_connections_or_skip, prepare_with_shell};
 use crate::auth::{self, Token};
 use crate::harness::quick_or_full;
 
 /// Bound for the peak resident memory of each process.
 const MEMORY_BYTES: usize = 512 << 20;
-/// Bound for the descriptors of each process, which leaves some of [`FEW_FILES`] to the store.
-const DESCRIPTORS: usize = 960;
+/// Limit for the open files of each process, which allows 730 connections of clients.
+const FILES: usize = 1280;
+/// Bound for the descriptors in use, which leaves some to the store.
+const DESCRIPTORS: usize = FILES - 256;
 /// Bounds for the server's log: in total, and for a line.
 const LOG_BYTES: (usize, usize) = (1 << 20, 16 << 10);
 /// Bounds for the audit log.
 const AUDIT_BYTES: (usize, usize) = (16 << 20, 16 << 10);
 
-const FLAGS: &[&str] = &[
-    "--bcrypt-cost=4",
-    "--audit-log-reads",
-    "--stentor-max-answer-bytes=67108864",
-    "--stentor-max-buffer-bytes=67108864",
-];
+const FLAGS: &[&str] = &["--bcrypt-cost=4", "--audit-log-reads"];
+
+/// Limits in MiB, lower than by default, so that the attacks reach them with less work.
+const LIMITS: [(&str, usize); 3] =
+    [("STENTOR_MAX_BUFFER_BYTES", 64), ("STENTOR_MAX_ANSWER_BYTES", 64), ("STENTOR_CACHE_BYTES", 16)];
 
 /// Minimum time of a round of the well-behaved client.
 const ROUND_TIME: Duration = Duration::from_millis(50);
@@ -66,6 +68,9 @@ impl Target {
         let (mut server, metrics_port) = (Server::new(programs::stentor(), FLAGS).unwrap(), free_port());
         server.flags.push(format!("--listen-metrics-urls=http://127.0.0.1:{metrics_port}"));
         server.flags.push(format!("--audit-log={}", server.path("audit").display()));
+        for (name, limit) in LIMITS {
+            server.set_variable(name, Some(&(limit << 20).to_string()));
+        }
         if let Some(source) = source {
             let password = server.path("password");
             fs::write(&password, "root's").unwrap();
@@ -73,7 +78,7 @@ impl Target {
             server.flags.push("--source-user=root".to_owned());
             server.flags.push(format!("--source-password-file={}", password.display()));
         }
-        prepare_with_shell(&mut server, FEW_FILES);
+        prepare_with_shell(&mut server, &format!("ulimit -n {FILES}"));
         server.restart().unwrap();
         Target { name, server, metrics_port }
     }
@@ -97,6 +102,14 @@ impl Target {
         let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.strip_suffix("kB"));
         let peak = peak.with_context(|| format!("the {} has ended:\n{}", self.name, self.server.log_tail()))?;
         Ok(peak.trim().parse::<usize>()? << 10)
+    }
+
+    /// Returns the ports that have never reached their limit of connections.
+    fn ports_with_room(&self) -> Vec<String> {
+        let log = self.server.log();
+        let is_full = |port| log.lines().any(|line| line.contains("connection limit reached") && line.contains(port));
+        let with_room = [r#""clients""#, r#""metrics""#, r#""members""#].into_iter().filter(|port| !is_full(*port));
+        with_room.map(|port| format!("{}: the port for {port} has room", self.name)).collect()
     }
 
     /// Checks the descriptors and the logs, and describes what the process has used.
@@ -128,7 +141,12 @@ async fn watch_memory(targets: &[Target]) -> Result<()> {
 }
 
 /// Runs the well-behaved clients until all calls have arrived, and have had their effect.
-async fn endure(targets: &[Target], clients: &mut [Steady], attackers: &[(&str, Arc<Attacker>)]) -> Result<()> {
+async fn endure(
+    attack: Attack,
+    targets: &[Target],
+    clients: &mut [Steady],
+    attackers: &[(&str, Arc<Attacker>)],
+) -> Result<()> {
     let started = Instant::now();
     let (mut moved, mut quiet_rounds, mut rounds_since_arrival) = (0, 0, 0);
     // A server may also let an attack trickle for a long time.
@@ -141,9 +159,12 @@ async fn endure(targets: &[Target], clients: &mut [Steady], attackers: &[(&str, 
         (moved, quiet_rounds) = (now, if now == moved { quiet_rounds + 1 } else { 0 });
 
         let missing = attackers.iter().filter(|(_, attacker)| !attacker.has_arrived());
-        let missing: Vec<_> = missing
+        let mut missing: Vec<_> = missing
             .map(|(name, attacker)| format!("{name}: {}: {:?}", attacker.call.entrance, attacker.events.lock()))
             .collect();
+        if attack == Attack::Crowd {
+            missing.extend(targets.iter().flat_map(Target::ports_with_room));
+        }
         if missing.is_empty() {
             rounds_since_arrival += 1;
         } else if started.elapsed() > ARRIVAL_TIME {
@@ -164,7 +185,7 @@ async fn run(attack: Attack, targets: &[Target], clients: &mut [Steady], root: &
     let result = tokio::select! {
         biased;
         result = watch_memory(targets) => result,
-        result = endure(targets, clients, &attackers) => result,
+        result = endure(attack, targets, clients, &attackers) => result,
     };
     let (mut bytes, mut events) = (0, BTreeMap::new());
     for (_, attacker) in &attackers {

@@ -1,5 +1,6 @@
 //! The well-behaved client.
 
+use std::io::Write as _;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -11,7 +12,7 @@ use stentor_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, PutRequest, WatchCreateRequest, WatchRequest,
     WatchResponse,
 };
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt as _;
@@ -95,10 +96,11 @@ async fn step<T, E: Into<anyhow::Error>>(name: &'static str, step: impl Future<O
 
 /// Makes a request on a new connection.
 async fn http(port: u16, request: &str, rest: &str) -> Result<()> {
-    let mut socket = TcpStream::connect(("127.0.0.1", port)).await?;
-    socket
-        .write_all(format!("{request} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n{rest}").as_bytes())
-        .await?;
+    // Without waiting for the runtime, which is busy with the attack: a silent connection may be replaced.
+    let mut socket = std::net::TcpStream::connect(("127.0.0.1", port))?;
+    socket.write_all(format!("{request} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n{rest}").as_bytes())?;
+    socket.set_nonblocking(true)?;
+    let mut socket = TcpStream::from_std(socket)?;
     let mut answer = String::new();
     socket.read_to_string(&mut answer).await?;
     ensure!(answer.starts_with("HTTP/1.1 200"), "the answer is {answer:?}");
