@@ -87,7 +87,7 @@ pub struct Settings {
 impl Settings {
     /// Returns the size limit for messages between members: an entry is as large as a request, and a batch may exceed
     /// the request limit by one entry.
-    pub(crate) fn max_message_bytes(&self) -> usize {
+    pub fn max_message_bytes(&self) -> usize {
         self.max_request_bytes.saturating_mul(2).saturating_add(8 << 20)
     }
 

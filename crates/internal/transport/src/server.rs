@@ -42,10 +42,9 @@ impl Server {
     /// Creates a server without listeners. When `stop` is cancelled, it stops accepting connections and calls, tells
     /// clients so (GOAWAY), ends the streams that it sends with the status Unavailable, and finishes all other calls.
     pub fn new(settings: Settings, metrics: Arc<Metrics>, stop: CancellationToken) -> Server {
-        let message_bytes = settings.max_message_bytes.unwrap_or(0);
         Server {
             settings,
-            budget: Budget::new(settings.max_buffer_bytes, message_bytes, metrics.budget.clone()),
+            budget: Budget::new(settings.max_buffer_bytes, settings.max_message_bytes, metrics.budget.clone()),
             metrics,
             accepted: Arc::default(),
             stop,

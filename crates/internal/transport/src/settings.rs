@@ -11,9 +11,7 @@ pub struct Settings {
     pub keepalive: Keepalive,
     /// Maximum size of a gRPC request message in bytes, compressed or not. Services then receive whole, uncompressed
     /// messages, each of which must arrive within a minute.
-    ///
-    /// `None` is for trusted clients, which may send messages of any size, as slowly as they like.
-    pub max_message_bytes: Option<usize>,
+    pub max_message_bytes: usize,
     /// Memory budget in bytes for the requests and responses of all connections. It is raised to 16 messages of the
     /// maximum size.
     pub max_buffer_bytes: usize,

@@ -42,7 +42,7 @@ impl Config {
             // The largest number means that there is no limit, as in etcd.
             max_concurrent_streams: Some(self.max_concurrent_streams).filter(|max| *max != u32::MAX),
             keepalive: self.keepalive,
-            max_message_bytes: Some(self.max_message_bytes()),
+            max_message_bytes: self.max_message_bytes(),
             max_buffer_bytes: self.max_buffer_bytes,
             slow_call: self.warning_unary_request_duration,
             waiting_calls: &WAITING,
@@ -54,8 +54,9 @@ impl Config {
         Settings {
             max_concurrent_streams: None,
             keepalive: PEER_KEEPALIVE,
-            max_message_bytes: None,
-            max_buffer_bytes: usize::MAX,
+            max_message_bytes: self.node().max_message_bytes(),
+            // A budget of its own, so that clients can't cause members to be disconnected.
+            max_buffer_bytes: self.max_buffer_bytes,
             slow_call: self.warning_unary_request_duration,
             waiting_calls: &[],
         }

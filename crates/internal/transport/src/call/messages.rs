@@ -172,6 +172,13 @@ impl Messages {
         Ok(framed.into_boxed_slice().into())
     }
 
+    /// Frees what was received, and releases its charge.
+    pub(crate) fn clear(&mut self) {
+        self.partial = Vec::new();
+        self.push(Bytes::new());
+        self.charge.set(0);
+    }
+
     /// Returns the charge for the messages that were passed on.
     pub(crate) fn into_charge(self) -> Charge {
         self.charge

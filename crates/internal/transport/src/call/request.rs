@@ -106,15 +106,14 @@ where
 pub(crate) struct RequestBody<B> {
     body: B,
     received: Option<Received>,
-    /// Assembles messages, so that the service receives only complete ones. `None` for a trusted client, whose data is
-    /// passed on as it arrives, and after a failure.
-    messages: Option<Messages>,
+    /// Assembles messages, so that the service receives only complete ones.
+    messages: Messages,
     has_failed: bool,
     due: Due,
 }
 
 impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin> RequestBody<B> {
-    pub(crate) fn new(body: B, received: Option<Received>, messages: Option<Messages>) -> Self {
+    pub(crate) fn new(body: B, received: Option<Received>, messages: Messages) -> Self {
         RequestBody { body, received, messages, has_failed: false, due: Due::default() }
     }
 
@@ -123,7 +122,7 @@ impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin> RequestBody<B> {
     ///
     /// # Errors
     /// Returns the status of the call. Anything that follows the message is an error at once.
-    pub(crate) async fn single(mut self) -> Result<(Bytes, Option<Charge>), Status> {
+    pub(crate) async fn single(mut self) -> Result<(Bytes, Charge), Status> {
         let mut message = Bytes::new();
         poll_fn(|cx| {
             loop {
@@ -135,7 +134,7 @@ impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin> RequestBody<B> {
                     Poll::Ready(end) => return Poll::Ready(end.map(drop)),
                     Poll::Pending => {}
                 }
-                if count > 1 || count == 1 && self.is_unfinished() {
+                if count > 1 || count == 1 && self.messages.is_unfinished() {
                     return Poll::Ready(Err(Status::internal("the request has more than one message")));
                 }
                 if is_pending {
@@ -144,19 +143,13 @@ impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin> RequestBody<B> {
             }
         })
         .await?;
-        Ok((message, self.messages.map(Messages::into_charge)))
-    }
-
-    fn is_unfinished(&self) -> bool {
-        self.messages.as_ref().is_some_and(Messages::is_unfinished)
+        Ok((message, self.messages.into_charge()))
     }
 
     /// Returns the next messages, or `None` at the end of the request.
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Complete>, Status>> {
         loop {
-            if let Some(messages) = &mut self.messages
-                && let Some(complete) = messages.next()?
-            {
+            if let Some(complete) = self.messages.next()? {
                 if let Some(received) = &self.received {
                     received.method.received.inc_by(complete.count);
                 }
@@ -170,12 +163,12 @@ impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin> RequestBody<B> {
                 (Some(received), Err(_)) => received.client_left.store(true, Relaxed),
                 _ => {}
             }
-            match (data?, &mut self.messages) {
-                (Some(data), Some(messages)) => messages.push(data),
-                (None, Some(messages)) if messages.is_unfinished() => {
+            match data? {
+                Some(data) => self.messages.push(data),
+                None if self.messages.is_unfinished() => {
                     return Poll::Ready(Err(Status::internal("the request ends within a message")));
                 }
-                (data, _) => return Poll::Ready(Ok(data.map(|bytes| Complete { bytes, count: 0 }))),
+                None => return Poll::Ready(Ok(None)),
             }
         }
     }
@@ -192,12 +185,13 @@ impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin> Body for RequestBody<
             return Poll::Ready(None);
         }
         let next = match this.poll_next(cx) {
-            Poll::Pending if this.is_unfinished() => ready!(this.due.poll(cx)),
+            Poll::Pending if this.messages.is_unfinished() => ready!(this.due.poll(cx)),
             next => ready!(next),
         };
         this.due = Due::default();
         if next.is_err() {
-            (this.messages, this.has_failed) = (None, true);
+            this.messages.clear();
+            this.has_failed = true;
         }
         Poll::Ready(next.transpose().map(|next| next.map(|complete| Frame::data(complete.bytes))))
     }

@@ -110,9 +110,7 @@ pub(crate) struct Shared {
     pub(crate) slow_call: Duration,
     pub(crate) waiting_calls: &'static [&'static str],
     pub(crate) is_encrypted: bool,
-    /// `None` if the size of messages is unlimited; see
-    /// [`Settings::max_message_bytes`](crate::Settings::max_message_bytes).
-    pub(crate) max_message_bytes: Option<usize>,
+    pub(crate) max_message_bytes: usize,
     /// Tasks of the server, which end before it does.
     pub(crate) tasks: TaskTracker,
 }
@@ -205,7 +203,7 @@ async fn answer_http(shared: Arc<Shared>, request: Request<Incoming>, client: Cl
     let (parts, body) = request.into_parts();
     let mut charge = open.account().for_request();
     charge.set(head_bytes(&parts));
-    let limit = shared.max_message_bytes.unwrap_or(0).saturating_mul(JSON_FACTOR);
+    let limit = shared.max_message_bytes.saturating_mul(JSON_FACTOR);
     let body = match read_http(body, limit, &mut charge).await {
         Ok(whole) => Body::from(whole),
         // The handler knows the format in which its clients expect errors.
@@ -258,8 +256,7 @@ where
     let (mut head, mut message) = (account.for_request(), None);
     let (mut parts, body) = request.into_parts();
     client.describe(&mut parts.extensions);
-    let messages =
-        shared.max_message_bytes.map(|limit| Messages::new(limit, account.for_request(), &mut parts.headers));
+    let messages = Messages::new(shared.max_message_bytes, account.for_request(), &mut parts.headers);
     let answered = {
         let answer = pin!(async {
             if let Err(refusal) = head.try_set(head_bytes(&parts)) {
@@ -267,21 +264,21 @@ where
             }
             // Requests are read before anything else may wait, since bytes that stay in the HTTP/2 library can't be charged.
             let body = match entrance {
-                _ if messages.is_some() && kind.is_some_and(|kind| !kind.client_streams()) => {
+                _ if kind.is_some_and(|kind| !kind.client_streams()) => {
                     match RequestBody::new(body, received, messages).single().await {
                         Ok((bytes, charge)) => {
-                            message = charge;
+                            message = Some(charge);
                             Body::from(bytes)
                         }
                         Err(refusal) => return Ok((refusal.into_http(), None)),
                     }
                 }
-                Entrance::Connection(begun) if messages.is_some() => {
+                Entrance::Connection(begun) => {
                     let (body, reading) = read_ahead(Body::new(body), account.for_request());
                     begun.execute(reading);
                     Body::new(RequestBody::new(body, received, messages))
                 }
-                _ => Body::new(RequestBody::new(body, received, messages)),
+                Entrance::Local => Body::new(RequestBody::new(body, received, messages)),
             };
             if pace == Pace::Whole && account.must_wait() {
                 account.room().await;

@@ -103,7 +103,7 @@ async fn members_may_send_slowly_but_not_stall() {
     });
     let keepalive =
         Keepalive { min_time: Duration::ZERO, interval: Some(Duration::from_secs(2)), timeout: Duration::from_secs(3) };
-    let harness = Harness::with(app, Settings { keepalive, max_message_bytes: None, ..SETTINGS });
+    let harness = Harness::with(app, Settings { keepalive, ..SETTINGS });
     let (mut send, _) = harness.h2().await;
     let (answer, mut body) = send.send_request(grpc("/stentor.peer.v1.Peer/Snapshot"), false).unwrap();
     for _ in 0..10 {

@@ -65,7 +65,7 @@ async fn compressed_messages_arrive_as_they_were() {
 
 #[tokio::test]
 async fn invalid_compressed_messages_are_refused() {
-    let harness = Harness::with(app(echo), Settings { max_message_bytes: Some(525_288), ..SETTINGS });
+    let harness = Harness::with(app(echo), Settings { max_message_bytes: 525_288, ..SETTINGS });
     let limit = 525_288;
     let at_limit = vec![0; limit];
     assert_eq!(call(&harness, Some("gzip"), &framed(1, &gzip(&at_limit)), 99).await.2.len(), limit + 5);

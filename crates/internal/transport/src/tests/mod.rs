@@ -35,7 +35,7 @@ const SETTINGS: Settings = Settings {
         interval: Some(Duration::from_secs(7200)),
         timeout: Duration::from_secs(20),
     },
-    max_message_bytes: Some(2 << 20),
+    max_message_bytes: 2 << 20,
     max_buffer_bytes: 32 << 20,
     slow_call: Duration::from_millis(300),
     waiting_calls: &[],

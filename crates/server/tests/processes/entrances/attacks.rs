@@ -126,6 +126,11 @@ fn stalled(call: Call) -> Vec<Call> {
 fn unfinished(call: Call) -> Vec<Call> {
     let almost_all = PADDING.slice(1..);
     let (pieces, copies) = match call.entrance.protocol {
+        // Members may send larger messages.
+        Protocol::Grpc if call.entrance.port == Port::Peer => {
+            let prefix = Prefix::encode(5 * MESSAGE_BYTES as u32).to_vec().into();
+            (once(prefix).chain(repeat_n(almost_all, 5)).collect(), 4)
+        }
         Protocol::Grpc => (vec![Prefix::encode(MESSAGE_BYTES as u32).to_vec().into(), almost_all], 2),
         // The server answers `expect` when it begins to read the body.
         Protocol::Json => (
