@@ -1,5 +1,7 @@
 //! Index of the keys that are attached to leases.
 
+use std::ops::Bound;
+
 use bytes::Bytes;
 use rpds::{HashTrieMapSync, RedBlackTreeSetSync};
 
@@ -38,6 +40,16 @@ impl Attachments {
     /// Iterates over the keys attached to a lease, in order.
     pub fn keys_of(&self, lease: LeaseId) -> impl Iterator<Item = &Bytes> {
         self.by_lease.get(&lease).into_iter().flatten()
+    }
+
+    /// Returns the number of keys attached to a lease.
+    pub fn count_of(&self, lease: LeaseId) -> usize {
+        self.by_lease.get(&lease).map_or(0, RedBlackTreeSetSync::size)
+    }
+
+    /// Returns the first key attached to a lease that is not below `start`.
+    pub fn first_key_from(&self, lease: LeaseId, start: &[u8]) -> Option<&Bytes> {
+        self.by_lease.get(&lease)?.range::<[u8], _>((Bound::Included(start), Bound::Unbounded)).next()
     }
 
     /// Returns the last key attached to a lease, in their order.

@@ -49,6 +49,7 @@ mod extension;
 pub mod failpoints;
 mod meta;
 mod scrub;
+pub mod work;
 
 pub use attachments::{Attachments, LeaseId};
 pub use error::Error;

@@ -69,8 +69,7 @@ impl KvService {
         self.local.metrics.mvcc.range.inc();
         let view = self.reads.read(Consistency::from_serializable(request.serializable)).await?;
         view.authorize(&caller, &Access::Range(&request))?;
-        let chunks = range_stream::Chunks::begin(self.local.clone(), self.reads.clone(), request, &view)
-            .map_err(store_status)?;
+        let chunks = range_stream::Chunks::begin(self.local.clone(), self.reads.clone(), request, view).await?;
         Ok(chunks.stream().boxed())
     }
 
@@ -92,7 +91,7 @@ impl KvService {
     /// Runs a transaction, and returns the encoded response.
     async fn txn_answer(&self, caller: Caller, request: TxnRequest) -> Result<raw::Answer, Status> {
         self.writes.check_space(Growth::Txn(&request)).await?;
-        check::txn(&request, self.local.settings.max_txn_ops)?;
+        self.reads.in_place(|| check::txn(&request, self.local.settings.max_txn_ops)).await?;
         self.reads.authorize(&caller, &Access::Txn(&request)).await?;
         let most = self.reads.admission().budget_bytes();
         let cost = self.txn_cost(&request, most).await?;
@@ -119,7 +118,7 @@ impl KvService {
     /// Returns an error if the transaction reads more than `most` bytes, or if there is no capacity for the estimate.
     async fn txn_cost(&self, request: &TxnRequest, most: u64) -> Result<u64, Status> {
         let view = self.local.view();
-        if let Some(small) = view.txn_cost(request, SMALL_BYTES) {
+        if let Some(small) = self.reads.in_place(|| view.txn_cost(request, SMALL_BYTES)).await {
             return Ok(small);
         }
         let request = request.clone();
@@ -135,8 +134,8 @@ impl KvService {
         let answer = self.writes.write(caller, op).await?;
         let header = self.local.header_without_revision();
         if admitted.is_none() {
-            let small = answer.encode_within(&header, large::SMALL).map_err(store_status)?;
-            if let Some(message) = small {
+            let small = self.reads.in_place(|| answer.encode_within(&header, large::SMALL)).await;
+            if let Some(message) = large::unless_too_long(small).map_err(store_status)? {
                 return Ok(raw::Answer::new(message, None));
             }
         }
@@ -170,8 +169,8 @@ impl KvService {
         };
         // Comparing ranges may take longer than the size of the answer suggests.
         if cost <= SMALL_BYTES && request.compare.iter().all(|c| c.range_end.is_empty()) {
-            let small = read(&view, &request, large::SMALL).map_err(store_status)?;
-            if let Some(message) = small {
+            let small = self.reads.in_place(|| read(&view, &request, large::SMALL)).await;
+            if let Some(message) = large::unless_too_long(small).map_err(store_status)? {
                 return Ok(raw::Answer::new(message, None));
             }
         }

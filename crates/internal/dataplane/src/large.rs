@@ -1,6 +1,6 @@
 //! Reads large answers under admission control.
 
-use stentor_mvcc::{Error, ReadLimits, Segments};
+use stentor_mvcc::{Error, ReadLimits, Segments, work};
 use stentor_node::{Admitted, ReadAdmission, SMALL_BYTES, store_status};
 use stentor_proto::EtcdError;
 use tonic::Status;
@@ -17,6 +17,21 @@ const MAX_RESERVED: u64 = 512 << 20;
 /// Limits for answers that are read on the async thread.
 pub(super) const SMALL: ReadLimits<'static> =
     ReadLimits { expected_bytes: 512, max_bytes: SMALL_BYTES as usize, cancelled: None };
+
+/// Work that a read may do before it has to queue again with a larger estimate, so that it can't keep a thread for
+/// much longer than its turn was meant for: this much, and [`WORK_PER_BYTE`].
+const BASE_WORK: u64 = 256 << 20;
+
+/// Work that a read may do for each byte of its estimate.
+const WORK_PER_BYTE: u64 = 16;
+
+/// Treats a read that has exceeded its limit of work like one that has exceeded its limit of bytes.
+pub(super) fn unless_too_long<M>(read: Result<Option<M>, Error>) -> Result<Option<M>, Error> {
+    match read {
+        Err(Error::Refused(EtcdError::Canceled)) => Ok(None),
+        read => read,
+    }
+}
 
 /// Errors of [`read`].
 pub(super) enum Refusal {
@@ -72,7 +87,9 @@ pub(super) async fn read<M: Into<Segments> + Send + 'static>(
         let within = move |cancelled: &_| {
             let expected_bytes = bytes.min(max_bytes).min(MAX_RESERVED) as usize;
             let max_bytes = usize::try_from(max_bytes).unwrap_or(usize::MAX);
-            read(ReadLimits { expected_bytes, max_bytes, cancelled: Some(cancelled) })
+            let limits = ReadLimits { expected_bytes, max_bytes, cancelled: Some(cancelled) };
+            let most_work = bytes.saturating_mul(WORK_PER_BYTE).saturating_add(BASE_WORK);
+            unless_too_long(work::within(most_work, || read(limits)))
         };
         let message = admission.run(bytes, within).await.map_err(Refusal::Admission)?;
         match message.map_err(Refusal::Store)? {

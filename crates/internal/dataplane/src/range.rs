@@ -39,12 +39,13 @@ async fn read_from(
 ) -> Result<Answer, Status> {
     view.authorize(&caller, &auth::Request::Range(request))?;
     let header = local.header_without_revision();
-    let cost = view.range_cost(request);
-    if cost <= SMALL_BYTES {
-        let small = view.range_encoded_within(request, &header, large::SMALL).map_err(store_status)?;
-        if let Some(message) = small {
-            return Ok(Answer::new(message, None));
-        }
+    let read_small = || {
+        let cost = view.range_cost(request);
+        (cost, if cost <= SMALL_BYTES { view.range_encoded_within(request, &header, large::SMALL) } else { Ok(None) })
+    };
+    let (cost, small) = reads.in_place(read_small).await;
+    if let Some(message) = large::unless_too_long(small).map_err(store_status)? {
+        return Ok(Answer::new(message, None));
     }
     // A single pair can't be larger than the write that created it.
     let cost = if request.range_end.is_empty() { SMALL_BYTES + local.settings.max_request_bytes as u64 } else { cost };

@@ -6,7 +6,7 @@ use async_stream::try_stream;
 use futures::Stream;
 use prost::Message;
 use prost::encoding::encode_varint;
-use stentor_mvcc::{EncodedPairs, Error, Segments};
+use stentor_mvcc::{EncodedPairs, Error, Segments, work};
 use stentor_node::{Admitted, Local, Reads, SMALL_BYTES, store_status};
 use stentor_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use stentor_proto::etcdserverpb::{RangeRequest, RangeResponse};
@@ -22,6 +22,9 @@ const FIRST_KEYS: i64 = 10;
 
 /// Maximum number of keys in a chunk, regardless of their size.
 const MAX_KEYS: i64 = 10_000;
+
+/// Maximum work of estimating the size of a chunk, which is done on the async thread.
+const SAMPLE_WORK: u64 = 256 << 10;
 
 /// Tag of field 1 of a `RangeStreamResponse`, which contains a `RangeResponse`.
 const RESPONSE_TAG: u8 = 1 << 3 | 2;
@@ -65,20 +68,21 @@ struct Chunk {
 }
 
 impl Chunks {
-    pub(super) fn begin(
+    pub(super) async fn begin(
         local: Arc<Local>,
         reads: Arc<Reads>,
         mut request: RangeRequest,
-        view: &View,
-    ) -> Result<Chunks, Error> {
-        // This also checks whether the revision can be read.
-        let count = view.range(&RangeRequest { count_only: true, ..request.clone() })?.count;
+        view: View,
+    ) -> Result<Chunks, Status> {
+        let (current, counted) = (view.revision(), RangeRequest { count_only: true, ..request.clone() });
+        // This also checks whether the revision can be read. At an old one, it may have to visit every key.
+        let count = reads.admission().run(SMALL_BYTES, move |_: &_| view.range(&counted)).await?;
+        let count = count.map_err(store_status)?.count;
         if request.revision <= 0 {
-            request.revision = view.revision().get();
+            request.revision = current.get();
         }
         (request.sort_order, request.sort_target) = (0, 0);
         let limit = Some(request.limit).filter(|n| *n > 0 && !request.count_only);
-        let current = view.revision();
         Ok(Chunks { local, reads, rest: request, limit, count, current, keys: FIRST_KEYS })
     }
 
@@ -116,17 +120,22 @@ impl Chunks {
     }
 
     async fn read(&self, request: RangeRequest) -> Result<Chunk, Status> {
-        // A new view is used for each chunk, since a slow client must not delay compaction.
-        let view = self.local.view();
+        let cost = work::within(SAMPLE_WORK, || self.local.view().range_cost(&request));
         // A chunk never exceeds its share of the budget, regardless of the estimate.
-        let mut bytes = view.range_cost(&request).min(self.local.settings.max_request_bytes as u64);
+        let mut bytes = cost.min(self.local.settings.max_request_bytes as u64);
         let of_read = |error| match error {
             // The store can only be behind the stream if it was restored from a snapshot.
             Error::Refused(EtcdError::FutureRev) => EtcdError::Compacted.into(),
             error => store_status(error),
         };
+        let read_within = |bytes: u64| {
+            let (store, request) = (self.local.store.clone(), request.clone());
+            // A new view is used for each chunk, since a slow client must not delay compaction.
+            let read = move |_: &_| read_pairs(&store.view(), &request, usize::try_from(bytes).unwrap_or(usize::MAX));
+            self.reads.admission().run(bytes, read)
+        };
         if bytes <= SMALL_BYTES {
-            let pairs = read_pairs(&view, &request, SMALL_BYTES as usize).map_err(of_read)?;
+            let pairs = read_within(SMALL_BYTES).await?.map_err(of_read)?;
             let read = pairs.bytes.len() as u64;
             if read <= SMALL_BYTES {
                 return Ok(Chunk { pairs, admitted: self.reads.admission().admit(read).await? });
@@ -134,12 +143,8 @@ impl Chunks {
             // A single pair is larger. It is read again once there is room, so that no memory is held while waiting.
             bytes = read;
         }
-        drop(view);
         let mut admitted = self.reads.admission().admit(bytes).await?;
-        let view = self.local.view();
-        let max_bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
-        let read = move |_: &_| read_pairs(&view, &request, max_bytes);
-        let pairs = self.reads.admission().run(bytes, read).await?.map_err(of_read)?;
+        let pairs = read_within(bytes).await?.map_err(of_read)?;
         admitted.shrink_to((pairs.bytes.len() - pairs.bytes.cached_len()) as u64);
         Ok(Chunk { pairs, admitted })
     }

@@ -1,7 +1,7 @@
 //! Admission control for reads: limits the memory of answers in flight and the number of concurrent reads.
 //!
 //! An answer stays in memory until the client has received it. Small reads are served immediately. Others first wait
-//! for a share of the memory budget, then for a thread, in queues that are fair between connections and bounded in
+//! for a share of the memory budget, then for a thread, in queues that are fair between clients and bounded in
 //! length and time (`semaphore.rs`). Medium and large reads have separate budgets and threads, so a list of a few
 //! hundred kilobytes never waits for one of many megabytes.
 //!
@@ -15,7 +15,6 @@ use std::time::Duration;
 
 use stentor_mvcc::EvictedBytes;
 use stentor_proto::EtcdError;
-use tokio::task;
 
 use crate::environment::Workers;
 use crate::semaphore::{FairSemaphore, Permits};
@@ -180,10 +179,9 @@ impl ReadAdmission {
         bytes: u64,
         read: impl FnOnce(&AtomicBool) -> T + Send + 'static,
     ) -> Result<T, EtcdError> {
-        let permit = self.lane(bytes).readers.acquire_for(task::try_id(), 1, bytes).await?;
         let cancelled = Arc::new(AtomicBool::new(false));
         let _cancel = CancelOnDrop(cancelled.clone());
-        permit.run(self.workers, move || read(&cancelled)).await
+        self.lane(bytes).readers.run_with_cost(self.workers, bytes, move || read(&cancelled)).await
     }
 }
 

@@ -23,6 +23,7 @@ mod storage;
 mod admission;
 mod quota;
 mod semaphore;
+mod shares;
 
 // Logins and tokens.
 mod auth;
@@ -69,6 +70,7 @@ pub use node::{
 pub use peer_service::peer_service;
 pub use proposals::{Halt, MAX_PENDING, ProposeError};
 pub use quota::Growth;
+pub use semaphore::FairSemaphore;
 pub use settings::{AutoCompaction, CorruptionChecks, Quota, Settings};
 pub use start::{Running, StartError, diagnose};
 pub use status::store_status;

@@ -27,7 +27,8 @@
 //! docs/design/decisions/0006.
 //!
 //! Other tasks end with the object that they serve: a link to another member (`peers/link.rs`), a store that is being
-//! sent to one (`peers/outgoing.rs`), and a stream of messages from one (`peer_service.rs`).
+//! sent to one (`peers/outgoing.rs`), a stream of messages from one (`peer_service.rs`), and a write that
+//! holds a turn (`shares.rs`).
 //!
 //! # Blocking and yielding
 //!

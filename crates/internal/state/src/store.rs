@@ -2,7 +2,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use stentor_mvcc::engine::Engine;
-use stentor_mvcc::{Error, LogPosition, Options, check};
+use stentor_mvcc::{Error, LogPosition, Options, check, work};
 use stentor_proto::Revision;
 use stentor_proto::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, TxnRequest, TxnResponse,
@@ -23,6 +23,9 @@ pub trait Input {
     /// Receives the [running checksum](stentor_mvcc::View::checksum) after this entry. It is valid once the group is
     /// committed.
     fn set_checksum(&mut self, _checksum: u64) {}
+
+    /// Receives the [work](stentor_mvcc::work) of evaluating this entry.
+    fn set_work(&mut self, _work: u64) {}
 }
 
 impl Input for &LogEntry {
@@ -143,7 +146,9 @@ impl Store {
         let outcomes = self.mvcc.write(|group| {
             group.applied = last;
             let apply = |mut input: I| {
-                let outcome = evaluate(group, input.entry(), input.is_awaited())?;
+                let (outcome, work) = work::measure(|| evaluate(group, input.entry(), input.is_awaited()));
+                let outcome = outcome?;
+                input.set_work(work);
                 // Only a member that was downgraded while the last one was upgraded can be left behind.
                 version::check(group.extension.version, self.supported_version)?;
                 input.set_checksum(group.checksum());

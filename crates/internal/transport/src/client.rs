@@ -1,5 +1,6 @@
 //! Identifies clients by their network origin, which is known even if authentication is off.
 
+use std::cell::Cell;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 /// The connection on which a request has arrived, available as an extension of every request.
@@ -41,6 +42,43 @@ impl Default for ClientId {
     /// Stands for a request that didn't arrive on a connection.
     fn default() -> ClientId {
         ClientId::new(([0, 0, 0, 0], 0).into(), 0)
+    }
+}
+
+tokio::task_local! {
+    static ACCOUNT: WorkAccount;
+}
+
+/// The client that the current task works for, and the work that it has yet to pay for.
+///
+/// All requests of a connection run in its task (docs/design/decisions/0010). So the code that limits work finds the
+/// client here, and no service can forget to pass it on.
+#[derive(Debug)]
+pub struct WorkAccount {
+    client: ClientId,
+    debt: Cell<u64>,
+}
+
+impl WorkAccount {
+    /// Runs `task` for a client, without debt.
+    pub fn scope<F: Future>(client: ClientId, task: F) -> impl Future<Output = F::Output> {
+        ACCOUNT.scope(WorkAccount { client, debt: Cell::new(0) }, task)
+    }
+
+    /// Returns the client of the current task, or the default if it has none.
+    pub fn client() -> ClientId {
+        ACCOUNT.try_with(|account| account.client).unwrap_or_default()
+    }
+
+    /// Adds to the debt of the current task.
+    pub fn owe(work: u64) {
+        // A task without a client has no debt.
+        let _ = ACCOUNT.try_with(|account| account.debt.set(account.debt.get().saturating_add(work)));
+    }
+
+    /// Subtracts from the debt of the current task, and returns whether it had any.
+    pub fn pay(work: u64) -> bool {
+        ACCOUNT.try_with(|account| account.debt.replace(account.debt.get().saturating_sub(work)) > 0).unwrap_or(false)
     }
 }
 

@@ -35,7 +35,7 @@ pub use call::local::LocalGrpc;
 pub use call::request::JSON_FACTOR;
 pub use call::service::{App, CertificateName, Encrypted};
 pub use call::status::{interrupted, message_too_large};
-pub use client::ClientId;
+pub use client::{ClientId, WorkAccount};
 pub use listener::limit::{ConnectionLimit, Limited, LimitedIo, Port, Slot};
 pub use listener::memory::{MemoryListener, MemoryPort};
 #[cfg(unix)]

@@ -11,7 +11,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::budget::Budget;
 use crate::call::service::{App, ConnectionService, Shared};
-use crate::client::ClientId;
+use crate::client::{ClientId, WorkAccount};
 use crate::connection::busy::BusyQueue;
 use crate::connection::{self, ByteStream};
 use crate::listener::Listener;
@@ -144,9 +144,9 @@ impl Acceptor {
         let stream: Box<dyn ByteStream> = Box::new(stream);
         let open = GaugeGuard::increment(&self.shared.metrics.open_connections);
         let run = connection::run(stream, service, self.settings, busy.handle(), self.shared.stop.clone(), kill);
-        self.tasks.spawn(async move {
+        self.tasks.spawn(WorkAccount::scope(id, async move {
             let _open = open;
             run.await;
-        });
+        }));
     }
 }

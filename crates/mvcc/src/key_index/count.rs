@@ -2,6 +2,7 @@ use stentor_proto::{KeyRange, Revision};
 
 use super::node::{Clip, Node, Summary};
 use super::reached::{Point, reached};
+use crate::work;
 
 /// Counts the keys of `range` that exist at `at`. Skips nodes without later changes, so at the newest revision only
 /// both ends of the range are visited.
@@ -21,6 +22,7 @@ fn count_below(node: &Node, summary: Summary, range: &KeyRange, at: Revision, cl
     match node {
         Node::Leaf(leaf) => {
             let (from, to) = leaf.span(range, clip);
+            work::add((to - from) as u64 * work::KEY);
             (from..to).filter(|&i| leaf.entry(i).find(at).is_some()).count() as u64
         }
         Node::Inner(inner) => {

@@ -54,6 +54,12 @@ impl Head {
         self.is_live().then_some(Generation { create: self.create, version: self.version })
     }
 
+    /// Returns this change if the key exists.
+    pub(super) fn live(&self) -> Option<Newest> {
+        let Generation { create, version } = self.generation()?;
+        Some(Newest { change: self.change().id, create, version })
+    }
+
     pub(super) fn change(&self) -> KeyChange {
         KeyChange { id: ChangeId { revision: self.revision, sub: self.sub }, tombstone: !self.is_live() }
     }
@@ -83,8 +89,7 @@ pub(super) struct Entry<'a> {
 impl<'a> Entry<'a> {
     /// Returns the newest change if the key exists.
     pub(super) fn live(self) -> Option<Newest> {
-        let Generation { create, version } = self.head.generation()?;
-        Some(Newest { change: self.head.change().id, create, version })
+        self.head.live()
     }
 
     /// Returns the oldest change.

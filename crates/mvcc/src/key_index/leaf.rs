@@ -9,7 +9,7 @@ use super::keys::{ALLOCATION, Keys, clone_with_room, fit, heap_bytes, make_room}
 use super::node::{Clip, Summary};
 use super::past::{OlderChanges, Packed};
 use super::reached::{Point, reached};
-use super::{Generation, KeyChange};
+use super::{Generation, KeyChange, Newest};
 use crate::ChangeId;
 
 /// Maximum number of earlier changes per key that are stored in the leaf itself.
@@ -79,6 +79,11 @@ impl Leaf {
     pub(super) fn live_at(&self, at: Revision) -> Option<Vec<ChangeId>> {
         let is_newest = self.heads.iter().all(|head| head.revision() <= at);
         is_newest.then(|| self.heads.iter().filter(|head| head.is_live()).map(|head| head.change().id).collect())
+    }
+
+    /// Iterates over the existing keys at these positions, without looking at the keys or their earlier changes.
+    pub(super) fn newest_in(&self, from: usize, to: usize) -> impl Iterator<Item = Newest> {
+        self.heads[from..to].iter().filter_map(Head::live)
     }
 
     pub(super) fn find(&self, key: &[u8]) -> Option<Entry<'_>> {

@@ -9,7 +9,7 @@ use super::log::Log;
 use super::node::{Node, Summary};
 use super::reached::{Point, reached};
 use super::walk::Walk;
-use super::{Found, Generation, KeyChange};
+use super::{Found, Generation, KeyChange, Newest};
 use crate::ChangeId;
 
 /// An immutable view of the key index. Cloning is O(1).
@@ -52,6 +52,11 @@ impl IndexView {
         })
     }
 
+    /// Iterates over the newest changes of the existing keys of `range`, in key order. Faster than [`IndexView::range`].
+    pub(crate) fn newest(&self, range: &KeyRange) -> impl Iterator<Item = Newest> {
+        self.leaves(range, Revision::MAX).flat_map(|part| part.leaf.newest_in(part.from, part.to))
+    }
+
     /// Like [`IndexView::range`], in descending order.
     pub fn range_rev(&self, range: &KeyRange, at: Revision) -> Range<'_> {
         Range { walk: Walk::new(&self.root, range, Some(at), true), at }
@@ -73,6 +78,14 @@ impl IndexView {
         reached(Point::CountedByLog);
         let now = count(&self.root, self.summary, range, Revision::MAX);
         now.saturating_add_signed(-self.log.sum_after(range, at))
+    }
+
+    /// Returns [`IndexView::count`] if that needs no scan, and otherwise an upper bound.
+    pub(crate) fn count_at_most(&self, range: &KeyRange, at: Revision) -> u64 {
+        if at >= self.log.floor() {
+            return self.count(range, at);
+        }
+        self.count(range, Revision::MAX) + (self.keys - self.summary.live)
     }
 
     /// Iterates over all keys with all of their changes, in ascending order. Used to write a checkpoint.

@@ -4,6 +4,7 @@ use super::entry::Entry;
 use super::leaf::Leaf;
 use super::node::{Child, Clip, Inner, Node};
 use super::reached::{Point, reached};
+use crate::work;
 
 /// Iterates over the keys of a range in one direction, skipping subtrees without results.
 #[derive(Debug)]
@@ -55,6 +56,7 @@ impl<'a> Walk<'a> {
             Node::Leaf(leaf) => {
                 self.leaf = leaf;
                 (self.from, self.to) = leaf.span(&self.range, clip);
+                work::add((self.to - self.from) as u64 * work::KEY);
             }
             Node::Inner(inner) => {
                 let (from, to) = inner.span(&self.range, clip);

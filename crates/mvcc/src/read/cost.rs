@@ -6,12 +6,12 @@ use bytes::Bytes;
 use stentor_proto::etcdserverpb::range_request::SortTarget;
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{DeleteRangeRequest, RangeRequest, RequestOp, TxnRequest};
-use stentor_proto::{KeyRange, Revision};
+use stentor_proto::{EtcdError, KeyRange, Revision};
 
-use crate::View;
 use crate::read::encode::is_plain;
 use crate::read::range::Plan;
 use crate::read::source::Source;
+use crate::{Error, View, work};
 
 /// Memory per pair in addition to its key and value.
 const PAIR_OVERHEAD: u64 = 64;
@@ -45,7 +45,8 @@ impl View {
     }
 
     /// Estimates the bytes that the more expensive branch of a transaction reads for its answer; see
-    /// [`View::range_cost`]. Returns `None` if the cost exceeds `most`. May read up to about `most` bytes itself.
+    /// [`View::range_cost`]. Returns `None` if the cost exceeds `most`, or the estimate its [limit](work::within) of work.
+    /// May read up to about `most` bytes itself.
     pub fn txn_cost(&self, request: &TxnRequest, most: u64) -> Option<u64> {
         let pairs = (count_pairs(request) > FEW_PAIRS).then(HashMap::new);
         TxnCost { view: self, most, samples: most > UNSAMPLED_BYTES, pairs }.of(request)
@@ -55,15 +56,20 @@ impl View {
     fn cost(&self, request: &RangeRequest, samples: bool) -> Option<u64> {
         let range = KeyRange::from_wire(request.key.clone(), request.range_end.clone());
         // The index knows the newest version of each key, but for its value and lease.
-        let is_old = Revision::new(request.revision).is_some_and(|at| at > Revision::ZERO && at < self.revision());
+        let old = Revision::new(request.revision).filter(|at| *at > Revision::ZERO && *at < self.revision());
+        let is_old = old.is_some();
         if range.single().is_some() || request.count_only && !is_old {
             return Some(0);
         }
         let plan = Plan::of(request);
-        let keys = self.count(&range);
         if request.count_only {
-            return Some(keys.saturating_mul(COUNTED_KEY_BYTES));
+            return Some(self.count(&range).saturating_mul(COUNTED_KEY_BYTES));
         }
+        let keys = match old {
+            // Count deleted keys too: only this estimate limits the memory of a range with options.
+            Some(at) if !is_plain(request) => self.index().count_at_most(&range, at),
+            _ => self.count(&range),
+        };
         let scanned = plan.scan_limit.map_or(keys, |limit| keys.min(limit as u64));
         let answered = plan.limit.map_or(scanned, |limit| scanned.min(limit as u64));
         let reads_all = plan.is_sorted_by(SortTarget::Value) || is_old && plan.regards_generations();
@@ -87,7 +93,8 @@ impl View {
         if !samples {
             return None;
         }
-        let pairs = match self.first_pairs_encoded(request, SAMPLE_BYTES) {
+        // Sample the newest revision, because finding a pair at an old one can be slow.
+        let pairs = match self.first_pairs_encoded(&RangeRequest { revision: 0, ..request.clone() }, SAMPLE_BYTES) {
             Ok(first) if first.keys > 0 => {
                 read.saturating_mul(first.bytes.len() as u64 / first.keys as u64 + PAIR_OVERHEAD).min(most)
             }
@@ -152,7 +159,7 @@ impl TxnCost<'_> {
                 Some(Request::RequestPut(_)) | None => 0,
             };
             sum = sum.saturating_add(cost);
-            if sum > self.most {
+            if sum > self.most || !work::allows(0) {
                 return None;
             }
         }
@@ -164,8 +171,11 @@ impl TxnCost<'_> {
         *pairs.entry(key.clone()).or_insert_with(|| {
             // The transaction itself will report a pair that can't be read.
             let found = self.view.index().get(key, self.view.revision());
-            let record = found.and_then(|found| self.view.state().record(found.change).ok());
-            record.map_or(0, |record| record.encoded_pair().len() as u64)
+            match found.map(|found| self.view.state().record(found.change)) {
+                Some(Ok(record)) => record.encoded_pair().len() as u64,
+                Some(Err(Error::Refused(EtcdError::Canceled))) => u64::MAX,
+                Some(Err(_)) | None => 0,
+            }
         })
     }
 }

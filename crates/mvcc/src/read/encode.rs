@@ -8,10 +8,14 @@ use crate::read::limits::{Cancellable, ReadLimits};
 use crate::read::pairs::{EncodedPairs, append_pairs};
 use crate::read::range::range;
 use crate::read::source::Source;
-use crate::{Error, Segments, View};
+use crate::{Error, Segments, View, work};
 
 /// Initial buffer size of an answer, enough for a typical pair.
 const SMALL_ANSWER: usize = 512;
+
+/// Number of changes of a key, at about one unit of work each, above which a read is assumed to take no longer. Revisions
+/// can jump, so their distance alone says little.
+const MAX_CHANGES: u64 = 16 << 20;
 
 impl View {
     /// Like [`View::range`], but returns the `RangeResponse` encoded as protobuf, with `header` and this view's
@@ -65,6 +69,15 @@ pub(crate) fn is_plain(request: &RangeRequest) -> bool {
     *request == wanted
 }
 
+/// Fails with `Canceled` if searching the index for a range could exceed the work limit. A search can't be interrupted.
+pub(crate) fn check_work(source: &impl Source, request: &RangeRequest) -> Result<(), Error> {
+    let age = source.current().get().abs_diff(source.readable(request.revision)?.get());
+    // At an old revision, a key may have to be followed through all later revisions, and a range may have to pass keys
+    // that didn't exist then.
+    let keys = if age > 0 && !request.range_end.is_empty() { source.index().keys() } else { 0 };
+    Ok(work::check(age.min(MAX_CHANGES) + keys * work::KEY)?)
+}
+
 /// Returns the answer to a range as an encoded `RangeResponse`, or `None` if it would exceed `max_bytes`.
 pub(crate) fn encode_range(
     source: &impl Source,
@@ -72,6 +85,7 @@ pub(crate) fn encode_range(
     header: ResponseHeader,
     max_bytes: usize,
 ) -> Result<Option<Segments>, Error> {
+    check_work(source, request)?;
     if is_plain(request) {
         return encode_plain(source, request, header, max_bytes);
     }

@@ -4,7 +4,7 @@ use stentor_proto::Revision;
 
 use crate::engine::Family;
 use crate::read::source::Source;
-use crate::{ChangeId, Error, Record, View};
+use crate::{ChangeId, Error, Record, View, work};
 
 /// Result of [`View::hash_kv`] and [`View::hash_history`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,6 +75,7 @@ impl View {
         for family in [Family::History, Family::Meta] {
             for entry in engine.scan(family, &[], None)? {
                 let (key, value) = entry?;
+                work::add_record(value.len());
                 hash = crc32c::crc32c_append(hash, &key);
                 hash = crc32c::crc32c_append(hash, &value);
             }

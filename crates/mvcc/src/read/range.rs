@@ -10,7 +10,7 @@ use stentor_proto::{KeyRange, Revision};
 
 use crate::key_index::{Found, Generation};
 use crate::read::source::Source;
-use crate::{ChangeId, Error};
+use crate::{ChangeId, Error, work};
 
 /// Result of a range read.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -38,7 +38,7 @@ pub(crate) fn range(source: &impl Source, request: &RangeRequest) -> Result<Rang
         return Ok(RangeResult { count, revision, ..RangeResult::default() });
     }
     let plan = Plan::of(request);
-    let mut found = plan.scan(source, &range, at);
+    let mut found = plan.scan(source, &range, at)?;
     let complete = plan.scan_limit.is_none_or(|limit| found.len() < limit);
     let count = if complete { found.len() as i64 } else { source.index().count(&range, at) as i64 };
     plan.filter(source, &mut found)?;
@@ -119,13 +119,13 @@ impl Plan<'_> {
             || self.is_sorted_by(SortTarget::Version)
     }
 
-    fn scan(&self, source: &impl Source, range: &KeyRange, at: Revision) -> Vec<Candidate> {
+    fn scan(&self, source: &impl Source, range: &KeyRange, at: Revision) -> Result<Vec<Candidate>, Error> {
         let most = self.scan_limit.unwrap_or(usize::MAX);
-        let candidate = |(key, found): (&[u8], Found)| Candidate {
-            key: Bytes::copy_from_slice(key),
-            change: found.change,
-            place: found.newest,
-            pair: None,
+        let candidate = |(key, found): (&[u8], Found)| -> Result<Candidate, Error> {
+            // Includes the work of sorting it.
+            work::add(4 * work::KEY + work::of_bytes(key.len()));
+            work::check(0)?;
+            Ok(Candidate { key: Bytes::copy_from_slice(key), change: found.change, place: found.newest, pair: None })
         };
         if let Some(key) = range.single() {
             let found = source.index().get(key, at);

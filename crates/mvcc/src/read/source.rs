@@ -8,7 +8,13 @@ use crate::engine::{DamageSignal, Engine, Family, Read};
 use crate::history::record::Record;
 use crate::key_index::IndexView;
 use crate::read::list_cache::ListCache;
-use crate::{Attachments, ChangeId, Error};
+use crate::{Attachments, ChangeId, Error, work};
+
+/// Number of records read at a time if the limit of work is near, since each may be as large as a request.
+const CAUTIOUS_CHUNK: usize = 4;
+
+/// Remaining work below which the limit is near.
+const NEAR_LIMIT: u64 = 1 << 20;
 
 /// A consistent state of the store.
 pub(crate) trait Source {
@@ -78,5 +84,14 @@ pub(crate) fn decode(engine: &dyn Engine, id: ChangeId, value: Bytes) -> Result<
 
 /// Reads records from an engine. Missing records are an error, since the index refers to them.
 pub(crate) fn read_records(engine: &dyn Engine, ids: &[ChangeId]) -> Result<Vec<Record>, Error> {
-    read_encoded(engine, ids)?.map(|(id, value)| decode(engine, id, value.ok_or_else(|| Error::missing(id))?)).collect()
+    let mut records = Vec::with_capacity(ids.len());
+    for chunk in ids.chunks(if work::allows(NEAR_LIMIT) { usize::MAX } else { CAUTIOUS_CHUNK }) {
+        work::check(0)?;
+        for (id, value) in read_encoded(engine, chunk)? {
+            let value = value.ok_or_else(|| Error::missing(id))?;
+            work::add_record(value.len());
+            records.push(decode(engine, id, value)?);
+        }
+    }
+    Ok(records)
 }

@@ -11,7 +11,7 @@ use crate::history::record_cache::RecordCache;
 use crate::key_index::IndexView;
 use crate::read::list_cache::ListCache;
 use crate::read::source::{Source, read_records};
-use crate::{Attachments, ChangeId, Error, LogPosition};
+use crate::{Attachments, ChangeId, Error, LogPosition, work};
 
 #[derive(Clone)]
 pub(crate) struct State {
@@ -76,7 +76,11 @@ impl Source for State {
     }
 
     fn records(&self, ids: &[ChangeId]) -> Result<Vec<Record>, Error> {
-        self.cache.get_or_read(ids, |ids| read_records(&*self.engine, ids)).inspect_err(|e| self.damage().raise(e))
+        work::check(0)?;
+        let records = self.cache.get_or_read(ids, |ids| read_records(&*self.engine, ids));
+        let records = records.inspect_err(|e| self.damage().raise(e))?;
+        work::add(records.iter().map(|record| work::KEY + work::of_bytes(record.encoded_pair().len())).sum());
+        Ok(records)
     }
 
     fn damage(&self) -> &DamageSignal {

@@ -11,7 +11,7 @@ use crate::key_index::IndexView;
 use crate::read::range::{self, RangeResult};
 use crate::read::source::Source;
 use crate::read::state::State;
-use crate::{Attachments, ChangeId, Error, LogPosition};
+use crate::{Attachments, ChangeId, Error, LogPosition, work};
 
 /// Number of records (about 0.1 ms) after which a scan yields the CPU. Otherwise the kernel could let other threads
 /// wait for milliseconds.
@@ -194,7 +194,9 @@ impl View {
             if n % RECORDS_PER_YIELD == RECORDS_PER_YIELD - 1 {
                 thread::yield_now();
             }
-            Record::from_entry(entry?).inspect_err(|error| self.state.damage().raise(error))
+            let entry = entry?;
+            work::add_record(entry.1.len());
+            Record::from_entry(entry).inspect_err(|error| self.state.damage().raise(error))
         }))
     }
 }

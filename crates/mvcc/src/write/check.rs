@@ -8,6 +8,8 @@ use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
 use stentor_proto::{EtcdError, KeyRange, RangeEnd};
 
+use crate::work;
+
 /// Default limit for the compares of a transaction, and for the operations of each branch.
 pub const MAX_TXN_OPS: usize = 128;
 
@@ -71,6 +73,7 @@ pub fn txn(request: &TxnRequest, max_ops: usize) -> Result<(), EtcdError> {
 fn ops(request: &TxnRequest, max_ops: usize, max_nested: usize) -> Result<(), EtcdError> {
     let most = request.compare.len().max(request.success.len()).max(request.failure.len());
     let left = max_ops.checked_sub(most).ok_or(EtcdError::TooManyOps)?;
+    work::add((request.compare.len() + request.success.len() + request.failure.len()) as u64 * work::LOOKUP);
     if request.compare.iter().any(|c| c.key.is_empty()) {
         return Err(EtcdError::EmptyKey);
     }

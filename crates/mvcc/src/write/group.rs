@@ -24,7 +24,7 @@ use crate::read::source::Source;
 use crate::read::state::State;
 use crate::txn::{self, ChosenBranch, revision_header};
 use crate::write::deferred::{Deferred, OperationReads, Pairs};
-use crate::{Attachments, ChangeId, Error, Extension, LeaseId, LogPosition, View, meta};
+use crate::{Attachments, ChangeId, Error, Extension, LeaseId, LogPosition, View, meta, work};
 
 /// Maximum size of a user's name in a record.
 const MAX_USER_BYTES: usize = 128;
@@ -315,6 +315,7 @@ impl<E: Extension> Group<'_, E> {
             // Skips an operation that this version doesn't know.
             let Some(op) = &op.request else { continue };
             self.operation += 1;
+            work::add(work::LOOKUP);
             let response = match op {
                 Request::RequestRange(range) => Response::ResponseRange(self.range(range)?),
                 Request::RequestPut(put) => Response::ResponsePut(self.put_pair(put)?),
@@ -425,6 +426,7 @@ impl<E: Extension> Group<'_, E> {
     fn add(&mut self, mut record: Record) {
         record.user.clone_from(&self.user);
         self.logical_bytes += record.logical_bytes();
+        work::add(work::CHANGE + record.logical_bytes());
         self.latest_unix_ms = record.time_unix_ms;
         self.records.push(record);
         self.changes += 1;

@@ -10,12 +10,12 @@ use stentor_proto::etcdserverpb::{
 };
 use stentor_proto::{EtcdError, KeyRange, Revision};
 
-use crate::key_index::Generation;
-use crate::read::encode::is_plain;
+use crate::key_index::Newest;
+use crate::read::encode::{check_work, is_plain};
 use crate::read::range::RangeResult;
 use crate::read::source::Source;
 use crate::write::deferred::{Deferred, OperationReads, Pairs};
-use crate::{ChangeId, Error, LeaseId, View};
+use crate::{ChangeId, Error, LeaseId, View, work};
 
 /// The chosen branches of a transaction and its nested ones. All are chosen on the state before the transaction.
 pub(crate) struct ChosenBranch {
@@ -66,6 +66,9 @@ pub(crate) const MAX_READ_BYTES: u64 = 64 << 20;
 /// Cost in bytes of a compared key, even if its value is not read.
 const COMPARED_KEY_BYTES: usize = 64;
 
+/// Number of bytes of a key that cost one byte when its lease is looked up, if that exceeds [`COMPARED_KEY_BYTES`].
+const HASHED_PER_BYTE: usize = 16;
+
 /// Cost in bytes of a compared value, in addition to its length.
 const COMPARED_VALUE_BYTES: usize = 512;
 
@@ -98,32 +101,45 @@ pub(crate) fn choose(source: &impl Source, request: &TxnRequest, read_budget: &m
 
 /// Evaluates a compare on the current state.
 fn holds(source: &impl Source, compare: &Compare, read_budget: &mut u64) -> Result<bool, Error> {
+    work::add(work::LOOKUP);
     let range = KeyRange::from_wire(compare.key.clone(), compare.range_end.clone());
     let target = CompareTarget::try_from(compare.target);
-    let by_value = target == Ok(CompareTarget::Value);
-    let mut keys = source.index().range(&range, Revision::MAX).peekable();
+    let mut keys = source.index().newest(&range).peekable();
     if keys.peek().is_none() {
         // A missing key has no value, so comparisons of values fail. All its other attributes are 0.
-        return Ok(!by_value && matches(compare, 0.cmp(&expected(compare))));
+        return Ok(target != Ok(CompareTarget::Value) && matches(compare, 0.cmp(&expected(compare))));
     }
-    if by_value {
-        return values_hold(source, compare, keys.map(|(_, found)| found.change), read_budget);
+    let attribute = |key: Newest| match target {
+        Ok(CompareTarget::Mod) => key.change.revision.get(),
+        Ok(CompareTarget::Create) => key.create.get(),
+        Ok(CompareTarget::Version) => key.version,
+        // An unknown target equals its operand, which is 0.
+        _ => 0,
+    };
+    match target {
+        Ok(CompareTarget::Value) => values_hold(source, compare, keys.map(|key| key.change), read_budget),
+        Ok(CompareTarget::Lease) => {
+            let leases = source.index().range(&range, Revision::MAX).map(|(key, _)| {
+                work::add(3 * work::KEY + work::of_bytes(key.len()));
+                let lease = source.attachments().lease_of(key).map_or(0, LeaseId::get);
+                (lease, COMPARED_KEY_BYTES.max(key.len() / HASHED_PER_BYTE))
+            });
+            numbers_hold(compare, leases, read_budget)
+        }
+        _ => numbers_hold(compare, keys.map(|key| (attribute(key), COMPARED_KEY_BYTES)), read_budget),
     }
-    for (key, found) in keys {
-        charge(read_budget, COMPARED_KEY_BYTES)?;
-        let generation = || -> Result<Generation, Error> {
-            found.newest.ok_or_else(|| Error::bug("the index has no create revision of an existing key"))
-        };
-        let ordering = match target {
-            Ok(CompareTarget::Mod) => found.change.revision.get().cmp(&expected(compare)),
-            Ok(CompareTarget::Lease) => {
-                source.attachments().lease_of(key).map_or(0, LeaseId::get).cmp(&expected(compare))
-            }
-            Ok(CompareTarget::Create) => generation()?.create.get().cmp(&expected(compare)),
-            Ok(CompareTarget::Version) => generation()?.version.cmp(&expected(compare)),
-            Ok(CompareTarget::Value) | Err(_) => Ordering::Equal,
-        };
-        if !matches(compare, ordering) {
+}
+
+/// Tests a compare against numbers, each with its cost in bytes. Stops at the first one that fails.
+fn numbers_hold(
+    compare: &Compare,
+    numbers: impl Iterator<Item = (i64, usize)>,
+    read_budget: &mut u64,
+) -> Result<bool, Error> {
+    let expected = expected(compare);
+    for (number, bytes) in numbers {
+        charge(read_budget, bytes)?;
+        if !matches(compare, number.cmp(&expected)) {
             return Ok(false);
         }
     }
@@ -277,6 +293,7 @@ pub(crate) fn single(
     if !range.range_end.is_empty() || !is_plain(range) {
         return Ok(None);
     }
+    check_work(source, range)?;
     let found = source.index().get(&range.key, source.readable(range.revision)?);
     let header = Some(revision_header(source.current()));
     let response = RangeResponse { header, count: found.is_some().into(), ..RangeResponse::default() };

@@ -35,7 +35,8 @@ impl Coordination {
     pub(crate) async fn leader(&self, name: &[u8]) -> Result<Leader, Error> {
         let keys = self.store.read(Queue::named(name).keys()).await?;
         let revision = keys.revision();
-        Ok((keys.oldest_at(revision)?.ok_or(Error::NoLeader)?, revision))
+        let oldest = self.store.search(keys, move |keys| keys.oldest_at(revision)).await??;
+        Ok((oldest.ok_or(Error::NoLeader)?, revision))
     }
 
     /// Changes the value of a leader, and returns the revision of the change.
@@ -100,10 +101,9 @@ async fn find_leader(store: &Store, queue: &Queue, mut at: Option<Revision>) -> 
     loop {
         let keys = store.read_patiently(queue.keys()).await?;
         let from = at.unwrap_or_else(|| keys.revision());
-        at = match keys.oldest_at(from) {
+        at = match store.search(keys, move |keys| keys.oldest_at(from)).await? {
             Ok(Some(leader)) => return Ok((leader, from)),
             Ok(None) => {
-                drop(keys);
                 let candidates = store.changes(&[queue.keys()], from, Some(FilterType::Nodelete)).next().await;
                 let first = candidates.and_then(|events| events.into_iter().next()?.kv);
                 first.map(|first| revision(first.mod_revision))

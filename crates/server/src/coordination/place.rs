@@ -127,9 +127,9 @@ impl Place {
             if keys.created(name) != Some(self.created) {
                 return Ok(None);
             }
-            let seen = keys.revision();
-            let Some(predecessor) = predecessor(&keys, self.created)? else { return Ok(Some(seen)) };
-            drop(keys);
+            let (seen, created) = (keys.revision(), self.created);
+            let predecessor = store.search(keys, move |keys| predecessor(keys, created)).await??;
+            let Some(predecessor) = predecessor else { return Ok(Some(seen)) };
             let either = [&KeyRange::key(predecessor), &KeyRange::key(name.clone())];
             // If some changes are missing, the keys have to be read again as well.
             let _ = store.changes(&either, seen, Some(FilterType::Noput)).next().await;

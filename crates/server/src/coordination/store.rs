@@ -5,7 +5,7 @@ use bytes::Bytes;
 use stentor_dataplane::ClientAuthority;
 use stentor_invariants::bug;
 use stentor_mvcc::{LeaseId, check};
-use stentor_node::{Consistency, Growth, Leases, Local, Node, ProposeError, Reads, Workers, Writes};
+use stentor_node::{Consistency, FairSemaphore, Growth, Leases, Local, Node, ProposeError, Reads, Workers, Writes};
 use stentor_proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use stentor_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use stentor_proto::etcdserverpb::request_op::Request;
@@ -27,6 +27,9 @@ use crate::watchers::StreamLabel;
 /// Delay before an operation is tried again.
 pub(super) const RETRY: Duration = Duration::from_millis(100);
 
+/// Maximum number of keys in a queue that is searched on the async thread.
+const SHORT_QUEUE: u64 = 512;
+
 /// The store, as one caller uses it. Locks and elections access it only through this type, which checks permissions.
 #[derive(Clone)]
 pub(super) struct Store {
@@ -35,6 +38,8 @@ pub(super) struct Store {
     writes: Arc<Writes>,
     leases: Arc<Leases>,
     hub: Arc<Hub>,
+    /// Shares the thread that searches long queues.
+    searches: FairSemaphore,
     caller: Caller,
 }
 
@@ -46,6 +51,7 @@ impl Store {
             writes: node.writes.clone(),
             leases: node.leases.clone(),
             hub,
+            searches: FairSemaphore::patient(1),
             caller: Caller::Anonymous,
         }
     }
@@ -83,6 +89,18 @@ impl Store {
                 read => return read,
             }
         }
+    }
+
+    /// Searches keys, on another thread if they are many. Any prefix can be named as a queue.
+    pub(super) async fn search<T: Send + 'static>(
+        &self,
+        keys: Keys,
+        search: impl FnOnce(&Keys) -> T + Send + 'static,
+    ) -> Result<T, Error> {
+        if keys.view.count(&keys.range) <= SHORT_QUEUE {
+            return Ok(search(&keys));
+        }
+        Ok(self.searches.run(self.local.environment.workers, move || search(&keys)).await?)
     }
 
     /// Returns the time after which a write normally fails.

@@ -6,16 +6,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use stentor_history::{Breakdown, Precision, Usage};
-use stentor_node::{Local, Membership};
+use stentor_node::{FairSemaphore, Local, Membership};
 use stentor_proto::KeyRange;
 use stentor_proto::introspectionpb::introspection_server::Introspection;
 use stentor_proto::introspectionpb::watchers_request::Order as WireOrder;
 use stentor_proto::introspectionpb::{self as pb, WatchersRequest, WatchersResponse};
-use tokio::sync::Mutex;
 use tonic::{Request, Response, Status};
 
 use super::history;
-use super::status::of_stopping;
 use crate::prefixes;
 use crate::watchers::{
     Order, Query, States, StreamLabel, StreamRow, Streams, Survey, WatcherRow, WatcherState, survey,
@@ -42,15 +40,16 @@ pub struct IntrospectionService<S> {
     membership: Arc<Membership>,
     streams: Arc<S>,
     /// Serializes surveys, which need processor time and memory.
-    turn: Mutex<()>,
-    /// Serializes measurements of prefixes, which continue if their caller is gone.
-    measuring: Arc<Mutex<()>>,
+    surveys: FairSemaphore,
+    /// Serializes measurements of prefixes.
+    measurements: FairSemaphore,
 }
 
 impl<S: Streams> IntrospectionService<S> {
     /// Creates the service for `streams`, which must observe the store of `local`.
     pub fn new(local: Arc<Local>, membership: Arc<Membership>, streams: Arc<S>) -> IntrospectionService<S> {
-        IntrospectionService { local, membership, streams, turn: Mutex::default(), measuring: Arc::default() }
+        let (surveys, measurements) = (FairSemaphore::patient(1), FairSemaphore::patient(1));
+        IntrospectionService { local, membership, streams, surveys, measurements }
     }
 }
 
@@ -60,9 +59,8 @@ impl<S: Streams + 'static> Introspection for IntrospectionService<S> {
         let query = query(request.into_inner())?;
         let now_unix_ms = (self.local.environment.wall_unix_ms)();
         let streams = self.streams.clone();
-        let _turn = self.turn.lock().await;
         let look = move || survey(&*streams, &query, now_unix_ms);
-        let survey = self.local.environment.workers.blocking(look).await.map_err(of_stopping)?;
+        let survey = self.surveys.run(self.local.environment.workers, look).await?;
         let header = Some(self.local.header(survey.revision));
         Ok(Response::new(WatchersResponse { header, now_unix_ms, ..answer(survey) }))
     }
@@ -71,12 +69,8 @@ impl<S: Streams + 'static> Introspection for IntrospectionService<S> {
         let request = request.into_inner();
         let precision = if request.exact { Precision::Exact } else { Precision::Sampled };
         let (local, streams, prefix) = (self.local.clone(), self.streams.clone(), request.prefix.clone());
-        let turn = self.measuring.clone().lock_owned().await;
-        let measure = move || {
-            let _turn = turn;
-            prefixes::measure(&local, &*streams, &prefix, precision)
-        };
-        let measured = self.local.environment.workers.blocking(measure).await.map_err(of_stopping)?;
+        let measure = move || prefixes::measure(&local, &*streams, &prefix, precision);
+        let measured = self.measurements.run(self.local.environment.workers, measure).await?;
         let measured = measured.map_err(history::status)?;
         let Breakdown { total, mut rows } = measured.breakdown;
         rows.sort_by_key(|row| Reverse((sort_key(row, request.order()), row.bytes.value)));

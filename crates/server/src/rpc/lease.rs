@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use async_stream::try_stream;
 use futures::Stream;
-use stentor_mvcc::LeaseId;
-use stentor_node::{Consistency, Granted, Leases, Local, Reads};
+use stentor_mvcc::{LeaseId, work};
+use stentor_node::{Consistency, Granted, Leases, Local, Reads, SMALL_BYTES};
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::lease_server::Lease;
 use stentor_proto::etcdserverpb::{
@@ -102,7 +102,16 @@ impl Lease for LeaseService {
                 id,
                 ttl: if is_blocked && remaining.is_zero() { -1 } else { remaining.as_secs() as i64 },
                 granted_ttl: lease.ttl_seconds,
-                keys: if keys { view.attachments().keys_of(lease_id).cloned().collect() } else { Vec::new() },
+                keys: if keys {
+                    let view = view.clone();
+                    let list = move |_: &_| {
+                        work::add(view.attachments().count_of(lease_id) as u64 * work::LOOKUP);
+                        view.attachments().keys_of(lease_id).cloned().collect()
+                    };
+                    self.reads.admission().run(SMALL_BYTES, list).await?
+                } else {
+                    Vec::new()
+                },
             },
             _ => LeaseTimeToLiveResponse { header, id, ttl: -1, ..Default::default() },
         };
@@ -115,9 +124,15 @@ impl Lease for LeaseService {
     ) -> Result<Response<LeaseLeasesResponse>, Status> {
         let caller = caller(request.extensions());
         let view = self.reads.read(Consistency::Linearizable).await?;
-        view.leases().iter().try_for_each(|(id, _)| view.authorize(&caller, &Access::ShowLease(id.get())))?;
-        let mut leases: Vec<LeaseStatus> = view.leases().iter().map(|(id, _)| LeaseStatus { id: id.get() }).collect();
-        leases.sort_unstable_by_key(|lease| lease.id);
-        Ok(Response::new(LeaseLeasesResponse { header: Some(self.local.header(view.revision())), leases }))
+        let header = Some(self.local.header(view.revision()));
+        let list = move |_: &_| {
+            work::add(view.leases().len() as u64 * work::LOOKUP);
+            view.leases().iter().try_for_each(|(id, _)| view.authorize(&caller, &Access::ShowLease(id.get())))?;
+            let mut leases: Vec<_> = view.leases().iter().map(|(id, _)| LeaseStatus { id: id.get() }).collect();
+            leases.sort_unstable_by_key(|lease| lease.id);
+            Ok::<_, EtcdError>(leases)
+        };
+        let leases = self.reads.admission().run(SMALL_BYTES, list).await??;
+        Ok(Response::new(LeaseLeasesResponse { header, leases }))
     }
 }

@@ -10,7 +10,6 @@ mod lease;
 mod lock;
 mod maintenance;
 pub(crate) mod relay;
-mod status;
 
 use stentor_dataplane::caller;
 

@@ -7,6 +7,7 @@ mod limits;
 mod metrics;
 mod queue;
 mod stream;
+mod work;
 
 use stentor_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use stentor_proto::etcdserverpb::request_op::Request;

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::{HeaderMap, HeaderValue};
 use http_body::Frame;
-use stentor_node::{ProposeError, Stopping};
+use stentor_node::ProposeError;
 use stentor_proto::EtcdError;
 use stentor_watch::{Next, Read, ReadDone, StreamError, WatchStream};
 use tokio::time::{Instant, Sleep, sleep};
@@ -33,7 +33,7 @@ pub(super) struct Call {
     requests: Requests,
     packer: Packer,
     /// Read of history in progress. No frame is sent until it has ended.
-    reading: Option<BoxFuture<'static, Result<ReadDone, Stopping>>>,
+    reading: Option<BoxFuture<'static, Result<ReadDone, EtcdError>>>,
     /// True if a read waits until the connection has taken the last frame.
     has_put_off: bool,
     /// Time of the next progress notification, if a watcher requested them.
@@ -162,8 +162,8 @@ impl Call {
 
     fn begin_read(&mut self, read: Read) {
         self.count_read();
-        let workers = self.shared.local.environment.workers;
-        self.reading = Some(Box::pin(workers.blocking(move || read.run())));
+        let (readers, workers) = (self.shared.readers.clone(), self.shared.local.environment.workers);
+        self.reading = Some(Box::pin(async move { readers.run(workers, move || read.run()).await }));
     }
 
     /// Ends the call if the read has found damage. The stream would cancel the watchers for good, although their client
@@ -180,7 +180,7 @@ impl Call {
             let done = ready!(reading.as_mut().poll(cx));
             self.reading = None;
             self.is_idle = false;
-            self.finish_read(done.map_err(|_| stopped())?)?;
+            self.finish_read(done?)?;
         }
         Poll::Ready(Ok(()))
     }

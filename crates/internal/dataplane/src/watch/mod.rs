@@ -12,6 +12,7 @@ mod requests;
 mod shared;
 
 use std::sync::Arc;
+use std::thread::available_parallelism;
 use std::time::Duration;
 
 use axum::Router;
@@ -21,7 +22,7 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use http::{HeaderValue, Request, Response};
 use prometheus_client::metrics::counter::Counter;
-use stentor_node::Local;
+use stentor_node::{FairSemaphore, Local};
 use stentor_proto::EtcdError;
 use stentor_watch::{Authority, Hub, Source, StreamOptions, WatchStream};
 use tokio_util::sync::CancellationToken;
@@ -36,6 +37,9 @@ use super::caller;
 
 /// Number of bytes by which a response may exceed the request limit before it is split into fragments.
 const FRAGMENT_OVERHEAD_BYTES: usize = 512 << 10;
+
+/// Concurrent reads of history per core.
+const READERS_PER_CORE: usize = 2;
 
 /// Settings of the [`WatchService`].
 #[derive(Clone, Copy, Debug)]
@@ -78,6 +82,7 @@ impl WatchService {
         let shared = Shared {
             local: local.clone(),
             hub,
+            readers: FairSemaphore::patient(READERS_PER_CORE * available_parallelism().map_or(1, usize::from)),
             history_reads,
             options,
             progress_interval: settings.progress_interval,

@@ -10,6 +10,7 @@ use super::local::Local;
 use crate::admission::ReadAdmission;
 use crate::proposals::ProposeError;
 use crate::replication::Barrier;
+use crate::shares::InPlace;
 
 /// Determines which writes a read sees.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,6 +33,7 @@ pub struct Reads {
     local: Arc<Local>,
     barrier: Barrier,
     admission: ReadAdmission,
+    in_place: InPlace,
 }
 
 impl Reads {
@@ -43,12 +45,21 @@ impl Reads {
             settings.time_limit(),
             store.evicted_bytes(),
         );
-        Reads { local, barrier, admission }
+        Reads { local, barrier, admission, in_place: InPlace::new() }
     }
 
     /// Returns the limits for large reads.
     pub fn admission(&self) -> &ReadAdmission {
         &self.admission
+    }
+
+    /// Runs a short read or check on the async thread, and charges its [work](stentor_mvcc::work) to the current
+    /// connection. If that is in debt, the call waits for its turn first. Cancel safe.
+    ///
+    /// Ranges and transactions fail with `Canceled` if they turn out to be long. Repeat them in [`ReadAdmission::run`].
+    /// Use that in streams of responses too, which would keep their turn while their client doesn't read.
+    pub fn in_place<T>(&self, call: impl FnOnce() -> T) -> impl Future<Output = T> {
+        self.in_place.run(call)
     }
 
     /// Returns the state for a read. Cancel safe.

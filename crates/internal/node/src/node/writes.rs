@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use prost::Message as _;
+use stentor_mvcc::work;
 use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
 use stentor_proto::etcdserverpb::{AlarmRequest, PutRequest};
 use stentor_proto::storagepb::{LogEntry, Relayed, log_entry::Op};
@@ -19,6 +20,7 @@ use super::reads::Reads;
 use crate::proposals::{Halt, ProposeError, Proposer, WriteHealth};
 use crate::quota::{Growth, SpaceQuota};
 use crate::replication::Handle;
+use crate::shares::{Proposals, work_of};
 
 /// Space in a message between members for everything but its largest entry.
 const BATCH_BYTES: usize = 3 << 20;
@@ -28,6 +30,7 @@ pub struct Writes {
     local: Arc<Local>,
     reads: Arc<Reads>,
     proposer: Proposer,
+    proposals: Proposals,
     health: Arc<WriteHealth>,
     pub(super) quota: SpaceQuota,
 }
@@ -36,11 +39,14 @@ impl Writes {
     pub(crate) fn new(local: Arc<Local>, reads: Arc<Reads>, replication: &Handle) -> Writes {
         let quota = SpaceQuota::new(local.settings.quota);
         local.metrics.server.quota_backend_bytes.set(i64::try_from(quota.left(0)).unwrap_or(i64::MAX));
-        Writes { local, reads, proposer: replication.proposer.clone(), health: replication.health.clone(), quota }
+        let proposer = replication.proposer.clone();
+        let proposals = Proposals::new(proposer.clone(), local.settings.time_limit());
+        Writes { local, reads, proposer, proposals, health: replication.health.clone(), quota }
     }
 
     /// Proposes a write that has passed validation. If the answer refers to pairs that it doesn't contain, the caller
-    /// must read them afterwards. Permissions are checked now, and again when the write is applied.
+    /// must read them afterwards. Permissions are checked now, and again when the write is applied. An expensive write
+    /// first waits for the turn of its client.
     ///
     /// # Errors
     /// Returns a [`ProposeError`] if the write fails or its result is unknown.
@@ -54,7 +60,16 @@ impl Writes {
     /// # Errors
     /// Returns the errors of [`Writes::write`].
     pub async fn write_within(&self, limit: Duration, caller: &Caller, op: Op) -> Result<Answer, ProposeError> {
-        self.reads.authorize(caller, &Request::of_op(&op)).await?;
+        let examine = || {
+            let view = self.local.view();
+            // The applier repeats this check.
+            let (allowed, checking) = work::measure(|| view.authorize(caller, &Request::of_op(&op)));
+            (allowed, work_of(&view, &op).saturating_add(checking))
+        };
+        let (allowed, work) = self.reads.in_place(examine).await;
+        if allowed.is_err() {
+            self.reads.authorize(caller, &Request::of_op(&op)).await?;
+        }
         let entry = LogEntry {
             user: caller.user().unwrap_or_default().to_owned(),
             by_member: *caller == Caller::Member,
@@ -62,7 +77,7 @@ impl Writes {
             op: Some(op),
             ..LogEntry::default()
         };
-        self.proposer.propose_within(limit, entry).await
+        self.proposals.propose(&self.local.store, limit, entry, work).await
     }
 
     /// Applies changes of a relay's source. Returns the revision of the store. Repeating a call has no effect,

@@ -17,8 +17,9 @@ use super::error::Halt;
 /// Maximum number of writes that wait for their answer. Further ones are refused with "too many requests".
 pub const MAX_PENDING: usize = 5_000;
 
-/// Result for a proposer: the answer of the store, or the reason why the member has halted.
-pub(crate) type Applied = Result<Outcome, Halt>;
+/// Result for a proposer: the answer of the store and its [work](stentor_mvcc::work), or the reason why the member has
+/// halted.
+pub(crate) type Applied = Result<(Outcome, u64), Halt>;
 
 /// The proposals of this member that have not been applied.
 #[derive(Debug)]
@@ -97,7 +98,7 @@ impl Pending {
     pub(crate) fn refuse(&self, id: ProposalId, error: EtcdError) {
         if let Some(waiting) = self.waiting.lock().remove(&id.number) {
             // The proposer may be gone.
-            let _ = waiting.answer.send(Ok(Err(error)));
+            let _ = waiting.answer.send(Ok((Err(error), 0)));
         }
     }
 

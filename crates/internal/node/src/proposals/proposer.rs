@@ -91,13 +91,19 @@ impl Proposer {
     /// Returns `RequestTooLarge`, `RequestTooManyRequests`, `Timeout` (the write may still be applied) or `Stopped`,
     /// the error with which the store refuses the write, or the failure of a member that can't continue.
     pub(crate) async fn propose(&self, entry: LogEntry) -> Result<Answer, ProposeError> {
-        self.propose_within(self.time_limit, entry).await
+        self.propose_within(self.time_limit, entry, &mut 0).await
     }
 
-    /// Like [`Proposer::propose`], but returns `Timeout` only after `limit`.
-    pub(crate) async fn propose_within(&self, limit: Duration, entry: LogEntry) -> Result<Answer, ProposeError> {
+    /// Like [`Proposer::propose`], but returns `Timeout` only after `limit`. If the entry was applied, `work` is set to
+    /// the [work](stentor_mvcc::work) of that, even if the store refused it.
+    pub(crate) async fn propose_within(
+        &self,
+        limit: Duration,
+        entry: LogEntry,
+        work: &mut u64,
+    ) -> Result<Answer, ProposeError> {
         let (kind, begun) = (entry.op.as_ref().and_then(RequestKind::of), Instant::now());
-        let answer = self.propose_and_wait(begun, limit, entry).await;
+        let answer = self.propose_and_wait(begun, limit, entry, work).await;
         if let Some(kind) = kind {
             self.metrics.requests.answered(kind, answer.is_ok(), begun.elapsed());
         }
@@ -133,6 +139,7 @@ impl Proposer {
         begun: Instant,
         mut limit: Duration,
         mut entry: LogEntry,
+        work: &mut u64,
     ) -> Result<Answer, ProposeError> {
         let time = self.clock.at(begun);
         entry.time_unix_ms = time.unwrap_or_else(|| self.clock.unix_ms());
@@ -177,7 +184,10 @@ impl Proposer {
         place.send(Proposal { id, change, data, _room: room });
         let _pending = GaugeGuard::increment(&self.metrics.server.proposals_pending);
         match timeout(limit, answered).await {
-            Ok(Ok(Ok(outcome))) => Ok(outcome?),
+            Ok(Ok(Ok((outcome, done)))) => {
+                *work = done;
+                Ok(outcome?)
+            }
             Ok(Ok(Err(halt))) => Err(halt.into()),
             Ok(Err(_)) => Err(EtcdError::Stopped.into()),
             Err(_) => {

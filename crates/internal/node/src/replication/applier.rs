@@ -102,6 +102,8 @@ struct Decoded {
     mark: Mark,
     /// Set while a caller on this member waits for the answer.
     proposer: Option<oneshot::Sender<Applied>>,
+    /// Set when the entry is applied.
+    work: u64,
 }
 
 impl Decoded {
@@ -124,6 +126,10 @@ impl Input for &mut Decoded {
 
     fn set_checksum(&mut self, checksum: u64) {
         self.mark.checksum = checksum;
+    }
+
+    fn set_work(&mut self, work: u64) {
+        self.work = work;
     }
 }
 
@@ -265,7 +271,7 @@ impl Applier {
                 // The proposer lost leadership before the entry was committed.
                 entry.op = None;
             }
-            entries.push(Decoded { entry, mark: Mark { index, checksum: 0 }, proposer });
+            entries.push(Decoded { entry, mark: Mark { index, checksum: 0 }, proposer, work: 0 });
         }
         if change.is_some() {
             failpoints::BEFORE_CONF_CHANGE.hit();
@@ -326,7 +332,7 @@ impl Applier {
         // A membership change that the store refused must have no effect on the replica either.
         let change = change.filter(|_| outcomes.last().is_some_and(|(_, outcome)| outcome.is_ok()));
         for (decoded, outcome) in outcomes {
-            decoded.answer(Ok(outcome));
+            decoded.answer(Ok((outcome, decoded.work)));
         }
         if let Some(change) = change {
             // An error means that the driver has ended. Then the member stops.

@@ -1,12 +1,14 @@
 //! Lists what a request accesses. All checks of permissions use this list, so no part of a request escapes them.
 
-use stentor_mvcc::{Attachments, LeaseId};
+use std::collections::BTreeSet;
+
+use stentor_mvcc::{Attachments, LeaseId, work};
 use stentor_proto::etcdserverpb::request_op;
 use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
 use stentor_proto::storagepb::log_entry::Op;
 use stentor_proto::{EtcdError, KeyRange, RangeEnd};
 
-use super::permissions::End;
+use super::permissions::{End, Permissions};
 
 /// Kind of access to a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,9 +46,6 @@ pub enum Request<'a> {
     ChangeLease(i64),
 }
 
-/// Receives each range that a request accesses, and fails if the access is not allowed.
-type Visit<'v> = dyn FnMut(Access, (&[u8], End<'_>)) -> Result<(), EtcdError> + 'v;
-
 impl<'a> Request<'a> {
     /// Returns the request of a log entry, as far as permissions are concerned.
     pub fn of_op(op: &'a Op) -> Request<'a> {
@@ -67,73 +66,95 @@ impl<'a> Request<'a> {
             | Op::Promotion(_) => Request::Administration,
         }
     }
+}
 
-    /// Calls `visit` for every range that the request accesses: in a transaction, those of all branches and compares.
-    pub(super) fn accesses(&self, attachments: &Attachments, visit: &mut Visit<'_>) -> Result<(), EtcdError> {
-        match *self {
+/// Checks the accesses of one request.
+pub(super) struct Check<'a> {
+    permissions: &'a Permissions,
+    attachments: &'a Attachments,
+    /// Checked leases that needed several permissions. Remembered because a transaction can use a lease many times.
+    scattered: BTreeSet<LeaseId>,
+}
+
+impl<'a> Check<'a> {
+    pub(super) fn new(permissions: &'a Permissions, attachments: &'a Attachments) -> Check<'a> {
+        Check { permissions, attachments, scattered: BTreeSet::new() }
+    }
+
+    /// Checks every range that the request accesses: in a transaction, those of all branches and compares.
+    pub(super) fn request(mut self, request: &Request<'_>) -> Result<(), EtcdError> {
+        match *request {
             // These access no keys.
             Request::Any | Request::Administration | Request::ShowUser(_) | Request::ShowRole(_) => Ok(()),
-            Request::Range(range) => visit(Access::Read, (&range.key, End::from_wire(&range.range_end))),
-            Request::Put(put) => of_put(put, attachments, visit),
-            Request::DeleteRange(delete) => of_delete(delete, visit),
-            Request::Txn(txn) => of_txn(txn, attachments, visit),
+            Request::Range(range) => self.keys(Access::Read, &range.key, End::from_wire(&range.range_end)),
+            Request::Put(put) => self.put(put),
+            Request::DeleteRange(delete) => self.delete(delete),
+            Request::Txn(txn) => self.txn(txn),
             Request::Watch(range) => {
                 let end = match range.end() {
                     RangeEnd::Single => End::Single,
                     RangeEnd::Before(end) => End::Before(end),
                     RangeEnd::Unbounded => End::Unbounded,
                 };
-                visit(Access::Read, (range.start(), end))
+                self.keys(Access::Read, range.start(), end)
             }
-            Request::ShowLease(lease) => of_lease(lease, Access::Read, attachments, visit),
-            Request::ChangeLease(lease) => of_lease(lease, Access::Write, attachments, visit),
+            Request::ShowLease(lease) => self.lease(Access::Read, lease),
+            Request::ChangeLease(lease) => self.lease(Access::Write, lease),
         }
     }
-}
 
-fn of_put(put: &PutRequest, attachments: &Attachments, visit: &mut Visit<'_>) -> Result<(), EtcdError> {
-    visit(Access::Write, (&put.key, End::Single))?;
-    if put.prev_kv {
-        visit(Access::Read, (&put.key, End::Single))?;
+    fn keys(&self, access: Access, start: &[u8], end: End<'_>) -> Result<(), EtcdError> {
+        work::add(work::KEY);
+        if self.permissions.allow(access, (start, end)) { Ok(()) } else { Err(EtcdError::PermissionDenied) }
     }
-    // Otherwise, a client could take over a lease and let the keys of other clients expire.
-    of_lease(put.lease, Access::Write, attachments, visit)
-}
 
-fn of_delete(delete: &DeleteRangeRequest, visit: &mut Visit<'_>) -> Result<(), EtcdError> {
-    let range = (&delete.key[..], End::from_wire(&delete.range_end));
-    visit(Access::Write, range)?;
-    if delete.prev_kv { visit(Access::Read, range) } else { Ok(()) }
-}
-
-fn of_txn(txn: &TxnRequest, attachments: &Attachments, visit: &mut Visit<'_>) -> Result<(), EtcdError> {
-    for compare in &txn.compare {
-        visit(Access::Read, (&compare.key, End::from_wire(&compare.range_end)))?;
-    }
-    for RequestOp { request } in txn.success.iter().chain(&txn.failure) {
-        match request {
-            Some(request_op::Request::RequestRange(range)) => Request::Range(range).accesses(attachments, visit)?,
-            Some(request_op::Request::RequestPut(put)) => of_put(put, attachments, visit)?,
-            Some(request_op::Request::RequestDeleteRange(delete)) => of_delete(delete, visit)?,
-            Some(request_op::Request::RequestTxn(nested)) => of_txn(nested, attachments, visit)?,
-            // An operation that this version doesn't know has no effect.
-            None => {}
+    fn put(&mut self, put: &PutRequest) -> Result<(), EtcdError> {
+        self.keys(Access::Write, &put.key, End::Single)?;
+        if put.prev_kv {
+            self.keys(Access::Read, &put.key, End::Single)?;
         }
+        // Otherwise, a client could take over a lease and let the keys of other clients expire.
+        self.lease(Access::Write, put.lease)
     }
-    Ok(())
-}
 
-fn of_lease(lease: i64, access: Access, attachments: &Attachments, visit: &mut Visit<'_>) -> Result<(), EtcdError> {
-    let Some(lease) = LeaseId::new(lease) else { return Ok(()) };
-    let mut keys = attachments.keys_of(lease);
-    let Some(first) = keys.next() else { return Ok(()) };
-    // A lease can have very many keys. Usually one permission covers them all.
-    if let Some(last) = attachments.last_key_of(lease).filter(|last| *last > first)
-        && visit(access, (first, End::Before(last))).is_ok()
-        && visit(access, (last, End::Single)).is_ok()
-    {
-        return Ok(());
+    fn delete(&self, delete: &DeleteRangeRequest) -> Result<(), EtcdError> {
+        let end = End::from_wire(&delete.range_end);
+        self.keys(Access::Write, &delete.key, end)?;
+        if delete.prev_kv { self.keys(Access::Read, &delete.key, end) } else { Ok(()) }
     }
-    visit(access, (first, End::Single))?;
-    keys.try_for_each(|key| visit(access, (key, End::Single)))
+
+    fn txn(&mut self, txn: &TxnRequest) -> Result<(), EtcdError> {
+        for compare in &txn.compare {
+            self.keys(Access::Read, &compare.key, End::from_wire(&compare.range_end))?;
+        }
+        for RequestOp { request } in txn.success.iter().chain(&txn.failure) {
+            match request {
+                Some(request_op::Request::RequestRange(range)) => {
+                    self.keys(Access::Read, &range.key, End::from_wire(&range.range_end))?;
+                }
+                Some(request_op::Request::RequestPut(put)) => self.put(put)?,
+                Some(request_op::Request::RequestDeleteRange(delete)) => self.delete(delete)?,
+                Some(request_op::Request::RequestTxn(nested)) => self.txn(nested)?,
+                // An operation that this version doesn't know has no effect.
+                None => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks the keys of a lease. There may be very many, so it skips all that the permission for one of them covers.
+    fn lease(&mut self, access: Access, lease: i64) -> Result<(), EtcdError> {
+        let Some(lease) = LeaseId::new(lease).filter(|lease| !self.scattered.contains(lease)) else { return Ok(()) };
+        let (permissions, attachments) = (self.permissions, self.attachments);
+        let mut next = attachments.keys_of(lease).next();
+        while let Some(key) = next {
+            work::add(work::LOOKUP);
+            self.keys(access, key, End::Single)?;
+            next = permissions.allowed_until(access, key).and_then(|end| attachments.first_key_from(lease, end));
+            if next.is_some() {
+                self.scattered.insert(lease);
+            }
+        }
+        Ok(())
+    }
 }

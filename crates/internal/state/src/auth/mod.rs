@@ -191,9 +191,7 @@ impl Auth {
             Request::ShowUser(shown) if *shown == &*identity.name => Ok(()),
             Request::ShowRole(shown) if user.roles.iter().any(|role| role == shown) => Ok(()),
             Request::ShowUser(_) | Request::ShowRole(_) => Err(EtcdError::PermissionDenied),
-            _ => request.accesses(attachments, &mut |access, range| {
-                if permissions.allow(access, range) { Ok(()) } else { Err(EtcdError::PermissionDenied) }
-            }),
+            _ => access::Check::new(permissions, attachments).request(request),
         }
     }
 

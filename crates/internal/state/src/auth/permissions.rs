@@ -41,6 +41,16 @@ impl Permissions {
             (Permissions::Keys { write, .. }, Access::Write) => write.cover(start, end),
         }
     }
+
+    /// Returns the first key above an allowed one for which the access is not allowed, if there is one.
+    pub(super) fn allowed_until(&self, access: Access, key: &[u8]) -> Option<&[u8]> {
+        let keys = match (self, access) {
+            (Permissions::Root, _) => return None,
+            (Permissions::Keys { read, .. }, Access::Read) => read,
+            (Permissions::Keys { write, .. }, Access::Write) => write,
+        };
+        keys.last_from(key)?.1.as_deref()
+    }
 }
 
 /// End of a range of keys, borrowed from a request.
@@ -92,10 +102,14 @@ impl Keys {
         Keys(keys)
     }
 
+    /// Returns the last interval that starts at or below a key.
+    fn last_from(&self, key: &[u8]) -> Option<&Interval> {
+        self.0.get(self.0.partition_point(|(first, _)| &first[..] <= key).checked_sub(1)?)
+    }
+
     /// Returns whether the set contains every key in the range.
     fn cover(&self, start: &[u8], end: End<'_>) -> bool {
-        let after = self.0.partition_point(|(first, _)| &first[..] <= start);
-        let Some((_, last)) = after.checked_sub(1).and_then(|n| self.0.get(n)) else { return false };
+        let Some((_, last)) = self.last_from(start) else { return false };
         let is_before_last = |key: &[u8]| last.as_ref().is_none_or(|last| key < &last[..]);
         match end {
             End::Single => is_before_last(start),

@@ -15,6 +15,7 @@ use stentor_metrics::GaugeGuard;
 use tower::Service;
 
 use crate::call::service::{Client, Entrance, Shared, answer_grpc};
+use crate::client::WorkAccount;
 use crate::state::{ConnectionState, OpenStream};
 
 /// Calls the gRPC services of the same port, for the client of an HTTP request. Available as an extension of every HTTP
@@ -70,10 +71,10 @@ where
     fn execute(&self, task: F) {
         let open = GaugeGuard::increment(&self.shared.metrics.open_connections);
         let kill = self.connection.account.close_token().clone();
-        self.shared.tasks.spawn(async move {
+        self.shared.tasks.spawn(WorkAccount::scope(WorkAccount::client(), async move {
             let _open = open;
             kill.run_until_cancelled(task).await;
-        });
+        }));
     }
 }
 

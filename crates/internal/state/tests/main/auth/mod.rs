@@ -3,13 +3,14 @@
 mod random;
 
 use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
-use stentor_mvcc::{Error, LogPosition};
+use stentor_mvcc::{Error, LogPosition, work};
 use stentor_proto::EtcdError;
 use stentor_proto::authpb::{Permission, UserAddOptions, permission::Type};
 use stentor_proto::etcdserverpb::{
     AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthRoleDeleteRequest, AuthRoleGrantPermissionRequest,
     AuthRoleRevokePermissionRequest, AuthUserAddRequest, AuthUserChangePasswordRequest, AuthUserDeleteRequest,
-    AuthUserGrantRoleRequest, AuthUserRevokeRoleRequest, PutRequest, RangeRequest,
+    AuthUserGrantRoleRequest, AuthUserRevokeRoleRequest, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp,
+    TxnRequest, request_op,
 };
 use stentor_proto::storagepb::{AuthChange, LogEntry, Login, auth_change::Change, log_entry::Op};
 use stentor_state::auth::{Request, UserIdentity};
@@ -231,4 +232,25 @@ fn tokens_end_with_their_credentials_and_not_with_other_changes() {
     assert_eq!(login(issued_at), Err(EtcdError::AuthNotEnabled));
     change(&store, enable()).unwrap();
     assert!(!is_current(issued_at) && is_current(store.view().auth().revision()));
+}
+
+#[test]
+fn the_keys_of_a_lease_are_checked_once_for_each_permission() {
+    let store = store_on(&Disk::new());
+    for (start, end) in [("a", "b"), ("c", "d")] {
+        change(&store, grant("app", permission(Type::Write, start, end))).unwrap();
+    }
+    store.execute(Op::LeaseGrant(LeaseGrantRequest { id: 1, ttl: 60 })).unwrap();
+    let attached = |key: String| PutRequest { key: key.into(), lease: 1, ..Default::default() };
+    for n in 0..500 {
+        store.put(attached(format!("a{n}"))).unwrap();
+        store.put(attached(format!("c{n}"))).unwrap();
+    }
+    let put = |n| RequestOp { request: Some(request_op::Request::RequestPut(attached(format!("a{n}")))) };
+    let txn = TxnRequest { success: (0..100).map(put).collect(), ..Default::default() };
+    let check = || store.view().authorize(&user("alice"), &Request::Txn(&txn));
+    let (allowed, done) = work::measure(check);
+    assert!(allowed.is_ok() && done < 200 * work::KEY, "{allowed:?} after {done} units");
+    store.put(attached("b".to_owned())).unwrap();
+    assert_eq!(check(), Err(EtcdError::PermissionDenied));
 }
