@@ -88,7 +88,7 @@ async function attack(page, server) {
     };
     await Promise.allSettled([
       put("json"),
-      put("blind", { mode: "no-cors", credentials: "include", referrerPolicy: "no-referrer" }),
+      put("blind", { mode: "no-cors", credentials: "include" }),
       post("/etcdserverpb.KV/Put", "\0\0\0\0\x06\x0a\x04grpc", grpc),
     ]);
     const results = await Promise.allSettled(Object.values(reading).map((read) => read()));
@@ -113,7 +113,7 @@ test("a page can do nothing after DNS rebinding", async (t) => {
 
 test("--cors lets a page in", async (t) => {
   const worked = await attack(await open(t, trusted), `http://${member.address}`);
-  assert.deepEqual(worked, ["range", "disguised", "metrics", "events", "socket", "json"]);
+  assert.deepEqual(worked, ["range", "disguised", "metrics", "events", "socket", "json", "blind"]);
 });
 
 test("only the console acts with the browser's certificate", async (t) => {

@@ -10,7 +10,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -94,6 +94,7 @@ pub struct Slot {
     opened: Instant,
     /// Value of [`Shared::accepted`] when data was last transferred.
     active: AtomicU64,
+    has_received: AtomicBool,
     /// Set after the TLS handshake, if there is one.
     state: OnceLock<Arc<ConnectionState>>,
     /// The limit closes the socket itself, since the task of the connection may be waiting for something else.
@@ -106,6 +107,15 @@ struct Socket {
     waiting: [Waker; 2],
 }
 
+/// How far a connection has come.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Stage {
+    Silent,
+    Handshake,
+    Established,
+    Used,
+}
+
 const READ: usize = 0;
 const WRITE: usize = 1;
 
@@ -115,8 +125,13 @@ impl Slot {
         self.state.get_or_init(|| state.clone());
     }
 
-    fn is(&self, test: impl FnOnce(&ConnectionState) -> bool) -> bool {
-        self.state.get().is_some_and(|state| test(state))
+    fn stage(&self) -> Stage {
+        match self.state.get() {
+            Some(state) if state.is_used() => Stage::Used,
+            Some(state) if state.is_established() => Stage::Established,
+            _ if self.has_received.load(Relaxed) => Stage::Handshake,
+            _ => Stage::Silent,
+        }
     }
 
     fn close(&self) {
@@ -134,17 +149,21 @@ impl fmt::Debug for Slot {
 impl Table {
     /// Returns the connections that make room for a new one from `newcomer`.
     ///
-    /// Connections without any request so far go first, if they are stuck in their handshake or take half of all
-    /// places. Otherwise the address with the most connections pays, with the one that has been idle for longest. No
-    /// address pays for one that has more.
+    /// Connections that are stuck in their handshake go first, and so does a flood that has made no requests. Otherwise
+    /// the address with the most connections loses the one that has been idle for longest.
     fn choose(&self, port: Port, newcomer: IpAddr, now: Instant) -> Vec<Arc<Slot>> {
         let own = self.addresses.get(&newcomer).map_or(0, |address| address.slots.len());
         let all = || self.addresses.values().flat_map(|Address { slots, .. }| slots.values().map(|s| (slots.len(), s)));
-        let unused = all().filter(|(_, slot)| !slot.is(ConnectionState::is_used)).count();
+        let unused = [Stage::Silent, Stage::Handshake, Stage::Established]
+            .map(|stage| (all().filter(|(_, slot)| slot.stage() == stage).count(), stage));
+        let is_flooded = port != Port::Metrics && unused.iter().map(|(count, _)| count).sum::<usize>() * 2 > self.open;
+        // Only the most common stage counts as the flood, since honest connections pass through all of them.
+        let flood = unused.into_iter().max().map(|(_, stage)| stage).filter(|_| is_flooded);
         let rank = |held: usize, slot: &Slot| {
-            let is_stuck = !slot.is(ConnectionState::is_established) && now >= slot.opened + HANDSHAKE_GRACE;
-            let goes_first = is_stuck || (unused * 2 > self.open && !slot.is(ConnectionState::is_used));
-            let is_busy = port != Port::Metrics && slot.is(|state| state.open_streams() > 0);
+            let stage = slot.stage();
+            let is_stuck = stage < Stage::Established && now >= slot.opened + HANDSHAKE_GRACE;
+            let goes_first = is_stuck || Some(stage) == flood;
+            let is_busy = port != Port::Metrics && slot.state.get().is_some_and(|state| state.open_streams() > 0);
             // With a difference of one, two addresses would keep interrupting each other's calls.
             let may_go = if is_busy { port == Port::Clients && held > own + 1 } else { goes_first || held >= own };
             let active = if port == Port::Metrics { 0 } else { slot.active.load(Relaxed) };
@@ -201,7 +220,7 @@ impl ConnectionLimit {
         let id = ClientId::new(peer, accepted.fetch_add(1, Relaxed) + 1);
         let socket = Mutex::new(Some(Socket { stream, waiting: [Waker::noop().clone(), Waker::noop().clone()] }));
         let (opened, active) = (Instant::now(), AtomicU64::new(id.connection()));
-        let slot = Arc::new(Slot { id, opened, active, state: OnceLock::new(), socket });
+        let slot = Arc::new(Slot { id, opened, active, has_received: false.into(), state: OnceLock::new(), socket });
 
         let mut table = table.lock();
         let is_full = table.open >= *most;
@@ -319,7 +338,11 @@ impl Drop for LimitedIo {
 
 impl AsyncRead for LimitedIo {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        self.poll(READ, cx, |stream, cx| stream.poll_read(cx, buffer))
+        let polled = self.poll(READ, cx, |stream, cx| stream.poll_read(cx, buffer));
+        if polled.is_ready() {
+            self.slot.has_received.store(true, Relaxed);
+        }
+        polled
     }
 }
 
@@ -360,10 +383,11 @@ mod tests {
     #[derive(Clone, Copy, PartialEq)]
     enum Kind {
         Silent,
+        Unused,
         Idle,
         Busy,
     }
-    use Kind::{Busy, Idle, Silent};
+    use Kind::{Busy, Idle, Silent, Unused};
 
     struct Connection {
         io: LimitedIo,
@@ -376,10 +400,10 @@ mod tests {
         let io = limit.admit(Box::new(server), ([10, 0, 0, address], 1).into())?;
         let state = Arc::<ConnectionState>::default();
         io.slot.observe(&state);
-        let call = (kind != Silent).then(|| {
+        if kind != Silent {
             state.set_established();
-            OpenStream::new(&state)
-        });
+        }
+        let call = matches!(kind, Idle | Busy).then(|| OpenStream::new(&state));
         Some(Connection { io, client, _call: call.filter(|_| kind == Busy) })
     }
 
@@ -411,6 +435,8 @@ mod tests {
             // A new connection has time for its first request, unless there is a crowd of them.
             (Port::Clients, [(1, Idle), (1, Idle), (1, Idle), (1, Silent)], 1, Some(0)),
             (Port::Clients, [(1, Idle), (1, Silent), (1, Silent), (1, Silent)], 1, Some(1)),
+            (Port::Clients, [(1, Unused), (1, Silent), (1, Silent), (1, Silent)], 1, Some(1)),
+            (Port::Clients, [(1, Silent), (1, Unused), (1, Unused), (1, Unused)], 1, Some(1)),
             (Port::Members, [(1, Busy), (1, Busy), (1, Busy), (1, Busy)], 2, None),
             (Port::Members, [(1, Busy), (1, Busy), (1, Busy), (2, Idle)], 3, Some(3)),
             (Port::Metrics, [(1, Idle), (2, Busy), (2, Busy), (2, Silent)], 2, Some(1)),
