@@ -18,7 +18,7 @@ pub struct CallInfo<'a> {
     pub kind: Option<MethodKind>,
     /// Metadata of the call.
     pub headers: &'a HeaderMap,
-    /// Information about the connection: [`ClientId`](crate::ClientId), [`Encrypted`](crate::Encrypted) and
+    /// Information about the connection: [`ClientId`](crate::ClientId) and
     /// [`CertificateName`](crate::CertificateName).
     pub extensions: &'a Extensions,
 }

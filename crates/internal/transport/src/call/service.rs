@@ -37,10 +37,6 @@ use crate::state::{ConnectionState, OpenStream};
 
 const GRPC: &str = "application/grpc";
 
-/// Marks requests that arrived over TLS, as an extension of the request.
-#[derive(Clone, Copy, Debug)]
-pub struct Encrypted;
-
 /// Common name of the client's verified certificate, as an extension of the request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CertificateName(pub Arc<str>);
@@ -137,15 +133,11 @@ pub(crate) enum Entrance {
 pub(crate) struct Client {
     id: ClientId,
     certificate: Option<CertificateName>,
-    is_encrypted: bool,
 }
 
 impl Client {
     fn describe(&self, extensions: &mut Extensions) {
         extensions.insert(self.id);
-        if self.is_encrypted {
-            extensions.insert(Encrypted);
-        }
         if let Some(certificate) = &self.certificate {
             extensions.insert(certificate.clone());
         }
@@ -155,7 +147,7 @@ impl Client {
 impl ConnectionService {
     pub(crate) fn new(shared: Arc<Shared>, id: ClientId, certificate: Option<String>, account: MemoryAccount) -> Self {
         let certificate = certificate.map(|name| CertificateName(name.into()));
-        let client = Client { id, certificate, is_encrypted: shared.is_encrypted };
+        let client = Client { id, certificate };
         ConnectionService { shared, state: Arc::new(ConnectionState::new(account)), client, begun: Begun::default() }
     }
 
