@@ -59,9 +59,10 @@ pub(crate) struct Piece {
     pub(crate) charge: Charge,
 }
 
-/// Whether the client of a stream can tell if an answer arrives in several pieces.
+/// Determines when an answer of a stream is split into pieces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Splitting {
+    /// Every large answer is split, since the client can't notice it.
     Freely,
     /// An answer is split only if it is larger than a request may be, and the memory budget has little room.
     Reluctantly,

@@ -1,6 +1,6 @@
 //! The memory budget for the requests and responses of all clients; see docs/design/security.md.
 //!
-//! Each connection has an [`MemoryAccount`], and whatever keeps bytes for it holds a [`Charge`]. The fuller the budget, the
+//! Each connection has a [`MemoryAccount`], and whatever keeps bytes for it holds a [`Charge`]. The fuller the budget, the
 //! more a connection above its fair share pays:
 //!
 //! | budget in use | consequence |
@@ -217,7 +217,7 @@ impl MemoryAccount {
         Charge { account: self.clone(), purpose: Purpose::Queue, bytes: 0 }
     }
 
-    /// Returns whether less than a quarter of the budget is in use, so that there is memory for mere convenience.
+    /// Returns whether less than a quarter of the budget is in use, so that optional buffers are affordable.
     pub fn has_plenty(&self) -> bool {
         self.0.budget.used.load(Relaxed) < self.0.budget.bytes / 4
     }

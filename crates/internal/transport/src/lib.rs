@@ -33,6 +33,7 @@ pub use budget::{Charge, MemoryAccount};
 pub use call::interceptor::{Admitted, CallInfo, Interceptor, Interruption, Refusal};
 pub use call::local::LocalGrpc;
 pub use call::request::JSON_FACTOR;
+pub use call::response::Idle;
 pub use call::service::{App, CertificateName};
 pub use call::status::{interrupted, message_too_large};
 pub use client::{ClientId, WorkAccount};

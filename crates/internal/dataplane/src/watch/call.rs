@@ -11,6 +11,7 @@ use http::{HeaderMap, HeaderValue};
 use http_body::Frame;
 use stentor_node::ProposeError;
 use stentor_proto::EtcdError;
+use stentor_transport::Idle;
 use stentor_watch::{Next, Read, ReadDone, StreamError, WatchStream};
 use tokio::time::{Instant, Sleep, sleep};
 use tonic::Status;
@@ -218,11 +219,11 @@ fn broken(error: StreamError) -> Status {
 }
 
 /// Body of the response to a watch call.
-pub(super) struct ResponseStream(Option<Box<Call>>);
+pub(super) struct ResponseStream(Option<Box<Call>>, Idle);
 
 impl ResponseStream {
-    pub(super) fn of(call: Call) -> ResponseStream {
-        ResponseStream(Some(Box::new(call)))
+    pub(super) fn of(call: Call, idle: Idle) -> ResponseStream {
+        ResponseStream(Some(Box::new(call)), idle)
     }
 }
 
@@ -234,7 +235,10 @@ impl http_body::Body for ResponseStream {
         let this = self.get_mut();
         let Some(call) = &mut this.0 else { return Poll::Ready(None) };
         match call.poll_frame(cx) {
-            Poll::Pending => Poll::Pending,
+            Poll::Pending => {
+                this.1.set(call.reading.is_none());
+                Poll::Pending
+            }
             Poll::Ready(Ok(frame)) => {
                 failpoints::BEFORE_WATCH_RESPONSE.hit();
                 Poll::Ready(Some(Ok(Frame::data(frame))))

@@ -24,6 +24,7 @@ use http::{HeaderValue, Request, Response};
 use prometheus_client::metrics::counter::Counter;
 use stentor_node::{FairSemaphore, Local};
 use stentor_proto::EtcdError;
+use stentor_transport::Idle;
 use stentor_watch::{Authority, Hub, Source, StreamOptions, WatchStream};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -101,7 +102,9 @@ impl WatchService {
     fn serve(&self, request: Request<Body>) -> Response<Body> {
         match self.open(request) {
             Ok(call) => {
-                let mut response = Response::new(Body::new(ResponseStream::of(call)));
+                let idle = Idle::default();
+                let mut response = Response::new(Body::new(ResponseStream::of(call, idle.clone())));
+                response.extensions_mut().insert(idle);
                 response.headers_mut().insert(http::header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
                 response
             }

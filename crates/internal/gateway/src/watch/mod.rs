@@ -136,7 +136,7 @@ fn compacted(wanted: i64, available: i64) -> String {
 
 /// Converts the changes of a revision to JSON, while they arrive.
 struct RevisionWriter {
-    /// What precedes the first change, until that is written.
+    /// Text before the first change. `None` after the first piece.
     head: Option<Vec<u8>>,
     tail: &'static str,
     encoding: Encoding,

@@ -27,7 +27,7 @@ pub(crate) struct Ahead(Arc<Mutex<Inbox>>);
 struct Inbox {
     bytes: Vec<u8>,
     charge: Charge,
-    /// How the body has ended. `Ok` also once the service has dropped its end.
+    /// Result of the body, once it has ended or the service has dropped it.
     end: Option<Result<(), axum::Error>>,
     service: Option<Waker>,
     reader: Option<Waker>,

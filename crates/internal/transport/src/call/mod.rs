@@ -5,7 +5,7 @@ pub(crate) mod interceptor;
 pub(crate) mod local;
 pub(crate) mod messages;
 pub(crate) mod request;
-mod response;
+pub(crate) mod response;
 pub(crate) mod service;
 pub(crate) mod status;
 mod unsent;

@@ -2,6 +2,8 @@
 
 use std::fmt;
 use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
@@ -79,14 +81,28 @@ impl EndConditions {
     }
 }
 
-/// How a response is produced.
+/// Optional extension of a streaming response, which tells whether its service is waiting only for news.
+///
+/// While memory is short, an idle stream is not polled until its client has read earlier responses. Any other pending
+/// stream is polled, since it may be in a queue, and would block others if it missed its turn.
+#[derive(Clone, Debug, Default)]
+pub struct Idle(Arc<AtomicBool>);
+
+impl Idle {
+    /// Sets whether the stream is idle.
+    pub fn set(&self, is_idle: bool) {
+        self.0.store(is_idle, Relaxed);
+    }
+}
+
+/// Determines whether a response waits while memory is short.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Pace {
-    /// It exists already, so holding it back would save no memory.
+    /// A complete response. Delaying it would save no memory.
     Whole,
-    /// It is made as the client reads it, and waits while the connection has too much memory.
+    /// A response that is produced as the client reads it. It waits while the connection holds too much memory.
     Stream,
-    /// A stream for an HTTP handler, whose own response waits.
+    /// A stream that an HTTP handler reads. The response of the handler waits instead.
     LocalStream,
 }
 
@@ -98,6 +114,9 @@ pub(crate) struct ResponseBody {
     messages: MessageScanner,
     ends: EndConditions,
     pace: Pace,
+    idle: Option<Idle>,
+    /// True if the service had nothing to send when it was last polled.
+    is_pending: bool,
     /// Wait for room in the memory budget.
     room: Option<BoxFuture<'static, ()>>,
     /// Charge for what the service of a stream has prepared beyond the last frame.
@@ -119,13 +138,36 @@ impl ResponseBody {
         let is_kept = request.iter().flatten().map(Charge::bytes).sum::<usize>() > KEPT_BYTES;
         let _request = is_kept.then(|| request.into_iter().flatten().collect());
         let messages = MessageScanner::default();
-        ResponseBody { body: Some(body), grpc, messages, ends, pace, room: None, prepared: None, _request, open }
+        ResponseBody {
+            body: Some(body),
+            grpc,
+            messages,
+            ends,
+            pace,
+            idle: None,
+            is_pending: false,
+            room: None,
+            prepared: None,
+            _request,
+            open,
+        }
+    }
+
+    /// Lets the response wait while its service is idle, and not only after a frame.
+    pub(crate) fn with_idle(self, idle: Option<Idle>) -> Self {
+        ResponseBody { idle, ..self }
     }
 
     /// Ready when the service may be asked for more. A stream that has prepared data continues, since that frees it.
     fn poll_room(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let account = self.open.account();
-        if self.room.is_none() && self.pace == Pace::Stream && self.prepared.is_none() && account.must_wait() {
+        let is_busy = self.is_pending && !self.idle.as_ref().is_some_and(|idle| idle.0.load(Relaxed));
+        if self.room.is_none()
+            && self.pace == Pace::Stream
+            && self.prepared.is_none()
+            && !is_busy
+            && account.must_wait()
+        {
             self.room = Some(account.room());
         }
         if let Some(room) = &mut self.room {
@@ -177,12 +219,13 @@ impl Body for ResponseBody {
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<UnsentBytes>, axum::Error>>> {
         let this = self.get_mut();
         if this.open.account().is_closed() {
-            // The other calls of the connection would take more memory until its task notices.
+            // Stops now, so that no more memory is used before the connection's task ends.
             return Poll::Ready(Some(Err(axum::Error::new("the connection is being closed"))));
         }
         let has_room = this.body.is_none() || this.poll_room(cx).is_ready();
         let Some(body) = &mut this.body else { return Poll::Ready(None) };
         let polled = if has_room { Pin::new(body).poll_frame(cx) } else { Poll::Pending };
+        this.is_pending = polled.is_pending();
         let Poll::Ready(frame) = polled else {
             this.prepared = None;
             let end = ready!(this.ends.poll(cx));
@@ -214,8 +257,6 @@ impl Body for ResponseBody {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use bytes::Buf as _;
     use futures::FutureExt as _;
     use http_body_util::BodyExt as _;

@@ -120,9 +120,9 @@ pub(crate) struct ConnectionService {
     begun: Begun,
 }
 
-/// Where a gRPC call comes from.
+/// The way by which a gRPC call has arrived.
 pub(crate) enum Entrance {
-    /// A connection, whose task runs what is passed to this executor.
+    /// A connection. The executor runs futures in the connection's task.
     Connection(Begun),
     /// An HTTP handler, which has charged what it hasn't passed on yet.
     Local,
@@ -307,7 +307,8 @@ where
     }
     let stop = kind.is_some_and(MethodKind::server_streams).then(|| Box::pin(shared.stop.clone().cancelled_owned()));
     let ends = EndConditions { deadline, stop, interruption, ..EndConditions::default() };
-    Ok(response.map(|body| ResponseBody::new(body, grpc, ends, pace, [Some(head), message], open)))
+    let idle = response.extensions_mut().remove();
+    Ok(response.map(|body| ResponseBody::new(body, grpc, ends, pace, [Some(head), message], open).with_idle(idle)))
 }
 
 /// Returns the result of `future`, or `None` if the deadline expires first.

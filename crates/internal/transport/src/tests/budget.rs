@@ -117,3 +117,37 @@ async fn many_streams_of_one_connection_wait_for_their_client() {
     settle().await;
     assert_eq!((harness.held(), harness.closed()), (0.0, 0.0));
 }
+
+/// A stream that waits in a queue would block it if it weren't polled when its turn has come.
+#[tokio::test(start_paused = true)]
+async fn only_idle_streams_wait_before_their_next_frame() {
+    for is_idle in [false, true] {
+        let (wake, woken) = tokio::sync::watch::channel(false);
+        let (continued, mut continuations) = mpsc::unbounded_channel();
+        let harness = Harness::new(app(move |request: Request<Body>| {
+            let (mut woken, continued) = (woken.clone(), continued.clone());
+            let is_first = request.headers().contains_key("first");
+            let mut response = grpc_response(Body::from_stream(async_stream::stream! {
+                if is_first {
+                    let _ = woken.wait_for(|woken| *woken).await;
+                    let _ = continued.send(());
+                }
+                yield Ok::<_, io::Error>(Bytes::from(vec![0; 20 * MIB]));
+            }));
+            let idle = Idle::default();
+            idle.set(is_idle);
+            response.extensions_mut().insert(idle);
+            std::future::ready(response)
+        }));
+        let (mut send, _) = harness.h2().await;
+        let mut first = grpc(WATCH);
+        first.headers_mut().insert("first", "true".parse().unwrap());
+        let _first = send.send_request(first, true).unwrap();
+        settle().await;
+        let _unread = send.send_request(grpc(WATCH), true).unwrap();
+        settle().await;
+        wake.send(true).unwrap();
+        settle().await;
+        assert_eq!(continuations.try_recv().is_err(), is_idle);
+    }
+}

@@ -15,7 +15,7 @@ async fn many_small_unread_requests_are_accepted() {
     const REQUESTS: usize = 10_000;
     let (open, opened) = watch::channel(false);
     let (arrived, mut arrivals) = mpsc::unbounded_channel();
-    let harness = Harness::new(app(move |request: Request<Body>| {
+    let app = app(move |request: Request<Body>| {
         let mut opened = opened.clone();
         let _ = arrived.send(());
         async move {
@@ -25,7 +25,8 @@ async fn many_small_unread_requests_are_accepted() {
                 Err(error) => tonic::Status::internal(error.to_string()).into_http::<Body>(),
             }
         }
-    }));
+    });
+    let harness = Harness::with(app, Settings { max_buffer_bytes: 256 << 20, ..SETTINGS });
     let (mut send, connection) = harness.h2().await;
     let mut responses = Vec::new();
     for _ in 0..REQUESTS {
