@@ -169,17 +169,21 @@ impl Ledger {
     }
 
     /// Returns the heaviest connection of the heaviest address. Among light ones, it is the one that has held its memory
-    /// longest: a request that is being served passes quickly, whereas one that has stalled stays.
+    /// longest: a request that is being served passes quickly, whereas one that has stalled stays. Those with less than
+    /// half of the average are spared, since a busy connection always holds a little.
     fn heaviest(&self, light_bytes: usize) -> Option<MemoryAccount> {
         let weight = |bytes: usize, number: u64| (bytes.max(light_bytes), Reverse(number));
         let most = self.addresses.values().map(|address| address.bytes.max(light_bytes)).max()?;
         let addresses = self.addresses.values().filter(|address| address.bytes.max(light_bytes) == most);
         let entries = addresses.flat_map(|address| address.connections.values());
+        let average = entries.clone().map(|entry| entry.bytes).sum::<usize>() / entries.clone().count().max(1);
+        let entries = entries.filter(|entry| entry.bytes >= average / 2);
         entries.max_by_key(|entry| weight(entry.bytes, entry.number)).map(|entry| entry.account.clone())
     }
 }
 
-/// The part of the memory budget that one connection holds. Available as an extension of every HTTP request.
+/// The part of the memory budget that one connection holds. Available as an extension of every HTTP request, and
+/// of gRPC calls with one request and a stream of responses.
 ///
 /// Request bodies and the frames of responses are charged without the handler's help. A handler must charge what else
 /// it keeps while it waits for the client.
@@ -378,6 +382,14 @@ mod tests {
         charges[0].try_set(21 * MIB).unwrap();
         assert_eq!(closed(&charges), [1, 2, 3]);
         assert_eq!((budget.used.load(Relaxed), budget.metrics.closed.get()), (64 * MIB, 3));
+    }
+
+    #[test]
+    fn an_old_connection_that_holds_little_is_spared() {
+        let budget = budget();
+        let mut charges = vec![hold(&budget, 1, 0, 2 * BLOCK_BYTES)];
+        charges.extend((1..=33).map(|connection| hold(&budget, 1, connection, 2 * MIB)));
+        assert_eq!(closed(&charges), [1, 2]);
     }
 
     #[test]
