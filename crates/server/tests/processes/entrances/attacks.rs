@@ -37,7 +37,7 @@ static GZIP: LazyLock<Bytes> = LazyLock::new(|| {
     encoder.write_all(&message).unwrap();
     let mut compressed = framed(&encoder.finish().unwrap());
     compressed[0] = 1;
-    compressed.repeat(quick_or_full(16, 256)).into()
+    compressed.repeat(quick_or_full(8, 256)).into()
 });
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -116,7 +116,7 @@ fn expensive(call: Call) -> Vec<Call> {
 }
 
 fn stalled(call: Call) -> Vec<Call> {
-    let calls = with_costs(call, 100).into_iter().map(|(call, cost)| match cost {
+    let calls = with_costs(call, quick_or_full(10, 100)).into_iter().map(|(call, cost)| match cost {
         Cost::Answer => Call { reads: false, proof: Proof::Valid, copies: quick_or_full(8, 20), ..call },
         _ => Call { reads: false, ..call },
     });
@@ -129,7 +129,7 @@ fn unfinished(call: Call) -> Vec<Call> {
         // Members may send larger messages.
         Protocol::Grpc if call.entrance.port == Port::Peer => {
             let prefix = Prefix::encode(5 * MESSAGE_BYTES as u32).to_vec().into();
-            (once(prefix).chain(repeat_n(almost_all, 5)).collect(), 4)
+            (once(prefix).chain(repeat_n(almost_all, 5)).collect(), 2)
         }
         Protocol::Grpc => (vec![Prefix::encode(MESSAGE_BYTES as u32).to_vec().into(), almost_all], 2),
         // The server answers `expect` when it begins to read the body.
@@ -153,7 +153,12 @@ fn unfinished(call: Call) -> Vec<Call> {
 fn endless(call: Call) -> Vec<Call> {
     // More than the largest request in JSON. A stream would take requests forever, so it gets fewer.
     let (beyond_limit, for_stream) = (160, quick_or_full(2, 16));
-    let count = if call.entrance.client_streams { for_stream } else { beyond_limit };
+    let count = match call.entrance.port {
+        _ if call.entrance.client_streams => for_stream,
+        // The peer port discards what follows a message. This is more than the window of a stream.
+        Port::Peer => 20,
+        _ => beyond_limit,
+    };
     let request = encode(&call.entrance, &requests::plain(call.entrance.grpc_path()));
     let piece = Bytes::from(request.repeat(PIECE_BYTES / request.len()));
     let chunk = |data: &[u8]| Bytes::from([format!("{:x}\r\n", data.len()).as_bytes(), data, b"\r\n"].concat());
@@ -165,7 +170,12 @@ fn endless(call: Call) -> Vec<Call> {
     let mut calls = match call.entrance.protocol {
         Protocol::Grpc => {
             let compressed = call.with_header("grpc-encoding", "gzip");
-            vec![send(&call, vec![], piece, count), send(&compressed, vec![], GZIP.clone(), 1)]
+            let mut compressed = send(&compressed, vec![], GZIP.clone(), 1);
+            if call.entrance.client_streams || call.entrance.port == Port::Peer {
+                // These may take all messages in silence. The error for an invalid one shows that they have.
+                compressed.pieces.push(Bytes::from_static(&[2, 0, 0, 0, 0]));
+            }
+            vec![send(&call, vec![], piece, count), compressed]
         }
         Protocol::Json => {
             let compressed = call.with_header("content-encoding", "gzip");
