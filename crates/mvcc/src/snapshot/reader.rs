@@ -12,8 +12,8 @@ use super::frame::{Frame, Kind};
 use crate::engine::Family;
 use crate::{ChangeId, Error, Extension, Record, Store, View, meta};
 
-/// Number of frames read from history at a time.
-const FRAMES_AHEAD: usize = 16;
+/// Bytes of frames that are read from history at a time.
+const AHEAD_BYTES: usize = 1 << 20;
 
 /// Creates a snapshot chunk by chunk. Holds a [`View`], so compaction keeps the data that was not sent yet. Memory use
 /// is limited to about a megabyte and the largest entry.
@@ -101,6 +101,11 @@ impl SnapshotReader {
         &self.frames.view
     }
 
+    /// Returns the memory in bytes that holds what was read ahead.
+    pub fn buffered_bytes(&self) -> usize {
+        self.ready.capacity() + self.frames.ready_bytes()
+    }
+
     /// Returns the next `max` bytes. Only the last chunk can be shorter. Returns `None` at the end.
     ///
     /// # Errors
@@ -185,6 +190,10 @@ impl Frames {
         }
     }
 
+    fn ready_bytes(&self) -> usize {
+        self.ready.iter().map(Bytes::len).sum()
+    }
+
     fn end_frame(&self) -> Bytes {
         let mut frame = Frame::new(Kind::End);
         frame.put(&self.counts.encode_to_vec());
@@ -206,7 +215,7 @@ impl Frames {
             if frame.is_full() {
                 let full = std::mem::replace(&mut frame, Frame::new(Kind::Entries));
                 self.ready.push_back(full.finish());
-                if self.ready.len() == FRAMES_AHEAD {
+                if self.ready_bytes() >= AHEAD_BYTES {
                     return Ok(Some(ChangeId { sub: record.id.sub + 1, ..record.id }));
                 }
             }

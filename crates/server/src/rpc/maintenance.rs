@@ -18,6 +18,7 @@ use stentor_proto::etcdserverpb::{
     SnapshotRequest, SnapshotResponse, StatusRequest, StatusResponse,
 };
 use stentor_proto::{EtcdError, Revision};
+use stentor_transport::MemoryAccount;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
@@ -127,7 +128,8 @@ impl maintenance_server::Maintenance for MaintenanceService {
 
     type SnapshotStream = Pin<Box<dyn Stream<Item = Result<SnapshotResponse, Status>> + Send>>;
 
-    async fn snapshot(&self, _: Request<SnapshotRequest>) -> Result<Response<Self::SnapshotStream>, Status> {
+    async fn snapshot(&self, request: Request<SnapshotRequest>) -> Result<Response<Self::SnapshotStream>, Status> {
+        let mut charge = request.extensions().get::<MemoryAccount>().cloned().unwrap_or_default().for_response();
         let mut snapshot = self.maintenance.snapshot(version::STENTOR_VERSION).await.map_err(store_status)?;
         let mut remaining = snapshot.total_len();
         info!(bytes = remaining, "sending a snapshot");
@@ -139,6 +141,7 @@ impl maintenance_server::Maintenance for MaintenanceService {
                 let (rest, chunk) = snapshot.next_chunk(READ_BYTES).await.map_err(store_status)?;
                 snapshot = rest;
                 let Some(mut chunk) = chunk else { break };
+                charge.set(chunk.len() + snapshot.buffered_bytes());
                 trailer.update(&chunk);
                 while !chunk.is_empty() {
                     let blob = chunk.split_to(chunk.len().min(SEND_BYTES));

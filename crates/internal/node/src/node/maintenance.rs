@@ -51,6 +51,11 @@ impl Snapshot {
         self.reader.total_len()
     }
 
+    /// Returns the memory in bytes that holds what was read ahead.
+    pub fn buffered_bytes(&self) -> usize {
+        self.reader.buffered_bytes()
+    }
+
     /// Reads the next chunk of up to `max_bytes`, or `None` at the end.
     ///
     /// # Errors

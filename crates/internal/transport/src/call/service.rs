@@ -248,6 +248,9 @@ where
     let (mut head, mut message) = (account.for_request(), None);
     let (mut parts, body) = request.into_parts();
     client.describe(&mut parts.extensions);
+    if kind == Some(MethodKind::ServerStream) {
+        parts.extensions.insert(account.clone());
+    }
     let messages = Messages::new(shared.max_message_bytes, account.for_request(), &mut parts.headers);
     let answered = {
         let answer = pin!(async {
