@@ -144,7 +144,7 @@ async fn enabling_authentication_ends_anonymous_watchers() {
 
 #[tokio::test(start_paused = true)]
 async fn enabling_authentication_at_the_source_applies_to_the_next_call() {
-    // Each call gets a new relay, since any of them teaches it.
+    // Use a new relay for each call, since the first one makes it notice the change.
     for call in 0..5 {
         let pair = open_pair().await;
         pair.source.put("x", "secret").await;

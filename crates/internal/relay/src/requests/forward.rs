@@ -76,7 +76,7 @@ impl Requests {
             Err(status) => return status.into_http(),
         };
         if let Some(status) = Status::from_header_map(&parts.headers) {
-            // Other failures may be the client's doing. A broken connection is noticed without a report.
+            // The client may have caused other failures. The pool notices a broken connection by itself.
             if EtcdError::from_text(status.message()).is_some() {
                 connection.failed(&status);
             }
@@ -124,7 +124,7 @@ impl Requests {
     }
 }
 
-/// What a call holds until the source has sent its whole answer.
+/// Resources that a call holds until the source has sent its whole answer.
 struct Held {
     _stream_share: Option<Share>,
     /// Ends the requests, which would otherwise keep the stream open.

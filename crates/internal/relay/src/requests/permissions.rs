@@ -93,7 +93,7 @@ pub(crate) struct Permissions {
     doubts: AtomicU64,
 }
 
-/// What earlier answers of the source have shown.
+/// Results of earlier calls to the source.
 struct Known {
     /// Whether the source requires authentication. `None` before its first answer, and if that may have changed.
     is_required: Option<bool>,
@@ -415,7 +415,7 @@ impl Permissions {
 impl Observer for Permissions {
     fn committed(&self, commit: &Commit) {
         let is_promoted = self.promotion.is_promoted();
-        // Nobody waits for this change.
+        // A commit can't satisfy any waiting task, so none is woken.
         self.known.send_if_modified(|known| {
             if commit.revision > known.copied.0 && !is_promoted {
                 known.copied = (commit.revision, Instant::now());

@@ -11,8 +11,9 @@ use super::super::bulk;
 use super::raw::Connection;
 use super::{Done, Target, Targets};
 
-/// Number of transactions.
-const CALLS: usize = 200;
+const CONNECTIONS: usize = 10;
+/// Number of transactions per connection.
+const CALLS: usize = 20;
 /// Size of each answer in bytes, which is more than the window of a stream.
 const ANSWER: usize = 3_000_000;
 
@@ -33,5 +34,5 @@ pub(super) async fn run(targets: Targets) -> Result<()> {
             pending().await
         }
     };
-    targets.attack(&[], 1, attack).await
+    targets.attack(&[], CONNECTIONS, attack).await
 }
