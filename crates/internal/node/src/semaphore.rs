@@ -510,7 +510,8 @@ mod tests {
             }
             passed += 1;
         }
-        assert!((5..=30).contains(&passed), "{passed}");
+        // More than ten pass, since each comes from a new connection, which has a share of its own.
+        assert!((10..=150).contains(&passed), "{passed}");
     }
 
     #[tokio::test(start_paused = true)]
