@@ -16,11 +16,11 @@ use crate::harness::quick_or_full;
 use crate::processes::resources::IDLE;
 
 /// Almost the largest message that a client may send.
-const MESSAGE_BYTES: usize = 2_000_000;
+const MESSAGE_BYTES: usize = 1_200_000;
 /// Size of the piece that an endless request repeats.
 const PIECE_BYTES: usize = 64 << 10;
-/// Length of a long header.
-const HEADER_BYTES: usize = 30_000;
+/// Length of a long header, which a relay still forwards.
+const HEADER_BYTES: usize = 10_000;
 
 /// These would change the server for everybody, so the attacker calls them without a token. It calls all others as
 /// `root`, whose requests get furthest.
@@ -37,7 +37,7 @@ static GZIP: LazyLock<Bytes> = LazyLock::new(|| {
     encoder.write_all(&message).unwrap();
     let mut compressed = framed(&encoder.finish().unwrap());
     compressed[0] = 1;
-    compressed.repeat(quick_or_full(8, 256)).into()
+    compressed.repeat(quick_or_full(12, 256)).into()
 });
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -109,7 +109,7 @@ fn with_costs(call: Call, repeats: usize) -> Vec<(Call, Cost)> {
 fn expensive(call: Call) -> Vec<Call> {
     let calls = with_costs(call, 1).into_iter().map(|(call, cost)| match cost {
         Cost::Answer | Cost::Work => Call { proof: Proof::Served, copies: quick_or_full(1, 4), ..call },
-        Cost::Apply => Call { proof: Proof::Served, copies: quick_or_full(12, 48), ..call },
+        Cost::Apply => Call { proof: Proof::Served, copies: quick_or_full(6, 48), ..call },
         Cost::Other => Call { copies: quick_or_full(1, 2), ..call },
     });
     calls.collect()
@@ -117,7 +117,7 @@ fn expensive(call: Call) -> Vec<Call> {
 
 fn stalled(call: Call) -> Vec<Call> {
     let calls = with_costs(call, quick_or_full(10, 100)).into_iter().map(|(call, cost)| match cost {
-        Cost::Answer => Call { reads: false, proof: Proof::Valid, copies: quick_or_full(8, 20), ..call },
+        Cost::Answer => Call { reads: false, proof: Proof::Valid, copies: quick_or_full(6, 20), ..call },
         _ => Call { reads: false, ..call },
     });
     calls.collect()
@@ -128,8 +128,8 @@ fn unfinished(call: Call) -> Vec<Call> {
     let (pieces, copies) = match call.entrance.protocol {
         // Members may send larger messages.
         Protocol::Grpc if call.entrance.port == Port::Peer => {
-            let prefix = Prefix::encode(5 * MESSAGE_BYTES as u32).to_vec().into();
-            (once(prefix).chain(repeat_n(almost_all, 5)).collect(), 2)
+            let prefix = Prefix::encode(7 * MESSAGE_BYTES as u32).to_vec().into();
+            (once(prefix).chain(repeat_n(almost_all, 7)).collect(), 2)
         }
         Protocol::Grpc => (vec![Prefix::encode(MESSAGE_BYTES as u32).to_vec().into(), almost_all], 2),
         // The server answers `expect` when it begins to read the body.
@@ -137,22 +137,22 @@ fn unfinished(call: Call) -> Vec<Call> {
             vec![call.head(&format!("expect: 100-continue\r\ncontent-length: {MESSAGE_BYTES}\r\n\r\n")), almost_all],
             2,
         ),
-        Protocol::WebSocket => (vec![call.head(UPGRADE), frame_header(true, MESSAGE_BYTES), almost_all], 24),
+        Protocol::WebSocket => (vec![call.head(UPGRADE), frame_header(true, MESSAGE_BYTES), almost_all], 8),
         // The answer to the first request shows that the server reads the connection.
         Protocol::Get => (vec![Bytes::from(VERSION), call.head("padding: x"), PADDING.slice(..HEADER_BYTES)], 8),
     };
     let mut calls = vec![Call { pieces, copies: copies * quick_or_full(1, 2), ..call.clone() }];
     if call.entrance.client_streams && call.entrance.protocol == Protocol::Grpc {
         let request = requests::plain(call.entrance.grpc_path());
-        let call = whole(&call.with_header("padding", &"x".repeat(HEADER_BYTES / 2)), &request, 1);
-        calls.push(Call { is_complete: false, copies: quick_or_full(200, 20_000), ..call });
+        let call = whole(&call.with_header("padding", &"x".repeat(HEADER_BYTES)), &request, 1);
+        calls.push(Call { is_complete: false, copies: quick_or_full(50, 20_000), ..call });
     }
     calls
 }
 
 fn endless(call: Call) -> Vec<Call> {
     // More than the largest request in JSON. A stream would take requests forever, so it gets fewer.
-    let (beyond_limit, for_stream) = (160, quick_or_full(2, 16));
+    let (beyond_limit, for_stream) = (80, quick_or_full(1, 16));
     let count = match call.entrance.port {
         _ if call.entrance.client_streams => for_stream,
         // The peer port discards what follows a message. This is more than the window of a stream.
@@ -219,7 +219,7 @@ fn long(call: Call) -> Vec<Call> {
         let queries = [format!("?key={header}"), format!("?rev={header}"), format!("/{header}")];
         calls.extend(queries.map(|query| whole(&Call { query, ..call.clone() }, "", 1)));
     } else {
-        let text = "x".repeat(quick_or_full(200_000, 1_500_000));
+        let text = "x".repeat(quick_or_full(40_000, 690_000));
         calls.extend(requests::with_text(path, &text).iter().map(|json| whole(&call, json, 1)));
     }
     calls

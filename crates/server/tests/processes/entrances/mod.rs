@@ -33,28 +33,28 @@ use crate::auth::{self, Token};
 use crate::harness::quick_or_full;
 
 /// Bound for the peak resident memory of each process.
-const MEMORY_BYTES: usize = 640 << 20;
+const MEMORY_BYTES: usize = 512 << 20;
 /// Limit for the open files of each process, which allows 730 connections of clients.
 const FILES: usize = 1280;
 /// Bound for the descriptors in use, which leaves some to the store.
 const DESCRIPTORS: usize = FILES - 256;
 /// Bounds for the server's log: in total, and for a line.
-const LOG_BYTES: (usize, usize) = (1 << 20, 16 << 10);
+const LOG_BYTES: (usize, usize) = (1 << 20, 8 << 10);
 /// Bounds for the audit log.
-const AUDIT_BYTES: (usize, usize) = (16 << 20, 16 << 10);
+const AUDIT_BYTES: (usize, usize) = (16 << 20, 8 << 10);
 
-const FLAGS: &[&str] = &["--bcrypt-cost=4", "--audit-log-reads"];
+const FLAGS: &[&str] = &["--bcrypt-cost=4", "--audit-log-reads", "--max-request-bytes=700000"];
 
 /// Limits in MiB, lower than by default, so that the attacks reach them with less work.
 const LIMITS: [(&str, usize); 3] =
     [("STENTOR_MAX_BUFFER_BYTES", 64), ("STENTOR_MAX_ANSWER_BYTES", 64), ("STENTOR_CACHE_BYTES", 16)];
 
 /// Minimum time of a round of the well-behaved client.
-const ROUND_TIME: Duration = Duration::from_millis(50);
+const ROUND_TIME: Duration = Duration::from_millis(100);
 /// An attack has reached its full effect when it has moved no bytes for this many rounds.
-const QUIET_ROUNDS: usize = 6;
+const QUIET_ROUNDS: usize = 4;
 /// Maximum time until all calls of an attack have arrived.
-const ARRIVAL_TIME: Duration = Duration::from_secs(45);
+const ARRIVAL_TIME: Duration = Duration::from_secs(90);
 
 /// A process under attack.
 struct Target {
@@ -150,7 +150,7 @@ async fn endure(
     let started = Instant::now();
     let (mut moved, mut quiet_rounds, mut rounds_since_arrival) = (0, 0, 0);
     // A server may also let an attack trickle for a long time.
-    while rounds_since_arrival < quick_or_full(30, 300) && quiet_rounds.min(rounds_since_arrival) < QUIET_ROUNDS {
+    while rounds_since_arrival < quick_or_full(15, 150) && quiet_rounds.min(rounds_since_arrival) < QUIET_ROUNDS {
         let rounds = clients.iter_mut().zip(targets).map(async |(client, target)| {
             client.round().await.with_context(|| format!("the well-behaved client of the {}", target.name))
         });

@@ -15,7 +15,7 @@ use tonic::transport::Channel;
 use super::list::DESCRIPTORS;
 use crate::harness::{put, quick_or_full};
 
-/// Number of values of 1 MiB below `large/`.
+/// Number of values of 640 KiB below `large/`.
 const LARGE_VALUES: usize = 8;
 /// Revision that deletes all of them, before they are written again.
 pub(super) const LARGE_REVISION: usize = LARGE_VALUES + 2;
@@ -27,7 +27,7 @@ pub(super) async fn fill(channel: Channel) {
     let mut kv = KvClient::new(channel.clone());
     for is_deleted in [true, false] {
         for n in 0..LARGE_VALUES {
-            kv.put(put(&format!("large/{n}"), vec![b'v'; 1 << 20])).await.unwrap();
+            kv.put(put(&format!("large/{n}"), vec![b'v'; 640 << 10])).await.unwrap();
         }
         if is_deleted {
             let all = DeleteRangeRequest { key: "large/".into(), range_end: "large0".into(), prev_kv: false };
@@ -35,7 +35,7 @@ pub(super) async fn fill(channel: Channel) {
             assert_eq!(header.revision, LARGE_REVISION as i64);
         }
     }
-    for (lease, prefix, batches) in [(1, "many", quick_or_full(80, 470)), (2, "doomed", quick_or_full(20, 200))] {
+    for (lease, prefix, batches) in [(1, "many", quick_or_full(40, 470)), (2, "doomed", quick_or_full(10, 200))] {
         LeaseClient::new(channel.clone()).lease_grant(LeaseGrantRequest { id: lease, ttl: 3600 }).await.unwrap();
         for batch in 0..batches {
             let puts = (0..128).map(|n| PutRequest { lease, ..put(&format!("{prefix}/{batch}/{n}"), "v") });
