@@ -25,6 +25,7 @@ use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::Notify;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
@@ -37,9 +38,15 @@ const BLOCK_BYTES: usize = 64 << 10;
 /// Minimum size of the budget, in messages of the maximum size. As JSON, one of them may take six times its size.
 const MIN_MESSAGES: usize = 16;
 
-/// A connection is light while it holds no more than this many messages of the maximum size. Its requests are never
-/// refused, so that a crowd on its address can't shrink its share below one request.
+/// A connection is light while it holds no more than this many messages of the maximum size. Its requests displace
+/// stalled connections, so that a crowd on its address can't shrink its share below one request.
 const LIGHT_MESSAGES: usize = 2;
+
+/// A connection that holds at most this many bytes is never refused.
+const SMALL_BYTES: usize = 256 << 10;
+
+/// A connection that holds more than [`SMALL_BYTES`] counts as stalled once it has held memory for this long.
+const STALL_TIME: Duration = Duration::from_secs(5);
 
 /// Calls never wait while their connection has at most this many bytes queued.
 const QUEUED_BYTES: usize = 32 << 10;
@@ -87,6 +94,7 @@ struct Entry {
     bytes: usize,
     /// Lower for a connection that has been holding memory for longer.
     number: u64,
+    since: Instant,
 }
 
 impl Budget {
@@ -136,6 +144,14 @@ impl Budget {
         }
     }
 
+    /// Returns whether a request must be refused that would make `client` hold `bytes`.
+    fn refuses(&self, client: ClientId, bytes: usize) -> bool {
+        // In a burst of large requests, a refusal is better than closing a connection that is making progress.
+        bytes > SMALL_BYTES
+            && self.is_short_for(client, self.bytes / 4 * 3)
+            && (bytes > self.light_bytes || !self.ledger.lock().has_stalled())
+    }
+
     /// Returns whether `limit` bytes are in use, and `client` has at least its fair share of them.
     fn is_short_for(&self, client: ClientId, limit: usize) -> bool {
         self.used.load(Relaxed) >= limit && self.ledger.lock().has_share(client, limit)
@@ -148,7 +164,7 @@ impl Ledger {
         let address = self.addresses.entry(client.address()).or_default();
         let entry = address.connections.entry(client.connection()).or_insert_with(|| {
             self.entries += 1;
-            Entry { account: account.clone(), bytes: 0, number: self.entries }
+            Entry { account: account.clone(), bytes: 0, number: self.entries, since: Instant::now() }
         });
         let before = std::mem::replace(&mut entry.bytes, bytes);
         address.bytes = address.bytes - before + bytes;
@@ -166,6 +182,11 @@ impl Ledger {
         let Some(entry) = address.connections.get(&client.connection()) else { return false };
         let share = bytes / self.addresses.len();
         address.bytes >= share && entry.bytes >= share / address.connections.len()
+    }
+
+    fn has_stalled(&self) -> bool {
+        let mut entries = self.addresses.values().flat_map(|address| address.connections.values());
+        entries.any(|entry| entry.bytes > SMALL_BYTES && entry.since.elapsed() >= STALL_TIME)
     }
 
     /// Returns the heaviest connection of the heaviest address. Among light ones, it is the one that has held its memory
@@ -318,11 +339,10 @@ impl Charge {
     /// Refuses an increase if memory is short and the connection has its share. The client may try again.
     pub(crate) fn try_set(&mut self, bytes: usize) -> Result<(), Status> {
         let Balance { budget, client, held, .. } = &*self.account.0;
-        if bytes > self.bytes {
-            let is_light = held.load(Relaxed) + (bytes - self.bytes) <= budget.light_bytes;
-            if self.account.is_closed() || !is_light && budget.is_short_for(*client, budget.bytes / 4 * 3) {
-                return Err(Status::new(TOO_MANY_REQUESTS.0, TOO_MANY_REQUESTS.1));
-            }
+        if bytes > self.bytes
+            && (self.account.is_closed() || budget.refuses(*client, held.load(Relaxed) + (bytes - self.bytes)))
+        {
+            return Err(Status::new(TOO_MANY_REQUESTS.0, TOO_MANY_REQUESTS.1));
         }
         self.set(bytes);
         Ok(())
@@ -392,13 +412,15 @@ mod tests {
         assert_eq!(closed(&charges), [1, 2]);
     }
 
-    #[test]
-    fn a_light_newcomer_displaces_those_that_have_stalled() {
+    #[tokio::test(start_paused = true)]
+    async fn a_light_newcomer_displaces_only_those_that_have_stalled() {
         let hosts: [fn(u64) -> u8; 2] = [|_| 1, |connection| connection as u8];
         for host_of in hosts {
             let budget = budget();
             let mut charges: Vec<_> = (0..128).map(|n| hold(&budget, host_of(n), n, MIB / 2)).collect();
             charges.push(hold(&budget, host_of(128), 128, MIB / 2));
+            assert!(charges[128].try_set(2 * MIB).is_err());
+            tokio::time::advance(STALL_TIME).await;
             charges[128].try_set(2 * MIB).unwrap();
             assert_eq!(closed(&charges), [0, 1, 2, 3]);
         }
