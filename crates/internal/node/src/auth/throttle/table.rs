@@ -19,6 +19,10 @@ const MAX_ADDRESSES: usize = 50_000;
 /// Number of labels at which their counts are forgotten. They affect only the order of logins.
 const MAX_LABELS: usize = 50_000;
 
+/// Maximum number of running attempts that an address earns with successful logins, on top of its allowance. A relay
+/// needs them if its source is far away. They don't raise the rate of guesses, since each failure has to be regained.
+const MAX_EARNED: usize = 32;
+
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Limits {
     /// Maximum number of running attempts of all addresses.
@@ -65,6 +69,8 @@ struct Address {
     regained_at: Instant,
     /// Outcome of its last check.
     last: Outcome,
+    /// Number of successful logins since the last failure, up to [`MAX_EARNED`].
+    earned: usize,
     waiting: BTreeMap<Rank, oneshot::Sender<()>>,
     running: Vec<Rank>,
     /// Its queue and key in `Table::ready`.
@@ -110,6 +116,7 @@ impl Table {
         let address = self.addresses.entry(ip).or_insert_with(|| Address {
             regained_at: now,
             last: Outcome::Unchecked,
+            earned: 0,
             waiting: BTreeMap::new(),
             running: Vec::new(),
             place: None,
@@ -142,11 +149,11 @@ impl Table {
         match outcome {
             Outcome::Unchecked => {}
             Outcome::Failed => {
-                address.last = outcome;
+                (address.last, address.earned) = (outcome, 0);
                 address.regained_at = address.regained_at.max(now) + self.limits.interval;
             }
             Outcome::Succeeded => {
-                address.last = outcome;
+                (address.last, address.earned) = (outcome, MAX_EARNED.min(address.earned + 1));
                 for key in present(labels).map(|(position, label)| (ip, position, label)) {
                     if let Some(count @ 2..) = self.unsuccessful.remove(&key) {
                         self.unsuccessful.insert(key, count - 1);
@@ -200,7 +207,8 @@ impl Table {
     fn update(&mut self, ip: IpAddr, now: Instant) {
         let Some(address) = self.addresses.get_mut(&ip) else { return };
         let Limits { burst, interval, .. } = self.limits;
-        let used = address.regained_at.saturating_duration_since(now) + interval * address.running.len() as u32;
+        let running = address.running.len().saturating_sub(address.earned);
+        let used = address.regained_at.saturating_duration_since(now) + interval * running as u32;
         let is_ready = !address.waiting.is_empty() && used + interval <= interval * burst;
         if is_ready && address.place.is_none() {
             self.last_number += 1;
@@ -266,17 +274,31 @@ mod tests {
     }
 
     #[test]
-    fn attempts_count_from_their_start_unless_they_succeed() {
+    fn attempts_count_from_their_start() {
         let mut scene = Scene::new(100);
         let logins = [0; 5].map(|_| scene.arrive(1, 0));
         assert_eq!(logins.each_ref().map(Login::has_started), [true, true, true, false, false]);
-        scene.finish(&logins[0], Outcome::Succeeded);
         scene.finish(&logins[1], Outcome::Failed);
+        assert!(!logins[3].has_started());
+        scene.finish(&logins[0], Outcome::Unchecked);
         assert!(logins[3].has_started() && !logins[4].has_started() && scene.arrive(2, 0).has_started());
         let next = scene.table.recheck(logins[4].0.address, scene.now + INTERVAL / 4);
         assert!(next == scene.now + INTERVAL && !logins[4].has_started());
         scene.table.recheck(logins[4].0.address, next);
         assert!(logins[4].has_started());
+    }
+
+    #[test]
+    fn successes_allow_more_attempts_at_once_but_no_more_failures() {
+        let mut scene = Scene::new(100);
+        (0..100).for_each(|_| scene.log_in(1, Outcome::Succeeded));
+        let logins = [0; 3 + MAX_EARNED + 1].map(|_| scene.arrive(1, 0));
+        let (last, running) = logins.split_last().unwrap();
+        running.iter().for_each(|login| scene.finish(login, Outcome::Failed));
+        scene.table.recheck(last.0.address, scene.now + INTERVAL * MAX_EARNED as u32);
+        assert!(!last.has_started());
+        scene.table.recheck(last.0.address, scene.now + INTERVAL * (MAX_EARNED as u32 + 1));
+        assert!(last.has_started());
     }
 
     #[test]
