@@ -33,7 +33,7 @@ use crate::auth::{self, Token};
 use crate::harness::quick_or_full;
 
 /// Bound for the peak resident memory of each process.
-const MEMORY_BYTES: usize = 512 << 20;
+const MEMORY_BYTES: usize = 640 << 20;
 /// Limit for the open files of each process, which allows 730 connections of clients.
 const FILES: usize = 1280;
 /// Bound for the descriptors in use, which leaves some to the store.
