@@ -405,7 +405,7 @@ mod tests {
             permits.charge(work);
             order.lock().push(client);
         };
-        let mut calls = Box::pin(join_all(calls.into_iter().map(|each| call(each))));
+        let mut calls = Box::pin(join_all(calls.into_iter().map(call)));
         assert!(calls.as_mut().now_or_never().is_none());
         drop(held);
         calls.await;
