@@ -25,15 +25,15 @@ pub struct BrowserRules {
     pub origins: Vec<String>,
     /// Serves the pages of all origins, except where they could use the browser's client certificate.
     pub allows_any_origin: bool,
-    /// Whether connections with TLS have client certificates.
+    /// True if connections with TLS have client certificates.
     pub has_client_certificates: bool,
     /// Names of the server, besides IP addresses and `localhost`.
     pub hosts: Vec<String>,
-    /// Who must use one of these names in requests without TLS.
+    /// The clients that must use one of these names in requests without TLS.
     pub host_check: HostCheck,
 }
 
-/// Who must call the server by a known name.
+/// The clients that must call the server by a known name.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum HostCheck {
     /// Every name is accepted.

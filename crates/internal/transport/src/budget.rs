@@ -124,7 +124,7 @@ impl Budget {
         while ledger.bytes > self.bytes
             && let Some(heaviest) = ledger.heaviest(self.light_bytes)
         {
-            // Its memory counts as free from now on, or else others would be closed before its task has ended.
+            // Count its memory as free already. Otherwise more connections would be closed before its task ends.
             heaviest.0.is_closed.store(true, Relaxed);
             ledger.set(&heaviest, 0);
             closed.push(heaviest);

@@ -75,7 +75,7 @@ pub(super) struct Batch {
     pub(super) reopen: bool,
 }
 
-/// What the thread knows about the disk.
+/// The state of the disk, as seen by the writing thread.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Disk {
     /// Since when the thread has done nothing but wait for the disk. Time for decoding doesn't count, because clients

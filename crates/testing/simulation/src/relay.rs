@@ -147,7 +147,7 @@ impl State {
         match error {
             CopyError::Compacted if is_compacted => self.reached.relay_copies_compacted += 1,
             CopyError::Replaced(_) | CopyError::Restored(_) if is_replaced => self.reached.relay_copies_replaced += 1,
-            // It has gone from the promoted relay to one that is still at the old revision.
+            // The relay has switched from the promoted relay to one that is still at the old revision.
             CopyError::Replaced(_) if self.may_miss_fence(now().saturating_sub(ANSWER_TIME)) => self.is_misled = true,
             // The relay was killed while it created or gave up a copy.
             CopyError::Incomplete | CopyError::Outdated => {}

@@ -58,7 +58,7 @@ pub enum JwtError {
         option: &'static str,
         /// The kind of key that the algorithm needs.
         needed: &'static str,
-        /// What is wrong with the file.
+        /// Reason why the file is unusable.
         reason: String,
     },
     /// The two keys don't belong together.

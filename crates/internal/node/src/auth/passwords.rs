@@ -99,8 +99,8 @@ impl Passwords {
         self.workers.blocking(check).await.map_err(|_| EtcdError::Stopped)?
     }
 
-    /// Returns the hash to store for a new password, which is given as it is or else as a bcrypt hash in base64. Without
-    /// either, the hash is empty, and no password matches it.
+    /// Returns the hash to store for a new password, which is given as plain text or as a bcrypt hash in base64.
+    /// Without either, the hash is empty, and no password matches it.
     ///
     /// # Errors
     /// Returns `InvalidAuthMgmt` if the password is too long for bcrypt or the hash can't be used, and the errors of a

@@ -95,7 +95,7 @@ pub(crate) struct Permissions {
 
 /// Results of earlier calls to the source.
 struct Known {
-    /// Whether the source requires authentication. `None` before its first answer, and if that may have changed.
+    /// True if the source requires authentication. `None` before its first answer, and if that may have changed.
     is_required: Option<bool>,
     /// True if the source has kept a caller waiting, and has not answered since.
     is_silent: bool,
@@ -334,8 +334,8 @@ impl Permissions {
         latest.borrow().1.clone()
     }
 
-    /// Makes the calls without credentials, one at a time. Each answers everybody who arrived before it. Callers don't
-    /// make them by themselves, since a stream isn't polled while its client doesn't read. Never returns.
+    /// Makes the calls without credentials, one at a time. Each answers all callers that arrived before it. Callers
+    /// don't make them by themselves, since a stream isn't polled while its client doesn't read. Never returns.
     async fn make_shared_calls(&self) {
         loop {
             self.wanted.notified().await;

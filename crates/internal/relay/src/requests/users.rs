@@ -1,4 +1,4 @@
-//! Learns whom a token belongs to, for the audit log. No permission depends on it.
+//! Finds the user of a token, for the audit log. No permission depends on it.
 //!
 //! The relay sees the logins that it forwards. About other tokens it asks the source, which answers if it is Stentor.
 

@@ -107,7 +107,7 @@ struct Socket {
     waiting: [Waker; 2],
 }
 
-/// How far a connection has come.
+/// The stage that a connection has reached.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Stage {
     Silent,

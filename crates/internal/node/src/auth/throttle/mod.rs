@@ -58,7 +58,7 @@ impl LoginClient {
         }
     }
 
-    /// Returns what tells the logins of one address apart, most significant first.
+    /// Returns the attributes that distinguish the logins of one address, most significant first.
     fn labels(self, user: &str) -> table::Labels {
         let mut name = DefaultHasher::new();
         user.hash(&mut name);

@@ -33,7 +33,7 @@ pub(super) struct Limits {
     pub(super) interval: Duration,
 }
 
-/// What tells the logins of one address apart, most significant first.
+/// Attributes that distinguish the logins of one address, most significant first.
 pub(super) type Labels = [Option<u64>; 3];
 
 /// Order of the logins of one address: by the number of other logins with each of their labels that have not succeeded,
@@ -73,7 +73,7 @@ struct Address {
     earned: usize,
     waiting: BTreeMap<Rank, oneshot::Sender<()>>,
     running: Vec<Rank>,
-    /// Its queue and key in `Table::ready`.
+    /// Queue and key of the address in `Table::ready`.
     place: Option<(usize, u64)>,
 }
 

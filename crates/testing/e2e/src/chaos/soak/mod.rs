@@ -165,7 +165,7 @@ struct AttackedCluster<'a> {
     cluster: &'a mut Cluster,
     relay: Relay,
     load: Load,
-    /// One client of the members, and one of the relay.
+    /// A client of the members, and a client of the relay.
     steady: [SteadyClient; 2],
     periods: Periods,
     /// p99 latency of each client before the first attack.
