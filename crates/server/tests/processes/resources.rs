@@ -42,15 +42,58 @@ async fn put(client: &mut KvClient<Channel>, key: &str, bytes: usize) -> Result<
     client.put(put).await.map(drop)
 }
 
+/// Value of a metric, given with its labels.
+fn metric(text: &str, name: &str) -> f64 {
+    let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+    line.unwrap_or_else(|| panic!("no {name} in {text}")).parse().unwrap()
+}
+
 /// Raises the limit of this process for [`IDLE`] connections, or reports the test as skipped.
 pub(super) fn allow_connections_or_skip() -> bool {
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;
     // If the limit can't be raised, the next call returns the old one.
     let _ = setrlimit(Resource::Nofile, limit);
-    // One test opens that many, and another one does so for two servers.
+    // Two tests open that many, and another one does so for two servers.
     let too_low = getrlimit(Resource::Nofile).current.filter(|most| *most < 4 * IDLE as u64);
     too_low.inspect(|most| skip(&format!("this process may open only {most} files"))).is_none()
+}
+
+#[tokio::test]
+async fn idle_connections_do_not_stop_writes_or_new_clients() {
+    if !allow_connections_or_skip() {
+        return;
+    }
+    let metrics_port = free_port();
+    let metrics_url = format!("--listen-metrics-urls=http://127.0.0.1:{metrics_port}");
+    let mut server = unstarted(&[&metrics_url]);
+    prepare_with_shell(&mut server, FEW_FILES);
+    server.restart().unwrap();
+    let mut before = kv(&server).await;
+    let idle: Vec<_> = (0..IDLE).map(|_| TcpStream::connect(("127.0.0.1", server.port)).unwrap()).collect();
+    server.wait_for_log("connection limit reached").unwrap();
+    let text = http_get(metrics_port, "/metrics");
+    assert_eq!(metric(&text, "os_fd_limit"), 1024.0);
+    assert!(metric(&text, "os_fd_used") < 1024.0);
+    let (open, limit) = (r#"stentor_connections{from="clients"}"#, r#"stentor_connection_limit{from="clients"}"#);
+    assert!(metric(&text, open) <= metric(&text, limit) && metric(&text, limit) > 500.0, "{text}");
+    // Enough data for new log segments and tables.
+    for n in 0..100 {
+        put(&mut before, &format!("{n}"), 1 << 20).await.unwrap();
+    }
+    // New clients replace silent connections.
+    let due = Instant::now() + TIMEOUT;
+    let mut after = loop {
+        match KvClient::connect(server.endpoint()).await {
+            Ok(client) => break client,
+            Err(error) => assert!(Instant::now() < due, "nobody else is served: {error}"),
+        }
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    };
+    put(&mut after, "after", 1).await.unwrap();
+    drop(idle);
+    server.wait_for_log("accepting new connections again").unwrap();
+    stop(&mut server).await;
 }
 
 #[test]
