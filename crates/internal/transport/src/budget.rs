@@ -46,7 +46,7 @@ const LIGHT_MESSAGES: usize = 2;
 const SMALL_BYTES: usize = 256 << 10;
 
 /// A connection that holds more than [`SMALL_BYTES`] counts as stalled once it has held memory for this long.
-const STALL_TIME: Duration = Duration::from_secs(5);
+pub(crate) const STALL_TIME: Duration = Duration::from_secs(2);
 
 /// Calls never wait while their connection has at most this many bytes queued.
 const QUEUED_BYTES: usize = 32 << 10;

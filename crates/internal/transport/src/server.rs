@@ -15,6 +15,7 @@ use crate::client::{ClientId, WorkAccount};
 use crate::connection::busy::BusyQueue;
 use crate::connection::{self, ByteStream};
 use crate::listener::Listener;
+use crate::listener::limit::Slot;
 use crate::metrics::Metrics;
 use crate::settings::Settings;
 
@@ -119,7 +120,10 @@ impl Acceptor {
                 accepted = listener.accept() => accepted,
             };
             match accepted {
-                Ok((stream, peer)) => self.serve::<L>(stream, peer, &busy),
+                Ok((stream, peer)) => {
+                    let (name, slot) = (L::certificate_name(&stream), L::slot(&stream).cloned());
+                    self.serve(Box::new(stream), peer, name, slot, &busy);
+                }
                 Err(error) => {
                     tracing::warn!(%error, "can't accept a connection");
                     tokio::select! {
@@ -131,17 +135,24 @@ impl Acceptor {
         }
     }
 
-    /// Serves a connection in a task of its own.
-    fn serve<L: Listener>(&self, stream: L::Io, peer: SocketAddr, busy: &BusyQueue) {
-        let name = L::certificate_name(&stream);
+    /// Serves a connection in a task of its own. `name` is the common name of the client's certificate.
+    ///
+    /// This must not be generic: the whole connection would be compiled in the caller's crate, which may be unoptimised.
+    fn serve(
+        &self,
+        stream: Box<dyn ByteStream>,
+        peer: SocketAddr,
+        name: Option<String>,
+        slot: Option<Arc<Slot>>,
+        busy: &BusyQueue,
+    ) {
         let id = ClientId::new(peer, self.accepted.fetch_add(1, Relaxed) + 1);
         let kill = self.kill.child_token();
         let account = self.budget.account(id, kill.clone());
         let service = ConnectionService::new(Arc::clone(&self.shared), id, name, account);
-        if let Some(slot) = L::slot(&stream) {
+        if let Some(slot) = slot {
             slot.observe(service.state());
         }
-        let stream: Box<dyn ByteStream> = Box::new(stream);
         let open = GaugeGuard::increment(&self.shared.metrics.open_connections);
         let run = connection::run(stream, service, self.settings, busy.handle(), self.shared.stop.clone(), kill);
         self.tasks.spawn(WorkAccount::scope(id, async move {

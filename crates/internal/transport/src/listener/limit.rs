@@ -285,7 +285,7 @@ impl<L: Listener> Listener for Limited<L> {
         }
     }
 
-    fn slot(connection: &LimitedIo) -> Option<&Slot> {
+    fn slot(connection: &LimitedIo) -> Option<&Arc<Slot>> {
         Some(&connection.slot)
     }
 

@@ -8,6 +8,7 @@ pub(crate) mod socket;
 use std::future::Future;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
 
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
@@ -39,7 +40,7 @@ pub trait Listener: Send + 'static {
     }
 
     /// Returns the place of a connection in its [`ConnectionLimit`](crate::ConnectionLimit), if it has one.
-    fn slot(_connection: &Self::Io) -> Option<&Slot> {
+    fn slot(_connection: &Self::Io) -> Option<&Arc<Slot>> {
         None
     }
 

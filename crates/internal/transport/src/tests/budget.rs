@@ -6,6 +6,7 @@ use tokio::io::AsyncWriteExt as _;
 
 use super::messages::{echo, framed, gzip};
 use super::*;
+use crate::budget::STALL_TIME;
 
 const BUDGET: f64 = SETTINGS.max_buffer_bytes as f64;
 const MIB: usize = 1 << 20;
@@ -86,6 +87,7 @@ async fn unfinished_http_bodies_make_room_for_others() {
         settle().await;
     }
     assert!((BUDGET / 2.0..BUDGET * 1.1).contains(&harness.held()), "{}", harness.held());
+    tokio::time::sleep(STALL_TIME).await;
     harness.serves_another_client().await;
 }
 
@@ -100,6 +102,7 @@ async fn requests_that_a_service_does_not_take_are_charged() {
         settle().await;
     }
     assert!(harness.closed() > 0.0 && harness.held() < BUDGET * 1.1, "{}", harness.held());
+    tokio::time::sleep(STALL_TIME).await;
     harness.serves_another_client().await;
 }
 

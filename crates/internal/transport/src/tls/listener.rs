@@ -3,6 +3,7 @@
 use std::collections::{HashSet, VecDeque};
 use std::io;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::task::{AbortHandle, Id, JoinError, JoinSet};
@@ -119,7 +120,7 @@ impl<L: Listener> Listener for TlsListener<L> {
         common_name(connection.get_ref().1.peer_certificates()?.first()?)
     }
 
-    fn slot(connection: &Self::Io) -> Option<&Slot> {
+    fn slot(connection: &Self::Io) -> Option<&Arc<Slot>> {
         L::slot(connection.get_ref().0)
     }
 
@@ -158,7 +159,7 @@ impl<L: Listener> Listener for MaybeTls<L> {
         }
     }
 
-    fn slot(connection: &Self::Io) -> Option<&Slot> {
+    fn slot(connection: &Self::Io) -> Option<&Arc<Slot>> {
         match connection {
             Either::Left(plain) => L::slot(plain),
             Either::Right(encrypted) => TlsListener::<L>::slot(encrypted),
