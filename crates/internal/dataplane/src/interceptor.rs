@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use futures::FutureExt;
 use futures::future::WeakShared;
-use http::HeaderMap;
+use http::{HeaderMap, HeaderName};
 use parking_lot::Mutex;
 use stentor_grpc::{Access, Learner, MethodKind, methods};
 use stentor_node::{Accounts, Integrity, LeaderWatch, Local, Node, ProposeError, Reads, TokenError};
@@ -18,14 +18,14 @@ use tonic::{Code, Status};
 use crate::metrics::ClientMetrics;
 
 /// Metadata key with the API version of the client.
-const CLIENT_VERSION: &str = "client-api-version";
+const CLIENT_VERSION: HeaderName = HeaderName::from_static("client-api-version");
 
 /// Metadata key with which clients require a member that has a leader.
-const HAS_LEADER: &str = "hasleader";
+const HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
 
 /// Metadata key of calls that a proxy has forwarded, such as etcd's JSON gateway or a relay: the certificate of the
 /// connection belongs to the proxy and doesn't identify the caller.
-const FORWARDED: &str = "grpcgateway-accept";
+const FORWARDED: HeaderName = HeaderName::from_static("grpcgateway-accept");
 
 /// Status with which streams are ended if there is no leader, so that clients reconnect to another member.
 const NO_LEADER: (Code, &str) = (Code::Unavailable, "etcdserver: no leader");
@@ -233,8 +233,7 @@ mod tests {
     #[test]
     fn non_ascii_client_versions_are_refused() {
         let version = |bytes: &[u8]| {
-            let headers =
-                HeaderMap::from_iter([(CLIENT_VERSION.parse().unwrap(), HeaderValue::from_bytes(bytes).unwrap())]);
+            let headers = HeaderMap::from_iter([(CLIENT_VERSION, HeaderValue::from_bytes(bytes).unwrap())]);
             client_version(&headers).map(|version| version.map(str::to_owned))
         };
         assert_eq!(version(b"3.\xff"), Err(EtcdError::InvalidClientAPIVersion));

@@ -12,7 +12,7 @@ use std::time::Duration;
 use axum::body::Body;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use futures::stream::BoxStream;
-use http::{HeaderMap, HeaderValue, Request, Response};
+use http::{HeaderMap, HeaderName, HeaderValue, Request, Response};
 use http_body::Frame;
 use http_body_util::BodyExt;
 use parking_lot::Mutex;
@@ -180,7 +180,7 @@ impl AnswerBody {
         let mut trailers = HeaderMap::new();
         match status {
             None => {
-                trailers.insert("grpc-status", HeaderValue::from_static("0"));
+                trailers.insert(const { HeaderName::from_static("grpc-status") }, HeaderValue::from_static("0"));
             }
             // This can't fail, since all statuses of the server are valid headers.
             Some(status) => drop(status.add_header(&mut trailers)),

@@ -4,14 +4,14 @@ use std::io::{self, Read as _};
 
 use bytes::{Buf as _, Bytes};
 use flate2::read::MultiGzDecoder;
-use http::HeaderMap;
+use http::{HeaderMap, HeaderName};
 use stentor_grpc::framing::{self, PREFIX_BYTES, Prefix};
 use tonic::Status;
 
 use crate::budget::Charge;
 use crate::call::status::message_too_large;
 
-const ENCODING: &str = "grpc-encoding";
+const ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 
 /// Small messages that arrive together are passed on together, up to this number of bytes.
 const BATCH_BYTES: usize = 4 << 10;

@@ -4,12 +4,12 @@ use std::fmt::Display;
 use std::time::Duration;
 
 use axum::BoxError;
-use http::header::{HeaderMap, HeaderValue};
+use http::header::{HeaderMap, HeaderName, HeaderValue};
 use tonic::{Code, Status};
 
-const STATUS: &str = "grpc-status";
-const MESSAGE: &str = "grpc-message";
-const TIMEOUT: &str = "grpc-timeout";
+const STATUS: HeaderName = HeaderName::from_static("grpc-status");
+const MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
+const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 
 /// The client's deadline has passed.
 pub(crate) const DEADLINE: (Code, &str) = (Code::DeadlineExceeded, "etcdserver: context deadline exceeded");
