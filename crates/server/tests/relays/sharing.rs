@@ -51,7 +51,7 @@ async fn others_are_served(pair: &Pair) {
 #[tokio::test(start_paused = true)]
 async fn unread_answers_stop_only_their_client() {
     let pair = Pair::start().await;
-    for key in ["big/1", "big/2", "big/3"] {
+    for key in ["big/1", "big/2", "big/3", "big/4", "big/5"] {
         pair.source.put(key, vec![0; 800_000]).await;
     }
     let delete = Request::RequestDeleteRange(DeleteRangeRequest { key: "none".into(), ..Default::default() });
@@ -68,7 +68,7 @@ async fn unread_answers_stop_only_their_client() {
     assert_eq!(pair.relay.kv().txn(transaction).await.unwrap().into_inner().responses.len(), 2);
     let answer = slow.collect().await.unwrap();
     assert_eq!(Status::from_header_map(answer.trailers().unwrap()).unwrap().code(), Code::Ok);
-    assert!(answer.to_bytes().len() > 2_400_000);
+    assert!(answer.to_bytes().len() > 4_000_000);
 }
 
 #[tokio::test(start_paused = true)]

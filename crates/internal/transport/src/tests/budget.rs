@@ -76,13 +76,14 @@ async fn unfinished_calls_are_refused_once_their_connection_has_its_share() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn unfinished_http_bodies_make_room_for_others() {
+async fn unfinished_http_bodies_leave_room_for_others() {
     let harness = Harness::new(app(echo));
     let mut pipes = Vec::new();
     for _ in 0..40 {
         let mut pipe = harness.pipe();
         pipe.write_all(b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 1048577\r\n\r\n").await.unwrap();
-        pipe.write_all(&vec![b' '; MIB]).await.unwrap();
+        // Fails once the budget is short.
+        let _ = pipe.write_all(&vec![b' '; MIB]).await;
         pipes.push(pipe);
         settle().await;
     }
