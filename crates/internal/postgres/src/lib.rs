@@ -1,0 +1,1 @@
+//! Keeps Stentor's journal in PostgreSQL.
