@@ -16,7 +16,7 @@ use stentor_invariants::bug;
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::LeaseRevokeRequest;
 use stentor_proto::storagepb::{LogEntry, log_entry::Op};
-use stentor_state::{Store, View};
+use stentor_state::{AlarmKind, Store, View};
 use tokio::sync::{Notify, RwLock, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
@@ -48,6 +48,8 @@ pub(crate) struct Deadlines {
     inherited: BTreeSet<i64>,
     /// Term in which this member is the leader and revokes leases. Other members don't know any deadlines.
     term: Option<u64>,
+    /// The [fence](fence_of) that was already there when the term began.
+    earlier_fence: Option<u64>,
     /// Last lease examined for a checkpoint; `None` to start with the first one.
     checkpointed_to: Option<i64>,
 }
@@ -161,6 +163,12 @@ fn seconds(ttl: i64) -> Duration {
     Duration::from_secs(ttl.clamp(0, MAX_TTL_SECONDS).unsigned_abs())
 }
 
+/// Returns the id of the fence if a relay has taken over from this cluster: a CORRUPT alarm that names no member.
+fn fence_of(view: &View) -> Option<u64> {
+    let is_foreign = |id: &u64| *id != 0 && view.members().get(*id).is_none() && !view.members().is_removed(*id);
+    view.all_alarms().filter(|alarm| alarm.kind == AlarmKind::Corrupt).map(|alarm| alarm.member_id).find(is_foreign)
+}
+
 /// Deadlines of all leases, shared by the calls that grant, renew and revoke them.
 pub(crate) struct Lessor {
     deadlines: Mutex<Deadlines>,
@@ -200,6 +208,7 @@ impl Lessor {
             deadlines.set(id.get(), lease.ttl_seconds, stored, now + stored + grace);
         }
         deadlines.inherited.extend(view.leases().inherited().map(|id| id.get()));
+        deadlines.earlier_fence = fence_of(&view);
         drop(deadlines);
         self.changed.notify_one();
         // Callers that wait for a lease to end may find it renewed.
@@ -271,11 +280,13 @@ impl Lessor {
     /// renewed: in this case the function waits until the lease is revoked.
     ///
     /// # Errors
-    /// Returns `NotLeader` if this member is not the leader.
-    pub(crate) async fn renew(&self, id: i64) -> Result<Option<i64>, EtcdError> {
+    /// Returns `NotLeader` if this member is not the leader. Returns `Corrupt` if the cluster was fenced before this
+    /// term: a fence keeps expired leases in the store, and an earlier leader may have reported them as expired to the
+    /// relay that has taken over.
+    pub(crate) async fn renew(&self, id: i64, view: impl Fn() -> View) -> Result<Option<i64>, EtcdError> {
         let mut ended = self.ended.subscribe();
         loop {
-            match self.renew_now(id) {
+            match self.renew_now(id, &view)? {
                 Renewal::Renewed(ttl_seconds) => {
                     self.metrics.lease.renewed.inc();
                     return Ok(Some(ttl_seconds));
@@ -288,8 +299,11 @@ impl Lessor {
         }
     }
 
-    fn renew_now(&self, id: i64) -> Renewal {
+    fn renew_now(&self, id: i64, view: impl Fn() -> View) -> Result<Renewal, EtcdError> {
         let mut deadlines = self.deadlines.lock();
+        if deadlines.earlier_fence.is_some() && deadlines.earlier_fence == fence_of(&view()) {
+            return Err(EtcdError::Corrupt);
+        }
         let before = deadlines.next();
         let renewal = deadlines.renew(id, Instant::now());
         let is_earlier = deadlines.next() < before;
@@ -298,7 +312,7 @@ impl Lessor {
             // The old deadline can be later than the new one, since it includes the grace period after a leader change.
             self.changed.notify_one();
         }
-        renewal
+        Ok(renewal)
     }
 
     /// Returns the remaining time of a lease, or `None` if it doesn't exist.
@@ -488,7 +502,7 @@ mod tests {
         assert_eq!(lessor.deadlines.lock().expire(Instant::now(), 9), [1]);
         // Another member was the leader in term 3 and may have renewed both leases.
         let promoted = async { lessor.promote(4, || store.view(), grace) };
-        let (renewed, ()) = tokio::join!(tokio::time::timeout(grace, lessor.renew(1)), promoted);
+        let (renewed, ()) = tokio::join!(tokio::time::timeout(grace, lessor.renew(1, || store.view())), promoted);
         assert_eq!((renewed, lessor.remaining(2)), (Ok(Ok(Some(10))), Ok(Some(seconds(21)))));
     }
 
@@ -498,17 +512,17 @@ mod tests {
         let grace = seconds(1);
         let lessor = Lessor::new(metrics().1);
         assert!(
-            lessor.remaining(4).is_err() && lessor.renew(4).await.is_err(),
+            lessor.remaining(4).is_err() && lessor.renew(4, || store.view()).await.is_err(),
             "only the leader knows the remaining time"
         );
         lessor.promote(2, || store.view(), grace);
         let left: Vec<_> = (1..=7).map(|id| lessor.remaining(id).unwrap().unwrap()).collect();
         let most = seconds(MAX_TTL_SECONDS) + grace;
         assert_eq!(left, [grace, grace, grace, grace * 2, most, most, most]);
-        assert_eq!(lessor.renew(7).await, Ok(Some(i64::MAX)), "as granted");
-        assert_eq!(lessor.renew(8).await, Ok(None));
+        assert_eq!(lessor.renew(7, || store.view()).await, Ok(Some(i64::MAX)), "as granted");
+        assert_eq!(lessor.renew(8, || store.view()).await, Ok(None));
         lessor.demote();
-        assert!(lessor.remaining(7).is_err() && lessor.renew(7).await.is_err());
+        assert!(lessor.remaining(7).is_err() && lessor.renew(7, || store.view()).await.is_err());
         lessor.granted(9, 5);
         lessor.promote(3, || store.view(), grace);
         assert_eq!(

@@ -118,7 +118,8 @@ impl Leases {
     /// Renews a lease and returns its full TTL in seconds, or 0 if it doesn't exist.
     ///
     /// # Errors
-    /// Returns `Timeout` if no leader answers in time, or the failure of this member if it can't continue.
+    /// Returns `Timeout` if no leader answers in time, `Corrupt` if a relay took over before the leader was elected, or
+    /// the failure of this member if it can't continue.
     pub fn renew(&self, id: i64) -> BoxFuture<'_, Result<i64, ProposeError>> {
         Box::pin(async move {
             let there = |leader| self.peers.renew_lease(leader, id);
@@ -145,7 +146,7 @@ impl Leases {
         if !self.exists(id).await? {
             return Ok(0);
         }
-        let ttl_seconds = self.lessor.renew(id).await?;
+        let ttl_seconds = self.lessor.renew(id, || self.local.view()).await?;
         self.lessor.forget_checkpoint(id, &self.proposer).await?;
         Ok(ttl_seconds.unwrap_or(0))
     }

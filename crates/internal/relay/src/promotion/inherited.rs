@@ -3,6 +3,8 @@
 //! The fenced source still confirms renewals, so its clients believe that they hold their locks. An inherited lease
 //! therefore doesn't expire here until it has expired there. Only an answer of the source can show that: while it is
 //! unreachable, its clients may still reach it. Each member that knows the source asks it, whether it leads or not.
+//!
+//! An election at the source revives its expired leases. Stentor then refuses to renew them, but etcd doesn't.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap};

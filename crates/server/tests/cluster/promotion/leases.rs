@@ -3,8 +3,10 @@
 use std::time::Duration;
 
 use stentor_harness::cluster::Cluster as _;
+use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
 use stentor_proto::etcdserverpb::lease_client::LeaseClient;
-use stentor_proto::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest};
+use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use stentor_proto::etcdserverpb::{AlarmRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest};
 use stentor_proto::relaypb::relay_client::RelayClient;
 use stentor_proto::relaypb::status_response::State;
 use stentor_proto::relaypb::{DetachRequest, PromoteRequest};
@@ -79,6 +81,30 @@ async fn a_lock_is_held_for_as_long_as_the_source_renews_it() {
     assert!(dropped.elapsed() >= TTL * 2 / 3, "{:?}", dropped.elapsed());
     until(|| standby.locks(1) == 0).await;
     assert!(dropped.elapsed() < TTL + Duration::from_secs(2), "{:?}", dropped.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_election_at_the_source_does_not_revive_a_released_lease() {
+    let source = TestMember::start(&FLAGS).await;
+    let standby = Standby::start(&source, 1, Options::default()).await;
+    drop(hold(source.channel(), 1).await);
+    standby.promote(1, PROMOTE).await.unwrap();
+    until(|| standby.locks(1) == 0).await;
+
+    let source = source.restart().await;
+    let renew = async || {
+        let request = tokio_stream::once(LeaseKeepAliveRequest { id: 1 });
+        LeaseClient::new(source.channel()).lease_keep_alive(request).await?.into_inner().message().await
+    };
+    assert_eq!(renew().await.unwrap_err().message(), "etcdserver: corrupt cluster");
+
+    // The operator goes back to the source.
+    let mut maintenance = MaintenanceClient::new(source.channel());
+    let fence = maintenance.alarm(AlarmRequest::default()).await.unwrap().into_inner().alarms[0];
+    let disarm =
+        AlarmRequest { action: AlarmAction::Deactivate.into(), member_id: fence.member_id, alarm: fence.alarm };
+    maintenance.alarm(disarm).await.unwrap();
+    assert!(renew().await.unwrap().unwrap().ttl > 0);
 }
 
 #[tokio::test(start_paused = true)]
