@@ -154,6 +154,11 @@ pub(crate) fn may_install() -> bool {
 
 /// Installs Debian packages with apt-get, as root or with sudo, after printing the command.
 pub(crate) fn install_packages(missing: &[&str]) -> Result<()> {
+    install_packages_after("", missing)
+}
+
+/// Like [`install_packages`], with shell commands that run `before` it, as root.
+pub(crate) fn install_packages_after(before: &str, missing: &[&str]) -> Result<()> {
     if missing.is_empty() {
         return Ok(());
     }
@@ -161,8 +166,8 @@ pub(crate) fn install_packages(missing: &[&str]) -> Result<()> {
     if on_path("apt-get").is_none() {
         bail!("missing: {names}; install them with this system's package manager");
     }
-    let line =
-        as_root(&format!("apt-get update && apt-get install --yes --no-install-recommends {}", missing.join(" ")));
+    let install = "apt-get update && apt-get install --yes --no-install-recommends";
+    let line = as_root(&format!("{before}{install} {}", missing.join(" ")));
     if !may_install() {
         bail!("missing: {names}. Install with: {line}");
     }
@@ -178,7 +183,7 @@ pub(crate) fn as_root(line: &str) -> String {
     format!("{sudo}sh -c '{line}'")
 }
 
-fn is_root() -> bool {
+pub(crate) fn is_root() -> bool {
     Command::new("id").arg("-u").output().is_ok_and(|output| output.stdout == b"0\n")
 }
 

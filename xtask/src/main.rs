@@ -15,6 +15,7 @@ mod machine;
 mod msrv;
 mod native;
 mod peers;
+mod postgresql;
 mod progress;
 mod serve;
 mod test;

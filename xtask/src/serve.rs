@@ -11,11 +11,13 @@ use anyhow::{Context, Result};
 
 use crate::args::Args;
 use crate::cargo::{self, Programs};
-use crate::machine;
 use crate::native::{Libraries, Optimize};
 use crate::progress::Progress;
+use crate::{machine, postgresql};
 
-pub(crate) const USAGE: &str = "[-- FLAGS]
+pub(crate) const USAGE: &str = "[--postgres] [-- FLAGS]
+
+  --postgres  Also run PostgreSQL, and keep the data there instead
 
 The flags are passed to the server, and override the defaults. The data is in stentor-data/.";
 
@@ -27,14 +29,23 @@ const DEFAULT_URL: &str = "http://127.0.0.1:2379";
 /// CPU time of a first build. See docs/development/build.md for the measurement.
 const FIRST_BUILD: Duration = Duration::from_secs(700);
 
-pub(crate) fn run(args: Args) -> Result<()> {
+pub(crate) fn run(mut args: Args) -> Result<()> {
+    // The installation may ask for a password, so it comes before the long wait.
+    let postgresql = args.flag("--postgres").then(postgresql::install).transpose()?;
     let flags = args.rest();
     let programs = cargo::target_dir()?.join("serve");
     let server = build_server(Progress::new(5, (!programs.exists()).then_some(FIRST_BUILD)))?;
 
     let mut command = Command::new(server);
-    let own_data = machine::workspace_root().join("stentor-data");
-    command.arg("--data-dir").arg(&own_data).arg("--log-format=console");
+    let data = if let Some(database) = postgresql.map(postgresql::Local::start).transpose()? {
+        command.args(["--journal", &database.url()]);
+        database.dir
+    } else {
+        let own_data = machine::workspace_root().join("stentor-data");
+        command.arg("--data-dir").arg(&own_data);
+        last_flag(&flags, "data-dir").map_or(own_data, PathBuf::from)
+    };
+    command.arg("--log-format=console");
     command.args(["listen", "advertise"].map(|kind| format!("--{kind}-client-urls={DEFAULT_URL}"))).args(&flags);
     println!("$ {}", machine::show(&command));
 
@@ -42,7 +53,6 @@ pub(crate) fn run(args: Args) -> Result<()> {
     let url = urls.split(',').next().unwrap_or_default();
     // If another program has the port, the server says so and ends.
     if is_listening(url) != Some(true) {
-        let data = last_flag(&flags, "data-dir").map_or(own_data, PathBuf::from);
         let mut greeter = Command::new(std::env::current_exe()?);
         greeter.args([GREET, "--url", url, "--server", &std::process::id().to_string(), "--data"]).arg(data);
         greeter.spawn().context("cannot start the build of stentorctl")?;

@@ -70,6 +70,11 @@ pub fn third_party_or_skip(variable: &str) -> Option<PathBuf> {
     path
 }
 
+/// Returns the directory with PostgreSQL's programs, or reports the test as skipped.
+pub fn postgresql_or_skip() -> Option<PathBuf> {
+    third_party_or_skip("STENTOR_TEST_POSTGRESQL")
+}
+
 /// The programs of a release of etcd: `STENTOR_TEST_ETCD_35` and `STENTOR_TEST_ETCDCTL_35` for 3.5, for example.
 #[derive(Clone, Debug)]
 pub struct Release {

@@ -187,7 +187,7 @@ async fn enable_authentication(client: &mut Client) -> Result<()> {
 #[tokio::test]
 async fn patroni_replaces_a_failed_postgresql_with_authentication() -> Result<()> {
     let Some(packages) = third_party_or_skip("STENTOR_TEST_PATRONI") else { return Ok(()) };
-    let Some(postgresql) = third_party_or_skip("STENTOR_TEST_POSTGRESQL") else { return Ok(()) };
+    let Some(postgresql) = programs::postgresql_or_skip() else { return Ok(()) };
     let namespaces = Command::new("unshare").args(UNSHARE).arg("true").output().context("cannot run unshare")?;
     if !namespaces.status.success() {
         stentor_harness::skip(String::from_utf8_lossy(&namespaces.stderr).trim());

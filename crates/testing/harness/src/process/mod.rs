@@ -3,6 +3,7 @@
 
 mod cluster;
 pub mod disk;
+mod postgres;
 mod server;
 mod tool;
 
@@ -14,6 +15,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
 pub use cluster::Processes;
+pub use postgres::{Postgres, PostgresServer};
 pub use rustix::process::Signal;
 pub use server::{Peer, READY, Server};
 pub use tool::{Run, Running, ctl_command, to_text};
