@@ -76,6 +76,9 @@ pub use stentor_client as client;
 #[cfg(all(feature = "binary", feature = "rocksdb"))]
 #[doc(hidden)]
 pub mod check;
+#[cfg(all(feature = "binary", feature = "rocksdb"))]
+#[doc(hidden)]
+pub mod demo;
 #[cfg(all(feature = "failpoints", feature = "binary", feature = "rocksdb"))]
 mod failpoints;
 #[doc(hidden)]

@@ -16,6 +16,7 @@ fn main() -> ExitCode {
         Ok(Command::Run { config, warnings }) => return stentor_server::process::run(&config, &warnings),
         Ok(Command::Check { config, warnings }) => return stentor_server::check::run(&config, warnings),
         Ok(Command::Salvage { config, is_forced }) => return stentor_server::process::salvage(&config, is_forced),
+        Ok(Command::Demo { listen }) => return stentor_server::demo::run(listen),
         Err(error) => {
             let _ = writeln!(std::io::stderr(), "stentor: {error}");
             return ExitCode::from(error.exit_code());

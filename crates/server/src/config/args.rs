@@ -71,6 +71,7 @@ fn not_a_flag(arg: &str) -> ConfigError {
             "the etcd command {arg} is not supported: use a relay instead, which serves reads and watches itself and \
              forwards the rest (`stentor relay --source=URL`)"
         )),
+        "demo" => ConfigError::Usage("the demo takes none of the server's flags: run `stentor demo`".to_owned()),
         _ => ConfigError::Usage(format!("{arg:?} is not a valid flag")),
     }
 }

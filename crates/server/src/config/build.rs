@@ -114,6 +114,7 @@ pub(crate) fn build(values: &Values, warnings: &mut Vec<String>) -> Result<Confi
         metrics: choice(values, "metrics", &[("basic", MetricsLevel::Basic), ("extensive", MetricsLevel::Extensive)])?,
         log: LogConfig::default(),
         audit: audit::audit(values)?,
+        records_users: false,
         unsafe_no_fsync: values.bool("unsafe-no-fsync"),
         read_only_after_disk_failure: values.bool("stentor-read-only-after-disk-failure"),
         auto_repair: values.bool("stentor-auto-repair"),

@@ -27,9 +27,9 @@ The directories are found as by the server, so its other flags and variables are
 /// Returns the whole help text.
 pub(crate) fn text() -> String {
     let mut out = String::from(
-        "Usage: stentor [FLAGS]\n       stentor relay --source=URL [FLAGS]\n       \
+        "Usage: stentor [FLAGS]\n       stentor demo\n       stentor relay --source=URL [FLAGS]\n       \
          stentor salvage --data-dir=DIR [--wal-dir=DIR] [--force]\n\n\
-         An etcd-compatible key-value store that puts Watch first.\n\n\
+         An etcd-compatible key-value store that puts Watch first. To try it, run `stentor demo`.\n\n\
          Write flags as --name=value, --name value, or with a single dash. If a flag is repeated, the last\n\
          value is used. Each flag can also be set by an environment variable, as STENTOR_NAME or ETCD_NAME.\n\
          Flags take precedence over STENTOR_ variables, and these over ETCD_ variables. With --config-file,\n\

@@ -10,6 +10,7 @@ mod bootstrap;
 mod build;
 pub(crate) mod cert_dir;
 mod corruption;
+mod demo;
 pub(crate) mod embedded;
 mod error;
 mod file;
@@ -33,6 +34,7 @@ mod values;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -73,6 +75,11 @@ pub enum Command {
         config: Box<Config>,
         /// Salvage it even if its cluster has other voters.
         is_forced: bool,
+    },
+    /// Run a throw-away server with the data of an imaginary shop.
+    Demo {
+        /// Its address, which is a loopback address; `None` for the default.
+        listen: Option<SocketAddr>,
     },
     /// Print the version and exit with status 0.
     Version,
@@ -195,6 +202,8 @@ pub struct Config {
     pub log: LogConfig,
     /// Settings of the audit log, if there is one.
     pub audit: Option<AuditConfig>,
+    /// Stores the user with each change even without an audit log. It has no flag: the demo uses it.
+    pub records_users: bool,
     /// Doesn't wait for the disk: a crash of the machine loses acknowledged writes.
     pub unsafe_no_fsync: bool,
     /// Continues to serve reads after a disk failure, instead of ending the process.
@@ -334,6 +343,9 @@ pub fn load(
         .into_iter()
         .map(|arg| arg.into_string().map_err(|arg| ConfigError::Usage(format!("argument {arg:?} is not UTF-8"))))
         .collect::<Result<Vec<_>, _>>()?;
+    if args.first().is_some_and(|first| first == "demo") {
+        return demo::read(&args[1..]);
+    }
     let command = args.first().is_some_and(|first| first == "relay" || first == "salvage").then(|| args.remove(0));
     let (is_relay, is_salvage) = (command.as_deref() == Some("relay"), command.as_deref() == Some("salvage"));
     // This is no flag of the server, so that neither a variable nor a file can set it.

@@ -50,7 +50,7 @@ impl Config {
             cache_bytes: self.cache_bytes,
             auto_compaction: self.auto_compaction,
             history_retention: self.history_retention,
-            records_users: self.audit.is_some(),
+            records_users: self.records_users || self.audit.is_some(),
             compaction_batch_limit: self.compaction_batch_limit,
             compaction_sleep_interval: self.compaction_sleep_interval,
             corruption_checks: self.corruption_checks,

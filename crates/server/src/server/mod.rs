@@ -133,7 +133,7 @@ impl Server {
     }
 
     /// Starts a single run as a task of the current runtime.
-    fn spawn_task(mut config: Config, host: Host, disks: Disks, environment: Environment) -> Server {
+    pub(crate) fn spawn_task(mut config: Config, host: Host, disks: Disks, environment: Environment) -> Server {
         let host = Arc::new(host);
         let shared = host.clone();
         tokio::spawn(async move {

@@ -1,6 +1,7 @@
 //! Tests of the binary.
 
 mod damage;
+mod demo;
 #[cfg(target_os = "linux")]
 mod entrances;
 mod formats;

@@ -1,0 +1,108 @@
+//! `stentor demo`: a throw-away server with the data of an imaginary shop.
+//!
+//! It is an embedded server in memory, so it reads no variables and opens no files. Its writes bypass the services, and
+//! so can name their users although authentication is off.
+
+mod actors;
+mod shop;
+
+use std::io::Write as _;
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::process::ExitCode;
+
+use futures::future::join_all;
+use stentor_node::{Disks, Environment};
+use stentor_proto::Revision;
+use tokio::signal::unix::{SignalKind, signal};
+use tower::BoxError;
+
+use crate::config::embedded::Embedding;
+use crate::config::{Config, LogConfig, LogFormat, LogLevel};
+use crate::server::Host;
+use crate::{Server, logging};
+
+/// The port that clients use by default.
+const USUAL_PORT: u16 = 2379;
+
+/// The page of the console that shows the bad change.
+const CONSOLE: &str = "/ui/#/changes?prefix=/config/";
+
+/// Small enough for a user to fill.
+const QUOTA_MIB: u64 = 16;
+
+/// Age at which history is compacted, so that the shop alone never fills the quota.
+const KEPT_HOURS: u64 = 2;
+
+/// Runs the demo until SIGTERM or SIGINT. Without an address, it takes the usual port, or else a free one.
+pub fn run(listen: Option<SocketAddr>) -> ExitCode {
+    let Err(error) = try_run(listen) else { return ExitCode::SUCCESS };
+    let _ = writeln!(std::io::stderr(), "stentor: the demo has failed: {error}");
+    ExitCode::FAILURE
+}
+
+fn try_run(listen: Option<SocketAddr>) -> Result<(), BoxError> {
+    // Warnings about the slow watcher would push the instructions off the screen.
+    logging::init(&LogConfig { level: LogLevel::Error, format: LogFormat::Console, ..LogConfig::default() })?;
+    let usual = SocketAddr::from((Ipv4Addr::LOCALHOST, USUAL_PORT));
+    let is_displaced = listen.is_none() && TcpListener::bind(usual).is_err();
+    let address = listen.unwrap_or(if is_displaced { (Ipv4Addr::LOCALHOST, 0).into() } else { usual });
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(3).enable_all().build()?;
+    runtime.block_on(serve(config(address)?, is_displaced))
+}
+
+fn config(address: SocketAddr) -> Result<Config, BoxError> {
+    let flags = format!(
+        "--name=demo --listen-client-urls=http://{address} --ui-write --quota-backend-bytes={QUOTA_MIB}MiB \
+         --auto-compaction-retention={KEPT_HOURS}h --stentor-cache-bytes=4MiB --bcrypt-cost=4"
+    );
+    let embedding = Embedding { flags: vec![flags.split(' ').map(str::to_owned).collect()], is_in_memory: true };
+    Ok(Config { records_users: true, ..embedding.load(None)?.0 })
+}
+
+async fn serve(config: Config, is_displaced: bool) -> Result<(), BoxError> {
+    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let (disks, environment) = (Disks::new(), Environment::system());
+    let mistake = actors::write_past(&disks, (environment.wall_unix_ms)())?;
+    let server = Server::spawn_task(config, Host::default(), disks, environment);
+    server.ready().await?;
+    let (node, url) = server.node().zip(server.client_urls().pop()).ok_or("the server has stopped")?;
+    actors::add_accounts(&node).await?;
+    // The demo is of use even if nobody reads this.
+    let _ = std::io::stdout().write_all(instructions(&url, mistake, is_displaced).as_bytes());
+    let watchers: Vec<_> = actors::WATCHERS.iter().map(|watcher| watcher.keep_watching(&url, &node)).collect();
+    tokio::select! {
+        biased;
+        _ = terminate.recv() => {}
+        _ = interrupt.recv() => {}
+        _ = server.stopped() => {}
+        () = actors::keep_writing(&node) => {}
+        _ = join_all(watchers) => {}
+    }
+    Ok(server.shutdown().await?)
+}
+
+fn instructions(url: &str, mistake: Revision, is_displaced: bool) -> String {
+    let warning = match is_displaced {
+        true => format!("Port {USUAL_PORT} is taken: without the first line, stentorctl would talk to that server.\n"),
+        false => String::new(),
+    };
+    format!(
+        "This is an imaginary shop, in memory until Ctrl-C. Nothing is saved.
+Its orders have been failing for four minutes. What changed, who did it, and how do you undo it?
+
+{url}{CONSOLE}
+
+Or in another terminal:
+
+    export ETCDCTL_ENDPOINTS={url}
+    {:<48}# what changed, and who did it
+    {:<48}# shows its plan, and asks first
+    {:<48}# what fills the quota of {QUOTA_MIB} MiB
+
+{warning}`stentor demo --help` has more to try.
+",
+        "stentorctl history /config/ --since 1h --diff",
+        format!("stentorctl undo {mistake}"),
+        "stentorctl top",
+    )
+}
