@@ -1,0 +1,254 @@
+//! What a database has to offer.
+
+use std::error::Error;
+use std::pin::Pin;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tokio::sync::watch;
+
+/// A call to the database.
+pub type Call<'a, T> = Pin<Box<dyn Future<Output = Result<T, DatabaseError>> + Send + 'a>>;
+
+/// The tables of one cluster: a head, rows, the presence of members, and pieces of snapshots.
+///
+/// The database understands none of the bytes, and never uses its clock. Ids are random and use all 64 bits.
+///
+/// Every implementation keeps these rules:
+///
+/// - Each call is one transaction, which sees all that were committed before the call began.
+/// - A call that writes returns `Ok` only if its commit is *confirmed*: neither the commit nor anything that the call has
+///   read can be lost in a failover. After an error, the call may have had its effect, or may have it later.
+/// - A call is sent at most once.
+/// - Calls need no time limit. The caller drops those that take too long, and later ones must not queue behind them.
+/// - Exchanges are made one at a time. They must not wait for the other calls, which may be large.
+pub trait Database: Send + Sync {
+    /// Stores the presence of a member, may append a row, and reads what is new. This is the only frequent call.
+    fn exchange(&self, exchange: Exchange) -> Call<'_, Reply>;
+
+    /// Returns the position of the last row that [has woken the others](Append::wakes_others). Hints may be lost, late or
+    /// forged.
+    fn hints(&self) -> watch::Receiver<u64>;
+
+    /// Removes the presence of a member, if it has one.
+    fn forget(&self, member: u64) -> Call<'_, ()>;
+
+    /// Creates a head with this label at [`Place::default`], unless there is one.
+    fn create(&self, label: Bytes) -> Call<'_, ()>;
+
+    /// Deletes the head, and all rows, presences and pieces.
+    fn delete(&self) -> Call<'_, ()>;
+
+    /// Sets [`Head::is_lost`], if the head has this label.
+    fn mark_lost(&self, label: Bytes) -> Call<'_, ()>;
+
+    /// If the head has the label `old`: gives it the label `new`, clears [`Head::is_lost`], and appends `batch`. Returns
+    /// whether it did.
+    fn reopen(&self, old: Bytes, new: Bytes, batch: Batch) -> Call<'_, bool>;
+
+    /// Makes the snapshot `id` the *draft* of the head, instead of any earlier one.
+    fn start_snapshot(&self, id: u64) -> Call<'_, ()>;
+
+    /// Stores a piece of a snapshot. Pieces are numbered from 0, have at most a few megabytes, and are written once.
+    fn write_piece(&self, id: u64, number: u32, data: Bytes) -> Call<'_, ()>;
+
+    /// Returns a piece of a snapshot, if it exists.
+    fn read_piece(&self, id: u64, number: u32) -> Call<'_, Option<Bytes>>;
+
+    /// Sets [`Head::snapshot`], and returns whether it did. All of this must be true:
+    ///
+    /// - The snapshot is the draft, and the number of its stored pieces is [`Snapshot::pieces`].
+    /// - Its place is the end of the journal, or that of a row.
+    /// - The head has no snapshot, or one with a lower position.
+    fn publish_snapshot(&self, snapshot: Snapshot) -> Call<'_, bool>;
+
+    /// Deletes a limited amount of what is obsolete, and returns whether there may be more. Obsolete are:
+    ///
+    /// - rows whose position is at most `through`, and below that of the head's snapshot. The oldest ones go first.
+    /// - pieces that belong neither to the head's snapshot nor to its draft. The head must not be read earlier than the
+    ///   pieces.
+    fn trim(&self, through: u64) -> Call<'_, bool>;
+}
+
+/// A point in the journal. Equal places have equal rows before them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Place {
+    /// Number of rows so far. The first row has position 1.
+    pub position: u64,
+    /// Checksum of these rows and their order; below [`Place::MODULUS`].
+    pub checksum: u64,
+}
+
+impl Place {
+    /// The prime 2<sup>61</sup> - 1. With it, [`Place::next`] needs only signed 64-bit integers.
+    pub const MODULUS: u64 = (1 << 61) - 1;
+
+    /// Returns the place of the next row: `position + 1`, and `(checksum * 3 + digest) % MODULUS`.
+    #[must_use]
+    pub fn next(self, digest: u64) -> Place {
+        let checksum = (self.checksum % Place::MODULUS * 3 + digest % Place::MODULUS) % Place::MODULUS;
+        Place { position: self.position.saturating_add(1), checksum }
+    }
+}
+
+/// The content of a new row.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Batch {
+    /// Argument of [`Place::next`]; below [`Place::MODULUS`]. It isn't stored.
+    pub digest: u64,
+    /// Usually at most a megabyte, plus one entry.
+    pub data: Bytes,
+}
+
+/// A row of the journal.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Row {
+    /// End of the journal after this row.
+    pub place: Place,
+    /// [`Batch::data`].
+    pub data: Bytes,
+}
+
+/// The state of a journal. Appends lock it, so positions have no gaps.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Head {
+    /// Identifies the journal. A few dozen bytes.
+    pub label: Bytes,
+    /// Place of the last row.
+    pub end: Place,
+    /// True if a member has found that confirmed rows are missing.
+    pub is_lost: bool,
+    /// The snapshot that was published last.
+    pub snapshot: Option<Snapshot>,
+}
+
+/// The state after a row, stored in pieces.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Snapshot {
+    /// Id of its pieces.
+    pub id: u64,
+    /// Place of the last row that it contains.
+    pub place: Place,
+    /// Number of pieces.
+    pub pieces: u32,
+    /// A few dozen bytes for the members.
+    pub summary: Bytes,
+}
+
+/// What a running member says about itself.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Presence {
+    /// Id of the member. Each run has a new one.
+    pub member: u64,
+    /// [`Exchange::note`].
+    pub note: Bytes,
+}
+
+/// Arguments of [`Database::exchange`], which does the following in one transaction:
+///
+/// 1. It locks the presence of `member`, or creates it, and stores `turn` and `note`. If the stored turn isn't lower than
+///    `turn`, the call fails without any effect.
+/// 2. It appends a row if all of this is true: `append` is set; the presence existed, with exactly `turn - 1`;
+///    [`Append::server`] is this server; and the head exists and isn't lost.
+/// 3. It reads the head, the rows and the presences.
+///
+/// So a late exchange can't append once a later one was confirmed, and none appends to a database that has forgotten the
+/// previous one.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Exchange {
+    /// Id of the calling member.
+    pub member: u64,
+    /// Number of this exchange, from 1.
+    pub turn: u64,
+    /// Less than a hundred bytes for the other members.
+    pub note: Bytes,
+    /// The row to append.
+    pub append: Option<Append>,
+    /// Reads the rows after this position.
+    pub after: u64,
+    /// Reads at most so many rows. May be 0.
+    pub max_rows: u32,
+    /// Reads no further row once those before it have so many bytes of data. Not 0.
+    pub max_bytes: u32,
+    /// Reads the presences too.
+    pub lists_members: bool,
+}
+
+/// A row to append.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Append {
+    /// The [server](Reply::server) that may append it.
+    pub server: u64,
+    /// Its content.
+    pub batch: Batch,
+    /// Sends a [hint](Database::hints) once the row is committed. The reply needn't wait for that.
+    pub wakes_others: bool,
+}
+
+/// Result of [`Database::exchange`].
+///
+/// Its parts may have been read at different moments, but all before the commit. For example, `rows` may lack those that
+/// were committed while the call waited for the head.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Reply {
+    /// Identifies the server's process, for example by its start time. It changes with each restart and failover.
+    pub server: u64,
+    /// The head, including the appended row; `None` if there is no journal.
+    pub head: Option<Head>,
+    /// True if the row was appended. Its place is then [`Head::end`].
+    pub has_appended: bool,
+    /// The first stored rows after [`Exchange::after`], in order, without the one that was appended.
+    pub rows: Vec<Row>,
+    /// All presences if [`Exchange::lists_members`] was set, in any order. That of the caller may be missing or old.
+    pub present: Vec<Presence>,
+}
+
+/// A failed call. Its message says what to do, and contains no password.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{kind}: {cause}")]
+pub struct DatabaseError {
+    /// What is wrong.
+    pub kind: ErrorKind,
+    /// What the database or the network has reported.
+    pub cause: Arc<dyn Error + Send + Sync>,
+}
+
+impl DatabaseError {
+    /// Creates an error from a message or another error.
+    pub fn new(kind: ErrorKind, cause: impl Into<Box<dyn Error + Send + Sync>>) -> DatabaseError {
+        DatabaseError { kind, cause: cause.into().into() }
+    }
+}
+
+/// Kind of a [`DatabaseError`]. A running member retries after all of them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ErrorKind {
+    /// There is no connection, or no answer in time.
+    #[error("the database is unreachable")]
+    Unreachable,
+    /// Only a standby answers, or writes are disabled.
+    #[error("the database is read-only")]
+    ReadOnly,
+    /// The database lacks disk space.
+    #[error("the database is full")]
+    Full,
+    /// The commit is visible, but may not have been replicated.
+    #[error("the database hasn't confirmed that a commit is replicated")]
+    Unconfirmed,
+    /// The login, a certificate, a permission or the version of the tables is wrong, or the database doesn't exist.
+    #[error("the database refuses this member")]
+    Refused,
+    /// The settings of the database don't make commits durable.
+    #[error("the database is configured to lose commits")]
+    NotDurable,
+    /// Anything else.
+    #[error("the database has failed")]
+    Other,
+}
+
+impl ErrorKind {
+    /// Returns true if only an operator can help. A member that is starting then gives up.
+    pub fn needs_operator(self) -> bool {
+        matches!(self, ErrorKind::Refused | ErrorKind::NotDurable)
+    }
+}

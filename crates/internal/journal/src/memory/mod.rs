@@ -1,0 +1,384 @@
+//! A database in memory, with the faults of a replicated one. It has no randomness of its own.
+//!
+//! | fault | how |
+//! |---|---|
+//! | a row is visible, but not replicated | [`Replication::Cancelled`] or [`Replication::Stalled`] |
+//! | a position has different rows on two servers | one of these, and then [`Service::fail_over`] |
+//! | a deposed primary still answers | [`Connection::set_pinned`] before the failover |
+//! | confirmed rows are lost | [`Replication::Lagging`] and a failover, or [`Service::restore`] |
+//! | the database is down, read-only or full | [`Service::set_outage`] |
+//! | calls are slow, lost, late, or have an unknown outcome | [`Connection::set_fates`] |
+//! | hints are lost | [`Connection::set_deaf`] |
+//!
+//! ```
+//! use std::sync::Arc;
+//! use stentor_journal::{Database, memory};
+//!
+//! let service = memory::Service::new();
+//! let database: Arc<dyn Database> = service.connect();
+//! service.set_replication(memory::Replication::Cancelled);
+//! service.fail_over();
+//! ```
+
+mod tables;
+
+use std::collections::BTreeMap;
+use std::future::pending;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::sync::{oneshot, watch};
+use tokio::time::sleep;
+
+pub use self::tables::Tables;
+use crate::{Batch, Call, Database, DatabaseError, ErrorKind, Exchange, Reply, Snapshot};
+
+/// How the commits of the primary reach its standby.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Replication {
+    /// At once.
+    #[default]
+    Working,
+    /// Not at all. Commits are visible, and their calls wait until this changes.
+    Stalled,
+    /// Not at all. Commits are visible, and their calls fail with [`ErrorKind::Unconfirmed`].
+    Cancelled,
+    /// Not at all, but commits are confirmed, as with asynchronous replication. A failover loses them.
+    Lagging,
+}
+
+/// What happens to one call.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Fate {
+    /// Time until the request arrives.
+    pub there: Duration,
+    /// Time until the reply arrives.
+    pub back: Duration,
+    /// What goes wrong.
+    pub mishap: Option<Mishap>,
+}
+
+/// A failure of one call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mishap {
+    /// The call fails without an effect.
+    Refused,
+    /// The call has no effect, and never returns.
+    RequestLost,
+    /// The call has its effect, and fails.
+    Broken,
+    /// The call has its effect, and never returns.
+    ReplyLost,
+    /// The call fails, and has its effect at the next [`Service::deliver_late_calls`].
+    Late,
+    /// An exchange that appends succeeds, but reads no rows, as if they had been committed while it waited for the head.
+    RowsMissed,
+}
+
+/// A primary with a standby. Clones share them.
+///
+/// Lock order: the lock of a service, then those of its connections.
+#[derive(Clone)]
+pub struct Service(Arc<Mutex<State>>);
+
+type Transaction = Box<dyn FnOnce(&mut Tables) + Send>;
+
+#[derive(Default)]
+struct State {
+    /// Id of the primary.
+    server: u64,
+    tables: Tables,
+    replication: Replication,
+    /// Content of the standby, unless it is that of the primary.
+    standby: Option<Tables>,
+    /// Former primaries by id.
+    deposed: BTreeMap<u64, Tables>,
+    /// Calls that wait for the standby.
+    stalled: Vec<oneshot::Sender<Result<(), ErrorKind>>>,
+    outage: Option<ErrorKind>,
+    /// Late calls, each with the server that it was sent to.
+    late: Vec<(u64, Transaction)>,
+    connections: Vec<Weak<Connection>>,
+}
+
+impl Default for Service {
+    fn default() -> Service {
+        Service::new()
+    }
+}
+
+impl Service {
+    /// Creates an empty database.
+    pub fn new() -> Service {
+        Service(Arc::new(Mutex::new(State { server: 1, ..State::default() })))
+    }
+
+    /// Returns a connection for one member.
+    pub fn connect(&self) -> Arc<Connection> {
+        let connection =
+            Arc::new(Connection { service: self.clone(), hints: watch::Sender::new(0), faults: Mutex::default() });
+        let mut state = self.0.lock();
+        state.connections.retain(|connection| connection.strong_count() > 0);
+        state.connections.push(Arc::downgrade(&connection));
+        connection
+    }
+
+    /// Reads or damages the tables of the primary.
+    pub fn with_tables<T>(&self, call: impl FnOnce(&mut Tables) -> T) -> T {
+        call(&mut self.0.lock().tables)
+    }
+
+    /// Changes how commits are replicated. With [`Replication::Working`], the standby catches up at once.
+    pub fn set_replication(&self, replication: Replication) {
+        let mut state = self.0.lock();
+        state.replication = replication;
+        match replication {
+            Replication::Working => state.standby = None,
+            _ if state.standby.is_none() => state.standby = Some(state.tables.clone()),
+            _ => {}
+        }
+        match replication {
+            Replication::Working | Replication::Lagging => state.release(Ok(())),
+            Replication::Cancelled => state.release(Err(ErrorKind::Unconfirmed)),
+            Replication::Stalled => {}
+        }
+    }
+
+    /// Makes all calls fail with this error, or ends that.
+    pub fn set_outage(&self, outage: Option<ErrorKind>) {
+        self.0.lock().outage = outage;
+    }
+
+    /// Restarts the primary, which keeps all of its commits.
+    pub fn restart(&self) {
+        self.0.lock().replace_server();
+    }
+
+    /// Promotes the standby, and gives it a standby that works.
+    pub fn fail_over(&self) {
+        let state = &mut *self.0.lock();
+        let promoted = state.standby.take().unwrap_or_else(|| state.tables.clone());
+        state.deposed.insert(state.server, std::mem::replace(&mut state.tables, promoted));
+        state.replication = Replication::Working;
+        state.replace_server();
+    }
+
+    /// Returns a copy of the primary's tables.
+    pub fn backup(&self) -> Tables {
+        self.0.lock().tables.clone()
+    }
+
+    /// Replaces primary and standby by new ones with these tables.
+    pub fn restore(&self, backup: Tables) {
+        let mut state = self.0.lock();
+        (state.tables, state.standby, state.replication) = (backup, None, Replication::Working);
+        state.replace_server();
+    }
+
+    /// Runs the [late](Mishap::Late) calls, newest first, and returns their number.
+    pub fn deliver_late_calls(&self) -> usize {
+        let mut state = self.0.lock();
+        let late = std::mem::take(&mut state.late);
+        let count = late.len();
+        for (server, transaction) in late.into_iter().rev() {
+            if let Some(tables) = state.tables_of(server) {
+                transaction(tables);
+            }
+        }
+        count
+    }
+}
+
+impl State {
+    fn release(&mut self, result: Result<(), ErrorKind>) {
+        for call in self.stalled.drain(..) {
+            // The caller may be gone.
+            let _ = call.send(result);
+        }
+    }
+
+    fn replace_server(&mut self) {
+        self.server += 1;
+        self.release(Err(ErrorKind::Unreachable));
+    }
+
+    fn tables_of(&mut self, server: u64) -> Option<&mut Tables> {
+        if server == self.server { Some(&mut self.tables) } else { self.deposed.get_mut(&server) }
+    }
+
+    /// Returns a receiver of the confirmation of a commit on `server`.
+    fn commit(&mut self, server: u64) -> oneshot::Receiver<Result<(), ErrorKind>> {
+        let (confirm, confirmed) = oneshot::channel();
+        let result = match self.replication {
+            // A deposed primary has no standby.
+            _ if server != self.server => Err(ErrorKind::Unconfirmed),
+            Replication::Working | Replication::Lagging => Ok(()),
+            Replication::Cancelled => Err(ErrorKind::Unconfirmed),
+            Replication::Stalled => {
+                self.stalled.retain(|call| !call.is_closed());
+                self.stalled.push(confirm);
+                return confirmed;
+            }
+        };
+        // The receiver is still here.
+        let _ = confirm.send(result);
+        confirmed
+    }
+
+    fn hint(&self, position: u64) {
+        for connection in self.connections.iter().filter_map(Weak::upgrade) {
+            if !connection.faults.lock().is_deaf {
+                connection.hints.send_replace(position);
+            }
+        }
+    }
+}
+
+/// The access of one member to a [`Service`].
+pub struct Connection {
+    service: Service,
+    hints: watch::Sender<u64>,
+    faults: Mutex<Faults>,
+}
+
+#[derive(Default)]
+struct Faults {
+    fates: Option<Box<dyn FnMut() -> Fate + Send>>,
+    is_deaf: bool,
+    pinned: Option<u64>,
+}
+
+impl Connection {
+    /// Sets the function that decides the fate of each call. It must not use this connection or its service.
+    pub fn set_fates(&self, fates: impl FnMut() -> Fate + Send + 'static) {
+        self.faults.lock().fates = Some(Box::new(fates));
+    }
+
+    /// Drops all hints for this connection, or ends that.
+    pub fn set_deaf(&self, is_deaf: bool) {
+        self.faults.lock().is_deaf = is_deaf;
+    }
+
+    /// Keeps this connection at the current primary even after a failover, or ends that. A deposed primary answers reads,
+    /// and makes writes visible without confirming them.
+    pub fn set_pinned(&self, is_pinned: bool) {
+        let server = self.service.0.lock().server;
+        self.faults.lock().pinned = is_pinned.then_some(server);
+    }
+
+    /// Runs a transaction, which gets the id of its server and the mishap.
+    fn call<T: Send + 'static>(
+        &self,
+        writes: bool,
+        transaction: impl FnOnce(&mut Tables, u64, Option<Mishap>) -> T + Send + 'static,
+    ) -> Call<'_, T> {
+        Box::pin(async move {
+            let failed = |kind| DatabaseError::new(kind, "simulated fault");
+            let (Fate { there, back, mishap }, pinned) = {
+                let mut faults = self.faults.lock();
+                (faults.fates.as_mut().map_or_else(Fate::default, |fates| fates()), faults.pinned)
+            };
+            travel(there).await;
+            if mishap == Some(Mishap::RequestLost) {
+                return pending().await;
+            }
+            let (result, confirmed) = {
+                let mut state = self.service.0.lock();
+                if let Some(kind) = state.outage.or((mishap == Some(Mishap::Refused)).then_some(ErrorKind::Unreachable))
+                {
+                    return Err(failed(kind));
+                }
+                let server = pinned.filter(|server| state.deposed.contains_key(server)).unwrap_or(state.server);
+                if mishap == Some(Mishap::Late) {
+                    state.late.push((server, Box::new(move |tables| drop(transaction(tables, server, None)))));
+                    return Err(failed(ErrorKind::Unreachable));
+                }
+                let tables = state.tables_of(server).ok_or_else(|| failed(ErrorKind::Unreachable))?;
+                (transaction(tables, server, mishap), writes.then(|| state.commit(server)))
+            };
+            if let Some(confirmed) = confirmed {
+                confirmed.await.unwrap_or(Err(ErrorKind::Unreachable)).map_err(failed)?;
+            }
+            travel(back).await;
+            match mishap {
+                Some(Mishap::Broken) => Err(failed(ErrorKind::Unreachable)),
+                Some(Mishap::ReplyLost) => pending().await,
+                _ => Ok(result),
+            }
+        })
+    }
+
+    fn write<T: Send + 'static>(&self, transaction: impl FnOnce(&mut Tables) -> T + Send + 'static) -> Call<'_, T> {
+        self.call(true, move |tables, _, _| transaction(tables))
+    }
+}
+
+/// Waits for `time`. Yields even if that is zero, since no real call returns at once.
+async fn travel(time: Duration) {
+    if time.is_zero() { tokio::task::yield_now().await } else { sleep(time).await }
+}
+
+impl Database for Connection {
+    fn exchange(&self, mut exchange: Exchange) -> Call<'_, Reply> {
+        let wakes_others = exchange.append.as_ref().is_some_and(|append| append.wakes_others);
+        let call = self.call(true, move |tables, server, mishap| {
+            if mishap == Some(Mishap::RowsMissed) && exchange.append.is_some() {
+                exchange.max_rows = 0;
+            }
+            tables.exchange(server, exchange)
+        });
+        Box::pin(async move {
+            let reply = call.await??;
+            if let Some(head) = reply.head.as_ref().filter(|_| wakes_others && reply.has_appended) {
+                self.service.0.lock().hint(head.end.position);
+            }
+            Ok(reply)
+        })
+    }
+
+    fn hints(&self) -> watch::Receiver<u64> {
+        self.hints.subscribe()
+    }
+
+    fn forget(&self, member: u64) -> Call<'_, ()> {
+        self.write(move |tables| drop(tables.present.remove(&member)))
+    }
+
+    fn create(&self, label: Bytes) -> Call<'_, ()> {
+        self.write(move |tables| tables.create(label))
+    }
+
+    fn delete(&self) -> Call<'_, ()> {
+        self.write(|tables| *tables = Tables::default())
+    }
+
+    fn mark_lost(&self, label: Bytes) -> Call<'_, ()> {
+        self.write(move |tables| tables.mark_lost(&label))
+    }
+
+    fn reopen(&self, old: Bytes, new: Bytes, batch: Batch) -> Call<'_, bool> {
+        self.write(move |tables| tables.reopen(&old, new, batch))
+    }
+
+    fn start_snapshot(&self, id: u64) -> Call<'_, ()> {
+        self.write(move |tables| tables.draft = Some(id))
+    }
+
+    fn write_piece(&self, id: u64, number: u32, data: Bytes) -> Call<'_, ()> {
+        self.write(move |tables| drop(tables.pieces.insert((id, number), data)))
+    }
+
+    fn read_piece(&self, id: u64, number: u32) -> Call<'_, Option<Bytes>> {
+        self.call(false, move |tables, _, _| tables.pieces.get(&(id, number)).cloned())
+    }
+
+    fn publish_snapshot(&self, snapshot: Snapshot) -> Call<'_, bool> {
+        self.write(move |tables| tables.publish_snapshot(snapshot))
+    }
+
+    fn trim(&self, through: u64) -> Call<'_, bool> {
+        self.write(move |tables| tables.trim(through))
+    }
+}

@@ -1,0 +1,100 @@
+//! The tables of a database in memory. Each method is the transaction of the same name in [`Database`](crate::Database).
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use crate::{Batch, DatabaseError, ErrorKind, Exchange, Head, Presence, Reply, Row, Snapshot};
+
+/// Maximum number of rows that one call deletes. It is small, so that tests need several calls.
+const TRIM_ROWS: usize = 64;
+
+/// The content of a database. A copy is a backup.
+#[derive(Clone, Debug, Default)]
+pub struct Tables {
+    /// The head, once the journal was created.
+    pub head: Option<Head>,
+    /// Id of the snapshot that is being written.
+    pub draft: Option<u64>,
+    /// Rows by position.
+    pub rows: BTreeMap<u64, Row>,
+    /// Turn and note by member.
+    pub present: BTreeMap<u64, (u64, Bytes)>,
+    /// Pieces by snapshot and number.
+    pub pieces: BTreeMap<(u64, u32), Bytes>,
+}
+
+impl Tables {
+    pub(crate) fn exchange(&mut self, server: u64, exchange: Exchange) -> Result<Reply, DatabaseError> {
+        let Exchange { member, turn, note, append, after, max_rows, max_bytes, lists_members } = exchange;
+        let stored = self.present.get(&member).map(|(turn, _)| *turn);
+        if stored.is_some_and(|stored| stored >= turn) {
+            return Err(DatabaseError::new(ErrorKind::Other, "a later exchange has overtaken this one"));
+        }
+        self.present.insert(member, (turn, note));
+        let mut bytes = 0;
+        let fits = |row: &&Row| {
+            let before = bytes;
+            bytes += row.data.len();
+            before < max_bytes as usize
+        };
+        let later = self.rows.range(after.saturating_add(1)..).map(|(_, row)| row);
+        let rows = later.take(max_rows as usize).take_while(fits).cloned().collect();
+        let may_append =
+            stored.is_some_and(|stored| stored + 1 == turn) && self.head.as_ref().is_some_and(|h| !h.is_lost);
+        let append = append.filter(|append| may_append && append.server == server);
+        let has_appended = append.map(|append| self.append(append.batch)).is_some();
+        let present = self.present.iter().filter(|_| lists_members);
+        let present = present.map(|(member, (_, note))| Presence { member: *member, note: note.clone() }).collect();
+        Ok(Reply { server, head: self.head.clone(), has_appended, rows, present })
+    }
+
+    fn append(&mut self, batch: Batch) {
+        if let Some(head) = &mut self.head {
+            head.end = head.end.next(batch.digest);
+            self.rows.insert(head.end.position, Row { place: head.end, data: batch.data });
+        }
+    }
+
+    pub(crate) fn create(&mut self, label: Bytes) {
+        self.head.get_or_insert(Head { label, ..Head::default() });
+    }
+
+    pub(crate) fn mark_lost(&mut self, label: &Bytes) {
+        if let Some(head) = self.head.as_mut().filter(|head| head.label == label) {
+            head.is_lost = true;
+        }
+    }
+
+    pub(crate) fn reopen(&mut self, old: &Bytes, new: Bytes, batch: Batch) -> bool {
+        let Some(head) = self.head.as_mut().filter(|head| head.label == old) else { return false };
+        (head.label, head.is_lost) = (new, false);
+        self.append(batch);
+        true
+    }
+
+    pub(crate) fn publish_snapshot(&mut self, snapshot: Snapshot) -> bool {
+        let Some(head) = &mut self.head else { return false };
+        let Snapshot { id, place, pieces, .. } = snapshot;
+        let is_valid = self.draft == Some(id)
+            && self.pieces.range((id, 0)..=(id, u32::MAX)).count() == pieces as usize
+            && (head.end == place || self.rows.get(&place.position).is_some_and(|row| row.place == place))
+            && head.snapshot.as_ref().is_none_or(|old| old.place.position < place.position);
+        if is_valid {
+            head.snapshot = Some(snapshot);
+        }
+        is_valid
+    }
+
+    pub(crate) fn trim(&mut self, through: u64) -> bool {
+        let snapshot = self.head.as_ref().and_then(|head| head.snapshot.as_ref());
+        let kept = [self.draft, snapshot.map(|snapshot| snapshot.id)];
+        self.pieces.retain(|(id, _), _| kept.contains(&Some(*id)));
+        let through = through.min(snapshot.map_or(0, |snapshot| snapshot.place.position.saturating_sub(1)));
+        for _ in 0..TRIM_ROWS {
+            let Some(oldest) = self.rows.first_entry().filter(|oldest| *oldest.key() <= through) else { return false };
+            oldest.remove();
+        }
+        true
+    }
+}
