@@ -5,6 +5,7 @@
 //!
 //! - [`EtcdSnapshot`] reads a snapshot of etcd 3.4 to 3.7 and writes it as a snapshot of Stentor.
 //! - [`export`] writes a snapshot of Stentor as a snapshot of etcd.
+//! - [`KineKeys`] writes the keys of kine as a snapshot of Stentor.
 //!
 //! ```
 //! use std::io::{Cursor, Seek};
@@ -31,11 +32,13 @@
 mod bbolt;
 mod export;
 mod import;
+mod kine;
 mod schema;
 
 pub use bbolt::{Error as DatabaseError, is_bbolt};
 pub use export::{ExportError, export};
 pub use import::{EtcdSnapshot, ImportError, Warning, read_tables};
+pub use kine::KineKeys;
 
 #[cfg(test)]
 mod tests;

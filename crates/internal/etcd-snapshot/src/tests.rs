@@ -25,7 +25,7 @@ use stentor_state::snapshot::{RestoreOptions, TableRows, restore};
 use stentor_state::{Answer, Store};
 
 use crate::schema::{ALARM, CLUSTER, CLUSTER_VERSION, ChangeKey, KEY, LEASE, META, SCHEDULED_COMPACTION};
-use crate::{EtcdSnapshot, ImportError, Warning, export};
+use crate::{EtcdSnapshot, ImportError, KineKeys, Warning, export};
 
 fn new_store() -> Store {
     Store::open(MemoryEngine::open(&Disk::new()).unwrap(), Default::default()).unwrap()
@@ -301,4 +301,29 @@ fn damaged_databases_never_cause_a_panic() {
         }
     }
     assert!(accepted > 300 && refused > 300, "{accepted} {refused}");
+}
+
+#[test]
+fn keys_of_kine_keep_their_revisions_and_ttls() {
+    let pair = |key: &'static str, mod_revision, lease| KeyValue {
+        key: key.into(),
+        create_revision: 2,
+        mod_revision,
+        lease,
+        ..KeyValue::default()
+    };
+    let keys = || {
+        let mut keys = KineKeys::default();
+        keys.add(vec![pair("a", 7, 60), pair("b", 3, 0)]);
+        keys.add(vec![pair("b", 3, 0), pair("c", 5, 60), pair("compact_rev_key", 1, 0)]);
+        keys
+    };
+    assert_eq!(keys().count(), 4);
+    assert!(keys().write(6, Vec::new()).is_err(), "a pair is newer than the list");
+    let snapshot = keys().write(7, Vec::new()).unwrap();
+    assert_eq!(rows(&snapshot).leases, [LeaseRecord { id: 60, ttl_seconds: 60, ..LeaseRecord::default() }]);
+    let store = load(&snapshot, &RestoreOptions::default());
+    assert_eq!(store.view().revision().get(), 8);
+    let header = EtcdSnapshot::open(Cursor::new(export_to_vec(&save(&store)))).unwrap().header().clone();
+    assert_eq!((header.revision, header.compacted_revision, header.total_keys), (8, 8, 3));
 }

@@ -2,6 +2,7 @@
 
 mod export;
 mod file;
+mod kine;
 mod restore;
 mod save;
 
@@ -37,7 +38,7 @@ pub(crate) struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Command {
-    /// Save a member's store to a file
+    /// Save a member's store, or the keys of kine, to a file
     Save {
         /// File to write, readable only by its owner, or - for standard output
         file: Vec<PathBuf>,

@@ -12,7 +12,7 @@ use stentor_client::raw::{Error, SnapshotStream};
 use stentor_proto::etcdserverpb::SnapshotResponse;
 
 use super::file::{Partial, STANDARD, failed, verify};
-use super::{stopped, unless_interrupted};
+use super::{kine, stopped, unless_interrupted};
 use crate::cmd::lease_holder::Interrupts;
 use crate::failure::{Exit, Failure, Result, io_text};
 use crate::print::show;
@@ -81,7 +81,8 @@ async fn to_standard_output(session: &Session) -> Result<()> {
 
 /// A snapshot that is being received, with a progress bar.
 struct Download {
-    stream: SnapshotStream,
+    /// Missing if `first` is the whole snapshot.
+    stream: Option<SnapshotStream>,
     first: Option<SnapshotResponse>,
     version: String,
     received: u64,
@@ -97,14 +98,20 @@ impl Download {
             let first = stream.next().await?;
             Ok::<_, Error>((stream, first))
         });
-        let (stream, first) = begun.await.map_err(|_| Error::DeadlineExceeded)??;
+        let (stream, first) = match begun.await.map_err(|_| Error::DeadlineExceeded)? {
+            Ok((stream, first)) => (Some(stream), first),
+            Err(_) if kine::is_kine(&client, session).await => {
+                (None, Some(SnapshotResponse { blob: kine::snapshot(&client, session).await?, ..Default::default() }))
+            }
+            Err(error) => return Err(error.into()),
+        };
         Ok(Download { stream, first, version: String::new(), received: 0, bar: Bar::bytes("fetching") })
     }
 
     async fn next(&mut self) -> Result<Option<Bytes>> {
-        let chunk = match self.first.take() {
-            None => self.stream.next().await?,
-            first => first,
+        let chunk = match (self.first.take(), &mut self.stream) {
+            (None, Some(stream)) => stream.next().await?,
+            (first, _) => first,
         };
         let Some(chunk) = chunk else { return Ok(None) };
         self.received += chunk.blob.len() as u64;
