@@ -7,7 +7,7 @@ use std::process::Command;
 use anyhow::Result;
 
 use crate::args::Args;
-use crate::{cargo, machine, native, peers};
+use crate::{cargo, machine, native, peers, postgresql};
 
 pub(crate) const SIMULATE: &str = "[--seeds N] [--from SEED] [--relays] [--trace]
 
@@ -17,17 +17,20 @@ pub(crate) const SIMULATE: &str = "[--seeds N] [--from SEED] [--relays] [--trace
   --trace   Print the events of each run";
 
 pub(crate) const INTEROP: &str = "[--server PATH] [--peer PATH] [--requests N] [--seeds N] [--first-seed N] [--auth]
-                           [--keep-going] [--trace] [--document]
+                           [--postgres] [--keep-going] [--trace] [--document]
 
   --server      Server to test, instead of the one built from this clone; may be an etcd, to verify the test itself
   --peer        etcd to compare with, instead of 3.7
   --auth        Enable authentication, and send the requests of random users
+  --postgres    Run the server on PostgreSQL
   --keep-going  Continue after a difference
   --trace       Print each request and its response
   --document    Only print the generated part of docs/reference/differences.md";
 
 pub(crate) const CRASH: &str = "[--server PATH] [--rounds N] [--seed N]";
-pub(crate) const CHAOS: &str = "[--server PATH] [--minutes N] [--seed N]";
+pub(crate) const CHAOS: &str = "[--server PATH] [--minutes N] [--seed N] [--postgres]
+
+  --postgres  Run the servers on PostgreSQL with a synchronous standby, and make that fail too";
 pub(crate) const SOAK: &str = "[--server PATH] [--minutes N] [--seed N] [--only ATTACK]";
 
 /// The profile of these programs and their servers: optimised, with all assertions.
@@ -78,12 +81,16 @@ pub(crate) fn server() -> Result<PathBuf> {
 }
 
 fn against_server(test: &str, mut args: Args) -> Result<Command> {
+    let postgresql = args.flag("--postgres").then(postgresql::install).transpose()?;
     let server = args.path("--server")?.map_or_else(server, Ok)?;
     let mut command = program()?;
     command.arg(test).arg("--server").arg(server).args(args.rest());
+    if let Some(programs) = postgresql {
+        command.arg("--postgres").arg(programs);
+    }
     Ok(command)
 }
 
-fn program() -> Result<Command> {
+pub(crate) fn program() -> Result<Command> {
     Ok(Command::new(cargo::build(PROFILE, &["stentor-e2e"])?.get("stentor-e2e")?))
 }

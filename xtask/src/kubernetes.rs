@@ -8,7 +8,7 @@ use std::process::Command;
 use anyhow::{Result, ensure};
 
 use crate::args::Args;
-use crate::{e2e, machine};
+use crate::{e2e, machine, postgresql};
 
 /// Tested packages from the lowest layer up, and excluded tests. `packages.go` has the same list.
 const PACKAGES: [(&str, &str); 4] = [
@@ -20,12 +20,14 @@ const PACKAGES: [(&str, &str); 4] = [
     ("registry/generic/registry", ""),
 ];
 
-pub(crate) const USAGE: &str = "[--server PATH] [FILTER]
+pub(crate) const USAGE: &str = "[--server PATH] [--postgres] [FILTER]
 
-  --server  Server to test, instead of the one built from this clone; may be etcd 3.7 for comparison
-  FILTER    Run only tests that match this pattern of `go test -run`";
+  --server    Server to test, instead of the one built from this clone; may be etcd 3.7 for comparison
+  --postgres  Run the servers on PostgreSQL
+  FILTER      Run only tests that match this pattern of `go test -run`";
 
 pub(crate) fn run(mut args: Args) -> Result<()> {
+    let postgresql = args.flag("--postgres").then(postgresql::install).transpose()?;
     let (server, filter) = (args.path("--server")?, args.word()?.unwrap_or_default());
     args.finish()?;
     ensure!(machine::on_path("go").is_some(), "the tests of Kubernetes need Go, which is not installed");
@@ -33,6 +35,10 @@ pub(crate) fn run(mut args: Args) -> Result<()> {
     let mut result = Ok(());
     for (package, left_out) in PACKAGES {
         let mut go = Command::new("go");
+        if let Some(programs) = &postgresql {
+            go = e2e::program()?;
+            go.arg("with-postgres").arg(programs).arg("go");
+        }
         // Disable Go's test cache, which ignores changes of the server.
         go.args(["test", "-count=1", "-vet=off", "-run", &filter, "-skip", left_out]);
         go.arg(format!("k8s.io/apiserver/pkg/{package}"));

@@ -13,9 +13,9 @@ use crate::{machine, postgresql};
 
 pub(crate) const USAGE: &str = "[NAME...]
 
-Installs all by default: etcd-3.4, etcd-3.5, etcd-3.6, etcd-3.7, go-client, grpcio, patroni, pgbouncer and postgresql.
-etcd 3.6 and 3.7 and the Go client are compiled, which needs Go and takes minutes. `cargo xtask test` uses all that are
-installed.";
+Installs all by default: etcd-3.4, etcd-3.5, etcd-3.6, etcd-3.7, go-client, grpcio, kine, patroni, pgbouncer and
+postgresql. etcd 3.6 and 3.7, kine and the Go client are compiled, which needs Go and takes minutes. `cargo xtask test`
+uses all that are installed.";
 
 /// The peers that are downloaded in seconds.
 pub(crate) const QUICK: [&str; 4] = ["etcd-3.4", "etcd-3.5", "pgbouncer", POSTGRESQL];
@@ -71,6 +71,12 @@ const PEERS: &[Peer] = &[
         version: "1.86.1",
         install: |dir, version| pip_install(dir, &["--only-binary=:all:", &format!("grpcio=={version}")]),
         files: &[("GRPCIO", "")],
+    },
+    Peer {
+        name: "kine",
+        version: "0.17.8",
+        install: |dir, _| go_build("kine", &dir.join("kine")),
+        files: &[("KINE", "kine")],
     },
     Peer {
         name: "patroni",

@@ -13,7 +13,7 @@ use anyhow::{Context, Result};
 use self::report::Report;
 use crate::args::Args;
 use crate::cargo::{self, Programs};
-use crate::{console, machine, native, peers};
+use crate::{console, machine, native, peers, postgresql};
 
 pub(crate) const USAGE: &str = "[--full] [--seed N] [FILTER]
 
@@ -200,6 +200,13 @@ impl Suite {
             report.run_program("simulation", &mut simulation(&["--seeds=12", "--twice=1"])?)?;
             report.run_program("simulation with relays", &mut simulation(&["--seeds=12", "--twice=1", "--relays"])?)?;
             report.run_program("chaos", &mut cluster(&["chaos", "--seconds=20"])?)?;
+        }
+        let time = if self.is_full { "--minutes=30" } else { "--seconds=20" };
+        match postgresql::programs() {
+            Some(dir) => {
+                report.run_program("chaos on PostgreSQL", cluster(&["chaos", time])?.arg("--postgres").arg(dir))?
+            }
+            None => report.skip("chaos on PostgreSQL", "PostgreSQL is not installed")?,
         }
         match console::Tools::prepare() {
             Ok(tools) => report.run_program("console", &mut tools.tests(&server)),

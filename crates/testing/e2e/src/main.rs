@@ -1,12 +1,14 @@
 //! Runs the interop tests. `cargo xtask` finds the binaries and calls this program.
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::{Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use clap::{Parser, Subcommand};
 use stentor_e2e::differential::{Coverage, Options, document, run};
 use stentor_e2e::{chaos, crash, failpoints};
+use stentor_harness::process::Postgres;
 
 #[derive(Parser)]
 struct Cli {
@@ -21,11 +23,25 @@ enum Command {
     /// Kill the server with SIGKILL under load, and check that it keeps acknowledged writes
     Crash(Crash),
     /// Inject faults into a cluster of three servers under load
-    Chaos(Chaos),
+    Chaos {
+        #[command(flatten)]
+        cluster: Chaos,
+        /// Run the servers on PostgreSQL, whose programs are in this directory
+        #[arg(long, value_name = "DIRECTORY")]
+        postgres: Option<PathBuf>,
+    },
     /// Attack a cluster of three servers while a well-behaved client uses it
     Soak(Soak),
     /// Crash the server at each of its failpoints
     Failpoints(Failpoints),
+    /// Run a command with the URL of a new PostgreSQL in STENTOR_TEST_JOURNAL
+    WithPostgres {
+        /// Directory of PostgreSQL's programs
+        programs: PathBuf,
+        program: OsString,
+        #[arg(allow_hyphen_values = true)]
+        arguments: Vec<OsString>,
+    },
     /// Print the generated part of docs/reference/differences.md
     Document,
 }
@@ -38,6 +54,9 @@ struct Differential {
     /// Path of the server under test
     #[arg(long)]
     server: PathBuf,
+    /// Run the server under test on PostgreSQL, whose programs are in this directory
+    #[arg(long, value_name = "DIRECTORY")]
+    postgres: Option<PathBuf>,
     /// Number of requests per seed
     #[arg(long, default_value_t = 3000)]
     requests: u64,
@@ -124,7 +143,7 @@ fn main() -> ExitCode {
 
 /// Runs a command on a single thread, because servers end with the thread that started them.
 fn begin(command: Command) -> Result<()> {
-    if let Command::Chaos(args) | Command::Soak(Soak { cluster: args, .. }) = &command
+    if let Command::Chaos { cluster: args, postgres: None } | Command::Soak(Soak { cluster: args, .. }) = &command
         && !args.own_mounts
     {
         let again = std::env::args_os().skip(1).chain(["--own-mounts".into()]);
@@ -140,11 +159,19 @@ async fn run_command(command: Command) -> Result<()> {
             let options = crash::Options { server: args.server, rounds: args.rounds, seed: args.seed };
             crash::run(&options).await.map(|report| print!("{report}"))
         }
-        Command::Chaos(args) => chaos::run(&args.options()).await,
+        Command::Chaos { cluster, postgres } => chaos::run(&chaos::Options { postgres, ..cluster.options() }).await,
         Command::Soak(args) => chaos::soak::run(&args.cluster.options(), args.only.as_deref(), args.max_slowdown).await,
         Command::Failpoints(args) => {
             let options = failpoints::Options { server: args.server, seed: args.seed };
             failpoints::run(&options).await.map(|report| print!("{report}"))
+        }
+        Command::WithPostgres { programs, program, arguments } => {
+            let postgres = Postgres::start(&programs, &["max_connections = 400"])?;
+            let mut command = std::process::Command::new(&program);
+            command.args(arguments).env("STENTOR_TEST_JOURNAL", postgres.url());
+            let status = command.status().with_context(|| format!("cannot start {}", program.display()))?;
+            ensure!(status.success(), "{} has ended with {status}", program.display());
+            Ok(())
         }
         Command::Document => {
             print!("{}", document());
@@ -160,6 +187,7 @@ impl Chaos {
             seconds: self.seconds.unwrap_or(self.minutes.saturating_mul(60)),
             seed: self.seed,
             own_mounts: self.own_mounts,
+            postgres: None,
         }
     }
 }
@@ -171,6 +199,7 @@ async fn differential(args: Differential) -> Result<()> {
         let options = Options {
             reference: args.peer.clone(),
             subject: args.server.clone(),
+            postgres: args.postgres.clone(),
             seed,
             requests: args.requests,
             auth: args.auth,

@@ -1,10 +1,12 @@
 // Package embed replaces etcd's package of the same name, with which the tests of Kubernetes start their servers.
-// It runs the program in the environment variable STENTOR_TEST_SERVER instead.
+// It runs the program in the environment variable STENTOR_TEST_SERVER instead. If STENTOR_TEST_JOURNAL has the URL of a
+// database, each server is a cluster in it.
 package embed
 
 import (
 	"bufio"
 	"context"
+	"crypto/sha256"
 	"fmt"
 	"io"
 	"net/url"
@@ -49,12 +51,15 @@ func (c *Config) flags() []string {
 		"--data-dir=" + filepath.Join(c.Dir, "data"),
 		"--listen-client-urls=" + client,
 		"--advertise-client-urls=" + client,
-		"--listen-peer-urls=" + peer,
-		"--initial-advertise-peer-urls=" + peer,
-		"--initial-cluster=" + c.InitialCluster,
 		"--watch-progress-notify-interval=" + c.WatchProgressNotifyInterval.String(),
 		fmt.Sprintf("--quota-backend-bytes=%d", c.QuotaBackendBytes),
 		fmt.Sprintf("--unsafe-no-fsync=%t", c.UnsafeNoFsync),
+	}
+	if journal := os.Getenv("STENTOR_TEST_JOURNAL"); journal != "" {
+		directory := sha256.Sum256([]byte(c.Dir))
+		flags = append(flags, "--journal="+journal, fmt.Sprintf("--journal-cluster=test-%x", directory[:8]))
+	} else {
+		flags = append(flags, "--listen-peer-urls="+peer, "--initial-advertise-peer-urls="+peer, "--initial-cluster="+c.InitialCluster)
 	}
 	if tls := c.ClientTLSInfo; tls.CertFile != "" {
 		flags = append(flags, "--cert-file="+tls.CertFile, "--key-file="+tls.KeyFile, "--trusted-ca-file="+tls.TrustedCAFile)

@@ -12,6 +12,7 @@ use stentor_proto::etcdserverpb::RangeRequest;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Options;
+use super::database::Database;
 use super::disk::Disk;
 use crate::client::Client;
 
@@ -70,6 +71,8 @@ pub(super) struct Cluster {
     /// Dropped first, before their disks.
     pub(super) processes: Processes,
     pub(super) members: Vec<Member>,
+    /// Missing if the members use Raft.
+    pub(super) database: Option<Database>,
     /// Observed leaders by term.
     pub(super) leaders: BTreeMap<u64, u64>,
 }
@@ -77,14 +80,21 @@ pub(super) struct Cluster {
 impl Cluster {
     /// Creates the cluster with data in `directory`, without starting it.
     pub(super) fn new(options: &Options, setup: &Setup, directory: &Path) -> Result<Cluster> {
-        let mut processes = Processes::new(&options.server, MEMBERS, setup.flags)?.with_network()?;
+        let mut processes = Processes::new(&options.server, MEMBERS, setup.flags)?;
+        let database = options.postgres.as_deref().map(Database::start).transpose()?;
+        if database.is_none() {
+            processes = processes.with_network()?;
+        }
         let mut members = Vec::new();
-        for server in &mut processes.servers {
+        for (member, server) in processes.servers.iter_mut().enumerate() {
             let (peer, endpoint) = (server.peer.clone().context("no peer URL")?, server.endpoint());
             let at = directory.join(&peer.name);
             let disk = options.own_mounts.then(|| Disk::mount(&at, setup.disk_size)).transpose()?.map(Arc::new);
             server.set_data_dir(at.join("data"));
             let tls_endpoint = setup.apply(server);
+            if let Some(database) = &database {
+                server.use_journal(&database.url(member));
+            }
             let client = Client::lazy(&endpoint)?;
             members.push(Member {
                 name: peer.name,
@@ -95,7 +105,7 @@ impl Cluster {
                 disk,
             });
         }
-        Ok(Cluster { processes, members, leaders: BTreeMap::new() })
+        Ok(Cluster { processes, members, database, leaders: BTreeMap::new() })
     }
 
     /// Starts all members, and waits until they are healthy.
@@ -106,6 +116,7 @@ impl Cluster {
 
     /// Stops all members, and copies the logs and data that would otherwise be deleted at the end of the run.
     pub(super) fn keep(&mut self, directory: &Path) {
+        self.database.iter().for_each(|database| database.keep_logs(directory));
         for (member, server) in self.members.iter().zip(&mut self.processes.servers) {
             server.kill();
             // Best effort: this must not hide the actual failure.
@@ -138,6 +149,10 @@ impl Cluster {
             self.leaders.insert(status.raft_term, status.leader);
         }
         Ok(leader)
+    }
+
+    pub(super) fn database(&self) -> Result<&Database> {
+        self.database.as_ref().context("the cluster has no database")
     }
 
     /// Returns an error if the process of a member is not running.

@@ -37,12 +37,19 @@ pub(super) fn load_effects(shared: &Shared) -> Vec<(&'static str, u64)> {
 /// Returns counters of effects other than faults.
 fn count_effects(shared: &Shared, cluster: &Cluster) -> Result<Vec<(&'static str, u64)>> {
     let mut effects = load_effects(shared);
-    effects.extend([
-        ("messages dropped or delayed by links", cluster.processes.network().disruptions()),
-        ("leader changes", cluster.leaders.len().saturating_sub(1) as u64),
-        ("snapshots received", cluster.logged("switched to the received store")?),
-        ("handed over", cluster.logged("transferred leadership to")?),
-    ]);
+    effects.push(("leader changes", cluster.leaders.len().saturating_sub(1) as u64));
+    effects.extend(match &cluster.database {
+        None => [
+            ("messages dropped or delayed by links", cluster.processes.network().disruptions()),
+            ("snapshots received", cluster.logged("switched to the received store")?),
+            ("handed over", cluster.logged("transferred leadership to")?),
+        ],
+        Some(database) => [
+            ("messages dropped or delayed by links", database.disruptions()),
+            ("snapshots written", cluster.logged("SNAPSHOT WRITTEN")?),
+            ("snapshots loaded", cluster.logged("SNAPSHOT LOADED")?),
+        ],
+    });
     Ok(effects)
 }
 

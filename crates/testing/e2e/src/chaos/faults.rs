@@ -12,6 +12,7 @@ use stentor_harness::process::Signal;
 use tokio::time::{Instant, sleep};
 
 use super::cluster::{Cluster, MEMBERS, TIMEOUT};
+use super::database::DatabaseFault;
 use super::load::Load;
 
 /// Delay of each packet on a slow link.
@@ -53,9 +54,15 @@ pub(super) enum Fault {
     DisconnectAll,
     /// The disk of the member is full.
     FullDisk(FaultTarget),
+    /// SIGKILL, and the data directory is deleted.
+    Wipe(FaultTarget),
+    /// The links of the member to the database are affected.
+    CutOff(FaultTarget, Mode),
+    /// The database fails.
+    Database(DatabaseFault),
 }
 
-/// Every kind of fault.
+/// Every kind of fault of a cluster that uses Raft.
 pub(super) const FAULTS: [Fault; 20] = [
     Fault::Kill(FaultTarget::Leader),
     Fault::Kill(FaultTarget::Other),
@@ -77,6 +84,28 @@ pub(super) const FAULTS: [Fault; 20] = [
     Fault::DisconnectAll,
     Fault::FullDisk(FaultTarget::Leader),
     Fault::FullDisk(FaultTarget::Other),
+];
+
+/// Every kind of fault of a cluster on PostgreSQL.
+pub(super) const JOURNAL_FAULTS: [Fault; 18] = [
+    Fault::Kill(FaultTarget::Leader),
+    Fault::Kill(FaultTarget::Other),
+    Fault::Kill(FaultTarget::All),
+    Fault::Pause(FaultTarget::Leader),
+    Fault::Pause(FaultTarget::Other),
+    Fault::Stop,
+    Fault::Wipe(FaultTarget::Other),
+    Fault::Wipe(FaultTarget::All),
+    Fault::CutOff(FaultTarget::Leader, Mode::Down),
+    Fault::CutOff(FaultTarget::Leader, Mode::Held),
+    Fault::CutOff(FaultTarget::Other, Mode::Held),
+    Fault::CutOff(FaultTarget::All, Mode::Down),
+    Fault::Database(DatabaseFault::Kill),
+    Fault::Database(DatabaseFault::Pause),
+    Fault::Database(DatabaseFault::Failover),
+    Fault::Database(DatabaseFault::CancelWaits),
+    Fault::Database(DatabaseFault::ExposeWaiting),
+    Fault::Database(DatabaseFault::Depose),
 ];
 
 impl Fault {
@@ -102,6 +131,13 @@ impl Fault {
             Fault::DisconnectAll => "all members disconnected",
             Fault::FullDisk(FaultTarget::Leader) => "full disks of the leader",
             Fault::FullDisk(_) => "full disks of a follower",
+            Fault::Wipe(FaultTarget::All) => "disks of all deleted",
+            Fault::Wipe(_) => "disk of a follower deleted",
+            Fault::CutOff(FaultTarget::All, _) => "all cut off from the database",
+            Fault::CutOff(FaultTarget::Leader, Mode::Down) => "leader cut off from the database",
+            Fault::CutOff(FaultTarget::Leader, _) => "links of the leader stalled",
+            Fault::CutOff(..) => "links of a follower stalled",
+            Fault::Database(fault) => fault.name(),
         }
     }
 
@@ -129,14 +165,18 @@ pub(super) async fn inject(
     let leader = cluster.leader().await?;
     let other = (leader + rng.random_range(1..MEMBERS)) % MEMBERS;
     let pick = |target| if matches!(target, FaultTarget::Leader) { leader } else { other };
+    let pick_all = |target| match target {
+        FaultTarget::Leader | FaultTarget::Other => vec![pick(target)],
+        FaultTarget::Two => vec![leader, other],
+        FaultTarget::All => (0..MEMBERS).collect(),
+    };
     match fault {
-        Fault::Kill(target) => {
-            let target = match target {
-                FaultTarget::Leader | FaultTarget::Other => vec![pick(target)],
-                FaultTarget::Two => vec![leader, other],
-                FaultTarget::All => (0..MEMBERS).collect(),
-            };
+        Fault::Kill(target) | Fault::Wipe(target) => {
+            let target = pick_all(target);
             target.iter().for_each(|n| cluster.processes[*n].kill());
+            if matches!(fault, Fault::Wipe(_)) {
+                target.iter().try_for_each(|n| std::fs::remove_dir_all(cluster.processes[*n].data_dir()))?;
+            }
             sleep(lasts).await;
             target.iter().try_for_each(|n| cluster.processes.spawn(*n))?;
         }
@@ -152,6 +192,15 @@ pub(super) async fn inject(
             cluster.processes.spawn(leader)?;
         }
         Fault::FullDisk(target) => fill_disk(cluster, load, pick(target)).await?,
+        Fault::CutOff(target, mode) => {
+            let (database, target) = (cluster.database()?, pick_all(target));
+            target.iter().for_each(|n| database.set_links(*n, mode));
+            sleep(lasts).await;
+            target.iter().for_each(|n| database.set_links(*n, Mode::Open));
+        }
+        Fault::Database(fault) => {
+            cluster.database()?.inject(fault, lasts, rng.random_range(0..MEMBERS), &load.shared).await?;
+        }
         Fault::OneWay(_)
         | Fault::DisconnectPair
         | Fault::DropOutgoing(_)

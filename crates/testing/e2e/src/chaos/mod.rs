@@ -1,8 +1,11 @@
 //! Runs a cluster of three processes on loopback under load, while members are killed, paused, stopped, disconnected
 //! and left without disk space, as determined by a seed. The checks of the simulation compare all answers and events
 //! with the history published by the members.
+//!
+//! A cluster on PostgreSQL also loses its disks, and its database fails.
 
 mod cluster;
+mod database;
 mod disk;
 mod ending;
 mod faults;
@@ -29,7 +32,7 @@ use tokio::time::{Instant, sleep};
 use crate::client::Client;
 use crate::crash::Report;
 use cluster::{Cluster, Setup};
-use faults::{FAULTS, Fault};
+use faults::{FAULTS, Fault, JOURNAL_FAULTS};
 use parts::{Part, parts};
 
 pub use disk::enter_mount_namespace;
@@ -62,6 +65,8 @@ pub struct Options {
     pub seed: u64,
     /// Set if disks may be mounted: see [`enter_mount_namespace`]. Otherwise none is filled.
     pub own_mounts: bool,
+    /// The directory of PostgreSQL's programs, to run the cluster on it instead of with Raft.
+    pub postgres: Option<PathBuf>,
 }
 
 impl Options {
@@ -121,7 +126,8 @@ async fn run_on(cluster: &mut Cluster, options: &Options) -> Result<Report> {
     let clients: Vec<Client> = cluster.members.iter().map(|member| member.client.clone()).collect();
     let mut load = load::start(&clients, Log::new(), rng.random());
     let is_possible = |fault: &Fault| options.own_mounts || !matches!(fault, Fault::FullDisk(_));
-    let faults: Vec<_> = FAULTS.into_iter().filter(is_possible).collect();
+    let faults: &[Fault] = if cluster.database.is_some() { &JOURNAL_FAULTS } else { &FAULTS };
+    let faults: Vec<_> = faults.iter().copied().filter(is_possible).collect();
     let until = Instant::now() + Duration::from_secs(options.seconds);
     for round in 0.. {
         // Milliseconds. If brief faults miss an effect, the next round has long ones.

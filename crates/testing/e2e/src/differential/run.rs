@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use stentor_harness::process::Postgres;
 use stentor_harness::programs::Version;
 use stentor_proto::mvccpb::Event;
 use stentor_proto::mvccpb::event::EventType;
@@ -38,6 +39,8 @@ pub struct Options {
     /// The reference server.
     pub reference: PathBuf,
     pub subject: PathBuf,
+    /// The directory of PostgreSQL's programs, to run the subject on it.
+    pub postgres: Option<PathBuf>,
     pub seed: u64,
     pub requests: u64,
     /// Enables authentication, and sends the requests of random users.
@@ -65,8 +68,11 @@ pub struct Report {
 pub async fn run(options: &Options) -> Result<Report> {
     let versions = (Version::of(&options.reference)?, Version::of(&options.subject)?);
     let flags = if options.auth { AUTH_FLAGS } else { &[] };
-    let reference = Side::start(&options.reference, versions.0, flags).await.context("the reference")?;
-    let subject = Side::start(&options.subject, versions.1, flags).await.context("the server under test")?;
+    let reference = Side::start(&options.reference, versions.0, flags, None).await.context("the reference")?;
+    let postgres = options.postgres.as_deref().map(|programs| Postgres::start(programs, &[])).transpose()?;
+    let journal = postgres.as_ref().map(Postgres::url);
+    let subject =
+        Side::start(&options.subject, versions.1, flags, journal.as_deref()).await.context("the server under test")?;
     let old_etcd = versions.0.is_etcd_before((3, 7, 0));
     let mut coverage = Coverage::default();
     if old_etcd {

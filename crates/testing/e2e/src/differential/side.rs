@@ -59,13 +59,17 @@ struct KeepAlive {
 }
 
 impl Side {
-    /// Starts a server with these additional flags, and opens all connections.
+    /// Starts a server with these additional flags, on a journal if there is a URL, and opens all connections.
     ///
     /// # Errors
     /// The server fails to start, or refuses the observer.
-    pub(crate) async fn start(binary: &Path, version: Version, flags: &[&str]) -> Result<Side> {
+    pub(crate) async fn start(binary: &Path, version: Version, flags: &[&str], journal: Option<&str>) -> Result<Side> {
         // Durability is not tested here.
-        let server = Server::start(binary, &[&["--unsafe-no-fsync"], flags].concat())?;
+        let server = Server::start_with(binary, &[&["--unsafe-no-fsync"], flags].concat(), |server| {
+            if let Some(url) = journal {
+                server.use_journal(url);
+            }
+        })?;
         let client = Client::connect(&server.endpoint()).await?;
         let observer = Stream::open(&client);
         let streams = (0..STREAMS).map(|_| Stream::open(&client)).collect();

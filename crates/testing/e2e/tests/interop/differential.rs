@@ -1,6 +1,8 @@
 //! Sends the same random requests to etcd and Stentor. `STENTOR_INTEROP_REQUESTS` sets the number of requests per etcd
 //! version (default 500), `STENTOR_SEED` the seed.
 
+use std::path::PathBuf;
+
 use anyhow::{Context, Result};
 use stentor_e2e::differential::{Options, document, document_matches, run};
 use stentor_harness::programs::{self, Release};
@@ -9,10 +11,11 @@ use stentor_harness::settings::{count, seed};
 /// Maximum number of runs if the machine stalls, because leases may then expire at different times.
 const ATTEMPTS: usize = 5;
 
-async fn against(reference: Release, auth: bool) -> Result<()> {
+async fn against(reference: Release, auth: bool, postgres: Option<PathBuf>) -> Result<()> {
     let (subject, reference) = (programs::stentor().to_owned(), reference.etcd);
     let requests = count("STENTOR_INTEROP_REQUESTS", 500);
-    let options = Options { reference, subject, seed: seed(1), requests, auth, keep_going: false, trace: false };
+    let options =
+        Options { reference, subject, postgres, seed: seed(1), requests, auth, keep_going: false, trace: false };
     let mut report = run(&options).await?;
     for _ in 1..ATTEMPTS {
         if report.differences.is_empty() || !report.stalled {
@@ -30,7 +33,7 @@ async fn against(reference: Release, auth: bool) -> Result<()> {
 #[tokio::test]
 async fn answers_and_events_match_etcd() -> Result<()> {
     for release in Release::since_or_skip(35) {
-        against(release.clone(), false).await.with_context(|| format!("{release:?}"))?;
+        against(release.clone(), false, None).await.with_context(|| format!("{release:?}"))?;
     }
     Ok(())
 }
@@ -39,7 +42,15 @@ async fn answers_and_events_match_etcd() -> Result<()> {
 async fn answers_and_events_match_etcd_with_authentication() -> Result<()> {
     // Older releases treat tokens differently, and these differences are not listed.
     let Some(release) = Release::since_or_skip(37).pop() else { return Ok(()) };
-    against(release, true).await
+    against(release, true, None).await
+}
+
+#[tokio::test]
+async fn answers_and_events_match_etcd_on_postgresql() -> Result<()> {
+    let (Some(release), Some(postgresql)) = (Release::since_or_skip(35).pop(), programs::postgresql_or_skip()) else {
+        return Ok(());
+    };
+    against(release, false, Some(postgresql)).await
 }
 
 #[test]

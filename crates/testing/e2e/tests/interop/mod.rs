@@ -10,9 +10,11 @@ mod etcd_client;
 #[cfg(feature = "etcd-client")]
 mod etcd_client_auth;
 mod etcdctl;
+mod kine;
 mod log;
 mod migration;
 mod patroni;
+mod postgresql;
 mod promotion;
 mod relay;
 mod relay_faults;

@@ -15,6 +15,8 @@ use super::{TIMEOUT, free_port, free_url};
 
 /// Log message of a server that is ready.
 pub const READY: &str = "ready to serve client requests";
+/// The same of kine.
+pub const KINE_READY: &str = "Kine available at";
 /// Number of attempts with other ports if one is in use.
 const PORT_ATTEMPTS: usize = 5;
 /// Number of log lines in errors.
@@ -40,6 +42,8 @@ pub struct Server {
     pub peer: Option<Peer>,
     /// Further flags. They come last, so they override the others.
     pub flags: Vec<String>,
+    /// kine has none of etcd's flags.
+    is_kine: bool,
     environment: BTreeMap<String, String>,
     data_dir: PathBuf,
     directory: TempDir,
@@ -85,6 +89,7 @@ impl Server {
             port: free_port(),
             peer: Some(Peer::alone("default", &free_url())),
             flags: flags.iter().map(ToString::to_string).collect(),
+            is_kine: false,
             environment: BTreeMap::new(),
             data_dir: directory.path().join("data"),
             directory,
@@ -101,6 +106,12 @@ impl Server {
     /// Starts `stentor relay` in front of the server at `source`.
     pub fn start_relay(binary: &Path, source: &str, flags: &[&str]) -> Result<Server> {
         Server::start_with(binary, flags, |server| server.source = Some(source.to_owned()))
+    }
+
+    /// Starts kine on the database at `url`.
+    pub fn start_kine(binary: &Path, url: &str, flags: &[&str]) -> Result<Server> {
+        let flags = [&["--endpoint", url, "--metrics-bind-address=0"], flags].concat();
+        Server::start_with(binary, &flags, |server| server.is_kine = true)
     }
 
     /// Like [`Server::start`], with changes by `configure`.
@@ -168,6 +179,12 @@ impl Server {
         self.data_dir = path;
     }
 
+    /// Makes the server keep its log in the database at `url`, instead of using Raft. Call this before the first start.
+    pub fn use_journal(&mut self, url: &str) {
+        let name = self.peer.take().map(|peer| format!("--name={}", peer.name));
+        self.flags.splice(..0, name.into_iter().chain([format!("--journal={url}")]));
+    }
+
     /// Sets an environment variable for later starts; `None` removes it.
     pub fn set_variable(&mut self, name: &str, value: Option<&str>) {
         match value {
@@ -191,6 +208,11 @@ impl Server {
                 command.env_remove(name);
             }
         }
+        command.envs(&self.environment).stdin(Stdio::null());
+        if self.is_kine {
+            command.args(["--listen-address", &self.address()]).args(&self.flags);
+            return command;
+        }
         if let Some(source) = &self.source {
             command.args(["relay", "--source", source]);
         }
@@ -200,7 +222,7 @@ impl Server {
             command.args(["--name", name, "--initial-cluster", cluster]);
             command.args(["--listen-peer-urls", listen_url, "--initial-advertise-peer-urls", url]);
         }
-        command.args(&self.flags).envs(&self.environment).stdin(Stdio::null());
+        command.args(&self.flags);
         command
     }
 
@@ -218,7 +240,7 @@ impl Server {
     /// Kills the server if it is running, starts it, and waits until it is ready.
     pub fn restart(&mut self) -> Result<()> {
         self.spawn()?;
-        self.wait_for_log(READY)
+        self.wait_for_log(if self.is_kine { KINE_READY } else { READY })
     }
 
     /// Returns the process id, if the server was started and not killed.

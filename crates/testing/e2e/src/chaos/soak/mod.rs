@@ -381,7 +381,7 @@ mod tests {
     use super::*;
 
     fn options(own_mounts: bool) -> Options {
-        Options { server: "/none".into(), seconds: 1, seed: 1, own_mounts }
+        Options { server: "/none".into(), seconds: 1, seed: 1, own_mounts, postgres: None }
     }
 
     #[test]

@@ -1,0 +1,179 @@
+//! PostgreSQL with a synchronous standby, the links of the members to it, and its faults.
+
+use std::path::Path;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use stentor_checks::history::ClientRequest;
+use stentor_harness::network::{Mode, Proxy};
+use stentor_harness::process::Postgres;
+use tokio::time::{Instant, sleep};
+
+use super::cluster::{MEMBERS, POLL_INTERVAL, TIMEOUT};
+use super::load::Shared;
+
+/// The standby reconnects soon after a restart of the primary.
+const SETTINGS: [&str; 1] = ["wal_retrieve_retry_interval = 100ms"];
+
+/// The sessions whose commits wait for the standby.
+const WAITING: &str = "FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
+
+/// A fault of the primary.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum DatabaseFault {
+    /// SIGKILL, and a restart later.
+    Kill,
+    /// SIGSTOP, and SIGCONT later.
+    Pause,
+    /// SIGKILL, and the standby takes over.
+    Failover,
+    /// The standby is cut off, and the waits for it are cancelled. These commits report success, and are lost in the
+    /// failover that follows.
+    CancelWaits,
+    /// Likewise, but a restart of the primary makes the waiting commits visible.
+    ExposeWaiting,
+    /// The standby takes over, and one member writes there, while the others can still read from the former primary.
+    Depose,
+}
+
+impl DatabaseFault {
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            DatabaseFault::Kill => "kills of the primary",
+            DatabaseFault::Pause => "pauses of the primary",
+            DatabaseFault::Failover => "failovers after a kill",
+            DatabaseFault::CancelWaits => "failovers after cancelled waits for the standby",
+            DatabaseFault::ExposeWaiting => "failovers after a restart without the standby",
+            DatabaseFault::Depose => "failovers beside a running primary",
+        }
+    }
+}
+
+/// The database of a cluster.
+pub(super) struct Database {
+    postgres: Arc<Mutex<Postgres>>,
+    /// The addresses of both servers, in the order of each member's links.
+    addresses: Vec<String>,
+    /// For each member, its links to both servers.
+    links: Vec<Vec<Proxy>>,
+}
+
+impl Database {
+    pub(super) fn start(programs: &Path) -> Result<Database> {
+        let postgres = Postgres::start_with_standby(programs, &SETTINGS)?;
+        let addresses = postgres.addresses();
+        let links_of_member = |_| addresses.iter().map(|address| Proxy::start(address)).collect();
+        let links = (0..MEMBERS).map(links_of_member).collect::<Result<_>>()?;
+        Ok(Database { postgres: Arc::new(Mutex::new(postgres)), addresses, links })
+    }
+
+    /// Returns the URL at which a member reaches the database.
+    pub(super) fn url(&self, member: usize) -> String {
+        Postgres::url_of(&self.links[member].iter().map(Proxy::endpoint).collect::<Vec<_>>())
+    }
+
+    /// Sets the mode of a member's links to both servers.
+    pub(super) fn set_links(&self, member: usize, mode: Mode) {
+        self.links[member].iter().for_each(|link| link.set(mode));
+    }
+
+    /// Returns how often a link has dropped or delayed something.
+    pub(super) fn disruptions(&self) -> u64 {
+        self.links.iter().flatten().map(|link| link.disruptions()).sum()
+    }
+
+    /// Copies the logs of both servers to a directory, if possible.
+    pub(super) fn keep_logs(&self, directory: &Path) {
+        let mut postgres = self.postgres.lock().unwrap_or_else(PoisonError::into_inner);
+        let _ = std::fs::write(directory.join("primary.log"), postgres.primary().log());
+        let _ = std::fs::write(directory.join("standby.log"), postgres.standby().log());
+    }
+
+    /// Runs blocking work on another thread, so that the load continues.
+    async fn with<T: Send + 'static>(&self, work: fn(&mut Postgres) -> Result<T>) -> Result<T> {
+        let postgres = self.postgres.clone();
+        tokio::task::spawn_blocking(move || work(&mut postgres.lock().unwrap_or_else(PoisonError::into_inner))).await?
+    }
+
+    /// Injects a fault for some time. Afterwards, there is a primary with a synchronous standby again.
+    pub(super) async fn inject(
+        &self,
+        fault: DatabaseFault,
+        lasts: Duration,
+        member: usize,
+        load: &Shared,
+    ) -> Result<()> {
+        match fault {
+            DatabaseFault::Kill => {
+                self.with(kill).await?;
+                sleep(lasts).await;
+                self.with(|postgres| postgres.primary().restart()).await
+            }
+            DatabaseFault::Pause => {
+                self.postgres.lock().unwrap_or_else(PoisonError::into_inner).primary().pause();
+                sleep(lasts).await;
+                self.postgres.lock().unwrap_or_else(PoisonError::into_inner).primary().resume();
+                Ok(())
+            }
+            DatabaseFault::Failover => {
+                self.with(kill).await?;
+                sleep(lasts).await;
+                self.with(fail_over).await
+            }
+            DatabaseFault::CancelWaits => {
+                self.with(cut_standby_off).await?;
+                let until = Instant::now() + lasts;
+                loop {
+                    self.with(|postgres| postgres.sql(&format!("SELECT pg_cancel_backend(pid) {WAITING}"))).await?;
+                    sleep(POLL_INTERVAL).await;
+                    if Instant::now() >= until {
+                        return self.with(fail_over).await;
+                    }
+                }
+            }
+            DatabaseFault::ExposeWaiting => {
+                self.with(cut_standby_off).await?;
+                self.with(|postgres| postgres.primary().restart()).await?;
+                sleep(lasts).await;
+                self.with(fail_over).await
+            }
+            DatabaseFault::Depose => self.depose(lasts, member, load).await,
+        }
+    }
+
+    async fn depose(&self, lasts: Duration, member: usize, load: &Shared) -> Result<()> {
+        let former = self.with(|postgres| Ok(postgres.primary().address())).await?;
+        let former = self.addresses.iter().position(|address| *address == former).context("an unknown primary")?;
+        // Without a standby, the new primary has to commit alone. It has one again before the next fault.
+        self.with(|postgres| postgres.promote().and_then(|()| postgres.set_synchronous(false))).await?;
+        self.links[member][former].set(Mode::Down);
+        let put = |value| ClientRequest::Put { key: "/deposed".to_owned(), value, lease: 0 };
+        let deadline = Instant::now() + TIMEOUT;
+        while let Err(error) = load.operate(&load.members[member], "after the failover", put).await {
+            ensure!(Instant::now() < deadline, "m{member} hasn't written to the new primary for {TIMEOUT:?}: {error}");
+            sleep(POLL_INTERVAL).await;
+        }
+        sleep(lasts).await;
+        self.with(Postgres::rebuild_standby).await?;
+        self.set_links(member, Mode::Open);
+        Ok(())
+    }
+}
+
+fn kill(postgres: &mut Postgres) -> Result<()> {
+    postgres.primary().kill();
+    Ok(())
+}
+
+/// Disconnects the standby, and waits until a commit waits for it.
+fn cut_standby_off(postgres: &mut Postgres) -> Result<()> {
+    postgres.cut_replication()?;
+    postgres.primary().wait_until(&format!("SELECT count(*) > 0 {WAITING}"))
+}
+
+fn fail_over(postgres: &mut Postgres) -> Result<()> {
+    postgres.primary().kill();
+    postgres.promote()?;
+    postgres.rebuild_standby()
+}

@@ -1,0 +1,124 @@
+//! Runs the guide to migrating from kine.
+
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+use stentor_e2e::client::Client;
+use stentor_harness::process::{KINE_READY, Postgres, READY, Running, Server, free_port};
+use stentor_harness::programs;
+use stentor_harness::requests::{get, put, revision};
+use stentor_proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
+use stentor_proto::etcdserverpb::request_op::Request;
+use stentor_proto::etcdserverpb::{
+    Compare, DeleteRangeRequest, LeaseTimeToLiveRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+};
+use stentor_proto::mvccpb::KeyValue;
+
+use super::tool::Tool;
+
+const GUIDE: &str = include_str!("../../../../../docs/guides/from-kine.md");
+
+const POD: &str = "/registry/pods/default/web";
+const EVENT: &str = "/registry/events/default/web.1";
+const EVENT_TTL: i64 = 3_660;
+
+/// More keys than `snapshot save` reads at once. The usual way to continue a list would skip the one after each page.
+const MANY_KEYS: &str = "INSERT INTO kine (name, created, deleted, create_revision, prev_revision, lease, value) \
+    SELECT '/registry/many/' || repeat(chr(1), n), 1, 0, 0, 0, 0, 'v' FROM generate_series(1, 2100) AS n";
+
+/// Returns a transaction as Kubernetes sends it: a request if the key has a version or revision, and otherwise a read.
+fn guarded(key: &str, target: TargetUnion, request: Request) -> TxnRequest {
+    let kind = if matches!(target, TargetUnion::Version(_)) { CompareTarget::Version } else { CompareTarget::Mod };
+    let compare = Compare { key: get(key).key, target: kind.into(), target_union: Some(target), ..Default::default() };
+    let [success, failure] = [request, Request::RequestRange(get(key))].map(|op| vec![RequestOp { request: Some(op) }]);
+    TxnRequest { compare: vec![compare], success, failure }
+}
+
+/// Sends a transaction that must succeed, and returns its revision.
+async fn write(client: &mut Client, key: &str, target: TargetUnion, request: Request) -> Result<i64> {
+    let response = client.kv.txn(guarded(key, target, request)).await?.into_inner();
+    ensure!(response.succeeded, "{key}: {response:?}");
+    Ok(revision(response.header))
+}
+
+async fn swap(client: &mut Client, key: &str, known: i64, lease: i64) -> Result<i64> {
+    let value = [&b"k8s\0\xff"[..], &known.to_le_bytes()].concat();
+    write(client, key, TargetUnion::ModRevision(known), Request::RequestPut(PutRequest { lease, ..put(key, value) }))
+        .await
+}
+
+/// Does what an API server does before its first compaction.
+async fn record_compaction(client: &mut Client) -> Result<i64> {
+    write(client, "compact_rev_key", TargetUnion::Version(0), Request::RequestPut(put("compact_rev_key", "3"))).await
+}
+
+/// Writes as k3s would, and returns the last revision.
+async fn fill(kine: &mut Client) -> Result<i64> {
+    swap(kine, "/bootstrap/0123456789ab", 0, 0).await?;
+    swap(kine, EVENT, 0, EVENT_TTL).await?;
+    let created = swap(kine, POD, 0, 0).await?;
+    swap(kine, POD, created, 0).await?;
+    record_compaction(kine).await?;
+    let gone = "/registry/pods/default/gone";
+    let created = swap(kine, gone, 0, 0).await?;
+    let delete = DeleteRangeRequest { key: gone.into(), ..Default::default() };
+    write(kine, gone, TargetUnion::ModRevision(created), Request::RequestDeleteRange(delete)).await
+}
+
+async fn all_pairs(client: &mut Client) -> Result<Vec<KeyValue>> {
+    Ok(client.kv.range(RangeRequest { range_end: "\0".into(), ..get("\0") }).await?.into_inner().kvs)
+}
+
+#[tokio::test]
+async fn the_guide_moves_keys_from_kine_with_their_revisions() -> Result<()> {
+    let Some(kine) = programs::third_party_or_skip("STENTOR_TEST_KINE") else { return Ok(()) };
+    let Some(postgresql) = programs::postgresql_or_skip() else { return Ok(()) };
+    let postgres = Postgres::start(&postgresql, &[])?;
+    let old = Server::start_kine(&kine, &postgres.url(), &[])?;
+    postgres.sql(MANY_KEYS)?;
+    let mut client = Client::connect(&old.endpoint()).await?;
+    let last = fill(&mut client).await?;
+    let mut expected = all_pairs(&mut client).await?;
+    expected.retain(|pair| pair.key != "compact_rev_key");
+    expected.iter_mut().for_each(|pair| pair.version = 1);
+    ensure!(expected.len() > 2_100, "kine has only {} keys", expected.len());
+    drop(old);
+
+    let directory = tempfile::tempdir()?;
+    for (name, program) in [("kine", &*kine), ("stentor", programs::stentor()), ("stentorctl", programs::stentorctl())]
+    {
+        std::os::unix::fs::symlink(std::path::absolute(program)?, directory.path().join(name))?;
+    }
+    let (kine_port, port) = (format!(":{}", free_port()), format!(":{}", free_port()));
+    let mut servers = Vec::new();
+    for line in GUIDE.lines().filter_map(|line| line.trim_start().strip_prefix("$ ")) {
+        // The first replacement could contain the second port.
+        let line =
+            if line.contains(":12379") { line.replace(":12379", &kine_port) } else { line.replace(":2379", &port) };
+        let mut shell = Command::new("/bin/sh");
+        shell.args(["-c", &format!("exec ./{line} 2>&1")]).current_dir(&directory).env_clear();
+        let mut running = Running::start(shell.env("DATABASE", postgres.url()).env("TMPDIR", directory.path()));
+        if line.contains("--listen") {
+            running.find_line(&line, |line| (line.contains(READY) || line.contains(KINE_READY)).then_some(()));
+            servers.push(running);
+        } else {
+            let run = running.finish("");
+            ensure!(run.code == 0 && !run.out.contains("warning:"), "{line}: {run:?}");
+        }
+    }
+
+    let endpoint = format!("http://127.0.0.1{port}");
+    let mut client = Client::connect(&endpoint).await?;
+    let moved = all_pairs(&mut client).await?;
+    let difference = moved.iter().zip(&expected).find(|(moved, expected)| moved != expected);
+    assert_eq!((difference, moved.len()), (None, expected.len()));
+    let lease =
+        client.lease.lease_time_to_live(LeaseTimeToLiveRequest { id: EVENT_TTL, keys: true }).await?.into_inner();
+    assert!(lease.granted_ttl == EVENT_TTL && lease.keys == [EVENT], "{lease:?}");
+    let pod = expected.iter().find(|pair| pair.key == POD).context("no pod")?;
+    assert!(swap(&mut client, POD, pod.mod_revision, 0).await? > last);
+    record_compaction(&mut client).await?;
+    let watch = Tool::new(programs::stentorctl(), &endpoint).run_with(&["watch", POD, &format!("--rev={last}")], "");
+    assert!(watch.code != 0 && watch.err.contains("compacted"), "{watch:?}");
+    Ok(())
+}
