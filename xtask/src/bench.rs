@@ -1,17 +1,18 @@
-//! Runs benchmarks that compare Stentor with etcd. Slow, and sensitive to other load on the machine, so not part of CI.
+//! Runs benchmarks that compare Stentor with etcd or kine. Slow, and sensitive to other load on the machine, so not part of CI.
 
 use std::process::Command;
 
 use anyhow::{Context, Result};
 
 use crate::args::Args;
-use crate::{cargo, dist, machine, peers};
+use crate::{cargo, dist, machine, peers, postgresql};
 
-pub(crate) const USAGE: &str = "quick|headline|full [--server PATH] [--peer PATH | --alone] [ROW...]
+pub(crate) const USAGE: &str = "quick|headline|postgres|full [--server PATH] [--peer PATH | --alone] [ROW...]
 
   quick     Measure the rows at small sizes, within three minutes
   headline  Measure the rows of the overview, and update docs/reference/benchmarks.md: takes 18 minutes
-  full      Measure all rows at full size, and update the documents: takes hours
+  postgres  Measure the rows on PostgreSQL beside kine, and update docs/reference/benchmarks/postgresql.md: 4 minutes
+  full      Measure all other rows at full size, and update the documents: takes hours
   --server  Server to measure, instead of the one that `cargo xtask dist` builds
   --peer    Server to compare with, instead of etcd 3.7: another etcd, or another build of Stentor
   --alone   Measure only Stentor
@@ -19,15 +20,22 @@ pub(crate) const USAGE: &str = "quick|headline|full [--server PATH] [--peer PATH
 Other flags, such as --rounds N or --json FILE, go to stentor-bench: see docs/reference/benchmarks.md.";
 
 pub(crate) fn run(mut args: Args) -> Result<()> {
-    let suite = args.word()?.filter(|suite| ["quick", "headline", "full"].contains(&&**suite));
-    let suite = suite.context("choose quick, headline or full: see --help")?;
-    let (server, mut peer, alone) = (args.path("--server")?, args.path("--peer")?, args.flag("--alone"));
+    let suite = args.word()?.filter(|suite| ["quick", "headline", "postgres", "full"].contains(&&**suite));
+    let suite = suite.context("choose quick, headline, postgres or full: see --help")?;
+    let (server, peer, alone) = (args.path("--server")?, args.path("--peer")?, args.flag("--alone"));
     let is_documented = suite != "quick" && server.is_none() && peer.is_none() && !alone;
     // The peer comes first, since building takes minutes.
-    if peer.is_none() && !alone {
-        peer = Some(peers::install("etcd-3.7").context("pass --alone to measure only Stentor")?.join("etcd"));
-    }
+    let postgresql = (suite == "postgres").then(postgresql::install).transpose()?;
+    let (flag, name, program) =
+        if postgresql.is_some() { ("--kine", "kine", "kine") } else { ("--peer", "etcd-3.7", "etcd") };
+    let peer = match peer {
+        None if !alone => {
+            Some((flag, peers::install(name).context("pass --alone to measure only Stentor")?.join(program)))
+        }
+        peer => peer.map(|peer| ("--peer", peer)),
+    };
     let mut command = Command::new(cargo::build("release", &["stentor-bench"])?.get("stentor-bench")?);
+    command.envs(postgresql.map(|programs| ("STENTOR_TEST_POSTGRESQL", programs)));
     command.arg(&suite).arg("--server");
     match server {
         Some(server) => command.arg(server),
@@ -36,8 +44,8 @@ pub(crate) fn run(mut args: Args) -> Result<()> {
             command.args(commit().iter().flat_map(|commit| ["--commit", commit]))
         }
     };
-    if let Some(peer) = peer {
-        command.arg("--peer").arg(peer);
+    if let Some((flag, peer)) = peer {
+        command.arg(flag).arg(peer);
     }
     if is_documented {
         command.arg("--docs").arg(machine::workspace_root().join("docs/reference"));

@@ -62,11 +62,32 @@ impl Cpu {
 
 /// Parses user and system time from `/proc/PID/stat`.
 fn process_ticks(stat: &str) -> Option<u64> {
+    Some(stat_field(stat, 14)? + stat_field(stat, 15)?)
+}
+
+/// Returns a field of `/proc/PID/stat` by its number in proc(5).
+fn stat_field(stat: &str, number: usize) -> Option<u64> {
     // The second field is the program name in parentheses, which may contain any character.
-    let mut fields = stat.rsplit_once(')')?.1.split_whitespace().skip(11);
-    let user: u64 = fields.next()?.parse().ok()?;
-    let system: u64 = fields.next()?.parse().ok()?;
-    Some(user + system)
+    stat.rsplit_once(')')?.1.split_whitespace().nth(number - 3)?.parse().ok()
+}
+
+/// Returns a process and its children.
+pub(crate) fn family(parent: u32) -> Result<Vec<u32>> {
+    let is_child = |pid: &u32| {
+        fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| stat_field(&stat, 4) == Some(parent.into()))
+    };
+    let all = fs::read_dir("/proc")?.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    Ok(all.filter(is_child).chain([parent]).collect())
+}
+
+/// Returns the CPU time that a process and its children have used so far, including the children that have ended.
+pub(crate) fn family_cpu(parent: u32) -> Result<Duration> {
+    // A child may have ended meanwhile.
+    let living = family(parent)?.into_iter().filter_map(|pid| Cpu::of(pid).ok());
+    let living: Duration = living.map(|cpu| cpu.since(&Cpu::default())).sum();
+    let stat = fs::read_to_string(format!("/proc/{parent}/stat"))?;
+    let (user, system) = stat_field(&stat, 16).zip(stat_field(&stat, 17)).context("no times of children")?;
+    Ok(living + TICK * u32::try_from(user + system)?)
 }
 
 /// Returns the resident memory of a process in bytes, without mapped files: the kernel can reclaim those. etcd maps its
@@ -135,6 +156,19 @@ mod tests {
         // The thread has ended, so both process times may be off by two ticks.
         assert!(used >= Duration::from_millis(40), "{used:?}");
         assert!(resident(std::process::id()).unwrap() > 100_000);
+    }
+
+    #[test]
+    fn cpu_time_of_a_family_includes_ended_children() {
+        // The child spins until its limit of one second ends it.
+        let script = "(ulimit -c 0; ulimit -t 1; while :; do :; done); echo; read line";
+        let piped = std::process::Stdio::piped;
+        let mut shell = std::process::Command::new("sh");
+        let mut shell = shell.args(["-c", script]).stdin(piped()).stdout(piped()).stderr(piped()).spawn().unwrap();
+        std::io::Read::read_exact(shell.stdout.as_mut().unwrap(), &mut [0]).unwrap();
+        assert!(family(std::process::id()).unwrap().contains(&shell.id()));
+        assert!(family_cpu(shell.id()).unwrap() >= Duration::from_millis(500));
+        shell.wait().unwrap();
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Runs a row alternately on Stentor and on a peer: etcd, or another build of Stentor.
+//! Runs a row alternately on Stentor and on a peer: etcd, kine, or another build of Stentor.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -6,7 +6,9 @@ use std::time::Instant;
 
 use anyhow::{Result, bail, ensure};
 use serde::{Deserialize, Serialize};
+use stentor_harness::programs::Version;
 
+use crate::database;
 use crate::figures::Figures;
 use crate::origin::Origin;
 use crate::rows::{Row, Size};
@@ -19,10 +21,13 @@ pub(crate) struct Servers {
     #[arg(long, value_name = "PATH", required_unless_present = "endpoint")]
     pub(crate) server: Option<PathBuf>,
     /// Binary to compare with: etcd, or another build of Stentor
-    #[arg(long, value_name = "PATH")]
+    #[arg(long, value_name = "PATH", group = "peers")]
     pub(crate) peer: Option<PathBuf>,
+    /// Binary of kine, to compare with in the rows on PostgreSQL
+    #[arg(long, value_name = "PATH", group = "peers")]
+    pub(crate) kine: Option<PathBuf>,
     /// Measure this running etcd v3 server instead. The rows write keys, and don't delete them
-    #[arg(long, value_name = "IP:PORT", conflicts_with_all = ["server", "peer", "docs"], requires = "rows")]
+    #[arg(long, value_name = "IP:PORT", conflicts_with_all = ["server", "peers", "docs"], requires = "rows")]
     pub(crate) endpoint: Option<SocketAddr>,
     /// Process of the running server, to measure its CPU time and memory
     #[arg(long, conflicts_with = "server")]
@@ -45,12 +50,22 @@ pub(crate) struct Outcome {
 }
 
 impl Servers {
+    /// Returns the versions of the programs that Stentor is compared with.
+    pub(crate) fn describe_peers(&self) -> Result<Option<String>> {
+        match (&self.peer, &self.kine) {
+            (Some(peer), _) => Ok(Some(Version::of(peer)?.to_string())),
+            (None, Some(kine)) => database::describe(kine).map(Some),
+            (None, None) => Ok(None),
+        }
+    }
+
     /// Runs rounds of a row, each on newly started servers. Failed rounds don't affect the others.
     pub(crate) async fn compare(&self, row: &Row, size: Size, rounds: u32, origin: Origin) -> Outcome {
         let (mut ours, mut theirs) = (Rounds::default(), Rounds::default());
         let mut sides = vec![("server", self.server.as_deref(), &mut ours)];
-        if self.peer.is_some() && row.has_peer {
-            sides.push(("peer", self.peer.as_deref(), &mut theirs));
+        let peer = self.peer.as_deref().or(self.kine.as_deref().filter(|_| row.setup == Setup::Postgres));
+        if peer.is_some() && row.has_peer {
+            sides.push(("peer", peer, &mut theirs));
         }
         for round in 1..=rounds {
             for (side, binary, rounds) in &mut sides {
@@ -69,6 +84,7 @@ impl Servers {
 
     async fn round(&self, row: &Row, size: Size, binary: Option<&Path>) -> Result<Figures> {
         let mut target = match (binary.zip(self.server.as_deref()), self.endpoint) {
+            (Some((binary, _)), _) if self.kine.as_deref() == Some(binary) => Target::on_database(binary, true)?,
             (Some((binary, stentor)), _) => Target::start(binary, row.setup, stentor).await?,
             (None, Some(address)) => {
                 ensure!(row.setup == Setup::Single, "this row starts its own servers, and needs --server");

@@ -1,13 +1,11 @@
 //! Performance goals.
 
-use std::fmt;
-
 use crate::figures::Figures;
 
 /// A limit for the figure with this name.
 pub(crate) struct Goal(pub(crate) &'static str, pub(crate) Limit);
 
-/// Limits are multiples of etcd's figure, or values in the figure's own unit.
+/// Limits are multiples of the peer's figure, or values in the figure's own unit.
 #[derive(Clone, Copy)]
 pub(crate) enum Limit {
     TimesAtMost(f64),
@@ -20,10 +18,10 @@ pub(crate) enum Limit {
 
 impl Goal {
     /// Returns whether the goal is reached, or `None` if a figure is missing.
-    pub(crate) fn is_reached(&self, stentor: &Figures, etcd: &Figures) -> Option<bool> {
+    pub(crate) fn is_reached(&self, stentor: &Figures, peer: &Figures) -> Option<bool> {
         let Goal(figure, limit) = *self;
         let ours = stentor.get(figure)?;
-        let ratio = || Some(ours / etcd.get(figure).filter(|theirs| *theirs > 0.0)?);
+        let ratio = || Some(ours / peer.get(figure).filter(|theirs| *theirs > 0.0)?);
         Some(match limit {
             Limit::TimesAtMost(limit) => ratio()? <= limit,
             Limit::TimesAtLeast(limit) => ratio()? >= limit,
@@ -34,14 +32,15 @@ impl Goal {
     }
 }
 
-impl fmt::Display for Limit {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+impl Limit {
+    /// Describes the limit, given the name of the peer.
+    pub(crate) fn describe(self, peer: &str) -> String {
         match self {
-            Limit::TimesAtMost(limit) => write!(f, "at most {limit:.3} of etcd's"),
-            Limit::TimesAtLeast(limit) => write!(f, "at least {limit} times etcd's"),
-            Limit::AtMost(limit) => write!(f, "at most {limit}"),
-            Limit::AtLeast(limit) => write!(f, "at least {limit}"),
-            Limit::AtMostOr(limit, other) => write!(f, "at most {limit} or {other}"),
+            Limit::TimesAtMost(limit) => format!("at most {limit:.3} of {peer}'s"),
+            Limit::TimesAtLeast(limit) => format!("at least {limit} times {peer}'s"),
+            Limit::AtMost(limit) => format!("at most {limit}"),
+            Limit::AtLeast(limit) => format!("at least {limit}"),
+            Limit::AtMostOr(limit, other) => format!("at most {limit} or {other}"),
         }
     }
 }
@@ -69,7 +68,7 @@ mod tests {
             ("c", Limit::AtMostOr(20.0, "b"), Some(false)),
             ("d", Limit::AtMost(1.0), None),
         ] {
-            assert_eq!(Goal(figure, limit).is_reached(&ours, &theirs), expected, "{figure} {limit}");
+            assert_eq!(Goal(figure, limit).is_reached(&ours, &theirs), expected, "{figure} {}", limit.describe("etcd"));
         }
     }
 }

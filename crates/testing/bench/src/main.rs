@@ -7,6 +7,7 @@
 mod account;
 mod certificates;
 mod compare;
+mod database;
 mod figures;
 mod goals;
 mod load;
@@ -26,6 +27,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use crate::compare::Servers;
 use crate::origin::Origin;
 use crate::rows::{HEADLINES, ROWS, Row, Size};
+use crate::target::Setup;
 
 /// Measures the performance and resource usage of etcd v3 servers
 #[derive(Parser)]
@@ -47,7 +49,7 @@ struct Cli {
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
     /// Update the results in this directory, docs/reference, after each row
-    #[arg(long, value_name = "DIRECTORY", requires = "peer")]
+    #[arg(long, value_name = "DIRECTORY", requires = "peers")]
     docs: Option<PathBuf>,
 }
 
@@ -57,7 +59,9 @@ enum Suite {
     Quick,
     /// The rows of the overview, at full size
     Headline,
-    /// All rows at full size
+    /// The rows on PostgreSQL, at full size
+    Postgres,
+    /// All other rows at full size
     Full,
 }
 
@@ -66,7 +70,8 @@ impl Suite {
         match self {
             Suite::Quick => row.is_quick,
             Suite::Headline => HEADLINES.iter().any(|(name, ..)| *name == row.name),
-            Suite::Full => true,
+            Suite::Postgres => row.setup == Setup::Postgres,
+            Suite::Full => row.setup != Setup::Postgres,
         }
     }
 }
@@ -92,7 +97,7 @@ async fn run(cli: &Cli) -> Result<()> {
     ensure!(size == Size::Full || cli.docs.is_none(), "the documents show only figures of the full sizes");
     let rounds = cli.rounds.unwrap_or(if cli.suite == Suite::Full { 3 } else { 1 });
     let of_suite = || ROWS.iter().filter(|row| cli.suite.includes(row)).collect();
-    let origin = Origin::here(cli.commit.clone(), cli.servers.peer.as_deref())?;
+    let origin = Origin::here(cli.commit.clone(), cli.servers.describe_peers()?)?;
     println!("{origin}");
     let (names, mut outcomes) = (["server", "peer"], Vec::new());
     for row in if cli.rows.is_empty() { of_suite() } else { cli.rows.clone() } {
@@ -122,6 +127,7 @@ mod tests {
         let parse = |line: &str| Cli::try_parse_from(format!("stentor-bench {line}").split(' '));
         assert_eq!(parse("quick get page --endpoint 127.0.0.1:1").unwrap().rows.len(), 2);
         assert!(parse("full --server a --peer b --docs c").is_ok());
+        assert!(parse("postgres --server a --kine b --docs c").is_ok());
         for line in ["quick --endpoint 127.0.0.1:1", "quick", "quick nothing --server a"] {
             assert!(parse(line).is_err(), "{line}");
         }

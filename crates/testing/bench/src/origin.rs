@@ -8,7 +8,6 @@ use std::time::Instant;
 
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
-use stentor_harness::programs::Version;
 
 use crate::figures::median;
 
@@ -28,7 +27,7 @@ pub(crate) struct Origin {
 
 impl Origin {
     /// Describes this machine, whose servers store their data in the temporary directory.
-    pub(crate) fn here(commit: Option<String>, peer: Option<&Path>) -> Result<Origin> {
+    pub(crate) fn here(commit: Option<String>, peer: Option<String>) -> Result<Origin> {
         let read = |path| fs::read_to_string(path).with_context(|| format!("cannot read {path}"));
         let (memory, processors) = (read("/proc/meminfo")?, read("/proc/cpuinfo")?);
         let kilobytes: f64 = field(&memory, "MemTotal").context("no MemTotal")?.trim_end_matches(" kB").parse()?;
@@ -49,7 +48,6 @@ impl Origin {
             read("/proc/sys/kernel/osrelease")?.trim(),
         );
         let date = jiff::Timestamp::now().strftime("%F").to_string();
-        let peer = peer.map(Version::of).transpose()?.map(|version| version.to_string());
         Ok(Origin { date, machine, sync_micros: sync_micros()?, commit, peer })
     }
 

@@ -9,13 +9,15 @@ use crate::compare::Outcome;
 use crate::figures::Figures;
 use crate::origin::Origin;
 use crate::rows::{HEADLINES, ROWS, Row, Size};
+use crate::target::Setup;
 
-/// Files in the directory of the reference: the overview, all results, and the data of both.
+/// Files in the directory of the reference: the overview, all results beside etcd, those beside kine, and the data of all.
 const OVERVIEW: &str = "benchmarks.md";
 const RESULTS: &str = "benchmarks/results.md";
+const POSTGRESQL: &str = "benchmarks/postgresql.md";
 const SAVED: &str = "benchmarks/figures.json";
-/// Markers around the generated part of the overview.
-const BEGIN: &str = "<!-- measured: written by `cargo xtask bench headline` and `cargo xtask bench full` -->";
+/// Beginnings of the lines around the generated part of a page.
+const BEGIN: &str = "<!-- measured: written by";
 const END: &str = "<!-- measured: end -->";
 
 /// Lines of cells. The first line is the head.
@@ -61,14 +63,15 @@ pub(crate) fn figures(outcome: &Outcome, [server, peer]: [&str; 2]) -> Table {
 pub(crate) fn goals(outcomes: &[Outcome], [server, peer]: [&str; 2], size: Size) -> Result<Table> {
     let mut table = Table::new(&["row", "figure", server, peer, "ratio", "goal", ""]);
     for outcome in outcomes {
-        for goal in Row::named(&outcome.row)?.goals {
+        let row = Row::named(&outcome.row)?;
+        for goal in row.goals {
             let verdict = match goal.is_reached(&outcome.server, &outcome.peer) {
                 Some(true) => "reached",
                 Some(false) if size == Size::Full => "missed",
                 Some(false) => "not at this size",
                 None => "not measured",
             };
-            let goal_cells = [goal.1.to_string(), verdict.to_owned()];
+            let goal_cells = [goal.1.describe(row.peer_name()), verdict.to_owned()];
             table.0.push([&[format!("`{}`", outcome.row)][..], &cells(outcome, goal.0, 3), &goal_cells].concat());
         }
     }
@@ -96,11 +99,29 @@ fn load(directory: &Path) -> Result<Vec<Outcome>> {
 }
 
 /// Returns the name and the new text of each document.
-fn documents(directory: &Path, outcomes: &[Outcome]) -> Result<[(&'static str, String); 2]> {
-    let old = read(&directory.join(OVERVIEW))?;
-    let ((before, _), (_, after)) = (old.split_once(BEGIN).zip(old.split_once(END)))
-        .with_context(|| format!("{OVERVIEW} doesn't contain the lines\n{BEGIN}\n{END}"))?;
-    Ok([(OVERVIEW, format!("{before}{BEGIN}\n\n{}\n{END}{after}", overview(outcomes))), (RESULTS, results(outcomes)?)])
+fn documents(directory: &Path, outcomes: &[Outcome]) -> Result<[(&'static str, String); 3]> {
+    let is_beside_kine = |outcome: &Outcome| Row::named(&outcome.row).is_ok_and(|row| row.setup == Setup::Postgres);
+    let (kine, etcd): (Vec<_>, Vec<_>) = outcomes.iter().cloned().partition(is_beside_kine);
+    let beside_etcd = format!(
+        "# Benchmark results\n\nWritten by `cargo xtask bench full`, which also takes the names of single rows. \
+         [rows.md](rows.md) describes the rows, and\n[method.md](method.md) how they are measured.\n\n{}",
+        results(&etcd, "etcd")?
+    );
+    let beside_kine = if kine.is_empty() { "Not measured yet.\n".to_owned() } else { results(&kine, "kine")? };
+    Ok([
+        (OVERVIEW, with_generated_part(&directory.join(OVERVIEW), &overview(&etcd))?),
+        (RESULTS, beside_etcd),
+        (POSTGRESQL, with_generated_part(&directory.join(POSTGRESQL), &beside_kine)?),
+    ])
+}
+
+/// Returns the text of a page in which `part` has replaced the generated part.
+fn with_generated_part(page: &Path, part: &str) -> Result<String> {
+    let old = read(page)?;
+    let begin = old.lines().find(|line| line.starts_with(BEGIN)).unwrap_or(BEGIN);
+    let ((before, _), (_, after)) = (old.split_once(begin).zip(old.split_once(END)))
+        .with_context(|| format!("{} doesn't contain the lines\n{BEGIN} ...\n{END}", page.display()))?;
+    Ok(format!("{before}{begin}\n\n{part}\n{END}{after}"))
 }
 
 fn overview(outcomes: &[Outcome]) -> String {
@@ -115,13 +136,11 @@ fn overview(outcomes: &[Outcome]) -> String {
     format!("{}\nMeasured on:\n\n{}", table.markdown(), origins(shown))
 }
 
-fn results(outcomes: &[Outcome]) -> Result<String> {
-    let names = ["Stentor", "etcd"];
+fn results(outcomes: &[Outcome], peer: &str) -> Result<String> {
+    let names = ["Stentor", peer];
     let mut text = format!(
-        "# Benchmark results\n\nWritten by `cargo xtask bench full`, which also takes the names of single rows. \
-         [rows.md](rows.md) describes the rows, and\n[method.md](method.md) how they are measured.\n\n{}\nFigures are the \
-         medians of a row's rounds, followed by the lowest and the highest if there are several.\n\n## Goals\n\n{}\n\
-         ## All figures\n",
+        "{}\nFigures are the medians of a row's rounds, followed by the lowest and the highest if there are several.\n\n\
+         ## Goals\n\n{}\n## All figures\n",
         origins(outcomes),
         goals(outcomes, names, Size::Full)?.markdown()
     );
@@ -182,7 +201,9 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let directory = directory.path();
         fs::create_dir(directory.join("benchmarks")).unwrap();
-        fs::copy(reference().join(SAVED), directory.join(SAVED)).unwrap();
+        for name in [SAVED, POSTGRESQL] {
+            fs::copy(reference().join(name), directory.join(name)).unwrap();
+        }
         write(&directory.join(OVERVIEW), &format!("before\n{BEGIN}\nstale\n{END}\nafter\n")).unwrap();
         let saved = load(directory).unwrap();
         let failures = vec!["it broke\nits log".to_owned()];

@@ -10,11 +10,12 @@ use stentor_harness::programs::Version;
 
 use crate::account::{self, Cpu};
 use crate::certificates::Certificates;
+use crate::database::Database;
 use crate::load::connection::Endpoint;
 use crate::load::users::{Administrator, PASSWORD};
 
 /// A quota that no row reaches.
-const QUOTA: &str = "--quota-backend-bytes=8589934592";
+pub(crate) const QUOTA: &str = "--quota-backend-bytes=8589934592";
 /// Environment variable that limits the number of log entries before both servers flush them into the store.
 const SNAPSHOT_COUNT: &str = "ETCD_SNAPSHOT_COUNT";
 
@@ -28,6 +29,8 @@ pub(crate) enum Setup {
     Auth,
     /// Three members.
     Cluster,
+    /// A single member on PostgreSQL, to which a row can add others.
+    Postgres,
 }
 
 /// A server, a cluster or some relays, with their processes.
@@ -36,6 +39,8 @@ pub(crate) struct Target {
     endpoints: Vec<Endpoint>,
     /// Servers that this program has started, in the order of `endpoints`. They are killed when this is dropped.
     servers: Vec<Server>,
+    /// Dropped after its servers.
+    database: Option<Database>,
     /// Process of a server that was already running, if known.
     pid: Option<u32>,
     /// Stentor's binary, for relays in front of this server.
@@ -53,7 +58,15 @@ impl Target {
 
     fn empty() -> Target {
         let (endpoints, servers) = (Vec::new(), Vec::new());
-        Target { endpoints, servers, pid: None, relay_binary: None, is_stentor: false, _certificates: None }
+        Target {
+            endpoints,
+            servers,
+            database: None,
+            pid: None,
+            relay_binary: None,
+            is_stentor: false,
+            _certificates: None,
+        }
     }
 
     /// Starts servers of `binary` with empty data directories. Their relays will be those of `stentor`.
@@ -65,6 +78,7 @@ impl Target {
             Setup::Single | Setup::Auth => vec![Server::start(binary, &flags)?],
             Setup::Tls => vec![Server::start_with(binary, &flags, |server| server.https = true)?],
             Setup::Cluster => Server::start_cluster(binary, 3, &flags)?,
+            Setup::Postgres => return Target::on_database(binary, false),
         })?;
         target.endpoints[0].tls = certificates.as_ref().map(Certificates::client);
         if setup == Setup::Auth {
@@ -75,6 +89,25 @@ impl Target {
         }
         let (relay_binary, is_stentor) = (Some(stentor.to_owned()), Version::of(binary)?.stentor);
         Ok(Target { relay_binary, is_stentor, _certificates: certificates, ..target })
+    }
+
+    /// Starts PostgreSQL, and one server of cluster 0 on it: Stentor or kine.
+    pub(crate) fn on_database(binary: &Path, is_kine: bool) -> Result<Target> {
+        let mut target = Target { database: Some(Database::start(binary, is_kine)?), ..Target::empty() };
+        target.add_to_database(0)?;
+        Ok(target)
+    }
+
+    /// Starts another server on the database, as a member of the cluster with this number.
+    pub(crate) fn add_to_database(&mut self, cluster: usize) -> Result<()> {
+        let server = self.database()?.start_server(cluster)?;
+        self.endpoints.push(Endpoint { address: server.address().parse()?, tls: None, token: None });
+        self.servers.push(server);
+        Ok(())
+    }
+
+    pub(crate) fn database(&self) -> Result<&Database> {
+        self.database.as_ref().context("this row starts PostgreSQL, and needs --server")
     }
 
     /// Starts relays of this server that keep their copies in memory.
@@ -167,11 +200,13 @@ impl Target {
 
     /// Runs `work`, and returns its result with the resources that were used meanwhile.
     pub(crate) async fn measure<T>(&self, work: impl Future<Output = Result<T>>) -> Result<(T, Used)> {
-        let (before, own, start) = (self.cpu()?, Cpu::own()?, Instant::now());
+        let database_cpu = || self.database.as_ref().map_or(Ok(Duration::ZERO), Database::cpu);
+        let (before, database, own, start) = (self.cpu()?, database_cpu()?, Cpu::own()?, Instant::now());
         let result = work.await?;
         let members = self.cpu()?.iter().zip(&before).map(|(now, before)| now.since(before)).collect();
         let own = Cpu::own()?.since(&own);
-        Ok((result, Used { members, own, elapsed: start.elapsed(), resident: self.resident()? }))
+        let database = database_cpu()?.saturating_sub(database);
+        Ok((result, Used { members, database, own, elapsed: start.elapsed(), resident: self.resident()? }))
     }
 
     /// Waits until the server has been idle for `time`. Gives up after 20 times as long plus ten seconds.
@@ -196,6 +231,8 @@ impl Target {
 pub(crate) struct Used {
     /// CPU time of each member.
     pub(crate) members: Vec<Duration>,
+    /// CPU time of PostgreSQL, if the servers use it.
+    pub(crate) database: Duration,
     /// CPU time of this program.
     pub(crate) own: Duration,
     pub(crate) elapsed: Duration,

@@ -115,8 +115,10 @@ struct Stream {
 /// What a stream shares with the task that reads it.
 #[derive(Default)]
 struct State {
-    /// Last revision of each watcher, by id.
+    /// Last revision of each watcher, in the order of their ids.
     watchers: RefCell<Vec<i64>>,
+    /// Id of the first watcher. kine numbers the watchers of all its streams together.
+    first_id: Cell<i64>,
     /// Send times of unanswered progress requests.
     progress_requests: RefCell<Vec<u64>>,
     /// Maximum events per second to read.
@@ -296,8 +298,12 @@ impl State {
         let mut response = Response::read(message)?;
         let (id, mut watchers) = (response.watch_id, self.watchers.borrow_mut());
         ensure!(!response.canceled, "a watcher was cancelled: {:?}", WatchResponse::decode(message)?);
+        if response.created && watchers.is_empty() {
+            self.first_id.set(id);
+        }
+        let index = usize::try_from(id - self.first_id.get()).ok();
         if response.created {
-            ensure!(usize::try_from(id) == Ok(watchers.len()), "a new watcher has id {id}, not {}", watchers.len());
+            ensure!(index == Some(watchers.len()), "a new watcher has id {id}, after {} others", watchers.len());
             watchers.push(0);
             seen.created += 1;
             return Ok(());
@@ -307,7 +313,7 @@ impl State {
             watchers.iter_mut().for_each(|last| *last = response.revision.max(*last));
             return Ok(());
         }
-        let last = usize::try_from(id).ok().and_then(|id| watchers.get_mut(id));
+        let last = index.and_then(|index| watchers.get_mut(index));
         let last = last.with_context(|| format!("a response for watcher {id}, which doesn't exist"))?;
         if !response.has_events() {
             *last = response.revision.max(*last);

@@ -7,6 +7,7 @@ mod disturbance;
 mod events;
 mod kubernetes;
 mod memory;
+mod postgres;
 mod relay;
 mod replay;
 mod table;
@@ -46,6 +47,11 @@ pub(crate) struct Row {
 impl Row {
     pub(crate) fn named(name: &str) -> Result<&'static Row> {
         ROWS.iter().find(|row| row.name == name).with_context(|| format!("there is no row {name}"))
+    }
+
+    /// Returns the name of the program that the goals refer to.
+    pub(crate) fn peer_name(&self) -> &'static str {
+        if self.setup == Setup::Postgres { "kine" } else { "etcd" }
     }
 
     pub(crate) async fn run(&self, target: &mut Target, size: Size) -> Result<Figures> {

@@ -1,6 +1,6 @@
 //! All rows with their goals. docs/reference/benchmarks/rows.md describes their loads.
 
-use super::{Measure, Row, auth, calls, cluster, disturbance, events, kubernetes, memory, relay, replay};
+use super::{Measure, Row, auth, calls, cluster, disturbance, events, kubernetes, memory, postgres, relay, replay};
 use crate::goals::Goal;
 use crate::goals::Limit::{AtLeast, AtMost, AtMostOr, TimesAtLeast, TimesAtMost};
 use crate::load::watchers::Distinct;
@@ -129,6 +129,19 @@ pub(crate) static ROWS: &[Row] = &[
     // A third, plus 10 % for the members' own work.
     row("cluster-fanout", |t, s| Box::pin(cluster::fanout(t, s)), &[Goal(cluster::SHARE, AtMost(0.367))]).on(Setup::Cluster),
     row("failover", |t, s| Box::pin(cluster::failover(t, s)), &[Goal(cluster::FAILOVER, TimesAtMost(1.0))]).on(Setup::Cluster),
+
+    row("postgres-swap", |t, s| Box::pin(postgres::swap(t, s, 1)), &[
+        Goal(postgres::CPU, TimesAtMost(0.2)),
+        Goal(postgres::RATE, TimesAtLeast(5.0)),
+    ]).on(Setup::Postgres),
+    row("postgres-swap-3", |t, s| Box::pin(postgres::swap(t, s, 3)), &[Goal(postgres::CPU, TimesAtMost(0.5))])
+        .on(Setup::Postgres),
+    row("postgres-events", |t, s| Box::pin(postgres::events(t, s)), &[
+        Goal(postgres::QUIET, TimesAtMost(1.0)),
+        Goal(postgres::BUSY, TimesAtMost(1.0)),
+    ]).on(Setup::Postgres),
+    row("postgres-idle", |t, s| Box::pin(postgres::idle(t, s)), &[Goal(postgres::MEMORY, TimesAtMost(1.0))])
+        .on(Setup::Postgres),
 ];
 
 /// The lines of the overview: row, figure, and description.

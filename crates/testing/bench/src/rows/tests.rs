@@ -37,10 +37,31 @@ fn faults(row: &Row, binary: &Path) -> Vec<String> {
 #[test]
 fn every_row_runs() {
     // Rows mostly wait, and the last ones longest.
-    let rows = Mutex::new(ROWS.iter().rev());
+    let rows = Mutex::new(ROWS.iter().rev().filter(|row| row.setup != Setup::Postgres));
     let next = || rows.lock().unwrap().next();
     let run = || std::iter::from_fn(next).for_each(|row| assert_eq!(faults(row, &stentor()), [""; 0], "{}", row.name));
     std::thread::scope(|scope| (0..8).for_each(|_| drop(scope.spawn(run))));
+}
+
+#[test]
+fn rows_run_on_postgresql() {
+    if programs::postgresql_or_skip().is_some() {
+        on_postgresql().for_each(|row| assert_eq!(faults(row, &stentor()), [""; 0], "{}", row.name));
+    }
+}
+
+#[test]
+fn rows_run_on_kine() {
+    let Some(kine) = programs::third_party_or_skip("STENTOR_TEST_KINE") else { return };
+    if programs::postgresql_or_skip().is_some() {
+        for row in on_postgresql() {
+            block_on(async { row.run(&mut Target::on_database(&kine, true)?, Size::Tiny).await }).expect(row.name);
+        }
+    }
+}
+
+fn on_postgresql() -> impl Iterator<Item = &'static Row> {
+    ROWS.iter().filter(|row| row.setup == Setup::Postgres)
 }
 
 /// Covers each way to start, restart and call etcd. Its faults are tolerated: version 3.5.1 has some.
@@ -58,7 +79,7 @@ fn rows_run_on_etcd() {
 
 #[test]
 fn comparisons_have_both_sides_and_judge_every_goal() {
-    let servers = Servers { server: Some(stentor()), peer: Some(stentor()), endpoint: None, pid: None };
+    let servers = Servers { server: Some(stentor()), peer: Some(stentor()), kine: None, endpoint: None, pid: None };
     let compare = async { Ok(servers.compare(Row::named("fanout-key")?, Size::Tiny, 2, Origin::default()).await) };
     let outcome = block_on(compare).unwrap();
     assert_eq!(outcome.failures, [""; 0]);

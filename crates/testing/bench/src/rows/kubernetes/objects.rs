@@ -31,8 +31,8 @@ static TEXT: LazyLock<String> = LazyLock::new(|| {
 });
 
 /// The objects of a resource type, with the last revision of each one that the API server knows.
-pub(super) struct Objects {
-    pub(super) keys: Keys,
+pub(crate) struct Objects {
+    pub(crate) keys: Keys,
     sizes: RangeInclusive<usize>,
     revisions: Vec<AtomicI64>,
     /// First lease, and number of objects that share one. Without it, objects don't expire.
@@ -41,7 +41,7 @@ pub(super) struct Objects {
 
 impl Objects {
     /// Describes `count` objects, none of which exists yet. Values have between the given numbers of bytes.
-    pub(super) fn new(prefix: &str, count: u64, sizes: RangeInclusive<usize>) -> Objects {
+    pub(crate) fn new(prefix: &str, count: u64, sizes: RangeInclusive<usize>) -> Objects {
         let keys = Keys::with_digits(prefix, count, 8);
         let revisions = (0..keys.count()).map(|_| AtomicI64::new(0)).collect();
         Objects { keys, sizes, revisions, leases: None }
@@ -58,7 +58,7 @@ impl Objects {
 
     /// Returns the transaction that creates an object, or replaces the revision that the API server knows. If there is
     /// another revision, the transaction returns it.
-    pub(super) fn write(&self, index: u64, now: u64) -> TxnRequest {
+    pub(crate) fn write(&self, index: u64, now: u64) -> TxnRequest {
         let key = self.keys.get(index);
         let compare = Compare {
             result: CompareResult::Equal.into(),
@@ -79,7 +79,7 @@ impl Objects {
     }
 
     /// Learns an object's revision from the response to [`Objects::write`].
-    pub(super) fn written(&self, index: u64, answer: &Answer) -> Check {
+    pub(crate) fn written(&self, index: u64, answer: &Answer) -> Check {
         let (revision, check) =
             if answer.succeeded { (answer.revision, Check::Right) } else { (answer.found, Check::Conflict) };
         self.revision(index).store(revision, Ordering::Relaxed);

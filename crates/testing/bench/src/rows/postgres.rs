@@ -1,0 +1,118 @@
+//! Servers that keep their data in PostgreSQL. The peer is kine, so all writes are Kubernetes' transactions.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Result;
+
+use super::kubernetes::objects::Objects;
+use super::{Size, settled};
+use crate::figures::{Figures, Unit};
+use crate::load::clients::{Clients, Pace, Until};
+use crate::load::connection::Protocol;
+use crate::load::keys::Keys;
+use crate::load::watchers::{Streams, watch_all};
+use crate::load::work::Work;
+use crate::target::Target;
+
+pub(super) const CPU: &str = "CPU per swap, servers and database";
+pub(super) const RATE: &str = "swaps per second";
+pub(super) const QUIET: &str = "event on a member without writes p99";
+pub(super) const BUSY: &str = "event on a member with writes p99";
+pub(super) const MEMORY: &str = "RSS per cluster, server and database";
+const CONNECTIONS: &str = "connections to the database";
+
+const VALUE_SIZE: usize = 1_024;
+
+/// Returns compare-and-swaps of `count` objects in turn, and their keys. Creates the objects.
+async fn swaps(clients: &Clients, prefix: &str, count: u64) -> Result<(Work, Keys)> {
+    let objects = Arc::new(Objects::new(prefix, count, VALUE_SIZE..=VALUE_SIZE));
+    let (keys, written) = (objects.keys.clone(), Arc::clone(&objects));
+    let work = Work::new("KV/Txn", move |turn| objects.write(turn.number, turn.start))
+        .checked(move |turn, answer| written.written(turn.number, answer));
+    clients.run(&work, Until::Count(count)).await?;
+    Ok((work, keys))
+}
+
+/// Measures 100 clients that are spread over the members of one cluster.
+pub(super) async fn swap(target: &mut Target, size: Size, members: usize) -> Result<Figures> {
+    (1..members).try_for_each(|_| target.add_to_database(0))?;
+    let count = size.or_tiny(100, 6);
+    let clients = Clients::connect_with(target.endpoints(), count, 6, Protocol::Grpc).await?;
+    let (work, _) = swaps(&clients, "/registry/pods/", size.or_tiny(3_000, 200)).await?;
+    let load = async { clients.start(&work, Pace::Closed, Until::Elapsed(size.long_phase(15))).await };
+    let (done, used) = target.measure(load).await?;
+    let in_database = used.database.as_secs_f64() * 1e6 / done.calls.max(1) as f64;
+    let mut figures = Figures::default();
+    figures.push(RATE, Unit::PerSecond, done.rate());
+    figures.push(CPU, Unit::Micros, used.per(done.calls) + in_database);
+    figures.push("server CPU per swap", Unit::Micros, used.per(done.calls));
+    figures.push("database CPU per swap", Unit::Micros, in_database);
+    figures.latency("swap", &done.latency);
+    figures.push(CONNECTIONS, Unit::Count, target.database()?.connections()?);
+    figures.usage(&used);
+    figures.answers(&done);
+    Ok(figures)
+}
+
+/// Measures the time from a write through one member to its event on another. kine looks for changes once a second and
+/// after each of its own writes, so the second member is measured both without writes and with them.
+pub(super) async fn events(target: &mut Target, size: Size) -> Result<Figures> {
+    target.add_to_database(0)?;
+    let (first, second) = target.endpoints().split_at(1);
+    let (writers, other_writers) = (Clients::connect(first, 4).await?, Clients::connect(second, 4).await?);
+    let count = size.or_tiny(500, 100);
+    let (work, keys) = swaps(&writers, "/registry/pods/", count).await?;
+    let (other_work, _) = swaps(&other_writers, "/registry/leases/", count).await?;
+    let mut streams = Streams::open(second, 1, 1).await?;
+    // "From now on" would include earlier writes on a member that has not seen them yet.
+    let newest = other_writers.run(&other_work, Until::Count(1)).await?.revision;
+    streams.create(1, |_| watch_all(&keys, newest + 1)).await?;
+
+    let pace = Pace::Open(200.0);
+    let deliver = async || {
+        streams.time_events();
+        let done = writers.start(&work, pace, Until::Elapsed(size.long_phase(10))).await?.all_right()?;
+        streams.expect(done.calls).await?;
+        Ok(done)
+    };
+    let mut figures = Figures::default();
+    let done = deliver().await?;
+    figures.latency("event on a member without writes", &streams.seen().latency);
+    other_writers.during(&other_work, pace, deliver()).await?.0.all_right()?;
+    figures.latency("event on a member with writes", &streams.seen().latency);
+    figures.latency("swap", &done.latency);
+    figures.delivery(streams.seen().events);
+    Ok(figures)
+}
+
+/// Measures clusters of one member in the same database, each with a few keys and a watcher.
+pub(super) async fn idle(target: &mut Target, size: Size) -> Result<Figures> {
+    let clusters = size.pick(2, 10, 50);
+    (1..clusters).try_for_each(|cluster| target.add_to_database(cluster))?;
+    let mut watchers = Vec::new();
+    for endpoint in target.endpoints().chunks(1) {
+        let (_, keys) = swaps(&Clients::connect(endpoint, 1).await?, "/registry/pods/", 10).await?;
+        let mut streams = Streams::open(endpoint, 1, 1).await?;
+        streams.create(1, |_| watch_all(&keys, 0)).await?;
+        watchers.push(streams);
+    }
+    let in_servers = settled(target, size).await? / clusters as f64;
+    let rest = async {
+        tokio::time::sleep(size.long_phase(10)).await;
+        Ok(())
+    };
+    let ((), used) = target.measure(rest).await?;
+    let cpus = |time: Duration| time.as_secs_f64() / used.elapsed.as_secs_f64();
+    let database = target.database()?;
+    let in_database = database.resident()? / clusters as f64;
+    let mut figures = Figures::default();
+    figures.push(MEMORY, Unit::Bytes, in_servers + in_database);
+    figures.push("server RSS per cluster", Unit::Bytes, in_servers);
+    figures.push("database RSS per cluster", Unit::Bytes, in_database);
+    figures.push(CONNECTIONS, Unit::Count, database.connections()?);
+    figures.push("server CPUs", Unit::Ratio, cpus(used.server()));
+    figures.push("database CPUs", Unit::Ratio, cpus(used.database));
+    figures.push("clusters", Unit::Count, clusters as f64);
+    Ok(figures)
+}
