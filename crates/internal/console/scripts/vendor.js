@@ -13,12 +13,20 @@ export const FILES = [
   "diff/libesm/util/yield.js",
   "htm/LICENSE",
   "htm/dist/htm.module.js",
+  "js-yaml/LICENSE",
+  "js-yaml/dist/browser/js-yaml.umd.min.js",
   "preact/LICENSE",
   "preact/dist/preact.umd.js",
   "preact/hooks/dist/hooks.umd.js",
-  "uplot/LICENSE",
-  "uplot/dist/uPlot.iife.min.js",
-  "uplot/dist/uPlot.min.css",
+  "prism-code-editor/LICENSE",
+  "prism-code-editor/dist/core-BIWFpCIO.js",
+  "prism-code-editor/dist/core-Dr0o9A-8.js",
+  "prism-code-editor/dist/index.js",
+  "prism-code-editor/dist/layout.css",
+  "prism-code-editor/dist/patterns-DSInPV_c.js",
+  "prism-code-editor/dist/prism/languages/json.js",
+  "prism-code-editor/dist/prism/languages/yaml.js",
+  "prism-code-editor/dist/shared-oTKIFAwH.js",
 ];
 
 if (process.argv[1] === fileURLToPath(import.meta.url)) {

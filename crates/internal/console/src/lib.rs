@@ -25,7 +25,7 @@ use http::header::{
 use http::{HeaderMap, StatusCode};
 
 /// Allows only the page's own files and calls to its own origin. Trusted Types also forbid building markup from strings,
-/// so a key can't become HTML even by mistake.
+/// apart from the editor's colours, so a key can't become HTML even by mistake.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
     base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
 

@@ -60,6 +60,7 @@ async fn a_file_is_sent_again_only_if_it_has_changed() {
     assert_eq!(changed.body(), r#"{"is_writable":true}"#);
 }
 
+/// Counts all files, including those that only the editor loads.
 #[test]
 fn the_page_is_smaller_than_200_kb_when_compressed() {
     let compressed = |content| {

@@ -2,9 +2,11 @@
 
 import { clock } from "./lib/clock.js";
 import { link, parseRoute } from "./lib/route.js";
-import { createContext, useContext, useEffect, useLayoutEffect, useState } from "./preact.js";
+import { createContext, useContext, useEffect, useLayoutEffect, useMemo, useState } from "./preact.js";
 
 const RETRY_MS = 2000;
+/** A scan pauses after this many pages, however little it has found. */
+const PAGES_PER_SCAN = 100;
 
 /** Provides `{ gateway, store, access, isWritable }`. */
 export const Session = createContext(null);
@@ -66,6 +68,36 @@ export function useLoad(load, inputs, pauseMs = () => null) {
     }
   }, inputs);
   return state;
+}
+
+/**
+ * Collects the pages `{ items, next, examined }` of `read(start, signal)`, until `next` is empty. Pauses after about
+ * `limit` items, and starts again when `inputs` change. Returns `{ items, next, examined, isDone, isRunning, error, stop,
+ * resume }`.
+ */
+export function useScan(read, inputs, limit) {
+  const [, render] = useState();
+  const scan = useMemo(() => ({ items: [], next: "", examined: 0, isDone: false, isRunning: true }), inputs);
+  function update(fields) {
+    Object.assign(scan, fields);
+    render({});
+  }
+  async function run(signal) {
+    const goal = scan.items.length + limit;
+    try {
+      for (let pages = 1; scan.isRunning; pages++) {
+        const { items, next, examined = 0 } = await read(scan.next, signal);
+        if (signal.aborted) return;
+        const all = [...scan.items, ...items];
+        const isRunning = next !== "" && all.length < goal && pages < PAGES_PER_SCAN;
+        update({ items: all, next, examined: scan.examined + examined, isDone: next === "", isRunning });
+      }
+    } catch (error) {
+      if (!signal.aborted) update({ error, isRunning: false });
+    }
+  }
+  useTask(run, [scan, scan.isRunning]);
+  return { ...scan, stop: () => update({ isRunning: false }), resume: () => update({ isRunning: true, error: null }) };
 }
 
 /**

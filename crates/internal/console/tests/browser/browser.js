@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { join } from "node:path";
+import { fileURLToPath } from "node:url";
 
 import { chromium } from "playwright-core";
 
@@ -9,6 +10,16 @@ import { DEADLINE_MS } from "./cluster.js";
 
 /** Directory for the pictures of the documentation, if they are wanted. */
 export const SCREENSHOTS = process.env.STENTOR_SCREENSHOTS;
+/** Directory for pictures of all views, if they are wanted. */
+const GALLERY = process.env.STENTOR_GALLERY;
+
+/** Serves the scripts and styles from ui/ instead of the server's copies. */
+function serveSources(context) {
+  return context.route(/\/ui\/.*\.(js|css)$/, (route) => {
+    const path = fileURLToPath(new URL(`../..${new URL(route.request().url()).pathname}`, import.meta.url));
+    return route.fulfill({ path });
+  });
+}
 
 /** Starts a browser that can reach only these members, as `http://NAME:2379`. */
 export async function startBrowser(members) {
@@ -27,11 +38,12 @@ export async function startBrowser(members) {
     const origin = `http://${member.name}:2379`;
     const context = await browser.newContext({ viewport: { width: 1200, height: 720 }, ...options });
     context.setDefaultTimeout(DEADLINE_MS);
+    if (process.env.STENTOR_TEST_SOURCES) await serveSources(context);
     const page = await context.newPage();
     const problems = [];
     page.on("pageerror", (error) => problems.push(error.stack));
     page.on("request", (request) => {
-      if (!/^data:/.test(request.url()) && !request.url().startsWith(`${origin}/`)) problems.push(request.url());
+      if (!/^(data|blob):/.test(request.url()) && !request.url().startsWith(`${origin}/`)) problems.push(request.url());
     });
     page.on("console", (message) => {
       const isFailedCall = message.location().url.startsWith(`${origin}/v3/`);
@@ -41,7 +53,7 @@ export async function startBrowser(members) {
       await context.close();
       assert.deepEqual(problems, []);
     });
-    await page.goto(`${origin}/ui${fragment}`);
+    await page.goto(`${origin}/ui/${fragment}`);
     return page;
   }
 
@@ -57,9 +69,14 @@ export function press(page, name) {
   return page.getByRole("button", { name, exact: true }).click();
 }
 
-export async function screenshot(page, name) {
-  if (!SCREENSHOTS) return;
-  await page.mouse.move(0, 0);
-  await page.evaluate(() => document.activeElement.blur());
-  await page.screenshot({ path: join(SCREENSHOTS, `console-${name}.png`) });
+/** Saves a picture in the gallery as `name`, and in the documentation if `documentedName` is set. */
+export async function screenshot(page, name, documentedName) {
+  const paths = [
+    GALLERY && join(GALLERY, `${name}.png`),
+    SCREENSHOTS && documentedName && join(SCREENSHOTS, `console-${documentedName}.png`),
+  ];
+  for (const path of paths.filter(Boolean)) {
+    await page.mouse.move(0, 0);
+    await page.screenshot({ path });
+  }
 }

@@ -7,6 +7,7 @@ import { mkdtempSync, rmSync } from "node:fs";
 import { createServer } from "node:net";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
+import { createInterface } from "node:readline";
 import { setTimeout } from "node:timers/promises";
 
 import { Gateway } from "../../ui/lib/gateway.js";
@@ -49,16 +50,18 @@ class Member {
     this.#flags = flags;
   }
 
+  /** Returns the standard output. */
   start() {
     const program = process.env.STENTOR_TEST_SERVER;
     if (!program) throw new Error("STENTOR_TEST_SERVER is not set: run `cargo xtask console`");
-    const child = spawn(program, this.#flags, { stdio: ["ignore", "ignore", "pipe"] });
+    const child = spawn(program, this.#flags, { stdio: ["ignore", "pipe", "pipe"] });
     child.stderr.on("data", (text) => (this.#log = (this.#log + text).slice(-4000)));
     child.on("exit", (status) => {
       if (status !== null) throw new Error(`${this.name} has exited with status ${status}:\n${this.#log}`);
     });
     process.on("exit", () => child.kill("SIGKILL"));
     this.#process = child;
+    return child.stdout;
   }
 
   /** Kills the process with SIGKILL. */
@@ -131,4 +134,14 @@ export async function startCluster(flagsOfMembers) {
     rmSync(directory, { recursive: true, force: true });
   }
   return { members, stop };
+}
+
+/** Starts `stentor demo`. Returns its member, whose `fragment` is that of the URL that it prints. */
+export async function startDemo() {
+  const [address] = await freeAddresses(1);
+  const demo = new Member("localhost", address, ["demo", "--listen", address]);
+  for await (const line of createInterface(demo.start())) {
+    if (line.trim().startsWith(`http://${address}/ui`)) return Object.assign(demo, { fragment: new URL(line).hash });
+  }
+  throw new Error("the demo has printed no URL");
 }

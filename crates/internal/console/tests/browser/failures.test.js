@@ -1,15 +1,15 @@
-// The view "Live" when members fail, history is compacted, or changes come too fast.
+// A cluster of three, in which members fail, history is compacted, or changes come too fast.
 
 import assert from "node:assert/strict";
 import { after, before, test } from "node:test";
 
-import { see, startBrowser } from "./browser.js";
+import { press, see, startBrowser } from "./browser.js";
 import { startCluster, until } from "./cluster.js";
 
 let cluster, browser, first, second;
 
 before(async () => {
-  cluster = await startCluster([[], [], []]);
+  cluster = await startCluster([[], [], ["--ui=false"]]);
   [first, second] = cluster.members;
   browser = await startBrowser(cluster.members);
 });
@@ -30,6 +30,19 @@ function setHidden(page, isHidden) {
 function untilNobodyWatches(member) {
   return until("the watch to end", async () => !(await member.call("introspection/watchers", {})).watchers);
 }
+
+test("the page is read-only without --ui-write, and absent with --ui=false", async (t) => {
+  const since = await first.put("/fixed", "old");
+  await first.put("/fixed", "new");
+  const page = await browser.open(t, first, "#/keys?key=/fixed");
+  await see(page, ".code", "new");
+  await see(page, ".top", "read-only");
+  assert.equal(await page.getByRole("button", { name: /Edit|Delete|Undo|New key/ }).count(), 0);
+  await page.evaluate((hash) => (location.hash = hash), `#/changes?since=${since}`);
+  await press(page, "Restore all…");
+  assert.ok(await page.getByRole("button", { name: "Restore 1 key" }).isDisabled());
+  assert.equal((await fetch(`http://${cluster.members[2].address}/ui/`)).status, 404);
+});
 
 test("no change is missed or repeated when the server is killed", async (t) => {
   const page = await browser.open(t, first, "#/live?prefix=/count/");
@@ -73,6 +86,8 @@ test("a hidden page stops watching, and later reports what was compacted", async
   await setHidden(page, false);
   await see(page, ".gap", "compacted");
   await see(page, ".change", "/hidden/kept");
+  await page.getByLabel("Filter by prefix").fill("/hidden/never/");
+  await see(page, ".empty", new RegExp(`No changes since .*revision ${revision}`));
 });
 
 test("a flood is sampled without a watch, until it ends", async (t) => {
@@ -97,6 +112,15 @@ test("a flood is sampled without a watch, until it ends", async (t) => {
   await see(page, ".change", "/calm");
 });
 
+test("Watchers lists those of other members", async (t) => {
+  const watch = second.gateway.stream("watch", { create_request: { key: btoa("/remote") } });
+  await watch.next();
+  t.after(() => watch.return());
+  const page = await browser.open(t, first, "#/watchers");
+  await see(page, "tbody tr", /\/remote.*node-2/);
+  await see(page, "[aria-label=Watchers]", "on 3 members");
+});
+
 test("alarms and unreachable members are shown", async (t) => {
   const page = await browser.open(t, first);
   const memberID = (await second.call("maintenance/status", {})).header.member_id;
@@ -104,4 +128,9 @@ test("alarms and unreachable members are shown", async (t) => {
   await see(page, "[role=alert]", "NOSPACE on node-2");
   await cluster.members[2].kill();
   await see(page, ".members li", /node-3.*unreachable/);
+  await page.getByRole("link", { name: "Cluster" }).click();
+  await see(page, "tbody tr", /node-3.*unreachable/);
+  await page.getByRole("link", { name: "Watchers" }).click();
+  await see(page, ".notice", "The watchers of node-3 are missing");
+  await see(page, "[aria-label=Watchers]", /≥.*on 2 of 3 members/);
 });

@@ -63,7 +63,7 @@ test("a user sees what their roles may read", async (t) => {
   await page.getByLabel("Keys that you may read").selectOption({ label: "/shared/*" });
   await see(page, ".change", "/shared/a");
 
-  await page.getByRole("link", { name: "Keys" }).click();
+  await page.getByRole("link", { name: "Keys", exact: true }).click();
   const expected = ["/app/*", "a", "/motd", "/shard/0 … /shard/5", "/shard/3", "/shared/*", "a"];
   await page
     .getByRole("treeitem")
@@ -78,6 +78,12 @@ test("a user sees what their roles may read", async (t) => {
 
   await page.evaluate(() => (location.hash = "#/keys?key=/secret/a"));
   await see(page, "[role=alert]", "Permission denied");
+  await page.evaluate(() => (location.hash = "#/keys?find=/a"));
+  await see(page, ".footnote", /2 found in .* that you may read/);
+  await page.getByRole("link", { name: "Changes" }).click();
+  await see(page, ".comparison h1", /^4 keys/);
+  await page.getByRole("link", { name: "Cluster" }).click();
+  await see(page, "[aria-label='Your roles']", "/shared/*");
   await page.getByRole("link", { name: "Watchers" }).click();
   await see(page, "main", "needs the role root");
 });

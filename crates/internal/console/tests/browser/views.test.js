@@ -1,67 +1,97 @@
-// Each view, on a cluster with realistic data. These tests also take the pictures of the documentation.
+// Each view, in the demo.
 
 import assert from "node:assert/strict";
-import { request } from "node:http";
+import { readFileSync } from "node:fs";
 import { after, before, test } from "node:test";
 
-import { prefixRange, toWire } from "../../ui/lib/ranges.js";
-import { press, screenshot, SCREENSHOTS, see, startBrowser } from "./browser.js";
-import { startCluster, until } from "./cluster.js";
-import { CONFIG, fill, POD, SESSIONS, startTraffic } from "./shop.js";
+import { pod } from "../encode.js";
+import { press, see, startBrowser } from "./browser.js";
+import { startDemo } from "./cluster.js";
 
-let cluster, browser, member, revisions, stopTraffic;
+const CONFIG = "/config/checkout/settings";
+const POD = "/registry/pods/shop/checkout-7d9f4";
+
+let browser, member;
 
 before(async () => {
-  cluster = await startCluster([["--ui-write"], [], ["--ui=false"]]);
-  [member] = cluster.members;
-  browser = await startBrowser(cluster.members);
-  stopTraffic = startTraffic(member);
-  // In the pictures, the versions should have different times.
-  revisions = await fill(member, SCREENSHOTS ? 7000 : 0);
+  member = await startDemo();
+  browser = await startBrowser([member]);
+  await member.put(POD, pod("checkout-7d9f4", "shop/checkout:2.14.0", "worker-2"));
 });
 
 after(async () => {
-  await stopTraffic?.();
   await browser?.stop();
-  await cluster?.stop();
+  await member?.kill();
 });
 
-test("Live shows the cluster, earlier changes and new ones", async (t) => {
-  const page = await browser.open(t, member, "", { colorScheme: "dark" });
+test("Live shows the cluster without waiting for the chart, and earlier changes and new ones", async (t) => {
+  const page = await browser.open(t, member, "#/cluster");
+  let release;
+  const chart = new Promise((resolve) => (release = resolve));
+  await page.route("**/history/resolve", async (route) => {
+    if (route.request().postData().includes("ago_ms")) await chart;
+    await route.continue();
+  });
+  await page.getByRole("link", { name: "Live" }).click();
   await see(page, ".state", "Live");
   await see(page, ".members li", "leader");
-  assert.deepEqual(await page.locator(".members .name").allTextContents(), ["node-1", "node-2", "node-3"]);
-  await see(page, "[aria-label='Writes per second'] strong", /[1-9]/);
-  await see(page, "[aria-label=Storage]", "of 2 GiB");
-  await screenshot(page, "live");
+  await see(page, "[aria-label=Storage]", "of 16 MiB");
+  release();
+  await see(page, "[aria-label='Writes per second'] strong", /\d/);
 
   await page.keyboard.press("/");
-  await page.keyboard.type("/flags/");
-  await page.waitForURL(/prefix=\/flags\/$/);
-  await see(page, ".change", "/flags/gift-cards");
+  await page.keyboard.type("/flags/gift");
+  await see(page, ".gap.end", "There are no earlier changes");
   await member.put("/flags/gift-cards", "staff only");
   await page.locator(".change button", { hasText: "staff only" }).click();
-  await see(page, ".details .removed", "off");
+  await page.locator(".details .removed").waitFor();
   assert.ok((await page.locator(".change .key").allTextContents()).every((key) => key.startsWith("/flags/")));
 
-  await member.put("/flags/one-click", "while paused");
+  await member.put("/flags/gift-cards", "while paused");
   await press(page, "Resume");
   await see(page, ".change", "while paused");
 });
 
 test("Keys compares any two versions", async (t) => {
-  const page = await browser.open(t, member, `#/keys?key=${CONFIG}`, { deviceScaleFactor: SCREENSHOTS ? 1.5 : 1 });
+  const page = await browser.open(t, member, `#/keys?key=${CONFIG}`);
   await see(page, "[aria-selected=true]", "settings");
   await see(page, ".code.json", '"replicas": 6');
   await press(page, "Diff");
   await see(page, ".line.added", "orders-replica");
   assert.deepEqual(await page.locator(".line mark").allTextContents(), ["primary", "replica", "2000", "20"]);
-  await screenshot(page, "keys");
 
-  await page.getByLabel("Compared with").selectOption(String(revisions[0]));
+  const first = await page.locator(".versions .revision").last().textContent();
+  await page.getByLabel("Compared with").selectOption(first);
   await see(page, ".line.removed", '"replicas": 4');
   await page.reload();
   await see(page, ".line.removed", '"replicas": 4');
+});
+
+test("a value is copied and downloaded as it is stored", async (t) => {
+  const page = await browser.open(t, member, `#/keys?key=${CONFIG}`, { permissions: ["clipboard-read"] });
+  const { value } = await member.get(CONFIG);
+  await press(page, "Copy the value");
+  await see(page, ".export", "Copied");
+  assert.equal(await page.evaluate(() => navigator.clipboard.readText()), value);
+  const [download] = await Promise.all([page.waitForEvent("download"), press(page, "Download the value")]);
+  assert.equal(download.suggestedFilename(), "settings.json");
+  assert.equal(readFileSync(await download.path(), "latin1"), value);
+});
+
+test("a search finds parts of keys and of values, and says how far it has come", async (t) => {
+  const page = await browser.open(t, member, "#/keys");
+  const search = page.getByRole("searchbox", { name: "Search" });
+  await search.fill("CheckOut");
+  await see(page, ".matches button", CONFIG);
+  await search.fill("orders-replica");
+  await press(page, "Search the values too");
+  await page.locator(".matches button", { hasText: CONFIG }).click();
+  await see(page, ".code", "orders-replica");
+
+  await search.fill("/catalog/products/");
+  await see(page, ".notice", /Incomplete.*before \/catalog\/products\/020/);
+  await press(page, "Continue");
+  await see(page, ".footnote", "300 found in");
 });
 
 test("Keys decodes objects of Kubernetes", async (t) => {
@@ -71,14 +101,14 @@ test("Keys decodes objects of Kubernetes", async (t) => {
   await see(page, ".code.hex", "6b 38 73 00");
 });
 
-test("the tree is paged, searched and used with the keyboard", async (t) => {
+test("the tree is paged, filtered and used with the keyboard", async (t) => {
   const page = await browser.open(t, member, "#/keys");
-  await page.getByRole("treeitem", { name: `sessions/ ${SESSIONS.toLocaleString("en-US")}` }).click();
+  await page.getByRole("treeitem", { name: "catalog/ 300" }).click();
   await page.getByRole("treeitem", { name: "Show more" }).click();
-  await see(page, "[role=treeitem]", "00399");
-  assert.equal(await page.locator("[aria-level='3']", { hasText: /^\d+$/ }).count(), 400);
+  await see(page, "[role=treeitem]", "0300");
+  assert.equal(await page.locator("[aria-level='4']", { hasText: /^\d+$/ }).count(), 300);
 
-  await page.getByLabel("Search by prefix").fill("/config/c");
+  await page.getByLabel("Filter by prefix").fill("/config/c");
   await see(page, "[role=treeitem]", "/config/checkout/");
   await page.getByRole("tree").focus();
   for (const key of ["ArrowDown", "ArrowDown", "ArrowRight"]) await page.keyboard.press(key);
@@ -106,68 +136,54 @@ test("the time slider shows the tree as it was", async (t) => {
   await see(page, ".viewer", "The key was deleted");
 });
 
-test("the page fits a phone", async (t) => {
-  const phone = { viewport: { width: 375, height: 720 }, hasTouch: true, isMobile: true };
-  const page = await browser.open(t, member, `#/keys?key=${CONFIG}&show=diff`, phone);
-  const assertFits = async () => assert.equal(await page.evaluate(() => document.documentElement.scrollWidth), 375);
-  await see(page, ".line.added", "orders-replica");
-  await assertFits();
-  await press(page, "Back to the tree");
-  await page.getByRole("tree").waitFor();
-  for (const [view, content] of Object.entries({ Live: ".change", Watchers: "table", Usage: "tbody tr" })) {
-    await page.getByRole("link", { name: view, exact: true }).click();
-    await page.locator(content).first().waitFor();
-    await assertFits();
-  }
+test("Leases leads from an election to the lease of its leader", async (t) => {
+  const page = await browser.open(t, member, "#/leases");
+  const election = page.locator(".queue", { hasText: "/elections/scheduler/" });
+  await see(election, "h2", "2 waiting");
+  await see(election, "li:first-child", /holder.*-1/);
+  await election.getByTitle("Its lease").first().click();
+  await see(page, "tbody tr:only-child", /\/elections\/scheduler\/.*\d+ s/);
+
+  await page.evaluate(() => (location.hash = "#/leases?id=1"));
+  await see(page, ".empty", "has expired or was revoked");
 });
 
-test("Usage leads from the largest prefix to its keys", async (t) => {
+test("a slow watcher stands out", async (t) => {
+  const page = await browser.open(t, member, "#/watchers");
+  await see(page, "tbody tr.slow:first-child", /\/orders\/\*.*analytics/);
+  await press(page, "Watches");
+  await see(page, "tbody tr:first-child", "/config/cart/*");
+  await page.getByLabel("Filter by prefix").fill("/nothing/");
+  await see(page, ".empty", "No watcher passes the filters");
+});
+
+test("Cluster lists members, users and roles", async (t) => {
+  const page = await browser.open(t, member, "#/cluster");
+  await see(page, "tbody tr", /leader.*up to date.*\d+\.\d+.*of 16 MiB/);
+  await see(page, ".notice", "Authentication is off");
+  await see(page, "[aria-label=Users] li", "alice");
+  await see(page, "[aria-label=Roles] li", /editor.*read, write.*\/config\//);
+});
+
+test("Usage leads from a prefix to its keys", async (t) => {
   const page = await browser.open(t, member, "#/usage?sort=keys");
-  await see(page, "tbody tr:first-child", /\/sessions\/.*1,280/);
+  await see(page, "tbody tr:first-child", /\/catalog\/.*300/);
   await page.getByRole("link", { name: "/config/" }).click();
   await page.getByRole("link", { name: "/config/checkout/" }).click();
   await page.getByRole("link", { name: "/config/checkout/banner" }).click();
   await see(page, ".code", "Free shipping");
 });
 
-test("a slow watcher stands out", async (t) => {
-  function watch(prefix, agent, onResponse) {
-    const call = request(
-      `http://${member.address}/v3/watch`,
-      { method: "POST", headers: { "Grpc-Metadata-User-Agent": agent } },
-      onResponse,
-    );
-    // Closing the connection is reported as an error.
-    call.on("error", () => {}).end(JSON.stringify({ create_request: toWire(prefixRange(prefix)) }));
-    t.after(() => call.destroy());
-  }
-  const agents = {
-    "/services/": "gateway/3.2",
-    "/config/checkout/": "checkout/2.14",
-    "/flags/": "storefront/8.1",
-    "/orders/": "payments/1.9",
-    "/locks/": "scheduler/0.7",
-  };
-  for (const [prefix, agent] of Object.entries(agents)) watch(prefix, agent, (response) => response.resume());
-  watch("/reports/", "exporter/0.4", (response) => response.pause());
-  await until("a blocked watcher", async () => {
-    await member.put("/reports/daily", "x".repeat(500_000));
-    return (await member.call("introspection/watchers", {})).totals.blocked;
-  });
-
-  const page = await browser.open(t, member, "#/watchers", { viewport: { width: 1200, height: 460 } });
-  await see(page, "tbody tr.slow:first-child", /\/reports\/\*.*exporter/);
-  await screenshot(page, "watchers");
-  await press(page, "Watches");
-  await see(page, "tbody tr:first-child", "/config/checkout/*");
-  await page.getByLabel("Filter by prefix").fill("/orders/");
-  await see(page, "tbody tr:only-child", "/orders/*");
-});
-
-test("the page is read-only without --ui-write, and absent with --ui=false", async (t) => {
-  const page = await browser.open(t, cluster.members[1], `#/keys?key=${CONFIG}`);
-  await see(page, ".code", "replicas");
-  await see(page, ".top", "read-only");
-  assert.equal(await page.getByRole("button", { name: /Edit|Delete|Undo|New key/ }).count(), 0);
-  assert.equal((await fetch(`http://${cluster.members[2].address}/ui/`)).status, 404);
+// This fills the store, so it comes last.
+test("Usage blames the prefix whose history has filled the quota", async (t) => {
+  await assert.rejects(async () => {
+    for (;;) {
+      await member.gateway.call("kv/put", { key: btoa("/hog/a"), value: btoa("x".repeat(1_000_000)) });
+      await member.delete("/hog/a");
+    }
+  }, /space exceeded/);
+  const page = await browser.open(t, member, "#/cluster");
+  await page.getByRole("link", { name: "What fills the store?" }).click();
+  await see(page, "tbody tr:first-child", /\/hog\/.*\d MiB.*0 B.*\d MiB/);
+  await see(page, ".notice", /A compaction would free ~?1\d MiB/);
 });

@@ -34,10 +34,12 @@ test("a key is created, edited, deleted and brought back", async (t) => {
   await press(page, "New key");
   await page.getByRole("textbox", { name: "Key" }).fill("/greeting");
   await page.getByRole("textbox", { name: "Value" }).fill("hello");
+  await press(page, "Review");
   await confirm(page, "Create");
 
   await press(page, "Edit");
   await page.getByRole("textbox", { name: "Value" }).fill("grüß\ndich");
+  await press(page, "Review");
   await confirm(page, "Save");
   assert.equal((await member.get("/greeting")).value, fromText("grüß\ndich"));
 
@@ -63,10 +65,41 @@ test("an edit doesn't overwrite a change that the user hasn't seen", async (t) =
   await page.getByRole("textbox", { name: "Value" }).fill("mine");
   const revision = await member.put("/contested", "theirs");
   await see(page, ".code", "theirs");
+  await press(page, "Review");
   await press(page, "Save");
   await see(page, "dialog [role=alert]", `written at revision ${revision}`);
+  await press(page, "Back");
   assert.equal(await page.getByRole("textbox", { name: "Value" }).inputValue(), "mine");
   assert.equal((await member.get("/contested")).value, "theirs");
+});
+
+test("the editor is loaded when it is needed, and warns if a valid document becomes invalid", async (t) => {
+  const documents = [
+    ["JSON", '{"replicas":6}', '{"replicas": 7,, oops', '{\n  "replicas": 7\n}', '{"replicas":7}'],
+    ["YAML", "replicas: 6\n", "replicas: [7\n", "replicas: 7\n", "replicas: 7\n"],
+  ];
+  for (const [language, value] of documents) await member.put(`/${language}`, value);
+  const page = await browser.open(t, member, "#/keys?prefix=/");
+  await page.getByRole("treeitem", { name: "/JSON" }).waitFor();
+  assert.equal(await page.evaluate(() => globalThis.jsyaml), undefined);
+  for (const [language, , broken, good, saved] of documents) {
+    await page.getByRole("treeitem", { name: `/${language}` }).click();
+    await see(page, `.code.${language.toLowerCase()}`, "6");
+    await press(page, "Edit");
+    await see(page, ".editor .token.number", "6");
+    await page.getByRole("textbox", { name: "Value" }).fill(broken);
+    await page.keyboard.press("Escape");
+    await press(page, "Review");
+    await see(page, "dialog .notice", `no longer valid ${language}`);
+    await see(page, "dialog button", "Save anyway");
+
+    await press(page, "Back");
+    await page.getByRole("textbox", { name: "Value" }).fill(good);
+    await press(page, "Review");
+    await see(page, "dialog .added mark", "7");
+    await confirm(page, "Save");
+    assert.equal((await member.get(`/${language}`)).value, saved);
+  }
 });
 
 test("an edit keeps the lease and every byte", async (t) => {
@@ -75,6 +108,7 @@ test("an edit keeps the lease and every byte", async (t) => {
   await member.put("/binary", value, { lease });
   const page = await browser.open(t, member, "#/keys?key=/binary");
   await press(page, "Edit");
+  await press(page, "Review");
   await confirm(page, "Save");
   assert.deepEqual(await member.get("/binary"), { value, lease });
 });
@@ -94,7 +128,7 @@ test("hostile keys and values are shown as text", async (t) => {
 
   const page = await browser.open(t, member, "#/live?prefix=!");
   for (const label of labels.values()) await see(page, ".change .key", label);
-  await page.keyboard.press("2");
+  await page.keyboard.press("3");
   for (const label of labels.values()) {
     await page.getByRole("treeitem", { name: label, exact: true }).click();
     await see(page, "h1", label);
@@ -104,5 +138,7 @@ test("hostile keys and values are shown as text", async (t) => {
   await see(page, ".code", "Show more");
   await page.evaluate((hash) => (location.hash = hash), link("keys", { key: deep }));
   await see(page, ".code", "<img src=");
+  await press(page, "Edit");
+  await see(page, ".editor", "<img src=");
   assert.equal(await page.locator("main img, main script").count(), 0);
 });

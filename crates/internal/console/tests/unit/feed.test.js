@@ -22,6 +22,7 @@ class World {
     this,
     ALL_KEYS,
     {
+      start: (oldest) => (this.start = oldest),
       changes: (changes) => this.log.push(`${changes[0].revision}-${changes.at(-1).revision}`),
       gap: ({ reason, from, to }) => this.log.push(`${reason} ${from}-${to}`),
       state: (state) => this.log.push(state),
@@ -69,6 +70,12 @@ class World {
     return { changes: this.#between(revision, last), next: { revision: last + 1, sub: 0 }, more: last < this.newest };
   }
 
+  async latest(_range, { limit }) {
+    const first = Math.max(this.newest - limit, this.oldest) + 1;
+    const changes = this.#between(first, this.newest).reverse();
+    return { changes, more: first > this.oldest + 1, revision: this.newest, oldest: { revision: this.oldest } };
+  }
+
   async *watch(_range, next) {
     for (;;) {
       this.#check();
@@ -86,6 +93,12 @@ const set = (world, fields) => () => Object.assign(world, fields);
 test("the feed starts with the last changes, and then watches", async () => {
   assert.deepEqual(await world({ newest: 5 }).run(2), ["2-5", "live", "6-7"]);
   assert.deepEqual(await world({ newest: 50_000 }).run(), ["49901-50000", "live"]);
+});
+
+test("it says from where on the changes are complete", async () => {
+  const [short, long] = [world({ oldest: 3, newest: 5 }), world({ newest: 500 })];
+  await Promise.all([short.run(), long.run()]);
+  assert.deepEqual([short.start, long.start], [{ revision: 3 }, null]);
 });
 
 test("it resumes after the last revision that it has delivered", async () => {

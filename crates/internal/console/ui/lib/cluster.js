@@ -1,6 +1,6 @@
 // The state of the cluster, and its rate of writes.
 
-import { hexId } from "./format.js";
+import { count, hexId } from "./format.js";
 import { Code } from "./gateway.js";
 
 /** Time span of the write rate. */
@@ -8,10 +8,13 @@ export const RATE_WINDOW_MS = 120_000;
 /** Distance between the points that are read from history, for times at which the page wasn't looking. */
 const BACKFILL_STEP_MS = 5000;
 
-/** Returns the state as this member sees it. Works without a quorum. */
-export async function loadCluster(gateway, signal) {
-  const status = await gateway.call("maintenance/status", {}, signal);
-  const members = (await loadMembers(gateway, signal))
+/** Returns the state as this member sees it. Works without a quorum. With `details`, it also asks the other members. */
+export async function loadCluster(gateway, signal, request = {}) {
+  const [status, listed] = await Promise.all([
+    gateway.call("maintenance/status", {}, signal),
+    loadMembers(gateway, signal, request),
+  ]);
+  const members = listed
     .map((member) => ({
       ...member,
       name: member.name || hexId(member.id),
@@ -28,25 +31,38 @@ export async function loadCluster(gateway, signal) {
 }
 
 /** Returns the members. `isReachable` and `lagEntries` are null if they are unknown. */
-export async function loadMembers(gateway, signal) {
+export async function loadMembers(gateway, signal, request = {}) {
   try {
-    const { members = [] } = await gateway.call("introspection/members", {}, signal);
-    const hasLeader = members.some((member) => member.is_leader && member.reachable);
-    return members.map(({ id, name, is_leader = false, is_learner = false, reachable = false, lag_entries = 0 }) => ({
-      id,
-      name,
-      isLeader: is_leader,
-      isLearner: is_learner,
-      isReachable: reachable,
-      // Only the leader knows the lag.
-      lagEntries: hasLeader ? Number(lag_entries) : null,
+    const { members = [] } = await gateway.call("introspection/members", request, signal);
+    return members.map((member) => ({
+      id: member.id,
+      name: member.name,
+      isLeader: member.is_leader ?? false,
+      isLearner: member.is_learner ?? false,
+      isReachable: member.reachable ?? false,
+      lagEntries: member.lag_unknown ? null : Number(member.lag_entries ?? 0),
+      urls: member.client_urls ?? [],
+      details: member.details,
     }));
   } catch (error) {
     // A relay of etcd can only list the members of its source.
     if (error.code !== Code.UNIMPLEMENTED) throw error;
     const { members = [] } = await gateway.call("cluster/member/list", {}, signal);
-    return members.map(({ ID, name, isLearner }) => ({ id: ID, name, isLearner, isReachable: null, lagEntries: null }));
+    return members.map(({ ID, name, isLearner, clientURLs = [] }) => ({
+      id: ID,
+      name,
+      isLearner,
+      urls: clientURLs,
+      isReachable: null,
+      lagEntries: null,
+    }));
   }
+}
+
+/** Says how many committed log entries a member doesn't have yet. */
+export function describeLag({ isReachable, lagEntries }) {
+  if (isReachable === false) return "unreachable";
+  return lagEntries === null ? "lag unknown" : lagEntries > 0 ? `${count(lagEntries)} behind` : "up to date";
 }
 
 /** Explains one of the `errors` of a status response. */

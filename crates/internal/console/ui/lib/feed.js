@@ -11,8 +11,8 @@ const LOAD_PER_SECOND = 200;
 const LOAD_PER_BURST = 2000;
 /** The feed watches again after this many samples in a row that show less than half of the permitted load. */
 const CALM_SAMPLES = 3;
-/** A new feed starts with about this many changes, if it finds them in the last of these spans of revisions. */
-const BACKFILL = { changes: 100, spans: [100, 1000, 10_000] };
+/** A new feed starts with this many changes, however old they are. */
+const BACKFILL = 100;
 /** Limits for reading what was missed. The rest becomes a gap. */
 const CATCH_UP = { pages: 20, changesPerPage: 500 };
 const SAMPLE = { intervalMs: 1000, changes: 25, maxRevisions: 2000 };
@@ -37,6 +37,7 @@ export class Feed {
   /**
    * The listener has these methods:
    *
+   * - `start(oldest)`: the changes are complete after this `{ revision, unixMs }`. Null if earlier ones are left out.
    * - `changes(versions)`: the next changes, oldest first.
    * - `gap({ reason, from, to })`: changes in these revisions are missing. The reason is "compacted", "skipped", or
    *   "replaced" if the store has gone back to an earlier revision.
@@ -87,7 +88,7 @@ export class Feed {
       this.#listener.gap({ reason: "replaced", from: bounds.newest + 1, to: this.#next.revision - 1 });
       this.#next = null;
     }
-    this.#next ??= { revision: await this.#backfillStart(bounds, signal), sub: 0 };
+    if (!this.#next) return this.#backfill(bounds, signal);
     if (!this.#hasHistory) return;
 
     this.#skipTo(bounds.oldest + 1, "compacted");
@@ -99,19 +100,14 @@ export class Feed {
     await this.#sample(await this.#bounds(signal), SAMPLE.changes, signal);
   }
 
-  /** Returns the revision at which to start. Changes can only be read forwards, so this tries ever longer spans. */
-  async #backfillStart({ oldest, newest }, signal) {
-    let revision = newest + 1;
-    for (const span of BACKFILL.spans) {
-      if (revision <= oldest + 1) break;
-      const start = { revision: Math.max(oldest, newest - span) + 1, sub: 0 };
-      const options = { start, limit: BACKFILL.changes, keysOnly: true };
-      const { next, more } = await this.#store.changes(this.#range, options, signal);
-      // The span has too many changes. Its beginning shows how many revisions have enough of them.
-      if (more) return Math.min(revision, newest + 1 - Math.max(next.revision - start.revision, 1));
-      revision = start.revision;
-    }
-    return revision;
+  /** Delivers the last changes before the feed has started. */
+  async #backfill({ newest }, signal) {
+    const { changes, more, revision, oldest } = this.#hasHistory
+      ? await this.#store.latest(this.#range, { limit: BACKFILL }, signal)
+      : { changes: [], more: false, revision: newest, oldest: { revision: newest, unixMs: 0 } };
+    signal.throwIfAborted();
+    this.#listener.start(more ? null : oldest);
+    this.#deliver(changes.reverse(), { revision: revision + 1, sub: 0 });
   }
 
   /** Watches until the load is too high, and returns true, or until the next revision is compacted. */

@@ -50,6 +50,19 @@ export function moment(unixMs, nowMs = Date.now()) {
   return isToday ? timeOfDay(unixMs) : dateTime(unixMs);
 }
 
+/** Returns the time of day if that is today, and otherwise the day, as in "Dec 24". */
+export function timeOrDay(unixMs, nowMs = Date.now()) {
+  const text = moment(unixMs, nowMs);
+  return text === timeOfDay(unixMs)
+    ? text
+    : new Date(unixMs).toLocaleDateString("en-US", { month: "short", day: "numeric" });
+}
+
+/** Describes a revision with its time, if that is known. */
+export function stamp({ revision, unixMs }) {
+  return unixMs ? `${moment(unixMs)} (revision ${revision})` : `revision ${revision}`;
+}
+
 /** Returns the ID of a member or a lease in hexadecimal, as stentorctl does. `id` is a decimal string. */
 export function hexId(id) {
   return BigInt.asUintN(64, BigInt(id)).toString(16);

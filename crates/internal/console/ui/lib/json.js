@@ -13,6 +13,11 @@ export function isJson(text) {
   }
 }
 
+/** Returns valid JSON without white space between its tokens. */
+export function compactJson(text) {
+  return text.match(TOKEN).join("");
+}
+
 /** Returns the indented lines of valid JSON. */
 export function jsonLines(text) {
   const lines = [""];

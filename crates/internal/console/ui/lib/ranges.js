@@ -59,6 +59,19 @@ export function within(ranges, prefix) {
     .filter(({ key, end }) => end === null || key < end);
 }
 
+/**
+ * Joins the pages of sorted ranges. `read(range, signal)` returns a page whose `next` is the first key of the next page,
+ * or empty. The result does the same for all ranges, and takes that key instead of a range.
+ */
+export function acrossRanges(ranges, read) {
+  return async (start, signal) => {
+    const [range, following] = ranges.filter(({ end }) => end === null || start < end);
+    if (!range) return { items: [], next: "" };
+    const page = await read({ ...range, key: start > range.key ? start : range.key }, signal);
+    return { ...page, next: page.next || (following?.key ?? "") };
+  };
+}
+
 /** Describes a range for people. */
 export function describe(range) {
   if (isPrefix(range)) return range.key === "" ? "all keys" : `${escapeBytes(range.key)}*`;

@@ -3,7 +3,7 @@
 import { escapeBytes, unescapeBytes } from "./bytes.js";
 
 /** Parameters that are keys, and those that are revisions. All others are text. */
-const KEYS = ["key", "prefix", "from"];
+const KEYS = ["key", "prefix", "from", "find"];
 const REVISIONS = ["at", "rev", "base"];
 
 /** Returns `{ view, params }`. Invalid revisions are left out. */

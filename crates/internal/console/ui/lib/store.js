@@ -4,6 +4,9 @@
 import { CallError, Code } from "./gateway.js";
 import { toWire } from "./ranges.js";
 
+/** Compacted history is searched backwards in pages, which may be empty. */
+const MAX_EMPTY_PAGES = 20;
+
 const toStamp = ({ revision = 0, unix_ms = 0 } = {}) => ({ revision: Number(revision), unixMs: Number(unix_ms) });
 
 function toVersion({ kv, deleted = false, unix_ms = 0, value_bytes, user = "" }) {
@@ -70,13 +73,75 @@ export class Store {
   }
 
   /** Returns a page of the changes from `start`, which is `{ revision, sub }`. */
-  async changes(range, { start, limit, keysOnly = false }, signal) {
-    const request = { ...toWire(range), start, limit, keys_only: keysOnly };
+  async changes(range, { start, limit }, signal) {
+    const request = { ...toWire(range), start, limit };
     const { changes = [], next, more = false } = await this.#gateway.call("history/changes", request, signal);
     return {
       changes: changes.map(({ version }) => toVersion(version)),
       next: { revision: Number(next.revision), sub: next.sub ?? 0 },
       more,
+    };
+  }
+
+  /**
+   * Returns `{ changes, more, revision, oldest }`: the last changes up to the revision `upTo` or the newest one, newest
+   * first. `more` means that there may be earlier ones after `oldest`, where history starts. `revision` is the newest.
+   */
+  async latest(range, { upTo, limit, keysOnly = false }, signal) {
+    const request = { ...toWire(range), newest_first: true, limit, keys_only: keysOnly };
+    let [start, revision] = [upTo && { revision: upTo + 1 }];
+    for (let pages = 1; ; pages++) {
+      const {
+        header,
+        changes = [],
+        next,
+        more = false,
+        oldest,
+      } = await this.#gateway.call("history/changes", { ...request, start }, signal);
+      revision ??= Number(header.revision);
+      if (changes.length > 0 || !more || pages === MAX_EMPTY_PAGES) {
+        return { changes: changes.map(({ version }) => toVersion(version)), more, revision, oldest: toStamp(oldest) };
+      }
+      start = next;
+    }
+  }
+
+  /**
+   * Returns a page `{ items, next }` of the keys that differ between two revisions, as `{ key, before, after, last }`.
+   * A version is null if the key doesn't exist. If `to` is the later one, `last` is the write that has led to `after`.
+   */
+  async diff(range, { from, to, keysOnly = false }, signal) {
+    const request = { ...toWire(range), from: { revision: from }, to: { revision: to }, keys_only: keysOnly };
+    const { differences = [], next_key = "" } = await this.#gateway.call("history/diff", request, signal);
+    function toDifference(wire) {
+      const [before, after, deletion] = [wire.before, wire.after, wire.deletion].map((version) =>
+        version ? toVersion(version) : null,
+      );
+      return {
+        key: (before ?? after).key,
+        before,
+        after,
+        last: after ?? deletion ?? { revision: to, unixMs: 0, user: "" },
+      };
+    }
+    return { items: differences.map(toDifference), next: atob(next_key) };
+  }
+
+  /** Returns a page of the keys that contain a text. The server skips those that the user may not read. */
+  async search(range, { text, inValues, revision, limit }, signal) {
+    const request = { ...toWire(range), text: btoa(text), in_values: inValues, at: { revision }, limit };
+    const response = await this.#gateway.call("history/search", request, signal);
+    const toMatch = ({ version, excerpt = "", excerpt_offset }) => ({
+      key: atob(version.kv.key),
+      excerpt: atob(excerpt),
+      isCut: excerpt_offset > 0,
+    });
+    return {
+      items: (response.matches ?? []).map(toMatch),
+      next: atob(response.next_key ?? ""),
+      examined: Number(response.searched_keys ?? 0),
+      revision: Number(response.at.revision),
+      isRestricted: response.restricted ?? false,
     };
   }
 

@@ -2,8 +2,9 @@
 
 import { escapeBytes, fromText, hex, reveal, toText, unescapeBytes } from "./bytes.js";
 import { truncate } from "./format.js";
-import { isJson, jsonLines, jsonSpans } from "./json.js";
+import { compactJson, isJson, jsonLines, jsonSpans } from "./json.js";
 import { objectLines, readObject } from "./kubernetes.js";
+import { looksLikeYaml, yamlSpans } from "./yaml.js";
 
 const PREVIEW_LENGTH = 200;
 
@@ -26,6 +27,12 @@ export const FORMATS = {
     lines: (bytes) => jsonLines(toText(bytes)).map(reveal),
     spans: jsonSpans,
   },
+  yaml: {
+    label: "YAML",
+    accepts: (bytes) => looksLikeYaml(asText(bytes) ?? ""),
+    lines: (bytes) => toText(bytes).replace(/\n$/, "").split("\n").map(reveal),
+    spans: yamlSpans,
+  },
   text: {
     label: "Text",
     accepts: (bytes) => asText(bytes) !== null,
@@ -43,14 +50,6 @@ export const FORMATS = {
     ],
   },
 };
-
-function yamlSpans(line) {
-  const colon = line.search(/: |:?$/);
-  return [
-    { text: line.slice(0, colon), kind: "name" },
-    { text: line.slice(colon), kind: "" },
-  ];
-}
 
 function hexLines(bytes) {
   return Array.from({ length: Math.ceil(bytes.length / 16) }, (_, row) => {
@@ -77,11 +76,20 @@ export function preview(bytes) {
 }
 
 /**
- * Returns `{ text, isEscaped, toBytes }` for editing a value. A text area can hold neither binary data nor carriage
- * returns, so such values are edited with escapes.
+ * Returns `{ text, isEscaped, isIndented, toBytes, toText }` for editing a value. The functions convert an edited text to
+ * the value, and to the document that can be checked.
+ *
+ * A text area can hold neither binary data nor carriage returns, so such values are edited with escapes. JSON without
+ * white space is indented for editing, and saved without it again.
  */
 export function editable(bytes) {
   const text = bytes.includes("\r") ? null : asText(bytes);
-  if (text !== null) return { text, isEscaped: false, toBytes: fromText };
-  return { text: escapeBytes(bytes), isEscaped: true, toBytes: unescapeBytes };
+  if (text === null) {
+    const unescapeText = (text) => toText(unescapeBytes(text)) ?? text;
+    return { text: escapeBytes(bytes), isEscaped: true, toBytes: unescapeBytes, toText: unescapeText };
+  }
+  const plain = { text, isEscaped: false, toBytes: fromText, toText: (text) => text };
+  if (!isJson(text) || text !== compactJson(text)) return plain;
+  const toBytes = (text) => fromText(isJson(text) ? compactJson(text) : text);
+  return { ...plain, text: jsonLines(text).join("\n"), isIndented: true, toBytes };
 }

@@ -1,31 +1,38 @@
 // Changes of keys. Each applies only if the key is still as the user has seen it.
 
-/** The key was changed after the user had seen it. Nothing was written. */
+import { escapeBytes } from "./bytes.js";
+import { truncate } from "./format.js";
+
+/** A key was changed after the user had seen it. The transaction has written nothing. */
 export class Conflict extends Error {
-  constructor(revision) {
+  constructor(key, revision) {
     const change = revision ? `written at revision ${revision}` : "deleted";
-    super(`nothing was changed, because the key was ${change} in the meantime`);
+    super(`the key ${escapeBytes(truncate(key, 200))} was ${change} in the meantime, and was not overwritten`);
   }
 }
 
 /**
- * Replaces the version `base` of a key by `target`, which is `{ value, lease }`. Either is null, or a deletion, if the
- * key doesn't exist. Returns the new revision. Throws a `Conflict` or a `CallError`.
+ * Makes changes `{ key, before, after }` in one transaction: the version `before` is replaced by `after`, which is
+ * `{ value, lease }`. Either is null, or a deletion, if the key doesn't exist. Returns the new revision. Throws a
+ * `Conflict` or a `CallError`.
  */
-export async function replace(gateway, key, base, target) {
-  const wire = { key: btoa(key) };
+export async function replaceAll(gateway, changes) {
+  const expected = changes.map(({ before }) => (exists(before) ? before.revision : 0));
+  const keys = changes.map(({ key }) => btoa(key));
   const request = {
-    compare: [{ ...wire, target: "MOD", result: "EQUAL", mod_revision: exists(base) ? base.revision : 0 }],
-    success: [
-      exists(target)
-        ? { request_put: { ...wire, value: btoa(target.value), lease: target.lease ?? 0 } }
-        : { request_delete_range: wire },
-    ],
-    failure: [{ request_range: { ...wire, keys_only: true } }],
+    compare: keys.map((key, index) => ({ key, target: "MOD", result: "EQUAL", mod_revision: expected[index] })),
+    success: changes.map(({ after }, index) =>
+      exists(after)
+        ? { request_put: { key: keys[index], value: btoa(after.value), lease: after.lease ?? 0 } }
+        : { request_delete_range: { key: keys[index] } },
+    ),
+    failure: keys.map((key) => ({ request_range: { key, keys_only: true } })),
   };
   const { succeeded, header, responses } = await gateway.call("kv/txn", request);
-  if (!succeeded) throw new Conflict(responses[0].response_range.kvs?.[0].mod_revision);
-  return Number(header.revision);
+  if (succeeded) return Number(header.revision);
+  const found = responses.map(({ response_range }) => Number(response_range.kvs?.[0].mod_revision ?? 0));
+  const index = found.findIndex((revision, index) => revision !== expected[index]);
+  throw new Conflict(changes[index].key, found[index]);
 }
 
 /** Returns whether a version has a value. */

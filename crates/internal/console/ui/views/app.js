@@ -7,7 +7,10 @@ import { Store } from "../lib/store.js";
 import { html, useEffect, useLayoutEffect, useMemo, useState } from "../preact.js";
 import { Icon } from "../widgets/icon.js";
 import { Empty, Problem } from "../widgets/notice.js";
+import { Changes } from "./changes.js";
+import { Cluster } from "./cluster.js";
 import { Keys } from "./keys.js";
+import { Leases } from "./leases.js";
 import { Live } from "./live.js";
 import { Login } from "./login.js";
 import { Usage } from "./usage.js";
@@ -15,9 +18,12 @@ import { Watchers } from "./watchers.js";
 
 const VIEWS = [
   { name: "live", title: "Live", Component: Live },
+  { name: "changes", title: "Changes", Component: Changes },
   { name: "keys", title: "Keys", Component: Keys },
+  { name: "leases", title: "Leases", Component: Leases },
   { name: "watchers", title: "Watchers", Component: Watchers, needsRoot: true },
   { name: "usage", title: "Usage", Component: Usage, needsRoot: true },
+  { name: "cluster", title: "Cluster", Component: Cluster },
 ];
 
 export function App({ gateway, onLogOut }) {
@@ -81,8 +87,14 @@ function Permitted({ view, params, access }) {
 
 /** Digits choose a view, and "/" goes to its search field. */
 function runShortcut(event) {
-  if (event.ctrlKey || event.metaKey || event.altKey || event.target.closest("input, textarea, select, dialog")) return;
-  if (event.key === "/") document.querySelector(".search input")?.focus();
+  if (
+    event.ctrlKey ||
+    event.metaKey ||
+    event.altKey ||
+    event.target.closest("input:not([type=checkbox]), textarea, select, dialog")
+  )
+    return;
+  if (event.key === "/") document.querySelector("main [aria-keyshortcuts='/']")?.focus();
   else if (/^[1-9]$/.test(event.key)) document.querySelector(`nav [aria-keyshortcuts="${event.key}"]`)?.click();
   else return;
   event.preventDefault();

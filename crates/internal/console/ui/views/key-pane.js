@@ -3,11 +3,13 @@
 import { setParams, useLoad, useSession } from "../hooks.js";
 import { dateTime, hexId, moment, size } from "../lib/format.js";
 import { contains } from "../lib/ranges.js";
+import { link } from "../lib/route.js";
 import { FORMATS, formatsOf } from "../lib/values.js";
 import { exists } from "../lib/writes.js";
 import { html, useMemo, useState } from "../preact.js";
 import { Diff, Value } from "../widgets/code.js";
 import { Choice } from "../widgets/controls.js";
+import { Export } from "../widgets/export.js";
 import { Icon } from "../widgets/icon.js";
 import { Key } from "../widgets/key.js";
 import { Empty, Notice, Problem } from "../widgets/notice.js";
@@ -19,7 +21,7 @@ const MAX_VERSIONS = 3200;
 /** `newest` is the newest revision of the store. `onWrite` gets what `WriteDialog` needs. */
 export function KeyPane({ params: { key, at, rev, base, show }, newest, onWrite }) {
   const { store } = useSession();
-  const { versions, error: listError, showOlder } = useVersions(key, newest);
+  const { versions, error: listError, showOlder, end } = useVersions(key, newest);
   const upTo = rev ?? at ?? versions?.[0]?.revision;
   const { data: pair, error } = useLoad((signal) => upTo && loadPair(store, key, upTo, base, signal), [upTo, base]);
 
@@ -51,6 +53,7 @@ export function KeyPane({ params: { key, at, rev, base, show }, newest, onWrite 
       <ol class="versions scroll" aria-label="Versions">
         ${versions.map(toItem)}
         ${showOlder && html`<li><button class="more" onClick=${showOlder}>Show older</button></li>`}
+        ${end && html`<li class="end muted">${end}</li>`}
       </ol>
       <div class="viewer">
         <${Problem} error=${error} />
@@ -66,7 +69,10 @@ export function KeyPane({ params: { key, at, rev, base, show }, newest, onWrite 
   `;
 }
 
-/** Returns `{ versions, error, showOlder }`. The versions have no values. `showOlder` is set if there are more. */
+/**
+ * Returns `{ versions, error, showOlder, end }`. The versions have no values. `showOlder` is set if there are more, and
+ * `end` if the list ends before the key's creation.
+ */
 function useVersions(key, newest) {
   const { store } = useSession();
   const [limit, setLimit] = useState(FIRST_VERSIONS);
@@ -75,7 +81,11 @@ function useVersions(key, newest) {
   const changed = useLoad(load(1), [newest]).data?.versions[0]?.revision;
   const { data, error } = useLoad(load(limit), [limit, changed]);
   const showOlder = data?.more && limit < MAX_VERSIONS && (() => setLimit(Math.min(limit * 4, MAX_VERSIONS)));
-  return { versions: data?.versions, error, showOlder };
+  const isCompacted = data?.versions.length > 0 && data.versions.at(-1).writes !== 1;
+  const end = data?.more
+    ? !showOlder && "Use the time slider for older versions"
+    : isCompacted && "Older versions were compacted";
+  return { versions: data?.versions, error, showOlder, end };
 }
 
 /** Returns the version at the revision `upTo`, the one before it, and the one with which to compare it. */
@@ -124,14 +134,16 @@ function Viewer({ shown, base, versions, show }) {
     <div class="toolbar">
       <${Choice} label="Format" options=${options} value=${mode} onChange=${onChange} />
       ${mode === "diff" && baseChoice}
+      ${!shown.isDeleted && html`<${Export} version=${shown} format=${formats[0]} />`}
     </div>
     ${shown.isDeleted && html`<${Notice}>The key was deleted at revision ${shown.revision}.<//>`}
+    ${mode === "diff" && !base && shown.writes !== 1 && html`<${Notice}>The version to compare with is no longer kept.<//>`}
     ${mode === "diff" ? html`<${Diff} before=${base} after=${shown} />` : html`<${Value} bytes=${shown.value} format=${mode} />`}
     <dl class="facts">
       <dt>Revision</dt><dd>${shown.revision}</dd>
       <dt>Time</dt><dd>${dateTime(shown.unixMs)}</dd>
       ${!shown.isDeleted && html`<dt>Version</dt><dd>${shown.writes}</dd>`}
-      ${shown.lease && html`<dt>Lease</dt><dd>${hexId(shown.lease)}</dd>`}
+      ${shown.lease && html`<dt>Lease</dt><dd><a href=${link("leases", { id: hexId(shown.lease) })}>${hexId(shown.lease)}</a></dd>`}
       ${shown.user && html`<dt>User</dt><dd>${shown.user}</dd>`}
     </dl>
   `;

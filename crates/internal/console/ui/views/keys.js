@@ -3,10 +3,11 @@
 import { setParams, useDraft, useLoad, useSession } from "../hooks.js";
 import { dateTime, duration, moment } from "../lib/format.js";
 import { html, useRef, useState } from "../preact.js";
-import { PrefixInput } from "../widgets/controls.js";
+import { BytesInput } from "../widgets/controls.js";
 import { Icon } from "../widgets/icon.js";
-import { Empty, Notice, Problem } from "../widgets/notice.js";
+import { Notice, Problem } from "../widgets/notice.js";
 import { KeyPane } from "./key-pane.js";
+import { Matches, Recent } from "./search.js";
 import { Tree } from "./tree.js";
 import { WriteDialog } from "./write-dialog.js";
 
@@ -16,7 +17,7 @@ const POLL_MS_PER_PAGE = 150;
 
 export function Keys({ params }) {
   const { store, access, isWritable } = useSession();
-  const { prefix = "", key, at } = params;
+  const { prefix = "", find = "", values, key, at } = params;
   const [write, setWrite] = useState(null);
   const [written, setWritten] = useState(0);
   const openPages = useRef(0);
@@ -36,7 +37,9 @@ export function Keys({ params }) {
     <div class="panes ${key ? "has-key" : ""}">
       <section class="card tree-pane" aria-label="Keys">
         <div class="toolbar">
-          <${PrefixInput} prefix=${prefix} label="Search by prefix" />
+          <${BytesInput} name="find" bytes=${find} label="Search" icon="search" hasShortcut />
+          <label class="check"><input type="checkbox" checked=${Boolean(values)} onChange=${(event) => setParams({ values: event.target.checked }, { replace: true })} />In values</label>
+          <${BytesInput} name="prefix" bytes=${prefix} label="Filter by prefix" icon="filter" />
           ${
             canCreate &&
             html`
@@ -45,13 +48,17 @@ export function Keys({ params }) {
             </button>`
           }
         </div>
-        <${Tree} key=${prefix} prefix=${prefix} at=${at} newest=${history.newest.revision} selected=${key} openPages=${openPages} />
+        ${
+          find
+            ? html`<${Matches} text=${find} prefix=${prefix} inValues=${Boolean(values)} at=${at} written=${written} selected=${key} />`
+            : html`<${Tree} key=${prefix} prefix=${prefix} at=${at} newest=${history.newest.revision} selected=${key} openPages=${openPages} />`
+        }
       </section>
-      <section class="card key-pane" aria-label="Selected key">
+      <section class="card key-pane" aria-label=${key ? "Selected key" : "Latest writes"}>
         ${
           key
             ? html`<${KeyPane} key=${key} params=${params} newest=${history.newest.revision} onWrite=${setWrite} />`
-            : html`<${Empty} title="Select a key">You then see its value, its versions, and what each has changed.<//>`
+            : html`<${Recent} prefix=${prefix} at=${at} newest=${history.newest.revision} />`
         }
       </section>
     </div>

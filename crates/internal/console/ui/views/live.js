@@ -1,8 +1,9 @@
 // The view "Live": changes as they happen.
 
 import { setParams, useLoad, useSession, useTask } from "../hooks.js";
+import { kindOfWrite } from "../lib/changes.js";
 import { Feed } from "../lib/feed.js";
-import { dateTime, size, timeOfDay } from "../lib/format.js";
+import { dateTime, size, stamp, timeOrDay } from "../lib/format.js";
 import { describe, within } from "../lib/ranges.js";
 import { link } from "../lib/route.js";
 import { preview } from "../lib/values.js";
@@ -11,7 +12,7 @@ import { Diff, Spans } from "../widgets/code.js";
 import { PrefixInput } from "../widgets/controls.js";
 import { Icon } from "../widgets/icon.js";
 import { Key } from "../widgets/key.js";
-import { Empty, Notice, Problem } from "../widgets/notice.js";
+import { Empty, Notice, PrefixHint, Problem } from "../widgets/notice.js";
 import { Overview } from "./overview.js";
 
 const MAX_ROWS = 500;
@@ -33,7 +34,7 @@ export function Live({ params: { prefix = "", from } }) {
     ranges.findIndex(({ key }) => key === from),
     0,
   );
-  const { rows, state, error } = useFeed(ranges[index]);
+  const { rows, state, error, oldest } = useFeed(ranges[index]);
   // While the list is paused, the feed continues, and these rows are shown instead of its own.
   const [paused, setPaused] = useState(null);
   const frozen = paused?.feed === JSON.stringify(ranges[index]) ? paused : null;
@@ -53,6 +54,18 @@ export function Live({ params: { prefix = "", from } }) {
     </select>
   `;
   const { label, tone } = STATES[frozen && state === "live" ? "paused" : state];
+  const isCut = oldest?.revision > 1;
+  const none = !oldest
+    ? "No changes in the part of history that was searched"
+    : isCut
+      ? `No changes since ${stamp(oldest)}`
+      : "No changes yet";
+  const end =
+    !oldest || shown.length >= MAX_ROWS
+      ? html`Earlier changes are not listed. <a href=${link("changes", { prefix })}>Compare two moments</a>`
+      : isCut
+        ? `History starts at ${stamp(oldest)}`
+        : "There are no earlier changes";
   return html`
     <${Overview} />
     <section class="card feed" aria-label="Changes">
@@ -74,14 +87,15 @@ export function Live({ params: { prefix = "", from } }) {
       }
       <ol class="scroll" onMouseDown=${holdStill} onClick=${onClick}>
         ${shown.map((row) => (row.id === frozen?.openId ? html`<${Change} key=${row.id} ...${row} isOpen />` : row.node))}
+        ${shown.length > 0 && html`<li class="gap end">${end}</li>`}
       </ol>
       ${ranges.length === 0 && html`<${Empty} title="You may not read any key with this prefix" />`}
-      ${state === "live" && shown.length === 0 && html`<${Empty} title="No recent changes">New ones appear here.<//>`}
+      ${state === "live" && shown.length === 0 && html`<${Empty} title=${none}>${(!oldest || isCut) && "Earlier ones are unknown. "}New ones appear here.<${PrefixHint} prefix=${prefix} /><//>`}
     </section>
   `;
 }
 
-/** Returns `{ rows, state, error }`, with the newest row first. */
+/** Returns `{ rows, state, error, oldest }`, with the newest row first. */
 function useFeed(range) {
   const { store } = useSession();
   const [, setSnapshot] = useState();
@@ -102,6 +116,7 @@ function useFeed(range) {
     }
     const add = (rows) => update({ rows: [...rows.reverse(), ...current.rows].slice(0, MAX_ROWS) });
     current.feed = new Feed(store, range, {
+      start: (oldest) => update({ oldest }),
       changes: (versions) => add(versions.slice(-MAX_ROWS).map((version) => changeRow(++lastId.current, version))),
       gap: (gap) => add([{ id: ++lastId.current, node: html`<${Gap} key=${lastId.current} ...${gap} />` }]),
       state: (state, error) => update({ state, error }),
@@ -122,11 +137,11 @@ function changeRow(id, version) {
 }
 
 function Change({ id, version, spans, isOpen = false }) {
-  const type = version.isDeleted ? "delete" : version.writes === 1 ? "create" : "update";
+  const type = kindOfWrite(version);
   return html`
     <li class="change">
       <button data-id=${id} aria-expanded=${isOpen}>
-        <time class="muted" title=${dateTime(version.unixMs)}>${version.unixMs ? timeOfDay(version.unixMs) : "–"}</time>
+        <time class="muted" title=${dateTime(version.unixMs)}>${version.unixMs ? timeOrDay(version.unixMs) : "–"}</time>
         <span class="revision muted">${version.revision}</span>
         <span class="badge ${type}">${type}</span>
         <${Key} bytes=${version.key} />
@@ -148,6 +163,7 @@ function Details({ version }) {
   const after = version.value === null ? stored : version;
   return html`
     <div class="details">
+      ${after && !before && after.writes !== 1 && html`<${Notice}>The version before this one is no longer kept, so what has changed is unknown.<//>`}
       ${after ? html`<${Diff} before=${before} after=${after} />` : html`<${Empty} title="The value is no longer kept" />`}
       <p>
         <a href=${link("keys", { key, rev: revision, show: "diff" })}>All versions of this key</a>

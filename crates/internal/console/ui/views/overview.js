@@ -1,8 +1,9 @@
 // The cluster at a glance: writes, members, storage and alarms.
 
 import { useLoad, useSession } from "../hooks.js";
-import { addPoint, loadCluster, rates } from "../lib/cluster.js";
+import { addPoint, describeLag, loadCluster, rates } from "../lib/cluster.js";
 import { count, rate, size, timeOfDay } from "../lib/format.js";
+import { link } from "../lib/route.js";
 import { html, useRef, useState } from "../preact.js";
 import { RateChart } from "../widgets/chart.js";
 import { Bar, Stat } from "../widgets/controls.js";
@@ -10,55 +11,71 @@ import { Notice, Problem } from "../widgets/notice.js";
 
 const POLL_MS = 2000;
 /** From this part of the quota on, the bar is a warning. */
-const NEARLY_FULL = 0.8;
+export const NEARLY_FULL = 0.8;
 
 export function Overview() {
-  const { gateway, store } = useSession();
-  const points = useRef([]);
-  async function load(signal) {
-    const cluster = await loadCluster(gateway, signal);
-    points.current = await addPoint(store, points.current, { unixMs: Date.now(), revision: cluster.revision }, signal);
-    return { ...cluster, rates: rates(points.current) };
-  }
-  const { data: cluster, error } = useLoad(load, [], () => POLL_MS);
-
+  const { gateway } = useSession();
+  const { data: cluster, error } = useLoad(
+    (signal) => loadCluster(gateway, signal),
+    [],
+    () => POLL_MS,
+  );
   return html`
     <${Problem} error=${error} />
-    ${cluster?.alarms.map((alarm) => html`<${Notice} tone="danger">Alarm: ${alarm}<//>`)}
+    <${Alarms} cluster=${cluster} />
     <div class="overview ${error ? "stale" : ""}">
-      <${Writes} rates=${cluster?.rates ?? []} />
+      <${Writes} />
       <section class="card stat members" aria-label="Members">
-        <h2>Members</h2>
-        <ul>${cluster?.members.map((member) => html`<${Member} key=${member.id} ...${member} />`)}</ul>
+        <h2><a href=${link("cluster")}>Members</a></h2>
+        <ul tabindex="0">${cluster?.members.map((member) => html`<${Member} key=${member.id} member=${member} />`)}</ul>
       </section>
       <${Storage} cluster=${cluster} />
     </div>
   `;
 }
 
-function Writes({ rates }) {
+export function Alarms({ cluster }) {
+  const toNotice = (alarm) => html`
+    <${Notice} tone="danger" action=${alarm.startsWith("NOSPACE") && html`<a href=${link("usage")}>What fills the store?</a>`}>Alarm: ${alarm}<//>
+  `;
+  return cluster?.alarms.map(toNotice);
+}
+
+/** Loads by itself, since the first chart needs many calls, for which nothing else should wait. */
+function Writes() {
+  const { store } = useSession();
+  const points = useRef([]);
+  async function load(signal) {
+    const revision = await store.revision(signal);
+    points.current = await addPoint(store, points.current, { unixMs: Date.now(), revision }, signal);
+    return rates(points.current);
+  }
+  const { data = [] } = useLoad(load, [], () => POLL_MS);
   const [pointed, setPointed] = useState(null);
-  const shown = rates[pointed] ?? rates.at(-1);
-  const note = rates[pointed] && `at ${timeOfDay(shown.unixMs)}`;
+  const shown = data[pointed] ?? data.at(-1);
+  const note = data[pointed] && `at ${timeOfDay(shown.unixMs)}`;
   return html`
     <${Stat} label="Writes per second" value=${shown && rate(shown.perSecond)} note=${note}>
-      <${RateChart} rates=${rates} onPoint=${setPointed} />
+      <${RateChart} rates=${data} pointed=${pointed} onPoint=${setPointed} />
     <//>
   `;
 }
 
-function Member({ name, isSelf, isLeader, isLearner, isReachable, lagEntries }) {
-  const lag = lagEntries === null ? "lag unknown" : lagEntries > 0 ? `${count(lagEntries)} behind` : "up to date";
+export function MemberName({ name, isSelf, isReachable }) {
+  return html`
+    <span class="dot ${isReachable === false ? "danger" : isReachable ? "good" : ""}" />
+    <span class="name">${name}</span>
+    ${isSelf && html`<span class="badge self" title="This member serves the page">connected</span>`}
+  `;
+}
+
+function Member({ member }) {
   return html`
     <li>
-      <span class="dot ${isReachable === false ? "danger" : isReachable ? "good" : ""}" />
-      <span class="name">${name}</span>
-      ${isLeader && html`<span class="badge accent">leader</span>`}
-      ${isLearner && html`<span class="badge">learner</span>`}
-      ${isSelf && html`<span class="badge self" title="This member serves the page">connected</span>`}
-      <span class="lag muted" title="Committed log entries that the member doesn't have yet">
-        ${isReachable === false ? "unreachable" : lag}
-      </span>
+      <${MemberName} ...${member} />
+      ${member.isLeader && html`<span class="badge accent">leader</span>`}
+      ${member.isLearner && html`<span class="badge">learner</span>`}
+      <span class="lag muted" title="Committed log entries that the member doesn't have yet">${describeLag(member)}</span>
     </li>
   `;
 }

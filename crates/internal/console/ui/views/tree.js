@@ -6,7 +6,7 @@ import { contains, describe, isPrefix, isSingleKey, prefixRange, within } from "
 import { html, useEffect, useLayoutEffect, useRef, useState } from "../preact.js";
 import { Icon } from "../widgets/icon.js";
 import { keyText } from "../widgets/key.js";
-import { Empty, Problem } from "../widgets/notice.js";
+import { Empty, PrefixHint, Problem } from "../widgets/notice.js";
 
 const PAGE_SIZE = 200;
 /** Levels open by themselves only down to this depth, since a key may consist of thousands of slashes. */
@@ -48,7 +48,7 @@ function Page({ tree, range, depth, start = "", isOptional }) {
   if (!data) return html`<li role="none"><${Problem} error=${error} /></li>`;
   const { entries, next } = data;
   if (entries.length === 0 && !next && !start && !isOptional) {
-    return html`<li role="none" class="none muted" style=${indent(depth)}>No keys</li>`;
+    return html`<li role="treeitem" aria-disabled="true" class="none muted" style=${indent(depth)}><p>No keys${depth === 0 && html`<${PrefixHint} prefix=${range.key} />`}</p></li>`;
   }
 
   // The first level has whole keys, so that a search shows what it has found.
@@ -84,7 +84,7 @@ function Folder({ tree, range, depth, label, note, opens }) {
   return html`
     <li role="none">
       <${Row} depth=${depth} aria-expanded=${isOpen} onClick=${() => setChoice(!isOpen)}>
-        <${Icon} name="chevron" /><span class="label">${label}</span><span class="muted">${note}</span>
+        <${Icon} name="chevron" /><span class="label" title=${label}>${label}</span><span class="muted">${note}</span>
       <//>
       ${isOpen && html`<ul role="group"><${Page} tree=${tree} range=${range} depth=${depth + 1} /></ul>`}
     </li>

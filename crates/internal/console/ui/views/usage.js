@@ -1,30 +1,48 @@
 // The view "Usage": the prefixes that fill the store or keep it busy.
 
 import { setParams, useLoad, useSession } from "../hooks.js";
-import { count, rate, size } from "../lib/format.js";
+import { count, plural, rate, size } from "../lib/format.js";
 import { link } from "../lib/route.js";
 import { html, useMemo, useState } from "../preact.js";
-import { Bar, PrefixInput, SortHeading, Stat } from "../widgets/controls.js";
+import { PrefixInput, SortHeading, Stat } from "../widgets/controls.js";
+import { Coverage } from "../widgets/coverage.js";
 import { Key, keyText } from "../widgets/key.js";
-import { Empty, Problem } from "../widgets/notice.js";
+import { Empty, Notice, PrefixHint, Problem } from "../widgets/notice.js";
+import { NEARLY_FULL } from "./overview.js";
 
 const MAX_ROWS = 50;
 const MIN_POLL_MS = 2000;
 
-/** The columns by their order in the protocol. `field` is their field in a row. */
+const field = (name) => (usage) => Number(usage[name] ?? 0);
+const [stored, history] = [field("stored_bytes"), field("history_bytes")];
+
+/** The columns by their order in the protocol. `estimates` names the figures that the column is made of. */
 const COLUMNS = {
-  bytes: { title: "Size", field: "bytes", format: size },
-  keys: { title: "Keys", field: "keys", format: count },
-  versions: { title: "Versions", field: "versions", format: count },
-  writes: { title: "Writes per second", field: "writes_per_minute", format: (perMinute) => rate(perMinute / 60) },
-  watchers: { title: "Watchers", field: "watchers", format: count },
+  bytes: { title: "Total", amount: stored, format: size, estimates: ["stored"] },
+  current: {
+    title: "Current",
+    amount: (usage) => Math.max(stored(usage) - history(usage), 0),
+    format: size,
+    estimates: ["stored", "history"],
+  },
+  history: { title: "History", amount: history, format: size, estimates: ["history"] },
+  keys: { title: "Keys", amount: field("keys"), format: count, estimates: [] },
+  versions: { title: "Versions", amount: field("versions"), format: count, estimates: [] },
+  writes: {
+    title: "Writes/s",
+    amount: field("writes_per_minute"),
+    format: (perMinute) => rate(perMinute / 60),
+    estimates: ["writes"],
+  },
+  watchers: { title: "Watchers", amount: field("watchers"), format: count, estimates: ["watchers"] },
 };
 
-const amount = (usage, column) => Number(usage[COLUMNS[column].field] ?? 0);
+const isEstimated = (usage, column) => COLUMNS[column].estimates.some((name) => usage[`${name}_estimated`]);
 
 function figure(usage, column) {
-  const text = COLUMNS[column].format(amount(usage, column));
-  return usage[`${column}_estimated`] ? html`<span title="Estimated from a sample">~${text}</span>` : text;
+  const text = COLUMNS[column].format(COLUMNS[column].amount(usage));
+  if (!isEstimated(usage, column)) return text;
+  return column === "watchers" ? `≥ ${text}` : html`<span title="Estimated from a sample">~${text}</span>`;
 }
 
 export function Usage({ params: { prefix = "", sort } }) {
@@ -41,12 +59,9 @@ export function Usage({ params: { prefix = "", sort } }) {
   }
   const pauseMs = ({ refresh_ms = 0 }) => (exact ? null : Math.max(Number(refresh_ms), MIN_POLL_MS));
   const { data, error } = useLoad(load, [cache], pauseMs);
-  const { total = {}, rows = [] } = data ?? {};
-  const hasEstimates = [total, ...rows].some((usage) =>
-    Object.keys(COLUMNS).some((column) => usage[`${column}_estimated`]),
-  );
-
-  const toStat = ([column, { title }]) => html`<${Stat} label=${title} value=${data && figure(total, column)} />`;
+  const { total = {}, rows = [], others, unexplained_bytes = 0 } = data ?? {};
+  const hasEstimates = [total, ...rows].some((usage) => isEstimated(usage, "current"));
+  const rest = (label, usage) => html`<${Row} usage=${usage} total=${total} sort=${sort} label=${label} />`;
   const toHeading = ([column, { title }]) => html`
     <${SortHeading} isNumeric order=${column === sort && "descending"}
       onSort=${() => setParams({ sort: column }, { replace: true })}>${title}<//>
@@ -57,7 +72,8 @@ export function Usage({ params: { prefix = "", sort } }) {
       html`<span class="muted">~ marks estimates</span><button onClick=${() => setExactPrefix(prefix)}>Count exactly</button>`;
   return html`
     <${Problem} error=${error} />
-    <div class="stats">${Object.entries(COLUMNS).map(toStat)}</div>
+    <${Coverage} coverage=${data?.coverage} />
+    <${Summary} data=${data} />
     <section class="card list" aria-label="Prefixes">
       <div class="toolbar">
         <${PrefixInput} prefix=${prefix} label="Prefix" />
@@ -65,13 +81,42 @@ export function Usage({ params: { prefix = "", sort } }) {
         ${exactButton}
       </div>
       <div class="scroll">
-        <table>
+        <table class="stacked">
           <thead><tr><th>Prefix or key</th><th>Share</th>${Object.entries(COLUMNS).map(toHeading)}</tr></thead>
-          <tbody>${rows.map((usage) => html`<${Row} key=${usage.key + usage.is_prefix} usage=${usage} total=${total} sort=${sort} />`)}</tbody>
+          <tbody>${rows.map((usage) => html`<${Row} key=${usage.key + usage.is_prefix} usage=${usage} total=${total} sort=${sort} />`)}${others && rest("All others", others)}</tbody>
         </table>
-        ${data && rows.length === 0 && html`<${Empty} title="No keys with this prefix" />`}
+        ${data && rows.length === 0 && html`<${Empty} title="No keys and no history with this prefix"><${PrefixHint} prefix=${prefix} /><//>`}
       </div>
+      ${unexplained_bytes > 0 && html`<p class="footnote">${size(Number(unexplained_bytes))} are in no row: a compaction is about to free them, or the sample has missed them.</p>`}
     </section>
+  `;
+}
+
+function Summary({ data }) {
+  const { total = {} } = data ?? {};
+  const [used, quota, leases] = ["used_bytes", "quota_bytes", "lease_bytes"].map((name) => field(name)(data ?? {}));
+  const isWhole = !total.key;
+  const scope = isWhole ? "" : " in this prefix";
+  const stat = (label, column, note, tone) =>
+    html`<${Stat} label=${label} tone=${tone} value=${data && figure(total, column)} note=${data && note} />`;
+  return html`
+    ${
+      quota > 0 &&
+      used >= quota * NEARLY_FULL &&
+      isWhole &&
+      html`<${Notice} tone="warning">
+        The store has used ${count((used / quota) * 100)} % of its quota. A compaction would free ${figure(total, "history")}, and
+        would end the history that Changes and watchers read, unless --history-retention keeps it.
+      <//>`
+    }
+    <div class="stats">
+      <${Stat} label="Whole store" value=${data && size(used)} note=${data && (quota > 0 ? `of ${size(quota)}` : "without a quota")}>
+        ${leases > 0 && html`<p class="muted">${size(leases)} of it for leases</p>`}
+      <//>
+      ${stat(`Current${scope}`, "current", `in ${plural(Number(total.keys ?? 0), "key")}`, "accent")}
+      ${stat(`History${scope}`, "history", "a compaction would free this", "history")}
+      ${stat(`Writes per second${scope}`, "writes")}
+    </div>
   `;
 }
 
@@ -83,16 +128,26 @@ function Path({ prefix, sort }) {
   return html`<nav class="path" aria-label="Levels"><a href=${link("usage", { sort })}>All keys</a>${segments.map(toLink)}</nav>`;
 }
 
-function Row({ usage, total, sort }) {
+/** A row with a `label` stands for several prefixes. */
+function Row({ usage, total, sort, label }) {
   const key = atob(usage.key ?? "");
-  const share = Math.min(amount(usage, sort) / amount(total, sort) || 0, 1);
+  const { amount } = COLUMNS[sort];
+  const share = Math.min(amount(usage) / amount(total) || 0, 1);
+  const past =
+    share * (sort === "history" ? 1 : sort === "bytes" ? Math.min(history(usage) / stored(usage) || 0, 1) : 0);
+  const target = usage.is_prefix ? link("usage", { prefix: key, sort }) : link("keys", { key });
+  const toCell = ([column, { title }], index) =>
+    html`<td class="number ${index > 2 && column !== sort ? "minor" : ""}" data-label=${title}>${figure(usage, column)}</td>`;
   return html`
     <tr>
-      <td class="wide">
-        <a href=${usage.is_prefix ? link("usage", { prefix: key, sort }) : link("keys", { key })}><${Key} bytes=${key} /></a>
+      <td class="wide">${label ? html`<span class="muted">${label}</span>` : html`<a href=${target}><${Key} bytes=${key} /></a>`}</td>
+      <td class="share">
+        <span class="bar" aria-hidden="true">
+          <span style=${{ width: `${(share - past) * 100}%` }} /><span class="history" style=${{ width: `${past * 100}%` }} />
+        </span>
+        <span class="muted">${count(share * 100)} %</span>
       </td>
-      <td class="share"><${Bar} fraction=${share} /><span class="muted">${count(share * 100)} %</span></td>
-      ${Object.keys(COLUMNS).map((column) => html`<td class="number">${figure(usage, column)}</td>`)}
+      ${Object.entries(COLUMNS).map(toCell)}
     </tr>
   `;
 }

@@ -1,10 +1,11 @@
-// The view "Watchers": who watches what on this member, and how far behind each one is.
+// The view "Watchers": who watches what on any member, and how far behind each one is.
 
 import { setParams, useLoad, useSession } from "../hooks.js";
 import { count, dateTime, duration, plural, size } from "../lib/format.js";
 import { describe, fromWire } from "../lib/ranges.js";
 import { html } from "../preact.js";
 import { Choice, PrefixInput, SortHeading, Stat } from "../widgets/controls.js";
+import { Coverage } from "../widgets/coverage.js";
 import { Empty, Notice, Problem } from "../widgets/notice.js";
 
 const MAX_ROWS = 200;
@@ -23,7 +24,8 @@ const STATES = {
 /** `by` returns the value by which a column is sorted. Numbers are sorted from the largest one. */
 const COLUMNS = {
   keys: { title: "Watches", by: (row) => row.keys },
-  client: { title: "Client", by: (row) => row.peer },
+  client: { title: "Client", by: (row) => `${row.agent} ${row.peer}` },
+  member: { title: "Member", by: (row) => row.member },
   state: { title: "State", by: (row) => row.state.label },
   lag: { title: "Revisions behind", isNumeric: true, by: (row) => row.lagRevisions },
   delay: { title: "Time behind", isNumeric: true, by: (row) => row.lagMs },
@@ -38,18 +40,23 @@ async function loadWatchers(gateway, { prefix, isBehind, sort }, signal) {
     states: isBehind ? ["WATCHER_STATE_UNSYNCED", "WATCHER_STATE_BLOCKED"] : [],
     order: sort === "lag" ? "ORDER_LAG_REVISIONS" : "ORDER_LAG_TIME",
     limit: MAX_ROWS,
+    cluster: true,
   };
   const {
     now_unix_ms,
     totals = {},
     watchers = [],
     streams = [],
+    coverage = {},
   } = await gateway.call("introspection/watchers", request, signal);
+  const { members = [] } = coverage;
   const number = (field) => Number(field ?? 0);
   const toRow = (watcher) => {
-    const stream = streams.find(({ id }) => id === watcher.stream_id) ?? {};
+    const stream =
+      streams.find(({ id, member_id }) => id === watcher.stream_id && member_id === watcher.member_id) ?? {};
     return {
-      id: `${watcher.stream_id}/${watcher.watch_id}`,
+      id: `${watcher.member_id}/${watcher.stream_id}/${watcher.watch_id}`,
+      member: members.find(({ id }) => id === watcher.member_id)?.name ?? "",
       keys: describe(fromWire(watcher)),
       peer: stream.peer ?? "",
       agent: stream.user_agent ?? "",
@@ -66,6 +73,9 @@ async function loadWatchers(gateway, { prefix, isBehind, sort }, signal) {
   const behind = number(totals.unsynced) + number(totals.blocked);
   return {
     rows: watchers.map(toRow),
+    coverage,
+    members: members.length,
+    answered: members.filter(({ error }) => !error).length,
     all: number(totals.synced) + behind,
     behind,
     blocked: number(totals.blocked),
@@ -88,14 +98,21 @@ export function Watchers({ params: { prefix = "", only, client = "", sort, rever
   const rows = (data?.rows ?? [])
     .filter(({ peer, agent }) => `${peer} ${agent}`.toLowerCase().includes(client.toLowerCase()))
     .sort((a, b) => (Number(by(a) > by(b)) - Number(by(a) < by(b))) * (isDescending ? -1 : 1));
+  const none =
+    data?.rows.length > 0
+      ? "None of the listed watchers has this client"
+      : data?.all > 0
+        ? "No watcher passes the filters"
+        : "No watchers";
   const heading = ([name, { title, isNumeric }]) => html`
     <${SortHeading} isNumeric=${isNumeric} order=${name === sort && (isDescending ? "descending" : "ascending")}
       onSort=${() => setParams({ sort: name, reverse: name === sort && !reverse }, { replace: true })}>${title}<//>
   `;
   return html`
     <${Problem} error=${error} />
+    <${Coverage} coverage=${data?.coverage} />
     <${Totals} data=${data} />
-    <section class="card list" aria-label="Watchers of this member">
+    <section class="card list" aria-label="List of watchers">
       <div class="toolbar">
         <${PrefixInput} prefix=${prefix} label="Filter by prefix" />
         <input type="search" aria-label="Filter by client" placeholder="Filter by client" value=${client}
@@ -104,45 +121,49 @@ export function Watchers({ params: { prefix = "", only, client = "", sort, rever
           onChange=${(only) => setParams({ only: only === "all" ? null : only })} />
       </div>
       ${
-        data?.matching > MAX_ROWS &&
+        data?.matching > data?.rows.length &&
         html`
-        <${Notice}>These are the ${MAX_ROWS} of ${count(data.matching)} watchers that are furthest behind.<//>`
+        <${Notice}>These are the ${count(data.rows.length)} of ${count(data.matching)} watchers that are furthest behind. Sorting and the filter by client apply only to them.<//>`
       }
       <div class="scroll">
-        <table>
+        <table class="stacked">
           <thead><tr>${Object.entries(COLUMNS).map(heading)}</tr></thead>
           <tbody>${rows.map((row) => html`<${Row} key=${row.id} ...${row} />`)}</tbody>
         </table>
-        ${data && rows.length === 0 && html`<${Empty} title="No watchers">Each member lists only its own clients.<//>`}
+        ${data && rows.length === 0 && html`<${Empty} title=${none}>${data.answered < data.members && "Not all members have answered."}<//>`}
       </div>
     </section>
   `;
 }
 
 function Totals({ data }) {
+  const isPartial = data?.answered < data?.members;
+  const atLeast = (text) => (isPartial ? `≥ ${text}` : text);
+  const members = data && `${isPartial ? `${data.answered} of ` : ""}${plural(data.members, "member")}`;
   return html`
     <div class="stats">
-      <${Stat} label="Watchers on this member" value=${data && count(data.all)} note=${data && `in ${plural(data.streams, "stream")}`} />
-      <${Stat} label="Behind" value=${data && count(data.behind)} note=${data?.blocked > 0 && `of which ${count(data.blocked)} blocked`} />
-      <${Stat} label="Slowest" value=${data && duration(data.slowestMs)} note=${data && `or ${plural(data.slowestRevisions, "revision")}`} />
-      <${Stat} label="Memory for events" value=${data && size(data.heldBytes)} />
+      <${Stat} label="Watchers" value=${data && atLeast(count(data.all))} note=${data && `in ${plural(data.streams, "stream")} on ${members}`} />
+      <${Stat} label="Behind" value=${data && atLeast(count(data.behind))} note=${data?.blocked > 0 && `of which ${count(data.blocked)} blocked`} />
+      <${Stat} label="Slowest" value=${data && atLeast(duration(data.slowestMs))} note=${data && `or ${plural(data.slowestRevisions, "revision")}`} />
+      <${Stat} label="Memory for events" value=${data && atLeast(size(data.heldBytes))} />
     </div>
   `;
 }
 
-function Row({ keys, peer, agent, state, lagRevisions, lagMs, behindSinceMs, events, bytes, openedMs, ageMs }) {
+function Row({ keys, peer, agent, member, state, lagRevisions, lagMs, behindSinceMs, events, bytes, openedMs, ageMs }) {
   return html`
     <tr class=${lagMs >= SLOW_MS ? "slow" : ""}>
       <td class="wide"><span class="key" title=${keys}>${keys}</span></td>
-      <td class="client" title=${agent}>${peer} <span class="muted">${agent}</span></td>
-      <td title=${state.help}><span class="dot ${state.tone}" />${state.label}</td>
-      <td class="number lag">${lagRevisions > 0 ? count(lagRevisions) : "–"}</td>
-      <td class="number lag" title=${behindSinceMs ? `Behind since ${dateTime(behindSinceMs)}` : undefined}>
+      <td class="client" title=${agent}>${agent.split(" ")[0]} <span class="muted">${peer}</span></td>
+      <td class="member" data-label="on">${member}</td>
+      <td class="condition" title=${state.help}><span class="dot ${state.tone}" />${state.label}</td>
+      <td class="number lag ${lagRevisions > 0 ? "" : "minor"}" data-unit="revisions">${lagRevisions > 0 ? count(lagRevisions) : "–"}</td>
+      <td class="number lag ${lagMs > 0 ? "" : "minor"}" data-unit="behind" title=${behindSinceMs ? `Behind since ${dateTime(behindSinceMs)}` : undefined}>
         ${lagMs > 0 ? duration(lagMs) : "–"}
       </td>
-      <td class="number">${count(events)}</td>
-      <td class="number">${size(bytes)}</td>
-      <td class="number" title=${dateTime(openedMs)}>${duration(ageMs)} ago</td>
+      <td class="number minor">${count(events)}</td>
+      <td class="number minor">${size(bytes)}</td>
+      <td class="number minor" title=${dateTime(openedMs)}>${duration(ageMs)} ago</td>
     </tr>
   `;
 }

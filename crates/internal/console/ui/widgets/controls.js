@@ -1,26 +1,54 @@
 import { setParams, useDraft } from "../hooks.js";
 import { escapeBytes, unescapeBytes } from "../lib/bytes.js";
+import { plural } from "../lib/format.js";
 import { html, useState } from "../preact.js";
 import { Icon } from "./icon.js";
+import { keyText } from "./key.js";
+import { Notice, Problem } from "./notice.js";
 
-/** Edits the parameter `prefix` of the URL. The key "/" focuses it. */
+/** Edits the parameter `prefix` of the URL. */
 export function PrefixInput({ prefix, label }) {
+  return html`<${BytesInput} name="prefix" bytes=${prefix} label=${label} icon="filter" hasShortcut />`;
+}
+
+/** Edits a parameter of the URL that is part of a key. With `hasShortcut`, the key "/" focuses it. */
+export function BytesInput({ name, bytes, label, icon, hasShortcut }) {
   // An escape that is only half typed must not be escaped again.
   const [typed, setTyped] = useState("");
-  const text = unescapeBytes(typed) === prefix ? typed : escapeBytes(prefix);
+  const text = unescapeBytes(typed) === bytes ? typed : escapeBytes(bytes);
   const commit = (draft) => {
     setTyped(draft);
-    setParams({ prefix: unescapeBytes(draft) }, { replace: true });
+    setParams({ [name]: unescapeBytes(draft) }, { replace: true });
   };
   const [draft, setDraft] = useDraft(text, commit, 200);
   return html`
     <label class="search">
-      <${Icon} name="search" />
-      <input type="search" aria-label=${label} placeholder=${label} aria-keyshortcuts="/" autocapitalize="off"
+      <${Icon} name=${icon} />
+      <input type="search" aria-label=${label} placeholder=${label} aria-keyshortcuts=${hasShortcut && "/"} autocapitalize="off"
         spellcheck=${false} value=${draft} onInput=${(event) => setDraft(event.target.value)} />
-      <kbd aria-hidden="true">/</kbd>
+      ${hasShortcut && html`<kbd aria-hidden="true">/</kbd>`}
     </label>
   `;
+}
+
+/** Says how far a scan of `useScan` has come, unless it is complete, and stops or continues it. */
+export function Progress({ scan: { next, examined, isDone, isRunning, error, stop, resume }, verb }) {
+  // Most scans need only one page, and then nothing should flash.
+  if (isDone || (isRunning && !next)) return null;
+  const action = html`<button onClick=${isRunning ? stop : resume}>${isRunning ? "Stop" : "Continue"}</button>`;
+  return html`
+    <${Problem} error=${error} />
+    <${Notice} tone=${isRunning ? "info" : "warning"} action=${action}>
+      ${!isRunning && "Incomplete. "}
+      ${next && html`${verb} ${examined > 0 ? plural(examined, "key") : "the keys"} before <span class="key">${keyText(next)}</span>`}
+    <//>
+  `;
+}
+
+/** The initial of a user, in a colour that depends on the name. */
+export function Avatar({ name }) {
+  const hue = [...name].reduce((hash, letter) => (hash * 31 + letter.codePointAt(0) * 47) % 360, 0);
+  return html`<span class="avatar ${name ? "" : "unknown"}" style=${{ "--hue": String(hue) }} aria-hidden="true">${[...name][0] ?? "?"}</span>`;
 }
 
 /** A row of buttons of which one is pressed. `options` maps values to labels. */
@@ -45,11 +73,11 @@ export function Bar({ fraction, tone = "" }) {
   return html`<span class="bar ${tone}" aria-hidden="true"><span style=${{ width }} /></span>`;
 }
 
-/** A figure with its name. */
-export function Stat({ label, value, note, children }) {
+/** A figure with its name. `tone` is its colour in a chart. */
+export function Stat({ label, value, note, tone, children }) {
   return html`
     <section class="card stat" aria-label=${label}>
-      <h2>${label}</h2>
+      <h2>${tone && html`<span class="dot ${tone}" />`}${label}</h2>
       <p><strong>${value ?? "–"}</strong> <span class="muted">${note}</span></p>
       ${children}
     </section>

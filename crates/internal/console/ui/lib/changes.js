@@ -1,0 +1,83 @@
+// The differences between two moments, and who has made them.
+
+import { Code } from "./gateway.js";
+import { parseMoment } from "./moment.js";
+
+/** Changes of one author belong together unless this much time lies between them. */
+const PAUSE_MS = 30_000;
+
+/**
+ * Returns `{ from, to, nowMs, isCut, doubt }` for two moments as the user has written them. `isCut` means that history
+ * starts after `since`, so that `from` is its start. `doubt` says why `from` must not be restored without a question.
+ */
+export async function loadSpan(store, since, until, signal) {
+  const [first, last] = [parseMoment(since), parseMoment(until)];
+  const { at: to, oldest, newest, nowMs } = await store.resolve(last, signal);
+  const start = await store.resolve(first, signal).catch((error) => {
+    if (error.code !== Code.OUT_OF_RANGE || first.revision > newest.revision) throw error;
+  });
+  const from = start?.at ?? oldest;
+  if (from.revision > to.revision) throw new Error("the first moment is later than the second one");
+  const doubt = start?.isReliable === false ? "unreliable" : from.revision <= 1 && !first.revision ? "empty" : null;
+  return { from, to, nowMs, isCut: !start, doubt };
+}
+
+/** Returns whether the key of a difference has or had a lease. Such keys stand for running programs. */
+export function hasLease({ before, after }) {
+  return Boolean(before?.lease || after?.lease);
+}
+
+/** Returns "create", "update" or "delete". */
+export function kindOf({ before, after }) {
+  return !before ? "create" : after ? "update" : "delete";
+}
+
+/** Like `kindOf`, for a version. */
+export function kindOfWrite({ isDeleted, writes }) {
+  return isDeleted ? "delete" : writes === 1 ? "create" : "update";
+}
+
+/** Returns the prefix of a key up to the first slash after `length` bytes, or null if there is none. */
+function folderOf(key, length) {
+  const end = key.indexOf("/", Math.max(length, 1));
+  return end < 0 ? null : key.slice(0, end + 1);
+}
+
+/**
+ * Groups differences by the author and the time of their last write. Returns `{ user, newest, oldest, differences }`,
+ * newest first. Without an author, the top folder of the key stands in for one.
+ */
+export function groupByAuthor(differences) {
+  const groups = [];
+  const latest = new Map();
+  for (const difference of differences.toSorted((a, b) => b.last.revision - a.last.revision)) {
+    const { key, last } = difference;
+    const id = last.user ? `user ${last.user}` : `folder ${folderOf(key, 0)}`;
+    let group = latest.get(id);
+    if (!group || group.oldest.unixMs - last.unixMs > PAUSE_MS) {
+      group = { id: `${last.revision} ${id}`, user: last.user, newest: last, differences: [] };
+      latest.set(id, group);
+      groups.push(group);
+    }
+    group.oldest = last;
+    group.differences.push(difference);
+  }
+  return groups;
+}
+
+/** Returns pairs of a name and how often it occurs, the most frequent first. Null is left out. */
+export function tally(names) {
+  const counts = new Map();
+  for (const name of names) if (name !== null) counts.set(name, (counts.get(name) ?? 0) + 1);
+  return [...counts].sort((a, b) => b[1] - a[1]);
+}
+
+/** Counts sorted keys by their folder, at the first level at which they differ. */
+export function tallyFolders(keys, prefix) {
+  const [first, last] = [keys[0] ?? "", keys.at(-1)];
+  let common = 0;
+  while (common < first.length && first[common] === last[common]) common++;
+  const below = (length) => tally(keys.map((key) => folderOf(key, length)));
+  const folders = below(common);
+  return folders.length > 0 ? folders : below(prefix.length);
+}

@@ -1,0 +1,15 @@
+import { html } from "../preact.js";
+import { Notice } from "./notice.js";
+
+/** Names the watchers that a response lacks. `coverage` is its field of that name. */
+export function Coverage({ coverage: { members = [], is_relay } = {} }) {
+  const toWarning = ({ name, error, truncated }) =>
+    (error || truncated) &&
+    html`<${Notice} tone="warning">
+      ${error ? `The watchers of ${name} are missing: ${error}` : `${name} has more watchers than it could send. Its own console lists them.`}
+    <//>`;
+  return html`
+    ${members.map(toWarning)}
+    ${is_relay && html`<${Notice}>These are the watchers of this relay. Those of its source and of other relays are not included.<//>`}
+  `;
+}
