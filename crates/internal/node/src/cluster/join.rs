@@ -143,7 +143,7 @@ pub(super) fn had_data(settings: &Settings, own: &Identity, answer: &MembersResp
     // The members of a restored cluster have data before they start.
     let is_restored = answer.lineage.is_some_and(|lineage| lineage.is_restored);
     let mut with_data = answer.members.iter().filter(|member| is_restored || has_started(member));
-    with_data.any(|member| has_id(member) || is_own(settings, member))
+    with_data.any(|member| has_id(member) || is_own(settings, member) || is_described(settings, member))
 }
 
 /// Ensures that the flags don't describe a member of another cluster than the one with this id. Members that don't
@@ -257,7 +257,10 @@ pub(super) fn check_version(settings: &Settings, answer: &MembersResponse) -> Re
 
 pub(super) fn check(settings: &Settings, answer: MembersResponse) -> Result<Joined, JoinError> {
     check_version(settings, &answer)?;
-    let Some(member) = answer.members.iter().find(|member| is_own(settings, member)) else {
+    let at_own_urls = answer.members.iter().find(|member| is_own(settings, member));
+    // The peer URLs of a member that has lost its data may have been updated since its flags were written.
+    let Some(member) = at_own_urls.or_else(|| answer.members.iter().find(|member| is_described(settings, member)))
+    else {
         let own: Vec<_> = settings.initial_advertise_peer_urls.iter().map(Url::as_str).collect();
         return Err(JoinError::NotAdded(own.join(",")));
     };
@@ -319,6 +322,17 @@ mod tests {
         assert!(check(&settings, answer(std::slice::from_ref(&b))).is_ok(), "a is added later");
         let started = MemberRecord { client_urls: vec!["http://b:2".to_owned()], ..b };
         assert!(matches!(check(&settings, answer(&[member(1, "http://a:1"), started])), Err(JoinError::Damaged(_))));
+    }
+
+    #[test]
+    fn a_member_that_was_moved_and_has_lost_its_data_is_recognized() {
+        let advertise_client_urls = vec![Url::parse_peer("http://b:2").unwrap()];
+        let settings = Settings { advertise_client_urls, ..settings("a=http://a:1", "http://b:1") };
+        let moved =
+            MemberRecord { name: "b".into(), client_urls: vec!["http://b:2".into()], ..member(2, "http://b:3") };
+        let answer = MembersResponse { members: vec![member(1, "http://a:1"), moved], ..MembersResponse::default() };
+        assert!(had_data(&settings, &Identity::default(), &answer));
+        assert!(matches!(check(&settings, answer), Err(JoinError::Damaged(Damage::Empty))));
     }
 
     #[tokio::test(start_paused = true)]
