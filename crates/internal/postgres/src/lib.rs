@@ -1,1 +1,29 @@
-//! Keeps Stentor's journal in PostgreSQL.
+//! Keeps Stentor's journal in PostgreSQL: [`Postgres`] implements [`stentor_journal::Database`].
+//!
+//! ```no_run
+//! use std::sync::Arc;
+//! use stentor_journal::Database;
+//! use stentor_postgres::{Postgres, Settings};
+//!
+//! let settings = Settings::parse("postgres://stentor@db1,db2/stentor", &|name| std::env::var(name).ok())?;
+//! let database: Arc<dyn Database> = Arc::new(Postgres::new(settings, "default"));
+//! # Ok::<(), stentor_postgres::SettingsError>(())
+//! ```
+//!
+//! See docs/reference/postgresql.md for connection strings, privileges and tables.
+
+mod connection;
+mod connector;
+mod database;
+mod error;
+mod login;
+mod schema;
+mod settings;
+mod socket;
+mod statements;
+#[cfg(test)]
+mod tests;
+mod tls;
+
+pub use database::{ClusterInfo, Postgres};
+pub use settings::{Settings, SettingsError};

@@ -1,0 +1,176 @@
+//! Runs statements on an open connection, and notices commits that weren't confirmed.
+
+use std::collections::BTreeMap;
+use std::error::Error;
+use std::fmt;
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use bytes::BytesMut;
+use futures::FutureExt as _;
+use stentor_journal::{DatabaseError, ErrorKind};
+use tokio::sync::watch;
+use tokio_postgres::error::DbError;
+use tokio_postgres::types::{FromSql, IsNull, ToSql, Type, to_sql_checked};
+use tokio_postgres::{AsyncMessage, Client, Row, Statement};
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::error;
+use crate::login::Wire;
+
+/// A parameter of a statement.
+#[derive(Clone, Copy)]
+pub(crate) enum Value<'a> {
+    Number(i64),
+    Flag(bool),
+    Text(&'a str),
+    Bytes(&'a [u8]),
+}
+
+impl Value<'_> {
+    fn sql_type(&self) -> Type {
+        match self {
+            Value::Number(_) => Type::INT8,
+            Value::Flag(_) => Type::BOOL,
+            Value::Text(_) => Type::TEXT,
+            Value::Bytes(_) => Type::BYTEA,
+        }
+    }
+}
+
+impl ToSql for Value<'_> {
+    fn to_sql(&self, sql_type: &Type, out: &mut BytesMut) -> Result<IsNull, Box<dyn Error + Sync + Send>> {
+        match self {
+            Value::Number(number) => number.to_sql(sql_type, out),
+            Value::Flag(flag) => flag.to_sql(sql_type, out),
+            Value::Text(text) => text.to_sql(sql_type, out),
+            Value::Bytes(bytes) => bytes.to_sql(sql_type, out),
+        }
+    }
+
+    fn accepts(_: &Type) -> bool {
+        true
+    }
+
+    to_sql_checked!();
+}
+
+impl fmt::Debug for Value<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // tokio-postgres logs parameters, and ours contain the clients' values and password hashes.
+        f.write_str("_")
+    }
+}
+
+/// Returns a column of a result.
+pub(crate) fn get<'a, T: FromSql<'a>>(row: &'a Row, column: &str) -> Result<T, DatabaseError> {
+    row.try_get(column).map_err(error::from_statement)
+}
+
+/// Where notifications go.
+#[derive(Clone)]
+pub(crate) struct Hints {
+    /// The cluster's channel of `NOTIFY`.
+    pub(crate) channel: String,
+    pub(crate) sender: watch::Sender<u64>,
+}
+
+/// A connection after the login. Dropping it closes its socket at once.
+pub(crate) struct Connection {
+    client: Client,
+    /// `None` behind a pooler, where the next statement may run in another session.
+    prepared: Option<BTreeMap<&'static str, Statement>>,
+    /// Set before the result of the statement arrives.
+    was_wait_cancelled: Arc<AtomicBool>,
+    _task: AbortOnDropHandle<()>,
+}
+
+impl Connection {
+    pub(crate) fn new(client: Client, wire: Wire, hints: Hints) -> Connection {
+        let was_wait_cancelled = Arc::new(AtomicBool::new(false));
+        let task = tokio::spawn(serve(wire, hints, Arc::clone(&was_wait_cancelled)));
+        Connection { client, prepared: None, was_wait_cancelled, _task: AbortOnDropHandle::new(task) }
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        self.client.is_closed()
+    }
+
+    /// From now on, the server parses and plans each statement only once.
+    pub(crate) fn prepare_statements(&mut self) {
+        self.prepared = Some(BTreeMap::new());
+    }
+
+    /// Runs statements without parameters, in one transaction.
+    pub(crate) async fn run_script(&self, sql: &str) -> Result<(), DatabaseError> {
+        self.client.batch_execute(sql).await.map_err(error::from_statement)
+    }
+
+    /// Runs a statement in a transaction of its own, and fails if its commit isn't confirmed.
+    pub(crate) async fn query(&mut self, sql: &'static str, values: &[Value<'_>]) -> Result<Vec<Row>, DatabaseError> {
+        if let Some(prepared) = self.prepared.as_mut().filter(|prepared| !prepared.contains_key(sql)) {
+            let types: Vec<_> = values.iter().map(Value::sql_type).collect();
+            prepared.insert(sql, self.client.prepare_typed(sql, &types).await.map_err(error::from_statement)?);
+        }
+        let rows = self.send(sql, values).await.map_err(error::from_statement)?;
+        if self.was_wait_cancelled.swap(false, Ordering::SeqCst) {
+            return Err(DatabaseError::new(ErrorKind::Unconfirmed, "its wait for the standby was cancelled"));
+        }
+        Ok(rows)
+    }
+
+    /// Like [`Connection::query`], for a statement that always returns a row.
+    pub(crate) async fn query_one(&mut self, sql: &'static str, values: &[Value<'_>]) -> Result<Row, DatabaseError> {
+        let row = self.query(sql, values).await?.pop();
+        row.ok_or_else(|| DatabaseError::new(ErrorKind::Other, "a statement has returned no row"))
+    }
+
+    /// Sends a statement, and ignores its result.
+    pub(crate) fn post(&self, sql: &'static str, values: &[Value<'_>]) {
+        // The first poll queues the request.
+        let _ = self.send(sql, values).now_or_never();
+    }
+
+    async fn send(&self, sql: &'static str, values: &[Value<'_>]) -> Result<Vec<Row>, tokio_postgres::Error> {
+        if let Some(statement) = self.prepared.as_ref().and_then(|prepared| prepared.get(sql)) {
+            let values: Vec<_> = values.iter().map(|value| value as &(dyn ToSql + Sync)).collect();
+            self.client.query(statement, &values).await
+        } else {
+            let values: Vec<_> = values.iter().map(|value| (value as &(dyn ToSql + Sync), value.sql_type())).collect();
+            self.client.query_typed(sql, &values).await
+        }
+    }
+}
+
+/// Reads and writes the socket until it is closed.
+async fn serve(mut wire: Wire, hints: Hints, was_wait_cancelled: Arc<AtomicBool>) {
+    let mut has_warned = false;
+    while let Some(message) = poll_fn(|cx| wire.poll_message(cx)).await {
+        match message {
+            Ok(AsyncMessage::Notification(hint)) if hint.channel() == hints.channel => {
+                if let Ok(position) = hint.payload().parse() {
+                    hints.sender.send_replace(position);
+                }
+            }
+            Ok(AsyncMessage::Notice(notice)) if is_cancelled_wait(&notice) => {
+                was_wait_cancelled.store(true, Ordering::SeqCst);
+            }
+            // Some warnings come with every commit.
+            Ok(AsyncMessage::Notice(notice)) if !has_warned => {
+                has_warned = true;
+                tracing::warn!(warning = notice.message(), "PostgreSQL has sent a warning");
+            }
+            Ok(_) => {}
+            Err(error) => {
+                tracing::debug!(error = %error::from_statement(error), "a connection to PostgreSQL has ended");
+                return;
+            }
+        }
+    }
+}
+
+/// This warning has no code of its own, and its text depends on the server's language.
+fn is_cancelled_wait(notice: &DbError) -> bool {
+    notice.routine() == Some("SyncRepWaitForLSN") || notice.message().contains("synchronous replication")
+}

@@ -1,0 +1,284 @@
+//! The calls of [`Database`].
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use aws_lc_rs::digest;
+use bytes::Bytes;
+use stentor_journal::{
+    Batch, Call, Database, DatabaseError, ErrorKind, Exchange, Head, Place, Presence, Reply, Row, Snapshot,
+};
+use tokio::sync::{Mutex, watch};
+use tokio::time::Instant;
+
+use crate::connection::{Connection, Hints, Value, get};
+use crate::connector::{Connector, Slot};
+use crate::settings::Settings;
+use crate::statements;
+
+/// The second connection is closed after it wasn't used for so long.
+const IDLE_TIME: Duration = Duration::from_secs(10);
+/// The most that one call deletes. Each row or piece may have megabytes.
+const TRIM_ROWS: i64 = 256;
+const TRIM_PIECES: i64 = 32;
+
+/// The journal of one cluster in PostgreSQL.
+///
+/// It has one connection for exchanges, and a second one while other calls are made. Dropping a call closes its
+/// connection. Calls need a tokio runtime.
+pub struct Postgres {
+    connector: Arc<Connector>,
+    /// Lock order: this, then `others`.
+    exchanges: Mutex<Slot>,
+    /// With the start of its latest call.
+    others: Mutex<(Slot, Option<Instant>)>,
+}
+
+/// A cluster that has a journal in the database.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClusterInfo {
+    /// Its name.
+    pub name: String,
+    /// True if a member has found that confirmed rows are missing.
+    pub is_lost: bool,
+    /// Number of its stored rows.
+    pub rows: u64,
+    /// Size of its rows and snapshots, without PostgreSQL's overhead.
+    pub bytes: u64,
+}
+
+impl Postgres {
+    /// Returns the journal of the cluster with this name. The first call connects, and creates the tables if they are
+    /// missing.
+    pub fn new(settings: Settings, cluster: &str) -> Postgres {
+        // The name of a channel has at most 63 bytes.
+        let hash = digest::digest(&digest::SHA256, cluster.as_bytes());
+        let hash = hash.as_ref().iter().take(8).fold(0, |number, byte| number << 8 | u64::from(*byte));
+        let hints = Hints { channel: format!("stentor_{hash:016x}"), sender: watch::Sender::new(0) };
+        let connector = Arc::new(Connector::new(settings, cluster, hints));
+        Postgres { connector, exchanges: Mutex::default(), others: Mutex::default() }
+    }
+
+    /// Sets whether to use a server whose setting `fsync` is off. By default, that fails with [`ErrorKind::NotDurable`].
+    #[must_use]
+    pub fn accept_no_fsync(self, accepts: bool) -> Postgres {
+        self.connector.accepts_no_fsync.store(accepts, Ordering::Relaxed);
+        self
+    }
+
+    /// Lists all clusters of the database, in the order of their names. Has no time limit, and is cancel safe.
+    pub fn clusters(&self) -> Call<'_, Vec<ClusterInfo>> {
+        let cluster = |row: &tokio_postgres::Row| {
+            let (rows, bytes) = (number(row, "count")?, number(row, "bytes")?);
+            Ok(ClusterInfo { name: get(row, "cluster")?, is_lost: get(row, "is_lost")?, rows, bytes })
+        };
+        Box::pin(async move { self.query(statements::CLUSTERS, &[]).await?.iter().map(cluster).collect() })
+    }
+
+    fn cluster(&self) -> Value<'_> {
+        Value::Text(&self.connector.cluster)
+    }
+
+    /// Runs a statement on the second connection.
+    async fn query(&self, sql: &'static str, values: &[Value<'_>]) -> Result<Vec<tokio_postgres::Row>, DatabaseError> {
+        let (slot, used) = &mut *self.others.lock().await;
+        *used = Some(Instant::now());
+        let mut call = slot.take(&self.connector, false).await?;
+        let rows = call.connection.query(sql, values).await;
+        call.finish(rows)
+    }
+
+    /// Runs a statement that counts its changes, and returns whether there were any.
+    async fn change(&self, sql: &'static str, values: &[Value<'_>]) -> Result<bool, DatabaseError> {
+        self.query(sql, values).await?.first().map_or(Ok(false), |row| Ok(number(row, "changed")? > 0))
+    }
+
+    async fn exchange_on(&self, connection: &mut Connection, exchange: &Exchange) -> Result<Reply, DatabaseError> {
+        let append = exchange.append.as_ref();
+        let values = [
+            self.cluster(),
+            id(exchange.member),
+            count(exchange.turn),
+            Value::Bytes(&exchange.note),
+            Value::Flag(append.is_some()),
+            id(append.map_or(0, |append| append.server)),
+            count(append.map_or(0, |append| append.batch.digest % Place::MODULUS)),
+            Value::Bytes(append.map_or(&[], |append| &append.batch.data)),
+            Value::Flag(exchange.lists_members),
+        ];
+        let row = connection.query_one(statements::EXCHANGE, &values).await?;
+        self.connector.check_fsync(get(&row, "has_fsync")?)?;
+        if !get::<bool>(&row, "is_stored")? {
+            return Err(DatabaseError::new(ErrorKind::Other, "another call has changed the presence of this member"));
+        }
+        let mut reply = Reply {
+            server: number(&row, "server")?,
+            head: head(&row)?,
+            has_appended: get::<Option<bool>>(&row, "has_appended")? == Some(true),
+            rows: Vec::new(),
+            present: present(&row)?,
+        };
+        let Some(head) = &reply.head else { return Ok(reply) };
+        if reply.has_appended && append.is_some_and(|append| append.wakes_others) {
+            let (channel, position) = (&self.connector.hints.channel, head.end.position.to_string());
+            connection.post(statements::NOTIFY, &[Value::Text(channel), Value::Text(&position)]);
+        }
+        // The commit has confirmed the rows up to its head. They are read after it, when nobody waits for this member.
+        let last = head.end.position.saturating_sub(reply.has_appended.into());
+        if last > exchange.after && exchange.max_rows > 0 {
+            let values = [
+                self.cluster(),
+                count(exchange.after),
+                count(last),
+                count(exchange.max_rows.into()),
+                count(exchange.max_bytes.into()),
+                id(reply.server),
+                Value::Bytes(&head.label),
+                count(head.snapshot.as_ref().map_or(0, |snapshot| snapshot.place.position)),
+            ];
+            for row in connection.query(statements::READ_ROWS, &values).await? {
+                reply.rows.push(Row { place: place(&row, "position", "checksum")?, data: bytes(&row, "data")? });
+            }
+        }
+        Ok(reply)
+    }
+}
+
+impl Database for Postgres {
+    fn exchange(&self, exchange: Exchange) -> Call<'_, Reply> {
+        Box::pin(async move {
+            let mut slot = self.exchanges.lock().await;
+            // What has broken this connection has probably left the other one at the wrong server.
+            if let Ok(mut others) = self.others.try_lock()
+                && others.1.is_some_and(|used| !slot.is_connected() || used.elapsed() > IDLE_TIME)
+            {
+                *others = Default::default();
+            }
+            let mut call = slot.take(&self.connector, true).await?;
+            let reply = self.exchange_on(&mut call.connection, &exchange).await;
+            call.finish(reply)
+        })
+    }
+
+    fn hints(&self) -> watch::Receiver<u64> {
+        self.connector.hints.sender.subscribe()
+    }
+
+    fn forget(&self, member: u64) -> Call<'_, ()> {
+        Box::pin(async move { self.change(statements::FORGET, &[self.cluster(), id(member)]).await.map(drop) })
+    }
+
+    fn create(&self, label: Bytes) -> Call<'_, ()> {
+        Box::pin(
+            async move { self.change(statements::CREATE, &[self.cluster(), Value::Bytes(&label)]).await.map(drop) },
+        )
+    }
+
+    fn delete(&self) -> Call<'_, ()> {
+        Box::pin(async move {
+            self.change(statements::DELETE, &[self.cluster()]).await?;
+            self.change(statements::DELETE_REST, &[self.cluster()]).await.map(drop)
+        })
+    }
+
+    fn mark_lost(&self, label: Bytes) -> Call<'_, ()> {
+        Box::pin(async move {
+            let values = [self.cluster(), Value::Bytes(&label)];
+            self.change(statements::MARK_LOST, &values).await.map(drop)
+        })
+    }
+
+    fn reopen(&self, old: Bytes, new: Bytes, batch: Batch) -> Call<'_, bool> {
+        Box::pin(async move {
+            let (digest, data) = (count(batch.digest % Place::MODULUS), Value::Bytes(&batch.data));
+            let values = [self.cluster(), Value::Bytes(&old), Value::Bytes(&new), digest, data];
+            self.change(statements::REOPEN, &values).await
+        })
+    }
+
+    fn start_snapshot(&self, snapshot: u64) -> Call<'_, ()> {
+        Box::pin(async move {
+            let values = [self.cluster(), id(snapshot)];
+            self.change(statements::START_SNAPSHOT, &values).await.map(drop)
+        })
+    }
+
+    fn write_piece(&self, snapshot: u64, number: u32, data: Bytes) -> Call<'_, ()> {
+        Box::pin(async move {
+            let values = [self.cluster(), id(snapshot), count(number.into()), Value::Bytes(&data)];
+            self.change(statements::WRITE_PIECE, &values).await.map(drop)
+        })
+    }
+
+    fn read_piece(&self, snapshot: u64, number: u32) -> Call<'_, Option<Bytes>> {
+        Box::pin(async move {
+            let values = [self.cluster(), id(snapshot), count(number.into())];
+            self.query(statements::READ_PIECE, &values).await?.first().map(|row| bytes(row, "data")).transpose()
+        })
+    }
+
+    fn publish_snapshot(&self, snapshot: Snapshot) -> Call<'_, bool> {
+        Box::pin(async move {
+            let values = [
+                self.cluster(),
+                id(snapshot.id),
+                count(snapshot.place.position),
+                count(snapshot.place.checksum),
+                count(snapshot.pieces.into()),
+                Value::Bytes(&snapshot.summary),
+            ];
+            self.change(statements::PUBLISH_SNAPSHOT, &values).await
+        })
+    }
+
+    fn trim(&self, through: u64) -> Call<'_, bool> {
+        Box::pin(async move {
+            let values = [self.cluster(), count(through), Value::Number(TRIM_ROWS), Value::Number(TRIM_PIECES)];
+            self.query(statements::TRIM, &values).await?.first().map_or(Ok(false), |row| get(row, "has_more"))
+        })
+    }
+}
+
+/// Converts a number that uses all 64 bits, and is only tested for equality.
+fn id(id: u64) -> Value<'static> {
+    Value::Number(id.cast_signed())
+}
+
+/// Converts a number whose order matters.
+fn count(count: u64) -> Value<'static> {
+    Value::Number(count.try_into().unwrap_or(i64::MAX))
+}
+
+fn number(row: &tokio_postgres::Row, column: &str) -> Result<u64, DatabaseError> {
+    get(row, column).map(i64::cast_unsigned)
+}
+
+fn bytes(row: &tokio_postgres::Row, column: &str) -> Result<Bytes, DatabaseError> {
+    get(row, column).map(Bytes::copy_from_slice)
+}
+
+fn place(row: &tokio_postgres::Row, position: &str, checksum: &str) -> Result<Place, DatabaseError> {
+    Ok(Place { position: number(row, position)?, checksum: number(row, checksum)? })
+}
+
+fn head(row: &tokio_postgres::Row) -> Result<Option<Head>, DatabaseError> {
+    let Some(is_lost) = get(row, "is_lost")? else { return Ok(None) };
+    let snapshot = match get::<Option<i64>>(row, "snapshot_id")? {
+        Some(id) => Some(Snapshot {
+            id: id.cast_unsigned(),
+            place: place(row, "snapshot_position", "snapshot_checksum")?,
+            pieces: number(row, "snapshot_pieces")?.try_into().unwrap_or(u32::MAX),
+            summary: bytes(row, "snapshot_summary")?,
+        }),
+        None => None,
+    };
+    Ok(Some(Head { label: bytes(row, "label")?, end: place(row, "position", "checksum")?, is_lost, snapshot }))
+}
+
+fn present(row: &tokio_postgres::Row) -> Result<Vec<Presence>, DatabaseError> {
+    let members = get::<Option<Vec<i64>>>(row, "members")?.unwrap_or_default();
+    let notes = get::<Option<Vec<&[u8]>>>(row, "notes")?.unwrap_or_default();
+    let presence = |(member, note)| Presence { member: i64::cast_unsigned(member), note: Bytes::copy_from_slice(note) };
+    Ok(members.into_iter().zip(notes).map(presence).collect())
+}

@@ -1,0 +1,215 @@
+//! The SQL of each call. `$1` is the name of the cluster.
+//!
+//! Each transaction is one statement with a small result, so no lock is held while the server waits for a member.
+
+/// The first part of every statement that writes, which each of its writes joins. Whatever the settings of the user, the
+/// database or a pooler's session are, the commit then waits for the standby and warns if that wait is cancelled.
+///
+/// A commit keeps its locks while it waits, even after its member has left. Without `lock_timeout`, the retries would
+/// queue behind it until the server has no connections left.
+macro_rules! with_settings {
+    () => {
+        "WITH settings AS (
+            SELECT set_config('synchronous_commit', 'on', true), set_config('client_min_messages', 'warning', true),
+                set_config('lock_timeout', '5s', true)
+        ), "
+    };
+}
+
+/// Identifies the server's process.
+macro_rules! server {
+    () => {
+        "(extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint"
+    };
+}
+
+/// Completes a statement whose part `changed` returns the rows that it has changed. The result is their number.
+///
+/// A transaction that writes nothing waits for no standby. What it has seen is then confirmed by another write.
+macro_rules! changing {
+    ($parts:literal) => {
+        concat!(
+            with_settings!(),
+            $parts,
+            ", confirmed AS (
+                UPDATE stentor_version SET version = version FROM settings WHERE NOT EXISTS (SELECT FROM changed)
+            )
+            SELECT count(*) AS changed FROM changed"
+        )
+    };
+}
+
+pub(crate) const INSPECT: &str = "
+    SELECT pg_backend_pid() AS process, pg_is_in_recovery() AS is_standby,
+        current_setting('transaction_read_only') = 'on' AS is_read_only,
+        current_setting('transaction_isolation') = 'read committed' AS is_read_committed,
+        current_setting('fsync', true) IS DISTINCT FROM 'off' AS has_fsync,
+        to_regclass('stentor_version') IS NOT NULL AS has_tables";
+
+pub(crate) const IS_ASYNCHRONOUS: &str = "
+    SELECT current_setting('synchronous_standby_names') = '' AND EXISTS (SELECT FROM pg_stat_replication)
+        AS is_asynchronous";
+
+/// Settings of a session that no pooler shares. A plan that was made for an empty table must still use the index when the
+/// table has grown, and the server must notice within a minute that a member's machine is gone.
+pub(crate) const SESSION: &str = "
+    SET default_transaction_isolation = 'read committed';
+    SET plan_cache_mode = force_generic_plan; SET enable_seqscan = off; SET enable_bitmapscan = off; SET jit = off;
+    SET tcp_keepalives_idle = 30; SET tcp_keepalives_interval = 10; SET tcp_keepalives_count = 3;";
+
+/// Parameters: member, turn, note, whether to append, server, digest, data, whether to list the members.
+///
+/// The presence is written only if it is still as this statement sees it. So if an earlier exchange of the member
+/// commits meanwhile, whose row this one couldn't report, this one fails.
+pub(crate) const EXCHANGE: &str = concat!(
+    with_settings!(),
+    "seen AS (
+        SELECT turn FROM stentor_members WHERE cluster = $1 AND member = $2
+    ), updated AS (
+        UPDATE stentor_members m SET turn = $3, note = $4 FROM settings, seen
+        WHERE m.cluster = $1 AND m.member = $2 AND m.turn = seen.turn AND m.turn < $3
+        RETURNING seen.turn AS previous
+    ), inserted AS (
+        INSERT INTO stentor_members (cluster, member, turn, note)
+        SELECT $1, $2, $3, $4 FROM settings WHERE NOT EXISTS (SELECT FROM seen)
+        ON CONFLICT DO NOTHING RETURNING member
+    ), advanced AS (
+        UPDATE stentor_heads h SET position = position + 1, checksum = (checksum * 3 + $7) % 2305843009213693951
+        FROM updated WHERE $5 AND cluster = $1 AND NOT is_lost AND previous = $3 - 1 AND $6 = ",
+    server!(),
+    " RETURNING h.*
+    ), appended AS (
+        INSERT INTO stentor_rows (cluster, position, checksum, data) SELECT $1, position, checksum, $8 FROM advanced
+    )
+    SELECT EXISTS (SELECT FROM updated) OR EXISTS (SELECT FROM inserted) AS is_stored, ",
+    server!(),
+    " AS server, current_setting('fsync', true) IS DISTINCT FROM 'off' AS has_fsync, members, notes, has_appended,
+        label, position, checksum, is_lost,
+        snapshot_id, snapshot_position, snapshot_checksum, snapshot_pieces, snapshot_summary
+    FROM (
+        SELECT array_agg(member) AS members, array_agg(note) AS notes FROM stentor_members WHERE $9 AND cluster = $1
+    ) present LEFT JOIN (
+        SELECT true AS has_appended, * FROM advanced
+        UNION ALL
+        SELECT false, * FROM stentor_heads WHERE cluster = $1 AND NOT EXISTS (SELECT FROM advanced)
+    ) head ON true"
+);
+
+/// Parameters: the position before the first row, that of the last one, the most rows and bytes, and the server, label
+/// and position of the snapshot that an exchange has seen. Returns nothing if one of these three has changed since.
+pub(crate) const READ_ROWS: &str = concat!(
+    "SELECT position, checksum, data FROM (
+        SELECT position, checksum, data,
+            sum(octet_length(data)) OVER (ORDER BY position ROWS UNBOUNDED PRECEDING) - octet_length(data) AS before
+        FROM stentor_rows WHERE cluster = $1 AND position > $2 AND position <= $3 ORDER BY position LIMIT $4
+    ) candidates
+    WHERE before < $5 AND $6 = ",
+    server!(),
+    " AND EXISTS (SELECT FROM stentor_heads WHERE cluster = $1 AND label = $7 AND coalesce(snapshot_position, 0) = $8)
+    ORDER BY position"
+);
+
+/// Parameters, without the cluster: channel and position. A commit that notifies holds a lock of the whole server, so
+/// this isn't a part of the append, whose commit is slow.
+pub(crate) const NOTIFY: &str = "SELECT set_config('lock_timeout', '100ms', true), pg_notify($1, $2)";
+
+/// Parameter: member.
+pub(crate) const FORGET: &str =
+    changing!("changed AS (DELETE FROM stentor_members USING settings WHERE cluster = $1 AND member = $2 RETURNING 1)");
+
+/// Parameter: label.
+pub(crate) const CREATE: &str = changing!(
+    "changed AS (
+        INSERT INTO stentor_heads (cluster, label) SELECT $1, $2 FROM settings ON CONFLICT DO NOTHING RETURNING 1
+    )"
+);
+
+pub(crate) const DELETE: &str = changing!(
+    "changed AS (DELETE FROM stentor_heads USING settings WHERE cluster = $1 RETURNING 1),
+    old_rows AS (DELETE FROM stentor_rows USING changed WHERE cluster = $1),
+    old_pieces AS (DELETE FROM stentor_pieces USING changed WHERE cluster = $1)"
+);
+
+/// Follows [`DELETE`], which can't see what was written while it waited for the head.
+pub(crate) const DELETE_REST: &str = changing!(
+    "gone AS (SELECT FROM settings WHERE NOT EXISTS (SELECT FROM stentor_heads WHERE cluster = $1)),
+    changed AS (DELETE FROM stentor_members USING gone WHERE cluster = $1 RETURNING 1),
+    old_rows AS (DELETE FROM stentor_rows USING gone WHERE cluster = $1),
+    old_pieces AS (DELETE FROM stentor_pieces USING gone WHERE cluster = $1)"
+);
+
+/// Parameter: label.
+pub(crate) const MARK_LOST: &str = changing!(
+    "changed AS (UPDATE stentor_heads SET is_lost = true FROM settings WHERE cluster = $1 AND label = $2 RETURNING 1)"
+);
+
+/// Parameters: old label, new label, digest, data.
+pub(crate) const REOPEN: &str = changing!(
+    "changed AS (
+        UPDATE stentor_heads
+        SET label = $3, is_lost = false, position = position + 1, checksum = (checksum * 3 + $4) % 2305843009213693951
+        FROM settings WHERE cluster = $1 AND label = $2 RETURNING position, checksum
+    ), appended AS (
+        INSERT INTO stentor_rows (cluster, position, checksum, data) SELECT $1, position, checksum, $5 FROM changed
+    )"
+);
+
+/// Parameter: id.
+pub(crate) const START_SNAPSHOT: &str =
+    changing!("changed AS (UPDATE stentor_heads SET draft = $2 FROM settings WHERE cluster = $1 RETURNING 1)");
+
+/// Parameters: id, number, data.
+pub(crate) const WRITE_PIECE: &str = changing!(
+    "changed AS (
+        INSERT INTO stentor_pieces (cluster, snapshot, number, data) SELECT $1, $2, $3, $4 FROM settings
+        ON CONFLICT (cluster, snapshot, number) DO UPDATE SET data = excluded.data RETURNING 1
+    )"
+);
+
+/// Parameters: id, number.
+pub(crate) const READ_PIECE: &str =
+    "SELECT data FROM stentor_pieces WHERE cluster = $1 AND snapshot = $2 AND number = $3";
+
+/// Parameters: id, position, checksum, number of pieces, summary.
+///
+/// The head as this statement sees it counts as a row, since an append may move it on while this one waits for it.
+pub(crate) const PUBLISH_SNAPSHOT: &str = changing!(
+    "changed AS (
+        UPDATE stentor_heads
+        SET snapshot_id = $2, snapshot_position = $3, snapshot_checksum = $4, snapshot_pieces = $5, snapshot_summary = $6
+        FROM settings
+        WHERE cluster = $1 AND draft = $2 AND coalesce(snapshot_position, -1) < $3
+            AND (SELECT count(*) FROM stentor_pieces WHERE cluster = $1 AND snapshot = $2) = $5
+            AND (EXISTS (SELECT FROM stentor_heads WHERE cluster = $1 AND position = $3 AND checksum = $4)
+                OR EXISTS (SELECT FROM stentor_rows WHERE cluster = $1 AND position = $3 AND checksum = $4))
+        RETURNING 1
+    )"
+);
+
+/// Parameters: the last position, the most rows, the most pieces.
+pub(crate) const TRIM: &str = concat!(
+    with_settings!(),
+    "head AS (
+        SELECT draft, snapshot_id, snapshot_position FROM stentor_heads WHERE cluster = $1
+    ), old_rows AS (
+        DELETE FROM stentor_rows USING settings WHERE cluster = $1 AND position = ANY (ARRAY(
+            SELECT position FROM stentor_rows
+            WHERE cluster = $1 AND position <= $2 AND position < (SELECT snapshot_position FROM head)
+            ORDER BY position LIMIT $3
+        )) RETURNING 1
+    ), old_pieces AS (
+        DELETE FROM stentor_pieces USING settings WHERE cluster = $1 AND (snapshot, number) IN (
+            SELECT snapshot, number FROM stentor_pieces
+            WHERE cluster = $1 AND NOT EXISTS (SELECT FROM head WHERE snapshot IN (draft, snapshot_id)) LIMIT $4
+        ) RETURNING 1
+    )
+    SELECT (SELECT count(*) FROM old_rows) = $3 OR (SELECT count(*) FROM old_pieces) = $4 AS has_more"
+);
+
+/// Has no parameters.
+pub(crate) const CLUSTERS: &str = "
+    SELECT cluster, is_lost, r.count, (coalesce(r.bytes, 0) + coalesce(p.bytes, 0))::bigint AS bytes
+    FROM stentor_heads h,
+        LATERAL (SELECT count(*), sum(octet_length(data)) AS bytes FROM stentor_rows WHERE cluster = h.cluster) r,
+        LATERAL (SELECT sum(octet_length(data)) AS bytes FROM stentor_pieces WHERE cluster = h.cluster) p
+    ORDER BY cluster";

@@ -1,0 +1,252 @@
+//! PostgreSQL behaves like the database in memory, on which the simulation runs.
+
+use std::net::TcpStream;
+use std::process::Command;
+
+use futures::future::try_join_all;
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+use stentor_harness::process::{Running, free_port};
+use stentor_harness::programs::third_party_or_skip;
+use stentor_harness::settings::seed;
+use stentor_journal::{Place, Snapshot, memory};
+
+use super::*;
+use crate::ClusterInfo;
+
+/// The same cluster in both databases.
+struct Twins {
+    real: Postgres,
+    service: memory::Service,
+    /// Ids of the real server and of the one in memory.
+    servers: (u64, u64),
+    appended: usize,
+    published: usize,
+}
+
+/// Makes a call to both databases, and compares the results.
+macro_rules! same {
+    ($twins:expr, $database:ident => $call:expr) => {{
+        let $database = &$twins.real;
+        let real = $call.await?;
+        let $database = $twins.service.connect();
+        assert_eq!(real, $call.await?, stringify!($call));
+        real
+    }};
+}
+
+impl Twins {
+    fn new(url: &str, cluster: &str) -> Twins {
+        Twins {
+            real: connect(url, cluster),
+            service: memory::Service::new(),
+            servers: (0, 0),
+            appended: 0,
+            published: 0,
+        }
+    }
+
+    async fn step(&mut self, random: &mut StdRng) -> Result<()> {
+        let tables = self.service.backup();
+        let ids = [0, 1 << 63, u64::MAX];
+        let (id, number) = (ids[random.random_range(0..ids.len())], random.random_range(0..2));
+        let mut label = || Bytes::from(vec![random.random_range(0..2)]);
+        let (old, new) = (label(), label());
+        let batch = Batch { digest: random.random_range(0..Place::MODULUS), data: data(random) };
+        let draft = tables.draft.filter(|_| random.random_bool(0.8)).unwrap_or(id);
+        let end = tables.head.as_ref().map(|head| head.end).unwrap_or_default();
+        match random.random_range(0..200) {
+            0 => same!(self, database => database.delete()),
+            1..3 => same!(self, database => database.mark_lost(old.clone())),
+            3..15 => same!(self, database => database.create(old.clone())),
+            15..20 => same!(self, database => database.forget(id)),
+            20..35 => {
+                same!(self, database => database.reopen(old.clone(), new.clone(), batch.clone()));
+            }
+            35..43 if tables.head.is_some() => same!(self, database => database.start_snapshot(id)),
+            43..55 => same!(self, database => database.write_piece(draft, number, batch.data.clone())),
+            55..70 => {
+                same!(self, database => database.read_piece(id, number));
+            }
+            70..95 => {
+                let row = tables.rows.get(&end.position.saturating_sub(random.random_range(0..4)));
+                let mut place = row.map_or(end, |row| row.place);
+                place.checksum ^= u64::from(random.random_bool(0.2));
+                let snapshot = Snapshot { id: draft, place, pieces: random.random_range(0..3), summary: old };
+                self.published += usize::from(same!(self, database => database.publish_snapshot(snapshot.clone())));
+            }
+            95..105 => {
+                let through = if random.random() { u64::MAX } else { random.random_range(0..=end.position) };
+                while self.real.trim(through).await? {}
+                while self.service.connect().trim(through).await? {}
+            }
+            _ => {
+                let stored = tables.present.get(&id).map_or(1, |(turn, _)| *turn);
+                let exchange = Exchange {
+                    member: id,
+                    turn: stored + if random.random_bool(0.8) { 1 } else { 2 * u64::from(random.random_bool(0.8)) },
+                    note: new,
+                    append: random.random_bool(0.8).then(|| Append { server: 0, batch, wakes_others: random.random() }),
+                    after: random.random_range(0..=end.position + 1),
+                    max_rows: random.random_range(0..8),
+                    max_bytes: random.random_range(1..30),
+                    lists_members: random.random(),
+                };
+                self.exchange(exchange, u64::from(random.random_bool(0.1))).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// `other_server` is added to the id of the server.
+    async fn exchange(&mut self, exchange: Exchange, other_server: u64) {
+        let call = async |database: &dyn Database, server: &mut u64| {
+            let mut exchange = exchange.clone();
+            exchange.append.iter_mut().for_each(|append| append.server = *server + other_server);
+            let mut reply = database.exchange(exchange.clone()).await.map_err(|error| error.kind)?;
+            *server = std::mem::take(&mut reply.server);
+            reply.present.retain(|presence| presence.member != exchange.member);
+            reply.present.sort_by_key(|presence| presence.member);
+            Ok::<_, ErrorKind>(reply)
+        };
+        let real = call(&self.real, &mut self.servers.0).await;
+        assert_eq!(real, call(&*self.service.connect(), &mut self.servers.1).await, "{exchange:?}");
+        self.appended += usize::from(real.is_ok_and(|reply| reply.has_appended));
+    }
+}
+
+fn data(random: &mut StdRng) -> Bytes {
+    let length = if random.random_bool(0.03) { 20_000 } else { random.random_range(0..10) };
+    vec![random.random(); length].into()
+}
+
+/// Makes random calls for two clusters in one database.
+async fn compare(url: &str) -> Result<()> {
+    let mut random = StdRng::seed_from_u64(seed(1));
+    let mut clusters = ["A".repeat(100), "ä'; --".to_owned()].map(|name| (Twins::new(url, &name), name));
+    for _ in 0..400 {
+        for (twins, _) in &mut clusters {
+            twins.step(&mut random).await?;
+        }
+    }
+    let mut expected = Vec::new();
+    for (twins, name) in &clusters {
+        let tables = twins.service.backup();
+        let sizes = tables.rows.values().map(|row| &row.data).chain(tables.pieces.values()).map(Bytes::len);
+        let (rows, bytes) = (tables.rows.len() as u64, sizes.sum::<usize>() as u64);
+        expected.extend(tables.head.map(|head| ClusterInfo { name: name.clone(), is_lost: head.is_lost, rows, bytes }));
+    }
+    assert_eq!(clusters[0].0.real.clusters().await?, expected);
+    let total = |count: fn(&Twins) -> usize| clusters.iter().map(|(twins, _)| count(twins)).sum::<usize>();
+    let (appended, published) = (total(|twins| twins.appended), total(|twins| twins.published));
+    ensure!(appended > 50 && published > 3, "only {appended} appends and {published} snapshots");
+    Ok(())
+}
+
+/// Starts members together on a database without tables, and lets them append at the same time.
+async fn race(url: &str) -> Result<()> {
+    let append = async |id| {
+        let mut member = Member::join(url, id).await?;
+        for _ in 0..20 {
+            let reply = member.append(&"x".repeat(id as usize)).await?;
+            // Each reply has all rows before the member's own, even those for which it has waited.
+            let end = reply.rows.iter().fold(Place::default(), |place, row| place.next(row.data.len() as u64));
+            assert_eq!(reply.head.map(|head| head.end), Some(end.next(id)));
+        }
+        anyhow::Ok(member)
+    };
+    let mut members = try_join_all((1..=6).map(append)).await?;
+    assert_eq!(members[0].read().await?.rows.len(), 120);
+    Ok(members[0].database.delete().await?)
+}
+
+#[tokio::test]
+async fn postgresql_behaves_like_the_database_in_memory() -> Result<()> {
+    let Some(programs) = postgresql_or_skip() else { return Ok(()) };
+    let servers = Servers::start(&programs, &["default_transaction_isolation = serializable"])?;
+    race(&servers.url()).await?;
+    compare(&servers.url()).await
+}
+
+#[tokio::test]
+async fn a_transaction_pooler_changes_nothing() -> Result<()> {
+    let Some(programs) = postgresql_or_skip() else { return Ok(()) };
+    let Some(pgbouncer) = third_party_or_skip("STENTOR_TEST_PGBOUNCER") else { return Ok(()) };
+    let servers = Servers::start(&programs, &[])?;
+    let (directory, port) = (tempfile::tempdir()?, free_port());
+    let server = servers.addresses()[0].replace(':', " port=");
+    let settings = format!(
+        "[databases]\nstentor = host={server} user=stentor\n[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\n\
+         unix_socket_dir =\nauth_type = any\npool_mode = transaction\ndefault_pool_size = 3\nserver_round_robin = 1\n"
+    );
+    let file = directory.path().join("pgbouncer.ini");
+    std::fs::write(&file, settings)?;
+    let mut command = Command::new(pgbouncer);
+    // It refuses to run as root.
+    command.args((whoami::username()? == "root").then_some("--user=nobody"));
+    let pooler = Running::start(command.arg(file));
+    let deadline = Instant::now() + TIMEOUT;
+    while TcpStream::connect(("127.0.0.1", port)).is_err() {
+        ensure!(Instant::now() < deadline, "pgbouncer doesn't listen: {:?}", pooler.end());
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    let url = Servers::url_of(&[format!("127.0.0.1:{port}")]);
+    race(&url).await?;
+    compare(&url).await
+}
+
+#[tokio::test]
+async fn members_get_hints_of_their_cluster_over_one_connection() -> Result<()> {
+    let Some(programs) = postgresql_or_skip() else { return Ok(()) };
+    let mut servers = Servers::start(&programs, &[])?;
+    let (mut writer, reader) = (Member::join(&servers.url(), 1).await?, Member::join(&servers.url(), 2).await?);
+    let mut stranger = Member { database: connect(&servers.url(), "other"), ..Member::new(&servers.url(), 3) };
+    stranger.read().await?;
+    writer.append("a").await?;
+    writer.append("b").await?;
+    tokio::time::timeout(TIMEOUT, reader.database.hints().wait_for(|position| *position == 2)).await??;
+    stranger.read().await?;
+    assert_eq!(*stranger.database.hints().borrow(), 0);
+
+    drop(reader);
+    writer.database.forget(2).await?;
+    tokio::time::pause();
+    tokio::time::advance(Duration::from_secs(60)).await;
+    tokio::time::resume();
+    writer.read().await?;
+    servers.primary().wait_until("SELECT count(*) = 1 FROM pg_stat_activity WHERE application_name = 'stentor test'")
+}
+
+#[tokio::test]
+async fn the_tables_reuse_their_space() -> Result<()> {
+    let Some(programs) = postgresql_or_skip() else { return Ok(()) };
+    let servers = Servers::start(&programs, &["autovacuum = off"])?;
+    let mut member = Member::join(&servers.url(), 1).await?;
+    let (data, mut sizes) = (Bytes::from(vec![0; 20_000]), Vec::new());
+    for id in 0..4 {
+        let mut place = Place::default();
+        for _ in 0..300 {
+            member.turn += 1;
+            let batch = Batch { digest: 0, data: data.clone() };
+            let append = Some(Append { server: member.server, batch, wakes_others: false });
+            let exchange = Exchange { member: 1, turn: member.turn, append, ..Exchange::default() };
+            place = member.database.exchange(exchange).await?.head.unwrap().end;
+        }
+        member.database.start_snapshot(id).await?;
+        member.database.write_piece(id, 0, data.clone()).await?;
+        assert!(member.database.publish_snapshot(Snapshot { id, place, pieces: 1, summary: Bytes::new() }).await?);
+        while member.database.trim(u64::MAX).await? {}
+        servers.sql("VACUUM stentor_rows, stentor_pieces")?;
+        sizes.push(servers.sql("SELECT pg_total_relation_size('stentor_rows')")?.parse::<u64>()?);
+    }
+    assert!(sizes[3] < sizes[0] * 5 / 4, "{sizes:?}");
+    // These stay in their first page without any vacuum.
+    assert_eq!(
+        servers.sql("SELECT pg_relation_size('stentor_heads'), pg_relation_size('stentor_members')")?,
+        "8192|8192"
+    );
+    let uncompressed =
+        "SELECT pg_column_size(data) FROM stentor_rows UNION ALL SELECT pg_column_size(data) FROM stentor_pieces";
+    assert_eq!(servers.sql(uncompressed)?, "20000\n20000");
+    Ok(())
+}

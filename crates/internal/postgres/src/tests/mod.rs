@@ -1,0 +1,87 @@
+//! Tests against a real PostgreSQL.
+
+mod contract;
+mod faults;
+mod logins;
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, bail, ensure};
+use bytes::Bytes;
+use stentor_harness::process::{Postgres as Servers, TIMEOUT};
+use stentor_harness::programs::postgresql_or_skip;
+use stentor_journal::{Append, Batch, Call, Database, DatabaseError, ErrorKind, Exchange, Reply};
+
+use crate::{Postgres, Settings};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+fn connect(url: &str, cluster: &str) -> Postgres {
+    // The default time limit is too short for a busy machine.
+    let environment = |name: &str| (name == "PGCONNECT_TIMEOUT").then(|| TIMEOUT.as_secs().to_string());
+    Postgres::new(Settings::parse(url, &environment).unwrap(), cluster)
+}
+
+/// A member of the cluster `test`, which counts its turns.
+struct Member {
+    database: Postgres,
+    id: u64,
+    turn: u64,
+    server: u64,
+}
+
+impl Member {
+    fn new(url: &str, id: u64) -> Member {
+        Member { database: connect(url, "test"), id, turn: 0, server: 0 }
+    }
+
+    /// Returns a member that may append, and creates the journal if there is none.
+    async fn join(url: &str, id: u64) -> Result<Member> {
+        let mut member = Member::new(url, id);
+        member.database.create(Bytes::from("label")).await?;
+        member.read().await?;
+        Ok(member)
+    }
+
+    /// Starts the next exchange, which reads all rows.
+    fn exchange(&mut self, data: Option<&str>) -> Call<'_, Reply> {
+        self.turn += 1;
+        let batch = |data: &str| Batch { digest: data.len() as u64, data: Bytes::from(data.to_owned()) };
+        let append = data.map(|data| Append { server: self.server, batch: batch(data), wakes_others: true });
+        let (member, turn) = (self.id, self.turn);
+        let exchange = Exchange { member, turn, append, max_rows: 1000, max_bytes: u32::MAX, ..Exchange::default() };
+        self.database.exchange(exchange)
+    }
+
+    async fn read(&mut self) -> Result<Reply, DatabaseError> {
+        let reply = self.exchange(None).await?;
+        self.server = reply.server;
+        Ok(reply)
+    }
+
+    async fn append(&mut self, data: &str) -> Result<Reply> {
+        let reply = self.exchange(Some(data)).await?;
+        ensure!(reply.has_appended, "{reply:?}");
+        Ok(reply)
+    }
+}
+
+/// Runs a call that must not end, until `is_reached` returns true.
+async fn run_until<T>(call: &mut Call<'_, T>, mut is_reached: impl FnMut() -> Result<bool>) -> Result<()> {
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        if let Ok(result) = tokio::time::timeout(POLL_INTERVAL, &mut *call).await {
+            bail!("the call has ended: {:?}", result.map(drop));
+        }
+        if is_reached()? {
+            return Ok(());
+        }
+        ensure!(Instant::now() < deadline, "the call doesn't get there");
+    }
+}
+
+#[track_caller]
+fn assert_fails<T>(result: Result<T, DatabaseError>, kind: ErrorKind, text: &str) {
+    let Err(error) = result else { panic!("the call has succeeded; expected {kind:?} with {text:?}") };
+    assert!(error.kind == kind && error.to_string().contains(text), "{error}; expected {kind:?} with {text:?}");
+}
