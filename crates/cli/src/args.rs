@@ -8,7 +8,8 @@ use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 use crate::cmd::{
     alarm, auth, cert, check, completion, defrag, del, diff, doctor, elect, endpoint, get, history, lease, lock, log,
-    make_mirror, member, move_leader, put, relay, restore_keys, role, snapshot, top, txn, user, watch, watchers,
+    make_mirror, member, move_leader, put, relay, restore_keys, role, search, snapshot, top, txn, user, watch,
+    watchers,
 };
 use crate::cmd::{compaction, version};
 use crate::failure::{Exit, Failure, Result};
@@ -55,6 +56,7 @@ pub(crate) enum Command {
     History(history::Args),
     Diff(diff::Args),
     RestoreKeys(restore_keys::Args),
+    Search(search::Args),
     Top(top::Args),
     Watchers(watchers::Args),
     Relay(relay::Args),

@@ -17,6 +17,13 @@ impl Table {
         self.rows.push(cells.into_iter().map(|c| c.trim().to_owned()).collect());
     }
 
+    /// Adds a first column, with one cell for each row.
+    pub(crate) fn prepend_column(&mut self, header: &str, cells: impl Iterator<Item = String>) {
+        for (row, cell) in self.rows.iter_mut().zip([header.to_uppercase()].into_iter().chain(cells)) {
+            row.insert(0, cell);
+        }
+    }
+
     fn widths(&self) -> Vec<usize> {
         let columns = self.rows.iter().map(Vec::len).max().unwrap_or(0);
         let width = |i: usize| self.rows.iter().filter_map(|r| r.get(i)).map(|c| c.chars().count()).max().unwrap_or(0);

@@ -179,6 +179,7 @@ fn control_characters_do_not_reach_the_terminal() {
         "diff --from 7 --values",
         "history /app/\x1b[2J --diff",
         "top --prefix /app/",
+        "search title --values",
         "restore-keys /app/\x1b[2J --at 8 --values --yes",
     ] {
         let shown = store.ok(line);
@@ -335,12 +336,35 @@ fn history_says_where_it_starts_after_a_compaction() {
 fn top_prints_once_without_a_terminal() {
     let store = Broken::start();
     store.ok(&format!("put /big/1 {}", "x".repeat(1_000)));
-    let prefixes =
-        |line| store.ok(line).lines().skip(2).map(|row| words(row).pop().unwrap().to_owned()).collect::<Vec<_>>();
+    let prefixes = |line| {
+        let table = store.ok(line);
+        let rows = table.lines().skip(2).take_while(|row| !row.is_empty());
+        rows.map(|row| row.rsplit("  ").next().unwrap().to_owned()).collect::<Vec<_>>()
+    };
     assert_eq!(prefixes("top"), ["/big/", "/app/"]);
-    assert_eq!(prefixes("top --sort keys --limit 1"), ["/app/"]);
+    assert_eq!(prefixes("top --sort keys --limit 1"), ["/app/", "(other keys)"]);
+    for line in ["top /big/", "top /big/ --prefix", "top --prefix --once /big/"] {
+        assert_eq!(prefixes(line), ["/big/1"], "{line}");
+    }
     let total = &store.json("top --exact --prefix /big/")["total"];
     assert_eq!((&total["keys"], &total["bytes"]), (&json!(1), &json!(1_006)));
+}
+
+#[test]
+fn search_says_how_far_it_got_and_how_to_continue() {
+    let store = Broken::start();
+    assert_eq!(store.ok("search A /app/"), "/app/db\n/app/name\n/app/tmp\n");
+    assert_eq!(store.ok("search A --match-case"), "");
+    assert_eq!(store.ok("search flags --at 4"), "/app/flags\n");
+    assert!(store.run("search pool").err.contains("Found 0 in 3 keys at revision 7.\nTo search the values too"));
+    assert_eq!(store.ok("search pool --values"), "/app/db  {\"pool\":1}\n");
+    assert_eq!(store.json("search app --limit 1")["complete"], json!(false));
+
+    let first = store.run("search app --limit 2");
+    assert!(first.err.contains("About 1 keys were not searched"), "{first:?}");
+    store.ok("del /app/tmp");
+    let (_, command) = first.err.trim_end().rsplit_once(" search ").unwrap();
+    assert_eq!(store.ok(&format!("search {command}")), "/app/tmp\n");
 }
 
 #[test]
@@ -360,8 +384,15 @@ fn top_is_updated_on_a_terminal_until_it_is_interrupted() {
 #[test]
 fn etcd_is_reported_as_not_supporting_history() {
     let Some(server) = etcd_or_skip(&[]) else { return };
-    for line in ["history a", "diff --from 1m", "get a --at 1m", "watch a --since 1m", "restore-keys a --at 1m", "top"]
-    {
+    for line in [
+        "history a",
+        "diff --from 1m",
+        "get a --at 1m",
+        "watch a --since 1m",
+        "restore-keys a --at 1m",
+        "top",
+        "search a",
+    ] {
         let run = Tool::ours().run(&server.address(), &words(line), "");
         assert!(run.code == 4 && run.err.contains("only Stentor"), "{line}: {run:?}");
     }

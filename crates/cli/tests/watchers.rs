@@ -38,19 +38,20 @@ fn lists_the_watchers_of_a_server() {
     };
     let pods_row = row(&all, " \"/pods/\"... ");
     assert!(pods_row[1].starts_with("127.0.0.1:"), "{pods_row:?}");
+    assert!(pods_row[2].starts_with("stentorctl"), "{pods_row:?}");
     // Columns after the id: range, state, lag, behind, next revision, events, bytes, options.
     assert_eq!(
-        pods_row[2..],
+        pods_row[3..],
         ["0", "\"/pods/\"...", "synced", "0", "-", "2", "0", "0", "B", "prev-kv,progress-notify"]
     );
-    assert_eq!(row(&all, " \"/nodes/1\" ")[4], "synced");
+    assert_eq!(row(&all, " \"/nodes/1\" ")[5], "synced");
 
     Tool::ours().ok(&server.address(), &["put", "/pods/a", "1"]);
     pods.until("1\n");
     let some = rows(&server, &["--prefix", "/pods/"], "watchers 2 (synced 2, unsynced 0, blocked 0), matching 1;");
     assert_eq!(some.len(), 2, "{some:#?}");
-    assert_eq!(row(&some, " \"/pods/\"... ")[7..9], ["3", "1"], "the next revision, and one event");
-    assert_eq!(rows(&server, &["--prefix", "/services/"], "matching 0;").len(), 1);
+    assert_eq!(row(&some, " \"/pods/\"... ")[8..10], ["3", "1"], "the next revision, and one event");
+    assert_eq!(rows(&server, &["/services/"], "matching 0;").len(), 1);
 }
 
 #[test]

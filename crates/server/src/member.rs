@@ -7,7 +7,8 @@ use stentor_state::{AlarmKind, View};
 
 use axum::Router;
 use axum::body::Body;
-use axum::routing::any;
+use axum::response::Redirect;
+use axum::routing::{any, get};
 use futures::FutureExt;
 use stentor_dataplane::{WatchService, interceptor, wake_streams};
 use stentor_gateway::SchemaError;
@@ -168,7 +169,9 @@ impl Member {
             relay,
         });
         let interceptor = interceptor(&node, config.learner_serves, metrics.clients.clone());
-        let console = config.console.map(stentor_console::router).unwrap_or_default();
+        // The redirect is relative, so that it also works behind a proxy that adds a path.
+        let with_root = |console: Router| console.route("/", get(|| async { Redirect::temporary("ui/") }));
+        let console = config.console.map(stentor_console::router).map(with_root).unwrap_or_default();
         let gateway = match config.serves_json {
             true => stentor_gateway::router::<LocalGrpc>(config.max_message_bytes())?.merge(console),
             false => Router::new(),

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use stentor_history::{Breakdown, Error, Precision, usage};
 use stentor_node::Local;
-use stentor_proto::{KeyRange, Revision};
+use stentor_proto::Revision;
+use stentor_proto::peerpb::WatchedRanges;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
@@ -16,6 +17,9 @@ use crate::watchers::{OpenStream as _, Streams};
 
 /// Pause after a measurement, as a multiple of its duration. Measuring then takes at most 0.5 % of a CPU.
 const PAUSE_FACTOR: u32 = 200;
+
+/// Assumed time to find and count a watcher.
+const TIME_PER_WATCHER: Duration = Duration::from_nanos(500);
 
 /// Minimum pause between two measurements.
 const MIN_PAUSE: Duration = Duration::from_secs(2);
@@ -29,26 +33,42 @@ const EXPORTED: usize = 20;
 /// Result of [`measure`].
 pub(crate) struct Measurement {
     pub(crate) revision: Revision,
+    /// What the whole store counts towards the quota.
+    pub(crate) used_bytes: u64,
+    /// The part of that for leases.
+    pub(crate) lease_bytes: u64,
     pub(crate) breakdown: Breakdown,
     /// Time to wait before the next measurement.
     pub(crate) pause: Duration,
 }
 
-/// Measures the keys and watchers below a prefix. Blocks.
-pub(crate) fn measure(
-    local: &Local,
-    streams: &impl Streams,
-    prefix: &[u8],
-    precision: Precision,
-) -> Result<Measurement, Error> {
-    let (begun, view) = (Instant::now(), local.view());
-    let watchers = |visit: &mut dyn FnMut(&KeyRange)| {
+/// Counts the watchers of this member below a prefix. Blocks.
+pub(crate) fn watched(local: &Local, streams: &impl Streams, prefix: &[u8]) -> WatchedRanges {
+    stentor_history::watched(&local.view(), prefix, |visit| {
         for stream in streams.streams() {
             stream.watchers(&mut |watcher| visit(&watcher.range));
         }
-    };
-    let breakdown = usage(&view, prefix, precision, (local.environment.wall_unix_ms)(), view.clock_jumps(), watchers)?;
-    Ok(Measurement { revision: view.revision(), breakdown, pause: MIN_PAUSE.max(begun.elapsed() * PAUSE_FACTOR) })
+    })
+}
+
+/// Measures the keys below a prefix. `watched` has the watchers of each member. Blocks.
+pub(crate) fn measure(
+    local: &Local,
+    prefix: &[u8],
+    precision: Precision,
+    watched: &[WatchedRanges],
+) -> Result<Measurement, Error> {
+    let (begun, view) = (Instant::now(), local.view());
+    let breakdown = usage(&view, prefix, precision, (local.environment.wall_unix_ms)(), view.clock_jumps(), watched)?;
+    // Finding the watchers was part of the work.
+    let watchers = u32::try_from(breakdown.total.watchers.value).unwrap_or(u32::MAX);
+    Ok(Measurement {
+        revision: view.revision(),
+        used_bytes: view.used_bytes(),
+        lease_bytes: view.used_bytes() - view.counted_bytes(),
+        breakdown,
+        pause: MIN_PAUSE.max((begun.elapsed() + TIME_PER_WATCHER * watchers) * PAUSE_FACTOR),
+    })
 }
 
 /// Updates the metrics of the largest prefixes below `prefix` until stopped. Blocks its thread while it measures.
@@ -60,11 +80,12 @@ pub(crate) async fn export(
     stop: CancellationToken,
 ) {
     loop {
-        let pause = match measure(&local, &*streams, prefix.as_bytes(), Precision::Sampled) {
+        let watched = [watched(&local, &*streams, prefix.as_bytes())];
+        let pause = match measure(&local, prefix.as_bytes(), Precision::Sampled, &watched) {
             Ok(Measurement { breakdown: Breakdown { mut rows, .. }, pause, .. }) => {
                 // Single keys come and go, and each one would be a new time series.
                 rows.retain(|row| row.is_prefix);
-                rows.sort_by_key(|row| Reverse(row.bytes.value));
+                rows.sort_by_cached_key(|row| Reverse(row.stored_bytes.value));
                 rows.truncate(EXPORTED);
                 metrics.prefixes.set(rows);
                 pause.max(METRICS_PAUSE)

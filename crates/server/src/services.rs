@@ -73,7 +73,7 @@ pub(crate) fn routes(
     let relay =
         RelayService { local: local(), reads: reads(), promotion: node.promotion.clone(), hub: hub.clone(), relay };
     let history = HistoryService { local: local(), reads: reads(), history: node.history.clone() };
-    let introspection = IntrospectionService::new(local(), node.membership.clone(), hub, diagnostics);
+    let introspection = IntrospectionService::new(node, hub, diagnostics);
     let mut routes = Routes::new(health);
     routes = routes
         .add_service(limited!(RelayServer, relay))

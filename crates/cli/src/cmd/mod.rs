@@ -29,6 +29,7 @@ pub(crate) mod put;
 pub(crate) mod relay;
 pub(crate) mod restore_keys;
 pub(crate) mod role;
+pub(crate) mod search;
 pub(crate) mod snapshot;
 pub(crate) mod top;
 pub(crate) mod txn;
@@ -41,7 +42,7 @@ mod watch_since;
 pub(crate) mod watcher;
 pub(crate) mod watchers;
 
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;
 
 use bytes::Bytes;
@@ -68,6 +69,7 @@ pub(crate) fn run(command: Command, session: &Session) -> LocalBoxFuture<'_, Res
         Command::History(args) => Box::pin(args.run(session)),
         Command::Diff(args) => Box::pin(args.run(session)),
         Command::RestoreKeys(args) => Box::pin(args.run(session)),
+        Command::Search(args) => Box::pin(args.run(session)),
         Command::Top(args) => Box::pin(args.run(session)),
         Command::Watchers(args) => Box::pin(args.run(session)),
         Command::Relay(args) => Box::pin(args.run(session)),
@@ -98,6 +100,24 @@ pub(crate) fn run(command: Command, session: &Session) -> LocalBoxFuture<'_, Res
 /// Returns the bytes of an argument, which may be invalid UTF-8.
 fn bytes(argument: &OsStr) -> Bytes {
     Bytes::copy_from_slice(argument.as_bytes())
+}
+
+// The prefix of a command that never takes a single key. People write `/app/`, `--prefix /app/` and `/app/ --prefix`.
+#[derive(Debug, clap::Args)]
+struct Within {
+    /// Show only what concerns the keys with this prefix
+    #[arg(id = "PREFIX")]
+    argument: Option<OsString>,
+    // A list, since other flags take the next argument as their value even if it is a flag.
+    #[arg(long, hide = true, num_args = 0..=1)]
+    prefix: Vec<OsString>,
+}
+
+impl Within {
+    /// Returns the prefix, which is empty for all keys.
+    fn prefix(&self) -> Bytes {
+        self.argument.as_ref().or(self.prefix.last()).map(|prefix| bytes(prefix)).unwrap_or_default()
+    }
 }
 
 /// Returns the only argument of a command, such as the `user name` of `user add`.

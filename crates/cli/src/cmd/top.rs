@@ -1,4 +1,3 @@
-use std::ffi::OsString;
 use std::io::IsTerminal as _;
 use std::time::Duration;
 
@@ -7,35 +6,34 @@ use stentor_client::raw::{Client, Error};
 use stentor_proto::introspectionpb::TopRequest;
 use stentor_proto::introspectionpb::top_request::Order;
 
-use super::{UNIMPLEMENTED, bytes};
+use super::{UNIMPLEMENTED, Within};
 use crate::failure::{Exit, Failure, Result};
 use crate::print::{Format, show};
 use crate::screen::redraw_text;
 use crate::session::Session;
 
-/// Show which prefixes have the most bytes, keys, writes or watchers (Stentor only)
+/// Show which prefixes use the most space, or have the most keys, writes or watchers (Stentor only)
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Groups the keys up to their next slash. On a terminal, the list is updated until Ctrl-C. Numbers with ~ are \
-estimated from a sample. BYTES is the size of the current keys and values. VERSIONS counts the changes that were \
-not compacted. WRITES/S covers the last 10 seconds. WATCHERS are those of a single server: select it \
-with --endpoints.
+Groups the keys up to their next slash. On a terminal, the list is updated until Ctrl-C. SIZE is what counts towards \
+the quota: the CURRENT keys with their values, and their HISTORY of replaced and deleted versions, which a compaction \
+frees. VERSIONS counts the changes that were not compacted. WRITES/S covers the last 10 seconds. WATCHERS are those \
+of all members. Numbers with ~ are estimated from a sample, and those with + may be too low.
 
 Examples:
   stentorctl top
-  stentorctl top --prefix /registry/ --sort writes
-  stentorctl top --once --exact --limit 5")]
+  stentorctl top /registry/ --sort writes
+  stentorctl top --exact --limit 5")]
 pub(crate) struct Args {
-    /// Show only the keys with this prefix
-    #[arg(long, value_name = "PREFIX")]
-    prefix: Option<OsString>,
+    #[command(flatten)]
+    within: Within,
     /// Sort column
-    #[arg(long, value_enum, default_value = "bytes")]
+    #[arg(long, value_enum, default_value = "size")]
     sort: Sort,
     /// Maximum number of rows, up to 1,000; by default 20, or the height of the terminal
     #[arg(long, value_name = "ROWS", value_parser = clap::value_parser!(u32).range(1..=1_000))]
     limit: Option<u32>,
-    /// Read every key instead of a sample, once; takes some seconds per million keys
+    /// Read every version instead of a sample, once; takes some seconds per million versions
     #[arg(long)]
     exact: bool,
     /// Print the list once, even on a terminal
@@ -45,7 +43,10 @@ pub(crate) struct Args {
 
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
 enum Sort {
-    Bytes,
+    #[value(alias = "bytes")]
+    Size,
+    Current,
+    History,
     Keys,
     Versions,
     Writes,
@@ -55,8 +56,8 @@ enum Sort {
 /// Minimum time between updates. The server asks for more if they are expensive.
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Number of terminal lines that are not rows: the header, the total, and the line of the cursor.
-const OTHER_LINES: u16 = 3;
+/// Number of terminal lines that are not rows: the header, the sums, the notes, and the line of the cursor.
+const OTHER_LINES: u16 = 10;
 
 impl Args {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
@@ -78,14 +79,16 @@ impl Args {
 
     fn request(&self, fits: Option<u32>) -> TopRequest {
         let order = match self.sort {
-            Sort::Bytes => Order::Bytes,
+            Sort::Size => Order::Bytes,
+            Sort::Current => Order::Current,
+            Sort::History => Order::History,
             Sort::Keys => Order::Keys,
             Sort::Versions => Order::Versions,
             Sort::Writes => Order::Writes,
             Sort::Watchers => Order::Watchers,
         };
         TopRequest {
-            prefix: self.prefix.as_deref().map(bytes).unwrap_or_default(),
+            prefix: self.within.prefix(),
             order: order.into(),
             limit: self.limit.or(fits).unwrap_or_default(),
             exact: self.exact,

@@ -7,8 +7,7 @@ use stentor_proto::introspectionpb::watchers_request::Order as WireOrder;
 use stentor_proto::introspectionpb::{WatcherState, WatchersRequest, WatchersResponse};
 use tokio::time::{MissedTickBehavior, interval};
 
-use super::UNIMPLEMENTED;
-use super::bytes;
+use super::{UNIMPLEMENTED, Within};
 use crate::failure::{Exit, Failure, Result};
 use crate::go;
 use crate::print::{Format, WatcherList, show};
@@ -18,22 +17,19 @@ use crate::session::Session;
 /// List watchers, slowest first (Stentor only)
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Lists the watchers of a single server: select it with --endpoints. LAG is the number of revisions that the
-watcher has not processed yet, including those without matching events. BEHIND is the time since its oldest
+Lists the watchers of all members, and names the members that don't answer. LAG is the number of revisions that
+the watcher has not processed yet, including those without matching events. BEHIND is the time since its oldest
 pending event was committed. Unsynced watchers catch up by reading history. Blocked watchers have events that
 their client doesn't read.
 
 Examples:
   stentorctl watchers
-  stentorctl watchers --prefix /registry/pods/ --state unsynced,blocked
+  stentorctl watchers /registry/pods/ --state unsynced,blocked
   stentorctl watchers --streams --order time -w table
   stentorctl watchers --follow --interval 500ms")]
 pub(crate) struct Args {
-    #[arg(hide = true)]
-    none: Vec<String>,
-    /// List only watchers that may match keys with this prefix
-    #[arg(long, value_name = "PREFIX")]
-    prefix: Option<std::ffi::OsString>,
+    #[command(flatten)]
+    within: Within,
     /// List only watchers in these states, separated by commas
     #[arg(long, value_delimiter = ',', value_enum)]
     state: Vec<State>,
@@ -46,6 +42,9 @@ pub(crate) struct Args {
     /// List streams instead of watchers
     #[arg(long)]
     streams: bool,
+    /// Don't ask the other members
+    #[arg(long)]
+    local: bool,
     /// Update the list until Ctrl-C, and show rates
     #[arg(short, long)]
     follow: bool,
@@ -75,14 +74,11 @@ enum Order {
 /// Minimum update interval, which limits the load on the server.
 const MIN_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Number of terminal lines that are not rows: the summary, the header, and the line of the cursor.
-const OTHER_LINES: u16 = 4;
+/// Number of terminal lines that are not rows: the summary, the header, the notes, and the line of the cursor.
+const OTHER_LINES: u16 = 7;
 
 impl Args {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
-        if !self.none.is_empty() {
-            return Err(Failure::args("watchers command accepts no arguments"));
-        }
         if self.follow {
             session.printer.refuse(Format::Protobuf)?;
         }
@@ -105,11 +101,12 @@ impl Args {
             Order::Time => WireOrder::LagTime,
         };
         WatchersRequest {
-            key_prefix: self.prefix.as_deref().map(bytes).unwrap_or_default(),
+            key_prefix: self.within.prefix(),
             states: self.state.iter().map(|s| state(s).into()).collect(),
             limit: self.limit.or(fits).unwrap_or_default(),
             order: order.into(),
             streams_only: self.streams,
+            cluster: !self.local,
         }
     }
 

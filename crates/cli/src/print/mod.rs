@@ -2,6 +2,7 @@
 
 mod auth;
 mod cluster;
+mod coverage;
 mod fields;
 mod history;
 mod kv;
@@ -9,6 +10,7 @@ mod lease;
 mod members;
 mod message;
 mod relay;
+mod search;
 mod snapshot;
 mod top;
 mod watch;
@@ -18,6 +20,7 @@ pub(crate) use auth::range_text;
 pub(crate) use cluster::{Health, PerEndpoint, alarm_name};
 pub(crate) use history::{diff_json, pair_message, restore_json, stamp, versions_json};
 pub(crate) use members::MemberChange;
+pub(crate) use search::search_json;
 pub(crate) use watch::event_type;
 pub(crate) use watchers::WatcherList;
 

@@ -2,50 +2,98 @@
 
 use stentor_proto::introspectionpb::{PrefixUsage, TopResponse};
 
-use super::{Format, Printer, line, message, wire};
+use super::{Format, Printer, coverage, line, message, wire};
 use crate::go;
 use crate::json::{Json, Object};
 use crate::table::Table;
 
 impl Printer {
     pub(crate) fn top(&self, response: &TopResponse) -> Vec<u8> {
-        match self.format {
-            Format::Json => line(json(response)),
-            Format::Protobuf => wire(response),
-            Format::Table => self.usage_rows(response).to_string().into_bytes(),
-            Format::Simple | Format::Fields => self.usage_rows(response).plain(&[5]).into_bytes(),
-        }
+        let table = match self.format {
+            Format::Json => return line(json(response)),
+            Format::Protobuf => return wire(response),
+            Format::Table => self.usage_rows(response).to_string(),
+            Format::Simple | Format::Fields => self.usage_rows(response).plain(&[7]),
+        };
+        format!("{table}\n{}", notes(response)).into_bytes()
     }
 
     fn usage_rows(&self, response: &TopResponse) -> Table {
-        let mut table = Table::new(&["bytes", "keys", "versions", "writes/s", "watchers", "prefix"]);
-        if let Some(total) = &response.total {
-            let name = if total.key.is_empty() { String::new() } else { format!(" of {}", self.key(&total.key)) };
-            table.row(cells(total, format!("(total{name})")));
-        }
+        let mut table =
+            Table::new(&["size", "current", "history", "keys", "versions", "writes/s", "watchers", "prefix"]);
+        let mut total = response.total.clone().unwrap_or_default();
+        let name = if total.key.is_empty() { String::new() } else { format!(" of {}", self.key(&total.key)) };
+        // Leases belong to no prefix, but the total of the store must be that of the quota.
+        let lease_bytes = if total.key.is_empty() { response.lease_bytes } else { 0 };
+        total.stored_bytes += lease_bytes;
+        table.row(cells(&total, response.unexplained_bytes, format!("(total{name})")));
         for usage in &response.rows {
-            table.row(cells(usage, self.key(&usage.key)));
+            table.row(cells(usage, 0, self.key(&usage.key)));
+        }
+        if let Some(others) = &response.others {
+            table.row(cells(others, 0, "(other keys)".to_owned()));
+        }
+        let unexplained = match total.history_estimated || total.bytes_estimated {
+            true => "(missed by the sample, or compacted and not freed yet)",
+            false => "(compacted, and not freed yet)",
+        };
+        for (bytes, name) in [(lease_bytes, "(leases)"), (response.unexplained_bytes, unexplained)] {
+            if bytes > 0 {
+                let mut row = vec![go::bytes(bytes)];
+                row.resize(7, "-".to_owned());
+                row.push(name.to_owned());
+                table.row(row);
+            }
         }
         table
     }
 }
 
-fn cells(usage: &PrefixUsage, name: String) -> Vec<String> {
-    let marked = |number: String, estimated| if estimated { format!("~{number}") } else { number };
+fn marked(number: String, estimated: bool) -> String {
+    if estimated { format!("~{number}") } else { number }
+}
+
+fn cells(usage: &PrefixUsage, unexplained_bytes: u64, name: String) -> Vec<String> {
+    let current_bytes = usage.stored_bytes.saturating_sub(usage.history_bytes + unexplained_bytes);
     vec![
-        marked(go::bytes(usage.bytes), usage.bytes_estimated),
+        marked(go::bytes(usage.stored_bytes), usage.stored_estimated),
+        marked(go::bytes(current_bytes), usage.bytes_estimated),
+        marked(go::bytes(usage.history_bytes), usage.history_estimated),
         usage.keys.to_string(),
-        marked(usage.versions.to_string(), usage.versions_estimated),
+        usage.versions.to_string(),
         marked(format!("{:.1}", usage.writes_per_minute as f64 / 60.0), usage.writes_estimated),
-        usage.watchers.to_string(),
+        format!("{}{}", usage.watchers, if usage.watchers_estimated { "+" } else { "" }),
         name,
     ]
+}
+
+/// Returns the lines below the table.
+fn notes(response: &TopResponse) -> String {
+    let total = response.total.clone().unwrap_or_default();
+    let (used, quota) = (response.used_bytes, response.quota_bytes);
+    let mut out = format!("The store uses {}", go::bytes(used));
+    out += &match used.saturating_mul(100).checked_div(quota) {
+        Some(percent) => format!(" of its quota of {} ({percent} %).", go::bytes(quota)),
+        None => ", and has no quota.".to_owned(),
+    };
+    let freed = marked(go::bytes(total.history_bytes), total.history_estimated);
+    out += &format!(" A compaction would free {freed}{}.\n", if total.key.is_empty() { "" } else { " of this prefix" });
+    if quota > 0 && total.history_bytes > quota / 4 {
+        out += "`stentorctl compaction now` discards the history of ALL keys, and `compaction 1h` all but an hour.\n";
+    }
+    out + &coverage::notes(response.coverage.as_ref())
 }
 
 fn json(response: &TopResponse) -> Object {
     message::answer(response.header.as_ref())
         .with_some("total", response.total.as_ref().map_or(Json::Null, usage_json))
         .with("rows", Json::List(response.rows.iter().map(usage_json).collect()))
+        .with_some("others", response.others.as_ref().map_or(Json::Null, usage_json))
+        .with_some("unexplained_bytes", Json::Uint(response.unexplained_bytes))
+        .with("lease_bytes", Json::Uint(response.lease_bytes))
+        .with("used_bytes", Json::Uint(response.used_bytes))
+        .with("quota_bytes", Json::Uint(response.quota_bytes))
+        .with_some("coverage", coverage::json(response.coverage.as_ref()))
         .with("refresh_ms", Json::Uint(response.refresh_ms))
 }
 
@@ -56,33 +104,62 @@ fn usage_json(usage: &PrefixUsage) -> Json {
         .with("keys", Json::Uint(usage.keys))
         .with("bytes", Json::Uint(usage.bytes))
         .with_some("bytes_estimated", Json::Bool(usage.bytes_estimated))
+        .with("stored_bytes", Json::Uint(usage.stored_bytes))
+        .with_some("stored_estimated", Json::Bool(usage.stored_estimated))
+        .with("history_bytes", Json::Uint(usage.history_bytes))
+        .with_some("history_estimated", Json::Bool(usage.history_estimated))
         .with("versions", Json::Uint(usage.versions))
-        .with_some("versions_estimated", Json::Bool(usage.versions_estimated))
         .with("writes_per_minute", Json::Uint(usage.writes_per_minute))
         .with_some("writes_estimated", Json::Bool(usage.writes_estimated))
         .with("watchers", Json::Uint(usage.watchers))
+        .with_some("watchers_estimated", Json::Bool(usage.watchers_estimated))
         .into()
 }
 
 #[cfg(test)]
 mod tests {
+    use stentor_proto::introspectionpb::{Coverage, CoveredMember};
+
     use super::*;
 
     #[test]
-    fn estimates_are_marked_and_keys_are_escaped() {
-        let exact = PrefixUsage { keys: 2, bytes: 2_000, versions: 3, writes_per_minute: 90, ..Default::default() };
+    fn the_rows_add_up_to_the_quota_and_estimates_are_marked() {
+        let exact =
+            PrefixUsage { keys: 2, stored_bytes: 2_000, versions: 3, writes_per_minute: 90, ..Default::default() };
         let sampled = PrefixUsage {
             key: "/a\x1b/".into(),
+            history_bytes: 1_500,
             bytes_estimated: true,
-            versions_estimated: true,
+            stored_estimated: true,
+            history_estimated: true,
             writes_estimated: true,
+            watchers_estimated: true,
             ..exact.clone()
         };
-        let response = TopResponse { total: Some(exact), rows: vec![sampled], ..Default::default() };
+        let total = PrefixUsage { key: "".into(), stored_bytes: 5_000, stored_estimated: false, ..sampled.clone() };
+        let absent = CoveredMember { name: "c".into(), error: "no answer".into(), ..Default::default() };
+        let response = TopResponse {
+            total: Some(total),
+            rows: vec![sampled],
+            others: Some(exact),
+            unexplained_bytes: 1_000,
+            lease_bytes: 500,
+            used_bytes: 5_500,
+            quota_bytes: 5_500,
+            coverage: Some(Coverage { members: vec![absent], is_relay: false }),
+            ..Default::default()
+        };
         let text = Printer { format: Format::Simple, hex: false }.top(&response);
-        let expected = r#"  BYTES  KEYS  VERSIONS  WRITES/S  WATCHERS  PREFIX
- 2.0 kB     2         3       1.5         0  (total)
-~2.0 kB     2        ~3      ~1.5         0  "/a\x1b/"
+        let expected = r#"   SIZE  CURRENT  HISTORY  KEYS  VERSIONS  WRITES/S  WATCHERS  PREFIX
+ 5.5 kB  ~3.0 kB  ~1.5 kB     2         3      ~1.5        0+  (total)
+~2.0 kB   ~500 B  ~1.5 kB     2         3      ~1.5        0+  "/a\x1b/"
+ 2.0 kB   2.0 kB      0 B     2         3       1.5         0  (other keys)
+  500 B        -        -     -         -         -         -  (leases)
+ 1.0 kB        -        -     -         -         -         -  (missed by the sample, or compacted and not freed yet)
+
+The store uses 5.5 kB of its quota of 5.5 kB (100 %). A compaction would free ~1.5 kB.
+`stentorctl compaction now` discards the history of ALL keys, and `compaction 1h` all but an hour.
+The watchers of member c are missing: no answer.
 "#;
         assert_eq!(String::from_utf8(text).unwrap(), expected);
     }

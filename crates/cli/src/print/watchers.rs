@@ -10,9 +10,9 @@ use std::time::Duration;
 use stentor_proto::introspectionpb::{Watcher, WatcherState, WatchersResponse};
 use stentor_proto::{KeyRange, RangeEnd};
 
-use super::{Format, Printer, line, wire};
-use crate::go;
+use super::{Format, Printer, coverage, line, wire};
 use crate::table::Table;
+use crate::{escape, go};
 
 /// Maximum number of characters of a key in a table.
 const KEY_CHARS: usize = 48;
@@ -30,8 +30,10 @@ pub(crate) struct WatcherList {
 /// Events and bytes per second of each row that was also in the previous list.
 #[derive(Debug)]
 struct Rates {
-    watchers: HashMap<(u64, i64), Rate>,
-    streams: HashMap<u64, Rate>,
+    /// By the ids of member, stream and watcher.
+    watchers: HashMap<(u64, u64, i64), Rate>,
+    /// By the ids of member and stream.
+    streams: HashMap<(u64, u64), Rate>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -66,15 +68,16 @@ impl Rates {
             bytes: is.1.saturating_sub(was.1) as f64 / seconds,
         };
         let was: HashMap<_, _> =
-            last.watchers.iter().map(|w| ((w.stream_id, w.watch_id), (w.events, w.bytes))).collect();
+            last.watchers.iter().map(|w| ((w.member_id, w.stream_id, w.watch_id), (w.events, w.bytes))).collect();
         rates.watchers.extend(now.watchers.iter().filter_map(|w| {
-            let id = (w.stream_id, w.watch_id);
+            let id = (w.member_id, w.stream_id, w.watch_id);
             Some((id, rate(*was.get(&id)?, (w.events, w.bytes))))
         }));
-        let was: HashMap<_, _> = last.streams.iter().map(|s| (s.id, (s.events, s.bytes))).collect();
-        rates
-            .streams
-            .extend(now.streams.iter().filter_map(|s| Some((s.id, rate(*was.get(&s.id)?, (s.events, s.bytes))))));
+        let was: HashMap<_, _> = last.streams.iter().map(|s| ((s.member_id, s.id), (s.events, s.bytes))).collect();
+        rates.streams.extend(now.streams.iter().filter_map(|s| {
+            let id = (s.member_id, s.id);
+            Some((id, rate(*was.get(&id)?, (s.events, s.bytes))))
+        }));
         rates
     }
 }
@@ -86,35 +89,49 @@ impl Printer {
             Format::Json => line(structured::json(r)),
             Format::Fields => self.fields(|f| structured::fields(r, f)),
             Format::Protobuf => wire(r),
-            Format::Table => format!("{}\n{}", summary(r), self.rows(list).0).into_bytes(),
+            Format::Table => format!("{}\n{}{}", summary(r), self.rows(list).0, notes(list)).into_bytes(),
             Format::Simple => {
                 let (table, left) = self.rows(list);
-                format!("{}\n\n{}", summary(r), table.plain(&left)).into_bytes()
+                format!("{}\n\n{}{}", summary(r), table.plain(&left), notes(list)).into_bytes()
             }
         }
     }
 
     /// Returns the rows, and the indexes of the left-aligned columns in plain text.
     fn rows(&self, list: &WatcherList) -> (Table, Vec<usize>) {
-        if list.streams_only {
-            return (stream_rows(list), vec![1, 2]);
+        let options = if list.rates.is_some() { 13 } else { 11 };
+        let (mut table, mut left) = match list.streams_only {
+            true => (stream_rows(list), vec![1, 2]),
+            false => (self.watcher_rows(list), vec![1, 2, 4, 5, options]),
+        };
+        let r = &list.response;
+        if let Some(members) = r.coverage.as_ref().map(|all| &all.members).filter(|members| members.len() > 1) {
+            let ids: Vec<_> = match list.streams_only {
+                true => r.streams.iter().map(|s| s.member_id).collect(),
+                false => r.watchers.iter().map(|w| w.member_id).collect(),
+            };
+            let name = |id| members.iter().find(|member| member.id == id).map_or("", |member| &member.name);
+            table.prepend_column("member", ids.into_iter().map(|id| known(&escape::text(name(id)))));
+            left = left.into_iter().map(|column| column + 1).chain([0]).collect();
         }
-        let options = if list.rates.is_some() { 12 } else { 10 };
-        (self.watcher_rows(list), vec![1, 3, 4, options])
+        (table, left)
     }
 
     fn watcher_rows(&self, list: &WatcherList) -> Table {
-        let mut header = vec!["stream", "peer", "id", "range", "state", "lag", "behind", "next", "events", "bytes"];
+        let mut header =
+            vec!["stream", "peer", "client", "id", "range", "state", "lag", "behind", "next", "events", "bytes"];
         if list.rates.is_some() {
             header.extend(["events/s", "bytes/s"]);
         }
         header.push("options");
         let mut table = Table::new(&header);
-        let peers: HashMap<u64, &str> = list.response.streams.iter().map(|s| (s.id, s.peer.as_str())).collect();
+        let streams: HashMap<_, _> = list.response.streams.iter().map(|s| ((s.member_id, s.id), s)).collect();
         for w in &list.response.watchers {
+            let stream = streams.get(&(w.member_id, w.stream_id));
             let mut row = vec![
                 w.stream_id.to_string(),
-                known(peers.get(&w.stream_id).copied().unwrap_or_default()),
+                known(stream.map_or("", |s| &s.peer)),
+                client(stream.map_or("", |s| &s.user_agent)),
                 w.watch_id.to_string(),
                 self.range(w),
                 state_name(w.state()).to_owned(),
@@ -125,7 +142,7 @@ impl Printer {
                 go::bytes(w.bytes),
             ];
             if let Some(rates) = &list.rates {
-                row.extend(rate_cells(rates.watchers.get(&(w.stream_id, w.watch_id))));
+                row.extend(rate_cells(rates.watchers.get(&(w.member_id, w.stream_id, w.watch_id))));
             }
             row.push(known(&options(w).join(",")));
             table.row(row);
@@ -154,17 +171,7 @@ impl Printer {
 
 fn stream_rows(list: &WatcherList) -> Table {
     let mut header = vec![
-        "stream",
-        "peer",
-        "user agent",
-        "age",
-        "watchers",
-        "synced",
-        "unsynced",
-        "blocked",
-        "lag",
-        "behind",
-        "events",
+        "stream", "peer", "client", "age", "watchers", "synced", "unsynced", "blocked", "lag", "behind", "events",
         "bytes",
     ];
     if list.rates.is_some() {
@@ -176,7 +183,7 @@ fn stream_rows(list: &WatcherList) -> Table {
         let mut row = vec![
             s.id.to_string(),
             known(&s.peer),
-            cut(known(&s.user_agent), AGENT_CHARS),
+            client(&s.user_agent),
             age(list.response.now_unix_ms.saturating_sub(s.opened_unix_ms)),
             s.watchers.to_string(),
             s.synced.to_string(),
@@ -188,7 +195,7 @@ fn stream_rows(list: &WatcherList) -> Table {
             go::bytes(s.bytes),
         ];
         if let Some(rates) = &list.rates {
-            row.extend(rate_cells(rates.streams.get(&s.id)));
+            row.extend(rate_cells(rates.streams.get(&(s.member_id, s.id))));
         }
         row.push(go::bytes(s.held_bytes));
         table.row(row);
@@ -216,6 +223,26 @@ fn summary(r: &WatchersResponse) -> String {
         t.matching,
         go::bytes(t.held_bytes)
     )
+}
+
+/// Returns the lines that say what the rows leave out.
+fn notes(list: &WatcherList) -> String {
+    let (r, t) = (&list.response, list.response.totals.unwrap_or_default());
+    let (listed, all) = match list.streams_only {
+        true => (r.streams.iter().map(|s| s.matching).sum(), t.matching),
+        false => (r.watchers.len() as u64, t.matching),
+    };
+    let mut out = String::new();
+    if listed < all {
+        out = format!("Watchers that are not listed: {}. See --limit.\n", all - listed);
+    }
+    out + &coverage::notes(r.coverage.as_ref())
+}
+
+/// Formats the name of a client. Stentor's library adds its own to the user agent.
+fn client(user_agent: &str) -> String {
+    let name = user_agent.split_once(" stentor-client/").map_or(user_agent, |(name, _)| name);
+    cut(known(&escape::text(name)), AGENT_CHARS)
 }
 
 fn state_name(state: WatcherState) -> &'static str {

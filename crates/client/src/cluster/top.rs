@@ -32,7 +32,7 @@ pub struct Top {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum UsageOrder {
-    /// Size of the keys and values.
+    /// What counts towards the quota: [`PrefixUsage::stored_bytes`].
     Bytes,
     /// Number of keys.
     Keys,
@@ -42,6 +42,10 @@ pub enum UsageOrder {
     Writes,
     /// Number of watchers.
     Watchers,
+    /// What counts towards the quota, without history.
+    Current,
+    /// What a compaction would free.
+    History,
 }
 
 /// Result of [`Member::top`].
@@ -70,16 +74,24 @@ pub struct PrefixUsage {
     pub bytes: u64,
     /// True if `bytes` is estimated from a sample.
     pub bytes_estimated: bool,
+    /// Bytes that count towards the quota: all versions that were not compacted.
+    pub stored_bytes: u64,
+    /// True if `stored_bytes` is estimated from a sample.
+    pub stored_estimated: bool,
+    /// The part of `stored_bytes` for replaced and deleted versions, which a compaction would free.
+    pub history_bytes: u64,
+    /// True if `history_bytes` is estimated from a sample.
+    pub history_estimated: bool,
     /// Number of changes that were not compacted, including those of deleted keys.
     pub versions: u64,
-    /// True if `versions` is estimated from a sample.
-    pub versions_estimated: bool,
     /// Number of changes per minute, over the last 10 seconds.
     pub writes_per_minute: u64,
     /// True if `writes_per_minute` is estimated from a sample.
     pub writes_estimated: bool,
-    /// Number of the member's watchers whose range lies within the prefix.
+    /// Number of watchers on all members whose range lies within the prefix.
     pub watchers: u64,
+    /// True if there may be more watchers, for example because a member didn't answer.
+    pub watchers_estimated: bool,
 }
 
 impl Member {
@@ -111,6 +123,8 @@ impl Top {
             UsageOrder::Versions => Order::Versions,
             UsageOrder::Writes => Order::Writes,
             UsageOrder::Watchers => Order::Watchers,
+            UsageOrder::Current => Order::Current,
+            UsageOrder::History => Order::History,
         });
         self
     }
@@ -121,8 +135,8 @@ impl Top {
         self
     }
 
-    /// Reads every key instead of a sample, which takes some seconds per million keys. The call timeout then limits
-    /// only the time to reach the member.
+    /// Reads every version instead of a sample, which takes some seconds per million versions. The call timeout then
+    /// limits only the time to reach the member.
     pub fn exact(mut self) -> Self {
         self.request.exact = true;
         self
@@ -148,11 +162,15 @@ impl PrefixUsage {
             keys: usage.keys,
             bytes: usage.bytes,
             bytes_estimated: usage.bytes_estimated,
+            stored_bytes: usage.stored_bytes,
+            stored_estimated: usage.stored_estimated,
+            history_bytes: usage.history_bytes,
+            history_estimated: usage.history_estimated,
             versions: usage.versions,
-            versions_estimated: usage.versions_estimated,
             writes_per_minute: usage.writes_per_minute,
             writes_estimated: usage.writes_estimated,
             watchers: usage.watchers,
+            watchers_estimated: usage.watchers_estimated,
         }
     }
 }

@@ -21,7 +21,7 @@ impl<'a> Introspection<'a> {
         Introspection { connection }
     }
 
-    /// Returns the watchers and streams of the member that are furthest behind, and the total number of each.
+    /// Returns the watchers and streams of the member or its cluster that are furthest behind, and totals.
     ///
     /// # Errors
     /// See [`Error`](crate::raw::Error).
@@ -30,7 +30,7 @@ impl<'a> Introspection<'a> {
     }
 
     /// Returns the prefixes with the most bytes, keys, versions, writes or watchers. An exact request has no deadline,
-    /// since it reads every key.
+    /// since it reads every version.
     ///
     /// # Errors
     /// See [`Error`](crate::raw::Error).
@@ -43,7 +43,7 @@ impl<'a> Introspection<'a> {
     /// # Errors
     /// See [`Error`](crate::raw::Error).
     pub async fn replication(self) -> Result<ReplicationResponse> {
-        self.connection.unary(ReplicationRequest {}).await
+        self.connection.unary(ReplicationRequest::default()).await
     }
 
     /// Returns the settings and measurements of the member that `stentorctl doctor` checks.

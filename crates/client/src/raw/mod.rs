@@ -23,6 +23,7 @@ mod call;
 mod cluster;
 mod connection;
 mod error;
+mod history;
 mod introspection;
 mod kv;
 mod lease;
@@ -38,6 +39,7 @@ pub use crate::transport::{CONNECTION_WINDOW_BYTES, Purpose, STREAM_WINDOW_BYTES
 pub use auth::Auth;
 pub use cluster::Cluster;
 pub use error::{Error, Reason, Result};
+pub use history::History;
 pub use introspection::Introspection;
 pub use kv::{Kv, RangeStream};
 pub use lease::{Lease, LeaseKeepAlive};
@@ -130,6 +132,11 @@ impl Client {
     /// Returns the calls that only Stentor supports, such as the list of watchers.
     pub fn introspection(&self) -> Introspection<'_> {
         Introspection::new(&self.connection)
+    }
+
+    /// Returns the calls on Stentor's history.
+    pub fn history(&self) -> History<'_> {
+        History { connection: &self.connection }
     }
 
     /// Returns the calls on a Stentor relay.

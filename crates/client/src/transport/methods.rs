@@ -78,6 +78,7 @@ methods! {
         RangeAt(RangeAtRequest) -> RangeAtResponse;
         Diff(DiffRequest) -> DiffResponse;
         Changes(ChangesRequest) -> ChangesResponse;
+        Search(SearchRequest) -> SearchResponse;
     }
     "stentor.introspection.v1.Introspection" in introspectionpb {
         Watchers(WatchersRequest) -> WatchersResponse;

@@ -105,6 +105,8 @@ pub static METHODS: &[Method] = methods! {
         "Top"         Unary Administrator Reads Serves Administration ["introspection/top"]
         "Replication" Unary User          Reads Serves Forward        ["introspection/members"]
         "Diagnostics" Unary Administrator Reads Serves Administration ["introspection/diagnostics"]
+        "Leases"      Unary User          Reads Serves ForwardLarge   ["introspection/leases"]
+        "Queues"      Unary User          Reads Serves ForwardLarge   ["introspection/queues"]
     }
     "stentor.history.v1.History" {
         // Only the source of a relay knows when its changes were made.
@@ -114,6 +116,7 @@ pub static METHODS: &[Method] = methods! {
         "Diff"     Unary ByService Reads Serves ForwardLarge ["history/diff"]
         "Changes"  Unary ByService Reads Serves ForwardLarge ["history/changes"]
         "Browse"   Unary ByService Reads Serves ForwardLarge ["history/browse"]
+        "Search"   Unary ByService Reads Serves ForwardLarge ["history/search"]
     }
     "stentor.relay.v1.Relay" {
         "RelayStatus"  Unary User          Reads  Serves Local []

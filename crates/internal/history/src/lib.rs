@@ -1,6 +1,6 @@
 //! Reads a [`stentor_mvcc`] store by time, keeps its compacted history, and shows what fills it.
 //!
-//! - A [`Timeline`] reads history: it finds the revision of a time, the versions of a key, and differences.
+//! - A [`Timeline`] reads history: it finds the revision of a time, the versions of a key, differences, and texts.
 //! - An [`Archive`] copies compacted history to an engine of its own, so that timelines reach further back.
 //! - [`usage()`] measures prefixes.
 //!
@@ -37,5 +37,7 @@ mod usage;
 pub use archive::{Archive, ArchiveDisk, ArchiveError, MemoryDisk, Retention, Space, Step, Unusable};
 pub use error::{Error, pair};
 pub use page::{PAGE_BYTES, Page};
-pub use timeline::{CLOCK_TOLERANCE_MS, Change, Difference, Resolved, Stamp, Timeline, TreeEntry};
-pub use usage::{Breakdown, Figure, Precision, Usage, usage};
+pub use timeline::{
+    CLOCK_TOLERANCE_MS, Change, Difference, Match, Resolved, Search, Searched, Stamp, Timeline, TreeEntry,
+};
+pub use usage::{Breakdown, Figure, Precision, Usage, usage, watched};

@@ -29,7 +29,7 @@ pub use self::leadership::{LeaderWatch, Leadership};
 pub use self::leases::{Granted, Leases};
 pub use self::local::{Local, SourceStatus};
 pub use self::maintenance::{Maintenance, Snapshot};
-pub use self::membership::{MemberProgress, Membership};
+pub use self::membership::{Answerer, MAX_ASK_BYTES, MemberProgress, Membership};
 pub use self::promotion::Promotion;
 pub use self::reads::{Consistency, Reads};
 pub use self::writes::Writes;

@@ -17,11 +17,11 @@ use stentor_metrics::GaugeGuard;
 use stentor_mvcc::engine::Engine;
 use stentor_proto::peerpb::peer_server::{Peer, PeerServer};
 use stentor_proto::peerpb::{
-    ChecksumRequest, ChecksumResponse, FollowerProgress, HashKvRequest, HashKvResponse, LeaseTimeLeftRequest,
-    LeaseTimeLeftResponse, Lineage, MembersRequest, MembersResponse, MessagesRequest, MessagesResponse,
-    ProgressRequest, ProgressResponse, RaftMessage, ReachesSourceRequest, ReachesSourceResponse, RejoinRequest,
-    RejoinResponse, RenewLeaseRequest, RenewLeaseResponse, Sender, SnapshotRequest, SnapshotResponse, SuspectRequest,
-    SuspectResponse, WitnessRequest, WitnessResponse,
+    AskRequest, AskResponse, ChecksumRequest, ChecksumResponse, FollowerProgress, HashKvRequest, HashKvResponse,
+    LeaseTimeLeftRequest, LeaseTimeLeftResponse, Lineage, MembersRequest, MembersResponse, MessagesRequest,
+    MessagesResponse, ProgressRequest, ProgressResponse, RaftMessage, ReachesSourceRequest, ReachesSourceResponse,
+    RejoinRequest, RejoinResponse, RenewLeaseRequest, RenewLeaseResponse, Sender, SnapshotRequest, SnapshotResponse,
+    SuspectRequest, SuspectResponse, WitnessRequest, WitnessResponse,
 };
 use stentor_proto::storagepb::LineageRecord;
 use stentor_proto::{EtcdError, Revision};
@@ -399,6 +399,12 @@ impl Peer for PeerService {
             hash: held.hash,
             compact_revision: held.compacted.map_or(-1, Revision::get),
         }))
+    }
+
+    async fn ask(&self, request: Request<AskRequest>) -> Result<Response<AskResponse>, Status> {
+        let AskRequest { sender, question } = request.into_inner();
+        self.check(sender.as_ref()).await?;
+        Ok(Response::new(AskResponse { answer: self.node.membership.answer(question).await? }))
     }
 
     async fn reaches_source(

@@ -163,6 +163,9 @@ pub struct Difference {
     /// missing if the key was removed
     #[prost(message, optional, tag = "2")]
     pub after: ::core::option::Option<Version>,
+    /// if the key existed only at the earlier of the two moments: its last deletion up to the later one
+    #[prost(message, optional, tag = "3")]
+    pub deletion: ::core::option::Option<Version>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct DiffResponse {
@@ -210,6 +213,10 @@ pub struct ChangesRequest {
     /// also return the pairs that were replaced
     #[prost(bool, tag = "6")]
     pub prev_kv: bool,
+    /// Goes backwards: returns the changes before `start`, or from the newest one if `start` is missing. Changes that were
+    /// not compacted are found in one call, however long ago they were made.
+    #[prost(bool, tag = "7")]
+    pub newest_first: bool,
 }
 /// Change with the pair that it has replaced.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -229,11 +236,15 @@ pub struct ChangesResponse {
     /// may be empty although there are more pages; a page may end within a revision
     #[prost(message, repeated, tag = "2")]
     pub changes: ::prost::alloc::vec::Vec<Change>,
-    /// `start` of the next page. If `more` is false, it is the beginning of a revision, where a watch can continue
+    /// `start` of the next page. If `more` is false, it is the beginning of a revision, where a watch can continue. With
+    /// newest_first, no change from here on is missing, and a watch continues after the revision of the first header.
     #[prost(message, optional, tag = "3")]
     pub next: ::core::option::Option<Position>,
     #[prost(bool, tag = "4")]
     pub more: bool,
+    /// where history starts; only with newest_first
+    #[prost(message, optional, tag = "5")]
+    pub oldest: ::core::option::Option<Stamp>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BrowseRequest {
@@ -282,6 +293,68 @@ pub struct BrowseResponse {
     /// empty if this is the last page
     #[prost(bytes = "bytes", tag = "4")]
     pub next_key: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SearchRequest {
+    /// as in etcdserverpb.RangeRequest
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub range_end: ::prost::bytes::Bytes,
+    #[prost(message, optional, tag = "3")]
+    pub at: ::core::option::Option<Moment>,
+    /// maximum number of matches; 0 means 1,000, and the limit is 10,000
+    #[prost(uint32, tag = "4")]
+    pub limit: u32,
+    /// bytes to look for; not a pattern
+    #[prost(bytes = "bytes", tag = "5")]
+    pub text: ::prost::bytes::Bytes,
+    /// also look in the values
+    #[prost(bool, tag = "6")]
+    pub in_values: bool,
+    /// otherwise A to Z equal a to z
+    #[prost(bool, tag = "7")]
+    pub match_case: bool,
+}
+/// Key that was found.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Match {
+    /// without the value
+    #[prost(message, optional, tag = "1")]
+    pub version: ::core::option::Option<Version>,
+    #[prost(bool, tag = "2")]
+    pub in_key: bool,
+    /// the first occurrence in the value, with up to 40 bytes on each side; empty if there is none
+    #[prost(bytes = "bytes", tag = "3")]
+    pub excerpt: ::prost::bytes::Bytes,
+    /// position of the excerpt in the value
+    #[prost(uint64, tag = "4")]
+    pub excerpt_offset: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SearchResponse {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<
+        super::super::super::etcdserverpb::ResponseHeader,
+    >,
+    /// use this revision for the following pages
+    #[prost(message, optional, tag = "2")]
+    pub at: ::core::option::Option<Stamp>,
+    /// may be empty although there are more pages
+    #[prost(message, repeated, tag = "3")]
+    pub matches: ::prost::alloc::vec::Vec<Match>,
+    /// `key` of the next page; empty if the search is complete
+    #[prost(bytes = "bytes", tag = "4")]
+    pub next_key: ::prost::bytes::Bytes,
+    /// number of keys that this page has searched
+    #[prost(uint64, tag = "5")]
+    pub searched_keys: u64,
+    /// about how many keys are left for the following pages
+    #[prost(uint64, tag = "6")]
+    pub remaining_keys: u64,
+    /// the caller may read only parts of the range, and only those are searched
+    #[prost(bool, tag = "7")]
+    pub restricted: bool,
 }
 /// Generated client implementations.
 #[cfg(feature = "client")]
@@ -472,7 +545,7 @@ pub mod history_client {
                 .insert(GrpcMethod::new("stentor.history.v1.History", "Diff"));
             self.inner.unary(req, path, codec).await
         }
-        /// Returns the changes of a range in the order in which they were made.
+        /// Returns the changes of a range in the order in which they were made, or newest first.
         pub async fn changes(
             &mut self,
             request: impl tonic::IntoRequest<super::ChangesRequest>,
@@ -519,6 +592,29 @@ pub mod history_client {
                 .insert(GrpcMethod::new("stentor.history.v1.History", "Browse"));
             self.inner.unary(req, path, codec).await
         }
+        /// Returns the keys that contain a text, or whose value does, in key order. Skips what the caller may not read. A page
+        /// examines at most 100,000 keys or 64 MiB, so a search is cancelled by not asking for the next one.
+        pub async fn search(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SearchRequest>,
+        ) -> std::result::Result<tonic::Response<super::SearchResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/stentor.history.v1.History/Search",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("stentor.history.v1.History", "Search"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -558,7 +654,7 @@ pub mod history_server {
             &self,
             request: tonic::Request<super::DiffRequest>,
         ) -> std::result::Result<tonic::Response<super::DiffResponse>, tonic::Status>;
-        /// Returns the changes of a range in the order in which they were made.
+        /// Returns the changes of a range in the order in which they were made, or newest first.
         async fn changes(
             &self,
             request: tonic::Request<super::ChangesRequest>,
@@ -568,6 +664,12 @@ pub mod history_server {
             &self,
             request: tonic::Request<super::BrowseRequest>,
         ) -> std::result::Result<tonic::Response<super::BrowseResponse>, tonic::Status>;
+        /// Returns the keys that contain a text, or whose value does, in key order. Skips what the caller may not read. A page
+        /// examines at most 100,000 keys or 64 MiB, so a search is cancelled by not asking for the next one.
+        async fn search(
+            &self,
+            request: tonic::Request<super::SearchRequest>,
+        ) -> std::result::Result<tonic::Response<super::SearchResponse>, tonic::Status>;
     }
     #[derive(Debug)]
     pub struct HistoryServer<T> {
@@ -888,6 +990,49 @@ pub mod history_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = BrowseSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/stentor.history.v1.History/Search" => {
+                    #[allow(non_camel_case_types)]
+                    struct SearchSvc<T: History>(pub Arc<T>);
+                    impl<T: History> tonic::server::UnaryService<super::SearchRequest>
+                    for SearchSvc<T> {
+                        type Response = super::SearchResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SearchRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as History>::search(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SearchSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -15,6 +15,9 @@ pub struct WatchersRequest {
     /// list streams instead of watchers: those with at least one watcher that passes the filters
     #[prost(bool, tag = "5")]
     pub streams_only: bool,
+    /// also ask the other members
+    #[prost(bool, tag = "6")]
+    pub cluster: bool,
 }
 /// Nested message and enum types in `WatchersRequest`.
 pub mod watchers_request {
@@ -60,7 +63,7 @@ pub mod watchers_request {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct WatchersResponse {
-    /// lags are relative to its revision
+    /// lags are relative to the revision of the member that has the watcher
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<
         super::super::super::etcdserverpb::ResponseHeader,
@@ -76,6 +79,33 @@ pub struct WatchersResponse {
     /// the streams of the listed watchers, by id; with streams_only, the rows, furthest behind first
     #[prost(message, repeated, tag = "5")]
     pub streams: ::prost::alloc::vec::Vec<Stream>,
+    #[prost(message, optional, tag = "6")]
+    pub coverage: ::core::option::Option<Coverage>,
+}
+/// Whose watchers a response includes. The watchers of a relay are never among those of its source, nor the other way
+/// round: the source only sees the relay's own.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Coverage {
+    /// all members of the cluster, by name
+    #[prost(message, repeated, tag = "1")]
+    pub members: ::prost::alloc::vec::Vec<CoveredMember>,
+    /// these are the members of a relay
+    #[prost(bool, tag = "2")]
+    pub is_relay: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CoveredMember {
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// its id in hexadecimal if it has never started
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// why its watchers are missing; empty if they are included
+    #[prost(string, tag = "3")]
+    pub error: ::prost::alloc::string::String,
+    /// it had more rows than it could send; totals include them, and the member lists them if it is asked directly
+    #[prost(bool, tag = "4")]
+    pub truncated: bool,
 }
 /// Totals of all watchers and streams, regardless of filters.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -141,16 +171,19 @@ pub struct Watcher {
     pub progress_notify: bool,
     #[prost(bool, tag = "14")]
     pub fragment: bool,
+    /// the member that serves it; a stream is identified by this and stream_id
+    #[prost(uint64, tag = "15")]
+    pub member_id: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Stream {
-    /// unique while the member runs
+    /// unique within its member, while that runs
     #[prost(uint64, tag = "1")]
     pub id: u64,
     /// the client's address, as IP:PORT or \[IP\]:PORT
     #[prost(string, tag = "2")]
     pub peer: ::prost::alloc::string::String,
-    /// user agent of the client, truncated to 128 bytes
+    /// user agent of the client, which begins with its name; truncated to 128 bytes
     #[prost(string, tag = "3")]
     pub user_agent: ::prost::alloc::string::String,
     /// milliseconds since 1970
@@ -183,6 +216,9 @@ pub struct Stream {
     /// number of its watchers that pass the filters, if any filter was given
     #[prost(uint64, tag = "16")]
     pub matching: u64,
+    /// the member that serves it
+    #[prost(uint64, tag = "17")]
+    pub member_id: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TopRequest {
@@ -194,7 +230,7 @@ pub struct TopRequest {
     /// maximum number of rows; 0 means 20, and the limit is 1,000
     #[prost(uint32, tag = "3")]
     pub limit: u32,
-    /// read every key instead of a sample, which takes some seconds per million keys
+    /// read every version instead of a sample, which takes some seconds per million versions
     #[prost(bool, tag = "4")]
     pub exact: bool,
 }
@@ -214,11 +250,16 @@ pub mod top_request {
     )]
     #[repr(i32)]
     pub enum Order {
+        /// by stored_bytes
         Bytes = 0,
         Keys = 1,
         Versions = 2,
         Writes = 3,
         Watchers = 4,
+        /// by stored_bytes without history_bytes
+        Current = 5,
+        /// by history_bytes
+        History = 6,
     }
     impl Order {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -232,6 +273,8 @@ pub mod top_request {
                 Self::Versions => "ORDER_VERSIONS",
                 Self::Writes => "ORDER_WRITES",
                 Self::Watchers => "ORDER_WATCHERS",
+                Self::Current => "ORDER_CURRENT",
+                Self::History => "ORDER_HISTORY",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -242,6 +285,8 @@ pub mod top_request {
                 "ORDER_VERSIONS" => Some(Self::Versions),
                 "ORDER_WRITES" => Some(Self::Writes),
                 "ORDER_WATCHERS" => Some(Self::Watchers),
+                "ORDER_CURRENT" => Some(Self::Current),
+                "ORDER_HISTORY" => Some(Self::History),
                 _ => None,
             }
         }
@@ -253,7 +298,8 @@ pub struct TopResponse {
     pub header: ::core::option::Option<
         super::super::super::etcdserverpb::ResponseHeader,
     >,
-    /// all keys with the requested prefix
+    /// All keys with the requested prefix. For the empty prefix, its stored_bytes are exact, and together with lease_bytes
+    /// they are used_bytes.
     #[prost(message, optional, tag = "2")]
     pub total: ::core::option::Option<PrefixUsage>,
     /// a prefix that has nearly all keys is replaced by the prefixes below it
@@ -262,6 +308,25 @@ pub struct TopResponse {
     /// callers that wait this long before they ask again cost less than 1 % of a CPU
     #[prost(uint64, tag = "4")]
     pub refresh_ms: u64,
+    /// what the whole store counts towards the quota, as dbSize of Status
+    #[prost(uint64, tag = "5")]
+    pub used_bytes: u64,
+    /// 0 if there is no quota
+    #[prost(uint64, tag = "6")]
+    pub quota_bytes: u64,
+    /// the part of used_bytes that leases count, without their keys
+    #[prost(uint64, tag = "7")]
+    pub lease_bytes: u64,
+    /// Only for the empty prefix: the part of total.stored_bytes that is in no row and not in total.history_bytes. A
+    /// compaction is about to free it, or else the sample has missed it.
+    #[prost(uint64, tag = "8")]
+    pub unexplained_bytes: u64,
+    /// the keys of `total` that are in none of the rows; missing if there are none
+    #[prost(message, optional, tag = "9")]
+    pub others: ::core::option::Option<PrefixUsage>,
+    /// whose watchers are counted
+    #[prost(message, optional, tag = "10")]
+    pub coverage: ::core::option::Option<Coverage>,
 }
 /// Size and activity of a prefix, or of a single key.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -279,22 +344,37 @@ pub struct PrefixUsage {
     pub bytes: u64,
     #[prost(bool, tag = "5")]
     pub bytes_estimated: bool,
-    /// number of changes that were not compacted, including those of deleted keys
+    /// number of changes that were not compacted, including those of deleted keys; always exact
     #[prost(uint64, tag = "6")]
     pub versions: u64,
-    #[prost(bool, tag = "7")]
-    pub versions_estimated: bool,
     /// number of changes per minute, over the last 10 seconds
     #[prost(uint64, tag = "8")]
     pub writes_per_minute: u64,
     #[prost(bool, tag = "9")]
     pub writes_estimated: bool,
-    /// watchers of this member whose range lies within the prefix; always exact
+    /// watchers of all members whose range lies within the prefix
     #[prost(uint64, tag = "10")]
     pub watchers: u64,
+    /// there may be more: see TopResponse.coverage
+    #[prost(bool, tag = "11")]
+    pub watchers_estimated: bool,
+    /// what it counts towards the quota: all versions that were not compacted, each with some 30 bytes of revisions
+    #[prost(uint64, tag = "12")]
+    pub stored_bytes: u64,
+    #[prost(bool, tag = "13")]
+    pub stored_estimated: bool,
+    /// the part of stored_bytes for replaced and deleted versions, which a compaction at the newest revision would free
+    #[prost(uint64, tag = "14")]
+    pub history_bytes: u64,
+    #[prost(bool, tag = "15")]
+    pub history_estimated: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ReplicationRequest {}
+pub struct ReplicationRequest {
+    /// also ask each member for its MemberDetails
+    #[prost(bool, tag = "1")]
+    pub details: bool,
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ReplicationResponse {
     #[prost(message, optional, tag = "1")]
@@ -324,9 +404,41 @@ pub struct MemberProgress {
     /// it has answered the member that responds
     #[prost(bool, tag = "5")]
     pub reachable: bool,
-    /// number of committed log entries that it doesn't have; 0 if there is no reachable leader
+    /// number of committed log entries that it doesn't have; 0 if that is unknown
     #[prost(uint64, tag = "6")]
     pub lag_entries: u64,
+    /// the leader hasn't answered, so lag_entries says nothing
+    #[prost(bool, tag = "7")]
+    pub lag_unknown: bool,
+    #[prost(string, repeated, tag = "8")]
+    pub client_urls: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// missing unless they were requested and the member has answered
+    #[prost(message, optional, tag = "9")]
+    pub details: ::core::option::Option<MemberDetails>,
+}
+/// What a member says about itself.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MemberDetails {
+    /// version of Stentor
+    #[prost(string, tag = "1")]
+    pub version: ::prost::alloc::string::String,
+    #[prost(int64, tag = "2")]
+    pub revision: i64,
+    /// what its store counts towards the quota
+    #[prost(uint64, tag = "3")]
+    pub used_bytes: u64,
+    /// 0 if there is no quota
+    #[prost(uint64, tag = "4")]
+    pub quota_bytes: u64,
+    /// size of the file system of its data directory; 0 if unknown
+    #[prost(uint64, tag = "5")]
+    pub disk_bytes: u64,
+    /// free space of that file system; says nothing if disk_bytes is 0
+    #[prost(uint64, tag = "6")]
+    pub disk_free_bytes: u64,
+    /// why the member can't write; empty if it can
+    #[prost(string, tag = "7")]
+    pub write_error: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DiagnosticsRequest {}
@@ -379,6 +491,9 @@ pub struct DiagnosticsResponse {
     /// why the member can't write; empty if it can
     #[prost(string, tag = "17")]
     pub write_error: ::prost::alloc::string::String,
+    /// where the member's log is, without a password; empty for a member that uses Raft
+    #[prost(string, tag = "18")]
+    pub journal: ::prost::alloc::string::String,
 }
 /// An address on which a member listens.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -401,6 +516,94 @@ pub struct CertificateFile {
     /// when the first certificate of a chain expires, or the last authority; 0 if the file can't be read
     #[prost(uint64, tag = "2")]
     pub expires_unix_ms: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LeasesRequest {
+    /// `next_id` of the previous page; 0 for the first one
+    #[prost(int64, tag = "1")]
+    pub start_id: i64,
+    /// maximum number of leases; 0 means 100, and the limit is 1,000
+    #[prost(uint32, tag = "2")]
+    pub limit: u32,
+    /// only leases that have a key with this prefix; empty for all
+    #[prost(bytes = "bytes", tag = "3")]
+    pub key_prefix: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LeasesResponse {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<
+        super::super::super::etcdserverpb::ResponseHeader,
+    >,
+    /// by id, read as an unsigned number
+    #[prost(message, repeated, tag = "2")]
+    pub leases: ::prost::alloc::vec::Vec<Lease>,
+    /// 0 if this is the last page
+    #[prost(int64, tag = "3")]
+    pub next_id: i64,
+    /// number of leases on all pages
+    #[prost(uint64, tag = "4")]
+    pub total: u64,
+    /// the caller is no administrator, so leases with a key that it may not read are left out
+    #[prost(bool, tag = "5")]
+    pub restricted: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Lease {
+    #[prost(int64, tag = "1")]
+    pub id: i64,
+    /// as granted
+    #[prost(int64, tag = "2")]
+    pub ttl_seconds: i64,
+    /// 0 if it has expired, and -1 if this is unknown, because the leader hasn't answered
+    #[prost(int64, tag = "3")]
+    pub remaining_ms: i64,
+    /// number of its keys
+    #[prost(uint64, tag = "4")]
+    pub key_count: u64,
+    /// up to 10 of them, from key_prefix on, in order; each is truncated to 1,024 bytes
+    #[prost(bytes = "bytes", repeated, tag = "5")]
+    pub keys: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct QueuesRequest {
+    /// `next_name` of the previous page
+    #[prost(bytes = "bytes", tag = "1")]
+    pub start_name: ::prost::bytes::Bytes,
+    /// maximum number of queues; 0 means 100, and the limit is 1,000
+    #[prost(uint32, tag = "2")]
+    pub limit: u32,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct QueuesResponse {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<
+        super::super::super::etcdserverpb::ResponseHeader,
+    >,
+    /// by name
+    #[prost(message, repeated, tag = "2")]
+    pub queues: ::prost::alloc::vec::Vec<Queue>,
+    /// empty if this is the last page
+    #[prost(bytes = "bytes", tag = "3")]
+    pub next_name: ::prost::bytes::Bytes,
+    /// the caller is no administrator, so queues that it may not read are left out
+    #[prost(bool, tag = "4")]
+    pub restricted: bool,
+}
+/// A lock or an election. The store doesn't tell them apart: both are keys `NAME/LEASE` that are attached to this lease,
+/// whose id is in hexadecimal. Programs that register in this way are therefore listed too.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Queue {
+    /// with its final "/"
+    #[prost(bytes = "bytes", tag = "1")]
+    pub name: ::prost::bytes::Bytes,
+    /// number of keys, including the holder's
+    #[prost(uint64, tag = "2")]
+    pub length: u64,
+    /// Up to 10 keys in the order of their turn: the first one holds the lock or leads. Values are truncated to 1,024
+    /// bytes. Those of locks are usually empty.
+    #[prost(message, repeated, tag = "3")]
+    pub first: ::prost::alloc::vec::Vec<super::super::super::mvccpb::KeyValue>,
 }
 /// State of a watcher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
@@ -530,8 +733,8 @@ pub mod introspection_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Returns the watchers and streams of this member that are furthest behind, and totals. The response has a bounded
-        /// size, and event delivery doesn't wait for it.
+        /// Returns the watchers and streams of this member, or of all members, that are furthest behind, and totals. The
+        /// response has a bounded size, and event delivery doesn't wait for it.
         pub async fn watchers(
             &mut self,
             request: impl tonic::IntoRequest<super::WatchersRequest>,
@@ -558,7 +761,7 @@ pub mod introspection_client {
                 );
             self.inner.unary(req, path, codec).await
         }
-        /// Returns the prefixes that have the most bytes, keys, versions, writes or watchers.
+        /// Returns the prefixes that use the most space, or have the most keys, versions, writes or watchers.
         pub async fn top(
             &mut self,
             request: impl tonic::IntoRequest<super::TopRequest>,
@@ -642,6 +845,54 @@ pub mod introspection_client {
                 );
             self.inner.unary(req, path, codec).await
         }
+        /// Returns a page of the leases, with their remaining time and their first keys. Any user may call it.
+        pub async fn leases(
+            &mut self,
+            request: impl tonic::IntoRequest<super::LeasesRequest>,
+        ) -> std::result::Result<tonic::Response<super::LeasesResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/stentor.introspection.v1.Introspection/Leases",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("stentor.introspection.v1.Introspection", "Leases"),
+                );
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns a page of the locks and elections, with their holders and who waits. Any user may call it.
+        pub async fn queues(
+            &mut self,
+            request: impl tonic::IntoRequest<super::QueuesRequest>,
+        ) -> std::result::Result<tonic::Response<super::QueuesResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/stentor.introspection.v1.Introspection/Queues",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("stentor.introspection.v1.Introspection", "Queues"),
+                );
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -658,8 +909,8 @@ pub mod introspection_server {
     /// Generated trait containing gRPC methods that should be implemented for use with IntrospectionServer.
     #[async_trait]
     pub trait Introspection: std::marker::Send + std::marker::Sync + 'static {
-        /// Returns the watchers and streams of this member that are furthest behind, and totals. The response has a bounded
-        /// size, and event delivery doesn't wait for it.
+        /// Returns the watchers and streams of this member, or of all members, that are furthest behind, and totals. The
+        /// response has a bounded size, and event delivery doesn't wait for it.
         async fn watchers(
             &self,
             request: tonic::Request<super::WatchersRequest>,
@@ -667,7 +918,7 @@ pub mod introspection_server {
             tonic::Response<super::WatchersResponse>,
             tonic::Status,
         >;
-        /// Returns the prefixes that have the most bytes, keys, versions, writes or watchers.
+        /// Returns the prefixes that use the most space, or have the most keys, versions, writes or watchers.
         async fn top(
             &self,
             request: tonic::Request<super::TopRequest>,
@@ -688,6 +939,16 @@ pub mod introspection_server {
             tonic::Response<super::DiagnosticsResponse>,
             tonic::Status,
         >;
+        /// Returns a page of the leases, with their remaining time and their first keys. Any user may call it.
+        async fn leases(
+            &self,
+            request: tonic::Request<super::LeasesRequest>,
+        ) -> std::result::Result<tonic::Response<super::LeasesResponse>, tonic::Status>;
+        /// Returns a page of the locks and elections, with their holders and who waits. Any user may call it.
+        async fn queues(
+            &self,
+            request: tonic::Request<super::QueuesRequest>,
+        ) -> std::result::Result<tonic::Response<super::QueuesResponse>, tonic::Status>;
     }
     #[derive(Debug)]
     pub struct IntrospectionServer<T> {
@@ -928,6 +1189,96 @@ pub mod introspection_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = DiagnosticsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/stentor.introspection.v1.Introspection/Leases" => {
+                    #[allow(non_camel_case_types)]
+                    struct LeasesSvc<T: Introspection>(pub Arc<T>);
+                    impl<
+                        T: Introspection,
+                    > tonic::server::UnaryService<super::LeasesRequest>
+                    for LeasesSvc<T> {
+                        type Response = super::LeasesResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::LeasesRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Introspection>::leases(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = LeasesSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/stentor.introspection.v1.Introspection/Queues" => {
+                    #[allow(non_camel_case_types)]
+                    struct QueuesSvc<T: Introspection>(pub Arc<T>);
+                    impl<
+                        T: Introspection,
+                    > tonic::server::UnaryService<super::QueuesRequest>
+                    for QueuesSvc<T> {
+                        type Response = super::QueuesResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::QueuesRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Introspection>::queues(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = QueuesSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -162,6 +162,78 @@ pub struct LeaseTimeLeftResponse {
     #[prost(int64, tag = "1")]
     pub milliseconds: i64,
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AskRequest {
+    #[prost(message, optional, tag = "1")]
+    pub sender: ::core::option::Option<Sender>,
+    /// an encoded Question
+    #[prost(bytes = "bytes", tag = "2")]
+    pub question: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AskResponse {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub answer: ::prost::bytes::Bytes,
+}
+/// What a member asks another one for a response about the whole cluster.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Question {
+    #[prost(oneof = "question::About", tags = "1, 2, 3, 4")]
+    pub about: ::core::option::Option<question::About>,
+}
+/// Nested message and enum types in `Question`.
+pub mod question {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum About {
+        /// answered with WatchersResponse
+        #[prost(message, tag = "1")]
+        Watchers(super::super::super::introspection::v1::WatchersRequest),
+        /// the watchers within this prefix; answered with WatchedRanges
+        #[prost(bytes, tag = "2")]
+        WatchedPrefix(::prost::bytes::Bytes),
+        /// answered with MemberDetails
+        #[prost(bool, tag = "3")]
+        Details(bool),
+        /// answered with LeaseTimes, by the leader
+        #[prost(message, tag = "4")]
+        LeaseTimes(super::LeaseIds),
+    }
+}
+/// Watchers of a member, grouped like the rows of Top.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct WatchedRanges {
+    #[prost(message, repeated, tag = "1")]
+    pub ranges: ::prost::alloc::vec::Vec<watched_ranges::Range>,
+    /// watchers that are in none of the ranges
+    #[prost(uint64, tag = "2")]
+    pub others: u64,
+    /// some ranges didn't fit, and their watchers are among the others
+    #[prost(bool, tag = "3")]
+    pub truncated: bool,
+}
+/// Nested message and enum types in `WatchedRanges`.
+pub mod watched_ranges {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Range {
+        #[prost(bytes = "bytes", tag = "1")]
+        pub key: ::prost::bytes::Bytes,
+        #[prost(bytes = "bytes", tag = "2")]
+        pub range_end: ::prost::bytes::Bytes,
+        #[prost(uint64, tag = "3")]
+        pub watchers: u64,
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LeaseIds {
+    #[prost(int64, repeated, tag = "1")]
+    pub ids: ::prost::alloc::vec::Vec<i64>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LeaseTimes {
+    /// one for each id
+    #[prost(uint64, repeated, tag = "1")]
+    pub remaining_ms: ::prost::alloc::vec::Vec<u64>,
+}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ProgressRequest {
     #[prost(message, optional, tag = "1")]
@@ -739,6 +811,25 @@ pub mod peer_client {
                 .insert(GrpcMethod::new("stentor.peer.v1.Peer", "Witness"));
             self.inner.unary(req, path, codec).await
         }
+        /// Returns what only the receiver knows, such as its watchers.
+        pub async fn ask(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AskRequest>,
+        ) -> std::result::Result<tonic::Response<super::AskResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/stentor.peer.v1.Peer/Ask");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("stentor.peer.v1.Peer", "Ask"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -841,6 +932,11 @@ pub mod peer_server {
             &self,
             request: tonic::Request<super::WitnessRequest>,
         ) -> std::result::Result<tonic::Response<super::WitnessResponse>, tonic::Status>;
+        /// Returns what only the receiver knows, such as its watchers.
+        async fn ask(
+            &self,
+            request: tonic::Request<super::AskRequest>,
+        ) -> std::result::Result<tonic::Response<super::AskResponse>, tonic::Status>;
     }
     #[derive(Debug)]
     pub struct PeerServer<T> {
@@ -1430,6 +1526,49 @@ pub mod peer_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = WitnessSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/stentor.peer.v1.Peer/Ask" => {
+                    #[allow(non_camel_case_types)]
+                    struct AskSvc<T: Peer>(pub Arc<T>);
+                    impl<T: Peer> tonic::server::UnaryService<super::AskRequest>
+                    for AskSvc<T> {
+                        type Response = super::AskResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::AskRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Peer>::ask(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = AskSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

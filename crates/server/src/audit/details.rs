@@ -16,7 +16,9 @@ use stentor_proto::etcdserverpb::{
     MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
     request_op,
 };
-use stentor_proto::historypb::{BrowseRequest, ChangesRequest, DiffRequest, RangeAtRequest, VersionsRequest};
+use stentor_proto::historypb::{
+    BrowseRequest, ChangesRequest, DiffRequest, RangeAtRequest, SearchRequest, VersionsRequest,
+};
 use stentor_proto::v3electionpb::{CampaignRequest, LeaderRequest, ProclaimRequest, ResignRequest};
 use stentor_proto::v3lockpb::{LockRequest, UnlockRequest};
 
@@ -93,6 +95,7 @@ fn history_keys(method: &str, message: Bytes) -> Option<KeyRange> {
         "Diff" => DiffRequest::decode(message).ok()?.keys(),
         "Changes" => ChangesRequest::decode(message).ok()?.keys(),
         "Browse" => BrowseRequest::decode(message).ok()?.keys(),
+        "Search" => SearchRequest::decode(message).ok()?.keys(),
         _ => None,
     }
 }
@@ -175,7 +178,7 @@ impl Details {
             }
             "LeaseRevoke" => self.lease(decode!(LeaseRevokeRequest).id),
             "LeaseTimeToLive" => self.lease(decode!(LeaseTimeToLiveRequest).id),
-            "Versions" | "RangeAt" | "Diff" | "Changes" | "Browse" => {
+            "Versions" | "RangeAt" | "Diff" | "Changes" | "Browse" | "Search" => {
                 self.operations.push((Access::Read, history_keys(method, message)?));
             }
             "MemberAdd" => {

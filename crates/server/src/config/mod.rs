@@ -34,7 +34,7 @@ mod values;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -327,6 +327,26 @@ impl Config {
             Command::Run { config, .. } => Ok(*config),
             _ => Err(ConfigError::Usage(format!("{flags:?} don't start a server"))),
         }
+    }
+
+    /// Returns where a browser finds the console, unless it is disabled or only served on unix sockets.
+    pub(crate) fn console_url(&self) -> Option<String> {
+        self.console.filter(|_| self.serves_json)?;
+        let urls = if self.listen_client_http_urls.is_empty() {
+            &self.listen_client_urls
+        } else {
+            &self.listen_client_http_urls
+        };
+        let url = urls.iter().find(|url| url.socket().is_none())?;
+        if !url.host().is_empty() && !url.host().parse().is_ok_and(|address: IpAddr| address.is_unspecified()) {
+            return Some(format!("{url}/ui/"));
+        }
+        // A browser can't connect to all addresses.
+        let is_alike = |other: &&Url| other.socket().is_none() && other.is_secure() == url.is_secure();
+        Some(match self.advertise_client_urls.iter().filter(is_alike).find(|other| other.port() == url.port()) {
+            Some(advertised) => format!("{advertised}/ui/"),
+            None => format!("{}://localhost:{}/ui/", if url.is_secure() { "https" } else { "http" }, url.port()),
+        })
     }
 }
 

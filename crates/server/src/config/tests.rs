@@ -489,3 +489,19 @@ fn version_and_help_take_precedence() {
         }
     }
 }
+
+#[test]
+fn the_url_of_the_console_is_one_that_a_browser_can_open() {
+    let url = |flags: &str| Config::from_flags(&flags.split(' ').collect::<Vec<_>>()).unwrap().console_url();
+    let advertised = "--advertise-client-urls=http://db.example:1";
+    for (flags, expected) in [
+        ("--listen-client-urls=unix://a.sock,http://[::1]:1", Some("http://[::1]:1/ui/")),
+        ("--listen-client-urls=http://0.0.0.0:1", Some("http://db.example:1/ui/")),
+        ("--listen-client-http-urls=http://0.0.0.0:2", Some("http://localhost:2/ui/")),
+        ("--listen-client-urls=unix://a.sock", None),
+        ("--ui=false", None),
+        ("--enable-grpc-gateway=false", None),
+    ] {
+        assert_eq!(url(&format!("{advertised} {flags}")).as_deref(), expected, "{flags}");
+    }
+}

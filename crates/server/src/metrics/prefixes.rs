@@ -17,18 +17,23 @@ const LABEL_BYTES: usize = 256;
 /// Name, help text and value of each metric.
 type Gauge = (&'static str, &'static str, fn(&Usage) -> f64);
 
-const GAUGES: [Gauge; 5] = [
+const GAUGES: [Gauge; 6] = [
     ("stentor_prefix_keys", "Number of keys with the prefix", |usage| usage.keys as f64),
     ("stentor_prefix_bytes", "Size of the keys with the prefix and their values; may be estimated", |usage| {
         usage.bytes.value as f64
     }),
-    ("stentor_prefix_versions", "Number of changes of the prefix in history; may be estimated", |usage| {
-        usage.versions.value as f64
-    }),
+    (
+        "stentor_prefix_history_bytes",
+        "Size of the replaced and deleted versions of the prefix, which count towards the quota; may be estimated",
+        |usage| usage.history_bytes.value as f64,
+    ),
+    ("stentor_prefix_versions", "Number of changes of the prefix in history", |usage| usage.versions as f64),
     ("stentor_prefix_writes_per_second", "Changes of the prefix in the last 10 seconds; may be estimated", |usage| {
         usage.writes_per_minute.value as f64 / 60.0
     }),
-    ("stentor_prefix_watchers", "Number of this member's watchers within the prefix", |usage| usage.watchers as f64),
+    ("stentor_prefix_watchers", "Number of this member's watchers within the prefix", |usage| {
+        usage.watchers.value as f64
+    }),
 ];
 
 /// Metrics of prefixes, which are missing unless `--prefix-metrics` is set. Clones share them.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use stentor_history::{Figure, Usage};
+use stentor_history::Usage;
 
 use super::{Metrics, MetricsLevel};
 
@@ -57,10 +57,7 @@ fn add_examples(metrics: &Metrics) {
     metrics.node.add_examples();
     metrics.transport.add_examples();
     metrics.clients.received(true, None);
-    let (key, none) = ("/".into(), Figure::default());
-    let usage =
-        Usage { key, is_prefix: true, keys: 0, bytes: none, versions: none, writes_per_minute: none, watchers: 0 };
-    metrics.prefixes.set(vec![usage]);
+    metrics.prefixes.set(vec![Usage { key: "/".into(), is_prefix: true, ..Usage::default() }]);
 }
 
 #[test]

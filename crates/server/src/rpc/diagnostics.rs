@@ -1,12 +1,13 @@
 //! Collects the facts about a member that `stentorctl doctor` judges.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use prometheus_client::metrics::gauge::Gauge;
 use stentor_node::{AutoCompaction, Local, Node, Promotion, Writes};
-use stentor_proto::introspectionpb::{CertificateFile, DiagnosticsResponse, Listener};
+use stentor_proto::introspectionpb::{CertificateFile, DiagnosticsResponse, Listener, MemberDetails};
 use stentor_proto::storagepb::promotion_record::Phase;
 use stentor_transport::Url;
 use stentor_transport::tls_config::TlsConfig;
@@ -14,6 +15,7 @@ use stentor_transport::tls_config::TlsConfig;
 use super::relay::Relaying;
 use crate::config::Config;
 use crate::metrics::{Metrics, SnapshotMetrics};
+use crate::version;
 
 /// Duration above which a sync of the log is slow: the largest bound of its histogram below the default heartbeat.
 const SLOW_SYNC: Duration = Duration::from_millis(64);
@@ -28,6 +30,7 @@ pub(crate) struct Diagnostics {
     /// Time at which a client last received a whole snapshot, or 0.
     pub(crate) snapshot_sent_unix_ms: Arc<AtomicU64>,
     tls: Vec<TlsConfig>,
+    data_dir: PathBuf,
     /// The facts that only depend on the configuration.
     fixed: DiagnosticsResponse,
 }
@@ -50,7 +53,23 @@ impl Diagnostics {
             snapshots: metrics.snapshots.clone(),
             snapshot_sent_unix_ms: Arc::default(),
             tls: config.client_tls.iter().chain(&config.peer_tls).cloned().collect(),
+            data_dir: config.data_dir.clone(),
             fixed,
+        }
+    }
+
+    /// Returns what every user may know about the member. Blocks while it asks the file system.
+    pub(crate) fn details(&self) -> MemberDetails {
+        let disk = rustix::fs::statvfs(&self.data_dir).ok();
+        let view = self.local.view();
+        MemberDetails {
+            version: version::STENTOR_VERSION.to_owned(),
+            revision: view.revision().get(),
+            used_bytes: view.used_bytes(),
+            quota_bytes: self.writes.quota_bytes(),
+            disk_bytes: disk.as_ref().map_or(0, |disk| disk.f_blocks.saturating_mul(disk.f_frsize)),
+            disk_free_bytes: disk.as_ref().map_or(0, |disk| disk.f_bavail.saturating_mul(disk.f_frsize)),
+            write_error: self.writes.obstacle().map(|obstacle| obstacle.to_string()).unwrap_or_default(),
         }
     }
 

@@ -1,5 +1,7 @@
 //! History service, which is specific to Stentor. It reads keys by time.
 
+mod search;
+
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -11,7 +13,7 @@ use stentor_proto::etcdserverpb::ResponseHeader;
 use stentor_proto::historypb::{self as pb, history_server, moment};
 use stentor_proto::mvccpb::KeyValue;
 use stentor_proto::{EtcdError, KeyRange, Revision};
-use stentor_state::{View, auth};
+use stentor_state::{Caller, View, auth};
 use tonic::{Request, Response, Status};
 
 use super::caller;
@@ -30,6 +32,9 @@ pub(crate) trait HistoryRequest: Send + 'static {
     /// Response of the method.
     type Response: Message + 'static;
 
+    /// True if the method itself skips the keys that the caller may not read.
+    const SKIPS_FORBIDDEN: bool = false;
+
     /// Returns the keys that the caller must be allowed to read.
     fn keys(&self) -> Option<KeyRange>;
 
@@ -40,6 +45,7 @@ pub(crate) trait HistoryRequest: Send + 'static {
 /// Context in which a request is answered.
 pub(crate) struct Call<'a> {
     history: &'a History,
+    caller: &'a Caller,
     view: &'a View,
     timeline: &'a Timeline<'a>,
     header: Option<ResponseHeader>,
@@ -79,6 +85,10 @@ impl history_server::History for HistoryService {
     async fn browse(&self, request: Request<pb::BrowseRequest>) -> Result<Response<pb::BrowseResponse>, Status> {
         self.answer(request).await
     }
+
+    async fn search(&self, request: Request<pb::SearchRequest>) -> Result<Response<pb::SearchResponse>, Status> {
+        self.answer(request).await
+    }
 }
 
 impl HistoryService {
@@ -90,7 +100,7 @@ impl HistoryService {
             return Err(EtcdError::EmptyKey.into());
         }
         // Like a watch, each method shows the changes of its range.
-        let access = keys.as_ref().map_or(auth::Request::Any, auth::Request::Watch);
+        let access = keys.as_ref().filter(|_| !R::SKIPS_FORBIDDEN).map_or(auth::Request::Any, auth::Request::Watch);
         self.reads.authorize(&caller, &access).await?;
         let view = self.history.read().await?;
         view.authorize(&caller, &access)?;
@@ -99,9 +109,9 @@ impl HistoryService {
         let read = move |_: &_| {
             let (header, compacted) = (Some(local.header(view.revision())), view.compacted().unwrap_or_default());
             let now_unix_ms = (local.environment.wall_unix_ms)();
-            let (history, view) = (&*history, &view);
+            let (history, caller, view) = (&*history, &caller, &view);
             history.with_timeline(view, |timeline| {
-                request.read(&Call { history, view, timeline, header, compacted, now_unix_ms })
+                request.read(&Call { history, caller, view, timeline, header, compacted, now_unix_ms })
             })
         };
         let message = self.reads.admission().run(RESERVED_BYTES, read).await?.map_err(status)?;
@@ -219,8 +229,9 @@ impl HistoryRequest for pb::DiffRequest {
         let keys = range(&self.key, &self.range_end);
         let page = call.timeline.diff(&keys, first, second, limit(self.limit))?;
         let side = |record: &Option<Record>| record.as_ref().map(|record| version(record, self.keys_only)).transpose();
-        let differences =
-            page.items.iter().map(|d| Ok(pb::Difference { before: side(&d.before)?, after: side(&d.after)? }));
+        let differences = page.items.iter().map(|d| {
+            Ok(pb::Difference { before: side(&d.before)?, after: side(&d.after)?, deletion: side(&d.deletion)? })
+        });
         Ok(pb::DiffResponse {
             header: call.header,
             from,
@@ -239,20 +250,28 @@ impl HistoryRequest for pb::ChangesRequest {
     }
 
     fn read(&self, call: &Call<'_>) -> Result<pb::ChangesResponse, Error> {
-        let pb::Position { revision, sub } = self.start.unwrap_or_default();
-        let start = ChangeId { revision: Revision::new(revision).unwrap_or_default(), sub };
-        let page = call.timeline.changes(&range(&self.key, &self.range_end), start, self.prev_kv, limit(self.limit))?;
+        let (timeline, keys, limit) = (call.timeline, range(&self.key, &self.range_end), limit(self.limit));
+        let position =
+            |pb::Position { revision, sub }| ChangeId { revision: Revision::new(revision).unwrap_or_default(), sub };
+        let after_newest = ChangeId::from(timeline.newest().next());
+        let (page, end) = if self.newest_first {
+            let before = self.start.map_or(after_newest, position);
+            (timeline.changes_before(&keys, before, self.prev_kv, limit)?, timeline.start())
+        } else {
+            (timeline.changes(&keys, position(self.start.unwrap_or_default()), self.prev_kv, limit)?, after_newest)
+        };
         let changes = page.items.iter().map(|change| {
             let replaced = change.replaced.as_ref().map(|record| version(record, self.keys_only)).transpose()?;
             let version = Some(version(&change.record, self.keys_only)?);
             Ok(pb::Change { version, prev_kv: replaced.and_then(|replaced| replaced.kv) })
         });
-        let next = page.next.unwrap_or_else(|| call.timeline.newest().next().into());
+        let next = page.next.unwrap_or(end);
         Ok(pb::ChangesResponse {
             header: call.header,
             changes: changes.collect::<Result<_, Error>>()?,
             next: Some(pb::Position { revision: next.revision.get(), sub: next.sub }),
             more: page.next.is_some(),
+            oldest: if self.newest_first { stamp(timeline.oldest()?) } else { None },
         })
     }
 }

@@ -1,112 +1,201 @@
-//! Introspection service, which is specific to Stentor. It lists the slowest watchers, the largest prefixes and the
-//! members, and reports facts for `stentorctl doctor`.
+//! Introspection service, which is specific to Stentor. It lists the slowest watchers, the largest prefixes, the members,
+//! leases and locks, and reports facts for `stentorctl doctor`.
+//!
+//! Where a figure differs between members, all of them are asked, and the response names those that didn't answer.
 
-use std::cmp::Reverse;
+mod answers;
+mod leases;
+mod top;
+mod watchers;
+
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
-use stentor_history::{Breakdown, Precision, Usage};
-use stentor_node::{FairSemaphore, Local, Membership};
-use stentor_proto::KeyRange;
+use futures::future::{BoxFuture, join, join_all};
+use prost::Message;
+use stentor_history::Precision;
+use stentor_node::{
+    Consistency, FairSemaphore, Leadership, Local, Membership, Node, Reads, SMALL_BYTES, Writes, store_status,
+};
+use stentor_proto::EtcdError;
 use stentor_proto::introspectionpb::introspection_server::Introspection;
-use stentor_proto::introspectionpb::watchers_request::Order as WireOrder;
 use stentor_proto::introspectionpb::{self as pb, WatchersRequest, WatchersResponse};
+use stentor_proto::peerpb::question::About;
+use stentor_proto::peerpb::{LeaseIds, LeaseTimes, Question, WatchedRanges};
 use stentor_transport::CertificateName;
+use stentor_watch::Hub;
+use tokio::time::timeout;
 use tonic::{Request, Response, Status};
 
+use self::answers::Answers;
 use super::diagnostics::Diagnostics;
-use super::history;
+use super::{caller, history};
 use crate::prefixes;
-use crate::watchers::{
-    Order, Query, States, StreamLabel, StreamRow, Streams, Survey, WatcherRow, WatcherState, survey,
-};
 
-/// Number of rows if the request doesn't specify any.
-const DEFAULT_ROWS: u32 = 100;
-
-/// Maximum number of rows.
-const MAX_ROWS: u32 = 10_000;
-
-/// Number of prefixes if the request doesn't specify any.
-const DEFAULT_PREFIXES: u32 = 20;
-
-/// Maximum number of prefixes.
-const MAX_PREFIXES: u32 = 1_000;
+/// Time that another member has to answer.
+const ANSWER_TIME: Duration = Duration::from_secs(2);
 
 /// Maximum number of key bytes shown per row: keys may be as large as requests, and there may be many rows.
 const KEY_BYTES: usize = 1 << 10;
 
 /// gRPC service `Introspection`.
-pub struct IntrospectionService<S> {
+pub struct IntrospectionService {
     local: Arc<Local>,
+    reads: Arc<Reads>,
+    writes: Arc<Writes>,
+    leadership: Arc<Leadership>,
     membership: Arc<Membership>,
-    streams: Arc<S>,
-    diagnostics: Arc<Diagnostics>,
-    /// Serializes surveys, which need processor time and memory, and diagnostics, which read files.
-    surveys: FairSemaphore,
+    own: Arc<Answers>,
     /// Serializes measurements of prefixes.
     measurements: FairSemaphore,
 }
 
-impl<S: Streams> IntrospectionService<S> {
-    /// Creates the service for `streams`, which must observe the store of `local`.
-    pub(crate) fn new(
-        local: Arc<Local>,
-        membership: Arc<Membership>,
-        streams: Arc<S>,
-        diagnostics: Diagnostics,
-    ) -> IntrospectionService<S> {
-        let (surveys, measurements) = (FairSemaphore::patient(1), FairSemaphore::patient(1));
-        IntrospectionService { local, membership, streams, diagnostics: Arc::new(diagnostics), surveys, measurements }
+impl IntrospectionService {
+    /// Creates the service, which also answers the other members from now on. `hub` must observe the store of `node`.
+    pub(crate) fn new(node: &Node, hub: Arc<Hub>, diagnostics: Diagnostics) -> IntrospectionService {
+        let own = Arc::new(Answers {
+            local: node.local.clone(),
+            leases: node.leases.clone(),
+            hub,
+            diagnostics: Arc::new(diagnostics),
+            surveys: FairSemaphore::patient(1),
+        });
+        // A strong reference would let the node keep itself alive.
+        let answers = Arc::downgrade(&own);
+        node.membership.answer_with(Box::new(move |question| {
+            let answers = answers.upgrade();
+            Box::pin(async move { answers.ok_or(EtcdError::Stopped)?.answer(question).await })
+        }));
+        IntrospectionService {
+            local: node.local.clone(),
+            reads: node.reads.clone(),
+            writes: node.writes.clone(),
+            leadership: node.leadership.clone(),
+            membership: node.membership.clone(),
+            own,
+            measurements: FairSemaphore::patient(1),
+        }
+    }
+
+    /// Asks any member, including this one. Returns the encoded answer, or why there is none.
+    fn ask(&self, member: u64, about: About) -> BoxFuture<'_, Result<Bytes, String>> {
+        let question = Question { about: Some(about) }.encode_to_vec().into();
+        let asking: BoxFuture<'_, _> = match member == self.local.identity.member_id {
+            true => Box::pin(self.own.answer(question)),
+            false => self.membership.ask(member, question),
+        };
+        Box::pin(async move {
+            match timeout(ANSWER_TIME, asking).await {
+                Ok(answer) => answer.map_err(|status| format!("no answer: {}", status.message())),
+                Err(_) => Err(format!("no answer within {ANSWER_TIME:?}")),
+            }
+        })
+    }
+
+    /// Returns all members, and the answers of the other ones if there is a question. Each has the index of its member.
+    async fn ask_others(&self, about: Option<About>) -> (pb::Coverage, Vec<(usize, Bytes)>) {
+        let (mut members, is_relay) = {
+            let view = self.local.view();
+            let covered = view.members().iter().map(|member| pb::CoveredMember {
+                id: member.id,
+                name: if member.name.is_empty() { format!("{:x}", member.id) } else { member.name.clone() },
+                ..pb::CoveredMember::default()
+            });
+            (covered.collect::<Vec<_>>(), view.is_relay())
+        };
+        members.sort_by_cached_key(|member| member.name.clone());
+        let others = members.iter_mut().enumerate().filter(|(_, member)| member.id != self.local.identity.member_id);
+        let about = &about;
+        let asking = others.map(|(index, member)| async move {
+            let answer = match about {
+                Some(about) => self.ask(member.id, about.clone()).await,
+                None => Err("not asked".to_owned()),
+            };
+            answer.map(|answer| (index, answer)).map_err(|error| member.error = error).ok()
+        });
+        let answers = join_all(asking.collect::<Vec<_>>()).await.into_iter().flatten().collect();
+        (pb::Coverage { members, is_relay }, answers)
     }
 }
 
+/// Decodes the answer of a member, or notes that it is missing.
+fn decode<A: Message + Default>(answer: Bytes, member: &mut pb::CoveredMember) -> A {
+    A::decode(answer).unwrap_or_else(|error| {
+        member.error = format!("unreadable answer: {error}");
+        A::default()
+    })
+}
+
 #[tonic::async_trait]
-impl<S: Streams + 'static> Introspection for IntrospectionService<S> {
+impl Introspection for IntrospectionService {
     async fn watchers(&self, request: Request<WatchersRequest>) -> Result<Response<WatchersResponse>, Status> {
-        let query = query(request.into_inner())?;
-        let now_unix_ms = (self.local.environment.wall_unix_ms)();
-        let streams = self.streams.clone();
-        let look = move || survey(&*streams, &query, now_unix_ms);
-        let survey = self.surveys.run(self.local.environment.workers, look).await?;
-        let header = Some(self.local.header(survey.revision));
-        Ok(Response::new(WatchersResponse { header, now_unix_ms, ..answer(survey) }))
+        let request = request.into_inner();
+        let query = watchers::query(&request)?;
+        let about = request.cluster.then_some(About::Watchers(request));
+        let (all, (mut coverage, answers)) = join(self.own.watchers(&query), self.ask_others(about)).await;
+        let mut all = all?;
+        for (index, answer) in answers {
+            let member = &mut coverage.members[index];
+            let other: WatchersResponse = decode(answer, member);
+            member.truncated = other.coverage.iter().flat_map(|own| &own.members).any(|own| own.truncated);
+            watchers::merge(&mut all, other);
+        }
+        watchers::keep_slowest(&mut all, &query, query.limit);
+        Ok(Response::new(WatchersResponse { coverage: Some(coverage), ..all }))
     }
 
     async fn top(&self, request: Request<pb::TopRequest>) -> Result<Response<pb::TopResponse>, Status> {
         let request = request.into_inner();
         let precision = if request.exact { Precision::Exact } else { Precision::Sampled };
-        let (local, streams, prefix) = (self.local.clone(), self.streams.clone(), request.prefix.clone());
-        let measure = move || prefixes::measure(&local, &*streams, &prefix, precision);
+        let (local, prefix) = (self.local.clone(), request.prefix.clone());
+        let others = self.ask_others(Some(About::WatchedPrefix(prefix.clone())));
+        let (own, (mut coverage, answers)) = join(self.own.watched(prefix.clone()), others).await;
+        let mut watched: Vec<WatchedRanges> = vec![own?];
+        watched.extend(answers.into_iter().map(|(index, answer)| decode(answer, &mut coverage.members[index])));
+        let measure = move || prefixes::measure(&local, &prefix, precision, &watched);
         let measured = self.measurements.run(self.local.environment.workers, measure).await?;
         let measured = measured.map_err(history::status)?;
-        let Breakdown { total, mut rows } = measured.breakdown;
-        rows.sort_by_key(|row| Reverse((sort_key(row, request.order()), row.bytes.value)));
-        rows.truncate(if request.limit == 0 { DEFAULT_PREFIXES } else { request.limit.min(MAX_PREFIXES) } as usize);
+        let are_members_missing = coverage.members.iter().any(|member| !member.error.is_empty());
         Ok(Response::new(pb::TopResponse {
             header: Some(self.local.header(measured.revision)),
-            total: Some(prefix_usage(total)),
-            rows: rows.into_iter().map(prefix_usage).collect(),
             refresh_ms: u64::try_from(measured.pause.as_millis()).unwrap_or(u64::MAX),
+            used_bytes: measured.used_bytes,
+            quota_bytes: self.writes.quota_bytes(),
+            lease_bytes: measured.lease_bytes,
+            coverage: Some(coverage),
+            ..top::response(&request, measured.breakdown, are_members_missing)
         }))
     }
 
     async fn replication(
         &self,
-        _: Request<pb::ReplicationRequest>,
+        request: Request<pb::ReplicationRequest>,
     ) -> Result<Response<pb::ReplicationResponse>, Status> {
-        let members = self.membership.progress().await.into_iter().map(|member| pb::MemberProgress {
-            id: member.id,
-            name: member.name,
-            is_leader: member.is_leader,
-            is_learner: member.is_learner,
-            reachable: member.is_reachable,
-            lag_entries: member.lag_entries.unwrap_or(0),
+        let wants_details = request.into_inner().details;
+        let members = self.membership.progress().await.into_iter().map(|member| async move {
+            let details = match wants_details && member.is_reachable {
+                true => self.ask(member.id, About::Details(true)).await.ok(),
+                false => None,
+            };
+            let view = self.local.view();
+            pb::MemberProgress {
+                id: member.id,
+                name: member.name,
+                is_leader: member.is_leader,
+                is_learner: member.is_learner,
+                reachable: member.is_reachable,
+                lag_entries: member.lag_entries.unwrap_or(0),
+                lag_unknown: member.lag_entries.is_none(),
+                client_urls: view.members().get(member.id).map(|known| known.client_urls.clone()).unwrap_or_default(),
+                details: details.and_then(|details| pb::MemberDetails::decode(details).ok()),
+            }
         });
+        let members = join_all(members.collect::<Vec<_>>()).await;
         let header = Some(self.local.current_header());
         let view = self.local.view();
         let (lineage_id, cluster_version) = (view.lineage().id, view.version());
-        Ok(Response::new(pb::ReplicationResponse { header, members: members.collect(), lineage_id, cluster_version }))
+        Ok(Response::new(pb::ReplicationResponse { header, members, lineage_id, cluster_version }))
     }
 
     async fn diagnostics(
@@ -117,130 +206,35 @@ impl<S: Streams + 'static> Introspection for IntrospectionService<S> {
         let is_forwarded = request.metadata().contains_key("grpcgateway-accept");
         let certificate =
             request.extensions().get().filter(|_| !is_forwarded).map(|CertificateName(name)| name.clone());
-        let diagnostics = self.diagnostics.clone();
+        let diagnostics = self.own.diagnostics.clone();
         let collect = move || diagnostics.collect(certificate);
-        Ok(Response::new(self.surveys.run(self.local.environment.workers, collect).await?))
+        Ok(Response::new(self.own.surveys.run(self.local.environment.workers, collect).await?))
     }
-}
 
-fn sort_key(usage: &Usage, order: pb::top_request::Order) -> u64 {
-    use pb::top_request::Order;
-    match order {
-        Order::Bytes => usage.bytes.value,
-        Order::Keys => usage.keys,
-        Order::Versions => usage.versions.value,
-        Order::Writes => usage.writes_per_minute.value,
-        Order::Watchers => usage.watchers,
-    }
-}
-
-fn prefix_usage(usage: Usage) -> pb::PrefixUsage {
-    pb::PrefixUsage {
-        key: beginning(usage.key),
-        is_prefix: usage.is_prefix,
-        keys: usage.keys,
-        bytes: usage.bytes.value,
-        bytes_estimated: usage.bytes.is_estimate,
-        versions: usage.versions.value,
-        versions_estimated: usage.versions.is_estimate,
-        writes_per_minute: usage.writes_per_minute.value,
-        writes_estimated: usage.writes_per_minute.is_estimate,
-        watchers: usage.watchers,
-    }
-}
-
-fn query(request: WatchersRequest) -> Result<Query, Status> {
-    let mut states = States { synced: false, unsynced: false, victims: false };
-    for &state in &request.states {
-        match pb::WatcherState::try_from(state) {
-            Ok(pb::WatcherState::Synced) => states.synced = true,
-            Ok(pb::WatcherState::Unsynced) => states.unsynced = true,
-            Ok(pb::WatcherState::Blocked) => states.victims = true,
-            Ok(pb::WatcherState::Unspecified) | Err(_) => {
-                return Err(Status::invalid_argument(format!("unknown watcher state {state}")));
+    async fn leases(&self, request: Request<pb::LeasesRequest>) -> Result<Response<pb::LeasesResponse>, Status> {
+        let (caller, request) = (caller(request.extensions()), request.into_inner());
+        let view = self.reads.read(Consistency::Linearizable).await?;
+        let header = Some(self.local.header(view.revision()));
+        let mut page =
+            self.reads.admission().run(SMALL_BYTES, move |_| leases::leases(&view, &caller, &request)).await?;
+        if let Some(leader) = self.leadership.leader().filter(|_| !page.leases.is_empty()) {
+            let ids = page.leases.iter().map(|lease| lease.id).collect();
+            // Without an answer, the times remain unknown.
+            let answer = self.ask(leader, About::LeaseTimes(LeaseIds { ids })).await.unwrap_or_default();
+            let times = LeaseTimes::decode(answer).unwrap_or_default();
+            for (lease, remaining_ms) in page.leases.iter_mut().zip(times.remaining_ms) {
+                lease.remaining_ms = i64::try_from(remaining_ms).unwrap_or(i64::MAX);
             }
         }
+        Ok(Response::new(pb::LeasesResponse { header, ..page }))
     }
-    let order = match request.order() {
-        WireOrder::LagRevisions => Order::Revisions,
-        WireOrder::LagTime => Order::Time,
-    };
-    let rows = if request.limit == 0 { DEFAULT_ROWS } else { request.limit.min(MAX_ROWS) };
-    Ok(Query {
-        states: if request.states.is_empty() { States::ALL } else { states },
-        keys: (!request.key_prefix.is_empty()).then(|| KeyRange::prefix(request.key_prefix)),
-        limit: rows as usize,
-        order,
-        streams_only: request.streams_only,
-    })
-}
 
-fn answer(survey: Survey) -> WatchersResponse {
-    let totals = survey.totals;
-    WatchersResponse {
-        totals: Some(pb::Totals {
-            streams: totals.streams,
-            synced: totals.synced,
-            unsynced: totals.unsynced,
-            blocked: totals.victims,
-            matching: totals.matching,
-            slowest_lag_revisions: totals.slowest.revisions,
-            slowest_lag_ms: totals.slowest.ms,
-            held_bytes: totals.held_bytes,
-            compact_revision: totals.compacted.map_or(-1, |r| r.get()),
-        }),
-        watchers: survey.watchers.into_iter().map(watcher).collect(),
-        streams: survey.streams.into_iter().map(stream).collect(),
-        ..WatchersResponse::default()
-    }
-}
-
-fn watcher(row: WatcherRow) -> pb::Watcher {
-    let WatcherRow { stream_id, report, lag } = row;
-    let (key, range_end) = report.range.to_wire();
-    let state = match report.state {
-        WatcherState::Synced => pb::WatcherState::Synced,
-        WatcherState::Unsynced => pb::WatcherState::Unsynced,
-        WatcherState::Victim => pb::WatcherState::Blocked,
-    };
-    pb::Watcher {
-        stream_id,
-        watch_id: report.id,
-        key: beginning(key),
-        range_end: beginning(range_end),
-        state: state.into(),
-        next_revision: report.cursor.get(),
-        lag_revisions: lag.revisions,
-        lag_ms: lag.ms,
-        behind_since_unix_ms: report.behind_since_unix_ms.unwrap_or(0),
-        events: report.events,
-        bytes: report.bytes,
-        prev_kv: report.prev_kv,
-        progress_notify: report.progress_notify,
-        fragment: report.fragment,
-    }
-}
-
-fn stream(row: StreamRow) -> pb::Stream {
-    let StreamRow { report, lag, matching } = row;
-    let label = report.label.as_deref().map(StreamLabel::parse).unwrap_or_default();
-    pb::Stream {
-        id: report.id,
-        peer: label.peer_text(),
-        user_agent: label.user_agent,
-        opened_unix_ms: label.opened_unix_ms,
-        watchers: report.watchers,
-        synced: report.synced,
-        unsynced: report.unsynced,
-        blocked: report.victims,
-        next_revision: if report.watchers == 0 { 0 } else { report.cursor.get() },
-        lag_revisions: lag.revisions,
-        lag_ms: lag.ms,
-        behind_since_unix_ms: report.behind_since_unix_ms.unwrap_or(0),
-        events: report.events,
-        bytes: report.bytes,
-        held_bytes: report.held_bytes,
-        matching,
+    async fn queues(&self, request: Request<pb::QueuesRequest>) -> Result<Response<pb::QueuesResponse>, Status> {
+        let (caller, request) = (caller(request.extensions()), request.into_inner());
+        let view = self.reads.read(Consistency::Linearizable).await?;
+        let header = Some(self.local.header(view.revision()));
+        let page = self.reads.admission().run(SMALL_BYTES, move |_| leases::queues(&view, &caller, &request)).await?;
+        Ok(Response::new(pb::QueuesResponse { header, ..page.map_err(store_status)? }))
     }
 }
 
@@ -253,21 +247,6 @@ fn beginning(key: Bytes) -> Bytes {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn survey_requests_are_validated() {
-        let rows = |limit| query(WatchersRequest { limit, ..Default::default() }).unwrap().limit;
-        assert_eq!([rows(0), rows(7), rows(u32::MAX)], [100, 7, 10_000]);
-        let asked = query(WatchersRequest { states: vec![3], key_prefix: "a".into(), ..Default::default() }).unwrap();
-        assert_eq!(asked.states, States { synced: false, unsynced: false, victims: true });
-        assert_eq!(asked.keys, Some(KeyRange::prefix("a")));
-        let all = query(WatchersRequest::default()).unwrap();
-        assert_eq!((all.states, all.keys), (States::ALL, None));
-        for unknown in [0, 9] {
-            let refused = query(WatchersRequest { states: vec![unknown], ..Default::default() }).unwrap_err();
-            assert_eq!(refused.code(), tonic::Code::InvalidArgument);
-        }
-    }
 
     #[test]
     fn long_keys_are_truncated() {

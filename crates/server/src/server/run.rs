@@ -103,6 +103,9 @@ async fn serve(config: &Config, data: &dyn Data, host: &Host, started: Started) 
             urls = urls.join(","),
             "ready to serve client requests"
         );
+        if let Some(url) = config.console_url() {
+            info!("the console is at {url}");
+        }
         *host.client_urls.lock() = urls;
         host.state.send_replace(State::Serving);
         match data.keep_recording(&node).await {}

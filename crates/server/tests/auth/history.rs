@@ -1,12 +1,20 @@
 //! History needs the same permissions as other reads, and names the users if there is an audit log.
 
 use stentor_proto::EtcdError;
+use stentor_proto::authpb::Permission;
+use stentor_proto::authpb::permission::Type;
+use stentor_proto::etcdserverpb::lease_client::LeaseClient;
+use stentor_proto::etcdserverpb::{AuthRoleGrantPermissionRequest, LeaseGrantRequest, PutRequest};
 use stentor_proto::historypb::history_client::HistoryClient;
-use stentor_proto::historypb::{BrowseRequest, ChangesRequest, DiffRequest, RangeAtRequest, VersionsRequest};
+use stentor_proto::historypb::{
+    BrowseRequest, ChangesRequest, DiffRequest, RangeAtRequest, SearchRequest, VersionsRequest,
+};
+use stentor_proto::introspectionpb::introspection_client::IntrospectionClient;
+use stentor_proto::introspectionpb::{LeasesRequest, QueuesRequest};
 use tonic::Status;
 
-use super::{Calls, Token, kv, log_in, start_member};
-use crate::harness::{TestMember, put};
+use super::{Calls, Token, auth, kv, log_in, start_member};
+use crate::harness::{TestMember, put, refused};
 
 fn history(server: &TestMember, token: &Token) -> HistoryClient<Calls> {
     HistoryClient::with_interceptor(server.channel(), token.clone())
@@ -59,4 +67,55 @@ async fn versions_name_their_users_only_with_an_audit_log() {
     }
     let log = std::fs::read_to_string(path).unwrap();
     assert!(log.lines().any(|line| line.contains("History/Versions") && line.contains(r#""read":[{"key":"b"}]"#)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_search_shows_nothing_of_keys_that_the_caller_may_not_read() {
+    let server = start_member(&[]).await;
+    let root = log_in(server.channel(), "root").await;
+    for (kind, key, range_end) in [(Type::Read, "b", "d"), (Type::Write, "d", "e"), (Type::Read, "f", "")] {
+        let perm = Some(Permission { perm_type: kind.into(), key: key.into(), range_end: range_end.into() });
+        let granted = AuthRoleGrantPermissionRequest { name: "app".to_owned(), perm };
+        auth(&server, &root).role_grant_permission(granted).await.unwrap();
+    }
+    for key in ["0", "a", "b", "c", "d", "e", "f", "f1"] {
+        kv(&server, &root).put(put(key, "a secret")).await.unwrap();
+    }
+    let mut alice = history(&server, &log_in(server.channel(), "alice").await);
+    let (key, range_end, text) = ("\0".into(), "\0".into(), "SECRET".into());
+    let request = SearchRequest { key, range_end, text, in_values: true, limit: 3, ..Default::default() };
+    let first = alice.search(request.clone()).await.unwrap().into_inner();
+    let keys: Vec<_> = first.matches.iter().map(|found| found.version.clone().unwrap().kv.unwrap().key).collect();
+    assert_eq!(keys, ["a", "b", "c"]);
+    assert_eq!((&first.next_key[..], first.searched_keys, first.remaining_keys), (&b"f"[..], 3, 1));
+    assert!(first.restricted && first.matches[0].excerpt == "a secret");
+    let second = alice.search(SearchRequest { key: first.next_key, ..request.clone() }).await.unwrap().into_inner();
+    assert_eq!((second.matches.len(), second.next_key.len()), (1, 0));
+    refused(alice.search(SearchRequest { key: "g".into(), ..request.clone() }).await, EtcdError::PermissionDenied);
+    refused(history(&server, &Token(String::new())).search(request.clone()).await, EtcdError::UserEmpty);
+    let all = history(&server, &root).search(SearchRequest { limit: 0, ..request }).await.unwrap().into_inner();
+    assert_eq!((all.matches.len(), all.restricted), (8, false));
+    server.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn leases_and_locks_with_forbidden_keys_are_left_out() {
+    let server = start_member(&[]).await;
+    let root = log_in(server.channel(), "root").await;
+    for (id, key) in [(1, "b/1"), (2, "x/2")] {
+        let mut leases = LeaseClient::with_interceptor(server.channel(), root.clone());
+        leases.lease_grant(LeaseGrantRequest { id, ttl: 60 }).await.unwrap();
+        kv(&server, &root).put(PutRequest { lease: id, ..put(key, "") }).await.unwrap();
+    }
+    for (token, count, restricted) in [(log_in(server.channel(), "alice").await, 1, true), (root, 2, false)] {
+        let mut introspection = IntrospectionClient::with_interceptor(server.channel(), token);
+        let leases = introspection.leases(LeasesRequest::default()).await.unwrap().into_inner();
+        assert_eq!((leases.leases.len(), leases.total as usize, leases.restricted), (count, count, restricted));
+        let queues = introspection.queues(QueuesRequest::default()).await.unwrap().into_inner();
+        assert_eq!((queues.queues.len(), queues.restricted), (count, restricted));
+    }
+    let mut anonymous = IntrospectionClient::new(server.channel());
+    refused(anonymous.leases(LeasesRequest::default()).await, EtcdError::UserEmpty);
+    refused(anonymous.queues(QueuesRequest::default()).await, EtcdError::UserEmpty);
+    server.stop().await;
 }

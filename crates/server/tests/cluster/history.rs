@@ -60,7 +60,8 @@ async fn every_member_reports_one_that_is_down_and_behind() {
         cluster.put(leader, "k", "v").await.unwrap();
     }
     for asked in [1, 2] {
-        let answer = IntrospectionClient::new(cluster.channel(asked)).replication(ReplicationRequest {}).await;
+        let answer =
+            IntrospectionClient::new(cluster.channel(asked)).replication(ReplicationRequest { details: true }).await;
         let ReplicationResponse { members, lineage_id, cluster_version, .. } = answer.unwrap().into_inner();
         assert_eq!((lineage_id, cluster_version), (cluster.member(leader).node.view().lineage().id, SUPPORTED));
         assert_eq!(members.len(), 3);
@@ -68,6 +69,8 @@ async fn every_member_reports_one_that_is_down_and_behind() {
             let is_up = [1, 2].iter().any(|number| cluster.id(*number) == member.id);
             let expected = (is_up, !is_up, member.id == cluster.id(leader));
             assert_eq!((member.reachable, member.lag_entries >= 5, member.is_leader), expected, "{member:?}");
+            let details = member.details.as_ref().map(|details| (details.version.is_empty(), details.quota_bytes > 0));
+            assert_eq!((details, member.lag_unknown), (is_up.then_some((false, true)), false), "{member:?}");
         }
     }
 }

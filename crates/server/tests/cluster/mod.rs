@@ -7,6 +7,7 @@ mod backlog;
 mod corruption;
 mod hand_over;
 mod history;
+mod introspection;
 mod leader;
 mod learners;
 mod leases;

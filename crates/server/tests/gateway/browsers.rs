@@ -64,3 +64,13 @@ async fn only_browsers_must_use_an_advertised_name() {
     }
     server.stop().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_root_leads_to_the_console_if_there_is_one() {
+    for (flag, expected) in [("--ui=true", (307, Some("ui/"))), ("--ui=false", (404, None))] {
+        let server = TestMember::start(&[flag]).await;
+        let response = Response::to(&server, "GET /", &[LOCAL], "").await;
+        assert_eq!((response.status, response.headers.get("location").map(String::as_str)), expected);
+        server.stop().await;
+    }
+}

@@ -4,8 +4,7 @@ mod clocks;
 
 use std::time::Duration;
 
-use stentor_proto::EtcdError;
-use stentor_proto::etcdserverpb::CompactionRequest;
+use stentor_proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest, StatusRequest};
 use stentor_proto::historypb::history_client::HistoryClient;
 use stentor_proto::historypb::moment::At;
 use stentor_proto::historypb::{
@@ -13,10 +12,11 @@ use stentor_proto::historypb::{
 };
 use stentor_proto::introspectionpb::introspection_client::IntrospectionClient;
 use stentor_proto::introspectionpb::{TopRequest, top_request};
+use stentor_proto::{EtcdError, KeyRange};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::harness::{Setup, TestMember, get, refused, until};
+use crate::harness::{Setup, TestMember, get, put, refused, until};
 
 const RETENTION: &str = "--history-retention=1h";
 
@@ -138,6 +138,50 @@ async fn a_full_disk_of_the_archive_stops_neither_writes_nor_compactions() {
     server.put("/app/config", "repaired").await;
     assert_eq!(value_at(server.channel(), "/app/config", None).await.unwrap(), "repaired");
     assert!(!server.metrics.text().contains("\nstentor_history_failures_total 0\n"));
+    server.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_newest_changes_come_first_and_a_diff_has_the_deletion() {
+    let server = TestMember::start(&[]).await;
+    break_config(&server).await;
+    server.kv().delete_range(DeleteRangeRequest { key: "/app/config".into(), ..Default::default() }).await.unwrap();
+    server.put("/other", "1").await;
+    let mut history = HistoryClient::new(server.channel());
+    let (key, range_end) = KeyRange::prefix("/app/").to_wire();
+    let mut request = ChangesRequest { key, range_end, newest_first: true, limit: 3, ..Default::default() };
+    for (expected, more) in [(&[5, 4, 3][..], true), (&[2], false)] {
+        let page = history.changes(request.clone()).await.unwrap().into_inner();
+        let revisions = page.changes.into_iter().map(|change| change.version.unwrap().kv.unwrap().mod_revision);
+        assert_eq!((&revisions.collect::<Vec<_>>()[..], page.more, page.oldest.unwrap().revision), (expected, more, 1));
+        request.start = page.next;
+    }
+    let request = DiffRequest { key: "/app/config".into(), from: ago(300), ..Default::default() };
+    let deletion = history.diff(request).await.unwrap().into_inner().differences.remove(0).deletion.unwrap();
+    assert_eq!((deletion.deleted, deletion.kv.unwrap().mod_revision), (true, 5));
+    server.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_full_store_is_blamed_on_the_history_that_fills_it() {
+    let server = TestMember::start(&["--quota-backend-bytes=5000000"]).await;
+    server.put("/innocent/a", vec![0; 50_000]).await;
+    server.grant(1, 60).await;
+    while server.kv().put(put("/hog/a", vec![0; 1_000_000])).await.is_ok() {
+        server.kv().delete_range(DeleteRangeRequest { key: "/hog/a".into(), ..Default::default() }).await.unwrap();
+    }
+    let used = async || server.maintenance().status(StatusRequest {}).await.unwrap().into_inner().db_size as u64;
+    let (full, mut history_bytes) = (used().await, 0);
+    for exact in [false, true] {
+        let request = TopRequest { exact, ..Default::default() };
+        let top = IntrospectionClient::new(server.channel()).top(request).await.unwrap().into_inner();
+        let (total, hog) = (top.total.unwrap(), &top.rows[0]);
+        assert_eq!((&hog.key[..], hog.keys, hog.history_bytes), (&b"/hog/"[..], 0, hog.stored_bytes));
+        assert_eq!((top.used_bytes, total.stored_bytes + top.lease_bytes, top.quota_bytes), (full, full, 5_000_000));
+        history_bytes = total.history_bytes;
+    }
+    compact(&server).await;
+    assert_eq!(full - used().await, history_bytes);
     server.stop().await;
 }
 

@@ -3,7 +3,7 @@
 use stentor_proto::introspectionpb::{Stream, Watcher, WatchersResponse};
 
 use super::super::fields::Fields;
-use super::super::message;
+use super::super::{coverage, message};
 use super::{options, state_name};
 use crate::json::{Json, Object};
 
@@ -25,10 +25,12 @@ pub(super) fn json(r: &WatchersResponse) -> Object {
         .with("totals", totals.into())
         .with("watchers", Json::List(watchers))
         .with("streams", Json::List(r.streams.iter().map(stream_json).collect()))
+        .with_some("coverage", coverage::json(r.coverage.as_ref()))
 }
 
 fn watcher_json(w: &Watcher) -> Json {
     Object::default()
+        .with_some("member_id", Json::Uint(w.member_id))
         .with("stream_id", Json::Uint(w.stream_id))
         .with("watch_id", Json::Int(w.watch_id))
         .with("key", Json::base64(&w.key))
@@ -48,6 +50,7 @@ fn watcher_json(w: &Watcher) -> Json {
 
 fn stream_json(s: &Stream) -> Json {
     Object::default()
+        .with_some("member_id", Json::Uint(s.member_id))
         .with("id", Json::Uint(s.id))
         .with("peer", Json::str(&s.peer))
         .with("user_agent", Json::str(&s.user_agent))
@@ -79,8 +82,12 @@ pub(super) fn fields(r: &WatchersResponse, f: &mut Fields) {
     f.field("SlowestLagMs", t.slowest_lag_ms);
     f.field("HeldBytes", t.held_bytes);
     f.field("CompactRevision", t.compact_revision);
+    for missing in r.coverage.iter().flat_map(|all| &all.members).filter(|member| !member.error.is_empty()) {
+        f.quoted("MissingMember", &missing.name);
+    }
     for w in &r.watchers {
         f.blank();
+        f.field("MemberID", w.member_id);
         f.field("StreamID", w.stream_id);
         f.field("WatchID", w.watch_id);
         f.quoted("Key", &w.key);
@@ -96,6 +103,7 @@ pub(super) fn fields(r: &WatchersResponse, f: &mut Fields) {
     }
     for s in &r.streams {
         f.blank();
+        f.field("MemberID", s.member_id);
         f.field("StreamID", s.id);
         f.quoted("Peer", &s.peer);
         f.quoted("UserAgent", &s.user_agent);

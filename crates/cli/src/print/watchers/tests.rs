@@ -1,7 +1,7 @@
 //! Checks the exact output of each format.
 
 use stentor_proto::etcdserverpb::ResponseHeader;
-use stentor_proto::introspectionpb::{Stream, Totals};
+use stentor_proto::introspectionpb::{Coverage, CoveredMember, Stream, Totals};
 
 use super::*;
 
@@ -45,7 +45,7 @@ fn response() -> WatchersResponse {
                 bytes: 5_300_000,
                 prev_kv: true,
                 progress_notify: true,
-                fragment: false,
+                ..Watcher::default()
             },
             Watcher {
                 stream_id: 3,
@@ -94,6 +94,7 @@ fn response() -> WatchersResponse {
                 ..stream(12, "10.0.0.7:51034", "kube-apiserver/v1.35.0 (linux/amd64) kubernetes")
             },
         ],
+        coverage: None,
     }
 }
 
@@ -107,13 +108,13 @@ const SUMMARY: &str = "revision 1000, compacted 7; streams 3; watchers 3 (synced
 #[test]
 fn formats_watchers_as_tables() {
     let expected = "\
-┌────────┬────────────────┬────┬──────────────────────┬──────────┬─────┬────────┬──────┬────────┬────────┬─────────────────────────┐
-│ STREAM │      PEER      │ ID │        RANGE         │  STATE   │ LAG │ BEHIND │ NEXT │ EVENTS │ BYTES  │         OPTIONS         │
-├────────┼────────────────┼────┼──────────────────────┼──────────┼─────┼────────┼──────┼────────┼────────┼─────────────────────────┤
-│     12 │ 10.0.0.7:51034 │ -1 │ \"/registry/pods/\"... │ unsynced │ 900 │   4.2s │  101 │  20000 │ 5.3 MB │ prev-kv,progress-notify │
-│      3 │ 10.0.0.9:40112 │  7 │       [\"a\\x00\", \"b\") │  blocked │  11 │  1m15s │  990 │      5 │   70 B │                       - │
-│      4 │        [::1]:5 │  0 │             \"single\" │   synced │   0 │      - │ 1001 │      0 │    0 B │                fragment │
-└────────┴────────────────┴────┴──────────────────────┴──────────┴─────┴────────┴──────┴────────┴────────┴─────────────────────────┘
+┌────────┬────────────────┬───────────────────────────┬────┬──────────────────────┬──────────┬─────┬────────┬──────┬────────┬────────┬─────────────────────────┐
+│ STREAM │      PEER      │          CLIENT           │ ID │        RANGE         │  STATE   │ LAG │ BEHIND │ NEXT │ EVENTS │ BYTES  │         OPTIONS         │
+├────────┼────────────────┼───────────────────────────┼────┼──────────────────────┼──────────┼─────┼────────┼──────┼────────┼────────┼─────────────────────────┤
+│     12 │ 10.0.0.7:51034 │ kube-apiserver/v1.35.0 (… │ -1 │ \"/registry/pods/\"... │ unsynced │ 900 │   4.2s │  101 │  20000 │ 5.3 MB │ prev-kv,progress-notify │
+│      3 │ 10.0.0.9:40112 │              tonic/0.14.2 │  7 │       [\"a\\x00\", \"b\") │  blocked │  11 │  1m15s │  990 │      5 │   70 B │                       - │
+│      4 │        [::1]:5 │                         - │  0 │             \"single\" │   synced │   0 │      - │ 1001 │      0 │    0 B │                fragment │
+└────────┴────────────────┴───────────────────────────┴────┴──────────────────────┴──────────┴─────┴────────┴──────┴────────┴────────┴─────────────────────────┘
 ";
     assert_eq!(shown(Format::Table, &WatcherList::first(response(), false)), format!("{SUMMARY}{expected}"));
 }
@@ -121,19 +122,44 @@ fn formats_watchers_as_tables() {
 #[test]
 fn formats_watchers_as_text() {
     let expected = "
-STREAM  PEER            ID  RANGE                 STATE     LAG  BEHIND  NEXT  EVENTS   BYTES  OPTIONS
-    12  10.0.0.7:51034  -1  \"/registry/pods/\"...  unsynced  900    4.2s   101   20000  5.3 MB  prev-kv,progress-notify
-     3  10.0.0.9:40112   7  [\"a\\x00\", \"b\")        blocked    11   1m15s   990       5    70 B  -
-     4  [::1]:5          0  \"single\"              synced      0       -  1001       0     0 B  fragment
+STREAM  PEER            CLIENT                     ID  RANGE                 STATE     LAG  BEHIND  NEXT  EVENTS   BYTES  OPTIONS
+    12  10.0.0.7:51034  kube-apiserver/v1.35.0 (…  -1  \"/registry/pods/\"...  unsynced  900    4.2s   101   20000  5.3 MB  prev-kv,progress-notify
+     3  10.0.0.9:40112  tonic/0.14.2                7  [\"a\\x00\", \"b\")        blocked    11   1m15s   990       5    70 B  -
+     4  [::1]:5         -                           0  \"single\"              synced      0       -  1001       0     0 B  fragment
 ";
     assert_eq!(shown(Format::Simple, &WatcherList::first(response(), false)), format!("{SUMMARY}{expected}"));
     let expected = "
-STREAM  PEER            USER AGENT                   AGE  WATCHERS  SYNCED  UNSYNCED  BLOCKED  LAG  BEHIND  EVENTS   BYTES   HELD
+STREAM  PEER            CLIENT                       AGE  WATCHERS  SYNCED  UNSYNCED  BLOCKED  LAG  BEHIND  EVENTS   BYTES   HELD
      3  10.0.0.9:40112  tonic/0.14.2               1m30s         1       0         0        1   11   1m15s       5    70 B  66 kB
      4  [::1]:5         -                          1m30s         1       1         0        0    0       -       0     0 B    0 B
     12  10.0.0.7:51034  kube-apiserver/v1.35.0 (…  1m30s         1       0         1        0  900    4.2s   20000  5.3 MB    0 B
 ";
-    assert_eq!(shown(Format::Simple, &WatcherList::first(response(), true)), format!("{SUMMARY}{expected}"));
+    let mut streams = response();
+    streams.streams.iter_mut().for_each(|stream| stream.matching = 1);
+    assert_eq!(shown(Format::Simple, &WatcherList::first(streams, true)), format!("{SUMMARY}{expected}"));
+}
+
+#[test]
+fn a_cluster_shows_members_and_what_is_missing() {
+    let mut response = response();
+    let member =
+        |id, name: &str, error: &str| CoveredMember { id, name: name.into(), error: error.into(), truncated: false };
+    let members = vec![member(0, "a", ""), member(1, "b", ""), member(2, "c", "no answer")];
+    response.coverage = Some(Coverage { members, is_relay: false });
+    // Both members have a stream 12.
+    response.watchers.truncate(2);
+    (response.watchers[1].member_id, response.watchers[1].stream_id) = (1, 12);
+    (response.streams[0].member_id, response.streams[0].id) = (1, 12);
+    let text = shown(Format::Simple, &WatcherList::first(response, false));
+    let lines: Vec<_> = text.lines().skip(2).collect();
+    let starts = [
+        "MEMBER  STREAM  PEER            CLIENT ",
+        "a           12  10.0.0.7:51034  kube-apiserver",
+        "b           12  10.0.0.9:40112  tonic",
+        "Watchers that are not listed: 1.",
+        "The watchers of member c are missing: no answer.",
+    ];
+    assert!(lines.len() == 5 && lines.iter().zip(starts).all(|(line, start)| line.starts_with(start)), "{text}");
 }
 
 #[test]
@@ -162,10 +188,10 @@ fn rates_are_computed_between_two_surveys() {
     let list = WatcherList::next(later, false, Some(first));
     let rates = list.rates.as_ref().unwrap();
     let cells = |id| rate_cells(rates.watchers.get(&id));
-    assert_eq!(cells((12, -1)), ["2500", "20 kB"]);
-    assert_eq!(cells((3, 7)), ["0", "0 B"]);
-    assert_eq!(cells((4, 1)), ["-", "-"]);
-    assert_eq!(rate_cells(rates.streams.get(&12)), ["5", "0 B"]);
+    assert_eq!(cells((0, 12, -1)), ["2500", "20 kB"]);
+    assert_eq!(cells((0, 3, 7)), ["0", "0 B"]);
+    assert_eq!(cells((0, 4, 1)), ["-", "-"]);
+    assert_eq!(rate_cells(rates.streams.get(&(0, 12))), ["5", "0 B"]);
 }
 
 #[test]

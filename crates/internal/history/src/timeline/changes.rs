@@ -68,7 +68,7 @@ impl Timeline<'_> {
         if from > self.newest().next().into() {
             return Err(Error::Future { newest: self.newest() });
         }
-        if from < self.archive.map_or(self.compacted.into(), |(_, state)| state.start) {
+        if from < self.start() {
             return Err(Error::TooOld { oldest: self.oldest()? });
         }
         let mut page = PageBuilder::new(limit);
@@ -79,12 +79,22 @@ impl Timeline<'_> {
             }
             page.examine(size([&record]));
             if range.contains(record.key()) {
-                let replaced = if with_replaced { replaced(&record)? } else { None };
-                let replaced = replaced.map(|put| self.record(put)).transpose()?;
-                let bytes = size(replaced.iter().chain([&record]));
-                page.push(Change { record, replaced }, bytes);
+                self.add_change(&mut page, record, with_replaced)?;
             }
         }
         Ok(page.finish(None))
+    }
+
+    pub(super) fn add_change(
+        &self,
+        page: &mut PageBuilder<Change>,
+        record: Record,
+        with_replaced: bool,
+    ) -> Result<(), Error> {
+        let replaced = if with_replaced { replaced(&record)? } else { None };
+        let replaced = replaced.map(|put| self.record(put)).transpose()?;
+        let bytes = size(replaced.iter().chain([&record]));
+        page.push(Change { record, replaced }, bytes);
+        Ok(())
     }
 }

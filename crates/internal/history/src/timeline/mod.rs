@@ -4,6 +4,8 @@ mod browse;
 mod changes;
 mod keys;
 mod range;
+mod recent;
+mod search;
 mod time;
 
 use stentor_mvcc::engine::Read;
@@ -13,6 +15,7 @@ use stentor_proto::Revision;
 pub use browse::TreeEntry;
 pub use changes::Change;
 pub use range::Difference;
+pub use search::{Match, Search, Searched};
 pub(crate) use time::oldest_in_store;
 pub use time::{CLOCK_TOLERANCE_MS, Resolved, Stamp};
 
@@ -64,6 +67,11 @@ impl<'a> Timeline<'a> {
 
     fn oldest_revision(&self) -> Revision {
         self.archive.map_or(self.compacted.max(Revision::FIRST), |(_, state)| state.oldest.revision)
+    }
+
+    /// Returns the position from which all changes are kept.
+    pub fn start(&self) -> ChangeId {
+        self.archive.map_or(self.compacted.into(), |(_, state)| state.start)
     }
 
     /// Checks that keys can be read at a revision.

@@ -17,6 +17,8 @@ pub struct Difference {
     pub before: Option<Record>,
     /// Its pair at the second revision; `None` if it was removed.
     pub after: Option<Record>,
+    /// If it existed only at the earlier revision: its last deletion up to the later one.
+    pub deletion: Option<Record>,
 }
 
 impl Timeline<'_> {
@@ -68,8 +70,10 @@ impl Timeline<'_> {
                 continue;
             }
             let read = |put: Option<_>| put.map(|put| self.record(put)).transpose();
-            let difference = Difference { before: read(before)?, after: read(after)? };
-            let bytes = size(difference.before.iter().chain(&difference.after));
+            let is_deleted = if from < to { after.is_none() } else { before.is_none() };
+            let deletion = if is_deleted { self.versions(&key, from.max(to), 1)?.items.pop() } else { None };
+            let difference = Difference { before: read(before)?, after: read(after)?, deletion };
+            let bytes = size(difference.before.iter().chain(&difference.after).chain(&difference.deletion));
             page.examine(bytes);
             if content(difference.before.as_ref())? != content(difference.after.as_ref())? {
                 page.push(difference, bytes);

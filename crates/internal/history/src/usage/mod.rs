@@ -1,34 +1,46 @@
 //! Measures what fills a store, by prefix.
 //!
-//! Nothing is counted during writes. The index knows the number of keys. Sizes come from a sample of the keys, and write
-//! rates from a sample of recent history, so the cost hardly depends on the size of the store.
+//! Nothing is counted during writes. The index has the keys and their versions, and is walked in memory. Sizes come from
+//! a sample of the versions, which is checked against the size of the store. Write rates come from a sample of recent
+//! history.
 
-mod rows;
+mod levels;
+mod parts;
 mod size;
+mod watchers;
 mod writes;
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::AddAssign;
 
 use bytes::Bytes;
 use stentor_mvcc::View;
 use stentor_proto::KeyRange;
+use stentor_proto::peerpb::WatchedRanges;
 use stentor_proto::storagepb::ClockJump;
 
 use crate::Error;
-use crate::tree::Child;
-use rows::Rows;
-use size::Budget;
+use levels::Levels;
+use parts::Parts;
+use size::Part;
+pub use watchers::watched;
 use writes::RecentWrites;
 
-/// Determines how many keys are read to measure sizes.
+/// Number of rows that are kept for each figure by which they can be sorted.
+const ROWS_PER_FIGURE: usize = 256;
+
+/// Determines how many versions are read to measure sizes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Precision {
-    /// Reads about 1,000 keys.
+    /// Reads about 1,000 versions, and more if these don't explain the size of the store.
     Sampled,
-    /// Reads all keys.
+    /// Reads all versions.
     Exact,
 }
 
 /// A number that may be estimated from a sample.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Figure {
     /// The number.
     pub value: u64,
@@ -36,8 +48,15 @@ pub struct Figure {
     pub is_estimate: bool,
 }
 
+impl AddAssign for Figure {
+    fn add_assign(&mut self, other: Figure) {
+        self.value = self.value.saturating_add(other.value);
+        self.is_estimate = self.is_estimate || other.is_estimate;
+    }
+}
+
 /// Size and activity of a prefix, or of a single key.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
     /// The prefix or the key.
     pub key: Bytes,
@@ -47,25 +66,53 @@ pub struct Usage {
     pub keys: u64,
     /// Size of the existing keys and their values, in bytes.
     pub bytes: Figure,
+    /// Its part of [`View::counted_bytes`]: all versions that were not compacted.
+    pub stored_bytes: Figure,
+    /// The part of `stored_bytes` for replaced and deleted versions, which a compaction would free.
+    pub history_bytes: Figure,
     /// Number of changes in the store, including those of deleted keys.
-    pub versions: Figure,
+    pub versions: u64,
     /// Number of changes per minute, over the last 10 seconds.
     pub writes_per_minute: Figure,
-    /// Number of watchers whose range lies within it.
-    pub watchers: u64,
+    /// Number of watchers whose range lies within it. An estimate is too low.
+    pub watchers: Figure,
+}
+
+impl AddAssign<&Usage> for Usage {
+    fn add_assign(&mut self, other: &Usage) {
+        self.keys += other.keys;
+        self.bytes += other.bytes;
+        self.stored_bytes += other.stored_bytes;
+        self.history_bytes += other.history_bytes;
+        self.versions += other.versions;
+        self.writes_per_minute += other.writes_per_minute;
+        self.watchers += other.watchers;
+    }
 }
 
 /// The usage of a prefix and of its parts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Breakdown {
-    /// All keys with the prefix.
+    /// All keys with the prefix. For the empty prefix, its `stored_bytes` are always exact.
     pub total: Usage,
     /// The keys grouped up to their next `/`, in key order. A group with nearly all keys is split further. Of more than
     /// some hundred groups, only those are included that are likely to be the largest or busiest.
     pub rows: Vec<Usage>,
+    /// The sum of all other groups.
+    pub others: Usage,
+    /// The bytes of `total` that are neither in `rows` nor in `others`. They belong to a compaction that has not
+    /// finished, or the sample has missed them. Only known for the empty prefix.
+    pub unexplained_bytes: u64,
 }
 
-/// Measures the keys with a prefix. `watchers` must call its argument with the range of each watcher.
+/// Writes and watchers of a row.
+#[derive(Clone, Copy, Default)]
+struct Activity {
+    writes: u64,
+    watchers: u64,
+}
+
+/// Measures the keys with a prefix. `watchers` has the results of [`watched`] for it, one for each member.
 ///
 /// # Errors
 /// Returns an error if the store can't be read.
@@ -75,49 +122,69 @@ pub fn usage(
     precision: Precision,
     now_unix_ms: u64,
     clock_jumps: &[ClockJump],
-    watchers: impl FnOnce(&mut dyn FnMut(&KeyRange)),
+    watchers: &[WatchedRanges],
 ) -> Result<Breakdown, Error> {
-    let root = Child { name: prefix, is_prefix: true };
-    let range = root.range();
-    let mut rows = Rows::new(view, prefix);
-    if precision == Precision::Exact {
-        rows.add_largest(view, &range)?;
-    }
+    let levels = Levels::new(view, prefix);
     let writes = RecentWrites::sample(view, now_unix_ms, clock_jumps)?;
-    writes.changes().filter(|(key, _)| range.contains(key)).for_each(|(key, weight)| rows.count_write(key, weight));
-    watchers(&mut |watched| rows.count_watcher(watched));
-
-    let measure = |child: Child<'_>, activity: &rows::Activity, budget: Budget| {
-        let range = child.range();
-        Ok(Usage {
-            key: Bytes::copy_from_slice(child.name),
-            is_prefix: child.is_prefix,
-            keys: view.count(&range),
-            bytes: size::bytes(view, &range, budget)?,
-            versions: size::versions(view, &range, budget),
-            writes_per_minute: writes.per_minute(activity.writes),
-            watchers: activity.watchers,
-        })
-    };
-    let budget = Budget::of(precision, rows.iter().count());
-    let measured: Vec<Usage> =
-        rows.iter().map(|(child, activity)| measure(child, activity, budget)).collect::<Result<_, Error>>()?;
-    let mut total = measure(root, rows.total(), Budget::of(precision, 4))?;
-    // The rows are more precise than another sample, and should add up.
-    if measured.iter().map(|row| row.keys).sum::<u64>() == total.keys {
-        total.bytes = sum(measured.iter().map(|row| row.bytes));
-        if total.versions.is_estimate {
-            total.versions = Figure { is_estimate: true, ..sum(measured.iter().map(|row| row.versions)) };
+    let (mut activity, mut rest) = (BTreeMap::<&[u8], Activity>::new(), Activity::default());
+    for key in writes.keys().filter(|key| levels.range().contains(key)) {
+        activity.entry(levels.row_of(key).name).or_default().writes += 1;
+    }
+    for member in watchers {
+        rest.watchers += member.others;
+        for watched in &member.ranges {
+            let range = KeyRange::from_wire(watched.key.clone(), watched.range_end.clone());
+            // The other member may have split the rows differently.
+            let is_in_row = levels.row_around(&range).is_some();
+            let row = if is_in_row { activity.entry(levels.row_of(&watched.key).name).or_default() } else { &mut rest };
+            row.watchers += watched.watchers;
         }
     }
-    Ok(Breakdown { total, rows: measured })
+
+    let busiest = busiest(&activity);
+    let parts = match precision {
+        Precision::Sampled => Parts::sample(view, &levels, &busiest)?,
+        Precision::Exact => Parts::read_all(view, &levels, &busiest)?,
+    };
+    let are_watchers_missing = watchers.iter().any(|member| member.truncated);
+    let usage = |key: &[u8], is_prefix, part: Part, activity: Activity| Usage {
+        key: Bytes::copy_from_slice(key),
+        is_prefix,
+        keys: part.keys,
+        bytes: part.bytes,
+        stored_bytes: part.stored_bytes(),
+        history_bytes: part.history_bytes,
+        versions: part.versions(),
+        writes_per_minute: writes.per_minute(activity.writes),
+        watchers: Figure { value: activity.watchers, is_estimate: are_watchers_missing },
+    };
+    let mut rows = Vec::with_capacity(parts.rows.len());
+    for (name, part) in &parts.rows {
+        rows.push(usage(name, levels.row_of(name).is_prefix, *part, activity.remove(name).unwrap_or_default()));
+    }
+    for other in activity.values() {
+        rest = Activity { writes: rest.writes + other.writes, watchers: rest.watchers + other.watchers };
+    }
+    let others = usage(prefix, true, parts.others, rest);
+    let mut total = others.clone();
+    rows.iter().for_each(|row| total += row);
+    total.watchers.is_estimate = false;
+    let mut unexplained_bytes = 0;
+    if prefix.is_empty() {
+        unexplained_bytes = view.counted_bytes().saturating_sub(total.stored_bytes.value);
+        total.stored_bytes = Figure { value: view.counted_bytes(), is_estimate: false };
+    }
+    Ok(Breakdown { total, rows, others, unexplained_bytes })
 }
 
-fn sum(figures: impl Iterator<Item = Figure>) -> Figure {
-    figures.fold(Figure::default(), |sum, figure| Figure {
-        value: sum.value.saturating_add(figure.value),
-        is_estimate: sum.is_estimate || figure.is_estimate,
-    })
+/// Returns the rows with the most writes, and those with the most watchers.
+fn busiest<'a>(activity: &BTreeMap<&'a [u8], Activity>) -> BTreeSet<&'a [u8]> {
+    let most = |figure: fn(&Activity) -> u64| {
+        let mut rows: Vec<_> = activity.iter().map(|(name, activity)| (Reverse(figure(activity)), *name)).collect();
+        rows.sort_unstable();
+        rows.into_iter().take(ROWS_PER_FIGURE).map(|(_, name)| name)
+    };
+    most(|activity| activity.writes).chain(most(|activity| activity.watchers)).collect()
 }
 
 /// Returns `count` positions below `len`, one from each of as many equal parts. The position within a part varies, so

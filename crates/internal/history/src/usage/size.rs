@@ -1,68 +1,125 @@
-//! Measures the bytes and versions of a range, exactly if it is small enough.
+//! Counts the versions of some keys, and measures their size.
 
-use stentor_mvcc::key_index::KeyEntry;
-use stentor_mvcc::{ChangeId, View};
-use stentor_proto::KeyRange;
+use std::ops::AddAssign;
 
-use super::{Figure, Precision, sample_positions};
+use prost::encoding::encoded_len_varint;
+use stentor_mvcc::key_index::{KeyChange, KeyEntry};
+use stentor_mvcc::{ChangeId, View, work};
+
+use super::{Figure, sample_positions};
 use crate::Error;
 use crate::error::pair;
 
-/// Number of records that are read for all rows together.
-const READS: u64 = 1_024;
+/// Some keys, such as those of a row.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Part {
+    pub(super) keys: u64,
+    /// Number of puts whose key was changed or deleted since.
+    pub(super) replaced: u64,
+    pub(super) deletions: u64,
+    /// Size of the existing keys and their values.
+    pub(super) bytes: Figure,
+    /// What the existing keys count towards the quota.
+    pub(super) current_bytes: Figure,
+    /// What all other versions count.
+    pub(super) history_bytes: Figure,
+}
 
-/// Number of index entries that cost about as much as reading a record.
-const ENTRIES_PER_READ: u64 = 64;
+impl AddAssign for Part {
+    fn add_assign(&mut self, other: Part) {
+        self.keys += other.keys;
+        self.replaced += other.replaced;
+        self.deletions += other.deletions;
+        self.bytes += other.bytes;
+        self.current_bytes += other.current_bytes;
+        self.history_bytes += other.history_bytes;
+    }
+}
 
-/// Number of records that may be read for a range.
-#[derive(Clone, Copy)]
-pub(super) struct Budget(u64);
+impl Part {
+    pub(super) fn puts(&self) -> u64 {
+        self.keys + self.replaced
+    }
 
-impl Budget {
-    /// Returns the budget for one of a number of rows.
-    pub(super) fn of(precision: Precision, rows: usize) -> Budget {
-        match precision {
-            Precision::Sampled => Budget((READS / rows.max(1) as u64).max(2)),
-            Precision::Exact => Budget(u64::MAX),
+    pub(super) fn versions(&self) -> u64 {
+        self.puts() + self.deletions
+    }
+
+    pub(super) fn stored_bytes(&self) -> Figure {
+        let mut stored = self.current_bytes;
+        stored += self.history_bytes;
+        stored
+    }
+
+    /// Adds the versions of a key, without their sizes.
+    pub(super) fn count(&mut self, view: &View, entry: KeyEntry<'_>) {
+        for (age, change) in counted(view, entry).enumerate() {
+            *match (change.tombstone, age) {
+                (true, _) => &mut self.deletions,
+                (false, 0) => &mut self.keys,
+                (false, _) => &mut self.replaced,
+            } += 1;
         }
     }
-}
 
-/// Returns the size of the existing keys of a range and their values.
-pub(super) fn bytes(view: &View, range: &KeyRange, Budget(reads): Budget) -> Result<Figure, Error> {
-    let sample = sample(view, range, reads).filter_map(|entry| entry.changes().next());
-    let sum = sample.map(|change| pair_bytes(view, change.id)).sum::<Result<u64, Error>>()?;
-    Ok(extrapolate(sum, reads, view.count(range)))
-}
-
-/// Returns the size of the key and the value of a put.
-pub(super) fn pair_bytes(view: &View, put: ChangeId) -> Result<u64, Error> {
-    let pair = pair(&view.record(put)?)?;
-    Ok((pair.key.len() + pair.value.len()) as u64)
-}
-
-/// Returns the number of changes of a range. An estimate is too low if many of them belong to deleted keys, which can't
-/// be sampled.
-pub(super) fn versions(view: &View, range: &KeyRange, Budget(reads): Budget) -> Figure {
-    let versions = |entry: KeyEntry<'_>| entry.changes().count() as u64;
-    let mut entries = view.index().entries_in(range);
-    let most = usize::try_from(reads.saturating_mul(ENTRIES_PER_READ)).unwrap_or(usize::MAX);
-    let counted = entries.by_ref().take(most).map(versions).sum();
-    if entries.next().is_none() {
-        return Figure { value: counted, is_estimate: false };
+    /// Sets the sizes of the `entries` that were counted. `reads` says how many of a number of puts may be read.
+    pub(super) fn measure(
+        &mut self,
+        view: &View,
+        entries: &mut dyn Iterator<Item = KeyEntry<'_>>,
+        reads: &dyn Fn(u64) -> u64,
+    ) -> Result<(), Error> {
+        let (current_reads, replaced_reads) = (reads(self.keys), reads(self.replaced));
+        let mut picks_current = picker(self.keys, current_reads);
+        let mut picks_replaced = picker(self.replaced, replaced_reads);
+        let (mut bytes, mut current, mut replaced, mut deleted) = (0, 0, 0, 0);
+        for entry in entries {
+            for (age, KeyChange { id, tombstone }) in counted(view, entry).enumerate() {
+                if tombstone {
+                    deleted += tombstone_bytes(entry.key(), id);
+                } else if age == 0 && picks_current() {
+                    let record = view.record(id)?;
+                    bytes += (entry.key().len() + pair(&record)?.value.len()) as u64;
+                    current += record.logical_bytes();
+                } else if age > 0 && picks_replaced() {
+                    replaced += view.record(id)?.logical_bytes();
+                }
+            }
+        }
+        self.bytes = extrapolate(bytes, current_reads, self.keys);
+        self.current_bytes = extrapolate(current, current_reads, self.keys);
+        self.history_bytes = extrapolate(replaced, replaced_reads, self.replaced);
+        self.history_bytes.value += deleted;
+        Ok(())
     }
-    let estimate = extrapolate(sample(view, range, reads).map(versions).sum(), reads, view.count(range));
-    Figure { value: estimate.value.max(counted), is_estimate: true }
 }
 
-/// Returns at most `count` of the existing keys of a range, spread evenly.
-pub(super) fn sample<'a>(view: &'a View, range: &KeyRange, count: u64) -> impl Iterator<Item = KeyEntry<'a>> + use<'a> {
-    let before = view.count(&KeyRange::interval(KeyRange::all().start().clone(), range.start().clone()));
-    sample_positions(view.count(range), count).filter_map(move |n| view.index().nth_live(before + n))
+/// Iterates over the changes of a key that count towards the quota once a compaction has finished, newest first. The
+/// index may list older ones, whose records may be gone.
+fn counted<'a>(view: &View, entry: KeyEntry<'a>) -> impl Iterator<Item = KeyChange> + use<'a> {
+    let (compacted, mut is_compacted) = (view.compacted().unwrap_or_default(), false);
+    entry.changes().take_while(move |change| {
+        work::add(work::KEY);
+        let was_replaced = std::mem::replace(&mut is_compacted, change.id.revision <= compacted);
+        !(was_replaced || is_compacted && change.tombstone)
+    })
 }
 
-/// Scales the sum of a sample of at most `sampled` keys to all keys.
-fn extrapolate(sum: u64, sampled: u64, keys: u64) -> Figure {
-    let is_estimate = keys > sampled;
-    Figure { value: if is_estimate { (sum as f64 * keys as f64 / sampled as f64) as u64 } else { sum }, is_estimate }
+/// Returns [`Record::logical_bytes`](stentor_mvcc::Record::logical_bytes) of a deletion, whose pair has two fields.
+fn tombstone_bytes(key: &[u8], id: ChangeId) -> u64 {
+    let key_field = 1 + encoded_len_varint(key.len() as u64) + key.len();
+    let revision_field = 1 + encoded_len_varint(id.revision.get().unsigned_abs());
+    (id.to_bytes().len() + key_field + revision_field) as u64
+}
+
+/// Returns a function that says for each of `count` puts in turn whether it is in the sample.
+fn picker(count: u64, reads: u64) -> impl FnMut() -> bool {
+    let (mut sample, mut positions) = (sample_positions(count, reads).peekable(), 0_u64..);
+    move || positions.next().is_some_and(|position| sample.next_if_eq(&position).is_some())
+}
+
+/// Scales the sum of a sample of at most `sampled` puts to all of them.
+fn extrapolate(sum: u64, sampled: u64, puts: u64) -> Figure {
+    let is_estimate = puts > sampled;
+    Figure { value: if is_estimate { (sum as f64 * puts as f64 / sampled as f64) as u64 } else { sum }, is_estimate }
 }

@@ -54,13 +54,14 @@ impl RecentWrites {
         Ok(RecentWrites { keys, weight, window_ms, is_estimate })
     }
 
-    /// Iterates over the keys of the sampled changes, with the number of changes that each one stands for.
-    pub(super) fn changes(&self) -> impl Iterator<Item = (&[u8], f64)> {
-        self.keys.iter().map(|key| (&key[..], self.weight))
+    /// Iterates over the keys of the sampled changes.
+    pub(super) fn keys(&self) -> impl Iterator<Item = &[u8]> {
+        self.keys.iter().map(|key| &key[..])
     }
 
-    /// Converts a number of changes in the window to a rate.
-    pub(super) fn per_minute(&self, changes: f64) -> Figure {
+    /// Converts a number of sampled changes to a rate.
+    pub(super) fn per_minute(&self, sampled: u64) -> Figure {
+        let changes = sampled as f64 * self.weight;
         Figure { value: (changes * 60_000.0 / self.window_ms as f64).round() as u64, is_estimate: self.is_estimate }
     }
 }

@@ -3,6 +3,7 @@
 
 mod archive;
 mod fixture;
+mod pages;
 mod random;
 mod time;
 mod usage;

@@ -9,7 +9,7 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 use stentor_harness::settings;
-use stentor_history::{Change, Difference, Error, Retention, Timeline, TreeEntry};
+use stentor_history::{Change, Difference, Error, Precision, Retention, Search, Timeline, TreeEntry, usage};
 use stentor_mvcc::{ChangeId, Record};
 use stentor_proto::{KeyRange, Revision};
 
@@ -47,11 +47,19 @@ impl Model {
     }
 
     fn diff(&self, range: &KeyRange, from: Revision, to: Revision) -> Vec<Difference> {
+        let (earlier, later) = (from.min(to), from.max(to));
+        let deletion = |key: &Bytes| {
+            let last = self.0.iter().rfind(|change| change.key() == key && change.id.revision <= later);
+            last.filter(|change| change.is_delete() && change.id.revision > earlier).cloned()
+        };
         let (from, to) = (self.at(range, from), self.at(range, to));
         let value = |record: &Option<Record>| record.as_ref().map(|record| record.pair().unwrap().value);
         let keys: BTreeSet<_> = from.keys().chain(to.keys()).collect();
-        let pairs =
-            keys.into_iter().map(|key| Difference { before: from.get(key).cloned(), after: to.get(key).cloned() });
+        let pairs = keys.into_iter().map(|key| Difference {
+            before: from.get(key).cloned(),
+            after: to.get(key).cloned(),
+            deletion: deletion(key),
+        });
         pairs.filter(|pair| value(&pair.before) != value(&pair.after)).collect()
     }
 
@@ -111,6 +119,14 @@ fn check(
     assert_eq!(differences, model.diff(&range, at, other), "{range:?} from {at} to {other}");
     let changes = all(at.next().into(), |from| timeline.changes(&range, from, true, limit))?;
     assert_eq!(changes, model.changes(&range, at.next().into()), "{range:?} after {at}");
+    let mut recent = all(newest.next().into(), |before| timeline.changes_before(&range, before, true, limit))?;
+    recent.reverse();
+    assert_eq!(recent, model.changes(&range, timeline.start()), "{range:?}, newest first");
+    let search = Search { text: b"\0", in_values: true, match_case: false };
+    let page = |start| Ok(timeline.search(&[rest(&range, start)], at, search, limit)?.page);
+    let found: Vec<_> = all(range.start().clone(), page)?.into_iter().map(|found| found.record).collect();
+    let has_zero = |put: &Record| put.key().contains(&0) || put.pair().unwrap().value.contains(&0);
+    assert_eq!(found, pairs.into_iter().filter(has_zero).collect::<Vec<_>>(), "{range:?} at {at}");
     assert_eq!(all(Bytes::new(), |start| timeline.browse(prefix, &start, at, limit))?, model.tree(prefix, at));
 
     let versions = all(Revision::MAX, |up_to| timeline.versions(key, up_to, limit))?;
@@ -127,6 +143,18 @@ fn check(
     }
     assert!(matches!(timeline.range(&range, newest.next(), 1), Err(Error::Future { .. })));
     Ok(at)
+}
+
+/// Checks that the sizes are those of the quota, whatever a compaction has done so far.
+fn check_usage(fixture: &Fixture, model: &Model, seed: u64) {
+    let view = fixture.store.view();
+    let found = usage(&view, b"", Precision::Exact, fixture.now_ms, &[], &[]).unwrap();
+    let stored: u64 = found.rows.iter().map(|row| row.stored_bytes.value).sum();
+    let current: u64 = model.at(&KeyRange::all(), view.revision()).values().map(Record::logical_bytes).sum();
+    assert_eq!(stored + found.unexplained_bytes, view.counted_bytes(), "seed {seed}");
+    assert_eq!(stored - found.total.history_bytes.value, current, "seed {seed}");
+    let is_compacting = view.compacted().is_some_and(|compacted| compacted > fixture.store.compaction_finished());
+    assert!(is_compacting || found.unexplained_bytes == 0, "seed {seed}: {found:?}");
 }
 
 fn run(seed: u64, reached: &mut Reached) {
@@ -159,6 +187,7 @@ fn run(seed: u64, reached: &mut Reached) {
             _ => {
                 let at = fixture.read(|timeline| check(timeline, &model, &mut random, reached));
                 let at = at.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+                check_usage(&fixture, &model, seed);
                 reached.archived_reads += u64::from(at < compacted);
                 reached.reads_of_trimmed_archives += u64::from(at < compacted && fixture.oldest() > Revision::FIRST);
                 reached.reads_while_copying += u64::from(fixture.archive.end().is_some_and(|end| end < compacted));

@@ -171,6 +171,18 @@ impl Leases {
         Ok(self.lessor.remaining(id)?.filter(|_| exists))
     }
 
+    /// Returns the remaining time of each lease, which is zero if it has ended. Cancel safe.
+    ///
+    /// # Errors
+    /// Returns `NotLeader` unless this member is the leader, and the errors of a linearizable read.
+    pub fn times_left_here<'a>(&'a self, ids: &'a [i64]) -> BoxFuture<'a, Result<Vec<Duration>, ProposeError>> {
+        Box::pin(async move {
+            self.ensure_leads()?;
+            self.barrier.pass().await?;
+            ids.iter().map(|id| Ok(self.lessor.remaining(*id)?.unwrap_or_default())).collect()
+        })
+    }
+
     /// Returns whether a lease exists. Fails unless this member is the leader, since other members may be behind.
     async fn exists(&self, id: i64) -> Result<bool, ProposeError> {
         self.ensure_leads()?;

@@ -2,9 +2,10 @@
 
 mod peer_metrics;
 mod progress;
+mod questions;
 mod timekeeping;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -20,6 +21,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 pub use self::progress::MemberProgress;
+pub use self::questions::{Answerer, MAX_ASK_BYTES};
 use super::leadership::Leadership;
 use super::local::Local;
 use super::reads::{Consistency, Reads};
@@ -50,6 +52,7 @@ pub struct Membership {
     removed: watch::Receiver<bool>,
     /// Held during a membership change, so that only one is made at a time.
     reconfiguring: Mutex<()>,
+    answerer: OnceLock<Answerer>,
 }
 
 impl Membership {
@@ -61,7 +64,17 @@ impl Membership {
         replication: &Handle,
     ) -> Membership {
         let Handle { barrier, peers, removed, .. } = replication.clone();
-        Membership { local, reads, writes, leadership, barrier, peers, removed, reconfiguring: Mutex::default() }
+        Membership {
+            local,
+            reads,
+            writes,
+            leadership,
+            barrier,
+            peers,
+            removed,
+            reconfiguring: Mutex::default(),
+            answerer: OnceLock::new(),
+        }
     }
 
     /// Announces this member, unless the cluster knows all about it already. Also announces how far its log reaches, at

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use stentor_proto::Revision;
 use stentor_proto::peerpb::peer_client::PeerClient;
 use stentor_proto::peerpb::{
-    ChecksumRequest, HashKvRequest, LeaseTimeLeftRequest, MembersRequest, MembersResponse, ProgressRequest,
+    AskRequest, ChecksumRequest, HashKvRequest, LeaseTimeLeftRequest, MembersRequest, MembersResponse, ProgressRequest,
     ReachesSourceRequest, ReachesSourceResponse, RenewLeaseRequest, SuspectRequest,
 };
 use stentor_raft::Follower;
@@ -87,6 +88,12 @@ impl Peers {
     pub(crate) async fn reaches_source(&self, of: u64) -> Result<ReachesSourceResponse, Status> {
         let request = ReachesSourceRequest { sender: Some(self.shared.sender(of)) };
         Ok(self.client(of)?.reaches_source(request).await?.into_inner())
+    }
+
+    /// Passes a question to another member, and returns its answer.
+    pub(crate) async fn ask(&self, of: u64, question: Bytes) -> Result<Bytes, Status> {
+        let request = AskRequest { sender: Some(self.shared.sender(of)), question };
+        Ok(self.client(of)?.ask(request).await?.into_inner().answer)
     }
 
     pub(super) fn client(&self, id: u64) -> Result<PeerClient<Channel>, Status> {

@@ -98,15 +98,22 @@ pub(super) fn expensive(method: &Method) -> Vec<Expensive> {
         ("History", "Versions") => (Cost::Answer, format!(r#""key":{one}"#)),
         ("History", "RangeAt") => (Cost::Answer, large),
         ("History", "Diff") => (Cost::Answer, format!(r#"{large},"from":{{"revision":{LARGE_REVISION}}}"#)),
-        ("History", "Changes") => (Cost::Answer, format!(r#"{large},"start":{{"revision":3}},"prev_kv":true"#)),
+        ("History", "Changes") => {
+            return vec![
+                request(Cost::Answer, &format!(r#"{large},"start":{{"revision":3}},"prev_kv":true"#)),
+                request(Cost::Work, &format!(r#"{many},"newest_first":true,"limit":1"#)),
+            ];
+        }
         ("History", "Browse") => (Cost::Work, format!(r#""prefix":{},"limit":100000"#, base64("many/"))),
+        ("History", "Search") => (Cost::Work, format!(r#"{large},"text":"{SHORT}","in_values":true"#)),
+        ("Introspection", "Queues") => (Cost::Work, String::new()),
         // One request of these methods costs as much as another.
         ("Auth" | "Cluster" | "Relay" | "Health" | "ServerReflection", _)
         | ("Lease", "LeaseGrant" | "LeaseLeases")
         | ("Maintenance", "Alarm" | "Status" | "MoveLeader" | "Downgrade")
         | ("Lock", "Unlock")
         | ("Election", "Proclaim" | "Resign")
-        | ("Introspection", "Watchers" | "Replication" | "Diagnostics")
+        | ("Introspection", "Watchers" | "Replication" | "Diagnostics" | "Leases")
         | ("History", "Resolve") => return vec![Expensive { json: plain(method.path), cost: Cost::Other }],
         _ => panic!("add the most expensive request of {} here", method.path),
     };

@@ -30,7 +30,7 @@ fn cells(method: &Method) -> [&'static str; 7] {
         ("KV", "Compact") => "small",
         ("KV" | "Watch" | "History", _) | ("Lease", "LeaseTimeToLive" | "LeaseLeases") => "turns",
         ("Maintenance", "Hash" | "HashKV" | "Snapshot" | "Defragment")
-        | ("Introspection", "Top" | "Watchers" | "Diagnostics") => "turns",
+        | ("Introspection", "Top" | "Watchers" | "Diagnostics" | "Leases" | "Queues") => "turns",
         ("Lock", "Lock") | ("Election", "Campaign" | "Leader" | "Observe") => "turns",
         ("Auth", "Authenticate") => "login",
         ("Auth", "UserAdd" | "UserChangePassword") => "root",

@@ -1,0 +1,40 @@
+//! Says whose watchers a figure includes.
+
+use stentor_proto::introspectionpb::{Coverage, CoveredMember};
+
+use crate::escape;
+use crate::json::{Json, Object};
+
+/// Returns a line for each way in which watchers are missing.
+pub(super) fn notes(coverage: Option<&Coverage>) -> String {
+    let Some(coverage) = coverage else { return String::new() };
+    let mut out = String::new();
+    for member in &coverage.members {
+        let name = escape::word(member.name.as_bytes());
+        if !member.error.is_empty() {
+            out += &format!("The watchers of member {name} are missing: {}.\n", escape::text(&member.error));
+        } else if member.truncated {
+            out += &format!("Member {name} has sent only its slowest watchers. For more, ask it with --endpoints.\n");
+        }
+    }
+    if coverage.is_relay {
+        out += "These are the figures of a relay, not those of its source.\n";
+    }
+    out
+}
+
+pub(super) fn json(coverage: Option<&Coverage>) -> Json {
+    let Some(coverage) = coverage else { return Json::Null };
+    let member = |member: &CoveredMember| {
+        Object::default()
+            .with("id", Json::Uint(member.id))
+            .with("name", Json::str(&member.name))
+            .with_some("error", Json::str(&member.error))
+            .with_some("truncated", Json::Bool(member.truncated))
+            .into()
+    };
+    Object::default()
+        .with("members", Json::List(coverage.members.iter().map(member).collect()))
+        .with_some("is_relay", Json::Bool(coverage.is_relay))
+        .into()
+}

@@ -1,0 +1,100 @@
+//! The method Search, which reads those parts of a range that the caller may read.
+
+use bytes::Bytes;
+use stentor_history::{Error, Match, Search, Searched};
+use stentor_proto::authpb::permission::Type;
+use stentor_proto::{EtcdError, KeyRange, RangeEnd, historypb as pb};
+use stentor_state::{Caller, View, auth};
+
+use super::{Call, HistoryRequest, limit, range, version};
+
+/// Number of bytes of an excerpt on each side of the text.
+const CONTEXT_BYTES: usize = 40;
+
+impl HistoryRequest for pb::SearchRequest {
+    type Response = pb::SearchResponse;
+
+    const SKIPS_FORBIDDEN: bool = true;
+
+    fn keys(&self) -> Option<KeyRange> {
+        Some(range(&self.key, &self.range_end))
+    }
+
+    fn read(&self, call: &Call<'_>) -> Result<pb::SearchResponse, Error> {
+        let keys = range(&self.key, &self.range_end);
+        let restricted = call.view.authorize(call.caller, &auth::Request::Watch(&keys)).is_err();
+        let ranges = if restricted { readable(call.view, call.caller, &keys) } else { vec![keys] };
+        if ranges.is_empty() {
+            return Err(Error::Store(EtcdError::PermissionDenied.into()));
+        }
+        let (revision, at) = call.resolve(self.at)?;
+        let search = Search { text: &self.text, in_values: self.in_values, match_case: self.match_case };
+        let Searched { page, keys } = call.timeline.search(&ranges, revision, search, limit(self.limit))?;
+        let rest = page.next.clone().map(KeyRange::from_key);
+        let remaining = ranges.iter().filter_map(|range| intersection(range, rest.as_ref()?));
+        Ok(pb::SearchResponse {
+            header: call.header,
+            at,
+            matches: page.items.iter().map(|found| to_wire(found, self.text.len())).collect::<Result<_, _>>()?,
+            searched_keys: keys,
+            remaining_keys: remaining.map(|range| call.view.count(&range)).sum(),
+            next_key: page.next.unwrap_or_default(),
+            restricted,
+        })
+    }
+}
+
+fn to_wire(found: &Match, text_bytes: usize) -> Result<pb::Match, Error> {
+    let value = stentor_history::pair(&found.record)?.value;
+    let around = |at: usize| at.saturating_sub(CONTEXT_BYTES)..value.len().min(at + text_bytes + CONTEXT_BYTES);
+    let excerpt = found.in_value.map_or(0..0, around);
+    Ok(pb::Match {
+        version: Some(version(&found.record, true)?),
+        in_key: found.in_key,
+        excerpt_offset: excerpt.start as u64,
+        excerpt: value.slice(excerpt),
+    })
+}
+
+/// Returns the parts of a range that the caller may read, in order and without overlaps.
+fn readable(view: &View, caller: &Caller, range: &KeyRange) -> Vec<KeyRange> {
+    let Caller::User(identity) = caller else { return Vec::new() };
+    let roles = view.auth().user(&identity.name).map(auth::User::roles).unwrap_or_default();
+    let mut granted: Vec<_> = roles
+        .iter()
+        .flat_map(|role| view.auth().permissions_of_role(role).unwrap_or_default())
+        .filter(|permission| permission.perm_type() != Type::Write)
+        .map(|permission| KeyRange::from_wire(permission.key, permission.range_end))
+        .collect();
+    granted.sort_unstable_by(|a, b| a.start().cmp(b.start()));
+    let (mut parts, mut rest) = (Vec::new(), Some(range.clone()));
+    for granted in granted {
+        let part = rest.as_ref().and_then(|rest| intersection(rest, &granted));
+        // The roles only suggest parts. What decides is the same check as for all other reads.
+        let Some(part) = part.filter(|part| view.authorize(caller, &auth::Request::Watch(part)).is_ok()) else {
+            continue;
+        };
+        rest = end_of(&part).and_then(|end| intersection(range, &KeyRange::from_key(end)));
+        parts.push(part);
+    }
+    parts
+}
+
+/// Returns the keys that are in both ranges, if there can be any.
+fn intersection(a: &KeyRange, b: &KeyRange) -> Option<KeyRange> {
+    let start = a.start().max(b.start()).clone();
+    let both = match end_of(a).into_iter().chain(end_of(b)).min() {
+        Some(end) => KeyRange::interval(start, end),
+        None => KeyRange::from_key(start),
+    };
+    (!both.is_empty()).then_some(both)
+}
+
+/// Returns the lowest key after a range, if there is one.
+fn end_of(range: &KeyRange) -> Option<Bytes> {
+    match range.end() {
+        RangeEnd::Single => Some([&range.start()[..], &[0]].concat().into()),
+        RangeEnd::Before(end) => Some(end.clone()),
+        RangeEnd::Unbounded => None,
+    }
+}
