@@ -72,6 +72,11 @@ const LAYERS: &[Layer] = &[
         never: &["librocksdb-sys", "stentor-watch", "stentor-server", "clap", "aws-lc-sys"],
     },
     Layer {
+        package: "stentor-postgres",
+        default_features: true,
+        never: &["tonic", "stentor-mvcc", "stentor-node", "tokio-postgres/runtime"],
+    },
+    Layer {
         package: "stentor-relay",
         default_features: true,
         never: &["librocksdb-sys", "stentor-server", "clap", "aws-lc-sys"],
@@ -87,7 +92,7 @@ const LAYERS: &[Layer] = &[
     Layer {
         package: "stentor-cli",
         default_features: true,
-        never: &["librocksdb-sys", "stentor-watch", "stentor-node", "stentor-server", "tonic/server"],
+        never: &["librocksdb-sys", "stentor-watch", "stentor-node", "stentor-server", "tonic/server", "tokio-postgres"],
     },
     Layer { package: "stentor-bench", default_features: true, never: STORE },
 ];
