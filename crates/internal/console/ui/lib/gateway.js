@@ -26,6 +26,11 @@ export class CallError extends Error {
     return [Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.RESOURCE_EXHAUSTED].includes(this.code);
   }
 
+  /** Whether a write may have been applied although the call has failed. */
+  get isUncertain() {
+    return [Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.UNKNOWN].includes(this.code);
+  }
+
   get needsLogin() {
     return NEEDS_LOGIN.test(this.message);
   }

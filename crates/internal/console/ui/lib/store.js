@@ -107,8 +107,9 @@ export class Store {
   }
 
   /**
-   * Returns a page `{ items, next }` of the keys that differ between two revisions, as `{ key, before, after, last }`.
-   * A version is null if the key doesn't exist. If `to` is the later one, `last` is the write that has led to `after`.
+   * Returns a page `{ items, next }` of the keys that differ between two revisions, as `{ key, before, after, deletion,
+   * last }`. A version is null if the key doesn't exist. `deletion` is set if it exists only at the earlier revision. If
+   * `to` is the later one, `last` is the write that has led to `after`.
    */
   async diff(range, { from, to, keysOnly = false }, signal) {
     const request = { ...toWire(range), from: { revision: from }, to: { revision: to }, keys_only: keysOnly };
@@ -121,6 +122,7 @@ export class Store {
         key: (before ?? after).key,
         before,
         after,
+        deletion,
         last: after ?? deletion ?? { revision: to, unixMs: 0, user: "" },
       };
     }

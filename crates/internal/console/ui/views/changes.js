@@ -226,7 +226,7 @@ function Group({ user, newest, oldest, differences, span, opens, selection, onRe
   const [limit, setLimit] = useState(SMALL_GROUP);
   const keys = useMemo(() => keysToRestore(differences), [differences]);
   const revisions =
-    oldest === newest || oldest.revision === newest.revision
+    oldest.revision === newest.revision
       ? `revision ${newest.revision}`
       : `revisions ${oldest.revision} to ${newest.revision}`;
   const toItem = (difference) => html`

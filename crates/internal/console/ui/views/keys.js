@@ -58,7 +58,7 @@ export function Keys({ params }) {
         ${
           key
             ? html`<${KeyPane} key=${key} params=${params} newest=${history.newest.revision} onWrite=${setWrite} />`
-            : html`<${Recent} prefix=${prefix} at=${at} newest=${history.newest.revision} />`
+            : html`<${Recent} prefix=${prefix} at=${at} />`
         }
       </section>
     </div>

@@ -29,7 +29,6 @@ const DOUBTS = {
  */
 export function RestoreDialog({ restore: { keys, target, seen, doubt }, onWritten, onClose }) {
   const { gateway, store, access, isWritable } = useSession();
-  const [attempt, setAttempt] = useState(0);
   // The plan must not change while the user reads it, not even if the tab was hidden meanwhile.
   const [plan, setPlan] = useState(null);
   const [state, setState] = useState({});
@@ -41,7 +40,7 @@ export function RestoreDialog({ restore: { keys, target, seen, doubt }, onWritte
     const planned = await planRestore(store, access, keys, target, signal);
     if (!signal.aborted) setPlan({ ...planned, unixMs: at.unixMs });
   }
-  const { error } = useLoad(load, [attempt, Boolean(plan)]);
+  const { error } = useLoad(load, [Boolean(plan)]);
   useEffect(() => {
     if (!state.isBusy) return;
     const ask = (event) => event.preventDefault();
@@ -65,8 +64,8 @@ export function RestoreDialog({ restore: { keys, target, seen, doubt }, onWritte
       onClose();
     } catch (error) {
       setState({ error, applied });
-      if (applied === 0 && !error.isTransient) return;
-      const partial = outcome(error.isTransient ? changes : changes.slice(0, applied));
+      if (applied === 0 && !error.isUncertain) return;
+      const partial = outcome(error.isUncertain ? changes : changes.slice(0, applied));
       setEarlier(partial);
       onWritten(partial);
     }
@@ -74,7 +73,6 @@ export function RestoreDialog({ restore: { keys, target, seen, doubt }, onWritte
   function planAgain() {
     setPlan(null);
     setState({});
-    setAttempt(attempt + 1);
   }
 
   const deleted = changes.filter(({ after }) => !after).length;
@@ -83,7 +81,7 @@ export function RestoreDialog({ restore: { keys, target, seen, doubt }, onWritte
   const stopped = html`
     <${Notice} tone="warning">
       Stopped after ${count(state.applied)} of ${plural(changes.length, "key")}.
-      ${state.error?.isTransient && " One more transaction may have been applied."}
+      ${state.error?.isUncertain && " One more transaction may have been applied."}
     <//>
   `;
   const submit = state.error
@@ -110,7 +108,7 @@ export function RestoreDialog({ restore: { keys, target, seen, doubt }, onWritte
 
 function Plan({ base, changes, leased, forbidden, seen }) {
   const [limit, setLimit] = useState(KEYS_PER_STEP);
-  const isNewer = ({ before }) => before?.revision > seen;
+  const isNewer = ({ before, deletion }) => (before ?? deletion)?.revision > seen;
   const newer = changes.filter(isNewer);
   const ordered = [...newer, ...changes.filter((change) => !isNewer(change))];
   const notice = (list, tone, text) =>

@@ -13,6 +13,9 @@ import { Empty, Problem } from "../widgets/notice.js";
 
 const MATCHES_PER_STEP = 200;
 const RECENT = { keys: 20, changes: 300 };
+/** The server visits every key of the prefix for the latest changes, so the pause grows with the time that it takes. */
+const POLL_MS = 2500;
+const PAUSE_FACTOR = 100;
 
 const select = (key) => setParams({ key, rev: null, base: null });
 
@@ -71,10 +74,11 @@ function Marked({ text, part }) {
   return html`${text.slice(0, start)}<mark>${text.slice(start, start + part.length)}</mark>${text.slice(start + part.length)}`;
 }
 
-/** Lists the keys that were written last, up to the revision `at`. Follows `newest` without one. */
-export function Recent({ prefix, at, newest }) {
+/** Lists the keys that were written last, up to the revision `at`. Follows the newest without one. */
+export function Recent({ prefix, at }) {
   const { store, access } = useSession();
   async function load(signal) {
+    const startMs = performance.now();
     const options = { upTo: at, limit: RECENT.changes, keysOnly: true };
     const pages = await Promise.all(
       within(access.readable, prefix).map((range) => store.latest(range, options, signal)),
@@ -83,9 +87,9 @@ export function Recent({ prefix, at, newest }) {
     for (const change of pages.flatMap(({ changes }) => changes).sort((a, b) => b.revision - a.revision)) {
       if (!keys.has(change.key)) keys.set(change.key, change);
     }
-    return [...keys.values()].slice(0, RECENT.keys);
+    return { changes: [...keys.values()].slice(0, RECENT.keys), tookMs: performance.now() - startMs };
   }
-  const { data, error } = useLoad(load, [prefix, at ?? newest]);
+  const { data, error } = useLoad(load, [prefix, at], ({ tookMs }) => (at ? null : POLL_MS + tookMs * PAUSE_FACTOR));
   const toItem = (change) => html`
     <li key=${change.key}>
       <button onClick=${() => select(change.key)}>
@@ -98,7 +102,7 @@ export function Recent({ prefix, at, newest }) {
   return html`
     <div class="toolbar"><h1>Written last</h1><a href=${link("changes", { prefix, until: at })}>Compare two moments</a></div>
     <${Problem} error=${error} />
-    <ul class="recent scroll">${data?.map(toItem)}</ul>
-    ${data?.length === 0 && html`<${Empty} title="Select a key">You then see its value, its versions, and what each has changed.<//>`}
+    <ul class="recent scroll">${data?.changes.map(toItem)}</ul>
+    ${data?.changes.length === 0 && html`<${Empty} title="Select a key">You then see its value, its versions, and what each has changed.<//>`}
   `;
 }

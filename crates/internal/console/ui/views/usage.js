@@ -105,8 +105,8 @@ function Summary({ data }) {
       used >= quota * NEARLY_FULL &&
       isWhole &&
       html`<${Notice} tone="warning">
-        The store has used ${count((used / quota) * 100)} % of its quota. A compaction would free ${figure(total, "history")}, and
-        would end the history that Changes and watchers read, unless --history-retention keeps it.
+        The store has used ${count((used / quota) * 100)} % of its quota. A compaction would free ${figure(total, "history")}.${" "}
+        <code>stentorctl compaction 1h</code> discards all history but the last hour's, and <code>compaction now</code> all of it.
       <//>`
     }
     <div class="stats">

@@ -22,8 +22,9 @@ export async function loadEditor() {
 export function Editor({ tools, text, language, hasFocus, onInput }) {
   const container = useRef();
   const editor = useRef();
+  const { current: isPlain } = useRef(text.length > MAX_COLOURED_LENGTH);
   useLayoutEffect(() => {
-    if (text.length > MAX_COLOURED_LENGTH) return;
+    if (isPlain) return;
     const options = { value: text, language, wordWrap: true, onUpdate: onInput };
     const { textarea, keyCommandMap } = (editor.current = tools.createEditor(container.current, options));
     textarea.ariaLabel = "Value";
@@ -37,6 +38,6 @@ export function Editor({ tools, text, language, hasFocus, onInput }) {
   const colours = text.length > MAX_COLOURED_LENGTH ? "text" : language;
   useLayoutEffect(() => editor.current?.setOptions({ language: colours }), [colours]);
 
-  if (editor.current || text.length <= MAX_COLOURED_LENGTH) return html`<div class="editor" ref=${container} />`;
+  if (!isPlain) return html`<div class="editor" ref=${container} />`;
   return html`<textarea class="editor" aria-label="Value" spellcheck=${false} value=${text} onInput=${(event) => onInput(event.target.value)} />`;
 }
