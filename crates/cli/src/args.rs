@@ -11,11 +11,11 @@ use crate::cmd::{
     make_mirror, member, move_leader, put, relay, restore_keys, role, search, snapshot, top, txn, user, watch,
     watchers,
 };
-use crate::cmd::{compaction, version};
+use crate::cmd::{compaction, ls, undo, version};
 use crate::failure::{Exit, Failure, Result};
 use crate::flags::like_go;
-use crate::go;
 use crate::session::Globals;
+use crate::{go, guesses};
 
 /// A command line client for Stentor and etcd.
 #[derive(Debug, Parser)]
@@ -31,15 +31,17 @@ const EXAMPLES: &str = "\
 Examples:
   stentorctl put hello world1
   stentorctl get hello
-  stentorctl get --prefix '' --keys-only
+  stentorctl ls /app/
+  stentorctl status
   stentorctl watch hello --rev=1 -w json
   stentorctl --endpoints=10.0.0.1:2379,10.0.0.2:2379 endpoint status -w table
   stentorctl --cert-dir certs/root doctor
 
 Find out what has changed, and put it back (Stentor only):
-  stentorctl diff --from 10m                           which keys changed in the last ten minutes
-  stentorctl diff --prefix /app/ --from 10m --values   how their values changed
-  stentorctl history /app/db --diff                    every version of a key, with time and user
+  stentorctl history --since 10m                       the changes of the last ten minutes, and their users
+  stentorctl history /app/ --diff                      how the values below /app/ have changed
+  stentorctl undo 1234                                 take back the change of a revision; asks first
+  stentorctl diff /app/ --since 10m --values           what is different from ten minutes ago
   stentorctl get /app/db --at 10m                      a value as it was
   stentorctl restore-keys --prefix /app/ --at 10m      put the keys back; asks first
 
@@ -49,12 +51,14 @@ Each global flag can also be set by an environment variable, such as ETCDCTL_END
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     Get(get::Args),
+    Ls(ls::Args),
     Put(put::Args),
     Del(del::Args),
     Txn(txn::Args),
     Watch(watch::Args),
     History(history::Args),
     Diff(diff::Args),
+    Undo(undo::Args),
     RestoreKeys(restore_keys::Args),
     Search(search::Args),
     Top(top::Args),
@@ -65,6 +69,7 @@ pub(crate) enum Command {
     Lease(lease::Args),
     Lock(lock::Args),
     Elect(elect::Args),
+    Status(doctor::status::Args),
     Endpoint(endpoint::Args),
     Doctor(doctor::Args),
     Member(member::Args),
@@ -111,11 +116,33 @@ pub(crate) fn command() -> clap::Command {
 /// Parses the command line. Prints help if requested, and then returns `None`.
 pub(crate) fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Option<Args>> {
     let (command, mut args) = (command(), args.into_iter().collect::<Vec<_>>());
-    names_first(&mut vec![&command], &mut args);
+    replace_guess(&command, &mut args);
+    let mut path = vec![&command];
+    names_first(&mut path, &mut args);
+    let flags = path.iter().flat_map(|command| command.get_arguments());
+    let flags: Vec<_> = flags.filter_map(|flag| Some(flag.get_long()?.to_owned())).collect();
+    let names: Vec<_> = path.iter().map(|command| command.get_name().to_owned()).collect();
     let parsed = command.try_get_matches_from(args).and_then(|mut m| Args::from_arg_matches_mut(&mut m));
     match parsed {
         Ok(args) => Ok(Some(args)),
-        Err(error) => help_or_failure(&error).map(|()| None),
+        Err(error) => help_or_failure(&error, &Place { names, flags }).map(|()| None),
+    }
+}
+
+/// The command in which an error was found.
+#[derive(Default)]
+pub(crate) struct Place {
+    /// The names of the program and the commands.
+    names: Vec<String>,
+    /// Their long flags.
+    flags: Vec<String>,
+}
+
+/// Replaces the name of a command that another tool has by ours.
+fn replace_guess(program: &clap::Command, args: &mut Vec<OsString>) {
+    let guess = |at| Some((at, guesses::synonym(&args[at..]).filter(|_| are_flags(&[program], &args[1..at]))?));
+    if let Some((at, words)) = (1..args.len()).find_map(guess) {
+        args.splice(at..=at, words.iter().map(OsString::from));
     }
 }
 
@@ -167,7 +194,7 @@ fn are_flags(commands: &[&clap::Command], args: &[OsString]) -> bool {
 }
 
 /// Prints help if requested. Otherwise returns the error in etcdctl's wording.
-pub(crate) fn help_or_failure(error: &clap::Error) -> Result<()> {
+pub(crate) fn help_or_failure(error: &clap::Error, place: &Place) -> Result<()> {
     use ErrorKind::{DisplayHelp, DisplayHelpOnMissingArgumentOrSubcommand, DisplayVersion, MissingSubcommand};
     if error.kind() == MissingSubcommand {
         return crate::print::show(command().render_help().to_string());
@@ -175,13 +202,13 @@ pub(crate) fn help_or_failure(error: &clap::Error) -> Result<()> {
     if matches!(error.kind(), DisplayHelp | DisplayHelpOnMissingArgumentOrSubcommand | DisplayVersion) {
         return crate::print::show(error.render().to_string());
     }
-    Err(Failure::new(Exit::Error, explain(error)))
+    Err(Failure::new(Exit::Error, explain(error, place)))
 }
 
 /// Minimum similarity for a suggestion, from 0 to 1. A single extra, missing or swapped letter is above it.
 const MIN_SIMILARITY: f64 = 0.85;
 
-fn explain(error: &clap::Error) -> String {
+fn explain(error: &clap::Error, place: &Place) -> String {
     let context = |kind| match error.get(kind) {
         Some(ContextValue::String(text)) => text.clone(),
         _ => String::new(),
@@ -205,19 +232,29 @@ fn explain(error: &clap::Error) -> String {
     match error.kind() {
         ErrorKind::UnknownArgument => {
             let flag = context(ContextKind::InvalidArg);
+            if !flag.starts_with('-') {
+                return format!("unexpected argument {}{}", go::quote(flag.as_bytes()), usage());
+            }
+            let meant = guesses::flag(&flag, &|name| place.flags.iter().any(|flag| flag == name));
+            let meant = meant.map(|meant| format!("; did you mean {meant}?"));
             // A single dash: combined short flags, the first of which is unknown.
             match flag.strip_prefix('-').filter(|f| !f.starts_with('-')) {
                 Some(cluster) => {
                     let first: String = cluster.chars().take(1).collect();
-                    format!("unknown shorthand flag: '{first}' in {flag}{}", usage())
+                    format!("unknown shorthand flag: '{first}' in {flag}{}{}", meant.unwrap_or_default(), usage())
                 }
-                None => format!("unknown flag: {flag}{}{}", similar(&flag, ContextKind::SuggestedArg), usage()),
+                None => {
+                    let meant = meant.unwrap_or_else(|| similar(&flag, ContextKind::SuggestedArg));
+                    format!("unknown flag: {flag}{meant}{}", usage())
+                }
             }
         }
         ErrorKind::InvalidSubcommand => {
             let name = context(ContextKind::InvalidSubcommand);
-            let similar = similar(&name, ContextKind::SuggestedSubcommand);
-            format!("unknown command \"{name}\" for \"stentorctl\"{similar}\n\nRun 'stentorctl --help' for usage.")
+            let advice = guesses::advice(&name).filter(|_| place.names.len() == 1).map(|advice| format!(": {advice}"));
+            let advice = advice.unwrap_or_else(|| similar(&name, ContextKind::SuggestedSubcommand));
+            let parent = place.names.join(" ");
+            format!("unknown command \"{name}\" for \"{parent}\"{advice}\n\nRun '{parent} --help' for usage.")
         }
         ErrorKind::ValueValidation => {
             let flag = context(ContextKind::InvalidArg);
@@ -272,6 +309,42 @@ mod tests {
         assert!(matches!(args, Some(Args { command: Command::Endpoint(_), .. })), "{args:?}");
         for line in ["stentorctl --nope get a", "stentorctl --keep-alive get a"] {
             assert!(read(line).unwrap_err().message.unwrap().starts_with("unknown flag: --"), "{line}");
+        }
+    }
+
+    #[test]
+    fn guesses_run_the_command_that_they_mean() {
+        let parsed = |line: &str| format!("{:?}", read(&format!("stentorctl {line}")).unwrap().unwrap());
+        for (guess, meant) in [
+            ("rm --prefix a", "del --prefix a"),
+            ("--user rm set rm set", "--user rm put rm set"),
+            ("log -p -n 3 /app/ --from 10m", "history --diff --limit 3 /app/ --since 10m"),
+            ("diff --since 10m --until 5m", "diff --from 10m --to 5m"),
+            ("members -w table", "member list -w table"),
+            ("users add alice", "user add alice"),
+            ("lease ls", "lease list"),
+            ("tree /a", "ls -r /a"),
+        ] {
+            assert_eq!(parsed(guess), parsed(meant), "{guess}");
+        }
+        assert!(parsed("log dump --data-dir d").contains("Dump"));
+        assert!(parsed("get rm").contains("Get") && parsed("user add set").contains("\"set\""));
+    }
+
+    #[test]
+    fn other_guesses_get_a_precise_suggestion() {
+        for (line, expected) in [
+            ("rollback /app/", "`undo REVISION`"),
+            ("rm -r /app/", "did you mean --prefix?"),
+            ("get a --json", "did you mean -w json?"),
+            ("get a --since 10m", "did you mean --at?"),
+            ("restore-keys a --rev 4", "did you mean --at?"),
+            ("watch a --from 10m", "did you mean --since?"),
+            ("history a b", "unexpected argument \"b\""),
+            ("lease restore", "for \"stentorctl lease\"\n"),
+        ] {
+            let message = read(&format!("stentorctl {line}")).unwrap_err().message.unwrap();
+            assert!(message.contains(expected), "{line}: {message}");
         }
     }
 

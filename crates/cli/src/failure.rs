@@ -127,6 +127,18 @@ pub(crate) fn text(error: &Error) -> String {
     }
 }
 
+/// Returns the next step after an error whose wording is etcdctl's.
+pub(crate) fn advice(message: &str) -> Option<&'static str> {
+    let advice = [
+        (EtcdError::NoSpace.text(), "The quota is full, and it counts history too. `top` shows what fills it."),
+        (EtcdError::Compacted.text(), "`history KEY` shows which versions are kept."),
+        ("compaction command needs", "It takes a revision or a time: `compaction 1h` keeps the last hour of history."),
+        ("get command needs", "`ls` lists the keys."),
+        ("bad number of arguments", "Name a key or a prefix. `watch --prefix ''` watches all keys."),
+    ];
+    advice.into_iter().find(|(error, _)| message.contains(error)).map(|(_, advice)| advice)
+}
+
 /// Completes the client's advice about TLS, which can't name the flags of this program.
 fn with_flags(message: String) -> String {
     const FLAGS: &str = " (pass your certificates with --cert-dir)";

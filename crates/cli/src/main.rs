@@ -27,6 +27,9 @@
 //! - Messages have no size limit unless `--max-request-bytes` or `--max-recv-bytes` sets one.
 //! - `auth enable` creates the user `root` if the client's certificate has that name.
 //! - There is no command `downgrade`.
+//! - `watch` has `--from-key`, and `compaction` also takes a time.
+//! - Names from other tools, such as `rm` or `members`, run the command that they mean: see `guesses.rs`.
+//! - On a terminal, a line on standard error says if an answer is partial or empty, and what to try next.
 
 mod args;
 mod cmd;
@@ -34,6 +37,7 @@ mod escape;
 mod failure;
 mod flags;
 mod go;
+mod guesses;
 mod json;
 mod moment;
 mod password;
@@ -54,6 +58,7 @@ fn main() {
         Err(Failure { exit, message }) => {
             if let Some(message) = message {
                 eprintln!("Error: {message}");
+                failure::advice(&message).into_iter().for_each(print::hint);
             }
             exit.code()
         }

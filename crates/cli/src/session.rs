@@ -11,9 +11,9 @@ use tokio::time::Instant;
 
 use crate::cmd::cert;
 use crate::failure::{Exit, Failure, Result};
-use crate::go;
 use crate::print::{Format, Printer};
 use crate::tls::Settings;
+use crate::{escape, go};
 
 /// Global flags as given on the command line.
 #[derive(Debug, Default, clap::Args)]
@@ -219,6 +219,12 @@ impl Session {
             session.print_settings();
         }
         Ok(session)
+    }
+
+    /// Returns a command line that reaches the same cluster. The `arguments` are quoted for a shell already.
+    pub(crate) fn command(&self, arguments: &str) -> String {
+        let flags: String = self.connection_flags.iter().map(|flag| escape::shell(flag.as_bytes()) + " ").collect();
+        format!("stentorctl {flags}{arguments}")
     }
 
     /// Prints the settings to standard error, without the password.

@@ -143,6 +143,7 @@ fn the_history_guide_works() {
     assert!(examples.len() >= 5, "the guide has only {} commands", examples.len());
     for Example { command, output } in examples {
         let command = command.replace(" 10m", " 4").replace("restore-keys", "restore-keys --yes");
+        let command = command.replace("undo", "undo --yes");
         let shown = run(&command, "", &server);
         let output: String = output.split_inclusive('\n').filter(|line| !line.contains("[y/N]")).collect();
         assert_eq!(without_times(&shown), without_times(&output), "{command}");

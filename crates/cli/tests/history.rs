@@ -83,8 +83,84 @@ REVISION  TIME                        SIZE  LEASE  USER
 
     let listed = store.json("history /app/flags --limit 1");
     assert_eq!((&listed["versions"][0]["deleted"], &listed["more"]), (&json!(true), &json!(true)));
-    let missing = store.run("history /app/");
-    assert!(missing.code == 0 && missing.out.is_empty() && missing.err.contains("has no history"), "{missing:?}");
+    let missing = store.run("history /app");
+    assert!(missing.code == 0 && missing.out.is_empty() && missing.err.contains("add --prefix"), "{missing:?}");
+    assert!(store.run("history /app/db --limit 1").err.contains("There are older changes"));
+    assert!(!store.run("history /app/db --limit 2").err.contains("There are older changes"));
+    assert_eq!(store.ok("history /app/db --diff --since 4"), changed);
+}
+
+#[test]
+fn history_lists_the_changes_of_a_prefix_since_a_moment() {
+    let store = Broken::start();
+    store.ok("put /other 1");
+    let expected = "\
+revision 7 at TIME: created /app/tmp
+    + x
+revision 6 at TIME: deleted /app/flags
+    - on
+revision 5 at TIME: changed /app/db
+    - .pool: 10
+    + .pool: 1
+";
+    for keys in ["/app/", "--prefix /app"] {
+        assert_eq!(store.ok(&format!("history {keys} --since 4 --diff")), expected);
+    }
+    let keys =
+        |line| store.ok(line).lines().skip(1).map(|row| words(row).pop().unwrap().to_owned()).collect::<Vec<_>>();
+    assert_eq!(keys("history --since 6"), ["/other", "/app/tmp"]);
+    assert_eq!(keys("history --since 1d").len(), 7);
+    assert!(store.run("history /app/ --since now").err.starts_with("No changes since revision 8 at "));
+    assert_eq!(store.ok("history /app/ --prefix=false"), "");
+}
+
+#[test]
+fn a_long_history_says_that_it_was_cut_and_where_its_changes_are() {
+    let store = Broken(stentor(&[]));
+    store.ok("put /config/a 1");
+    let puts: String = (0..120).map(|number| format!("put /noise/{number} x\n")).collect();
+    assert_eq!(Tool::ours().run(&store.0.address(), &["txn"], &format!("\n{puts}\n\n")).code, 0);
+    let cut = store.run("history");
+    assert!(cut.out.lines().count() == 101 && cut.err.contains("older changes than these 100"), "{cut:?}");
+    assert!(store.run("history --since 1h").err.contains("/config/ (1), /noise/ (120)"));
+}
+
+#[test]
+fn undo_takes_back_one_revision_and_keeps_later_changes() {
+    let store = Broken::start();
+    assert_eq!(Tool::ours().run(&store.0.address(), &["txn"], "\nput /app/a 1\ndel /app/tmp\n\n\n").code, 0);
+    store.ok("put /app/name later");
+    let (before, endpoint) = (store.keys(), store.0.address());
+    assert_eq!((store.run("undo 8").code, store.keys()), (128, before.clone()));
+
+    let expected = format!(
+        "Undoing revision 8 at TIME.\nBack to revision 7 at TIME:\ndelete   /app/a\n    - 1\ncreate   /app/tmp\n    + x\n\
+         Restored 2 keys at revision 10.\nTo undo this:\n  stentorctl --endpoints={endpoint} undo 10\n"
+    );
+    assert_eq!(store.ok("undo 8 --yes"), expected);
+    assert_eq!(store.keys(), BROKEN.replace("shop", "later"));
+    assert!(store.ok("undo 8 --yes").ends_with("Nothing to restore.\n"));
+    store.ok("undo 10 --yes");
+    assert_eq!(store.keys(), before);
+    store.ok("undo 8 /app/tmp --yes");
+    assert_eq!(store.keys(), format!("{before}/app/tmp\nx\n"));
+}
+
+#[test]
+fn undo_refuses_to_discard_a_later_change_and_helps_to_find_the_revision() {
+    let store = Broken::start();
+    store.ok("put /app/db fixed");
+    let keys = store.keys();
+    for (line, advice) in [
+        ("undo 5 --yes", "restore-keys --values --at 4 /app/db"),
+        ("undo /app/db --yes", " undo 8"),
+        ("undo --yes", "history --since"),
+        ("undo 10m --yes", "restore-keys --prefix"),
+        ("undo 8 /other/ --yes", "none of these keys"),
+    ] {
+        let run = store.run(line);
+        assert!(run.code != 0 && run.err.contains(advice) && store.keys() == keys, "{line}: {run:?}");
+    }
 }
 
 #[test]
@@ -156,17 +232,22 @@ fn diff_lists_added_changed_and_removed_keys() {
     let expected = "\
 From revision 4 at TIME to revision 7 at TIME:
 changed  /app/db  (revision 5 at TIME)
-removed  /app/flags
+removed  /app/flags  (revision 6 at TIME)
 added    /app/tmp  (revision 7 at TIME)
 1 added, 1 changed, 1 removed
 ";
     assert_eq!(store.ok("diff --from 4"), expected);
     assert!(store.ok("diff /app/db --from now --to 4 --values").contains("    - .pool: 1\n    + .pool: 10\n"));
-    assert!(store.run("diff /app/ --from 4").err.contains("add --prefix"));
+    assert_eq!(store.ok("diff /app/ --since 4"), expected);
+    assert!(store.run("diff /app --from 4").err.contains("add --prefix"));
+    assert!(store.ok("diff /app/db --from 1").contains("(last in revision 5 at TIME)"));
 
     let found = store.json("diff --prefix /app/ --from 5 --to 6");
     assert_eq!((&found["from"]["revision"], &found["differences"][0]["change"]), (&json!(5), &json!("removed")));
     assert_eq!(found["differences"][0]["before"]["kv"]["value"], "b24=");
+
+    store.ok("undo 5 --yes");
+    assert!(store.run("diff /app/db --from 4").err.contains("history --since 4 /app/db"));
 }
 
 #[test]
@@ -178,6 +259,8 @@ fn control_characters_do_not_reach_the_terminal() {
     for line in [
         "diff --from 7 --values",
         "history /app/\x1b[2J --diff",
+        "history /app/",
+        "ls /app/",
         "top --prefix /app/",
         "search title --values",
         "restore-keys /app/\x1b[2J --at 8 --values --yes",
@@ -306,6 +389,7 @@ fn an_uncertain_time_is_read_with_a_warning_but_not_restored() {
     }
     let refused = store.run("restore-keys --prefix /app/ --at 1d --yes");
     assert!(refused.code == 128 && store.keys() != BROKEN, "{refused:?}");
+    assert!(store.run("compaction 1d").err.contains("nothing was compacted"));
     let advice = refused.err.rsplit_once("  stentorctl ").unwrap().1.trim();
     assert!(Tool::ours().ok("", &words(advice)).contains("Would restore 1 key."));
     Tool::ours().ok("", &words(&advice.replace("--dry-run", "--yes")));
@@ -329,7 +413,10 @@ fn history_says_where_it_starts_after_a_compaction() {
     for line in ["put a 1", "put a 2", "put a 3", "compaction 4"] {
         store.ok(line);
     }
-    assert!(store.run("history a").err.contains("History starts at revision 4 at "));
+    for line in ["history a", "history a --limit 5", "history a --since 1d", "history --since 2", "history b"] {
+        assert!(store.run(line).err.contains("History starts at revision 4 at "), "{line}");
+    }
+    assert_eq!(store.json("history a")["oldest"]["revision"], 4);
 }
 
 #[test]

@@ -8,6 +8,7 @@
 mod accounts;
 mod compare;
 mod failover;
+mod guesses;
 mod guide;
 mod harness;
 mod history;

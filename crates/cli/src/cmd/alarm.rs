@@ -16,6 +16,7 @@ pub(crate) struct Args {
 #[derive(Debug, clap::Subcommand)]
 enum Command {
     /// List the alarms
+    #[command(alias = "ls")]
     List {
         #[arg(hide = true)]
         none: Vec<String>,

@@ -38,6 +38,9 @@ impl Args {
                 }
             }
         }
+        if !self.cluster {
+            super::mention_other_members(session).await;
+        }
         if failed { Err(Failure::silent(Exit::Error)) } else { Ok(()) }
     }
 }

@@ -3,10 +3,10 @@ use std::time::Duration;
 
 use stentor_proto::etcdserverpb::DeleteRangeRequest;
 
-use super::{bytes, key_range};
+use super::{ADD_PREFIX, bytes, key_range, lacks_prefix};
 use crate::failure::{Failure, Result};
 use crate::go;
-use crate::print::{Format, show};
+use crate::print::{Format, hint, show};
 use crate::session::Session;
 
 /// Delete a key or a range of keys
@@ -66,7 +66,12 @@ impl Args {
             );
             tokio::time::sleep(CANCEL_TIME).await;
         }
+        let lacks_prefix = lacks_prefix(&request.key, &request.range_end);
         let response = session.connect().await?.kv().delete_range(request).await?;
-        show(session.printer.del(&response))
+        show(session.printer.del(&response))?;
+        if lacks_prefix && response.deleted == 0 {
+            hint(ADD_PREFIX);
+        }
+        Ok(())
     }
 }

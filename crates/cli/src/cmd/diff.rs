@@ -1,9 +1,7 @@
-use std::ffi::OsString;
-
+use stentor_client::Revision;
 use stentor_client::history::{Difference, Moment};
-use stentor_client::{KeyRange, Revision};
 
-use super::{bytes, key_or_prefix};
+use super::selection::Selection;
 use crate::failure::Result;
 use crate::moment;
 use crate::print::{Format, diff_json, show, stamp};
@@ -13,27 +11,23 @@ use crate::session::Session;
 #[derive(Debug, clap::Args)]
 #[command(after_help = format!("{}\n\n{EXAMPLES}", moment::HELP))]
 pub(crate) struct Args {
-    /// Key or prefix; all keys if it is missing
-    #[arg(id = "KEY")]
-    key: Option<OsString>,
-    /// Compare all keys with the prefix KEY
-    #[arg(long)]
-    prefix: bool,
+    #[command(flatten)]
+    keys: Selection,
     /// Moment of the old state
-    #[arg(long, value_name = "MOMENT", value_parser = moment::parse)]
+    #[arg(long, visible_alias = "since", value_name = "MOMENT", value_parser = moment::parse, default_value = "10m")]
     from: Moment,
     /// Moment of the new state
-    #[arg(long, value_name = "MOMENT", value_parser = moment::parse, default_value = "now")]
+    #[arg(long, alias = "until", value_name = "MOMENT", value_parser = moment::parse, default_value = "now")]
     to: Moment,
     /// Show how the values differ: JSON and YAML by path, other text by line
-    #[arg(long)]
+    #[arg(long, alias = "diff", short_alias = 'p')]
     values: bool,
 }
 
 const EXAMPLES: &str = "\
 Examples:
-  stentorctl diff --from 10m
-  stentorctl diff --prefix /app/ --from 10m --values
+  stentorctl diff --since 1h
+  stentorctl diff /app/ --since 10m --values
   stentorctl diff --prefix /app/ --from 09:00 --to 09:30
   stentorctl restore-keys --prefix /app/ --at 10m     put the keys back";
 
@@ -41,11 +35,10 @@ impl Args {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
         let printer = session.printer;
         printer.refuse_all(&[Format::Fields, Format::Table, Format::Protobuf])?;
-        let range = self.key.as_deref().map_or_else(KeyRange::all, |key| key_or_prefix(bytes(key), self.prefix));
         let history = session.client()?.history();
         let (from, to) = (history.resolve(self.from).await?, history.resolve(self.to).await?);
         [from, to].into_iter().for_each(moment::warn_if_unreliable);
-        let scan = history.diff(range, from, to);
+        let scan = history.diff(self.keys.range(), from, to);
         if printer.format == Format::Json {
             return show(format!("{}\n", diff_json(from, to, &scan.read_all().await?)));
         }
@@ -58,18 +51,24 @@ impl Args {
             match difference {
                 Difference::Added(_) => added += 1,
                 Difference::Changed { .. } => changed += 1,
-                Difference::Removed(_) => removed += 1,
+                Difference::Removed { .. } => removed += 1,
             }
             show(printer.difference(&difference, self.values))?;
             next = scan.next().await.transpose()?;
         }
         show(format!("{added} added, {changed} changed, {removed} removed\n"))?;
+        let (from, to) = (from.revision, to.revision);
+        let history = session.command(&format!("history --since {}{}", from.min(to), self.keys.arguments()));
         if added + changed + removed == 0 {
-            super::suggest_prefix(self.key.as_deref(), self.prefix);
-        } else if from.revision == Revision::FIRST {
+            eprintln!("Changes that were reverted in between don't show here, but in:\n  {history}");
+            self.keys.suggest_prefix();
+        } else if from == Revision::FIRST {
             eprintln!(
-                "The store was empty then, so all keys are new. `history KEY` shows how they have changed since."
+                "The store was empty then, so all keys are new. To see how they have changed since:\n  {history}"
             );
+        } else {
+            let values = if self.values { "" } else { "`--values` shows what has changed. " };
+            eprintln!("{values}`undo REVISION` takes a change back, and `restore-keys` puts keys back as they were.");
         }
         Ok(())
     }

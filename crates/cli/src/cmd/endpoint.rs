@@ -55,11 +55,15 @@ impl Args {
             }
             endpoints => endpoints?,
         };
-        match self.command {
+        let result = match self.command {
             Command::Status { .. } => status(&endpoints, session).await,
             Command::Health { .. } => health(&endpoints, session).await,
             Command::Hashkv { rev, .. } => hashkv(&endpoints, rev, session).await,
+        };
+        if !self.cluster {
+            super::mention_other_members(session).await;
         }
+        result
     }
 }
 

@@ -8,7 +8,7 @@ use super::{bytes, get_at, key_range, linearizable, refuse_with};
 use crate::failure::{Exit, Failure, Result};
 use crate::flags::int;
 use crate::moment;
-use crate::print::{Format, show};
+use crate::print::{Format, hint, show};
 use crate::session::Session;
 
 /// Read a key or a range of keys
@@ -145,12 +145,20 @@ impl Args {
             return Err(Failure::args("print-value-only is only for `--write-out=simple`"));
         }
         session.printer.refuse(Format::Table)?;
+        let (is_one_key, limit) = (request.range_end.is_empty(), request.limit);
         let response = match at {
             Some(at) => get_at::read(request, at, session).await?,
             None if self.stream => stream(&session.connect().await?, request).await?,
             None => session.connect().await?.kv().range(request).await?,
         };
-        show(session.printer.get(&response, self.print_value_only))
+        show(session.printer.get(&response, self.print_value_only))?;
+        // The other formats show these themselves.
+        if format == Format::Simple && response.more {
+            hint(&format!("There are more keys than these {limit}."));
+        } else if format == Format::Simple && is_one_key && response.count == 0 {
+            hint("There is no such key. To read the keys that begin with it, add --prefix, or use `ls`.");
+        }
+        Ok(())
     }
 }
 

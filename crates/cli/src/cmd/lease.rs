@@ -10,7 +10,7 @@ use tokio::time::{Instant, timeout};
 use super::lease_id;
 use crate::failure::{Exit, Failure, Result};
 use crate::go;
-use crate::print::{Format, show};
+use crate::print::{Format, hint, show};
 use crate::session::Session;
 
 /// Manage leases
@@ -36,6 +36,7 @@ enum Command {
     },
     /// Show the remaining time of a lease
     #[command(after_help = "Example:\n  stentorctl lease timetolive 694d5765fc71500b --keys")]
+    #[command(aliases = ["ttl", "get"])]
     Timetolive {
         /// Lease ID in hexadecimal
         id: Vec<String>,
@@ -44,6 +45,7 @@ enum Command {
         keys: bool,
     },
     /// List all leases
+    #[command(alias = "ls")]
     List {
         #[arg(hide = true)]
         ignored: Vec<String>,
@@ -104,7 +106,11 @@ async fn time_to_live(args: &[String], keys: bool, session: &Session) -> Result<
 
 async fn list(session: &Session) -> Result<()> {
     let response = session.connect().await?.lease().leases().await?;
-    show(session.printer.leases(&response))
+    show(session.printer.leases(&response))?;
+    if !response.leases.is_empty() {
+        hint("`lease timetolive ID --keys` shows the remaining time and the keys of a lease.");
+    }
+    Ok(())
 }
 
 async fn keep_alive(args: &[String], once: bool, session: &Session) -> Result<()> {

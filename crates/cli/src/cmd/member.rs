@@ -8,7 +8,7 @@ use stentor_proto::etcdserverpb::{
 use super::{linearizable, member_id};
 use crate::failure::{Exit, Failure, Result};
 use crate::go;
-use crate::print::{Format, MemberChange, show};
+use crate::print::{Format, MemberChange, hint, show};
 use crate::session::Session;
 
 /// Manage the members of the cluster
@@ -65,6 +65,7 @@ Example:
     },
     /// List the members
     #[command(after_help = "Example:\n  stentorctl member list -w table")]
+    #[command(alias = "ls")]
     List {
         #[arg(hide = true)]
         ignored: Vec<String>,
@@ -81,7 +82,9 @@ impl Args {
             Command::List { consistency, .. } => {
                 let linearizable = linearizable(&consistency)?;
                 let response = session.connect().await?.cluster().member_list(linearizable).await?;
-                return show(session.printer.members(&response));
+                show(session.printer.members(&response))?;
+                hint("A member counts as started even if it is down now. `status` asks each one.");
+                return Ok(());
             }
             Command::Remove { id } => {
                 let id = only(&id)?;

@@ -21,6 +21,7 @@ pub(crate) mod lease;
 pub(crate) mod lease_holder;
 pub(crate) mod lock;
 pub(crate) mod log;
+pub(crate) mod ls;
 pub(crate) mod make_mirror;
 pub(crate) mod member;
 pub(crate) mod mirror;
@@ -30,10 +31,12 @@ pub(crate) mod relay;
 pub(crate) mod restore_keys;
 pub(crate) mod role;
 pub(crate) mod search;
+mod selection;
 pub(crate) mod snapshot;
 pub(crate) mod top;
 pub(crate) mod txn;
 pub(crate) mod txn_grammar;
+pub(crate) mod undo;
 pub(crate) mod user;
 pub(crate) mod version;
 pub(crate) mod watch;
@@ -62,12 +65,14 @@ const UNIMPLEMENTED: i32 = 12;
 pub(crate) fn run(command: Command, session: &Session) -> LocalBoxFuture<'_, Result<()>> {
     match command {
         Command::Get(args) => Box::pin(args.run(session)),
+        Command::Ls(args) => Box::pin(args.run(session)),
         Command::Put(args) => Box::pin(args.run(session)),
         Command::Del(args) => Box::pin(args.run(session)),
         Command::Txn(args) => Box::pin(args.run(session)),
         Command::Watch(args) => Box::pin(args.run(session)),
         Command::History(args) => Box::pin(args.run(session)),
         Command::Diff(args) => Box::pin(args.run(session)),
+        Command::Undo(args) => Box::pin(args.run(session)),
         Command::RestoreKeys(args) => Box::pin(args.run(session)),
         Command::Search(args) => Box::pin(args.run(session)),
         Command::Top(args) => Box::pin(args.run(session)),
@@ -77,6 +82,7 @@ pub(crate) fn run(command: Command, session: &Session) -> LocalBoxFuture<'_, Res
         Command::Lease(args) => Box::pin(args.run(session)),
         Command::Lock(args) => Box::pin(args.run(session)),
         Command::Elect(args) => Box::pin(args.run(session)),
+        Command::Status(args) => Box::pin(args.run(session)),
         Command::Endpoint(args) => Box::pin(args.run(session)),
         Command::Doctor(args) => Box::pin(args.run(session)),
         Command::Log(args) => Box::pin(async { args.run() }),
@@ -171,11 +177,12 @@ fn key_or_prefix(key: Bytes, prefix: bool) -> stentor_client::KeyRange {
     if prefix { stentor_client::KeyRange::prefix(key) } else { stentor_client::KeyRange::key(key) }
 }
 
-/// Explains an empty result if the user has probably forgotten `--prefix`.
-fn suggest_prefix(key: Option<&OsStr>, prefix: bool) {
-    if !prefix && key.is_some_and(|key| key.as_bytes().ends_with(b"/")) {
-        eprintln!("To include the keys below this one, add --prefix.");
-    }
+/// Advice for a user who has probably forgotten `--prefix`.
+const ADD_PREFIX: &str = "This concerns only that one key. To include the keys that begin with it, add --prefix.";
+
+/// Returns whether a request is for a single key that looks like a prefix.
+fn lacks_prefix(key: &[u8], range_end: &[u8]) -> bool {
+    range_end.is_empty() && key.ends_with(b"/")
 }
 
 /// Converts the range of a request to the client's type.
@@ -216,6 +223,19 @@ async fn all_endpoints(session: &Session, cluster: bool) -> Result<Vec<String>> 
         )
     })?;
     Ok(members.members.into_iter().flat_map(|m| m.client_ur_ls).collect())
+}
+
+/// Tells a person if a command without `--cluster` has left out members.
+async fn mention_other_members(session: &Session) {
+    if !crate::print::is_for_people() {
+        return;
+    }
+    let ask = async { session.connect_once(&session.endpoints).await?.cluster().member_list(false).await };
+    if let Ok(Ok(list)) = tokio::time::timeout(std::time::Duration::from_secs(1), ask).await
+        && list.members.len() > session.endpoints.len()
+    {
+        eprintln!("The cluster has {} members. --cluster includes all of them.", list.members.len());
+    }
 }
 
 /// Like [`reach_one`], but reports an unreachable server as [`Session::connect_to`] does.

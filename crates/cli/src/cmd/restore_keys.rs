@@ -6,7 +6,7 @@ use stentor_client::Revision;
 use stentor_client::history::{Moment, RestorePlan};
 
 use super::lease_holder::Interrupts;
-use super::{bytes, key_or_prefix};
+use super::{ADD_PREFIX, bytes, key_or_prefix};
 use crate::failure::{Exit, Failure, Result};
 use crate::print::{Format, restore_json, show, stamp};
 use crate::session::Session;
@@ -25,9 +25,16 @@ pub(crate) struct Args {
     /// Moment of the state to restore
     #[arg(long, value_name = "MOMENT", value_parser = moment::parse)]
     at: Moment,
+    #[command(flatten)]
+    execution: Execution,
+}
+
+// The flags that `undo` has too.
+#[derive(Debug, clap::Args)]
+pub(super) struct Execution {
     /// Show how the values would change
-    #[arg(long)]
-    values: bool,
+    #[arg(long, alias = "diff")]
+    pub(super) values: bool,
     /// Only show what would change
     #[arg(long)]
     dry_run: bool,
@@ -51,11 +58,7 @@ Examples:
 
 impl Args {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
-        session.printer.refuse_all(&[Format::Fields, Format::Table, Format::Protobuf])?;
-        let json = session.printer.format == Format::Json;
-        if json && !self.yes && !self.dry_run {
-            return Err(Failure::args("`--write-out=json` requires `--yes` or `--dry-run`"));
-        }
+        self.execution.check(session)?;
         let range = key_or_prefix(bytes(&self.key), self.prefix);
         let history = session.client()?.history();
         let target = history.resolve(self.at).await?;
@@ -75,66 +78,82 @@ impl Args {
                  later moments; to delete the keys anyway, use `--at 1`",
             ));
         }
-        if !json {
-            return self.restore_for_people(plan, session).await;
+        let [finish, undo] = [plan.target(), plan.base()].map(|at| self.command("", at.revision, session));
+        let advice = format!("finish it with:\n  {finish}\nor undo it with:\n  {undo}");
+        if let Some(revision) = self.execution.run(&mut plan, &advice, session).await? {
+            let keys = count(plan.changes().len());
+            show(format!("Restored {keys} at revision {revision}. To undo this:\n  {undo}\n"))?;
+        } else if plan.changes().is_empty() && !self.prefix && self.key.as_bytes().ends_with(b"/") {
+            eprintln!("{ADD_PREFIX}");
         }
-        let revision = if self.dry_run { Ok(None) } else { self.apply(&mut plan, session).await.map(Some) };
-        show(format!("{}\n", restore_json(&plan, *revision.as_ref().unwrap_or(&None))))?;
-        revision.map(drop)
+        Ok(())
     }
 
-    async fn restore_for_people(&self, mut plan: RestorePlan, session: &Session) -> Result<()> {
-        show(session.printer.restore_plan(&plan, self.values))?;
+    /// Returns the command line that restores the same keys to a revision. Each of the `flags` ends with a space.
+    fn command(&self, flags: &str, at: Revision, session: &Session) -> String {
+        let prefix = if self.prefix { " --prefix" } else { "" };
+        let dashes = if self.key.as_bytes().starts_with(b"-") { " --" } else { "" };
+        session
+            .command(&format!("restore-keys {flags}--at {at}{prefix}{dashes} {}", escape::shell(self.key.as_bytes())))
+    }
+}
+
+impl Execution {
+    /// Refuses flags that don't fit together.
+    pub(super) fn check(&self, session: &Session) -> Result<()> {
+        session.printer.refuse_all(&[Format::Fields, Format::Table, Format::Protobuf])?;
+        if session.printer.format == Format::Json && !self.yes && !self.dry_run {
+            return Err(Failure::args("`--write-out=json` requires `--yes` or `--dry-run`"));
+        }
+        Ok(())
+    }
+
+    /// Shows a plan, asks, and applies it. Returns the revision if the caller has a success to report. `advice` says
+    /// what to do after an interruption.
+    pub(super) async fn run(
+        &self,
+        plan: &mut RestorePlan,
+        advice: &str,
+        session: &Session,
+    ) -> Result<Option<Revision>> {
+        if session.printer.format == Format::Json {
+            let revision = if self.dry_run { Ok(None) } else { apply(plan, advice).await.map(Some) };
+            show(format!("{}\n", restore_json(plan, *revision.as_ref().unwrap_or(&None))))?;
+            return revision.map(|_| None);
+        }
+        show(session.printer.restore_plan(plan, self.values))?;
         let keys = count(plan.changes().len());
         if plan.changes().is_empty() {
-            show("Nothing to restore.\n")?;
-            super::suggest_prefix(Some(&self.key), self.prefix);
-            return Ok(());
+            return show("Nothing to restore.\n").map(|()| None);
         }
         if self.dry_run {
-            return show(format!("Would restore {keys}.\n"));
+            return show(format!("Would restore {keys}.\n")).map(|()| None);
         }
         if !self.yes {
             let deleted = plan.changes().iter().filter(|change| change.after().is_none()).count();
             let deleting = if deleted > 0 { format!(", deleting {deleted}") } else { String::new() };
             confirm(&format!("Restore {keys}{deleting}?")).await?;
         }
-        let revision = self.apply(&mut plan, session).await?;
-        let undo = self.command("", plan.base().revision, session);
-        show(format!("Restored {keys} at revision {revision}. To undo this:\n  {undo}\n"))
+        apply(plan, advice).await.map(Some)
     }
+}
 
-    /// Applies a plan, and says how to finish or undo it if it stops. It also says so beforehand, since the process may
-    /// be killed.
-    async fn apply(&self, plan: &mut RestorePlan, session: &Session) -> Result<Revision> {
-        let mut interrupts = Interrupts::listen()?;
-        let [finish, undo] = [plan.target(), plan.base()].map(|at| self.command("", at.revision, session));
-        let advice = format!("finish it with:\n  {finish}\nor undo it with:\n  {undo}");
-        if !plan.changes().is_empty() {
-            eprintln!("If the restore is interrupted, {advice}");
-        }
-        let applied = tokio::select! {
-            applied = plan.apply() => applied.map_err(Failure::from),
-            () = interrupts.next() => {
-                Err(Failure::new(Exit::Interrupted, "interrupted; one more transaction may have been applied"))
-            }
-        };
-        if applied.is_err() {
-            eprintln!("Stopped after {} of {}. You can {advice}", plan.applied(), count(plan.changes().len()));
-        }
-        applied
+/// Applies a plan, and gives the advice if it stops. It also gives it beforehand, since the process may be killed.
+async fn apply(plan: &mut RestorePlan, advice: &str) -> Result<Revision> {
+    let mut interrupts = Interrupts::listen()?;
+    if !plan.changes().is_empty() {
+        eprintln!("If the restore is interrupted, {advice}");
     }
-
-    /// Returns the command line that restores the same keys to a revision. Each of the `flags` ends with a space.
-    fn command(&self, flags: &str, at: Revision, session: &Session) -> String {
-        let mut words = vec!["stentorctl".to_owned()];
-        words.extend(session.connection_flags.iter().map(|flag| escape::shell(flag.as_bytes())));
-        words.push(format!("restore-keys {flags}--at {at}"));
-        words.extend(self.prefix.then(|| "--prefix".to_owned()));
-        words.extend(self.key.as_bytes().starts_with(b"-").then(|| "--".to_owned()));
-        words.push(escape::shell(self.key.as_bytes()));
-        words.join(" ")
+    let applied = tokio::select! {
+        applied = plan.apply() => applied.map_err(Failure::from),
+        () = interrupts.next() => {
+            Err(Failure::new(Exit::Interrupted, "interrupted; one more transaction may have been applied"))
+        }
+    };
+    if applied.is_err() {
+        eprintln!("Stopped after {} of {}. You can {advice}", plan.applied(), count(plan.changes().len()));
     }
+    applied
 }
 
 /// Asks a question on the terminal, and fails unless the answer is yes.
@@ -152,6 +171,6 @@ async fn confirm(question: &str) -> Result<()> {
     }
 }
 
-fn count(keys: usize) -> String {
+pub(super) fn count(keys: usize) -> String {
     if keys == 1 { "1 key".to_owned() } else { format!("{keys} keys") }
 }

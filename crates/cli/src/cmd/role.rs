@@ -42,6 +42,7 @@ enum Command {
         name: Vec<String>,
     },
     /// List all roles
+    #[command(alias = "ls")]
     List {
         #[arg(hide = true)]
         arguments: Vec<String>,

@@ -60,6 +60,7 @@ Examples:
         detail: bool,
     },
     /// List all users
+    #[command(alias = "ls")]
     List {
         #[arg(hide = true)]
         arguments: Vec<String>,

@@ -6,11 +6,11 @@ use tokio::sync::mpsc;
 
 use super::exec::Exec;
 use super::watcher::{self, Watcher};
-use super::{bytes, client_range, key_range, refuse_with, watch_interactive};
+use super::{ADD_PREFIX, bytes, client_range, key_range, lacks_prefix, refuse_with, watch_interactive};
 use crate::failure::{Failure, Result};
 use crate::flags::int;
 use crate::moment;
-use crate::print::Format;
+use crate::print::{Format, hint};
 use crate::session::Session;
 
 /// Print the changes of a key or a range of keys
@@ -36,6 +36,9 @@ pub(crate) struct Args {
     /// Watch all keys with the prefix KEY
     #[arg(long)]
     prefix: bool,
+    /// Watch all keys greater than or equal to KEY
+    #[arg(long)]
+    from_key: bool,
     /// First revision to watch; 0 for the next one
     #[arg(long, value_parser = int, default_value = "0")]
     rev: i64,
@@ -84,13 +87,18 @@ impl Args {
             keys.extend(env.key.clone());
             keys.extend(env.range_end.clone());
         }
+        let prefix = self.prefix || keys.is_empty();
         let (key, end) = match keys.as_slice() {
+            [] if self.since.is_some() => (Bytes::new(), None),
             [key] => (bytes(key), None),
             [_, _] if self.prefix => return Err(Failure::args("`range_end` and `--prefix` are mutually exclusive")),
             [key, end] => (bytes(key), Some(bytes(end))),
             _ => return Err(Failure::args("bad number of arguments")),
         };
-        let (key, range_end) = key_range(key, end, self.prefix, false)?.to_wire();
+        let (key, range_end) = key_range(key, end, prefix, self.from_key)?.to_wire();
+        if lacks_prefix(&key, &range_end) {
+            hint(ADD_PREFIX);
+        }
         // Servers watch from the lowest key if none is given, but refuse the read that precedes a watch.
         let key = if key.is_empty() { Bytes::from_static(b"\0") } else { key };
         Ok(Watcher {

@@ -9,7 +9,7 @@ use tokio::task::JoinSet;
 
 use super::txn_grammar::words;
 use super::watch::{Args, EnvKeys};
-use crate::args::help_or_failure;
+use crate::args::{Place, help_or_failure};
 use crate::failure::{Exit, Failure, Result};
 use crate::flags::like_go;
 use crate::session::Session;
@@ -88,7 +88,7 @@ fn read(line: &str, env: &EnvKeys) -> Result<std::result::Result<Line, String>> 
 fn parse(words: Vec<OsString>) -> Result<Args> {
     let command = like_go(Args::augment_args(clap::Command::new("watch")));
     let parsed = command.try_get_matches_from(words).and_then(|m| Args::from_arg_matches(&m));
-    parsed.map_err(|error| match help_or_failure(&error) {
+    parsed.map_err(|error| match help_or_failure(&error, &Place::default()) {
         Ok(()) => Failure::silent(Exit::BadArgs),
         Err(failure) => {
             // Keep only the first line of the message, because usage information doesn't help here.

@@ -6,7 +6,7 @@ use std::time::SystemTime;
 
 use console::style;
 use stentor_client::history::{Difference, RestorePlan, Stamp, Version};
-use stentor_client::{LeaseId, Revision};
+use stentor_client::{KeyValue, LeaseId, Revision};
 
 pub(crate) use structured::{diff_json, pair_message, restore_json, versions_json};
 
@@ -17,8 +17,9 @@ use crate::{escape, go, moment};
 
 impl Printer {
     /// Formats versions with one row each.
-    pub(crate) fn versions(&self, versions: &[Version]) -> String {
-        let mut table = Table::new(&["revision", "time", "size", "lease", "user"]);
+    pub(crate) fn versions(&self, versions: &[Version], with_keys: bool) -> String {
+        let columns = if with_keys { 6 } else { 5 };
+        let mut table = Table::new(&["revision", "time", "size", "lease", "user", "key"][..columns]);
         for version in versions {
             let cells = [
                 Some(version.kv.mod_revision().to_string()),
@@ -26,32 +27,39 @@ impl Printer {
                 Some(if version.deleted { "deleted".to_owned() } else { go::bytes(version.value_bytes) }),
                 version.kv.lease().map(lease),
                 user(version),
+                Some(self.key(version.kv.key())),
             ];
-            table.row(cells.map(|cell| cell.unwrap_or_else(|| "-".to_owned())).into());
+            table.row(cells.into_iter().take(columns).map(|cell| cell.unwrap_or_else(|| "-".to_owned())).collect());
         }
-        if self.format == Format::Table { table.to_string() } else { table.plain(&[1, 3, 4]) }
+        if self.format == Format::Table { table.to_string() } else { table.plain(&[1, 3, 4, 5]) }
     }
 
-    /// Formats a version with its changes since the previous one, which is `None` if it is not kept or doesn't exist.
-    pub(crate) fn version_with_diff(&self, version: &Version, previous: Option<&Version>) -> String {
+    /// Formats a version with its changes since the previous pair, which is `None` if it is not kept or doesn't exist.
+    pub(crate) fn version_with_diff(&self, version: &Version, previous: Option<&KeyValue>, with_key: bool) -> String {
         let what = match (version.deleted, version.kv.version(), previous) {
             (true, ..) => "deleted",
             (false, 1, _) => "created",
             (false, _, Some(_)) => "changed",
             (false, _, None) => "oldest kept version",
         };
-        let before = previous.filter(|previous| !previous.deleted && version.kv.version() != 1);
-        let after = Some(version).filter(|version| !version.deleted);
-        format!("{}\n{}", style(format!("{}: {what}", origin(version))).bold(), self.changed_value(before, after))
+        let key = if with_key { format!(" {}", self.key(version.kv.key())) } else { String::new() };
+        let lines = match (previous, version.deleted) {
+            (None, true) => "    @ its value is no longer kept\n".to_owned(),
+            _ => self.changed_value(previous, Some(&version.kv).filter(|_| !version.deleted)),
+        };
+        format!("{}\n{lines}", style(format!("{}: {what}{key}", origin(version))).bold())
     }
 
     /// Formats a key that differs between two moments.
     pub(crate) fn difference(&self, difference: &Difference, values: bool) -> String {
-        let (what, remark) = match difference {
-            Difference::Added(after) => ("added", Some(origin(after))),
-            Difference::Changed { after, .. } => ("changed", Some(origin(after))),
-            Difference::Removed(_) => ("removed", None),
+        let what = match difference {
+            Difference::Added(_) => "added",
+            Difference::Changed { .. } => "changed",
+            Difference::Removed { .. } => "removed",
         };
+        let last = difference.after().or(difference.deletion()).map(origin);
+        // The last user must not get the blame for earlier changes.
+        let remark = last.map(|last| if has_several_changes(difference) { format!("last in {last}") } else { last });
         self.entry(what, difference, remark, values)
     }
 
@@ -62,7 +70,7 @@ impl Printer {
             let what = match change {
                 Difference::Added(_) => "create",
                 Difference::Changed { .. } => "revert",
-                Difference::Removed(_) => "delete",
+                Difference::Removed { .. } => "delete",
             };
             out += &self.entry(what, change, None, values);
         }
@@ -76,15 +84,16 @@ impl Printer {
 
     fn entry(&self, what: &str, difference: &Difference, remark: Option<String>, values: bool) -> String {
         let remark = remark.map(|remark| format!("  ({remark})")).unwrap_or_default();
-        let value = if values { self.changed_value(difference.before(), difference.after()) } else { String::new() };
+        let [before, after] = [difference.before(), difference.after()].map(|side| side.map(|version| &version.kv));
+        let value = if values { self.changed_value(before, after) } else { String::new() };
         format!("{what:<7}  {}{remark}\n{value}", self.key(difference.key()))
     }
 
     /// Formats the changes of a key's value and lease as indented lines.
-    fn changed_value(&self, before: Option<&Version>, after: Option<&Version>) -> String {
-        let [old, new] = [before, after].map(|version| version.map_or(&[][..], |version| version.kv.value()));
+    fn changed_value(&self, before: Option<&KeyValue>, after: Option<&KeyValue>) -> String {
+        let [old, new] = [before, after].map(|pair| pair.map_or(&[][..], |pair| pair.value()));
         let mut lines = if self.hex { value_diff::binary(old, new) } else { value_diff::compare(old, new) };
-        let [old_lease, new_lease] = [before, after].map(|version| version.and_then(|version| version.kv.lease()));
+        let [old_lease, new_lease] = [before, after].map(|pair| pair.and_then(KeyValue::lease));
         if old_lease != new_lease {
             lines.extend(old_lease.map(|id| Line::Note(format!("detached from lease {}", lease(id)))));
             lines.extend(new_lease.map(|id| Line::Note(format!("attached to lease {}", lease(id)))));
@@ -120,8 +129,19 @@ fn revision_at(revision: Revision, time: Option<SystemTime>) -> String {
     }
 }
 
+/// Returns whether a key is known to have been written more than once between two moments.
+fn has_several_changes(difference: &Difference) -> bool {
+    match difference {
+        Difference::Added(after) => after.kv.version() > 1,
+        Difference::Changed { before, after } => {
+            after.kv.create_revision() != before.kv.create_revision() || after.kv.version() > before.kv.version() + 1
+        }
+        Difference::Removed { .. } => false,
+    }
+}
+
 /// Says when a version was written, and by whom.
-fn origin(version: &Version) -> String {
+pub(crate) fn origin(version: &Version) -> String {
     let by = user(version).map(|user| format!(" by {user}")).unwrap_or_default();
     revision_at(version.kv.mod_revision(), version.time) + &by
 }

@@ -18,13 +18,13 @@ mod watchers;
 
 pub(crate) use auth::range_text;
 pub(crate) use cluster::{Health, PerEndpoint, alarm_name};
-pub(crate) use history::{diff_json, pair_message, restore_json, stamp, versions_json};
+pub(crate) use history::{diff_json, origin, pair_message, restore_json, stamp, versions_json};
 pub(crate) use members::MemberChange;
 pub(crate) use search::search_json;
 pub(crate) use watch::event_type;
 pub(crate) use watchers::WatcherList;
 
-use std::io::Write as _;
+use std::io::{IsTerminal as _, Write as _};
 
 use prost::Message;
 
@@ -103,6 +103,18 @@ fn wire(message: &impl Message) -> Vec<u8> {
 
 fn line(text: impl std::fmt::Display) -> Vec<u8> {
     format!("{text}\n").into_bytes()
+}
+
+/// Returns whether a person reads the output, and not a script that expects exactly that of etcdctl.
+pub(crate) fn is_for_people() -> bool {
+    std::io::stdout().is_terminal() && std::io::stderr().is_terminal()
+}
+
+/// Adds a remark to a command of etcdctl, if a person reads its output.
+pub(crate) fn hint(text: &str) {
+    if is_for_people() {
+        eprintln!("{text}");
+    }
 }
 
 /// Writes to standard output immediately. If the reader has closed it, the command ends without a message.

@@ -74,10 +74,12 @@ fn status_text(endpoint: &str, status: &StatusResponse) -> String {
         }
     } else {
         let [saved, sent, copied] = [saved_bytes(status), status.sent_bytes, status.copied_bytes].map(go::bytes);
+        // Without its source, a relay can't know how many revisions it lacks.
+        let bound = if matches!(status.state(), State::Starting | State::Disconnected) { "at least " } else { "" };
         lines.extend([
             ("Source:", status.source.join(",")),
-            ("Lag:", format!("{} revisions, {} ms", status.lag_revisions, status.lag_ms)),
-            ("Saved:", format!("{saved} ({sent} sent to watchers, {copied} copied)")),
+            ("Lag:", format!("{bound}{} revisions, {} ms", status.lag_revisions, status.lag_ms)),
+            ("Saved:", format!("{saved} since the start ({sent} sent to watchers, {copied} copied)")),
         ]);
     }
     lines.iter().map(|(name, value)| format!("{name:<10}{value}\n")).collect()
@@ -116,4 +118,16 @@ fn promotion_json(response: &PromoteResponse, is_dry_run: bool) -> Json {
         .with("source_clients", Json::List(response.source_clients.iter().map(Json::str).collect()))
         .with("warnings", Json::List(response.warnings.iter().map(Json::str).collect()));
     Json::Object(object)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_lag_of_a_relay_without_its_source_is_a_lower_bound() {
+        let text = |state: State| status_text("a:1", &StatusResponse { state: state.into(), ..Default::default() });
+        assert!(text(State::Relaying).contains("Lag:      0 revisions"));
+        assert!(text(State::Disconnected).contains("Lag:      at least 0 revisions"));
+    }
 }

@@ -26,6 +26,7 @@
 //! | I want to | call |
 //! |---|---|
 //! | see every version of a key, with its time and user | [`versions`](History::versions) |
+//! | see the latest changes of a range, with their times and users | [`changes`](History::changes) |
 //! | read keys as they were | [`list`](History::list) |
 //! | know which keys were added, changed or removed | [`diff`](History::diff) |
 //! | get every change since some time, and all later ones | [`watch`](History::watch) |
@@ -40,7 +41,7 @@
 // | `calls` | the calls of the history service |
 // | `feed` | a task that produces the items of a stream |
 // | `scan` | the stream that hides pages |
-// | `read` | versions, lists and differences |
+// | `read` | versions, changes, lists and differences |
 // | `replay` | past changes, followed by a watch |
 // | `restore` | puts keys back |
 
@@ -57,7 +58,7 @@ pub use moment::{Moment, Stamp};
 pub use replay::Replay;
 pub use restore::RestorePlan;
 pub use scan::Scan;
-pub use version::{Difference, Version};
+pub use version::{Change, Difference, Version};
 
 use crate::client::Client;
 

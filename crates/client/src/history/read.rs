@@ -1,9 +1,10 @@
-use stentor_proto::historypb::{DiffRequest, RangeAtRequest, ResolveRequest, VersionsRequest};
+use stentor_proto::historypb::{self, ChangesRequest, DiffRequest, RangeAtRequest, ResolveRequest, VersionsRequest};
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::history::calls::Calls;
-use crate::history::{Difference, History, Moment, Scan, Stamp, Version};
-use crate::keyspace::{IntoBytes, KeyRange};
+use crate::history::version::without_key;
+use crate::history::{Change, Difference, History, Moment, Scan, Stamp, Version};
+use crate::keyspace::{IntoBytes, KeyRange, Revision};
 
 impl History {
     /// Returns the revision of a moment, and the time at which that revision was made. Pass the result to several
@@ -54,6 +55,42 @@ impl History {
                     _ if !page.more => return Ok(()),
                     Some(last) => request.before_revision = last.get(),
                     None => return Err(Error::with(ErrorKind::Protocol, "an empty page that is not the last one")),
+                }
+            }
+        })
+    }
+
+    /// Reads the kept changes of a range that were made after a revision, newest first. Pass [`Revision::ZERO`] for all
+    /// of them, and ask [`oldest`](Self::oldest) how far back they go.
+    pub fn changes(&self, range: KeyRange, after: Revision) -> Scan<Change> {
+        let mut calls = Calls::new(&self.client);
+        Scan::new(move |keys_only, output| async move {
+            let namespace = calls.client.namespace().clone();
+            let (key, range_end) = namespace.to_wire(range.covering())?;
+            let mut request = ChangesRequest {
+                key,
+                range_end,
+                keys_only,
+                prev_kv: !keys_only,
+                newest_first: true,
+                ..Default::default()
+            };
+            let read = |change: historypb::Change| {
+                let version = Version::read(change.version.ok_or_else(without_key)?, &namespace)?;
+                Ok(Change { version, previous: change.prev_kv.map(|pair| namespace.pair(pair)) })
+            };
+            loop {
+                let page = calls.changes(request.clone()).await?;
+                let mut changes = read_each(page.changes, read)?;
+                changes.retain(|Change { version, .. }| {
+                    version.kv.mod_revision() > after && range.contains(version.kv.key())
+                });
+                output.send(changes).await?;
+                match page.next {
+                    _ if !page.more => return Ok(()),
+                    Some(next) if next.revision <= after.get() => return Ok(()),
+                    Some(next) => request.start = Some(next),
+                    None => return Err(Error::with(ErrorKind::Protocol, "a page without a position")),
                 }
             }
         })

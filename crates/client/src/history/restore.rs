@@ -73,6 +73,13 @@ impl RestorePlan {
         &self.skipped
     }
 
+    /// Limits the plan to the differences for which `keep` returns true. Changes that were written already are kept.
+    pub fn retain(&mut self, mut keep: impl FnMut(&Difference) -> bool) {
+        let pending = self.changes.split_off(self.applied);
+        self.changes.extend(pending.into_iter().filter(&mut keep));
+        self.skipped.retain(keep);
+    }
+
     /// Returns how many of the first [changes](Self::changes) are known to be written.
     pub fn applied(&self) -> usize {
         self.applied

@@ -36,7 +36,23 @@ pub enum Difference {
         after: Version,
     },
     /// The key exists only at the first moment.
-    Removed(Version),
+    Removed {
+        /// Version at the first moment.
+        before: Version,
+        /// Its last deletion up to the second moment. `None` if that moment is the earlier one.
+        deletion: Option<Version>,
+    },
+}
+
+/// A version with the pair that it has replaced.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Change {
+    /// The put or the deletion.
+    pub version: Version,
+    /// The replaced pair. `None` if the key didn't exist, if the pair is no longer kept, and with
+    /// [`keys_only`](super::Scan::keys_only).
+    pub previous: Option<KeyValue>,
 }
 
 impl Version {
@@ -57,22 +73,25 @@ impl Difference {
         Ok(match (difference.before, difference.after) {
             (None, Some(after)) => Difference::Added(read(after)?),
             (Some(before), Some(after)) => Difference::Changed { before: read(before)?, after: read(after)? },
-            (Some(before), None) => Difference::Removed(read(before)?),
+            (Some(before), None) => {
+                Difference::Removed { before: read(before)?, deletion: difference.deletion.map(read).transpose()? }
+            }
             (None, None) => return Err(without_key()),
         })
     }
 
     /// Returns the key.
     pub fn key(&self) -> &Bytes {
-        let (Difference::Added(version) | Difference::Changed { after: version, .. } | Difference::Removed(version)) =
-            self;
+        let (Difference::Added(version)
+        | Difference::Changed { after: version, .. }
+        | Difference::Removed { before: version, .. }) = self;
         version.kv.key()
     }
 
     /// Returns the version at the first moment, or `None` if the key was added.
     pub fn before(&self) -> Option<&Version> {
         match self {
-            Difference::Changed { before, .. } | Difference::Removed(before) => Some(before),
+            Difference::Changed { before, .. } | Difference::Removed { before, .. } => Some(before),
             Difference::Added(_) => None,
         }
     }
@@ -81,7 +100,15 @@ impl Difference {
     pub fn after(&self) -> Option<&Version> {
         match self {
             Difference::Changed { after, .. } | Difference::Added(after) => Some(after),
-            Difference::Removed(_) => None,
+            Difference::Removed { .. } => None,
+        }
+    }
+
+    /// Returns when a removed key was deleted, and by whom.
+    pub fn deletion(&self) -> Option<&Version> {
+        match self {
+            Difference::Removed { deletion, .. } => deletion.as_ref(),
+            Difference::Added(_) | Difference::Changed { .. } => None,
         }
     }
 }

@@ -33,7 +33,7 @@ fn describe(differences: &[Difference]) -> Vec<String> {
     let describe = |difference: &Difference| match difference {
         Difference::Added(after) => format!("+{}", text(&after.kv)),
         Difference::Changed { before, after } => format!("{} -> {}", text(&before.kv), text(&after.kv)),
-        Difference::Removed(before) => format!("-{}", text(&before.kv)),
+        Difference::Removed { before, .. } => format!("-{}", text(&before.kv)),
     };
     differences.iter().map(describe).collect()
 }

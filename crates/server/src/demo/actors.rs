@@ -57,8 +57,8 @@ pub(super) const WATCHERS: [Watcher; 4] = [
     Watcher { name: "analytics/0.7.0", prefix: "/orders/", is_stuck: true },
 ];
 
-/// Number of revisions by which the stuck watcher starts behind.
-const BACKLOG: i64 = 200;
+/// Number of revisions by which the stuck watcher starts behind. Their events must not fit into one frame.
+const BACKLOG: i64 = 1_000;
 
 /// Time after which a watcher starts again, so that the stuck one stays within the kept history.
 const WATCH_TIME: Duration = Duration::from_secs(3600);

@@ -17,7 +17,7 @@ const EXPIRY_WARNING: u64 = 30 * DAY;
 /// Maximum age of a compaction or a snapshot that a client has asked for: a daily job may be late, but not miss twice.
 const RECENT: u64 = 2 * DAY;
 /// Share of the quota, in percent, above which a write that doesn't fit raises the alarm.
-const FULL_PERCENT: i64 = 80;
+pub(super) const FULL_PERCENT: i64 = 80;
 
 /// Returns the findings of a check; at least one.
 pub(super) fn run(check: Check, cluster: &Cluster) -> Vec<Finding> {

@@ -1,6 +1,7 @@
 //! `doctor`: checks a running cluster for what hurts later. `survey` asks the members, and `checks` judges the answers.
 
 mod checks;
+pub(crate) mod status;
 mod survey;
 #[cfg(test)]
 mod tests;

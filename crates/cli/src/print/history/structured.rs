@@ -21,9 +21,9 @@ pub(crate) fn pair_message(kv: &KeyValue) -> mvccpb::KeyValue {
     }
 }
 
-pub(crate) fn versions_json(versions: &[Version], more: bool) -> Object {
+pub(crate) fn versions_json(versions: &[Version], more: bool, oldest: Stamp) -> Object {
     let versions = Json::List(versions.iter().map(version).collect());
-    Object::default().with("versions", versions).with_some("more", Json::Bool(more))
+    Object::default().with("versions", versions).with_some("more", Json::Bool(more)).with("oldest", stamp(oldest))
 }
 
 pub(crate) fn diff_json(from: Stamp, to: Stamp, found: &[Difference]) -> Object {
@@ -43,13 +43,14 @@ fn differences(differences: &[Difference]) -> Json {
         let change = match difference {
             Difference::Added(_) => "added",
             Difference::Changed { .. } => "changed",
-            Difference::Removed(_) => "removed",
+            Difference::Removed { .. } => "removed",
         };
         Object::default()
             .with("key", Json::base64(difference.key()))
             .with("change", Json::str(change))
             .with_some("before", difference.before().map_or(Json::Null, version))
             .with_some("after", difference.after().map_or(Json::Null, version))
+            .with_some("deletion", difference.deletion().map_or(Json::Null, version))
             .into()
     };
     Json::List(differences.iter().map(json).collect())

@@ -1,0 +1,150 @@
+use std::ffi::OsString;
+
+use bytes::Bytes;
+use stentor_client::raw::Client;
+use stentor_proto::KeyRange;
+use stentor_proto::etcdserverpb::{RangeRequest, RangeResponse};
+
+use super::bytes;
+use crate::failure::Result;
+use crate::json::{Json, Object};
+use crate::print::{Format, show};
+use crate::session::Session;
+
+/// List the keys below a prefix, one level at a time
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Keys that are the same up to their next slash are shown as one line, with their number.
+
+Examples:
+  stentorctl ls
+  stentorctl ls /app/
+  stentorctl ls -r /app/")]
+pub(crate) struct Args {
+    /// Prefix of the keys; all keys if it is missing
+    #[arg(value_name = "PREFIX")]
+    path: Option<OsString>,
+    /// List every key
+    #[arg(short, long, short_alias = 'R')]
+    recursive: bool,
+    /// Accepted without effect, since other commands need it
+    #[arg(long, hide = true)]
+    prefix: bool,
+}
+
+/// Number of keys that are read at a time.
+const PAGE: i64 = 1_000;
+
+/// Reads keys at the revision of its first read. It uses only etcd's protocol.
+struct Reader {
+    client: Client,
+    revision: i64,
+}
+
+impl Args {
+    pub(crate) async fn run(self, session: &Session) -> Result<()> {
+        let printer = session.printer;
+        printer.refuse_all(&[Format::Fields, Format::Table, Format::Protobuf])?;
+        let mut reader = Reader { client: session.connect().await?, revision: 0 };
+        let mut prefix = self.path.as_deref().map(bytes).unwrap_or_default();
+        let all = reader.count(&prefix).await?;
+        // `ls /app` means `ls /app/`, unless that would hide keys.
+        let with_slash = Bytes::from([&prefix[..], b"/"].concat());
+        if all > 0 && !prefix.ends_with(b"/") && reader.count(&with_slash).await? == all {
+            prefix = with_slash;
+        }
+        let (mut rest, mut listed) = (Some(KeyRange::prefix(prefix.clone()).to_wire()), Vec::new());
+        while let Some((start, end)) = rest {
+            let (entries, next) = reader.page(start, end.clone(), (!self.recursive).then_some(prefix.len())).await?;
+            rest = next.map(|next| (next, end));
+            match printer.format {
+                Format::Json => listed.extend(entries.iter().map(Entry::json)),
+                _ => show(entries.iter().map(|entry| entry.line(session)).collect::<String>())?,
+            }
+        }
+        if printer.format == Format::Json {
+            let listed =
+                Object::default().with("revision", Json::Int(reader.revision)).with("entries", Json::List(listed));
+            return show(format!("{listed}\n"));
+        }
+        match (all, prefix.is_empty()) {
+            (0, true) => eprintln!("The store has no keys."),
+            (0, false) => eprintln!("No key begins with {}. `ls` shows the first level.", printer.key(&prefix)),
+            _ => {}
+        }
+        Ok(())
+    }
+}
+
+/// A key, or a prefix with the number of its keys.
+struct Entry {
+    key: Bytes,
+    keys: Option<i64>,
+}
+
+impl Entry {
+    fn line(&self, session: &Session) -> String {
+        let key = session.printer.key(&self.key);
+        match self.keys {
+            None => format!("{key}\n"),
+            Some(1) => format!("{key}  (1 key)\n"),
+            Some(keys) => format!("{key}  ({keys} keys)\n"),
+        }
+    }
+
+    fn json(&self) -> Json {
+        let entry = Object::default().with("key", Json::base64(&self.key));
+        entry.with("is_prefix", Json::Bool(self.keys.is_some())).with("keys", Json::Int(self.keys.unwrap_or(1))).into()
+    }
+}
+
+impl Reader {
+    /// Returns the entries of one page, and where the next one starts. Keys are grouped by their first slash from the
+    /// position `groups_from` on.
+    async fn page(
+        &mut self,
+        key: Bytes,
+        range_end: Bytes,
+        groups_from: Option<usize>,
+    ) -> Result<(Vec<Entry>, Option<Bytes>)> {
+        let page =
+            self.read(RangeRequest { key, range_end, limit: PAGE, keys_only: true, ..Default::default() }).await?;
+        let mut entries: Vec<Entry> = Vec::new();
+        for pair in page.kvs {
+            match (groups_from.and_then(|from| directory(&pair.key, from)), entries.last_mut()) {
+                (Some(group), Some(Entry { key, keys: Some(keys) })) if key[..] == *group => *keys += 1,
+                (Some(group), _) => entries.push(Entry { key: pair.key.slice_ref(group), keys: Some(1) }),
+                (None, _) => entries.push(Entry { key: pair.key.clone(), keys: None }),
+            }
+        }
+        let next = match entries.last_mut().filter(|_| page.more) {
+            None => None,
+            Some(Entry { key, keys: None }) => Some([&key[..], b"\0"].concat().into()),
+            // The group may continue for millions of keys, so these are counted instead of read.
+            Some(Entry { key, keys: Some(keys) }) => {
+                *keys = self.count(key).await?;
+                Some(KeyRange::prefix(key.clone()).to_wire().1)
+            }
+        };
+        Ok((entries, next))
+    }
+
+    async fn count(&mut self, prefix: &Bytes) -> Result<i64> {
+        let (key, range_end) = KeyRange::prefix(prefix.clone()).to_wire();
+        Ok(self.read(RangeRequest { key, range_end, count_only: true, ..Default::default() }).await?.count)
+    }
+
+    async fn read(&mut self, request: RangeRequest) -> Result<RangeResponse> {
+        let response = self.client.kv().range(RangeRequest { revision: self.revision, ..request }).await?;
+        if self.revision == 0 {
+            self.revision = response.header.unwrap_or_default().revision;
+        }
+        Ok(response)
+    }
+}
+
+/// Returns a key up to and including its first slash from a position on.
+pub(super) fn directory(key: &[u8], from: usize) -> Option<&[u8]> {
+    let slash = key.get(from..)?.iter().position(|byte| *byte == b'/')?;
+    key.get(..=from + slash)
+}

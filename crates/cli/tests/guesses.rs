@@ -1,0 +1,102 @@
+//! Tests what a new user types: `ls`, `status`, and the remarks on partial answers.
+
+use std::process::Stdio;
+
+use serde_json::{Value, json};
+use stentor_client::{Client, txn};
+use stentor_harness::process::{Server, TIMEOUT};
+use stentor_harness::programs;
+
+use crate::harness::{Tool, any_server, read_until, stentor, terminal, two_stentors};
+
+fn ok(server: &Server, line: &str) -> String {
+    Tool::ours().ok(&server.address(), &line.split(' ').collect::<Vec<_>>())
+}
+
+/// Runs a command on a terminal, which must show a text.
+fn shows(server: &Server, line: &str, text: &str) {
+    let (terminal, other_end) = terminal();
+    let mut command = Tool::ours().command(&server.address(), &line.split(' ').collect::<Vec<_>>());
+    let mut child = command.stdin(Stdio::null()).stdout(other_end()).stderr(other_end()).spawn().unwrap();
+    drop(command);
+    read_until(&terminal, text);
+    child.kill().unwrap();
+    child.wait().unwrap();
+}
+
+#[tokio::test]
+async fn ls_lists_one_level_and_counts_across_pages() {
+    let server = any_server();
+    assert!(Tool::ours().run(&server.address(), &["ls"], "").err.contains("no keys"));
+    let client = Client::builder([server.address()]).call_timeout(TIMEOUT).connect().await.unwrap();
+    let mut keys: Vec<_> = (0..1_100).map(|number| format!("/app/many/{number:04}")).collect();
+    keys.extend(["/app/", "/app/db", "/app/many", "/app/many0", "/app/z/1", "/apple"].map(str::to_owned));
+    for keys in keys.chunks(128) {
+        client.txn().then_all(keys.iter().map(|key| txn::put(key.as_str(), "v"))).await.unwrap();
+    }
+    assert_eq!(ok(&server, "ls"), "/app/  (1105 keys)\n/apple\n");
+    assert_eq!(ok(&server, "ls /app"), ok(&server, "ls /"));
+    let level = "/app/\n/app/db\n/app/many\n/app/many/  (1100 keys)\n/app/many0\n/app/z/  (1 key)\n";
+    assert_eq!(ok(&server, "ls /app/"), level);
+    assert_eq!(ok(&server, "ls /app/z"), "/app/z/1\n");
+    keys.sort();
+    assert_eq!(ok(&server, "ls -r").lines().collect::<Vec<_>>(), keys);
+    let listed: Value = serde_json::from_str(&ok(&server, "ls -w json")).unwrap();
+    assert_eq!(listed["entries"][0], json!({"key": "L2FwcC8=", "is_prefix": true, "keys": 1105}));
+}
+
+#[test]
+fn status_asks_every_member_and_names_those_that_are_down() {
+    let mut servers = Server::start_cluster(programs::stentor(), 3, &[]).unwrap();
+    let shown = ok(&servers[0], "status");
+    assert_eq!(["leader", "follower", "%)  ok"].map(|text| shown.matches(text).count()), [1, 2, 3], "{shown}");
+
+    let leader = shown.lines().skip(1).position(|line| line.contains("leader")).unwrap();
+    servers[(leader + 1) % 3].kill();
+    let run = Tool::ours().run(&servers[leader].address(), &["status", "-w=json", "--command-timeout=3s"], "");
+    let listed: Value = serde_json::from_str(&run.out).unwrap();
+    let down = &listed["servers"][(leader + 1) % 3];
+    assert!(run.code == 1 && down["role"].is_null() && down["problem"].is_string(), "{run:?}");
+}
+
+#[test]
+fn a_terminal_is_told_what_an_answer_leaves_out() {
+    let servers = two_stentors();
+    let server = &servers[0];
+    ok(server, "set /app/a 1");
+    ok(server, "set /app/b 2");
+    for (line, remark) in [
+        ("get --prefix /app/ --limit 1", "There are more keys than these 1."),
+        ("get /app/", "add --prefix"),
+        ("rm /app/", "add --prefix"),
+        ("endpoint health", "The cluster has 2 members."),
+        ("members", "even if it is down"),
+    ] {
+        shows(server, line, remark);
+        // Scripts get only what etcdctl prints.
+        assert_eq!(Tool::ours().run(&server.address(), &line.split(' ').collect::<Vec<_>>(), "").err, "", "{line}");
+    }
+    shows(server, "watch /app/", "add --prefix");
+}
+
+#[test]
+fn a_full_store_leads_to_top_and_to_a_compaction() {
+    let server = stentor(&["--quota-backend-bytes=100kB"]);
+    let put = format!("put /hog {}", "x".repeat(30_000));
+    (0..3).for_each(|_| drop(ok(&server, &put)));
+    shows(&server, &put, "`top` shows what fills it");
+    let full = Tool::ours().run(&server.address(), &["status"], "");
+    assert!(full.code == 1 && full.out.contains("NOSPACE") && full.err.contains("`top`"), "{full:?}");
+    assert_eq!(ok(&server, "compaction now --physical"), "compacted revision 4\n");
+}
+
+#[test]
+fn watch_follows_all_keys_from_one_on_or_since_a_moment() {
+    let server = stentor(&[]);
+    for line in ["put a 1", "put c 2", "put b 3"] {
+        ok(&server, line);
+    }
+    let watch = |args: &[&str]| Tool::ours().start(&server.address(), args).until("3\n");
+    assert_eq!(watch(&["watch", "--from-key", "b", "--rev=1"]), "PUT\nc\n2\nPUT\nb\n3\n");
+    assert_eq!(watch(&["watch", "--since=1"]), "PUT\na\n1\nPUT\nc\n2\nPUT\nb\n3\n");
+}
