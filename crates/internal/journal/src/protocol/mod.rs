@@ -1,0 +1,516 @@
+//! The state machine of one member.
+//!
+//! - `others.rs`: who is alive, and who vouches for a new server.
+//! - `outbox.rs`: entries and letters that wait for a batch.
+
+mod others;
+mod outbox;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use prost::Message as _;
+
+pub use self::others::Other;
+use self::others::Others;
+use self::outbox::Outbox;
+use crate::format::{Claim, Content, Note};
+use crate::prefix::follows;
+use crate::{Append, Exchange, Fault, Label, Letter, Place, Reply, Snapshot, verify};
+
+/// Maximum number of rows that one exchange reads.
+const MAX_ROWS: u32 = 1_024;
+
+/// Number of bytes after which an exchange reads no further row.
+const MAX_READ_BYTES: u32 = 4 << 20;
+
+/// Bytes that a row occupies in the database in addition to its data, roughly.
+const ROW_OVERHEAD: u64 = 128;
+
+/// Number of exchanges in a row that must fail to read the next row before it counts as damaged. One may miss it by chance.
+const MAX_MISSES: u32 = 3;
+
+/// Exchanges per election timeout of an idle member that isn't alone.
+const BEATS_PER_TIMEOUT: u32 = 4;
+
+/// Settings of a member.
+#[derive(Clone, Copy, Debug)]
+pub struct Options {
+    /// Id of the member. It must be random, and new for each [`Protocol`].
+    pub member: u64,
+    /// Time for which a leader may be silent before another member takes over.
+    pub election_timeout: Duration,
+    /// Time between two exchanges while others append and no hints arrive.
+    pub heartbeat: Duration,
+}
+
+/// The state of a journal after a row. It is the same on all members.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Cursor {
+    /// Place of the row.
+    pub place: Place,
+    /// Term of the row's entries.
+    pub term: u64,
+    /// Leader of that term.
+    pub leader: Option<u64>,
+    /// Size of all rows so far, in bytes.
+    pub bytes: u64,
+}
+
+impl Default for Cursor {
+    fn default() -> Cursor {
+        Cursor { place: Place::default(), term: 1, leader: None, bytes: 0 }
+    }
+}
+
+/// A row that may be applied.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Committed {
+    /// State after the row. Store it atomically with the effects of the entries.
+    pub cursor: Cursor,
+    /// The entries, which may be none.
+    pub entries: Vec<Bytes>,
+}
+
+/// What an exchange has brought.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct News {
+    /// The next rows.
+    pub rows: Vec<Committed>,
+    /// Letters to this member.
+    pub letters: Vec<Letter>,
+    /// A position that includes every row which any member had applied when the exchange began. `None` while members
+    /// vouch for a new server.
+    pub horizon: Option<u64>,
+    /// True if [`Protocol::others`] may have changed.
+    pub has_listed: bool,
+}
+
+/// The exchange that is under way.
+#[derive(Debug)]
+struct Sent {
+    began: Duration,
+    reads_rows: bool,
+    lists_members: bool,
+    batch: Option<Own>,
+}
+
+/// A batch of this member.
+#[derive(Debug)]
+struct Own {
+    content: Content,
+    digest: u64,
+    bytes: usize,
+}
+
+/// A batch whose exchange has failed. It is sent again only when it is certain that it will never be in the journal.
+#[derive(Debug)]
+struct Unknown {
+    content: Content,
+    made: Duration,
+    fence: Fence,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Fence {
+    /// The batch may still be appended.
+    Open,
+    /// A later turn was confirmed. That exchange may have read the head before it waited for the batch.
+    Closed,
+    /// The batch is in a row up to this position, or in none.
+    At(u64),
+}
+
+/// The state machine of one member. Times are durations since any fixed moment of a monotonic clock.
+///
+/// The caller makes one exchange at a time: at [`due_at`](Protocol::due_at) it calls [`begin`](Protocol::begin), and then
+/// [`finish`](Protocol::finish) or [`fail`](Protocol::fail).
+#[derive(Debug)]
+pub struct Protocol {
+    options: Options,
+    label: Label,
+    cursor: Cursor,
+    /// Position and snapshot of the head in the last reply.
+    end: u64,
+    snapshot: Option<Snapshot>,
+    /// Position in the last hint since the last exchange began.
+    hinted: u64,
+    /// True if the last exchange has brought rows of others. More may follow, and hints may not work.
+    expects_rows: bool,
+    is_paused: bool,
+    needs_snapshot: bool,
+    has_caught_up: bool,
+    misses: u32,
+
+    turn: u64,
+    sent: Option<Sent>,
+    last_began: Duration,
+    /// Time of the next attempt and the pause before it, if the last exchange has failed.
+    retry: Option<(Duration, Duration)>,
+    /// True if the last exchange has shown that the journal has the place of the cursor.
+    is_verified: bool,
+    /// Time at which this member is out of touch unless an exchange is verified; `None` if it is out of touch.
+    lapses_at: Option<Duration>,
+    /// The last note, without its payload.
+    note: Note,
+    others: Others,
+
+    outbox: Outbox,
+    unknown: Option<Unknown>,
+    /// Position of this member's last row.
+    appended: u64,
+    /// The last term that this member has claimed in a row. It may not have read that row yet.
+    claimed: u64,
+    /// The last term in which this member was out of touch while it led.
+    lapsed: u64,
+    /// The claim with which this leader passes on its office.
+    succession: Option<Claim>,
+    is_leaving: bool,
+}
+
+impl Protocol {
+    /// Creates a member that has applied the journal `label` up to `cursor`.
+    pub fn new(options: Options, label: Label, cursor: Cursor) -> Protocol {
+        Protocol {
+            options,
+            label,
+            cursor,
+            end: 0,
+            snapshot: None,
+            hinted: 0,
+            expects_rows: false,
+            is_paused: false,
+            needs_snapshot: false,
+            has_caught_up: false,
+            misses: 0,
+            turn: 0,
+            sent: None,
+            last_began: Duration::ZERO,
+            retry: None,
+            is_verified: false,
+            lapses_at: None,
+            note: Note::default(),
+            others: Others::new(options.member, options.election_timeout),
+            outbox: Outbox::default(),
+            unknown: None,
+            appended: 0,
+            claimed: 0,
+            lapsed: 0,
+            succession: None,
+            is_leaving: false,
+        }
+    }
+
+    /// Returns the state after the last row that was handed out.
+    pub fn cursor(&self) -> Cursor {
+        self.cursor
+    }
+
+    /// Returns the number of rows that are known to follow the cursor.
+    pub fn rows_behind(&self) -> u64 {
+        self.end.saturating_sub(self.cursor.place.position)
+    }
+
+    /// Returns the newest snapshot that this member knows.
+    pub fn snapshot(&self) -> Option<&Snapshot> {
+        self.snapshot.as_ref()
+    }
+
+    /// Returns the leader of the cursor's term, if it is known to work. A leader that was out of touch with the database
+    /// needs a new term, since clients couldn't renew their leases meanwhile.
+    pub fn leader(&self) -> Option<u64> {
+        let works = |leader: &u64| match *leader == self.options.member {
+            true => self.lapsed != self.cursor.term,
+            false => self.others.is_active(*leader),
+        };
+        self.cursor.leader.filter(works).filter(|_| self.has_caught_up && self.lapses_at.is_some())
+    }
+
+    /// Returns the other members by id.
+    pub fn others(&self) -> BTreeMap<u64, Other> {
+        self.others.describe(self.lapses_at.is_some())
+    }
+
+    /// Returns whether the next exchange can append, and has room for another entry.
+    pub fn takes_entries(&self) -> bool {
+        self.may_append() && self.outbox.has_room()
+    }
+
+    /// Adds an entry to the next batch. It is appended at most once, and until then it is retried after failures.
+    pub fn propose(&mut self, entry: Bytes) {
+        self.outbox.propose(entry);
+    }
+
+    /// Drops the entries that aren't wanted any more. Call it before [`Protocol::begin`].
+    pub fn retain(&mut self, is_wanted: &dyn Fn(&Bytes) -> bool) {
+        self.outbox.retain(is_wanted);
+    }
+
+    /// Sends a letter. It arrives at most once.
+    pub fn post(&mut self, now: Duration, letter: Letter) {
+        self.outbox.post(now, letter);
+    }
+
+    /// Passes on the leadership, if this member has it.
+    pub fn transfer_leadership(&mut self, to: u64) {
+        if self.cursor.leader == Some(self.options.member) {
+            self.succession = Some(Claim { term: self.cursor.term + 1, leader: Some(to) });
+        }
+    }
+
+    /// Keeps this member from claiming the leadership from now on.
+    pub fn decline_leadership(&mut self) {
+        self.note.declines_leadership = true;
+    }
+
+    /// Declines the leadership, and resigns if this member has it.
+    pub fn leave(&mut self) {
+        self.decline_leadership();
+        self.is_leaving = true;
+    }
+
+    /// Returns true if all that this member had to append was appended and handed out.
+    pub fn is_idle(&self) -> bool {
+        let is_settled = self.sent.is_none() && self.unknown.is_none() && self.appended <= self.cursor.place.position;
+        is_settled && self.outbox.is_empty() && self.claim().is_none()
+    }
+
+    /// Records a [hint](crate::Database::hints).
+    pub fn hint(&mut self, position: u64) {
+        self.hinted = self.hinted.max(position);
+    }
+
+    /// Stops or resumes reading and appending rows, depending on whether the caller can take more. A member that pauses
+    /// for long falls silent.
+    pub fn set_paused(&mut self, is_paused: bool) {
+        self.is_paused = is_paused;
+    }
+
+    /// Returns true if the member reads no rows until it has loaded a [snapshot](Protocol::snapshot).
+    pub fn needs_snapshot(&self) -> bool {
+        self.needs_snapshot
+    }
+
+    /// Makes the member begin with a snapshot, even if the rows before it still exist.
+    pub fn await_snapshot(&mut self) {
+        self.needs_snapshot = true;
+    }
+
+    /// Continues after a snapshot that the caller has loaded. No exchange may be under way.
+    pub fn skip_to(&mut self, cursor: Cursor) {
+        debug_assert!(self.sent.is_none(), "the reply would be compared with the wrong place");
+        // The batch may be among the skipped rows.
+        self.unknown = None;
+        (self.cursor, self.hinted, self.misses) = (cursor, u64::MAX, 0);
+        (self.needs_snapshot, self.has_caught_up, self.is_verified) = (false, false, false);
+    }
+
+    /// Returns when [`Protocol::tick`] must be called, even if an exchange is under way.
+    pub fn lapses_at(&self) -> Option<Duration> {
+        self.lapses_at
+    }
+
+    /// Lets time pass. Returns true if this member has lost touch, which changes the leader and the others.
+    pub fn tick(&mut self, now: Duration) -> bool {
+        let has_lapsed = self.lapses_at.take_if(|at| *at <= now).is_some();
+        if has_lapsed && self.cursor.leader == Some(self.options.member) {
+            self.lapsed = self.cursor.term;
+        }
+        has_lapsed
+    }
+
+    /// Returns when the next exchange should begin. `has_reads` says that the caller waits for a [horizon](News::horizon).
+    pub fn due_at(&self, has_reads: bool) -> Duration {
+        if let Some((at, _)) = self.retry {
+            return at;
+        }
+        let is_trusted = self.others.trusted_server().is_some();
+        let is_urgent = self.end.max(self.hinted) > self.cursor.place.position
+            || (has_reads && is_trusted)
+            || self.unknown.is_some()
+            || (self.may_append() && (!self.outbox.is_empty() || self.claim().is_some()));
+        match self.others.listed_at.map(|at| at + self.interval()) {
+            None => Duration::ZERO,
+            Some(_) if is_urgent && self.reads_rows() => Duration::ZERO,
+            Some(beat) if self.expects_rows || !is_trusted => beat.min(self.last_began + self.options.heartbeat),
+            Some(beat) => beat,
+        }
+    }
+
+    /// Returns the time between the exchanges of an idle member. It is longer if nobody waits for them.
+    fn interval(&self) -> Duration {
+        let timeout = self.options.election_timeout;
+        let is_announced = u128::from(self.note.patience_ms) > timeout.as_millis();
+        if self.others.is_empty() && is_announced { timeout } else { timeout / BEATS_PER_TIMEOUT }
+    }
+
+    fn reads_rows(&self) -> bool {
+        !self.is_paused && !self.needs_snapshot
+    }
+
+    fn may_append(&self) -> bool {
+        self.is_verified && self.reads_rows() && self.unknown.is_none() && self.others.trusted_server().is_some()
+    }
+
+    /// Returns the claim that belongs into the next batch.
+    fn claim(&self) -> Option<Claim> {
+        let (own, term) = (self.options.member, self.cursor.term + 1);
+        if !self.has_caught_up || self.claimed >= term {
+            return None;
+        }
+        let candidate = Some(own).filter(|_| !self.note.declines_leadership);
+        match self.cursor.leader {
+            Some(leader) if leader == own => {
+                let must_end = self.is_leaving || self.lapsed == self.cursor.term;
+                let succession = self.succession.filter(|claim| claim.term == term);
+                succession.or(must_end.then_some(Claim { term, leader: candidate }))
+            }
+            Some(leader) if self.others.is_active(leader) => None,
+            _ => candidate.map(|_| Claim { term, leader: candidate }),
+        }
+    }
+
+    /// Begins an exchange. The other members receive `payload` as [`Other::payload`].
+    pub fn begin(&mut self, now: Duration, payload: Bytes) -> Exchange {
+        self.tick(now);
+        let Options { member, election_timeout, .. } = self.options;
+        self.turn += 1;
+        let server = self.others.trusted_server();
+        let (append, batch) = server.filter(|_| self.may_append()).and_then(|server| self.batch(now, server)).unzip();
+        let is_beat = self.others.listed_at.is_none_or(|at| now >= at + election_timeout / BEATS_PER_TIMEOUT);
+        let (reads_rows, lists_members) = (self.reads_rows(), is_beat || server.is_none());
+        self.sent = Some(Sent { began: now, reads_rows, lists_members, batch });
+        (self.last_began, self.hinted) = (now, 0);
+        self.lapses_at = self.lapses_at.map(|at| at.min(now + election_timeout));
+        let patience = if self.others.is_empty() { 2 * election_timeout } else { election_timeout };
+        self.note.patience_ms = patience.as_millis() as u64;
+        Exchange {
+            member,
+            turn: self.turn,
+            note: Note { payload, ..self.note.clone() }.encode_to_vec().into(),
+            append,
+            after: self.cursor.place.position,
+            max_rows: if reads_rows { MAX_ROWS } else { 0 },
+            // The failure may have been a timeout on a slow network.
+            max_bytes: if self.retry.is_some() { MAX_READ_BYTES / 16 } else { MAX_READ_BYTES },
+            lists_members,
+        }
+    }
+
+    fn batch(&mut self, now: Duration, server: u64) -> Option<(Append, Own)> {
+        let (claim, (entries, letters)) = (self.claim(), self.outbox.take(now));
+        if claim.is_none() && entries.is_empty() && letters.is_empty() {
+            return None;
+        }
+        let content = Content { author: self.options.member, turn: self.turn, claim, entries, letters };
+        let batch = content.to_batch();
+        let own = Own { content, digest: batch.digest, bytes: batch.data.len() };
+        Some((Append { server, batch, wakes_others: !self.others.is_empty() }, own))
+    }
+
+    /// Ends the exchange without a reply.
+    pub fn fail(&mut self, now: Duration) {
+        self.tick(now);
+        if let Some(Sent { began, batch: Some(own), .. }) = self.sent.take() {
+            self.unknown = Some(Unknown { content: own.content, made: began, fence: Fence::Open });
+        }
+        // The first failure is often just a connection that the other side has closed.
+        let longer = |(_, pause): (_, Duration)| (2 * pause).max(self.options.heartbeat);
+        let pause = self.retry.map_or(Duration::ZERO, longer).min(self.options.election_timeout / 2);
+        (self.retry, self.is_verified) = (Some((now + pause, pause)), false);
+    }
+
+    /// Ends the exchange with its reply.
+    ///
+    /// # Errors
+    /// Returns a [`Fault`] if the member must stop.
+    pub fn finish(&mut self, now: Duration, reply: Reply) -> Result<News, Fault> {
+        self.tick(now);
+        let Some(sent) = self.sent.take() else { return Ok(News::default()) };
+        let (start, was_verified) = (self.cursor.place, verify(self.label, self.cursor.place, &reply)?);
+        let Reply { server, head, has_appended, rows, present } = reply;
+        let head = head.ok_or(Fault::Missing)?;
+        (self.retry, self.end, self.snapshot) = (None, head.end.position, head.snapshot);
+        self.others.answered_by(server);
+        if sent.lists_members {
+            self.others.listed(present, sent.began..now);
+        }
+        let horizon = self.others.trusted_server().map(|_| self.end);
+        let mut news = News { horizon, has_listed: sent.lists_members, ..News::default() };
+        for row in &rows {
+            if follows(self.cursor.place, row) != Some(true) {
+                break;
+            }
+            self.commit(row.place, Content::of(row)?, row.data.len(), &mut news);
+        }
+        self.expects_rows = !news.rows.is_empty();
+        match sent.batch {
+            Some(own) if has_appended => {
+                self.appended = self.end;
+                self.claimed = own.content.claim.map_or(self.claimed, |claim| claim.term);
+                // Otherwise the row is read later, after those that precede it.
+                if self.cursor.place.next(own.digest) == head.end {
+                    self.commit(head.end, own.content, own.bytes, &mut news);
+                }
+            }
+            Some(own) => self.outbox.put_back(sent.began, own.content),
+            None => {}
+        }
+        self.settle_unknown();
+        self.is_verified = was_verified || self.cursor.place != start;
+        if self.is_verified && !self.needs_snapshot {
+            (self.note.beats, self.note.vouches_for, self.misses) = (self.note.beats + 1, Some(server), 0);
+            self.has_caught_up |= self.rows_behind() == 0;
+            news.has_listed |= self.lapses_at.is_none();
+            self.lapses_at = Some(now + self.interval() + self.options.election_timeout);
+        } else if sent.reads_rows {
+            self.missed_row()?;
+        }
+        Ok(news)
+    }
+
+    /// Moves the cursor past the next row.
+    fn commit(&mut self, place: Place, content: Content, bytes: usize, news: &mut News) {
+        let Content { author, turn, claim, entries, letters } = content;
+        let own = self.options.member;
+        self.unknown.take_if(|unknown| author == own && turn == unknown.content.turn);
+        news.has_listed |= self.others.mentioned(author);
+        if let Some(Claim { term, leader }) = claim.filter(|claim| claim.term == self.cursor.term + 1) {
+            (self.cursor.term, self.cursor.leader) = (term, leader);
+            news.has_listed |= leader.is_some_and(|leader| self.others.mentioned(leader));
+        }
+        (self.cursor.place, self.cursor.bytes) = (place, self.cursor.bytes + bytes as u64 + ROW_OVERHEAD);
+        news.rows.push(Committed { cursor: self.cursor, entries });
+        let received = letters.into_iter().filter(|letter| letter.member == own);
+        news.letters.extend(received.map(|letter| Letter { member: author, ..letter }));
+    }
+
+    /// Takes back the batch of a failed exchange once it is known not to be in the journal. Called after each reply.
+    fn settle_unknown(&mut self) {
+        let Some(unknown) = &mut self.unknown else { return };
+        unknown.fence = match unknown.fence {
+            Fence::Open => Fence::Closed,
+            Fence::Closed => Fence::At(self.end),
+            // A server that has lost rows may never reach the position.
+            Fence::At(position) => Fence::At(position.min(self.end)),
+        };
+        let is_read = |unknown: &mut Unknown| matches!(unknown.fence, Fence::At(at) if at <= self.cursor.place.position);
+        if let Some(Unknown { content, made, .. }) = self.unknown.take_if(is_read) {
+            self.outbox.put_back(made, content);
+        }
+    }
+
+    /// Decides what it means that the next row exists, but wasn't read.
+    fn missed_row(&mut self) -> Result<(), Fault> {
+        let position = self.cursor.place.position + 1;
+        self.misses += 1;
+        if self.misses < MAX_MISSES {
+            return Ok(());
+        }
+        self.needs_snapshot = self.snapshot.as_ref().is_some_and(|snapshot| snapshot.place.position >= position);
+        if self.needs_snapshot { Ok(()) } else { Err(Fault::DamagedRow { position }) }
+    }
+}
