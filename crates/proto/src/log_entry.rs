@@ -105,13 +105,16 @@ pub fn introduced_in(op: &Op) -> Option<u32> {
         | Op::Alarm(_)
         | Op::Relayed(_)
         | Op::ClockJump(_)
+        | Op::JournalCursor(_)
         | Op::BeginLineage(_) => 1,
         Op::Member(member) => match member.change.as_ref()? {
             Member::Add(_)
             | Member::Remove(_)
             | Member::Promote(_)
             | Member::UpdatePeerUrls(_)
-            | Member::Publish(_) => 1,
+            | Member::Publish(_)
+            | Member::Arrive(_)
+            | Member::Depart(_) => 1,
         },
         Op::Auth(auth) => match auth.change.as_ref()? {
             Auth::Enable(_)

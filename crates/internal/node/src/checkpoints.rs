@@ -6,13 +6,11 @@ use std::time::Duration;
 
 use prometheus_client::metrics::histogram::Histogram;
 use stentor_state::Store;
-use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
-use crate::peers::Event;
-use crate::replication::Progress;
+use crate::replication::{Backend, Progress};
 use crate::settings::Settings;
 use crate::storage::Received;
 
@@ -55,8 +53,7 @@ pub(crate) struct Checkpoints {
     pub(crate) store: Arc<Store>,
     pub(crate) received: Arc<dyn Received>,
     pub(crate) progress: Arc<Progress>,
-    /// Queue of the driver, which deletes log entries after a flush.
-    pub(crate) events: mpsc::Sender<Event>,
+    pub(crate) backend: Arc<dyn Backend>,
     pub(crate) schedule: Schedule,
     /// Durations of flushes in seconds.
     pub(crate) flush_seconds: Histogram,
@@ -76,8 +73,7 @@ impl Checkpoints {
                     Ok(()) => {
                         debug!(index = self.store.view().applied().index, "flushed the store");
                         next_flush = Instant::now() + self.schedule.pause;
-                        // If the queue is full, the driver notices the flush at its next tick.
-                        let _ = self.events.try_send(Event::Flushed);
+                        self.backend.flushed();
                         Ok(())
                     }
                     failed => failed,

@@ -3,6 +3,7 @@
 //! It runs with the monotonic clock, so a jump of the system clock doesn't affect it. Clocks are compared by their
 //! *origin*: what they would have shown when this member started, in milliseconds since 1970.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 
@@ -70,8 +71,13 @@ impl Clock {
 
     /// Returns the origin of a clock that has shown this time between `since` and now.
     pub(crate) fn origin_of(&self, unix_ms: u64, since: Instant) -> Bounds {
+        self.origin_within(unix_ms, &(since..Instant::now()))
+    }
+
+    /// Returns the origin of a clock that has shown this time at some moment of `period`.
+    pub(crate) fn origin_within(&self, unix_ms: u64, period: &Range<Instant>) -> Bounds {
         let time = unix_ms.min(MAX_MS) as i64;
-        Bounds { low: time - self.running_ms(Instant::now()), high: time - self.running_ms(since) }
+        Bounds { low: time - self.running_ms(period.end), high: time - self.running_ms(period.start) }
     }
 
     /// Returns the origin of this member's system clock.

@@ -57,6 +57,7 @@ impl Effect<'_> {
             | Op::Relayed(_)
             | Op::LeaseCheckpoint(_)
             | Op::ClockJump(_)
+            | Op::JournalCursor(_)
             | Op::Alarm(_) => None,
         }
     }

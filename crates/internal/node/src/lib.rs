@@ -38,6 +38,7 @@ mod proposals;
 mod replication;
 
 // The member and its background tasks.
+mod answers;
 mod checkpoints;
 mod corruption;
 mod integrity;
@@ -46,6 +47,13 @@ mod peer_service;
 mod scrub;
 mod start;
 mod status;
+
+/// Members whose log is a journal in a database. See docs/design/journal.md.
+///
+/// [`attach`](journal::attach) prepares a cache, and [`Node::start_on_journal`] starts a member on it.
+pub mod journal {
+    pub use crate::replication::journal::{Attached, JournalError, JournalStatus, attach, restore};
+}
 
 pub use admission::{Admitted, ReadAdmission, SMALL_BYTES};
 pub use auth::{Attempt, KeyError, LoginClient, LoginThrottle, Outcome, TokenError, TokenKind};

@@ -3,6 +3,7 @@
 mod applied;
 mod corruption;
 mod history;
+mod journal;
 mod members;
 mod requests;
 
@@ -22,6 +23,7 @@ use stentor_state::{Alarm, AlarmKind};
 
 pub use corruption::CorruptionMetrics;
 use history::HistoryMetrics;
+use journal::JournalMetrics;
 pub use members::FollowerMetrics;
 pub(crate) use members::Outgoing;
 pub use requests::{RequestKind, RequestMetrics};
@@ -60,6 +62,7 @@ pub struct Handles {
     /// Durations of requests by kind.
     pub requests: RequestMetrics,
     pub(crate) history: HistoryMetrics,
+    pub(crate) journal: JournalMetrics,
     pub(crate) clock_offset_seconds: Gauge<f64, AtomicU64>,
 }
 
@@ -77,6 +80,7 @@ impl Metrics {
             followers: FollowerMetrics::new(registry),
             requests: RequestMetrics::new(registry),
             history: HistoryMetrics::new(registry),
+            journal: JournalMetrics::new(registry),
             clock_offset_seconds: clock_offset(registry),
         }))
     }

@@ -34,7 +34,7 @@ pub use self::promotion::Promotion;
 pub use self::reads::{Consistency, Reads};
 pub use self::writes::Writes;
 use crate::integrity::Integrity;
-use crate::replication::Handle;
+use crate::replication::{Handle, Kind};
 
 /// A running member. A service keeps only the handles that it needs.
 pub struct Node {
@@ -63,6 +63,7 @@ pub struct Node {
     /// The promotion of a relay.
     pub promotion: Arc<Promotion>,
     pub(crate) replication: Handle,
+    pub(crate) kind: Kind,
     /// Observes the store for as long as the member lives.
     pub(crate) _put_bytes: Arc<PutBytes>,
 }

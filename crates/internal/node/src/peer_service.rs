@@ -1,27 +1,25 @@
 //! gRPC service for the other members.
 //!
 //! - `entries.rs`: validates received log entries.
-//! - `incoming.rs`: receives a whole store.
 
 mod entries;
-mod incoming;
 
 use std::fmt::Display;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::Stream;
+use futures::{Stream, TryStreamExt as _};
 use prometheus_client::metrics::counter::Counter;
 use stentor_metrics::GaugeGuard;
 use stentor_mvcc::engine::Engine;
 use stentor_proto::peerpb::peer_server::{Peer, PeerServer};
 use stentor_proto::peerpb::{
-    AskRequest, AskResponse, ChecksumRequest, ChecksumResponse, FollowerProgress, HashKvRequest, HashKvResponse,
-    LeaseTimeLeftRequest, LeaseTimeLeftResponse, Lineage, MembersRequest, MembersResponse, MessagesRequest,
-    MessagesResponse, ProgressRequest, ProgressResponse, RaftMessage, ReachesSourceRequest, ReachesSourceResponse,
-    RejoinRequest, RejoinResponse, RenewLeaseRequest, RenewLeaseResponse, Sender, SnapshotRequest, SnapshotResponse,
-    SuspectRequest, SuspectResponse, WitnessRequest, WitnessResponse,
+    AskRequest, AskResponse, ChecksumRequest, ChecksumResponse, HashKvRequest, HashKvResponse, LeaseTimeLeftRequest,
+    LeaseTimeLeftResponse, Lineage, MembersRequest, MembersResponse, MessagesRequest, MessagesResponse,
+    ProgressRequest, ProgressResponse, RaftMessage, ReachesSourceRequest, ReachesSourceResponse, RejoinRequest,
+    RejoinResponse, RenewLeaseRequest, RenewLeaseResponse, Sender, SnapshotRequest, SnapshotResponse, SuspectRequest,
+    SuspectResponse, WitnessRequest, WitnessResponse,
 };
 use stentor_proto::storagepb::LineageRecord;
 use stentor_proto::{EtcdError, Revision};
@@ -36,12 +34,12 @@ use tonic::{Request, Response, Status, Streaming};
 use tracing::info;
 
 use self::entries::check_entries;
+use crate::answers;
 use crate::cluster;
-use crate::corruption;
 use crate::node::Node;
-use crate::peers::{Event, REMOVED, ReceivedStore, lineage};
+use crate::peers::{Event, Peers, REMOVED, ReceivedStore, lineage};
 use crate::proposals::ProposeError;
-use crate::replication::Mark;
+use crate::replication::{Backend as _, Kind, Mark, incoming};
 use crate::status::store_status;
 use crate::storage::Received;
 
@@ -49,11 +47,12 @@ use crate::storage::Received;
 const NEW_TIME: Duration = Duration::from_secs(30);
 
 /// Returns the service for the other members, which answers for `node` until `stop`. Stores that they send are stored
-/// in `received`.
+/// in `received`. It is empty if the node is on a journal.
 pub fn peer_service(node: Arc<Node>, received: Arc<dyn Received>, stop: CancellationToken) -> Routes {
+    let Kind::Raft(peers) = node.kind.clone() else { return Routes::default() };
     let limit = node.local.settings.max_message_bytes();
     let new_until = (node.view().revision() == Revision::FIRST).then(|| Instant::now() + NEW_TIME);
-    let service = PeerService { node, received, new_until, receiving: Arc::new(Semaphore::new(1)), stop };
+    let service = PeerService { node, peers, received, new_until, receiving: Arc::new(Semaphore::new(1)), stop };
     Routes::new(PeerServer::new(service).max_decoding_message_size(limit).max_encoding_message_size(limit))
 }
 
@@ -61,6 +60,7 @@ pub fn peer_service(node: Arc<Node>, received: Arc<dyn Received>, stop: Cancella
 #[derive(Clone)]
 struct PeerService {
     node: Arc<Node>,
+    peers: Arc<Peers>,
     received: Arc<dyn Received>,
     /// Allows one incoming store at a time.
     receiving: Arc<Semaphore>,
@@ -84,7 +84,7 @@ impl PeerService {
             }
             let other =
                 "it belongs to another cluster. If it should not, one of the two was restored without the other";
-            self.node.replication.peers.reject(sender.member_id, "cluster", &other);
+            self.peers.reject(sender.member_id, "cluster", &other);
             return Err(EtcdError::ClusterIDMismatch.into());
         }
         self.check_lineage(sender.member_id, sender.lineage)?;
@@ -94,13 +94,13 @@ impl PeerService {
         if self.node.view().members().is_removed(sender.member_id) {
             return Err(Status::failed_precondition(REMOVED));
         }
-        if !self.node.replication.peers.is_member(sender.member_id).await {
+        if !self.peers.is_member(sender.member_id).await {
             // The sender has joined this very lineage, so this member has gone back to an older copy.
             if their_lineage != 0 && their_lineage == self.node.view().lineage().id {
                 self.claim_if_sole_voter(sender);
             }
             let unknown = "stentor: the sender is no member of this cluster";
-            self.node.replication.peers.reject(sender.member_id, "sender", &unknown);
+            self.peers.reject(sender.member_id, "sender", &unknown);
             return Err(Status::permission_denied(unknown));
         }
         Ok(sender.member_id)
@@ -109,13 +109,13 @@ impl PeerService {
     /// Takes a sole voter out of service. Other members find out by their own calls, which can't be forged.
     fn claim_if_sole_voter(&self, sender: &Sender) {
         if self.node.view().members().voters().eq([self.node.identity().member_id]) {
-            self.node.replication.peers.claimed(sender.member_id);
+            self.peers.claimed(sender.member_id);
         }
     }
 
     fn check_lineage(&self, from: u64, theirs: Option<Lineage>) -> Result<(), Status> {
         let checked = lineage::check(&self.node.view(), from, theirs);
-        checked.inspect_err(|status| self.node.replication.peers.reject(from, "lineage", &status.message()))
+        checked.inspect_err(|status| self.peers.reject(from, "lineage", &status.message()))
     }
 
     /// Checks that this member may use a store that another one has sent.
@@ -123,7 +123,7 @@ impl PeerService {
         let LineageRecord { id, parent, .. } = stentor_state::lineage(engine).map_err(store_status)?;
         self.check_lineage(from, Some(Lineage { id, parent, ..Lineage::default() }))?;
         let checked = version::of(engine).and_then(|of| version::check(of, self.node.local.settings.supported_version));
-        checked.inspect_err(|error| self.node.replication.peers.reject(from, "version", error)).map_err(store_status)
+        checked.inspect_err(|error| self.peers.reject(from, "version", error)).map_err(store_status)
     }
 
     fn check_integrity(&self) -> Result<(), ProposeError> {
@@ -145,7 +145,7 @@ impl PeerService {
     }
 
     async fn send_event(&self, event: Event) -> Result<(), Status> {
-        self.node.replication.events.send(event).await.map_err(|_| EtcdError::Stopped.into())
+        self.peers.events().send(event).await.map_err(|_| EtcdError::Stopped.into())
     }
 
     fn is_for_us(&self, message: &Message, from: u64) -> bool {
@@ -154,7 +154,7 @@ impl PeerService {
 
     /// Converts and checks a received message, or returns `None` if it is rejected. The replica checks it further.
     fn checked(&self, from: u64, wire: RaftMessage) -> Option<Message> {
-        let reject = |reason, error: &dyn Display| self.node.replication.peers.reject(from, reason, error);
+        let reject = |reason, error: &dyn Display| self.peers.reject(from, reason, error);
         match Message::from_wire(wire) {
             Err(error) => reject("unreadable", &error),
             // Snapshots arrive in a separate call, together with the store.
@@ -173,7 +173,7 @@ impl PeerService {
     async fn validate(&self, from: u64, message: &Message) -> Result<(), Status> {
         let valid = self.ask(|answer| Event::Validate(message.clone(), answer)).await?.ok_or(EtcdError::Stopped)?;
         valid.map_err(|invalid| {
-            self.node.replication.peers.reject(from, invalid.name(), &invalid);
+            self.peers.reject(from, invalid.name(), &invalid);
             Status::invalid_argument(format!("stentor: the message is rejected: {invalid}"))
         })
     }
@@ -191,15 +191,15 @@ impl PeerService {
             // Either member may have begun a lineage since the stream was opened.
             theirs = request.sender.map_or(theirs, |sender| sender.lineage);
             self.check_lineage(from, theirs)?;
-            if !self.node.replication.peers.knows(from) {
-                self.node.replication.peers.look_up(from).await;
+            if !self.peers.knows(from) {
+                self.peers.look_up(from).await;
             }
             received = received.or_else(|| self.bytes_from(from));
             if let Some(received) = &received {
                 received.inc_by(prost::Message::encoded_len(&request) as u64);
             }
             let mark = Mark { index: request.applied, checksum: request.checksum };
-            self.node.replication.peers.checksums().compare(mark, &mut waiting);
+            self.peers.checksums().compare(mark, &mut waiting);
             for wire in request.messages {
                 if let Some(message) = self.checked(from, wire) {
                     self.send_event(Event::Message(message)).await?;
@@ -285,7 +285,11 @@ impl Peer for PeerService {
         let workers = self.node.local.environment.workers;
         let bytes = self.bytes_from(from).unwrap_or_default();
         let begun = Instant::now();
-        let restored = incoming::receive(&mut requests, engine.clone(), workers, &bytes).await?;
+        let chunks = requests.map_ok(move |request| {
+            bytes.inc_by(request.chunk.len() as u64);
+            request.chunk
+        });
+        let restored = incoming::receive(Box::pin(chunks), engine.clone(), workers, Default::default()).await?;
         self.check_received(from, &*engine)?;
         let stored = stentor_state::members(&*engine).map_err(|error| internal(&error))?;
         if restored.applied != place || cluster::membership(&stored) != members {
@@ -297,7 +301,7 @@ impl Peer for PeerService {
         disk.snap_db_fsync_duration.observe(received.elapsed().as_secs_f64());
         disk.snap_db_save_duration.observe(begun.elapsed().as_secs_f64());
         let (done, is_done) = oneshot::channel();
-        let event = self.node.replication.events.reserve().await.map_err(|_| Status::from(EtcdError::Stopped))?;
+        let event = self.peers.events().reserve().await.map_err(|_| Status::from(EtcdError::Stopped))?;
         // The log may be reset to this store from now on, so the store must not be removed.
         incoming.is_handed_on = true;
         event.send(Event::Received(message, ReceivedStore::new(engine, self.received.clone(), disk_permit, done)));
@@ -307,32 +311,25 @@ impl Peer for PeerService {
 
     async fn members(&self, _: Request<MembersRequest>) -> Result<Response<MembersResponse>, Status> {
         self.check_integrity()?;
-        let (view, identity) = (self.node.view(), self.node.identity());
-        Ok(Response::new(MembersResponse {
-            cluster_id: identity.cluster_id,
-            members: view.members().iter().cloned().collect(),
-            removed: view.members().removed().collect(),
-            member_id: identity.member_id,
-            lineage: Some(lineage::describe(&view, 0)),
-            version: view.version(),
-            term: self.node.leadership.term(),
-            clocks: Some(self.node.local.clock.report()),
-        }))
+        Ok(Response::new(answers::members(&self.node)))
     }
 
     async fn rejoin(&self, request: Request<RejoinRequest>) -> Result<Response<RejoinResponse>, Status> {
         let id = self.check(request.into_inner().sender.as_ref()).await?;
-        let peers = &self.node.replication.peers;
         if !self.node.leadership.is_leader() {
             return Err(EtcdError::NotLeader.into());
         }
         // The request is forged, or comes from a second process with the same id. The first one would go on to make
         // promises that the floor doesn't cover.
-        if peers.is_active(id) {
+        if self.peers.is_active(id) {
             return Err(Status::unavailable("stentor: a member with this id is still running"));
         }
         let floor = self.ask(|answer| Event::Rejoin(id, answer)).await?.ok_or(EtcdError::LeaderChanged)?;
-        info!(floor = floor.index, "{} has lost its data, and rejoins the cluster", peers.name_of(id));
+        info!(
+            floor = floor.index,
+            "{} has lost its data, and rejoins the cluster",
+            cluster::name_of(&self.node.view(), id)
+        );
         let members = self.node.view().members().iter().cloned().collect();
         Ok(Response::new(RejoinResponse { floor_term: floor.term, floor_index: floor.index, members }))
     }
@@ -345,75 +342,48 @@ impl Peer for PeerService {
     }
 
     async fn renew_lease(&self, request: Request<RenewLeaseRequest>) -> Result<Response<RenewLeaseResponse>, Status> {
-        let RenewLeaseRequest { sender, id } = request.into_inner();
-        self.check(sender.as_ref()).await?;
-        let ttl = self.node.leases.renew_here(id).await?;
-        Ok(Response::new(RenewLeaseResponse { ttl }))
+        self.check(request.get_ref().sender.as_ref()).await?;
+        Ok(Response::new(answers::renew_lease(&self.node, request.into_inner()).await?))
     }
 
     async fn lease_time_left(
         &self,
         request: Request<LeaseTimeLeftRequest>,
     ) -> Result<Response<LeaseTimeLeftResponse>, Status> {
-        let LeaseTimeLeftRequest { sender, id } = request.into_inner();
-        self.check(sender.as_ref()).await?;
-        let left = self.node.leases.time_left_here(id).await?;
-        // Rounded up, since zero means that the lease has expired.
-        let rounded = |left: Duration| i64::try_from(left.as_nanos().div_ceil(1_000_000)).unwrap_or(i64::MAX);
-        let milliseconds = left.map_or(-1, rounded);
-        Ok(Response::new(LeaseTimeLeftResponse { milliseconds }))
+        self.check(request.get_ref().sender.as_ref()).await?;
+        Ok(Response::new(answers::lease_time_left(&self.node, request.into_inner()).await?))
     }
 
     async fn progress(&self, request: Request<ProgressRequest>) -> Result<Response<ProgressResponse>, Status> {
-        self.check(request.into_inner().sender.as_ref()).await?;
-        if !self.node.leadership.is_leader() {
-            return Err(EtcdError::NotLeader.into());
-        }
-        let (committed, followers) = self.node.leadership.followers().await?;
-        let followers = followers
-            .into_iter()
-            .map(|f| FollowerProgress { id: f.id, matched: f.matched, recent: f.recent })
-            .collect();
-        Ok(Response::new(ProgressResponse { committed, followers }))
+        self.check(request.get_ref().sender.as_ref()).await?;
+        Ok(Response::new(answers::progress(&self.node).await?))
     }
 
     async fn checksum(&self, request: Request<ChecksumRequest>) -> Result<Response<ChecksumResponse>, Status> {
-        let ChecksumRequest { sender, index } = request.into_inner();
-        self.check(sender.as_ref()).await?;
-        Ok(Response::new(ChecksumResponse { checksum: corruption::checksum_after(&self.node, index).await }))
+        self.check(request.get_ref().sender.as_ref()).await?;
+        Ok(Response::new(answers::checksum(&self.node, request.into_inner()).await))
     }
 
     async fn suspect(&self, request: Request<SuspectRequest>) -> Result<Response<SuspectResponse>, Status> {
-        self.check(request.into_inner().sender.as_ref()).await?;
-        self.node.maintenance.suspected.notify_one();
-        Ok(Response::new(SuspectResponse {}))
+        self.check(request.get_ref().sender.as_ref()).await?;
+        Ok(Response::new(answers::suspect(&self.node)))
     }
 
     async fn hash_kv(&self, request: Request<HashKvRequest>) -> Result<Response<HashKvResponse>, Status> {
-        let HashKvRequest { sender, revision, applied } = request.into_inner();
-        self.check(sender.as_ref()).await?;
-        let at = Revision::new(revision).filter(|at| *at > Revision::ZERO);
-        let at = at.ok_or_else(|| Status::invalid_argument("stentor: the revision is missing"))?;
-        let held = corruption::hash_after(&self.node, at, applied).await.map_err(store_status)?;
-        Ok(Response::new(HashKvResponse {
-            hash: held.hash,
-            compact_revision: held.compacted.map_or(-1, Revision::get),
-        }))
-    }
-
-    async fn ask(&self, request: Request<AskRequest>) -> Result<Response<AskResponse>, Status> {
-        let AskRequest { sender, question } = request.into_inner();
-        self.check(sender.as_ref()).await?;
-        Ok(Response::new(AskResponse { answer: self.node.membership.answer(question).await? }))
+        self.check(request.get_ref().sender.as_ref()).await?;
+        Ok(Response::new(answers::hash_kv(&self.node, request.into_inner()).await?))
     }
 
     async fn reaches_source(
         &self,
         request: Request<ReachesSourceRequest>,
     ) -> Result<Response<ReachesSourceResponse>, Status> {
-        self.check(request.into_inner().sender.as_ref()).await?;
-        let Some(source) = self.node.local.source.get() else { return Ok(Response::new(Default::default())) };
-        let (reaches, forwarded_leases) = (source.is_reachable(), source.forwarded_leases());
-        Ok(Response::new(ReachesSourceResponse { reaches, forwarded_leases }))
+        self.check(request.get_ref().sender.as_ref()).await?;
+        Ok(Response::new(answers::reaches_source(&self.node)))
+    }
+
+    async fn ask(&self, request: Request<AskRequest>) -> Result<Response<AskResponse>, Status> {
+        self.check(request.get_ref().sender.as_ref()).await?;
+        Ok(Response::new(answers::ask(&self.node, request.into_inner()).await?))
     }
 }

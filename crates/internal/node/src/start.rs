@@ -6,7 +6,7 @@
 //! is cancelled. [`Running::ended`] waits for them in this order:
 //!
 //! 1. `log` ([`Driver`]) closes the proposal queue, writes the proposals that it had accepted to the log, and closes
-//!    the links to the other members.
+//!    the links to the other members. On a journal, it leaves the cluster instead.
 //! 2. `apply` ([`Applier`]) ends after the driver, once everything that was committed is applied. If it lacks disk
 //!    space, it doesn't wait for that: the log has the rest.
 //! 3. All others have nothing to finish. The engine is interrupted, so that none of them blocks for long:
@@ -20,6 +20,8 @@
 //!    - `scrub` reads the store to find damage.
 //!    - `publish` begins the lineage of a new cluster, and announces this member and how far its log reaches.
 //!    - `witnesses` asks the other members if a message suggests that this one has lost data.
+//!    - On a journal, instead of the last two: `attendance` keeps the list of members, `letters` answers the other members,
+//!      `snapshot-writer` writes snapshots and trims the journal, and `snapshot-loader` replaces a cache that is behind.
 //!    - Tasks that the server adds with [`Running::also`].
 //!
 //! `compaction`, `archive` and `checkpoints` block for long, so each has a thread of its own ([`Workers`]). The others
@@ -57,6 +59,7 @@
 use std::sync::{Arc, OnceLock};
 
 use futures::FutureExt;
+use stentor_history::ArchiveDisk;
 use stentor_mvcc::engine::{self, Engine, EngineError};
 use stentor_mvcc::{LogPosition, Options, applied_position};
 use stentor_proto::storagepb::Identity;
@@ -73,13 +76,14 @@ use crate::corruption;
 use crate::effects::Signal;
 use crate::environment::{Environment, Worker, Workers};
 use crate::integrity::{Damage, Integrity};
+use crate::journal::{Attached, JournalError};
 use crate::lessor::Lessor;
 use crate::metrics::Metrics;
 use crate::node::{
     Accounts, Compactor, History, Leadership, Leases, Local, Maintenance, Membership, Node, Promotion, PutBytes, Reads,
     Writes,
 };
-use crate::proposals::{Halt, Limits};
+use crate::proposals::Halt;
 use crate::replication::{self, Applier, Driver, MeasuredDisk, Parts, Replication};
 use crate::scrub;
 use crate::settings::Settings;
@@ -106,6 +110,9 @@ pub enum StartError {
     /// The log can't be opened.
     #[error("can't open the log: {0}")]
     Log(#[source] log::LogError),
+    /// The journal can't be used. The cache must be kept, since it may have writes that the database lacks.
+    #[error(transparent)]
+    Journal(#[from] JournalError),
     /// A member that has no data was told to become a cluster of its own.
     #[error(
         "this member has not received the data of its cluster yet, so a new cluster would lack it: use \
@@ -186,6 +193,17 @@ impl Running {
     }
 }
 
+/// The data of a member, apart from its log.
+pub(crate) struct Opened {
+    pub(crate) store: Arc<Store>,
+    pub(crate) identity: Identity,
+    pub(crate) received: Arc<dyn Received>,
+    pub(crate) archive: Arc<dyn ArchiveDisk>,
+}
+
+/// Prepares one of the drivers.
+type Join = Box<dyn FnOnce(Parts<'_>) -> Result<Replication, Halt>>;
+
 impl Node {
     /// Opens the store and the log, and starts the background tasks, which run until `stop`. A member that is a cluster
     /// of its own has applied its whole log when this returns.
@@ -204,6 +222,35 @@ impl Node {
         let log = Arc::new(MeasuredDisk::new(storage.log.clone(), metrics.clone()));
         let (store, log, identity) = open(&Storage { log, ..storage.clone() }, settings, joined, &environment)?;
         cluster::fork_if_needed(&store, &log, &identity, settings, &environment)?;
+        let Storage { received, archive, .. } = storage;
+        let opened = Opened { store, identity, received, archive };
+        Node::assemble(opened, settings, environment, metrics, stop, Box::new(|parts| replication::join(parts, log)))
+    }
+
+    /// Starts a member on a journal. It catches up in the background, and runs until `stop`.
+    ///
+    /// # Errors
+    /// Returns a [`StartError`] if the archive or the keys for tokens can't be used, or if a thread can't be started.
+    pub fn start_on_journal(
+        attached: Attached,
+        settings: &Settings,
+        environment: Environment,
+        metrics: Metrics,
+        stop: &CancellationToken,
+    ) -> Result<(Arc<Node>, Running), StartError> {
+        let Attached { opened, origin } = attached;
+        let join: Join = Box::new(|parts| Ok(replication::journal::join(&parts, origin)));
+        Node::assemble(opened, settings, environment, metrics, stop, join)
+    }
+
+    fn assemble(
+        Opened { store, identity, received, archive }: Opened,
+        settings: &Settings,
+        environment: Environment,
+        metrics: Metrics,
+        stop: &CancellationToken,
+        join: Join,
+    ) -> Result<(Arc<Node>, Running), StartError> {
         let clock = Arc::new(Clock::new(environment.wall_unix_ms.clone()));
         let cluster_time = clock.clone();
         let environment = Environment { wall_unix_ms: Arc::new(move || cluster_time.unix_ms()), ..environment };
@@ -213,22 +260,16 @@ impl Node {
         metrics.corruption.last_repair.set(identity.repair.map_or(0, |repair| repair.time_unix_ms / 1000) as i64);
         let lessor = Arc::new(Lessor::new(metrics.clone()));
         let time_limit = settings.time_limit();
-        let limits =
-            Limits { max_request_bytes: settings.max_request_bytes, time_limit, slow: settings.warning_apply_duration };
         let tokens = Arc::new(Tokens::new(&settings.tokens)?);
         let [compacted, accounts_changed, promotion_advanced] =
             [Compactor::signal(), Accounts::signal(), Promotion::signal()].map(Arc::new);
         let parts = Parts {
             store: store.clone(),
-            log,
-            received: storage.received.clone(),
+            received: received.clone(),
             identity,
-            limits,
+            settings,
+            environment: &environment,
             clock: clock.clone(),
-            durability: if settings.unsafe_no_fsync { log::Durability::Buffered } else { log::Durability::Synced },
-            heartbeat: settings.heartbeat_interval,
-            election_timeout: settings.election_timeout,
-            catch_up_entries: settings.snapshot_catchup_entries,
             subscribers: vec![
                 lessor.clone(),
                 tokens.clone(),
@@ -240,7 +281,7 @@ impl Node {
             integrity: integrity.clone(),
             metrics: metrics.clone(),
         };
-        let Replication { handle, driver, applier } = replication::join(parts, &environment)?;
+        let Replication { handle, driver, applier } = join(parts)?;
         let raft_status = *handle.raft_status.borrow();
         if raft_status.role == Role::Leader {
             // A single member has applied everything that was committed.
@@ -282,14 +323,12 @@ impl Node {
                 &handle,
             )),
             compactor: Arc::new(Compactor::new(local.clone(), writes.clone(), compacted.clone())),
-            history: Arc::new(
-                History::new(local.clone(), reads.clone(), storage.archive).map_err(StartError::Archive)?,
-            ),
+            history: Arc::new(History::new(local.clone(), reads.clone(), archive).map_err(StartError::Archive)?),
             maintenance: Arc::new(Maintenance::new(local.clone())),
             promotion: Arc::new(Promotion {
                 local: local.clone(),
                 writes: writes.clone(),
-                peers: handle.peers.clone(),
+                backend: handle.backend.clone(),
                 advanced: promotion_advanced,
             }),
             local,
@@ -298,9 +337,10 @@ impl Node {
             writes,
             leadership,
             replication: handle,
+            kind: driver.kind(),
             _put_bytes: put_bytes,
         });
-        let running = node.run(driver, applier, lessor, compacted, storage.received, stop)?;
+        let running = node.run(driver, applier, lessor, compacted, received, stop)?;
         Ok((node, running))
     }
 
@@ -321,7 +361,7 @@ impl Node {
             store: store.clone(),
             received,
             progress: self.replication.progress.clone(),
-            events: self.replication.events.clone(),
+            backend: self.replication.backend.clone(),
             schedule: Schedule::new(settings),
             flush_seconds: metrics.disk.snap_fsync_duration.clone(),
         };
@@ -330,11 +370,11 @@ impl Node {
         let leases = lessor.clone().run(proposer.clone(), stop.clone());
         let space_alarm = self.compactor.clone().lift_space_alarm(lessor.clone(), stop.clone());
         let leadership = self.leadership.clone().watch_changes(lessor.clone(), stop.clone());
-        let witnesses = self.replication.peers.clone().ask_witnesses(self.replication.doubts.clone(), stop.clone());
+        let (driver, of_backend) = driver.tasks(self, stop);
         let mut running = Running {
             store: store.clone(),
             // These are tasks although they block on the disk: docs/design/decisions/0006 explains why.
-            driver: Workers::Tasks.spawn("log", driver.run(stop.clone()))?,
+            driver: Workers::Tasks.spawn("log", driver)?,
             applier: Workers::Tasks.spawn("apply", applier.run(stop.clone()))?,
             others: vec![
                 workers.spawn("compaction", self.compactor.clone().run(stop.clone()))?,
@@ -347,10 +387,11 @@ impl Node {
                 Workers::Tasks.spawn("leadership", leadership)?,
                 Workers::Tasks.spawn("stalls", self.leadership.clone().watch_stalls(stop.clone()))?,
                 Workers::Tasks.spawn("peer-metrics", self.membership.clone().measure_others(stop.clone()))?,
-                Workers::Tasks.spawn("publish", self.membership.clone().publish(stop.clone()))?,
-                Workers::Tasks.spawn("witnesses", witnesses)?,
             ],
         };
+        for (name, task) in of_backend {
+            running.also(Workers::Tasks.spawn(name, task)?);
+        }
         if !settings.is_in_memory {
             running.also(Workers::Tasks.spawn("scrub", scrub::run(self.local.clone(), stop.clone()))?);
         }
@@ -372,16 +413,12 @@ fn open(
     joined: Option<&Joined>,
     environment: &Environment,
 ) -> Result<(Arc<Store>, Log, Identity), StartError> {
-    // The log makes acknowledged writes durable, so the store needn't sync.
-    let durability = engine::Durability::Buffered;
-    let (max_txn_ops, cache_bytes) = (settings.max_txn_ops, settings.cache_bytes);
-    let options = Options { durability, max_txn_ops, cache_bytes, ..Options::default() };
     let mut log_options = log::Options { keeps_purged: settings.keeps_log, ..log::Options::default() };
     if settings.is_in_memory {
         (log_options.segment_bytes, log_options.cached_bytes) = (1 << 20, 1 << 20);
     }
     let log = Log::open(storage.log.clone(), log_options)?;
-    let store = Arc::new(Store::open_supporting(choose(storage, log.as_ref())?, options, settings.supported_version)?);
+    let store = open_store(choose(storage, log.as_ref())?, settings)?;
     diagnose(&store, log.as_ref(), settings)?;
     let mut identity = cluster::begin(&store, settings, joined, environment)?;
     let log = match log {
@@ -393,6 +430,14 @@ fn open(
         store.set_identity(&identity)?;
     }
     Ok((store, log, identity))
+}
+
+pub(crate) fn open_store(engine: Arc<dyn Engine>, settings: &Settings) -> Result<Arc<Store>, StartError> {
+    // The log makes acknowledged writes durable, so the store needn't sync.
+    let durability = engine::Durability::Buffered;
+    let (max_txn_ops, cache_bytes) = (settings.max_txn_ops, settings.cache_bytes);
+    let options = Options { durability, max_txn_ops, cache_bytes, ..Options::default() };
+    Ok(Arc::new(Store::open_supporting(engine, options, settings.supported_version)?))
 }
 
 /// Returns the store to use: a received one if the log was already reset to it, and the current one otherwise.

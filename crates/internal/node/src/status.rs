@@ -4,6 +4,7 @@ use std::io::ErrorKind;
 
 use stentor_mvcc::Error;
 use stentor_mvcc::engine::EngineError;
+use stentor_proto::EtcdError;
 use stentor_raft::ReplicaError;
 use stentor_raft::log::LogError;
 use tonic::Status;
@@ -16,9 +17,13 @@ impl From<ProposeError> for Status {
     fn from(error: ProposeError) -> Status {
         match error {
             ProposeError::Etcd(error) => error.into(),
-            ProposeError::NeedsVersion { .. } => Status::failed_precondition(error.to_string()),
+            ProposeError::NeedsVersion { .. } | ProposeError::MembersComeAndGo => {
+                Status::failed_precondition(error.to_string())
+            }
             ProposeError::Halted(Halt::Store(error)) => store_status(error),
             ProposeError::Halted(Halt::Log(error)) => of_log(&error),
+            // The outcome of a write is unknown, and another member may still work.
+            ProposeError::Halted(Halt::Journal(_)) => EtcdError::Stopped.into(),
             ProposeError::Halted(Halt::Entry(error)) => Status::data_loss(error.to_string()),
             ProposeError::Halted(Halt::Damaged(_)) => Status::new(Integrity::REFUSAL.0, Integrity::REFUSAL.1),
             ProposeError::Halted(Halt::Internal(_)) | ProposeError::Internal => Status::internal(error.to_string()),

@@ -94,6 +94,7 @@ impl Alarms {
                 | Op::Promotion(_)
                 | Op::BeginLineage(_)
                 | Op::ClockJump(_)
+                | Op::JournalCursor(_)
         );
         if is_raised(AlarmKind::Corrupt) && !is_allowed {
             return Some(EtcdError::Corrupt);
@@ -149,6 +150,18 @@ pub(crate) fn load(engine: &dyn Engine) -> Result<Alarms, Error> {
         alarms.0.insert(Alarm::from_key(&key).ok_or_else(bad)?);
     }
     Ok(alarms)
+}
+
+/// Passes the NOSPACE alarms of members that have left a journal to one that runs. Only that would disarm them by itself.
+pub(crate) fn pass_on(group: &mut Group<'_>) {
+    let members = group.extension.members.clone();
+    let Some(heir) = members.voters().next() else { return };
+    let is_left = |alarm: &Alarm| alarm.kind == AlarmKind::NoSpace && members.get(alarm.member_id).is_none();
+    for left in group.extension.alarms.iter().filter(is_left).collect::<Vec<_>>() {
+        for (action, member_id) in [(AlarmAction::Deactivate, left.member_id), (AlarmAction::Activate, heir)] {
+            change(group, &AlarmRequest { action: action.into(), member_id, alarm: AlarmType::Nospace.into() });
+        }
+    }
 }
 
 /// Raises, clears or lists alarms. Returns the affected ones.

@@ -55,6 +55,7 @@ fn run(group: &mut Group<'_>, op: &Op) -> Result<Answer, Error> {
         Op::Auth(change) => crate::auth::change(group, change),
         Op::Relayed(relayed) => crate::relayed::apply(group, relayed),
         Op::ClockJump(jump) => Ok(crate::clock::jump(group, *jump)),
+        Op::JournalCursor(cursor) => Ok(crate::journal::advance(group, *cursor)),
         Op::Promotion(step) => crate::promotion::apply(group, step),
         Op::BeginLineage(begin) => crate::lineage::apply(group, begin),
     }

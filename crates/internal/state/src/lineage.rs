@@ -10,7 +10,7 @@
 
 use prost::Message;
 use stentor_mvcc::Error;
-use stentor_mvcc::engine::{Batch, Engine, Family};
+use stentor_mvcc::engine::{Batch, Durability, Engine, Family};
 use stentor_proto::Revision;
 use stentor_proto::storagepb::{BeginLineage, ForkRecord, LineageRecord, MemberRecord};
 
@@ -36,7 +36,7 @@ const REVISIONS_PER_MS: u64 = 100;
 /// Highest revision that a time stands for, so that no clock can use up the revisions.
 const HIGHEST_BY_TIME: u64 = 1 << 62;
 
-fn record<M: Message + Default>(engine: &dyn Engine, key: &[u8]) -> Result<Option<M>, Error> {
+pub(crate) fn record<M: Message + Default>(engine: &dyn Engine, key: &[u8]) -> Result<Option<M>, Error> {
     let stored = engine.get(Family::Meta, key)?.map(M::decode).transpose();
     stored.map_err(|e| Error::inconsistent(format!("record {}: {e}", key.escape_ascii())))
 }
@@ -47,6 +47,17 @@ fn record<M: Message + Default>(engine: &dyn Engine, key: &[u8]) -> Result<Optio
 /// Fails if the storage engine fails, or if a record can't be read.
 pub fn lineage(engine: &dyn Engine) -> Result<LineageRecord, Error> {
     Ok(record(engine, KEY)?.unwrap_or_default())
+}
+
+/// Like [`Store::mark_restored`], for a store that isn't open.
+///
+/// # Errors
+/// Returns an error if the storage engine fails.
+pub fn mark_restored(engine: &dyn Engine, restore_id: u64, needs_bump: bool) -> Result<(), Error> {
+    let mut batch = Batch::default();
+    batch.put(Family::Meta, KEY, LineageRecord { restore_id, needs_bump, ..LineageRecord::default() }.encode_to_vec());
+    engine.write(batch, Durability::Synced)?;
+    Ok(engine.flush()?)
 }
 
 pub(crate) fn load_fork(engine: &dyn Engine) -> Result<Option<ForkRecord>, Error> {

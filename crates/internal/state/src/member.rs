@@ -12,7 +12,7 @@ use stentor_proto::storagepb::member_change::Change;
 use stentor_proto::storagepb::{MemberChange, MemberRecord};
 
 use crate::tables::{Group, rows};
-use crate::{Answer, Store, Tables, lineage, version};
+use crate::{Answer, Store, Tables, alarm, lineage, version};
 
 /// Prefix of the keys of member records.
 pub(crate) const PREFIX: &[u8] = b"member/";
@@ -109,7 +109,7 @@ impl Members {
             },
             Some(Change::UpdatePeerUrls(member)) => self.find(member.id).and_then(|_| self.check_urls(member)),
             Some(Change::Publish(member)) => self.find(member.id).map(drop),
-            None => Ok(()),
+            Some(Change::Arrive(_) | Change::Depart(_)) | None => Ok(()),
         }
     }
 
@@ -128,6 +128,14 @@ impl Members {
         let id = match change {
             Change::Add(member) | Change::UpdatePeerUrls(member) | Change::Publish(member) => member.id,
             Change::Remove(id) | Change::Promote(id) => *id,
+            Change::Arrive(member) => {
+                return Ok((member.id, Some(self.by_id.entry(member.id).or_insert(member.clone()))));
+            }
+            Change::Depart(id) => {
+                // The id isn't recorded, since each run on a journal has a new one.
+                self.by_id.remove(id);
+                return Ok((*id, None));
+            }
         };
         if let Change::Add(member) = change {
             self.by_id.insert(id, member.clone());
@@ -141,7 +149,7 @@ impl Members {
         }
         let member = self.by_id.get_mut(&id).ok_or_else(missing)?;
         match change {
-            Change::Add(_) | Change::Remove(_) => {}
+            Change::Add(_) | Change::Remove(_) | Change::Arrive(_) | Change::Depart(_) => {}
             Change::Promote(_) => member.is_learner = false,
             Change::UpdatePeerUrls(new) => member.peer_urls.clone_from(&new.peer_urls),
             Change::Publish(new) => {
@@ -219,12 +227,17 @@ pub(crate) fn change(group: &mut Group<'_>, request: &MemberChange) -> Result<An
             (id, Some(member)) => group.put_record(key(id), member.encode_to_vec()),
             (id, None) => {
                 group.delete_record(key(id));
-                group.put_record(removed_key(id), &[][..]);
+                if matches!(change, Change::Remove(_)) {
+                    group.put_record(removed_key(id), &[][..]);
+                }
             }
         }
     }
     let all = members.iter().cloned().collect();
     group.extension.members = members;
+    if matches!(request.change, Some(Change::Arrive(_) | Change::Depart(_))) {
+        alarm::pass_on(group);
+    }
     lineage::begin_first(group, request.lineage_id);
     version::raise(group);
     Ok(Answer::Members(all))
@@ -301,6 +314,21 @@ mod tests {
         assert!(alone.voters().eq([1]) && alone.removed().eq([2]));
         drop(store);
         assert_eq!(open(&disk).view().members(), &alone);
+    }
+
+    #[test]
+    fn members_of_a_journal_leave_no_trace_but_their_space_alarm() {
+        let disk = Disk::new();
+        let store = open(&disk);
+        assert_eq!(apply(&store, Change::Arrive(member(1, "a", false))), Ok(1));
+        let alarm = stentor_proto::etcdserverpb::AlarmRequest { action: 1, member_id: 1, alarm: 1 };
+        store.execute(Op::Alarm(alarm)).unwrap();
+        assert_eq!([1, 1].map(|id| apply(&store, Change::Depart(id))), [Ok(0); 2]);
+        assert_eq!([2, 2].map(|id| apply(&store, Change::Arrive(member(id, "a", false)))), [Ok(1); 2]);
+        drop(store);
+        let view = open(&disk).view();
+        assert!(view.members().voters().eq([2]) && view.members().removed().eq([0; 0]));
+        assert!(view.all_alarms().map(|alarm| alarm.member_id).eq([2]));
     }
 
     #[test]

@@ -6,10 +6,10 @@ use bytes::Bytes;
 use prost::Message as _;
 use stentor_mvcc::engine::{Engine, EngineError, Family, Read};
 use stentor_mvcc::{Error, Extension, LeaseId};
-use stentor_proto::storagepb::{ClockJumps, ForkRecord, LineageRecord, PromotionRecord};
+use stentor_proto::storagepb::{ClockJumps, ForkRecord, JournalCursor, LineageRecord, PromotionRecord};
 
 use crate::alarm::Alarms;
-use crate::{Auth, Leases, Members, alarm, auth, clock, lease, lineage, member, promotion, relayed, version};
+use crate::{Auth, Leases, Members, alarm, auth, clock, journal, lease, lineage, member, promotion, relayed, version};
 
 /// Leases, alarms, members, users and roles. Each row is a record in [`Family::Meta`].
 ///
@@ -26,6 +26,7 @@ pub struct Tables {
     pub(crate) promotion: PromotionRecord,
     pub(crate) lineage: LineageRecord,
     pub(crate) fork: Option<ForkRecord>,
+    pub(crate) journal: Option<JournalCursor>,
     /// Cluster version.
     pub(crate) version: u32,
 }
@@ -47,10 +48,12 @@ impl Tables {
             .then(|| (promotion::KEY.to_vec(), self.promotion.encode_to_vec()));
         let lineage = (with_members && self.lineage != LineageRecord::default())
             .then(|| (lineage::KEY.to_vec(), self.lineage.encode_to_vec()));
+        let journal =
+            self.journal.filter(|_| with_members).map(|cursor| (journal::KEY.to_vec(), cursor.encode_to_vec()));
         // Backups have the version too, since their records may need it.
         let version =
             (self.version != version::FIRST).then(|| (version::KEY.to_vec(), self.version.to_be_bytes().to_vec()));
-        tables.chain(clock).chain(relay).chain(promotion).chain(lineage).chain(version).collect()
+        tables.chain(clock).chain(relay).chain(promotion).chain(lineage).chain(journal).chain(version).collect()
     }
 }
 
@@ -67,6 +70,7 @@ impl Extension for Tables {
             promotion: promotion::load(engine)?,
             lineage: lineage::lineage(engine)?,
             fork: lineage::load_fork(engine)?,
+            journal: journal::journal_cursor(engine)?,
             version: version::of(engine)?,
         })
     }

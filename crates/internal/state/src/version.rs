@@ -7,7 +7,7 @@ use stentor_mvcc::Error;
 use stentor_mvcc::engine::{Engine, Family};
 
 use crate::tables::Group;
-use crate::{alarm, auth, clock, identity, lease, lineage, member, promotion, relayed};
+use crate::{alarm, auth, clock, identity, journal, lease, lineage, member, promotion, relayed};
 
 /// The highest cluster version that this program supports.
 pub const SUPPORTED: u32 = 1;
@@ -25,6 +25,7 @@ pub(crate) fn introduced_in(key: &[u8]) -> Option<u32> {
         KEY
         | clock::KEY
         | identity::KEY
+        | journal::KEY
         | lineage::KEY
         | lineage::FORK_KEY
         | relayed::KEY

@@ -20,7 +20,7 @@ pub struct LogEntry {
     pub records_user: bool,
     #[prost(
         oneof = "log_entry::Op",
-        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 28"
+        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 28, 29"
     )]
     pub op: ::core::option::Option<log_entry::Op>,
 }
@@ -60,7 +60,25 @@ pub mod log_entry {
         BeginLineage(super::BeginLineage),
         #[prost(message, tag = "28")]
         ClockJump(super::ClockJump),
+        /// never stored: members on a journal add it after the entries of each row
+        #[prost(message, tag = "29")]
+        JournalCursor(super::JournalCursor),
     }
+}
+/// State of a journal after a row.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct JournalCursor {
+    #[prost(uint64, tag = "1")]
+    pub position: u64,
+    #[prost(fixed64, tag = "2")]
+    pub checksum: u64,
+    #[prost(uint64, tag = "3")]
+    pub term: u64,
+    #[prost(fixed64, optional, tag = "4")]
+    pub leader: ::core::option::Option<u64>,
+    /// size of all rows so far
+    #[prost(uint64, tag = "5")]
+    pub bytes: u64,
 }
 /// Begins a lineage. It has no effect if the store has one already, unless it is a fork.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -378,7 +396,7 @@ pub struct MemberRecord {
 /// Membership change.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MemberChange {
-    /// with `publish`: begins this lineage if the cluster has none yet, and was not restored
+    /// with `publish` and `arrive`: begins this lineage if the cluster has none yet, and was not restored
     #[prost(fixed64, tag = "9")]
     pub lineage_id: u64,
     /// maximum number of learners after adding one
@@ -387,7 +405,7 @@ pub struct MemberChange {
     /// the voters for which the change was checked to be safe; it has no effect if they have changed; empty allows all
     #[prost(fixed64, repeated, tag = "11")]
     pub checked_with: ::prost::alloc::vec::Vec<u64>,
-    #[prost(oneof = "member_change::Change", tags = "1, 2, 3, 4, 5")]
+    #[prost(oneof = "member_change::Change", tags = "1, 2, 3, 4, 5, 6, 7")]
     pub change: ::core::option::Option<member_change::Change>,
 }
 /// Nested message and enum types in `MemberChange`.
@@ -409,6 +427,12 @@ pub mod member_change {
         /// changes only the name, the client URLs, the version and `held_index`, which a member publishes about itself
         #[prost(message, tag = "5")]
         Publish(super::MemberRecord),
+        /// on a journal: adds a running member, unless it is listed already
+        #[prost(message, tag = "6")]
+        Arrive(super::MemberRecord),
+        /// on a journal: id of a member that no longer runs; it may arrive again
+        #[prost(uint64, tag = "7")]
+        Depart(u64),
     }
 }
 /// Lease.
@@ -439,6 +463,9 @@ pub struct Identity {
     /// set if the member has lost its earlier data
     #[prost(message, optional, tag = "12")]
     pub repair: ::core::option::Option<Repair>,
+    /// if the store is the cache of a journal: the generation of that; otherwise 0
+    #[prost(uint64, tag = "13")]
+    pub journal_generation: u64,
 }
 /// The return of a member without its data.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -434,6 +434,8 @@ impl Protocol {
         let Reply { server, head, has_appended, rows, present } = reply;
         let head = head.ok_or(Fault::Missing)?;
         (self.retry, self.end, self.snapshot) = (None, head.end.position, head.snapshot);
+        // A restored backup has older snapshots, and the rows after them.
+        self.needs_snapshot &= start.position == 0 || self.has_snapshot_ahead();
         self.others.answered_by(server);
         if sent.lists_members {
             self.others.listed(present, sent.began..now);
@@ -497,7 +499,8 @@ impl Protocol {
             // A server that has lost rows may never reach the position.
             Fence::At(position) => Fence::At(position.min(self.end)),
         };
-        let is_read = |unknown: &mut Unknown| matches!(unknown.fence, Fence::At(at) if at <= self.cursor.place.position);
+        let is_read =
+            |unknown: &mut Unknown| matches!(unknown.fence, Fence::At(at) if at <= self.cursor.place.position);
         if let Some(Unknown { content, made, .. }) = self.unknown.take_if(is_read) {
             self.outbox.put_back(made, content);
         }
@@ -510,7 +513,11 @@ impl Protocol {
         if self.misses < MAX_MISSES {
             return Ok(());
         }
-        self.needs_snapshot = self.snapshot.as_ref().is_some_and(|snapshot| snapshot.place.position >= position);
+        self.needs_snapshot = self.has_snapshot_ahead();
         if self.needs_snapshot { Ok(()) } else { Err(Fault::DamagedRow { position }) }
+    }
+
+    fn has_snapshot_ahead(&self) -> bool {
+        self.snapshot.as_ref().is_some_and(|snapshot| snapshot.place.position > self.cursor.place.position)
     }
 }

@@ -260,7 +260,8 @@ fn the_time_of_a_payload_is_bounded() {
     for _ in 0..20 {
         world.run(&[0, 1], STEP);
         let Other { payload, written, .. } = world.protocol(0).others()[&1].clone();
-        let (written, at) = (written.unwrap(), Duration::from_millis(str::from_utf8(&payload).unwrap().parse().unwrap()));
+        let (written, at) =
+            (written.unwrap(), Duration::from_millis(str::from_utf8(&payload).unwrap().parse().unwrap()));
         assert!(written.start <= at && at <= written.end && written.end - written.start <= TIMEOUT / 2, "{written:?}");
     }
 }

@@ -193,7 +193,7 @@ fn members_with_token(settings: &Settings, token: &str) -> (Identity, Vec<Member
     (Identity { cluster_id, member_id: own, ..Identity::default() }, members)
 }
 
-pub(super) fn own(settings: &Settings, id: u64) -> MemberRecord {
+pub(crate) fn own(settings: &Settings, id: u64) -> MemberRecord {
     MemberRecord {
         id,
         name: settings.name.clone(),

@@ -9,11 +9,11 @@ mod reconfiguration;
 mod rejoin;
 
 use stentor_raft::Membership;
-use stentor_state::Members;
+use stentor_state::{Members, View};
 
 pub use self::auto::{create_or_join, without_data};
 pub use self::bootstrap::{BEFORE_FIRST, Joined, RestoredError, begin_restored};
-pub(crate) use self::bootstrap::{begin, floor};
+pub(crate) use self::bootstrap::{begin, floor, own};
 pub(crate) use self::ids::new_member_id;
 pub use self::join::{JoinError, ensure_cluster, ensure_new, ensure_no_majority, join};
 pub(crate) use self::join::{has_started, is_described};
@@ -24,4 +24,12 @@ pub use self::rejoin::{RejoinError, Remembered, rejoin};
 /// Returns the voters and learners recorded in the store.
 pub(crate) fn membership(members: &Members) -> Membership {
     Membership { voters: members.voters().collect(), learners: members.learners().collect() }
+}
+
+/// Returns the name and the id of a member for log lines.
+pub(crate) fn name_of(view: &View, id: u64) -> String {
+    match view.members().get(id).map(|member| &member.name).filter(|name| !name.is_empty()) {
+        Some(name) => format!("{name} ({id:x})"),
+        None => format!("member {id:x}"),
+    }
 }

@@ -19,7 +19,10 @@ pub(crate) fn change_of(entry: &LogEntry) -> Option<Change> {
         MemberChange::Add(member) => Some(Change::AddVoter(member.id)),
         MemberChange::Remove(id) => Some(Change::Remove(*id)),
         MemberChange::Promote(id) => Some(Change::AddVoter(*id)),
-        MemberChange::UpdatePeerUrls(_) | MemberChange::Publish(_) => None,
+        MemberChange::UpdatePeerUrls(_)
+        | MemberChange::Publish(_)
+        | MemberChange::Arrive(_)
+        | MemberChange::Depart(_) => None,
     }
 }
 

@@ -27,7 +27,7 @@ use self::poll::{Poll, Verdict, ids};
 pub(crate) use self::running::{checksum_after, compare_checksums, settle_doubts};
 use crate::integrity::Damage;
 use crate::node::Node;
-use crate::peers::HashReport;
+use crate::replication::HashReport;
 
 /// Maximum time for a member to hash its data. Slower members are not compared.
 const HASH_TIMEOUT: Duration = Duration::from_secs(60);
@@ -55,8 +55,8 @@ async fn compare_hashes(node: &Node, at: Option<Revision>) -> Result<(Revision, 
     let hash = own.hash.ok_or(EtcdError::Compacted)?;
     let (applied, revision) = (node.view().applied().index, own.at.get());
     let mut poll = Poll::new(node.view().members(), node.identity().member_id, hash.into());
-    let peers = &node.replication.peers;
-    let ask = |id| async move { (id, timeout(HASH_TIMEOUT, peers.hash_report(id, own.at, applied)).await) };
+    let backend = &node.replication.backend;
+    let ask = |id| async move { (id, timeout(HASH_TIMEOUT, backend.hash_report(id, own.at, applied)).await) };
     for (id, answer) in join_all(node.local.other_members().into_iter().map(ask)).await {
         let why = match &answer {
             Ok(Ok(HashReport { hash: Some(hash), compacted, .. })) if *compacted == own.compacted => {

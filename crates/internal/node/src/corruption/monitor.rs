@@ -106,7 +106,7 @@ impl Monitor {
             Verdict::Confirmed => {
                 for member in differing {
                     // If this fails, the next check finds the member again.
-                    let _ = timeout(HASH_TIMEOUT, self.node.replication.peers.suspect(member)).await;
+                    let _ = timeout(HASH_TIMEOUT, self.node.replication.backend.suspect(member)).await;
                 }
             }
             Verdict::Disputed(_) => {

@@ -14,28 +14,32 @@ use tracing::{error, info, warn};
 use super::poll::{Poll, Verdict, ids};
 use crate::integrity::Damage;
 use crate::node::{Local, Node};
-use crate::peers::Peers;
+use crate::replication::{Backend, Checksums, Handle};
 
 /// Polls the voters whenever the checksum is in doubt, and for as long as it is disputed. Never returns.
 pub(crate) async fn settle_doubts(node: Arc<Node>) {
-    let (local, peers) = (&node.local, &node.replication.peers);
+    let (local, Handle { backend, checksums, .. }) = (&node.local, &node.replication);
     loop {
         if !local.integrity.is_disputed() {
-            peers.checksums().doubted.notified().await;
+            checksums.doubted.notified().await;
         }
-        compare_checksums(local, peers).await;
+        compare_checksums(local, backend, checksums).await;
         // Limits the work that forged messages can cause.
         sleep(local.settings.election_timeout).await;
     }
 }
 
 /// Polls the voters, and takes this member out of service unless its checksum is confirmed or undisputed. Cancel safe.
-pub(crate) fn compare_checksums<'a>(local: &'a Local, peers: &'a Peers) -> BoxFuture<'a, ()> {
+pub(crate) fn compare_checksums<'a>(
+    local: &'a Local,
+    backend: &'a Arc<dyn Backend>,
+    checksums: &'a Checksums,
+) -> BoxFuture<'a, ()> {
     Box::pin(async move {
-        let Some(own) = peers.checksums().newest() else { return };
+        let Some(own) = checksums.newest() else { return };
         let (id, index, members) = (local.identity.member_id, own.index, local.view().members().clone());
         let mut poll = Poll::new(&members, id, own.checksum);
-        let ask = |voter| async move { (voter, peers.checksum(voter, index).await) };
+        let ask = |voter| async move { (voter, backend.checksum(voter, index).await) };
         let mut answers: FuturesUnordered<_> = members.voters().filter(|voter| *voter != id).map(ask).collect();
         let deadline = Instant::now() + 2 * local.settings.election_timeout;
         while matches!(poll.verdict(), Verdict::Open | Verdict::Disputed(_))
@@ -72,7 +76,7 @@ pub(crate) fn compare_checksums<'a>(local: &'a Local, peers: &'a Peers) -> BoxFu
                          member's data differs\" in the operations guide"
                     );
                     // The background task may be waiting, and has to repeat the poll from now on.
-                    peers.checksums().doubted.notify_one();
+                    checksums.doubted.notify_one();
                 }
             }
             Verdict::Open => {}
@@ -82,7 +86,7 @@ pub(crate) fn compare_checksums<'a>(local: &'a Local, peers: &'a Peers) -> BoxFu
 
 /// Returns the checksum after a log entry for another member. Waits until that is applied, but no longer than a read.
 pub(crate) async fn checksum_after(node: &Node, index: u64) -> Option<u64> {
-    let checksums = node.replication.peers.checksums();
+    let checksums = &node.replication.checksums;
     if checksums.applied() < index {
         // If the barrier fails, there is no answer.
         let _ = node.replication.barrier.pass().await;

@@ -52,6 +52,7 @@ impl RequestKind {
             Op::LeaseCheckpoint(_) => RequestKind::LeaseCheckpoint,
             Op::Alarm(_) => RequestKind::Alarm,
             Op::ClockJump(_)
+            | Op::JournalCursor(_)
             | Op::Member(_)
             | Op::Auth(_)
             | Op::Relayed(_)

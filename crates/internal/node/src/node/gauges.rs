@@ -12,7 +12,7 @@ impl Node {
         metrics.mvcc.db_open_read_transactions.set(self.reads.admission().running() as i64);
         let view = self.local.view();
         metrics.corruption.set_alarms(view.all_alarms());
-        let members = view.members().iter().map(|member| (member.id, self.replication.peers.is_active(member.id)));
+        let members = view.members().iter().map(|member| (member.id, self.replication.backend.is_active(member.id)));
         metrics.network.set_members(self.local.identity.member_id, members);
         metrics.mvcc.keys.set(view.keys() as i64);
         metrics.mvcc.current_revision.set(view.revision().get());

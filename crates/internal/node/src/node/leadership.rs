@@ -10,16 +10,14 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use stentor_proto::EtcdError;
 use stentor_raft::{Follower, RaftStatus, Role};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::watch;
 use tokio::time::timeout;
 use tracing::{info, warn};
 
 use super::local::Local;
-use crate::corruption;
-use crate::peers::lineage::Standing;
-use crate::peers::{Event, Peers};
 use crate::proposals::{Halt, WriteHealth};
-use crate::replication::{Barrier, Handle, Progress};
+use crate::replication::{Backend, Barrier, Checksums, Handle, Progress, Standing};
+use crate::{cluster, corruption};
 
 /// Minimum time that a member gets to take over the leadership before the next one is asked; a tenth of the election
 /// timeout if that is longer, since it says how slow the network may be.
@@ -80,9 +78,9 @@ pub struct Leadership {
     local: Arc<Local>,
     barrier: Barrier,
     progress: Arc<Progress>,
-    /// Queue of the driver.
-    events: mpsc::Sender<Event>,
-    peers: Arc<Peers>,
+    checksums: Arc<Checksums>,
+    standing: watch::Receiver<Standing>,
+    backend: Arc<dyn Backend>,
     health: Arc<WriteHealth>,
     /// True if there has been no leader for three election timeouts.
     leaderless: watch::Sender<bool>,
@@ -90,8 +88,17 @@ pub struct Leadership {
 
 impl Leadership {
     pub(crate) fn new(local: Arc<Local>, replication: &Handle) -> Leadership {
-        let Handle { barrier, progress, events, peers, health, .. } = replication.clone();
-        Leadership { local, barrier, progress, events, peers, health, leaderless: watch::Sender::new(false) }
+        let Handle { barrier, progress, checksums, standing, backend, health, .. } = replication.clone();
+        Leadership {
+            local,
+            barrier,
+            progress,
+            checksums,
+            standing,
+            backend,
+            health,
+            leaderless: watch::Sender::new(false),
+        }
     }
 
     /// Returns the newest term that this member knows.
@@ -133,14 +140,14 @@ impl Leadership {
         LeaderWatch {
             raft_status: self.local.raft_status.clone(),
             leaderless: self.leaderless.subscribe(),
-            standing: self.peers.standing(),
+            standing: self.standing.clone(),
         }
     }
 
     /// Counts the voting members that are connected, including this one, and all voting members.
     fn reachable_voters(&self) -> (usize, usize) {
         let view = self.local.view();
-        let reachable = view.members().voters().filter(|id| self.peers.is_active(*id)).count();
+        let reachable = view.members().voters().filter(|id| self.backend.is_active(*id)).count();
         (reachable, view.members().voters().count())
     }
 
@@ -155,7 +162,7 @@ impl Leadership {
         Box::pin(async move {
             let mut passed = pin!(async {
                 self.barrier.pass_eventually().await?;
-                let mut standing = self.peers.standing();
+                let mut standing = self.standing.clone();
                 let serves = standing.wait_for(|standing| standing.has_begun && standing.may_serve()).await;
                 serves.map(drop).map_err(|_| EtcdError::Stopped)
             });
@@ -176,7 +183,7 @@ impl Leadership {
                     Err(_) => {}
                 }
             }
-            corruption::compare_checksums(&self.local, &self.peers).await;
+            corruption::compare_checksums(&self.local, &self.backend, &self.checksums).await;
             self.local.integrity.check()
         })
     }
@@ -200,9 +207,7 @@ impl Leadership {
     /// # Errors
     /// Returns `Stopped` if the driver has ended.
     pub(crate) async fn followers(&self) -> Result<(u64, Vec<Follower>), EtcdError> {
-        let (answer, answered) = oneshot::channel();
-        self.events.send(Event::Followers(answer)).await.map_err(|_| EtcdError::Stopped)?;
-        answered.await.map_err(|_| EtcdError::Stopped)
+        self.backend.followers().await
     }
 
     /// Transfers leadership to another voter, and returns once that voter is the leader.
@@ -221,7 +226,7 @@ impl Leadership {
             if to == self.local.identity.member_id {
                 return Ok(());
             }
-            self.events.send(Event::Transfer(to)).await.map_err(|_| EtcdError::Stopped)?;
+            self.backend.transfer_leadership(to).await?;
             let mut raft_status = self.local.raft_status.clone();
             let taken = raft_status.wait_for(|status| status.leader == Some(to));
             match timeout(self.local.settings.election_timeout, taken).await {
@@ -238,7 +243,7 @@ impl Leadership {
         Box::pin(async move {
             // If the driver doesn't take the event, it has ended or is blocked on its disk, and can't take over
             // leadership anyway.
-            let _ = timeout(within, self.events.send(Event::DeclineLeadership)).await;
+            let _ = timeout(within, self.backend.decline_leadership()).await;
             self.transfer(within).await;
         })
     }
@@ -253,7 +258,7 @@ impl Leadership {
                 warn!("leadership transfer failed: writes wait for an election");
                 return;
             };
-            info!("transferred leadership to {}", self.peers.name_of(leader));
+            info!("transferred leadership to {}", cluster::name_of(&self.local.view(), leader));
             // Writes that were forwarded to the new leader reach it before this read does. By the time the read is
             // answered, the other members know the new leader.
             let _ = timeout(within, self.barrier.pass()).await;
@@ -267,7 +272,7 @@ impl Leadership {
         let mut raft_status = self.local.raft_status.clone();
         let mut successors = self.successors().await.into_iter().peekable();
         while let Some(next) = successors.next() {
-            self.events.send(Event::Transfer(next)).await.ok()?;
+            self.backend.transfer_leadership(next).await.ok()?;
             let taken = async {
                 let taken = raft_status.wait_for(|status| status.leader.is_some_and(|leader| leader != own)).await;
                 taken.ok().and_then(|status| status.leader)
@@ -287,7 +292,7 @@ impl Leadership {
         let Ok((_, mut followers)) = self.followers().await else { return Vec::new() };
         let view = self.local.view();
         let votes = |id| view.members().voters().any(|voter| voter == id);
-        followers.retain(|follower| votes(follower.id) && self.peers.is_active(follower.id));
+        followers.retain(|follower| votes(follower.id) && self.backend.is_active(follower.id));
         // `recent` is reset regularly, and then false for all members for one heartbeat.
         followers.sort_by_key(|follower| std::cmp::Reverse((follower.recent, follower.matched)));
         followers.into_iter().map(|follower| follower.id).collect()

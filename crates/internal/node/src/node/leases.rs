@@ -17,10 +17,9 @@ use tonic::Status;
 use super::local::Local;
 use super::writes::Writes;
 use crate::lessor::{Lessor, MAX_TTL_SECONDS};
-use crate::peers::Peers;
 use crate::proposals::{ProposeError, Proposer};
 use crate::quota::Growth;
-use crate::replication::{Barrier, Handle};
+use crate::replication::{Backend, Barrier, Handle};
 
 /// Delay between two attempts to reach the leader.
 const RETRY: Duration = Duration::from_millis(50);
@@ -59,13 +58,13 @@ pub struct Leases {
     lessor: Arc<Lessor>,
     proposer: Proposer,
     barrier: Barrier,
-    peers: Arc<Peers>,
+    backend: Arc<dyn Backend>,
 }
 
 impl Leases {
     pub(crate) fn new(local: Arc<Local>, writes: Arc<Writes>, lessor: Arc<Lessor>, replication: &Handle) -> Leases {
-        let Handle { proposer, barrier, peers, .. } = replication.clone();
-        Leases { local, writes, lessor, proposer, barrier, peers }
+        let Handle { proposer, barrier, backend, .. } = replication.clone();
+        Leases { local, writes, lessor, proposer, barrier, backend }
     }
 
     /// Grants a lease. With `id` 0, the member chooses the id.
@@ -122,7 +121,7 @@ impl Leases {
     /// the failure of this member if it can't continue.
     pub fn renew(&self, id: i64) -> BoxFuture<'_, Result<i64, ProposeError>> {
         Box::pin(async move {
-            let there = |leader| self.peers.renew_lease(leader, id);
+            let there = |leader| self.backend.renew_lease(leader, id);
             self.by_leader(|| self.renew_here(id), there).await
         })
     }
@@ -133,7 +132,7 @@ impl Leases {
     /// Returns the errors of [`Leases::renew`].
     pub fn time_left(&self, id: i64) -> BoxFuture<'_, Result<Option<Duration>, ProposeError>> {
         Box::pin(async move {
-            let there = |leader| self.peers.lease_time_left(leader, id);
+            let there = |leader| self.backend.lease_time_left(leader, id);
             self.by_leader(|| self.time_left_here(id), there).await
         })
     }

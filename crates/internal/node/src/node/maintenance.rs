@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use super::local::Local;
 use crate::environment::Workers;
-use crate::peers::HashReport;
+use crate::replication::HashReport;
 use crate::semaphore::FairSemaphore;
 
 /// Maximum number of concurrent calls that read the whole store, for each kind of call.

@@ -27,9 +27,8 @@ use super::local::Local;
 use super::reads::{Consistency, Reads};
 use super::writes::Writes;
 use crate::cluster::{self, may_add, may_promote, may_remove};
-use crate::peers::Peers;
 use crate::proposals::{Halt, ProposeError};
-use crate::replication::{Barrier, Handle};
+use crate::replication::{Backend, Barrier, Handle};
 
 /// Delay between two attempts to announce this member.
 const RETRY: Duration = Duration::from_millis(500);
@@ -47,7 +46,7 @@ pub struct Membership {
     writes: Arc<Writes>,
     leadership: Arc<Leadership>,
     barrier: Barrier,
-    peers: Arc<Peers>,
+    backend: Arc<dyn Backend>,
     /// True if this member was removed from its cluster.
     removed: watch::Receiver<bool>,
     /// Held during a membership change, so that only one is made at a time.
@@ -63,14 +62,14 @@ impl Membership {
         leadership: Arc<Leadership>,
         replication: &Handle,
     ) -> Membership {
-        let Handle { barrier, peers, removed, .. } = replication.clone();
+        let Handle { barrier, backend, removed, .. } = replication.clone();
         Membership {
             local,
             reads,
             writes,
             leadership,
             barrier,
-            peers,
+            backend,
             removed,
             reconfiguring: Mutex::default(),
             answerer: OnceLock::new(),
@@ -186,7 +185,7 @@ impl Membership {
                 };
                 members.check(&change)?;
                 if self.local.settings.strict_reconfig_check && !is_learner {
-                    may_add(members, |id| self.peers.is_active(id))?;
+                    may_add(members, |id| self.backend.is_active(id))?;
                 }
                 Ok(change)
             };
@@ -210,7 +209,7 @@ impl Membership {
                 let change = MemberChange { change: Some(Change::Remove(id)), ..MemberChange::default() };
                 members.check(&change)?;
                 if self.local.settings.strict_reconfig_check {
-                    may_remove(members, id, |id| self.peers.is_active(id))?;
+                    may_remove(members, id, |id| self.backend.is_active(id))?;
                 }
                 Ok(change)
             };
@@ -231,6 +230,7 @@ impl Membership {
         id: u64,
     ) -> BoxFuture<'a, Result<Vec<MemberRecord>, ProposeError>> {
         Box::pin(async move {
+            self.backend.check_reconfiguration()?;
             let (committed, followers) = self.progress_of_all().await?;
             let find_safe = |members: &Members| {
                 let may = may_promote(members, id, committed, &followers, self.local.settings.strict_reconfig_check);
@@ -261,6 +261,7 @@ impl Membership {
         peer_urls: Vec<String>,
     ) -> BoxFuture<'a, Result<Vec<MemberRecord>, ProposeError>> {
         Box::pin(async move {
+            self.backend.check_reconfiguration()?;
             let member = MemberRecord { id, peer_urls, ..MemberRecord::default() };
             let change = MemberChange { change: Some(Change::UpdatePeerUrls(member)), ..MemberChange::default() };
             self.change_members(caller, change).await
@@ -273,7 +274,7 @@ impl Membership {
         if leader == self.local.identity.member_id {
             return self.leadership.followers().await;
         }
-        let asked = timeout(self.local.settings.time_limit(), self.peers.progress(leader)).await;
+        let asked = timeout(self.local.settings.time_limit(), self.backend.progress(leader)).await;
         asked.unwrap_or_else(|_| Err(EtcdError::Timeout.into())).map_err(|error| {
             warn!(error = error.message(), "learner can't be promoted: its progress is unknown");
             EtcdError::LearnerNotReady
@@ -287,6 +288,7 @@ impl Membership {
         caller: &Caller,
         find_safe: &(dyn Fn(&Members) -> Result<MemberChange, EtcdError> + Sync),
     ) -> Result<(Option<Change>, Vec<MemberRecord>), ProposeError> {
+        self.backend.check_reconfiguration()?;
         let _one_at_a_time = self.reconfiguring.lock().await;
         loop {
             let view = self.reads.read(Consistency::Linearizable).await?;
@@ -333,7 +335,7 @@ impl Membership {
     async fn is_removal_known(&self) -> bool {
         let own = self.local.identity.member_id;
         let others: Vec<u64> = self.local.view().members().voters().filter(|id| *id != own).collect();
-        let asked = others.iter().map(|id| timeout(self.local.settings.election_timeout, self.peers.members(*id)));
+        let asked = others.iter().map(|id| timeout(self.local.settings.election_timeout, self.backend.members(*id)));
         let answers = futures::future::join_all(asked).await;
         let known = answers.into_iter().flatten().flatten().filter(|answer| answer.removed.contains(&own)).count();
         known > others.len() / 2

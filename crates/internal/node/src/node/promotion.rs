@@ -13,14 +13,14 @@ use tokio::time::timeout;
 use super::local::Local;
 use super::writes::Writes;
 use crate::effects::{Effect, Signal};
-use crate::peers::Peers;
 use crate::proposals::ProposeError;
+use crate::replication::Backend;
 
 /// Reads and advances the promotion of a relay.
 pub struct Promotion {
     pub(crate) local: Arc<Local>,
     pub(crate) writes: Arc<Writes>,
-    pub(crate) peers: Arc<Peers>,
+    pub(crate) backend: Arc<dyn Backend>,
     pub(crate) advanced: Arc<Signal>,
 }
 
@@ -80,7 +80,8 @@ impl Promotion {
             let view = self.local.view();
             let others = view.members().iter().filter(|member| member.id != self.local.identity.member_id);
             let answers = others.map(|member| async move {
-                let answer = timeout(self.local.settings.election_timeout, self.peers.reaches_source(member.id)).await;
+                let answer =
+                    timeout(self.local.settings.election_timeout, self.backend.reaches_source(member.id)).await;
                 Some((member.name.clone(), answer.ok()?.ok()?))
             });
             join_all(answers).await.into_iter().flatten().collect()

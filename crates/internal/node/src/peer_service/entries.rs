@@ -5,6 +5,7 @@ use stentor_mvcc::check;
 use stentor_proto::EtcdError;
 use stentor_proto::log_entry::{self, LogEntryError};
 use stentor_proto::storagepb::log_entry::Op;
+use stentor_proto::storagepb::member_change::Change;
 use stentor_raft::{Message, Payload, ReplicaError};
 
 use crate::cluster;
@@ -34,7 +35,7 @@ pub(super) fn check_entries(message: &Message) -> Result<(), EntryError> {
         };
         let (_, body) = log_entry::split(data)?;
         let entry = log_entry::decode(body)?;
-        if cluster::change_of(&entry) != change {
+        if cluster::change_of(&entry) != change || entry.op.as_ref().is_some_and(is_of_journal) {
             return Err(EntryError::Mismatch);
         }
         if message.is_proposal()
@@ -44,6 +45,14 @@ pub(super) fn check_entries(message: &Message) -> Result<(), EntryError> {
         }
     }
     Ok(())
+}
+
+/// Returns whether only members on a journal use an operation.
+fn is_of_journal(op: &Op) -> bool {
+    match op {
+        Op::Member(member) => matches!(member.change, Some(Change::Arrive(_) | Change::Depart(_))),
+        op => matches!(op, Op::JournalCursor(_)),
+    }
 }
 
 /// Applies the checks for client requests, except for the number of operations in a transaction, which each member
@@ -65,7 +74,7 @@ mod tests {
     use stentor_proto::etcdserverpb::PutRequest;
     use stentor_proto::log_entry::ProposalId;
     use stentor_proto::peerpb::{RaftChange, RaftEntry, RaftMessage};
-    use stentor_proto::storagepb::{LogEntry, MemberChange, member_change::Change};
+    use stentor_proto::storagepb::{LogEntry, MemberChange};
 
     use super::*;
 

@@ -1,61 +1,28 @@
-//! Calls to other members, mostly the leader.
+//! Calls to other members, mostly the leader, and the other parts of Raft's [`Backend`].
 
-use std::time::Duration;
+use std::ops::Range;
 
-use bytes::Bytes;
-use stentor_proto::Revision;
+use futures::future::BoxFuture;
+use stentor_proto::EtcdError;
+use stentor_proto::peerpb::peer_call::Request;
 use stentor_proto::peerpb::peer_client::PeerClient;
+use stentor_proto::peerpb::peer_reply::Response;
 use stentor_proto::peerpb::{
-    AskRequest, ChecksumRequest, HashKvRequest, LeaseTimeLeftRequest, MembersRequest, MembersResponse, ProgressRequest,
-    ReachesSourceRequest, ReachesSourceResponse, RenewLeaseRequest, SuspectRequest,
+    AskRequest, ChecksumRequest, Clocks, HashKvRequest, LeaseTimeLeftRequest, MembersRequest, MembersResponse,
+    ProgressRequest, ReachesSourceRequest, RenewLeaseRequest, SuspectRequest,
 };
 use stentor_raft::Follower;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::Instant;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use super::{Peers, lineage};
-
-/// The hash of a member's data up to a revision.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct HashReport {
-    /// Revision up to which the data is hashed.
-    pub(crate) at: Revision,
-    /// Hash of the data, or `None` if it can't be read at that revision.
-    pub(crate) hash: Option<u32>,
-    /// Compacted revision at the time of the hash.
-    pub(crate) compacted: Option<Revision>,
-}
+use super::{Event, Link, Peers, lineage};
+use crate::replication::Backend;
 
 impl Peers {
-    /// Asks the leader to renew a lease. Returns the full TTL in seconds, or 0 if the lease doesn't exist.
-    pub(crate) async fn renew_lease(&self, leader: u64, id: i64) -> Result<i64, Status> {
-        let request = RenewLeaseRequest { sender: Some(self.shared.sender(leader)), id };
-        Ok(self.client(leader)?.renew_lease(request).await?.into_inner().ttl)
-    }
-
-    /// Asks the leader how long a lease has left; `None` if it doesn't exist.
-    pub(crate) async fn lease_time_left(&self, leader: u64, id: i64) -> Result<Option<Duration>, Status> {
-        let request = LeaseTimeLeftRequest { sender: Some(self.shared.sender(leader)), id };
-        let answer = self.client(leader)?.lease_time_left(request).await?.into_inner();
-        Ok(u64::try_from(answer.milliseconds).ok().map(Duration::from_millis))
-    }
-
-    /// Asks the leader for the commit index and the progress of each member.
-    pub(crate) async fn progress(&self, leader: u64) -> Result<(u64, Vec<Follower>), Status> {
-        let request = ProgressRequest { sender: Some(self.shared.sender(leader)) };
-        let answer = self.client(leader)?.progress(request).await?.into_inner();
-        let followers = answer.followers.into_iter();
-        let follower = |f: stentor_proto::peerpb::FollowerProgress| Follower {
-            id: f.id,
-            matched: f.matched,
-            recent: f.recent,
-            needs_snapshot: false,
-        };
-        Ok((answer.committed, followers.map(follower).collect()))
-    }
-
     /// Asks another member for the membership.
-    pub(crate) async fn members(&self, of: u64) -> Result<MembersResponse, Status> {
+    pub(super) async fn members(&self, of: u64) -> Result<MembersResponse, Status> {
         let answer = self.client(of)?.members(MembersRequest {}).await?.into_inner();
         let parts = &self.shared.parts;
         lineage::check(&parts.store.view(), of, answer.lineage)?;
@@ -66,38 +33,94 @@ impl Peers {
         Ok(answer)
     }
 
-    /// Asks another member to hash its data up to `at`, after it has applied the given entry.
-    pub(crate) async fn hash_report(&self, of: u64, at: Revision, applied: u64) -> Result<HashReport, Status> {
-        let request = HashKvRequest { sender: Some(self.shared.sender(of)), revision: at.get(), applied };
-        let answer = self.client(of)?.hash_kv(request).await?.into_inner();
-        Ok(HashReport { at, hash: answer.hash, compacted: Revision::new(answer.compact_revision) })
-    }
-
-    /// Tells another member that its hash differs from that of the majority.
-    pub(crate) async fn suspect(&self, member: u64) -> Result<(), Status> {
-        self.client(member)?.suspect(SuspectRequest { sender: Some(self.shared.sender(member)) }).await.map(drop)
-    }
-
-    /// Asks another member for its running checksum after a log entry.
-    pub(crate) async fn checksum(&self, of: u64, index: u64) -> Result<Option<u64>, Status> {
-        let request = ChecksumRequest { sender: Some(self.shared.sender(of)), index };
-        Ok(self.client(of)?.checksum(request).await?.into_inner().checksum)
-    }
-
-    /// Asks another member whether it reaches the source.
-    pub(crate) async fn reaches_source(&self, of: u64) -> Result<ReachesSourceResponse, Status> {
-        let request = ReachesSourceRequest { sender: Some(self.shared.sender(of)) };
-        Ok(self.client(of)?.reaches_source(request).await?.into_inner())
-    }
-
-    /// Passes a question to another member, and returns its answer.
-    pub(crate) async fn ask(&self, of: u64, question: Bytes) -> Result<Bytes, Status> {
-        let request = AskRequest { sender: Some(self.shared.sender(of)), question };
-        Ok(self.client(of)?.ask(request).await?.into_inner().answer)
-    }
-
     pub(super) fn client(&self, id: u64) -> Result<PeerClient<Channel>, Status> {
-        let channel = self.links.lock().get(&id).map(super::Link::channel);
+        let channel = self.links.lock().get(&id).map(Link::channel);
         channel.unwrap_or_else(|| Err(Status::unavailable("not connected to this member"))).map(PeerClient::new)
+    }
+
+    /// Returns the queue of the driver.
+    pub(crate) fn events(&self) -> &mpsc::Sender<Event> {
+        &self.shared.parts.events
+    }
+
+    async fn send_event(&self, event: Event) -> Result<(), EtcdError> {
+        self.events().send(event).await.map_err(|_| EtcdError::Stopped)
+    }
+}
+
+impl Backend for Peers {
+    fn call(&self, to: u64, request: Request) -> BoxFuture<'_, Result<Response, Status>> {
+        Box::pin(async move {
+            let (sender, mut client) = (Some(self.shared.sender(to)), self.client(to)?);
+            Ok(match request {
+                Request::Members(_) => Response::Members(self.members(to).await?),
+                Request::RenewLease(request) => Response::RenewLease(
+                    client.renew_lease(RenewLeaseRequest { sender, ..request }).await?.into_inner(),
+                ),
+                Request::LeaseTimeLeft(request) => {
+                    let request = LeaseTimeLeftRequest { sender, ..request };
+                    Response::LeaseTimeLeft(client.lease_time_left(request).await?.into_inner())
+                }
+                Request::Progress(_) => {
+                    Response::Progress(client.progress(ProgressRequest { sender }).await?.into_inner())
+                }
+                Request::Checksum(request) => {
+                    Response::Checksum(client.checksum(ChecksumRequest { sender, ..request }).await?.into_inner())
+                }
+                Request::Suspect(_) => Response::Suspect(client.suspect(SuspectRequest { sender }).await?.into_inner()),
+                Request::HashKv(request) => {
+                    Response::HashKv(client.hash_kv(HashKvRequest { sender, ..request }).await?.into_inner())
+                }
+                Request::ReachesSource(_) => {
+                    Response::ReachesSource(client.reaches_source(ReachesSourceRequest { sender }).await?.into_inner())
+                }
+                Request::Ask(request) => {
+                    Response::Ask(client.ask(AskRequest { sender, ..request }).await?.into_inner())
+                }
+            })
+        })
+    }
+
+    fn is_active(&self, id: u64) -> bool {
+        id == self.shared.parts.identity.member_id || self.links.lock().get(&id).is_some_and(Link::is_active)
+    }
+
+    fn clocks(&self, of: u64) -> BoxFuture<'_, Option<(Clocks, Range<Instant>)>> {
+        Box::pin(async move {
+            let (parts, begun) = (&self.shared.parts, Instant::now());
+            // This call needs neither a disk nor another member. Failures show up in calls that do.
+            let answer = self.members(of).await.ok()?;
+            parts.metrics.network.answered(of, begun.elapsed());
+            let is_expected = (answer.cluster_id, answer.member_id) == (parts.identity.cluster_id, of);
+            Some((answer.clocks.filter(|_| is_expected)?, begun..Instant::now()))
+        })
+    }
+
+    fn timekeepers(&self) -> Vec<u64> {
+        self.shared.parts.store.view().members().voters().collect()
+    }
+
+    fn followers(&self) -> BoxFuture<'_, Result<(u64, Vec<Follower>), EtcdError>> {
+        Box::pin(async move {
+            let (answer, answered) = oneshot::channel();
+            self.send_event(Event::Followers(answer)).await?;
+            answered.await.map_err(|_| EtcdError::Stopped)
+        })
+    }
+
+    fn transfer_leadership(&self, to: u64) -> BoxFuture<'_, Result<(), EtcdError>> {
+        Box::pin(self.send_event(Event::Transfer(to)))
+    }
+
+    fn decline_leadership(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            // A driver that has ended can't take over anyway.
+            let _ = self.send_event(Event::DeclineLeadership).await;
+        })
+    }
+
+    fn flushed(&self) {
+        // If the queue is full, the driver notices the flush at its next tick.
+        let _ = self.events().try_send(Event::Flushed);
     }
 }

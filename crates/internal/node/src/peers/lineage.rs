@@ -14,6 +14,7 @@ use tonic::Status;
 use tracing::{error, warn};
 
 use crate::cluster::has_started;
+use crate::replication::Standing;
 
 /// Message for a member of another lineage.
 const FOREIGN: &str = "stentor: the members belong to different lineages";
@@ -67,24 +68,6 @@ fn is_shared(a: Lineage, b: Lineage) -> bool {
         (0, _) => may_follow(a, b),
         (_, 0) => may_follow(b, a),
         _ => a.id == b.id || a.parent == b.id || b.parent == a.id,
-    }
-}
-
-/// The state of a member's lineage.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Standing {
-    /// The lineage has begun.
-    pub(crate) has_begun: bool,
-    /// The store has the data of a lineage that has ended.
-    is_awaited: bool,
-    /// No majority can accept this member, or its cluster has continued without it.
-    pub(crate) is_refused: bool,
-}
-
-impl Standing {
-    /// Returns whether clients may see the member's data.
-    pub(crate) fn may_serve(self) -> bool {
-        !self.is_awaited && !self.is_refused
     }
 }
 

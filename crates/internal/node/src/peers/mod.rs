@@ -36,18 +36,17 @@ use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{debug, warn};
 
-pub(crate) use self::calls::HashReport;
 pub(crate) use self::event::Event;
 pub(crate) use self::received_store::ReceivedStore;
 pub(crate) use self::shared::{Parts, REMOVED};
-pub(crate) use self::witnesses::{Doubt, Doubts, held_in_log};
-use lineage::{Refusals, Standing};
+pub(crate) use self::witnesses::{Doubts, held_in_log};
+use lineage::Refusals;
 use link::Link;
 use rejections::Rejections;
 use shared::Shared;
 
 use crate::effects::{Effect, Subscriber};
-use crate::replication::Checksums;
+use crate::replication::{Checksums, Standing};
 
 /// Maximum time for a member to return the addresses of another one.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -207,16 +206,6 @@ impl Peers {
         let (shared, urls) = (self.shared.clone(), urls.map(<[String]>::to_vec).unwrap_or_default());
         let sending = tokio::spawn(outgoing::send(shared, to, urls, message));
         self.snapshots.lock().insert(to, AbortOnDropHandle::new(sending));
-    }
-
-    /// Returns the name and the id of a member for log lines.
-    pub(crate) fn name_of(&self, id: u64) -> String {
-        self.shared.name_of(id)
-    }
-
-    /// Returns whether the link to a member is working. This member counts as active.
-    pub(crate) fn is_active(&self, id: u64) -> bool {
-        id == self.shared.parts.identity.member_id || self.links.lock().get(&id).is_some_and(Link::is_active)
     }
 }
 

@@ -11,6 +11,7 @@ use tokio::sync::{mpsc, watch};
 
 use super::event::Event;
 use super::lineage::{self, Refusals};
+use crate::cluster;
 use crate::environment::Environment;
 use crate::integrity::Integrity;
 use crate::metrics::Metrics;
@@ -70,11 +71,7 @@ impl Shared {
 
     /// Returns the name and the id of a member for log lines.
     pub(super) fn name_of(&self, id: u64) -> String {
-        let view = self.parts.store.view();
-        match view.members().get(id).map(|member| &member.name).filter(|name| !name.is_empty()) {
-            Some(name) => format!("{name} ({id:x})"),
-            None => format!("member {id:x}"),
-        }
+        cluster::name_of(&self.parts.store.view(), id)
     }
 
     pub(super) fn pause(&self) -> Duration {

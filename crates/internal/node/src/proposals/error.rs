@@ -12,6 +12,7 @@ use stentor_raft::log::{LogError, ReadError};
 use stentor_state::Answer;
 
 use crate::integrity::Damage;
+use crate::journal::JournalError;
 
 /// Reason why a member can't write or apply entries. Unless it is [transient](Halt::is_transient), the member must be
 /// restarted. Writes that were in progress may be applied after the restart.
@@ -23,6 +24,9 @@ pub enum Halt {
     /// The log can't continue.
     #[error(transparent)]
     Log(#[from] Arc<ReplicaError>),
+    /// The journal can't continue.
+    #[error(transparent)]
+    Journal(#[from] JournalError),
     /// The log has an entry that this version can't read.
     #[error(transparent)]
     Entry(#[from] LogEntryError),
@@ -62,7 +66,7 @@ impl Halt {
                 _ => None,
             },
             Halt::Damaged(damage) => Some(damage.clone()),
-            Halt::Entry(_) | Halt::Internal(_) => None,
+            Halt::Journal(_) | Halt::Entry(_) | Halt::Internal(_) => None,
         }
     }
 }
@@ -88,6 +92,9 @@ pub enum ProposeError {
         /// Version of the cluster.
         cluster: u32,
     },
+    /// The membership can't be changed by a request.
+    #[error("stentor: the members of a cluster on a journal are those that run: start or stop one instead")]
+    MembersComeAndGo,
     /// The write was applied, but the answer doesn't match the operation.
     #[error("internal error: see the log of this member, and report it")]
     Internal,

@@ -54,6 +54,8 @@ pub(crate) struct Applier {
     pub(super) subscribers: Vec<Arc<dyn Subscriber>>,
     /// Membership changes before this index have no effect.
     pub(super) members_from: u64,
+    /// True if the entries of one [`Work::Apply`] must be applied atomically.
+    pub(super) keeps_work_whole: bool,
     pub(super) pending: Arc<Pending>,
     pub(super) progress: Arc<Progress>,
     pub(super) checksums: Arc<Checksums>,
@@ -195,7 +197,8 @@ impl Applier {
                             entry.payload = Payload::Nothing;
                         }
                         group.add(entry)?;
-                        if group.bytes >= MAX_GROUP_BYTES || group.change.is_some() {
+                        let may_split = || !self.keeps_work_whole || committed.as_slice().is_empty();
+                        if (group.bytes >= MAX_GROUP_BYTES && may_split()) || group.change.is_some() {
                             let prepared = self.prepare(std::mem::take(&mut group))?;
                             if let Err(halt) = self.apply(prepared) {
                                 self.backlog.push_front(Work::Apply(committed.collect()));

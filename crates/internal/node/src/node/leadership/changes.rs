@@ -9,6 +9,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use super::Leadership;
+use crate::cluster;
 use crate::lessor::Lessor;
 
 /// Election timeouts without a leader after which streams end if their client requires a leader.
@@ -50,12 +51,16 @@ impl Leadership {
                     Err(_) => sleep(self.local.settings.election_timeout / 10).await,
                 },
                 () = sleep_until(long_ago), if now.leader.is_none() && !*self.leaderless.borrow() => {
-                    let (reachable, all) = self.reachable_voters();
-                    warn!("no leader: {reachable} of {all} members reachable, writes wait");
+                    warn!("no leader: {}, writes wait", self.backend.outage().unwrap_or_else(|| self.describe_voters()));
                     self.leaderless.send_replace(true);
                 }
             }
         }
+    }
+
+    fn describe_voters(&self) -> String {
+        let (reachable, all) = self.reachable_voters();
+        format!("{reachable} of {all} members reachable")
     }
 
     /// Logs a change of the leader.
@@ -64,15 +69,13 @@ impl Leadership {
         match LeaderChange::between(last, now) {
             Some(LeaderChange::Leads) => info!("became leader at term {term}"),
             Some(LeaderChange::Follows(leader)) => {
-                info!("following {} at term {term}", self.peers.name_of(leader))
+                info!("following {} at term {term}", cluster::name_of(&self.local.view(), leader))
             }
             // The write failure that caused this was already logged.
             Some(LeaderChange::LostMajority) if self.health.failure().is_some() => {}
             Some(LeaderChange::LostMajority) => {
-                let (reachable, all) = self.reachable_voters();
-                warn!(
-                    "stopped leading at term {term}: no answer from a majority, {reachable} of {all} members reachable"
-                );
+                let no_majority = || format!("no answer from a majority, {}", self.describe_voters());
+                warn!("stopped leading at term {term}: {}", self.backend.outage().unwrap_or_else(no_majority));
             }
             Some(LeaderChange::Replaced) => info!("stopped leading: another member stands for election at term {term}"),
             Some(LeaderChange::StandsForElection) => info!("no leader known, standing for election"),

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::Membership;
@@ -37,15 +37,10 @@ impl Membership {
         self.compare_clocks(&readings.into_iter().flatten().collect::<Vec<_>>(), comparisons).await;
     }
 
-    /// Measures the round trip to a member, and reads its clocks.
+    /// Reads the clocks of another member.
     pub(super) async fn probe(&self, member: u64) -> Option<Reading> {
-        let begun = Instant::now();
-        // This call needs neither a disk nor another member. Failures show up in calls that do.
-        let answer = timeout(PERIOD, self.peers.members(member)).await.ok()?.ok()?;
-        self.local.metrics.network.answered(member, begun.elapsed());
-        let is_expected = (answer.cluster_id, answer.member_id) == (self.local.identity.cluster_id, member);
-        let clocks = answer.clocks.filter(|_| is_expected)?;
-        let origin = |unix_ms| self.local.clock.origin_of(unix_ms, begun);
+        let (clocks, read) = timeout(PERIOD, self.backend.clocks(member)).await.ok()??;
+        let origin = |unix_ms| self.local.clock.origin_within(unix_ms, &read);
         let (system, cluster) = (origin(clocks.system_unix_ms), clocks.cluster_unix_ms.map(origin));
         Some(Reading { member, system, cluster, is_doubtful: clocks.doubtful })
     }

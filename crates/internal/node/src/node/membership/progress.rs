@@ -58,7 +58,7 @@ impl Membership {
     }
 
     async fn is_reachable(&self, id: u64) -> bool {
-        id == self.local.identity.member_id || matches!(timeout(ANSWER_TIME, self.peers.members(id)).await, Ok(Ok(_)))
+        id == self.local.identity.member_id || matches!(timeout(ANSWER_TIME, self.backend.members(id)).await, Ok(Ok(_)))
     }
 
     /// Returns the leader's commit index and the progress of its followers.
@@ -66,7 +66,7 @@ impl Membership {
         let asking = async {
             match leader? {
                 own if own == self.local.identity.member_id => self.leadership.followers().await.ok(),
-                other => self.peers.progress(other).await.ok(),
+                other => self.backend.progress(other).await.ok(),
             }
         };
         timeout(ANSWER_TIME, asking).await.ok().flatten()

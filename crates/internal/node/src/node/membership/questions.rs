@@ -23,7 +23,7 @@ impl Membership {
             if question.len() > MAX_ASK_BYTES {
                 return Err(Status::invalid_argument("the question is too large"));
             }
-            self.peers.ask(member, question).await
+            self.backend.ask(member, question).await
         })
     }
 

@@ -154,7 +154,7 @@ impl Membership {
 
     /// Returns the median of the voters' system clocks, if most of them are known.
     fn median(&self, readings: &[Reading]) -> Option<Bounds> {
-        let voters: Vec<_> = self.local.view().members().voters().collect();
+        let voters = self.backend.timekeepers();
         let clock_of = |voter: &u64| match *voter == self.local.identity.member_id {
             true => Some(self.local.clock.system_origin()),
             false => readings.iter().find(|reading| reading.member == *voter).map(|reading| reading.system),

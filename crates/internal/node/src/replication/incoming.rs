@@ -1,18 +1,18 @@
-//! Receives a snapshot of the store from another member, and writes it to disk.
+//! Receives a snapshot of the store from another member or from a database, and writes it to disk.
 
 use std::io::{self, Read};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
-use prometheus_client::metrics::counter::Counter;
+use futures::TryStreamExt as _;
+use futures::stream::BoxStream;
 use stentor_mvcc::engine::Engine;
 use stentor_mvcc::snapshot::{RestoreError, Restored};
-use stentor_proto::peerpb::SnapshotRequest;
 use stentor_state::snapshot::{RestoreOptions, restore};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
-use tonic::{Status, Streaming};
+use tonic::Status;
 
 use crate::environment::Workers;
 
@@ -22,44 +22,41 @@ const MAX_WAITING_CHUNKS: usize = 4;
 /// Maximum time between two chunks. Only one store is received at a time, so a silent sender must not block the others.
 const PIECE_TIME: Duration = Duration::from_secs(60);
 
-async fn next(requests: &mut Streaming<SnapshotRequest>) -> Result<Option<SnapshotRequest>, Status> {
-    let next = timeout(PIECE_TIME, requests.message()).await;
+type Chunks<'a> = BoxStream<'a, Result<Bytes, Status>>;
+
+async fn next(chunks: &mut Chunks<'_>) -> Result<Option<Bytes>, Status> {
+    let next = timeout(PIECE_TIME, chunks.try_next()).await;
     next.unwrap_or_else(|_| Err(Status::deadline_exceeded("stentor: timed out waiting for the rest of the store")))
 }
 
-/// Writes a received store to `engine` and counts its bytes. When this returns, everything is on disk.
-pub(super) async fn receive(
-    requests: &mut Streaming<SnapshotRequest>,
+/// Writes a received store to `engine`. When this returns, everything is on disk.
+pub(crate) async fn receive(
+    mut chunks: Chunks<'_>,
     engine: Arc<dyn Engine>,
     workers: Workers,
-    bytes: &Counter,
+    options: RestoreOptions,
 ) -> Result<Restored, Status> {
     match workers {
-        Workers::Threads => beside(requests, engine, bytes).await,
+        Workers::Threads => beside(chunks, engine, options).await,
         // The blocking reader can't wait for the network on a single thread, so the whole store is received first.
         Workers::Tasks => {
             let mut all = Vec::new();
-            while let Some(request) = next(requests).await? {
-                bytes.inc_by(request.chunk.len() as u64);
-                all.extend_from_slice(&request.chunk);
+            while let Some(chunk) = next(&mut chunks).await? {
+                all.extend_from_slice(&chunk);
             }
-            fill(&mut &all[..], &*engine).map_err(refused)
+            restore(&mut &all[..], &*engine, &options).map_err(refused)
         }
     }
 }
 
-async fn beside(
-    requests: &mut Streaming<SnapshotRequest>,
-    engine: Arc<dyn Engine>,
-    bytes: &Counter,
-) -> Result<Restored, Status> {
+async fn beside(mut chunks: Chunks<'_>, engine: Arc<dyn Engine>, options: RestoreOptions) -> Result<Restored, Status> {
     let (pieces, incoming) = mpsc::channel(MAX_WAITING_CHUNKS);
-    let filling = tokio::task::spawn_blocking(move || fill(&mut Pieces { incoming, piece: Bytes::new() }, &*engine));
+    let filling =
+        tokio::task::spawn_blocking(move || restore(&mut Pieces { incoming, piece: Bytes::new() }, &*engine, &options));
     let feeding = async {
-        while let Some(request) = next(requests).await? {
-            bytes.inc_by(request.chunk.len() as u64);
+        while let Some(chunk) = next(&mut chunks).await? {
             // The receiver failed, and reports the reason to the sender.
-            if pieces.send(Ok(request.chunk)).await.is_err() {
+            if pieces.send(Ok(chunk)).await.is_err() {
                 break;
             }
         }
@@ -74,10 +71,6 @@ async fn beside(
     let filled = filling.await.map_err(|_| Status::unavailable("the member is stopping"))?;
     fed?;
     filled.map_err(refused)
-}
-
-fn fill(reader: &mut impl Read, engine: &dyn Engine) -> Result<Restored, RestoreError> {
-    restore(reader, engine, &RestoreOptions::default())
 }
 
 fn refused(error: RestoreError) -> Status {

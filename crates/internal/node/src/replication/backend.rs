@@ -1,0 +1,155 @@
+//! What the rest of a member needs from Raft or from a journal, apart from proposing and reading.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use stentor_proto::peerpb::peer_call::Request;
+use stentor_proto::peerpb::peer_reply::Response;
+use stentor_proto::peerpb::{
+    AskRequest, ChecksumRequest, Clocks, FollowerProgress, HashKvRequest, LeaseTimeLeftRequest, MembersRequest,
+    MembersResponse, ReachesSourceResponse, RenewLeaseRequest,
+};
+use stentor_proto::{EtcdError, Revision};
+use stentor_raft::Follower;
+use tokio::time::Instant;
+use tonic::Status;
+
+use crate::proposals::ProposeError;
+
+/// The other members and the leadership. All futures are cancel safe.
+pub(crate) trait Backend: Send + Sync {
+    /// Calls another member once. The caller limits the time. `answers.rs` has the other side.
+    fn call(&self, to: u64, request: Request) -> BoxFuture<'_, Result<Response, Status>>;
+
+    /// Returns whether a member is known to work. This member counts as active.
+    fn is_active(&self, id: u64) -> bool;
+
+    /// Returns the clocks of another member, and the time within which it has read them. The caller limits the time.
+    fn clocks(&self, of: u64) -> BoxFuture<'_, Option<(Clocks, Range<Instant>)>>;
+
+    /// Returns the members whose system clocks decide the cluster time.
+    fn timekeepers(&self) -> Vec<u64>;
+
+    /// Returns the commit index, and the progress of the other members if this one leads. Fails if the driver has ended.
+    fn followers(&self) -> BoxFuture<'_, Result<(u64, Vec<Follower>), EtcdError>>;
+
+    /// Starts to transfer the leadership, if this member has it. Fails if the driver has ended.
+    fn transfer_leadership(&self, to: u64) -> BoxFuture<'_, Result<(), EtcdError>>;
+
+    /// Keeps this member from becoming the leader, since it is about to stop.
+    fn decline_leadership(&self) -> BoxFuture<'_, ()>;
+
+    /// Reports that the store was flushed, so that a local log can delete entries.
+    fn flushed(&self) {}
+
+    /// Returns why there is no leader, unless the reason is a missing majority.
+    fn outage(&self) -> Option<String> {
+        None
+    }
+
+    /// Checks that requests may change the membership.
+    fn check_reconfiguration(&self) -> Result<(), ProposeError> {
+        Ok(())
+    }
+}
+
+/// The state of a member's lineage.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Standing {
+    /// The lineage has begun.
+    pub(crate) has_begun: bool,
+    /// The store has the data of a lineage that has ended.
+    pub(crate) is_awaited: bool,
+    /// No majority can accept this member, or its cluster has continued without it.
+    pub(crate) is_refused: bool,
+}
+
+impl Standing {
+    /// Returns whether clients may see the member's data.
+    pub(crate) fn may_serve(self) -> bool {
+        !self.is_awaited && !self.is_refused
+    }
+}
+
+/// The hash of a member's data up to a revision.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct HashReport {
+    /// Revision up to which the data is hashed.
+    pub(crate) at: Revision,
+    /// Hash of the data, or `None` if it can't be read at that revision.
+    pub(crate) hash: Option<u32>,
+    /// Compacted revision at the time of the hash.
+    pub(crate) compacted: Option<Revision>,
+}
+
+fn unfit() -> Status {
+    Status::internal("stentor: the response of another member doesn't fit the request")
+}
+
+impl dyn Backend {
+    /// Asks another member for the membership.
+    pub(crate) async fn members(&self, of: u64) -> Result<MembersResponse, Status> {
+        let Response::Members(answer) = self.call(of, Request::Members(MembersRequest {})).await? else {
+            return Err(unfit());
+        };
+        Ok(answer)
+    }
+
+    /// Asks the leader to renew a lease. Returns the full TTL in seconds, or 0 if the lease doesn't exist.
+    pub(crate) async fn renew_lease(&self, leader: u64, id: i64) -> Result<i64, Status> {
+        let request = Request::RenewLease(RenewLeaseRequest { sender: None, id });
+        let Response::RenewLease(answer) = self.call(leader, request).await? else { return Err(unfit()) };
+        Ok(answer.ttl)
+    }
+
+    /// Asks the leader how long a lease has left; `None` if it doesn't exist.
+    pub(crate) async fn lease_time_left(&self, leader: u64, id: i64) -> Result<Option<Duration>, Status> {
+        let request = Request::LeaseTimeLeft(LeaseTimeLeftRequest { sender: None, id });
+        let Response::LeaseTimeLeft(answer) = self.call(leader, request).await? else { return Err(unfit()) };
+        Ok(u64::try_from(answer.milliseconds).ok().map(Duration::from_millis))
+    }
+
+    /// Asks the leader for the commit index and the progress of each member.
+    pub(crate) async fn progress(&self, leader: u64) -> Result<(u64, Vec<Follower>), Status> {
+        let request = Request::Progress(Default::default());
+        let Response::Progress(answer) = self.call(leader, request).await? else { return Err(unfit()) };
+        let follower =
+            |FollowerProgress { id, matched, recent }| Follower { id, matched, recent, needs_snapshot: false };
+        Ok((answer.committed, answer.followers.into_iter().map(follower).collect()))
+    }
+
+    /// Asks another member to hash its data up to `at`, after it has applied the given entry.
+    pub(crate) async fn hash_report(&self, of: u64, at: Revision, applied: u64) -> Result<HashReport, Status> {
+        let request = Request::HashKv(HashKvRequest { sender: None, revision: at.get(), applied });
+        let Response::HashKv(answer) = self.call(of, request).await? else { return Err(unfit()) };
+        Ok(HashReport { at, hash: answer.hash, compacted: Revision::new(answer.compact_revision) })
+    }
+
+    /// Tells another member that its hash differs from that of the majority.
+    pub(crate) async fn suspect(&self, member: u64) -> Result<(), Status> {
+        self.call(member, Request::Suspect(Default::default())).await.map(drop)
+    }
+
+    /// Asks another member for its running checksum after a log entry.
+    pub(crate) async fn checksum(&self, of: u64, index: u64) -> Result<Option<u64>, Status> {
+        let request = Request::Checksum(ChecksumRequest { sender: None, index });
+        let Response::Checksum(answer) = self.call(of, request).await? else { return Err(unfit()) };
+        Ok(answer.checksum)
+    }
+
+    /// Asks another member whether it reaches the source.
+    pub(crate) async fn reaches_source(&self, of: u64) -> Result<ReachesSourceResponse, Status> {
+        let request = Request::ReachesSource(Default::default());
+        let Response::ReachesSource(answer) = self.call(of, request).await? else { return Err(unfit()) };
+        Ok(answer)
+    }
+
+    /// Passes a question to the services of another member.
+    pub(crate) async fn ask(&self, of: u64, question: Bytes) -> Result<Bytes, Status> {
+        let request = Request::Ask(AskRequest { sender: None, question });
+        let Response::Ask(answer) = self.call(of, request).await? else { return Err(unfit()) };
+        Ok(answer.answer)
+    }
+}

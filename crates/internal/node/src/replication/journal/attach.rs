@@ -1,0 +1,255 @@
+//! What happens before a member starts: the journal is created, restored or reopened, and the cache is compared with it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use stentor_journal::{Batch, Database, DatabaseError, Exchange, Fault, Label, Place, Reply, Summary, verify};
+use stentor_mvcc::LogPosition;
+use stentor_proto::Revision;
+use stentor_proto::storagepb::{BeginLineage, Identity, log_entry::Op};
+use stentor_state::Store;
+use tokio::time::sleep;
+use tracing::{info, warn};
+
+use super::driver::own_entry;
+use super::error::{Outage, call_time, within};
+use super::{JournalError, cursor_of, snapshots};
+use crate::cluster::new_lineage_id;
+use crate::environment::Environment;
+use crate::settings::Settings;
+use crate::start::{Opened, StartError, open_store};
+use crate::storage::Storage;
+
+/// A cache that fits its journal. Pass it to [`Node::start_on_journal`](crate::Node::start_on_journal).
+pub struct Attached {
+    pub(crate) opened: Opened,
+    pub(crate) origin: Origin,
+}
+
+/// The journal that a member starts on.
+pub(crate) struct Origin {
+    pub(super) database: Arc<dyn Database>,
+    pub(super) label: Label,
+    pub(super) has_snapshot: bool,
+}
+
+/// What a cache has applied.
+#[derive(Clone, Copy)]
+struct Known {
+    label: Label,
+    place: Place,
+}
+
+/// Opens a cache, and compares it with the journal in `database`. Creates the journal if there is neither one nor a cache.
+/// Empties the cache if the journal was restored, or if a loss was accepted. Doesn't use [`Storage::log`].
+///
+/// Waits as long as the database fails in a way that may pass. Cancel safe.
+///
+/// # Errors
+/// Returns [`StartError::Damaged`] if the cache is damaged; it can then be deleted. Returns [`StartError::Journal`] if the
+/// database refuses this member, or lacks data that the cache has.
+pub fn attach<'a>(
+    storage: Storage,
+    database: Arc<dyn Database>,
+    settings: &'a Settings,
+    environment: &'a Environment,
+) -> BoxFuture<'a, Result<Attached, StartError>> {
+    Box::pin(async move {
+        let Storage { engine, received, archive, .. } = storage;
+        let mut store = open_store(engine, settings)?;
+        let stored = store.identity()?;
+        let known = known_by(&store, stored)?;
+        let mut examiner = Examiner {
+            database: &*database,
+            environment,
+            election_timeout: settings.election_timeout,
+            is_forced: settings.force_new_cluster,
+        };
+        let mut outage = Outage::default();
+        let (label, has_snapshot) = loop {
+            match examiner.examine(known).await {
+                Ok(Some(found)) => break found,
+                Ok(None) => {}
+                Err(JournalError::Database(error)) if !error.kind.needs_operator() => {
+                    outage.failed(&error);
+                    sleep(settings.election_timeout / 2).await;
+                }
+                Err(error) => return Err(error.into()),
+            }
+        };
+        outage.end();
+        let is_outdated = known.is_some_and(|known| !is_same(known.label, label));
+        let identity = Identity {
+            cluster_id: label.cluster_id,
+            // Two processes must never share an id, even if one has a copy of the other's cache.
+            member_id: (environment.random)().max(1),
+            // Compacted history is kept under this id.
+            log_id: stored
+                .and_then(|stored| stored.log_id)
+                .filter(|_| !is_outdated)
+                .or_else(|| Some((environment.random)())),
+            journal_generation: label.generation,
+            ..Identity::default()
+        };
+        if is_outdated {
+            warn!("the journal was restored, or a loss was accepted: replacing the cache");
+            store = open_store(received.begin()?, settings)?;
+            store.set_identity(&identity)?;
+            received.complete()?;
+            received.adopt()?;
+        } else {
+            store.set_identity(&identity)?;
+        }
+        let opened = Opened { store, identity, received, archive };
+        Ok(Attached { opened, origin: Origin { database, label, has_snapshot } })
+    })
+}
+
+fn is_same(a: Label, b: Label) -> bool {
+    (a.cluster_id, a.generation) == (b.cluster_id, b.generation)
+}
+
+/// Returns what a cache has applied, or `None` if it is empty.
+fn known_by(store: &Store, identity: Option<Identity>) -> Result<Option<Known>, JournalError> {
+    let view = store.view();
+    let is_empty =
+        view.applied() == LogPosition::default() && view.revision() == Revision::FIRST && !view.awaits_lineage();
+    match identity {
+        None if is_empty => Ok(None),
+        Some(Identity { cluster_id, journal_generation: generation @ 1.., .. }) => {
+            let label = Label { cluster_id, generation, is_restored: false };
+            Ok((!is_empty).then(|| Known { label, place: cursor_of(view.journal_cursor()).place }))
+        }
+        _ => Err(JournalError::NotACache),
+    }
+}
+
+/// Returns the label of a new journal.
+fn new_label(environment: &Environment, is_restored: bool) -> Label {
+    Label { cluster_id: (environment.random)().max(1), generation: (environment.wall_unix_ms)().max(1), is_restored }
+}
+
+/// Reads the head, the presences and the row after a position, in a way that a deposed primary can't answer.
+async fn look(
+    database: &dyn Database,
+    environment: &Environment,
+    limit: Duration,
+    after: u64,
+) -> Result<Reply, DatabaseError> {
+    let member = (environment.random)();
+    let exchange =
+        Exchange { member, turn: 1, after, max_rows: 1, max_bytes: 1, lists_members: true, ..Exchange::default() };
+    let mut reply = within(limit, database.exchange(exchange)).await?;
+    // If this fails, the leader removes the presence.
+    let _ = within(limit, database.forget(member)).await;
+    // Such looks have no note.
+    reply.present.retain(|presence| !presence.note.is_empty());
+    Ok(reply)
+}
+
+struct Examiner<'a> {
+    database: &'a dyn Database,
+    environment: &'a Environment,
+    election_timeout: Duration,
+    /// True until `--force-new-cluster` has had its effect.
+    is_forced: bool,
+}
+
+impl Examiner<'_> {
+    /// Returns the label of the journal and whether it has a snapshot, or `None` if the journal must be examined again.
+    async fn examine(&mut self, known: Option<Known>) -> Result<Option<(Label, bool)>, JournalError> {
+        let (database, limit) = (self.database, call_time(self.election_timeout));
+        let reply = look(database, self.environment, limit, known.map_or(0, |known| known.place.position)).await?;
+        let Some(head) = &reply.head else {
+            if known.is_some() {
+                return Err(JournalError::Missing);
+            }
+            within(limit, database.create(new_label(self.environment, false).to_bytes())).await?;
+            info!("the database had no cluster of this name: created an empty one");
+            self.is_forced = false;
+            return Ok(None);
+        };
+        let label = Label::from_bytes(&head.label)?;
+        if label.is_restored && head.snapshot.is_none() {
+            return Err(JournalError::Unfinished);
+        }
+        let loss = match known.map(|known| (known.label, verify(known.label, known.place, &reply))) {
+            // Otherwise the journal may have been created by a member that found the database empty.
+            Some((own, Err(Fault::Replaced(_))))
+                if own.cluster_id != label.cluster_id && !(label.is_restored && label.generation > own.generation) =>
+            {
+                return Err(JournalError::Foreign { cache: own.cluster_id, journal: label.cluster_id });
+            }
+            Some((_, Err(fault @ Fault::Lost { .. }))) => {
+                within(limit, database.mark_lost(head.label.clone())).await?;
+                Some(fault)
+            }
+            _ => head.is_lost.then_some(Fault::MarkedLost),
+        };
+        if !self.is_forced {
+            return loss.map_or(Ok(Some((label, head.snapshot.is_some()))), |fault| Err(fault.into()));
+        }
+        let new = if loss.is_some() {
+            // The time keeps generations apart even if a backup from before this one is restored.
+            let newest = label.generation.max(known.map_or(0, |known| known.label.generation));
+            Label { generation: newest.saturating_add(1).max((self.environment.wall_unix_ms)()), ..label }.to_bytes()
+        } else if self.others_run(&reply).await? {
+            warn!("ignoring --force-new-cluster, since other members run and none has found a loss: remove the flag");
+            self.is_forced = false;
+            return Ok(None);
+        } else {
+            // If a backup was restored and all caches were deleted, only the operator knows of the loss.
+            head.label.clone()
+        };
+        if within(limit, database.reopen(head.label.clone(), new, self.new_lineage())).await? {
+            warn!("began a new lineage with what the database has: remove --force-new-cluster before the next start");
+            self.is_forced = false;
+        }
+        Ok(None)
+    }
+
+    /// Returns whether any presence changes.
+    async fn others_run(&self, before: &Reply) -> Result<bool, DatabaseError> {
+        if before.present.is_empty() {
+            return Ok(false);
+        }
+        sleep(2 * self.election_timeout).await;
+        let after = look(self.database, self.environment, call_time(self.election_timeout), 0).await?;
+        Ok(after.present.iter().any(|presence| !before.present.contains(presence)))
+    }
+
+    /// Returns a row that bumps the revision, and compacts all before it.
+    fn new_lineage(&self) -> Batch {
+        let (id, bump_unix_ms) = (new_lineage_id(self.environment), Some((self.environment.wall_unix_ms)()));
+        Batch::of_entry(id, own_entry(Op::BeginLineage(BeginLineage { id, bump_unix_ms, is_fork: true })))
+    }
+}
+
+/// Creates a cluster whose first state is that of `store`, which isn't changed. It may be a restored store, a cache, or that
+/// of a stopped member with Raft. The cluster gets a new id and lineage, and its revisions are bumped unless the store was
+/// restored without that.
+///
+/// Cancel safe: members refuse an unfinished cluster, and another call completes it.
+///
+/// # Errors
+/// Returns [`JournalError::Exists`] if the database has this cluster already, or an error of the database or the store.
+pub fn restore<'a>(
+    store: &'a Store,
+    database: &'a dyn Database,
+    environment: &'a Environment,
+) -> BoxFuture<'a, Result<(), JournalError>> {
+    Box::pin(async move {
+        within(snapshots::CALL_TIME, database.create(new_label(environment, true).to_bytes())).await?;
+        let head = look(database, environment, snapshots::CALL_TIME, 0).await?.head.ok_or(JournalError::Missing)?;
+        if !Label::from_bytes(&head.label)?.is_restored || head.snapshot.is_some() {
+            return Err(JournalError::Exists);
+        }
+        let lineage = store.view().lineage();
+        let is_unused = lineage.restore_id != 0 && lineage.id == 0;
+        let summary = Summary { index: 0, bytes: 0, needs_bump: lineage.needs_bump || !is_unused };
+        let reader = store.snapshot(env!("CARGO_PKG_VERSION"))?;
+        let snapshot = snapshots::upload(database, reader, Place::default(), summary, environment).await?;
+        snapshots::publish(database, snapshot).await
+    })
+}

@@ -1,0 +1,509 @@
+//! The task that owns the [`Protocol`], and makes its exchanges with the database.
+//!
+//! One exchange is under way at a time. All proposals, letters and reads that arrive meanwhile share the next one, so
+//! batches grow with the load, and a single write waits for no timer.
+
+use std::collections::BTreeMap;
+use std::future::pending;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use prost::Message as _;
+use stentor_journal::{Cursor, DatabaseError, Fault, Letter, News, Options, Place, Protocol, Reply};
+use stentor_mvcc::LogPosition;
+use stentor_proto::log_entry::{self, ProposalId};
+use stentor_proto::peerpb::Vitals;
+use stentor_proto::storagepb::member_change::Change;
+use stentor_proto::storagepb::{JournalCursor, LogEntry, MemberChange, log_entry::Op};
+use stentor_raft::{Committed, Payload, RaftStatus, Role};
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep, sleep_until};
+use tokio_util::sync::CancellationToken;
+use tracing::{info, warn};
+
+use super::attach::Origin;
+use super::error::{Outage, call_time, within};
+use super::{Command, Journal, JournalError, Loaded, Outlook, attendance, cursor_of, letters, snapshots, vitals_of};
+use crate::blocking::yield_to_ready_tasks;
+use crate::integrity::Integrity;
+use crate::metrics::Metrics;
+use crate::node::Node;
+use crate::proposals::{Halt, Part, Proposal, WriteHealth};
+use crate::replication::applier::{Work, bytes_of};
+use crate::replication::{self, Checksums, Feed, Link, Mark, Parts, Replication, Task};
+use crate::storage::Received;
+
+/// Maximum number of bytes of entries that wait for the applier. Beyond it, no rows are read or appended.
+const MAX_UNAPPLIED_BYTES: usize = 32 << 20;
+
+/// Like [`MAX_UNAPPLIED_BYTES`], in entries.
+const MAX_UNAPPLIED: u64 = 65_536;
+
+/// Maximum number of commands that wait for the driver. Beyond it, the senders wait.
+const MAX_COMMANDS: usize = 4_096;
+
+/// Election timeouts for which a stopping member tries to append what it has accepted.
+const LEAVING_TIMEOUT: u32 = 2;
+
+/// Number of attempts to mark a loss. If all fail, this member's next start repeats them.
+const MARKING_ATTEMPTS: u32 = 10;
+
+/// The proposer of entries that no caller waits for.
+const NOBODY: ProposalId = ProposalId { member_id: 0, number: 0 };
+
+/// Encodes an entry that no caller waits for.
+pub(super) fn own_entry(op: Op) -> Bytes {
+    log_entry::encode(NOBODY, &LogEntry { by_member: true, op: Some(op), ..LogEntry::default() })
+}
+
+/// Prepares replication through a journal.
+pub(crate) fn join(parts: &Parts<'_>, origin: Origin) -> Replication {
+    let (member_id, settings) = (parts.identity.member_id, parts.settings);
+    let (progress, checksums) = replication::progress_of(&parts.store);
+    let (index, cursor) = (progress.applied(), cursor_of(parts.store.view().journal_cursor()));
+    let options = Options {
+        member: member_id,
+        election_timeout: settings.election_timeout,
+        heartbeat: settings.heartbeat_interval,
+    };
+    let mut protocol = Protocol::new(options, origin.label, cursor);
+    if index == 0 && origin.has_snapshot {
+        protocol.await_snapshot();
+    }
+    let (command_queue, commands) = mpsc::channel(MAX_COMMANDS);
+    let journal = Arc::new(Journal {
+        member_id,
+        database: origin.database,
+        started: Instant::now(),
+        clock: parts.clock.clone(),
+        progress: progress.clone(),
+        commands: command_queue,
+        outlook: watch::Sender::default(),
+        standing: watch::Sender::default(),
+        calls: letters::Calls::default(),
+    });
+    journal.update_standing(&parts.store);
+    let link = Link {
+        backend: journal.clone(),
+        status: RaftStatus { term: cursor.term, leader: None, role: Role::Follower },
+        progress,
+        checksums: checksums.clone(),
+        standing: journal.standing.subscribe(),
+        // Nobody is removed for good.
+        removed: watch::channel(false).1,
+        subscriber: journal.clone(),
+    };
+    let (handle, feed, mut applier) = replication::connect(parts, link);
+    // The cursor in the store must describe all of its entries.
+    applier.keeps_work_whole = true;
+    let driver = Driver {
+        journal,
+        protocol,
+        feed,
+        commands,
+        index,
+        round: None,
+        loaded: None,
+        appending: None,
+        outage: Outage::default(),
+        is_busy: false,
+        has_horizon: false,
+        checksums,
+        awaited_checksums: BTreeMap::new(),
+        election_timeout: settings.election_timeout,
+        received: parts.received.clone(),
+        health: handle.health.clone(),
+        integrity: parts.integrity.clone(),
+        metrics: parts.metrics.clone(),
+    };
+    Replication { handle, driver: replication::Driver::Journal(Box::new(driver)), applier }
+}
+
+/// The task that owns the protocol.
+pub(crate) struct Driver {
+    journal: Arc<Journal>,
+    protocol: Protocol,
+    feed: Feed,
+    commands: mpsc::Receiver<Command>,
+    /// Index of the last entry that was passed to the applier.
+    index: u64,
+    /// Number of the current round of reads, and its horizon once the exchange has ended.
+    round: Option<(u64, Option<u64>)>,
+    /// A snapshot that waits for the end of the exchange.
+    loaded: Option<Box<Loaded>>,
+    /// Beginning of the exchange and the size of its row, if it has one.
+    appending: Option<(Instant, usize)>,
+    outage: Outage,
+    /// True if the last batch had several proposals.
+    is_busy: bool,
+    /// True if the last reply had a horizon.
+    has_horizon: bool,
+    checksums: Arc<Checksums>,
+    /// Checksums of members that are ahead, by id.
+    awaited_checksums: BTreeMap<u64, Option<Mark>>,
+    election_timeout: Duration,
+    received: Arc<dyn Received>,
+    health: Arc<WriteHealth>,
+    integrity: Arc<Integrity>,
+    metrics: Metrics,
+}
+
+type Exchanging = BoxFuture<'static, Result<Reply, DatabaseError>>;
+
+/// Next event of the driver.
+enum Input {
+    Stop,
+    Replied(Result<Reply, DatabaseError>),
+    Command(Command),
+    Hint,
+    /// `None` after the last proposal of a stopping member.
+    Propose(Option<Proposal>),
+    /// Time has passed, entries were applied, or a read has arrived.
+    Other,
+}
+
+impl Driver {
+    pub(crate) fn journal(&self) -> Arc<Journal> {
+        self.journal.clone()
+    }
+
+    /// See [`replication::Driver::tasks`].
+    pub(crate) fn tasks(self, node: &Arc<Node>, stop: &CancellationToken) -> (BoxFuture<'static, ()>, Vec<Task>) {
+        let (request_queue, requests) = mpsc::channel(letters::MAX_REQUESTS);
+        let others: [Task; 4] = [
+            ("attendance", attendance::run(node.clone(), self.journal()).boxed()),
+            ("letters", letters::answer(node.clone(), self.journal(), requests).boxed()),
+            ("snapshot-writer", snapshots::run_writer(node.clone(), self.journal()).boxed()),
+            ("snapshot-loader", snapshots::run_loader(node.clone(), self.journal(), self.received.clone()).boxed()),
+        ];
+        let until_stop = |(name, task): Task| (name, stop.clone().run_until_cancelled_owned(task).map(drop).boxed());
+        (self.run(request_queue, stop.clone()).boxed(), others.map(until_stop).into())
+    }
+
+    /// Runs until the member has left, or until it can't continue. Passes the requests of other members to `requests`.
+    async fn run(mut self, requests: mpsc::Sender<Letter>, stop: CancellationToken) {
+        let ended = self.drive(&requests, &stop).await;
+        self.journal.outlook.send_modify(|outlook| outlook.others.clear());
+        let mut may_leave = true;
+        if let Err(halt) = ended {
+            self.feed.raft_status.send_modify(|status| (status.leader, status.role) = (None, Role::Follower));
+            if let Halt::Journal(error) = &halt {
+                self.journal.standing.send_modify(|standing| standing.is_refused = true);
+                self.metrics.journal.lost.set(matches!(error, JournalError::Lost(_) | JournalError::Missing).into());
+            }
+            if let Halt::Journal(JournalError::Lost(Fault::Lost { label, .. })) = &halt {
+                // Without the mark, the presence at least makes the others wait for a while.
+                may_leave = self.mark_lost(label.to_bytes(), &stop).await;
+            }
+            self.integrity.report_halt(&halt);
+            self.health.fail(Part::Log, &halt);
+            self.feed.pending.fail(&halt);
+        }
+        if may_leave && !self.outage.lasts() {
+            // If this fails, the leader removes the presence.
+            let _ = within(self.election_timeout, self.journal.database.forget(self.journal.member_id)).await;
+        }
+    }
+
+    /// Tells all members that the journal has lost rows. Returns whether that has worked.
+    async fn mark_lost(&mut self, label: Bytes, stop: &CancellationToken) -> bool {
+        for _ in 0..MARKING_ATTEMPTS {
+            match within(call_time(self.election_timeout), self.journal.database.mark_lost(label.clone())).await {
+                Ok(()) => return true,
+                Err(error) => warn!(%error, "can't tell the other members that the database has lost writes"),
+            }
+            if stop.run_until_cancelled(sleep(self.election_timeout / 4)).await.is_none() {
+                break;
+            }
+        }
+        false
+    }
+
+    async fn drive(&mut self, requests: &mpsc::Sender<Letter>, stop: &CancellationToken) -> Result<(), Halt> {
+        let mut damaged = pin!(self.integrity.damaged());
+        let mut hints = self.journal.database.hints();
+        let mut exchanging: Option<Exchanging> = None;
+        let (mut leave_by, mut is_drained) = (None::<Duration>, false);
+        loop {
+            let now = self.journal.started.elapsed();
+            if self.protocol.tick(now) {
+                self.publish_outlook();
+            }
+            self.publish_status();
+            self.follow_applier();
+            if leave_by.is_some_and(|at| now >= at || self.protocol.lapses_at().is_none()) {
+                return Ok(());
+            }
+            let mut due_at = None;
+            if exchanging.is_none() {
+                self.gather();
+                if is_drained && self.protocol.is_idle() {
+                    return Ok(());
+                }
+                match self.protocol.due_at(self.feed.reads.rounds.is_due()) {
+                    at if at <= now => exchanging = Some(self.begin()),
+                    at => due_at = Some(at),
+                }
+            }
+            let wake_at = [due_at, self.protocol.lapses_at(), leave_by].into_iter().flatten().min();
+            let is_free = exchanging.is_none();
+            let takes_proposals = is_free && !is_drained && self.protocol.takes_entries();
+            let input = tokio::select! {
+                biased;
+                damage = &mut damaged => return Err(Halt::Damaged(damage)),
+                () = self.feed.work.closed() => return self.health.failure().map_or(Ok(()), Err),
+                () = stop.cancelled(), if leave_by.is_none() => Input::Stop,
+                reply = replied(&mut exchanging) => Input::Replied(reply),
+                () = self.journal.progress.reached() => Input::Other,
+                Some(command) = self.commands.recv() => Input::Command(command),
+                Ok(()) = hints.changed() => Input::Hint,
+                proposal = self.feed.proposals.recv(), if takes_proposals => Input::Propose(proposal),
+                Some(read) = self.feed.reads.queue.recv(), if is_free => {
+                    self.feed.reads.rounds.add(read);
+                    Input::Other
+                }
+                () = until(wake_at.map(|at| self.journal.started + at)) => Input::Other,
+            };
+            match input {
+                Input::Stop => {
+                    // Accepted proposals are still appended, but no new ones are accepted.
+                    self.feed.proposals.close();
+                    self.protocol.decline_leadership();
+                    leave_by = Some(self.journal.started.elapsed() + LEAVING_TIMEOUT * self.election_timeout);
+                }
+                Input::Replied(reply) => {
+                    exchanging = None;
+                    match reply {
+                        Ok(reply) => self.finish(reply, requests).map_err(JournalError::from)?,
+                        Err(error) => self.fail(error),
+                    }
+                }
+                Input::Command(command) => self.obey(command),
+                Input::Hint => self.protocol.hint(*hints.borrow_and_update()),
+                Input::Propose(Some(proposal)) => {
+                    self.protocol.propose(proposal.data);
+                    if self.is_busy {
+                        // Lets the proposals of ready tasks join the batch.
+                        yield_to_ready_tasks().await;
+                    }
+                }
+                Input::Propose(None) => {
+                    is_drained = true;
+                    let change = Some(Change::Depart(self.journal.member_id));
+                    self.protocol.propose(own_entry(Op::Member(MemberChange { change, ..MemberChange::default() })));
+                    self.protocol.leave();
+                }
+                Input::Other => {}
+            }
+        }
+    }
+
+    fn obey(&mut self, command: Command) {
+        match command {
+            Command::Post(letter) => self.protocol.post(self.journal.started.elapsed(), letter),
+            Command::TransferLeadership(to) => self.protocol.transfer_leadership(to),
+            Command::DeclineLeadership => self.protocol.decline_leadership(),
+            Command::Install(loaded) => self.loaded = Some(loaded),
+        }
+    }
+
+    /// Takes everything that can share the next exchange.
+    fn gather(&mut self) {
+        for _ in 0..MAX_COMMANDS {
+            let Ok(command) = self.commands.try_recv() else { break };
+            self.obey(command);
+        }
+        self.install();
+        while let Ok(read) = self.feed.reads.queue.try_recv() {
+            self.feed.reads.rounds.add(read);
+        }
+        // Proposals without a waiting caller are skipped, since they must not be applied over newer writes.
+        let pending = &self.feed.pending;
+        self.protocol
+            .retain(&|entry| log_entry::split(entry.clone()).is_ok_and(|(id, _)| id == NOBODY || pending.has(id)));
+        while self.protocol.takes_entries()
+            && let Ok(proposal) = self.feed.proposals.try_recv()
+        {
+            if pending.has(proposal.id) {
+                self.protocol.propose(proposal.data);
+            }
+        }
+    }
+
+    fn begin(&mut self) -> Exchanging {
+        if let Some(number) = self.feed.reads.rounds.next() {
+            self.round = Some((number, None));
+        }
+        let Mark { index: applied, checksum } = self.checksums.newest().unwrap_or_default();
+        let lag_entries = self.index.saturating_sub(applied) + self.protocol.rows_behind();
+        let vitals = Vitals { applied, checksum, lag_entries, clocks: Some(self.journal.clock.report()) };
+        let exchange = self.protocol.begin(self.journal.started.elapsed(), vitals.encode_to_vec().into());
+        self.appending = exchange.append.as_ref().map(|append| (Instant::now(), append.batch.data.len()));
+        self.metrics.journal.exchanges.inc();
+        // After a failure, the call may have to connect, and a slow database must get its chance.
+        let limit = call_time(self.election_timeout) * if self.outage.lasts() { 2 } else { 1 };
+        let database = self.journal.database.clone();
+        Box::pin(async move { within(limit, database.exchange(exchange)).await })
+    }
+
+    fn fail(&mut self, error: DatabaseError) {
+        self.protocol.fail(self.journal.started.elapsed());
+        self.end_round(None);
+        self.outage.failed(&error);
+        self.metrics.journal.failing.set(1);
+        self.metrics.journal.failed_exchanges.inc();
+        self.journal.outlook.send_modify(|outlook| outlook.error = Some(error));
+        self.publish_outlook();
+    }
+
+    fn finish(&mut self, reply: Reply, requests: &mpsc::Sender<Letter>) -> Result<(), Fault> {
+        let (metrics, has_recovered) = (&self.metrics.journal, self.outage.end());
+        metrics.failing.set(0);
+        if let Some((began, bytes)) = self.appending.filter(|_| reply.has_appended) {
+            metrics.appended_rows.inc();
+            metrics.appended_bytes.inc_by(bytes as u64);
+            metrics.append_duration.observe(began.elapsed());
+        }
+        let News { rows, letters, horizon, has_listed } =
+            self.protocol.finish(self.journal.started.elapsed(), reply)?;
+        if std::mem::replace(&mut self.has_horizon, horizon.is_some()) && horizon.is_none() {
+            info!("the database was restarted or has failed over: waiting until the other members have checked it");
+        }
+        self.end_round(horizon);
+        if has_listed || has_recovered || self.protocol.needs_snapshot() {
+            self.publish_outlook();
+            self.compare_checksums();
+        }
+        // A deposed leader must know that before anything of the new term is applied.
+        self.publish_status();
+        self.is_busy = rows.iter().any(|row| row.entries.len() > 1);
+        for row in rows {
+            self.commit(row);
+        }
+        self.publish_progress();
+        for letter in letters {
+            if letter.is_reply {
+                self.journal.calls.replied(letter);
+            } else {
+                // If the queue is full, the sender's call times out.
+                let _ = requests.try_send(letter);
+            }
+        }
+        Ok(())
+    }
+
+    /// Gives the round of reads that has waited for this exchange its horizon, or lets it wait for the next one.
+    fn end_round(&mut self, horizon: Option<u64>) {
+        let Some((number, None)) = self.round else { return };
+        self.round = horizon.map(|horizon| (number, Some(horizon)));
+        if horizon.is_none() {
+            self.feed.reads.rounds.give_up();
+        }
+    }
+
+    /// Passes the entries of a row to the applier, followed by one that records the cursor.
+    fn commit(&mut self, row: stentor_journal::Committed) {
+        let Cursor { place: Place { position, checksum }, term, leader, bytes } = row.cursor;
+        let end = own_entry(Op::JournalCursor(JournalCursor { position, checksum, term, leader, bytes }));
+        let committed = |(data, index)| Committed {
+            position: LogPosition { term, index },
+            context: Bytes::new(),
+            payload: Payload::Entry(data),
+        };
+        let entries: Vec<_> = row.entries.into_iter().chain([end]).zip(self.index + 1..).map(committed).collect();
+        self.index += entries.len() as u64;
+        self.journal.progress.add_waiting(bytes_of(&entries));
+        // An error means that the applier has ended. Then the member stops.
+        let _ = self.feed.work.send(Work::Apply(entries));
+    }
+
+    /// Continues after the loaded snapshot, if there is one. No exchange may be under way.
+    fn install(&mut self) {
+        let Some(loaded) = self.loaded.take() else { return };
+        let Loaded { store, cursor, applied } = *loaded;
+        if !self.protocol.needs_snapshot() || applied.index <= self.index {
+            return store.refuse();
+        }
+        self.protocol.skip_to(cursor);
+        self.index = applied.index;
+        self.publish_outlook();
+        self.publish_progress();
+        // An error means that the applier has ended. Then the member stops.
+        let _ = self.feed.work.send(Work::Install(store, applied));
+    }
+
+    /// Serves the reads whose entries are applied, and pauses the protocol while the applier lags.
+    fn follow_applier(&mut self) {
+        let (progress, rounds) = (&self.journal.progress, &mut self.feed.reads.rounds);
+        if let Some((number, Some(horizon))) = self.round
+            && horizon <= self.protocol.cursor().place.position
+            && !self.protocol.needs_snapshot()
+        {
+            rounds.answered(number, self.index);
+            self.round = None;
+        }
+        let applied = progress.applied();
+        for read in rounds.served(applied) {
+            // The caller may be gone.
+            let _ = read.send(());
+        }
+        let lags =
+            self.index.saturating_sub(applied) >= MAX_UNAPPLIED || progress.waiting_bytes() >= MAX_UNAPPLIED_BYTES;
+        self.protocol.set_paused(lags);
+        progress.set_awaited(lags.then_some(applied + 1).or(rounds.awaited()));
+    }
+
+    fn publish_status(&self) {
+        let leader = self.protocol.leader();
+        let role = if leader == Some(self.journal.member_id) { Role::Leader } else { Role::Follower };
+        let now = RaftStatus { term: self.protocol.cursor().term, leader, role };
+        self.feed.raft_status.send_if_modified(|status| std::mem::replace(status, now) != now);
+    }
+
+    fn publish_progress(&self) {
+        self.journal.progress.set_committed(self.index);
+        self.metrics.server.proposals_committed.set(self.index as i64);
+        self.metrics.journal.position.set(self.protocol.cursor().place.position as i64);
+    }
+
+    /// Tells the other tasks what the protocol knows. This happens a few times per election timeout.
+    fn publish_outlook(&mut self) {
+        self.feed.reads.rounds.retain(|read| !read.is_closed());
+        let (others, snapshot) = (self.protocol.others(), self.protocol.snapshot().cloned());
+        let since_snapshot =
+            self.protocol.cursor().bytes.saturating_sub(snapshots::summary_of(snapshot.as_ref()).bytes);
+        self.metrics.journal.bytes_since_snapshot.set(since_snapshot as i64);
+        self.journal.outlook.send_modify(|outlook| {
+            let error = outlook.error.take().filter(|_| self.outage.lasts());
+            *outlook = Outlook { others, snapshot, needs_snapshot: self.protocol.needs_snapshot(), error };
+        });
+    }
+
+    fn compare_checksums(&mut self) {
+        let outlook = self.journal.outlook.borrow();
+        self.awaited_checksums.retain(|id, _| outlook.is_active(*id));
+        for (id, other) in outlook.others.iter().filter(|(_, other)| other.is_active) {
+            let Vitals { applied: index, checksum, .. } = vitals_of(other);
+            self.checksums.compare(Mark { index, checksum }, self.awaited_checksums.entry(*id).or_default());
+        }
+    }
+}
+
+/// Waits for the exchange that is under way, if any. Cancel safe.
+async fn replied(exchanging: &mut Option<Exchanging>) -> Result<Reply, DatabaseError> {
+    match exchanging {
+        Some(exchange) => exchange.await,
+        None => pending().await,
+    }
+}
+
+async fn until(instant: Option<Instant>) {
+    match instant {
+        Some(instant) => sleep_until(instant).await,
+        None => pending().await,
+    }
+}

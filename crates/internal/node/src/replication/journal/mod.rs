@@ -1,0 +1,214 @@
+//! Replication through a journal in a database. See docs/design/journal.md.
+//!
+//! - `attach.rs`: compares the cache with the journal before a start; creates and restores journals.
+//! - `driver.rs`: the task that makes the exchanges, and feeds the applier.
+//! - `letters.rs`: calls between members.
+//! - `attendance.rs`: keeps the list of members equal to those that run.
+//! - `snapshots.rs`: writes and loads snapshots, and trims the journal.
+
+mod attach;
+mod attendance;
+mod driver;
+mod error;
+mod letters;
+mod snapshots;
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+use prost::Message as _;
+use stentor_journal::{Cursor, Database, DatabaseError, Letter, Other, Place, Snapshot};
+use stentor_mvcc::LogPosition;
+use stentor_proto::EtcdError;
+use stentor_proto::peerpb::peer_call::Request;
+use stentor_proto::peerpb::peer_reply::Response;
+use stentor_proto::peerpb::{Clocks, MembersRequest, Vitals};
+use stentor_proto::storagepb::JournalCursor;
+use stentor_raft::Follower;
+use stentor_state::Store;
+use tokio::sync::{mpsc, watch};
+use tokio::time::Instant;
+use tonic::Status;
+
+pub use self::attach::{Attached, attach, restore};
+pub(crate) use self::driver::{Driver, join};
+pub use self::error::JournalError;
+use self::letters::Calls;
+use super::{Backend, Kind, Progress, Standing};
+use crate::clock::Clock;
+use crate::effects::{Effect, Subscriber};
+use crate::node::Node;
+use crate::peers::ReceivedStore;
+use crate::proposals::ProposeError;
+
+/// State of a member on a journal.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct JournalStatus {
+    /// Why the last exchange with the database has failed, if it has.
+    pub error: Option<DatabaseError>,
+    /// Position of the last row that this member has applied.
+    pub position: u64,
+}
+
+impl Node {
+    /// Returns the state of the journal, or `None` if this member uses Raft.
+    pub fn journal(&self) -> Option<JournalStatus> {
+        let Kind::Journal(journal) = &self.kind else { return None };
+        let error = journal.outlook.borrow().error.clone();
+        Some(JournalStatus { error, position: cursor_of(self.view().journal_cursor()).place.position })
+    }
+}
+
+/// What the driver shares with the other tasks.
+pub(crate) struct Journal {
+    member_id: u64,
+    database: Arc<dyn Database>,
+    /// Origin of the protocol's times.
+    started: Instant,
+    clock: Arc<Clock>,
+    progress: Arc<Progress>,
+    commands: mpsc::Sender<Command>,
+    outlook: watch::Sender<Outlook>,
+    standing: watch::Sender<Standing>,
+    calls: Calls,
+}
+
+/// What the driver has last learned from the database. It is published before the rows that came with it are applied.
+#[derive(Default)]
+struct Outlook {
+    others: BTreeMap<u64, Other>,
+    snapshot: Option<Snapshot>,
+    needs_snapshot: bool,
+    error: Option<DatabaseError>,
+}
+
+impl Outlook {
+    fn is_active(&self, id: u64) -> bool {
+        self.others.get(&id).is_some_and(|other| other.is_active)
+    }
+}
+
+/// A request to the driver.
+enum Command {
+    Post(Letter),
+    TransferLeadership(u64),
+    DeclineLeadership,
+    Install(Box<Loaded>),
+}
+
+/// A snapshot that is complete on disk.
+struct Loaded {
+    store: ReceivedStore,
+    cursor: Cursor,
+    applied: LogPosition,
+}
+
+/// Converts the record of a store, which is missing before the first row.
+fn cursor_of(record: Option<JournalCursor>) -> Cursor {
+    record.map_or_else(Cursor::default, |JournalCursor { position, checksum, term, leader, bytes }| Cursor {
+        place: Place { position, checksum },
+        term,
+        leader,
+        bytes,
+    })
+}
+
+/// Returns the vitals of another member. They are empty until it has sent any.
+fn vitals_of(other: &Other) -> Vitals {
+    Vitals::decode(other.payload.clone()).unwrap_or_default()
+}
+
+impl Journal {
+    async fn send(&self, command: Command) -> Result<(), EtcdError> {
+        self.commands.send(command).await.map_err(|_| EtcdError::Stopped)
+    }
+
+    fn update_standing(&self, store: &Store) {
+        let view = store.view();
+        // A member serves only once the list of members has it.
+        let has_begun = view.lineage().id != 0 && view.members().get(self.member_id).is_some();
+        self.standing.send_if_modified(|standing| {
+            let now = Standing { has_begun, is_awaited: view.awaits_lineage(), ..*standing };
+            std::mem::replace(standing, now) != now
+        });
+    }
+}
+
+impl Subscriber for Journal {
+    fn notify(&self, effect: Effect<'_>, store: &Store) {
+        if matches!(effect, Effect::MembersChanged | Effect::LineageBegun | Effect::StoreReplaced) {
+            self.update_standing(store);
+        }
+    }
+}
+
+impl Backend for Journal {
+    fn call(&self, to: u64, request: Request) -> BoxFuture<'_, Result<Response, Status>> {
+        Box::pin(letters::call(self, to, request))
+    }
+
+    fn is_active(&self, id: u64) -> bool {
+        id == self.member_id || self.outlook.borrow().is_active(id)
+    }
+
+    fn clocks(&self, of: u64) -> BoxFuture<'_, Option<(Clocks, Range<Instant>)>> {
+        Box::pin(async move {
+            if self.clock.origin().is_some() {
+                // Presences are less precise than letters, but add no rows.
+                let other = self.outlook.borrow().others.get(&of).filter(|other| other.is_active)?.clone();
+                let (clocks, written) = (vitals_of(&other).clocks?, other.written?);
+                return Some((clocks, self.started + written.start..self.started + written.end));
+            }
+            let begun = Instant::now();
+            let Ok(Response::Members(answer)) = self.call(of, Request::Members(MembersRequest {})).await else {
+                return None;
+            };
+            Some((answer.clocks?, begun..Instant::now()))
+        })
+    }
+
+    fn timekeepers(&self) -> Vec<u64> {
+        let outlook = self.outlook.borrow();
+        let running = outlook.others.iter().filter(|(_, other)| other.is_active && !other.payload.is_empty());
+        running.map(|(id, _)| *id).chain([self.member_id]).collect()
+    }
+
+    fn followers(&self) -> BoxFuture<'_, Result<(u64, Vec<Follower>), EtcdError>> {
+        let committed = self.progress.committed();
+        let follower = |(id, other): (&u64, &Other)| {
+            let Vitals { applied, lag_entries, .. } = vitals_of(other);
+            // The presence of an active member is older than its progress.
+            let matched = if other.is_active { committed.saturating_sub(lag_entries) } else { applied };
+            Follower { id: *id, matched, recent: other.is_active && !other.declines_leadership, needs_snapshot: false }
+        };
+        let followers = self.outlook.borrow().others.iter().map(follower).collect();
+        Box::pin(std::future::ready(Ok((committed, followers))))
+    }
+
+    fn transfer_leadership(&self, to: u64) -> BoxFuture<'_, Result<(), EtcdError>> {
+        Box::pin(self.send(Command::TransferLeadership(to)))
+    }
+
+    fn decline_leadership(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            // A driver that has ended can't take over anyway.
+            let _ = self.send(Command::DeclineLeadership).await;
+        })
+    }
+
+    fn outage(&self) -> Option<String> {
+        let outlook = self.outlook.borrow();
+        Some(match &outlook.error {
+            Some(error) => error.to_string(),
+            None if outlook.needs_snapshot => "this member is loading a snapshot".to_owned(),
+            None => "this member is behind its journal, or the database answers slowly".to_owned(),
+        })
+    }
+
+    fn check_reconfiguration(&self) -> Result<(), ProposeError> {
+        Err(ProposeError::MembersComeAndGo)
+    }
+}

@@ -1,0 +1,249 @@
+//! Writes snapshots to the database, trims the journal behind them, and loads them into a cache that is behind.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_stream::try_stream;
+use futures::stream::BoxStream;
+use prost::Message as _;
+use stentor_journal::{Cursor, Database, DatabaseError, Place, Snapshot, Summary};
+use stentor_metrics::GaugeGuard;
+use stentor_mvcc::LogPosition;
+use stentor_mvcc::engine::Engine;
+use stentor_mvcc::snapshot::SnapshotReader;
+use stentor_state::snapshot::RestoreOptions;
+use stentor_state::version;
+use tokio::sync::{Semaphore, oneshot};
+use tokio::time::{Instant, sleep};
+use tonic::Status;
+use tracing::{info, warn};
+
+use super::error::within;
+use super::{Command, Journal, JournalError, Loaded, cursor_of};
+use crate::cluster::BEFORE_FIRST;
+use crate::environment::{Environment, Stopping};
+use crate::node::{Local, Node};
+use crate::peers::ReceivedStore;
+use crate::proposals::{Halt, Part};
+use crate::replication::incoming;
+use crate::storage::Received;
+
+/// Maximum size of a piece in bytes.
+const PIECE_BYTES: u64 = 1 << 20;
+
+/// Minimum number of pieces, so that small snapshots exercise the same code as large ones.
+const MIN_PIECES: u64 = 4;
+
+/// Time limit of a call that concerns a snapshot.
+pub(super) const CALL_TIME: Duration = Duration::from_secs(20);
+
+/// Size of rows in bytes that justifies a snapshot, however few entries they have.
+const MANY_BYTES: u64 = 64 << 20;
+
+/// Minimum time between two snapshots, in election timeouts. A member that is stopped for less keeps its cache.
+const PAUSE: u32 = 10;
+
+/// Maximum number of times that failures double the pause before the next attempt.
+const MAX_DOUBLINGS: u32 = 5;
+
+pub(super) fn summary_of(snapshot: Option<&Snapshot>) -> Summary {
+    snapshot.and_then(|snapshot| Summary::decode(snapshot.summary.clone()).ok()).unwrap_or_default()
+}
+
+/// Writes snapshots while this member leads. Never returns.
+pub(super) async fn run_writer(node: Arc<Node>, journal: Arc<Journal>) {
+    let Local { settings, environment, metrics, .. } = &*node.local;
+    let (mut outlook, mut failures) = (journal.outlook.subscribe(), 0);
+    // The sender lives as long as `journal`.
+    while outlook.changed().await.is_ok() {
+        let previous = outlook.borrow_and_update().snapshot.clone();
+        if !node.leadership.is_leader() || !is_due(&node.local, summary_of(previous.as_ref())) {
+            continue;
+        }
+        // The rows after the previous snapshot stay, for members that lag or are still loading it.
+        let obsolete = previous.map_or(0, |previous| previous.place.position);
+        match write(&node.local, &*journal.database).await {
+            Ok(()) => {
+                failures = 0;
+                metrics.journal.snapshots.inc();
+                if let Err(error) = trim(&*journal.database, obsolete).await {
+                    warn!(%error, "can't trim the journal: retrying after the next snapshot");
+                }
+            }
+            Err(error) => {
+                failures = MAX_DOUBLINGS.min(failures + 1);
+                metrics.journal.failed_snapshots.inc();
+                warn!(%error, "can't write a snapshot: retrying later. Until then, the journal grows");
+                if node.leadership.is_leader() {
+                    // The pieces may be what fills the database. If this fails, the next attempt removes them.
+                    let _ = start(&*journal.database, environment).await;
+                }
+            }
+        }
+        sleep(settings.election_timeout * (PAUSE << failures.saturating_sub(1))).await;
+    }
+}
+
+/// Returns whether the rows since the last snapshot are as large as a new one. The cost per write is then constant.
+fn is_due(local: &Local, last: Summary) -> bool {
+    let view = local.view();
+    let entries = view.applied().index.saturating_sub(last.index);
+    let bytes = cursor_of(view.journal_cursor()).bytes.saturating_sub(last.bytes);
+    // A snapshot would make this member's data that of all later ones, right or wrong.
+    let is_trusted = !local.integrity.is_disputed() && local.integrity.check().is_ok();
+    is_trusted && bytes > view.used_bytes() && (entries >= local.settings.snapshot_count || bytes >= MANY_BYTES)
+}
+
+async fn write(local: &Local, database: &dyn Database) -> Result<(), JournalError> {
+    let (store, begun) = (local.store.clone(), Instant::now());
+    let opened = local.environment.workers.blocking(move || store.member_snapshot(env!("CARGO_PKG_VERSION")));
+    let (view, reader) = opened.await.map_err(stopping)??;
+    let (Cursor { place, bytes, .. }, index) = (cursor_of(view.journal_cursor()), view.applied().index);
+    drop(view);
+    let size = reader.total_len();
+    let snapshot =
+        upload(database, reader, place, Summary { index, bytes, needs_bump: false }, &local.environment).await?;
+    if local.integrity.is_disputed() || local.integrity.check().is_err() {
+        return Err(JournalError::Snapshot("the data of this member is in doubt"));
+    }
+    publish(database, snapshot).await?;
+    let took_ms = begun.elapsed().as_millis() as u64;
+    info!(position = place.position, bytes = size, took_ms, "wrote a snapshot to the database");
+    Ok(())
+}
+
+fn stopping(_: Stopping) -> JournalError {
+    JournalError::Snapshot("the server is stopping")
+}
+
+/// Starts a draft, and removes the pieces of abandoned ones. Returns its id.
+async fn start(database: &dyn Database, environment: &Environment) -> Result<u64, DatabaseError> {
+    let id = (environment.random)();
+    within(CALL_TIME, database.start_snapshot(id)).await?;
+    trim(database, 0).await?;
+    Ok(id)
+}
+
+async fn trim(database: &dyn Database, through: u64) -> Result<(), DatabaseError> {
+    while within(CALL_TIME, database.trim(through)).await? {}
+    Ok(())
+}
+
+/// Writes the pieces of a snapshot, and reads them back.
+pub(super) async fn upload(
+    database: &dyn Database,
+    mut reader: SnapshotReader,
+    place: Place,
+    summary: Summary,
+    environment: &Environment,
+) -> Result<Snapshot, JournalError> {
+    let id = start(database, environment).await?;
+    let piece_bytes = reader.total_len().div_ceil(MIN_PIECES).min(PIECE_BYTES) as usize;
+    let mut written = Vec::new();
+    loop {
+        let step = environment.workers.blocking(move || (reader.next_chunk(piece_bytes), reader));
+        let (piece, rest) = step.await.map_err(stopping)?;
+        let Some(piece) = piece? else { break };
+        let (number, crc) = (written.len() as u32, crc32c::crc32c(&piece));
+        within(CALL_TIME, database.write_piece(id, number, piece)).await?;
+        written.push(crc);
+        reader = rest;
+    }
+    for (number, crc) in (0..).zip(&written) {
+        match within(CALL_TIME, database.read_piece(id, number)).await? {
+            Some(piece) if crc32c::crc32c(&piece) == *crc => {}
+            Some(_) => return Err(JournalError::Snapshot("the database has returned other bytes than were written")),
+            None => return Err(JournalError::Snapshot(OVERTAKEN)),
+        }
+    }
+    Ok(Snapshot { id, place, pieces: written.len() as u32, summary: summary.encode_to_vec().into() })
+}
+
+const OVERTAKEN: &str = "another one was started meanwhile, or the database has lost parts of it";
+
+pub(super) async fn publish(database: &dyn Database, snapshot: Snapshot) -> Result<(), JournalError> {
+    let is_published = within(CALL_TIME, database.publish_snapshot(snapshot)).await?;
+    if is_published { Ok(()) } else { Err(JournalError::Snapshot(OVERTAKEN)) }
+}
+
+/// Loads the newest snapshot whenever the driver needs one. Returns only if this version can't use it.
+pub(super) async fn run_loader(node: Arc<Node>, journal: Arc<Journal>, received: Arc<dyn Received>) {
+    let Local { settings, metrics, .. } = &*node.local;
+    let (mut outlook, mut failures, one_at_a_time) = (journal.outlook.subscribe(), 0, Arc::new(Semaphore::new(1)));
+    loop {
+        let needed = outlook.wait_for(|outlook| outlook.needs_snapshot && outlook.snapshot.is_some()).await;
+        let Some(snapshot) = needed.ok().and_then(|outlook| outlook.snapshot.clone()) else { return };
+        let Ok(permit) = one_at_a_time.clone().acquire_owned().await else { return };
+        let _loading = GaugeGuard::increment(&metrics.server.snapshot_apply_in_progress);
+        info!(position = snapshot.place.position, pieces = snapshot.pieces, "loading a snapshot from the database");
+        match load(&node.local, &*journal.database, &snapshot, &*received).await {
+            Ok((engine, cursor, applied)) => {
+                let (done, is_done) = oneshot::channel();
+                let store = ReceivedStore::new(engine, received.clone(), permit, done);
+                let install = Command::Install(Box::new(Loaded { store, cursor, applied }));
+                if journal.send(install).await.is_err() || is_done.await.is_err() {
+                    // The member is stopping.
+                    return;
+                }
+                failures = 0;
+                metrics.journal.loaded_snapshots.inc();
+            }
+            Err(LoadError::TooNew(error)) => {
+                received.reject();
+                return node.replication.health.fail(Part::Store, &Halt::Store(error));
+            }
+            Err(LoadError::Failed(error)) => {
+                received.reject();
+                metrics.journal.failed_snapshots.inc();
+                warn!(error, "can't load the snapshot: retrying");
+                sleep(settings.election_timeout * (1 << failures) / 2).await;
+                failures = MAX_DOUBLINGS.min(failures + 1);
+            }
+        }
+    }
+}
+
+enum LoadError {
+    TooNew(stentor_mvcc::Error),
+    Failed(String),
+}
+
+fn failed(error: impl ToString) -> LoadError {
+    LoadError::Failed(error.to_string())
+}
+
+/// Fills a new engine from a snapshot. Returns it with its cursor and its last entry.
+async fn load(
+    local: &Local,
+    database: &dyn Database,
+    snapshot: &Snapshot,
+    received: &dyn Received,
+) -> Result<(Arc<dyn Engine>, Cursor, LogPosition), LoadError> {
+    let engine = received.begin().map_err(failed)?;
+    stentor_state::set_identity(&*engine, &local.identity).map_err(failed)?;
+    let pieces: BoxStream<'_, Result<_, Status>> = Box::pin(try_stream! {
+        for number in 0..snapshot.pieces {
+            let piece = within(CALL_TIME, database.read_piece(snapshot.id, number)).await;
+            let piece = piece.map_err(|error| Status::unavailable(error.to_string()))?;
+            yield piece.ok_or_else(|| Status::not_found("a piece is missing, probably because there is a newer snapshot"))?;
+        }
+    });
+    // The snapshot before the first row is a backup of another cluster.
+    let is_backup = snapshot.place.position == 0;
+    let options =
+        RestoreOptions { drop_alarms: is_backup, applied: is_backup.then_some(BEFORE_FIRST), ..Default::default() };
+    let restored = incoming::receive(pieces, engine.clone(), local.environment.workers, options).await;
+    let applied = restored.map_err(|status| failed(status.message()))?.applied;
+    version::check(version::of(&*engine).map_err(failed)?, local.settings.supported_version)
+        .map_err(LoadError::TooNew)?;
+    let cursor = cursor_of(stentor_state::journal_cursor(&*engine).map_err(failed)?);
+    if cursor.place != snapshot.place {
+        return Err(failed("it has another place in the journal than the database says"));
+    }
+    if is_backup {
+        let needs_bump = summary_of(Some(snapshot)).needs_bump;
+        stentor_state::mark_restored(&*engine, local.identity.cluster_id, needs_bump).map_err(failed)?;
+    }
+    received.complete().map_err(failed)?;
+    Ok((engine, cursor, applied))
+}
