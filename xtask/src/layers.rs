@@ -71,6 +71,7 @@ const LAYERS: &[Layer] = &[
         default_features: true,
         never: &["librocksdb-sys", "stentor-watch", "stentor-server", "clap", "aws-lc-sys"],
     },
+    Layer { package: "stentor-journal", default_features: true, never: &["tonic", "stentor-proto", "tokio-postgres"] },
     Layer {
         package: "stentor-postgres",
         default_features: true,

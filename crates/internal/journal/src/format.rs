@@ -133,6 +133,11 @@ impl Content {
 }
 
 impl Batch {
+    /// Returns the batch that a row with this data was made of, or `None` if the data is damaged.
+    pub fn from_data(data: Bytes) -> Option<Batch> {
+        Some(Batch { digest: digest_of(&data)?, data })
+    }
+
     /// Returns a batch with one entry, for [`Database::reopen`](crate::Database::reopen). `author` is a random id.
     pub fn of_entry(author: u64, entry: Bytes) -> Batch {
         Content { author, entries: vec![entry], ..Content::default() }.to_batch()

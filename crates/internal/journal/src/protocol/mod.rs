@@ -104,24 +104,32 @@ struct Own {
     content: Content,
     digest: u64,
     bytes: usize,
+    /// Time at which its oldest letter was posted.
+    posted: Duration,
 }
 
 /// A batch whose exchange has failed. It is sent again only when it is certain that it will never be in the journal.
 #[derive(Debug)]
 struct Unknown {
-    content: Content,
-    made: Duration,
-    fence: Fence,
+    own: Own,
+    doubt: Doubt,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Fence {
+enum Doubt {
     /// The batch may still be appended.
     Open,
     /// A later turn was confirmed. That exchange may have read the head before it waited for the batch.
     Closed,
     /// The batch is in a row up to this position, or in none.
     At(u64),
+}
+
+/// The next attempt after failures.
+#[derive(Clone, Copy, Debug)]
+struct Retry {
+    at: Duration,
+    pause: Duration,
 }
 
 /// The state machine of one member. Times are durations since any fixed moment of a monotonic clock.
@@ -148,11 +156,13 @@ pub struct Protocol {
     turn: u64,
     sent: Option<Sent>,
     last_began: Duration,
-    /// Time of the next attempt and the pause before it, if the last exchange has failed.
-    retry: Option<(Duration, Duration)>,
+    /// Set if the last exchange has failed.
+    retry: Option<Retry>,
+    /// Set while appends fail. Other exchanges may still work, for example if the database is full.
+    append_retry: Option<Retry>,
     /// True if the last exchange has shown that the journal has the place of the cursor.
     is_verified: bool,
-    /// Time at which this member is out of touch unless an exchange is verified; `None` if it is out of touch.
+    /// Time at which this member is out of touch unless an exchange shows that all works; `None` if it is out of touch.
     lapses_at: Option<Duration>,
     /// The last note, without its payload.
     note: Note,
@@ -190,6 +200,7 @@ impl Protocol {
             sent: None,
             last_began: Duration::ZERO,
             retry: None,
+            append_retry: None,
             is_verified: false,
             lapses_at: None,
             note: Note::default(),
@@ -202,6 +213,11 @@ impl Protocol {
             succession: None,
             is_leaving: false,
         }
+    }
+
+    /// Returns the label of the journal.
+    pub fn label(&self) -> Label {
+        self.label
     }
 
     /// Returns the state after the last row that was handed out.
@@ -275,7 +291,7 @@ impl Protocol {
     /// Returns true if all that this member had to append was appended and handed out.
     pub fn is_idle(&self) -> bool {
         let is_settled = self.sent.is_none() && self.unknown.is_none() && self.appended <= self.cursor.place.position;
-        is_settled && self.outbox.is_empty() && self.claim().is_none()
+        is_settled && !self.has_batch()
     }
 
     /// Records a [hint](crate::Database::hints).
@@ -324,20 +340,32 @@ impl Protocol {
 
     /// Returns when the next exchange should begin. `has_reads` says that the caller waits for a [horizon](News::horizon).
     pub fn due_at(&self, has_reads: bool) -> Duration {
-        if let Some((at, _)) = self.retry {
-            return at;
+        if let Some(retry) = self.retry {
+            return retry.at;
         }
+        let Some(beat) = self.others.listed_at.map(|at| at + self.interval()) else { return Duration::ZERO };
         let is_trusted = self.others.trusted_server().is_some();
-        let is_urgent = self.end.max(self.hinted) > self.cursor.place.position
+        let must_read = self.end.max(self.hinted) > self.cursor.place.position
             || (has_reads && is_trusted)
-            || self.unknown.is_some()
-            || (self.may_append() && (!self.outbox.is_empty() || self.claim().is_some()));
-        match self.others.listed_at.map(|at| at + self.interval()) {
-            None => Duration::ZERO,
-            Some(_) if is_urgent && self.reads_rows() => Duration::ZERO,
-            Some(beat) if self.expects_rows || !is_trusted => beat.min(self.last_began + self.options.heartbeat),
-            Some(beat) => beat,
+            || self.unknown.is_some();
+        if must_read && self.reads_rows() {
+            Duration::ZERO
+        } else if self.may_append() && self.has_batch() {
+            self.append_retry.map_or(Duration::ZERO, |retry| retry.at.min(beat))
+        } else if self.expects_rows || !is_trusted {
+            beat.min(self.last_began + self.options.heartbeat)
+        } else {
+            beat
         }
+    }
+
+    /// Returns true if the last exchange has failed, or the last append while there still is something to append.
+    pub fn is_failing(&self) -> bool {
+        self.retry.is_some() || self.append_retry.is_some()
+    }
+
+    fn has_batch(&self) -> bool {
+        !self.outbox.is_empty() || self.claim().is_some()
     }
 
     /// Returns the time between the exchanges of an idle member. It is longer if nobody waits for them.
@@ -379,7 +407,8 @@ impl Protocol {
         let Options { member, election_timeout, .. } = self.options;
         self.turn += 1;
         let server = self.others.trusted_server();
-        let (append, batch) = server.filter(|_| self.may_append()).and_then(|server| self.batch(now, server)).unzip();
+        let appends = self.may_append() && self.append_retry.is_none_or(|retry| retry.at <= now);
+        let (append, batch) = server.filter(|_| appends).and_then(|server| self.batch(now, server)).unzip();
         let is_beat = self.others.listed_at.is_none_or(|at| now >= at + election_timeout / BEATS_PER_TIMEOUT);
         let (reads_rows, lists_members) = (self.reads_rows(), is_beat || server.is_none());
         self.sent = Some(Sent { began: now, reads_rows, lists_members, batch });
@@ -401,26 +430,32 @@ impl Protocol {
     }
 
     fn batch(&mut self, now: Duration, server: u64) -> Option<(Append, Own)> {
-        let (claim, (entries, letters)) = (self.claim(), self.outbox.take(now));
+        let (claim, posted) = (self.claim(), self.outbox.oldest_letter(now));
+        let (entries, letters) = self.outbox.take();
         if claim.is_none() && entries.is_empty() && letters.is_empty() {
             return None;
         }
         let content = Content { author: self.options.member, turn: self.turn, claim, entries, letters };
         let batch = content.to_batch();
-        let own = Own { content, digest: batch.digest, bytes: batch.data.len() };
+        let own = Own { content, digest: batch.digest, bytes: batch.data.len(), posted };
         Some((Append { server, batch, wakes_others: !self.others.is_empty() }, own))
     }
 
     /// Ends the exchange without a reply.
     pub fn fail(&mut self, now: Duration) {
         self.tick(now);
-        if let Some(Sent { began, batch: Some(own), .. }) = self.sent.take() {
-            self.unknown = Some(Unknown { content: own.content, made: began, fence: Fence::Open });
+        if let Some(Sent { batch: Some(own), .. }) = self.sent.take() {
+            self.unknown = Some(Unknown { own, doubt: Doubt::Open });
+            self.append_retry = Some(self.back_off(self.append_retry, now));
         }
+        (self.retry, self.is_verified) = (Some(self.back_off(self.retry, now)), false);
+    }
+
+    fn back_off(&self, last: Option<Retry>, now: Duration) -> Retry {
         // The first failure is often just a connection that the other side has closed.
-        let longer = |(_, pause): (_, Duration)| (2 * pause).max(self.options.heartbeat);
-        let pause = self.retry.map_or(Duration::ZERO, longer).min(self.options.election_timeout / 2);
-        (self.retry, self.is_verified) = (Some((now + pause, pause)), false);
+        let pause = last.map_or(Duration::ZERO, |last| (2 * last.pause).max(self.options.heartbeat));
+        let pause = pause.min(self.options.election_timeout / 2);
+        Retry { at: now + pause, pause }
     }
 
     /// Ends the exchange with its reply.
@@ -458,16 +493,22 @@ impl Protocol {
                     self.commit(head.end, own.content, own.bytes, &mut news);
                 }
             }
-            Some(own) => self.outbox.put_back(sent.began, own.content),
+            Some(own) => self.outbox.put_back(own.posted, own.content),
             None => {}
         }
         self.settle_unknown();
+        if has_appended || (self.unknown.is_none() && !self.has_batch()) {
+            self.append_retry = None;
+        }
         self.is_verified = was_verified || self.cursor.place != start;
         if self.is_verified && !self.needs_snapshot {
             (self.note.beats, self.note.vouches_for, self.misses) = (self.note.beats + 1, Some(server), 0);
             self.has_caught_up |= self.rows_behind() == 0;
-            news.has_listed |= self.lapses_at.is_none();
-            self.lapses_at = Some(now + self.interval() + self.options.election_timeout);
+            // Renewals of leases need both a horizon and appends.
+            if horizon.is_some() && self.append_retry.is_none() {
+                news.has_listed |= self.lapses_at.is_none();
+                self.lapses_at = Some(now + self.interval() + self.options.election_timeout);
+            }
         } else if sent.reads_rows {
             self.missed_row()?;
         }
@@ -478,7 +519,7 @@ impl Protocol {
     fn commit(&mut self, place: Place, content: Content, bytes: usize, news: &mut News) {
         let Content { author, turn, claim, entries, letters } = content;
         let own = self.options.member;
-        self.unknown.take_if(|unknown| author == own && turn == unknown.content.turn);
+        self.unknown.take_if(|unknown| author == own && turn == unknown.own.content.turn);
         news.has_listed |= self.others.mentioned(author);
         if let Some(Claim { term, leader }) = claim.filter(|claim| claim.term == self.cursor.term + 1) {
             (self.cursor.term, self.cursor.leader) = (term, leader);
@@ -493,16 +534,16 @@ impl Protocol {
     /// Takes back the batch of a failed exchange once it is known not to be in the journal. Called after each reply.
     fn settle_unknown(&mut self) {
         let Some(unknown) = &mut self.unknown else { return };
-        unknown.fence = match unknown.fence {
-            Fence::Open => Fence::Closed,
-            Fence::Closed => Fence::At(self.end),
+        unknown.doubt = match unknown.doubt {
+            Doubt::Open => Doubt::Closed,
+            Doubt::Closed => Doubt::At(self.end),
             // A server that has lost rows may never reach the position.
-            Fence::At(position) => Fence::At(position.min(self.end)),
+            Doubt::At(position) => Doubt::At(position.min(self.end)),
         };
         let is_read =
-            |unknown: &mut Unknown| matches!(unknown.fence, Fence::At(at) if at <= self.cursor.place.position);
-        if let Some(Unknown { content, made, .. }) = self.unknown.take_if(is_read) {
-            self.outbox.put_back(made, content);
+            |unknown: &mut Unknown| matches!(unknown.doubt, Doubt::At(at) if at <= self.cursor.place.position);
+        if let Some(Unknown { own, .. }) = self.unknown.take_if(is_read) {
+            self.outbox.put_back(own.posted, own.content);
         }
     }
 

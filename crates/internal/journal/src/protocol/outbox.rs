@@ -59,29 +59,39 @@ impl Outbox {
         }
     }
 
+    /// Drops the letters that are too old, and returns when the oldest remaining one was posted.
+    pub(super) fn oldest_letter(&mut self, now: Duration) -> Duration {
+        while let Some((posted, letter)) = self.letters.front() {
+            if now < *posted + LETTER_TIMEOUT {
+                return *posted;
+            }
+            self.letter_bytes -= size(letter);
+            self.letters.pop_front();
+        }
+        now
+    }
+
     /// Removes what goes into the next batch.
-    pub(super) fn take(&mut self, now: Duration) -> (Vec<Bytes>, Vec<Letter>) {
+    pub(super) fn take(&mut self) -> (Vec<Bytes>, Vec<Letter>) {
         let (mut letters, mut bytes) = (Vec::new(), 0);
         while bytes < MAX_BATCH_BYTES
-            && let Some((posted, letter)) = self.letters.pop_front()
+            && let Some((_, letter)) = self.letters.pop_front()
         {
-            self.letter_bytes -= size(&letter);
-            if now < posted + LETTER_TIMEOUT {
-                bytes += size(&letter);
-                letters.push(letter);
-            }
+            bytes += size(&letter);
+            letters.push(letter);
         }
+        self.letter_bytes -= bytes;
         self.entry_bytes = 0;
         (std::mem::take(&mut self.entries), letters)
     }
 
-    /// Takes back a batch that was made at `made`, and that will never be in the journal.
-    pub(super) fn put_back(&mut self, made: Duration, content: Content) {
+    /// Takes back a batch that will never be in the journal. `posted` is the time of its oldest letter.
+    pub(super) fn put_back(&mut self, posted: Duration, content: Content) {
         self.entry_bytes += content.entries.iter().map(Bytes::len).sum::<usize>();
         self.entries.splice(..0, content.entries);
         for letter in content.letters.into_iter().rev() {
             self.letter_bytes += size(&letter);
-            self.letters.push_front((made, letter));
+            self.letters.push_front((posted, letter));
         }
     }
 }

@@ -219,6 +219,42 @@ fn an_outage_ends_the_term_but_makes_nobody_look_dead() {
 }
 
 #[test]
+fn a_long_wait_for_vouchers_ends_the_term() {
+    let mut world = World::new(2);
+    world.server = 2;
+    world.run(&[0], 2 * TIMEOUT);
+    assert_eq!(world.leadership(0), (2, None));
+    world.run(&[0], 2 * TIMEOUT);
+    assert_eq!(world.leadership(0), (3, Some(0)));
+}
+
+#[test]
+fn a_database_that_refuses_only_appends_is_not_hammered_and_ends_the_term() {
+    let (mut world, mut appends) = (World::new(1), 0);
+    world.protocol(0).propose("a".into());
+    world.members[0].protocol.post(world.now, Letter { member: 0, ..Letter::default() });
+    for _ in 0..400 {
+        world.now += STEP;
+        while world.protocol(0).due_at(false) <= world.now {
+            let exchange = world.begin(0);
+            if exchange.append.is_some() {
+                appends += 1;
+                assert!(appends < 50);
+                world.members[0].protocol.fail(world.now);
+            } else {
+                let reply = world.tables.exchange(1, exchange).unwrap();
+                world.finish(0, reply);
+            }
+        }
+        assert!(world.protocol(0).is_failing());
+    }
+    assert_eq!(world.leadership(0), (2, None));
+    world.run(&[0], TIMEOUT);
+    assert_eq!((&world.members[0].applied[..], world.members[0].letters.len()), (&[(3, "a".into())][..], 0));
+    assert!(!world.protocol(0).is_failing());
+}
+
+#[test]
 fn leadership_is_passed_on_without_a_timeout() {
     let mut world = World::new(3);
     world.protocol(1).transfer_leadership(1);

@@ -40,7 +40,11 @@ impl JournalMetrics {
             loaded_snapshots: Counter::default(),
         };
         let s = &mut Scope::new(registry, "stentor_journal_");
-        s.add(&metrics.failing, "failing", "Whether the last exchange with the database has failed: 1 or 0");
+        s.add(
+            &metrics.failing,
+            "failing",
+            "Whether exchanges with the database, or appends to it, are failing: 1 or 0",
+        );
         s.add(&metrics.lost, "lost", "Whether the database is known to have lost acknowledged writes: 1 or 0");
         s.add(&metrics.position, "position", "Position of the last row that this member has read");
         s.add(&metrics.bytes_since_snapshot, "bytes_since_snapshot", "Size of the rows after the newest snapshot");

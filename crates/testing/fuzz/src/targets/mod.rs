@@ -9,6 +9,7 @@ mod error_text;
 mod etcd_snapshot;
 mod gateway_json;
 mod http2;
+mod journal_row;
 mod log_entry;
 mod log_segment;
 mod peer_message;
@@ -28,6 +29,7 @@ pub use data_format::DATA_FORMAT;
 pub use error_text::ERROR_TEXT;
 pub use etcd_snapshot::ETCD_SNAPSHOT;
 pub use gateway_json::GATEWAY_JSON;
+pub use journal_row::JOURNAL_ROW;
 pub use log_entry::LOG_ENTRY;
 pub use log_segment::LOG_SEGMENT;
 pub use peer_message::PEER_MESSAGE;
@@ -52,6 +54,7 @@ pub const ALL: &[&Target] = &[
     &GATEWAY_JSON,
     &HISTORY_RECORD,
     &INDEX_CHECKPOINT,
+    &JOURNAL_ROW,
     &KEY_RANGE,
     &LOG_ENTRY,
     &LOG_SEGMENT,

@@ -241,6 +241,7 @@ impl Driver {
             let mut due_at = None;
             if exchanging.is_none() {
                 self.gather();
+                self.install().map_err(JournalError::from)?;
                 if is_drained && self.protocol.is_idle() {
                     return Ok(());
                 }
@@ -317,7 +318,6 @@ impl Driver {
             let Ok(command) = self.commands.try_recv() else { break };
             self.obey(command);
         }
-        self.install();
         while let Ok(read) = self.feed.reads.queue.try_recv() {
             self.feed.reads.rounds.add(read);
         }
@@ -361,8 +361,7 @@ impl Driver {
     }
 
     fn finish(&mut self, reply: Reply, requests: &mpsc::Sender<Letter>) -> Result<(), Fault> {
-        let (metrics, has_recovered) = (&self.metrics.journal, self.outage.end());
-        metrics.failing.set(0);
+        let metrics = &self.metrics.journal;
         if let Some((began, bytes)) = self.appending.filter(|_| reply.has_appended) {
             metrics.appended_rows.inc();
             metrics.appended_bytes.inc_by(bytes as u64);
@@ -370,6 +369,8 @@ impl Driver {
         }
         let News { rows, letters, horizon, has_listed } =
             self.protocol.finish(self.journal.started.elapsed(), reply)?;
+        let has_recovered = !self.protocol.is_failing() && self.outage.end();
+        metrics.failing.set(self.outage.lasts().into());
         if std::mem::replace(&mut self.has_horizon, horizon.is_some()) && horizon.is_none() {
             info!("the database was restarted or has failed over: waiting until the other members have checked it");
         }
@@ -422,11 +423,18 @@ impl Driver {
     }
 
     /// Continues after the loaded snapshot, if there is one. No exchange may be under way.
-    fn install(&mut self) {
-        let Some(loaded) = self.loaded.take() else { return };
+    fn install(&mut self) -> Result<(), Fault> {
+        let Some(loaded) = self.loaded.take() else { return Ok(()) };
         let Loaded { store, cursor, applied } = *loaded;
-        if !self.protocol.needs_snapshot() || applied.index <= self.index {
-            return store.refuse();
+        let (known, end) = (self.protocol.cursor().place.position, cursor.place.position);
+        if !self.protocol.needs_snapshot() || (end <= known && self.index > 0) {
+            store.refuse();
+            return Ok(());
+        }
+        if applied.index <= self.index {
+            // More rows with fewer entries can't begin with those of this member.
+            store.refuse();
+            return Err(Fault::Lost { label: self.protocol.label(), known, end });
         }
         self.protocol.skip_to(cursor);
         self.index = applied.index;
@@ -434,6 +442,7 @@ impl Driver {
         self.publish_progress();
         // An error means that the applier has ended. Then the member stops.
         let _ = self.feed.work.send(Work::Install(store, applied));
+        Ok(())
     }
 
     /// Serves the reads whose entries are applied, and pauses the protocol while the applier lags.

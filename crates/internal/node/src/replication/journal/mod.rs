@@ -204,7 +204,7 @@ impl Backend for Journal {
         Some(match &outlook.error {
             Some(error) => error.to_string(),
             None if outlook.needs_snapshot => "this member is loading a snapshot".to_owned(),
-            None => "this member is behind its journal, or the database answers slowly".to_owned(),
+            None => "the database is slow or has just failed over, or this member is behind".to_owned(),
         })
     }
 

@@ -1,0 +1,37 @@
+//! What a member reads from the database of its journal.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use stentor_journal::{Batch, Cursor, Head, Label, Options, Place, Presence, Protocol, Reply, Row};
+
+use crate::{Outcome, Target};
+
+/// Input: a row without its CRC, so that the decoder behind that is reached. It also serves as a note and as a label.
+pub const JOURNAL_ROW: Target = Target { name: "journal_row", decode, samples, refuses: true, cost: 1 };
+
+const LABEL: Label = Label { cluster_id: 1, generation: 1, is_restored: false };
+
+fn decode(bytes: &[u8]) -> Outcome {
+    let _ = Label::from_bytes(bytes);
+    let data = [bytes, &crc32c::crc32c(bytes).to_be_bytes()].concat();
+    let Some(batch) = Batch::from_data(data.into()) else { return Outcome::Refused };
+    let (place, time) = (Place::default().next(batch.digest), Duration::from_secs(1));
+    let reply = Reply {
+        head: Some(Head { label: LABEL.to_bytes(), end: place, ..Head::default() }),
+        rows: vec![Row { place, data: batch.data }],
+        present: vec![Presence { member: 2, note: Bytes::copy_from_slice(bytes) }],
+        ..Reply::default()
+    };
+    let options = Options { member: 1, election_timeout: time, heartbeat: time };
+    let mut protocol = Protocol::new(options, LABEL, Cursor::default());
+    protocol.begin(time, Bytes::new());
+    let Ok(news) = protocol.finish(time, reply) else { return Outcome::Refused };
+    assert!(news.rows.len() == 1 && protocol.cursor().term <= 2 && protocol.others().contains_key(&2));
+    Outcome::Accepted
+}
+
+fn samples() -> Vec<Vec<u8>> {
+    let data = Batch::of_entry(2, "entry".into()).data;
+    vec![data[..data.len() - 4].to_vec()]
+}
