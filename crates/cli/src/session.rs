@@ -253,6 +253,7 @@ impl Session {
     fn builder(&self, endpoints: &[String]) -> ClientBuilder {
         let unless_zero = |time: Duration, instead| if time.is_zero() { instead } else { time };
         let mut builder = stentor_client::Client::builder(endpoints)
+            .name("stentorctl")
             .connect_timeout(unless_zero(self.dial_timeout, Duration::MAX))
             .call_timeout(self.command_timeout)
             .keep_alive(self.keepalive.0, unless_zero(self.keepalive.1, DEFAULT_PING_TIMEOUT));

@@ -443,7 +443,9 @@ fn search_says_how_far_it_got_and_how_to_continue() {
     assert_eq!(store.ok("search A /app/"), "/app/db\n/app/name\n/app/tmp\n");
     assert_eq!(store.ok("search A --match-case"), "");
     assert_eq!(store.ok("search flags --at 4"), "/app/flags\n");
-    assert!(store.run("search pool").err.contains("Found 0 in 3 keys at revision 7.\nTo search the values too"));
+    assert!(
+        store.run("search pool").err.contains("Searched 3 keys at revision 7, and found 0.\nTo search the values too")
+    );
     assert_eq!(store.ok("search pool --values"), "/app/db  {\"pool\":1}\n");
     assert_eq!(store.json("search app --limit 1")["complete"], json!(false));
 

@@ -78,7 +78,7 @@ pub enum MemberError {
 pub struct Member {
     /// Replicated state of the member.
     pub node: Arc<Node>,
-    routes: Routes,
+    pub(crate) routes: Routes,
     /// Answers the calls of clients, if this member is a relay.
     requests: Option<Requests>,
     peers: Routes,

@@ -104,7 +104,6 @@ mod tests {
 
     use super::*;
     use crate::config::{self, Command};
-    use crate::coordination::Background;
     use crate::member::Member;
 
     #[tokio::test(start_paused = true)]
@@ -114,22 +113,7 @@ mod tests {
         let environment = Environment { workers: Workers::Tasks, ..Environment::system() };
         let stop = CancellationToken::new();
         let member = Member::start(engine, &config, environment, Metrics::new(config.metrics), &stop).unwrap();
-        let hub = Hub::new(member.node.store().mvcc(), Default::default());
-        let watch =
-            WatchService::new(&member.node.local, hub.clone(), config.watch(), Default::default(), stop.clone());
-        let background = Background::new(stop.clone());
-        let coordination = Coordination::new(&member.node, hub.clone(), background, stop.clone());
-        let (routes, _) = routes(
-            &member.node,
-            &config,
-            &Metrics::new(config.metrics),
-            hub,
-            watch,
-            coordination,
-            Arc::default(),
-            &stop,
-        )
-        .unwrap();
+        let routes = member.routes.clone();
         let is_routed = async |path: &str| {
             let request = Request::post(path).header("content-type", "application/grpc").body(Body::empty()).unwrap();
             let response = routes.clone().into_axum_router().oneshot(request).await.unwrap();

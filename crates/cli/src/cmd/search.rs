@@ -76,7 +76,7 @@ impl Args {
             show(format!("{}\n", search_json(&found)))?;
         }
         let place = if self.values { "keys and their values" } else { "keys" };
-        eprintln!("Found {count} in {} {place} at revision {}.", found.searched_keys, at.revision);
+        eprintln!("Searched {} {place} at revision {}, and found {count}.", found.searched_keys, at.revision);
         if found.restricted {
             eprintln!("Only the keys that you may read were searched.");
         }
