@@ -78,6 +78,9 @@ fn notes(response: &TopResponse) -> String {
     };
     let freed = marked(go::bytes(total.history_bytes), total.history_estimated);
     out += &format!(" A compaction would free {freed}{}.\n", if total.key.is_empty() { "" } else { " of this prefix" });
+    if total.bytes_estimated || total.history_estimated {
+        out += "Sizes with ~ are estimated from a sample, which can miss large values. --exact reads all of them.\n";
+    }
     if quota > 0 && total.history_bytes > quota / 4 {
         out += "`stentorctl compaction now` discards the history of ALL keys, and `compaction 1h` all but an hour.\n";
     }
@@ -158,6 +161,7 @@ mod tests {
  1.0 kB        -        -     -         -         -         -  (missed by the sample, or compacted and not freed yet)
 
 The store uses 5.5 kB of its quota of 5.5 kB (100 %). A compaction would free ~1.5 kB.
+Sizes with ~ are estimated from a sample, which can miss large values. --exact reads all of them.
 `stentorctl compaction now` discards the history of ALL keys, and `compaction 1h` all but an hour.
 The watchers of member c are missing: no answer.
 "#;

@@ -30,9 +30,9 @@ pub(crate) struct WatcherList {
 /// Events and bytes per second of each row that was also in the previous list.
 #[derive(Debug)]
 struct Rates {
-    /// By the ids of member, stream and watcher.
+    /// Rates by member id, stream id and watch id.
     watchers: HashMap<(u64, u64, i64), Rate>,
-    /// By the ids of member and stream.
+    /// Rates by member id and stream id.
     streams: HashMap<(u64, u64), Rate>,
 }
 
@@ -227,11 +227,8 @@ fn summary(r: &WatchersResponse) -> String {
 
 /// Returns the lines that say what the rows leave out.
 fn notes(list: &WatcherList) -> String {
-    let (r, t) = (&list.response, list.response.totals.unwrap_or_default());
-    let (listed, all) = match list.streams_only {
-        true => (r.streams.iter().map(|s| s.matching).sum(), t.matching),
-        false => (r.watchers.len() as u64, t.matching),
-    };
+    let (r, all) = (&list.response, list.response.totals.unwrap_or_default().matching);
+    let listed = if list.streams_only { r.streams.iter().map(|s| s.matching).sum() } else { r.watchers.len() as u64 };
     let mut out = String::new();
     if listed < all {
         out = format!("Watchers that are not listed: {}. See --limit.\n", all - listed);

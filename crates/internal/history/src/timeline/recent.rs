@@ -27,7 +27,7 @@ impl Timeline<'_> {
         limit: usize,
     ) -> Result<Page<Change, ChangeId>, Error> {
         let mut page = PageBuilder::new(limit);
-        // One more than fits shows that there is another page.
+        // An extra change tells whether there is another page.
         let most = limit.max(1).saturating_add(1);
         for id in self.newest_stored(range, before, most) {
             if page.is_full() {

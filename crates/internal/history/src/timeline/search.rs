@@ -10,7 +10,7 @@ use crate::error::pair;
 use crate::page::{PageBuilder, size};
 use crate::{Error, Page};
 
-/// What [`Timeline::search`] looks for.
+/// Parameters of [`Timeline::search`].
 #[derive(Clone, Copy, Debug)]
 pub struct Search<'a> {
     /// The bytes to find.

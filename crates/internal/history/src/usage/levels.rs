@@ -17,7 +17,7 @@ const MAX_SPLITS: usize = 8;
 /// The prefixes whose children are rows: the requested one, and those below it that are split.
 pub(super) struct Levels<'a> {
     range: KeyRange,
-    /// Each one comes after its own prefixes.
+    /// Sorted, so a level comes after those that contain it.
     levels: Vec<&'a [u8]>,
 }
 

@@ -66,7 +66,7 @@ pub struct Usage {
     pub keys: u64,
     /// Size of the existing keys and their values, in bytes.
     pub bytes: Figure,
-    /// Its part of [`View::counted_bytes`]: all versions that were not compacted.
+    /// Size of all versions that were not compacted, as counted by [`View::counted_bytes`].
     pub stored_bytes: Figure,
     /// The part of `stored_bytes` for replaced and deleted versions, which a compaction would free.
     pub history_bytes: Figure,

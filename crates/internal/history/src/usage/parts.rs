@@ -82,7 +82,7 @@ impl<'a> Parts<'a> {
         let mut rows: BTreeMap<_, _> = wanted.iter().map(|name| (*name, Part::default())).collect();
         let (mut largest, mut all) = (FIGURES.map(|_| BinaryHeap::new()), Part::default());
         let mut entries = view.index().entries_in(levels.range()).peekable();
-        // Follows row by row, once the versions of the row are counted.
+        // A row must be counted before it is measured, so a second iterator follows the first one.
         let mut again = view.index().entries_in(levels.range());
         while let Some(row) = entries.peek().map(|entry| levels.row_of(entry.key())) {
             let (mut part, mut length) = (Part::default(), 0);
@@ -169,7 +169,7 @@ impl<'a> Parts<'a> {
         for part in self.rows.values_mut().chain([&mut self.others]) {
             let unscaled = part.current_bytes.value;
             for size in [&mut part.current_bytes, &mut part.history_bytes].into_iter().filter(|size| size.is_estimate) {
-                // Each takes its share of what is left, so that rounding loses nothing.
+                // Scaling by the remainder keeps rounding errors out of the sum.
                 let scaled = scale(size.value, rest, estimated);
                 (estimated, rest) = (estimated - size.value, rest - scaled);
                 size.value = scaled;

@@ -10,7 +10,7 @@ use super::{Figure, sample_positions};
 use crate::Error;
 use crate::error::pair;
 
-/// Some keys, such as those of a row.
+/// Counts and sizes of a group of keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Part {
     pub(super) keys: u64,
@@ -19,9 +19,9 @@ pub(super) struct Part {
     pub(super) deletions: u64,
     /// Size of the existing keys and their values.
     pub(super) bytes: Figure,
-    /// What the existing keys count towards the quota.
+    /// Size of the existing keys, as counted by the quota.
     pub(super) current_bytes: Figure,
-    /// What all other versions count.
+    /// Size of all other versions, as counted by the quota.
     pub(super) history_bytes: Figure,
 }
 

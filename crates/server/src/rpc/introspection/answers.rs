@@ -1,4 +1,4 @@
-//! What only this member knows. It answers its own clients, and the questions of the other members.
+//! Collects the figures of this member, for its own clients and for the other members.
 
 use std::sync::Arc;
 

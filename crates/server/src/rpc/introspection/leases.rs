@@ -31,7 +31,7 @@ fn limit(requested: u32) -> usize {
     (if requested == 0 { DEFAULT_LIMIT } else { requested.min(MAX_LIMIT) }) as usize
 }
 
-/// Returns a page of leases whose remaining time is unknown. Blocks.
+/// Returns a page of leases, without their remaining times. Blocks.
 pub(super) fn leases(view: &View, caller: &Caller, request: &LeasesRequest) -> LeasesResponse {
     let (attachments, prefix, limit) = (view.attachments(), &request.key_prefix, limit(request.limit));
     let restricted = view.authorize(caller, &Access::Administration).is_err();
