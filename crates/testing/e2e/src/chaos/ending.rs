@@ -46,8 +46,8 @@ fn count_effects(shared: &Shared, cluster: &Cluster) -> Result<Vec<(&'static str
         ],
         Some(database) => [
             ("messages dropped or delayed by links", database.disruptions()),
-            ("snapshots written", cluster.logged("SNAPSHOT WRITTEN")?),
-            ("snapshots loaded", cluster.logged("SNAPSHOT LOADED")?),
+            ("snapshots written", cluster.logged("wrote a snapshot to the database")?),
+            ("snapshots loaded", cluster.logged("loading a snapshot from the database")?),
         ],
     });
     Ok(effects)
