@@ -41,6 +41,23 @@ poll() {
     done
 }
 
+# as_postgres PROGRAM ARGUMENT...: runs a program of PostgreSQL, which refuses to run as root.
+as_postgres() {
+    local programs=("${STENTOR_TEST_POSTGRESQL:-}" /usr/lib/postgresql/*/bin)
+    [[ -n ${programs[0]} ]] || programs=("${programs[-1]}")
+    [[ -x ${programs[0]}/$1 ]] || fail "this test needs PostgreSQL: install it, or set STENTOR_TEST_POSTGRESQL"
+    unshare --map-user=65534 --map-group=65534 "${programs[0]}/$1" "${@:2}"
+}
+
+# Starts PostgreSQL on all addresses, with the role and the database `stentor`, and without passwords.
+start_postgres() {
+    as_postgres initdb --no-sync --username postgres --auth trust "$tmp/postgres" >"$tmp/postgres.log"
+    echo 'host all all all trust' >>"$tmp/postgres/pg_hba.conf"
+    as_postgres pg_ctl start --silent --pgdata "$tmp/postgres" --log "$tmp/postgres.log" --options "-h '*' -k ''"
+    as_postgres psql --quiet --host 127.0.0.1 --username postgres \
+        -c 'CREATE ROLE stentor LOGIN' -c 'CREATE DATABASE stentor OWNER stentor'
+}
+
 # section PAGE HEADING: prints the commands below a heading that are marked with `<!-- run by: ... -->`.
 section() {
     awk -v heading="$2" '

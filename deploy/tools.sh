@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
 # Installs the tools of `cargo xtask release` on Debian 12. Needs root and micromamba.
-# Meant for a container or a machine for builds: Debian's package of Prometheus starts a server.
+# Meant for a container or a machine for builds: Debian's packages of PostgreSQL and Prometheus start servers.
 set -euo pipefail
 
 apt-get update
 DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends \
-    curl debootstrap help2man iproute2 jq lintian openssh-client openssl procps prometheus python3 \
+    curl debootstrap help2man iproute2 jq lintian openssh-client openssl postgresql procps prometheus python3 \
     qemu-user-static runc strace systemd-container umoci
 micromamba create --yes --quiet --channel conda-forge \
     --prefix "${STENTOR_CACHE_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/stentor}/release-tools" \

@@ -17,6 +17,10 @@ data-dir: /var/lib/stentor/data
 #initial-cluster: m1=https://m1:2380,m2=https://m2:2380,m3=https://m3:2380
 #initial-cluster-state: auto
 
+# Keeps the data in PostgreSQL instead, with a cache in data-dir. Don't set initial-cluster then. Keep the
+# password in a file that only the user stentor can read, in the format of .pgpass.
+#journal: postgres://stentor@db.example.com/stentor?sslmode=verify-full&passfile=/etc/stentor/pgpass
+
 # How much history to keep, and so how far a watcher may fall behind. Unless this is set or a client
 # compacts, as Kubernetes does, history is kept until the store is full.
 #auto-compaction-retention: 1h

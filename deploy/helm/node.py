@@ -67,11 +67,15 @@ class Pod(threading.Thread):
         for volume in self.spec.get("volumes", []):
             secret = volume.get("secret")
             claim = volume.get("persistentVolumeClaim")
-            path = f"secrets/{secret['secretName']}" if secret else f"persistentvolumeclaims/{claim['claimName']}"
-            source = api(f"{self.namespace}/{path}")
+            if "emptyDir" in volume:
+                source = {"metadata": {}}
+            elif secret:
+                source = api(f"{self.namespace}/secrets/{secret['secretName']}")
+            else:
+                source = api(f"{self.namespace}/persistentvolumeclaims/{claim['claimName']}")
             if not source or "deletionTimestamp" in source["metadata"]:
                 return None
-            name = f"{self.number}-{volume['name']}" if secret else source["metadata"]["uid"]
+            name = source["metadata"]["uid"] if claim else f"{self.number}-{volume['name']}"
             directory = found[volume["name"]] = Path("volumes", name)
             if not directory.exists():
                 directory.mkdir(parents=True)

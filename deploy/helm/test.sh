@@ -223,5 +223,24 @@ k delete pod five-stentor-{3,4}
 has_five() { [[ $(k exec "$1" -- stentorctl get greeting --print-value-only) == five ]]; }
 for pod in five-stentor-{3,4}; do poll 60 has_five "$pod"; done
 
+helm -n db uninstall five
+
+step "Members on PostgreSQL need no volumes"
+start_postgres
+# shellcheck disable=SC2034 # The guide uses it.
+db=postgres://stentor@10.0.0.1/stentor
+run_section docs/guides/postgresql.md "On Kubernetes"
+pg() { stentorctl --cert-dir pg-certs/app --endpoints "$1.pg.svc:2379" "${@:2}"; }
+pg_upgrade() { helm -n pg upgrade stentor $chart -f pg.yaml "$@"; }
+has_journal() { [[ $(pg "$1" get greeting --print-value-only) == journal ]]; }
+poll 30 pg stentor put greeting journal
+pod=$(kubectl -n pg get pod -o 'jsonpath={.items[0].metadata.name}')
+poll 30 kubectl -n pg exec "$pod" -- stentorctl doctor --skip backups,disk
+refuses "two clusters" pg_upgrade --set journal.cluster=other
+refuses "in a journal" pg_upgrade --set journal.secret=,replicas=3
+kubectl -n pg delete pod --all
+pg_upgrade --set replicas=1,relays.replicas=1 --wait
+for service in stentor stentor-relays; do poll 60 has_journal $service; done
+
 [[ ! -s node.log ]] || fail "node.py has failed"
 step "Passed"

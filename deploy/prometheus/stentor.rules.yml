@@ -68,6 +68,13 @@ groups:
         annotations:
           summary: The relay {{ $labels.instance }} is {{ $value | humanizeDuration }} behind its source.
 
+      - alert: StentorJournalUnreachable
+        expr: stentor_journal_failing == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} can't use its database, so its writes fail."
+
   - name: stentor-data
     rules:
       - alert: StentorDiskUnwritable
@@ -127,6 +134,15 @@ groups:
         annotations:
           summary: The scheduled snapshots of {{ $labels.instance }} keep failing.
 
+      - alert: StentorJournalGrowing
+        expr: |
+          sum by (namespace, job) (increase(stentor_journal_failed_snapshots_total[30m])) > 0
+          unless sum by (namespace, job) (increase(stentor_journal_snapshots_total[30m])) > 0
+        for: 45m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} can't write a snapshot to its database, so its journal isn't trimmed."
+
       - alert: StentorInvariantViolated
         expr: stentor_violated_invariants_total > 0
         labels: {severity: warning}
@@ -165,6 +181,13 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The slowest 1% of the syncs on {{ $labels.instance }} take over {{ $value | humanizeDuration }}.
+
+      - alert: StentorJournalSlow
+        expr: histogram_quantile(0.99, rate(stentor_journal_append_duration_seconds_bucket[5m])) > 0.25
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The slowest 1% of the appends of {{ $labels.instance }} take over {{ $value | humanizeDuration }}.
 
       - alert: StentorWatchersSlow
         expr: stentor_watch_slow_watchers > 0

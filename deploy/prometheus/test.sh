@@ -310,6 +310,24 @@ pair
 scrape stentor-pair 8 9
 fires StentorDataDisputed "$(on 8)"
 
+step "a database becomes slow, refuses snapshots, and stops"
+stop 8 9
+start_postgres
+stentor --journal postgres://stentor@127.0.0.1/stentor --data-dir data/m10 --snapshot-count 1 \
+    --listen-client-urls http://127.0.0.10:2379 --advertise-client-urls http://127.0.0.10:2379 >m10.log 2>&1 &
+ready 10
+scrape stentor-journal 10
+sql() { as_postgres psql --quiet --host 127.0.0.1 --username stentor -c "$1"; }
+sql "CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(0.6); RETURN NEW; END'"
+sql "CREATE TRIGGER slow BEFORE INSERT ON stentor_rows FOR EACH ROW EXECUTE FUNCTION slow()"
+sql "ALTER TABLE stentor_pieces ADD CHECK (false) NOT VALID"
+use 10 &
+fires StentorJournalSlow "$(on 10)"
+fires StentorJournalGrowing 'job="stentor-journal"'
+kill $!
+as_postgres pg_ctl stop --silent --pgdata postgres --mode immediate
+fires StentorJournalUnreachable "$(on 10)"
+
 step "a bug is reported"
 # No input causes one on purpose, so this is the only alert that is tested with invented samples.
 cat >bug.yml <<EOF

@@ -101,7 +101,11 @@ pub(crate) fn greet(mut args: Args) -> Result<()> {
         println!("==> compiling stentorctl (a minute or two); etcdctl and the console work already");
     }
     // Selecting the server too keeps the features of the shared crates. Only RocksDB must stay out of this program.
-    let server = ["--package=stentor-server", "--no-default-features", "--features=stentor-server/binary"];
+    let server = [
+        "--package=stentor-server",
+        "--no-default-features",
+        "--features=stentor-server/binary,stentor-server/postgres",
+    ];
     build(&[&server[..], &["--package=stentor-cli", "--bin=stentorctl", "--quiet"]].concat())?;
     let endpoints = if url == DEFAULT_URL { String::new() } else { format!(" --endpoints={url}") };
     println!("Try this in another terminal:\n");

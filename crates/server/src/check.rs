@@ -12,8 +12,8 @@ use stentor_transport::tls::{self, TlsError};
 use stentor_transport::tls_config::{Allowed, OwnCertificate, TlsConfig};
 
 use crate::config::cert_dir::{MEMBER_NAME, is_certified};
-use crate::config::{Config, LogOutput};
-use crate::data_dir::Contents;
+use crate::config::{Config, JournalConfig, LogOutput};
+use crate::data_dir::{Cache, Contents};
 use crate::relay;
 
 type Checked = Result<(), Box<dyn Error>>;
@@ -28,6 +28,7 @@ pub fn run(config: &Config, mut warnings: Vec<String>) -> ExitCode {
         directories(config, &mut warnings),
         log_files(config, &mut warnings),
         source(config),
+        journal(config),
     ];
     let mut problems: Vec<_> = results.into_iter().filter_map(Result::err).map(|error| error.to_string()).collect();
     // Clients and members often share their files.
@@ -53,7 +54,10 @@ pub fn run(config: &Config, mut warnings: Vec<String>) -> ExitCode {
 /// Returns the settings that may have been derived from others, as in the configuration file.
 fn summary(config: &Config) -> String {
     let mut text = format!("name: {}\n", config.name);
-    if !config.is_in_memory() {
+    if let Some(journal) = &config.journal {
+        let _ = writeln!(text, "journal: {}\njournal-cluster: {}", journal.address(), journal.cluster);
+    }
+    if !config.is_in_memory() && !config.has_temporary_cache() {
         let _ = writeln!(text, "data-dir: {}", config.data_dir.display());
     }
     for (flag, urls) in [
@@ -62,6 +66,9 @@ fn summary(config: &Config) -> String {
         ("listen-peer-urls", &config.listen_peer_urls),
         ("initial-advertise-peer-urls", &config.initial_advertise_peer_urls),
     ] {
+        if config.journal.is_some() && urls.is_empty() {
+            continue;
+        }
         let _ = writeln!(text, "{flag}: {}", urls.iter().map(Url::as_str).collect::<Vec<_>>().join(","));
     }
     text
@@ -123,16 +130,19 @@ fn certificates(settings: &TlsConfig, advertised: &[Url], warnings: &mut Vec<Str
     Ok(())
 }
 
-/// Checks that the data directory is neither etcd's nor that of a newer version.
+/// Checks that the data directory is neither etcd's nor that of a newer version or another kind of member.
 fn data(config: &Config, warnings: &mut Vec<String>) -> Checked {
-    if config.is_in_memory() {
+    if config.is_in_memory() || config.has_temporary_cache() {
         return Ok(());
     }
     if std::fs::read_dir(&config.data_dir).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied) {
         warnings.push(format!("{} was not checked, because this user can't read it", config.data_dir.display()));
         return Ok(());
     }
-    Contents::of(&config.data_dir, &config.wal_dir)?;
+    match config.journal {
+        Some(_) => Cache::check(&config.data_dir)?,
+        None => drop(Contents::of(&config.data_dir, &config.wal_dir)?),
+    }
     Ok(())
 }
 
@@ -182,4 +192,9 @@ fn source(config: &Config) -> Checked {
     let _entered = runtime.enter();
     relay::source(config, settings)?;
     Ok(())
+}
+
+/// Checks the files with which a member connects to its database. It doesn't connect.
+fn journal(config: &Config) -> Checked {
+    Ok(config.journal.iter().try_for_each(JournalConfig::check_files)?)
 }

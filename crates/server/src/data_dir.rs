@@ -4,6 +4,7 @@
 //! the file. So a store without a log may be that of an interrupted first start, but whatever else is missing was lost.
 
 mod aside;
+mod cache;
 mod contents;
 pub(crate) mod copy;
 mod error;
@@ -11,9 +12,12 @@ mod files;
 mod history;
 mod member_file;
 mod owner;
+#[cfg(all(feature = "binary", feature = "postgres"))]
+mod restorable;
 #[cfg_attr(not(feature = "binary"), allow(dead_code))]
 pub(crate) mod salvage;
 mod stores;
+mod temporary;
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, Seek as _};
@@ -31,11 +35,15 @@ use stentor_state::Store;
 use stentor_state::snapshot::{self, RestoreOptions};
 use tracing::{info, warn};
 
+pub(crate) use self::cache::Cache;
 pub(crate) use self::contents::Contents;
 pub(crate) use self::error::{DataDirError, Fault};
 use self::files::{create_private, sync};
 pub(crate) use self::member_file::Ownership;
 use self::member_file::{Found, Id, MemberFile};
+#[cfg(all(feature = "binary", feature = "postgres"))]
+pub(crate) use self::restorable::Restorable;
+pub(crate) use self::temporary::Temporary;
 use crate::config::tls::OWN_DIRECTORY;
 use crate::private;
 

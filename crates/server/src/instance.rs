@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use stentor_node::{Environment, Joined, Storage};
+use stentor_node::{Environment, Storage};
 use stentor_transport::{Listener, Server};
 use tokio_util::sync::CancellationToken;
 
 use crate::audit::AuditLog;
 use crate::config::Config;
-use crate::member::{Member, MemberError};
+use crate::member::{Member, MemberError, Origin};
 use crate::metrics::Metrics;
 
 /// A running member. Dropping it stops the member and aborts its connections.
@@ -33,19 +33,22 @@ impl Instance {
     /// # Errors
     /// Returns a [`MemberError`] if the member can't be started.
     pub fn new(storage: Storage, config: &Config, environment: Environment) -> Result<Instance, MemberError> {
-        Instance::with_metrics(storage, config, environment, Metrics::new(config.metrics), None)
+        Instance::with_metrics(
+            Origin::Raft { storage, joined: None },
+            config,
+            environment,
+            Metrics::new(config.metrics),
+        )
     }
 
-    /// `joined` is for a member that has joined a cluster and has no data yet.
     pub(crate) fn with_metrics(
-        storage: Storage,
+        origin: Origin<'_>,
         config: &Config,
         environment: Environment,
         metrics: Metrics,
-        joined: Option<&Joined>,
     ) -> Result<Instance, MemberError> {
         let stop = CancellationToken::new();
-        let member = Member::start_joined(storage, config, environment, metrics.clone(), joined, &stop);
+        let member = Member::start_from(origin, config, environment, metrics.clone(), &stop);
         // Some of its tasks may have started.
         let member = member.inspect_err(|_| stop.cancel())?;
         let clients = Server::new(config.client_transport(), metrics.transport.clone(), member.serving());

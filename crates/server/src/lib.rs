@@ -24,6 +24,7 @@
 //! |---|---|
 //! | on disk, or in memory | [`data_dir`](ServerBuilder::data_dir), [`in_memory`](ServerBuilder::in_memory) |
 //! | a member of a cluster | [`initial_cluster`](ServerBuilder::initial_cluster), and the example `cluster` |
+//! | a member whose data is in PostgreSQL | [`journal`](ServerBuilder::journal) |
 //! | a relay of another cluster | [`relay`](ServerBuilder::relay) |
 //! | with any other setting of `stentor` | [`flags`](ServerBuilder::flags), [`config_file`](ServerBuilder::config_file) |
 //! | until it fails | [`Server::stopped`] |
@@ -45,6 +46,7 @@
 //! | `rocksdb` | data on disk | a C++ compiler, libclang, and about a quarter of an hour on two cores |
 //! | `tls` | `https://` URLs | a C compiler, for aws-lc |
 //! | `jwt` | `--auth-token=jwt` | the same |
+//! | `postgres` | [`journal`](ServerBuilder::journal) | the same |
 //! | `binary`, `jemalloc` | nothing for a library | |
 //!
 //! A setting that needs a disabled feature is refused.

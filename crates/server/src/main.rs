@@ -17,6 +17,10 @@ fn main() -> ExitCode {
         Ok(Command::Check { config, warnings }) => return stentor_server::check::run(&config, warnings),
         Ok(Command::Salvage { config, is_forced }) => return stentor_server::process::salvage(&config, is_forced),
         Ok(Command::Demo { listen }) => return stentor_server::demo::run(listen),
+        #[cfg(feature = "postgres")]
+        Ok(Command::Journal { command, journal }) => return stentor_server::process::journal(&command, &journal),
+        #[cfg(not(feature = "postgres"))]
+        Ok(Command::Journal { .. }) => unreachable!("--journal is refused without the feature"),
         Err(error) => {
             let _ = writeln!(std::io::stderr(), "stentor: {error}");
             return ExitCode::from(error.exit_code());

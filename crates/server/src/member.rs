@@ -12,8 +12,9 @@ use axum::routing::{any, get};
 use futures::FutureExt;
 use stentor_dataplane::{WatchService, interceptor, wake_streams};
 use stentor_gateway::SchemaError;
+use stentor_node::journal::Attached;
 use stentor_node::{
-    Consistency, Environment, Integrity, Joined, Node, Running, StartError, Storage, Workers, peer_service,
+    Consistency, Environment, Integrity, Joined, Node, Received, Running, StartError, Storage, Workers, peer_service,
 };
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::RangeRequest;
@@ -74,6 +75,14 @@ pub enum MemberError {
     Gateway(#[from] SchemaError),
 }
 
+/// What a member is started from.
+pub(crate) enum Origin<'a> {
+    /// Its store and its log. `joined` is for a member that has joined a cluster and has no data yet.
+    Raft { storage: Storage, joined: Option<&'a Joined> },
+    /// A journal, and the cache that matches it.
+    Journal { attached: Box<Attached>, received: Arc<dyn Received> },
+}
+
 /// A running member.
 pub struct Member {
     /// Replicated state of the member.
@@ -109,25 +118,26 @@ impl Member {
         metrics: Metrics,
         stop: &CancellationToken,
     ) -> Result<Member, MemberError> {
-        Member::start_joined(storage, config, environment, metrics, None, stop)
+        Member::start_from(Origin::Raft { storage: storage.into(), joined: None }, config, environment, metrics, stop)
     }
 
-    /// Like [`Member::start`], for a member that has joined a cluster and has no data yet.
-    ///
-    /// # Errors
-    /// Returns a [`MemberError`] if the member can't be started.
-    pub fn start_joined(
-        storage: impl Into<Storage>,
+    /// Like [`Member::start`], for any kind of member.
+    pub(crate) fn start_from(
+        origin: Origin<'_>,
         config: &Config,
         environment: Environment,
         metrics: Metrics,
-        joined: Option<&Joined>,
         stop: &CancellationToken,
     ) -> Result<Member, MemberError> {
-        let storage = storage.into();
-        let received = storage.received.clone();
-        let (node, mut running) =
-            Node::start(storage, &config.node(), environment, metrics.node.clone(), joined, stop)?;
+        let (settings, of_node) = (config.node(), metrics.node.clone());
+        let (received, (node, mut running)) = match origin {
+            Origin::Raft { storage, joined } => {
+                (storage.received.clone(), Node::start(storage, &settings, environment, of_node, joined, stop)?)
+            }
+            Origin::Journal { attached, received } => {
+                (received, Node::start_on_journal(*attached, &settings, environment, of_node, stop)?)
+            }
+        };
         let hub = Hub::new(node.store().mvcc(), config.hub());
         let serving = stop.child_token();
         let watch = WatchService::new(
@@ -375,6 +385,10 @@ impl Probe for MemberProbe {
             // Clients should use another member if this one can't write, even if it can still read.
             if let Some(obstacle) = self.node.writes.obstacle() {
                 return Err(obstacle.to_string());
+            }
+            if let Some(error) = self.node.leadership.database_error() {
+                // Anybody may ask, so the cause is only in the log.
+                return Err(error.kind.to_string());
             }
             if !self.has_source() {
                 return Err(EtcdError::NoLeader.to_string());

@@ -1,5 +1,7 @@
 //! The process: what `stentor` adds to a [`Server`]. That is the logger, limits, signals, systemd and the exit status.
 
+#[cfg(feature = "postgres")]
+mod journal;
 mod salvage;
 
 use std::io::Write as _;
@@ -11,6 +13,8 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::interval;
 use tracing::{error, info, warn};
 
+#[cfg(feature = "postgres")]
+pub use self::journal::journal;
 pub use self::salvage::salvage;
 use crate::config::Config;
 use crate::logging::{self, Logger};
@@ -41,6 +45,7 @@ pub fn run(config: &Config, warnings: &[String]) -> ExitCode {
         etcd_version = version::ETCD_VERSION,
         name = config.name,
         data_dir = %config.data_dir.display(),
+        journal = config.journal.as_ref().map(tracing::field::display),
         "starting"
     );
     #[cfg(feature = "failpoints")]

@@ -9,8 +9,15 @@ image:
   # Names of secrets.
   pullSecrets: []
 
-# Number of members: 3 or 5. Can't be changed later.
+# Number of members: 3 or 5, which can't be changed later. With a journal: any number, at any time.
 replicas: 3
+
+# Keeps the data in PostgreSQL, and runs the members as a Deployment without volumes: see docs/guides/postgresql.md.
+journal:
+  # Secret whose key `url` has the connection string. Its other keys become files in /etc/stentor/journal.
+  secret: ""
+  # Name of the cluster in the database. By default NAMESPACE.NAME, with the name of the Deployment.
+  cluster: ""
 
 tls:
   # Clients and members need a certificate. Without TLS, every pod that reaches a member can read and change all data.
@@ -20,12 +27,13 @@ tls:
   secret: ""
 
 # The volume with each member's data. It needs room for two stores during a repair or a restore.
+# With a journal, this size limits the cache on the node's disk.
 storage:
   size: 10Gi
   # The default class if empty. Every write waits for this disk, so choose an SSD.
   className: ""
 
-# Scheduled snapshots, on a second volume of each member.
+# Scheduled snapshots, on a second volume of each member. Not with a journal.
 backups:
   enabled: true
   interval: 1d
@@ -43,6 +51,7 @@ resources:
   requests: {cpu: 100m, memory: 256Mi}
 
 # `required` gives each member a node of its own. With `preferred`, one node's failure may stop the cluster.
+# With a journal, members are only spread as far as possible.
 antiAffinity: required
 nodeSelector: {}
 tolerations: []

@@ -10,7 +10,7 @@ const DISCOVERY: [&str; 4] = ["discovery", "discovery-endpoints", "discovery-srv
 
 /// Makes sure that outdated values of these flags don't stop a member that has data.
 pub(super) fn relax_if_done(values: &mut Values, warnings: &mut Vec<String>) {
-    if is_done(values) {
+    if !values.is_given("journal") && is_done(values) {
         relax(values, warnings);
     }
 }

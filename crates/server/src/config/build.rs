@@ -119,6 +119,7 @@ pub(crate) fn build(values: &Values, warnings: &mut Vec<String>) -> Result<Confi
         read_only_after_disk_failure: values.bool("stentor-read-only-after-disk-failure"),
         auto_repair: values.bool("stentor-auto-repair"),
         relay: None,
+        journal: None,
         name,
     })
 }

@@ -3,6 +3,7 @@
 //! It is built by the same code as that of the binary. Whatever that code doesn't read, such as the flags of the
 //! logger, can't have an effect, and is reported.
 
+use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
@@ -12,22 +13,34 @@ use stentor_transport::tls_config::OwnCertificate;
 use super::args::{Asked, read_args};
 use super::error::ConfigError;
 use super::values::{Values, list};
-use super::{Config, bootstrap, build, cert_dir, file, relay};
+use super::{Config, bootstrap, build, cert_dir, file, journal, relay, secrets};
 
 /// The client URL of a member without sockets. It needs one, since that tells the others that it has started before.
 const NOWHERE: &str = "http://localhost:0";
 
 /// The settings that a program has given.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(crate) struct Embedding {
     /// Command lines, of which later ones take precedence.
     pub(crate) flags: Vec<Vec<String>>,
     pub(crate) is_in_memory: bool,
 }
 
+/// Leaves out the flags, since `--journal` may have a password.
+impl fmt::Debug for Embedding {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Embedding").field("is_in_memory", &self.is_in_memory).finish_non_exhaustive()
+    }
+}
+
 impl Embedding {
     /// Returns the configuration and the warnings about it. `peer_address` is that of a socket that is already bound.
     pub(crate) fn load(&self, peer_address: Option<SocketAddr>) -> Result<(Config, Vec<String>), ConfigError> {
+        let (config, warnings) = self.build(peer_address).map_err(ConfigError::without_secrets)?;
+        Ok((config, warnings.iter().map(|warning| secrets::hide(warning)).collect()))
+    }
+
+    fn build(&self, peer_address: Option<SocketAddr>) -> Result<(Config, Vec<String>), ConfigError> {
         let (mut values, mut warnings) = (Values::embedded(), Vec::new());
         self.read_flags(&mut values)?;
         let path = values.text("config-file").to_owned();
@@ -40,13 +53,15 @@ impl Embedding {
         self.check_place(&values)?;
         let is_relay = !values.text("source").is_empty();
         peer_address.map_or(Ok(()), |address| use_peer_socket(&mut values, address))?;
+        journal::check_flags(&values, is_relay)?;
         cert_dir::derive(&mut values, is_relay)?;
         derive_client_urls(&mut values)?;
         derive_peer_urls(&mut values)?;
         if !self.is_in_memory {
             bootstrap::relax_if_done(&mut values, &mut warnings);
         }
-        let mut config = relay::relay(&values, is_relay, build::build(&values, &mut warnings)?)?;
+        let config = relay::relay(&values, is_relay, build::build(&values, &mut warnings)?)?;
+        let mut config = journal::journal(&values, &|_| None, config)?;
         if config.initial_cluster.values().flatten().any(|url| url.port() == 0) {
             return Err(usage(
                 "other members can't connect to port 0: choose a port, or bind a socket and pass it to `peer_listener`",
@@ -86,7 +101,7 @@ impl Embedding {
             true if has("data-dir") || has("wal-dir") => {
                 Err(usage("a server in memory has no --data-dir and no --wal-dir: remove them"))
             }
-            false if !has("data-dir") => {
+            false if !has("data-dir") && !has("journal") => {
                 Err(usage("the server needs a place for its data: call `data_dir` or `in_memory`"))
             }
             _ => Ok(()),
@@ -216,7 +231,8 @@ mod tests {
                       --peer-cert-file=c --peer-key-file=k --peer-trusted-ca-file=a --listen-peer-urls=https://127.0.0.1:2 \
                       --audit-log=l --enable-log-rotation --stentor-snapshot-dir=s";
         let mut reported = Vec::new();
-        for flag in FLAGS.iter().filter(|flag| flag.effect == Effect::Acts && flag.group != Group::Relaying) {
+        let of_other_kinds = [Group::Journal, Group::Relaying];
+        for flag in FLAGS.iter().filter(|flag| flag.effect == Effect::Acts && !of_other_kinds.contains(&flag.group)) {
             let given = format!("--{}={}", flag.name, flag.default);
             let (_, warnings) = load(&[&*given].into_iter().chain(needed.split(' ')).collect::<Vec<_>>()).unwrap();
             reported.extend(warnings.iter().map(|_| flag.name));

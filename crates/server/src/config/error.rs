@@ -12,6 +12,14 @@ pub enum ConfigError {
 }
 
 impl ConfigError {
+    /// Removes the password of a connection string that the message quotes.
+    pub(super) fn without_secrets(self) -> ConfigError {
+        match self {
+            ConfigError::Usage(text) => ConfigError::Usage(super::secrets::hide(&text)),
+            ConfigError::Refused(text) => ConfigError::Refused(super::secrets::hide(&text)),
+        }
+    }
+
     /// Returns the exit status of the process.
     pub fn exit_code(&self) -> u8 {
         match self {

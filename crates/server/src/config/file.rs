@@ -27,7 +27,8 @@ pub(crate) fn read_file(text: &str, path: &str, values: &mut Values) -> Result<V
     if text.trim().is_empty() {
         return Ok(Vec::new());
     }
-    let root = serde_saphyr::from_str(text).map_err(|error| usage(one_line(&error.to_string())))?;
+    // A snippet of the file could show a password.
+    let root = serde_saphyr::from_str(text).map_err(|error| usage(one_line(&error.without_snippet().to_string())))?;
     let entries = |name: &str, value| match value {
         Value::Object(entries) => Ok(entries),
         Value::Null => Ok(Map::new()),

@@ -2,7 +2,8 @@
 
 use Effect::{Acts, Ignored, Unsafe};
 use Group::{
-    Auth, Clustering, Features, Logging, Member, Monitoring, Relaying, Security, Tracing, Unsafe as UnsafeGroup,
+    Auth, Clustering, Features, Journal, Logging, Member, Monitoring, Relaying, Security, Tracing,
+    Unsafe as UnsafeGroup,
 };
 use Kind::{Bool, Duration, Float, Int, Limit, Millis, Seconds, Size, Text, Uint, Urls};
 
@@ -52,6 +53,7 @@ pub(crate) enum Group {
     Tracing,
     Features,
     Unsafe,
+    Journal,
     Relaying,
     Own,
 }
@@ -70,7 +72,7 @@ pub(crate) struct Flag {
 impl Flag {
     /// Returns whether the flag is specific to Stentor, so that it has no `ETCD_` variable.
     pub(crate) fn is_own(&self) -> bool {
-        matches!(self.group, Group::Own | Group::Relaying)
+        matches!(self.group, Group::Own | Group::Journal | Group::Relaying)
     }
 }
 
@@ -290,8 +292,11 @@ pub(crate) const FLAGS: &[Flag] = &[
     row(Features, Ignored, Size, "bootstrap-defrag-threshold-megabytes", "0", "Defragment at startup if this frees at least as many megabytes"),
     row(Features, Ignored, Duration, "downgrade-check-time", "5s", "Interval between checks for a cluster downgrade"),
 
-    row(UnsafeGroup, Acts, Bool, "force-new-cluster", "false", "Recover from a lost quorum: turn this member into a new cluster with its data. Never restart the other members"),
-    row(UnsafeGroup, Acts, Bool, "unsafe-no-fsync", "false", "Don't sync writes to disk: a crash of the machine loses acknowledged writes"),
+    row(UnsafeGroup, Acts, Bool, "force-new-cluster", "false", "Recover from a lost quorum: turn this member into a new cluster with its data. Never restart the other members. With --journal: accept that the database has lost data"),
+    row(UnsafeGroup, Acts, Bool, "unsafe-no-fsync", "false", "Don't sync writes to disk: a crash of the machine loses acknowledged writes. With --journal: accept a database with fsync=off"),
+
+    row(Journal, Acts, Text, "journal", "", "Keep the data in this PostgreSQL database instead of using Raft: a connection string as in libpq, such as postgres://USER@HOST/DATABASE. --data-dir then holds a cache, and is temporary by default"),
+    row(Journal, Acts, Text, "journal-cluster", "default", "Name of the cluster in --journal. Members with the same name form a cluster, which the first one creates"),
 
     row(Relaying, Acts, Text, "source", "", "Endpoints of the cluster to copy, separated by commas. The copy is kept in memory unless --data-dir is set"),
     row(Relaying, Acts, Text, "prefix", "", "Copy only the keys with this prefix. Reads and watches of other keys go to --source"),

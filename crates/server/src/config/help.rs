@@ -24,11 +24,31 @@ The directories are found as by the server, so its other flags and variables are
       lost for good. Otherwise, they repair the member when it starts
 ";
 
+/// The help text of `stentor journal`.
+pub(crate) const JOURNAL: &str = "\
+Usage: stentor journal list --journal=URL
+       stentor journal restore --journal=URL [--journal-cluster=NAME] --data-dir=DIR
+       stentor journal delete --journal=URL --journal-cluster=NAME --force
+
+Manages the clusters in a PostgreSQL database. The variables of the server and --config-file are
+accepted too, and flags take precedence over them.
+
+  list
+      Print the clusters in the database
+  restore
+      Create a cluster from a directory that `stentorctl snapshot restore` has prepared, or from the
+      cache of a stopped member. The name must be free, so start the members only afterwards
+  delete
+      Delete all data of a cluster whose members have stopped. This can't be undone. Without --force,
+      only print what would be deleted
+";
+
 /// Returns the whole help text.
 pub(crate) fn text() -> String {
     let mut out = String::from(
         "Usage: stentor [FLAGS]\n       stentor demo\n       stentor relay --source=URL [FLAGS]\n       \
-         stentor salvage --data-dir=DIR [--wal-dir=DIR] [--force]\n\n\
+         stentor salvage --data-dir=DIR [--wal-dir=DIR] [--force]\n       \
+         stentor journal list|restore|delete --journal=URL [FLAGS]\n\n\
          An etcd-compatible key-value store that puts Watch first. To try it, run `stentor demo`.\n\n\
          Write flags as --name=value, --name value, or with a single dash. If a flag is repeated, the last\n\
          value is used. Each flag can also be set by an environment variable, as STENTOR_NAME or ETCD_NAME.\n\
@@ -85,6 +105,7 @@ pub(super) fn title(group: Group) -> &'static str {
         Group::Tracing => "Tracing",
         Group::Features => "Features",
         Group::Unsafe => "Unsafe",
+        Group::Journal => "On PostgreSQL",
         Group::Relaying => "Relays, with `stentor relay`",
         Group::Own => "Specific to Stentor",
     }

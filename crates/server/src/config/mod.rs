@@ -17,12 +17,14 @@ mod file;
 mod flags;
 mod gates;
 mod help;
+mod journal;
 mod log_rotation;
 mod memory;
 mod node;
 #[cfg(test)]
 mod reference;
 pub(crate) mod relay;
+mod secrets;
 mod snapshots;
 mod suites;
 #[cfg(test)]
@@ -39,6 +41,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 pub use error::ConfigError;
+pub use journal::JournalConfig;
 #[cfg(feature = "rocksdb")]
 pub(crate) use memory::default_cache_bytes;
 pub use relay::RelayConfig;
@@ -81,10 +84,34 @@ pub enum Command {
         /// Its address, which is a loopback address; `None` for the default.
         listen: Option<SocketAddr>,
     },
+    /// Manage the clusters in a database, and exit.
+    Journal {
+        /// What to do.
+        command: JournalCommand,
+        /// The database, and the name of the cluster.
+        journal: JournalConfig,
+    },
     /// Print the version and exit with status 0.
     Version,
     /// Print this text and exit with status 0.
     Help(String),
+}
+
+/// The commands of `stentor journal`.
+#[derive(Debug, PartialEq, Eq)]
+pub enum JournalCommand {
+    /// Print the clusters.
+    List,
+    /// Create a cluster.
+    Restore {
+        /// The data directory with a snapshot to restore, or with a cache.
+        from: PathBuf,
+    },
+    /// Delete a cluster.
+    Delete {
+        /// If false, only print what would be deleted.
+        is_forced: bool,
+    },
 }
 
 /// Validated settings of the server.
@@ -212,6 +239,8 @@ pub struct Config {
     pub auto_repair: bool,
     /// The source, for `stentor relay`.
     pub relay: Option<RelayConfig>,
+    /// The database with the log; `None` for Raft.
+    pub journal: Option<JournalConfig>,
 }
 
 /// Values of `--initial-cluster-state`.
@@ -359,28 +388,36 @@ pub fn load(
     args: impl IntoIterator<Item = OsString>,
     env: impl IntoIterator<Item = (OsString, OsString)>,
 ) -> Result<Command, ConfigError> {
-    let mut args = args
+    let args = args
         .into_iter()
         .map(|arg| arg.into_string().map_err(|arg| ConfigError::Usage(format!("argument {arg:?} is not UTF-8"))))
-        .collect::<Result<Vec<_>, _>>()?;
-    if args.first().is_some_and(|first| first == "demo") {
-        return demo::read(&args[1..]);
-    }
-    let command = args.first().is_some_and(|first| first == "relay" || first == "salvage").then(|| args.remove(0));
-    let (is_relay, is_salvage) = (command.as_deref() == Some("relay"), command.as_deref() == Some("salvage"));
-    // This is no flag of the server, so that neither a variable nor a file can set it.
-    let is_forced = is_salvage && args.extract_if(.., |arg| arg == "--force" || arg == "-force").count() > 0;
-    let args = &args[..];
+        .collect::<Result<Vec<_>, _>>();
     // Variables of other programs may not be valid text, but those for this server must be.
     let env: Vec<_> = env
         .into_iter()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .collect();
+    args.and_then(|args| parse(args, &env)).map_err(ConfigError::without_secrets)
+}
+
+fn parse(mut args: Vec<String>, env: &[(String, String)]) -> Result<Command, ConfigError> {
+    if args.first().is_some_and(|first| first == "demo") {
+        return demo::read(&args[1..]);
+    }
+    let is_command = |first: &String| ["relay", "salvage", "journal"].contains(&first.as_str());
+    let command = if args.first().is_some_and(is_command) { args.remove(0) } else { String::new() };
+    let (is_relay, is_salvage, is_journal) = (command == "relay", command == "salvage", command == "journal");
+    let verb = args.first().is_some_and(|verb| is_journal && !verb.starts_with('-')).then(|| args.remove(0));
+    // This is no flag of the server, so that neither a variable nor a file can set it.
+    let is_forced = (is_salvage || verb.as_deref() == Some("delete"))
+        && args.extract_if(.., |arg| arg == "--force" || arg == "-force").count() > 0;
+    let args = &args[..];
 
     let mut by_flag = Values::default();
     let is_check = match args::read_args(args, &mut by_flag)? {
         Asked::Version => return Ok(Command::Version),
         Asked::Help if is_salvage => return Ok(Command::Help(help::SALVAGE.to_owned())),
+        Asked::Help if is_journal => return Ok(Command::Help(help::JOURNAL.to_owned())),
         Asked::Help => return Ok(Command::Help(help::text())),
         asked => asked == Asked::Check,
     };
@@ -394,7 +431,7 @@ pub fn load(
     };
     let (mut values, mut warnings) = if path.is_empty() {
         let mut values = Values::default();
-        let warnings = args::read_env(&env, &[args::ETCD, args::STENTOR], &mut values)?;
+        let warnings = args::read_env(env, &[args::ETCD, args::STENTOR], &mut values)?;
         // The arguments are read again, since they take precedence over the environment.
         args::read_args(args, &mut values)?;
         (values, warnings)
@@ -404,13 +441,23 @@ pub fn load(
         let mut values = Values::default();
         let mut warnings = file::read_file(&text, &path, &mut values)?;
         // Unlike flags, these can't be left over from etcd, which would have ignored them.
-        warnings.extend(args::read_env(&env, &[args::STENTOR], &mut values)?);
+        warnings.extend(args::read_env(env, &[args::STENTOR], &mut values)?);
+        if is_journal {
+            args::read_args(args, &mut values)?;
+        } else if let Some(name) = by_flag.names().find(|name| name.starts_with("journal")) {
+            // The member would serve another cluster than the operator expects.
+            let variable = args::variable(name, args::STENTOR);
+            return Err(ConfigError::Usage(format!(
+                "--{name} can't be combined with a configuration file: set it there, or use {variable}"
+            )));
+        }
         warnings.extend(by_flag.names().filter(|name| *name != "config-file").map(|name| {
             let variable = args::variable(name, args::STENTOR);
             format!("--{name} is ignored, because there is a configuration file: set it there, or use {variable}")
         }));
         (values, warnings)
     };
+    journal::check_flags(&values, is_relay)?;
     cert_dir::derive(&mut values, is_relay)?;
     if !path.is_empty() {
         // On the command line, etcd requires this flag with --listen-client-urls, but not in a file.
@@ -418,10 +465,51 @@ pub fn load(
     }
     bootstrap::relax_if_done(&mut values, &mut warnings);
     let config = relay::relay(&values, is_relay, build::build(&values, &mut warnings)?)?;
+    let variable = |wanted: &str| env.iter().find(|(name, _)| name == wanted).map(|(_, value)| value.clone());
+    let config = journal::journal(&values, &variable, config)?;
+    if is_journal && !is_check {
+        return journal_command(verb.as_deref(), is_forced, &by_flag, config);
+    }
+    if is_salvage && config.journal.is_some() {
+        return Err(ConfigError::Usage(
+            "a member on a journal has only a cache, which it replaces if it is damaged: start the member".into(),
+        ));
+    }
     let config = Box::new(Config { log: build::log(&values, &mut warnings)?, ..config });
+    if secrets::hide(by_flag.text("journal")) != by_flag.text("journal") {
+        warnings.push("other users can see the password in --journal: use PGPASSFILE or STENTOR_JOURNAL".into());
+    }
+    let warnings = warnings.iter().map(|warning| secrets::hide(warning)).collect();
     Ok(match (is_check, is_salvage) {
         (true, _) => Command::Check { config, warnings },
         (false, true) => Command::Salvage { config, is_forced },
         (false, false) => Command::Run { config, warnings },
     })
+}
+
+/// Returns the command `stentor journal VERB`.
+fn journal_command(
+    verb: Option<&str>,
+    is_forced: bool,
+    by_flag: &Values,
+    config: Config,
+) -> Result<Command, ConfigError> {
+    let usage = |message: &str| Err(ConfigError::Usage(message.to_owned()));
+    // A variable or a file may name the cluster or the cache of a running member, which is rarely what is meant.
+    let command = match verb {
+        Some("list") => JournalCommand::List,
+        Some("restore") if by_flag.path("data-dir").is_some() => JournalCommand::Restore { from: config.data_dir },
+        Some("restore") => return usage("`stentor journal restore` needs the flag --data-dir, with what to restore"),
+        Some("delete") if by_flag.is_given("journal-cluster") => JournalCommand::Delete { is_forced },
+        Some("delete") => return usage("`stentor journal delete` needs the flag --journal-cluster"),
+        _ => {
+            return usage(
+                "`stentor journal` needs one of the commands list, restore and delete (--help explains them)",
+            );
+        }
+    };
+    match config.journal {
+        Some(journal) => Ok(Command::Journal { command, journal }),
+        None => usage("`stentor journal` needs the database: set --journal"),
+    }
 }

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use stentor_raft::log;
 
+use super::cache::CACHE;
 use super::member_file::{FORMAT, Found, MemberFile, Ownership};
 use super::{DataDirError, Fault, SNAPSHOT, TAKEN, aside, files, stores};
 use crate::config::relay::COPY;
@@ -26,7 +27,8 @@ impl Contents {
     /// Looks at a data directory and the directory of its log, which may be missing. Changes nothing.
     ///
     /// # Errors
-    /// Fails if a directory can't be read, if etcd or a newer version has written to it, or if it is a bare store.
+    /// Fails if a directory can't be read, if etcd or a newer version has written to it, or if it is a bare store or
+    /// the cache of a journal.
     pub(crate) fn of(path: &Path, log: &Path) -> Result<Contents, DataDirError> {
         let unreadable = |directory| move |cause| DataDirError::io(directory, cause).or_wrong_owner(&[path, log]);
         let names = files::names(path).map_err(unreadable(path))?;
@@ -44,6 +46,9 @@ impl Contents {
             Found::Directory if contents.holds_keys() || has(COPY) => Err(DataDirError::UsedByEtcd { path }),
             Found::Directory => Err(DataDirError::OfEtcd { path }),
             Found::Newer(found) => Err(DataDirError::TooNew { path, found, supported: FORMAT }),
+            _ if !(contents.is_of_member() || contents.has_log) && names.iter().any(|name| name.starts_with(CACHE)) => {
+                Err(DataDirError::OfJournal { path })
+            }
             // `stentor-store` would refuse its directory once the files of a member are in it.
             _ if contents.is_new() && has("FORMAT") && has("CURRENT") => Err(DataDirError::OfStore { path }),
             _ => Ok(contents),
@@ -54,6 +59,11 @@ impl Contents {
     pub(crate) fn is_new(&self) -> bool {
         let is_unnamed = self.member == Found::Missing || self.member == Found::Valid(MemberFile::default());
         is_unnamed && !(self.has_store || self.has_log || self.has_snapshot || self.is_half_moved)
+    }
+
+    /// Returns whether `stentorctl snapshot restore` has prepared the directory, and no server has used it since.
+    pub(crate) fn awaits_restore(&self) -> bool {
+        self.has_snapshot && !self.has_store && !self.has_log && self.ownership().is_none()
     }
 
     /// Returns whether there is a store, or a snapshot that becomes one.

@@ -37,6 +37,33 @@ pub(crate) enum DataDirError {
          choose another --data-dir"
     )]
     OfStore { path: PathBuf },
+    /// A member that uses Raft was started on the cache of a journal.
+    #[error(
+        "{path} is the cache of a member on a journal, so this server would start empty: add --journal. To move the \
+         cluster to Raft, run `stentorctl snapshot save`, and restore that into a new --data-dir"
+    )]
+    OfJournal { path: PathBuf },
+    /// A member on a journal was started on the data of another kind of server.
+    #[error(
+        "{path} contains the data of a member that uses Raft, or of a relay, and nothing was changed: remove --journal, \
+         or choose another --data-dir. To move the data into the journal, see docs/guides/postgresql.md"
+    )]
+    OfRaft { path: PathBuf },
+    /// A member on a journal was started on a snapshot to restore.
+    #[error(
+        "{path} contains a snapshot to restore. Run `stentor journal restore` with the same flags once, before you start \
+         any member"
+    )]
+    RestoreIntoJournal { path: PathBuf },
+    /// No cluster on a journal can be created from the directory.
+    #[cfg(all(feature = "binary", feature = "postgres"))]
+    #[error(
+        "can't restore from {path}: {why}. Prepare a new directory with `stentorctl snapshot restore FILE --data-dir DIR`"
+    )]
+    NotRestorable { path: PathBuf, why: &'static str },
+    /// A temporary directory can't be created.
+    #[error("can't create a temporary cache in {path}: {cause}. Set --data-dir or TMPDIR")]
+    Temporary { path: PathBuf, cause: io::Error },
     /// etcd has created its data next to that of Stentor.
     #[error(
         "etcd was started on {path}, and has created the directory `member` there. It has neither read nor changed the \

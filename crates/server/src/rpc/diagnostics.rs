@@ -6,7 +6,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use prometheus_client::metrics::gauge::Gauge;
-use stentor_node::{AutoCompaction, Local, Node, Promotion, Writes};
+use stentor_journal::DatabaseError;
+use stentor_node::{AutoCompaction, Leadership, Local, Node, Promotion, Writes};
 use stentor_proto::introspectionpb::{CertificateFile, DiagnosticsResponse, Listener, MemberDetails};
 use stentor_proto::storagepb::promotion_record::Phase;
 use stentor_transport::Url;
@@ -24,6 +25,7 @@ const SLOW_SYNC: Duration = Duration::from_millis(64);
 pub(crate) struct Diagnostics {
     local: Arc<Local>,
     writes: Arc<Writes>,
+    leadership: Arc<Leadership>,
     promotion: Arc<Promotion>,
     relay: Arc<Relaying>,
     snapshots: SnapshotMetrics,
@@ -43,11 +45,13 @@ impl Diagnostics {
             peer_listeners: config.listen_peer_urls.iter().map(|url| listener(url, config.peer_tls.as_ref())).collect(),
             slow_log_sync_ms: SLOW_SYNC.as_millis() as u64,
             skips_syncs: config.unsafe_no_fsync,
+            journal: config.journal.as_ref().map(ToString::to_string).unwrap_or_default(),
             ..DiagnosticsResponse::default()
         };
         Diagnostics {
             local: node.local.clone(),
             writes: node.writes.clone(),
+            leadership: node.leadership.clone(),
             promotion: node.promotion.clone(),
             relay,
             snapshots: metrics.snapshots.clone(),
@@ -69,15 +73,24 @@ impl Diagnostics {
             quota_bytes: self.writes.quota_bytes(),
             disk_bytes: disk.as_ref().map_or(0, |disk| disk.f_blocks.saturating_mul(disk.f_frsize)),
             disk_free_bytes: disk.as_ref().map_or(0, |disk| disk.f_bavail.saturating_mul(disk.f_frsize)),
-            write_error: self.writes.obstacle().map(|obstacle| obstacle.to_string()).unwrap_or_default(),
+            write_error: self.write_error(|error| error.kind.to_string()),
         }
+    }
+
+    /// Returns why the member can't write, or an empty text. The cause of a database's error may name hosts and roles.
+    fn write_error(&self, describe: fn(&DatabaseError) -> String) -> String {
+        let obstacle = self.writes.obstacle().map(|obstacle| obstacle.to_string());
+        obstacle.or_else(|| self.leadership.database_error().as_ref().map(describe)).unwrap_or_default()
     }
 
     /// Returns the current facts. `certificate` is the common name of the caller's. Blocks while it reads files.
     pub(crate) fn collect(&self, certificate: Option<Arc<str>>) -> DiagnosticsResponse {
         let is_relay = self.relay.relay.get().is_some() && self.promotion.state().phase() != Phase::Promoted;
         let milliseconds = |seconds: &Gauge| u64::try_from(seconds.get()).unwrap_or(0).saturating_mul(1_000);
-        let syncs = &self.local.metrics.disk.wal_fsync_duration;
+        let syncs = match self.fixed.journal.is_empty() {
+            true => &self.local.metrics.disk.wal_fsync_duration,
+            false => self.local.metrics.journal_append_duration(),
+        };
         DiagnosticsResponse {
             header: Some(self.local.current_header()),
             certificates: certificates(&self.tls),
@@ -95,7 +108,7 @@ impl Diagnostics {
             sent_snapshot_unix_ms: self.snapshot_sent_unix_ms.load(Ordering::Relaxed),
             slow_log_syncs: syncs.count_above(SLOW_SYNC),
             log_syncs: syncs.count_above(Duration::ZERO),
-            write_error: self.writes.obstacle().map(|obstacle| obstacle.to_string()).unwrap_or_default(),
+            write_error: self.write_error(DatabaseError::to_string),
             ..self.fixed.clone()
         }
     }

@@ -99,6 +99,7 @@ impl maintenance_server::Maintenance for MaintenanceService {
         if leader.is_none() {
             errors.push(EtcdError::NoLeader.to_string());
         }
+        errors.extend(self.leadership.database_error().map(|error| error.kind.to_string()));
         if self.relay.relay.get().is_some_and(|relay| !relay.is_healthy()) {
             errors.push("the relay can't reach its source, or is far behind it".to_owned());
         }

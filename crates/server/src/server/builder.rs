@@ -31,7 +31,8 @@ use crate::config::{Config, ConfigError};
 /// which names its flag; the others are set by [`flags`](Self::flags) or a [`config_file`](Self::config_file). Errors
 /// name the flags. There are four differences from the program:
 ///
-/// - There is no default place for the data: call [`data_dir`](Self::data_dir) or [`in_memory`](Self::in_memory).
+/// - There is no default place for the data: call [`data_dir`](Self::data_dir), [`in_memory`](Self::in_memory) or
+///   [`journal`](Self::journal).
 /// - No socket is opened unless a setting asks for it.
 /// - Environment variables such as `ETCD_NAME` are never read.
 /// - Settings that have no effect or that the program warns about are refused: see
@@ -146,6 +147,24 @@ impl ServerBuilder {
     pub fn relay(self, source: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
         let endpoints: Vec<_> = source.into_iter().map(|endpoint| endpoint.as_ref().to_owned()).collect();
         self.flag("source", &endpoints.join(","))
+    }
+
+    /// Keeps the data in a PostgreSQL database instead of using Raft (`--journal`). All servers with the same database
+    /// form a cluster; the flag `--journal-cluster` tells several apart. Needs the feature `postgres`.
+    ///
+    /// The server holds only a cache: in [`data_dir`](Self::data_dir), [`in_memory`](Self::in_memory), or else in a
+    /// temporary directory. Variables such as `PGPASSWORD` are not read. [`start`](Self::start) waits for as long as the
+    /// database can't be used, and logs the reason.
+    ///
+    /// ```no_run
+    /// # async fn example() -> Result<(), stentor_server::Error> {
+    /// let url = "postgres://stentor@db.example.com/stentor?sslmode=verify-full&passfile=/etc/app/pgpass";
+    /// let server = stentor_server::Server::builder().journal(url).in_memory().start().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn journal(self, connection_string: impl AsRef<str>) -> Self {
+        self.flag("journal", connection_string.as_ref())
     }
 
     /// Requires TLS with certificates from clients and other members (`--stentor-cert-dir`). The directory has the files

@@ -30,6 +30,9 @@ pub(super) trait Data: Send + Sync {
         damage: &'a Failure,
     ) -> BoxFuture<'a, Result<Joined, Failure>>;
 
+    /// Opens the cache of a member on a journal, after emptying it if it `is_damaged`. Cancel safe.
+    fn open_cache<'a>(&'a mut self, config: &'a Config, is_damaged: bool) -> BoxFuture<'a, Result<Storage, Failure>>;
+
     /// Records which member the data belongs to, after it has started.
     fn claim(&self, _node: &Node) -> Result<(), Failure> {
         Ok(())
@@ -82,7 +85,7 @@ pub(super) fn of(config: &Config, disks: &Disks) -> Result<Box<dyn Data>, Failur
 /// Returns the configuration with the place of the data, which is a subdirectory if a relay has created it.
 pub(super) fn locate(config: Config) -> Result<Config, Failure> {
     #[cfg(feature = "rocksdb")]
-    if !config.is_in_memory() {
+    if !config.is_in_memory() && config.journal.is_none() {
         return Ok(crate::data_dir::copy::locate_data(&config)?.into_owned());
     }
     Ok(config)
@@ -115,6 +118,13 @@ impl Data for Memory<'_> {
             let storage = (self.adapt)(self.disks.storage()?);
             Ok(Opened { storage, is_unclaimed, awaits_repair: false, is_detached: false })
         })))
+    }
+
+    fn open_cache<'a>(&'a mut self, _: &'a Config, is_damaged: bool) -> BoxFuture<'a, Result<Storage, Failure>> {
+        if is_damaged {
+            self.disks.set_aside();
+        }
+        Box::pin(ready(self.disks.storage().map(self.adapt).map_err(Failure::from)))
     }
 
     fn rejoin<'a>(

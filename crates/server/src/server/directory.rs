@@ -4,22 +4,25 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use stentor_node::{Dialer, Joined, Node};
+use stentor_node::{Dialer, Joined, Node, Storage};
 use stentor_relay::CopyError;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tracing::{error, warn};
 
 use super::data::{Data, Opened};
 use super::{Failure, Host, repair};
 use crate::config::Config;
-use crate::data_dir::{self, Contents, DataDir, DataDirError, Ownership, copy};
+use crate::data_dir::{self, Cache, Contents, DataDir, DataDirError, Ownership, copy};
 
 /// Interval at which changes of the membership are copied to the file `member`.
 const RECORD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The data directory. It is locked from when it is opened until it is dropped.
 #[derive(Default)]
-pub(super) struct Directory(Option<DataDir>);
+pub(super) struct Directory {
+    of_raft: Option<DataDir>,
+    of_journal: Option<Cache>,
+}
 
 impl Data for Directory {
     fn is_new(&self, config: &Config) -> Result<bool, Failure> {
@@ -36,7 +39,7 @@ impl Data for Directory {
             if let Some(relay) = &config.relay {
                 copy::prepare(config, relay)?;
             }
-            let directory = self.0.insert(DataDir::lock(&config.data_dir, &config.wal_dir)?);
+            let directory = self.of_raft.insert(DataDir::lock(&config.data_dir, &config.wal_dir)?);
             let storage = directory.open(is_joining)?;
             if let Some(member) = Ownership::stored(&*storage.engine).map_err(DataDirError::from)? {
                 repair::ensure_same_cluster(config, dialer, &member).await?;
@@ -63,16 +66,35 @@ impl Data for Directory {
         host: &'a Host,
         damage: &'a Failure,
     ) -> BoxFuture<'a, Result<Joined, Failure>> {
-        self.0 = None;
+        self.of_raft = None;
         Box::pin(repair::rejoin(config, dialer, host, damage))
     }
 
+    fn open_cache<'a>(&'a mut self, config: &'a Config, is_damaged: bool) -> BoxFuture<'a, Result<Storage, Failure>> {
+        Box::pin(async move {
+            self.of_journal = None;
+            let cache = self.of_journal.insert(Cache::lock(&config.data_dir)?);
+            // Threads of the previous run may still use it.
+            let deadline = Instant::now() + repair::CLOSE_TIME;
+            while cache.is_open()? {
+                if Instant::now() >= deadline {
+                    return Err(DataDirError::InUse { path: config.data_dir.clone() }.into());
+                }
+                sleep(repair::CLOSE_PAUSE).await;
+            }
+            if is_damaged {
+                cache.remove()?;
+            }
+            Ok(cache.open()?)
+        })
+    }
+
     fn claim(&self, node: &Node) -> Result<(), Failure> {
-        Ok(self.0.iter().try_for_each(|directory| directory.claim(node))?)
+        Ok(self.of_raft.iter().try_for_each(|directory| directory.claim(node))?)
     }
 
     fn record(&self, node: &Node) -> bool {
-        let Some(directory) = self.0.as_ref().filter(|_| node.integrity.damage().is_none()) else { return true };
+        let Some(directory) = self.of_raft.as_ref().filter(|_| node.integrity.damage().is_none()) else { return true };
         let recorded = directory.record(Ownership::of(node));
         recorded.inspect_err(|error| warn!(%error, "can't update the file `member`")).is_ok()
     }
@@ -91,15 +113,20 @@ impl Data for Directory {
     }
 
     fn note_damage(&self, node: &Node) {
-        if let Some((directory, damage)) = self.0.as_ref().zip(node.integrity.damage())
+        if let Some((directory, damage)) = self.of_raft.as_ref().zip(node.integrity.damage())
             && let Err(error) = directory.note_damage(&damage)
         {
             error!(%error, "can't note the damage in the file `member`: a later start may not notice it at once");
         }
+        if let Some((cache, damage)) = self.of_journal.as_ref().zip(node.integrity.damage())
+            && let Err(error) = cache.note_damage(&damage)
+        {
+            error!(%error, "can't note the damage in the cache: a later start may not notice it at once");
+        }
     }
 
     fn discard_copy(&mut self, config: &Config, error: &CopyError) -> Result<(), Failure> {
-        self.0 = None;
+        self.of_raft = None;
         let Some(relay) = &config.relay else { return Ok(()) };
         Ok(match error {
             CopyError::Unverifiable => copy::set_copy_aside(config, relay),

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::{fmt, io};
 
 use stentor_mvcc::engine::EngineError;
+use stentor_node::journal::JournalError;
 use stentor_node::{Halt, InitialCheckError, JoinError, StartError};
 use stentor_relay::CopyError;
 
@@ -24,7 +25,7 @@ pub struct Error(pub(crate) Arc<Failure>);
 #[non_exhaustive]
 pub enum ErrorKind {
     /// A setting or a certificate is invalid, or needs a feature of this crate that is disabled. This includes a data
-    /// directory of etcd or of `stentor-store`.
+    /// directory of etcd or of `stentor-store`, and a database that refuses the member.
     Settings,
     /// Another server uses an address or the data directory.
     InUse,
@@ -32,7 +33,8 @@ pub enum ErrorKind {
     Join,
     /// The member was removed from its cluster.
     Removed,
-    /// The data is damaged, and the cluster can't replace it. Starting again doesn't help. Don't delete the directory.
+    /// The data is damaged, and the cluster can't replace it, or the journal has lost data. Starting again doesn't help.
+    /// Don't delete the directory.
     Damaged,
     /// Anything else, such as a failed disk. Starting again may help.
     Other,
@@ -42,7 +44,7 @@ impl Error {
     /// Returns the kind of this error.
     pub fn kind(&self) -> ErrorKind {
         match &*self.0 {
-            failure if failure.is_damage() => ErrorKind::Damaged,
+            failure if failure.is_damage() || failure.is_loss() => ErrorKind::Damaged,
             Failure::Unrepaired { .. } | Failure::Check(InitialCheckError::Differs { .. }) => ErrorKind::Damaged,
             Failure::Config(_) | Failure::Tls(_) | Failure::Source(_) | Failure::IsCopy => ErrorKind::Settings,
             Failure::Io(error) if error.kind() == io::ErrorKind::AddrInUse => ErrorKind::InUse,
@@ -50,10 +52,18 @@ impl Error {
             Failure::DataDir(DataDirError::InUse { .. }) => ErrorKind::InUse,
             #[cfg(feature = "rocksdb")]
             Failure::DataDir(error) | Failure::CopyDir(CopyDirError::DataDir(error))
-                if matches!(error, DataDirError::OfStore { .. } | DataDirError::OfEtcd { .. }) =>
+                if matches!(
+                    error,
+                    DataDirError::OfStore { .. }
+                        | DataDirError::OfEtcd { .. }
+                        | DataDirError::OfJournal { .. }
+                        | DataDirError::OfRaft { .. }
+                        | DataDirError::RestoreIntoJournal { .. }
+                ) =>
             {
                 ErrorKind::Settings
             }
+            failure if matches!(failure.of_journal(), Some(JournalError::Database(_))) => ErrorKind::Settings,
             Failure::Join(_) => ErrorKind::Join,
             Failure::Removed => ErrorKind::Removed,
             _ => ErrorKind::Other,
@@ -137,6 +147,9 @@ pub(crate) enum Failure {
     IsCopy,
     #[error("writes have failed permanently, so the server must be restarted: {0}")]
     Failed(Halt),
+    /// The journal doesn't continue what the running member has applied.
+    #[error(transparent)]
+    Journal(JournalError),
     /// The running member has found damage.
     #[error(transparent)]
     Damaged(Halt),
@@ -159,7 +172,11 @@ impl From<stentor_client::Error> for Failure {
 
 impl From<Halt> for Failure {
     fn from(halt: Halt) -> Failure {
-        if halt.is_damage() { Failure::Damaged(halt) } else { Failure::Failed(halt) }
+        match halt {
+            Halt::Journal(error) => Failure::Journal(error),
+            halt if halt.is_damage() => Failure::Damaged(halt),
+            halt => Failure::Failed(halt),
+        }
     }
 }
 

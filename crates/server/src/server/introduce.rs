@@ -78,8 +78,8 @@ async fn wait_for_others(
     Ok(joined?)
 }
 
-/// Lets `systemctl start` return, since the other members may be started only after this one.
-async fn report_waiting(config: &Config, host: &Host) -> Infallible {
+/// Lets `systemctl start` return, since the other members or the database may be started only after this one.
+pub(super) async fn report_waiting(config: &Config, host: &Host) -> Infallible {
     sleep(config.wait_cluster_ready_timeout).await;
     host.state.send_replace(State::Waiting);
     std::future::pending().await

@@ -9,6 +9,7 @@ mod data;
 mod directory;
 mod error;
 mod introduce;
+mod journal;
 #[cfg(feature = "rocksdb")]
 mod repair;
 mod run;
@@ -22,7 +23,7 @@ use std::fmt;
 use std::future::ready;
 use std::net::TcpListener;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
@@ -31,6 +32,7 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use stentor_client::{Client, ClientBuilder};
+use stentor_node::journal::JournalError;
 use stentor_node::{Disks, Environment, Node};
 use stentor_transport::MemoryPort;
 use tokio::sync::watch;
@@ -42,6 +44,8 @@ use self::data::Memory;
 pub(crate) use self::error::Failure;
 pub use self::error::{Error, ErrorKind};
 use crate::config::Config;
+#[cfg(feature = "rocksdb")]
+use crate::data_dir::Temporary;
 
 /// The endpoint that clients in this process show in their errors. It is never resolved.
 const ENDPOINT: &str = "in-process:2379";
@@ -83,6 +87,10 @@ pub(crate) struct Host {
     stop: CancellationToken,
     /// If set, running calls get no time to finish.
     is_hurried: AtomicBool,
+    /// Set once a run has served clients.
+    has_served: AtomicBool,
+    /// Number of damaged caches of a journal that were emptied.
+    replaced_caches: AtomicUsize,
     state: watch::Sender<State>,
     /// The port for clients in this process.
     port: MemoryPort,
@@ -286,6 +294,12 @@ impl Host {
 /// Runs the member, and starts it again after it has given up its data.
 fn supervise(config: Config, host: &Host, threads: Threads) -> Result<(), Failure> {
     let mut config = data::locate(config)?;
+    #[cfg(feature = "rocksdb")]
+    let temporary = config.has_temporary_cache().then(|| Temporary::create(&config.data_dir)).transpose()?;
+    #[cfg(feature = "rocksdb")]
+    if let Some(temporary) = &temporary {
+        (config.data_dir, config.wal_dir) = (temporary.path().to_path_buf(), temporary.path().to_path_buf());
+    }
     let (mut disks, mut damage, environment) = (Disks::new(), None, Environment::system());
     loop {
         let mut data = data::of(&config, &disks)?;
@@ -299,6 +313,20 @@ fn supervise(config: Config, host: &Host, threads: Threads) -> Result<(), Failur
                 }
             }
             Err(failure) if failure.is_damage() => damage = Some(failure),
+            Err(failure) if matches!(failure.of_journal(), Some(JournalError::Replaced)) => {
+                warn!(error = %failure, "starting again");
+            }
+            Err(failure) if failure.is_loss() => {
+                let mut cache = Some(&*config.data_dir).filter(|_| !config.is_in_memory());
+                #[cfg(feature = "rocksdb")]
+                match temporary {
+                    // Otherwise each restart by a supervisor would leave an empty directory.
+                    Some(_) if !host.has_served.load(Ordering::Relaxed) => cache = None,
+                    Some(temporary) => temporary.keep(),
+                    None => {}
+                }
+                return Err(failure.with_cache(cache.take()));
+            }
             ended => return ended,
         }
     }

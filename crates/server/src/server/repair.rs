@@ -19,10 +19,10 @@ use crate::metrics::Metrics;
 const MAX_REPAIRS: usize = 3;
 
 /// Maximum time for the threads of the stopped member to close its files.
-const CLOSE_TIME: Duration = Duration::from_secs(30);
+pub(super) const CLOSE_TIME: Duration = Duration::from_secs(30);
 
 /// Delay before checking again whether they have.
-const CLOSE_PAUSE: Duration = Duration::from_millis(20);
+pub(super) const CLOSE_PAUSE: Duration = Duration::from_millis(20);
 
 /// Reason why damaged data stays in place, with advice.
 #[derive(Debug, thiserror::Error)]

@@ -95,6 +95,7 @@ async fn serve(config: &Config, data: &dyn Data, host: &Host, started: Started) 
         instance.clients.serve(host.port.listen(), client_app);
         member.set_serving(true).await;
         has_served = true;
+        host.has_served.store(true, Ordering::Relaxed);
         let urls: Vec<_> = config.listen_client_urls.iter().map(ToString::to_string).collect();
         info!(
             revision = node.view().revision().get(),

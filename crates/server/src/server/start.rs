@@ -12,14 +12,14 @@ use tracing::info;
 use super::data::{Data, Memory, Opened};
 use super::introduce::introduce;
 use super::sockets::{self, BIND_TIME, Bound, ClientSockets, bind, bind_peers};
-use super::standby::{NO_DATA, REPAIRING, Standby};
+use super::standby::{NO_DATA, NO_JOURNAL, REPAIRING, Standby};
 use super::tls::{self, Acceptor};
-use super::{Error, Failure, Host};
+use super::{Error, Failure, Host, journal};
 use crate::audit::AuditLog;
-use crate::config::{Config, InitialClusterState};
+use crate::config::{Config, InitialClusterState, JournalConfig};
 use crate::descriptors::Connections;
 use crate::instance::Instance;
-use crate::member::MemberError;
+use crate::member::{MemberError, Origin};
 use crate::metrics::Metrics;
 use crate::relay;
 
@@ -68,6 +68,15 @@ pub(super) async fn start(
     host: &Host,
     damage: Option<Failure>,
 ) -> Result<Started, Failure> {
+    if let Some(journal) = config.journal.clone() {
+        let mut damage = damage;
+        loop {
+            match attempt_on_journal(config, &journal, data, &environment, host, damage.as_ref()).await {
+                Err(failure) if failure.is_damage() => damage = Some(failure),
+                started => return started,
+            }
+        }
+    }
     if let Some(dialer) = tls::dialer(config)? {
         environment.dialer = dialer;
     }
@@ -95,8 +104,7 @@ async fn attempt(
     rejoined: Option<Joined>,
 ) -> Result<Started, Failure> {
     let metrics = Metrics::new(config.metrics);
-    let audit_log = config.audit.as_ref().map(|settings| AuditLog::open(settings, &metrics.audit)).transpose()?;
-    *host.reopen_audit_log.lock() = audit_log.as_ref().map(|log| Box::new(log.reopener()) as _);
+    let audit_log = open_audit_log(config, host, &metrics)?;
     let connections = sockets::connections(config)?;
     // Addresses are bound before the data is opened, which may take longer, so that conflicts are reported early.
     let patience = Instant::now() + BIND_TIME;
@@ -157,7 +165,8 @@ async fn attempt(
     }
 
     // Nothing is awaited from here on, so a cancelled start leaves no member behind.
-    let mut instance = Instance::with_metrics(storage, &config, environment.clone(), metrics, joined.as_ref())?;
+    let origin = Origin::Raft { storage, joined: joined.as_ref() };
+    let mut instance = Instance::with_metrics(origin, &config, environment.clone(), metrics)?;
     let mut relay = None;
     if let Some((settings, source)) = config.relay.as_ref().zip(source) {
         relay::warn_if_exposed(&config, settings);
@@ -169,4 +178,48 @@ async fn attempt(
         instance = instance.with_audit_log(log);
     }
     Ok(Started { instance, relay, connections, clients, metrics_only, peers, client_tls, peer_tls })
+}
+
+/// Starts a member on a journal. Its cache is emptied first if there is `damage`.
+async fn attempt_on_journal(
+    config: &mut Config,
+    journal: &JournalConfig,
+    data: &mut dyn Data,
+    environment: &Environment,
+    host: &Host,
+    damage: Option<&Failure>,
+) -> Result<Started, Failure> {
+    let metrics = Metrics::new(config.metrics);
+    let audit_log = open_audit_log(config, host, &metrics)?;
+    let (connections, client_tls) = (sockets::connections(config)?, tls::for_clients(config)?);
+    let patience = Instant::now() + BIND_TIME;
+    let clients = ClientSockets::bind(config, patience).await?;
+    clients.note_ports(config);
+    let metrics_only = bind(&config.listen_metrics_urls, patience).await?;
+
+    // The database may be down, and reading the store from it takes a while. Probes must get an answer meanwhile.
+    let standby = |clients, metrics_only| {
+        Standby::start(config, &metrics, NO_JOURNAL, "its log says why if this takes long", clients, metrics_only)
+    };
+    let for_clients = standby(clients, Vec::new())?;
+    let for_metrics = standby(ClientSockets { grpc: Vec::new(), http: Vec::new() }, metrics_only)?;
+    let origin = journal::open(config, journal, data, environment, host, damage).await?;
+    // Later runs must not accept another loss.
+    config.force_new_cluster = false;
+    for_metrics.stop().await;
+    let metrics_only = bind(&config.listen_metrics_urls, Instant::now() + BIND_TIME).await?;
+
+    // Nothing is awaited from here on, so a cancelled start leaves no member behind.
+    let mut instance = Instance::with_metrics(origin, config, environment.clone(), metrics)?;
+    if let Some(log) = audit_log {
+        instance = instance.with_audit_log(log);
+    }
+    let (clients, peers) = (Either::Right(for_clients), Vec::new());
+    Ok(Started { instance, relay: None, connections, clients, metrics_only, peers, client_tls, peer_tls: None })
+}
+
+fn open_audit_log(config: &Config, host: &Host, metrics: &Metrics) -> Result<Option<AuditLog>, Failure> {
+    let audit_log = config.audit.as_ref().map(|settings| AuditLog::open(settings, &metrics.audit)).transpose()?;
+    *host.reopen_audit_log.lock() = audit_log.as_ref().map(|log| Box::new(log.reopener()) as _);
+    Ok(audit_log)
 }

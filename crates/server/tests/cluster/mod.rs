@@ -8,6 +8,7 @@ mod corruption;
 mod hand_over;
 mod history;
 mod introspection;
+mod journal;
 mod leader;
 mod learners;
 mod leases;

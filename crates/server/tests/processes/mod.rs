@@ -5,6 +5,8 @@ mod demo;
 #[cfg(target_os = "linux")]
 mod entrances;
 mod formats;
+#[cfg(feature = "postgres")]
+mod journal;
 mod logs;
 mod private;
 mod resources;

@@ -9,7 +9,7 @@ use super::{http_get, stop, unstarted};
 use crate::harness::TIMEOUT;
 
 /// Starts a server like systemd. Returns the socket for its notifications.
-fn spawn_as_service(server: &mut Server) -> UnixDatagram {
+pub(super) fn spawn_as_service(server: &mut Server) -> UnixDatagram {
     let socket = UnixDatagram::bind(server.path("notify")).unwrap();
     socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     server.set_variable("NOTIFY_SOCKET", server.path("notify").to_str());
@@ -18,7 +18,7 @@ fn spawn_as_service(server: &mut Server) -> UnixDatagram {
 }
 
 /// Reads notifications until this one arrives.
-fn wait_for(socket: &UnixDatagram, state: &str) {
+pub(super) fn wait_for(socket: &UnixDatagram, state: &str) {
     let (due, mut seen) = (Instant::now() + TIMEOUT, Vec::new());
     loop {
         // Watchdog pings keep arriving.

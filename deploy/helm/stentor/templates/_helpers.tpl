@@ -16,6 +16,10 @@
 {{ .Values.tls.secret | default (printf "%s-tls" (include "stentor.name" .)) }}
 {{- end }}
 
+{{- define "stentor.journalCluster" -}}
+{{ .Values.journal.cluster | default (printf "%s.%s" .Release.Namespace (include "stentor.name" .)) }}
+{{- end }}
+
 {{/* Takes (list $ COMPONENT). */}}
 {{- define "stentor.selector" -}}
 app.kubernetes.io/name: stentor
@@ -37,7 +41,7 @@ labels:
 {{/* Turns the value `flags` into arguments. */}}
 {{- define "stentor.flags" -}}
 {{- range $name, $value := . }}
-{{- if regexMatch "^(name|data-dir|wal-dir|config-file|force-new-cluster|source|initial-(cluster|advertise).*|listen-.*|stentor-(cert-dir|snapshot-.*))$" $name }}
+{{- if regexMatch "^(name|data-dir|wal-dir|config-file|force-new-cluster|source|journal(-cluster)?|initial-(cluster|advertise).*|listen-.*|stentor-(cert-dir|snapshot-.*))$" $name }}
 {{- fail (printf "the chart manages the flag %s: remove it from `flags`" $name) }}
 {{- end }}
 {{- /* Helm reads numbers as floats, and would print large ones with an exponent. */}}
@@ -129,6 +133,9 @@ replicas={{ .Values.replicas }},tls.enabled={{ .Values.tls.enabled }}
 {{- if gt (len $name) 52 }}
 {{- fail (printf "the name %s is longer than the 52 characters that a StatefulSet may have: choose a shorter release name" $name) }}
 {{- end }}
+{{- if lookup "apps/v1" "Deployment" .Release.Namespace $name }}
+{{- fail "this release keeps its data in a journal: set journal.secret again, or install a second release and restore a backup there" }}
+{{- end }}
 {{- range until 5 }}
 {{- $claim := printf "data-%s-%d" $name . }}
 {{- $was := lookup "v1" "PersistentVolumeClaim" $.Release.Namespace $claim | dig "metadata" "annotations" "stentor/membership" "" }}
@@ -152,5 +159,21 @@ replicas={{ .Values.replicas }},tls.enabled={{ .Values.tls.enabled }}
 {{- if and (not $forced) ($running | dig "status" "readyReplicas" 0) }}
 {{- fail "a member is ready, so the cluster has a majority: remove forceNewCluster" }}
 {{- end }}
+{{- end }}
+{{- end }}
+
+{{/* The same for a cluster with a journal. */}}
+{{- define "stentor.checkJournal" -}}
+{{- $name := include "stentor.name" . }}
+{{- if lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+{{- fail "this release keeps its data on volumes, and would start empty with a journal: install a second release, and restore a backup there" }}
+{{- end }}
+{{- if or .Values.forceNewCluster (ne (int .Values.dataGeneration) 1) }}
+{{- fail "forceNewCluster and dataGeneration don't apply to a journal: see docs/guides/postgresql.md" }}
+{{- end }}
+{{- $running := lookup "apps/v1" "Deployment" .Release.Namespace $name }}
+{{- $was := $running | dig "metadata" "annotations" "stentor/journal-cluster" "" }}
+{{- if and (ne $was (include "stentor.journalCluster" .)) ($running | dig "status" "replicas" 0) }}
+{{- fail (printf "the members serve the cluster %s, and would serve two clusters during the update: scale the Deployment %s to 0 first" $was $name) }}
 {{- end }}
 {{- end }}

@@ -1,3 +1,4 @@
+{{- if not .Values.journal.secret }}
 {{- include "stentor.check" . }}
 {{- $name := include "stentor.name" . }}
 {{- $domain := include "stentor.domain" . }}
@@ -127,14 +128,6 @@ spec:
     - {name: client, port: 2379, targetPort: client}
     - {name: peer, port: 2380, targetPort: peer}
 ---
-apiVersion: v1
-kind: Service
-metadata: {{- include "stentor.metadata" (list . "member" "") | nindent 2 }}
-spec:
-  selector: {{- $selector | nindent 4 }}
-  ports:
-    - {name: client, port: 2379, targetPort: client}
----
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata: {{- include "stentor.metadata" (list . "member" "") | nindent 2 }}
@@ -143,3 +136,4 @@ spec:
   minAvailable: {{ sub .Values.replicas 1 }}
   selector:
     matchLabels: {{- $selector | nindent 6 }}
+{{- end }}

@@ -4,8 +4,12 @@
 {{- $selector := include "stentor.selector" (list . "relay") }}
 {{- $metadata := include "stentor.metadata" (list . "relay" "-relays") }}
 {{- $source := list }}
+{{- if .Values.journal.secret }}
+{{- $source = list (printf "%s://%s.%s.svc:2379" $scheme $name .Release.Namespace) }}
+{{- else }}
 {{- range until (int .Values.replicas) }}
 {{- $source = append $source (printf "%s://%s-%d.%s:2379" $scheme $name . (include "stentor.domain" $)) }}
+{{- end }}
 {{- end -}}
 apiVersion: apps/v1
 kind: Deployment

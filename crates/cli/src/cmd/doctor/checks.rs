@@ -27,6 +27,11 @@ pub(super) fn run(check: Check, cluster: &Cluster) -> Vec<Finding> {
         Check::Voters | Check::Backups if only_relays => {
             return vec![Finding::new(Status::Skipped, "this concerns the source of a relay: run doctor there", "")];
         }
+        Check::Voters if cluster.has_journal() => {
+            let journal = cluster.servers.iter().find_map(|server| server.diagnostics.as_ref().ok());
+            let journal = journal.map_or("a database", |report| &report.journal);
+            return vec![Finding::new(Status::Skipped, format!("no majority is needed: the log is in {journal}"), "")];
+        }
         Check::Health => health(cluster, &mut found),
         Check::Voters => voters(cluster, &mut found),
         Check::Compaction => compaction(cluster, &mut found),
@@ -41,10 +46,20 @@ pub(super) fn run(check: Check, cluster: &Cluster) -> Vec<Finding> {
     if found.0.is_empty() && cluster.members.is_none() && !only_relays {
         found.add(Status::Unknown, None, NO_LIST, "");
     }
-    if found.0.is_empty() { vec![Finding::new(Status::Ok, summary, "")] } else { found.0 }
+    if found.0.is_empty() {
+        found.add(Status::Ok, None, summary, "");
+    }
+    if check == Check::Health && !cluster.out_of_reach.is_empty() {
+        let why = "not examined by any check, since other members advertise the same URL; add them to --endpoints";
+        found.0.push(Finding { members: cluster.out_of_reach.clone(), ..Finding::new(Status::Skipped, why, "") });
+    }
+    found.0
 }
 
 const NO_LIST: &str = "no endpoint has listed the members; name a voter in --endpoints";
+
+const JOURNAL_ADVICE: &str = "Read its log, and check the database. Members resume by themselves when it is back.\n\
+                              Don't delete their caches meanwhile: if the database has lost data, they still have it.";
 
 /// Collects the problems and unknowns of one check.
 #[derive(Default)]
@@ -91,6 +106,8 @@ fn health(cluster: &Cluster, found: &mut Findings) -> String {
                 "Read the members' logs to find the cause. Don't disarm this alarm before you know it."
             } else if illness.contains("NOSPACE") {
                 "Free space as the check of the quota says. The alarm then clears by itself."
+            } else if cluster.has_journal() {
+                JOURNAL_ADVICE
             } else {
                 "Check that it runs and can be reached, and read its log. If data is lost, see docs/guides/recovery.md.\n\
                  Don't stop other members or delete a data directory meanwhile."
@@ -98,7 +115,10 @@ fn health(cluster: &Cluster, found: &mut Findings) -> String {
             found.problem(server, illness, advice);
         }
         if let Some(report) = server.diagnostics.as_ref().ok().filter(|report| !report.write_error.is_empty()) {
-            let advice = "Check its disk for free space and errors. Don't delete files in its data directory.";
+            let advice = match cluster.has_journal() {
+                true => JOURNAL_ADVICE,
+                false => "Check its disk for free space and errors. Don't delete files in its data directory.",
+            };
             found.problem(server, format!("can't write: {}", report.write_error), advice);
         }
     }
@@ -216,8 +236,12 @@ fn backups(cluster: &Cluster, found: &mut Findings) -> String {
     if !is_covered && found.0.is_empty() && cluster.members.is_some() {
         let message =
             summary.as_deref().unwrap_or("no snapshots are scheduled, and none was saved since the members started");
-        let advice =
-            "Set stentor-snapshot-dir, or run `stentorctl snapshot save` daily. Keep copies on another machine.";
+        let advice = match cluster.has_journal() {
+            true => "Run `stentorctl snapshot save` daily. If you back up the database instead, skip this check.",
+            false => {
+                "Set stentor-snapshot-dir, or run `stentorctl snapshot save` daily. Keep copies on another machine."
+            }
+        };
         found.add(Status::Problem, None, message, advice);
     }
     summary.unwrap_or_default()
@@ -258,7 +282,13 @@ fn disk(cluster: &Cluster, found: &mut Findings) -> String {
     for (server, report) in found.reports(cluster) {
         let (slow, all) = (report.slow_log_syncs, report.log_syncs);
         limit = limit.max(report.slow_log_sync_ms);
-        if report.skips_syncs {
+        if !report.journal.is_empty() {
+            if slow > (all / 100).max(2) {
+                let message = format!("{slow} of {all} appends since its start took more than {limit} ms");
+                let advice = "Check the load and the disks of the database and its standby, and the network to them.";
+                found.problem(server, message, advice);
+            }
+        } else if report.skips_syncs {
             let advice = "Remove that setting, unless the data is disposable.";
             found.problem(server, "with unsafe-no-fsync, a power failure loses acknowledged writes", advice);
         } else if all == 0 {
@@ -270,7 +300,8 @@ fn disk(cluster: &Cluster, found: &mut Findings) -> String {
             found.problem(server, message, advice);
         }
     }
-    format!("syncs of the log rarely or never take more than {limit} ms")
+    let what = if cluster.has_journal() { "appends to the journal" } else { "syncs of the log" };
+    format!("{what} rarely or never take more than {limit} ms")
 }
 
 fn clock(cluster: &Cluster, found: &mut Findings) -> String {

@@ -21,10 +21,24 @@ pub(super) struct Cluster {
     pub(super) servers: Vec<Server>,
     /// The members, if a server has listed them.
     pub(super) members: Option<Vec<Member>>,
+    /// Names of the members on a journal that weren't examined, since they can't be told from others by their URLs.
+    pub(super) out_of_reach: Vec<String>,
     /// The certificate of this client.
     pub(super) own_certificate: Option<CertificateFile>,
     /// The time on this machine.
     pub(super) now_unix_ms: u64,
+}
+
+impl Cluster {
+    /// Returns whether the log is in a database.
+    pub(super) fn has_journal(&self) -> bool {
+        self.members.iter().flatten().any(is_on_journal)
+    }
+}
+
+/// Unlike the diagnostics, the list of members needs no permission.
+fn is_on_journal(member: &Member) -> bool {
+    member.peer_ur_ls.is_empty()
 }
 
 /// A member or a relay.
@@ -70,9 +84,13 @@ pub(super) async fn survey(session: &Session) -> Cluster {
     let listing = given.iter().filter(|server| server.members.is_some()).min_by_key(|server| server.illness.is_some());
     let cluster_id = listing.and_then(Server::ids).map(|(cluster, _)| cluster);
     let members = listing.and_then(|server| server.members.clone());
-    let mut servers = Vec::new();
+    let (mut servers, mut out_of_reach) = (Vec::new(), Vec::new());
     if let (Some(cluster_id), Some(members)) = (cluster_id, &members) {
-        servers = join_all(members.iter().map(|member| find(session, &given, cluster_id, member))).await;
+        let (hidden, reachable): (Vec<_>, Vec<_>) = members.iter().partition(|member| {
+            shares_urls(member, members) && !given.iter().any(|server| server.ids() == Some((cluster_id, member.id)))
+        });
+        out_of_reach = hidden.into_iter().map(|member| health::member_name(member.id, &member.name)).collect();
+        servers = join_all(reachable.into_iter().map(|member| find(session, &given, cluster_id, member))).await;
         given.retain(|server| !members.iter().any(|member| stands_for(server, cluster_id, member)));
         for stranger in given.iter_mut().filter(|server| server.ids().is_some()) {
             stranger.illness = Some("it is not a member of the same cluster as the other endpoints".to_owned());
@@ -84,7 +102,12 @@ pub(super) async fn survey(session: &Session) -> Cluster {
         path: path.to_owned(),
         expires_unix_ms: cert::expiry(path.as_ref()).map_or(0, unix_ms),
     });
-    Cluster { servers, members, own_certificate, now_unix_ms: unix_ms(SystemTime::now()) }
+    Cluster { servers, members, out_of_reach, own_certificate, now_unix_ms: unix_ms(SystemTime::now()) }
+}
+
+/// Returns whether a member on a journal advertises the same URLs as another one, such as that of a load balancer.
+fn shares_urls(member: &Member, all: &[Member]) -> bool {
+    is_on_journal(member) && all.iter().any(|other| other.id != member.id && other.client_ur_ls == member.client_ur_ls)
 }
 
 /// Returns whether a given endpoint is this member, or has failed at one of its addresses.

@@ -30,8 +30,9 @@ fn sound() -> Cluster {
         asked_unix_ms: (NOW - 10, NOW + 10),
         ..Server::unreachable(name, String::new())
     };
-    let (servers, members) = (["a", "b", "c"].map(server).into(), Some(vec![Member::default(); 3]));
-    Cluster { servers, members, own_certificate: None, now_unix_ms: NOW }
+    let member = Member { peer_ur_ls: vec!["URL".into()], ..Member::default() };
+    let (servers, members) = (["a", "b", "c"].map(server).into(), Some(vec![member; 3]));
+    Cluster { servers, members, now_unix_ms: NOW, ..Cluster::default() }
 }
 
 /// Returns a line for each finding other than success.
@@ -137,4 +138,21 @@ fn a_check_that_misses_a_member_doesnt_pass() {
     assert!(findings(&cluster)[0].starts_with("unknown health c"));
     let unlisted = findings(&Cluster { members: None, ..sound() });
     assert_eq!(unlisted.iter().filter(|line| line.starts_with("unknown")).count(), 9, "{unlisted:?}");
+}
+
+#[test]
+fn members_on_a_journal_get_no_advice_about_a_majority_or_their_disks() {
+    let mut cluster = Cluster { members: Some(vec![Member::default(); 4]), out_of_reach: vec!["d".into()], ..sound() };
+    for report in cluster.servers.iter_mut().flat_map(|server| &mut server.diagnostics) {
+        (report.journal, report.log_syncs, report.slow_log_syncs) = ("DB".into(), 0, 0);
+    }
+    let found = findings(&cluster);
+    assert!(found[0].starts_with("skipped health d: not examined"), "{found:?}");
+    assert_eq!(found[1..], ["skipped voters : no majority is needed: the log is in DB"]);
+
+    let report = cluster.servers[0].diagnostics.as_mut().unwrap();
+    (report.write_error, report.log_syncs, report.slow_log_syncs) = ("unreachable".into(), 10, 10);
+    for check in [Check::Health, Check::Disk] {
+        assert!(checks::run(check, &cluster)[0].advice.contains("the database"), "{check:?}");
+    }
 }

@@ -59,3 +59,10 @@ impl JournalMetrics {
         metrics
     }
 }
+
+impl super::Handles {
+    /// Returns the latencies of appends to a journal.
+    pub fn journal_append_duration(&self) -> &Durations {
+        &self.journal.append_duration
+    }
+}

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use stentor_journal::DatabaseError;
 use stentor_proto::EtcdError;
 use stentor_raft::{Follower, RaftStatus, Role};
 use tokio::sync::watch;
@@ -104,6 +105,11 @@ impl Leadership {
     /// Returns the newest term that this member knows.
     pub fn term(&self) -> u64 {
         self.local.raft_status.borrow().term
+    }
+
+    /// Returns why this member can't use the database of its journal. Always `None` with Raft.
+    pub fn database_error(&self) -> Option<DatabaseError> {
+        self.backend.database_error()
     }
 
     /// Returns the id of the leader that this member follows, which may be its own.

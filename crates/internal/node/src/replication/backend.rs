@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use stentor_journal::DatabaseError;
 use stentor_proto::peerpb::peer_call::Request;
 use stentor_proto::peerpb::peer_reply::Response;
 use stentor_proto::peerpb::{
@@ -46,6 +47,11 @@ pub(crate) trait Backend: Send + Sync {
 
     /// Returns why there is no leader, unless the reason is a missing majority.
     fn outage(&self) -> Option<String> {
+        None
+    }
+
+    /// Returns why the last exchange with the database has failed, if there is a database and it has.
+    fn database_error(&self) -> Option<DatabaseError> {
         None
     }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use parking_lot::Mutex;
+use stentor_journal::memory::Service;
 use stentor_mvcc::engine::Engine;
 use stentor_node::{Damage, Dialer, Disks, Environment, InitialCheckError, PeerIo, Received, Storage};
 use stentor_proto::etcdserverpb::cluster_client::ClusterClient;
@@ -45,6 +46,10 @@ pub struct TestCluster {
     pub received: Option<Arc<dyn Received>>,
     /// Highest cluster version that members support from their next start on, if it isn't that of this program.
     pub supported_versions: BTreeMap<usize, u32>,
+    /// The database with the journal; `None` for Raft.
+    database: Option<Service>,
+    /// Number of starts of members so far.
+    runs: u64,
     flags: Vec<String>,
     adapt: Adapt,
     started: Instant,
@@ -81,12 +86,28 @@ impl TestCluster {
 
     /// Like [`TestCluster::start`], and lets `adapt` change each member before it serves.
     pub fn start_with(members: usize, flags: &[&str], adapt: Adapt) -> BoxFuture<'static, TestCluster> {
+        TestCluster::launch(None, members, flags, adapt)
+    }
+
+    /// Like [`TestCluster::start`], with a journal instead of Raft. Faults of the [`Network`] have no effect then.
+    pub fn start_on_journal(database: &Service, members: usize, flags: &[&str]) -> BoxFuture<'static, TestCluster> {
+        TestCluster::launch(Some(database.clone()), members, flags, Box::new(|member, _| member))
+    }
+
+    fn launch(
+        database: Option<Service>,
+        members: usize,
+        flags: &[&str],
+        adapt: Adapt,
+    ) -> BoxFuture<'static, TestCluster> {
         let flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
         let (network, supported_versions, peer_ports, hosts, running) = Default::default();
         let mut cluster = TestCluster {
             network,
             received: None,
             supported_versions,
+            database,
+            runs: 0,
             flags,
             adapt,
             started: Instant::now(),
@@ -118,6 +139,11 @@ impl TestCluster {
         if let Some(version) = self.supported_versions.get(&number) {
             setup.config.supported_version = *version;
         }
+        if let Some(database) = &self.database {
+            setup.config.use_database(database.connect());
+            // Each run needs an id of its own.
+            setup = setup.with_seed(self.runs);
+        }
         setup.clock_started = self.started;
         setup.with_clock_offset(self.hosts[&number].clock_offset_ms.clone())
     }
@@ -125,6 +151,7 @@ impl TestCluster {
     /// Starts a member on its disks. If they are damaged, waits until it may rejoin.
     async fn run(&mut self, number: usize, members: &[usize], joins: bool) -> Result<(), InitialCheckError> {
         let Host { disks, stall, damage, .. } = self.hosts.entry(number).or_default().clone();
+        self.runs += 1;
         let (setup, received) = (self.setup(number, members, joins), self.received.take());
         let setup = if received.is_some() { setup.on_threads() } else { setup };
         let environment = Environment { dialer: self.dialer(number), ..setup.environment() };
@@ -140,6 +167,9 @@ impl TestCluster {
             instance.abort().await;
             disks.close();
             return Err(error);
+        }
+        if self.database.is_some() {
+            timeout(TIMEOUT, instance.member.node.leadership.caught_up()).await.unwrap().unwrap();
         }
         let instance = instance.map(&self.adapt);
         instance.serve_peers(self.peer_ports.lock().entry(number).or_default().listen());
@@ -271,6 +301,11 @@ impl TestCluster {
     /// Returns a running member.
     pub fn member(&self, number: usize) -> &Member {
         &self.running[&number].server.member
+    }
+
+    /// Returns the port for clients of a running member.
+    pub fn port(&self, number: usize) -> MemoryPort {
+        self.running[&number].server.port()
     }
 
     /// Returns the metrics of a running member.

@@ -208,6 +208,10 @@ impl Backend for Journal {
         })
     }
 
+    fn database_error(&self) -> Option<DatabaseError> {
+        self.outlook.borrow().error.clone()
+    }
+
     fn check_reconfiguration(&self) -> Result<(), ProposeError> {
         Err(ProposeError::MembersComeAndGo)
     }

@@ -1,0 +1,43 @@
+//! Keeps the password of a connection string out of messages that quote a misplaced argument.
+
+const HIDDEN: &str = "***";
+
+/// Replaces what looks like a password in a URL or after `password=`. In doubt, it hides too much.
+pub(super) fn hide(text: &str) -> String {
+    let text = hide_in_url(text).unwrap_or_else(|| text.to_owned());
+    let mut parts = text.split("password=");
+    let first = parts.next().unwrap_or_default().to_owned();
+    parts.fold(first, |shown, part| {
+        let end = match part.starts_with('\'') {
+            true => part.rfind('\'').filter(|quote| *quote > 0).map(|quote| quote + 1),
+            false => part.find(' '),
+        };
+        format!("{shown}password={HIDDEN}{}", end.map_or("", |end| &part[end..]))
+    })
+}
+
+fn hide_in_url(text: &str) -> Option<String> {
+    let (scheme, rest) = text.split_once("://")?;
+    let (login, host) = rest.rsplit_once('@')?;
+    let (user, _) = login.split_once(':')?;
+    Some(format!("{scheme}://{user}:{HIDDEN}@{host}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn passwords_are_hidden_in_both_notations() {
+        for (text, shown) in [
+            ("postgres://u:a b@c@h:1/d is bad", "postgres://u:***@h:1/d is bad"),
+            ("host=h password=secret user=u", "host=h password=*** user=u"),
+            ("password='a b' user=u", "password=*** user=u"),
+            ("password='a b", "password=***"),
+            ("postgres://u@h:1/d?password=secret", "postgres://u@h:1/d?password=***"),
+            ("http://h:1 is bad", "http://h:1 is bad"),
+        ] {
+            assert_eq!(hide(text), shown);
+        }
+    }
+}

@@ -1,0 +1,150 @@
+//! The data directory of a member on a journal, which holds only a cache.
+//!
+//! The store and the archive are in the subdirectory [`CACHE`]. Only names that begin with it are ever deleted, so a wrong
+//! `--data-dir` can't cost the data of a member that uses Raft.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use stentor_node::Storage;
+
+use super::files::{self, create_private, sync, unless_missing};
+use super::{Contents, DataDirError, Fault, LOCK, LOG, aside, history, keep_etcd_out, stores};
+use crate::config::relay::COPY;
+use crate::private;
+
+/// Name of the cache within the data directory.
+pub(super) const CACHE: &str = "journal-cache";
+
+/// Name of a cache that is being deleted, so that a part of it is never opened.
+const REMOVED: &str = "journal-cache.removed";
+
+/// Name of a file in the cache that describes damage which a start might not find again.
+const DAMAGE: &str = "damage";
+
+/// The data directory of a member on a journal, which no other process can use meanwhile.
+pub(crate) struct Cache {
+    path: PathBuf,
+    _lock: File,
+}
+
+impl Cache {
+    /// Checks that a directory is new, or has a cache. Changes nothing.
+    pub(crate) fn check(path: &Path) -> Result<(), DataDirError> {
+        let contents = match Contents::of(path, &path.join(LOG)) {
+            Err(DataDirError::OfJournal { .. }) => return Ok(()),
+            contents => contents?,
+        };
+        if contents.awaits_restore() {
+            Err(DataDirError::RestoreIntoJournal { path: path.to_path_buf() })
+        } else if contents.is_new() && !path.join(COPY).exists() {
+            Ok(())
+        } else {
+            Err(DataDirError::OfRaft { path: path.to_path_buf() })
+        }
+    }
+
+    /// Locks the directory, and creates it if it is missing.
+    pub(crate) fn lock(path: &Path) -> Result<Cache, DataDirError> {
+        Cache::check(path)?;
+        let failed = |cause| DataDirError::io(path, cause).or_wrong_owner(&[path]);
+        let lock = create_private(path).and_then(|()| files::lock(&path.join(LOCK))).map_err(failed)?;
+        keep_etcd_out(path)?;
+        private::protect(path, |name| name.starts_with(CACHE));
+        Ok(Cache { path: path.to_path_buf(), _lock: lock })
+    }
+
+    /// Opens the store, and creates it if there is none.
+    pub(crate) fn open(&self) -> Result<Storage, DataDirError> {
+        let cache = self.path.join(CACHE);
+        self.finish_removing().and_then(|()| create_private(&cache)).map_err(|cause| self.failed(cause))?;
+        if let Some(damage) = unless_missing(fs::read(cache.join(DAMAGE))).map_err(|cause| self.failed(cause))? {
+            return Err(Fault::Noted(String::from_utf8_lossy(&damage).into_owned()).into());
+        }
+        let (engine, received) =
+            stores::open(&cache, false).map_err(|error| DataDirError::from(error).or_wrong_owner(&[&cache]))?;
+        Ok(Storage {
+            engine,
+            // The log is in the database.
+            log: Arc::new(stentor_raft::log::memory::Disk::new()),
+            received: Arc::new(received),
+            archive: Arc::new(history::HistoryDir::of(&cache)),
+        })
+    }
+
+    /// Returns whether a store or the archive is still open. RocksDB writes to its path until then.
+    pub(crate) fn is_open(&self) -> Result<bool, DataDirError> {
+        let cache = self.path.join(CACHE);
+        let parts = aside::parts(&cache).map_err(|cause| self.failed(cause))?;
+        Ok(parts.iter().any(|name| stores::is_open(&cache.join(name))))
+    }
+
+    /// Makes later attempts to open this cache fail.
+    pub(crate) fn note_damage(&self, damage: &dyn std::error::Error) -> Result<(), DataDirError> {
+        files::replace(&self.path.join(CACHE), DAMAGE, damage.to_string().as_bytes())
+            .map_err(|cause| self.failed(cause))
+    }
+
+    /// Deletes the cache, which must be closed.
+    pub(crate) fn remove(&self) -> Result<(), DataDirError> {
+        self.finish_removing()
+            .and_then(|()| unless_missing(fs::rename(self.path.join(CACHE), self.path.join(REMOVED))))
+            .and_then(|_| sync(&self.path))
+            .and_then(|()| self.finish_removing())
+            .map_err(|cause| self.failed(cause))
+    }
+
+    fn finish_removing(&self) -> io::Result<()> {
+        unless_missing(fs::remove_dir_all(self.path.join(REMOVED))).map(drop)
+    }
+
+    fn failed(&self, cause: io::Error) -> DataDirError {
+        DataDirError::io(&self.path, cause).or_wrong_owner(&[&self.path])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::{DataDir, SNAPSHOT};
+    use super::*;
+
+    #[test]
+    fn a_cache_and_the_data_of_a_raft_member_are_never_mixed() {
+        let (cache, raft) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let for_raft = |path: &Path| DataDir::lock(path, &path.join(LOG)).and_then(|directory| directory.open(false));
+        Cache::lock(cache.path()).unwrap().open().unwrap();
+        for_raft(raft.path()).unwrap();
+        let before = [&cache, &raft].map(|folder| files::names(folder.path()).unwrap());
+
+        assert!(matches!(for_raft(cache.path()), Err(DataDirError::OfJournal { .. })));
+        assert!(matches!(Cache::lock(raft.path()), Err(DataDirError::OfRaft { .. })));
+        assert_eq!([&cache, &raft].map(|folder| files::names(folder.path()).unwrap()), before);
+    }
+
+    #[test]
+    fn a_relay_or_a_restore_is_no_cache() {
+        for (name, says) in [(COPY, "relay"), (SNAPSHOT, "stentor journal restore")] {
+            let folder = tempfile::tempdir().unwrap();
+            fs::write(folder.path().join(name), "").unwrap();
+            let refused = Cache::lock(folder.path()).err().unwrap().to_string();
+            assert!(refused.contains(says), "{refused}");
+        }
+    }
+
+    #[test]
+    fn a_damaged_cache_is_not_opened_again() {
+        let folder = tempfile::tempdir().unwrap();
+        let cache = Cache::lock(folder.path()).unwrap();
+        assert!(matches!(Cache::lock(folder.path()), Err(DataDirError::InUse { .. })));
+        let storage = cache.open().unwrap();
+        assert!(cache.is_open().unwrap());
+        drop(storage);
+        cache.note_damage(&Fault::StoreEmpty).unwrap();
+        assert!(cache.open().err().unwrap().is_damage());
+        cache.remove().unwrap();
+        cache.open().unwrap();
+        assert_eq!(files::names(folder.path()).unwrap(), [CACHE, "member", LOCK]);
+    }
+}

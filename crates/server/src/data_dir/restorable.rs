@@ -1,0 +1,76 @@
+//! The store from which `stentor journal restore` creates a cluster.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use stentor_mvcc::engine::rocksdb::{Options, RocksDbEngine};
+use stentor_proto::snapshot::read_restore;
+use stentor_state::Store;
+
+use super::cache::CACHE;
+use super::files::{self, unless_missing};
+use super::member_file::MemberFile;
+use super::{Cache, Contents, DataDirError, LOCK, LOG, RESTORING, SNAPSHOT, build};
+
+/// The store in a directory that `stentorctl snapshot restore` has prepared, or in the cache of a stopped member.
+pub(crate) struct Restorable {
+    store: Store,
+    /// Dropped after the store.
+    source: Source,
+}
+
+enum Source {
+    Snapshot { path: PathBuf, _lock: fs::File },
+    Cache { _lock: Cache },
+}
+
+impl Restorable {
+    /// Opens the store, and locks the directory. A snapshot stays in place until [`Restorable::finish`].
+    pub(crate) fn open(path: &Path) -> Result<Restorable, DataDirError> {
+        let unusable = |why| DataDirError::NotRestorable { path: path.to_path_buf(), why };
+        let (engine, source) = match Contents::of(path, &path.join(LOG)) {
+            Err(DataDirError::OfJournal { .. }) => {
+                let cache = Cache::lock(path)?;
+                (cache.open()?.engine, Source::Cache { _lock: cache })
+            }
+            Ok(contents) if contents.awaits_restore() => {
+                let failed = |cause| DataDirError::io(path, cause).or_wrong_owner(&[path]);
+                let lock = files::lock(&path.join(LOCK)).map_err(failed)?;
+                let restore =
+                    fs::File::open(path.join(SNAPSHOT)).map(|mut file| read_restore(&mut file).ok().flatten());
+                if restore.map_err(failed)?.is_some_and(|restore| !restore.members.is_empty()) {
+                    return Err(unusable(
+                        "its snapshot was restored with --initial-cluster, for members that use Raft",
+                    ));
+                }
+                build(path, &path.join(SNAPSHOT), &path.join(RESTORING))?;
+                let engine = RocksDbEngine::open_existing(path.join(RESTORING), &Options::replayed())?;
+                (Arc::new(engine) as _, Source::Snapshot { path: path.to_path_buf(), _lock: lock })
+            }
+            Ok(_) => return Err(unusable("it contains neither a snapshot to restore nor the cache of a journal")),
+            Err(error) => return Err(error),
+        };
+        let store = Store::open_shared(engine, stentor_mvcc::Options::default())?;
+        if matches!(source, Source::Cache { .. }) && store.view().applied().index == 0 {
+            return Err(unusable("its cache is empty"));
+        }
+        Ok(Restorable { store, source })
+    }
+
+    pub(crate) fn store(&self) -> &Store {
+        &self.store
+    }
+
+    /// Removes a snapshot that was restored, and leaves an empty cache in its place. A cache is kept.
+    pub(crate) fn finish(self) -> Result<(), DataDirError> {
+        let Restorable { store, source } = self;
+        drop(store);
+        let Source::Snapshot { path, .. } = &source else { return Ok(()) };
+        unless_missing(fs::remove_dir_all(path.join(RESTORING)))
+            .and_then(|_| fs::create_dir(path.join(CACHE)))
+            .and_then(|()| fs::remove_file(path.join(SNAPSHOT)))
+            .and_then(|()| MemberFile::default().write(path))
+            .map_err(|cause| DataDirError::io(path, cause))
+    }
+}

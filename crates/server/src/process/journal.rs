@@ -1,0 +1,138 @@
+//! The commands `stentor journal`, which list, restore and delete the clusters in a database.
+
+use std::error::Error;
+use std::fmt::Write as _;
+use std::io::Write as _;
+use std::path::Path;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use stentor_journal::{Database, DatabaseError, Exchange};
+use stentor_node::Environment;
+use stentor_node::journal::{JournalError, restore};
+use tokio::time::{sleep, timeout};
+
+use crate::config::{JournalCommand, JournalConfig};
+use crate::data_dir::Restorable;
+use crate::{descriptors, private};
+
+/// Maximum time to list the clusters.
+const LIST_TIME: Duration = Duration::from_secs(60);
+
+/// How often to look for running members, and the pause before each look. Together, several default election timeouts.
+const LOOKS: u64 = 10;
+const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The text to print, or why the command has failed.
+type Outcome = Result<String, Box<dyn Error>>;
+
+/// Runs a command, and prints the result. Returns status 0 if it has succeeded.
+pub fn journal(command: &JournalCommand, journal: &JournalConfig) -> ExitCode {
+    private::set_umask();
+    descriptors::raise_limit();
+    // `println!` would panic if the reader of the output has gone.
+    match run(command, journal) {
+        Ok(text) => {
+            let _ = std::io::stdout().write_all(text.as_bytes());
+            ExitCode::SUCCESS
+        }
+        Err(error) => {
+            let _ = writeln!(std::io::stderr(), "stentor: {error}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn run(command: &JournalCommand, journal: &JournalConfig) -> Outcome {
+    tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?.block_on(async {
+        match command {
+            JournalCommand::List => list(journal).await,
+            JournalCommand::Restore { from } => create(journal, from).await,
+            JournalCommand::Delete { is_forced } => delete(journal, *is_forced).await,
+        }
+    })
+}
+
+async fn clusters(journal: &JournalConfig) -> Result<Vec<stentor_postgres::ClusterInfo>, Box<dyn Error>> {
+    let database = journal.postgres().ok_or("this command needs PostgreSQL")?;
+    let listed = timeout(LIST_TIME, database.clusters()).await;
+    Ok(listed.map_err(|_| format!("{} has not answered within {LIST_TIME:?}", journal.address()))??)
+}
+
+async fn list(journal: &JournalConfig) -> Outcome {
+    let clusters = clusters(journal).await?;
+    let Some(width) = clusters.iter().map(|cluster| cluster.name.len().max("CLUSTER".len())).max() else {
+        return Ok(format!("There are no clusters in {}.\n", journal.address()));
+    };
+    let mut text = format!("{:width$}  {:>10}  {:>14}  STATE\n", "CLUSTER", "ROWS", "BYTES");
+    for cluster in clusters {
+        let state = if cluster.is_lost { "lost" } else { "ok" };
+        let _ = writeln!(
+            text,
+            "{:width$}  {:>10}  {:>14}  {state}",
+            cluster.name.escape_debug().to_string(),
+            cluster.rows,
+            cluster.bytes
+        );
+    }
+    Ok(text)
+}
+
+async fn create(journal: &JournalConfig, from: &Path) -> Outcome {
+    // Reading a snapshot takes long, so a wrong password or name is reported first. An interrupted restore has no rows.
+    if clusters(journal).await?.iter().any(|cluster| cluster.name == journal.cluster && cluster.rows > 0) {
+        return Err(JournalError::Exists.into());
+    }
+    let source = Restorable::open(from)?;
+    let view = source.store().view();
+    let (revision, keys) = (view.revision().get(), view.keys());
+    drop(view);
+    restore(source.store(), &*journal.database(), &Environment::system()).await?;
+    source.finish()?;
+    Ok(format!(
+        "Created the cluster {0} from revision {revision}, with {keys} keys. Start its members with --journal-cluster={0}.\n",
+        journal.cluster
+    ))
+}
+
+async fn delete(journal: &JournalConfig, is_forced: bool) -> Outcome {
+    let name = &journal.cluster;
+    let Some(cluster) = clusters(journal).await?.into_iter().find(|cluster| cluster.name == *name) else {
+        return Err(format!("there is no cluster {name} in {}", journal.address()).into());
+    };
+    if !is_forced {
+        return Err(format!(
+            "this would delete the cluster {name} in {} for good, with {} bytes: stop its members, and add --force",
+            journal.address(),
+            cluster.bytes
+        )
+        .into());
+    }
+    let database = journal.database();
+    if has_running_member(&*database).await? {
+        return Err(format!("members of the cluster {name} are running, and nothing was deleted: stop them").into());
+    }
+    database.delete().await?;
+    Ok(format!("Deleted the cluster {name}.\n"))
+}
+
+/// Returns whether a member shows a sign of life. Those that were killed may still be listed.
+async fn has_running_member(database: &dyn Database) -> Result<bool, DatabaseError> {
+    let member = rand::random();
+    let others = async |turn| {
+        let exchange = Exchange { member, turn, max_bytes: 1, lists_members: true, ..Exchange::default() };
+        let mut present = database.exchange(exchange).await?.present;
+        present.retain(|presence| presence.member != member);
+        Ok::<_, DatabaseError>(present)
+    };
+    let (before, mut has_changed) = (others(1).await?, false);
+    for turn in 2..2 + LOOKS {
+        if before.is_empty() || has_changed {
+            break;
+        }
+        sleep(LOOK_INTERVAL).await;
+        has_changed = others(turn).await?.iter().any(|presence| !before.contains(presence));
+    }
+    database.forget(member).await?;
+    Ok(has_changed)
+}

@@ -1,0 +1,288 @@
+//! Members on a journal in memory: each feature once, and what clients see when the database fails.
+
+use std::future::ready;
+use std::time::Duration;
+
+use stentor_client::Client;
+use stentor_harness::cluster::Cluster as _;
+use stentor_harness::in_process::{Setup, TestCluster};
+use stentor_journal::ErrorKind;
+use stentor_journal::memory::{Replication, Service};
+use stentor_node::{Disks, Halt};
+use stentor_proto::EtcdError;
+use stentor_proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
+use stentor_proto::etcdserverpb::kv_client::KvClient;
+use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use stentor_proto::etcdserverpb::request_op::Request;
+use stentor_proto::etcdserverpb::{
+    Compare, LeaseGrantRequest, MemberListRequest, MemberRemoveRequest, MoveLeaderRequest, PutRequest, RequestOp,
+    TxnRequest,
+};
+use stentor_proto::historypb::Moment;
+use stentor_proto::historypb::moment::At;
+use stentor_proto::introspectionpb::DiagnosticsRequest;
+use stentor_proto::introspectionpb::introspection_client::IntrospectionClient;
+use stentor_proto::v3lockpb::lock_client::LockClient;
+use stentor_proto::v3lockpb::{LockRequest, UnlockRequest};
+use stentor_relay::requests::Requests;
+use stentor_relay::{Relay, RelayMetrics, Source};
+use stentor_server::config::Config;
+use stentor_server::instance::Instance;
+use tokio::time::{sleep, timeout};
+use tonic::Code;
+
+use super::leases::{keep_alive, leases};
+use crate::auth::{log_in, set_up};
+use crate::harness::{TIMEOUT, get, put, refused, until};
+use crate::history::value_at;
+use crate::watch::client::{Watching, everything, from};
+
+const MEMBERS: [usize; 3] = [1, 2, 3];
+
+async fn start(flags: &[&str]) -> (TestCluster, Service) {
+    let database = Service::new();
+    (TestCluster::start_on_journal(&database, 3, flags).await, database)
+}
+
+async fn names(cluster: &TestCluster, asked: usize) -> Vec<String> {
+    let list = cluster.membership(asked).member_list(MemberListRequest { linearizable: true }).await.unwrap();
+    let members = list.into_inner().members;
+    assert!(members.iter().all(|it| it.peer_ur_ls.is_empty() && !it.client_ur_ls.is_empty()), "{members:?}");
+    let mut names: Vec<_> = members.into_iter().map(|member| member.name).collect();
+    names.sort();
+    names
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_of_competing_transactions_wins_and_every_member_has_the_same_history() {
+    let (cluster, _) = start(&[]).await;
+    let mut watching = Watching::open(cluster.channel(3)).await;
+    let id = watching.watch(everything()).await;
+    for version in 0..5 {
+        let swap = async |member: usize| {
+            let (target, target_union) = (CompareTarget::Version.into(), Some(TargetUnion::Version(version)));
+            let compare = vec![Compare { key: "k".into(), target, target_union, ..Compare::default() }];
+            let success = vec![RequestOp { request: Some(Request::RequestPut(put("k", version.to_string()))) }];
+            let request = TxnRequest { compare, success, failure: Vec::new() };
+            cluster.kv(member).txn(request).await.unwrap().into_inner().succeeded
+        };
+        let won = futures::future::join_all(MEMBERS.map(swap)).await;
+        assert_eq!(won.iter().filter(|won| **won).count(), 1, "{won:?}");
+    }
+    watching.until_revision(id, 6).await;
+    assert_eq!(watching.revisions(id), [2, 3, 4, 5, 6]);
+    for member in MEMBERS {
+        assert_eq!(cluster.get(member, "k").await.unwrap().unwrap(), "4");
+        let at = Some(Moment { at: Some(At::Revision(3)) });
+        assert_eq!(value_at(cluster.channel(member), "k", at).await.unwrap(), "1");
+    }
+    cluster.converge().await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lease_lives_while_any_member_renews_it_and_expires_under_another_leader() {
+    let (mut cluster, _) = start(&[]).await;
+    leases(&cluster, 1).lease_grant(LeaseGrantRequest { id: 7, ttl: 2 }).await.unwrap();
+    cluster.kv(2).put(PutRequest { lease: 7, ..put("k", "v") }).await.unwrap();
+    for member in [1, 2, 3, 1, 2, 3] {
+        sleep(Duration::from_secs(1)).await;
+        assert_eq!(keep_alive(&cluster, member, 7).await, 2);
+    }
+    let leader = cluster.until_leader(&MEMBERS).await;
+    cluster.kill(leader).await;
+    let other = cluster.others(leader)[0];
+    assert!(cluster.get(other, "k").await.unwrap().is_some());
+    until(|| cluster.member(other).node.view().keys() == 0).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lock_passes_between_clients_of_different_members() {
+    let (cluster, _) = start(&[]).await;
+    let lock = |member: usize| {
+        let (mut leases, mut locks) = (leases(&cluster, member), LockClient::new(cluster.channel(member)));
+        tokio::spawn(async move {
+            leases.lease_grant(LeaseGrantRequest { id: member as i64, ttl: 3600 }).await.unwrap();
+            locks.lock(LockRequest { name: "k".into(), lease: member as i64 }).await.unwrap().into_inner().key
+        })
+    };
+    let key = lock(1).await.unwrap();
+    let waiting = lock(2);
+    until(|| cluster.member(3).node.view().keys() == 2).await;
+    assert!(!waiting.is_finished());
+    LockClient::new(cluster.channel(3)).unlock(UnlockRequest { key }).await.unwrap();
+    assert_eq!(waiting.await.unwrap(), "k/2");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_login_is_valid_on_every_member() {
+    let (cluster, _) = start(&["--bcrypt-cost=4"]).await;
+    set_up(cluster.channel(1)).await;
+    let alice = log_in(cluster.channel(2), "alice").await;
+    for member in MEMBERS {
+        let mut kv = KvClient::with_interceptor(cluster.channel(member), alice.clone());
+        kv.put(put("a", "1")).await.unwrap();
+        refused(kv.range(get("x")).await, EtcdError::PermissionDenied);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_member_compacts_for_all() {
+    let (cluster, _) = start(&["--auto-compaction-retention=1s"]).await;
+    for member in MEMBERS {
+        cluster.put(member, "k", "v").await.unwrap();
+    }
+    until(|| MEMBERS.iter().all(|member| cluster.member(*member).node.view().compacted().is_some())).await;
+    cluster.converge().await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_relay_copies_and_forwards() {
+    let (cluster, _) = start(&[]).await;
+    let port = cluster.port(1);
+    let client = Client::builder(["source:1"]).connector(move |_| ready(port.connect())).build().unwrap();
+    let mut requests = None;
+    let relay = Setup::new(&[&format!("--stentor-cluster-id={}", cluster.member(1).node.identity().cluster_id)])
+        .start_with(|member| {
+            let relay = Relay::new(member.node.clone(), Source::new(client), RelayMetrics::default());
+            member.with_requests(requests.insert(Requests::new(relay)))
+        })
+        .await;
+    let requests = requests.unwrap();
+    tokio::spawn(requests.relay().clone().run());
+    requests.ready().await;
+    let mut watching = Watching::open(relay.channel()).await;
+    let id = watching.watch(everything()).await;
+    let revisions = [cluster.put(2, "direct", "v").await.unwrap(), relay.put("forwarded", "v").await];
+    watching.until_revision(id, revisions[1]).await;
+    assert_eq!(watching.revisions(id), revisions);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_members_are_those_that_run() {
+    let (mut cluster, _) = start(&[]).await;
+    assert_eq!(names(&cluster, 1).await, ["m1", "m2", "m3"]);
+    let added = cluster.add(false).await.unwrap_err();
+    let removed = cluster.membership(1).member_remove(MemberRemoveRequest { id: cluster.id(2) }).await.unwrap_err();
+    for refusal in [added, removed] {
+        assert!(refusal.code() == Code::FailedPrecondition && refusal.message().contains("journal"), "{refusal}");
+    }
+
+    let old = cluster.until_leader(&MEMBERS).await;
+    let new = cluster.others(old)[0];
+    let request = MoveLeaderRequest { target_id: cluster.id(new) };
+    MaintenanceClient::new(cluster.channel(old)).move_leader(request).await.unwrap();
+    until(|| cluster.member(old).node.leadership.leader() == Some(cluster.id(new))).await;
+    let status = cluster.status(old).await.unwrap();
+    assert!(status.leader == cluster.id(new) && status.errors.is_empty() && status.raft_index > 0, "{status:?}");
+
+    cluster.stop(2).await;
+    cluster.kill(3).await;
+    until(|| cluster.member(1).node.view().members().iter().count() == 1).await;
+    cluster.put(1, "alone", "v").await.unwrap();
+    cluster.restart(3).await;
+    assert_eq!(names(&cluster, 1).await, ["m1", "m3"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn reads_and_watches_continue_while_the_database_is_down() {
+    let (cluster, database) = start(&[]).await;
+    let mut watching = Watching::open(cluster.channel(2)).await;
+    let id = watching.watch(everything()).await;
+    let mut revisions = Vec::new();
+    for outage in [ErrorKind::Unreachable, ErrorKind::ReadOnly, ErrorKind::Full] {
+        revisions.push(cluster.put(1, "k", "v").await.unwrap());
+        cluster.until_caught_up(2, 1).await;
+        database.set_outage(Some(outage));
+        let failures = [cluster.put(2, "k", "lost").await.unwrap_err(), cluster.get(2, "k").await.unwrap_err()];
+        for failure in failures {
+            assert!(failure.code() == Code::Unavailable && failure.message().starts_with("etcdserver: "), "{failure}");
+        }
+        // Longer than a member that can't write to its disk counts as alive.
+        sleep(Duration::from_secs(70)).await;
+        assert_eq!(cluster.list(2, true).await.kvs[0].value, "v");
+        assert!(cluster.http(2, "/livez").await.starts_with("HTTP/1.1 200"));
+        let mut introspection = IntrospectionClient::new(cluster.channel(2));
+        for report in [
+            cluster.http(2, "/readyz").await,
+            cluster.status(2).await.unwrap().errors.join(", "),
+            introspection.diagnostics(DiagnosticsRequest {}).await.unwrap().into_inner().write_error,
+        ] {
+            assert!(report.contains(&outage.to_string()), "{report}");
+        }
+        assert_eq!(cluster.scrape(2, "stentor_journal_failing").await, Some(1.0));
+
+        database.set_outage(None);
+        cluster.until_leader(&MEMBERS).await;
+        assert!(cluster.http(2, "/readyz").await.starts_with("HTTP/1.1 200"));
+    }
+    revisions.push(cluster.put(3, "k", "v").await.unwrap());
+    watching.until_revision(id, revisions[3]).await;
+    assert_eq!(watching.revisions(id), revisions);
+}
+
+#[tokio::test(start_paused = true)]
+async fn all_caches_can_be_deleted() {
+    let (mut cluster, database) = start(&["--snapshot-count=10"]).await;
+    let mut last = 0;
+    while database.with_tables(|tables| tables.rows.contains_key(&1)) {
+        assert!(last < 1_000, "the journal is never trimmed");
+        last = cluster.put(1, "k", &"v".repeat(1_000)).await.unwrap();
+        sleep(Duration::from_millis(200)).await;
+    }
+    for member in MEMBERS {
+        cluster.kill(member).await;
+        cluster.set_disks(member, Disks::new());
+    }
+    cluster.restart(2).await;
+    let mut watching = Watching::open(cluster.channel(2)).await;
+    let id = watching.watch(from(2, everything())).await;
+    watching.until_revision(id, cluster.put(2, "k", "v").await.unwrap()).await;
+    assert_eq!(watching.revisions(id), Vec::from_iter(2..=last + 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_damaged_cache_is_replaced() {
+    let (mut cluster, _) = start(&[]).await;
+    let revision = cluster.put(1, "k", "v").await.unwrap();
+    cluster.corrupt(1, revision);
+    cluster.member(1).node.integrity.report(stentor_node::Damage::StoreMissing);
+    cluster.stop_when_damaged(1).await;
+    cluster.restart(1).await;
+    assert_eq!(cluster.get(1, "k").await.unwrap().unwrap(), "v");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_loss_stops_all_members_until_it_is_accepted() {
+    let (mut cluster, database) = start(&[]).await;
+    cluster.put(1, "k", "kept").await.unwrap();
+    database.set_replication(Replication::Lagging);
+    let lost = cluster.put(1, "k", "lost").await.unwrap();
+    database.fail_over();
+    for member in MEMBERS {
+        let halt = timeout(TIMEOUT, cluster.member(member).node.writes.failed()).await.unwrap();
+        assert!(matches!(halt, Halt::Journal(_)), "{halt}");
+        cluster.stop(member).await;
+    }
+    cluster.restart_with(2, "--force-new-cluster").await;
+    cluster.restart(1).await;
+    assert_eq!(cluster.get(1, "k").await.unwrap().unwrap(), "kept");
+    let mut watching = Watching::open(cluster.channel(1)).await;
+    let id = watching.watch(from(lost + 1, everything())).await;
+    assert!(watching.until_compacted(id).await > lost);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_start_waits_for_the_database_unless_that_refuses_it() {
+    let (database, disks) = (Service::new(), Disks::new());
+    let mut config = Config::from_flags(&[]).unwrap();
+    config.use_database(database.connect());
+    let start = |seed| Instance::start(&disks, &config, Setup::new(&[]).with_seed(seed).environment(), None, &|it| it);
+
+    database.set_outage(Some(ErrorKind::Refused));
+    assert_eq!(start(1).await.err().unwrap().kind(), stentor_server::ErrorKind::Settings);
+    database.set_outage(Some(ErrorKind::Unreachable));
+    let mut starting = start(2);
+    assert!(timeout(TIMEOUT, &mut starting).await.is_err());
+    database.set_outage(None);
+    starting.await.unwrap().member.node.leadership.caught_up().await.unwrap();
+}

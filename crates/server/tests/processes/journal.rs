@@ -1,0 +1,138 @@
+//! The binary on PostgreSQL: its start, its cache, and the commands `stentor journal`.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use stentor_harness::process::{Postgres, READY, Server, ctl_command, free_port, to_text};
+use stentor_harness::programs;
+
+use super::systemd::{spawn_as_service, wait_for};
+use super::{http_get, kv, output, refusal, start, stop, unstarted};
+use crate::harness::{get, put, revision};
+
+fn postgres() -> Option<Postgres> {
+    Some(Postgres::start(&programs::postgresql_or_skip()?, &[]).unwrap())
+}
+
+/// Returns a member whose cache is a temporary directory in `tmp`.
+fn member(url: &str, tmp: &Path, flags: &[&str]) -> Server {
+    let mut server = unstarted(&[&["--data-dir="], flags].concat());
+    server.set_variable("STENTOR_JOURNAL", Some(url));
+    server.set_variable("TMPDIR", tmp.to_str());
+    server
+}
+
+fn caches(tmp: &Path) -> Vec<PathBuf> {
+    fs::read_dir(tmp).unwrap().map(|entry| entry.unwrap().path()).collect()
+}
+
+/// Runs `stentor journal`. Returns its output, which is an error if it has failed.
+fn journal(url: &str, args: &[&str]) -> Result<String, String> {
+    let output = output(&[&["journal"], args, &["--journal", url]].concat());
+    if output.status.success() { Ok(to_text(&output.stdout)) } else { Err(to_text(&output.stderr)) }
+}
+
+/// Saves a snapshot of a server, and prepares a new directory with it.
+fn save_and_prepare(server: &Server) -> String {
+    let [file, directory] = ["backup", "prepared"].map(|name| server.path(name).to_str().unwrap().to_owned());
+    for args in [&["save", &file][..], &["restore", &file, "--data-dir", &directory]] {
+        let mut command = ctl_command(programs::stentorctl());
+        let output = command.args(["--endpoints", &server.endpoint(), "snapshot"]).args(args).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+    }
+    directory
+}
+
+/// Replaces the value `old`, and returns the revision.
+async fn replace(server: &Server, old: Option<&str>, new: &str) -> i64 {
+    let mut kv = kv(server).await;
+    let found = kv.range(get("k")).await.unwrap().into_inner().kvs;
+    assert_eq!(found.first().map(|pair| to_text(&pair.value)).as_deref(), old);
+    revision(kv.put(put("k", new)).await.unwrap().into_inner().header)
+}
+
+#[tokio::test]
+async fn a_member_waits_for_its_database_and_leaves_nothing_behind() {
+    let tmp = tempfile::tempdir().unwrap();
+    let url = format!("postgres://u:hunter2@127.0.0.1:{}/d", free_port());
+    let mut server = member(&url, tmp.path(), &["--experimental-wait-cluster-ready-timeout=10ms", "--log-level=debug"]);
+    wait_for(&spawn_as_service(&mut server), "READY=1");
+    server.wait_for_log("the database is unreachable").unwrap();
+    assert!(http_get(server.port, "/livez").starts_with("HTTP/1.1 200"));
+    assert!(http_get(server.port, "/readyz").contains("has not read its journal"));
+    let killed = caches(tmp.path());
+
+    server.spawn().unwrap();
+    server.wait_for_log("the database is unreachable").unwrap();
+    assert!(killed.len() == 1 && !killed[0].exists(), "{killed:?}");
+    stop(&mut server).await;
+    assert_eq!((caches(tmp.path()), server.logged(READY)), (Vec::new(), 0));
+
+    let checked = server.command().arg("--check-config").output().unwrap();
+    let shown = to_text(&checked.stdout) + &to_text(&checked.stderr) + &server.log();
+    assert!(
+        checked.status.success() && shown.contains("journal: postgres://u@") && !shown.contains("hunter2"),
+        "{shown}"
+    );
+}
+
+#[tokio::test]
+async fn a_store_moves_from_raft_to_postgresql_and_back() {
+    let (Some(postgres), tmp) = (postgres(), tempfile::tempdir().unwrap()) else { return };
+    let (url, mut raft) = (postgres.url(), start(&[]));
+    replace(&raft, None, "raft").await;
+    let prepared = save_and_prepare(&raft);
+    let on_raft = replace(&raft, Some("raft"), "not in the snapshot").await;
+    stop(&mut raft).await;
+
+    for (directory, advice) in [(raft.data_dir(), "remove --journal"), (prepared.clone().into(), "journal restore")] {
+        let mut wrong = member(&url, tmp.path(), &["--data-dir", directory.to_str().unwrap()]);
+        assert!(refusal(&mut wrong).await.to_string().contains(advice), "{}", wrong.log());
+    }
+    let restore = |name: &str| journal(&url, &["restore", "--data-dir", &prepared, "--journal-cluster", name]);
+    restore("moved").unwrap();
+    assert!(restore("again").unwrap_err().contains("empty"));
+
+    let mut moved = member(&url, tmp.path(), &["--journal-cluster=moved", "--data-dir", &prepared]);
+    moved.restart().unwrap();
+    assert!(replace(&moved, Some("raft"), "journal").await > on_raft);
+    moved.restart().unwrap();
+    let on_journal = replace(&moved, Some("journal"), "restarted").await;
+    raft.set_data_dir(save_and_prepare(&moved).into());
+    stop(&mut moved).await;
+    assert!(restore("moved").unwrap_err().contains("already has a cluster"));
+    raft.restart().unwrap();
+    assert!(replace(&raft, Some("restarted"), "back").await > on_journal);
+
+    raft.set_data_dir(prepared.into());
+    assert!(refusal(&mut raft).await.to_string().contains("add --journal"), "{}", raft.log());
+}
+
+#[tokio::test]
+async fn clusters_are_deleted_one_by_one_and_restored_from_a_cache() {
+    let (Some(postgres), tmp) = (postgres(), tempfile::tempdir().unwrap()) else { return };
+    let url = postgres.url();
+    let mut server = member(&url, tmp.path(), &[]);
+    server.restart().unwrap();
+    let before = replace(&server, None, "v").await;
+    let other = stentor_server::Server::builder().journal(&url).in_memory().flags(["--journal-cluster=other"]);
+    let other = other.start().await.unwrap();
+    assert!(other.client().get("k").await.unwrap().is_none());
+
+    let delete = |flags: &[&str]| journal(&url, &[&["delete", "--journal-cluster=other"], flags].concat());
+    assert!(delete(&["--force"]).unwrap_err().contains("are running"));
+    other.shutdown().await.unwrap();
+    assert!(delete(&[]).unwrap_err().contains("--force"));
+    delete(&["--force"]).unwrap();
+    let listed = journal(&url, &["list"]).unwrap();
+    assert!(listed.contains("default") && !listed.contains("other"), "{listed}");
+
+    postgres.sql("DELETE FROM stentor_heads; DELETE FROM stentor_rows").unwrap();
+    assert_eq!(server.ended().await.unwrap().code(), Some(1), "{}", server.log());
+    let cache = caches(tmp.path()).remove(0).to_str().unwrap().to_owned();
+    assert!(server.log().contains(&cache), "{}", server.log());
+    journal(&url, &["restore", "--data-dir", &cache]).unwrap();
+    server.restart().unwrap();
+    assert!(replace(&server, Some("v"), "w").await > before + 1);
+    assert!(Path::new(&cache).exists());
+}

@@ -1,0 +1,85 @@
+{{- if .Values.journal.secret }}
+{{- include "stentor.checkJournal" . }}
+{{- $scheme := include "stentor.scheme" . }}
+{{- $selector := include "stentor.selector" (list . "member") }}
+{{- $metadata := include "stentor.metadata" (list . "member" "") -}}
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  {{- $metadata | nindent 2 }}
+  annotations:
+    stentor/journal-cluster: {{ include "stentor.journalCluster" . | quote }}
+spec:
+  replicas: {{ .Values.replicas }}
+  strategy:
+    # Each new member reads the whole store from the database.
+    rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
+  selector:
+    matchLabels: {{- $selector | nindent 6 }}
+  template:
+    metadata:
+      labels: {{- $selector | nindent 8 }}
+      annotations:
+        kubectl.kubernetes.io/default-container: stentor
+        {{- with .Values.podAnnotations }}{{ toYaml . | nindent 8 }}{{ end }}
+    spec:
+      {{- include "stentor.pod" (list . .Values) | nindent 6 }}
+      topologySpreadConstraints:
+        {{- range list "kubernetes.io/hostname" "topology.kubernetes.io/zone" }}
+        - topologyKey: {{ . }}
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: {{- $selector | nindent 14 }}
+        {{- end }}
+      containers:
+        - {{ include "stentor.container" (list . .Values) | indent 10 | trim }}
+          args:
+            - --name=$(POD_NAME)
+            - --data-dir=/var/lib/stentor/data
+            - --listen-client-urls={{ $scheme }}://0.0.0.0:2379
+            - --listen-metrics-urls=http://0.0.0.0:2381
+            # The pods have no host names that a certificate could contain.
+            - --advertise-client-urls={{ $scheme }}://{{ include "stentor.name" . }}.{{ .Release.Namespace }}.svc:2379
+            {{- if .Values.tls.enabled }}
+            - --stentor-cert-dir=/etc/stentor/tls
+            {{- end }}
+            {{- with include "stentor.flags" .Values.flags }}{{ trim . | nindent 12 }}{{ end }}
+          env:
+            - name: POD_NAME
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            # As variables, these also apply to `kubectl exec POD -- stentor journal`.
+            - name: STENTOR_JOURNAL
+              valueFrom: {secretKeyRef: {name: {{ quote .Values.journal.secret }}, key: url}}
+            - {name: STENTOR_JOURNAL_CLUSTER, value: {{ include "stentor.journalCluster" . | quote }}}
+            {{- if .Values.tls.enabled }}
+            - {name: ETCDCTL_CERT_DIR, value: /etc/stentor/tls}
+            {{- end }}
+          ports:
+            - {name: client, containerPort: 2379}
+            - {name: metrics, containerPort: 2381}
+          volumeMounts:
+            - {name: cache, mountPath: /var/lib/stentor}
+            - {name: journal, mountPath: /etc/stentor/journal, readOnly: true}
+            {{- if .Values.tls.enabled }}
+            - {name: tls, mountPath: /etc/stentor/tls, readOnly: true}
+            {{- end }}
+        {{- with .Values.extraContainers }}{{ toYaml . | nindent 8 }}{{ end }}
+      volumes:
+        - name: cache
+          emptyDir: {sizeLimit: {{ .Values.storage.size }}}
+        - name: journal
+          secret: {secretName: {{ quote .Values.journal.secret }}, defaultMode: 0440}
+        {{- if .Values.tls.enabled }}{{ include "stentor.tlsVolume" . | nindent 8 }}{{ end }}
+        {{- with .Values.extraVolumes }}{{ toYaml . | nindent 8 }}{{ end }}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata: {{- $metadata | nindent 2 }}
+spec:
+  maxUnavailable: 1
+  # Members aren't ready while the database is down, which must not block the maintenance of nodes.
+  unhealthyPodEvictionPolicy: AlwaysAllow
+  selector:
+    matchLabels: {{- $selector | nindent 6 }}
+{{- end }}
