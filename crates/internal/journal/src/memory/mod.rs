@@ -49,6 +49,17 @@ pub enum Replication {
     Lagging,
 }
 
+/// A hazard that the database hides, against the rules of [`Database`]. This shows that a test depends on the defence.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Lie {
+    /// Calls succeed although their wait for the standby was cancelled.
+    CancelledWaits,
+    /// Exchanges without a row to append don't wait for the standby, as if they only read.
+    UnreplicatedRows,
+    /// A deposed primary answers exchanges without a row to append, as if they only read.
+    DeposedPrimary,
+}
+
 /// What happens to one call.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Fate {
@@ -83,6 +94,15 @@ pub enum Mishap {
 #[derive(Clone)]
 pub struct Service(Arc<Mutex<State>>);
 
+/// What a call does.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Access {
+    Read,
+    /// Writes nothing but a presence.
+    Poll,
+    Write,
+}
+
 type Transaction = Box<dyn FnOnce(&mut Tables) + Send>;
 
 #[derive(Default)]
@@ -98,6 +118,7 @@ struct State {
     /// Calls that wait for the standby.
     stalled: Vec<oneshot::Sender<Result<(), ErrorKind>>>,
     outage: Option<ErrorKind>,
+    lie: Option<Lie>,
     /// Late calls, each with the server that it was sent to.
     late: Vec<(u64, Transaction)>,
     connections: Vec<Weak<Connection>>,
@@ -149,6 +170,11 @@ impl Service {
     /// Makes all calls fail with this error, or ends that.
     pub fn set_outage(&self, outage: Option<ErrorKind>) {
         self.0.lock().outage = outage;
+    }
+
+    /// Makes the database lie, or ends that.
+    pub fn set_lie(&self, lie: Option<Lie>) {
+        self.0.lock().lie = lie;
     }
 
     /// Restarts the primary, which keeps all of its commits.
@@ -209,9 +235,16 @@ impl State {
     }
 
     /// Returns a receiver of the confirmation of a commit on `server`.
-    fn commit(&mut self, server: u64) -> oneshot::Receiver<Result<(), ErrorKind>> {
+    fn commit(&mut self, server: u64, access: Access) -> oneshot::Receiver<Result<(), ErrorKind>> {
         let (confirm, confirmed) = oneshot::channel();
+        let is_hidden = match self.lie {
+            Some(Lie::CancelledWaits) => server == self.server && self.replication == Replication::Cancelled,
+            Some(Lie::UnreplicatedRows) => server == self.server && access == Access::Poll,
+            Some(Lie::DeposedPrimary) => server != self.server && access == Access::Poll,
+            None => false,
+        };
         let result = match self.replication {
+            _ if is_hidden => Ok(()),
             // A deposed primary has no standby.
             _ if server != self.server => Err(ErrorKind::Unconfirmed),
             Replication::Working | Replication::Lagging => Ok(()),
@@ -271,7 +304,7 @@ impl Connection {
     /// Runs a transaction, which gets the id of its server and the mishap.
     fn call<T: Send + 'static>(
         &self,
-        writes: bool,
+        access: Access,
         transaction: impl FnOnce(&mut Tables, u64, Option<Mishap>) -> T + Send + 'static,
     ) -> Call<'_, T> {
         Box::pin(async move {
@@ -296,7 +329,7 @@ impl Connection {
                     return Err(failed(ErrorKind::Unreachable));
                 }
                 let tables = state.tables_of(server).ok_or_else(|| failed(ErrorKind::Unreachable))?;
-                (transaction(tables, server, mishap), writes.then(|| state.commit(server)))
+                (transaction(tables, server, mishap), (access != Access::Read).then(|| state.commit(server, access)))
             };
             if let Some(confirmed) = confirmed {
                 confirmed.await.unwrap_or(Err(ErrorKind::Unreachable)).map_err(failed)?;
@@ -311,7 +344,7 @@ impl Connection {
     }
 
     fn write<T: Send + 'static>(&self, transaction: impl FnOnce(&mut Tables) -> T + Send + 'static) -> Call<'_, T> {
-        self.call(true, move |tables, _, _| transaction(tables))
+        self.call(Access::Write, move |tables, _, _| transaction(tables))
     }
 }
 
@@ -323,7 +356,8 @@ async fn travel(time: Duration) {
 impl Database for Connection {
     fn exchange(&self, mut exchange: Exchange) -> Call<'_, Reply> {
         let wakes_others = exchange.append.as_ref().is_some_and(|append| append.wakes_others);
-        let call = self.call(true, move |tables, server, mishap| {
+        let access = if exchange.append.is_some() { Access::Write } else { Access::Poll };
+        let call = self.call(access, move |tables, server, mishap| {
             if mishap == Some(Mishap::RowsMissed) && exchange.append.is_some() {
                 exchange.max_rows = 0;
             }
@@ -371,7 +405,7 @@ impl Database for Connection {
     }
 
     fn read_piece(&self, id: u64, number: u32) -> Call<'_, Option<Bytes>> {
-        self.call(false, move |tables, _, _| tables.pieces.get(&(id, number)).cloned())
+        self.call(Access::Read, move |tables, _, _| tables.pieces.get(&(id, number)).cloned())
     }
 
     fn publish_snapshot(&self, snapshot: Snapshot) -> Call<'_, bool> {
