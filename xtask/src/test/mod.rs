@@ -187,6 +187,7 @@ impl Suite {
         if self.is_full {
             report.run_program("simulation", &mut simulation(&["--seeds=10000"])?)?;
             report.run_program("simulation with relays", &mut simulation(&["--seeds=5000", "--relays"])?)?;
+            report.run_program("simulation on a journal", &mut simulation(&["--seeds=5000", "--journal"])?)?;
             report.run_program("chaos", &mut cluster(&["chaos", "--minutes=60"])?)?;
             report.run_program("soak", &mut cluster(&["soak", "--minutes=10"])?)?;
             for words in [&["failpoints"][..], &["features"], &["api", "--semver"], &["msrv"]] {
@@ -199,6 +200,8 @@ impl Suite {
         } else {
             report.run_program("simulation", &mut simulation(&["--seeds=12", "--twice=1"])?)?;
             report.run_program("simulation with relays", &mut simulation(&["--seeds=12", "--twice=1", "--relays"])?)?;
+            report
+                .run_program("simulation on a journal", &mut simulation(&["--seeds=24", "--twice=1", "--journal"])?)?;
             report.run_program("chaos", &mut cluster(&["chaos", "--seconds=20"])?)?;
         }
         let time = if self.is_full { "--minutes=30" } else { "--seconds=20" };

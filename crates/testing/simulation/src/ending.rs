@@ -41,7 +41,18 @@ pub(crate) fn unconverged(state: &State) -> Vec<String> {
             leases: view.leases().len(),
         }
     });
-    unconverged_members(&running.collect::<Vec<_>>())
+    let running: Vec<_> = running.collect();
+    let mut unconverged = unconverged_members(&running);
+    if let Some(database) = &state.database {
+        // Every host has a member, and those of earlier processes are forgotten.
+        let present = database.service.with_tables(|tables| tables.present.len());
+        let serving = state.hosts.iter().filter(|host| host.is_serving).count();
+        let listed = running.iter().map(|member| member.members.len()).min().unwrap_or_default();
+        if [present, serving, listed] != [state.hosts.len(); 3] {
+            unconverged.push(format!("{serving} members serve, {listed} are listed, and the database has {present}"));
+        }
+    }
+    unconverged
 }
 
 fn unconverged_members(running: &[Running]) -> Vec<String> {

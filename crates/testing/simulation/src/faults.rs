@@ -1,6 +1,7 @@
 //! Random faults and their recovery.
 
 use std::io;
+use std::ops::Range;
 use std::time::Duration;
 
 use stentor_checks::random::Random;
@@ -50,6 +51,22 @@ enum Fault {
     Clock(usize),
 }
 
+impl Fault {
+    /// Returns whether it affects the log, or only links between members. Members on a journal have neither.
+    fn needs_raft(&self) -> bool {
+        matches!(self, Fault::BadLog(_) | Fault::Split(_) | Fault::DropOutgoing(_) | Fault::DropIncoming(_))
+    }
+
+    /// Returns whether it stops the member on one of these hosts.
+    fn stops(&self, hosts: &Range<usize>) -> bool {
+        match self {
+            Fault::Kill(m) | Fault::End(m) | Fault::BadLog(m) | Fault::BadStore(m) => hosts.contains(m),
+            Fault::KillAll => !hosts.is_empty(),
+            _ => false,
+        }
+    }
+}
+
 /// Maximum latency of a healthy link.
 const LATENCY: Duration = Duration::from_millis(20);
 
@@ -78,7 +95,9 @@ impl Faults {
     /// Starts and ends the faults that are due.
     pub(crate) fn step(&mut self, sim: &mut Sim<'_>, world: &World, disruptions: &mut Disruptions) {
         let now = sim.elapsed();
-        let (due, open) = std::mem::take(&mut self.open).into_iter().partition(|(until, ..)| *until <= now);
+        let spared = world.lock().spared.clone();
+        let is_due = |(until, fault, _): &(Duration, Fault, Duration)| *until <= now || fault.stops(&spared);
+        let (due, open) = std::mem::take(&mut self.open).into_iter().partition(is_due);
         self.open = open;
         for (_, fault, begun) in due {
             disruptions.faults.push((begun, now));
@@ -88,7 +107,13 @@ impl Faults {
             return;
         }
         self.next_at = now + self.random.millis(200, 1_500) * self.interval_factor as u32;
-        let (fault, time) = self.draw(world);
+        let has_journal = world.lock().database.is_some();
+        let (fault, time) = loop {
+            let (fault, time) = self.draw(world);
+            if !(has_journal && fault.needs_raft() || fault.stops(&spared)) {
+                break (fault, time);
+            }
+        };
         {
             let mut state = world.lock();
             state.trace_event(now, format_args!("fault: {fault:?} for {} ms", time.as_millis()));
@@ -149,7 +174,7 @@ impl Faults {
             let source = sources.start + self.random.below(sources.len() as u64) as usize;
             return (member::name(source), member::name(member));
         }
-        let other = if self.members > 1 && self.random.one_in(2) {
+        let other = if self.members > 1 && world.lock().database.is_none() && self.random.one_in(2) {
             member::name((member + self.random.between(1, self.members as u64 - 1) as usize) % self.members)
         } else {
             client_name(self.random.below(self.clients as u64) as usize)

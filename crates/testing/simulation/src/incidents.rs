@@ -1,9 +1,13 @@
 //! Incidents: damaged disks, and an operator who restores, forces and promotes, often at the worst moment.
 //!
 //! An incident is a list of steps. It begins when the cluster has recovered from the previous one, and harms only a
-//! minority, since nothing can be promised otherwise. The [faults] continue meanwhile.
+//! minority, since nothing can be promised otherwise. The [faults] continue meanwhile. Runs on a [journal] have other
+//! incidents.
+
+mod journal;
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,6 +18,7 @@ use stentor_proto::storagepb::{MemberRecord, Restore};
 use stentor_raft::log::{self, Log, LogPosition};
 use turmoil::Sim;
 
+use self::journal::{Loss, LossStep};
 use crate::check::Disruptions;
 use crate::faults::{self, Crash};
 use crate::harm::{self, Harm, Part};
@@ -44,6 +49,8 @@ enum Step {
     /// Waits for the next write, at most until this time.
     AwaitWrite(Duration),
     Kill(usize),
+    /// Kills the process, so that its disks keep everything.
+    Terminate(usize),
     Start(usize),
     /// Blocks or repairs all links between a relay and the members.
     Cut(usize, bool),
@@ -73,6 +80,9 @@ enum Step {
     Scrub(usize),
     /// Waits until a member serves clients with intact disks.
     AwaitHealth(usize),
+    /// Keeps faults from stopping or starting these hosts, instead of those that were spared before.
+    Spare(Range<usize>),
+    Loss(LossStep),
 }
 
 /// Plans and executes incidents.
@@ -95,6 +105,7 @@ pub(crate) struct Incidents {
     promised: Option<(LogPosition, u64)>,
     /// The revision at which [`Step::AwaitWrite`] has begun.
     last_write: Option<i64>,
+    loss: Option<Loss>,
 }
 
 impl Incidents {
@@ -112,6 +123,7 @@ impl Incidents {
             copies: (0..hosts).map(|_| Disks::new()).collect(),
             promised: None,
             last_write: None,
+            loss: None,
         }
     }
 
@@ -126,7 +138,7 @@ impl Incidents {
     /// A backup can't be restored.
     pub(crate) fn step(&mut self, sim: &mut Sim<'_>, world: &World, disruptions: &mut Disruptions) -> turmoil::Result {
         let now = sim.elapsed();
-        if self.begun.is_none() && self.backup_at <= now {
+        if self.begun.is_none() && self.backup_at <= now && world.lock().database.is_none() {
             self.backup_at = now + BACKUP_INTERVAL;
             let state = world.lock();
             let serving = state.hosts.iter().filter(|host| host.is_serving && host.node.strong_count() > 0);
@@ -161,6 +173,9 @@ impl Incidents {
     }
 
     fn plan(&mut self, now: Duration, state: &mut State) -> Option<Vec<Step>> {
+        if state.database.is_some() {
+            return Some(self.plan_on_journal(state));
+        }
         if self.theme == Theme::Promotion {
             state.hosts[state.settings.members].node.upgrade()?;
             self.theme = Theme::None;
@@ -291,6 +306,7 @@ impl Incidents {
         match *step {
             Step::Harm(_, Harm::DamageStore) if self.random.one_in(2) => {}
             Step::Harm(host, harm) if harm.needs_note() => faults::crash(sim, world, host, Crash::Process),
+            Step::Terminate(host) => faults::crash(sim, world, host, Crash::Process),
             Step::RollBack(_) if self.promised.is_some() => {}
             Step::Kill(host)
             | Step::Harm(host, _)
@@ -317,7 +333,9 @@ impl Incidents {
                 }
                 self.last_write = None;
             }
-            Step::Kill(_) | Step::Start(_) => {}
+            Step::Kill(_) | Step::Terminate(_) | Step::Start(_) => {}
+            Step::Spare(ref hosts) => state.spared = hosts.clone(),
+            Step::Loss(step) => return Ok(self.execute_loss(step, now, state, disruptions).is_some()),
             Step::Cut(relay, is_cut) => (0..relay).for_each(|host| match is_cut {
                 true => sim.partition(member::name(host), member::name(relay)),
                 false => sim.repair(member::name(host), member::name(relay)),

@@ -4,6 +4,7 @@
 mod calls;
 mod check;
 mod clock;
+mod database;
 mod ending;
 mod faults;
 mod harm;
@@ -27,12 +28,13 @@ use std::time::Instant;
 use std::{fmt, io};
 
 use anyhow::{Context as _, Result};
-use clap::Parser;
+use clap::{Parser, ValueEnum};
+use stentor_journal::memory::Lie;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::format::Writer;
 
 use crate::jobs::Summary;
-use crate::run::{Outcome, run};
+use crate::run::{Mode, Outcome, run};
 
 /// Simulate clients, members and faults.
 #[derive(Parser)]
@@ -49,6 +51,12 @@ struct Args {
     /// Put two levels of relays between the cluster and its clients
     #[arg(long)]
     relays: bool,
+    /// Run the members on a journal in a simulated database, instead of Raft
+    #[arg(long, conflicts_with = "relays")]
+    journal: bool,
+    /// Let the database hide a hazard from the members, to see that the checks notice
+    #[arg(long, requires = "journal")]
+    hide: Option<Hazard>,
     /// Print the events of each run. RUST_LOG=debug also prints the logs of all hosts
     #[arg(long)]
     trace: bool,
@@ -61,6 +69,43 @@ struct Args {
     /// Number of processes, set by their parent
     #[arg(long, hide = true, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
     of: u64,
+}
+
+/// The hazards of a replicated database.
+#[derive(Clone, Copy, ValueEnum)]
+enum Hazard {
+    /// A commit whose wait for the standby was cancelled
+    CancelledWaits,
+    /// Rows that can be read, although a failover may replace them
+    UnreplicatedRows,
+    /// A deposed primary that answers reads
+    DeposedPrimary,
+}
+
+impl Args {
+    fn mode(&self) -> Mode {
+        let lie = self.hide.map(|hazard| match hazard {
+            Hazard::CancelledWaits => Lie::CancelledWaits,
+            Hazard::UnreplicatedRows => Lie::UnreplicatedRows,
+            Hazard::DeposedPrimary => Lie::DeposedPrimary,
+        });
+        match (self.journal, self.relays) {
+            (true, _) => Mode::Journal(lie),
+            (false, true) => Mode::Relays,
+            (false, false) => Mode::Cluster,
+        }
+    }
+
+    /// Returns the flags that select the mode, each after a space.
+    fn mode_flags(&self) -> String {
+        let hide = self.hide.and_then(|hazard| hazard.to_possible_value());
+        let hide = hide.map(|hazard| format!(" --hide {}", hazard.get_name())).unwrap_or_default();
+        match self.mode() {
+            Mode::Cluster => String::new(),
+            Mode::Relays => " --relays".to_owned(),
+            Mode::Journal(_) => format!(" --journal{hide}"),
+        }
+    }
 }
 
 /// Minimum number of runs that must reach every situation.
@@ -90,8 +135,8 @@ fn main() -> Result<ExitCode> {
     let Summary { failed, reached } = if jobs == 1 { run_part(&args)? } else { jobs::share(jobs, args.seeds)? };
     let millis = begun.elapsed().as_millis() as u64 / args.seeds.max(1);
     println!("{} runs, {failed} failed, {millis} ms each; reached:", args.seeds);
-    reached.rows_of(args.relays).for_each(|(name, count)| println!("  {count:>9} {name}"));
-    let missed = if args.seeds < MIN_SEEDS { Vec::new() } else { reached.missed(args.relays) };
+    reached.rows_of(args.mode()).for_each(|(name, count)| println!("  {count:>9} {name}"));
+    let missed = if args.seeds < MIN_SEEDS { Vec::new() } else { reached.missed(args.mode()) };
     if !missed.is_empty() {
         println!("never reached: {}", missed.join(", "));
     }
@@ -103,21 +148,19 @@ fn run_part(args: &Args) -> Result<Summary> {
     let mut found = Summary::default();
     for offset in (args.part.unwrap_or(0)..args.seeds).step_by(usize::try_from(args.of)?) {
         let seed = args.from.saturating_add(offset);
-        let outcome = run_isolated(seed, args.relays)?;
+        let outcome = run_isolated(seed, args.mode())?;
         if args.trace {
             println!("{}", outcome.trace.join("\n"));
         }
         found.reached.add(&outcome.reached);
         let mut wrong = outcome.wrong;
         if offset < args.twice {
-            wrong.extend(difference(&outcome.trace, &run_isolated(seed, args.relays)?.trace));
+            wrong.extend(difference(&outcome.trace, &run_isolated(seed, args.mode())?.trace));
         }
         if !wrong.is_empty() {
             found.failed += 1;
-            let relays = if args.relays { " --relays" } else { "" };
-            println!(
-                "seed {seed} failed; repeat it with `cargo xtask simulate{relays} --seeds 1 --from {seed} --trace`"
-            );
+            let mode = args.mode_flags();
+            println!("seed {seed} failed; repeat it with `cargo xtask simulate{mode} --seeds 1 --from {seed} --trace`");
             wrong.iter().take(MAX_SHOWN).for_each(|wrong| println!("  {wrong:.1000}"));
         }
         if args.part.is_some() {
@@ -129,13 +172,13 @@ fn run_part(args: &Args) -> Result<Summary> {
 
 /// Isolates a run from earlier ones: tokio numbers tasks across the process, and a runtime drops its tasks in an order
 /// that depends on these numbers.
-fn run_isolated(seed: u64, with_relays: bool) -> Result<Outcome> {
+fn run_isolated(seed: u64, mode: Mode) -> Result<Outcome> {
     let runtime = tokio::runtime::Builder::new_current_thread().build()?;
     let number = || async { tokio::task::id().to_string().parse::<u64>() };
     while runtime.block_on(async { tokio::spawn(number()).await })?.context("tokio's task ids are not numbers")? % 256
         != 255
     {}
-    Ok(run(seed, with_relays))
+    Ok(run(seed, mode))
 }
 
 /// Describes where two runs of a seed diverge.

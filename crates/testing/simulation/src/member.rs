@@ -7,8 +7,10 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use stentor_checks::random::Random;
+use stentor_journal::Database;
 use stentor_mvcc::engine::memory::MemoryEngine;
-use stentor_node::{Dialer, Disks, Environment, PeerIo, Storage, Target, Workers};
+use stentor_node::journal::JournalError;
+use stentor_node::{Dialer, Disks, Environment, Halt, Node, PeerIo, Storage, Target, Workers};
 use stentor_proto::storagepb::Identity;
 use stentor_server::ErrorKind;
 use stentor_server::config::Config;
@@ -18,6 +20,7 @@ use stentor_transport::Listener;
 use tokio::sync::Notify;
 use turmoil::net::{TcpListener, TcpStream};
 
+use crate::database;
 use crate::received::ReceivedStorage;
 use crate::replica::ReplicaChecker;
 use crate::world::{Role, Settings, World, now};
@@ -95,6 +98,8 @@ enum Exit {
     Removed,
     Damaged,
     NotJoined,
+    /// The journal has lost rows, or continues in another lineage.
+    Diverged,
 }
 
 /// Starts a member again and again, until it is stopped or removed from its cluster.
@@ -109,16 +114,21 @@ async fn supervise(world: &World, number: usize, role: &Role, mut random: Random
                 state.hosts[number].replace(Role::Empty, Disks::new());
                 return Ok(());
             }
-            Exit::Damaged | Exit::NotJoined => tokio::time::sleep(RESTART_DELAY).await,
+            Exit::Damaged | Exit::NotJoined | Exit::Diverged => tokio::time::sleep(RESTART_DELAY).await,
         }
     }
 }
 
 async fn run_member(world: &World, number: usize, role: &Role, mut random: Random) -> turmoil::Result<Exit> {
+    let database = database::connect(world, number, &mut random);
+    let has_journal = database.is_some();
     let (disks, config, environment, damage, starts) = {
         let state = world.lock();
         let host = &state.hosts[number];
-        let config = config(number, role, state.settings, host.forces_new_cluster)?;
+        let config = match database {
+            Some(database) => journal_config(number, database, state.settings, host.forces_new_cluster)?,
+            None => raft_config(number, role, state.settings, host.forces_new_cluster)?,
+        };
         (
             host.disks.clone(),
             config,
@@ -143,6 +153,10 @@ async fn run_member(world: &World, number: usize, role: &Role, mut random: Rando
         Ok(server) => server,
         // The contacted member may not know of the addition yet.
         Err(error) if error.kind() == ErrorKind::Join => return Ok(Exit::NotJoined),
+        Err(error) if has_journal && error.kind() == ErrorKind::Damaged => {
+            world.lock().check_loss(number, error);
+            return Ok(Exit::Diverged);
+        }
         Err(error) => return Err(error.into()),
     };
     let (clients, peers) = match early {
@@ -172,7 +186,7 @@ async fn run_member(world: &World, number: usize, role: &Role, mut random: Rando
             world.lock().check_damage(number, format_args!("refuses to serve: {error}"));
             return std::future::pending().await;
         }
-        peers.into_iter().for_each(|listener| server.serve_peers(listener));
+        peers.into_iter().filter(|_| !has_journal).for_each(|listener| server.serve_peers(listener));
         // Otherwise the disk has failed, and the member waits until it is stopped.
         if node.leadership.caught_up().await.is_ok() {
             server.serve_clients(clients);
@@ -182,6 +196,16 @@ async fn run_member(world: &World, number: usize, role: &Role, mut random: Rando
             (state.hosts[number].is_serving, state.hosts[number].has_served) = (true, true);
         }
         std::future::pending().await
+    };
+    let serving = async {
+        tokio::select! {
+            biased;
+            error = diverged(node), if has_journal => {
+                world.lock().check_loss(number, error);
+                Exit::Diverged
+            }
+            exit = serving => exit,
+        }
     };
     let exit = tokio::select! {
         exit = serving => exit,
@@ -204,6 +228,14 @@ async fn run_member(world: &World, number: usize, role: &Role, mut random: Rando
     disks.close();
     world.lock().hosts[number].node = Weak::new();
     Ok(exit)
+}
+
+/// Waits until the journal doesn't continue what the member has applied.
+async fn diverged(node: &Node) -> JournalError {
+    match node.writes.failed().await {
+        Halt::Journal(error) => error,
+        _ => std::future::pending().await,
+    }
 }
 
 /// Listens for clients and for other members.
@@ -239,32 +271,54 @@ pub(crate) async fn write_back(disks: &Disks, mut random: Random) {
     }
 }
 
-fn config(number: usize, role: &Role, settings: Settings, is_forced: bool) -> Result<Config, String> {
+fn raft_config(number: usize, role: &Role, settings: Settings, is_forced: bool) -> Result<Config, String> {
     let (cluster, state) = match role {
         Role::Joins(cluster) => (cluster.clone(), "existing"),
         _ => (initial_cluster(settings.members), "new"),
     };
     let own = format!("{}=", name(number));
     let own: Vec<_> = cluster.split(',').filter_map(|entry| entry.strip_prefix(&own)).collect();
-    let mut flags = vec![
-        format!("--name={}", name(number)),
+    let mut flags = common_flags(number, settings, is_forced);
+    flags.extend([
         format!("--initial-cluster={cluster}"),
         format!("--initial-cluster-state={state}"),
         format!("--initial-cluster-token={}", settings.token_text()),
         format!("--initial-advertise-peer-urls={}", own.join(",")),
+        format!("--snapshot-catchup-entries={}", settings.catch_up_entries),
+        format!("--strict-reconfig-check={}", settings.strict),
+    ]);
+    load_config(flags)
+}
+
+fn journal_config(
+    number: usize,
+    database: Arc<dyn Database>,
+    settings: Settings,
+    is_forced: bool,
+) -> Result<Config, String> {
+    let mut flags = common_flags(number, settings, is_forced);
+    flags.push(format!("--election-timeout={}", settings.election_timeout_ms));
+    flags.push(format!("--heartbeat-interval={}", settings.election_timeout_ms / 10));
+    let mut config = load_config(flags)?;
+    config.use_database(database);
+    Ok(config)
+}
+
+/// Returns the flags that apply to Raft and to a journal.
+fn common_flags(number: usize, settings: Settings, is_forced: bool) -> Vec<String> {
+    let mut flags = vec![
+        format!("--name={}", name(number)),
         format!("--listen-client-urls=http://0.0.0.0:{PORT}"),
         format!("--advertise-client-urls=http://{}", endpoint(number)),
         format!("--snapshot-count={}", settings.snapshot_count),
-        format!("--snapshot-catchup-entries={}", settings.catch_up_entries),
         format!("--force-new-cluster={is_forced}"),
-        format!("--strict-reconfig-check={}", settings.strict),
     ];
     if settings.checks_corruption {
         let checks = ["corrupt-check-time=1100ms", "compact-hash-check-time=700ms", "compact-hash-check-enabled"];
         flags.extend(checks.map(|flag| format!("--{flag}")));
         flags.push("--initial-corrupt-check".to_owned());
     }
-    load_config(flags)
+    flags
 }
 
 /// Parses the command line of a server, with a low limit for requests, so that responses need fragments.

@@ -82,7 +82,7 @@ async fn step(world: &World, calls: &Calls, changes: bool, closing: bool, random
     };
     let is_small = members.values().filter(|member| !member.is_learner).count() < MIN_VOTERS;
     let changes = is_current && (changes || world.lock().regrows && is_small);
-    if is_current {
+    if is_current && world.lock().database.is_none() {
         start_added(world, &members);
     }
     if closing {
@@ -144,8 +144,11 @@ async fn members(
 ) -> Result<BTreeMap<usize, Member>, Status> {
     let channel = calls.to(some_host(world, random))?;
     let list = answer(ClusterClient::new(channel).member_list(MemberListRequest { linearizable })).await?;
-    let is_at =
-        |member: &Member, number: usize| member::peer_urls(number).iter().any(|url| member.peer_ur_ls.contains(url));
+    let has_journal = world.lock().database.is_some();
+    let is_at = |member: &Member, number: usize| match has_journal {
+        true => member.name == member::name(number),
+        false => member::peer_urls(number).iter().any(|url| member.peer_ur_ls.contains(url)),
+    };
     let host = |member: &Member| (0..calls.members()).find(|number| is_at(member, *number));
     Ok(list.members.into_iter().filter_map(|member| Some((host(&member)?, member))).collect())
 }

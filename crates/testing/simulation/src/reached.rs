@@ -7,6 +7,7 @@ use stentor_checks::history::{Answer, ClientRequest};
 use stentor_client::ErrorKind;
 use stentor_client::monitoring::{Counter, Metrics};
 
+use crate::run::Mode;
 use crate::watcher::{End, Item, Record};
 
 macro_rules! reached {
@@ -155,6 +156,32 @@ reached! {
     relay_prefix_answers,
     /// Serializable reads at a relay through which the program had written before.
     relay_reads_after_writes,
+    /// Periods in which rows were visible without being replicated, after cancelled waits for the standby.
+    journal_cancelled_waits,
+    journal_restarts_with_unreplicated_rows,
+    journal_failovers,
+    /// Positions that had different rows before and after a failover.
+    journal_rows_replaced,
+    /// Calls to a deposed primary while the new one had more rows.
+    journal_calls_to_deposed,
+    /// Periods in which the database was unreachable, read-only or full.
+    journal_outages,
+    journal_cuts,
+    journal_flaky_links,
+    journal_holds,
+    /// Periods in which a member got no hints.
+    journal_hints_lost,
+    /// Calls that had their effect without a reply.
+    journal_unknown_outcomes,
+    /// Calls that arrived after they had failed.
+    journal_late_calls,
+    journal_snapshots,
+    /// Runs at whose end the first rows had been deleted.
+    journal_trimmed,
+    journal_all_caches_deleted,
+    journal_losses_while_running,
+    journal_losses_found_at_start,
+    journal_losses_without_caches,
 }
 
 /// Counters that only runs without relays need. Those with relays keep their members, and are too short for the
@@ -186,6 +213,35 @@ const WITHOUT_RELAYS: [&str; 26] = [
     "left_leaderless",
     "silent_streams",
     "half_open",
+];
+
+/// Counters that runs on a journal don't need: their members have no log and no links to each other, and are neither
+/// added nor restored.
+const WITHOUT_JOURNAL: [&str; 24] = [
+    "splits",
+    "asymmetric_splits",
+    "additions",
+    "promotions",
+    "removals",
+    "moves",
+    "removed_members",
+    "adopted_at_start",
+    "logs_flipped",
+    "logs_cut",
+    "logs_zeroed",
+    "logs_deleted",
+    "stores_emptied",
+    "older_parts",
+    "foreign_parts",
+    "lone_restores",
+    "ambushes",
+    "damage_at_start",
+    "repairs",
+    "restores",
+    "rolling_restores",
+    "restores_of_ended_lineages",
+    "forks_abandoned",
+    "stray_responses",
 ];
 
 /// Counters that may remain zero. Stentor never repeats events, and its progress notifications are in order. A
@@ -249,16 +305,18 @@ impl Reached {
         self.untrusted_notes += client_counters.get(Counter::UntrustedNotes);
     }
 
-    /// Returns the counters that apply to runs with or without relays.
-    pub(crate) fn rows_of(&self, with_relays: bool) -> impl Iterator<Item = (&'static str, u64)> {
-        self.rows().into_iter().filter(move |(name, _)| {
-            if with_relays { !WITHOUT_RELAYS.contains(name) } else { !name.starts_with("relay_") }
+    /// Returns the counters that apply to a mode.
+    pub(crate) fn rows_of(&self, mode: Mode) -> impl Iterator<Item = (&'static str, u64)> {
+        self.rows().into_iter().filter(move |(name, _)| match mode {
+            Mode::Cluster => !name.starts_with("relay_") && !name.starts_with("journal_"),
+            Mode::Relays => !name.starts_with("journal_") && !WITHOUT_RELAYS.contains(name),
+            Mode::Journal(_) => !name.starts_with("relay_") && !WITHOUT_JOURNAL.contains(name),
         })
     }
 
     /// Returns the situations that should have been reached, but were not.
-    pub(crate) fn missed(&self, with_relays: bool) -> Vec<&'static str> {
-        let zero = self.rows_of(with_relays).filter(|(name, count)| *count == 0 && !MAY_BE_ZERO.contains(name));
+    pub(crate) fn missed(&self, mode: Mode) -> Vec<&'static str> {
+        let zero = self.rows_of(mode).filter(|(name, count)| *count == 0 && !MAY_BE_ZERO.contains(name));
         zero.map(|(name, _)| name).collect()
     }
 }

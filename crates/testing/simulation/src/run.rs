@@ -3,10 +3,12 @@
 use std::time::Duration;
 
 use stentor_checks::random::Random;
+use stentor_journal::memory::Lie;
 use turmoil::Sim;
 
 use crate::check::{self, Disruptions, check};
 use crate::clock::Simulated;
+use crate::database::{Database, DatabaseFaults};
 use crate::ending;
 use crate::faults::{self, Faults, client_name, network};
 use crate::incidents::{Incidents, Theme};
@@ -15,6 +17,17 @@ use crate::world::{FENCE_TIME, Role, Settings, World};
 use crate::{member, operator, relay, watcher};
 
 const WATCHES: usize = 3;
+
+/// What is simulated.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Mode {
+    /// A cluster that replicates by Raft.
+    Cluster,
+    /// Such a cluster behind two levels of relays.
+    Relays,
+    /// Members that share a database. If it lies, runs should fail.
+    Journal(Option<Lie>),
+}
 
 /// Parameters that determine the cost of a run.
 #[derive(Clone, Copy)]
@@ -51,6 +64,16 @@ const RELAYS: Scale = Scale {
     writes_after_faults: Duration::from_secs(2),
 };
 
+/// Members on a journal don't use the network between each other, and their calls to the database take no steps.
+const JOURNAL: Scale = Scale {
+    clients: 2,
+    programs: 4,
+    tick: Duration::from_millis(20),
+    fault_period: Duration::from_secs(22),
+    start_time: Duration::from_secs(1),
+    writes_after_faults: Duration::from_secs(3),
+};
+
 /// No incident begins this long before the faults end, so that most are followed by writes.
 const INCIDENT_TIME: Duration = Duration::from_secs(6);
 
@@ -68,10 +91,10 @@ pub(crate) struct Outcome {
     pub(crate) wrong: Vec<String>,
 }
 
-pub(crate) fn run(seed: u64, with_relays: bool) -> Outcome {
+pub(crate) fn run(seed: u64, mode: Mode) -> Outcome {
     let _clock = Simulated::begin();
     let before = stentor_invariants::violations();
-    let mut run = Run::new(seed, with_relays);
+    let mut run = Run::new(seed, mode);
     let ended = run.go();
     let mut outcome = run.finish(ended);
     if stentor_invariants::violations() > before {
@@ -84,6 +107,7 @@ struct Run {
     sim: Sim<'static>,
     world: World,
     faults: Faults,
+    database_faults: DatabaseFaults,
     incidents: Incidents,
     hosts: usize,
     scale: Scale,
@@ -91,9 +115,14 @@ struct Run {
 }
 
 impl Run {
-    fn new(seed: u64, with_relays: bool) -> Run {
+    fn new(seed: u64, mode: Mode) -> Run {
         let mut random = Random::new(seed);
-        let scale = if with_relays { RELAYS } else { CLUSTER };
+        let (is_cluster, with_relays) = (mode == Mode::Cluster, mode == Mode::Relays);
+        let scale = match mode {
+            Mode::Cluster => CLUSTER,
+            Mode::Relays => RELAYS,
+            Mode::Journal(_) => JOURNAL,
+        };
         let mut sim = network(random.next(), scale.tick);
         let theme = match (random.below(8), with_relays) {
             (0..=1, _) => Theme::None,
@@ -101,8 +130,12 @@ impl Run {
             (4, _) | (_, false) => Theme::Damage,
             (_, true) => Theme::Promotion,
         };
-        let members = if !with_relays && random.one_in(5) { 5 } else { 3 };
-        let changes_members = !with_relays && random.one_in(2);
+        let members = match mode {
+            Mode::Cluster if random.one_in(5) => 5,
+            Mode::Journal(_) if random.one_in(2) => random.between(1, 4) as usize,
+            _ => 3,
+        };
+        let changes_members = is_cluster && random.one_in(2);
         let relays =
             if with_relays { relay::draw(members, theme == Theme::Promotion, &mut random) } else { Vec::new() };
         let hosts = if changes_members { members + 2 } else { members + relays.len() };
@@ -117,8 +150,12 @@ impl Run {
                 token: 0,
                 max_clock_error_ms: random.pick(&CLOCK_ERRORS_MS).copied().unwrap_or_default(),
                 checks_corruption: !with_relays && random.one_in(2),
+                election_timeout_ms: if matches!(mode, Mode::Journal(_)) && random.one_in(2) { 400 } else { 1_000 },
             },
         );
+        if let Mode::Journal(lie) = mode {
+            world.lock().database = Some(Database::new(hosts, lie, &mut random));
+        }
         for (host, relay) in world.lock().hosts.iter_mut().skip(members).zip(relays) {
             host.role = Role::Relay(relay);
         }
@@ -150,7 +187,8 @@ impl Run {
         disruptions.faults.extend(with_relays.then_some((Duration::ZERO, Duration::ZERO)));
         let incidents =
             Incidents::new(random.fork(), theme, hosts, scale.start_time, scale.fault_period - INCIDENT_TIME);
-        Run { sim, world, faults, incidents, hosts, scale, disruptions }
+        let database_faults = DatabaseFaults::new(random.fork());
+        Run { sim, world, faults, database_faults, incidents, hosts, scale, disruptions }
     }
 
     /// Executes the run.
@@ -158,11 +196,14 @@ impl Run {
     /// # Errors
     /// A host failed, or a final condition is violated.
     fn go(&mut self) -> Result<(), String> {
-        while self.sim.elapsed() < self.scale.fault_period {
+        // The end of the faults starts all hosts, which must wait while an incident needs some to stay as they are.
+        let extra = |world: &World| if world.lock().spared.is_empty() { Duration::ZERO } else { CATCH_UP_TIMEOUT };
+        while self.sim.elapsed() < self.scale.fault_period + extra(&self.world) {
             self.faults.step(&mut self.sim, &self.world, &mut self.disruptions);
             self.step()?;
         }
         self.faults.end_all(&mut self.sim, &self.world, &mut self.disruptions);
+        self.database_faults.end_all();
         let writes_end = self.sim.elapsed() + self.scale.writes_after_faults;
         while self.sim.elapsed() < writes_end {
             self.step()?;
@@ -188,6 +229,7 @@ impl Run {
         stepped.map_err(|error| format!("the operator failed: {error}"))?;
         let due: Vec<_> = {
             let mut state = self.world.lock();
+            self.database_faults.step(self.sim.elapsed(), &mut state, &mut self.disruptions);
             state.hosts.iter_mut().map(|host| std::mem::take(&mut host.needs_restart)).collect()
         };
         for (number, _) in due.into_iter().enumerate().filter(|(_, needs_restart)| *needs_restart) {
@@ -252,6 +294,9 @@ impl Run {
         state.reached.expiries += checked.expiries;
         state.reached.count_clients(&state.client_counters);
         state.reached.terms += ending::terms(state);
+        if let Some(database) = &state.database {
+            state.reached.journal_trimmed += u64::from(database.service.with_tables(|all| !all.rows.contains_key(&1)));
+        }
         Outcome { trace: std::mem::take(&mut state.trace), reached: state.reached, wrong }
     }
 }

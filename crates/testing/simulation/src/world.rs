@@ -1,6 +1,7 @@
 //! State shared by all hosts of a run: disks and observations.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
@@ -13,6 +14,7 @@ use stentor_node::{Damage, Disks, Node};
 use stentor_server::metrics::Metrics;
 use tokio::sync::Notify;
 
+use crate::database::Database;
 use crate::member;
 use crate::reached::{ClientCounters, Reached};
 use crate::relay::Relay;
@@ -54,6 +56,10 @@ pub(crate) struct State {
     pub(crate) regrows: bool,
     /// `--initial-cluster` for the membership that the operator has seen last, if that is not the initial one.
     pub(crate) changed_cluster: Option<String>,
+    /// Hosts that no fault may stop or start.
+    pub(crate) spared: Range<usize>,
+    /// The database, in runs on a journal.
+    pub(crate) database: Option<Database>,
     pub(crate) history: History,
     pub(crate) hosts: Vec<Host>,
     pub(crate) settings: Settings,
@@ -86,6 +92,8 @@ pub(crate) struct Settings {
     pub(crate) max_clock_error_ms: u64,
     /// Enable corruption checks between members.
     pub(crate) checks_corruption: bool,
+    /// Election timeout in runs on a journal. It also limits how often snapshots are written.
+    pub(crate) election_timeout_ms: u64,
 }
 
 impl Settings {
@@ -173,6 +181,8 @@ impl World {
             is_reconfiguring: false,
             regrows: false,
             changed_cluster: None,
+            spared: 0..0,
+            database: None,
             history: History::default(),
             hosts: (0..hosts).map(host).collect(),
             settings,
@@ -281,6 +291,15 @@ impl State {
             self.trace_event(now(), format_args!("m{host} {what}"));
         } else {
             self.report(format!("m{host} is intact, but {what}"));
+        }
+    }
+
+    /// Records that a member has ended because of a loss, which is a violation if there was none.
+    pub(crate) fn check_loss(&mut self, host: usize, what: impl std::fmt::Display) {
+        if self.database.as_ref().is_some_and(|database| database.lost_label.is_some()) {
+            self.trace_event(now(), format_args!("m{host} ends: {what:.80}"));
+        } else {
+            self.report(format!("the database has all confirmed rows, but m{host} ends: {what}"));
         }
     }
 

@@ -1,0 +1,305 @@
+//! The database of a run on a journal, and its faults.
+//!
+//! The server has one fault at a time, and so has the link of each member. Both are independent of the
+//! [other faults](crate::faults).
+
+use std::ops::Range;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use stentor_checks::random::Random;
+use stentor_journal::memory::{Connection, Fate, Lie, Mishap, Replication, Service};
+use stentor_journal::{ErrorKind, Place};
+
+use crate::check::Disruptions;
+use crate::world::{State, World, now};
+
+/// Maximum latencies of a healthy link, in milliseconds. Each run has one of them.
+const LATENCIES_MS: [u64; 3] = [2, 10, 30];
+
+/// The database, as all hosts share it.
+pub(crate) struct Database {
+    pub(crate) service: Service,
+    latency_ms: u64,
+    links: Vec<Link>,
+    /// Set while the server and the links of [spared](State::spared) hosts must work.
+    pub(crate) is_calm: bool,
+    /// Label of the last journal that has lost confirmed rows.
+    pub(crate) lost_label: Option<Bytes>,
+}
+
+/// The link between a member and the database.
+#[derive(Clone, Default)]
+struct Link {
+    connection: Weak<Connection>,
+    /// The current fault, and its end.
+    fault: Option<(LinkFault, Duration)>,
+}
+
+/// Faults of a link.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum LinkFault {
+    /// All calls have this mishap.
+    Cut(Mishap),
+    /// Some calls have any mishap.
+    Flaky,
+    /// Delays calls by up to so many milliseconds in each direction.
+    Slow(u64),
+    /// Delays requests or replies until the fault ends. To the database, the member seems to be paused.
+    Hold,
+    /// Drops all hints.
+    Deaf,
+    /// Still leads to the former primary, whose journal ended here at the failover.
+    Deposed(Place),
+}
+
+/// Faults of the server.
+#[derive(Clone, Copy, Debug)]
+enum ServerFault {
+    Outage(ErrorKind),
+    /// The standby stays at this place.
+    Unreplicated(Replication, Place),
+}
+
+const MISHAPS: [Mishap; 5] = [Mishap::Refused, Mishap::RequestLost, Mishap::Broken, Mishap::ReplyLost, Mishap::Late];
+
+impl Database {
+    pub(crate) fn new(hosts: usize, lie: Option<Lie>, random: &mut Random) -> Database {
+        let service = Service::new();
+        service.set_lie(lie);
+        let latency_ms = random.pick(&LATENCIES_MS).copied().unwrap_or_default();
+        Database { service, latency_ms, links: vec![Link::default(); hosts], is_calm: false, lost_label: None }
+    }
+
+    /// Returns the end of the primary's journal.
+    fn end(&self) -> Place {
+        self.service.with_tables(|tables| tables.head.as_ref().map(|head| head.end).unwrap_or_default())
+    }
+
+    /// Returns the label of the journal if a member has marked it as lost.
+    pub(crate) fn marked_label(&self) -> Option<Bytes> {
+        self.service.with_tables(|tables| Some(tables.head.as_ref().filter(|head| head.is_lost)?.label.clone()))
+    }
+}
+
+impl Link {
+    fn set_fault(&mut self, fault: Option<(LinkFault, Duration)>) {
+        self.fault = fault;
+        let Some(connection) = self.connection.upgrade() else { return };
+        connection.set_deaf(fault.is_some_and(|(fault, _)| !matches!(fault, LinkFault::Flaky | LinkFault::Slow(_))));
+        connection.set_pinned(matches!(fault, Some((LinkFault::Deposed(_), _))));
+    }
+}
+
+/// Connects the member that starts on a host. Returns `None` if the run has no journal.
+pub(crate) fn connect(world: &World, host: usize, random: &mut Random) -> Option<Arc<Connection>> {
+    let mut state = world.lock();
+    let database = state.database.as_mut()?;
+    let (connection, link) = (database.service.connect(), &mut database.links[host]);
+    link.connection = Arc::downgrade(&connection);
+    link.set_fault(link.fault.filter(|(fault, _)| !matches!(fault, LinkFault::Deposed(_))));
+    let (world, mut random) = (world.clone(), random.fork());
+    connection.set_fates(move || fate(&mut world.lock(), host, &mut random));
+    Some(connection)
+}
+
+/// Decides what happens to a call.
+fn fate(state: &mut State, host: usize, random: &mut Random) -> Fate {
+    let State { database: Some(database), reached, .. } = state else { return Fate::default() };
+    let mut fate = Fate {
+        there: random.millis(0, database.latency_ms),
+        back: random.millis(0, database.latency_ms),
+        mishap: random.one_in(8).then_some(Mishap::RowsMissed),
+    };
+    let Some((fault, until)) = database.links[host].fault else { return fate };
+    match fault {
+        LinkFault::Cut(mishap) => fate.mishap = Some(mishap),
+        LinkFault::Flaky if random.one_in(4) => fate.mishap = random.pick(&MISHAPS).copied(),
+        LinkFault::Slow(most) => (fate.there, fate.back) = (random.millis(0, most), random.millis(0, most)),
+        LinkFault::Hold if random.one_in(2) => fate.there += until.saturating_sub(now()),
+        LinkFault::Hold => fate.back += until.saturating_sub(now()),
+        LinkFault::Deposed(end) => {
+            reached.journal_calls_to_deposed += u64::from(database.end().position > end.position)
+        }
+        LinkFault::Flaky | LinkFault::Deaf => {}
+    }
+    reached.journal_unknown_outcomes += u64::from(matches!(fate.mishap, Some(Mishap::Broken | Mishap::ReplyLost)));
+    fate
+}
+
+/// Generates, applies and ends the faults of the database.
+pub(crate) struct DatabaseFaults {
+    random: Random,
+    next_at: Duration,
+    /// Factor for the time between faults.
+    interval_factor: u32,
+    /// The current fault of the server, and its end.
+    server: Option<(ServerFault, Duration)>,
+    /// Time at which the late calls arrive.
+    late_at: Duration,
+    /// The last row that a failover has dropped, until the new primary has a row at its position.
+    dropped: Option<Place>,
+    /// Id of the snapshot that was seen last.
+    snapshot: Option<u64>,
+    has_ended: bool,
+}
+
+impl DatabaseFaults {
+    pub(crate) fn new(mut random: Random) -> DatabaseFaults {
+        // The first fault may hit members that are creating the journal.
+        let (next_at, interval_factor) = (random.millis(0, 3_000), random.between(1, 3) as u32);
+        DatabaseFaults {
+            random,
+            next_at,
+            interval_factor,
+            server: None,
+            late_at: Duration::ZERO,
+            dropped: None,
+            snapshot: None,
+            has_ended: false,
+        }
+    }
+
+    /// Lets the next step end all faults, for good.
+    pub(crate) fn end_all(&mut self) {
+        self.has_ended = true;
+    }
+
+    /// Starts and ends the faults that are due, and checks that the journal isn't marked as lost without a reason.
+    pub(crate) fn step(&mut self, now: Duration, state: &mut State, disruptions: &mut Disruptions) {
+        let Some(mut database) = state.database.take() else { return };
+        let is_calm = database.is_calm || self.has_ended;
+        let spared = match (self.has_ended, is_calm) {
+            (true, _) => 0..database.links.len(),
+            (false, true) => state.spared.clone(),
+            (false, false) => 0..0,
+        };
+        if let Some((fault, _)) = self.server.take_if(|(_, until)| *until <= now || is_calm) {
+            self.end_server_fault(now, fault, &mut database, state, disruptions);
+        }
+        for (host, link) in database.links.iter_mut().enumerate() {
+            if let Some((fault, _)) = link.fault.filter(|(_, until)| *until <= now || spared.contains(&host)) {
+                link.set_fault(None);
+                state.trace_event(now, format_args!("ended: {fault:?} between m{host} and the database"));
+            }
+        }
+        if self.late_at <= now {
+            self.late_at = now + self.random.millis(0, 1_500);
+            state.reached.journal_late_calls += database.service.deliver_late_calls() as u64;
+        }
+        if self.next_at <= now {
+            self.next_at = now + self.random.millis(200, 1_200) * self.interval_factor;
+            let until = match self.server.is_none() && !is_calm && self.random.one_in(2) {
+                true => Some(self.begin_server_fault(now, &database, state)),
+                false => self.begin_link_fault(now, &spared, &mut database, state),
+            };
+            disruptions.faults.extend(until.map(|until| (now, until)));
+        }
+        self.observe(&database, state);
+        state.database = Some(database);
+    }
+
+    fn observe(&mut self, database: &Database, state: &mut State) {
+        if let Some(dropped) = self.dropped.take_if(|dropped| dropped.position <= database.end().position) {
+            let row = database.service.with_tables(|tables| tables.rows.get(&dropped.position).map(|row| row.place));
+            state.reached.journal_rows_replaced += u64::from(row.is_some_and(|place| place != dropped));
+        }
+        let snapshot = database.service.with_tables(|tables| Some(tables.head.as_ref()?.snapshot.as_ref()?.id));
+        state.reached.journal_snapshots += u64::from(std::mem::replace(&mut self.snapshot, snapshot) != snapshot);
+        if state.wrong.is_empty() && database.marked_label().is_some_and(|label| Some(label) != database.lost_label) {
+            state.report("the journal is marked as lost, but has all confirmed rows".to_owned());
+        }
+    }
+
+    /// Returns the end of the fault.
+    fn begin_server_fault(&mut self, now: Duration, database: &Database, state: &mut State) -> Duration {
+        let fault = match self.random.below(10) {
+            0 => ServerFault::Outage(ErrorKind::Unreachable),
+            1 => ServerFault::Outage(if self.random.one_in(2) { ErrorKind::ReadOnly } else { ErrorKind::Full }),
+            2..=5 => ServerFault::Unreplicated(Replication::Stalled, database.end()),
+            _ => ServerFault::Unreplicated(Replication::Cancelled, database.end()),
+        };
+        match fault {
+            ServerFault::Outage(kind) => {
+                state.reached.journal_outages += 1;
+                database.service.set_outage(Some(kind));
+            }
+            ServerFault::Unreplicated(replication, _) => database.service.set_replication(replication),
+        }
+        // Nothing else happens while the server has a fault, so most are short.
+        let longest = if self.random.one_in(8) { 8_000 } else { 800 };
+        let time = self.random.millis(0, longest);
+        state.trace_event(now, format_args!("fault: the database has {fault:?} for {} ms", time.as_millis()));
+        self.server = Some((fault, now + time));
+        now + time
+    }
+
+    /// Ends a fault of the server, mostly by a restart or a failover.
+    fn end_server_fault(
+        &mut self,
+        now: Duration,
+        fault: ServerFault,
+        database: &mut Database,
+        state: &mut State,
+        disruptions: &mut Disruptions,
+    ) {
+        let (end, reached) = (database.end(), &mut state.reached);
+        let is_ahead = matches!(fault, ServerFault::Unreplicated(_, standby) if standby != end);
+        reached.journal_cancelled_waits +=
+            u64::from(is_ahead && matches!(fault, ServerFault::Unreplicated(Replication::Cancelled, _)));
+        let how = match self.random.below(4) {
+            0 => "recovers",
+            1 => {
+                reached.journal_restarts_with_unreplicated_rows += u64::from(is_ahead);
+                database.service.restart();
+                "restarts"
+            }
+            _ => {
+                reached.journal_failovers += 1;
+                self.dropped = is_ahead.then_some(end).or(self.dropped);
+                // A link that is pinned again would lead to the primary that is deposed now.
+                for link in database.links.iter_mut().filter(|link| link.fault.is_none()) {
+                    if self.random.one_in(3) {
+                        let until = now + self.random.millis(300, 4_000);
+                        link.set_fault(Some((LinkFault::Deposed(end), until)));
+                        disruptions.faults.push((now, until));
+                    }
+                }
+                database.service.fail_over();
+                "fails over"
+            }
+        };
+        database.service.set_outage(None);
+        database.service.set_replication(Replication::Working);
+        let links: Vec<_> = database.links.iter().map(|link| link.fault.map(|(fault, _)| fault)).collect();
+        state.trace_event(now, format_args!("ended: the database {how} at {end:?}; the links have {links:?}"));
+    }
+
+    /// Returns the end of the fault, if one has begun.
+    fn begin_link_fault(
+        &mut self,
+        now: Duration,
+        spared: &Range<usize>,
+        database: &mut Database,
+        state: &mut State,
+    ) -> Option<Duration> {
+        let any = self.random.below(database.links.len() as u64) as usize;
+        let host = state.leader().filter(|_| self.random.one_in(2)).unwrap_or(any);
+        let link = database.links.get_mut(host).filter(|link| link.fault.is_none() && !spared.contains(&host))?;
+        let reached = &mut state.reached;
+        let (fault, counter) = match self.random.below(8) {
+            0..=1 => (LinkFault::Cut(*self.random.pick(&MISHAPS)?), &mut reached.journal_cuts),
+            2..=3 => (LinkFault::Flaky, &mut reached.journal_flaky_links),
+            4 => (LinkFault::Slow(self.random.between(50, 1_000)), &mut reached.slow_links),
+            5..=6 => (LinkFault::Hold, &mut reached.journal_holds),
+            _ => (LinkFault::Deaf, &mut reached.journal_hints_lost),
+        };
+        *counter += 1;
+        let longest = if self.random.one_in(4) { 12_000 } else { 3_000 };
+        let time = self.random.millis(50, longest);
+        link.set_fault(Some((fault, now + time)));
+        state.trace_event(now, format_args!("fault: {fault:?} between m{host} and the database for {time:?}"));
+        Some(now + time)
+    }
+}

@@ -1,0 +1,155 @@
+//! Incidents of runs on a journal: caches that are deleted or damaged, and a database that loses confirmed rows.
+
+use std::time::Duration;
+
+use stentor_checks::history::{Answer, ClientRequest};
+use stentor_checks::lineages::Origin;
+use stentor_journal::memory::{Replication, Tables};
+
+use super::{Incidents, Step, Theme};
+use crate::check::Disruptions;
+use crate::harm::{Harm, Part};
+use crate::world::State;
+
+/// Time in which the faults of a spared host end.
+const SPARE_TIME: Duration = Duration::from_millis(100);
+
+/// Steps of a loss. Some name the *witness*: the member that must notice it.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum LossStep {
+    /// Keeps faults away from the database and from the links of spared hosts, or ends that.
+    Calm(bool),
+    /// Fixes what the database will go back to, once that has the presence of the witness.
+    Begin(usize),
+    /// Waits until the witness has applied a write that will be lost.
+    AwaitWrite(usize),
+    Lose,
+    /// Waits until the journal is marked as lost.
+    AwaitMark,
+    /// Sets `--force-new-cluster` for the next start, and announces a lineage.
+    Accept(usize),
+}
+
+/// The point that the database goes back to.
+pub(super) struct Loss {
+    /// A backup to restore. Without one, the database fails over to a standby that has lagged since.
+    backup: Option<Tables>,
+    /// The newest revision that was published by then.
+    revision: i64,
+    /// Number of requests by then.
+    requests: usize,
+}
+
+impl Incidents {
+    pub(super) fn plan_on_journal(&mut self, state: &mut State) -> Vec<Step> {
+        let hosts = state.hosts.len();
+        let host = self.random.below(hosts as u64) as usize;
+        if self.theme == Theme::Recovery && !self.random.one_in(4) {
+            return self.plan_loss(host, state);
+        }
+        let harm = match self.random.below(8) {
+            0..=1 => Harm::LoseDisk,
+            2 => Harm::Older(Part::Directory),
+            3 => Harm::Foreign(Part::Directory),
+            4 => Harm::DamageStore,
+            _ => {
+                state.reached.journal_all_caches_deleted += 1;
+                let mut steps: Vec<_> = (0..hosts).map(|host| Step::Harm(host, Harm::LoseDisk)).collect();
+                (0..hosts).for_each(|host| steps.extend([self.pause(0, 300), Step::Start(host)]));
+                steps.extend((0..hosts).map(Step::AwaitHealth));
+                return steps;
+            }
+        };
+        let mut steps = Vec::new();
+        if matches!(harm, Harm::Older(_)) {
+            steps.extend([Step::Copy(host), self.pause(100, 4_000)]);
+        }
+        steps.extend([Step::Harm(host, harm), self.pause(0, 1_000), Step::Start(host)]);
+        steps.extend([Step::Scrub(host), Step::AwaitHealth(host)]);
+        steps
+    }
+
+    /// The database loses confirmed rows, and the operator accepts that.
+    ///
+    /// A loss can be noticed only by a member that has applied one of the rows, and that reaches the database before the
+    /// others stop waiting for it. So the witness has no faults until then. The others do, unless they are stopped.
+    fn plan_loss(&mut self, witness: usize, state: &mut State) -> Vec<Step> {
+        use LossStep::{Accept, AwaitMark, AwaitWrite, Begin, Calm, Lose};
+        let all = 0..state.hosts.len();
+        let (keeps_running, keeps_caches) = (self.random.below(5) < 3, self.random.one_in(2));
+        let spared = if keeps_running { witness..witness + 1 } else { all.clone() };
+        let mut steps = vec![Step::Spare(spared), Step::Loss(Calm(true)), Step::Pause(SPARE_TIME)];
+        steps.extend([Step::Loss(Begin(witness)), self.pause(0, 1_500), Step::Loss(AwaitWrite(witness))]);
+        if keeps_running {
+            state.reached.journal_losses_while_running += 1;
+            steps.extend([Step::Loss(Lose), Step::Loss(AwaitMark)]);
+        } else if keeps_caches {
+            state.reached.journal_losses_found_at_start += 1;
+            steps.extend(all.clone().map(Step::Terminate));
+            steps.extend([Step::Loss(Lose), Step::Start(witness), Step::Loss(AwaitMark)]);
+            steps.extend(all.clone().map(Step::Start));
+        } else {
+            // No member can notice this loss, but the operator knows of it.
+            state.reached.journal_losses_without_caches += 1;
+            steps.extend(all.clone().map(|host| Step::Harm(host, Harm::LoseDisk)));
+            steps.push(Step::Loss(Lose));
+        }
+        let host = self.random.below(all.end as u64) as usize;
+        steps.push(Step::Loss(Calm(false)));
+        // A member that is restarted with the flag may begin another lineage.
+        steps.extend((keeps_running || keeps_caches).then_some(Step::Spare(host..host + 1)));
+        steps.extend([Step::Pause(SPARE_TIME), self.pause(0, 1_000)]);
+        steps.push(if self.random.one_in(3) { Step::Harm(host, Harm::LoseDisk) } else { Step::Kill(host) });
+        steps.extend([Step::Loss(Accept(host)), Step::Start(host), Step::AwaitLineage, Step::Spare(0..0)]);
+        steps.extend(all.clone().map(Step::Start).chain(all.map(Step::AwaitHealth)));
+        steps
+    }
+
+    /// Returns `None` if the step has to wait.
+    pub(super) fn execute_loss(
+        &mut self,
+        step: LossStep,
+        now: Duration,
+        state: &mut State,
+        disruptions: &mut Disruptions,
+    ) -> Option<()> {
+        let revision = state.log().revision;
+        let database = state.database.as_mut()?;
+        match step {
+            LossStep::Calm(is_calm) => database.is_calm = is_calm,
+            LossStep::Begin(witness) => {
+                let node = state.hosts[witness].node.upgrade().filter(|_| state.hosts[witness].is_serving)?;
+                let backup = Some(database.service.backup());
+                let backup = backup.filter(|backup| backup.present.contains_key(&node.identity().member_id))?;
+                let backup = self.random.one_in(2).then_some(backup);
+                if backup.is_none() {
+                    database.service.set_replication(Replication::Lagging);
+                }
+                self.loss = Some(Loss { backup, revision, requests: state.history.operations.len() });
+            }
+            LossStep::AwaitWrite(witness) => {
+                let applied = state.hosts[witness].node.upgrade()?.view().revision().get();
+                let later = state.history.operations.get(self.loss.as_ref()?.requests..)?;
+                later.iter().find(|operation| {
+                    matches!(operation.request, ClientRequest::Put { .. })
+                        && matches!(operation.answer, Some((revision, Answer::Done)) if revision <= applied)
+                })?;
+            }
+            LossStep::Lose => {
+                match self.loss.as_mut()?.backup.take() {
+                    Some(backup) => database.service.restore(backup),
+                    None => database.service.fail_over(),
+                }
+                database.lost_label = database.service.with_tables(|tables| Some(tables.head.as_ref()?.label.clone()));
+                disruptions.restored_at.get_or_insert(now);
+            }
+            LossStep::AwaitMark => drop(database.marked_label()?),
+            LossStep::Accept(host) => {
+                state.reached.forced_clusters += 1;
+                state.expect_lineage(Origin::Since(self.loss.take()?.revision), false);
+                state.hosts[host].forces_new_cluster = true;
+            }
+        }
+        Some(())
+    }
+}
