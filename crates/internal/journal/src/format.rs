@@ -32,6 +32,10 @@ pub struct Label {
     /// True if the journal begins with a snapshot at position 0.
     #[prost(bool, tag = "3")]
     pub is_restored: bool,
+    /// Random id of the last [`reopen`](crate::Database::reopen), or 0. It tells whether one that has failed had its
+    /// effect, and keeps a late one from having it again.
+    #[prost(fixed64, tag = "4")]
+    pub reopening: u64,
 }
 
 impl Label {

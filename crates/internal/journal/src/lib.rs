@@ -11,7 +11,7 @@
 //! use stentor_journal::{Cursor, Database, Label, Options, Protocol, memory};
 //!
 //! let database = memory::Service::new().connect();
-//! let label = Label { cluster_id: 7, generation: 1, is_restored: false };
+//! let label = Label { cluster_id: 7, generation: 1, is_restored: false, reopening: 0 };
 //! database.create(label.to_bytes()).await?;
 //!
 //! let (election_timeout, heartbeat) = (Duration::from_secs(1), Duration::from_millis(100));

@@ -172,7 +172,7 @@ pub struct Protocol {
     unknown: Option<Unknown>,
     /// Position of this member's last row.
     appended: u64,
-    /// The last term that this member has claimed in a row. It may not have read that row yet.
+    /// The term that this member has claimed in a row which it hasn't read yet, or 0.
     claimed: u64,
     /// The last term in which this member was out of touch while it led.
     lapsed: u64,
@@ -470,7 +470,7 @@ impl Protocol {
         let head = head.ok_or(Fault::Missing)?;
         (self.retry, self.end, self.snapshot) = (None, head.end.position, head.snapshot);
         // A restored backup has older snapshots, and the rows after them.
-        self.needs_snapshot &= start.position == 0 || self.has_snapshot_ahead();
+        self.needs_snapshot &= (start.position == 0 && self.snapshot.is_some()) || self.has_snapshot_ahead();
         self.others.answered_by(server);
         if sent.lists_members {
             self.others.listed(present, sent.began..now);
@@ -495,6 +495,11 @@ impl Protocol {
             }
             Some(own) => self.outbox.put_back(own.posted, own.content),
             None => {}
+        }
+        // The own row may have been lost before anyone has read it.
+        self.appended = self.appended.min(self.end);
+        if self.appended <= self.cursor.place.position {
+            self.claimed = 0;
         }
         self.settle_unknown();
         if has_appended || (self.unknown.is_none() && !self.has_batch()) {

@@ -3,7 +3,7 @@ use crate::memory::Tables;
 
 const TIMEOUT: Duration = Duration::from_secs(1);
 const STEP: Duration = Duration::from_millis(50);
-const LABEL: Label = Label { cluster_id: 9, generation: 5, is_restored: false };
+const LABEL: Label = Label { cluster_id: 9, generation: 5, is_restored: false, reopening: 0 };
 
 struct Member {
     protocol: Protocol,
@@ -400,4 +400,30 @@ fn a_member_behind_the_trimmed_rows_continues_after_the_snapshot() {
     world.run(&[1], STEP);
     assert_eq!(world.applied(1), ["c"]);
     assert_eq!(world.members[1].protocol.cursor(), world.members[0].protocol.cursor());
+}
+
+#[test]
+fn a_claim_that_is_lost_before_anyone_has_read_it_is_repeated() {
+    let mut world = World::new(2);
+    world.protocol(0).transfer_leadership(1);
+    let backup = world.tables.clone();
+    world.write(1, "a");
+    // Only the member with the claim remains, and it hasn't read the row before its own.
+    let exchange = Exchange { max_rows: 0, ..world.begin(0) };
+    let reply = world.tables.exchange(world.server, exchange).unwrap();
+    assert!(reply.has_appended);
+    world.finish(0, reply);
+    (world.tables, world.server) = (backup, 2);
+    world.run(&[0], 10 * TIMEOUT);
+    assert!(matches!(world.leadership(0), (3.., Some(0))), "{:?}", world.leadership(0));
+}
+
+#[test]
+fn a_new_member_reads_the_rows_if_the_snapshot_is_gone() {
+    let mut world = World::new(1);
+    world.write(0, "a");
+    let new = world.add();
+    world.protocol(new).await_snapshot();
+    world.run(&[0, new], TIMEOUT);
+    assert_eq!(world.applied(new), ["a"]);
 }

@@ -10,7 +10,7 @@ use crate::{Outcome, Target};
 /// Input: a row without its CRC, so that the decoder behind that is reached. It also serves as a note and as a label.
 pub const JOURNAL_ROW: Target = Target { name: "journal_row", decode, samples, refuses: true, cost: 1 };
 
-const LABEL: Label = Label { cluster_id: 1, generation: 1, is_restored: false };
+const LABEL: Label = Label { cluster_id: 1, generation: 1, is_restored: false, reopening: 0 };
 
 fn decode(bytes: &[u8]) -> Outcome {
     let _ = Label::from_bytes(bytes);

@@ -65,6 +65,7 @@ pub fn attach<'a>(
             environment,
             election_timeout: settings.election_timeout,
             is_forced: settings.force_new_cluster,
+            reopening: (environment.random)().max(1),
         };
         let mut outage = Outage::default();
         let (label, has_snapshot) = loop {
@@ -118,7 +119,7 @@ fn known_by(store: &Store, identity: Option<Identity>) -> Result<Option<Known>, 
     match identity {
         None if is_empty => Ok(None),
         Some(Identity { cluster_id, journal_generation: generation @ 1.., .. }) => {
-            let label = Label { cluster_id, generation, is_restored: false };
+            let label = Label { cluster_id, generation, ..Label::default() };
             Ok((!is_empty).then(|| Known { label, place: cursor_of(view.journal_cursor()).place }))
         }
         _ => Err(JournalError::NotACache),
@@ -127,7 +128,12 @@ fn known_by(store: &Store, identity: Option<Identity>) -> Result<Option<Known>, 
 
 /// Returns the label of a new journal.
 fn new_label(environment: &Environment, is_restored: bool) -> Label {
-    Label { cluster_id: (environment.random)().max(1), generation: (environment.wall_unix_ms)().max(1), is_restored }
+    Label {
+        cluster_id: (environment.random)().max(1),
+        generation: (environment.wall_unix_ms)().max(1),
+        is_restored,
+        reopening: 0,
+    }
 }
 
 /// Reads the head, the presences and the row after a position, in a way that a deposed primary can't answer.
@@ -154,6 +160,8 @@ struct Examiner<'a> {
     election_timeout: Duration,
     /// True until `--force-new-cluster` has had its effect.
     is_forced: bool,
+    /// [`Label::reopening`] for all attempts.
+    reopening: u64,
 }
 
 impl Examiner<'_> {
@@ -174,6 +182,10 @@ impl Examiner<'_> {
         if label.is_restored && head.snapshot.is_none() {
             return Err(JournalError::Unfinished);
         }
+        if self.is_forced && label.reopening == self.reopening {
+            warn!("began a new lineage with what the database has: remove --force-new-cluster before the next start");
+            self.is_forced = false;
+        }
         let loss = match known.map(|known| (known.label, verify(known.label, known.place, &reply))) {
             // Otherwise the journal may have been created by a member that found the database empty.
             Some((own, Err(Fault::Replaced(_))))
@@ -190,22 +202,21 @@ impl Examiner<'_> {
         if !self.is_forced {
             return loss.map_or(Ok(Some((label, head.snapshot.is_some()))), |fault| Err(fault.into()));
         }
-        let new = if loss.is_some() {
+        let generation = if loss.is_some() {
             // The time keeps generations apart even if a backup from before this one is restored.
             let newest = label.generation.max(known.map_or(0, |known| known.label.generation));
-            Label { generation: newest.saturating_add(1).max((self.environment.wall_unix_ms)()), ..label }.to_bytes()
+            newest.saturating_add(1).max((self.environment.wall_unix_ms)())
         } else if self.others_run(&reply).await? {
             warn!("ignoring --force-new-cluster, since other members run and none has found a loss: remove the flag");
             self.is_forced = false;
             return Ok(None);
         } else {
             // If a backup was restored and all caches were deleted, only the operator knows of the loss.
-            head.label.clone()
+            label.generation
         };
-        if within(limit, database.reopen(head.label.clone(), new, self.new_lineage())).await? {
-            warn!("began a new lineage with what the database has: remove --force-new-cluster before the next start");
-            self.is_forced = false;
-        }
+        let new = Label { generation, reopening: self.reopening, ..label }.to_bytes();
+        // The next look shows whether this has worked, also if it fails.
+        within(limit, database.reopen(head.label.clone(), new, self.new_lineage())).await?;
         Ok(None)
     }
 
