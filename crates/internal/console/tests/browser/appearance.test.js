@@ -3,9 +3,7 @@
 import assert from "node:assert/strict";
 import { after, before, test } from "node:test";
 
-import axe from "axe-core";
-
-import { press, screenshot, SCREENSHOTS, see, startBrowser } from "./browser.js";
+import { findViolations, press, screenshot, SCREENSHOTS, see, startBrowser } from "./browser.js";
 import { startDemo } from "./cluster.js";
 
 const SETTINGS = "/config/checkout/settings";
@@ -27,8 +25,17 @@ const SCENES = {
     "keys?key=/config/search/ranking.yaml",
     (page) => press(page, "Edit").then(() => see(page, ".verdict", "Valid YAML")),
   ],
+  everything: ["changes", (page) => see(page, ".facets", "/orders/")],
   leases: ["leases", (page) => Promise.all([see(page, ".queue", "holder"), see(page, "td", "/services/")])],
-  watchers: ["watchers", (page) => see(page, "tr.slow", "blocked")],
+  review: [
+    `keys?key=${SETTINGS}`,
+    async (page) => {
+      await press(page, "Edit");
+      await page.getByRole("textbox", { name: "Value" }).fill('{"replicas": 7,, oops');
+      await press(page, "Review");
+    },
+  ],
+  watchers: ["watchers", (page) => see(page, "tr.slow", "analytics")],
   usage: ["usage", (page) => see(page, "td", "/config/")],
   cluster: ["cluster", (page) => Promise.all([see(page, "td", "leader"), see(page, ".accounts", "operator")])],
 };
@@ -46,16 +53,6 @@ after(async () => {
   await demo?.kill();
 });
 
-async function findViolations(page, options) {
-  const { violations } = await page.evaluate(
-    (options) => axe.run({ ...options, resultTypes: ["violations"] }),
-    options,
-  );
-  return violations
-    .filter(({ impact }) => impact === "serious" || impact === "critical")
-    .map(({ id, nodes }) => `${id}: ${nodes[0].html} ${nodes[0].failureSummary}`);
-}
-
 /** Returns the cells, fields and buttons that reach beyond the screen, apart from lists that are meant to be swiped. */
 function findCutOff() {
   const isCut = (element) =>
@@ -69,10 +66,8 @@ function findCutOff() {
 
 test("every view is accessible and fits a phone", async (t) => {
   const page = await browser.open(t, demo, "#/cluster", { deviceScaleFactor: SCREENSHOTS ? 1.5 : 1 });
-  await page.evaluate(axe.source);
   for (const [name, [fragment, prepare]] of Object.entries(SCENES)) {
     await t.test(name, async () => {
-      await page.keyboard.press("Escape");
       await page.setViewportSize(LAPTOP);
       await page.evaluate((hash) => (location.hash = hash), `#/${fragment}`);
       await prepare(page);

@@ -4,6 +4,7 @@ import assert from "node:assert/strict";
 import { join } from "node:path";
 import { fileURLToPath } from "node:url";
 
+import axe from "axe-core";
 import { chromium } from "playwright-core";
 
 import { DEADLINE_MS } from "./cluster.js";
@@ -67,6 +68,16 @@ export function see(page, selector, text) {
 
 export function press(page, name) {
   return page.getByRole("button", { name, exact: true }).click();
+}
+
+/** Returns the serious faults of accessibility that axe finds with these options. */
+export async function findViolations(page, options = {}) {
+  if (await page.evaluate(() => !globalThis.axe)) await page.evaluate(axe.source);
+  const run = (options) => globalThis.axe.run({ ...options, resultTypes: ["violations"] });
+  const { violations } = await page.evaluate(run, options);
+  return violations
+    .filter(({ impact }) => impact === "serious" || impact === "critical")
+    .map(({ id, nodes }) => `${id}: ${nodes[0].html} ${nodes[0].failureSummary}`);
 }
 
 /** Saves a picture in the gallery as `name`, and in the documentation if `documentedName` is set. */

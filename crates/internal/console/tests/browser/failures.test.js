@@ -70,7 +70,7 @@ test("no change is missed or repeated when the server is killed", async (t) => {
   const expected = changes.map(({ version }) => version.kv.mod_revision);
   assert.ok(expected.length >= written);
   assert.deepEqual((await page.locator(".change .revision").allTextContents()).reverse(), expected);
-  assert.equal(await page.locator(".gap").count(), 0);
+  assert.equal(await page.locator(".gap:not(.end)").count(), 0);
 });
 
 test("a hidden page stops watching, and later reports what was compacted", async (t) => {

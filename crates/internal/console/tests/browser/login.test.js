@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { after, before, test } from "node:test";
 
 import { prefixRange, toWire } from "../../ui/lib/ranges.js";
-import { press, see, startBrowser } from "./browser.js";
+import { findViolations, press, see, startBrowser } from "./browser.js";
 import { startCluster } from "./cluster.js";
 
 let cluster, browser, member;
@@ -48,6 +48,10 @@ test("a login leads to the linked view, and lasts until the user logs out", asyn
   const page = await browser.open(t, member, "#/usage");
   await logIn(page, "root", "wrong");
   await see(page, "[role=alert]", "Authentication failed");
+  for (const colorScheme of ["dark", "light"]) {
+    await page.emulateMedia({ colorScheme });
+    assert.deepEqual(await findViolations(page), []);
+  }
   await logIn(page, "root");
   await see(page, "tbody", "/secret/");
   await page.reload();

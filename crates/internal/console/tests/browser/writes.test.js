@@ -94,6 +94,9 @@ test("the editor is loaded when it is needed, and warns if a valid document beco
     await see(page, "dialog button", "Save anyway");
 
     await press(page, "Back");
+    await page.getByRole("textbox", { name: "Value" }).fill("  a");
+    await page.keyboard.press("Enter");
+    assert.equal(await page.getByRole("textbox", { name: "Value" }).inputValue(), "  a\n  ");
     await page.getByRole("textbox", { name: "Value" }).fill(good);
     await press(page, "Review");
     await see(page, "dialog .added mark", "7");

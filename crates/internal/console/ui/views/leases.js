@@ -64,8 +64,8 @@ function Queues() {
 function Queue({ name, length, first = [] }) {
   const toItem = ({ key, value, lease }, index) => html`
     <li key=${key}>
-      <span class="badge ${index === 0 ? "good" : ""}">${index === 0 ? "holder" : `next ${index > 1 ? `+${index - 1}` : ""}`}</span>
-      <span class="preview">${value ? html`<${Spans} spans=${preview(atob(value))} />` : html`<span class="muted">no name</span>`}</span>
+      <span class="badge ${index === 0 ? "good" : ""}">${index === 0 ? "holder" : (["2nd", "3rd"][index - 1] ?? `${index + 1}th`)}</span>
+      <span class="preview">${value ? html`<${Spans} spans=${preview(atob(value))} />` : html`<span class="muted">no value</span>`}</span>
       <a class="key" title="Its lease" href=${link("leases", { id: hexId(lease) })}>${hexId(lease)}</a>
     </li>
   `;

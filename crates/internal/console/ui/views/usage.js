@@ -96,6 +96,7 @@ function Summary({ data }) {
   const { total = {} } = data ?? {};
   const [used, quota, leases] = ["used_bytes", "quota_bytes", "lease_bytes"].map((name) => field(name)(data ?? {}));
   const isWhole = !total.key;
+  const limit = quota > 0 ? `of ${size(quota)}` : "without a quota";
   const scope = isWhole ? "" : " in this prefix";
   const stat = (label, column, note, tone) =>
     html`<${Stat} label=${label} tone=${tone} value=${data && figure(total, column)} note=${data && note} />`;
@@ -110,11 +111,9 @@ function Summary({ data }) {
       <//>`
     }
     <div class="stats">
-      <${Stat} label="Whole store" value=${data && size(used)} note=${data && (quota > 0 ? `of ${size(quota)}` : "without a quota")}>
-        ${leases > 0 && html`<p class="muted">${size(leases)} of it for leases</p>`}
-      <//>
+      <${Stat} label="Whole store" value=${data && size(used)} note=${data && limit + (leases > 0 ? `, with ${size(leases)} for leases` : "")} />
       ${stat(`Current${scope}`, "current", `in ${plural(Number(total.keys ?? 0), "key")}`, "accent")}
-      ${stat(`History${scope}`, "history", "a compaction would free this", "history")}
+      ${stat(`History${scope}`, "history", "a compaction would free it", "history")}
       ${stat(`Writes per second${scope}`, "writes")}
     </div>
   `;

@@ -63,6 +63,8 @@ async function loadWatchers(gateway, { prefix, isBehind, sort }, signal) {
       state: STATES[watcher.state] ?? { label: "unknown", tone: "" },
       lagRevisions: number(watcher.lag_revisions),
       lagMs: number(watcher.lag_ms),
+      // The server learns the time only when it reads the watcher's events from history.
+      isLagUnknown: watcher.state !== "WATCHER_STATE_SYNCED" && !watcher.lag_ms && Boolean(watcher.lag_revisions),
       behindSinceMs: number(watcher.behind_since_unix_ms),
       events: number(watcher.events),
       bytes: number(watcher.bytes),
@@ -139,27 +141,30 @@ export function Watchers({ params: { prefix = "", only, client = "", sort, rever
 function Totals({ data }) {
   const isPartial = data?.answered < data?.members;
   const atLeast = (text) => (isPartial ? `≥ ${text}` : text);
+  const isTimeUnknown = data?.behind > 0 && data.slowestMs === 0;
+  const revisions = data && plural(data.slowestRevisions, "revision");
   const members = data && `${isPartial ? `${data.answered} of ` : ""}${plural(data.members, "member")}`;
   return html`
     <div class="stats">
       <${Stat} label="Watchers" value=${data && atLeast(count(data.all))} note=${data && `in ${plural(data.streams, "stream")} on ${members}`} />
       <${Stat} label="Behind" value=${data && atLeast(count(data.behind))} note=${data?.blocked > 0 && `of which ${count(data.blocked)} blocked`} />
-      <${Stat} label="Slowest" value=${data && atLeast(duration(data.slowestMs))} note=${data && `or ${plural(data.slowestRevisions, "revision")}`} />
+      <${Stat} label="Slowest" value=${data && atLeast(isTimeUnknown ? revisions : duration(data.slowestMs))} note=${data && !isTimeUnknown && `or ${revisions}`} />
       <${Stat} label="Memory for events" value=${data && atLeast(size(data.heldBytes))} />
     </div>
   `;
 }
 
-function Row({ keys, peer, agent, member, state, lagRevisions, lagMs, behindSinceMs, events, bytes, openedMs, ageMs }) {
+function Row({ keys, peer, agent, member, state, events, bytes, openedMs, ageMs, ...lag }) {
+  const { lagRevisions, lagMs, isLagUnknown, behindSinceMs } = lag;
   return html`
-    <tr class=${lagMs >= SLOW_MS ? "slow" : ""}>
+    <tr class=${lagMs >= SLOW_MS || (isLagUnknown && ageMs >= SLOW_MS) ? "slow" : ""}>
       <td class="wide"><span class="key" title=${keys}>${keys}</span></td>
       <td class="client" title=${agent}>${agent.split(" ")[0]} <span class="muted">${peer}</span></td>
       <td class="member" data-label="on">${member}</td>
       <td class="condition" title=${state.help}><span class="dot ${state.tone}" />${state.label}</td>
       <td class="number lag ${lagRevisions > 0 ? "" : "minor"}" data-unit="revisions">${lagRevisions > 0 ? count(lagRevisions) : "–"}</td>
       <td class="number lag ${lagMs > 0 ? "" : "minor"}" data-unit="behind" title=${behindSinceMs ? `Behind since ${dateTime(behindSinceMs)}` : undefined}>
-        ${lagMs > 0 ? duration(lagMs) : "–"}
+        ${lagMs > 0 ? duration(lagMs) : isLagUnknown ? "unknown" : "–"}
       </td>
       <td class="number minor">${count(events)}</td>
       <td class="number minor">${size(bytes)}</td>

@@ -47,7 +47,7 @@ export function Progress({ scan: { next, examined, isDone, isRunning, error, sto
 
 /** The initial of a user, in a colour that depends on the name. */
 export function Avatar({ name }) {
-  const hue = [...name].reduce((hash, letter) => (hash * 31 + letter.codePointAt(0) * 47) % 360, 0);
+  const hue = [...name].reduce((hash, letter) => (hash * 5 + letter.codePointAt(0)) % 359, 0);
   return html`<span class="avatar ${name ? "" : "unknown"}" style=${{ "--hue": String(hue) }} aria-hidden="true">${[...name][0] ?? "?"}</span>`;
 }
 
