@@ -115,7 +115,7 @@ function Comparison({ span, prefix, user, showsLeased, onRestore }) {
     return number > 0 && html`<span class="badge ${kind}">${count(number)} ${text}</span>`;
   };
   const toGroup = (group, index) => html`
-    <${Group} key=${group.id} ...${group} span=${span} opens=${index < OPEN_GROUPS} selection=${selection} onRestore=${restore} />
+    <${Group} key=${group.id} ...${group} span=${span} isComplete=${scan.isDone} opens=${index < OPEN_GROUPS} selection=${selection} onRestore=${restore} />
   `;
   const hidden = scan.items.length - shown.length;
   return html`
@@ -140,7 +140,7 @@ function Comparison({ span, prefix, user, showsLeased, onRestore }) {
             scan.isDone &&
             shown.length === 0 &&
             html`<${Empty} title=${hidden > 0 ? `The filters hide ${plural(hidden, "difference")}` : `No key ${access.isRoot ? "" : "that you may read "}differs`}>
-              Changes that were reverted in between don't count. <a href=${link("live", { prefix })}>Live</a> lists every write.
+              Changes that were reverted in between don't count. <a href=${link("live", { prefix })}>Live</a> lists the latest writes.
               <${PrefixHint} prefix=${prefix} />
             <//>`
           }
@@ -222,7 +222,7 @@ function FacetList({ title, items, children }) {
 }
 
 /** Keys that one author has changed at about the same time. */
-function Group({ user, newest, oldest, differences, span, opens, selection, onRestore }) {
+function Group({ user, newest, oldest, differences, span, isComplete, opens, selection, onRestore }) {
   const [limit, setLimit] = useState(SMALL_GROUP);
   const keys = useMemo(() => keysToRestore(differences), [differences]);
   const revisions =
@@ -237,7 +237,7 @@ function Group({ user, newest, oldest, differences, span, opens, selection, onRe
     <article class="group">
       <header>
         <${Avatar} name=${user} />
-        <h2><strong>${user || "Someone"}</strong> changed ${plural(differences.length, "key")}</h2>
+        <h2><strong>${user || "Someone"}</strong> changed ${!isComplete && "at least "}${plural(differences.length, "key")}</h2>
         <span class="muted" title=${dateTime(newest.unixMs)}>
           ${newest.unixMs > 0 && `${duration(span.nowMs - newest.unixMs)} ago · `}${revisions}
         </span>
