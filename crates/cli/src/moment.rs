@@ -29,6 +29,11 @@ pub(crate) fn warn_if_unreliable(found: Stamp) {
     }
 }
 
+/// Returns whether an error says that a moment is older than the kept history.
+pub(crate) fn is_before_history(error: &stentor_client::Error) -> bool {
+    error.server_message().is_some_and(|text| text.contains("history starts at"))
+}
+
 /// Parses the value of a flag; see [`HELP`].
 pub(crate) fn parse(text: &str) -> Result<Moment, String> {
     parse_at(text, &ZonedDateTime::now())

@@ -417,6 +417,7 @@ fn history_says_where_it_starts_after_a_compaction() {
         assert!(store.run(line).err.contains("History starts at revision 4 at "), "{line}");
     }
     assert_eq!(store.json("history a")["oldest"]["revision"], 4);
+    assert!(store.ok("diff").starts_with("From revision 4 at TIME"));
 }
 
 #[test]

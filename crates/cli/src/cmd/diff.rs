@@ -1,3 +1,5 @@
+use std::time::Duration;
+
 use stentor_client::Revision;
 use stentor_client::history::{Difference, Moment};
 
@@ -13,9 +15,9 @@ use crate::session::Session;
 pub(crate) struct Args {
     #[command(flatten)]
     keys: Selection,
-    /// Moment of the old state
-    #[arg(long, visible_alias = "since", value_name = "MOMENT", value_parser = moment::parse, default_value = "10m")]
-    from: Moment,
+    /// Moment of the old state [default: 10m, or where history starts if that is later]
+    #[arg(long, visible_alias = "since", value_name = "MOMENT", value_parser = moment::parse)]
+    from: Option<Moment>,
     /// Moment of the new state
     #[arg(long, alias = "until", value_name = "MOMENT", value_parser = moment::parse, default_value = "now")]
     to: Moment,
@@ -23,6 +25,8 @@ pub(crate) struct Args {
     #[arg(long, alias = "diff", short_alias = 'p')]
     values: bool,
 }
+
+const DEFAULT_FROM: Moment = Moment::Ago(Duration::from_secs(600));
 
 const EXAMPLES: &str = "\
 Examples:
@@ -36,7 +40,11 @@ impl Args {
         let printer = session.printer;
         printer.refuse_all(&[Format::Fields, Format::Table, Format::Protobuf])?;
         let history = session.client()?.history();
-        let (from, to) = (history.resolve(self.from).await?, history.resolve(self.to).await?);
+        let from = match history.resolve(self.from.unwrap_or(DEFAULT_FROM)).await {
+            Err(error) if self.from.is_none() && moment::is_before_history(&error) => history.oldest().await?,
+            found => found?,
+        };
+        let to = history.resolve(self.to).await?;
         [from, to].into_iter().for_each(moment::warn_if_unreliable);
         let scan = history.diff(self.keys.range(), from, to);
         if printer.format == Format::Json {

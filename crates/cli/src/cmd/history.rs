@@ -111,7 +111,7 @@ impl Args {
     async fn resolve(&self, history: &History) -> Result<Option<Stamp>> {
         let Some(since) = self.since else { return Ok(None) };
         match history.resolve(since).await {
-            Err(error) if error.server_message().is_some_and(|text| text.contains("history starts at")) => Ok(None),
+            Err(error) if moment::is_before_history(&error) => Ok(None),
             found => Ok(Some(found.inspect(|found| moment::warn_if_unreliable(*found))?)),
         }
     }

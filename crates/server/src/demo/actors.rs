@@ -57,9 +57,6 @@ pub(super) const WATCHERS: [Watcher; 4] = [
     Watcher { name: "analytics/0.7.0", prefix: "/orders/", is_stuck: true },
 ];
 
-/// Number of revisions by which the stuck watcher starts behind. Their events must not fit into one frame.
-const BACKLOG: i64 = 1_000;
-
 /// Time after which a watcher starts again, so that the stuck one stays within the kept history.
 const WATCH_TIME: Duration = Duration::from_secs(3600);
 
@@ -136,21 +133,18 @@ fn is_checkout_broken(node: &Node) -> bool {
 
 impl Watcher {
     /// Watches the server at `url`. Never returns.
-    pub(super) async fn keep_watching(&self, url: &str, node: &Node) {
+    pub(super) async fn keep_watching(&self, url: &str) {
         loop {
-            let view = node.view();
-            let behind = (view.revision().get() - BACKLOG).max(view.compacted().unwrap_or_default().get());
-            drop(view);
             // A watch fails if the user enables authentication.
-            let _ = timeout(WATCH_TIME, self.watch(url, if self.is_stuck { behind } else { 0 })).await;
+            let _ = timeout(WATCH_TIME, self.watch(url)).await;
             sleep(Duration::from_secs(1)).await;
         }
     }
 
     /// Makes one call. It doesn't use the client library, which reads ahead of its program, and so is never stuck.
-    async fn watch(&self, url: &str, start_revision: i64) -> Result<(), BoxError> {
+    async fn watch(&self, url: &str) -> Result<(), BoxError> {
         let (key, range_end) = KeyRange::prefix(self.prefix).to_wire();
-        let create = WatchCreateRequest { key, range_end, start_revision, ..WatchCreateRequest::default() };
+        let create = WatchCreateRequest { key, range_end, ..WatchCreateRequest::default() };
         let message = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }.encode_to_vec();
         let framed = [&Prefix::encode(message.len().try_into()?)[..], &message].concat();
         let request = http::Request::post("/etcdserverpb.Watch/Watch")

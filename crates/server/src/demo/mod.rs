@@ -69,7 +69,7 @@ async fn serve(config: Config, is_displaced: bool) -> Result<(), BoxError> {
     actors::add_accounts(&node).await?;
     // The demo is of use even if nobody reads this.
     let _ = std::io::stdout().write_all(instructions(&url, mistake, is_displaced).as_bytes());
-    let watchers: Vec<_> = actors::WATCHERS.iter().map(|watcher| watcher.keep_watching(&url, &node)).collect();
+    let watchers: Vec<_> = actors::WATCHERS.iter().map(|watcher| watcher.keep_watching(&url)).collect();
     tokio::select! {
         biased;
         _ = terminate.recv() => {}
