@@ -73,7 +73,7 @@ impl Local {
         machine::capture(self.command("initdb").args(["--auth=reject", "--encoding=UTF8", "--locale=C", "partial"]))?;
         std::fs::write(partial.join("pg_hba.conf"), ACCESS)?;
         let mut single = self.command("postgres");
-        single.args(["--single", "-D", "partial", "-c", "exit_on_error=on", "postgres"]);
+        single.args(["--single", "-D", "partial", "--exit_on_error=on", "--log_checkpoints=off", "postgres"]);
         let mut child = single.stdin(Stdio::piped()).stdout(Stdio::null()).spawn()?;
         let statements = b"CREATE ROLE stentor LOGIN\nCREATE DATABASE stentor OWNER stentor\n";
         child.stdin.take().context("no standard input")?.write_all(statements)?;

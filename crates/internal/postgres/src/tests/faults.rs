@@ -130,7 +130,9 @@ async fn an_unfit_database_gets_a_clear_message_and_is_used_once_it_is_fit() -> 
     assert_fails(once(&Servers::url_of(std::slice::from_ref(&nowhere))).await, Unreachable, &nowhere);
     assert_fails(once(&Servers::url_of(&[nowhere, addresses[1].clone()])).await, ReadOnly, "it is a standby");
     assert_fails(once(&format!("{url}?dbname=missing")).await, Refused, "create it");
-    assert_fails(once(&format!("{url}?dbname=postgres")).await, Refused, "must own the database");
+    servers.sql("ALTER SCHEMA public OWNER TO postgres; REVOKE CREATE ON SCHEMA public FROM public")?;
+    assert_fails(once(&url).await, Refused, "must own the database");
+    servers.sql("GRANT CREATE ON SCHEMA public TO stentor")?;
 
     let mut member = Member::join(&url, 1).await?;
     let changes = [

@@ -23,11 +23,13 @@ fn present(servers: &mut Servers, identity: &Identity) -> Result<()> {
 }
 
 fn start(programs: &std::path::Path) -> Result<Servers> {
-    let mut servers = Servers::start(programs, &[])?;
+    let mut servers = Servers::start(programs, &["password_encryption = 'scram-sha-256'"])?;
     for user in ["encrypted", "plain", "certified", "scram"] {
         servers.sql(&format!("CREATE ROLE {user} LOGIN PASSWORD 'sécret' IN ROLE stentor"))?;
     }
     servers.primary().write_file("pg_hba.conf", ACCESS)?;
+    // The tables belong to the user who creates them.
+    servers.sql("ALTER ROLE scram SET role = stentor")?;
     Ok(servers)
 }
 
