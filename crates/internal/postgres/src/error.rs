@@ -3,6 +3,7 @@
 use std::error::Error;
 use std::io;
 
+use rustls::CertificateError;
 use stentor_journal::{DatabaseError, ErrorKind};
 
 /// An error with a message that includes it.
@@ -35,7 +36,18 @@ pub(crate) fn from_statement(error: tokio_postgres::Error) -> DatabaseError {
 }
 
 pub(crate) fn from_io(error: io::Error) -> DatabaseError {
-    DatabaseError::new(kind_of_io(&error), error)
+    let advice = match error.get_ref().and_then(|cause| cause.downcast_ref()) {
+        Some(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
+            "`sslrootcert` must have the authority of the server's certificate"
+        }
+        Some(rustls::Error::InvalidCertificate(CertificateError::Other(other)))
+            if other.0.downcast_ref() == Some(&webpki::Error::UnsupportedCertVersion) =>
+        {
+            "the server's certificate has X.509 version 1; sign it again, with a subjectAltName"
+        }
+        _ => return DatabaseError::new(kind_of_io(&error), error),
+    };
+    DatabaseError::new(ErrorKind::Refused, Explained { message: format!("{error}: {advice}"), source: error.into() })
 }
 
 /// Returns the code of the server's report that has caused an error.

@@ -63,7 +63,7 @@ async fn each_sslmode_works_as_in_libpq() -> Result<()> {
         ("user=plain".to_owned(), None),
         ("sslmode=require user=encrypted".to_owned(), None),
         ("sslmode=require user=plain".to_owned(), Some("no pg_hba.conf entry")),
-        (format!("sslmode=require {foreign}"), Some("UnknownIssuer")),
+        (format!("sslmode=require {foreign}"), Some("must have the authority")),
         (format!("sslmode=verify-ca {trusted} host=other.example.com"), None),
         (format!("sslmode=verify-ca {foreign} host=other.example.com"), Some("UnknownIssuer")),
         (format!("sslmode=verify-ca {trusted} sslcrl={} host=a", revoked.display()), Some("Revoked")),
