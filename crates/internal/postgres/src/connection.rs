@@ -68,7 +68,7 @@ pub(crate) fn get<'a, T: FromSql<'a>>(row: &'a Row, column: &str) -> Result<T, D
     row.try_get(column).map_err(error::from_statement)
 }
 
-/// Where notifications go.
+/// The source and the receiver of a cluster's notifications.
 #[derive(Clone)]
 pub(crate) struct Hints {
     /// The cluster's channel of `NOTIFY`.

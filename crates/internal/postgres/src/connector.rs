@@ -15,7 +15,7 @@ use crate::settings::{Host, Settings};
 use crate::socket::Address;
 use crate::{error, schema, statements};
 
-/// What the connections of a member share.
+/// State shared by the connections of a member.
 pub(crate) struct Connector {
     pub(crate) settings: Settings,
     pub(crate) cluster: String,

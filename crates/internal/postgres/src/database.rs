@@ -19,7 +19,7 @@ use crate::statements;
 
 /// The second connection is closed after it wasn't used for so long.
 const IDLE_TIME: Duration = Duration::from_secs(10);
-/// The most that one call deletes. Each row or piece may have megabytes.
+/// Maximum number of rows and pieces that one call deletes. Each row or piece may have megabytes.
 const TRIM_ROWS: i64 = 256;
 const TRIM_PIECES: i64 = 32;
 
@@ -31,14 +31,14 @@ pub struct Postgres {
     connector: Arc<Connector>,
     /// Lock order: this, then `others`.
     exchanges: Mutex<Slot>,
-    /// With the start of its latest call.
+    /// The connection for all other calls, and the start time of its latest call.
     others: Mutex<(Slot, Option<Instant>)>,
 }
 
 /// A cluster that has a journal in the database.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterInfo {
-    /// Its name.
+    /// Name of the cluster.
     pub name: String,
     /// True if a member has found that confirmed rows are missing.
     pub is_lost: bool,
@@ -124,7 +124,7 @@ impl Postgres {
             let (channel, position) = (&self.connector.hints.channel, head.end.position.to_string());
             connection.post(statements::NOTIFY, &[Value::Text(channel), Value::Text(&position)]);
         }
-        // The commit has confirmed the rows up to its head. They are read after it, when nobody waits for this member.
+        // The commit has confirmed the rows up to its head. Read them afterwards, while no lock is held.
         let last = head.end.position.saturating_sub(reply.has_appended.into());
         if last > exchange.after && exchange.max_rows > 0 {
             let values = [
@@ -149,7 +149,7 @@ impl Database for Postgres {
     fn exchange(&self, exchange: Exchange) -> Call<'_, Reply> {
         Box::pin(async move {
             let mut slot = self.exchanges.lock().await;
-            // What has broken this connection has probably left the other one at the wrong server.
+            // Close the second connection if it is idle, or may still be connected to a former primary.
             if let Ok(mut others) = self.others.try_lock()
                 && others.1.is_some_and(|used| !slot.is_connected() || used.elapsed() > IDLE_TIME)
             {
@@ -245,7 +245,7 @@ fn id(id: u64) -> Value<'static> {
     Value::Number(id.cast_signed())
 }
 
-/// Converts a number whose order matters.
+/// Converts a number that is compared by size. Saturates at `i64::MAX`.
 fn count(count: u64) -> Value<'static> {
     Value::Number(count.try_into().unwrap_or(i64::MAX))
 }

@@ -35,7 +35,7 @@ pub(crate) async fn log_in(
     let mut config = Config::new();
     config.user(&settings.user).dbname(&settings.database).channel_binding(settings.channel_binding);
     config.application_name(settings.application_name.as_deref().unwrap_or(application));
-    // With these, tokio-postgres leaves the negotiation to us.
+    // These settings make tokio-postgres skip its own negotiation of TLS.
     config.ssl_mode(ClientSslMode::Require).ssl_negotiation(SslNegotiation::Direct);
     if let Some(password) = password {
         config.password(password);

@@ -54,7 +54,7 @@ const WITHOUT_EFFECT: &[&str] = &[
 /// Variables that are refused, since ignoring them would connect to another server, or less safely.
 const UNSUPPORTED_VARIABLES: &[&str] = &["PGSERVICE", "PGREQUIREAUTH", "PGREQUIREPEER", "PGREQUIRESSL", "PGSSLCRLDIR"];
 
-/// Where the packages of Debian and Red Hat put the server's socket.
+/// Directory of the server's socket in the packages of Debian and Red Hat.
 const DEFAULT_HOST: &str = "/var/run/postgresql";
 const DEFAULT_PORT: u16 = 5432;
 const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -73,7 +73,7 @@ pub enum SettingsError {
     Value {
         /// The keyword.
         keyword: &'static str,
-        /// What it may be.
+        /// Description of the valid values.
         expected: String,
     },
     /// A file is missing, or has invalid contents.
@@ -83,12 +83,12 @@ pub enum SettingsError {
         keyword: &'static str,
         /// The file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The underlying error.
         cause: Box<dyn std::error::Error + Send + Sync>,
     },
 }
 
-/// Where PostgreSQL is, and how to log in. `Display` and `Debug` show a URL without the password.
+/// Hosts and credentials of a connection to PostgreSQL. `Display` and `Debug` show a URL without the password.
 ///
 /// ```
 /// use stentor_postgres::Settings;

@@ -11,7 +11,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_postgres::tls::{ChannelBinding, TlsConnect, TlsStream};
 
-/// Where a server listens.
+/// Address of a server.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) enum Address {
     Tcp(SocketAddr),

@@ -182,7 +182,7 @@ async fn a_transaction_pooler_changes_nothing() -> Result<()> {
     let file = directory.path().join("pgbouncer.ini");
     std::fs::write(&file, settings)?;
     let mut command = Command::new(pgbouncer);
-    // It refuses to run as root.
+    // PgBouncer refuses to run as root.
     command.args((whoami::username()? == "root").then_some("--user=nobody"));
     let pooler = Running::start(command.arg(file));
     let deadline = Instant::now() + TIMEOUT;
