@@ -91,6 +91,7 @@ struct Crash {
 }
 
 #[derive(clap::Args)]
+#[group(skip)]
 struct Chaos {
     /// Path of the server under test
     #[arg(long)]
