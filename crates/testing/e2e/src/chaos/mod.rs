@@ -46,7 +46,6 @@ const SETUP: Setup = Setup {
         "--heartbeat-interval=29",
         "--election-timeout=271",
         "--snapshot-count=200",
-        "--snapshot-catchup-entries=100",
         "--watch-progress-notify-interval=300ms",
     ],
     has_tls: false,
@@ -106,11 +105,12 @@ async fn unless_interrupted<T>(run: impl Future<Output = Result<T>>) -> Result<T
 async fn run_part(options: &Options) -> Result<Report> {
     let directory = tempfile::tempdir().context("cannot create a directory")?;
     let mut cluster = Cluster::new(options, &SETUP, directory.path())?;
-    if options.is_short() {
-        // A member must need a snapshot after a brief fault.
-        for server in &mut cluster.processes.servers {
-            server.flags.extend(["--snapshot-count=20", "--snapshot-catchup-entries=10"].map(String::from));
-        }
+    // In a short run, a member must need a snapshot after a brief fault.
+    let kept_entries = if options.is_short() { 10 } else { 100 };
+    for server in &mut cluster.processes.servers {
+        server.flags.push(format!("--snapshot-count={}", 2 * kept_entries));
+        // Only Raft has this flag.
+        server.flags.extend(cluster.database.is_none().then(|| format!("--snapshot-catchup-entries={kept_entries}")));
     }
     run_on(&mut cluster, options).await.map_err(|error| {
         cluster.keep(directory.path());
