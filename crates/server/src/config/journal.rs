@@ -142,7 +142,7 @@ pub(super) fn check_flags(values: &Values, is_relay: bool) -> Result<(), ConfigE
         };
     }
     if values.text("journal").is_empty() {
-        // It is left over from a template, and the member would begin a cluster of its own.
+        // If a template has left it empty, the member must not create a cluster with Raft.
         return Err(usage("--journal is empty: set it to a URL such as postgres://USER@HOST/DATABASE, or remove it"));
     }
     if is_relay {

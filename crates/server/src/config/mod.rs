@@ -86,7 +86,7 @@ pub enum Command {
     },
     /// Manage the clusters in a database, and exit.
     Journal {
-        /// What to do.
+        /// The command to run.
         command: JournalCommand,
         /// The database, and the name of the cluster.
         journal: JournalConfig,

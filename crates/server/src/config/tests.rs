@@ -295,7 +295,8 @@ fn journald_output_falls_back_to_stderr() {
 
 #[test]
 fn every_flag_of_the_table_parses() {
-    for flag in flags::FLAGS.iter().filter(|flag| flag.name != "config-file") {
+    // An empty --journal is refused.
+    for flag in flags::FLAGS.iter().filter(|flag| flag.name != "config-file" && flag.group != flags::Group::Journal) {
         let mut args = vec![format!("--{}={}", flag.name, flag.default)];
         if flag.name == "listen-client-urls" {
             args.push("--advertise-client-urls=http://localhost:2379".into());

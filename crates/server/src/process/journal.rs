@@ -116,7 +116,7 @@ async fn delete(journal: &JournalConfig, is_forced: bool) -> Outcome {
     Ok(format!("Deleted the cluster {name}.\n"))
 }
 
-/// Returns whether a member shows a sign of life. Those that were killed may still be listed.
+/// Returns whether any presence changes. Members that were killed may still have one.
 async fn has_running_member(database: &dyn Database) -> Result<bool, DatabaseError> {
     let member = rand::random();
     let others = async |turn| {

@@ -13,7 +13,7 @@ use super::{Failure, Host};
 use crate::config::{Config, JournalConfig};
 use crate::member::{MemberError, Origin};
 
-/// Number of damaged caches that one server replaces. A disk that keeps damaging data needs a human.
+/// Maximum number of damaged caches that one server replaces. After that, the operator must check the disk.
 const MAX_REPLACED: usize = 3;
 
 /// Opens the cache, and waits until the database answers. The cache is emptied first if there is `damage`. Cancel safe.
