@@ -5,15 +5,20 @@ const HIDDEN: &str = "***";
 /// Replaces what looks like a password in a URL or after `password=`. In doubt, it hides too much.
 pub(super) fn hide(text: &str) -> String {
     let text = hide_in_url(text).unwrap_or_else(|| text.to_owned());
-    let mut parts = text.split("password=");
-    let first = parts.next().unwrap_or_default().to_owned();
-    parts.fold(first, |shown, part| {
-        let end = match part.starts_with('\'') {
-            true => part.rfind('\'').filter(|quote| *quote > 0).map(|quote| quote + 1),
-            false => part.find(' '),
-        };
-        format!("{shown}password={HIDDEN}{}", end.map_or("", |end| &part[end..]))
-    })
+    let (mut shown, mut rest) = (String::new(), &*text);
+    while let Some((before, after)) = rest.split_once("password") {
+        shown = format!("{shown}{before}password");
+        rest = after;
+        if let Some(value) = after.trim_start().strip_prefix('=').map(str::trim_start) {
+            let end = match value.starts_with('\'') {
+                true => value.rfind('\'').filter(|quote| *quote > 0).map(|quote| quote + 1),
+                false => value.find(' '),
+            };
+            shown = format!("{shown}={HIDDEN}");
+            rest = end.map_or("", |end| &value[end..]);
+        }
+    }
+    shown + rest
 }
 
 fn hide_in_url(text: &str) -> Option<String> {
@@ -33,6 +38,7 @@ mod tests {
             ("postgres://u:a b@c@h:1/d is bad", "postgres://u:***@h:1/d is bad"),
             ("host=h password=secret user=u", "host=h password=*** user=u"),
             ("password='a b' user=u", "password=*** user=u"),
+            ("password = password1 and a password", "password=*** and a password"),
             ("password='a b", "password=***"),
             ("postgres://u@h:1/d?password=secret", "postgres://u@h:1/d?password=***"),
             ("http://h:1 is bad", "http://h:1 is bad"),
