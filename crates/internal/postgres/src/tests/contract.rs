@@ -124,10 +124,17 @@ fn data(random: &mut StdRng) -> Bytes {
 async fn compare(url: &str) -> Result<()> {
     let mut random = StdRng::seed_from_u64(seed(1));
     let mut clusters = ["A".repeat(100), "ä'; --".to_owned()].map(|name| (Twins::new(url, &name), name));
-    for _ in 0..400 {
+    for step in 0.. {
+        let (mut appended, mut published) = (0, 0);
         for (twins, _) in &mut clusters {
             twins.step(&mut random).await?;
+            appended += twins.appended;
+            published += twins.published;
         }
+        if step >= 400 && appended > 50 && published > 3 {
+            break;
+        }
+        ensure!(step < 4000, "only {appended} appends and {published} snapshots");
     }
     let mut expected = Vec::new();
     for (twins, name) in &clusters {
@@ -137,9 +144,6 @@ async fn compare(url: &str) -> Result<()> {
         expected.extend(tables.head.map(|head| ClusterInfo { name: name.clone(), is_lost: head.is_lost, rows, bytes }));
     }
     assert_eq!(clusters[0].0.real.clusters().await?, expected);
-    let total = |count: fn(&Twins) -> usize| clusters.iter().map(|(twins, _)| count(twins)).sum::<usize>();
-    let (appended, published) = (total(|twins| twins.appended), total(|twins| twins.published));
-    ensure!(appended > 50 && published > 3, "only {appended} appends and {published} snapshots");
     Ok(())
 }
 
