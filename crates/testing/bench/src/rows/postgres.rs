@@ -60,8 +60,9 @@ pub(super) async fn swap(target: &mut Target, size: Size, members: usize) -> Res
 pub(super) async fn events(target: &mut Target, size: Size) -> Result<Figures> {
     target.add_to_database(0)?;
     let (first, second) = target.endpoints().split_at(1);
-    let (writers, other_writers) = (Clients::connect(first, 4).await?, Clients::connect(second, 4).await?);
-    let count = size.or_tiny(500, 100);
+    let (writers, other_writers) = (Clients::connect(first, 16).await?, Clients::connect(second, 16).await?);
+    // One key for each swap of a phase, so that the swaps of a server that falls behind don't conflict.
+    let count = size.pick(100, 200, 2_000);
     let (work, keys) = swaps(&writers, "/registry/pods/", count).await?;
     let (other_work, _) = swaps(&other_writers, "/registry/leases/", count).await?;
     let mut streams = Streams::open(second, 1, 1).await?;
