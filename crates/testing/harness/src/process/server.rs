@@ -15,7 +15,7 @@ use super::{TIMEOUT, free_port, free_url};
 
 /// Log message of a server that is ready.
 pub const READY: &str = "ready to serve client requests";
-/// The same of kine.
+/// Log message of a kine that is ready.
 pub const KINE_READY: &str = "Kine available at";
 /// Number of attempts with other ports if one is in use.
 const PORT_ATTEMPTS: usize = 5;
