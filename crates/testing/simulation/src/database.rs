@@ -207,7 +207,7 @@ impl DatabaseFaults {
         }
         let snapshot = database.service.with_tables(|tables| Some(tables.head.as_ref()?.snapshot.as_ref()?.id));
         state.reached.journal_snapshots += u64::from(std::mem::replace(&mut self.snapshot, snapshot) != snapshot);
-        if state.wrong.is_empty() && database.marked_label().is_some_and(|label| Some(label) != database.lost_label) {
+        if database.marked_label().is_some_and(|label| Some(label) != database.lost_label) {
             state.report("the journal is marked as lost, but has all confirmed rows".to_owned());
         }
     }

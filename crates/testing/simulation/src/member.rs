@@ -114,7 +114,8 @@ async fn supervise(world: &World, number: usize, role: &Role, mut random: Random
                 state.hosts[number].replace(Role::Empty, Disks::new());
                 return Ok(());
             }
-            Exit::Damaged | Exit::NotJoined | Exit::Diverged => tokio::time::sleep(RESTART_DELAY).await,
+            Exit::Damaged | Exit::NotJoined => tokio::time::sleep(RESTART_DELAY).await,
+            Exit::Diverged => tokio::time::sleep(random.millis(100, 2_000)).await,
         }
     }
 }

@@ -229,6 +229,10 @@ impl Run {
         stepped.map_err(|error| format!("the operator failed: {error}"))?;
         let due: Vec<_> = {
             let mut state = self.world.lock();
+            if state.database.is_some() && !state.wrong.is_empty() {
+                // After a false report of a loss, members would be restarted in vain until the end.
+                return Err("the run was ended at this point".to_owned());
+            }
             self.database_faults.step(self.sim.elapsed(), &mut state, &mut self.disruptions);
             state.hosts.iter_mut().map(|host| std::mem::take(&mut host.needs_restart)).collect()
         };

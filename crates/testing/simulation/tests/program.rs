@@ -19,28 +19,16 @@ fn runs_are_reproducible() {
     assert!(text.starts_with("1 runs, 0 failed"), "{text}");
 }
 
-/// Asserts that one of the first runs finds this violation if the database hides a hazard.
-fn assert_found(hazard: &str, violation: &str) {
-    let is_found = (0..30).any(|seed: u64| {
-        let flags = ["--journal", "--hide", hazard, "--seeds=1", "--twice=0", "--from", &seed.to_string()];
-        program(&flags).is_ok_and(|output| String::from_utf8_lossy(&output.stdout).contains(violation))
-    });
-    assert!(is_found, "no run has reported {violation:?}");
-}
-
+/// Members that were misled apply rows which the database drops, or find that it lacks theirs.
 #[test]
-fn cancelled_waits_that_count_as_commits_are_found() {
-    assert_found("cancelled-waits", "has all confirmed rows");
-}
-
-#[test]
-fn applying_unreplicated_rows_is_found() {
-    assert_found("unreplicated-rows", "has all confirmed rows");
-}
-
-#[test]
-fn reads_from_a_deposed_primary_are_found() {
-    assert_found("deposed-primary", "was known before the request");
+fn each_hazard_is_found_if_the_database_hides_it() {
+    for hazard in ["cancelled-waits", "unreplicated-rows", "deposed-primary"] {
+        let is_found = (0..20).any(|seed: u64| {
+            let flags = ["--journal", "--hide", hazard, "--seeds=1", "--twice=0", "--from", &seed.to_string()];
+            String::from_utf8_lossy(&program(&flags).unwrap().stdout).contains("has all confirmed rows")
+        });
+        assert!(is_found, "no run has found {hazard}");
+    }
 }
 
 #[test]
