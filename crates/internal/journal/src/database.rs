@@ -1,4 +1,4 @@
-//! What a database has to offer.
+//! The interface to the database.
 
 use std::error::Error;
 use std::pin::Pin;
@@ -135,7 +135,7 @@ pub struct Snapshot {
     pub summary: Bytes,
 }
 
-/// What a running member says about itself.
+/// The record of a running member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Presence {
     /// Id of the member. Each run has a new one.
@@ -179,7 +179,7 @@ pub struct Exchange {
 pub struct Append {
     /// The [server](Reply::server) that may append it.
     pub server: u64,
-    /// Its content.
+    /// Content of the row.
     pub batch: Batch,
     /// Sends a [hint](Database::hints) once the row is committed. The reply needn't wait for that.
     pub wakes_others: bool,
@@ -207,9 +207,9 @@ pub struct Reply {
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{kind}: {cause}")]
 pub struct DatabaseError {
-    /// What is wrong.
+    /// Kind of the failure.
     pub kind: ErrorKind,
-    /// What the database or the network has reported.
+    /// Error of the database or the network.
     pub cause: Arc<dyn Error + Send + Sync>,
 }
 

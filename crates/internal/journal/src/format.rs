@@ -53,7 +53,7 @@ impl Label {
     }
 }
 
-/// What members need to know about a [snapshot](crate::Snapshot::summary) without reading it.
+/// Properties of a [snapshot](crate::Snapshot::summary) that members need without reading it.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct Summary {
     /// Index of its last entry.

@@ -52,7 +52,7 @@ mod status;
 ///
 /// [`attach`](journal::attach) prepares a cache, and [`Node::start_on_journal`] starts a member on it.
 pub mod journal {
-    pub use crate::replication::journal::{Attached, JournalError, JournalStatus, attach, restore};
+    pub use crate::replication::journal::{Attached, JournalError, attach, restore};
 }
 
 pub use admission::{Admitted, ReadAdmission, SMALL_BYTES};

@@ -34,7 +34,8 @@ pub use self::promotion::Promotion;
 pub use self::reads::{Consistency, Reads};
 pub use self::writes::Writes;
 use crate::integrity::Integrity;
-use crate::replication::{Handle, Kind};
+use crate::peers::Peers;
+use crate::replication::Handle;
 
 /// A running member. A service keeps only the handles that it needs.
 pub struct Node {
@@ -63,7 +64,8 @@ pub struct Node {
     /// The promotion of a relay.
     pub promotion: Arc<Promotion>,
     pub(crate) replication: Handle,
-    pub(crate) kind: Kind,
+    /// Used only by [`peer_service`](crate::peer_service()); `None` on a journal.
+    pub(crate) peers: Option<Arc<Peers>>,
     /// Observes the store for as long as the member lives.
     pub(crate) _put_bytes: Arc<PutBytes>,
 }

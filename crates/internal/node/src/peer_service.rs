@@ -39,7 +39,7 @@ use crate::cluster;
 use crate::node::Node;
 use crate::peers::{Event, Peers, REMOVED, ReceivedStore, lineage};
 use crate::proposals::ProposeError;
-use crate::replication::{Backend as _, Kind, Mark, incoming};
+use crate::replication::{Backend as _, Mark, incoming};
 use crate::status::store_status;
 use crate::storage::Received;
 
@@ -49,7 +49,7 @@ const NEW_TIME: Duration = Duration::from_secs(30);
 /// Returns the service for the other members, which answers for `node` until `stop`. Stores that they send are stored
 /// in `received`. It is empty if the node is on a journal.
 pub fn peer_service(node: Arc<Node>, received: Arc<dyn Received>, stop: CancellationToken) -> Routes {
-    let Kind::Raft(peers) = node.kind.clone() else { return Routes::default() };
+    let Some(peers) = node.peers.clone() else { return Routes::default() };
     let limit = node.local.settings.max_message_bytes();
     let new_until = (node.view().revision() == Revision::FIRST).then(|| Instant::now() + NEW_TIME);
     let service = PeerService { node, peers, received, new_until, receiving: Arc::new(Semaphore::new(1)), stop };

@@ -337,7 +337,7 @@ impl Node {
             writes,
             leadership,
             replication: handle,
-            kind: driver.kind(),
+            peers: driver.peers(),
             _put_bytes: put_bytes,
         });
         let running = node.run(driver, applier, lessor, compacted, received, stop)?;

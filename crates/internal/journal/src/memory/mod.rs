@@ -60,14 +60,14 @@ pub enum Lie {
     DeposedPrimary,
 }
 
-/// What happens to one call.
+/// Delays and failure of one call.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Fate {
     /// Time until the request arrives.
     pub there: Duration,
     /// Time until the reply arrives.
     pub back: Duration,
-    /// What goes wrong.
+    /// The failure, if any.
     pub mishap: Option<Mishap>,
 }
 

@@ -75,7 +75,7 @@ pub struct Committed {
     pub entries: Vec<Bytes>,
 }
 
-/// What an exchange has brought.
+/// Result of an exchange.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct News {
     /// The next rows.

@@ -28,7 +28,7 @@ pub struct Other {
     pub is_gone: bool,
     /// True if it is about to stop.
     pub declines_leadership: bool,
-    /// What it has last passed to [`Protocol::begin`](crate::Protocol::begin). Empty until that is known.
+    /// The payload that it has last passed to [`Protocol::begin`](crate::Protocol::begin). Empty until that is known.
     pub payload: Bytes,
     /// The time within which it has done that, by this member's clock.
     pub written: Option<Range<Duration>>,

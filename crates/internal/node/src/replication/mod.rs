@@ -107,22 +107,15 @@ pub(crate) enum Driver {
     Journal(Box<journal::Driver>),
 }
 
-/// The backend of a member, for the two functions that exist only with one of them: [`peer_service`](crate::peer_service())
-/// and [`Node::journal`].
-#[derive(Clone)]
-pub(crate) enum Kind {
-    Raft(Arc<Peers>),
-    Journal(Arc<journal::Journal>),
-}
-
 /// A background task with its name.
 pub(crate) type Task = (&'static str, BoxFuture<'static, ()>);
 
 impl Driver {
-    pub(crate) fn kind(&self) -> Kind {
+    /// Returns the links to the other members, which only Raft has.
+    pub(crate) fn peers(&self) -> Option<Arc<Peers>> {
         match self {
-            Driver::Raft(driver) => Kind::Raft(driver.peers.clone()),
-            Driver::Journal(driver) => Kind::Journal(driver.journal()),
+            Driver::Raft(driver) => Some(driver.peers.clone()),
+            Driver::Journal(_) => None,
         }
     }
 

@@ -167,7 +167,7 @@ enum Input {
 }
 
 impl Driver {
-    pub(crate) fn journal(&self) -> Arc<Journal> {
+    fn journal(&self) -> Arc<Journal> {
         self.journal.clone()
     }
 

@@ -36,34 +36,14 @@ pub use self::attach::{Attached, attach, restore};
 pub(crate) use self::driver::{Driver, join};
 pub use self::error::JournalError;
 use self::letters::Calls;
-use super::{Backend, Kind, Progress, Standing};
+use super::{Backend, Progress, Standing};
 use crate::clock::Clock;
 use crate::effects::{Effect, Subscriber};
-use crate::node::Node;
 use crate::peers::ReceivedStore;
 use crate::proposals::ProposeError;
 
-/// State of a member on a journal.
-#[derive(Clone, Debug)]
-#[non_exhaustive]
-pub struct JournalStatus {
-    /// Why the last exchange with the database has failed, if it has.
-    pub error: Option<DatabaseError>,
-    /// Position of the last row that this member has applied.
-    pub position: u64,
-}
-
-impl Node {
-    /// Returns the state of the journal, or `None` if this member uses Raft.
-    pub fn journal(&self) -> Option<JournalStatus> {
-        let Kind::Journal(journal) = &self.kind else { return None };
-        let error = journal.outlook.borrow().error.clone();
-        Some(JournalStatus { error, position: cursor_of(self.view().journal_cursor()).place.position })
-    }
-}
-
 /// What the driver shares with the other tasks.
-pub(crate) struct Journal {
+struct Journal {
     member_id: u64,
     database: Arc<dyn Database>,
     /// Origin of the protocol's times.
