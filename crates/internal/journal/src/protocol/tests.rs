@@ -293,6 +293,8 @@ fn letters_reach_only_their_receiver() {
 #[test]
 fn the_time_of_a_payload_is_bounded() {
     let mut world = World::new(2);
+    // The bounds are unknown until several notes were seen.
+    world.run(&[0, 1], TIMEOUT);
     for _ in 0..20 {
         world.run(&[0, 1], STEP);
         let Other { payload, written, .. } = world.protocol(0).others()[&1].clone();
