@@ -136,7 +136,7 @@ impl Printer {
                 self.range(w),
                 state_name(w.state()).to_owned(),
                 w.lag_revisions.to_string(),
-                age(w.lag_ms),
+                behind(w.lag_ms, w.state() != WatcherState::Synced && w.behind_since_unix_ms == 0),
                 w.next_revision.to_string(),
                 w.events.to_string(),
                 go::bytes(w.bytes),
@@ -190,7 +190,7 @@ fn stream_rows(list: &WatcherList) -> Table {
             s.unsynced.to_string(),
             s.blocked.to_string(),
             s.lag_revisions.to_string(),
-            age(s.lag_ms),
+            behind(s.lag_ms, s.unsynced + s.blocked > 0 && s.behind_since_unix_ms == 0),
             s.events.to_string(),
             go::bytes(s.bytes),
         ];
@@ -210,6 +210,7 @@ fn summary(r: &WatchersResponse) -> String {
     let compacted = if t.compact_revision < 0 { String::new() } else { format!(", compacted {}", t.compact_revision) };
     let slowest = match (t.slowest_lag_revisions, t.slowest_lag_ms) {
         (0, 0) => "none behind".to_owned(),
+        (revisions, 0) => format!("slowest {revisions} revisions behind"),
         (revisions, ms) => format!("slowest {revisions} revisions and {} behind", age(ms)),
     };
     format!(
@@ -254,6 +255,11 @@ fn state_name(state: WatcherState) -> &'static str {
 fn options(w: &Watcher) -> Vec<&'static str> {
     let all = [(w.prev_kv, "prev-kv"), (w.progress_notify, "progress-notify"), (w.fragment, "fragment")];
     all.into_iter().filter_map(|(on, name)| on.then_some(name)).collect()
+}
+
+/// Formats a lag in time. It is unknown until the server has read the first event that is missing.
+fn behind(ms: u64, is_unknown: bool) -> String {
+    if is_unknown { "?".to_owned() } else { age(ms) }
 }
 
 /// Formats a time in milliseconds for people, with a precision that suits its length.

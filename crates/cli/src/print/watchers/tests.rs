@@ -163,6 +163,14 @@ fn a_cluster_shows_members_and_what_is_missing() {
 }
 
 #[test]
+fn an_unknown_lag_is_not_shown_as_none() {
+    let mut response = response();
+    (response.watchers[0].lag_ms, response.watchers[0].behind_since_unix_ms) = (0, 0);
+    let text = shown(Format::Simple, &WatcherList::first(response, false));
+    assert!(text.contains("unsynced  900       ?"), "{text}");
+}
+
+#[test]
 fn formats_watchers_as_json() {
     let mut response = response();
     response.watchers.truncate(2);
