@@ -216,8 +216,10 @@ const WITHOUT_RELAYS: [&str; 26] = [
 ];
 
 /// Counters that runs on a journal don't need: their members have no log and no links to each other, and are neither
-/// added nor restored.
-const WITHOUT_JOURNAL: [&str; 24] = [
+/// added nor restored. The cluster keeps its id after a loss, so watches end as compacted. Damage is mostly found at a start.
+const WITHOUT_JOURNAL: [&str; 26] = [
+    "history_resets",
+    "damage_while_running",
     "splits",
     "asymmetric_splits",
     "additions",
