@@ -7,7 +7,7 @@ use stentor_client::Client;
 use stentor_harness::cluster::Cluster as _;
 use stentor_harness::in_process::{Setup, TestCluster};
 use stentor_journal::ErrorKind;
-use stentor_journal::memory::{Replication, Service};
+use stentor_journal::memory::{Replication, Service, Tables};
 use stentor_node::{Disks, Halt};
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
@@ -269,6 +269,20 @@ async fn a_loss_stops_all_members_until_it_is_accepted() {
     let mut watching = Watching::open(cluster.channel(1)).await;
     let id = watching.watch(from(lost + 1, everything())).await;
     assert!(watching.until_compacted(id).await > lost);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_emptied_database_is_a_loss() {
+    let (mut cluster, database) = start(&[]).await;
+    let lost = cluster.put(1, "k", "lost").await.unwrap();
+    database.restore(Tables::default());
+    for member in MEMBERS {
+        timeout(TIMEOUT, cluster.member(member).node.writes.failed()).await.unwrap();
+        cluster.stop(member).await;
+    }
+    assert!(database.with_tables(|tables| tables.head.as_ref().is_some_and(|head| head.is_lost)));
+    cluster.restart_with(2, "--force-new-cluster").await;
+    assert!(cluster.put(2, "k", "new").await.unwrap() > lost);
 }
 
 #[tokio::test(start_paused = true)]

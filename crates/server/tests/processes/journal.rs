@@ -131,6 +131,9 @@ async fn clusters_are_deleted_one_by_one_and_restored_from_a_cache() {
     assert_eq!(server.ended().await.unwrap().code(), Some(1), "{}", server.log());
     let cache = caches(tmp.path()).remove(0).to_str().unwrap().to_owned();
     assert!(server.log().contains(&cache), "{}", server.log());
+    // A supervisor restarts the member, which gets a new cache.
+    assert!(refusal(&mut server).await.to_string().contains("--force-new-cluster"), "{}", server.log());
+    journal(&url, &["delete", "--journal-cluster=default", "--force"]).unwrap();
     journal(&url, &["restore", "--data-dir", &cache]).unwrap();
     server.restart().unwrap();
     assert!(replace(&server, Some("v"), "w").await > before + 1);

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use prost::Message as _;
-use stentor_journal::{Cursor, DatabaseError, Fault, Letter, News, Options, Place, Protocol, Reply};
+use stentor_journal::{Cursor, DatabaseError, Fault, Label, Letter, News, Options, Place, Protocol, Reply};
 use stentor_mvcc::LogPosition;
 use stentor_proto::log_entry::{self, ProposalId};
 use stentor_proto::peerpb::Vitals;
@@ -167,18 +167,17 @@ enum Input {
 }
 
 impl Driver {
-    fn journal(&self) -> Arc<Journal> {
-        self.journal.clone()
-    }
-
     /// See [`replication::Driver::tasks`].
     pub(crate) fn tasks(self, node: &Arc<Node>, stop: &CancellationToken) -> (BoxFuture<'static, ()>, Vec<Task>) {
         let (request_queue, requests) = mpsc::channel(letters::MAX_REQUESTS);
         let others: [Task; 4] = [
-            ("attendance", attendance::run(node.clone(), self.journal()).boxed()),
-            ("letters", letters::answer(node.clone(), self.journal(), requests).boxed()),
-            ("snapshot-writer", snapshots::run_writer(node.clone(), self.journal()).boxed()),
-            ("snapshot-loader", snapshots::run_loader(node.clone(), self.journal(), self.received.clone()).boxed()),
+            ("attendance", attendance::run(node.clone(), self.journal.clone()).boxed()),
+            ("letters", letters::answer(node.clone(), self.journal.clone(), requests).boxed()),
+            ("snapshot-writer", snapshots::run_writer(node.clone(), self.journal.clone()).boxed()),
+            (
+                "snapshot-loader",
+                snapshots::run_loader(node.clone(), self.journal.clone(), self.received.clone()).boxed(),
+            ),
         ];
         let until_stop = |(name, task): Task| (name, stop.clone().run_until_cancelled_owned(task).map(drop).boxed());
         (self.run(request_queue, stop.clone()).boxed(), others.map(until_stop).into())
@@ -193,11 +192,11 @@ impl Driver {
             self.feed.raft_status.send_modify(|status| (status.leader, status.role) = (None, Role::Follower));
             if let Halt::Journal(error) = &halt {
                 self.journal.standing.send_modify(|standing| standing.is_refused = true);
-                self.metrics.journal.lost.set(matches!(error, JournalError::Lost(_) | JournalError::Missing).into());
+                self.metrics.journal.lost.set(matches!(error, JournalError::Lost(_)).into());
             }
-            if let Halt::Journal(JournalError::Lost(Fault::Lost { label, .. })) = &halt {
+            if let Halt::Journal(JournalError::Lost(fault)) = &halt {
                 // Without the mark, the presence at least makes the others wait for a while.
-                may_leave = self.mark_lost(label.to_bytes(), &stop).await;
+                may_leave = self.mark_lost(*fault, &stop).await;
             }
             self.integrity.report_halt(&halt);
             self.health.fail(Part::Log, &halt);
@@ -210,9 +209,22 @@ impl Driver {
     }
 
     /// Tells all members that the journal has lost rows. Returns whether that has worked.
-    async fn mark_lost(&mut self, label: Bytes, stop: &CancellationToken) -> bool {
+    async fn mark_lost(&mut self, fault: Fault, stop: &CancellationToken) -> bool {
+        let label = match fault {
+            Fault::Lost { label, .. } => label.to_bytes(),
+            Fault::Missing => Label { is_restored: false, reopening: 0, ..self.protocol.label() }.to_bytes(),
+            _ => return true,
+        };
+        let (database, limit) = (&*self.journal.database, call_time(self.election_timeout));
         for _ in 0..MARKING_ATTEMPTS {
-            match within(call_time(self.election_timeout), self.journal.database.mark_lost(label.clone())).await {
+            let marking = async {
+                if fault == Fault::Missing {
+                    // The mark needs a head. Without one, a member that restarts without a cache would serve an empty store.
+                    within(limit, database.create(label.clone())).await?;
+                }
+                within(limit, database.mark_lost(label.clone())).await
+            };
+            match marking.await {
                 Ok(()) => return true,
                 Err(error) => warn!(%error, "can't tell the other members that the database has lost writes"),
             }

@@ -22,7 +22,7 @@ pub enum JournalError {
          them, create a new cluster from the most recent cache with `stentor journal restore`"
     )]
     Lost(#[source] Fault),
-    /// The cache has data, but the database has no journal.
+    /// A member starts with a cache that has data, but the database has no journal.
     #[error(
         "this member has a cache with data, but the database has no journal of its cluster: check --journal and \
          --journal-cluster. If the journal was lost, create it from the most recent cache with `stentor journal restore`. \
@@ -70,9 +70,8 @@ pub enum JournalError {
 impl From<Fault> for JournalError {
     fn from(fault: Fault) -> JournalError {
         match fault {
-            Fault::Missing => JournalError::Missing,
             Fault::Replaced(_) => JournalError::Replaced,
-            Fault::Lost { .. } | Fault::MarkedLost => JournalError::Lost(fault),
+            Fault::Missing | Fault::Lost { .. } | Fault::MarkedLost => JournalError::Lost(fault),
             Fault::DamagedHead | Fault::DamagedRow { .. } | Fault::TooNew { .. } => JournalError::Unreadable(fault),
         }
     }

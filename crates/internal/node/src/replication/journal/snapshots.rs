@@ -203,6 +203,9 @@ pub(super) async fn run_loader(node: Arc<Node>, journal: Arc<Journal>, received:
     }
 }
 
+const MISSING_PIECE: &str = "a piece is missing, probably because there is a newer snapshot. If this lasts, keep the \
+                             other members running, and see `The tables are damaged` in docs/guides/postgresql.md";
+
 enum LoadError {
     TooNew(stentor_mvcc::Error),
     Failed(String),
@@ -225,7 +228,7 @@ async fn load(
         for number in 0..snapshot.pieces {
             let piece = within(CALL_TIME, database.read_piece(snapshot.id, number)).await;
             let piece = piece.map_err(|error| Status::unavailable(error.to_string()))?;
-            yield piece.ok_or_else(|| Status::not_found("a piece is missing, probably because there is a newer snapshot"))?;
+            yield piece.ok_or_else(|| Status::not_found(MISSING_PIECE))?;
         }
     });
     // The snapshot before the first row is a backup of another cluster.
