@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use stentor_client::raw::{Client, Error};
 use stentor_proto::EtcdError;
-use stentor_proto::etcdserverpb::RangeRequest;
+use stentor_proto::etcdserverpb::{Member, RangeRequest};
 use stentor_proto::introspectionpb::MemberProgress;
 use stentor_proto::relaypb::status_response::State;
 use tokio::time::timeout;
@@ -74,10 +74,11 @@ fn is_vague(error: &Error) -> bool {
 
 /// Asks the member what it knows by itself. Returns `None` if it refuses to tell.
 async fn explain(client: &Client) -> Option<String> {
-    let (status, relay, replication) = tokio::join!(
+    let (status, relay, replication, list) = tokio::join!(
         timeout(EXPLANATION_TIME, client.maintenance().status()),
         timeout(EXPLANATION_TIME, client.relay().status()),
         timeout(EXPLANATION_TIME, client.introspection().replication()),
+        timeout(EXPLANATION_TIME, client.cluster().member_list(false)),
     );
     let status = match status {
         Ok(Ok(status)) => status,
@@ -103,10 +104,28 @@ async fn explain(client: &Client) -> Option<String> {
         _ if unapplied > 0 => format!("it has yet to apply {unapplied} committed log entries"),
         leader => format!("its leader {leader:x} didn't confirm the read in time"),
     };
-    if let Ok(Ok(replication)) = replication {
-        why += &missing_voters(&replication.members);
-    }
+    let members = list.ok().and_then(Result::ok).map(|list| list.members).unwrap_or_default();
+    let progress = replication.ok().and_then(Result::ok).map(|replication| replication.members).unwrap_or_default();
+    why += &cause(&members, &progress, &status.errors);
     Some(why)
+}
+
+/// Describes what a member lacks, as the end of a sentence. On a journal, that is never a majority.
+fn cause(members: &[Member], progress: &[MemberProgress], errors: &[String]) -> String {
+    if !members.iter().any(is_on_journal) {
+        return missing_voters(progress);
+    }
+    let no_leader = EtcdError::NoLeader.to_string();
+    errors
+        .iter()
+        .filter(|error| **error != no_leader)
+        .flat_map(|error| ["; ".to_owned(), crate::escape::text(error)])
+        .collect()
+}
+
+/// Returns whether a member's log is in a database. Unlike the diagnostics, the list of members needs no permission.
+pub(super) fn is_on_journal(member: &Member) -> bool {
+    member.peer_ur_ls.is_empty()
 }
 
 /// Describes the voters that don't answer, as the end of a sentence.
@@ -124,4 +143,18 @@ fn missing_voters(members: &[MemberProgress]) -> String {
 /// Returns the name of a member, or its id if it has never started.
 pub(super) fn member_name(id: u64, name: &str) -> String {
     if name.is_empty() { format!("{id:x}") } else { crate::escape::text(name) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_member_on_a_journal_lacks_its_database_and_no_majority() {
+        let progress = [MemberProgress { name: "b".into(), ..MemberProgress::default() }];
+        let errors = [EtcdError::NoLeader.to_string(), "the database is full".into()];
+        assert_eq!(cause(&[Member::default()], &progress, &errors), "; the database is full");
+        let with_raft = Member { peer_ur_ls: vec!["http://b:2380".into()], ..Member::default() };
+        assert!(cause(&[with_raft], &progress, &errors).contains("can't reach b"));
+    }
 }

@@ -10,7 +10,8 @@ use stentor_proto::etcdserverpb::{Member, StatusResponse};
 use stentor_proto::introspectionpb::{CertificateFile, DiagnosticsResponse};
 use stentor_proto::relaypb::status_response::State;
 
-use crate::cmd::{UNIMPLEMENTED, cert, health};
+use crate::cmd::health::{self, is_on_journal};
+use crate::cmd::{UNIMPLEMENTED, cert};
 use crate::failure::text;
 use crate::session::Session;
 
@@ -34,11 +35,6 @@ impl Cluster {
     pub(super) fn has_journal(&self) -> bool {
         self.members.iter().flatten().any(is_on_journal)
     }
-}
-
-/// Unlike the diagnostics, the list of members needs no permission.
-fn is_on_journal(member: &Member) -> bool {
-    member.peer_ur_ls.is_empty()
 }
 
 /// A member or a relay.
