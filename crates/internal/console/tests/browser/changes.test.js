@@ -26,6 +26,8 @@ test("the bad change of the demo is found and undone, and so is the restore", as
   await see(group, ".difference", /deleted\s*\/config\/checkout\/rate-limit/);
   await see(group, ".line.added", "orders-replica");
   await see(group, ".writes", /The sum of 3 writes:.*bob.*alice/);
+  // Below a long diff, the note would be off the screen.
+  await see(group, ".writes + *", "orders-replica");
   await press(group, "Undo…");
   await confirm(page, "Restore 3 keys, deleting 1");
   await see(page, ".notice", "Restored 3 keys");

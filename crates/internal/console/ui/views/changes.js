@@ -278,7 +278,7 @@ function Difference({ difference, span, opens, selection }) {
   `;
 }
 
-/** Shows how the value differs. If that is the sum of several writes, it lists them, so that the last author isn't blamed for all. */
+/** Shows how the value differs. If that is the sum of several writes, it lists them first, so that the last author isn't blamed for all. */
 function Values({ bytes: key, from, to }) {
   const { store } = useSession();
   async function load(signal) {
@@ -295,12 +295,12 @@ function Values({ bytes: key, from, to }) {
     <a href=${link("changes", { prefix: key, since: revision - 1, until: revision })} title="Show only this write">${user} ${moment(unixMs)}</a>
   `;
   return html`
-    <${Diff} before=${before} after=${after} />
     ${
       writes.length > 1 &&
       html`<p class="writes muted">
         The sum of ${writes.length > MAX_WRITES ? `more than ${MAX_WRITES}` : writes.length} writes: ${writes.slice(0, MAX_WRITES).map(toLink)}
       </p>`
     }
+    <${Diff} before=${before} after=${after} />
   `;
 }
