@@ -186,4 +186,11 @@ test("Usage blames the prefix whose history has filled the quota", async (t) => 
   await page.getByRole("link", { name: "What fills the store?" }).click();
   await see(page, "tbody tr:first-child", /\/hog\/.*\d MiB.*0 B.*\d MiB/);
   await see(page, ".notice", /A compaction would free ~?1\d MiB/);
+
+  // The tabs keep the prefix of the previous view, which must not hide that the store is full.
+  const filtered = await browser.open(t, member, "#/usage?prefix=/config/");
+  await see(filtered, "[role=alert]", "puts are refused");
+  await see(filtered, ".notice", /of its quota\. The figures below cover only this prefix/);
+  await filtered.getByRole("link", { name: "What fills the store?" }).click();
+  await see(filtered, "tbody tr:first-child", "/hog/");
 });

@@ -34,9 +34,9 @@ export function Overview() {
   `;
 }
 
-export function Alarms({ cluster }) {
+export function Alarms({ cluster, hasLink = true }) {
   const toNotice = (alarm) => html`
-    <${Notice} tone="danger" action=${alarm.startsWith("NOSPACE") && html`<a href=${link("usage")}>What fills the store?</a>`}>Alarm: ${alarm}<//>
+    <${Notice} tone="danger" action=${hasLink && alarm.startsWith("NOSPACE") && html`<a href=${link("usage")}>What fills the store?</a>`}>Alarm: ${alarm}<//>
   `;
   return cluster?.alarms.map(toNotice);
 }

@@ -1,6 +1,7 @@
 // The view "Usage": the prefixes that fill the store or keep it busy.
 
 import { setParams, useLoad, useSession } from "../hooks.js";
+import { loadCluster } from "../lib/cluster.js";
 import { count, plural, rate, size } from "../lib/format.js";
 import { link } from "../lib/route.js";
 import { html, useMemo, useState } from "../preact.js";
@@ -8,7 +9,7 @@ import { PrefixInput, SortHeading, Stat } from "../widgets/controls.js";
 import { Coverage } from "../widgets/coverage.js";
 import { Key, keyText } from "../widgets/key.js";
 import { Empty, Notice, PrefixHint, Problem } from "../widgets/notice.js";
-import { NEARLY_FULL } from "./overview.js";
+import { Alarms, NEARLY_FULL } from "./overview.js";
 
 const MAX_ROWS = 50;
 const MIN_POLL_MS = 2000;
@@ -59,6 +60,11 @@ export function Usage({ params: { prefix = "", sort } }) {
   }
   const pauseMs = ({ refresh_ms = 0 }) => (exact ? null : Math.max(Number(refresh_ms), MIN_POLL_MS));
   const { data, error } = useLoad(load, [cache], pauseMs);
+  const { data: cluster } = useLoad(
+    (signal) => loadCluster(gateway, signal),
+    [],
+    () => MIN_POLL_MS,
+  );
   const { total = {}, rows = [], others, unexplained_bytes = 0 } = data ?? {};
   const hasEstimates = [total, ...rows].some((usage) => isEstimated(usage, "current"));
   const rest = (label, usage) => html`<${Row} usage=${usage} total=${total} sort=${sort} label=${label} />`;
@@ -72,6 +78,7 @@ export function Usage({ params: { prefix = "", sort } }) {
       html`<span class="muted">~ marks estimates</span><button onClick=${() => setExactPrefix(prefix)}>Count exactly</button>`;
   return html`
     <${Problem} error=${error} />
+    <${Alarms} cluster=${cluster} hasLink=${false} />
     <${Coverage} coverage=${data?.coverage} />
     <${Summary} data=${data} />
     <section class="card list" aria-label="Prefixes">
@@ -100,14 +107,16 @@ function Summary({ data }) {
   const scope = isWhole ? "" : " in this prefix";
   const stat = (label, column, note, tone) =>
     html`<${Stat} label=${label} tone=${tone} value=${data && figure(total, column)} note=${data && note} />`;
+  const advice = isWhole
+    ? html`A compaction would free ${figure(total, "history")}: <code>stentorctl compaction now</code> discards the history of all keys.${" "}
+        <code>compaction 1h</code> keeps the last hour, and frees only what is older.`
+    : "The figures below cover only this prefix.";
   return html`
     ${
       quota > 0 &&
       used >= quota * NEARLY_FULL &&
-      isWhole &&
-      html`<${Notice} tone="warning">
-        The store has used ${count((used / quota) * 100)} % of its quota. A compaction would free ${figure(total, "history")}.${" "}
-        <code>stentorctl compaction 1h</code> discards all history but the last hour's, and <code>compaction now</code> all of it.
+      html`<${Notice} tone="warning" action=${!isWhole && html`<a href=${link("usage")}>What fills the store?</a>`}>
+        The store has used ${count((used / quota) * 100)} % of its quota. ${advice}
       <//>`
     }
     <div class="stats">

@@ -10,6 +10,6 @@ export function Coverage({ coverage: { members = [], is_relay } = {} }) {
     <//>`;
   return html`
     ${members.map(toWarning)}
-    ${is_relay && html`<${Notice}>These are the watchers of this relay. Those of its source and of other relays are not included.<//>`}
+    ${is_relay && html`<${Notice}>These are the figures of this relay. Those of its source and of other relays are not included.<//>`}
   `;
 }
