@@ -272,6 +272,36 @@ async fn a_loss_stops_all_members_until_it_is_accepted() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_loss_is_found_after_its_rows_were_trimmed() {
+    let (database, disks) = (Service::new(), Disks::new());
+    let mut cluster = TestCluster::start_on_journal(&database, 1, &["--snapshot-count=10"]).await;
+    let mut config = Config::from_flags(&[]).unwrap();
+    config.use_database(database.connect());
+    let start = |seed| Instance::start(&disks, &config, Setup::new(&[]).with_seed(seed).environment(), None, &|it| it);
+    let witness = start(101).await.unwrap();
+    witness.member.node.leadership.caught_up().await.unwrap();
+    database.set_replication(Replication::Lagging);
+    let lost = cluster.put(1, "k", "lost").await.unwrap();
+    until(|| witness.member.node.view().revision().get() == lost).await;
+    cluster.kill(1).await;
+    witness.stop().await;
+    disks.close();
+    let position = database.with_tables(|tables| *tables.rows.keys().last().unwrap());
+
+    database.fail_over();
+    cluster.set_disks(1, Disks::new());
+    cluster.restart(1).await;
+    while database.with_tables(|tables| tables.rows.keys().next().is_some_and(|first| *first <= position + 1)) {
+        assert!(cluster.put(1, "k", &"v".repeat(1_000)).await.unwrap() < 1_000, "the journal is never trimmed");
+        sleep(Duration::from_millis(200)).await;
+    }
+    let witness = start(102).await.unwrap();
+    let halt = timeout(TIMEOUT, witness.member.node.writes.failed()).await.unwrap();
+    assert!(matches!(halt, Halt::Journal(_)), "{halt}");
+    assert!(database.with_tables(|tables| tables.head.as_ref().is_some_and(|head| head.is_lost)));
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_emptied_database_is_a_loss() {
     let (mut cluster, database) = start(&[]).await;
     let lost = cluster.put(1, "k", "lost").await.unwrap();

@@ -437,14 +437,14 @@ impl Driver {
     /// Continues after the loaded snapshot, if there is one. No exchange may be under way.
     fn install(&mut self) -> Result<(), Fault> {
         let Some(loaded) = self.loaded.take() else { return Ok(()) };
-        let Loaded { store, cursor, applied } = *loaded;
+        let Loaded { store, cursor, applied, contradicts } = *loaded;
         let (known, end) = (self.protocol.cursor().place.position, cursor.place.position);
         if !self.protocol.needs_snapshot() || (end <= known && self.index > 0) {
             store.refuse();
             return Ok(());
         }
-        if applied.index <= self.index {
-            // More rows with fewer entries can't begin with those of this member.
+        // More rows with fewer entries can't begin with those of this member.
+        if contradicts || applied.index <= self.index {
             store.refuse();
             return Err(Fault::Lost { label: self.protocol.label(), known, end });
         }

@@ -84,6 +84,8 @@ struct Loaded {
     store: ReceivedStore,
     cursor: Cursor,
     applied: LogPosition,
+    /// True if it lacks changes that this member has applied.
+    contradicts: bool,
 }
 
 /// Converts the record of a store, which is missing before the first row.

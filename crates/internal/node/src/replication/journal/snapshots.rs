@@ -12,7 +12,7 @@ use stentor_mvcc::LogPosition;
 use stentor_mvcc::engine::Engine;
 use stentor_mvcc::snapshot::SnapshotReader;
 use stentor_state::snapshot::RestoreOptions;
-use stentor_state::version;
+use stentor_state::{Store, View, version};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{Instant, sleep};
 use tonic::Status;
@@ -177,10 +177,10 @@ pub(super) async fn run_loader(node: Arc<Node>, journal: Arc<Journal>, received:
         let _loading = GaugeGuard::increment(&metrics.server.snapshot_apply_in_progress);
         info!(position = snapshot.place.position, pieces = snapshot.pieces, "loading a snapshot from the database");
         match load(&node.local, &*journal.database, &snapshot, &*received).await {
-            Ok((engine, cursor, applied)) => {
+            Ok((engine, cursor, applied, contradicts)) => {
                 let (done, is_done) = oneshot::channel();
                 let store = ReceivedStore::new(engine, received.clone(), permit, done);
-                let install = Command::Install(Box::new(Loaded { store, cursor, applied }));
+                let install = Command::Install(Box::new(Loaded { store, cursor, applied, contradicts }));
                 if journal.send(install).await.is_err() || is_done.await.is_err() {
                     // The member is stopping.
                     return;
@@ -215,13 +215,14 @@ fn failed(error: impl ToString) -> LoadError {
     LoadError::Failed(error.to_string())
 }
 
-/// Fills a new engine from a snapshot. Returns it with its cursor and its last entry.
+/// Fills a new engine from a snapshot. Returns it with its cursor, its last entry, and whether it
+/// [`contradicts`] the cache.
 async fn load(
     local: &Local,
     database: &dyn Database,
     snapshot: &Snapshot,
     received: &dyn Received,
-) -> Result<(Arc<dyn Engine>, Cursor, LogPosition), LoadError> {
+) -> Result<(Arc<dyn Engine>, Cursor, LogPosition, bool), LoadError> {
     let engine = received.begin().map_err(failed)?;
     stentor_state::set_identity(&*engine, &local.identity).map_err(failed)?;
     let pieces: BoxStream<'_, Result<_, Status>> = Box::pin(try_stream! {
@@ -247,6 +248,24 @@ async fn load(
         let needs_bump = summary_of(Some(snapshot)).needs_bump;
         stentor_state::mark_restored(&*engine, local.identity.cluster_id, needs_bump).map_err(failed)?;
     }
+    let (own, other, version) = (local.view(), engine.clone(), local.settings.supported_version);
+    let compared = local.environment.workers.blocking(move || contradicts(other, version, &own));
+    let contradicts = compared.await.map_err(|error| failed(stopping(error)))?.map_err(failed)?;
     received.complete().map_err(failed)?;
-    Ok((engine, cursor, applied))
+    Ok((engine, cursor, applied, contradicts))
+}
+
+/// Returns whether a snapshot has other keys than the cache at the cache's revision. The rows that would show a loss are
+/// trimmed, and watchers must not continue in another history.
+fn contradicts(snapshot: Arc<dyn Engine>, supported_version: u32, own: &View) -> Result<bool, stentor_mvcc::Error> {
+    if own.applied().index == 0 {
+        return Ok(false);
+    }
+    let snapshot = Store::open_supporting(snapshot, stentor_mvcc::Options::default(), supported_version)?.view();
+    let at = own.revision();
+    if snapshot.compacted().is_some_and(|compacted| compacted > at) {
+        // Watchers learn that their history is compacted.
+        return Ok(false);
+    }
+    Ok(snapshot.revision() < at || snapshot.hash_kv(at.get())?.hash != own.hash_kv(at.get())?.hash)
 }
