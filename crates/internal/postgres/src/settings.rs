@@ -293,6 +293,9 @@ impl Values {
                 Some(keyword @ ("host" | "user" | "dbname")) if may_hold_password(&value) => {
                     return Err(invalid(keyword, "a name; check the separators between the keywords"));
                 }
+                Some("user") if value.contains(':') => {
+                    return Err(invalid("user", "a name without a colon; don't escape the one before the password"));
+                }
                 Some(keyword) => drop(by_keyword.insert(keyword, value)),
                 None if WITHOUT_EFFECT.contains(&&*keyword) => {}
                 None if may_be_secret => return Err(SettingsError::Unsupported("a keyword after the password".into())),

@@ -65,6 +65,7 @@ fn no_part_of_a_password_is_shown() {
     let forms = [
         "postgres://u:PASSWORD@h/d",
         "postgres://u:1PASSWORD@h/d",
+        "postgres://u%3APASSWORD@h/d",
         "postgres://u@h/d?password=PASSWORD",
         "postgres://u@h/d&password=PASSWORD",
         "postgres:/u:PASSWORD@h/d",
