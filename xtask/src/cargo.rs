@@ -72,7 +72,12 @@ pub(crate) fn build(profile: &str, packages: &[&str]) -> Result<Programs> {
 ///
 /// The command must not set the message format.
 pub(crate) fn programs_of(command: &mut Command) -> Result<Programs> {
-    command.arg("--message-format=json-render-diagnostics").stdout(Stdio::piped());
+    programs_with(command, &[])
+}
+
+/// Like [`programs_of`], with arguments that must come last.
+pub(crate) fn programs_with(command: &mut Command, last: &[&str]) -> Result<Programs> {
+    command.arg("--message-format=json-render-diagnostics").args(last).stdout(Stdio::piped());
     let mut child = command.spawn().with_context(|| format!("cannot start {}", machine::show(command)))?;
     let output = child.stdout.take().context("cargo has no output")?;
     let mut programs = BTreeMap::new();

@@ -72,13 +72,32 @@ fn build_server(mut progress: Progress) -> Result<PathBuf> {
         progress.step("compiling the crates", || build(&["--package=stentor-server", "--lib"]))?;
         progress.step("compiling the rest of RocksDB", || machine::join(rocksdb))
     })?;
-    progress.step("linking the server", || build(&["--package=stentor-server", "--bins"]))?.get("stentor")
+    progress.step("linking the server", link_server)?.get("stentor")
+}
+
+fn link_server() -> Result<Programs> {
+    let mut command = command("rustc");
+    command.args(["--package=stentor-server", "--bin=stentor"]);
+    // Unoptimised generic code has many identical functions, a tenth of the program. Only lld merges them, and Rust
+    // uses it only on this target, if it has its own copy.
+    let libraries = machine::capture(Command::new("rustc").args(["--print", "target-libdir"]))?;
+    let has_lld = PathBuf::from(libraries.trim()).join("../bin/gcc-ld/ld.lld").exists();
+    if has_lld && cfg!(all(target_arch = "x86_64", target_os = "linux", target_env = "gnu")) {
+        return cargo::programs_with(&mut command, &["--", "-Clink-arg=-Wl,--icf=all"]);
+    }
+    cargo::programs_of(&mut command)
 }
 
 fn build(selection: &[&str]) -> Result<Programs> {
+    cargo::programs_of(command("build").args(selection))
+}
+
+fn command(verb: &str) -> Command {
     // stentorctl needs these features. With them, it can use the crates that were compiled for the server.
     let shared = "--features=stentor-client/dangerous,rustix/termios";
-    cargo::programs_of(cargo::cargo().args(["build", "--locked", "--profile=serve", shared]).args(selection))
+    let mut command = cargo::cargo();
+    command.args([verb, "--locked", "--profile=serve", shared]);
+    command
 }
 
 /// Waits until the server listens, builds stentorctl, and says what to try.
