@@ -95,7 +95,7 @@ pub(crate) fn duration(value: Duration) -> String {
     out + unit
 }
 
-/// Formats a number of bytes for people, such as `20 kB` or `2.1 GB`.
+/// Formats a number of bytes like etcdctl, such as `20 kB` or `2.1 GB`.
 pub(crate) fn bytes(count: u64) -> String {
     const UNITS: [&str; 7] = ["B", "kB", "MB", "GB", "TB", "PB", "EB"];
     if count < 10 {

@@ -27,7 +27,7 @@
 //! - Messages have no size limit unless `--max-request-bytes` or `--max-recv-bytes` sets one.
 //! - `auth enable` creates the user `root` if the client's certificate has that name.
 //! - There is no command `downgrade`.
-//! - `watch` has `--from-key`, and `compaction` also takes a time.
+//! - `watch` has `--from-key`. With that or `--prefix`, it needs no key. `compaction` also takes a time.
 //! - Names from other tools, such as `rm` or `members`, run the command that they mean: see `guesses.rs`.
 //! - On a terminal, a line on standard error says if an answer is partial or empty, and what to try next.
 

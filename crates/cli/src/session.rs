@@ -227,6 +227,11 @@ impl Session {
         format!("stentorctl {flags}{arguments}")
     }
 
+    /// Returns the name with which the user logs in, unless a token or a certificate identifies them.
+    pub(crate) fn user(&self) -> Option<&str> {
+        self.credentials.as_ref().map(|(user, _)| user.as_str())
+    }
+
     /// Prints the settings to standard error, without the password.
     fn print_settings(&self) {
         let settings = [
@@ -242,7 +247,7 @@ impl Session {
             ("KEY", self.tls.key.clone()),
             ("INSECURE_TRANSPORT", self.tls.insecure_transport.to_string()),
             ("INSECURE_SKIP_TLS_VERIFY", self.tls.insecure_skip_verify.to_string()),
-            ("USER", self.credentials.as_ref().map_or_else(String::new, |(user, _)| user.clone())),
+            ("USER", self.user().unwrap_or_default().to_owned()),
         ];
         for (name, value) in settings {
             eprintln!("ETCDCTL_{name}={value}");

@@ -84,9 +84,15 @@ fn a_full_store_leads_to_top_and_to_a_compaction() {
     let server = stentor(&["--quota-backend-bytes=100kB"]);
     let put = format!("put /hog {}", "x".repeat(30_000));
     (0..3).for_each(|_| drop(ok(&server, &put)));
+    assert!(!ok(&server, "top").contains("NOSPACE"));
     shows(&server, &put, "`top` shows what fills it");
     let full = Tool::ours().run(&server.address(), &["status"], "");
     assert!(full.code == 1 && full.out.contains("NOSPACE") && full.err.contains("`top`"), "{full:?}");
+    let top = ok(&server, "top");
+    assert!(
+        top.contains("Alarm NOSPACE") && top.contains(" KiB of its quota") && full.out.contains(" KiB of "),
+        "{top}"
+    );
     assert_eq!(ok(&server, "compaction now --physical"), "compacted revision 4\n");
 }
 
@@ -98,5 +104,43 @@ fn watch_follows_all_keys_from_one_on_or_since_a_moment() {
     }
     let watch = |args: &[&str]| Tool::ours().start(&server.address(), args).until("3\n");
     assert_eq!(watch(&["watch", "--from-key", "b", "--rev=1"]), "PUT\nc\n2\nPUT\nb\n3\n");
-    assert_eq!(watch(&["watch", "--since=1"]), "PUT\na\n1\nPUT\nc\n2\nPUT\nb\n3\n");
+    for line in ["watch --since=1", "watch --prefix --rev=1", "watch --from-key --rev=1", "watch --from-key --since=1"]
+    {
+        assert_eq!(watch(&line.split(' ').collect::<Vec<_>>()), "PUT\na\n1\nPUT\nc\n2\nPUT\nb\n3\n", "{line}");
+    }
+    // An empty variable in a script must not delete all keys.
+    for flag in ["--prefix", "--from-key"] {
+        assert_eq!(Tool::ours().run(&server.address(), &["del", flag], "").code, 128, "{flag}");
+    }
+}
+
+#[test]
+fn a_restricted_user_is_told_what_to_do() {
+    let server = stentor(&["--bcrypt-cost=4"]);
+    for line in [
+        "put /app/a 1",
+        "role add app",
+        "role grant-permission app read /app/ --prefix",
+        "user add ada:x",
+        "user grant-role ada app",
+        "user add root:x",
+        "user grant-role root root",
+        "auth enable",
+    ] {
+        ok(&server, line);
+    }
+    for (line, advice) in [
+        ("ls /", "a prefix that you may read"),
+        ("history --since 1", "a prefix that you may read"),
+        ("diff --since 1", "a prefix that you may read"),
+        ("undo 2 --yes", "a prefix for which you have both"),
+        ("top", "the role root"),
+    ] {
+        let args: Vec<_> = line.split(' ').chain(["--user=ada:x"]).collect();
+        let run = Tool::ours().run(&server.address(), &args, "");
+        assert!(run.code == 1 && run.err.contains(advice), "{line}: {run:?}");
+        assert!(run.err.ends_with(" user get ada --detail\n"), "{line}: {run:?}");
+    }
+    assert!(ok(&server, "user get ada --detail --user=ada:x").contains("/app/"));
+    assert_eq!(ok(&server, "ls /app/ --user=ada:x"), "/app/a\n");
 }

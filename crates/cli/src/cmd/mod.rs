@@ -55,8 +55,8 @@ use stentor_proto::{EtcdError, KeyRange, RangeEnd};
 
 use crate::args::Command;
 use crate::failure::{Failure, Result};
-use crate::go;
 use crate::session::Session;
+use crate::{escape, go};
 
 /// gRPC status code of a method that the server doesn't implement.
 const UNIMPLEMENTED: i32 = 12;
@@ -65,18 +65,18 @@ const UNIMPLEMENTED: i32 = 12;
 pub(crate) fn run(command: Command, session: &Session) -> LocalBoxFuture<'_, Result<()>> {
     match command {
         Command::Get(args) => Box::pin(args.run(session)),
-        Command::Ls(args) => Box::pin(args.run(session)),
+        Command::Ls(args) => explain_denial(Box::pin(args.run(session)), READS, session),
         Command::Put(args) => Box::pin(args.run(session)),
         Command::Del(args) => Box::pin(args.run(session)),
         Command::Txn(args) => Box::pin(args.run(session)),
         Command::Watch(args) => Box::pin(args.run(session)),
-        Command::History(args) => Box::pin(args.run(session)),
-        Command::Diff(args) => Box::pin(args.run(session)),
-        Command::Undo(args) => Box::pin(args.run(session)),
-        Command::RestoreKeys(args) => Box::pin(args.run(session)),
+        Command::History(args) => explain_denial(Box::pin(args.run(session)), READS, session),
+        Command::Diff(args) => explain_denial(Box::pin(args.run(session)), READS, session),
+        Command::Undo(args) => explain_denial(Box::pin(args.run(session)), RESTORES, session),
+        Command::RestoreKeys(args) => explain_denial(Box::pin(args.run(session)), RESTORES, session),
         Command::Search(args) => Box::pin(args.run(session)),
-        Command::Top(args) => Box::pin(args.run(session)),
-        Command::Watchers(args) => Box::pin(args.run(session)),
+        Command::Top(args) => explain_denial(Box::pin(args.run(session)), NEEDS_ROOT, session),
+        Command::Watchers(args) => explain_denial(Box::pin(args.run(session)), NEEDS_ROOT, session),
         Command::Relay(args) => Box::pin(args.run(session)),
         Command::Compaction(args) => Box::pin(args.run(session)),
         Command::Lease(args) => Box::pin(args.run(session)),
@@ -101,6 +101,30 @@ pub(crate) fn run(command: Command, session: &Session) -> LocalBoxFuture<'_, Res
         Command::Version(_) => Box::pin(async { version::run() }),
         Command::Completion(args) => Box::pin(async { args.run() }),
     }
+}
+
+const READS: &str = "This needs permission to read the whole range. Name a key or a prefix that you may read.";
+const RESTORES: &str = "This needs permission to read the whole range, and to write the keys that differ. Name a key or \
+                        a prefix for which you have both.";
+const NEEDS_ROOT: &str = "This needs a user with the role root.";
+
+/// Adds advice if the server denies permission. Only for commands that etcdctl lacks, since it changes the message.
+fn explain_denial<'a>(
+    command: LocalBoxFuture<'a, Result<()>>,
+    advice: &'static str,
+    session: &'a Session,
+) -> LocalBoxFuture<'a, Result<()>> {
+    Box::pin(async move {
+        let mut result = command.await;
+        if let Err(Failure { message: Some(message), .. }) = &mut result
+            && message.contains(EtcdError::PermissionDenied.text())
+        {
+            let user = escape::shell(session.user().unwrap_or("NAME").as_bytes());
+            let list = session.command(&format!("user get {user} --detail"));
+            *message += &format!("\n{advice} To see your permissions:\n  {list}");
+        }
+        result
+    })
 }
 
 /// Returns the bytes of an argument, which may be invalid UTF-8.

@@ -3,8 +3,8 @@ use std::time::Duration;
 
 use console::Term;
 use stentor_client::raw::{Client, Error};
-use stentor_proto::introspectionpb::TopRequest;
 use stentor_proto::introspectionpb::top_request::Order;
+use stentor_proto::introspectionpb::{TopRequest, TopResponse};
 
 use super::{UNIMPLEMENTED, Within};
 use crate::failure::{Exit, Failure, Result};
@@ -57,7 +57,7 @@ enum Sort {
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Number of terminal lines that are not rows: the header, the sums, the notes, and the line of the cursor.
-const OTHER_LINES: u16 = 10;
+const OTHER_LINES: u16 = 11;
 
 impl Args {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
@@ -65,8 +65,8 @@ impl Args {
         let client = session.connect().await?;
         let is_once = self.once || self.exact;
         if is_once || session.printer.format != Format::Simple || !std::io::stdout().is_terminal() {
-            let response = client.introspection().top(self.request(None)).await.map_err(explain)?;
-            return show(session.printer.top(&response));
+            let (response, errors) = self.ask(&client, None).await.map_err(explain)?;
+            return show(session.printer.top(&response, &errors));
         }
         tokio::select! {
             failed = self.redraw(&client, session) => failed,
@@ -75,6 +75,12 @@ impl Args {
                 show("\n")
             }
         }
+    }
+
+    /// Returns the usage, and the errors of the member's status, which include the alarms.
+    async fn ask(&self, client: &Client, fits: Option<u32>) -> stentor_client::raw::Result<(TopResponse, Vec<String>)> {
+        let usage = client.introspection().top(self.request(fits)).await?;
+        Ok((usage, client.maintenance().status().await?.errors))
     }
 
     fn request(&self, fits: Option<u32>) -> TopRequest {
@@ -101,10 +107,10 @@ impl Args {
         loop {
             let (lines, columns) = Term::stdout().size();
             let fits = lines.saturating_sub(OTHER_LINES).max(1);
-            match client.introspection().top(self.request(Some(fits.into()))).await {
-                Ok(response) => {
+            match self.ask(client, Some(fits.into())).await {
+                Ok((response, errors)) => {
                     interval = Duration::from_millis(response.refresh_ms).max(MIN_INTERVAL);
-                    show(redraw_text(&session.printer.top(&response), columns.into()))?;
+                    show(redraw_text(&session.printer.top(&response, &errors), columns.into()))?;
                 }
                 // The client reconnects automatically.
                 Err(error) if error.is_retryable() => eprintln!("{error}; retrying"),

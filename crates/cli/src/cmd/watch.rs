@@ -33,10 +33,10 @@ pub(crate) struct Args {
     /// Key, or start and end of the range [KEY, RANGE_END)
     #[arg(value_name = "KEY [RANGE_END]")]
     key_and_end: Vec<OsString>,
-    /// Watch all keys with the prefix KEY
+    /// Watch all keys with the prefix KEY; without KEY, all keys
     #[arg(long)]
     prefix: bool,
-    /// Watch all keys greater than or equal to KEY
+    /// Watch all keys greater than or equal to KEY; without KEY, all keys
     #[arg(long)]
     from_key: bool,
     /// First revision to watch; 0 for the next one
@@ -87,9 +87,9 @@ impl Args {
             keys.extend(env.key.clone());
             keys.extend(env.range_end.clone());
         }
-        let prefix = self.prefix || keys.is_empty();
+        let prefix = self.prefix || (keys.is_empty() && !self.from_key);
         let (key, end) = match keys.as_slice() {
-            [] if self.since.is_some() => (Bytes::new(), None),
+            [] if self.prefix || self.from_key || self.since.is_some() => (Bytes::new(), None),
             [key] => (bytes(key), None),
             [_, _] if self.prefix => return Err(Failure::args("`range_end` and `--prefix` are mutually exclusive")),
             [key, end] => (bytes(key), Some(bytes(end))),

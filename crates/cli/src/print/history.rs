@@ -10,10 +10,10 @@ use stentor_client::{KeyValue, LeaseId, Revision};
 
 pub(crate) use structured::{diff_json, pair_message, restore_json, versions_json};
 
-use super::{Format, Printer};
+use super::{Format, Printer, size};
 use crate::table::Table;
 use crate::value_diff::{self, Line};
-use crate::{escape, go, moment};
+use crate::{escape, moment};
 
 impl Printer {
     /// Formats versions with one row each.
@@ -24,7 +24,7 @@ impl Printer {
             let cells = [
                 Some(version.kv.mod_revision().to_string()),
                 version.time.and_then(moment::local),
-                Some(if version.deleted { "deleted".to_owned() } else { go::bytes(version.value_bytes) }),
+                Some(if version.deleted { "deleted".to_owned() } else { size(version.value_bytes) }),
                 version.kv.lease().map(lease),
                 user(version),
                 Some(self.key(version.kv.key())),

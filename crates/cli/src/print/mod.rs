@@ -105,6 +105,16 @@ fn line(text: impl std::fmt::Display) -> Vec<u8> {
     format!("{text}\n").into_bytes()
 }
 
+/// Formats a number of bytes as the console does, such as `1.5 KiB` or `16 MiB`. The commands that etcdctl has too use
+/// its decimal units instead: see [`crate::go::bytes`].
+pub(crate) fn size(bytes: u64) -> String {
+    const UNITS: [&str; 7] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
+    let power = bytes.max(1).ilog(1024);
+    let value = bytes as f64 / 1024_u64.pow(power) as f64;
+    let rounded = if value < 10.0 { (value * 10.0).round() / 10.0 } else { value.round() };
+    format!("{rounded} {}", UNITS[power as usize])
+}
+
 /// Returns whether a person reads the output, and not a script that expects exactly that of etcdctl.
 pub(crate) fn is_for_people() -> bool {
     std::io::stdout().is_terminal() && std::io::stderr().is_terminal()
@@ -123,5 +133,16 @@ pub(crate) fn show(bytes: impl AsRef<[u8]>) -> Result<()> {
     match out.write_all(bytes.as_ref()).and_then(|()| out.flush()) {
         Err(e) if e.kind() == std::io::ErrorKind::BrokenPipe => Err(Failure::silent(Exit::Error)),
         result => Ok(result?),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sizes_have_the_units_of_the_console() {
+        let sizes = [0, 1_023, 1_024, 1_536, 50_000, 16 << 20, 2 << 30, u64::MAX];
+        assert_eq!(sizes.map(size), ["0 B", "1023 B", "1 KiB", "1.5 KiB", "49 KiB", "16 MiB", "2 GiB", "16 EiB"]);
     }
 }

@@ -3,8 +3,7 @@
 use stentor_proto::relaypb::status_response::State;
 use stentor_proto::relaypb::{PromoteResponse, StatusResponse};
 
-use super::{Format, Printer};
-use crate::go;
+use super::{Format, Printer, size};
 use crate::json::{Json, Object};
 
 impl Printer {
@@ -73,7 +72,7 @@ fn status_text(endpoint: &str, status: &StatusResponse) -> String {
             lines.push(("Leases:", format!("{} inherited: {advice}", status.inherited_leases)));
         }
     } else {
-        let [saved, sent, copied] = [saved_bytes(status), status.sent_bytes, status.copied_bytes].map(go::bytes);
+        let [saved, sent, copied] = [saved_bytes(status), status.sent_bytes, status.copied_bytes].map(size);
         // Without its source, a relay can't know how many revisions it lacks.
         let bound = if matches!(status.state(), State::Starting | State::Disconnected) { "at least " } else { "" };
         lines.extend([

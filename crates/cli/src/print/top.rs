@@ -2,20 +2,20 @@
 
 use stentor_proto::introspectionpb::{PrefixUsage, TopResponse};
 
-use super::{Format, Printer, coverage, line, message, wire};
-use crate::go;
+use super::{Format, Printer, coverage, line, message, size, wire};
 use crate::json::{Json, Object};
 use crate::table::Table;
 
 impl Printer {
-    pub(crate) fn top(&self, response: &TopResponse) -> Vec<u8> {
+    /// `errors` are those of the member's status. Only the formats for people show them.
+    pub(crate) fn top(&self, response: &TopResponse, errors: &[String]) -> Vec<u8> {
         let table = match self.format {
             Format::Json => return line(json(response)),
             Format::Protobuf => return wire(response),
             Format::Table => self.usage_rows(response).to_string(),
             Format::Simple | Format::Fields => self.usage_rows(response).plain(&[7]),
         };
-        format!("{table}\n{}", notes(response)).into_bytes()
+        format!("{table}\n{}{}", alarm(errors), notes(response)).into_bytes()
     }
 
     fn usage_rows(&self, response: &TopResponse) -> Table {
@@ -39,7 +39,7 @@ impl Printer {
         };
         for (bytes, name) in [(lease_bytes, "(leases)"), (response.unexplained_bytes, unexplained)] {
             if bytes > 0 {
-                let mut row = vec![go::bytes(bytes)];
+                let mut row = vec![size(bytes)];
                 row.resize(7, "-".to_owned());
                 row.push(name.to_owned());
                 table.row(row);
@@ -56,9 +56,9 @@ fn marked(number: String, estimated: bool) -> String {
 fn cells(usage: &PrefixUsage, unexplained_bytes: u64, name: String) -> Vec<String> {
     let current_bytes = usage.stored_bytes.saturating_sub(usage.history_bytes + unexplained_bytes);
     vec![
-        marked(go::bytes(usage.stored_bytes), usage.stored_estimated),
-        marked(go::bytes(current_bytes), usage.bytes_estimated),
-        marked(go::bytes(usage.history_bytes), usage.history_estimated),
+        marked(size(usage.stored_bytes), usage.stored_estimated),
+        marked(size(current_bytes), usage.bytes_estimated),
+        marked(size(usage.history_bytes), usage.history_estimated),
         usage.keys.to_string(),
         usage.versions.to_string(),
         marked(format!("{:.1}", usage.writes_per_minute as f64 / 60.0), usage.writes_estimated),
@@ -67,16 +67,24 @@ fn cells(usage: &PrefixUsage, unexplained_bytes: u64, name: String) -> Vec<Strin
     ]
 }
 
+/// Returns a line if the store refuses writes for lack of space, which may be the case below 100 % of the quota.
+fn alarm(errors: &[String]) -> &'static str {
+    match errors.iter().any(|error| error.contains("alarm:NOSPACE")) {
+        true => "Alarm NOSPACE: the store is full, so puts are refused.\n",
+        false => "",
+    }
+}
+
 /// Returns the lines below the table.
 fn notes(response: &TopResponse) -> String {
     let total = response.total.clone().unwrap_or_default();
     let (used, quota) = (response.used_bytes, response.quota_bytes);
-    let mut out = format!("The store uses {}", go::bytes(used));
+    let mut out = format!("The store uses {}", size(used));
     out += &match used.saturating_mul(100).checked_div(quota) {
-        Some(percent) => format!(" of its quota of {} ({percent} %).", go::bytes(quota)),
+        Some(percent) => format!(" of its quota of {} ({percent} %).", size(quota)),
         None => ", and has no quota.".to_owned(),
     };
-    let freed = marked(go::bytes(total.history_bytes), total.history_estimated);
+    let freed = marked(size(total.history_bytes), total.history_estimated);
     out += &format!(" A compaction would free {freed}{}.\n", if total.key.is_empty() { "" } else { " of this prefix" });
     if total.bytes_estimated || total.history_estimated {
         out += "Sizes with ~ are estimated from a sample, which can miss large values. --exact reads all of them.\n";
@@ -128,10 +136,10 @@ mod tests {
     #[test]
     fn the_rows_add_up_to_the_quota_and_estimates_are_marked() {
         let exact =
-            PrefixUsage { keys: 2, stored_bytes: 2_000, versions: 3, writes_per_minute: 90, ..Default::default() };
+            PrefixUsage { keys: 2, stored_bytes: 2_048, versions: 3, writes_per_minute: 90, ..Default::default() };
         let sampled = PrefixUsage {
             key: "/a\x1b/".into(),
-            history_bytes: 1_500,
+            history_bytes: 1_536,
             bytes_estimated: true,
             stored_estimated: true,
             history_estimated: true,
@@ -139,28 +147,28 @@ mod tests {
             watchers_estimated: true,
             ..exact.clone()
         };
-        let total = PrefixUsage { key: "".into(), stored_bytes: 5_000, stored_estimated: false, ..sampled.clone() };
+        let total = PrefixUsage { key: "".into(), stored_bytes: 5_120, stored_estimated: false, ..sampled.clone() };
         let absent = CoveredMember { name: "c".into(), error: "no answer".into(), ..Default::default() };
         let response = TopResponse {
             total: Some(total),
             rows: vec![sampled],
             others: Some(exact),
-            unexplained_bytes: 1_000,
-            lease_bytes: 500,
-            used_bytes: 5_500,
-            quota_bytes: 5_500,
+            unexplained_bytes: 1_024,
+            lease_bytes: 512,
+            used_bytes: 5_632,
+            quota_bytes: 5_632,
             coverage: Some(Coverage { members: vec![absent], is_relay: false }),
             ..Default::default()
         };
-        let text = Printer { format: Format::Simple, hex: false }.top(&response);
-        let expected = r#"   SIZE  CURRENT  HISTORY  KEYS  VERSIONS  WRITES/S  WATCHERS  PREFIX
- 5.5 kB  ~3.0 kB  ~1.5 kB     2         3      ~1.5        0+  (total)
-~2.0 kB   ~500 B  ~1.5 kB     2         3      ~1.5        0+  "/a\x1b/"
- 2.0 kB   2.0 kB      0 B     2         3       1.5         0  (other keys)
-  500 B        -        -     -         -         -         -  (leases)
- 1.0 kB        -        -     -         -         -         -  (missed by the sample, or compacted and not freed yet)
+        let text = Printer { format: Format::Simple, hex: false }.top(&response, &[]);
+        let expected = r#"   SIZE  CURRENT   HISTORY  KEYS  VERSIONS  WRITES/S  WATCHERS  PREFIX
+5.5 KiB   ~3 KiB  ~1.5 KiB     2         3      ~1.5        0+  (total)
+ ~2 KiB   ~512 B  ~1.5 KiB     2         3      ~1.5        0+  "/a\x1b/"
+  2 KiB    2 KiB       0 B     2         3       1.5         0  (other keys)
+  512 B        -         -     -         -         -         -  (leases)
+  1 KiB        -         -     -         -         -         -  (missed by the sample, or compacted and not freed yet)
 
-The store uses 5.5 kB of its quota of 5.5 kB (100 %). A compaction would free ~1.5 kB.
+The store uses 5.5 KiB of its quota of 5.5 KiB (100 %). A compaction would free ~1.5 KiB.
 Sizes with ~ are estimated from a sample, which can miss large values. --exact reads all of them.
 `stentorctl compaction now` discards the history of ALL keys, and `compaction 1h` all but an hour.
 The watchers of member c are missing: no answer.

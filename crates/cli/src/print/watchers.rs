@@ -10,7 +10,7 @@ use std::time::Duration;
 use stentor_proto::introspectionpb::{Watcher, WatcherState, WatchersResponse};
 use stentor_proto::{KeyRange, RangeEnd};
 
-use super::{Format, Printer, coverage, line, wire};
+use super::{Format, Printer, coverage, line, size, wire};
 use crate::table::Table;
 use crate::{escape, go};
 
@@ -139,7 +139,7 @@ impl Printer {
                 behind(w.lag_ms, w.state() != WatcherState::Synced && w.behind_since_unix_ms == 0),
                 w.next_revision.to_string(),
                 w.events.to_string(),
-                go::bytes(w.bytes),
+                size(w.bytes),
             ];
             if let Some(rates) = &list.rates {
                 row.extend(rate_cells(rates.watchers.get(&(w.member_id, w.stream_id, w.watch_id))));
@@ -192,12 +192,12 @@ fn stream_rows(list: &WatcherList) -> Table {
             s.lag_revisions.to_string(),
             behind(s.lag_ms, s.unsynced + s.blocked > 0 && s.behind_since_unix_ms == 0),
             s.events.to_string(),
-            go::bytes(s.bytes),
+            size(s.bytes),
         ];
         if let Some(rates) = &list.rates {
             row.extend(rate_cells(rates.streams.get(&(s.member_id, s.id))));
         }
-        row.push(go::bytes(s.held_bytes));
+        row.push(size(s.held_bytes));
         table.row(row);
     }
     table
@@ -213,16 +213,22 @@ fn summary(r: &WatchersResponse) -> String {
         (revisions, 0) => format!("slowest {revisions} revisions behind"),
         (revisions, ms) => format!("slowest {revisions} revisions and {} behind", age(ms)),
     };
+    let members = r.coverage.as_ref().map_or(&[][..], |coverage| &coverage.members);
+    let included = members.iter().filter(|member| member.error.is_empty()).count();
+    let (scope, elsewhere) = match included < members.len() {
+        true => (format!("only {included} of {} members: ", members.len()), " there, unknown elsewhere"),
+        false => (String::new(), ""),
+    };
     format!(
-        "revision {revision}{compacted}; streams {}; watchers {} (synced {}, unsynced {}, blocked {}), matching {}; \
-         {slowest}; {} held",
+        "revision {revision}{compacted}; {scope}streams {}; watchers {} (synced {}, unsynced {}, blocked {}), \
+         matching {}; {slowest}{elsewhere}; {} held",
         t.streams,
         t.synced + t.unsynced + t.blocked,
         t.synced,
         t.unsynced,
         t.blocked,
         t.matching,
-        go::bytes(t.held_bytes)
+        size(t.held_bytes)
     )
 }
 
@@ -286,7 +292,7 @@ fn cut(text: String, chars: usize) -> String {
 
 fn rate_cells(rate: Option<&Rate>) -> [String; 2] {
     match rate {
-        Some(rate) => [format!("{:.0}", rate.events), go::bytes(rate.bytes as u64)],
+        Some(rate) => [format!("{:.0}", rate.events), size(rate.bytes as u64)],
         None => ["-".to_owned(), "-".to_owned()],
     }
 }

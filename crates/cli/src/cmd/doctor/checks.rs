@@ -5,7 +5,7 @@ use stentor_proto::introspectionpb::{CertificateFile, DiagnosticsResponse};
 
 use super::survey::{Cluster, Server};
 use super::{Check, Finding, Status};
-use crate::go;
+use crate::print::size;
 
 const SECOND: u64 = 1_000;
 const MINUTE: u64 = 60 * SECOND;
@@ -178,7 +178,7 @@ fn quota(cluster: &Cluster, found: &mut Findings) -> String {
             }
         };
         let percent = used.saturating_mul(100) / quota;
-        let message = format!("{percent} % of {} is used", go::bytes(quota.unsigned_abs()));
+        let message = format!("{percent} % of {} is used", size(quota.unsigned_abs()));
         if percent >= FULL_PERCENT {
             let advice = "Writes stop at 100 %. `stentorctl top` shows what takes the space. Compact the history,\n\
                           or raise quota-backend-bytes on all members if their disks have room.";

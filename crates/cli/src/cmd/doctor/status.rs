@@ -4,12 +4,12 @@ use stentor_proto::etcdserverpb::StatusResponse;
 
 use super::checks::FULL_PERCENT;
 use super::survey::{Server, survey};
+use crate::escape;
 use crate::failure::{Exit, Failure, Result};
 use crate::json::{Json, Object};
-use crate::print::{Format, show};
+use crate::print::{Format, show, size};
 use crate::session::Session;
 use crate::table::Table;
-use crate::{escape, go};
 
 /// Show all members, with their role, their health, and how full they are
 #[derive(Debug, clap::Args)]
@@ -74,7 +74,7 @@ fn percent(status: &StatusResponse) -> Option<i64> {
 fn cells(server: &Server) -> Vec<String> {
     let status = server.status.as_ref().ok();
     let used = |status: &StatusResponse| {
-        let [used, quota] = [status.db_size, status.db_size_quota].map(|bytes| go::bytes(bytes.unsigned_abs()));
+        let [used, quota] = [status.db_size, status.db_size_quota].map(|bytes| size(bytes.unsigned_abs()));
         percent(status).map_or_else(|| used.clone(), |percent| format!("{used} of {quota} ({percent} %)"))
     };
     let cells = [

@@ -121,7 +121,7 @@ fn voters_the_quota_and_the_own_certificate_are_checked() {
     cluster.own_certificate = Some(CertificateFile { path: "me.crt".into(), expires_unix_ms: NOW + 3 * DAY });
     let expected = [
         "problem voters : 2 voters survive no more failures than 1",
-        "problem quota b: 80 % of 1.0 kB is used",
+        "problem quota b: 80 % of 1000 B is used",
         "problem certificates : this client's me.crt expires in 3d",
     ];
     assert_eq!(findings(&cluster), expected);

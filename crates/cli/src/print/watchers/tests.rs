@@ -103,18 +103,18 @@ fn shown(format: Format, list: &WatcherList) -> String {
 }
 
 const SUMMARY: &str = "revision 1000, compacted 7; streams 3; watchers 3 (synced 1, unsynced 1, blocked 1), matching 3; \
-                       slowest 900 revisions and 1m15s behind; 8.4 MB held\n";
+                       slowest 900 revisions and 1m15s behind; 8 MiB held\n";
 
 #[test]
 fn formats_watchers_as_tables() {
     let expected = "\
-┌────────┬────────────────┬───────────────────────────┬────┬──────────────────────┬──────────┬─────┬────────┬──────┬────────┬────────┬─────────────────────────┐
-│ STREAM │      PEER      │          CLIENT           │ ID │        RANGE         │  STATE   │ LAG │ BEHIND │ NEXT │ EVENTS │ BYTES  │         OPTIONS         │
-├────────┼────────────────┼───────────────────────────┼────┼──────────────────────┼──────────┼─────┼────────┼──────┼────────┼────────┼─────────────────────────┤
-│     12 │ 10.0.0.7:51034 │ kube-apiserver/v1.35.0 (… │ -1 │ \"/registry/pods/\"... │ unsynced │ 900 │   4.2s │  101 │  20000 │ 5.3 MB │ prev-kv,progress-notify │
-│      3 │ 10.0.0.9:40112 │              tonic/0.14.2 │  7 │       [\"a\\x00\", \"b\") │  blocked │  11 │  1m15s │  990 │      5 │   70 B │                       - │
-│      4 │        [::1]:5 │                         - │  0 │             \"single\" │   synced │   0 │      - │ 1001 │      0 │    0 B │                fragment │
-└────────┴────────────────┴───────────────────────────┴────┴──────────────────────┴──────────┴─────┴────────┴──────┴────────┴────────┴─────────────────────────┘
+┌────────┬────────────────┬───────────────────────────┬────┬──────────────────────┬──────────┬─────┬────────┬──────┬────────┬─────────┬─────────────────────────┐
+│ STREAM │      PEER      │          CLIENT           │ ID │        RANGE         │  STATE   │ LAG │ BEHIND │ NEXT │ EVENTS │  BYTES  │         OPTIONS         │
+├────────┼────────────────┼───────────────────────────┼────┼──────────────────────┼──────────┼─────┼────────┼──────┼────────┼─────────┼─────────────────────────┤
+│     12 │ 10.0.0.7:51034 │ kube-apiserver/v1.35.0 (… │ -1 │ \"/registry/pods/\"... │ unsynced │ 900 │   4.2s │  101 │  20000 │ 5.1 MiB │ prev-kv,progress-notify │
+│      3 │ 10.0.0.9:40112 │              tonic/0.14.2 │  7 │       [\"a\\x00\", \"b\") │  blocked │  11 │  1m15s │  990 │      5 │    70 B │                       - │
+│      4 │        [::1]:5 │                         - │  0 │             \"single\" │   synced │   0 │      - │ 1001 │      0 │     0 B │                fragment │
+└────────┴────────────────┴───────────────────────────┴────┴──────────────────────┴──────────┴─────┴────────┴──────┴────────┴─────────┴─────────────────────────┘
 ";
     assert_eq!(shown(Format::Table, &WatcherList::first(response(), false)), format!("{SUMMARY}{expected}"));
 }
@@ -122,17 +122,17 @@ fn formats_watchers_as_tables() {
 #[test]
 fn formats_watchers_as_text() {
     let expected = "
-STREAM  PEER            CLIENT                     ID  RANGE                 STATE     LAG  BEHIND  NEXT  EVENTS   BYTES  OPTIONS
-    12  10.0.0.7:51034  kube-apiserver/v1.35.0 (…  -1  \"/registry/pods/\"...  unsynced  900    4.2s   101   20000  5.3 MB  prev-kv,progress-notify
-     3  10.0.0.9:40112  tonic/0.14.2                7  [\"a\\x00\", \"b\")        blocked    11   1m15s   990       5    70 B  -
-     4  [::1]:5         -                           0  \"single\"              synced      0       -  1001       0     0 B  fragment
+STREAM  PEER            CLIENT                     ID  RANGE                 STATE     LAG  BEHIND  NEXT  EVENTS    BYTES  OPTIONS
+    12  10.0.0.7:51034  kube-apiserver/v1.35.0 (…  -1  \"/registry/pods/\"...  unsynced  900    4.2s   101   20000  5.1 MiB  prev-kv,progress-notify
+     3  10.0.0.9:40112  tonic/0.14.2                7  [\"a\\x00\", \"b\")        blocked    11   1m15s   990       5     70 B  -
+     4  [::1]:5         -                           0  \"single\"              synced      0       -  1001       0      0 B  fragment
 ";
     assert_eq!(shown(Format::Simple, &WatcherList::first(response(), false)), format!("{SUMMARY}{expected}"));
     let expected = "
-STREAM  PEER            CLIENT                       AGE  WATCHERS  SYNCED  UNSYNCED  BLOCKED  LAG  BEHIND  EVENTS   BYTES   HELD
-     3  10.0.0.9:40112  tonic/0.14.2               1m30s         1       0         0        1   11   1m15s       5    70 B  66 kB
-     4  [::1]:5         -                          1m30s         1       1         0        0    0       -       0     0 B    0 B
-    12  10.0.0.7:51034  kube-apiserver/v1.35.0 (…  1m30s         1       0         1        0  900    4.2s   20000  5.3 MB    0 B
+STREAM  PEER            CLIENT                       AGE  WATCHERS  SYNCED  UNSYNCED  BLOCKED  LAG  BEHIND  EVENTS    BYTES    HELD
+     3  10.0.0.9:40112  tonic/0.14.2               1m30s         1       0         0        1   11   1m15s       5     70 B  64 KiB
+     4  [::1]:5         -                          1m30s         1       1         0        0    0       -       0      0 B     0 B
+    12  10.0.0.7:51034  kube-apiserver/v1.35.0 (…  1m30s         1       0         1        0  900    4.2s   20000  5.1 MiB     0 B
 ";
     let mut streams = response();
     streams.streams.iter_mut().for_each(|stream| stream.matching = 1);
@@ -160,6 +160,20 @@ fn a_cluster_shows_members_and_what_is_missing() {
         "The watchers of member c are missing: no answer.",
     ];
     assert!(lines.len() == 5 && lines.iter().zip(starts).all(|(line, start)| line.starts_with(start)), "{text}");
+}
+
+#[test]
+fn the_summary_does_not_speak_for_a_missing_member() {
+    let member = |error: &str| CoveredMember { error: error.into(), ..CoveredMember::default() };
+    let line = |members| {
+        let coverage = Some(Coverage { members, is_relay: false });
+        summary(&WatchersResponse { coverage, ..WatchersResponse::default() })
+    };
+    let partial = line(vec![member(""), member(""), member("no answer")]);
+    assert!(partial.contains("; only 2 of 3 members: streams 0;"), "{partial}");
+    assert!(partial.contains("; none behind there, unknown elsewhere;"), "{partial}");
+    let whole = line(vec![member(""), member("")]);
+    assert!(whole.contains("; streams 0;") && whole.contains("; none behind;"), "{whole}");
 }
 
 #[test]
@@ -196,7 +210,7 @@ fn rates_are_computed_between_two_surveys() {
     let list = WatcherList::next(later, false, Some(first));
     let rates = list.rates.as_ref().unwrap();
     let cells = |id| rate_cells(rates.watchers.get(&id));
-    assert_eq!(cells((0, 12, -1)), ["2500", "20 kB"]);
+    assert_eq!(cells((0, 12, -1)), ["2500", "20 KiB"]);
     assert_eq!(cells((0, 3, 7)), ["0", "0 B"]);
     assert_eq!(cells((0, 4, 1)), ["-", "-"]);
     assert_eq!(rate_cells(rates.streams.get(&(0, 12))), ["5", "0 B"]);

@@ -47,7 +47,7 @@ export async function startBrowser(members) {
       if (!/^(data|blob):/.test(request.url()) && !request.url().startsWith(`${origin}/`)) problems.push(request.url());
     });
     page.on("console", (message) => {
-      const isFailedCall = message.location().url.startsWith(`${origin}/v3/`);
+      const isFailedCall = ["v3/", "metrics"].some((path) => message.location().url.startsWith(`${origin}/${path}`));
       if (message.type() === "error" && !isFailedCall) problems.push(message.text());
     });
     t.after(async () => {

@@ -29,6 +29,8 @@ test("the bad change of the demo is found and undone, and so is the restore", as
   // Below a long diff, the note would be off the screen.
   await see(group, ".writes + *", "orders-replica");
   await press(group, "Undo…");
+  await see(page, "dialog .added", "orders-primary");
+  assert.equal(await page.locator("dialog .notice").count(), 0);
   await confirm(page, "Restore 3 keys, deleting 1");
   await see(page, ".notice", "Restored 3 keys");
   // What alice had changed before bob stays.

@@ -102,7 +102,7 @@ class Member {
   }
 }
 
-/** Starts a member for each list of additional flags, or function from `{ client }` to one. Returns `{ members, stop }`. */
+/** Starts a member for each list of additional flags, or function from `{ client, directory }` to one. Returns `{ members, stop }`. */
 export async function startCluster(flagsOfMembers) {
   const directory = mkdtempSync(join(tmpdir(), "stentor-console-"));
   const addresses = await freeAddresses(flagsOfMembers.length * 2);
@@ -123,7 +123,7 @@ export async function startCluster(flagsOfMembers) {
         `--initial-advertise-peer-urls=http://${peer}`,
         `--initial-cluster=${plans.map(({ name, peer }) => `${name}=http://${peer}`).join(",")}`,
         "--bcrypt-cost=4",
-        ...(typeof flags === "function" ? flags({ client }) : flags),
+        ...(typeof flags === "function" ? flags({ client, directory }) : flags),
       ]),
   );
   for (const member of members) member.start();
@@ -134,6 +134,21 @@ export async function startCluster(flagsOfMembers) {
     rmSync(directory, { recursive: true, force: true });
   }
   return { members, stop };
+}
+
+/** Starts a relay of a member. */
+export async function startRelay(name, source, flags = []) {
+  const [address] = await freeAddresses(1);
+  const relay = new Member(name, address, [
+    "relay",
+    `--source=http://${source.address}`,
+    `--listen-client-urls=http://${address}`,
+    `--advertise-client-urls=http://${address},http://${name}:2379`,
+    ...flags,
+  ]);
+  relay.start();
+  await relay.ready();
+  return relay;
 }
 
 /** Starts `stentor demo`. Returns its member, whose `fragment` is that of the URL that it prints. */

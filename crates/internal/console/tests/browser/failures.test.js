@@ -126,6 +126,7 @@ test("alarms and unreachable members are shown", async (t) => {
   const memberID = (await second.call("maintenance/status", {})).header.member_id;
   await first.call("maintenance/alarm", { action: "ACTIVATE", alarm: "NOSPACE", memberID });
   await see(page, "[role=alert]", "NOSPACE on node-2");
+  await see(await browser.open(t, first, "#/changes"), "main.changes [role=alert]", "NOSPACE on node-2");
   await cluster.members[2].kill();
   await see(page, ".members li", /node-3.*unreachable/);
   await page.getByRole("link", { name: "Cluster" }).click();

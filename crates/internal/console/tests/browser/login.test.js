@@ -10,7 +10,7 @@ import { startCluster } from "./cluster.js";
 let cluster, browser, member;
 
 before(async () => {
-  cluster = await startCluster([["--ui-write"]]);
+  cluster = await startCluster([({ directory }) => ["--ui-write", `--audit-log=${directory}/audit.log`]]);
   [member] = cluster.members;
   browser = await startBrowser(cluster.members);
 
@@ -90,6 +90,25 @@ test("a user sees what their roles may read", async (t) => {
   await see(page, "[aria-label='Your roles']", "/shared/*");
   await page.getByRole("link", { name: "Watchers" }).click();
   await see(page, "main", "needs the role root");
+});
+
+test("an undo warns if it takes back less or more than the author has done", async (t) => {
+  const since = await member.put("/app/mixed/start", "");
+  async function put(user, key) {
+    await member.gateway.logIn(user, `${user}'s password`);
+    return member.put(`/app/mixed/${key}`, user);
+  }
+  const overwritten = await put("ada", "a");
+  await put("ada", "b");
+  const between = await put("root", "c");
+  await put("ada", "c");
+  await put("root", "a");
+  const page = await browser.open(t, member, `#/changes?prefix=/app/mixed/&since=${since}`);
+  await logIn(page, "ada");
+  await press(page.locator(".group", { hasText: "ada changed 2 keys" }), "Undo…");
+  const kept = `undo 1 write that ada made at about the same time: /app/mixed/a (ada, revision ${overwritten})`;
+  await see(page, "dialog .notice", kept);
+  await see(page, "dialog .notice", `reverts 1 write by someone else: /app/mixed/c (root, revision ${between})`);
 });
 
 test("the page logs in again when a restart has invalidated its token", async (t) => {

@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { groupByAuthor, loadSpan, tallyFolders } from "../../ui/lib/changes.js";
+import { checkUndo, groupByAuthor, loadSpan, tallyFolders } from "../../ui/lib/changes.js";
 import { CallError } from "../../ui/lib/gateway.js";
 import { parseMoment } from "../../ui/lib/moment.js";
 import { acrossRanges, ALL_KEYS, prefixRange } from "../../ui/lib/ranges.js";
@@ -29,6 +29,57 @@ test("an author's changes are grouped until a pause, whoever writes in between",
   const keys = groupByAuthor(differences).map((group) => group.differences.map(({ key }) => key).join());
   assert.deepEqual(keys, ["102,100", "101", "1"]);
   assert.deepEqual(Object.fromEntries(tallyFolders(["/a/b/1", "/a/c/1", "/a/c/2"], "")), { "/a/b/": 1, "/a/c/": 2 });
+});
+
+/** Checks the undo of the group with the key "/b". The writes are `[revision, user, key, fields]`. */
+async function checkWrites(rows, more = false) {
+  const writes = rows.map(([revision, user, key, fields]) => ({
+    revision,
+    user,
+    key,
+    unixMs: revision * 1000,
+    ...fields,
+  }));
+  const differences = [...new Map(writes.map((last) => [last.key, { key: last.key, last }])).values()];
+  const groups = groupByAuthor(differences.filter(({ last }) => !last.lease));
+  const group = groups.find(({ differences }) => differences.some(({ key }) => key === "/b"));
+  const store = {
+    resolve: async ({ unix_ms }) => ({ at: { revision: Math.floor(unix_ms / 1000) } }),
+    changes: async (_, { start }) => ({
+      changes: writes.filter(({ revision }) => revision >= start.revision),
+      next: start,
+      more,
+    }),
+  };
+  const undo = { group, span: { from: { revision: 1 }, to: { revision: 999 } }, target: group.oldest.revision - 1 };
+  const { kept, foreign, isComplete } = await checkUndo(store, [ALL_KEYS], undo);
+  const names = (writes) => writes.map(({ key, revision }) => `${key}@${revision}`).join();
+  return isComplete && [names(kept), names(foreign)];
+}
+
+test("an undo names the author's writes that stay, and those of others that go", async () => {
+  const check = (text) =>
+    checkWrites(
+      text
+        .split(",")
+        .map((row) => row.split(" "))
+        .map(([at, ...rest]) => [Number(at), ...rest]),
+    );
+  assert.deepEqual(await check("5 alice /b,100 bob /a,100 bob /b,101 alice /c,200 bob /d"), ["", ""]);
+  assert.deepEqual(await check("100 bob /a,100 bob /b,200 alice /a"), ["/a@100", ""]);
+  assert.deepEqual(await check("99 bob /a,100 bob /b,101 bob /c,200 alice /a,201 alice /c"), ["/a@99,/c@101", ""]);
+  assert.deepEqual(await check("99 bob /b,100 bob /b"), ["/b@99", ""]);
+  assert.deepEqual(await check("100 bob /a,101 alice /b,102 bob /b"), ["", "/b@101"]);
+  // Without authors, only a transaction is known to belong together.
+  assert.deepEqual(await check("100  /a,100  /x/y,101  /b,102  /b"), ["/x/y@100", "/b@101"]);
+  assert.deepEqual(
+    await checkWrites([
+      [100, "bob", "/b"],
+      [100, "bob", "/a", { lease: "7" }],
+    ]),
+    ["", ""],
+  );
+  assert.equal(await checkWrites([[100, "bob", "/b"]], true), false, "there are too many writes to check");
 });
 
 test("pages continue in the next range", async () => {

@@ -5,6 +5,8 @@ import { parseMoment } from "./moment.js";
 
 /** Changes of one author belong together unless this much time lies between them. */
 const PAUSE_MS = 30_000;
+/** The check of an undo reads at most so many pages of so many writes in each range. */
+const CHECK = { pages: 10, writes: 5000 };
 
 /**
  * Returns `{ from, to, nowMs, isCut, doubt }` for two moments as the user has written them. `isCut` means that history
@@ -43,16 +45,21 @@ function folderOf(key, length) {
   return end < 0 ? null : key.slice(0, end + 1);
 }
 
+/** Without an author, the top folder of the key stands in for one. */
+function authorOf(key, user) {
+  return user ? `user ${user}` : `folder ${folderOf(key, 0)}`;
+}
+
 /**
  * Groups differences by the author and the time of their last write. Returns `{ user, newest, oldest, differences }`,
- * newest first. Without an author, the top folder of the key stands in for one.
+ * newest first.
  */
 export function groupByAuthor(differences) {
   const groups = [];
   const latest = new Map();
   for (const difference of differences.toSorted((a, b) => b.last.revision - a.last.revision)) {
     const { key, last } = difference;
-    const id = last.user ? `user ${last.user}` : `folder ${folderOf(key, 0)}`;
+    const id = authorOf(key, last.user);
     let group = latest.get(id);
     if (!group || group.oldest.unixMs - last.unixMs > PAUSE_MS) {
       group = { id: `${last.revision} ${id}`, user: last.user, newest: last, differences: [] };
@@ -63,6 +70,48 @@ export function groupByAuthor(differences) {
     group.differences.push(difference);
   }
   return groups;
+}
+
+/**
+ * Says how restoring the keys of a group to the revision `target` differs from taking back what its author did. A group
+ * has only the last write of each key, so this reads the writes around it. Returns `{ kept, foreign, isComplete }`: the
+ * author's writes that stay, the writes that are reverted although they may be someone else's, and whether all were read.
+ */
+export async function checkUndo(store, ranges, { group, span, target }, signal) {
+  const { user, oldest, newest, differences } = group;
+  const author = authorOf(differences[0].key, user);
+  const lastRevisions = new Map(differences.map(({ key, last }) => [key, last.revision]));
+  const revisions = new Set(lastRevisions.values());
+  const earlier = await store.resolve({ unix_ms: Math.max(oldest.unixMs - PAUSE_MS, 1) }, signal).catch((error) => {
+    if (error.code !== Code.OUT_OF_RANGE) throw error;
+  });
+  const after = Math.min(Math.max(earlier?.at.revision ?? 0, span.from.revision), target);
+  const isNear = ({ revision, unixMs }) =>
+    revision <= newest.revision || (revision <= span.to.revision && unixMs <= newest.unixMs + PAUSE_MS);
+
+  const check = { kept: [], foreign: [], isComplete: true };
+  function classify(write) {
+    const { key, revision, lease } = write;
+    if (revision > target && lastRevisions.has(key)) {
+      if (revision < lastRevisions.get(key) && (!user || write.user !== user)) check.foreign.push(write);
+    } else if (!lease && (revisions.has(revision) || authorOf(key, write.user) === author)) {
+      check.kept.push(write);
+    }
+  }
+  for (const range of ranges) {
+    let start = { revision: after + 1 };
+    for (let pages = 0; start && pages < CHECK.pages; pages++) {
+      const { changes, next, more } = await store.changes(
+        range,
+        { start, limit: CHECK.writes, keysOnly: true },
+        signal,
+      );
+      changes.filter(isNear).forEach(classify);
+      start = more && next.revision <= span.to.revision && changes.every(isNear) ? next : null;
+    }
+    if (start) check.isComplete = false;
+  }
+  return check;
 }
 
 /** Returns pairs of a name and how often it occurs, the most frequent first. Null is left out. */

@@ -26,8 +26,16 @@ export async function loadCluster(gateway, signal, request = {}) {
     usedBytes: Number(status.dbSize ?? 0),
     quotaBytes: Number(status.dbSizeQuota ?? 0),
     members,
+    // A relay reports its own status, but the members of its source.
+    isRelay: members.length > 0 && !members.some(({ isSelf }) => isSelf),
     alarms: (status.errors ?? []).map((error) => describeAlarm(error, members)),
   };
+}
+
+/** Returns whether the server follows a source. The gateway has no call for this, so it reads the metrics. */
+export async function isRelaying(signal) {
+  const response = await fetch("../metrics", { signal });
+  return /^stentor_relay_connected 1/m.test(await response.text());
 }
 
 /** Returns the members. `isReachable` and `lagEntries` are null if they are unknown. */

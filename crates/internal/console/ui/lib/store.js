@@ -72,12 +72,19 @@ export class Store {
     return { entries: versions.map(({ kv }) => ({ key: atob(kv.key), isPrefix: false })), next: atob(next_key) };
   }
 
-  /** Returns a page of the changes from `start`, which is `{ revision, sub }`. */
-  async changes(range, { start, limit }, signal) {
-    const request = { ...toWire(range), start, limit };
+  /**
+   * Returns a page of the changes from `start`, which is `{ revision, sub }`. With `keysOnly` they have no values, and a
+   * deletion has the lease that its key had.
+   */
+  async changes(range, { start, limit, keysOnly = false }, signal) {
+    const request = { ...toWire(range), start, limit, keys_only: keysOnly, prev_kv: keysOnly };
     const { changes = [], next, more = false } = await this.#gateway.call("history/changes", request, signal);
+    const toChange = ({ version, prev_kv }) => ({
+      ...toVersion(version),
+      ...(version.deleted && prev_kv?.lease && { lease: prev_kv.lease }),
+    });
     return {
-      changes: changes.map(({ version }) => toVersion(version)),
+      changes: changes.map(toChange),
       next: { revision: Number(next.revision), sub: next.sub ?? 0 },
       more,
     };

@@ -11,6 +11,7 @@ import { Avatar, Choice, PrefixInput, Progress } from "../widgets/controls.js";
 import { Icon } from "../widgets/icon.js";
 import { Key, keyText } from "../widgets/key.js";
 import { Empty, Notice, PrefixHint, Problem } from "../widgets/notice.js";
+import { CurrentAlarms } from "./overview.js";
 import { RestoreDialog } from "./restore-dialog.js";
 
 const PRESETS = { "5m": "5 min", "15m": "15 min", "1h": "1 h", "1d": "1 d" };
@@ -55,6 +56,7 @@ export function Changes({ params: { prefix = "", since = "1h", until = "now", us
   `;
   const undo = () => setRestore({ keys: written.keys, target: written.base, seen: written.revision ?? Infinity });
   return html`
+    <${CurrentAlarms} />
     <section class="card toolbar span" aria-label="What to compare">
       <${PrefixInput} prefix=${prefix} label="Filter by prefix" />
       <${Choice} label="The last" options=${PRESETS} value=${until === "now" && since} onChange=${(since) => setParams({ since, until: null })} />
@@ -108,14 +110,14 @@ function Comparison({ span, prefix, user, showsLeased, onRestore }) {
   };
   const restorable = keysToRestore(shown);
   const chosen = restorable.filter(selection.has);
-  const restore = (keys, target, doubt) => onRestore({ keys, target, doubt, seen: span.to.revision });
+  const restore = (keys, target, more) => onRestore({ keys, target, seen: span.to.revision, ...more });
   const all = scan.isDone ? "all" : `these ${count(restorable.length)}`;
   const toCount = ([kind, text]) => {
     const number = shown.filter((difference) => kindOf(difference) === kind).length;
     return number > 0 && html`<span class="badge ${kind}">${count(number)} ${text}</span>`;
   };
   const toGroup = (group, index) => html`
-    <${Group} key=${group.id} ...${group} span=${span} isComplete=${scan.isDone} opens=${index < OPEN_GROUPS} selection=${selection} onRestore=${restore} />
+    <${Group} key=${group.id} group=${group} span=${span} isComplete=${scan.isDone} opens=${index < OPEN_GROUPS} selection=${selection} onRestore=${restore} />
   `;
   const hidden = scan.items.length - shown.length;
   return html`
@@ -128,7 +130,7 @@ function Comparison({ span, prefix, user, showsLeased, onRestore }) {
           ${Object.entries(KINDS).map(toCount)}
           <span class="muted moments">${span.from.revision > 1 ? stamp(span.from) : "the empty store"} → ${stamp(span.to)}</span>
           <button class=${chosen.length > 0 ? "primary" : ""} disabled=${restorable.length === 0}
-            onClick=${() => restore(chosen.length > 0 ? chosen : restorable, span.from.revision, span.doubt)}>
+            onClick=${() => restore(chosen.length > 0 ? chosen : restorable, span.from.revision, { doubt: span.doubt })}>
             <${Icon} name="undo" />Restore ${chosen.length > 0 ? `${count(chosen.length)} selected` : all}…
           </button>
         </div>
@@ -222,7 +224,8 @@ function FacetList({ title, items, children }) {
 }
 
 /** Keys that one author has changed at about the same time. */
-function Group({ user, newest, oldest, differences, span, isComplete, opens, selection, onRestore }) {
+function Group({ group, span, isComplete, opens, selection, onRestore }) {
+  const { user, newest, oldest, differences } = group;
   const [limit, setLimit] = useState(SMALL_GROUP);
   const keys = useMemo(() => keysToRestore(differences), [differences]);
   const revisions =
@@ -244,7 +247,7 @@ function Group({ user, newest, oldest, differences, span, isComplete, opens, sel
         ${
           keys.length > 0 &&
           html`<button title="Put these keys back as they were before revision ${oldest.revision}"
-            onClick=${() => onRestore(keys, Math.max(oldest.revision - 1, span.from.revision))}><${Icon} name="undo" />Undo…</button>`
+            onClick=${() => onRestore(keys, Math.max(oldest.revision - 1, span.from.revision), { group, span })}><${Icon} name="undo" />Undo…</button>`
         }
       </header>
       <ul>

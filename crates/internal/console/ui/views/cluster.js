@@ -1,13 +1,13 @@
 // The view "Cluster": the members, and the users and roles.
 
 import { useLoad, useSession } from "../hooks.js";
-import { describeLag, loadCluster } from "../lib/cluster.js";
+import { describeLag } from "../lib/cluster.js";
 import { count, hexId, size } from "../lib/format.js";
 import { describe, fromWire } from "../lib/ranges.js";
 import { html, useState } from "../preact.js";
 import { Avatar, Bar } from "../widgets/controls.js";
 import { Empty, Notice, Problem } from "../widgets/notice.js";
-import { Alarms, MemberName, NEARLY_FULL } from "./overview.js";
+import { Alarms, MemberName, NEARLY_FULL, useMembers } from "./overview.js";
 
 const POLL_MS = 3000;
 /** Each user and each role needs a call. */
@@ -19,19 +19,14 @@ export function Cluster() {
 }
 
 function Members() {
-  const { gateway } = useSession();
-  const { data, error } = useLoad(
-    (signal) => loadCluster(gateway, signal, { details: true }),
-    [],
-    () => POLL_MS,
-  );
+  const { data, error } = useMembers({ details: true }, POLL_MS);
   const faulty = data?.members.filter(({ details }) => details?.write_error);
   return html`
     <${Problem} error=${error} />
     <${Alarms} cluster=${data} />
     ${faulty?.map(({ name, details }) => html`<${Notice} tone="danger">${name} can't write: ${details.write_error}<//>`)}
     <section class="card ${error ? "stale" : ""}" aria-label="Members">
-      <div class="toolbar"><h1>Members</h1></div>
+      <div class="toolbar"><h1>${data?.isRelay ? "Members of the source" : "Members"}</h1></div>
       <div class="scroll" tabindex="0" role="group" aria-label="Table of members">
         <table class="stacked">
           <thead><tr>${["Member", "Role", "Log", "Version", "Quota", "Disk", "Address"].map((title) => html`<th>${title}</th>`)}</tr></thead>

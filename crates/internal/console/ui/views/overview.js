@@ -1,7 +1,7 @@
 // The cluster at a glance: writes, members, storage and alarms.
 
 import { useLoad, useSession } from "../hooks.js";
-import { addPoint, describeLag, loadCluster, rates } from "../lib/cluster.js";
+import { addPoint, describeLag, isRelaying, loadCluster, rates } from "../lib/cluster.js";
 import { count, rate, size, timeOfDay } from "../lib/format.js";
 import { link } from "../lib/route.js";
 import { html, useRef, useState } from "../preact.js";
@@ -13,20 +13,32 @@ const POLL_MS = 2000;
 /** From this part of the quota on, the bar is a warning. */
 export const NEARLY_FULL = 0.8;
 
-export function Overview() {
+function useCluster(request, pollMs = POLL_MS) {
   const { gateway } = useSession();
-  const { data: cluster, error } = useLoad(
-    (signal) => loadCluster(gateway, signal),
+  return useLoad(
+    (signal) => loadCluster(gateway, signal, request),
     [],
-    () => POLL_MS,
+    () => pollMs,
   );
+}
+
+/** Like `useCluster`, but also recognises a relay with the ID of a member of its source, as with default peer URLs. */
+export function useMembers(request, pollMs) {
+  const { data, error } = useCluster(request, pollMs);
+  const { data: isRelay } = useLoad((signal) => data && isRelaying(signal), [Boolean(data)]);
+  if (!data || !isRelay) return { data, error };
+  return { data: { ...data, isRelay, members: data.members.map((member) => ({ ...member, isSelf: false })) }, error };
+}
+
+export function Overview() {
+  const { data: cluster, error } = useMembers();
   return html`
     <${Problem} error=${error} />
     <${Alarms} cluster=${cluster} />
     <div class="overview ${error ? "stale" : ""}">
       <${Writes} />
       <section class="card stat members" aria-label="Members">
-        <h2><a href=${link("cluster")}>Members</a></h2>
+        <h2><a href=${link("cluster")}>${cluster?.isRelay ? "Members of the source" : "Members"}</a></h2>
         <ul tabindex="0">${cluster?.members.map((member) => html`<${Member} key=${member.id} member=${member} />`)}</ul>
       </section>
       <${Storage} cluster=${cluster} />
@@ -39,6 +51,11 @@ export function Alarms({ cluster, hasLink = true }) {
     <${Notice} tone="danger" action=${hasLink && alarm.startsWith("NOSPACE") && html`<a href=${link("usage")}>What fills the store?</a>`}>Alarm: ${alarm}<//>
   `;
   return cluster?.alarms.map(toNotice);
+}
+
+/** The alarms, for a view that needs nothing else of the cluster. */
+export function CurrentAlarms() {
+  return html`<${Alarms} cluster=${useCluster().data} />`;
 }
 
 /** Loads by itself, since the first chart needs many calls, for which nothing else should wait. */
@@ -82,10 +99,10 @@ function Member({ member }) {
 
 function Storage({ cluster }) {
   if (!cluster) return html`<${Stat} label="Storage" />`;
-  const { usedBytes, quotaBytes, revision, alarms } = cluster;
+  const { usedBytes, quotaBytes, revision, alarms, isRelay } = cluster;
   const fraction = quotaBytes > 0 ? usedBytes / quotaBytes : 0;
   return html`
-    <${Stat} label="Storage" value=${size(usedBytes)} note=${quotaBytes > 0 && `of ${size(quotaBytes)}`}>
+    <${Stat} label=${isRelay ? "Storage of this relay" : "Storage"} value=${size(usedBytes)} note=${quotaBytes > 0 && `of ${size(quotaBytes)}`}>
       <${Bar} fraction=${fraction} tone=${fraction >= NEARLY_FULL ? "warning" : ""} />
       <dl>
         <dt>Revision</dt><dd>${count(revision)}</dd>

@@ -1,7 +1,7 @@
 // Shows what a restore will change, and applies it.
 
 import { useLoad, useSession } from "../hooks.js";
-import { kindOf } from "../lib/changes.js";
+import { checkUndo, kindOf } from "../lib/changes.js";
 import { count, dateTime, plural } from "../lib/format.js";
 import { applyRestore, isAtomic, planRestore } from "../lib/restore.js";
 import { html, useEffect, useState } from "../preact.js";
@@ -14,6 +14,8 @@ const VERBS = { create: "create", update: "revert", delete: "delete" };
 const KEYS_PER_STEP = 50;
 /** So many keys show their values at once. */
 const OPEN_KEYS = 10;
+/** A warning names so many writes. */
+const NAMED_WRITES = 3;
 
 const DOUBTS = {
   unreliable: `Another revision may have been the newest at that time, because the servers' clocks have jumped or
@@ -24,10 +26,10 @@ const DOUBTS = {
 
 /**
  * `restore` is `{ keys, target, seen, doubt }`: the sorted keys, the revision to restore, the newest revision that the
- * user has seen, and a reason to refuse. Calls `onWritten({ keys, base, revision })` if keys may have been written, also
- * after a failure, which leaves `revision` unset.
+ * user has seen, and a reason to refuse. To undo a group of a comparison, it also has `group` and `span`. Calls
+ * `onWritten({ keys, base, revision })` if keys may have been written, also after a failure, which leaves `revision` unset.
  */
-export function RestoreDialog({ restore: { keys, target, seen, doubt }, onWritten, onClose }) {
+export function RestoreDialog({ restore: { keys, target, seen, doubt, group, span }, onWritten, onClose }) {
   const { gateway, store, access, isWritable } = useSession();
   // The plan must not change while the user reads it, not even if the tab was hidden meanwhile.
   const [plan, setPlan] = useState(null);
@@ -38,7 +40,8 @@ export function RestoreDialog({ restore: { keys, target, seen, doubt }, onWritte
     if (plan || doubt) return;
     const { at } = await store.resolve({ revision: target }, signal);
     const planned = await planRestore(store, access, keys, target, signal);
-    if (!signal.aborted) setPlan({ ...planned, unixMs: at.unixMs });
+    const check = group && (await checkUndo(store, access.readable, { group, span, target }, signal));
+    if (!signal.aborted) setPlan({ ...planned, check, unixMs: at.unixMs });
   }
   const { error } = useLoad(load, [Boolean(plan)]);
   useEffect(() => {
@@ -93,6 +96,7 @@ export function RestoreDialog({ restore: { keys, target, seen, doubt }, onWritte
   return html`
     <${Dialog} title=${title} isHeld=${state.isBusy} onSubmit=${apply} onClose=${onClose}>
       ${doubt && html`<${Notice} tone="danger">${DOUBTS[doubt]}<//>`}
+      ${plan?.check && html`<${UndoWarnings} ...${plan.check} user=${group.user} changes=${changes} />`}
       ${plan ? html`<${Plan} ...${plan} seen=${seen} />` : !doubt && !error && html`<${Empty} title="Comparing with the current values…" />`}
       ${!isWritable && html`<${Notice}>This console is read-only. Start the server with --ui-write, or use stentorctl restore-keys.<//>`}
       <${Problem} error=${error ?? state.error} />
@@ -103,6 +107,33 @@ export function RestoreDialog({ restore: { keys, target, seen, doubt }, onWritte
         ${changes.length > 0 && submit}
       </footer>
     <//>
+  `;
+}
+
+/** Warns if an undo takes back less or more than its author has done. */
+function UndoWarnings({ kept, foreign, isComplete, user, changes }) {
+  const written = new Set(changes.map(({ key }) => key));
+  const reverted = foreign.filter(({ key }) => written.has(key));
+  const toItem = (write, index) =>
+    html`${index > 0 && ", "}<${Key} bytes=${write.key} /> (${write.user && `${write.user}, `}revision ${write.revision})`;
+  const warn = (writes, describe, advice) =>
+    writes.length > 0 &&
+    html`<${Notice} tone="warning">
+      ${describe(plural(writes.length, "write"))}: ${writes.slice(0, NAMED_WRITES).map(toItem)}${writes.length > NAMED_WRITES && ", …"}. ${advice}
+    <//>`;
+  return html`
+    ${warn(
+      kept,
+      (writes) => `This doesn't undo ${writes} ${user ? `that ${user} made` : "made"} at about the same time`,
+      "Such keys were written again later, or are not in this group.",
+    )}
+    ${warn(reverted, (writes) => `This also reverts ${writes} ${user ? "by someone else" : "that may be someone else's"}`)}
+    ${
+      !isComplete &&
+      html`<${Notice} tone="warning">
+        There were too many writes at that time to check them all. This may leave some of the author's, and revert some of others.
+      <//>`
+    }
   `;
 }
 
