@@ -406,7 +406,7 @@ impl Incidents {
             _ => Disks::new(),
         };
         *harm.counter(&mut state.reached) += 1;
-        if matches!(harm, Harm::LoseDisk) {
+        if harm == Harm::LoseDisk || !state.flags_name_a_member(host) {
             state.update_flags(host);
         }
         let host = &mut state.hosts[host];

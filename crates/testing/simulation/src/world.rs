@@ -250,6 +250,18 @@ impl State {
         own.is_some_and(|own| intact.any(|other| other != own))
     }
 
+    /// Returns whether the flags of a host still lead to another member. If not, a real member finds the others in its
+    /// file `member`, which disks in memory lack.
+    pub(crate) fn flags_name_a_member(&self, host: usize) -> bool {
+        let Some(current) = &self.changed_cluster else { return true };
+        let flags = match self.hosts.get(host).map(|host| &host.role) {
+            Some(Role::Joins(cluster)) => cluster.clone(),
+            _ => crate::member::initial_cluster(self.settings.members),
+        };
+        let own = format!("{}=", crate::member::name(host));
+        flags.split(',').any(|entry| !entry.starts_with(&own) && current.split(',').any(|member| member == entry))
+    }
+
     /// Gives a host the flags for the current membership, as the operator does when it replaces a disk.
     pub(crate) fn update_flags(&mut self, host: usize) {
         if let (Some(cluster), Some(host)) = (&self.changed_cluster, self.hosts.get_mut(host)) {
