@@ -37,6 +37,7 @@ targets! {
     gateway_json: stentor_fuzz::targets::GATEWAY_JSON;
     history_record: stentor_fuzz::targets::HISTORY_RECORD;
     index_checkpoint: stentor_fuzz::targets::INDEX_CHECKPOINT;
+    journal_row: stentor_fuzz::targets::JOURNAL_ROW;
     key_range: stentor_fuzz::targets::KEY_RANGE;
     log_entry: stentor_fuzz::targets::LOG_ENTRY;
     log_segment: stentor_fuzz::targets::LOG_SEGMENT;
