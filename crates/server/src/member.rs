@@ -75,9 +75,9 @@ pub enum MemberError {
     Gateway(#[from] SchemaError),
 }
 
-/// What a member is started from.
+/// The data from which a member starts.
 pub(crate) enum Origin<'a> {
-    /// Its store and its log. `joined` is for a member that has joined a cluster and has no data yet.
+    /// A store and a Raft log. `joined` is for a member that has joined a cluster and has no data yet.
     Raft { storage: Storage, joined: Option<&'a Joined> },
     /// A journal, and the cache that matches it.
     Journal { attached: Box<Attached>, received: Arc<dyn Received> },

@@ -33,7 +33,7 @@ const EXPORTED: usize = 20;
 /// Result of [`measure`].
 pub(crate) struct Measurement {
     pub(crate) revision: Revision,
-    /// What the whole store counts towards the quota.
+    /// Bytes of the whole store that count towards the quota.
     pub(crate) used_bytes: u64,
     /// The part of that for leases.
     pub(crate) lease_bytes: u64,

@@ -152,7 +152,7 @@ impl Args {
             None => session.connect().await?.kv().range(request).await?,
         };
         show(session.printer.get(&response, self.print_value_only))?;
-        // The other formats show these themselves.
+        // The other formats already say whether there are more keys.
         if format == Format::Simple && response.more {
             hint(&format!("There are more keys than these {limit}."));
         } else if format == Format::Simple && is_one_key && response.count == 0 {

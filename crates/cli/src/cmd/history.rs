@@ -58,7 +58,7 @@ enum Changes {
     OfPrefix(Scan<Change>),
 }
 
-/// What was listed.
+/// Summary of the listed changes.
 #[derive(Default)]
 struct Tally {
     changes: u64,

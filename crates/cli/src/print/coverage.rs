@@ -1,4 +1,4 @@
-//! Says whose watchers a figure includes.
+//! Says which members are included in a figure about watchers.
 
 use stentor_proto::introspectionpb::{Coverage, CoveredMember};
 

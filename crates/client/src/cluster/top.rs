@@ -32,7 +32,7 @@ pub struct Top {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum UsageOrder {
-    /// What counts towards the quota: [`PrefixUsage::stored_bytes`].
+    /// Bytes that count towards the quota: [`PrefixUsage::stored_bytes`].
     Bytes,
     /// Number of keys.
     Keys,
@@ -42,9 +42,9 @@ pub enum UsageOrder {
     Writes,
     /// Number of watchers.
     Watchers,
-    /// What counts towards the quota, without history.
+    /// Bytes of the current keys and values, without history.
     Current,
-    /// What a compaction would free.
+    /// Bytes of history, which a compaction would free.
     History,
 }
 

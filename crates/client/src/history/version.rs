@@ -39,7 +39,7 @@ pub enum Difference {
     Removed {
         /// Version at the first moment.
         before: Version,
-        /// Its last deletion up to the second moment. `None` if that moment is the earlier one.
+        /// The key's last deletion up to the second moment, or `None` if the comparison goes back in time.
         deletion: Option<Version>,
     },
 }

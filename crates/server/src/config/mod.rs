@@ -81,7 +81,7 @@ pub enum Command {
     },
     /// Run a throw-away server with the data of an imaginary shop.
     Demo {
-        /// Its address, which is a loopback address; `None` for the default.
+        /// Loopback address to listen on, or `None` for the default.
         listen: Option<SocketAddr>,
     },
     /// Manage the clusters in a database, and exit.

@@ -67,7 +67,7 @@ async fn serve(config: Config, is_displaced: bool) -> Result<(), BoxError> {
     server.ready().await?;
     let (node, url) = server.node().zip(server.client_urls().pop()).ok_or("the server has stopped")?;
     actors::add_accounts(&node).await?;
-    // The demo is of use even if nobody reads this.
+    // The demo keeps running if stdout is closed.
     let _ = std::io::stdout().write_all(instructions(&url, mistake, is_displaced).as_bytes());
     let watchers: Vec<_> = actors::WATCHERS.iter().map(|watcher| watcher.keep_watching(&url)).collect();
     tokio::select! {
