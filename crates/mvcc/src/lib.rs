@@ -51,6 +51,7 @@ mod error;
 mod extension;
 pub mod failpoints;
 mod meta;
+mod progress_log;
 mod scrub;
 pub mod work;
 
@@ -60,6 +61,7 @@ pub use extension::{Extension, Published};
 pub use history::change::ChangeId;
 pub use history::record::{ChangeKind, Record, RecordError};
 pub use meta::is_own as is_own_record;
+pub use progress_log::ProgressLog;
 pub use read::hash::KvHash;
 pub use read::limits::ReadLimits;
 pub use read::list_cache::EvictedBytes;
