@@ -34,7 +34,7 @@ pub struct Attachments {
 impl Attachments {
     /// Returns the lease that a key is attached to.
     pub fn lease_of(&self, key: &[u8]) -> Option<LeaseId> {
-        self.by_key.get(key).copied()
+        if self.by_key.is_empty() { None } else { self.by_key.get(key).copied() }
     }
 
     /// Iterates over the keys attached to a lease, in order.

@@ -86,7 +86,12 @@ async fn serve(config: &Config, log: &Logger) -> Result<(), Error> {
                 server.reopen_audit_log();
                 log.reopen();
             }
-            _ = timer.tick() => log.report_suppressed(),
+            _ = timer.tick() => {
+                log.report_suppressed();
+                if matches!(*states.borrow(), State::Starting) {
+                    systemd::extend_start(timer.period());
+                }
+            }
             _ = states.changed() => match states.borrow_and_update().clone() {
                 State::Starting => {}
                 // `systemctl start` must not block on a member that waits for others, since it would end the member

@@ -1,6 +1,7 @@
 //! Notifies systemd of state changes (`Type=notify`) and answers its watchdog. Does nothing without systemd.
 
 use std::future::pending;
+use std::time::Duration;
 
 use sd_notify::NotifyState;
 use tokio::time::{MissedTickBehavior, interval};
@@ -11,6 +12,12 @@ pub(crate) fn notify(state: NotifyState<'_>) {
     if let Err(error) = sd_notify::notify(&[state]) {
         warn!(%error, "can't notify systemd, which may stop this process");
     }
+}
+
+/// Asks the service manager to wait for a start that takes longer than `TimeoutStartSec=`. The next call must follow
+/// after `period`. Ending such a start wouldn't help, since the next one would have the same work.
+pub(crate) fn extend_start(period: Duration) {
+    notify(NotifyState::ExtendTimeoutUsec(u32::try_from(3 * period.as_micros()).unwrap_or(u32::MAX)));
 }
 
 /// Pings the watchdog at half of its interval (`WatchdogSec=`) while the runtime is responsive. Never returns.

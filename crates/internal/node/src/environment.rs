@@ -24,6 +24,8 @@ pub struct Environment {
     pub workers: Workers,
     /// Connects to other members.
     pub dialer: Dialer,
+    /// Cancelled if the member must stop before it has started. Opening a large store then gives up.
+    pub stop_opening: CancellationToken,
 }
 
 impl Environment {
@@ -35,6 +37,7 @@ impl Environment {
             random: Arc::new(rand::random),
             workers: Workers::Threads,
             dialer: Dialer::system(),
+            stop_opening: CancellationToken::new(),
         }
     }
 }

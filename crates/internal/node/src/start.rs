@@ -62,6 +62,7 @@ use futures::FutureExt;
 use stentor_history::ArchiveDisk;
 use stentor_mvcc::engine::{self, Engine, EngineError};
 use stentor_mvcc::{LogPosition, Options, applied_position};
+use stentor_proto::EtcdError;
 use stentor_proto::storagepb::Identity;
 use stentor_raft::Role;
 use stentor_raft::log::{self, Log};
@@ -95,6 +96,9 @@ pub enum StartError {
     /// The data of the member is damaged or incomplete. None of the other errors means that.
     #[error(transparent)]
     Damaged(#[from] Damage),
+    /// [`Environment::stop_opening`] was cancelled.
+    #[error("the member was stopped while it opened its store")]
+    Stopped,
     /// The store can't be opened.
     #[error(transparent)]
     Store(stentor_mvcc::Error),
@@ -129,7 +133,11 @@ pub enum StartError {
 
 impl From<stentor_mvcc::Error> for StartError {
     fn from(error: stentor_mvcc::Error) -> StartError {
-        if error.is_damage() { Damage::Store(error).into() } else { StartError::Store(error) }
+        match error {
+            stentor_mvcc::Error::Refused(EtcdError::Stopped) => StartError::Stopped,
+            error if error.is_damage() => Damage::Store(error).into(),
+            error => StartError::Store(error),
+        }
     }
 }
 
@@ -418,7 +426,7 @@ fn open(
         (log_options.segment_bytes, log_options.cached_bytes) = (1 << 20, 1 << 20);
     }
     let log = Log::open(storage.log.clone(), log_options)?;
-    let store = open_store(choose(storage, log.as_ref())?, settings)?;
+    let store = open_store(choose(storage, log.as_ref())?, settings, environment)?;
     diagnose(&store, log.as_ref(), settings)?;
     let mut identity = cluster::begin(&store, settings, joined, environment)?;
     let log = match log {
@@ -432,11 +440,17 @@ fn open(
     Ok((store, log, identity))
 }
 
-pub(crate) fn open_store(engine: Arc<dyn Engine>, settings: &Settings) -> Result<Arc<Store>, StartError> {
+pub(crate) fn open_store(
+    engine: Arc<dyn Engine>,
+    settings: &Settings,
+    environment: &Environment,
+) -> Result<Arc<Store>, StartError> {
     // The log makes acknowledged writes durable, so the store needn't sync.
     let durability = engine::Durability::Buffered;
     let (max_txn_ops, cache_bytes) = (settings.max_txn_ops, settings.cache_bytes);
-    let options = Options { durability, max_txn_ops, cache_bytes, ..Options::default() };
+    let stop = environment.stop_opening.clone();
+    let is_stopping = Arc::new(move || stop.is_cancelled());
+    let options = Options { durability, max_txn_ops, cache_bytes, is_stopping, ..Options::default() };
     Ok(Arc::new(Store::open_supporting(engine, options, settings.supported_version)?))
 }
 

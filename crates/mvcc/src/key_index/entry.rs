@@ -126,16 +126,7 @@ impl<'a> Entry<'a> {
     /// Determines the effect of a compaction at `compact`. The remaining changes are always the newest ones, so a
     /// single bound is sufficient.
     pub(super) fn compaction(self, compact: Revision) -> Compaction {
-        let bound = match self.change_at(compact) {
-            None => return Compaction::Nothing,
-            // A watch from `compact` delivers the changes of that revision and the values they replaced.
-            Some(last) if last.id.revision == compact => match self.change_at(compact.previous()) {
-                Some(before) if !before.tombstone && compact > Revision::ZERO => before.id,
-                _ => ChangeId { revision: compact, sub: 0 },
-            },
-            Some(last) if last.tombstone => ChangeId { revision: compact, sub: 0 },
-            Some(last) => last.id,
-        };
+        let Some(bound) = oldest_needed(compact, |at| self.change_at(at)) else { return Compaction::Nothing };
         if self.head.change().id < bound {
             Compaction::Remove
         } else if self.oldest() < bound {
@@ -144,4 +135,24 @@ impl<'a> Entry<'a> {
             Compaction::Nothing
         }
     }
+}
+
+/// Returns those changes of a key, given from newest to oldest, that remain after a compaction at `compact`.
+pub(crate) fn needed_changes(changes: &[KeyChange], compact: Revision) -> &[KeyChange] {
+    let bound = oldest_needed(compact, |at| changes.iter().copied().find(|change| change.id.revision <= at));
+    &changes[..changes.partition_point(|change| bound.is_none_or(|bound| change.id >= bound))]
+}
+
+/// Returns the id below which a compaction at `compact` removes the changes of a key, or `None` if all are newer.
+/// `change_at` returns its newest change at or below a revision.
+fn oldest_needed(compact: Revision, change_at: impl Fn(Revision) -> Option<KeyChange>) -> Option<ChangeId> {
+    Some(match change_at(compact)? {
+        // A watch from `compact` delivers the changes of that revision and the values they replaced.
+        last if last.id.revision == compact => match change_at(compact.previous()) {
+            Some(before) if !before.tombstone && compact > Revision::ZERO => before.id,
+            _ => compact.into(),
+        },
+        last if last.tombstone => compact.into(),
+        last => last.id,
+    })
 }

@@ -78,7 +78,7 @@ impl KeyIndex {
         Some(before)
     }
 
-    /// Adds a change from history, to rebuild the index: a put with a given generation, or a tombstone. The key may be
+    /// Adds a change that was copied from another store: a put with a given generation, or a tombstone. The key may be
     /// unknown or deleted, because earlier changes were compacted. `at` must be above all earlier changes of the index.
     /// Returns the key's previous change.
     pub fn replay(&mut self, key: &[u8], at: ChangeId, generation: Option<Generation>) -> Option<ChangeId> {

@@ -27,6 +27,7 @@ mod tests;
 use stentor_proto::Revision;
 
 pub use builder::{BuildError, Builder};
+pub(crate) use entry::needed_changes;
 pub use index::{KeyIndex, Placed};
 pub(crate) use leaf::LeafId;
 pub(crate) use view::LeafRange;

@@ -1,3 +1,4 @@
+use std::io;
 use std::sync::Arc;
 
 use stentor_proto::{KeyRange, Revision};
@@ -88,9 +89,24 @@ impl IndexView {
         self.count(range, Revision::MAX) + (self.keys - self.summary.live)
     }
 
-    /// Iterates over all keys with all of their changes, in ascending order. Used to write a checkpoint.
+    /// Iterates over all keys with all of their changes, in ascending order.
     pub fn entries(&self) -> Entries<'_> {
         Entries { walk: Walk::over_all(&self.root) }
+    }
+
+    /// Visits the [entries](IndexView::entries) until `visit` fails, and releases each node as soon as it was visited.
+    pub(crate) fn drain(self, visit: &mut dyn FnMut(KeyEntry<'_>) -> io::Result<()>) -> io::Result<()> {
+        let mut nodes = vec![self.root];
+        while let Some(node) = nodes.pop() {
+            match &*node {
+                Node::Inner(inner) => nodes.extend(inner.children.iter().rev().map(|child| child.node.clone())),
+                Node::Leaf(leaf) => {
+                    (0..leaf.len())
+                        .try_for_each(|i| visit(KeyEntry { key: leaf.keys.get(i), entry: leaf.entry(i) }))?;
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Iterates over the keys of `range` with all of their changes, in ascending order. Includes deleted keys.

@@ -106,6 +106,7 @@ impl Compactor {
 impl<E: Extension> Store<E> {
     /// Reclaims some of the space of compacted history: scans at most `max_records` records. Call it repeatedly until
     /// it returns [`CompactionStep::Idle`], pausing as needed. Writes continue between its short critical sections.
+    /// If the compaction passes the [checkpoint of the index](Store::checkpoint_index), the first step writes a new one.
     ///
     /// ```
     /// use stentor_mvcc::{CompactionStep, Store, engine::memory};
@@ -138,6 +139,11 @@ impl<E: Extension> Store<E> {
         let (target, from) = *compactor.current.get_or_insert((compacted, start));
         if self.has_old_readers() {
             return Ok(CompactionStep::Waiting);
+        }
+        if self.outdates_checkpoint(target) {
+            drop((compactor, view));
+            self.renew_checkpoint(target);
+            return self.compact_step(max_records);
         }
         let end = ChangeId::from(target.min(compactor.held)).max(from);
         // A failed step drops the sizes: when it is repeated, some of these records are already gone.

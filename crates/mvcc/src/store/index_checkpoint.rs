@@ -1,148 +1,181 @@
 //! Checkpoints of the key index, which save a restart from scanning all of history.
 //!
 //! A checkpoint starts with the line [`MAGIC`], followed by blocks: payload length (4 bytes, big endian), CRC-32C (4
-//! bytes) and payload. The first block describes the state, the others contain the keys in order with their index
-//! entries, and an empty block marks the end.
+//! bytes) and payload. The first block describes the state, the others are a [run](super::runs) of all keys, and an
+//! empty block marks the end.
 //!
 //! Checkpoints are optional. If a checkpoint is corrupt, has another format or doesn't fit the store, a warning is
 //! logged, and the index is built from history. A checkpoint fits if its sum of history and the later changes add up to
-//! the store's [sum](crate::checksum).
+//! the store's [sum](crate::checksum). None of these changes may be missing, so a compaction renews the checkpoint before
+//! it reclaims them.
 
 use std::io::{self, Read, Write};
 use std::sync::Arc;
 
-use bytes::Bytes;
-use prost::encoding::{decode_varint, encode_varint};
+use prost::encoding::encode_varint;
 use stentor_proto::Revision;
+use tracing::warn;
 
-use crate::checksum::Sums;
+use super::runs::{Encoder, Malformed, Run, Sorter, merged, take};
 use crate::engine::{Durability, Engine};
-use crate::key_index::{BuildError, Builder, Generation, KeyChange, KeyEntry, KeyIndex};
-use crate::{Attachments, ChangeId, Error, Extension, LeaseId, Store, View};
+use crate::key_index::IndexView;
+use crate::{Attachments, Error, Extension, Store};
 
 /// Name of the blob in the engine.
 pub(crate) const NAME: &str = "index";
 const MAGIC: &[u8] = b"STENTORIDX1\n";
-/// Size in bytes at which a block is finished.
-const BLOCK_BYTES: usize = 128 << 10;
 /// Maximum size of a block in bytes; far more than the changes of a single key need.
 const MAX_BLOCK: u32 = 1 << 30;
-/// Minimum number of changes that justifies a checkpoint.
-const MIN_CHANGES: u64 = 100_000;
 
-/// The last checkpoint, and the number of changes at that time.
+/// Minimum [cost](replay_cost) of the history that justifies a checkpoint.
+const MIN_COST: u64 = replay_cost(100_000, 0);
+
+/// Returns the cost of reading changes of this total size when a store opens. Each change counts like a kilobyte.
+pub(crate) const fn replay_cost(changes: u64, bytes: u64) -> u64 {
+    changes * 1024 + bytes
+}
+
+/// The last checkpoint.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct LastCheckpoint {
     /// Revision of the checkpoint; `None` if there is none that a restart could use.
     pub(crate) revision: Option<Revision>,
-    /// The store's counter of changes at that time.
-    pub(crate) changes: u64,
+    /// The store's [counter](Store::history_cost) at that time.
+    pub(crate) cost: u64,
+    /// Size of the checkpoint, if this process has written it.
+    pub(crate) bytes: u64,
 }
 
 impl<E: Extension> Store<E> {
-    /// Returns whether [`Store::checkpoint_index`] would speed up a restart considerably: there were many changes since
-    /// the last checkpoint, or a compaction has invalidated it.
+    /// Returns whether [`Store::checkpoint_index`] would speed up a restart considerably: much was written since the
+    /// last checkpoint, or a large store has none.
     pub fn wants_index_checkpoint(&self) -> bool {
-        let last = *self.checkpoint.lock();
-        let view = self.view();
-        let since = self.changes().saturating_sub(last.changes);
+        let (last, view) = (*self.checkpoint.lock(), self.view());
         let keys = view.state().index.keys();
-        let overtaken = last.revision.is_none_or(|at| !is_usable(at, view.compacted()));
-        since >= MIN_CHANGES.max(keys / 4) || (overtaken && keys >= MIN_CHANGES)
+        // A restart then spends about as long on history as on the checkpoint, and checkpoints remain a small part of
+        // what is written to disk.
+        let due = MIN_COST.max(replay_cost(keys / 4, 0)).max(4 * last.bytes);
+        let is_missing = self.index_checkpoint().is_none() && replay_cost(keys, view.logical_bytes()) >= MIN_COST;
+        is_missing || self.history_cost().saturating_sub(last.cost) >= due
     }
 
     /// Returns the revision of the checkpoint that would be used when opening the store.
     pub fn index_checkpoint(&self) -> Option<Revision> {
         let last = *self.checkpoint.lock();
-        last.revision.filter(|at| is_usable(*at, self.view().compacted()))
+        last.revision.filter(|at| is_usable(*at, self.view().complete_from()))
     }
 
-    /// Writes a checkpoint of the current index. Opening the store then reads only the checkpoint and later changes,
-    /// until history is compacted beyond it. Takes about a second per million keys; writes continue. A store with an
-    /// external log is flushed first.
+    /// Writes a checkpoint of the current index. Opening the store then reads only the checkpoint and later changes.
+    /// Takes about a tenth of a second per million keys; writes continue. A store with an external log is flushed first.
     pub fn checkpoint_index(&self) -> Result<(), Error> {
         let _one_at_a_time = self.checkpointing.lock();
-        let changes = self.changes();
+        self.save_checkpoint()
+    }
+
+    /// Returns whether reclaiming the space of a compaction would make the checkpoint useless.
+    pub(crate) fn outdates_checkpoint(&self, compacted: Revision) -> bool {
+        self.checkpoint.lock().revision.is_some_and(|at| !is_usable(at, compacted))
+    }
+
+    /// Replaces a checkpoint that a compaction [outdates](Store::outdates_checkpoint), or else gives it up.
+    pub(crate) fn renew_checkpoint(&self, compacted: Revision) {
+        let _one_at_a_time = self.checkpointing.lock();
+        if self.outdates_checkpoint(compacted)
+            && let Err(error) = self.save_checkpoint()
+        {
+            // The disk may be full, so the compaction must not wait.
+            warn!(%error, "can't save the key index. Until this succeeds, a restart takes longer");
+            self.checkpoint.lock().revision = None;
+        }
+    }
+
+    fn save_checkpoint(&self) -> Result<(), Error> {
+        let cost = self.history_cost();
         let view = self.view();
-        let engine = &view.state().engine;
+        let state = view.state();
+        let (engine, revision, attachments) = (state.engine.clone(), state.revision, state.attachments.clone());
+        let compacted = state.compacted.unwrap_or_default();
+        let header = Header { revision, compacted, history_sum: state.sums.history };
+        // The view would keep the old copy of every node that changes meanwhile.
+        let mut index = Some(state.index.clone());
+        drop(view);
         if self.durability() == Durability::Buffered {
             // The checkpoint must never be ahead of the durable state.
             engine.flush()?;
         }
-        engine.save_blob(NAME, &mut |out| write(&view, out))?;
+        let mut bytes = 0;
+        engine.save_blob(NAME, &mut |out| {
+            let index = index.take().ok_or_else(|| io::Error::other("the index was written already"))?;
+            write(header, index, &attachments, out).map(|written| bytes = written)
+        })?;
         let mut last = self.checkpoint.lock();
         // If the store was replaced meanwhile, the checkpoint belongs to the old engine.
-        if Arc::ptr_eq(engine, &self.view().state().engine) {
-            *last = LastCheckpoint { revision: Some(view.revision()), changes };
+        if Arc::ptr_eq(&engine, &self.engine()) {
+            *last = LastCheckpoint { revision: Some(revision), cost, bytes };
         }
         Ok(())
     }
 }
 
-/// Returns whether a checkpoint is valid under the current compaction. Changes after the checkpoint that compaction has
-/// deleted would be missing from the replay.
-fn is_usable(at: Revision, compacted: Option<Revision>) -> bool {
-    compacted.is_none_or(|compacted| compacted <= at.next())
+/// Returns whether history has all changes after a checkpoint.
+fn is_usable(at: Revision, complete_from: Revision) -> bool {
+    complete_from <= at.next()
 }
 
-fn write(view: &View, out: &mut dyn Write) -> io::Result<()> {
-    out.write_all(MAGIC)?;
-    let mut block = Vec::with_capacity(BLOCK_BYTES + 1024);
-    let compacted = view.compacted().unwrap_or_default();
-    let state = view.state();
-    for n in [view.revision().get() as u64, state.index.keys(), compacted.get() as u64, state.sums.history] {
-        encode_varint(n, &mut block);
-    }
-    write_block(out, &mut block)?;
-    let mut last: &[u8] = &[];
-    for entry in view.state().index.entries() {
-        let lease = view.attachments().lease_of(entry.key()).map_or(0, LeaseId::get);
-        encode_entry(last, &entry, lease, &mut block);
-        last = entry.key();
-        if block.len() >= BLOCK_BYTES {
-            write_block(out, &mut block)?;
-            // Stores the first key of a block completely, so that each block can be decoded independently.
-            last = &[];
+/// The state of the store that a checkpoint belongs to.
+#[derive(Clone, Copy)]
+pub(crate) struct Header {
+    pub(crate) revision: Revision,
+    pub(crate) compacted: Revision,
+    /// The sum of history up to the revision.
+    pub(crate) history_sum: u64,
+}
+
+impl Header {
+    fn write(self, keys: u64, out: &mut dyn Write) -> io::Result<()> {
+        let mut block = Vec::new();
+        for n in [self.revision.get() as u64, keys, self.compacted.get() as u64, self.history_sum] {
+            encode_varint(n, &mut block);
         }
+        out.write_all(MAGIC)?;
+        write_block(out, &block)
     }
-    if !block.is_empty() {
-        write_block(out, &mut block)?;
-    }
-    write_block(out, &mut block)
 }
 
-fn write_block(out: &mut dyn Write, block: &mut Vec<u8>) -> io::Result<()> {
+/// Writes a checkpoint for a store that isn't open. The sorter must have all of its history.
+pub(crate) fn save_sorted(engine: &dyn Engine, sorter: Sorter, header: Header) -> Result<(), Error> {
+    let (mut run, _) = merged(sorter.finish())?;
+    Ok(engine.save_blob(NAME, &mut |out| {
+        header.write(run.keys, out)?;
+        run.blocks.try_for_each(|block| write_block(out, &block.map_err(io::Error::other)?))?;
+        write_block(out, &[])
+    })?)
+}
+
+/// Returns the size of the keys' blocks in bytes.
+fn write(header: Header, index: IndexView, attachments: &Attachments, out: &mut dyn Write) -> io::Result<u64> {
+    header.write(index.keys(), out)?;
+    let (mut encoder, mut changes, mut bytes) = (Encoder::default(), Vec::new(), 0);
+    let mut write_keys = |block: Vec<u8>| {
+        bytes += block.len() as u64;
+        write_block(out, &block)
+    };
+    index.drain(&mut |entry| {
+        changes.clear();
+        changes.extend(entry.changes());
+        let live = entry.generation().map(|generation| (generation, attachments.lease_of(entry.key())));
+        encoder.push(entry.key(), &changes, live).map_or(Ok(()), &mut write_keys)
+    })?;
+    encoder.finish().map_or(Ok(()), write_keys)?;
+    write_block(out, &[])?;
+    Ok(bytes)
+}
+
+fn write_block(out: &mut dyn Write, block: &[u8]) -> io::Result<()> {
     let len = u32::try_from(block.len()).map_err(|_| io::Error::other("a block of the index is too long"))?;
     out.write_all(&len.to_be_bytes())?;
     out.write_all(&crc32c::crc32c(block).to_be_bytes())?;
-    out.write_all(block)?;
-    block.clear();
-    Ok(())
-}
-
-/// Encodes a key: the length of the prefix shared with the previous key, the rest of the key, and the number of
-/// changes. Then for each change, newest first, the distance to the previous one with a flag for tombstones, and its
-/// sub-revision. For an existing key follow the distance to its creation, its version, and its lease.
-fn encode_entry(last: &[u8], entry: &KeyEntry<'_>, lease: i64, out: &mut Vec<u8>) {
-    let key = entry.key();
-    let shared = last.iter().zip(key).take_while(|(a, b)| a == b).count();
-    encode_varint(shared as u64, out);
-    encode_varint((key.len() - shared) as u64, out);
-    out.extend_from_slice(&key[shared..]);
-    encode_varint(entry.changes().count() as u64, out);
-    let mut above = None;
-    for change in entry.changes() {
-        let revision = change.id.revision.get() as u64;
-        let delta = above.map_or(revision, |above: u64| above - revision);
-        encode_varint(delta << 1 | u64::from(change.tombstone), out);
-        encode_varint(change.id.sub.into(), out);
-        above = Some(revision);
-    }
-    if let (Some(generation), Some(newest)) = (entry.generation(), entry.changes().next()) {
-        encode_varint((newest.id.revision.get() - generation.create.get()) as u64, out);
-        encode_varint(generation.version as u64, out);
-        encode_varint(lease as u64, out);
-    }
+    out.write_all(block)
 }
 
 /// Reason for ignoring a checkpoint.
@@ -158,69 +191,54 @@ pub(crate) enum Unusable {
     Ahead(Revision),
     #[error("history after its revision {0} has been compacted")]
     Compacted(Revision),
-    #[error(transparent)]
-    Build(#[from] BuildError),
-    #[error(transparent)]
-    Store(#[from] Error),
+    #[error("it doesn't match the history")]
+    Foreign,
 }
 
-/// Content of a checkpoint.
+impl From<Malformed> for Unusable {
+    fn from(_: Malformed) -> Unusable {
+        Unusable::Damaged
+    }
+}
+
+/// A checkpoint whose keys were not read yet.
 pub(crate) struct Checkpoint {
     pub(crate) revision: Revision,
     /// The sum of history up to that revision.
-    pub(crate) sums: Sums,
-    pub(crate) index: KeyIndex,
-    /// Keys with changes that a compaction may have removed.
-    pub(crate) superseded: Vec<Bytes>,
-    /// Keys attached to leases at the checkpoint's revision.
-    pub(crate) attachments: Attachments,
+    pub(crate) history_sum: u64,
+    pub(crate) run: Run,
 }
 
-/// Loads the engine's checkpoint, if there is one that fits a store at `revision`.
-pub(crate) fn load(
+/// Opens the engine's checkpoint, if there is one that fits a store at `revision`.
+pub(crate) fn open(
     engine: &dyn Engine,
     revision: Revision,
     compacted: Option<Revision>,
+    complete_from: Revision,
 ) -> Result<Option<Checkpoint>, Unusable> {
-    let blob = engine.load_blob(NAME).map_err(io::Error::other)?;
-    let Some(blob) = blob else { return Ok(None) };
-    let mut blob = io::BufReader::with_capacity(2 * BLOCK_BYTES, blob);
+    let Some(mut blob) = engine.load_blob(NAME).map_err(io::Error::other)? else { return Ok(None) };
     let mut magic = [0; MAGIC.len()];
     blob.read_exact(&mut magic)?;
     if magic != MAGIC {
         return Err(Unusable::Format);
     }
-    let mut block = Vec::new();
-    read_block(&mut blob, &mut block)?;
-    let mut head = &block[..];
-    let (at, keys) = (take_revision(&mut head)?, take(&mut head)?);
-    let (was_compacted, history) = (take_revision(&mut head)?, take(&mut head)?);
-    if at > revision || was_compacted > compacted.unwrap_or_default() {
+    let header = read_block(&mut blob)?;
+    let rest = &mut &header[..];
+    let (at, keys) = (Revision::new(take(rest)?).ok_or(Malformed)?, take(rest)?);
+    let (was_compacted, history_sum) = (take::<i64>(rest)?, take(rest)?);
+    if at > revision || was_compacted > compacted.unwrap_or_default().get() {
         return Err(Unusable::Ahead(at));
-    } else if !is_usable(at, compacted) {
+    } else if !is_usable(at, complete_from) {
         return Err(Unusable::Compacted(at));
     }
-    let mut loading =
-        Loading { at, builder: Builder::new(), superseded: Vec::new(), attachments: Attachments::default() };
-    let mut found = 0;
-    while read_block(&mut blob, &mut block)? {
-        let mut rest = &block[..];
-        let mut key = Vec::new();
-        while !rest.is_empty() {
-            loading.take_entry(&mut rest, &mut key)?;
-            found += 1;
-        }
-    }
-    if found != keys {
-        return Err(Unusable::Damaged);
-    }
-    let Loading { builder, superseded, attachments, .. } = loading;
-    let sums = Sums { history, ..Sums::default() };
-    Ok(Some(Checkpoint { revision: at, sums, index: builder.finish(), superseded, attachments }))
+    let next = move || match read_block(&mut blob) {
+        Ok(block) => (!block.is_empty()).then_some(Ok(block)),
+        Err(_) => Some(Err(Malformed)),
+    };
+    Ok(Some(Checkpoint { revision: at, history_sum, run: Run { blocks: Box::new(std::iter::from_fn(next)), keys } }))
 }
 
-/// Reads a block. Returns false after the last one.
-fn read_block(blob: &mut impl Read, block: &mut Vec<u8>) -> Result<bool, Unusable> {
+fn read_block(blob: &mut dyn Read) -> Result<Vec<u8>, Unusable> {
     let mut head = [0; 8];
     blob.read_exact(&mut head)?;
     let [a, b, c, d, sum @ ..] = head;
@@ -228,76 +246,11 @@ fn read_block(blob: &mut impl Read, block: &mut Vec<u8>) -> Result<bool, Unusabl
     if len > MAX_BLOCK {
         return Err(Unusable::Damaged);
     }
-    block.clear();
     // Allocate as data arrives, since a corrupt length could be huge.
-    blob.by_ref().take(len.into()).read_to_end(block)?;
-    if block.len() < len as usize || crc32c::crc32c(block) != u32::from_be_bytes(sum) {
+    let mut block = Vec::with_capacity(len.min(1 << 20) as usize);
+    blob.take(len.into()).read_to_end(&mut block)?;
+    if block.len() < len as usize || crc32c::crc32c(&block) != u32::from_be_bytes(sum) {
         return Err(Unusable::Damaged);
     }
-    Ok(len > 0)
-}
-
-struct Loading {
-    at: Revision,
-    builder: Builder,
-    superseded: Vec<Bytes>,
-    attachments: Attachments,
-}
-
-impl Loading {
-    /// Decodes the next entry of a block. `key` contains the previous key, and then the new one.
-    fn take_entry(&mut self, rest: &mut &[u8], key: &mut Vec<u8>) -> Result<(), Unusable> {
-        let shared = take_len(rest)?;
-        if shared > key.len() {
-            return Err(Unusable::Damaged);
-        }
-        key.truncate(shared);
-        let suffix = take_len(rest)?;
-        key.extend_from_slice(rest.split_off(..suffix).ok_or(Unusable::Damaged)?);
-        let count = take_len(rest)?;
-        let mut changes: Vec<KeyChange> = Vec::with_capacity(count.min(64));
-        for _ in 0..count {
-            let change = take_change(rest, changes.last())?;
-            changes.push(change);
-        }
-        let newest = *changes.first().ok_or(Unusable::Damaged)?;
-        if newest.id.revision > self.at {
-            return Err(Unusable::Damaged);
-        }
-        let mut generation = None;
-        if !newest.tombstone {
-            let age = i64::try_from(take(rest)?).map_err(|_| Unusable::Damaged)?;
-            let create = Revision::new(newest.id.revision.get() - age).ok_or(Unusable::Damaged)?;
-            let version = i64::try_from(take(rest)?).map_err(|_| Unusable::Damaged)?;
-            generation = Some(Generation { create, version });
-            self.attachments.attach(key, LeaseId::new(take(rest)? as i64))?;
-        }
-        self.builder.push(key, &changes, generation)?;
-        if changes.len() > 1 || newest.tombstone {
-            self.superseded.push(Bytes::copy_from_slice(key));
-        }
-        Ok(())
-    }
-}
-
-fn take_change(rest: &mut &[u8], above: Option<&KeyChange>) -> Result<KeyChange, Unusable> {
-    let packed = take(rest)?;
-    let delta = i64::try_from(packed >> 1).map_err(|_| Unusable::Damaged)?;
-    let revision = above.map_or(delta, |above| above.id.revision.get() - delta);
-    let revision = Revision::new(revision).ok_or(Unusable::Damaged)?;
-    let sub = u32::try_from(take(rest)?).map_err(|_| Unusable::Damaged)?;
-    Ok(KeyChange { id: ChangeId { revision, sub }, tombstone: packed & 1 == 1 })
-}
-
-fn take(rest: &mut &[u8]) -> Result<u64, Unusable> {
-    decode_varint(rest).map_err(|_| Unusable::Damaged)
-}
-
-fn take_len(rest: &mut &[u8]) -> Result<usize, Unusable> {
-    usize::try_from(take(rest)?).map_err(|_| Unusable::Damaged)
-}
-
-fn take_revision(rest: &mut &[u8]) -> Result<Revision, Unusable> {
-    let revision = i64::try_from(take(rest)?).map_err(|_| Unusable::Damaged)?;
-    Revision::new(revision).ok_or(Unusable::Damaged)
+    Ok(block)
 }

@@ -5,6 +5,8 @@ pub(crate) mod index_checkpoint;
 pub(crate) mod observer;
 mod open;
 pub(crate) mod options;
+mod rebuild;
+pub(crate) mod runs;
 mod space;
 pub(crate) mod upkeep;
 
@@ -25,7 +27,7 @@ use crate::key_index::KeyIndex;
 use crate::read::list_cache::EvictedBytes;
 use crate::read::state::{Epoch, State};
 use crate::store::compaction::Compactor;
-use crate::store::index_checkpoint::LastCheckpoint;
+use crate::store::index_checkpoint::{LastCheckpoint, replay_cost};
 use crate::store::observer::{Commit, Observer};
 use crate::store::options::Options;
 use crate::write::group::Group;
@@ -46,10 +48,11 @@ pub struct Store<E = ()> {
     observers: Mutex<Arc<[Weak<dyn Observer>]>>,
     pub(crate) compactor: Mutex<Compactor>,
     pub(crate) checkpoint: Mutex<LastCheckpoint>,
-    /// Held while a checkpoint is written, to allow only one at a time.
+    /// Held while a checkpoint is written, to allow only one at a time. Locks are taken in the order `checkpointing`,
+    /// `compactor`, `checkpoint`, `writer`.
     pub(crate) checkpointing: Mutex<()>,
-    /// Number of changes written or read from history. Indicates how much a checkpoint would save.
-    changes: AtomicU64,
+    /// [Cost](replay_cost) of the changes written or read from history. Indicates how much a checkpoint would save.
+    history_cost: AtomicU64,
     evicted: EvictedBytes,
     options: Options,
 }
@@ -125,7 +128,8 @@ where
 }
 
 impl Store {
-    /// Opens the store in an engine, or creates one at revision 1 if the engine is empty.
+    /// Opens the store in an engine, or creates one at revision 1 if the engine is empty. The history of a large store
+    /// is read by up to four threads.
     ///
     /// # Errors
     /// Fails if the storage engine fails, or if records are corrupt or contradict each other.
@@ -149,7 +153,7 @@ impl<E: Extension> Store<E> {
     /// Returns the errors of [`Store::open`] and [`Extension::load`].
     pub fn open_with(engine: Arc<dyn Engine>, options: Options) -> Result<Store<E>, Error> {
         let evicted = EvictedBytes::default();
-        let opened = open::load::<E>(engine, options.cache_bytes, evicted.clone())?;
+        let opened = open::load::<E>(engine, options.cache_bytes, evicted.clone(), &*options.is_stopping)?;
         Ok(Store {
             published: ArcSwap::from_pointee(opened.published),
             writer: sync::Mutex::new(Writer { index: opened.index, retired: Vec::new(), failed: None }),
@@ -158,7 +162,7 @@ impl<E: Extension> Store<E> {
             compactor: Mutex::new(Compactor::resume_at(opened.compaction_finished, opened.is_counted)),
             checkpoint: Mutex::new(opened.checkpoint),
             checkpointing: Mutex::new(()),
-            changes: AtomicU64::new(opened.changes),
+            history_cost: AtomicU64::new(opened.cost),
             evicted,
             options,
         })
@@ -318,7 +322,8 @@ impl<E: Extension> Store<E> {
         };
         self.publish(state, extension);
         writer.index = index;
-        self.changes.fetch_add(records.len() as u64, Ordering::Relaxed);
+        let cost = replay_cost(records.len() as u64, logical_bytes.saturating_sub(base.logical_bytes));
+        self.history_cost.fetch_add(cost, Ordering::Relaxed);
         if revision != base.revision || compacting {
             self.notify(&Commit { records: records.into(), revision, compacted, is_replacement: false });
         }
@@ -366,9 +371,9 @@ impl<E: Extension> Store<E> {
         self.options.durability
     }
 
-    /// Returns the counter of changes.
-    pub(crate) fn changes(&self) -> u64 {
-        self.changes.load(Ordering::Relaxed)
+    /// Returns the [cost](replay_cost) of the changes that were written or read from history.
+    pub(crate) fn history_cost(&self) -> u64 {
+        self.history_cost.load(Ordering::Relaxed)
     }
 
     /// Returns the current time of the store's [clock](Options::wall_clock), in milliseconds since the Unix epoch.
@@ -383,12 +388,12 @@ impl<E: Extension> Store<E> {
     /// Returns the errors of [`Store::open`]. The store remains unchanged.
     pub fn replace(&self, engine: Arc<dyn Engine>) -> Result<(), Error> {
         let _answering = self.answer_guard();
-        let opened = open::load::<E>(engine, self.options.cache_bytes, self.evicted.clone())?;
-        let mut checkpoint = self.checkpoint.lock();
+        let opened = open::load::<E>(engine, self.options.cache_bytes, self.evicted.clone(), &|| false)?;
         let mut compactor = self.compactor.lock();
+        let mut checkpoint = self.checkpoint.lock();
         let mut writer = self.writer();
         *checkpoint = opened.checkpoint;
-        self.changes.store(opened.changes, Ordering::Relaxed);
+        self.history_cost.store(opened.cost, Ordering::Relaxed);
         compactor.restart_at(opened.compaction_finished, opened.is_counted);
         *writer = Writer { index: opened.index, retired: Vec::new(), failed: None };
         let view = &opened.published.view;

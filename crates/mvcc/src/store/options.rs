@@ -1,3 +1,5 @@
+use std::sync::Arc;
+
 use crate::check;
 use crate::engine::Durability;
 
@@ -14,6 +16,9 @@ pub struct Options {
     /// Size in bytes of the caches for key-value pairs: one half for pairs that are read individually, the other for
     /// lists. Default: 64 MiB.
     pub cache_bytes: usize,
+    /// Called repeatedly while a large store opens. Once it returns true, opening fails with
+    /// [`EtcdError::Stopped`](stentor_proto::EtcdError::Stopped). Default: always false.
+    pub is_stopping: Arc<dyn Fn() -> bool + Send + Sync>,
 }
 
 impl Default for Options {
@@ -23,6 +28,12 @@ impl Default for Options {
             let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
             now.map_or(0, |d| d.as_millis() as u64)
         };
-        Options { durability: Durability::Synced, wall_clock, max_txn_ops: check::MAX_TXN_OPS, cache_bytes: 64 << 20 }
+        Options {
+            durability: Durability::Synced,
+            wall_clock,
+            max_txn_ops: check::MAX_TXN_OPS,
+            cache_bytes: 64 << 20,
+            is_stopping: Arc::new(|| false),
+        }
     }
 }

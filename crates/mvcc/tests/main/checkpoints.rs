@@ -2,15 +2,17 @@
 //! test.
 
 use std::io::{Read, Write};
+use std::sync::Arc;
 
+use bytes::Bytes;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use stentor_harness::settings;
 use stentor_mvcc::engine::memory::{Disk, Fault, MemoryEngine};
 use stentor_mvcc::engine::{Durability, Engine, EngineError};
 use stentor_mvcc::{Error, Options, Store};
-use stentor_proto::Revision;
 use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
+use stentor_proto::{EtcdError, Revision};
 
 use crate::property::verify;
 
@@ -117,24 +119,97 @@ fn outdated_checkpoints_are_ignored() {
 }
 
 #[test]
-fn keys_compacted_after_a_checkpoint_do_not_reappear() {
+fn a_compaction_leaves_a_usable_checkpoint_at_every_step() {
+    for steps in 0..6 {
+        let disk = Disk::new();
+        let store = compacted_beyond_its_checkpoint(&disk);
+        for _ in 0..steps {
+            store.compact_step(1).unwrap();
+        }
+        drop(store);
+        let store = open(&disk);
+        let expected = Revision::new(if steps == 0 { 3 } else { 5 });
+        assert_eq!((store.index_checkpoint(), store.view().index().keys()), (expected, 1), "after {steps} steps");
+    }
+}
+
+#[test]
+fn a_compaction_frees_space_even_if_no_checkpoint_fits_on_the_disk() {
     let disk = Disk::new();
+    let store = compacted_beyond_its_checkpoint(&disk);
+    disk.fail_next_sync(Fault::Full);
+    store.finish_compactions().unwrap();
+    assert_eq!(store.index_checkpoint(), None);
+    drop(store);
     let store = open(&disk);
+    assert_eq!((store.index_checkpoint(), store.view().keys()), (None, 1), "the deleted key doesn't reappear");
+}
+
+fn compacted_beyond_its_checkpoint(disk: &Disk) -> Store {
+    let store = open(disk);
     put(&store, "a", 0);
     put(&store, "b", 0);
     store.checkpoint_index().unwrap();
     delete(&store, "a");
     put(&store, "b", 0);
     store.compact(Revision::new(5).unwrap()).unwrap();
-    assert_eq!(store.index_checkpoint(), None, "it can't be used any more");
-    store.finish_compactions().unwrap();
-    drop(store);
-    let store = open(&disk);
-    assert_eq!((store.index_checkpoint(), store.view().keys()), (None, 1));
+    store
+}
+
+/// The store is large enough to be read in pieces, by several threads.
+#[test]
+fn a_large_store_opens_with_and_without_a_checkpoint_unless_it_is_stopped() {
+    let disk = Disk::new();
+    let mut store = open(&disk);
+    let (mut rng, value) = (StdRng::seed_from_u64(1), Bytes::from(vec![7; 100_000]));
+    for round in 0..2 {
+        assert!(!store.wants_index_checkpoint());
+        for _ in 0..550 {
+            let (key, lease) = (vec![rng.random_range(b'a'..=b'z')].into(), rng.random_range(0..3));
+            store.put(PutRequest { key, value: value.clone(), lease, ..Default::default() }).unwrap();
+            delete(&store, "m");
+        }
+        let content = |store: &Store| {
+            let view = store.view();
+            let leases: Vec<_> = (b'a'..=b'z').map(|key| view.attachments().lease_of(&[key])).collect();
+            (verify::index(&view), leases, store.index_checkpoint())
+        };
+        let expected = content(&store);
+        assert_eq!(expected.2.is_some(), round == 1);
+        drop(store);
+
+        let stopping = Options { is_stopping: Arc::new(|| true), ..Options::default() };
+        let stopped = Store::open(MemoryEngine::open(&disk).unwrap(), stopping).err();
+        assert!(matches!(stopped, Some(Error::Refused(EtcdError::Stopped))), "{stopped:?}");
+        store = open(&disk);
+        assert_eq!(content(&store), expected);
+        store.checkpoint_index().unwrap();
+    }
+}
+
+#[test]
+fn checkpoints_are_requested_after_few_large_changes() {
+    let store = open(&Disk::new());
     store.checkpoint_index().unwrap();
-    drop(store);
-    let store = open(&disk);
-    assert_eq!((store.index_checkpoint(), store.view().keys()), (Revision::new(5), 1));
+    let large = PutRequest { key: "k".into(), value: vec![7; 1_000_000].into(), ..Default::default() };
+    for _ in 0..103 {
+        assert!(!store.wants_index_checkpoint());
+        store.put(large.clone()).unwrap();
+    }
+    assert!(store.wants_index_checkpoint());
+}
+
+#[test]
+fn a_checkpoint_without_one_of_its_blocks_is_ignored() {
+    let disk = Disk::new();
+    filled(&disk).checkpoint_index().unwrap();
+    let mut bytes = saved(&disk);
+    let end_of = |at: usize| at + 8 + u32::from_be_bytes(bytes[at..at + 4].try_into().unwrap()) as usize;
+    let first = end_of(b"STENTORIDX1\n".len());
+    let block = first..end_of(first);
+    bytes.drain(block);
+    save(&disk, &bytes);
+    assert_eq!(open(&disk).index_checkpoint(), None);
 }
 
 #[test]

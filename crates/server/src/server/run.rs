@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, Either};
-use stentor_node::{Environment, Halt};
+use stentor_node::{Environment, Halt, StartError};
 use stentor_proto::storagepb::promotion_record::Phase;
 use stentor_relay::CopyError;
 use stentor_transport::{ConnectionLimit, Port};
@@ -19,7 +19,7 @@ use super::sockets::{BIND_TIME, ClientSockets, attach};
 use super::start::{Started, start};
 use super::{Failure, Host, State, tls};
 use crate::config::Config;
-use crate::member::Member;
+use crate::member::{Member, MemberError};
 use crate::relay;
 
 /// Maximum time for a leader to hand over before it stops. Otherwise the followers wait for an election timeout.
@@ -34,10 +34,14 @@ pub(super) fn run<'a>(
     damage: Option<Failure>,
 ) -> BoxFuture<'a, Result<(), Failure>> {
     Box::pin(async move {
+        let environment = Environment { stop_opening: host.stop.clone(), ..environment.clone() };
         let started = tokio::select! {
             // If the member can't be repaired, that is reported even during a shutdown.
             biased;
-            started = start(config, data, environment.clone(), host, damage) => started?,
+            started = start(config, data, environment, host, damage) => match started {
+                Err(Failure::Member(MemberError::Node(StartError::Stopped))) => return Ok(()),
+                started => started?,
+            },
             () = host.stop.cancelled() => return Ok(()),
         };
         serve(config, data, host, started).await

@@ -8,10 +8,12 @@ use std::fs;
 use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 use std::process::Command;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
 use stentor_harness::ca::Authority;
+use stentor_node::{Disks, Environment, Workers};
 use stentor_server::client::{self, Client, KeyRange, Tls};
 use stentor_server::{ErrorKind, Server, ServerBuilder};
 use tokio::time::timeout;
@@ -57,6 +59,24 @@ async fn data_and_the_audit_log_are_written_and_port_0_is_announced() {
     let audit = fs::read_to_string(audit).unwrap();
     assert!(audit.contains("by-socket") && audit.contains("in-process"), "{audit}");
     assert_eq!(value(&start(builder()).await.client(), "in-process").await.unwrap(), "2");
+}
+
+#[tokio::test]
+async fn a_server_can_be_stopped_while_it_opens_a_large_store() {
+    let disks = Disks::new();
+    let spawn = |environment| Server::builder().spawn_task(disks.clone(), Default::default(), environment).unwrap();
+    let environment = Environment { workers: Workers::Tasks, ..Environment::system() };
+    let server = spawn(environment.clone());
+    server.ready().await.unwrap();
+    for _ in 0..6 {
+        server.client().put("large", vec![7; 1_000_000]).await.unwrap();
+    }
+    server.node().unwrap().store().flush().unwrap();
+    server.shutdown().await.unwrap();
+
+    // Its task first runs after it was told to stop. Only a member with an open store needs random numbers.
+    let random = Arc::new(|| -> u64 { panic!("the store was opened") });
+    spawn(Environment { random, ..environment }).shutdown().await.unwrap();
 }
 
 #[tokio::test]

@@ -53,7 +53,9 @@ async fn systemd_does_not_wait_for_a_majority() {
     let mut server = unstarted(&["--experimental-wait-cluster-ready-timeout=1s"]);
     let own = Peer::alone("a", &free_url());
     server.peer = Some(Peer { cluster: format!("{},b={}", own.cluster, free_url()), ..own });
-    wait_for(&spawn_as_service(&mut server), "READY=1");
+    let socket = spawn_as_service(&mut server);
+    wait_for(&socket, "EXTEND_TIMEOUT_USEC=30000000");
+    wait_for(&socket, "READY=1");
     stop(&mut server).await;
     assert_eq!(server.logged(READY), 0, "{}", server.log());
 }

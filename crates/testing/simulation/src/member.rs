@@ -344,6 +344,7 @@ pub(crate) fn environment(seed: u64, clock_ms: Arc<AtomicI64>) -> Environment {
         random: Arc::new(move || Random::new(drawn.fetch_add(1, Ordering::Relaxed)).next()),
         workers: Workers::Tasks,
         dialer,
+        ..Environment::system()
     }
 }
 

@@ -15,6 +15,8 @@ use super::manifest::{NOTE_FILE, Note};
 const FORMAT_FILE: &str = "FORMAT";
 /// Version of the format. Programs of format 1 ignored records that they didn't know.
 const VERSION: u32 = 2;
+/// Number of bytes of a blob that are synced together.
+const SYNC_BYTES: usize = 4 << 20;
 
 /// An exclusively locked data directory.
 pub(super) struct Directory {
@@ -120,9 +122,9 @@ impl Directory {
         let path = self.blob(name);
         let temporary = path.with_extension("tmp");
         let mut run = || -> io::Result<()> {
-            let mut file = BufWriter::with_capacity(256 << 10, File::create(&temporary)?);
+            let mut file = BufWriter::with_capacity(256 << 10, Paced { file: File::create(&temporary)?, unsynced: 0 });
             write(&mut file)?;
-            file.into_inner()?.sync_all()?;
+            file.into_inner()?.file.sync_all()?;
             fs::rename(&temporary, &path)
         };
         if let Err(error) = run() {
@@ -161,6 +163,26 @@ impl Directory {
             }
         }
         Ok(total)
+    }
+}
+
+/// A file that is synced while it grows. One large sync at the end would stall the syncs of a log on the same disk.
+struct Paced {
+    file: File,
+    unsynced: usize,
+}
+
+impl Write for Paced {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.unsynced >= SYNC_BYTES {
+            self.file.sync_data()?;
+            self.unsynced = 0;
+        }
+        self.file.write(bytes).inspect(|written| self.unsynced += written)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.file.flush()
     }
 }
 

@@ -286,6 +286,7 @@ impl<P: TestStorage> Harness<P> {
         let pending = self.model.compacted > store.compaction_finished().get();
         let waiting = self.held.iter().any(|held| held.epoch < self.epoch && !held.replaced);
         let step = store.compact_step(most).map_err(|e| format!("compacting: {e}"))?;
+        let saved = store.index_checkpoint().map(|r| r.get());
         match step {
             CompactionStep::Idle => ensure!(!pending, "there is space left to reclaim"),
             CompactionStep::Waiting => ensure!(pending && waiting, "nothing to wait for"),
@@ -301,6 +302,13 @@ impl<P: TestStorage> Harness<P> {
                 let newer = revision.get() < self.model.compacted;
                 self.reached.note_if(newer, "newer compaction before the last was finished");
             }
+        }
+        if saved != self.checkpoint.map(|(at, _)| at) {
+            let is_overtaken = self.checkpoint.is_some_and(|(at, _)| self.model.compacted > at + 1);
+            ensure!(is_overtaken && saved == Some(self.model.revision()), "the checkpoint is now at {saved:?}");
+            self.checkpoint = Some((self.model.revision(), self.model.compacted));
+            self.durable = self.log.len() as u64;
+            self.reached.note("checkpoint renewed by a compaction");
         }
         match step {
             CompactionStep::Waiting => self.reached.note("reclaiming waited for a view"),
@@ -327,9 +335,10 @@ impl<P: TestStorage> Harness<P> {
     /// Compares the index of a reopened store with one that was opened without a checkpoint.
     fn check_checkpoint(&mut self) -> Checked {
         let used = self.store().index_checkpoint().map(|r| r.get());
-        let usable = self.checkpoint.filter(|(at, _)| self.model.compacted <= at + 1).map(|(at, _)| at);
+        let usable = self.checkpoint.map(|(at, _)| at);
         ensure!(used == usable, "the checkpoint at {used:?} was used, not the one at {usable:?}");
-        self.reached.note_if(self.checkpoint.is_some() && used.is_none(), "checkpoint overtaken by a compaction");
+        self.reached
+            .note_if(used.is_some_and(|at| self.model.compacted > at + 1), "checkpoint overtaken by a compaction");
         let Some(used) = used else { return Ok(()) };
         verify::same_as_without_checkpoint(&self.store().view(), self.engine())?;
         self.reached.note("opened from a checkpoint");

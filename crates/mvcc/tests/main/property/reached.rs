@@ -61,6 +61,7 @@ pub(crate) const NAMES: &[&str] = &[
     "opened from a checkpoint and changes after it",
     "opened from a checkpoint, trimmed by a later compaction",
     "checkpoint overtaken by a compaction",
+    "checkpoint renewed by a compaction",
     "checkpoint outlived a crash that lost entries",
     "replaced by a snapshot",
     "replaced while a view was held",

@@ -92,7 +92,7 @@ impl Watched {
             wall_unix_ms: Arc::new(|| NOW),
             random: Arc::new(|| 0),
             workers: Workers::Tasks,
-            dialer: stentor_node::Dialer::system(),
+            ..Environment::system()
         };
         let sampler = Sampler::new(streams.clone(), Duration::from_secs(10), metrics.clone(), environment);
         let stop = tokio_util::sync::CancellationToken::new();

@@ -53,7 +53,7 @@ async fn exchange(bytes: &[u8]) -> io::Result<Vec<u8>> {
         wall_unix_ms: Arc::new(|| 1_790_000_000_000),
         random: Arc::new(|| 0x9e37_79b9_7f4a_7c15),
         workers: Workers::Tasks,
-        dialer: stentor_node::Dialer::system(),
+        ..Environment::system()
     };
     let server = Instance::new(engine.into(), &config, environment).map_err(|e| failed(&e))?;
     let port = MemoryPort::with_buffer(PIPE_BYTES);

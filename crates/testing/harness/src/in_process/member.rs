@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
 use stentor_mvcc::engine::memory::Disk;
-use stentor_node::{Dialer, Disks, Environment, Workers};
+use stentor_node::{Disks, Environment, Workers};
 use stentor_proto::etcdserverpb::kv_client::KvClient;
 use stentor_proto::etcdserverpb::lease_client::LeaseClient;
 use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -80,7 +80,7 @@ impl Setup {
             wall_unix_ms: Arc::new(wall),
             random: Arc::new(random(self.seed)),
             workers: self.workers,
-            dialer: Dialer::system(),
+            ..Environment::system()
         }
     }
 

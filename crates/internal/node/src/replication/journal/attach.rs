@@ -57,7 +57,7 @@ pub fn attach<'a>(
 ) -> BoxFuture<'a, Result<Attached, StartError>> {
     Box::pin(async move {
         let Storage { engine, received, archive, .. } = storage;
-        let mut store = open_store(engine, settings)?;
+        let mut store = open_store(engine, settings, environment)?;
         let stored = store.identity()?;
         let known = known_by(&store, stored)?;
         let mut examiner = Examiner {
@@ -95,7 +95,7 @@ pub fn attach<'a>(
         };
         if is_outdated {
             warn!("the journal was restored, or a loss was accepted: replacing the cache");
-            store = open_store(received.begin()?, settings)?;
+            store = open_store(received.begin()?, settings, environment)?;
             store.set_identity(&identity)?;
             received.complete()?;
             received.adopt()?;

@@ -1,0 +1,223 @@
+//! Builds the key index when a store opens: sorts the changes after a checkpoint, or all changes, and merges them with
+//! that checkpoint.
+
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::{panic, thread};
+
+use stentor_proto::{EtcdError, Revision};
+use tracing::warn;
+
+use super::index_checkpoint::{self, Checkpoint, LastCheckpoint, Unusable, replay_cost};
+use super::runs::{Merge, Run, Sorter};
+use crate::checksum::Sums;
+use crate::engine::{Engine, Family};
+use crate::key_index::{Builder, KeyIndex, needed_changes};
+use crate::{Attachments, ChangeId, Error, LeaseId, ProgressLog, Record};
+
+/// Size in bytes from which history is read by several threads.
+const PARALLEL_BYTES: u64 = 32 << 20;
+
+/// Maximum number of these threads. Each takes up to about 100 MB for sorting.
+const MAX_THREADS: usize = 4;
+
+/// Number of pieces in which they read history. There are many, since compaction thins out the old revisions.
+const PIECES: i64 = 256;
+
+/// [Cost](replay_cost) of the history that is read, and number of keys that are indexed, between two checks whether to
+/// stop.
+const CHECK_COST: u64 = 4 << 20;
+const CHECK_KEYS: u64 = 5_000;
+
+/// What is known about a store before its index is built.
+pub(super) struct Source<'a> {
+    pub(super) engine: &'a dyn Engine,
+    pub(super) revision: Revision,
+    pub(super) compacted: Option<Revision>,
+    /// See [`View::complete_from`](crate::View::complete_from).
+    pub(super) complete_from: Revision,
+    pub(super) logical_bytes: u64,
+    pub(super) sums: Sums,
+    pub(super) has_lease: &'a (dyn Fn(LeaseId) -> bool + Sync),
+    pub(super) is_stopping: &'a (dyn Fn() -> bool + Sync),
+}
+
+/// State that is derived from history.
+pub(super) struct Rebuilt {
+    pub(super) index: KeyIndex,
+    pub(super) attachments: Attachments,
+    pub(super) checkpoint: LastCheckpoint,
+    /// [Cost](replay_cost) of the history that was read.
+    pub(super) cost: u64,
+}
+
+/// A pass over history, which several threads may share.
+struct Pass<'a> {
+    source: &'a Source<'a>,
+    /// The revision of the checkpoint, if there is one.
+    after: Option<Revision>,
+    pieces: i64,
+    next_piece: AtomicI64,
+    progress: ProgressLog,
+    cost: AtomicU64,
+    /// The [sum](crate::checksum) of the changes. It is needed only after a checkpoint.
+    sum: AtomicU64,
+}
+
+/// The result of a [`Pass`].
+struct Sorted {
+    runs: Vec<Run>,
+    sum: u64,
+    cost: u64,
+}
+
+impl Source<'_> {
+    /// Builds the index from its checkpoint and later changes, or from all of history.
+    pub(super) fn rebuild(&self) -> Result<Rebuilt, Error> {
+        let unusable = match index_checkpoint::open(self.engine, self.revision, self.compacted, self.complete_from) {
+            Ok(None) => None,
+            Ok(Some(checkpoint)) => match self.continue_checkpoint(checkpoint)? {
+                Ok(rebuilt) => return Ok(rebuilt),
+                Err(unusable) => Some(unusable),
+            },
+            Err(unusable) => Some(unusable),
+        };
+        if let Some(unusable) = unusable {
+            warn!(%unusable, "can't use the index checkpoint: rebuilding the index from the whole history");
+        }
+        let Sorted { runs, cost, .. } = self.sort(None)?;
+        let (index, attachments) = self.build(runs)?;
+        Ok(Rebuilt { index, attachments, checkpoint: LastCheckpoint::default(), cost })
+    }
+
+    /// The outer error is one that a rebuild from all of history would meet too.
+    fn continue_checkpoint(&self, checkpoint: Checkpoint) -> Result<Result<Rebuilt, Unusable>, Error> {
+        let Sorted { mut runs, sum, cost } = self.sort(Some(checkpoint.revision))?;
+        // Only a checkpoint of this very history leads to its sum.
+        if checkpoint.history_sum.wrapping_add(sum) != self.sums.history {
+            return Ok(Err(Unusable::Foreign));
+        }
+        let last = LastCheckpoint { revision: Some(checkpoint.revision), ..LastCheckpoint::default() };
+        runs.push(checkpoint.run);
+        match self.build(runs) {
+            Ok((index, attachments)) => Ok(Ok(Rebuilt { index, attachments, checkpoint: last, cost })),
+            Err(error) if error.is_damage() => Ok(Err(Unusable::Damaged)),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Reads and sorts the changes after a revision, or all changes.
+    fn sort(&self, after: Option<Revision>) -> Result<Sorted, Error> {
+        let revisions = self.revision.get() - after.unwrap_or_default().get();
+        let (pieces, threads) = match self.logical_bytes >= PARALLEL_BYTES {
+            true => (revisions.clamp(1, PIECES), thread::available_parallelism().map_or(1, usize::from)),
+            false => (1, 1),
+        };
+        // How much history follows a checkpoint is unknown.
+        let total = if after.is_none() { self.logical_bytes } else { 0 };
+        let progress = ProgressLog::new("reading history for the key index", "bytes", total);
+        let (next_piece, cost, sum) = Default::default();
+        let pass = Pass { source: self, after, pieces, next_piece, progress, cost, sum };
+        let mut runs = Vec::new();
+        thread::scope(|scope| {
+            // If a thread can't be started, the others read its pieces.
+            let spawn = |_| thread::Builder::new().name("open".into()).spawn_scoped(scope, || pass.work()).ok();
+            let others: Vec<_> = (1..threads.min(MAX_THREADS)).filter_map(spawn).collect();
+            runs.extend(pass.work()?);
+            for other in others {
+                runs.extend(other.join().unwrap_or_else(|panic| panic::resume_unwind(panic))?);
+            }
+            Ok::<_, Error>(())
+        })?;
+        Ok(Sorted { runs, sum: pass.sum.into_inner(), cost: pass.cost.into_inner() })
+    }
+
+    /// Merges runs into an index, without the changes that are compacted but were not deleted yet.
+    fn build(&self, runs: Vec<Run>) -> Result<(KeyIndex, Attachments), Error> {
+        let progress = ProgressLog::new(
+            "building the key index",
+            "keys",
+            runs.iter().map(|run| run.keys).fold(0, u64::saturating_add),
+        );
+        let (mut merge, mut builder, mut attachments) = (Merge::new(runs)?, Builder::new(), Attachments::default());
+        let mut keys = 0;
+        while let Some(item) = merge.next()? {
+            let bad = |what| Error::inconsistent(format!("key {} {what}", item.key.escape_ascii()));
+            if item.changes[0].id.revision > self.revision {
+                return Err(bad("has a change beyond the store's revision"));
+            }
+            let changes = self.compacted.map_or(&item.changes[..], |at| needed_changes(&item.changes, at));
+            if !changes.is_empty() {
+                let generation = item.live.map(|(generation, _)| generation);
+                builder.push(&item.key, changes, generation).map_err(|e| Error::inconsistent(e.to_string()))?;
+            }
+            if let Some((_, Some(lease))) = item.live {
+                if !(self.has_lease)(lease) {
+                    return Err(bad("names a lease that is gone"));
+                }
+                attachments.attach(&item.key, Some(lease))?;
+            }
+            keys += 1;
+            if keys % CHECK_KEYS == 0 {
+                progress.add(CHECK_KEYS);
+                self.check()?;
+            }
+        }
+        Ok((builder.finish(), attachments))
+    }
+
+    fn check(&self) -> Result<(), Error> {
+        if (self.is_stopping)() { Err(EtcdError::Stopped.into()) } else { Ok(()) }
+    }
+}
+
+impl Pass<'_> {
+    /// Reads and sorts pieces until none is left.
+    fn work(&self) -> Result<Vec<Run>, Error> {
+        let mut sorter = Sorter::default();
+        loop {
+            let piece = self.next_piece.fetch_add(1, Ordering::Relaxed);
+            if piece >= self.pieces {
+                return Ok(sorter.finish());
+            }
+            // After an error, the other threads take no more pieces.
+            self.read(piece, &mut sorter).inspect_err(|_| self.next_piece.store(self.pieces, Ordering::Relaxed))?;
+        }
+    }
+
+    /// Returns the first key of a piece. The pieces at the ends are open, so that no stray record is missed.
+    fn start_of(&self, piece: i64) -> Option<[u8; 12]> {
+        if piece == self.pieces || (piece == 0 && self.after.is_none()) {
+            return None;
+        }
+        let after = self.after.unwrap_or_default().get();
+        let revision = Revision::new(after + (self.source.revision.get() - after) / self.pieces * piece)?;
+        Some(ChangeId::from(revision.next()).to_bytes())
+    }
+
+    fn read(&self, piece: i64, sorter: &mut Sorter) -> Result<(), Error> {
+        let (from, to) = (self.start_of(piece), self.start_of(piece + 1));
+        let (from, to) = (from.as_ref().map_or(&[][..], |key| key), to.as_ref().map(|key| &key[..]));
+        let (mut sums, mut changes, mut bytes) = (Sums::default(), 0, 0);
+        for entry in self.source.engine.scan(Family::History, from, to)? {
+            let record = Record::from_entry(entry?)?;
+            sorter.add(&record)?;
+            if self.after.is_some() {
+                sums.add_change(&record);
+            }
+            (changes, bytes) = (changes + 1, bytes + record.logical_bytes());
+            if replay_cost(changes, bytes) >= CHECK_COST {
+                self.count(changes, bytes)?;
+                (changes, bytes) = (0, 0);
+            }
+        }
+        self.sum.fetch_add(sums.history, Ordering::Relaxed);
+        self.count(changes, bytes)
+    }
+
+    /// Counts changes that were read, logs the progress, and checks whether to stop.
+    fn count(&self, changes: u64, bytes: u64) -> Result<(), Error> {
+        let cost = replay_cost(changes, bytes);
+        self.progress.add(bytes);
+        if self.cost.fetch_add(cost, Ordering::Relaxed) + cost >= CHECK_COST { self.source.check() } else { Ok(()) }
+    }
+}
