@@ -93,11 +93,20 @@ pub(crate) fn family_cpu(parent: u32) -> Result<Duration> {
 /// Returns the resident memory of a process in bytes, without mapped files: the kernel can reclaim those. etcd maps its
 /// database, while Stentor's files are in the same page cache without being mapped.
 pub(crate) fn resident(pid: u32) -> Result<u64> {
+    memory(pid, "RssAnon:")
+}
+
+/// Like [`resident`], with mapped files such as the program itself: what `ps` and `top` show.
+pub(crate) fn resident_with_files(pid: u32) -> Result<u64> {
+    memory(pid, "VmRSS:")
+}
+
+fn memory(pid: u32, label: &str) -> Result<u64> {
     let path = format!("/proc/{pid}/status");
     let status = fs::read_to_string(&path).with_context(|| format!("cannot read {path}"))?;
-    let kilobytes = status.lines().find_map(|line| line.strip_prefix("RssAnon:"));
+    let kilobytes = status.lines().find_map(|line| line.strip_prefix(label));
     let kilobytes = kilobytes.and_then(|text| text.trim().trim_end_matches(" kB").trim().parse::<u64>().ok());
-    Ok(kilobytes.with_context(|| format!("{path} has no RssAnon"))? * 1024)
+    Ok(kilobytes.with_context(|| format!("{path} has no line {label}"))? * 1024)
 }
 
 /// Returns the disk usage of a directory in bytes, counted in blocks.

@@ -26,7 +26,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::compare::Servers;
 use crate::origin::Origin;
-use crate::rows::{HEADLINES, ROWS, Row, Size};
+use crate::rows::{HEADLINES, RELAY_HEADLINES, ROWS, Row, Size};
 use crate::target::Setup;
 
 /// Measures the performance and resource usage of etcd v3 servers
@@ -69,7 +69,7 @@ impl Suite {
     fn includes(self, row: &Row) -> bool {
         match self {
             Suite::Quick => row.is_quick,
-            Suite::Headline => HEADLINES.iter().any(|(name, ..)| *name == row.name),
+            Suite::Headline => HEADLINES.iter().chain(&RELAY_HEADLINES).any(|(name, ..)| *name == row.name),
             Suite::Postgres => row.setup == Setup::Postgres,
             Suite::Full => row.setup != Setup::Postgres,
         }

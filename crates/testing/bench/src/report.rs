@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 use crate::compare::Outcome;
 use crate::figures::Figures;
 use crate::origin::Origin;
-use crate::rows::{HEADLINES, ROWS, Row, Size};
+use crate::rows::{HEADLINES, RELAY_HEADLINES, ROWS, Row, Size};
 use crate::target::Setup;
 
 /// Files in the directory of the reference: the overview, all results beside etcd, those beside kine, and the data of all.
@@ -133,7 +133,15 @@ fn overview(outcomes: &[Outcome]) -> String {
         table.0.push(vec![description.to_owned(), ours, theirs, ratio, format!("`{row}`")]);
         shown.push(outcome);
     }
-    format!("{}\nMeasured on:\n\n{}", table.markdown(), origins(shown))
+    let mut relay = Table::new(&["a relay", "in front of Stentor", "in front of etcd", "row"]);
+    for (row, figure, description) in RELAY_HEADLINES {
+        let Some(outcome) = outcomes.iter().find(|outcome| outcome.row == row) else { continue };
+        let [_, ours, theirs, _] = cells(outcome, figure, 2);
+        relay.0.push(vec![description.to_owned(), ours, theirs, format!("`{row}`")]);
+        shown.push(outcome);
+    }
+    let relay = if relay.0.len() > 1 { relay.markdown() + "\n" } else { String::new() };
+    format!("{}\n{relay}Measured on:\n\n{}", table.markdown(), origins(shown))
 }
 
 fn results(outcomes: &[Outcome], peer: &str) -> Result<String> {

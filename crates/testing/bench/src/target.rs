@@ -194,6 +194,11 @@ impl Target {
         Ok(self.pids()?.into_iter().map(account::resident).sum::<Result<u64>>()? as f64)
     }
 
+    /// Like [`Target::resident`], with mapped files.
+    pub(crate) fn resident_with_files(&self) -> Result<f64> {
+        Ok(self.pids()?.into_iter().map(account::resident_with_files).sum::<Result<u64>>()? as f64)
+    }
+
     fn cpu(&self) -> Result<Vec<Cpu>> {
         self.pids()?.into_iter().map(Cpu::of).collect()
     }

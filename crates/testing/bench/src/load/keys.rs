@@ -61,6 +61,15 @@ pub(crate) fn pseudo_random(number: u64) -> u64 {
     z ^ (z >> 31)
 }
 
+/// Returns the numbers in a pseudo-random order, which is the same in every run.
+pub(crate) fn shuffled(numbers: impl IntoIterator<Item = u64>) -> Vec<u64> {
+    let mut numbers: Vec<u64> = numbers.into_iter().collect();
+    for last in 1..numbers.len() {
+        numbers.swap(last, pseudo_random(last as u64) as usize % (last + 1));
+    }
+    numbers
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -11,7 +11,7 @@ use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest};
 
 use super::connection::framed;
-use super::keys::{Keys, pseudo_random};
+use super::keys::{Keys, pseudo_random, shuffled};
 use super::scan::Answer;
 
 /// Bytes of a value, unless a row chooses another size.
@@ -79,7 +79,13 @@ impl Work {
         Work::puts_in_order(keys.clone(), value_size, pseudo_random)
     }
 
-    fn puts_in_order(keys: Keys, value_size: usize, order: fn(u64) -> u64) -> Work {
+    /// Puts each key once before it repeats any. Neighbouring keys end up far apart in the history.
+    pub(crate) fn scattered_puts(keys: &Keys) -> Work {
+        let order = shuffled(0..keys.count());
+        Work::puts_in_order(keys.clone(), VALUE_SIZE, move |number| order[number as usize % order.len()])
+    }
+
+    fn puts_in_order(keys: Keys, value_size: usize, order: impl Fn(u64) -> u64 + Send + Sync + 'static) -> Work {
         Work::new("KV/Put", move |turn| put(keys.get(order(turn.number)), value_size, turn))
             .checked(|_, answer| answer.revision > 1)
     }

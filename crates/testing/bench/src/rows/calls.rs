@@ -1,11 +1,13 @@
 //! Puts and reads, without watchers.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use stentor_proto::etcdserverpb::RangeRequest;
 
-use super::{Size, fill, settled};
+use super::kubernetes::objects::Objects;
+use super::{SHORT_REST, Size, fill, settled};
 use crate::figures::{Figures, Unit, median};
 use crate::load::clients::{Clients, Pace, Until};
 use crate::load::connection::{Call, Protocol, framed};
@@ -14,6 +16,7 @@ use crate::load::work::{VALUE_SIZE, Work};
 use crate::target::Target;
 
 pub(super) const FIRST_LIST: &str = "server CPU per key, first list after a restart";
+pub(super) const FRESH_LIST: &str = "server CPU per key, first list after the writes";
 pub(super) const REPEATED_LISTS: &str = "server CPU per key, repeated lists";
 pub(super) const RESTART_TIME: &str = "restart to the first linearizable read";
 pub(super) const RESTART_RSS: &str = "RSS after a restart";
@@ -62,6 +65,22 @@ pub(super) async fn put_gateway(target: &Target, size: Size) -> Result<Figures> 
     let count = size.or_tiny(100, 5);
     let clients = Clients::connect_with(target.endpoints(), count, count, Protocol::Json).await?;
     measure(target, size, "put", clients, Work::json_puts(&put_keys(size))).await
+}
+
+/// Returns compare-and-swaps of `count` objects of 1 KiB in turn, and their keys. Creates the objects.
+pub(super) async fn swaps(clients: &Clients, prefix: &str, count: u64) -> Result<(Work, Keys)> {
+    let objects = Arc::new(Objects::new(prefix, count, 1_024..=1_024));
+    let (keys, written) = (objects.keys.clone(), Arc::clone(&objects));
+    let work = Work::new("KV/Txn", move |turn| objects.write(turn.number, turn.start))
+        .checked(move |turn, answer| written.written(turn.number, answer));
+    clients.run(&work, Until::Count(count)).await?;
+    Ok((work, keys))
+}
+
+pub(super) async fn swap(target: &Target, size: Size) -> Result<Figures> {
+    let clients = Clients::connect(target.endpoints(), size.or_tiny(100, 5)).await?;
+    let (work, _) = swaps(&clients, "/registry/pods/", size.or_tiny(10_000, 200)).await?;
+    measure(target, size, "swap", clients, work).await
 }
 
 pub(super) async fn get(target: &Target, size: Size, serializable: bool) -> Result<Figures> {
@@ -114,6 +133,23 @@ pub(super) async fn list(target: &mut Target, size: Size) -> Result<Figures> {
     figures.push(REPEATED_LISTS, Unit::Micros, median(costs));
     figures.push("keys", Unit::Count, keys.count() as f64);
     figures.usage(&used);
+    Ok(figures)
+}
+
+/// Lists all keys in one response, twice, just after many clients have written them.
+pub(super) async fn first_list(target: &Target, size: Size) -> Result<Figures> {
+    let keys = Keys::new("list/", size.pick(500, 50_000, 300_000));
+    let clients = Clients::connect(target.endpoints(), size.or_tiny(300, 5)).await?;
+    clients.run(&Work::scattered_puts(&keys), Until::Count(keys.count())).await?;
+    let (list, mut figures) = (Work::range(keys.all(), keys.count()), Figures::default());
+    for (name, cost) in [("first", FRESH_LIST), ("second", "server CPU per key, second list")] {
+        target.idle_for(SHORT_REST).await?;
+        let (_, used) = target.measure(clients.run(&list, Until::Count(1))).await?;
+        figures.push(cost, Unit::Micros, used.per(keys.count()));
+        figures.push(format!("the {name} list took"), Unit::Micros, used.elapsed.as_secs_f64() * 1e6);
+    }
+    figures.push("keys", Unit::Count, keys.count() as f64);
+    figures.push("server RSS", Unit::Bytes, target.resident()?);
     Ok(figures)
 }
 

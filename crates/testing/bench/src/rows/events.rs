@@ -33,9 +33,10 @@ pub(super) async fn fanout_range(target: &Target, size: Size) -> Result<Figures>
     fanout(target, size, Layout { watchers, streams, connections }, 100).await
 }
 
-pub(super) async fn fanout_streams(target: &Target, size: Size) -> Result<Figures> {
-    let streams = size.or_tiny(100, 5);
-    fanout(target, size, Layout { watchers: streams, streams, connections: 1 }, 1).await
+/// Measures streams of one watcher each, 100 on each connection.
+pub(super) async fn fanout_streams(target: &Target, size: Size, connections: usize) -> Result<Figures> {
+    let streams = size.or_tiny(100, 5) * connections;
+    fanout(target, size, Layout { watchers: streams, streams, connections }, 1).await
 }
 
 /// Measures one writer whose puts match every watcher: of a single key, or of a range of several `keys`.

@@ -22,6 +22,8 @@ pub(super) const STREAM: &str = "RSS per idle stream";
 pub(super) const CONNECTION: &str = "RSS per idle connection";
 pub(super) const SLOW_STREAM: &str = "RSS held per slow stream";
 pub(super) const PEAK: &str = "server RSS, peak";
+pub(super) const AFTER_PUTS: &str = "server RSS after the puts";
+pub(super) const WITH_FILES: &str = "server RSS after the puts, with mapped files";
 pub(super) const GROWTH: &str = "server RSS, peak above idle";
 pub(super) const SLOWDOWN: &str = "put p99, beside lists / alone";
 
@@ -117,6 +119,19 @@ pub(super) async fn slow_streams(target: &Target, size: Size) -> Result<Figures>
     let mut delivery = healthy.seen().events;
     delivery.add(slow.seen().events);
     figures.delivery(delivery);
+    Ok(figures)
+}
+
+/// Measures memory just after small puts of distinct keys through all members, and when it has settled.
+pub(super) async fn after_puts(target: &Target, size: Size) -> Result<Figures> {
+    let (keys, mut figures) = (Keys::new("put/", size.or_tiny(80_000, 200)), Figures::default());
+    figures.push("server RSS, empty", Unit::Bytes, target.resident()?);
+    let work = Work::scattered_puts(&keys);
+    let writers = Writers::connect(target.endpoints(), size.or_tiny(100, 5), work, Pace::Closed).await?;
+    writers.run(Until::Count(keys.count())).await?;
+    figures.push(AFTER_PUTS, Unit::Bytes, target.resident()?);
+    figures.push(WITH_FILES, Unit::Bytes, target.resident_with_files()?);
+    figures.push("server RSS, settled", Unit::Bytes, settled(target, size).await?);
     Ok(figures)
 }
 

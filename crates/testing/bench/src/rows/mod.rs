@@ -26,7 +26,7 @@ use crate::load::watchers::Streams;
 use crate::load::work::{PUTS_PER_FILL, VALUE_SIZE, Work};
 use crate::target::{Setup, Target, Used};
 
-pub(crate) use table::{HEADLINES, ROWS};
+pub(crate) use table::{HEADLINES, RELAY_HEADLINES, ROWS};
 
 /// Required idle time of the server between the phases of a row.
 const SHORT_REST: Duration = Duration::from_millis(100);

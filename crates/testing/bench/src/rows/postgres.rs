@@ -1,18 +1,15 @@
 //! Servers that keep their data in PostgreSQL. The peer is kine, so all writes are Kubernetes' transactions.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
 
-use super::kubernetes::objects::Objects;
+use super::calls::swaps;
 use super::{Size, settled};
 use crate::figures::{Figures, Unit};
 use crate::load::clients::{Clients, Pace, Until};
 use crate::load::connection::Protocol;
-use crate::load::keys::Keys;
 use crate::load::watchers::{Streams, watch_all};
-use crate::load::work::Work;
 use crate::target::Target;
 
 pub(super) const CPU: &str = "CPU per swap, servers and database";
@@ -21,18 +18,6 @@ pub(super) const QUIET: &str = "event on a member without writes p99";
 pub(super) const BUSY: &str = "event on a member with writes p99";
 pub(super) const MEMORY: &str = "RSS per cluster, server and database";
 const CONNECTIONS: &str = "connections to the database";
-
-const VALUE_SIZE: usize = 1_024;
-
-/// Returns compare-and-swaps of `count` objects in turn, and their keys. Creates the objects.
-async fn swaps(clients: &Clients, prefix: &str, count: u64) -> Result<(Work, Keys)> {
-    let objects = Arc::new(Objects::new(prefix, count, VALUE_SIZE..=VALUE_SIZE));
-    let (keys, written) = (objects.keys.clone(), Arc::clone(&objects));
-    let work = Work::new("KV/Txn", move |turn| objects.write(turn.number, turn.start))
-        .checked(move |turn, answer| written.written(turn.number, answer));
-    clients.run(&work, Until::Count(count)).await?;
-    Ok((work, keys))
-}
 
 /// Measures 100 clients that are spread over the members of one cluster.
 pub(super) async fn swap(target: &mut Target, size: Size, members: usize) -> Result<Figures> {

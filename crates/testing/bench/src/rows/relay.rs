@@ -13,6 +13,9 @@ use crate::load::watchers::{Delivery, Streams, watch_all, watch_key};
 use crate::target::Target;
 
 pub(super) const SHARE: &str = "source CPU for watchers, relayed over direct";
+pub(super) const DIRECT: &str = "source CPU per put, direct";
+pub(super) const RELAYED: &str = "source CPU per put, relayed";
+pub(super) const PER_EVENT: &str = "relay CPU per event";
 pub(super) const ADDED: &str = "added event p50";
 pub(super) const MEMORY: &str = "relay RSS with 1,000,000 watchers";
 pub(super) const GROWTH: &str = "relay CPU per event, most relays over one";
@@ -78,9 +81,9 @@ pub(super) async fn cost(source: &Target, size: Size) -> Result<Figures> {
     let mut figures = Figures::default();
     figures.ratio(SHARE, (relayed.source_cpu - alone).max(0.0), (direct - alone).max(1.0));
     figures.push("source CPU per put, none watching", Unit::Micros, alone);
-    figures.push("source CPU per put, relayed", Unit::Micros, relayed.source_cpu);
-    figures.push("source CPU per put, direct", Unit::Micros, direct);
-    figures.push("relay CPU per event", Unit::Micros, relayed.serving_cpu / watchers as f64);
+    figures.push(RELAYED, Unit::Micros, relayed.source_cpu);
+    figures.push(DIRECT, Unit::Micros, direct);
+    figures.push(PER_EVENT, Unit::Micros, relayed.serving_cpu / watchers as f64);
     figures.push("watchers", Unit::Count, watchers as f64);
     puts.finish(figures)
 }

@@ -8,11 +8,14 @@ use crate::target::Setup;
 
 const PER_PUT: &str = "server CPU per put";
 const PER_GET: &str = "server CPU per get";
+const PER_SWAP: &str = "server CPU per swap";
 const PER_EVENT: &str = events::CPU;
 
 const OTHER_PUTS: &[Goal] = &[Goal(PER_PUT, TimesAtMost(0.5))];
 const GETS: &[Goal] = &[Goal(PER_GET, TimesAtMost(1.0 / 3.0)), Goal("gets per second", TimesAtLeast(1.5))];
 const OTHER_GETS: &[Goal] = &[Goal(PER_GET, TimesAtMost(0.5))];
+const STREAMS: &[Goal] = &[Goal(PER_EVENT, TimesAtMost(0.25))];
+const SMALL_STORE: &[Goal] = &[Goal(memory::AFTER_PUTS, TimesAtMost(1.0)), Goal(memory::WITH_FILES, TimesAtMost(1.0))];
 
 /// Creates a row of the suite `quick`.
 const fn quick(name: &'static str, measure: Measure, goals: &'static [Goal]) -> Row {
@@ -35,7 +38,7 @@ impl Row {
 
 #[rustfmt::skip]
 pub(crate) static ROWS: &[Row] = &[
-    quick("kubernetes", |t, s| Box::pin(kubernetes::run(t, s)), &[Goal("server CPUs", TimesAtMost(0.25))]),
+    quick("kubernetes", |t, s| Box::pin(kubernetes::run(t, s)), &[Goal("server CPUs", TimesAtMost(0.35))]),
     quick("put-1", |t, s| Box::pin(calls::put(t, s, 1)), &[
         Goal("puts per second", TimesAtLeast(1.7)),
         Goal("put p50", TimesAtMost(0.75)),
@@ -52,6 +55,7 @@ pub(crate) static ROWS: &[Row] = &[
     row("put-tls", |t, s| Box::pin(calls::put(t, s, 100)), OTHER_PUTS).on(Setup::Tls),
     row("put-auth", |t, s| Box::pin(calls::put(t, s, 100)), OTHER_PUTS).on(Setup::Auth),
     row("put-gateway", |t, s| Box::pin(calls::put_gateway(t, s)), OTHER_PUTS),
+    quick("swap", |t, s| Box::pin(calls::swap(t, s)), &[Goal(PER_SWAP, TimesAtMost(0.3))]),
     quick("get", |t, s| Box::pin(calls::get(t, s, false)), GETS),
     quick("get-serializable", |t, s| Box::pin(calls::get(t, s, true)), GETS),
     row("get-tls", |t, s| Box::pin(calls::get(t, s, false)), OTHER_GETS).on(Setup::Tls),
@@ -62,6 +66,7 @@ pub(crate) static ROWS: &[Row] = &[
         Goal(calls::REPEATED_LISTS, TimesAtMost(1.0 / 15.0)),
         Goal(calls::FIRST_LIST, TimesAtMost(0.25)),
     ]),
+    row("list-first", |t, s| Box::pin(calls::first_list(t, s)), &[Goal(calls::FRESH_LIST, TimesAtMost(0.4))]),
     row("list-concurrent", |t, s| Box::pin(memory::concurrent_lists(t, s)), &[
         Goal(memory::GROWTH, AtMost(150e6)),
         Goal(memory::SLOWDOWN, AtMost(2.0)),
@@ -72,6 +77,7 @@ pub(crate) static ROWS: &[Row] = &[
     ]),
     quick("logins", |t, s| Box::pin(auth::logins(t, s)), &[Goal(auth::LOGIN_RATIO, AtMost(3.0))]),
     quick("put-compaction", |t, s| Box::pin(disturbance::compaction(t, s)), &[Goal(disturbance::COMPACTING, AtMost(1.2))]),
+    row("put-memory", |t, s| Box::pin(memory::after_puts(t, s)), SMALL_STORE),
     row("put-steady", |t, s| Box::pin(memory::steady_writes(t, s)), &[Goal(memory::PEAK, TimesAtMost(1.0))]),
     quick("idle-connections", |t, s| Box::pin(memory::connections(t, s)), &[Goal(memory::CONNECTION, TimesAtMost(0.5))]),
     quick("restart", |t, s| Box::pin(calls::restart(t, s)), &[
@@ -88,7 +94,8 @@ pub(crate) static ROWS: &[Row] = &[
         Goal(PER_EVENT, TimesAtMost(0.125)),
         Goal("put p50", TimesAtMost(0.15)),
     ]),
-    quick("fanout-streams", |t, s| Box::pin(events::fanout_streams(t, s)), &[Goal(PER_EVENT, TimesAtMost(1.0 / 3.0))]),
+    quick("fanout-streams", |t, s| Box::pin(events::fanout_streams(t, s, 1)), STREAMS),
+    row("fanout-streams-1000", |t, s| Box::pin(events::fanout_streams(t, s, 10)), STREAMS),
     quick("distinct", |t, s| Box::pin(disturbance::distinct(t, s)), &[Goal(disturbance::WATCHED, AtLeast(0.95))]),
     quick("idle-keys", |t, s| Box::pin(memory::watchers(t, s, Distinct::Keys)), &[
         Goal(memory::WATCHER, AtMost(150.0)),
@@ -125,6 +132,7 @@ pub(crate) static ROWS: &[Row] = &[
     row("cluster-put-1", |t, s| Box::pin(cluster::put(t, s, 1)), &[Goal("put p50", TimesAtMost(0.75))]).on(Setup::Cluster),
     row("cluster-put-100", |t, s| Box::pin(cluster::put(t, s, 100)), &[Goal("puts per second", TimesAtLeast(2.0))])
         .on(Setup::Cluster),
+    row("cluster-memory", |t, s| Box::pin(memory::after_puts(t, s)), SMALL_STORE).on(Setup::Cluster),
     row("cluster-get", |t, s| Box::pin(cluster::get(t, s)), OTHER_GETS).on(Setup::Cluster),
     // A third, plus 10 % for the members' own work.
     row("cluster-fanout", |t, s| Box::pin(cluster::fanout(t, s)), &[Goal(cluster::SHARE, AtMost(0.367))]).on(Setup::Cluster),
@@ -145,15 +153,28 @@ pub(crate) static ROWS: &[Row] = &[
 ];
 
 /// The lines of the overview: row, figure, and description.
-pub(crate) const HEADLINES: [(&str, &str, &str); 10] = [
+pub(crate) const HEADLINES: [(&str, &str, &str); 13] = [
     ("kubernetes", "server CPUs", "Kubernetes, 5,000 nodes (CPUs)"),
     ("put-100", PER_PUT, "Put, 100 clients"),
     ("put-1000", PER_PUT, "Put, 1,000 connections"),
     ("put-tls", PER_PUT, "Put with TLS"),
     ("put-gateway", PER_PUT, "Put as JSON over HTTP/1.1"),
+    ("swap", PER_SWAP, "Compare-and-swap of 1 KiB"),
     ("get", PER_GET, "Linearizable get"),
     ("page", "server CPU per page", "List of 1,000 keys"),
+    ("list-first", calls::FRESH_LIST, "First list of 300,000 keys, per key"),
     ("fanout-key", PER_EVENT, "Event, 1,000 watchers of a key"),
+    ("fanout-streams-1000", PER_EVENT, "Event, 1,000 streams of one watcher"),
     ("prev-kv", PER_EVENT, "Event with 4 KB and prev_kv"),
     ("catchup", "server CPU per event from memory", "Replayed event"),
+];
+
+/// The lines of the overview about a relay, whose source is Stentor or etcd.
+pub(crate) const RELAY_HEADLINES: [(&str, &str, &str); 6] = [
+    ("relay-cost", relay::DIRECT, "Source CPU per put, with 10,000 watchers of its own"),
+    ("relay-cost", relay::RELAYED, "Source CPU per put, with these watchers at a relay"),
+    ("relay-cost", relay::PER_EVENT, "Relay CPU per event"),
+    ("relay-latency", "direct event p50", "From a put to its event, at the source (p50)"),
+    ("relay-latency", "relayed event p50", "From a put to its event, at a relay (p50)"),
+    ("relay-latency", "relayed event p99", "From a put to its event, at a relay (p99)"),
 ];

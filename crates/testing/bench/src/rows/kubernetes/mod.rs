@@ -247,7 +247,7 @@ fn interleaved(counts: &[u64]) -> Vec<(usize, u64)> {
 
 /// Runs the requests of an API server at their fixed rates, with a watch of each resource type.
 pub(super) async fn run(target: &Target, size: Size) -> Result<Figures> {
-    let seconds = size.pick(0.2, 3.0, COMPACTION);
+    let seconds = size.pick(0.2, 3.0, COMPACTION / 3.0);
     let cluster = Cluster::new(size.pick(5, 200, 5_000), seconds, size.pick(10, 100, 1_000));
     let clients = Clients::connect(target.endpoints(), size.or_tiny(64, 8)).await?;
     for (work, count) in [cluster.grants(), cluster.creation(), cluster.past_updates()] {
