@@ -8,11 +8,14 @@ use crate::args::Args;
 use crate::{cargo, dist, machine, peers, postgresql};
 
 pub(crate) const USAGE: &str = "quick|headline|postgres|full [--server PATH] [--peer PATH | --alone] [ROW...]
+       cargo xtask bench large [--server PATH] [--keys 1M,4M,10M] [--value-bytes N] [STEP...]
 
   quick     Measure the rows at small sizes, within three minutes
-  headline  Measure the rows of the overview, and update docs/reference/benchmarks.md: takes 18 minutes
+  headline  Measure the rows of the overview, and update docs/reference/benchmarks.md: takes about 12 minutes
   postgres  Measure the rows on PostgreSQL beside kine, and update docs/reference/benchmarks/postgresql.md: 4 minutes
   full      Measure all other rows at full size, and update the documents: takes hours
+  large     Measure backup, restore, a new member, restart and deletion as a store grows, and then ten minutes of
+            compare-and-swaps. Needs twice the store's size in TMPDIR. Updates docs/guides/sizing.md
   --server  Server to measure, instead of the one that `cargo xtask dist` builds
   --peer    Server to compare with, instead of etcd 3.7: another etcd, or another build of Stentor
   --alone   Measure only Stentor
@@ -20,8 +23,11 @@ pub(crate) const USAGE: &str = "quick|headline|postgres|full [--server PATH] [--
 Other flags, such as --rounds N or --json FILE, go to stentor-bench: see docs/reference/benchmarks.md.";
 
 pub(crate) fn run(mut args: Args) -> Result<()> {
-    let suite = args.word()?.filter(|suite| ["quick", "headline", "postgres", "full"].contains(&&**suite));
-    let suite = suite.context("choose quick, headline, postgres or full: see --help")?;
+    let suite = args.word()?.filter(|suite| ["quick", "headline", "postgres", "full", "large"].contains(&&**suite));
+    let suite = suite.context("choose quick, headline, postgres, full or large: see --help")?;
+    if suite == "large" {
+        return large(args);
+    }
     let (server, peer, alone) = (args.path("--server")?, args.path("--peer")?, args.flag("--alone"));
     let is_documented = suite != "quick" && server.is_none() && peer.is_none() && !alone;
     // The peer comes first, since building takes minutes.
@@ -49,6 +55,20 @@ pub(crate) fn run(mut args: Args) -> Result<()> {
     }
     if is_documented {
         command.arg("--docs").arg(machine::workspace_root().join("docs/reference"));
+    }
+    machine::run(command.args(args.rest()))
+}
+
+fn large(mut args: Args) -> Result<()> {
+    let mut command = Command::new(cargo::build("release", &["stentor-bench"])?.get("stentor-bench")?);
+    command.arg("large").arg("--server");
+    if let Some(server) = args.path("--server")? {
+        command.arg(server);
+    } else {
+        // stentor-bench finds stentorctl beside the server.
+        command.arg(dist::build(&["stentor-server", "stentor-cli"], None)?.get("stentor")?);
+        command.args(commit().iter().flat_map(|commit| ["--commit", commit]));
+        command.arg("--docs").arg(machine::workspace_root().join("docs/guides/sizing.md"));
     }
     machine::run(command.args(args.rest()))
 }

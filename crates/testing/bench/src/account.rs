@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
+use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
@@ -85,9 +86,14 @@ pub(crate) fn family_cpu(parent: u32) -> Result<Duration> {
     // A child may have ended meanwhile.
     let living = family(parent)?.into_iter().filter_map(|pid| Cpu::of(pid).ok());
     let living: Duration = living.map(|cpu| cpu.since(&Cpu::default())).sum();
+    Ok(living + ended_children_cpu(parent)?)
+}
+
+/// Returns the CPU time of the children that have ended, and for which the process has waited.
+pub(crate) fn ended_children_cpu(parent: u32) -> Result<Duration> {
     let stat = fs::read_to_string(format!("/proc/{parent}/stat"))?;
     let (user, system) = stat_field(&stat, 16).zip(stat_field(&stat, 17)).context("no times of children")?;
-    Ok(living + TICK * u32::try_from(user + system)?)
+    Ok(TICK * u32::try_from(user + system)?)
 }
 
 /// Returns the resident memory of a process in bytes, without mapped files: the kernel can reclaim those. etcd maps its
@@ -129,7 +135,11 @@ pub(crate) fn forget(directory: &Path) -> Result<()> {
             forget(&path)?;
             continue;
         }
-        let file = File::open(&path).with_context(|| format!("cannot open {}", path.display()))?;
+        let file = match File::open(&path) {
+            // A running server may have removed it meanwhile.
+            Err(error) if error.kind() == ErrorKind::NotFound => continue,
+            file => file.with_context(|| format!("cannot open {}", path.display()))?,
+        };
         // Only data on disk can be evicted.
         file.sync_all()?;
         fadvise(&file, 0, None, Advice::DontNeed)?;

@@ -13,6 +13,7 @@ use crate::target::Used;
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Unit {
     Micros,
+    Seconds,
     PerSecond,
     Bytes,
     Count,
@@ -25,6 +26,8 @@ impl Unit {
             Unit::Micros if value >= 10_000.0 => format!("{:.1} ms", value / 1000.0),
             Unit::Micros if value >= 100.0 => format!("{value:.0} us"),
             Unit::Micros => format!("{value:.3} us"),
+            Unit::Seconds if value >= 1.0 => format!("{value:.2} s"),
+            Unit::Seconds => format!("{value:.3} s"),
             Unit::PerSecond => format!("{value:.0}/s"),
             Unit::Bytes if value.abs() >= 1e6 => format!("{:.1} MB", value / 1e6),
             Unit::Bytes if value.abs() >= 1e4 => format!("{:.1} kB", value / 1e3),

@@ -18,22 +18,25 @@ mod target;
 
 use std::path::PathBuf;
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
-use clap::{Parser, ValueEnum};
+use clap::{Parser, Subcommand, ValueEnum};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::compare::Servers;
 use crate::origin::Origin;
-use crate::rows::{HEADLINES, RELAY_HEADLINES, ROWS, Row, Size};
+use crate::rows::{HEADLINES, RELAY_HEADLINES, ROWS, Row, Size, large};
 use crate::target::Setup;
 
 /// Measures the performance and resource usage of etcd v3 servers
 #[derive(Parser)]
-#[command(name = "stentor-bench", version)]
+#[command(name = "stentor-bench", version, args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
 struct Cli {
-    suite: Suite,
+    #[command(subcommand)]
+    command: Option<Command>,
+    #[arg(required = true)]
+    suite: Option<Suite>,
     /// Rows to run instead of those of the suite; docs/reference/benchmarks/rows.md describes them
     #[arg(value_parser = PossibleValuesParser::new(ROWS.iter().map(|row| row.name)).try_map(|name| Row::named(&name)))]
     rows: Vec<&'static Row>,
@@ -51,6 +54,12 @@ struct Cli {
     /// Update the results in this directory, docs/reference, after each row
     #[arg(long, value_name = "DIRECTORY", requires = "peers")]
     docs: Option<PathBuf>,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// Measure operations on a whole store of millions of keys, and sustained writes to it
+    Large(large::Options),
 }
 
 #[derive(Clone, Copy, PartialEq, ValueEnum)]
@@ -83,20 +92,26 @@ fn main() -> Result<()> {
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })?;
     load::block_on(async {
         let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+        let mut hangup = signal(SignalKind::hangup())?;
         // Dropping the run kills its servers and removes their data.
         tokio::select! {
             result = run(&cli) => result,
             _ = interrupt.recv() => bail!("interrupted"),
             _ = terminate.recv() => bail!("terminated"),
+            _ = hangup.recv() => bail!("the terminal was closed"),
         }
     })
 }
 
 async fn run(cli: &Cli) -> Result<()> {
-    let size = if cli.suite == Suite::Quick { Size::Quick } else { Size::Full };
+    if let Some(Command::Large(options)) = &cli.command {
+        return large::run(options).await;
+    }
+    let suite = cli.suite.context("choose a suite")?;
+    let size = if suite == Suite::Quick { Size::Quick } else { Size::Full };
     ensure!(size == Size::Full || cli.docs.is_none(), "the documents show only figures of the full sizes");
-    let rounds = cli.rounds.unwrap_or(if cli.suite == Suite::Full { 3 } else { 1 });
-    let of_suite = || ROWS.iter().filter(|row| cli.suite.includes(row)).collect();
+    let rounds = cli.rounds.unwrap_or(if suite == Suite::Full { 3 } else { 1 });
+    let of_suite = || ROWS.iter().filter(|row| suite.includes(row)).collect();
     let origin = Origin::here(cli.commit.clone(), cli.servers.describe_peers()?)?;
     println!("{origin}");
     let (names, mut outcomes) = (["server", "peer"], Vec::new());
@@ -128,7 +143,8 @@ mod tests {
         assert_eq!(parse("quick get page --endpoint 127.0.0.1:1").unwrap().rows.len(), 2);
         assert!(parse("full --server a --peer b --docs c").is_ok());
         assert!(parse("postgres --server a --kine b --docs c").is_ok());
-        for line in ["quick --endpoint 127.0.0.1:1", "quick", "quick nothing --server a"] {
+        assert!(parse("large restart --server a --keys 1M").is_ok());
+        for line in ["large", "quick --endpoint 127.0.0.1:1", "quick", "quick nothing --server a"] {
             assert!(parse(line).is_err(), "{line}");
         }
     }

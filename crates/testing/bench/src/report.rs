@@ -21,14 +21,14 @@ const BEGIN: &str = "<!-- measured: written by";
 const END: &str = "<!-- measured: end -->";
 
 /// Lines of cells. The first line is the head.
-pub(crate) struct Table(Vec<Vec<String>>);
+pub(crate) struct Table(pub(crate) Vec<Vec<String>>);
 
 impl Table {
-    fn new(head: &[&str]) -> Table {
+    pub(crate) fn new(head: &[&str]) -> Table {
         Table(vec![head.iter().map(ToString::to_string).collect()])
     }
 
-    fn markdown(&self) -> String {
+    pub(crate) fn markdown(&self) -> String {
         let mut lines: Vec<String> = self.0.iter().map(|cells| format!("| {} |\n", cells.join(" | "))).collect();
         lines.insert(1, format!("|{}\n", "---|".repeat(self.0[0].len())));
         lines.concat()
@@ -115,8 +115,15 @@ fn documents(directory: &Path, outcomes: &[Outcome]) -> Result<[(&'static str, S
     ])
 }
 
+/// Returns the generated part of a page, or nothing if it has none.
+pub(crate) fn generated_part(page: &Path) -> Result<String> {
+    let text = read(page)?;
+    let lines = text.lines().skip_while(|line| !line.starts_with(BEGIN)).skip(1).take_while(|line| *line != END);
+    Ok(lines.collect::<Vec<_>>().join("\n"))
+}
+
 /// Returns the text of a page in which `part` has replaced the generated part.
-fn with_generated_part(page: &Path, part: &str) -> Result<String> {
+pub(crate) fn with_generated_part(page: &Path, part: &str) -> Result<String> {
     let old = read(page)?;
     let begin = old.lines().find(|line| line.starts_with(BEGIN)).unwrap_or(BEGIN);
     let ((before, _), (_, after)) = (old.split_once(begin).zip(old.split_once(END)))
@@ -177,7 +184,7 @@ fn read(path: &Path) -> Result<String> {
     fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))
 }
 
-fn write(path: &Path, text: &str) -> Result<()> {
+pub(crate) fn write(path: &Path, text: &str) -> Result<()> {
     fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))
 }
 

@@ -118,7 +118,7 @@ impl Target {
         Target::of_servers(relays.collect::<Result<_>>()?)
     }
 
-    fn of_servers(servers: Vec<Server>) -> Result<Target> {
+    pub(crate) fn of_servers(servers: Vec<Server>) -> Result<Target> {
         let endpoint = |server: &Server| {
             let address = server.endpoint().trim_start_matches(|c: char| !c.is_ascii_digit()).parse()?;
             Ok(Endpoint { address, tls: None, token: None })
@@ -142,7 +142,12 @@ impl Target {
         self.servers.swap(0, member);
     }
 
-    fn first(&mut self) -> Result<&mut Server> {
+    /// Returns the first member.
+    pub(crate) fn server(&self) -> Result<&Server> {
+        self.servers.first().context("this row reads the server's files, and needs --server")
+    }
+
+    pub(crate) fn first(&mut self) -> Result<&mut Server> {
         self.servers.first_mut().context("this row restarts the server, and needs --server")
     }
 
@@ -175,8 +180,8 @@ impl Target {
     }
 
     /// Returns the disk usage of the first member in bytes.
-    pub(crate) fn on_disk(&mut self) -> Result<f64> {
-        Ok(account::on_disk(&self.first()?.data_dir())? as f64)
+    pub(crate) fn on_disk(&self) -> Result<f64> {
+        Ok(account::on_disk(&self.server()?.data_dir())? as f64)
     }
 
     /// Returns whether the processes are known, so that their CPU time and memory can be measured.

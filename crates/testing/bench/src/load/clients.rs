@@ -30,6 +30,9 @@ pub(crate) enum Pace {
     /// Open loop: at this total rate per second. Latency is measured from the due time, so a stall counts for every
     /// call that it delays, not only for one ("coordinated omission").
     Open(f64),
+    /// Like [`Pace::Open`], but all calls of a millisecond are due at its start. At high rates, waking up for each call
+    /// would cost the generator more than the call itself.
+    Bursts(f64),
 }
 
 /// End of a load.
@@ -202,7 +205,8 @@ impl Run {
                         tasks.spawn_local(Rc::clone(&run).closed(call.clone()));
                     }
                 }
-                Pace::Open(rate) => run.open(&calls, rate, &mut tasks).await?,
+                Pace::Open(rate) => run.open(&calls, rate, 1, &mut tasks).await?,
+                Pace::Bursts(rate) => run.open(&calls, rate, 1_000_000, &mut tasks).await?,
             }
             while let Some(ended) = tasks.join_next().await {
                 ended??;
@@ -229,11 +233,11 @@ impl Run {
     }
 
     /// Spawns a task for each turn when it is due.
-    async fn open(self: &Rc<Run>, calls: &[Call], rate: f64, tasks: &mut JoinSet<Result<()>>) -> Result<()> {
+    async fn open(self: &Rc<Run>, calls: &[Call], rate: f64, tick: u64, tasks: &mut JoinSet<Result<()>>) -> Result<()> {
         let (send, mut due) = mpsc::unbounded_channel();
         let until = self.load.until.clone();
         // The timers of the operating system are more precise than tokio's.
-        let keep_schedule = move || schedule(now(), rate, &until, |turn| send.send(turn).is_ok());
+        let keep_schedule = move || schedule(now(), rate, tick, &until, |turn| send.send(turn).is_ok());
         thread::Builder::new().name("schedule".into()).spawn(keep_schedule)?;
         let room = Arc::new(Semaphore::new(IN_FLIGHT));
         for call in calls.iter().cycle() {
@@ -289,10 +293,11 @@ impl Run {
 }
 
 /// Calls `send` with each turn at its due time, or as soon as possible afterwards. Ends early if `send` returns false.
-fn schedule(start: u64, rate: f64, until: &Until, mut send: impl FnMut(Turn) -> bool) {
+/// Turns are due at multiples of `tick` nanoseconds.
+fn schedule(start: u64, rate: f64, tick: u64, until: &Until, mut send: impl FnMut(Turn) -> bool) {
     for number in 0.. {
         // Computed from the start, so that rounding errors don't accumulate.
-        let offset = (number as f64 * 1e9 / rate) as u64;
+        let offset = (number as f64 * 1e9 / rate) as u64 / tick * tick;
         if until.is_reached(number, offset) {
             return;
         }
@@ -311,7 +316,7 @@ mod tests {
     fn a_stall_neither_skips_nor_shifts_turns() {
         let mut due = Vec::new();
         let start = now();
-        schedule(start, 1e6, &Until::Elapsed(Duration::from_micros(100)), |turn| {
+        schedule(start, 1e6, 1, &Until::Elapsed(Duration::from_micros(100)), |turn| {
             assert!(now() >= turn.start, "turn {} is early", turn.number);
             // Stall until all turns are overdue.
             while turn.number == 10 && now() < start + 200_000 {}

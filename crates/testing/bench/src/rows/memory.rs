@@ -136,7 +136,7 @@ pub(super) async fn after_puts(target: &Target, size: Size) -> Result<Figures> {
 }
 
 /// Runs `work`, and returns its result with the highest resident memory of the server, which is read every 50 ms.
-async fn with_peak<T>(target: &Target, work: impl Future<Output = Result<T>>) -> Result<(T, f64)> {
+pub(super) async fn with_peak<T>(target: &Target, work: impl Future<Output = Result<T>>) -> Result<(T, f64)> {
     let (mut work, mut peak) = (pin!(work), 0.0);
     loop {
         let result = tokio::time::timeout(Duration::from_millis(50), &mut work).await;

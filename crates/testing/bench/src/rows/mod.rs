@@ -6,6 +6,7 @@ mod cluster;
 mod disturbance;
 mod events;
 mod kubernetes;
+pub(crate) mod large;
 mod memory;
 mod postgres;
 mod relay;

@@ -30,10 +30,15 @@ static TEXT: LazyLock<String> = LazyLock::new(|| {
     text
 });
 
+/// Bytes for values that don't compress.
+static NOISE: LazyLock<Vec<u8>> = LazyLock::new(|| (0..1 << 19).flat_map(|n| pseudo_random(n).to_le_bytes()).collect());
+
 /// The objects of a resource type, with the last revision of each one that the API server knows.
 pub(crate) struct Objects {
     pub(crate) keys: Keys,
     sizes: RangeInclusive<usize>,
+    /// Each value is a piece of this.
+    content: &'static [u8],
     revisions: Vec<AtomicI64>,
     /// First lease, and number of objects that share one. Without it, objects don't expire.
     leases: Option<(i64, u64)>,
@@ -44,7 +49,11 @@ impl Objects {
     pub(crate) fn new(prefix: &str, count: u64, sizes: RangeInclusive<usize>) -> Objects {
         let keys = Keys::with_digits(prefix, count, 8);
         let revisions = (0..keys.count()).map(|_| AtomicI64::new(0)).collect();
-        Objects { keys, sizes, revisions, leases: None }
+        Objects { keys, sizes, content: TEXT.as_bytes(), revisions, leases: None }
+    }
+
+    pub(crate) fn incompressible(self) -> Objects {
+        Objects { content: &NOISE, ..self }
     }
 
     /// Attaches each object to a lease: the first `share` objects to `first`, the others to the following ids.
@@ -54,6 +63,16 @@ impl Objects {
 
     fn revision(&self, index: u64) -> &AtomicI64 {
         &self.revisions[(index % self.keys.count()) as usize]
+    }
+
+    /// Returns a put of an object, whose value starts with the time `now`.
+    pub(crate) fn put(&self, index: u64, now: u64) -> PutRequest {
+        let random = pseudo_random(index) as usize;
+        let size = self.sizes.start() + random % (self.sizes.end() - self.sizes.start() + 1);
+        let text = &self.content[random % (self.content.len() - size)..];
+        let value = [&now.to_le_bytes(), &text[..size - size_of::<u64>()]].concat().into();
+        let lease = self.leases.map_or(0, |(first, share)| first + (index / share).cast_signed());
+        PutRequest { key: self.keys.get(index), value, lease, ..Default::default() }
     }
 
     /// Returns the transaction that creates an object, or replaces the revision that the API server knows. If there is
@@ -67,12 +86,7 @@ impl Objects {
             target_union: Some(TargetUnion::ModRevision(self.revision(index).load(Ordering::Relaxed))),
             ..Default::default()
         };
-        let random = pseudo_random(index) as usize;
-        let size = self.sizes.start() + random % (self.sizes.end() - self.sizes.start() + 1);
-        let text = &TEXT.as_bytes()[random % (TEXT.len() - size)..];
-        let value = [&now.to_le_bytes(), &text[..size - size_of::<u64>()]].concat().into();
-        let lease = self.leases.map_or(0, |(first, share)| first + (index / share).cast_signed());
-        let put = Request::RequestPut(PutRequest { key: key.clone(), value, lease, ..Default::default() });
+        let put = Request::RequestPut(self.put(index, now));
         let read = Request::RequestRange(RangeRequest { key, ..Default::default() });
         let [success, failure] = [put, read].map(|request| vec![RequestOp { request: Some(request) }]);
         TxnRequest { compare: vec![compare], success, failure }

@@ -1,0 +1,198 @@
+//! Operations on a whole store of millions of keys, and sustained writes to it. One store grows through all sizes.
+//!
+//! There is no peer: etcd isn't meant for such sizes.
+
+mod operations;
+mod report;
+mod store;
+mod sustained;
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use clap::{ValueEnum, value_parser};
+
+use self::report::Report;
+use self::store::Store;
+use super::Size;
+use crate::figures::{Figures, Unit};
+use crate::origin::Origin;
+
+/// Keys have eight digits, and the end of the last range needs a number too.
+const MAX_KEYS: u64 = 99_000_000;
+
+#[derive(clap::Args)]
+pub(crate) struct Options {
+    /// Steps to run instead of all
+    steps: Vec<Step>,
+    /// Sizes of the store in ascending order, such as 500k,2M
+    #[arg(long, value_delimiter = ',', default_value = "1M,4M,10M", value_parser = parse_keys)]
+    keys: Vec<u64>,
+    /// Size of each value. Values don't compress
+    #[arg(long, default_value_t = 1_024, value_parser = value_parser!(u32).range(8..=1 << 20))]
+    value_bytes: u32,
+    /// Compare-and-swaps per second in the step `swaps`
+    #[arg(long, default_value_t = 13_000, value_parser = value_parser!(u32).range(1..))]
+    swap_rate: u32,
+    /// Duration of the step `swaps`. It compacts and reports once a minute, or ten times if it is shorter than 600
+    #[arg(long, default_value_t = 600, value_parser = value_parser!(u32).range(1..))]
+    swap_seconds: u32,
+    /// Stentor's binary
+    #[arg(long, value_name = "PATH", required_unless_present = "endpoint")]
+    server: Option<PathBuf>,
+    /// Binary of stentorctl [default: beside the server]
+    #[arg(long, value_name = "PATH")]
+    ctl: Option<PathBuf>,
+    /// Run the step `swaps` on this running etcd v3 server. It writes all keys first, and compacts the history
+    #[arg(long, value_name = "IP:PORT", conflicts_with_all = ["server", "docs"], requires = "pid")]
+    endpoint: Option<SocketAddr>,
+    /// Process of the running server, to measure its CPU time and memory
+    #[arg(long, conflicts_with = "server")]
+    pid: Option<u32>,
+    /// Commit of Stentor's binary, shown in the report
+    #[arg(long)]
+    commit: Option<String>,
+    /// Write the results to this page, docs/guides/sizing.md, in place of those with the same size of values
+    #[arg(long, value_name = "FILE")]
+    docs: Option<PathBuf>,
+    #[arg(skip = Size::Full)]
+    size: Size,
+}
+
+#[derive(Clone, Copy, PartialEq, ValueEnum)]
+enum Step {
+    /// Add a member
+    Member,
+    /// Save a snapshot, and restore it
+    Backup,
+    /// Kill the server during writes, and read a page after the restart
+    Restart,
+    /// Delete half of the keys, compact, and defragment
+    Delete,
+    /// Compare-and-swaps at a fixed rate on the largest store, with watchers and compactions
+    Swaps,
+}
+
+/// Parses a number of keys, such as `1500`, `500k` or `2.5M`.
+fn parse_keys(text: &str) -> Result<u64> {
+    let scaled = |suffix, factor| text.strip_suffix(suffix).map(|number| (number, factor));
+    let (number, factor) = scaled('k', 1e3).or(scaled('M', 1e6)).unwrap_or((text, 1.0));
+    let keys = (number.parse::<f64>().context("expected a number such as 500k or 4M")? * factor).round() as u64;
+    ensure!((1_000..=MAX_KEYS).contains(&keys), "expected 1k to 99M keys");
+    Ok(keys)
+}
+
+impl Options {
+    fn includes(&self, step: Step) -> bool {
+        self.steps.is_empty() || self.steps.contains(&step)
+    }
+
+    fn largest(&self) -> u64 {
+        self.keys.last().copied().unwrap_or(0)
+    }
+
+    /// Time between two compactions in the step `swaps`.
+    fn period(&self) -> Duration {
+        Duration::from_secs(self.swap_seconds.min(600).into()) / 10
+    }
+
+    /// Returns the bytes of disk space that the run needs at its peak.
+    fn disk_needed(&self) -> f64 {
+        let record = f64::from(self.value_bytes + 64);
+        // The history of two periods, and as much again that RocksDB hasn't reclaimed yet.
+        let swaps = 4.0 * self.period().as_secs_f64() * f64::from(self.swap_rate);
+        let keys = self.largest() as f64;
+        let beside = if self.includes(Step::Swaps) { keys.max(swaps) } else { keys };
+        (keys + beside) * record + 500e6
+    }
+
+    fn check(&self) -> Result<()> {
+        ensure!(self.keys.is_sorted_by(|a, b| a < b), "--keys must ascend, since one store grows through all sizes");
+        if self.endpoint.is_some() {
+            ensure!(self.steps == [Step::Swaps], "only the step `swaps` works on a running server");
+            return Ok(());
+        }
+        let directory = std::env::temp_dir();
+        let space = rustix::fs::statvfs(&directory)?;
+        let (free, needed) = (space.f_bavail as f64 * space.f_frsize as f64 / 1e9, self.disk_needed() / 1e9);
+        ensure!(
+            free >= needed,
+            "this needs {needed:.1} GB in {}, where {free:.1} GB are free: choose fewer --keys, or another TMPDIR",
+            directory.display()
+        );
+        Ok(())
+    }
+
+    /// Returns the command that repeats the run.
+    fn command(&self) -> String {
+        let steps = self.steps.iter().filter_map(Step::to_possible_value).map(|step| step.get_name().to_owned() + " ");
+        let keys: Vec<_> = self.keys.iter().map(|keys| report::short(*keys)).collect();
+        let Options { value_bytes, swap_rate, swap_seconds, .. } = self;
+        let swaps = format!(" --swap-rate {swap_rate} --swap-seconds {swap_seconds}");
+        let (steps, swaps) = (steps.collect::<String>(), if self.includes(Step::Swaps) { &swaps } else { "" });
+        format!("cargo xtask bench large {steps}--keys {} --value-bytes {value_bytes}{swaps}", keys.join(","))
+    }
+}
+
+/// Measures and prints the results. After an error, it prints what it has measured so far.
+pub(crate) async fn run(options: &Options) -> Result<()> {
+    options.check()?;
+    let origin = Origin::here(options.commit.clone(), None)?;
+    println!("{origin}");
+    let mut report = Report::default();
+    let result = measure(options, &mut report).await;
+    report.tables(options).iter().for_each(|table| println!("\n{}", table.aligned()));
+    result?;
+    options.docs.iter().try_for_each(|page| report.write(page, options, &origin))
+}
+
+async fn measure(options: &Options, report: &mut Report) -> Result<()> {
+    let mut store = Store::start(options)?;
+    if options.steps != [Step::Swaps] {
+        for &keys in &options.keys {
+            let mut figures = Costs { figures: Figures::default(), keys };
+            let result = operations::measure(&mut store, options, &mut figures).await;
+            report.sizes.push(figures);
+            result.with_context(|| format!("with {} keys", report::short(keys)))?;
+        }
+    }
+    if options.includes(Step::Swaps) {
+        store.grow(options.largest()).await?;
+        sustained::measure(&mut store, options, report).await?;
+    }
+    let faults = report.swaps.faults();
+    ensure!(faults.is_empty(), "{}", faults.join("; "));
+    Ok(())
+}
+
+/// Ends the name of a figure that is divided by the size of the store.
+const PER_MILLION: &str = ", per million keys";
+
+/// Figures of one size of the store.
+struct Costs {
+    figures: Figures,
+    keys: u64,
+}
+
+impl Costs {
+    /// Adds a figure, and shows it at once, since a run is long.
+    fn push(&mut self, name: &str, unit: Unit, value: f64) {
+        eprintln!("{} keys: {name}: {}", report::short(self.keys), unit.show(value));
+        self.figures.push(name, unit, value);
+    }
+
+    /// Adds a figure that grows with the store, and its share for a million keys.
+    fn growing(&mut self, name: &str, unit: Unit, value: f64) {
+        self.push(name, unit, value);
+        self.figures.push(format!("{name}{PER_MILLION}"), unit, value * 1e6 / self.keys as f64);
+    }
+
+    fn time(&mut self, name: &str, time: Duration) {
+        self.growing(name, Unit::Seconds, time.as_secs_f64());
+    }
+}
+
+#[cfg(test)]
+mod tests;

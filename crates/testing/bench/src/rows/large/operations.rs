@@ -1,0 +1,305 @@
+//! Operations on the whole store. At most two copies of it exist at any time.
+//!
+//! Whatever reads the whole store starts with none of it in the page cache, so that figures don't depend on whether the
+//! store fits into memory.
+
+use std::fs::File;
+use std::process::Command;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail, ensure};
+use prost::Message;
+use stentor_harness::process::{Peer, Server, Signal, free_url};
+use stentor_proto::etcdserverpb::{
+    DeleteRangeRequest, DeleteRangeResponse, MemberAddRequest, MemberAddResponse, MemberPromoteRequest,
+    MemberRemoveRequest, RangeRequest,
+};
+use tokio::time::sleep;
+
+use super::store::{QUOTA, Store, Tool, hash, limited};
+use super::{Costs, Options, Step};
+use crate::account;
+use crate::figures::Unit;
+use crate::load::TIMEOUT;
+use crate::load::clients::{Clients, Done, Pace, Until, Writers};
+use crate::load::connection::{Body, Call, framed};
+use crate::load::keys::{Keys, shuffled};
+use crate::load::work::Work;
+use crate::rows::memory::with_peak;
+use crate::rows::{settled, writers};
+use crate::target::Target;
+
+/// Rate of the puts whose latency is measured beside an operation.
+const PUTS_PER_SECOND: f64 = 1_000.0;
+/// A backup has begun when this much has arrived. A header alone proves nothing.
+const FIRST_BYTES: usize = 64 << 10;
+const PAGE: i64 = 10_000;
+/// Number of kills. The slowest restart counts.
+const KILLS: usize = 5;
+
+/// What other figures of a size are compared with.
+struct Baseline {
+    copy: Duration,
+    /// In microseconds.
+    put_p99: f64,
+}
+
+impl Baseline {
+    fn time(&self, costs: &mut Costs, operation: &str, time: Duration) {
+        costs.time(operation, time);
+        costs.push(&format!("{operation} / copy"), Unit::Ratio, time.div_duration_f64(self.copy));
+    }
+
+    fn puts(&self, costs: &mut Costs, operation: &str, puts: &Done) {
+        let p99 = puts.latency.micros(99.0);
+        costs.push(&format!("{operation}: put p99"), Unit::Micros, p99);
+        costs.push(&format!("{operation}: put p99 / alone"), Unit::Ratio, p99 / self.put_p99);
+        costs.push(&format!("{operation}: slowest put"), Unit::Micros, puts.latency.micros(100.0));
+    }
+}
+
+/// Grows the store to the size of `costs`, and runs the chosen steps.
+pub(super) async fn measure(store: &mut Store, options: &Options, costs: &mut Costs) -> Result<()> {
+    store.grow(costs.keys).await?;
+    let alone = puts(store).await?.run(Until::Elapsed(store.size.long_phase(10))).await?;
+    store.rest().await?;
+    costs.growing("data directory", Unit::Bytes, store.target.on_disk()?);
+    costs.growing("quota used", Unit::Bytes, store.quota_used().await?);
+    costs.growing("memory", Unit::Bytes, store.target.resident()?);
+    let baseline = Baseline { copy: copy(store).await?, put_p99: alone.latency.micros(99.0) };
+    costs.push("put p99, alone", Unit::Micros, baseline.put_p99);
+    costs.time("copy of the data directory", baseline.copy);
+    if options.includes(Step::Member) || options.includes(Step::Backup) {
+        let revision = store.check_keys().await?;
+        forget(store)?;
+        let (hash, took) = timed(hash(&store.target, revision)).await?;
+        costs.time("hash of all keys", took);
+        if options.includes(Step::Member) {
+            add_member(store, &baseline, (revision, hash), costs).await.context("adding a member")?;
+        }
+        if options.includes(Step::Backup) {
+            back_up(store, &baseline, (revision, hash), costs).await.context("backup and restore")?;
+        }
+    }
+    if options.includes(Step::Restart) {
+        restart(store, costs).await.context("restarting")?;
+    }
+    if options.includes(Step::Delete) {
+        delete(store, &baseline, costs).await.context("deleting")?;
+    }
+    Ok(())
+}
+
+async fn puts(store: &Store) -> Result<Writers> {
+    writers(&store.target, 16, &Keys::new("present/", 1_000), Pace::Open(PUTS_PER_SECOND)).await
+}
+
+async fn timed<T>(work: impl Future<Output = Result<T>>) -> Result<(T, Duration)> {
+    let start = Instant::now();
+    Ok((work.await?, start.elapsed()))
+}
+
+/// Evicts the store from the page cache, and lets the file system finish earlier work, such as deleting files.
+fn forget(store: &Store) -> Result<()> {
+    let directory = store.target.server()?.data_dir();
+    rustix::fs::syncfs(File::open(&directory)?)?;
+    account::forget(&directory)
+}
+
+async fn check_hash(member: &Target, (revision, wanted): (i64, u32)) -> Result<()> {
+    let found = hash(member, revision).await?;
+    ensure!(found == wanted, "the hash at revision {revision} is {found}, but the original's is {wanted}");
+    Ok(())
+}
+
+/// Returns how long it takes to copy the data directory and sync the copy.
+async fn copy(store: &Store) -> Result<Duration> {
+    let (server, copy) = (store.target.server()?, tempfile::tempdir()?);
+    // Its files must not change meanwhile.
+    server.signal(Signal::STOP)?;
+    forget(store)?;
+    let (mut command, start) = (Command::new("cp"), Instant::now());
+    command.args(["-R", "--reflink=never"]).arg(server.data_dir()).arg(copy.path());
+    ensure!(Tool(command.spawn()?).succeeds().await?, "cannot copy the data directory");
+    rustix::fs::syncfs(File::open(copy.path())?)?;
+    let took = start.elapsed();
+    server.signal(Signal::CONT)?;
+    Ok(took)
+}
+
+/// Changes the membership. A server refuses that until its members have been in sync for a while.
+async fn change<R: Message + Default>(store: &Store, method: &str, request: impl Message) -> Result<R> {
+    let (call, start) = (Call::connect(store.target.endpoint(), method).await?, Instant::now());
+    loop {
+        match call.send(&request).await {
+            Err(_) if start.elapsed() < TIMEOUT => sleep(Duration::from_millis(100)).await,
+            result => return result,
+        }
+    }
+}
+
+/// Adds a learner, and removes it after comparing its keys.
+async fn add_member(store: &Store, baseline: &Baseline, hash: (i64, u32), costs: &mut Costs) -> Result<()> {
+    let (leader, peer) = (store.target.server()?, Peer::alone("new", &free_url()));
+    let add = MemberAddRequest { peer_ur_ls: vec![peer.url.clone()], is_learner: true };
+    let added: MemberAddResponse = change(store, "Cluster/MemberAdd", add).await?;
+    let id = added.member.context("no member was added")?.id;
+    let cluster = format!("{},{}", leader.peer.as_ref().context("no peer URL")?.cluster, peer.cluster);
+    let mut server = Server::new(&leader.binary, &[QUOTA, "--initial-cluster-state=existing"])?;
+    server.peer = Some(Peer { cluster, ..peer });
+    forget(store)?;
+    let (writers, before) = (puts(store).await?, store.target.resident()?);
+    server.spawn()?;
+    let member = Target::of_servers(vec![server])?;
+    let joined = with_peak(&store.target, timed(store.serving(&member, hash.0, true)));
+    let (puts, ((((), took), of_leader), peak)) = writers.during(with_peak(&member, joined)).await?;
+    let (steady, later_peak) = with_peak(&member, settled(&member, store.size)).await?;
+    baseline.time(costs, "new member", took);
+    costs.growing("new member: steady memory", Unit::Bytes, steady);
+    costs.growing("new member: peak above that", Unit::Bytes, (peak.max(later_peak) - steady).max(0.0));
+    costs.push("new member: more memory at the leader", Unit::Bytes, (of_leader - before).max(0.0));
+    baseline.puts(costs, "new member", &puts);
+    // A learner computes no hashes.
+    change::<()>(store, "Cluster/MemberPromote", MemberPromoteRequest { id }).await?;
+    store.serving(&member, hash.0, false).await?;
+    check_hash(&member, hash).await?;
+    change(store, "Cluster/MemberRemove", MemberRemoveRequest { id }).await
+}
+
+/// Receives the beginning of a snapshot.
+async fn first_bytes(store: &Store) -> Result<()> {
+    let (response, mut sender) = Call::connect(store.target.endpoint(), "Maintenance/Snapshot").await?.open().await?;
+    sender.send_data(framed(&()), true)?;
+    let (mut body, mut received) = (Body::accept(response).await?, 0);
+    while received < FIRST_BYTES
+        && let Some(bytes) = body.next().await?
+    {
+        received += bytes.len();
+    }
+    Ok(())
+}
+
+/// Saves a snapshot, and replaces the server by one that is restored from it.
+async fn back_up(store: &mut Store, baseline: &Baseline, hash: (i64, u32), costs: &mut Costs) -> Result<()> {
+    forget(store)?;
+    costs.push("backup: first 64 KiB", Unit::Seconds, timed(limited(first_bytes(store))).await?.1.as_secs_f64());
+    store.rest().await?;
+    forget(store)?;
+    let directory = tempfile::tempdir()?;
+    let file = directory.path().join("snapshot").display().to_string();
+    let (writers, before) = (puts(store).await?, store.target.resident()?);
+    let save = ["snapshot", "save", &file];
+    let (puts, (((), took), peak)) = writers.during(with_peak(&store.target, timed(store.ctl(&save)))).await?;
+    let bytes = std::fs::metadata(&file)?.len() as f64;
+    baseline.time(costs, "backup", took);
+    costs.growing("backup: file", Unit::Bytes, bytes);
+    costs.push("backup: more memory", Unit::Bytes, (peak - before).max(0.0));
+    baseline.puts(costs, "backup", &puts);
+
+    let server = Server::new(&store.target.server()?.binary, &[QUOTA])?;
+    let data_dir = format!("--data-dir={}", server.data_dir().display());
+    // This deletes the original.
+    store.target = Target::of_servers(vec![server])?;
+    account::forget(directory.path())?;
+    let before = account::ended_children_cpu(std::process::id())?;
+    // Without new revisions, the hashes can be compared.
+    let ((), preparing) = timed(store.ctl(&["snapshot", "restore", &file, &data_dir, "--bump-revision=0"])).await?;
+    let of_tool = account::ended_children_cpu(std::process::id())? - before;
+    directory.close()?;
+    store.target.first()?.spawn()?;
+    let load = async {
+        let ((), took) = timed(store.serving(&store.target, hash.0, false)).await?;
+        store.rest().await?;
+        Ok(took)
+    };
+    let ((loading, peak), used) = store.target.measure(with_peak(&store.target, load)).await?;
+    costs.time("restore", preparing + loading);
+    costs.push("restore: CPU per GB", Unit::Seconds, (of_tool + used.server()).as_secs_f64() * 1e9 / bytes);
+    costs.growing("restore: peak memory", Unit::Bytes, peak);
+    check_hash(&store.target, hash).await
+}
+
+/// Kills the server during writes, each time after more of them, so that one kill is long after a checkpoint of the index.
+async fn restart(store: &mut Store, costs: &mut Costs) -> Result<()> {
+    let (order, mut slowest, mut revision) = (shuffled(0..store.end), Duration::ZERO, 0);
+    for part in order.chunks(order.len() / 25).take(store.size.or_tiny(KILLS, 1)) {
+        store.put(part).await?;
+        revision = kill_during_swaps(store).await?;
+        store.target.first()?.spawn()?;
+        slowest = slowest.max(timed(store.serving(&store.target, revision, false)).await?.1);
+    }
+    costs.time("restart after kill -9", slowest);
+    costs.push("first page", Unit::Seconds, page(store).await?);
+
+    store.target.kill()?;
+    forget(store)?;
+    store.target.first()?.spawn()?;
+    costs.time("restart, cold page cache", timed(store.serving(&store.target, revision, false)).await?.1);
+    costs.push("first page, cold page cache", Unit::Seconds, page(store).await?);
+    Ok(())
+}
+
+/// Returns the highest revision that was acknowledged before the kill.
+async fn kill_during_swaps(store: &mut Store) -> Result<i64> {
+    // Just below the number of log entries after which the server flushes.
+    let enough = store.check_keys().await? + store.size.or_tiny(8_000, 50);
+    let acknowledged = Arc::new(AtomicI64::new(0));
+    let highest = Arc::clone(&acknowledged);
+    let work = store.swaps(move |_, revision| {
+        highest.fetch_max(revision, Ordering::Relaxed);
+    });
+    let clients = Clients::connect(store.target.endpoints(), store.size.or_tiny(100, 5)).await?;
+    let mut load = Box::pin(clients.start(&work, Pace::Closed, Until::Count(u64::MAX)));
+    while acknowledged.load(Ordering::Relaxed) < enough {
+        if let Ok(result) = tokio::time::timeout(Duration::from_millis(1), &mut load).await {
+            result?;
+            bail!("the writes have ended");
+        }
+    }
+    store.target.kill()?;
+    // The clients fail when they have read the last responses.
+    load.await.ok();
+    Ok(acknowledged.load(Ordering::Relaxed))
+}
+
+/// Returns the seconds that the first page of a list takes.
+async fn page(store: &Store) -> Result<f64> {
+    let work = Work::range(RangeRequest { limit: PAGE, ..store.objects.keys.all() }, store.end);
+    let clients = Clients::connect(store.target.endpoints(), 1).await?;
+    Ok(clients.run(&work, Until::Count(1)).await?.elapsed.as_secs_f64())
+}
+
+/// Deletes the first half of the keys with one request, and frees their space.
+async fn delete(store: &mut Store, baseline: &Baseline, costs: &mut Costs) -> Result<()> {
+    store.rest().await?;
+    let (keys, half, writers) = (&store.objects.keys, store.end / 2, puts(store).await?);
+    let request = DeleteRangeRequest { key: keys.get(0), range_end: keys.get(half), prev_kv: false };
+    let (call, before) = (Call::connect(store.target.endpoint(), "KV/DeleteRange").await?, store.target.resident()?);
+    let delete = async {
+        let response = timed(limited(call.send::<DeleteRangeResponse>(&request))).await?;
+        // Writes may also stall after the response.
+        sleep(store.size.phase()).await;
+        Ok(response)
+    };
+    let (puts, ((response, took), peak)) = writers.during(with_peak(&store.target, delete)).await?;
+    ensure!(response.deleted == half.cast_signed(), "{} keys were deleted, not {half}", response.deleted);
+    store.first = half;
+    costs.time("deleting half", took);
+    costs.growing("deleting half: slowest put", Unit::Seconds, puts.latency.micros(100.0) / 1e6);
+    costs.growing("deleting half: more memory", Unit::Bytes, (peak - before).max(0.0));
+
+    store.rest().await?;
+    // A compaction keeps what the change at its own revision has replaced, so that must not be the deletion.
+    writers.run(Until::Count(1)).await?;
+    let revision = store.check_keys().await?;
+    let (puts, ((), took)) = writers.during(timed(store.compact(revision))).await?;
+    costs.time("compaction", took);
+    baseline.puts(costs, "compaction", &puts);
+    let (puts, ((), took)) = writers.during(timed(store.ctl(&["defrag"]))).await?;
+    costs.time("defragmentation", took);
+    baseline.puts(costs, "defragmentation", &puts);
+    costs.growing("data directory afterwards", Unit::Bytes, store.target.on_disk()?);
+    store.check_keys().await.map(drop)
+}

@@ -1,0 +1,96 @@
+//! The goals of a large store, and tables of its results.
+
+use std::path::Path;
+
+use anyhow::Result;
+
+use super::{Costs, Options, PER_MILLION};
+use crate::figures::Figures;
+use crate::goals::Goal;
+use crate::goals::Limit::{AtLeast, AtMost};
+use crate::origin::Origin;
+use crate::report::{self, Table};
+
+/// Limits per million keys are a quarter of those that were set for four million.
+pub(super) const GOALS: &[Goal] = &[
+    Goal("backup: first 64 KiB", AtMost(1.0)),
+    Goal("backup / copy", AtMost(2.0)),
+    Goal("backup: put p99 / alone", AtMost(3.0)),
+    Goal("new member / copy", AtMost(3.0)),
+    Goal("new member: peak above that, per million keys", AtMost(75e6)),
+    Goal("new member: put p99 / alone", AtMost(3.0)),
+    Goal("restore: CPU per GB", AtMost(4.0)),
+    Goal("restart after kill -9, per million keys", AtMost(0.625)),
+    Goal("first page, cold page cache", AtMost(0.4)),
+    Goal("deleting half: slowest put, per million keys", AtMost(0.375)),
+    Goal("deleting half: more memory, per million keys", AtMost(100e6)),
+    Goal("compaction: put p99 / alone", AtMost(3.0)),
+    Goal("swaps in the worst period / wanted", AtLeast(0.99)),
+    Goal("slowest swap", AtMost(1.0)),
+    Goal("peak memory, last third / before", AtMost(1.05)),
+    Goal("slowest reclaiming / period", AtMost(0.9)),
+    Goal("refused", AtMost(0.0)),
+];
+
+#[derive(Default)]
+pub(super) struct Report {
+    pub(super) sizes: Vec<Costs>,
+    /// Each period of the step `swaps`, and the whole step.
+    pub(super) periods: Vec<Figures>,
+    pub(super) swaps: Figures,
+}
+
+impl Report {
+    /// Returns the tables that have figures.
+    pub(super) fn tables(&self, options: &Options) -> Vec<Table> {
+        let sizes: Vec<_> = self.sizes.iter().map(|costs| (costs.keys, &costs.figures)).collect();
+        let names: Vec<_> = self.periods.iter().take(1).flat_map(|first| &first.0).map(|f| f.name.as_str()).collect();
+        let mut periods = Table::new(&names);
+        periods.0.extend(self.periods.iter().map(|period| period.0.iter().map(ToString::to_string).collect()));
+        let tables = [
+            side_by_side("whole store", &sizes, |name| (!name.ends_with(PER_MILLION)).then_some(name)),
+            side_by_side("per million keys", &sizes, |name| name.strip_suffix(PER_MILLION)),
+            side_by_side("sustained swaps", &[(options.largest(), &self.swaps)], |name| Some(name)),
+            periods,
+        ];
+        tables.into_iter().filter(|table| table.0.len() > 1).collect()
+    }
+
+    /// Replaces the section for this size of values in the generated part of a page, or adds it.
+    pub(super) fn write(&self, page: &Path, options: &Options, origin: &Origin) -> Result<()> {
+        let heading = format!("Values of {} bytes\n", options.value_bytes);
+        let tables: Vec<_> = self.tables(options).iter().map(Table::markdown).collect();
+        let new = format!("{heading}\n`{}`\n\nMeasured {origin}.\n\n{}", options.command(), tables.join("\n"));
+        let old = report::generated_part(page)?;
+        let others = old.split("### ").skip(1).filter(|section| !section.starts_with(&heading));
+        let mut sections: Vec<_> = others.chain([&*new]).map(|section| format!("### {}\n", section.trim())).collect();
+        sections.sort();
+        report::write(page, &report::with_generated_part(page, &sections.join("\n"))?)
+    }
+}
+
+/// Lists the figures for which `label` returns something, with a column for each size and one for the goal.
+fn side_by_side(title: &str, sizes: &[(u64, &Figures)], label: fn(&str) -> Option<&str>) -> Table {
+    let columns = sizes.iter().map(|(keys, _)| format!("{} keys", short(*keys)));
+    let mut table = Table(vec![[title.to_owned()].into_iter().chain(columns).chain(["goal".to_owned()]).collect()]);
+    for figure in sizes.iter().take(1).flat_map(|(_, first)| &first.0) {
+        let Some(label) = label(&figure.name) else { continue };
+        let goal = GOALS.iter().find(|goal| goal.0 == figure.name);
+        let cells = sizes.iter().map(|(_, figures)| {
+            let is_missed = goal.and_then(|goal| goal.is_reached(figures, &Figures::default())) == Some(false);
+            let value = figures.find(&figure.name).map(ToString::to_string).unwrap_or_default();
+            if is_missed { value + " (missed)" } else { value }
+        });
+        let goal = match goal {
+            Some(Goal(_, AtMost(limit))) => format!("at most {}", figure.unit.show(*limit)),
+            other => other.map(|goal| goal.1.describe("")).unwrap_or_default(),
+        };
+        table.0.push([label.to_owned()].into_iter().chain(cells).chain([goal]).collect());
+    }
+    table
+}
+
+/// Writes a number of keys as `--keys` takes it.
+pub(super) fn short(keys: u64) -> String {
+    if keys >= 1_000_000 { format!("{}M", keys as f64 / 1e6) } else { format!("{}k", keys as f64 / 1e3) }
+}

@@ -1,0 +1,211 @@
+//! The store under test, with the revision of each of its keys.
+
+use std::fs::File;
+use std::io::{Read, Seek};
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use stentor_harness::process::Server;
+use stentor_proto::etcdserverpb::request_op::Request;
+use stentor_proto::etcdserverpb::{
+    CompactionRequest, HashKvRequest, HashKvResponse, RangeRequest, RequestOp, StatusRequest, StatusResponse,
+    TxnRequest,
+};
+use tokio::time::{sleep, timeout};
+
+use super::Options;
+use crate::load::clients::{Clients, Until};
+use crate::load::connection::{Call, Protocol, framed};
+use crate::load::keys::{pseudo_random, shuffled};
+use crate::load::scan::Answer;
+use crate::load::work::{Check, Turn, Work};
+use crate::rows::Size;
+use crate::rows::kubernetes::objects::Objects;
+use crate::target::Target;
+
+/// A quota that no size reaches.
+pub(super) const QUOTA: &str = "--quota-backend-bytes=1099511627776";
+/// Bytes of values in each transaction that loads keys. Larger ones would make the log a large part of the directory.
+const LOAD_BYTES: u32 = 16 << 10;
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// Maximum time for an operation on the whole store.
+const LIMIT: Duration = Duration::from_secs(3_600);
+
+pub(super) struct Store {
+    pub(super) target: Target,
+    pub(super) objects: Arc<Objects>,
+    /// The objects that exist are those from `first` to just below `end`.
+    pub(super) first: u64,
+    pub(super) end: u64,
+    pub(super) size: Size,
+    ctl: PathBuf,
+    puts_per_load: usize,
+}
+
+impl Store {
+    pub(super) fn start(options: &Options) -> Result<Store> {
+        let binary = options.server.clone().unwrap_or_default();
+        let ctl = options.ctl.clone().unwrap_or_else(|| binary.with_file_name("stentorctl"));
+        let target = match options.endpoint {
+            Some(address) => Target::running(address, options.pid),
+            None => {
+                ensure!(ctl.is_file(), "there is no {}: pass --ctl", ctl.display());
+                Target::of_servers(vec![Server::start(&binary, &[QUOTA])?])?
+            }
+        };
+        let bytes = options.value_bytes as usize;
+        // One more key is the end of the last range.
+        let objects = Objects::new("/registry/objects/large/", options.largest() + 1, bytes..=bytes).incompressible();
+        let puts_per_load = (LOAD_BYTES / options.value_bytes).clamp(1, 100) as usize;
+        Ok(Store { target, objects: Arc::new(objects), first: 0, end: 0, size: options.size, ctl, puts_per_load })
+    }
+
+    /// Creates those of the first `keys` objects that don't exist, in random order. Waits for the background work.
+    pub(super) async fn grow(&mut self, keys: u64) -> Result<()> {
+        let (start, missing) = (Instant::now(), shuffled((0..self.first).chain(self.end..keys)));
+        self.put(&missing).await?;
+        eprintln!("wrote {} keys in {:.1?}", missing.len(), start.elapsed());
+        (self.first, self.end) = (0, keys);
+        self.rest().await?;
+        self.check_keys().await.map(drop)
+    }
+
+    /// Puts the objects with these distinct indexes.
+    pub(super) async fn put(&self, indexes: &[u64]) -> Result<()> {
+        let (indexes, objects, each) = (Arc::<[u64]>::from(indexes), Arc::clone(&self.objects), self.puts_per_load);
+        let (turns, written) = (indexes.len().div_ceil(each), (Arc::clone(&indexes), Arc::clone(&objects)));
+        let of_turn = move |turn: Turn, total: usize| {
+            let first = turn.number as usize * each;
+            first..total.min(first + each)
+        };
+        let request = move |turn: Turn| {
+            let put = |index: &u64| RequestOp { request: Some(Request::RequestPut(objects.put(*index, turn.start))) };
+            TxnRequest {
+                success: indexes[of_turn(turn, indexes.len())].iter().map(put).collect(),
+                ..Default::default()
+            }
+        };
+        let (indexes, objects) = written;
+        let work = Work::new("KV/Txn", request).checked(move |turn, answer| {
+            indexes[of_turn(turn, indexes.len())].iter().all(|index| objects.written(*index, answer) == Check::Right)
+        });
+        let clients = Clients::connect_with(self.target.endpoints(), 64, 4, Protocol::Grpc).await?;
+        clients.run(&work, Until::Count(turns as u64)).await.map(drop)
+    }
+
+    /// Returns compare-and-swaps of random objects. `succeeded` gets the turn and the revision of each one.
+    pub(super) fn swaps(&self, succeeded: impl Fn(Turn, i64) + Send + Sync + 'static) -> Work {
+        let (objects, written, end) = (Arc::clone(&self.objects), Arc::clone(&self.objects), self.end);
+        Work::new("KV/Txn", move |turn| objects.write(pseudo_random(turn.number) % end, turn.start)).checked(
+            move |turn, answer| {
+                if answer.succeeded {
+                    succeeded(turn, answer.revision);
+                }
+                written.written(pseudo_random(turn.number) % end, answer)
+            },
+        )
+    }
+
+    /// Waits until the server has finished its background work.
+    pub(super) async fn rest(&self) -> Result<()> {
+        self.target.idle_for(self.size.rest()).await
+    }
+
+    /// Counts the objects at `member`.
+    async fn count(&self, member: &Target, serializable: bool) -> Result<Answer> {
+        let count = RangeRequest { count_only: true, serializable, ..self.objects.keys.all() };
+        Call::connect(member.endpoint(), "KV/Range").await?.scan(framed(&count)).await
+    }
+
+    /// Checks the number of objects, and returns the current revision.
+    pub(super) async fn check_keys(&self) -> Result<i64> {
+        let (answer, wanted) = (self.count(&self.target, false).await?, self.end - self.first);
+        ensure!(answer.count == wanted, "the store has {} keys, not {wanted}", answer.count);
+        Ok(answer.revision)
+    }
+
+    /// Waits until a starting `member` answers a read with all objects and at least this revision.
+    pub(super) async fn serving(&self, member: &Target, revision: i64, serializable: bool) -> Result<()> {
+        let serves = async {
+            loop {
+                member.resident().context("the server has ended")?;
+                if let Ok(answer) = self.count(member, serializable).await {
+                    if answer.revision >= revision && answer.count == self.end - self.first {
+                        return Ok(());
+                    }
+                    // Only a serializable read may be behind.
+                    ensure!(serializable, "writes up to revision {revision} were acknowledged, but read {answer:?}");
+                }
+                sleep(POLL_INTERVAL).await;
+            }
+        };
+        let result = limited(serves).await;
+        result.with_context(|| {
+            format!("no start; the log ends:\n{}", member.server().map(Server::log_tail).unwrap_or_default())
+        })
+    }
+
+    /// Compacts the history, and waits until the server has removed it.
+    pub(super) async fn compact(&self, revision: i64) -> Result<()> {
+        let call = Call::connect(self.target.endpoint(), "KV/Compact").await?;
+        limited(call.send(&CompactionRequest { revision, physical: true })).await
+    }
+
+    /// Returns the bytes that count towards the quota.
+    pub(super) async fn quota_used(&self) -> Result<f64> {
+        let call = Call::connect(self.target.endpoint(), "Maintenance/Status").await?;
+        Ok(call.send::<StatusResponse>(&StatusRequest::default()).await?.db_size as f64)
+    }
+
+    /// Runs stentorctl with its default timeouts. Cancelling kills it.
+    pub(super) async fn ctl(&self, arguments: &[&str]) -> Result<()> {
+        let mut errors: File = tempfile::tempfile()?;
+        let mut command = Command::new(&self.ctl);
+        command.arg(format!("--endpoints={}", self.target.endpoint().address)).args(arguments);
+        let mut tool = Tool(command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(errors.try_clone()?).spawn()?);
+        let (is_success, mut text) = (tool.succeeds().await?, String::new());
+        errors.rewind()?;
+        errors.read_to_string(&mut text)?;
+        ensure!(is_success, "stentorctl {} has failed: {text}", arguments.join(" "));
+        Ok(())
+    }
+}
+
+/// A process that is killed when this is dropped.
+pub(super) struct Tool(pub(super) Child);
+
+impl Tool {
+    /// Waits for the end of the process without blocking the thread.
+    pub(super) async fn succeeds(&mut self) -> Result<bool> {
+        limited(async {
+            loop {
+                match self.0.try_wait()? {
+                    Some(status) => return Ok(status.success()),
+                    None => sleep(POLL_INTERVAL).await,
+                }
+            }
+        })
+        .await
+    }
+}
+
+impl Drop for Tool {
+    fn drop(&mut self) {
+        // Both fail only if the process has already ended.
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// Returns the hash of a member's history up to a revision.
+pub(super) async fn hash(member: &Target, revision: i64) -> Result<u32> {
+    let call = Call::connect(member.endpoint(), "Maintenance/HashKV").await?;
+    Ok(limited(call.send::<HashKvResponse>(&HashKvRequest { revision })).await?.hash)
+}
+
+pub(super) async fn limited<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
+    timeout(LIMIT, work).await.with_context(|| format!("not finished after {LIMIT:?}"))?
+}

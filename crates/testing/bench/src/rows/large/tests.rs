@@ -1,0 +1,71 @@
+use clap::Parser;
+use stentor_harness::programs;
+
+use super::*;
+use crate::load::block_on;
+use crate::target::{Setup, Target};
+
+fn options(line: &str) -> Result<Options> {
+    #[derive(Parser)]
+    struct Cli {
+        #[command(flatten)]
+        options: Options,
+    }
+    let options = Cli::try_parse_from(format!("large {line}").split(' '))?.options;
+    options.check()?;
+    Ok(Options { size: Size::Tiny, ..options })
+}
+
+#[test]
+fn every_step_runs_and_measures_its_goals() {
+    let options = options("--server a --keys 1k,2k --swap-rate 300 --swap-seconds 1").unwrap();
+    let (server, ctl) = (Some(programs::stentor().into()), Some(programs::stentorctl().into()));
+    let (options, mut report) = (Options { server, ctl, ..options }, Report::default());
+    block_on(measure(&options, &mut report)).unwrap();
+    for goal in report::GOALS {
+        let value = report.sizes[1].figures.get(goal.0).or(report.swaps.get(goal.0));
+        assert!(value.is_some_and(f64::is_finite), "{}: {value:?}", goal.0);
+    }
+    assert_eq!((report.tables(&options).len(), report.periods.len()), (4, 10));
+}
+
+#[test]
+fn swaps_run_on_a_running_server() {
+    let test = async {
+        let target = Target::start(programs::stentor(), Setup::Single, programs::stentor()).await?;
+        let (address, pid) = (target.endpoint().address, target.server()?.pid().unwrap());
+        run(&options(&format!("swaps --endpoint {address} --pid {pid} --keys 1k --swap-rate 100 --swap-seconds 1"))?)
+            .await
+    };
+    block_on(test).unwrap();
+}
+
+#[test]
+fn impossible_runs_are_refused_at_once() {
+    for (line, wanted) in [
+        ("--server a --keys 4M,1M", "must ascend"),
+        ("--server a --keys 4G", "such as 500k"),
+        ("--server a --keys 0", "1k to 99M"),
+        ("--server a --keys 99M --value-bytes 1000000", "GB are free"),
+        ("--endpoint 127.0.0.1:1 --pid 1", "only the step `swaps`"),
+    ] {
+        let error = options(line).err().unwrap().to_string();
+        assert!(error.contains(wanted), "{line}: {error}");
+    }
+}
+
+#[test]
+fn the_page_keeps_the_results_for_other_values() {
+    let page = tempfile::NamedTempFile::new().unwrap();
+    std::fs::copy(concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/guides/sizing.md"), &page).unwrap();
+    for (value_bytes, seconds) in [(11, 1_111), (22, 2_222), (11, 3_333)] {
+        let options = options(&format!("restart --server a --keys 2k --value-bytes {value_bytes}")).unwrap();
+        let mut costs = Costs { figures: Figures::default(), keys: 2_000 };
+        costs.time("restart after kill -9", Duration::from_secs(seconds));
+        Report { sizes: vec![costs], ..Report::default() }.write(page.path(), &options, &Origin::default()).unwrap();
+    }
+    let text = std::fs::read_to_string(&page).unwrap();
+    assert!(!text.contains("1111.00 s") && text.contains("| 2222.00 s |") && text.contains("| 3333.00 s |"), "{text}");
+    assert!(text.contains("| 1111000.00 s (missed) | at most 0.625 s |"), "{text}");
+    assert!(text.contains("`cargo xtask bench large restart --keys 2k --value-bytes 22`"), "{text}");
+}
