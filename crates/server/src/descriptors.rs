@@ -9,8 +9,11 @@ use rustix::process::{Resource, getrlimit, setrlimit};
 /// libraries. etcd reserves as many.
 const RESERVE: u64 = 150;
 
+/// Number of open tables up to which a store gets an eighth of the descriptors.
+const FEW_TABLES: u64 = 512;
+
 /// Maximum number of tables that a store keeps open.
-const MAX_TABLES: u64 = 512;
+const MAX_TABLES: u64 = 16_384;
 
 /// Maximum number of stores that are open at a time: the current one, and one received from another member.
 const STORES: u64 = 2;
@@ -60,9 +63,10 @@ pub(crate) fn limit() -> u64 {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 
-/// Returns the number of tables that a store keeps open. RocksDB closes and reopens the others as needed.
+/// Returns the number of tables that a store keeps open. RocksDB closes and reopens the others as needed, which
+/// makes a read several times slower.
 pub(crate) fn open_tables(limit: u64) -> u16 {
-    u16::try_from((limit / 8).min(MAX_TABLES)).unwrap_or(u16::MAX)
+    u16::try_from((limit / 8).min(FEW_TABLES).max(limit / 32).min(MAX_TABLES)).unwrap_or(u16::MAX)
 }
 
 /// Divides the descriptors that are not reserved among the listeners.
@@ -97,7 +101,7 @@ mod tests {
             assert_eq!(all, limit);
         }
         assert_eq!(connections(1024).unwrap().clients, 538);
-        assert_eq!(open_tables(u64::MAX), 512);
+        assert_eq!([8192, 65_536, u64::MAX].map(open_tables), [512, 2048, 16_384]);
         assert!(connections(u64::MAX).is_ok());
     }
 
