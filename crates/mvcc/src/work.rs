@@ -66,6 +66,11 @@ pub fn within<T>(most: u64, read: impl FnOnce() -> T) -> T {
     read()
 }
 
+/// Returns the work that is left [`within`] the limit.
+pub(crate) fn left() -> u64 {
+    LIMIT.get().saturating_sub(DONE.get())
+}
+
 /// Returns whether this much more work stays [`within`] the limit.
 pub(crate) fn allows(more: u64) -> bool {
     DONE.get().saturating_add(more) <= LIMIT.get()

@@ -95,6 +95,10 @@ pub type Entry = (Bytes, Bytes);
 /// An iterator over entries in key order.
 pub type Scan<'a> = Box<dyn Iterator<Item = Result<Entry, EngineError>> + Send + 'a>;
 
+/// Receives the position of a key in a request, and its value. Returns how many keys at the start of the request are
+/// still wanted: the others are skipped, and 0 ends the read.
+pub type VisitValue<'a> = dyn FnMut(usize, &[u8]) -> usize + Send + 'a;
+
 /// Read access, either to the current content of an engine or to a view.
 ///
 /// A read that finds corruption returns [`EngineError::Corrupt`]. It also raises [`Engine::damage`], and the
@@ -118,7 +122,33 @@ pub trait Read: Send + Sync {
     /// # Errors
     /// Returns the errors of [`Read::get`]. A single unreadable value fails the call.
     fn get_many(&self, family: Family, keys: &[[u8; 12]]) -> Result<Vec<Option<Bytes>>, EngineError> {
-        keys.iter().map(|key| self.get(family, key)).collect()
+        if let [key] = keys {
+            return Ok(vec![self.get(family, key)?]);
+        }
+        let mut values = vec![None; keys.len()];
+        self.visit_many(family, keys, &mut |position, value| {
+            values[position] = Some(Bytes::copy_from_slice(value));
+            keys.len()
+        })?;
+        Ok(values)
+    }
+
+    /// Passes the values of those keys that exist to `visit`, in any order, and possibly on other threads. The more keys
+    /// are read in one call, the less each of them costs. There must be fewer than 2^32.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Read::get`]. A single unreadable value fails the call.
+    fn visit_many(&self, family: Family, keys: &[[u8; 12]], visit: &mut VisitValue<'_>) -> Result<(), EngineError> {
+        let mut wanted = keys.len();
+        for (position, key) in keys.iter().enumerate() {
+            if position >= wanted {
+                break;
+            }
+            if let Some(value) = self.get(family, key)? {
+                wanted = wanted.min(visit(position, &value));
+            }
+        }
+        Ok(())
     }
 }
 

@@ -142,6 +142,42 @@ impl Record {
     /// # Errors
     /// Returns a [`RecordError`] if the data is invalid.
     pub fn decode(id: ChangeId, mut bytes: Bytes) -> Result<Record, RecordError> {
+        let (Head { kind, time_unix_ms, previous, user }, pair) = Head::split(&bytes)?;
+        let (user, key_at) = (user.map(|user| String::from_utf8_lossy(user).into()), key_position(pair)?);
+        bytes.advance(bytes.len() - pair.len());
+        Ok(Record { id, kind, time_unix_ms, previous, user, pair: bytes, key_at })
+    }
+
+    /// Returns the encoded pair within an encoded record. Fails if [`Record::decode`] would.
+    pub(crate) fn pair_in(bytes: &[u8]) -> Result<&[u8], RecordError> {
+        let (_, pair) = Head::split(bytes)?;
+        key_position(pair).map(|_| pair)
+    }
+
+    /// Decodes an entry of history in the engine.
+    pub(crate) fn from_entry((key, value): Entry) -> Result<Record, Error> {
+        let id = ChangeId::from_bytes(&key)
+            .ok_or_else(|| Error::inconsistent(format!("history has the key {}", key.escape_ascii())))?;
+        Record::decode(id, value).map_err(|e| Error::unreadable(id, e))
+    }
+
+    /// Returns the size in bytes as counted by the space quota: the record's key in the engine, and its pair.
+    pub fn logical_bytes(&self) -> u64 {
+        (self.pair.len() + size_of::<[u8; 12]>()) as u64
+    }
+}
+
+/// The part of an encoded record that precedes the pair.
+struct Head<'a> {
+    kind: ChangeKind,
+    time_unix_ms: u64,
+    previous: Option<ChangeId>,
+    user: Option<&'a [u8]>,
+}
+
+impl Head<'_> {
+    /// Splits an encoded record into its head and its pair.
+    fn split(mut bytes: &[u8]) -> Result<(Head<'_>, &[u8]), RecordError> {
         let first = bytes.try_get_u8().map_err(|_| RecordError::Short)?;
         let kind = match first & !HAS_USER {
             PUT => ChangeKind::Put,
@@ -158,35 +194,22 @@ impl Record {
             _ => None,
         };
         let user = if first & HAS_USER != 0 { Some(user(&mut bytes)?) } else { None };
-        let key_at = key_position(&bytes)?;
-        Ok(Record { id, kind, time_unix_ms, previous, user, pair: bytes, key_at })
-    }
-
-    /// Decodes an entry of history in the engine.
-    pub(crate) fn from_entry((key, value): Entry) -> Result<Record, Error> {
-        let id = ChangeId::from_bytes(&key)
-            .ok_or_else(|| Error::inconsistent(format!("history has the key {}", key.escape_ascii())))?;
-        Record::decode(id, value).map_err(|e| Error::unreadable(id, e))
-    }
-
-    /// Returns the size in bytes as counted by the space quota: the record's key in the engine, and its pair.
-    pub fn logical_bytes(&self) -> u64 {
-        (self.pair.len() + size_of::<[u8; 12]>()) as u64
+        Ok((Head { kind, time_unix_ms, previous, user }, bytes))
     }
 }
 
-fn varint(bytes: &mut Bytes) -> Result<u64, RecordError> {
+fn varint(bytes: &mut &[u8]) -> Result<u64, RecordError> {
     decode_varint(bytes).map_err(|_| RecordError::Short)
 }
 
-fn user(bytes: &mut Bytes) -> Result<Arc<str>, RecordError> {
-    let len = usize::try_from(varint(bytes)?).ok().filter(|len| *len <= bytes.len()).ok_or(RecordError::Short)?;
-    Ok(String::from_utf8_lossy(&bytes.split_to(len)).into())
+fn user<'a>(bytes: &mut &'a [u8]) -> Result<&'a [u8], RecordError> {
+    let len = usize::try_from(varint(bytes)?).map_err(|_| RecordError::Short)?;
+    bytes.split_off(..len).ok_or(RecordError::Short)
 }
 
 /// Finds the key within an encoded pair.
-fn key_position(pair: &Bytes) -> Result<(u32, u32), RecordError> {
-    let mut rest = &pair[..];
+fn key_position(pair: &[u8]) -> Result<(u32, u32), RecordError> {
+    let mut rest = pair;
     if rest.try_get_u8() != Ok(KEY_TAG) {
         return Err(RecordError::Pair);
     }
@@ -226,6 +249,7 @@ mod tests {
         ] {
             let back = Record::decode(record.id, record.encode()).unwrap();
             assert_eq!(back, record);
+            assert_eq!(Record::pair_in(&record.encode()), Ok(&record.encoded_pair()[..]));
             assert_eq!(back.key(), back.pair().unwrap().key);
         }
     }

@@ -20,7 +20,7 @@ const OVERHEAD_BYTES: u64 = 160;
 
 /// Maximum number of records per read that use the cache. Longer lists are read from the engine in one go, and would
 /// evict everything else.
-const MAX_CACHED_READ: usize = 16;
+pub(crate) const MAX_CACHED_READ: usize = 16;
 
 /// Share of the cache for new records: one in this many.
 const NEW_SHARE: usize = 16;

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use stentor_proto::{EtcdError, Revision};
 
-use crate::engine::DamageSignal;
+use crate::engine::{DamageSignal, VisitValue};
 use crate::history::record::Record;
 use crate::key_index::IndexView;
 use crate::read::list_cache::ListCache;
@@ -29,12 +29,13 @@ impl ReadLimits<'_> {
         ReadLimits { expected_bytes: 0, max_bytes, cancelled: None }
     }
 
+    fn is_cancelled(&self) -> bool {
+        self.cancelled.is_some_and(|cancelled| cancelled.load(Ordering::Relaxed))
+    }
+
     /// Fails with `Canceled` if the read was cancelled.
     fn check(&self) -> Result<(), Error> {
-        match self.cancelled {
-            Some(cancelled) if cancelled.load(Ordering::Relaxed) => Err(EtcdError::Canceled.into()),
-            _ => Ok(()),
-        }
+        if self.is_cancelled() { Err(EtcdError::Canceled.into()) } else { Ok(()) }
     }
 }
 
@@ -64,6 +65,14 @@ impl Source for Cancellable<'_> {
     fn records(&self, ids: &[ChangeId]) -> Result<Vec<Record>, Error> {
         self.limits.check()?;
         self.state.records(ids)
+    }
+
+    fn visit_pairs(&self, ids: &[ChangeId], visit: &mut VisitValue<'_>) -> Result<(), Error> {
+        let limits = self.limits;
+        limits.check()?;
+        let mut visit = |position, pair: &[u8]| if limits.is_cancelled() { 0 } else { visit(position, pair) };
+        self.state.visit_pairs(ids, &mut visit)?;
+        limits.check()
     }
 
     fn damage(&self) -> &DamageSignal {

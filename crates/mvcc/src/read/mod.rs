@@ -1,5 +1,6 @@
 //! Reads. A [`View`](view::View) holds one published state, and answers from its key index and from history.
 
+mod batch;
 mod cost;
 pub(crate) mod encode;
 pub(crate) mod hash;

@@ -2,30 +2,33 @@
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::vec;
 
 use bytes::Bytes;
-use prost::encoding::{encode_varint, encoded_len_varint};
 use stentor_proto::KeyRange;
 use stentor_proto::etcdserverpb::RangeRequest;
 
 use crate::history::record::Record;
 use crate::key_index::LeafRange;
+use crate::read::batch::{self, Batch, append_pair};
 use crate::read::list_cache::{CachedLeaf, EMPTY, EncodedLeaf};
 use crate::read::source::Source;
 use crate::{ChangeId, Error, Segments};
 
-/// Tag of field 2 of `RangeResponse`, a key-value pair.
-const PAIR_TAG: u8 = 2 << 3 | 2;
-
 /// Number of records read first, when their size is unknown.
-const FIRST_CHUNK: usize = 16;
+const FIRST_BATCH: usize = 16;
 
-/// Approximate number of bytes read at a time.
-const CHUNK_BYTES: usize = 4 << 20;
+/// Maximum expected size of a batch in bytes. Each batch may have to read all blocks of history in which the range has
+/// pairs, so there should be few.
+const BATCH_BYTES: usize = 256 << 20;
 
-/// Maximum number of leaves that are planned at a time.
-const MAX_PARTS: usize = 256;
+/// Approximate memory for each pair of a batch in bytes, in addition to the pair.
+const BATCH_OVERHEAD: usize = 48;
+
+/// Number of leaves at which a batch ends if nearly all of their pairs are cached.
+const CACHED_PARTS: usize = 256;
+
+/// Number of missing pairs for which a batch may have one more leaf.
+const MISSING_PER_PART: usize = 4;
 
 /// Minimum number of keys in a leaf for which its pairs are cached. Fewer are probably not part of a list.
 const MIN_LIST: usize = 8;
@@ -65,15 +68,15 @@ pub(crate) fn append_pairs(
     let mut wanted = Wanted { leaves: source.index().leaves(&range, at), rest: None, left: limit };
     let mut last = None;
     'read: loop {
-        let parts = pairs.plan(&mut wanted);
+        let (parts, batch) = pairs.plan(&mut wanted);
         if parts.is_empty() {
             pairs.out.more = wanted.has_more();
             break;
         }
-        let missing: Vec<ChangeId> = parts.iter().flat_map(Part::missing).collect();
-        let mut records = source.records(&missing)?.into_iter();
+        let mut groups = batch.read(source, pairs.pair_bytes().unwrap_or(0), pairs.room())?;
         for part in parts {
-            let appended = pairs.append(&part, &mut records)?;
+            // A group is left out only if the earlier ones have filled the answer.
+            let appended = groups.next().map_or(Ok(0), |read| pairs.append(&part, read))?;
             if let Some(change) = part.changes[..appended].last() {
                 last = Some((part.leaf, *change));
             }
@@ -130,6 +133,22 @@ impl Part<'_> {
         let changes = self.changes.iter().zip(known.into_iter().flatten());
         changes.filter_map(|(change, known)| known.is_none().then_some(*change))
     }
+
+    /// Puts the cached pairs and those that were read in key order. Returns them with the end of each.
+    fn join(&self, read: batch::Pairs) -> Result<(Vec<u8>, Vec<usize>), Error> {
+        if read.spans.len() == self.changes.len() && read.is_in_order() {
+            return Ok((read.bytes, read.spans.iter().map(|span| span.end).collect()));
+        }
+        let length = read.bytes.len() + self.known().flatten().map(<[u8]>::len).sum::<usize>();
+        let (mut buffer, mut ends) = (Vec::with_capacity(length), Vec::with_capacity(self.changes.len()));
+        let mut missing = read.spans.into_iter().map(|span| &read.bytes[span]);
+        for known in self.known() {
+            let pair = known.or_else(|| missing.next());
+            buffer.extend_from_slice(pair.ok_or_else(|| Error::bug("fewer pairs were read than asked for"))?);
+            ends.push(buffer.len());
+        }
+        Ok((buffer, ends))
+    }
 }
 
 /// Appends pairs from the cache of lists and from history.
@@ -142,42 +161,46 @@ struct Pairs<'a, S> {
 }
 
 impl<S: Source> Pairs<'_, S> {
-    /// Returns the next leaves to read. Many are read together, since history is faster to read in order.
-    fn plan<'a>(&self, wanted: &mut Wanted<'a, impl Iterator<Item = LeafRange<'a>>>) -> Vec<Part<'a>> {
-        let (mut parts, mut room) = (Vec::new(), self.step());
-        while room > 0 && wanted.left > 0 && parts.len() < MAX_PARTS {
+    /// Returns the next leaves to read, about as many as fit, and a group of missing changes for each.
+    fn plan<'a>(&self, wanted: &mut Wanted<'a, impl Iterator<Item = LeafRange<'a>>>) -> (Vec<Part<'a>>, Batch) {
+        let (mut parts, mut batch) = (Vec::new(), Batch::default());
+        let mut room = match self.pair_bytes() {
+            Some(bytes) => self.room().min(BATCH_BYTES) / (bytes + BATCH_OVERHEAD) + 1,
+            None => FIRST_BATCH,
+        };
+        while room > 0 && wanted.left > 0 && parts.len() < CACHED_PARTS + batch.len() / MISSING_PER_PART {
             let Some((leaf, mut changes)) = wanted.next() else { break };
             let cached = self.source.lists().and_then(|lists| lists.get(leaf.leaf_id()));
             let mut count = changes.len().min(wanted.left);
             let run = cached.as_ref().and_then(|cached| cached.run(&changes[..count]));
             if run.is_none() {
                 count = count.min(room);
-                room -= count;
             }
             if count < changes.len() {
                 wanted.rest = Some((leaf, changes.split_off(count)));
             }
+            room = room.saturating_sub(count);
             wanted.left -= count;
-            parts.push(Part { leaf, changes, cached, run });
+            let part = Part { leaf, changes, cached, run };
+            batch.push(part.missing());
+            parts.push(part);
         }
-        parts
+        (parts, batch)
     }
 
-    /// Returns how many records to read next: about as many as fit, judging by the pairs so far.
-    fn step(&self) -> usize {
-        let keys = self.out.keys;
-        if keys == 0 {
-            return FIRST_CHUNK;
-        }
-        let length = self.out.bytes.len();
-        let room = self.max_bytes.saturating_sub(length).min(CHUNK_BYTES);
-        // The next pairs may be larger.
-        (room / ((length - self.begin) / keys).max(1) + 1).min(4 * keys)
+    /// Returns the number of bytes until the size limit.
+    fn room(&self) -> usize {
+        self.max_bytes.saturating_sub(self.out.bytes.len())
     }
 
-    /// Appends pairs until the next one exceeds the size limit. `records` contains the missing ones. Returns how many
-    /// were appended.
-    fn append(&mut self, part: &Part<'_>, records: &mut vec::IntoIter<Record>) -> Result<usize, Error> {
+    /// Returns the average size of the pairs so far in bytes.
+    fn pair_bytes(&self) -> Option<usize> {
+        (self.out.bytes.len() - self.begin).checked_div(self.out.keys)
+    }
+
+    /// Appends pairs until the next one exceeds the size limit. `read` contains the missing ones. Returns how many were
+    /// appended.
+    fn append(&mut self, part: &Part<'_>, read: batch::Pairs) -> Result<usize, Error> {
         let count = part.changes.len();
         if let (Some(cached), Some(run)) = (&part.cached, &part.run)
             && self.out.bytes.len() + run.len() <= self.max_bytes
@@ -186,31 +209,17 @@ impl<S: Source> Pairs<'_, S> {
             self.out.keys += count;
             return Ok(count);
         }
-        let read =
-            records.as_slice().iter().take(part.missing().count()).map(|record| encoded_len(record.encoded_pair()));
-        let length = read.sum::<usize>() + part.known().flatten().map(<[u8]>::len).sum::<usize>();
-        let (before, mut buffer, mut ends) =
-            (self.out.bytes.len(), Vec::with_capacity(length), Vec::with_capacity(count));
-        for known in part.known() {
-            match known {
-                Some(pair) => buffer.extend_from_slice(pair),
-                None => {
-                    let record = records.next().ok_or_else(|| Error::bug("fewer records were read than asked for"))?;
-                    append_pair(record.encoded_pair(), &mut buffer);
-                }
-            }
-            if self.out.keys + ends.len() > 0 && before + buffer.len() > self.max_bytes {
-                buffer.truncate(ends.last().copied().unwrap_or(0));
-                break;
-            }
-            ends.push(buffer.len());
-        }
-        let appended = ends.len();
+        let (mut buffer, mut ends) = part.join(read)?;
+        let fitting = ends.partition_point(|end| *end <= self.room());
+        let appended = fitting.max(usize::from(self.out.keys == 0));
+        ends.truncate(appended);
+        buffer.truncate(ends.last().copied().unwrap_or(0));
         self.out.keys += appended;
         if appended < MIN_LIST {
             self.out.bytes.tail().extend_from_slice(&buffer);
             return Ok(appended);
         }
+        buffer.shrink_to_fit();
         let buffer = Bytes::from(buffer);
         let is_whole = appended == count && part.run.is_none();
         let read = is_whole.then(|| EncodedLeaf::new(part.changes.clone(), ends, buffer.clone()));
@@ -241,14 +250,64 @@ impl<S: Source> Pairs<'_, S> {
     }
 }
 
-/// Returns the length of a pair as a field of a `RangeResponse`.
-fn encoded_len(pair: &[u8]) -> usize {
-    1 + encoded_len_varint(pair.len() as u64) + pair.len()
-}
+#[cfg(test)]
+#[cfg(feature = "rocksdb")]
+mod tests {
+    use prost::Message;
+    use rand::SeedableRng;
+    use rand::rngs::StdRng;
+    use rand::seq::SliceRandom;
+    use stentor_proto::etcdserverpb::{PutRequest, RangeResponse};
+    use tempfile::TempDir;
 
-/// Appends a pair as a field of a `RangeResponse`.
-fn append_pair(pair: &[u8], out: &mut Vec<u8>) {
-    out.push(PAIR_TAG);
-    encode_varint(pair.len() as u64, out);
-    out.extend_from_slice(pair);
+    use super::*;
+    use crate::engine::rocksdb::{Options, RocksDbEngine};
+    use crate::{Store, work};
+
+    const KEYS: usize = 3_000;
+
+    /// Returns a store whose keys were written in random order, with values of these sizes.
+    fn scattered(size: fn(usize) -> usize) -> (Store, TempDir) {
+        let directory = tempfile::tempdir().unwrap();
+        let engine = RocksDbEngine::open(directory.path(), &Options::replayed()).unwrap();
+        let options = crate::Options { durability: crate::engine::Durability::Buffered, ..Default::default() };
+        let store = Store::open(engine, options).unwrap();
+        let mut numbers: Vec<usize> = (0..KEYS).collect();
+        numbers.shuffle(&mut StdRng::seed_from_u64(40));
+        for n in numbers {
+            let (key, value) = (format!("k{n:04}").into(), vec![n as u8; size(n)].into());
+            store.put(PutRequest { key, value, ..Default::default() }).unwrap();
+        }
+        (store, directory)
+    }
+
+    fn all() -> RangeRequest {
+        RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() }
+    }
+
+    #[test]
+    fn a_list_is_read_in_one_batch_once_the_size_of_its_pairs_is_known() {
+        let (store, _directory) = scattered(|n| n % 100);
+        let view = store.view();
+        let mut out = view.first_pairs_encoded(&all(), 0).unwrap();
+        let pairs = Pairs { source: &**view.state(), max_bytes: usize::MAX, begin: 0, out: &mut out };
+        let range = KeyRange::all();
+        let mut wanted = Wanted { leaves: view.index().leaves(&range, view.revision()), rest: None, left: usize::MAX };
+        assert_eq!(pairs.plan(&mut wanted).1.len(), KEYS);
+        let read = view.first_pairs_encoded(&all(), usize::MAX).unwrap();
+        assert!(RangeResponse::decode(read.bytes).unwrap().kvs == view.range(&all()).unwrap().kvs);
+    }
+
+    #[test]
+    fn a_batch_shrinks_if_its_pairs_are_larger_than_expected() {
+        const LARGE: usize = 8 << 10;
+        let (store, _directory) = scattered(|n| if n < 1_000 { 0 } else { LARGE });
+        let view = store.view();
+        let (read, work) = work::measure(|| view.first_pairs_encoded(&all(), 32 * LARGE).unwrap());
+        assert!(read.more && (1_020..1_032).contains(&read.keys), "{} keys", read.keys);
+        let expected = view.range(&RangeRequest { limit: read.keys as i64, ..all() }).unwrap().kvs;
+        assert!(RangeResponse::decode(read.bytes).unwrap().kvs == expected);
+        let (_, whole) = work::measure(|| view.first_pairs_encoded(&all(), usize::MAX).unwrap());
+        assert!(work < whole / 2, "{work} of {whole}");
+    }
 }

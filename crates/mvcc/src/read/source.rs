@@ -4,7 +4,7 @@ use bytes::Bytes;
 use stentor_proto::mvccpb::KeyValue;
 use stentor_proto::{EtcdError, Revision};
 
-use crate::engine::{DamageSignal, Engine, Family, Read};
+use crate::engine::{DamageSignal, Engine, Family, Read, VisitValue};
 use crate::history::record::Record;
 use crate::key_index::IndexView;
 use crate::read::list_cache::ListCache;
@@ -32,6 +32,12 @@ pub(crate) trait Source {
 
     /// Returns the records of changes in the index, in the given order.
     fn records(&self, ids: &[ChangeId]) -> Result<Vec<Record>, Error>;
+
+    /// Passes the encoded pairs of changes in the index to `visit`, in any order.
+    fn visit_pairs(&self, ids: &[ChangeId], visit: &mut VisitValue<'_>) -> Result<(), Error> {
+        visit_records(&self.records(ids)?, visit);
+        Ok(())
+    }
 
     /// Returns the cache of encoded pairs, if this state may use it.
     fn lists(&self) -> Option<&ListCache>;
@@ -61,6 +67,45 @@ pub(crate) trait Source {
         } else {
             Ok(wanted)
         }
+    }
+}
+
+/// Passes the encoded pairs of records to `visit`, while they are wanted.
+pub(crate) fn visit_records(records: &[Record], visit: &mut VisitValue<'_>) {
+    let mut wanted = records.len();
+    for (position, record) in records.iter().enumerate() {
+        if position < wanted {
+            wanted = wanted.min(visit(position, record.encoded_pair()));
+        }
+    }
+}
+
+/// Passes the encoded pairs of changes from an engine to `visit`. Missing records are an error, since the index refers to
+/// them.
+pub(crate) fn visit_stored(engine: &dyn Engine, ids: &[ChangeId], visit: &mut VisitValue<'_>) -> Result<(), Error> {
+    let keys: Vec<[u8; 12]> = ids.iter().map(|id| id.to_bytes()).collect();
+    let (mut is_found, mut wanted, mut unreadable) = (vec![false; ids.len()], ids.len(), None);
+    // Work is counted by thread, and the engine may call from others.
+    let (mut done, most) = (0, work::left());
+    let read = engine.visit_many(Family::History, &keys, &mut |position, value| {
+        is_found[position] = true;
+        done += work::RECORD + work::KEY + 2 * work::of_bytes(value.len());
+        wanted = match Record::pair_in(value) {
+            Ok(_) if done > most => 0,
+            Ok(pair) => wanted.min(visit(position, pair)),
+            Err(error) => {
+                unreadable = Some(Error::unreadable(ids[position], error));
+                0
+            }
+        };
+        wanted
+    });
+    work::add(done);
+    read?;
+    let missing = || Some(Error::missing(ids[is_found[..wanted].iter().position(|is_found| !is_found)?]));
+    match unreadable.or_else(missing) {
+        Some(error) => Err(error),
+        None => Ok(work::check(0)?),
     }
 }
 

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use stentor_proto::Revision;
 
 use crate::checksum::Sums;
-use crate::engine::{DamageSignal, Engine};
+use crate::engine::{DamageSignal, Engine, VisitValue};
 use crate::history::record::Record;
-use crate::history::record_cache::RecordCache;
+use crate::history::record_cache::{MAX_CACHED_READ, RecordCache};
 use crate::key_index::IndexView;
 use crate::read::list_cache::ListCache;
-use crate::read::source::{Source, read_records};
+use crate::read::source::{Source, read_records, visit_records, visit_stored};
 use crate::{Attachments, ChangeId, Error, LogPosition, work};
 
 #[derive(Clone)]
@@ -81,6 +81,14 @@ impl Source for State {
         let records = records.inspect_err(|e| self.damage().raise(e))?;
         work::add(records.iter().map(|record| work::KEY + work::of_bytes(record.encoded_pair().len())).sum());
         Ok(records)
+    }
+
+    fn visit_pairs(&self, ids: &[ChangeId], visit: &mut VisitValue<'_>) -> Result<(), Error> {
+        if ids.len() <= MAX_CACHED_READ {
+            visit_records(&self.records(ids)?, visit);
+            return Ok(());
+        }
+        visit_stored(&*self.engine, ids, visit).inspect_err(|e| self.damage().raise(e))
     }
 
     fn damage(&self) -> &DamageSignal {

@@ -1,82 +1,317 @@
-//! Reads many keys at once: adjacent ones with an iterator, all others in a batch.
+//! Reads many keys at once, in the order of the files: adjacent ones with an iterator, others by lookups.
 //!
-//! Keys that are listed together were often written together. Moving an iterator to the next entry takes less than half
-//! the time of a lookup.
+//! Moving an iterator to the next entry takes a tenth of the time of a lookup. Lookups that wait for the disk get help
+//! from other threads, since a disk serves several requests at a time.
 
-use ::rocksdb::{DBRawIterator, ReadOptions};
-use bytes::Bytes;
+use std::slice::Chunks;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::thread::{self, Scope};
+use std::time::{Duration, Instant};
 
-use super::super::{EngineError, Family};
+use ::rocksdb::{ColumnFamily, DBRawIterator, ReadOptions};
+use parking_lot::Mutex;
+
+use super::super::{EngineError, Family, VisitValue};
 use super::RocksDbEngine;
 
 /// A key of history.
 type Key = [u8; 12];
 
-/// Maximum difference between the first eight bytes of adjacent keys, as numbers.
-const NEAR: u64 = 8;
+/// Number of keys that a thread takes at a time.
+const CHUNK: usize = 16;
 
-/// Minimum number of adjacent keys for which creating an iterator pays off.
-const WORTH_AN_ITERATOR: usize = 16;
+/// Maximum [distance](Wanted::distance) between keys at which an iterator is faster than lookups.
+const NEAR: u64 = 32;
 
-/// Maximum number of entries to skip before falling back to a lookup.
-const STEPS: usize = 16;
+/// Maximum number of entries that an iterator skips instead of seeking.
+const STEPS: u64 = 8;
+
+/// Maximum number of keys whose blocks enter the cache. More would evict everything else, and then each other.
+const MAX_CACHED_KEYS: usize = 1024;
+
+/// Time of a lookup from which it has probably waited for the disk. From the page cache, it takes about 8 us.
+const SLOW_LOOKUP: Duration = Duration::from_micros(30);
+
+/// Number of bytes that may take as long as one more lookup.
+const BYTES_PER_LOOKUP: usize = 16 << 10;
+
+/// Maximum number of helping threads, for all reads of an engine.
+const MAX_HELPERS: usize = 15;
+
+/// Number of helpers that are started after each slow chunk.
+const NEW_HELPERS: usize = 4;
+
+/// Counts the threads that help with the reads of an engine.
+#[derive(Default)]
+pub(super) struct Helpers(AtomicUsize);
+
+/// One of the places in [`Helpers`]; released when dropped.
+struct Helper<'a>(&'a Helpers);
+
+impl Helpers {
+    fn try_add(&self) -> Option<Helper<'_>> {
+        let helper = Helper(self);
+        (self.0.fetch_add(1, Relaxed) < MAX_HELPERS).then_some(helper)
+    }
+}
+
+impl Drop for Helper<'_> {
+    fn drop(&mut self) {
+        self.0.0.fetch_sub(1, Relaxed);
+    }
+}
+
+/// A key, followed by its position in the request. Numbers are much faster to sort than byte strings.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Wanted(u128);
+
+impl Wanted {
+    fn new(key: &Key, position: u32) -> Wanted {
+        let mut bytes = [0; 16];
+        bytes[..12].copy_from_slice(key);
+        Wanted(u128::from_be_bytes(bytes) | u128::from(position))
+    }
+
+    fn key(self) -> Key {
+        let [key @ .., _, _, _, _] = self.0.to_be_bytes();
+        key
+    }
+
+    fn position(self) -> usize {
+        self.0 as u32 as usize
+    }
+
+    /// Estimates how many entries lie between this key and a later one, from their revisions and sub-revisions.
+    fn distance(self, later: Wanted) -> u64 {
+        let sub = |wanted: Wanted| u64::from((wanted.0 >> 32) as u32);
+        match (later.0 >> 64) as u64 - (self.0 >> 64) as u64 {
+            0 => sub(later) - sub(self),
+            revisions => revisions.saturating_add(sub(later)),
+        }
+    }
+}
+
+/// A read of many keys.
+struct Many<'a> {
+    engine: &'a RocksDbEngine,
+    family: &'a ColumnFamily,
+    options: &'a (dyn Fn() -> ReadOptions + Sync),
+    fills_cache: bool,
+    slow_lookup: Duration,
+    /// Number of keys at the start of the request that are still wanted.
+    wanted: AtomicUsize,
+    /// Keys that no thread has taken yet. No two locks are held at the same time.
+    chunks: Mutex<Chunks<'a, Wanted>>,
+    visit: Mutex<&'a mut VisitValue<'a>>,
+    error: Mutex<Option<::rocksdb::Error>>,
+}
+
+/// What a chunk has cost.
+#[derive(Default)]
+struct Cost {
+    lookups: usize,
+    bytes: usize,
+}
 
 impl RocksDbEngine {
-    /// Returns the values in the order of their keys. `options` applies to lookups, and is created again for each
-    /// iterator.
-    pub(super) fn get_many_with(
+    /// Implements [`Read::visit_many`](super::super::Read::visit_many), with the options that `options` creates.
+    pub(super) fn visit_many_with(
         &self,
         family: Family,
         keys: &[Key],
-        options: &ReadOptions,
-        for_iterator: impl Fn() -> ReadOptions,
-    ) -> Result<Vec<Option<Bytes>>, EngineError> {
-        if let [key] = keys {
-            // Avoids the overhead of a batch for a single key.
-            return Ok(vec![self.get_with(family, key, options)?]);
-        }
-        let mut values = vec![None; keys.len()];
-        let mut places: Vec<usize> = (0..keys.len()).collect();
-        places.sort_unstable_by_key(|&place| keys[place]);
-        let mut apart = Vec::new();
-        for run in places.chunk_by(|&a, &b| number(&keys[b]) - number(&keys[a]) <= NEAR) {
-            if run.len() < WORTH_AN_ITERATOR {
-                apart.extend_from_slice(run);
-                continue;
-            }
-            let mut iterator = self.db.raw_iterator_cf_opt(self.family(family)?, for_iterator());
-            iterator.seek(keys[run[0]]);
-            for &place in run {
-                values[place] = value_at(&mut iterator, &keys[place]);
-            }
-            iterator.status().map_err(|error| self.read_error(error))?;
-        }
-        let sorted = apart.iter().map(|&place| &keys[place]);
-        let found = self.db.batched_multi_get_cf_opt(self.family(family)?, sorted, true, options);
-        for (place, value) in apart.iter().zip(found) {
-            let value = value.map_err(|error| self.read_error(error))?;
-            values[*place] = value.map(|value| Bytes::copy_from_slice(&value));
-        }
-        Ok(values)
+        options: &(dyn Fn() -> ReadOptions + Sync),
+        visit: &mut VisitValue<'_>,
+    ) -> Result<(), EngineError> {
+        self.visit_with_helpers(family, keys, options, SLOW_LOOKUP, visit).map(drop)
+    }
+
+    /// Returns the number of helpers that were started.
+    fn visit_with_helpers(
+        &self,
+        family: Family,
+        keys: &[Key],
+        options: &(dyn Fn() -> ReadOptions + Sync),
+        slow_lookup: Duration,
+        visit: &mut VisitValue<'_>,
+    ) -> Result<usize, EngineError> {
+        let mut sorted: Vec<Wanted> =
+            keys.iter().zip(0..u32::MAX).map(|(key, position)| Wanted::new(key, position)).collect();
+        sorted.sort_unstable();
+        let many = Many {
+            engine: self,
+            family: self.family(family)?,
+            options,
+            fills_cache: keys.len() <= MAX_CACHED_KEYS,
+            slow_lookup,
+            wanted: AtomicUsize::new(keys.len()),
+            chunks: Mutex::new(sorted.chunks(CHUNK)),
+            visit: Mutex::new(visit),
+            error: Mutex::new(None),
+        };
+        let mut started = 0;
+        thread::scope(|scope| {
+            many.work(&mut |is_slow| {
+                if is_slow {
+                    started += many.start_helpers(scope);
+                }
+                true
+            });
+        });
+        many.error.into_inner().map_or(Ok(started), |error| Err(self.read_error(error)))
     }
 }
 
-fn number(key: &Key) -> u64 {
-    let [a, b, c, d, e, f, g, h, ..] = *key;
-    u64::from_be_bytes([a, b, c, d, e, f, g, h])
+impl<'a> Many<'a> {
+    /// Starts more helpers if possible, and returns their number. A helper ends as soon as the disk doesn't hold it up,
+    /// so that it doesn't take a processor from other work.
+    fn start_helpers<'scope>(&'scope self, scope: &'scope Scope<'scope, '_>) -> usize {
+        let start = || {
+            let helper = self.engine.helpers.try_add()?;
+            let help = move || {
+                self.work(&mut |is_slow| is_slow);
+                drop(helper);
+            };
+            thread::Builder::new().name("stentor-read".to_owned()).spawn_scoped(scope, help).ok()
+        };
+        let needed = self.chunks.lock().len().saturating_sub(1);
+        std::iter::from_fn(start).take(needed.min(NEW_HELPERS)).count()
+    }
+
+    /// Reads chunks while `go_on` agrees, which is told whether the last one has waited for the disk.
+    fn work(&self, go_on: &mut dyn FnMut(bool) -> bool) {
+        let (options, mut iterator) = (self.options(), None);
+        while let Some(chunk) = self.next_chunk() {
+            let begun = Instant::now();
+            let near = chunk.windows(2).filter(|pair| pair[0].distance(pair[1]) <= NEAR).count();
+            let read = if near >= CHUNK / 2 {
+                let create = || self.engine.db.raw_iterator_cf_opt(self.family, self.options());
+                self.iterate(chunk, iterator.get_or_insert_with(create))
+            } else {
+                self.look_up(chunk, &options)
+            };
+            let Ok(Cost { lookups, bytes }) = read.map_err(|error| self.fail(error)) else { return };
+            // An iterator that hardly seeks reads ahead, which other threads would only disturb.
+            let is_slow = lookups >= CHUNK / 2
+                && begun.elapsed() >= self.slow_lookup * (lookups + bytes / BYTES_PER_LOOKUP) as u32;
+            if !go_on(is_slow) {
+                return;
+            }
+        }
+    }
+
+    fn options(&self) -> ReadOptions {
+        let mut options = (self.options)();
+        options.fill_cache(self.fills_cache);
+        options
+    }
+
+    fn next_chunk(&self) -> Option<&'a [Wanted]> {
+        self.chunks.lock().next().filter(|_| self.wanted.load(Relaxed) > 0)
+    }
+
+    fn fail(&self, error: ::rocksdb::Error) {
+        self.wanted.store(0, Relaxed);
+        self.error.lock().get_or_insert(error);
+    }
+
+    fn is_wanted(&self, wanted: Wanted) -> bool {
+        wanted.position() < self.wanted.load(Relaxed)
+    }
+
+    fn found(&self, wanted: Wanted, value: &[u8]) {
+        let mut visit = self.visit.lock();
+        if self.is_wanted(wanted) {
+            let left = visit(wanted.position(), value);
+            if left < self.wanted.load(Relaxed) {
+                self.wanted.fetch_min(left, Relaxed);
+            }
+        }
+    }
+
+    fn look_up(&self, chunk: &[Wanted], options: &ReadOptions) -> Result<Cost, ::rocksdb::Error> {
+        let chunk: Vec<(Wanted, Key)> =
+            chunk.iter().filter(|wanted| self.is_wanted(**wanted)).map(|wanted| (*wanted, wanted.key())).collect();
+        let keys = chunk.iter().map(|(_, key)| key);
+        let values = self.engine.db.batched_multi_get_cf_opt(self.family, keys, true, options);
+        let mut cost = Cost { lookups: chunk.len(), bytes: 0 };
+        for ((wanted, _), value) in chunk.iter().zip(values) {
+            if let Some(value) = value? {
+                cost.bytes += value.len();
+                self.found(*wanted, &value);
+            }
+        }
+        Ok(cost)
+    }
+
+    /// Reads keys with an iterator that is new, or has only read earlier keys.
+    fn iterate(&self, chunk: &[Wanted], iterator: &mut DBRawIterator<'_>) -> Result<Cost, ::rocksdb::Error> {
+        let mut cost = Cost::default();
+        let position = |iterator: &DBRawIterator<'_>| Some(Wanted::new(iterator.key()?.try_into().ok()?, 0));
+        let mut at = position(iterator);
+        for &wanted in chunk.iter().filter(|wanted| self.is_wanted(**wanted)) {
+            let (key, mut steps) = (wanted.key(), 0);
+            let target = Wanted::new(&key, 0);
+            while at.is_some_and(|at| at < target && steps + at.distance(target).min(NEAR) <= STEPS) {
+                iterator.next();
+                (at, steps) = (position(iterator), steps + 1);
+            }
+            if at.is_none_or(|at| at < target) {
+                // Seeking would clear the error of a step.
+                iterator.status()?;
+                iterator.seek(key);
+                iterator.status()?;
+                at = position(iterator);
+                cost.lookups += 1;
+            }
+            if at == Some(target)
+                && let Some(value) = iterator.value()
+            {
+                cost.bytes += value.len();
+                self.found(wanted, value);
+            }
+        }
+        Ok(cost)
+    }
 }
 
-/// Returns the value of `key`, at or after the iterator's position. A failed iterator finds nothing.
-fn value_at(iterator: &mut DBRawIterator<'_>, key: &Key) -> Option<Bytes> {
-    let mut steps = 0;
-    while iterator.key().is_some_and(|at| at < &key[..]) {
-        if steps < STEPS {
-            iterator.next()
-        } else {
-            iterator.seek(key)
+#[cfg(test)]
+mod tests {
+    use super::super::super::{Batch, Durability, Engine};
+    use super::super::Options;
+    use super::*;
+
+    #[test]
+    fn only_slow_lookups_get_helpers() {
+        let directory = tempfile::tempdir().unwrap();
+        let engine = RocksDbEngine::open(directory.path(), &Options::replayed()).unwrap();
+        let key = |revision: u32| Wanted(u128::from(revision) << 64).key();
+        let mut batch = Batch::default();
+        (0..20_000).for_each(|n| batch.put(Family::History, key(n).to_vec(), n.to_string()));
+        engine.write(batch, Durability::Synced).unwrap();
+        let helpers = |step: usize, slow_lookup| {
+            let revisions: Vec<u32> = (0..20_000).rev().step_by(step).collect();
+            let keys: Vec<Key> = revisions.iter().copied().map(key).collect();
+            let mut values = vec![Vec::new(); keys.len()];
+            let mut visit = |position: usize, value: &[u8]| {
+                values[position].extend_from_slice(value);
+                usize::MAX
+            };
+            let started =
+                engine.visit_with_helpers(Family::History, &keys, &ReadOptions::default, slow_lookup, &mut visit);
+            assert!(values.iter().zip(revisions).all(|(value, n)| value == n.to_string().as_bytes()), "step {step}");
+            assert_eq!(engine.helpers.0.load(Relaxed), 0);
+            started.unwrap()
+        };
+        // With an iterator, and with lookups.
+        for step in [20, 40] {
+            assert!(helpers(step, Duration::ZERO) > 0);
+            assert_eq!(helpers(step, Duration::from_secs(3_600)), 0);
         }
-        steps += 1;
+        assert_eq!(helpers(2, Duration::ZERO), 0, "adjacent keys need no lookups");
+        let _others: Vec<_> = std::iter::from_fn(|| engine.helpers.try_add()).collect();
+        let keys: Vec<Key> = (0..20_000).step_by(40).map(key).collect();
+        let visit = &mut |_, _: &[u8]| usize::MAX;
+        let started = engine.visit_with_helpers(Family::History, &keys, &ReadOptions::default, Duration::ZERO, visit);
+        assert_eq!(started.unwrap(), 0, "all reads share one limit");
     }
-    let (at, value) = iterator.item()?;
-    (at == key).then(|| Bytes::copy_from_slice(value))
 }

@@ -25,6 +25,7 @@ use super::{Batch, BlobWriter, DamageSignal, Durability, Engine, EngineError, Fa
 use directory::Directory;
 use errors::{engine_error, io_error, is_no_space, is_stall};
 use log::BackgroundError;
+use many::Helpers;
 pub use options::Options;
 use options::family_name;
 
@@ -57,6 +58,7 @@ pub struct RocksDbEngine {
     log: bool,
     /// Options for single reads.
     reads: ReadOptions,
+    helpers: Helpers,
     synced: WriteOptions,
     buffered: WriteOptions,
     /// Number of completed buffered writes, and how many of them were synced.
@@ -129,6 +131,7 @@ impl RocksDbEngine {
             db,
             log,
             reads: ReadOptions::default(),
+            helpers: Helpers::default(),
             synced: write_options(true),
             buffered: write_options(false),
             written: AtomicU64::new(0),

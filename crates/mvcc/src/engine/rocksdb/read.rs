@@ -3,7 +3,7 @@
 use ::rocksdb::{DBRawIterator, ReadOptions, Snapshot};
 use bytes::Bytes;
 
-use super::super::{EngineError, Entry, Family, Read, Scan};
+use super::super::{EngineError, Entry, Family, Read, Scan, VisitValue};
 use super::RocksDbEngine;
 
 impl RocksDbEngine {
@@ -46,8 +46,8 @@ impl Read for RocksDbEngine {
         self.scan_with(family, from, to, ReadOptions::default())
     }
 
-    fn get_many(&self, family: Family, keys: &[[u8; 12]]) -> Result<Vec<Option<Bytes>>, EngineError> {
-        self.get_many_with(family, keys, &self.reads, ReadOptions::default)
+    fn visit_many(&self, family: Family, keys: &[[u8; 12]], visit: &mut VisitValue<'_>) -> Result<(), EngineError> {
+        self.visit_many_with(family, keys, &ReadOptions::default, visit)
     }
 }
 
@@ -82,8 +82,8 @@ impl Read for View<'_> {
         self.engine.scan_with(family, from, to, as_of(&self.snapshot))
     }
 
-    fn get_many(&self, family: Family, keys: &[[u8; 12]]) -> Result<Vec<Option<Bytes>>, EngineError> {
-        self.engine.get_many_with(family, keys, &self.reads, || as_of(&self.snapshot))
+    fn visit_many(&self, family: Family, keys: &[[u8; 12]], visit: &mut VisitValue<'_>) -> Result<(), EngineError> {
+        self.engine.visit_many_with(family, keys, &|| as_of(&self.snapshot), visit)
     }
 }
 

@@ -144,6 +144,16 @@ pub(super) fn many_keys_are_read_in_one_call(storage: &dyn TestStorage) {
         let found = read.get_many(History, &wanted).unwrap();
         let one_by_one: Vec<_> = wanted.iter().map(|key| read.get(History, key).unwrap()).collect();
         assert_eq!(found, one_by_one);
+        for still_wanted in [0, 100] {
+            let mut positions = Vec::new();
+            let mut visit = |position, _: &[u8]| {
+                positions.push(position);
+                still_wanted
+            };
+            read.visit_many(History, &wanted, &mut visit).unwrap();
+            assert!(positions[1..].iter().all(|position| *position < still_wanted), "{positions:?}");
+            assert!((0..still_wanted).all(|n| positions.contains(&n) == found[n].is_some()), "{positions:?}");
+        }
     }
 }
 
