@@ -81,6 +81,19 @@ impl Leaf {
         is_newest.then(|| self.heads.iter().filter(|head| head.is_live()).map(|head| head.change().id).collect())
     }
 
+    /// Returns the changes that a read at `at` finds at these positions. Looks only at the heads if possible.
+    pub(super) fn changes_in(&self, from: usize, to: usize, at: Revision) -> Vec<ChangeId> {
+        let mut changes = Vec::with_capacity(to - from);
+        for (head, i) in self.heads[from..to].iter().zip(from..) {
+            if head.revision() > at {
+                changes.extend(self.entry(i).find(at).map(|found| found.change));
+            } else if head.is_live() {
+                changes.push(head.change().id);
+            }
+        }
+        changes
+    }
+
     /// Iterates over the existing keys at these positions, without looking at the keys or their earlier changes.
     pub(super) fn newest_in(&self, from: usize, to: usize) -> impl Iterator<Item = Newest> {
         self.heads[from..to].iter().filter_map(Head::live)

@@ -212,9 +212,7 @@ impl<'a> LeafRange<'a> {
 
     /// Returns the changes of the keys that exist at the revision of the read.
     pub(crate) fn changes(self) -> Vec<ChangeId> {
-        let mut changes = Vec::with_capacity(self.to - self.from);
-        changes.extend(self.found().map(|(_, change)| change));
-        changes
+        self.leaf.changes_in(self.from, self.to, self.at)
     }
 
     /// Returns the changes that the read finds in the whole leaf, or `None` if the leaf has newer ones.
