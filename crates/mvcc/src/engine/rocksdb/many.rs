@@ -26,7 +26,7 @@ const NEAR: u64 = 32;
 /// Maximum number of entries that an iterator skips instead of seeking.
 const STEPS: u64 = 8;
 
-/// Maximum number of keys whose blocks enter the cache. More would evict everything else, and then each other.
+/// Maximum number of keys for which lookups fill the cache of blocks. More would evict everything else, and then each other.
 const MAX_CACHED_KEYS: usize = 1024;
 
 /// Time of a lookup from which it has probably waited for the disk. From the page cache, it takes about 8 us.
@@ -179,12 +179,12 @@ impl<'a> Many<'a> {
 
     /// Reads chunks while `go_on` agrees, which is told whether the last one has waited for the disk.
     fn work(&self, go_on: &mut dyn FnMut(bool) -> bool) {
-        let (options, mut iterator) = (self.options(), None);
+        let (options, mut iterator) = (self.options(self.fills_cache), None);
         while let Some(chunk) = self.next_chunk() {
             let begun = Instant::now();
             let near = chunk.windows(2).filter(|pair| pair[0].distance(pair[1]) <= NEAR).count();
             let read = if near >= CHUNK / 2 {
-                let create = || self.engine.db.raw_iterator_cf_opt(self.family, self.options());
+                let create = || self.engine.db.raw_iterator_cf_opt(self.family, self.options(false));
                 self.iterate(chunk, iterator.get_or_insert_with(create))
             } else {
                 self.look_up(chunk, &options)
@@ -199,9 +199,9 @@ impl<'a> Many<'a> {
         }
     }
 
-    fn options(&self) -> ReadOptions {
+    fn options(&self, fills_cache: bool) -> ReadOptions {
         let mut options = (self.options)();
-        options.fill_cache(self.fills_cache);
+        options.fill_cache(fills_cache);
         options
     }
 
