@@ -10,8 +10,7 @@ pub use crate::table_rows::TableRows;
 use crate::{Store, View, alarm, identity, lineage, version};
 
 impl Store {
-    /// Starts a snapshot of the current state for a backup, without the members of the cluster. Scans all of history
-    /// once to compute the total size. `server_version` is stored in the header.
+    /// Starts a snapshot of the current state for a backup, without the members of the cluster. `server_version` is stored in the header.
     ///
     /// # Errors
     /// Returns an error if the storage engine fails.
@@ -55,7 +54,7 @@ pub struct RestoreOptions {
 /// Returns a [`RestoreError`] if the snapshot is invalid or the engine fails. The engine's content must not be used
 /// then.
 pub fn restore(
-    reader: &mut impl Read,
+    mut reader: &mut dyn Read,
     engine: &dyn Engine,
     options: &RestoreOptions,
 ) -> Result<Restored, RestoreError> {
@@ -66,7 +65,7 @@ pub fn restore(
     }
     let RestoreOptions { trailer, bump_revision, mark_compacted, drop_alarms, applied } = *options;
     let options = snapshot::RestoreOptions { trailer, bump_revision, mark_compacted, applied };
-    snapshot::restore_with(reader, engine, &options, |key| match key {
+    snapshot::restore_with(&mut reader, engine, &options, |key| match key {
         _ if key.starts_with(alarm::PREFIX) && drop_alarms => RecordAction::Skip,
         // These belong to one member.
         identity::KEY | lineage::FORK_KEY => RecordAction::Refuse,

@@ -20,6 +20,7 @@ pub use damage::DamageSignal;
 pub use error::EngineError;
 
 use std::io;
+use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
@@ -99,6 +100,9 @@ pub type Scan<'a> = Box<dyn Iterator<Item = Result<Entry, EngineError>> + Send +
 /// still wanted: the others are skipped, and 0 ends the read.
 pub type VisitValue<'a> = dyn FnMut(usize, &[u8]) -> usize + Send + 'a;
 
+/// Looks at a key and its value, and decides whether a scan continues.
+pub type Visitor<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
+
 /// Read access, either to the current content of an engine or to a view.
 ///
 /// A read that finds corruption returns [`EngineError::Corrupt`]. It also raises [`Engine::damage`], and the
@@ -116,6 +120,26 @@ pub trait Read: Send + Sync {
     /// # Errors
     /// Returns the errors of [`Read::get`], also from the iterator.
     fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>) -> Result<Scan<'_>, EngineError>;
+
+    /// Like [`Read::scan`], but lends the entries to `visitor` instead of copying them.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Read::get`].
+    fn visit(
+        &self,
+        family: Family,
+        from: &[u8],
+        to: Option<&[u8]>,
+        visitor: &mut Visitor<'_>,
+    ) -> Result<(), EngineError> {
+        for entry in self.scan(family, from, to)? {
+            let (key, value) = entry?;
+            if visitor(&key, &value).is_break() {
+                break;
+            }
+        }
+        Ok(())
+    }
 
     /// Returns the values of many keys, in the same order. More efficient than reading them one by one.
     ///
@@ -177,6 +201,24 @@ pub trait Engine: Read + 'static {
     /// Returns [`EngineError::Full`] or [`EngineError::Io`] for the first failure, and [`EngineError::Failed`] for all
     /// later writes.
     fn write(&self, batch: Batch, durability: Durability) -> Result<(), EngineError>;
+
+    /// Adds any number of entries with ascending keys to history, at less cost than batches. This is not atomic. The
+    /// entries are durable once [`Engine::flush`] returns, but some may survive a crash that earlier buffered writes
+    /// don't.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Engine::write`].
+    fn load_history(&self, entries: &mut dyn Iterator<Item = Entry>) -> Result<(), EngineError> {
+        let mut batch = Batch::default();
+        for (key, value) in entries {
+            // A slice would keep all of its buffer in memory.
+            batch.put(Family::History, key.to_vec(), value.to_vec());
+            if batch.bytes() >= 64 << 10 {
+                self.write(std::mem::take(&mut batch), Durability::Buffered)?;
+            }
+        }
+        self.write(batch, Durability::Buffered)
+    }
 
     /// Makes everything written before this call durable.
     ///

@@ -142,42 +142,41 @@ impl Record {
     /// # Errors
     /// Returns a [`RecordError`] if the data is invalid.
     pub fn decode(id: ChangeId, mut bytes: Bytes) -> Result<Record, RecordError> {
-        let (Head { kind, time_unix_ms, previous, user }, pair) = Head::split(&bytes)?;
-        let (user, key_at) = (user.map(|user| String::from_utf8_lossy(user).into()), key_position(pair)?);
+        let Parts { kind, time_unix_ms, previous, user, pair, key_at } = Parts::parse(&bytes)?;
+        let user = user.map(|user| String::from_utf8_lossy(user).into());
         bytes.advance(bytes.len() - pair.len());
         Ok(Record { id, kind, time_unix_ms, previous, user, pair: bytes, key_at })
     }
 
     /// Returns the encoded pair within an encoded record. Fails if [`Record::decode`] would.
     pub(crate) fn pair_in(bytes: &[u8]) -> Result<&[u8], RecordError> {
-        let (_, pair) = Head::split(bytes)?;
-        key_position(pair).map(|_| pair)
+        Parts::parse(bytes).map(|parts| parts.pair)
     }
 
     /// Decodes an entry of history in the engine.
     pub(crate) fn from_entry((key, value): Entry) -> Result<Record, Error> {
-        let id = ChangeId::from_bytes(&key)
-            .ok_or_else(|| Error::inconsistent(format!("history has the key {}", key.escape_ascii())))?;
+        let id = id_of(&key)?;
         Record::decode(id, value).map_err(|e| Error::unreadable(id, e))
     }
 
     /// Returns the size in bytes as counted by the space quota: the record's key in the engine, and its pair.
     pub fn logical_bytes(&self) -> u64 {
-        (self.pair.len() + size_of::<[u8; 12]>()) as u64
+        logical_bytes(&self.pair)
     }
 }
 
-/// The part of an encoded record that precedes the pair.
-struct Head<'a> {
+/// The parts of an encoded record, for scans that need no [`Record`] of their own.
+pub(crate) struct Parts<'a> {
     kind: ChangeKind,
     time_unix_ms: u64,
     previous: Option<ChangeId>,
     user: Option<&'a [u8]>,
+    pair: &'a [u8],
+    key_at: (u32, u32),
 }
 
-impl Head<'_> {
-    /// Splits an encoded record into its head and its pair.
-    fn split(mut bytes: &[u8]) -> Result<(Head<'_>, &[u8]), RecordError> {
+impl<'a> Parts<'a> {
+    fn parse(mut bytes: &'a [u8]) -> Result<Parts<'a>, RecordError> {
         let first = bytes.try_get_u8().map_err(|_| RecordError::Short)?;
         let kind = match first & !HAS_USER {
             PUT => ChangeKind::Put,
@@ -194,8 +193,32 @@ impl Head<'_> {
             _ => None,
         };
         let user = if first & HAS_USER != 0 { Some(user(&mut bytes)?) } else { None };
-        Ok((Head { kind, time_unix_ms, previous, user }, bytes))
+        Ok(Parts { kind, time_unix_ms, previous, user, pair: bytes, key_at: key_position(bytes)? })
     }
+
+    /// Parses an entry of history in the engine.
+    pub(crate) fn of_entry(key: &[u8], value: &'a [u8]) -> Result<(ChangeId, Parts<'a>), Error> {
+        let id = id_of(key)?;
+        Ok((id, Parts::parse(value).map_err(|e| Error::unreadable(id, e))?))
+    }
+
+    /// Like [`Record::key`].
+    pub(crate) fn key(&self) -> &'a [u8] {
+        &self.pair[self.key_at.0 as usize..self.key_at.1 as usize]
+    }
+
+    /// Like [`Record::logical_bytes`].
+    pub(crate) fn logical_bytes(&self) -> u64 {
+        logical_bytes(self.pair)
+    }
+}
+
+fn id_of(key: &[u8]) -> Result<ChangeId, Error> {
+    ChangeId::from_bytes(key).ok_or_else(|| Error::inconsistent(format!("history has the key {}", key.escape_ascii())))
+}
+
+fn logical_bytes(pair: &[u8]) -> u64 {
+    (pair.len() + size_of::<[u8; 12]>()) as u64
 }
 
 fn varint(bytes: &mut &[u8]) -> Result<u64, RecordError> {

@@ -15,7 +15,7 @@ use crate::{Attachments, ChangeId, Error, LogPosition, work};
 
 /// Number of records (about 0.1 ms) after which a scan yields the CPU. Otherwise the kernel could let other threads
 /// wait for milliseconds.
-const RECORDS_PER_YIELD: usize = 64;
+pub(crate) const RECORDS_PER_YIELD: usize = 64;
 
 /// An immutable view of the store. Needs no locks. While it exists, compaction keeps everything it can read, so hold it
 /// for a request, not for the life of a connection.

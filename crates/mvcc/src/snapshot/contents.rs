@@ -8,7 +8,7 @@ use prost::Message;
 use stentor_proto::snapshot::{BLOCK, read_header};
 use stentor_proto::storagepb::{SnapshotEnd, SnapshotHeader};
 
-use super::frame::{CHECKSUM, Entry, HEAD, Kind, check, parse_head, take_entry};
+use super::frame::{CHECKSUM, Entry, FRAME_BYTES, HEAD, Kind, check, parse_head, take_entry};
 use super::{RestoreError, Trailer, damaged};
 use crate::engine::Family;
 use crate::{ChangeId, Record, meta};
@@ -105,16 +105,19 @@ pub(super) struct FrameReader<R> {
     /// Number of entries so far.
     counts: SnapshotEnd,
     last_change: Option<ChangeId>,
-    has_trailer: bool,
     has_ended: bool,
 }
 
 impl<R: Read> FrameReader<R> {
     pub(super) fn open(reader: R, has_trailer: bool) -> Result<FrameReader<R>, RestoreError> {
-        let mut source = Source { reader, position: 0, trailer: Trailer::default() };
+        let mut source = Source { reader, position: 0, trailer: has_trailer.then(Trailer::default) };
         let header = read_header(&mut source)?;
         let counts = SnapshotEnd::default();
-        Ok(FrameReader { source, header, counts, last_change: None, has_trailer, has_ended: false })
+        Ok(FrameReader { source, header, counts, last_change: None, has_ended: false })
+    }
+
+    pub(super) fn header(&self) -> &SnapshotHeader {
+        &self.header
     }
 
     pub(super) fn into_header(self) -> SnapshotHeader {
@@ -132,7 +135,7 @@ impl<R: Read> FrameReader<R> {
             if end != self.counts {
                 return Err(damaged("entries are missing"));
             }
-            self.source.finish(self.has_trailer)?;
+            self.source.finish()?;
             self.has_ended = true;
             return Ok(None);
         }
@@ -165,13 +168,16 @@ impl<R: Read> FrameReader<R> {
 struct Source<R> {
     reader: R,
     position: u64,
-    trailer: Trailer,
+    /// Missing if the stream has none.
+    trailer: Option<Trailer>,
 }
 
 impl<R: Read> Read for Source<R> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         let len = self.reader.read(into)?;
-        self.trailer.update(&into[..len]);
+        if let Some(trailer) = &mut self.trailer {
+            trailer.update(&into[..len]);
+        }
         self.position += len as u64;
         Ok(len)
     }
@@ -189,27 +195,25 @@ impl<R: Read> Source<R> {
         let (kind, len) = parse_head(head)?;
         // Allocate as data arrives, since a corrupt length could be huge.
         let mut payload = Vec::new();
-        self.by_ref().take(len.into()).read_to_end(&mut payload).map_err(read_error)?;
-        if payload.len() < len as usize {
-            return Err(damaged("it ends too early"));
+        while payload.len() < len as usize {
+            let start = payload.len();
+            payload.resize((len as usize).min(start + 2 * FRAME_BYTES), 0);
+            self.read_exact(&mut payload[start..]).map_err(read_error)?;
         }
         check(head, &payload, self.array::<CHECKSUM>()?)?;
         Ok((kind, payload.into()))
     }
 
     /// Checks what follows the last frame: padding, trailer, and end of the stream.
-    fn finish(&mut self, trailer: bool) -> Result<(), RestoreError> {
+    fn finish(&mut self) -> Result<(), RestoreError> {
         let mut padding = Vec::new();
         let missing = self.position.next_multiple_of(BLOCK) - self.position;
         self.by_ref().take(missing).read_to_end(&mut padding).map_err(read_error)?;
         if padding.len() < missing as usize || padding.iter().any(|byte| *byte != 0) {
             return Err(damaged("its end is cut short or overwritten"));
         }
-        if !trailer {
-            return Ok(());
-        }
-        let expected = self.trailer.clone().finish();
-        if self.array::<32>()? != expected {
+        let Some(trailer) = self.trailer.take() else { return Ok(()) };
+        if self.array::<32>()? != trailer.finish() {
             return Err(damaged("its SHA-256 is another one"));
         }
         match self.read(&mut [0]).map_err(RestoreError::Read)? {

@@ -1,7 +1,10 @@
 //! Frames: entries with a checksum.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use prost::Message as _;
 use prost::encoding::{decode_varint, encode_varint};
+use stentor_proto::snapshot::{BLOCK, encode_header};
+use stentor_proto::storagepb::{SnapshotEnd, SnapshotHeader};
 
 use super::{RestoreError, damaged};
 use crate::engine::Family;
@@ -30,46 +33,97 @@ impl Kind {
     }
 }
 
-/// A frame being filled.
-pub(super) struct Frame(BytesMut);
+/// Encodes a snapshot into a buffer, from which the finished bytes are taken.
+pub(super) struct Encoder {
+    bytes: BytesMut,
+    /// Start of the unfinished frame in `bytes`.
+    open: Option<usize>,
+    /// Number of bytes that were taken.
+    taken: u64,
+    counts: SnapshotEnd,
+}
 
-impl Frame {
-    pub(super) fn new(kind: Kind) -> Frame {
-        let mut bytes = BytesMut::with_capacity(1024);
-        bytes.put_u8(kind.byte());
-        bytes.put_u32(0);
-        Frame(bytes)
-    }
-
-    pub(super) fn is_empty(&self) -> bool {
-        self.0.len() == HEAD
-    }
-
-    pub(super) fn is_full(&self) -> bool {
-        self.0.len() >= FRAME_BYTES
-    }
-
-    pub(super) fn put(&mut self, bytes: &[u8]) {
-        self.0.put_slice(bytes);
+impl Encoder {
+    /// Begins with the header and these records of [`Family::Meta`].
+    pub(super) fn new(header: &SnapshotHeader, mut records: Vec<(Vec<u8>, Vec<u8>)>) -> Encoder {
+        let bytes = BytesMut::from(&encode_header(header)[..]);
+        let mut encoder = Encoder { bytes, open: None, taken: 0, counts: SnapshotEnd::default() };
+        records.sort_unstable();
+        records.iter().for_each(|(key, value)| encoder.entry(Family::Meta, key, value));
+        encoder.finish_frame();
+        encoder
     }
 
     pub(super) fn entry(&mut self, family: Family, key: &[u8], value: &[u8]) {
-        self.0.put_u8(match family {
-            Family::History => 0,
-            Family::Meta => 1,
-        });
-        encode_varint(key.len() as u64, &mut self.0);
-        encode_varint(value.len() as u64, &mut self.0);
-        self.put(key);
-        self.put(value);
+        let start = self.frame(Kind::Entries);
+        let (byte, count) = match family {
+            Family::History => (0, &mut self.counts.history_entries),
+            Family::Meta => (1, &mut self.counts.meta_entries),
+        };
+        *count += 1;
+        self.bytes.put_u8(byte);
+        encode_varint(key.len() as u64, &mut self.bytes);
+        encode_varint(value.len() as u64, &mut self.bytes);
+        self.bytes.put_slice(key);
+        self.bytes.put_slice(value);
+        if self.bytes.len() - start >= FRAME_BYTES {
+            self.finish_frame();
+        }
     }
 
-    pub(super) fn finish(mut self) -> Bytes {
-        let len = (self.0.len() - HEAD) as u32;
-        self.0[1..HEAD].copy_from_slice(&len.to_be_bytes());
-        let crc = crc32c::crc32c(&self.0);
-        self.0.put_u32(crc);
-        self.0.freeze()
+    /// Returns the start of the unfinished frame. Begins one if there is none.
+    fn frame(&mut self, kind: Kind) -> usize {
+        *self.open.get_or_insert_with(|| {
+            self.bytes.put_slice(&[kind.byte(), 0, 0, 0, 0]);
+            self.bytes.len() - HEAD
+        })
+    }
+
+    /// Finishes the current frame, or adds an empty one.
+    pub(super) fn finish_frame(&mut self) {
+        let start = self.frame(Kind::Entries);
+        let frame = &mut self.bytes[start..];
+        let len = (frame.len() - HEAD) as u32;
+        frame[1..HEAD].copy_from_slice(&len.to_be_bytes());
+        let crc = crc32c::crc32c(frame);
+        self.bytes.put_u32(crc);
+        self.open = None;
+    }
+
+    /// Adds the last frame and the padding.
+    pub(super) fn end(&mut self) {
+        self.finish_frame();
+        self.frame(Kind::End);
+        self.bytes.put_slice(&self.counts.encode_to_vec());
+        self.finish_frame();
+        let len = self.taken + self.bytes.len() as u64;
+        self.bytes.put_bytes(0, (len.next_multiple_of(BLOCK) - len) as usize);
+    }
+
+    /// Returns the number of bytes that can be taken.
+    pub(super) fn ready(&self) -> usize {
+        self.open.unwrap_or(self.bytes.len())
+    }
+
+    /// Returns the number of bytes that were taken.
+    pub(super) fn taken(&self) -> u64 {
+        self.taken
+    }
+
+    /// Takes up to `max` bytes.
+    pub(super) fn take(&mut self, max: usize) -> Bytes {
+        let len = self.ready().min(max);
+        self.open = self.open.map(|start| start - len);
+        self.taken += len as u64;
+        self.bytes.split_to(len).freeze()
+    }
+
+    pub(super) fn reserve(&mut self, bytes: usize) {
+        self.bytes.reserve(bytes);
+    }
+
+    pub(super) fn capacity(&self) -> usize {
+        self.bytes.capacity()
     }
 }
 

@@ -2,7 +2,8 @@
 //!
 //! The header is followed by frames. Each has a kind (1 byte), a length (4 bytes), entries,
 //! and a CRC-32C of everything before (4 bytes; all numbers are big endian). An entry has a family (1 byte), the
-//! lengths of key and value (varints), key and value. The last frame contains totals. The stream is padded with zeros
+//! lengths of key and value (varints), key and value. Frames may be empty, and the last one
+//! contains totals. The stream is padded with zeros
 //! to a multiple of 512 bytes. A SHA-256 of everything may be appended ([`Trailer`]).
 //!
 //! A snapshot contains everything that is readable, and nothing that compaction has made unnecessary. Applications with

@@ -1,34 +1,42 @@
 //! Creates snapshots.
 
-use std::collections::VecDeque;
+use std::ops::ControlFlow;
+use std::thread;
 
-use bytes::{Bytes, BytesMut};
-use prost::Message;
+use bytes::Bytes;
 use stentor_proto::Revision;
-use stentor_proto::snapshot::{BLOCK, FORMAT, encode_header};
-use stentor_proto::storagepb::{SnapshotEnd, SnapshotHeader};
+use stentor_proto::snapshot::FORMAT;
+use stentor_proto::storagepb::SnapshotHeader;
 
-use super::frame::{Frame, Kind};
+use super::frame::{Encoder, FRAME_BYTES};
 use crate::engine::Family;
-use crate::{ChangeId, Error, Extension, Record, Store, View, meta};
+use crate::history::record::Parts;
+use crate::read::view::RECORDS_PER_YIELD;
+use crate::{ChangeId, Error, Extension, ProgressLog, Store, View, meta, work};
 
-/// Bytes of frames that are read from history at a time.
-const AHEAD_BYTES: usize = 1 << 20;
+/// Minimum number of bytes that a step reads, since each one has to find its place in history.
+const STEP_BYTES: usize = 512 << 10;
 
-/// Creates a snapshot chunk by chunk. Holds a [`View`], so compaction keeps the data that was not sent yet. Memory use
-/// is limited to about a megabyte and the largest entry.
+/// [Work](work) after which a step ends, even if it has found nothing to keep. About 10 ms.
+const STEP_WORK: u64 = 10_000_000;
+
+/// Creates a snapshot chunk by chunk, in one pass over history. Holds a [`View`], so compaction keeps the data that was
+/// not sent yet. Memory use is limited to about a megabyte, a chunk and the largest entry.
 pub struct SnapshotReader {
-    total: u64,
-    produced: u64,
-    frames: Frames,
-    /// Produced bytes that were not returned yet.
-    ready: BytesMut,
+    view: View,
     header: SnapshotHeader,
+    encoder: Encoder,
+    /// Start of the history that was not read yet; `None` after the end.
+    next: Option<ChangeId>,
+    /// Logical size in bytes of the records that were not read yet, including those that will be left out.
+    unread_bytes: u64,
+    /// Logical size in bytes of the records in the snapshot so far.
+    kept_bytes: u64,
+    progress: ProgressLog,
 }
 
 impl Store {
-    /// Starts a snapshot of the current state. Scans all of history once to compute the total size. `server_version` is
-    /// stored in the header.
+    /// Starts a snapshot of the current state. `server_version` is stored in the header.
     ///
     /// # Errors
     /// Returns an error if the storage engine fails.
@@ -54,41 +62,32 @@ impl<E: Extension> Store<E> {
         let compacted = view.compacted();
         // The snapshot omits everything that reclaiming space would delete.
         meta.extend(compacted.map(|at| (meta::COMPACTION.to_vec(), meta::encode_compaction(at, at, at))));
-        let meta_entries = meta.len() as u64 + 1;
-        let measured = Frames::new(view.clone(), meta_entries).measure()?;
-        let progress = meta::encode_progress(
-            view.revision(),
-            measured.logical_bytes,
-            view.applied(),
-            view.latest_unix_ms(),
-            view.state().sums,
-        );
-        meta.push((meta::PROGRESS.to_vec(), progress));
-        meta.sort_unstable();
-
         let header = SnapshotHeader {
             format: FORMAT,
             revision: view.revision().get(),
             compacted_revision: compacted.map_or(-1, Revision::get),
             total_keys: view.keys(),
-            logical_bytes: measured.logical_bytes,
+            logical_bytes: view.logical_bytes(),
             created_unix_ms: self.now(),
             server_version: server_version.to_owned(),
         };
-        let mut ready = BytesMut::from(&encode_header(&header)[..]);
-        let mut frame = Frame::new(Kind::Entries);
-        meta.iter().for_each(|(key, value)| frame.entry(Family::Meta, key, value));
-        ready.extend_from_slice(&frame.finish());
-        let produced = ready.len() as u64;
-        let total = (produced + measured.bytes).next_multiple_of(BLOCK);
-        Ok(SnapshotReader { total, produced, frames: Frames::new(view.clone(), meta_entries), ready, header })
+        Ok(SnapshotReader {
+            view: view.clone(),
+            encoder: Encoder::new(&header, meta),
+            header,
+            next: Some(Revision::ZERO.into()),
+            unread_bytes: view.logical_bytes(),
+            kept_bytes: 0,
+            progress: ProgressLog::new("taking a snapshot", "bytes", view.logical_bytes()),
+        })
     }
 }
 
 impl SnapshotReader {
-    /// Returns the size of the stream in bytes, without a [trailer](super::Trailer).
-    pub fn total_len(&self) -> u64 {
-        self.total
+    /// Returns an estimate of the bytes that were not returned yet, without a [trailer](super::Trailer). It is 0 only at
+    /// the end. It includes compacted history whose space was not reclaimed, and omits about 15 bytes of each change.
+    pub fn remaining_bytes(&self) -> u64 {
+        self.encoder.ready() as u64 + self.next.map_or(0, |_| self.unread_bytes.max(1))
     }
 
     /// Returns the header of the snapshot.
@@ -99,139 +98,84 @@ impl SnapshotReader {
 
     /// Returns the state in the snapshot.
     pub fn view(&self) -> &View {
-        &self.frames.view
+        &self.view
     }
 
     /// Returns the memory in bytes that holds what was read ahead.
     pub fn buffered_bytes(&self) -> usize {
-        self.ready.capacity() + self.frames.ready_bytes()
+        self.encoder.capacity()
     }
 
-    /// Returns the next `max` bytes. Only the last chunk can be shorter. Returns `None` at the end.
+    /// Returns between one and `max` bytes, or `None` at the end. The first chunk needs no read from disk, and the others
+    /// take a short time even if most of history is left out.
     ///
     /// # Errors
     /// Returns an error if the storage engine fails.
     pub fn next_chunk(&mut self, max: usize) -> Result<Option<Bytes>, Error> {
         let max = max.max(1);
-        while self.ready.len() < max {
-            let Some(frame) = self.frames.next()? else {
-                let missing = (self.total - self.produced) as usize;
-                self.ready.resize(self.ready.len() + missing, 0);
-                self.produced = self.total;
-                break;
-            };
-            self.produced += frame.len() as u64;
-            if self.produced > self.total {
-                return Err(Error::inconsistent("history grew below the revision of a snapshot"));
-            }
-            self.ready.extend_from_slice(&frame);
+        if let Some(from) = self.next.filter(|_| self.encoder.taken() > 0 && self.encoder.ready() < max) {
+            self.step(from, max.max(STEP_BYTES)).inspect_err(|error| self.view.state().engine.damage().raise(error))?;
         }
-        let len = self.ready.len().min(max);
-        Ok((len > 0).then(|| self.ready.split_to(len).freeze()))
-    }
-}
-
-/// Next part of the stream.
-enum Stage {
-    /// Remaining history, starting at this change.
-    History(ChangeId),
-    End,
-    Done,
-}
-
-/// Produces the frames with history, and the last one. The result depends only on the view, so it can be repeated.
-struct Frames {
-    view: View,
-    /// Size in bytes of the records so far.
-    kept_bytes: u64,
-    stage: Stage,
-    ready: VecDeque<Bytes>,
-    counts: SnapshotEnd,
-}
-
-/// Result of a first pass over all frames.
-struct Measured {
-    /// Size of the frames in bytes.
-    bytes: u64,
-    /// Size in bytes of the records, as counted in the progress record.
-    logical_bytes: u64,
-}
-
-impl Frames {
-    fn new(view: View, meta_entries: u64) -> Frames {
-        let stage = Stage::History(ChangeId { revision: Revision::ZERO, sub: 0 });
-        let counts = SnapshotEnd { meta_entries, history_entries: 0 };
-        Frames { view, kept_bytes: 0, stage, ready: VecDeque::new(), counts }
+        Ok(Some(self.encoder.take(max)).filter(|chunk| !chunk.is_empty()))
     }
 
-    /// Produces all frames to measure them.
-    fn measure(mut self) -> Result<Measured, Error> {
-        let mut bytes = 0;
-        while let Some(frame) = self.next()? {
-            bytes += frame.len() as u64;
+    /// Reads history until `wanted` bytes are ready, or the work of a step is done.
+    fn step(&mut self, from: ChangeId, wanted: usize) -> Result<(), Error> {
+        let engine = self.view.state().engine.clone();
+        // Asks the engine, since reclaiming continues while the view is held.
+        let finished = meta::compaction(&*engine)?.map_or(0, |compaction| compaction.finished);
+        let unreclaimed = self.view.compacted().filter(|compacted| compacted.get() > finished);
+        let end = ChangeId::from(self.view.revision().next());
+        self.encoder.reserve(self.unread_bytes.min(wanted as u64) as usize + 2 * FRAME_BYTES);
+        let unread_bytes = self.unread_bytes;
+        let (mut records, mut done, mut stopped) = (0, 0, None);
+        engine.visit(Family::History, &from.to_bytes(), Some(&end.to_bytes()), &mut |key, value| {
+            let (added, work) = work::measure(|| self.add(key, value, unreclaimed));
+            (records, done) = (records + 1, done + work);
+            if records % RECORDS_PER_YIELD == 0 {
+                thread::yield_now();
+            }
+            if added.is_ok() && done < STEP_WORK && self.encoder.ready() < wanted {
+                return ControlFlow::Continue(());
+            }
+            stopped = Some(added);
+            ControlFlow::Break(())
+        })?;
+        self.progress.add(unread_bytes - self.unread_bytes);
+        match stopped.transpose()? {
+            None => self.end(),
+            // Even an empty frame shows the receiver that we are still there.
+            Some(()) if self.encoder.ready() == 0 => self.encoder.finish_frame(),
+            Some(()) => {}
         }
-        Ok(Measured { bytes, logical_bytes: self.kept_bytes })
+        Ok(())
     }
 
-    fn next(&mut self) -> Result<Option<Bytes>, Error> {
-        loop {
-            if let Some(frame) = self.ready.pop_front() {
-                return Ok(Some(frame));
-            }
-            match self.stage {
-                Stage::History(from) => {
-                    self.stage = self.read_history(from)?.map_or(Stage::End, Stage::History);
-                }
-                Stage::End => {
-                    self.stage = Stage::Done;
-                    self.ready.push_back(self.end_frame());
-                }
-                Stage::Done => return Ok(None),
-            }
-        }
-    }
-
-    fn ready_bytes(&self) -> usize {
-        self.ready.iter().map(Bytes::len).sum()
-    }
-
-    fn end_frame(&self) -> Bytes {
-        let mut frame = Frame::new(Kind::End);
-        frame.put(&self.counts.encode_to_vec());
-        frame.finish()
-    }
-
-    /// Adds a part of history to the frames. Returns the position to continue from, if there is more.
-    fn read_history(&mut self, from: ChangeId) -> Result<Option<ChangeId>, Error> {
-        let end = ChangeId { revision: self.view.revision().next(), sub: 0 };
-        let mut frame = Frame::new(Kind::Entries);
-        for record in self.view.records_between(from, end)? {
-            let record = record?;
-            if !self.is_kept(&record) {
-                continue;
-            }
-            frame.entry(Family::History, &record.id.to_bytes(), &record.encode());
+    /// Adds an entry of history, unless reclaiming the space of the compaction at `unreclaimed` would delete it.
+    fn add(&mut self, key: &[u8], value: &[u8], unreclaimed: Option<Revision>) -> Result<(), Error> {
+        work::add_record(value.len());
+        let (id, record) = Parts::of_entry(key, value)?;
+        let is_kept = unreclaimed.filter(|compacted| id.revision < *compacted).is_none_or(|compacted| {
+            let last = self.view.state().index.change_at(record.key(), compacted.previous());
+            last.is_some_and(|last| last.id == id && !last.tombstone)
+        });
+        if is_kept {
+            self.encoder.entry(Family::History, key, value);
             self.kept_bytes += record.logical_bytes();
-            self.counts.history_entries += 1;
-            if frame.is_full() {
-                let full = std::mem::replace(&mut frame, Frame::new(Kind::Entries));
-                self.ready.push_back(full.finish());
-                if self.ready_bytes() >= AHEAD_BYTES {
-                    return Ok(Some(ChangeId { sub: record.id.sub + 1, ..record.id }));
-                }
-            }
         }
-        if !frame.is_empty() {
-            self.ready.push_back(frame.finish());
-        }
-        Ok(None)
+        self.unread_bytes = self.unread_bytes.saturating_sub(record.logical_bytes());
+        self.next = Some(id.next());
+        Ok(())
     }
 
-    /// Returns whether a record exists as long as the view is held: everything except what the current compaction may
-    /// delete.
-    fn is_kept(&self, record: &Record) -> bool {
-        let Some(compacted) = self.view.compacted().filter(|c| record.id.revision < *c) else { return true };
-        let last = self.view.state().index.change_at(record.key(), compacted.previous());
-        last.is_some_and(|last| last.id == record.id && !last.tombstone)
+    /// Adds the record of the store's progress, which has the size of all that was kept.
+    fn end(&mut self) {
+        let view = &self.view;
+        let sums = view.state().sums;
+        let progress =
+            meta::encode_progress(view.revision(), self.kept_bytes, view.applied(), view.latest_unix_ms(), sums);
+        self.encoder.entry(Family::Meta, meta::PROGRESS, &progress);
+        self.encoder.end();
+        self.next = None;
     }
 }

@@ -1,9 +1,11 @@
 //! Restores snapshots.
 
 use std::io::Read;
+use std::{iter, vec};
 
 use bytes::Bytes;
 use prost::Message;
+use stentor_proto::Revision;
 use stentor_proto::storagepb::{Compaction, Progress, SnapshotHeader};
 
 use super::contents::FrameReader;
@@ -11,7 +13,9 @@ use super::frame::Entry;
 use super::{RestoreError, damaged};
 use crate::checksum::Sums;
 use crate::engine::{Batch, Durability, Engine, Family};
-use crate::{LogPosition, Record, meta};
+use crate::store::index_checkpoint::{self, Header};
+use crate::store::runs::Sorter;
+use crate::{LogPosition, ProgressLog, Record, meta};
 
 /// Options for restoring a snapshot.
 #[derive(Clone, Copy, Debug, Default)]
@@ -92,37 +96,115 @@ pub fn restore_with(
     action: impl Fn(&[u8]) -> RecordAction,
 ) -> Result<Restored, RestoreError> {
     refuse_unless_empty(engine)?;
-    let mut frames = FrameReader::open(reader, options.trailer)?;
+    let frames = FrameReader::open(reader as &mut dyn Read, options.trailer)?;
     let mut batch = Batch::default();
     batch.put(Family::Meta, meta::RESTORING, &[][..]);
     engine.write(batch, Durability::Synced)?;
-    let (mut progress, mut compaction) = (None::<Progress>, None);
-    // The snapshot of another store lacks the running checksum, so it begins with the restored changes.
-    let mut converted = Sums::default();
-    while let Some(entries) = frames.next_frame()? {
-        let mut batch = Batch::default();
-        for Entry { family, key, value } in entries {
+    let mut restorer = Restorer {
+        log: ProgressLog::new("restoring a snapshot", "bytes", frames.header().logical_bytes),
+        frames,
+        entries: Vec::new().into_iter(),
+        action: &action,
+        records: Batch::default(),
+        progress: None,
+        compaction: None,
+        converted: Sums::default(),
+        sorter: Sorter::default(),
+    };
+    restorer.load_history(engine)?;
+    restorer.complete(engine, options)
+}
+
+/// Passes the history of a snapshot on to an engine, and collects the rest.
+struct Restorer<'a> {
+    frames: FrameReader<&'a mut dyn Read>,
+    /// The rest of the current frame.
+    entries: vec::IntoIter<Entry>,
+    action: &'a dyn Fn(&[u8]) -> RecordAction,
+    /// Records of the extension.
+    records: Batch,
+    progress: Option<Progress>,
+    compaction: Option<Compaction>,
+    /// The snapshot of another store lacks the running checksum, so it begins with the restored changes.
+    converted: Sums,
+    /// Collects the index, so that opening the store need not read history again.
+    sorter: Sorter,
+    log: ProgressLog,
+}
+
+impl Restorer<'_> {
+    fn load_history(&mut self, engine: &dyn Engine) -> Result<(), RestoreError> {
+        let mut failed = None;
+        let changes = iter::from_fn(|| self.next_change().map_err(|error| failed = Some(error)).ok().flatten());
+        let loaded = engine.load_history(&mut changes.fuse());
+        failed.map_or(loaded.map_err(RestoreError::from), Err)
+    }
+
+    fn next_change(&mut self) -> Result<Option<(Bytes, Bytes)>, RestoreError> {
+        loop {
+            let Some(Entry { family, key, value }) = self.entries.next() else {
+                let Some(entries) = self.frames.next_frame()? else { return Ok(None) };
+                self.log.add(entries.iter().map(|entry| entry.value.len() as u64).sum());
+                self.entries = entries.into_iter();
+                continue;
+            };
             match (family, &key[..]) {
                 (Family::History, _) => {
-                    if progress.as_ref().is_some_and(|progress| progress.history_sum == 0) {
-                        converted.add_change(&Record::from_entry((key.clone(), value.clone()))?);
+                    let record = Record::from_entry((key.clone(), value.clone()))?;
+                    if self.progress.is_some_and(|progress| progress.history_sum == 0) {
+                        self.converted.add_change(&record);
                     }
-                    batch.put(family, key, value);
+                    self.sorter.add(&record)?;
+                    return Ok(Some((key, value)));
                 }
-                (Family::Meta, meta::PROGRESS) => progress = Some(decode(value)?),
-                (Family::Meta, meta::COMPACTION) => compaction = Some(decode(value)?),
-                (Family::Meta, other) => match action(other) {
-                    RecordAction::Restore if !meta::is_own(other) => batch.put(family, key, value),
+                (Family::Meta, meta::PROGRESS) => self.progress = Some(decode(value)?),
+                (Family::Meta, meta::COMPACTION) => self.compaction = Some(decode(value)?),
+                (Family::Meta, other) => match (self.action)(other) {
+                    RecordAction::Restore if !meta::is_own(other) => self.records.put(family, key, value),
                     RecordAction::Skip => {}
                     _ => return Err(RestoreError::UnknownRecord(other.escape_ascii().to_string())),
                 },
             }
         }
-        engine.write(batch, Durability::Buffered)?;
     }
-    let mut progress = progress.ok_or_else(|| damaged("it has no revision"))?;
-    progress.history_sum = progress.history_sum.wrapping_add(converted.history);
-    complete(engine, options, frames.into_header(), progress, compaction)
+
+    /// Writes the records that make the engine a valid store.
+    fn complete(self, engine: &dyn Engine, options: &RestoreOptions) -> Result<Restored, RestoreError> {
+        let Restorer { frames, records: mut batch, progress, compaction, converted, sorter, .. } = self;
+        let header = frames.into_header();
+        let mut progress = progress.ok_or_else(|| damaged("it has no revision"))?;
+        progress.history_sum = progress.history_sum.wrapping_add(converted.history);
+        if progress.revision != header.revision {
+            return Err(damaged("its revisions contradict each other"));
+        }
+        let bump = options.bump_revision;
+        let beyond = || RestoreError::Bump { revision: header.revision, bump };
+        progress.revision = progress.revision.checked_add_unsigned(bump).ok_or_else(beyond)?;
+        if let Some(LogPosition { term, index }) = options.applied {
+            (progress.applied_term, progress.applied_index) = (term, index);
+        }
+        let compaction = match options.mark_compacted {
+            true => Some(Compaction { revision: progress.revision, ..compaction.unwrap_or_default() }),
+            false => compaction,
+        };
+        let revision = |number| Revision::new(number).ok_or_else(|| damaged("a revision is negative"));
+        let checkpoint = Header {
+            revision: revision(progress.revision)?,
+            compacted: revision(compaction.unwrap_or_default().revision)?,
+            history_sum: progress.history_sum,
+        };
+        index_checkpoint::save_sorted(engine, sorter, checkpoint)?;
+        batch.put(Family::Meta, meta::PROGRESS, progress.encode_to_vec());
+        if let Some(compaction) = compaction {
+            batch.put(Family::Meta, meta::COMPACTION, compaction.encode_to_vec());
+        }
+        batch.delete(Family::Meta, meta::RESTORING);
+        engine.flush()?;
+        engine.write(batch, Durability::Synced)?;
+        engine.flush()?;
+        let applied = LogPosition { term: progress.applied_term, index: progress.applied_index };
+        Ok(Restored { revision: progress.revision, applied, header })
+    }
 }
 
 fn refuse_unless_empty(engine: &dyn Engine) -> Result<(), RestoreError> {
@@ -133,40 +215,6 @@ fn refuse_unless_empty(engine: &dyn Engine) -> Result<(), RestoreError> {
         }
     }
     Ok(())
-}
-
-/// Writes the records that make the engine a valid store.
-fn complete(
-    engine: &dyn Engine,
-    options: &RestoreOptions,
-    header: SnapshotHeader,
-    mut progress: Progress,
-    compaction: Option<Compaction>,
-) -> Result<Restored, RestoreError> {
-    if progress.revision != header.revision {
-        return Err(damaged("its revisions contradict each other"));
-    }
-    let bump = options.bump_revision;
-    let beyond = || RestoreError::Bump { revision: header.revision, bump };
-    progress.revision = progress.revision.checked_add_unsigned(bump).ok_or_else(beyond)?;
-    if let Some(LogPosition { term, index }) = options.applied {
-        (progress.applied_term, progress.applied_index) = (term, index);
-    }
-    let compaction = match options.mark_compacted {
-        true => Some(Compaction { revision: progress.revision, ..compaction.unwrap_or_default() }),
-        false => compaction,
-    };
-    let mut batch = Batch::default();
-    batch.put(Family::Meta, meta::PROGRESS, progress.encode_to_vec());
-    if let Some(compaction) = compaction {
-        batch.put(Family::Meta, meta::COMPACTION, compaction.encode_to_vec());
-    }
-    batch.delete(Family::Meta, meta::RESTORING);
-    engine.flush()?;
-    engine.write(batch, Durability::Synced)?;
-    engine.flush()?;
-    let applied = LogPosition { term: progress.applied_term, index: progress.applied_index };
-    Ok(Restored { revision: progress.revision, applied, header })
 }
 
 fn decode<M: Message + Default>(bytes: Bytes) -> Result<M, RestoreError> {

@@ -2,12 +2,10 @@
 
 use std::io::{self, Write};
 
-use prost::Message;
 use stentor_proto::Revision;
-use stentor_proto::snapshot::{BLOCK, encode_header};
-use stentor_proto::storagepb::{SnapshotEnd, SnapshotHeader};
+use stentor_proto::storagepb::SnapshotHeader;
 
-use super::frame::{Frame, Kind};
+use super::frame::Encoder;
 use crate::checksum::Sums;
 use crate::engine::Family;
 use crate::{LogPosition, Record, meta};
@@ -16,10 +14,7 @@ use crate::{LogPosition, Record, meta};
 /// [`Store`](crate::Store), use [`SnapshotReader`](super::SnapshotReader).
 pub struct SnapshotWriter<W> {
     out: W,
-    /// Number of bytes written.
-    position: u64,
-    frame: Frame,
-    counts: SnapshotEnd,
+    encoder: Encoder,
     /// Size in bytes of the records that are still to come, according to the header.
     missing_bytes: u64,
 }
@@ -42,12 +37,9 @@ impl<W: Write> SnapshotWriter<W> {
                 meta::encode_compaction(revision(header.compacted_revision)?, Revision::ZERO, Revision::ZERO);
             meta.push((meta::COMPACTION.to_vec(), compaction));
         }
-        meta.sort_unstable();
-        let mut frame = Frame::new(Kind::Entries);
-        meta.iter().for_each(|(key, value)| frame.entry(Family::Meta, key, value));
-        let counts = SnapshotEnd { meta_entries: meta.len() as u64, history_entries: 0 };
-        let mut writer = SnapshotWriter { out, position: 0, frame, counts, missing_bytes: header.logical_bytes };
-        writer.write(&encode_header(header))?;
+        let mut writer =
+            SnapshotWriter { out, encoder: Encoder::new(header, meta), missing_bytes: header.logical_bytes };
+        writer.write()?;
         Ok(writer)
     }
 
@@ -58,12 +50,8 @@ impl<W: Write> SnapshotWriter<W> {
     pub fn put(&mut self, record: &Record) -> io::Result<()> {
         let missing = self.missing_bytes.checked_sub(record.logical_bytes());
         self.missing_bytes = missing.ok_or_else(|| invalid("the records are larger than the header says"))?;
-        if self.frame.is_full() {
-            self.finish_frame()?;
-        }
-        self.frame.entry(Family::History, &record.id.to_bytes(), &record.encode());
-        self.counts.history_entries += 1;
-        Ok(())
+        self.encoder.entry(Family::History, &record.id.to_bytes(), &record.encode());
+        self.write()
     }
 
     /// Completes the snapshot, without a [trailer](super::Trailer), and returns the output.
@@ -74,24 +62,14 @@ impl<W: Write> SnapshotWriter<W> {
         if self.missing_bytes > 0 {
             return Err(invalid("the records are smaller than the header says"));
         }
-        self.finish_frame()?;
-        let mut end = Frame::new(Kind::End);
-        end.put(&self.counts.encode_to_vec());
-        self.write(&end.finish())?;
-        let padding = self.position.next_multiple_of(BLOCK) - self.position;
-        self.write(&[0; BLOCK as usize][..padding as usize])?;
+        self.encoder.end();
+        self.write()?;
         self.out.flush()?;
         Ok(self.out)
     }
 
-    fn finish_frame(&mut self) -> io::Result<()> {
-        let frame = std::mem::replace(&mut self.frame, Frame::new(Kind::Entries));
-        self.write(&frame.finish())
-    }
-
-    fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.position += bytes.len() as u64;
-        self.out.write_all(bytes)
+    fn write(&mut self) -> io::Result<()> {
+        self.out.write_all(&self.encoder.take(usize::MAX))
     }
 }
 

@@ -6,9 +6,10 @@ use std::io::{self, Read};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use stentor_harness::settings;
+use stentor_mvcc::engine::Family;
 use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
 use stentor_mvcc::snapshot::{RestoreError, RestoreOptions, Restored, Trailer, restore};
-use stentor_mvcc::{LogPosition, Options, Store};
+use stentor_mvcc::{ChangeId, LogPosition, Options, Store};
 use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest};
 use stentor_proto::snapshot::{HeaderError, read_header};
 use stentor_proto::{EtcdError, Revision};
@@ -40,7 +41,7 @@ fn bytes(store: &Store, chunk: usize) -> Vec<u8> {
     while let Some(chunk) = snapshot.next_chunk(chunk).unwrap() {
         bytes.extend_from_slice(&chunk);
     }
-    assert_eq!(bytes.len() as u64, snapshot.total_len());
+    assert_eq!(snapshot.remaining_bytes(), 0);
     bytes
 }
 
@@ -77,10 +78,50 @@ fn restored_snapshots_equal_the_original() {
         assert_eq!(ours.hash_history(revision).unwrap(), theirs.hash_history(revision).unwrap(), "at {revision}");
     }
     assert_eq!(ours.applied(), theirs.applied());
-    assert_eq!(head.logical_bytes, theirs.logical_bytes());
     drop((ours, theirs));
     store.finish_compactions().unwrap();
     assert_eq!(store.view().logical_bytes(), copy.view().logical_bytes(), "compacted records must be left out");
+}
+
+#[test]
+fn snapshots_begin_without_reading_history() {
+    let disk = Disk::new();
+    let store = Store::open(MemoryEngine::open(&disk).unwrap(), Options::default()).unwrap();
+    store.put(PutRequest { key: "k".into(), ..Default::default() }).unwrap();
+    disk.damage(Family::History, &ChangeId::from(store.view().revision()).to_bytes());
+    let mut snapshot = store.snapshot("9.8.7").unwrap();
+    let first = snapshot.next_chunk(1 << 20).unwrap().unwrap();
+    assert_eq!(read_header(&mut &first[..]).unwrap().total_keys, 1);
+    assert!(snapshot.next_chunk(1 << 20).unwrap_err().is_damage());
+}
+
+#[test]
+fn snapshots_do_not_fall_silent_in_compacted_history() {
+    let store = Store::open(engine(), Options::default()).unwrap();
+    for _ in 0..30_000 {
+        store.put(PutRequest { key: "k".into(), ..Default::default() }).unwrap();
+    }
+    store.compact(store.view().revision()).unwrap();
+    let mut snapshot = store.snapshot("9.8.7").unwrap();
+    let (mut bytes, mut remaining) = (Vec::new(), Vec::new());
+    while let Some(chunk) = snapshot.next_chunk(1 << 20).unwrap() {
+        bytes.extend_from_slice(&chunk);
+        remaining.push(snapshot.remaining_bytes());
+    }
+    assert!(remaining.len() > 3 && remaining.is_sorted_by(|a, b| a > b) && remaining.ends_with(&[0]), "{remaining:?}");
+    assert_eq!(bytes.len(), 512);
+    let (copy, _) = restored(&bytes, &RestoreOptions::default()).unwrap();
+    assert_eq!(copy.view().hash_history(0).unwrap(), store.view().hash_history(0).unwrap());
+}
+
+#[test]
+fn restored_stores_open_without_reading_history() {
+    let snapshot = bytes(&filled(), 1 << 20);
+    for (bump_revision, mark_compacted) in [(0, false), (1000, true)] {
+        let options = RestoreOptions { bump_revision, mark_compacted, ..RestoreOptions::default() };
+        let (store, _) = restored(&snapshot, &options).unwrap();
+        assert_eq!(store.index_checkpoint(), Some(store.view().revision()));
+    }
 }
 
 #[test]

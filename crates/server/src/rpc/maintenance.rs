@@ -8,7 +8,6 @@ use async_stream::try_stream;
 use bytes::Bytes;
 use futures::Stream;
 use stentor_dataplane::STALL_TIME;
-use stentor_mvcc::snapshot::Trailer;
 use stentor_node::{Consistency, Leadership, Local, Maintenance, Reads, Writes, store_status};
 use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
 use stentor_proto::etcdserverpb::downgrade_request::DowngradeAction;
@@ -57,11 +56,8 @@ impl MaintenanceService {
     }
 }
 
-/// Size of the messages in which a snapshot is sent, as in etcd.
-const SEND_BYTES: usize = 32 << 10;
-
-/// Size of the chunks in which a snapshot is read.
-const READ_BYTES: usize = 1 << 20;
+/// Size of the messages in which a snapshot is sent. With etcd's 32 KiB, the cost of each message would dominate.
+const CHUNK_BYTES: usize = 512 << 10;
 
 fn part(blob: Bytes, remaining_bytes: u64) -> SnapshotResponse {
     let version = version::ETCD_VERSION.to_owned();
@@ -141,25 +137,17 @@ impl maintenance_server::Maintenance for MaintenanceService {
     async fn snapshot(&self, request: Request<SnapshotRequest>) -> Result<Response<Self::SnapshotStream>, Status> {
         let mut charge = request.extensions().get::<MemoryAccount>().cloned().unwrap_or_default().for_response();
         let mut snapshot = self.maintenance.snapshot(version::STENTOR_VERSION).await.map_err(store_status)?;
-        let mut remaining = snapshot.total_len();
-        info!(bytes = remaining, "sending a snapshot");
+        info!(estimated_bytes = snapshot.remaining_bytes(), "sending a snapshot");
         let (parts, mut taken) = mpsc::channel(1);
         let reading = async move {
-            let mut trailer = Trailer::default();
             loop {
-                // Chunks are larger than messages, since reading each chunk involves another thread.
-                let (rest, chunk) = snapshot.next_chunk(READ_BYTES).await.map_err(store_status)?;
+                let (rest, chunk) = snapshot.next_chunk(CHUNK_BYTES).await.map_err(store_status)?;
                 snapshot = rest;
-                let Some(mut chunk) = chunk else { break };
-                charge.set(chunk.len() + snapshot.buffered_bytes());
-                trailer.update(&chunk);
-                while !chunk.is_empty() {
-                    let blob = chunk.split_to(chunk.len().min(SEND_BYTES));
-                    remaining = remaining.saturating_sub(blob.len() as u64);
-                    send_part(&parts, part(blob, remaining)).await?;
-                }
+                let Some(chunk) = chunk else { break };
+                // The previous chunk may still be in the channel.
+                charge.set(2 * chunk.len() + snapshot.buffered_bytes());
+                send_part(&parts, part(chunk, snapshot.remaining_bytes())).await?;
             }
-            send_part(&parts, part(Bytes::copy_from_slice(&trailer.finish()), 0)).await?;
             snapshot.sent();
             Ok::<_, Status>(())
         };

@@ -11,7 +11,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
-use stentor_mvcc::snapshot::{Trailer, verify};
+use stentor_mvcc::snapshot::verify;
 use stentor_proto::snapshot::{BLOCK, HASH};
 
 use super::Error;
@@ -139,8 +139,6 @@ pub(crate) fn exist(directory: &Path, name: &str) -> io::Result<bool> {
 pub(super) struct Partial {
     file: File,
     path: PathBuf,
-    trailer: Trailer,
-    written: u64,
     /// True if the member's data is on the same file system.
     is_beside_data: bool,
 }
@@ -155,15 +153,13 @@ impl Partial {
         let file = file.map_err(failed("create", path))?;
         let device = |path: &Path| fs::metadata(path).ok().map(|found| found.dev());
         let is_beside_data = data.iter().any(|data| device(data) == device(directory));
-        Ok(Partial { file, path: path.clone(), trailer: Trailer::default(), written: 0, is_beside_data })
+        Ok(Partial { file, path: path.clone(), is_beside_data })
     }
 
-    /// Appends a chunk of a snapshot of `total` bytes, if there is room for all that remains.
-    pub(super) fn append(&mut self, chunk: &[u8], total: u64) -> Result<(), Error> {
+    /// Appends a chunk of a snapshot, if there is also room for the `remaining` bytes.
+    pub(super) fn append(&mut self, chunk: &[u8], remaining: u64) -> Result<(), Error> {
         // This is checked for each chunk, because others use the disk too.
-        ensure_room(free_bytes(&self.file), total - self.written + HASH, self.is_beside_data)?;
-        self.trailer.update(chunk);
-        self.written += chunk.len() as u64;
+        ensure_room(free_bytes(&self.file), chunk.len() as u64 + remaining, self.is_beside_data)?;
         // Sync each chunk, because one large sync at the end could stall writes to the log.
         self.file.write_all(chunk).and_then(|()| self.file.sync_data()).map_err(failed("write", &self.path))?;
         evict(&self.file);
@@ -172,8 +168,8 @@ impl Partial {
 
     /// Completes the file, and verifies it by reading it back. Returns the revision of the snapshot.
     pub(super) fn finish(self) -> Result<i64, Error> {
-        let Partial { mut file, path, trailer, .. } = self;
-        file.write_all(&trailer.finish()).and_then(|()| file.sync_all()).map_err(failed("write", &path))?;
+        let Partial { mut file, path, .. } = self;
+        file.sync_all().map_err(failed("write", &path))?;
         evict(&file);
         file.rewind().map_err(failed("read", &path))?;
         let header = verify(&mut BufReader::new(&file)).map_err(Error::Unverified)?;
@@ -230,6 +226,7 @@ mod tests {
 
     use stentor_mvcc::Store;
     use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
+    use stentor_mvcc::snapshot::Trailer;
 
     use super::*;
 
@@ -238,10 +235,13 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let series = Series::new(directory.path(), "m", 1, 2);
         let store = Store::open(MemoryEngine::open(&Disk::new()).unwrap(), Default::default()).unwrap();
-        let data = store.snapshot("test").unwrap().next_chunk(1 << 20).unwrap().unwrap();
+        let (mut snapshot, mut trailer) = (store.snapshot("test").unwrap(), Trailer::default());
+        let mut data: Vec<u8> = std::iter::from_fn(|| snapshot.next_chunk(1 << 20).unwrap()).flatten().collect();
+        trailer.update(&data);
+        data.extend(trailer.finish());
         for changed in [None, Some(0), Some(60), Some(data.len() - 1)] {
             let mut partial = Partial::create(&series, &[]).unwrap();
-            partial.append(&data, data.len() as u64).unwrap();
+            partial.append(&data, 0).unwrap();
             if let Some(at) = changed {
                 partial.file.write_all_at(&[!data[at]], at as u64).unwrap();
             }

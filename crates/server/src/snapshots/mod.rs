@@ -208,11 +208,11 @@ impl Scheduler {
 
     async fn fill(&self, mut file: Partial) -> Result<Partial, Error> {
         let mut snapshot = self.node.maintenance.snapshot(version::STENTOR_VERSION).await?;
-        let total = snapshot.total_len();
         loop {
             let (rest, chunk) = snapshot.next_chunk(CHUNK_BYTES).await?;
             let Some(chunk) = chunk else { return Ok(file) };
-            let mut writing = pin!(self.blocking(move || file.append(&chunk, total).map(|()| file)));
+            let remaining = rest.remaining_bytes();
+            let mut writing = pin!(self.blocking(move || file.append(&chunk, remaining).map(|()| file)));
             let Ok(written) = timeout(STALL_TIME, &mut writing).await else {
                 // Compaction waits for the snapshot. We wait for the write, so that blocked threads don't pile up.
                 drop(rest);

@@ -221,7 +221,7 @@ async fn answers_to_writes_count_with_their_actual_size() {
 /// An unread snapshot prevents compaction from freeing space, so the store would grow until it rejects writes.
 #[tokio::test(start_paused = true)]
 async fn unread_snapshots_are_aborted() {
-    let server = filled(1000).await;
+    let server = filled(3000).await;
     let mut call = stalled(&server, SNAPSHOT, &SnapshotRequest {}).await;
     let revision = server.put("k00000", "v").await;
     server.kv().compact(CompactionRequest { revision, physical: false }).await.unwrap();

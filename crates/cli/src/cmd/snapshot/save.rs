@@ -1,23 +1,29 @@
 //! `snapshot save`.
 
 use std::fs::File;
-use std::io::{self, IsTerminal as _, Write as _};
+use std::io::{self, IsTerminal as _, Write};
 use std::os::fd::AsFd as _;
 use std::path::Path;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
 use stentor_client::raw::{Error, SnapshotStream};
 use stentor_proto::etcdserverpb::SnapshotResponse;
+use tokio::sync::mpsc;
 
-use super::file::{Partial, STANDARD, failed, verify};
+use super::file::{Partial, STANDARD, failed};
 use super::{kine, stopped, unless_interrupted};
 use crate::cmd::lease_holder::Interrupts;
 use crate::failure::{Exit, Failure, Result, io_text};
 use crate::print::show;
 use crate::progress::Bar;
 use crate::session::Session;
+
+/// Number of chunks that may wait to be written.
+const WAITING_CHUNKS: usize = 8;
+
+/// Number of bytes after which the system is asked to write a file to its disk.
+const WRITE_BACK_BYTES: usize = 2 << 20;
 
 /// Saves a snapshot to FILE.part, and renames it to FILE after verifying and syncing it. Removes the partial file after
 /// a failure.
@@ -31,16 +37,13 @@ pub(super) async fn save(path: &Path, session: &Session) -> Result<()> {
         return to_standard_output(session).await;
     }
     let mut interrupts = Interrupts::listen()?;
-    let mut part = Partial::create(path)?;
+    let part = Partial::create(path)?;
+    let unwritten = |error: io::Error| failed("write", &part.path, &error);
     let version = tokio::select! {
-        fetched = fetch(&mut part, session) => fetched?,
+        fetched = fetch(part.file.try_clone().map_err(unwritten)?, unwritten, session) => fetched?,
         () = interrupts.next() => return Err(stopped()),
     };
-    let verified = unless_interrupted(&mut interrupts, move |stop| {
-        verify(&part.check("verifying", stop)?)?;
-        part.persist()
-    });
-    verified.await?;
+    unless_interrupted(&mut interrupts, move |_| part.persist()).await?;
     let mut out = format!("Snapshot saved at {}\n", path.display());
     if !version.is_empty() {
         out += &format!("Server version {version}\n");
@@ -48,35 +51,66 @@ pub(super) async fn save(path: &Path, session: &Session) -> Result<()> {
     show(out)
 }
 
-/// Writes a snapshot to a file. Returns the server's version, or an empty string if the server doesn't send it.
-async fn fetch(part: &mut Partial, session: &Session) -> Result<String> {
-    let mut download = Download::start(session).await?;
-    while let Some(data) = download.next().await? {
-        part.file.write_all(&data).map_err(|e| failed("write", &part.path, &e))?;
-    }
-    Ok(download.version)
-}
-
-/// Writes a snapshot to standard output. After any failure, the output lacks its hash, so it can't pass for complete.
 async fn to_standard_output(session: &Session) -> Result<()> {
     if io::stdout().is_terminal() {
         return Err(Failure::args("standard output is a terminal: redirect it, or name a file"));
     }
-    let out = Arc::new(File::from(io::stdout().as_fd().try_clone_to_owned()?));
-    let write = async |data: Vec<u8>| {
-        let out = out.clone();
-        // The connection must stay alive while the reader of the pipe is slow.
-        let written = tokio::task::spawn_blocking(move || (&*out).write_all(&data)).await;
-        written.unwrap_or_else(|panicked| Err(io::Error::other(panicked))).map_err(|error| {
-            Failure::new(Exit::Io, format!("the snapshot is incomplete: can't write it ({})", io_text(&error)))
-        })
+    let unwritten = |error: io::Error| {
+        Failure::new(Exit::Io, format!("the snapshot is incomplete: can't write it ({})", io_text(&error)))
     };
+    fetch(io::stdout().as_fd().try_clone_to_owned()?.into(), unwritten, session).await.map(drop)
+}
+
+/// Writes and verifies a snapshot. After any failure, the output lacks its hash, so it can't pass for complete. Returns
+/// the server's version, or an empty string if the server doesn't send it.
+async fn fetch(out: File, unwritten: impl Fn(io::Error) -> Failure, session: &Session) -> Result<String> {
     let mut download = Download::start(session).await?;
-    let mut verifier = Verifier::default();
+    let (chunks, mut waiting) = mpsc::channel::<Bytes>(WAITING_CHUNKS);
+    // On a thread, so that the connection stays alive while a disk or the reader of a pipe is slow.
+    let writing = tokio::task::spawn_blocking(move || {
+        let mut verifier = Verifier::new(WriteBack { file: out, dirty_bytes: 0 });
+        while let Some(data) = waiting.blocking_recv() {
+            verifier.pass(&data)?;
+        }
+        Ok(verifier)
+    });
     while let Some(data) = download.next().await.map_err(|failure| failure.within("the snapshot is incomplete"))? {
-        write(verifier.pass(&data)).await?;
+        if chunks.send(data).await.is_err() {
+            break;
+        }
     }
-    write(verifier.finish()?).await
+    drop(chunks);
+    let written = writing.await.unwrap_or_else(|panicked| Err(io::Error::other(panicked)));
+    if !written.and_then(Verifier::finish).map_err(unwritten)? {
+        return Err(Failure::new(
+            Exit::Error,
+            "the snapshot is damaged, since it doesn't match its hash: save it again",
+        ));
+    }
+    Ok(download.version)
+}
+
+/// A file that goes to its disk as it is written. Gigabytes that are synced at the end would stall a server on the same
+/// disk, and push its store out of the system's cache.
+struct WriteBack {
+    file: File,
+    dirty_bytes: usize,
+}
+
+impl Write for WriteBack {
+    fn write(&mut self, data: &[u8]) -> io::Result<usize> {
+        if self.dirty_bytes >= WRITE_BACK_BYTES {
+            self.dirty_bytes = 0;
+            // This is only a hint, which pipes refuse. Linux starts to write the dirty pages, and drops the others.
+            #[cfg(target_os = "linux")]
+            let _ = rustix::fs::fadvise(&self.file, 0, None, rustix::fs::Advice::DontNeed);
+        }
+        self.file.write(data).inspect(|len| self.dirty_bytes += len)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.file.flush()
+    }
 }
 
 /// A snapshot that is being received, with a progress bar.
@@ -125,27 +159,36 @@ impl Download {
 }
 
 /// Hashes a snapshot that passes through, and holds back the hash at its end until it is known to match.
-#[derive(Default)]
-struct Verifier {
+struct Verifier<W> {
+    out: W,
     hash: Sha256,
     tail: Vec<u8>,
 }
 
-impl Verifier {
-    /// Takes more data. Returns the bytes that can be written.
-    fn pass(&mut self, data: &[u8]) -> Vec<u8> {
-        let mut ready = [&self.tail, data].concat();
-        self.tail = ready.split_off(ready.len().saturating_sub(Sha256::output_size()));
-        self.hash.update(&ready);
-        ready
+impl<W: Write> Verifier<W> {
+    fn new(out: W) -> Verifier<W> {
+        Verifier { out, hash: Sha256::new(), tail: Vec::new() }
     }
 
-    /// Returns the last bytes, if the snapshot is intact.
-    fn finish(self) -> Result<Vec<u8>> {
-        if self.hash.finalize()[..] != self.tail[..] {
-            return Err(Failure::new(Exit::Error, "the snapshot doesn't match its hash: save it again"));
+    fn pass(&mut self, data: &[u8]) -> io::Result<()> {
+        let (body, end) = data.split_at(data.len().saturating_sub(Sha256::output_size()));
+        let surplus = (self.tail.len() + end.len()).saturating_sub(Sha256::output_size());
+        for ready in [&self.tail[..surplus], body] {
+            self.hash.update(ready);
+            self.out.write_all(ready)?;
         }
-        Ok(self.tail)
+        self.tail.drain(..surplus);
+        self.tail.extend_from_slice(end);
+        Ok(())
+    }
+
+    /// Writes the hash if the snapshot is intact, and returns whether it is.
+    fn finish(mut self) -> io::Result<bool> {
+        let is_intact = self.hash.finalize()[..] == self.tail[..];
+        if is_intact {
+            self.out.write_all(&self.tail)?;
+        }
+        Ok(is_intact)
     }
 }
 
@@ -156,12 +199,16 @@ mod tests {
     #[test]
     fn only_an_intact_snapshot_gets_its_hash() {
         let snapshot = [&[7; 512][..], &Sha256::digest([7; 512])].concat();
-        let pass = |data: &[u8]| {
-            let mut verifier = Verifier::default();
-            let written: Vec<u8> = data.chunks(25).flat_map(|chunk| verifier.pass(chunk)).collect();
-            (written, verifier.finish().ok())
-        };
-        assert_eq!(pass(&snapshot), (snapshot[..512].to_vec(), Some(snapshot[512..].to_vec())));
-        assert_eq!((pass(&snapshot[1..]).1, pass(&snapshot[..512]).1, pass(&[]).1), (None, None, None));
+        for chunk_bytes in [25, 32, 100, 544] {
+            let pass = |data: &[u8]| {
+                let mut written = Vec::new();
+                let mut verifier = Verifier::new(&mut written);
+                data.chunks(chunk_bytes).for_each(|chunk| verifier.pass(chunk).unwrap());
+                (verifier.finish().unwrap(), written)
+            };
+            assert_eq!(pass(&snapshot), (true, snapshot.clone()));
+            assert_eq!(pass(&snapshot[1..]), (false, snapshot[1..512].to_vec()));
+            assert!(!pass(&snapshot[..512]).0 && !pass(&[]).0);
+        }
     }
 }

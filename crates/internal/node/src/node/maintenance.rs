@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use prometheus_client::metrics::histogram::Histogram;
 use stentor_metrics::GaugeGuard;
-use stentor_mvcc::snapshot::SnapshotReader;
+use stentor_mvcc::snapshot::{SnapshotReader, Trailer};
 use stentor_mvcc::{Error, KvHash};
 use stentor_proto::Revision;
 use tokio::sync::Notify;
@@ -20,6 +20,9 @@ use crate::semaphore::FairSemaphore;
 
 /// Maximum number of concurrent calls that read the whole store, for each kind of call.
 const MAX_SCANS: usize = 4;
+
+/// Bytes of a snapshot (about 0.1 ms) that are hashed before the thread yields the CPU.
+const HASHED_AT_ONCE: usize = 128 << 10;
 
 /// Measures the duration of successful operations.
 struct Timed {
@@ -37,18 +40,20 @@ impl Timed {
     }
 }
 
-/// A snapshot that is being read.
+/// A snapshot that is being read, followed by its SHA-256.
 pub struct Snapshot {
     reader: SnapshotReader,
+    /// `None` once the hash was returned.
+    trailer: Option<Trailer>,
     semaphore: FairSemaphore,
     workers: Workers,
     timed: Timed,
 }
 
 impl Snapshot {
-    /// Returns the size of the snapshot in bytes.
-    pub fn total_len(&self) -> u64 {
-        self.reader.total_len()
+    /// Returns an estimate of the bytes that remain before the hash. It is 0 only if there are none.
+    pub fn remaining_bytes(&self) -> u64 {
+        self.reader.remaining_bytes()
     }
 
     /// Returns the memory in bytes that holds what was read ahead.
@@ -56,21 +61,29 @@ impl Snapshot {
         self.reader.buffered_bytes()
     }
 
-    /// Reads the next chunk of up to `max_bytes`, or `None` at the end.
+    /// Reads the next chunk of up to `max_bytes`, or `None` at the end. The last chunk is the hash.
     ///
     /// # Errors
     /// Returns an error if the store can't be read, and `Timeout`, `RequestTooManyRequests` or `Stopped` if the read
     /// doesn't get its turn.
     pub fn next_chunk(self, max_bytes: usize) -> BoxFuture<'static, Result<(Snapshot, Option<Bytes>), Error>> {
         Box::pin(async move {
-            let Snapshot { mut reader, semaphore, workers, timed } = self;
-            let read = move || {
-                let chunk = reader.next_chunk(max_bytes);
-                (reader, chunk)
-            };
-            let (reader, chunk) = semaphore.run(workers, read).await?;
-            Ok((Snapshot { reader, semaphore, workers, timed }, chunk?))
+            let (semaphore, workers, mut snapshot) = (self.semaphore.clone(), self.workers, self);
+            let read = move || snapshot.read(max_bytes).map(|chunk| (snapshot, chunk));
+            semaphore.run(workers, read).await?
         })
+    }
+
+    fn read(&mut self, max_bytes: usize) -> Result<Option<Bytes>, Error> {
+        let (Some(chunk), Some(trailer)) = (self.reader.next_chunk(max_bytes)?, &mut self.trailer) else {
+            return Ok(self.trailer.take().map(|trailer| Bytes::copy_from_slice(&trailer.finish())));
+        };
+        for piece in chunk.chunks(HASHED_AT_ONCE) {
+            // Writers may be waiting for this CPU.
+            std::thread::yield_now();
+            trailer.update(piece);
+        }
+        Ok(Some(chunk))
     }
 
     /// Records that the snapshot was sent completely.
@@ -170,7 +183,7 @@ impl Maintenance {
             let (store, semaphore, workers) =
                 (self.local.store.clone(), self.snapshots.clone(), self.local.environment.workers);
             let reader = semaphore.run(workers, move || store.snapshot(version)).await??;
-            Ok(Snapshot { reader, semaphore, workers, timed })
+            Ok(Snapshot { reader, trailer: Some(Trailer::default()), semaphore, workers, timed })
         })
     }
 

@@ -2,23 +2,30 @@
 //! as fast as the receiver accepts it.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use async_stream::stream;
 use bytes::Bytes;
-use futures::Stream;
+use prometheus_client::metrics::counter::Counter;
 use stentor_mvcc::snapshot::SnapshotReader;
+use stentor_proto::peerpb::SnapshotRequest;
 use stentor_proto::peerpb::peer_client::PeerClient;
-use stentor_proto::peerpb::{RaftMessage, SnapshotRequest};
 use stentor_raft::Message;
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use tracing::{info, warn};
 
 use super::event::Event;
 use super::shared::Shared;
 use crate::cluster::membership;
+use crate::environment::Workers;
 
 /// Maximum number of bytes of the store in one request.
 const CHUNK_BYTES: usize = 256 << 10;
+
+/// Time after which a receiver that takes no chunk is given up. Compaction and the log wait for the transfer.
+const STALL_TIME: Duration = Duration::from_secs(60);
 
 /// Sends the current store and reports the result to the driver.
 pub(super) async fn send(shared: Arc<Shared>, to: u64, urls: Vec<String>, message: Message) {
@@ -51,47 +58,69 @@ async fn try_send(shared: &Arc<Shared>, to: u64, url: &str, mut message: Message
     // The store may have advanced since the message was created, so the message gets the position of this view.
     let applied = view.applied();
     message.set_snapshot(applied, &membership(view.members()));
+    drop(view);
     let first = message.to_wire().map_err(|e| Status::internal(e.to_string()))?;
-    info!(bytes = reader.total_len(), index = applied.index, "sending the store to {}", shared.name_of(to));
-    let requests = requests(shared.clone(), to, first, reader);
-    PeerClient::new(channel).snapshot(requests).await?;
-    Ok(applied.index)
+    let first = SnapshotRequest { sender: Some(shared.sender(to)), message: Some(first), chunk: Bytes::new() };
+    info!(
+        estimated_bytes = reader.remaining_bytes(),
+        index = applied.index,
+        "sending the store to {}",
+        shared.name_of(to)
+    );
+    let (requests, queued) = mpsc::channel(2);
+    let sent = parts.metrics.network.outgoing(to).bytes;
+    let mut client = PeerClient::new(channel);
+    tokio::select! {
+        biased;
+        answer = client.snapshot(ReceiverStream::new(queued)) => answer.map(|_| applied.index),
+        Err(error) = feed(first, reader, requests, workers, sent) => Err(error),
+    }
 }
 
-/// Returns the store as a stream of requests. The stream ends early if the store can't be read, which the receiver
-/// detects.
-fn requests(
-    shared: Arc<Shared>,
-    to: u64,
-    first: RaftMessage,
+/// Turns the store into requests. The connection doesn't own the reader, since it keeps a stream that nobody reads.
+async fn feed(
+    mut request: SnapshotRequest,
     mut reader: SnapshotReader,
-) -> impl Stream<Item = SnapshotRequest> + Send {
-    let workers = shared.parts.environment.workers;
-    let sent = shared.parts.metrics.network.outgoing(to).bytes;
-    stream! {
-        yield SnapshotRequest { sender: Some(shared.sender(to)), message: Some(first), chunk: Bytes::new() };
-        loop {
-            let step = workers.blocking(move || {
-                let chunk = reader.next_chunk(CHUNK_BYTES);
-                (reader, chunk)
-            });
-            let Ok((rest, chunk)) = step.await else { return };
-            reader = rest;
-            match chunk {
-                Ok(Some(chunk)) => {
-                    sent.inc_by(chunk.len() as u64);
-                    yield SnapshotRequest { chunk, ..SnapshotRequest::default() };
-                }
-                Ok(None) => return,
-                Err(error) => {
-                    warn!(%error, "can't read the store to send it to another member");
-                    return;
-                }
-            }
-        }
+    requests: mpsc::Sender<SnapshotRequest>,
+    workers: Workers,
+    sent: Counter,
+) -> Result<(), Status> {
+    loop {
+        let len = request.chunk.len();
+        match timeout(STALL_TIME, requests.send(request)).await {
+            Ok(Ok(())) => sent.inc_by(len as u64),
+            // The call has ended, and its answer says why.
+            Ok(Err(_)) => return Ok(()),
+            Err(_) => return Err(Status::deadline_exceeded("it has stopped reading: check its disk and the network")),
+        };
+        let step = workers.blocking(move || (reader.next_chunk(CHUNK_BYTES), reader));
+        let (chunk, rest) = step.await.map_err(|e| Status::unavailable(e.to_string()))?;
+        let Some(chunk) = chunk.map_err(internal)? else { return Ok(()) };
+        (request, reader) = (SnapshotRequest { chunk, ..SnapshotRequest::default() }, rest);
     }
 }
 
 fn internal(error: stentor_mvcc::Error) -> Status {
     Status::internal(error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
+    use stentor_mvcc::{CompactionStep, Store};
+    use tokio::time::Instant;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_receiver_that_stops_reading_does_not_block_compaction() {
+        let store = Store::open(MemoryEngine::open(&Disk::new()).unwrap(), Default::default()).unwrap();
+        let reader = store.snapshot("test").unwrap();
+        store.compact(store.view().revision()).unwrap();
+        assert_eq!(store.compact_step(1).unwrap(), CompactionStep::Waiting);
+        let ((requests, _unread), begun) = (mpsc::channel(1), Instant::now());
+        let fed = feed(SnapshotRequest::default(), reader, requests, Workers::Tasks, Counter::default()).await;
+        assert_eq!((fed.unwrap_err().code(), begun.elapsed()), (tonic::Code::DeadlineExceeded, STALL_TIME));
+        assert_ne!(store.compact_step(1).unwrap(), CompactionStep::Waiting);
+    }
 }

@@ -2,6 +2,7 @@
 
 mod directory;
 mod errors;
+mod load;
 mod log;
 mod manifest;
 mod many;
@@ -21,7 +22,7 @@ use ::rocksdb::{
 use bytes::Bytes;
 
 use super::failure::Failure;
-use super::{Batch, BlobWriter, DamageSignal, Durability, Engine, EngineError, Family, Op, Read, Sizes};
+use super::{Batch, BlobWriter, DamageSignal, Durability, Engine, EngineError, Entry, Family, Op, Read, Sizes};
 use directory::Directory;
 use errors::{engine_error, io_error, is_no_space, is_stall};
 use log::BackgroundError;
@@ -302,6 +303,10 @@ impl Engine for RocksDbEngine {
                 Durability::Buffered => Ok(()),
             }
         })
+    }
+
+    fn load_history(&self, entries: &mut dyn Iterator<Item = Entry>) -> Result<(), EngineError> {
+        self.writing(|| self.load_tables(entries, load::TABLE_BYTES))
     }
 
     fn sync(&self) -> Result<(), EngineError> {

@@ -91,6 +91,11 @@ impl Options {
     }
 }
 
+/// Settings for tables of history that are written outside of the database.
+pub(super) fn table_options() -> DbOptions {
+    family_options(&Cache::new_lru_cache(0), 0)
+}
+
 pub(super) fn family_name(family: Family) -> &'static str {
     match family {
         Family::History => "history",

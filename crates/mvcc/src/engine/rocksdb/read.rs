@@ -3,7 +3,7 @@
 use ::rocksdb::{DBRawIterator, ReadOptions, Snapshot};
 use bytes::Bytes;
 
-use super::super::{EngineError, Entry, Family, Read, Scan, VisitValue};
+use super::super::{EngineError, Entry, Family, Read, Scan, VisitValue, Visitor};
 use super::RocksDbEngine;
 
 impl RocksDbEngine {
@@ -23,8 +23,18 @@ impl RocksDbEngine {
         family: Family,
         from: &[u8],
         to: Option<&[u8]>,
-        mut options: ReadOptions,
+        options: ReadOptions,
     ) -> Result<Scan<'_>, EngineError> {
+        Ok(Box::new(Entries { engine: self, iterator: Some(self.seek(family, from, to, options)?) }))
+    }
+
+    fn seek(
+        &self,
+        family: Family,
+        from: &[u8],
+        to: Option<&[u8]>,
+        mut options: ReadOptions,
+    ) -> Result<DBRawIterator<'_>, EngineError> {
         // RocksDB increases its readahead as a scan continues. A fixed readahead is no faster for long scans, and makes
         // short ones a hundred times slower.
         options.fill_cache(false);
@@ -33,7 +43,7 @@ impl RocksDbEngine {
         }
         let mut iterator = self.db.raw_iterator_cf_opt(self.family(family)?, options);
         iterator.seek(from);
-        Ok(Box::new(Entries { engine: self, iterator: Some(iterator) }))
+        Ok(iterator)
     }
 }
 
@@ -44,6 +54,20 @@ impl Read for RocksDbEngine {
 
     fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>) -> Result<Scan<'_>, EngineError> {
         self.scan_with(family, from, to, ReadOptions::default())
+    }
+
+    fn visit(
+        &self,
+        family: Family,
+        from: &[u8],
+        to: Option<&[u8]>,
+        visitor: &mut Visitor<'_>,
+    ) -> Result<(), EngineError> {
+        let mut iterator = self.seek(family, from, to, ReadOptions::default())?;
+        while iterator.item().is_some_and(|(key, value)| visitor(key, value).is_continue()) {
+            iterator.next();
+        }
+        iterator.status().map_err(|error| self.read_error(error))
     }
 
     fn visit_many(&self, family: Family, keys: &[[u8; 12]], visit: &mut VisitValue<'_>) -> Result<(), EngineError> {

@@ -356,7 +356,7 @@ impl<P: TestStorage> Harness<P> {
         while let Some(chunk) = snapshot.next_chunk(777).map_err(|e| e.to_string())? {
             bytes.extend_from_slice(&chunk);
         }
-        ensure!(bytes.len() as u64 == snapshot.total_len(), "{} bytes of {}", bytes.len(), snapshot.total_len());
+        ensure!(snapshot.remaining_bytes() == 0, "{} bytes remain at the end", snapshot.remaining_bytes());
         drop(snapshot);
         let storage = self.storage.another();
         let engine = storage.open();
@@ -369,7 +369,7 @@ impl<P: TestStorage> Harness<P> {
         self.store().replace(engine.clone()).map_err(|e| format!("replacing: {e}"))?;
         ensure!(self.store().view().checksum() == view.checksum(), "the snapshot has lost the checksum");
         self.engine = Some(engine);
-        self.checkpoint = None;
+        self.checkpoint = Some((self.model.revision(), self.model.compacted));
         self.replaced_storage.push(std::mem::replace(&mut self.storage, storage));
         self.durable = self.log.len() as u64;
         (self.working, self.interrupted) = (false, false);

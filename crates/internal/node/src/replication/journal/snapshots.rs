@@ -100,7 +100,7 @@ async fn write(local: &Local, database: &dyn Database) -> Result<(), JournalErro
     let (view, reader) = opened.await.map_err(stopping)??;
     let (Cursor { place, bytes, .. }, index) = (cursor_of(view.journal_cursor()), view.applied().index);
     drop(view);
-    let size = reader.total_len();
+    let size = reader.remaining_bytes();
     let snapshot =
         upload(database, reader, place, Summary { index, bytes, needs_bump: false }, &local.environment).await?;
     if local.integrity.is_disputed() || local.integrity.check().is_err() {
@@ -108,7 +108,7 @@ async fn write(local: &Local, database: &dyn Database) -> Result<(), JournalErro
     }
     publish(database, snapshot).await?;
     let took_ms = begun.elapsed().as_millis() as u64;
-    info!(position = place.position, bytes = size, took_ms, "wrote a snapshot to the database");
+    info!(position = place.position, estimated_bytes = size, took_ms, "wrote a snapshot to the database");
     Ok(())
 }
 
@@ -138,7 +138,7 @@ pub(super) async fn upload(
     environment: &Environment,
 ) -> Result<Snapshot, JournalError> {
     let id = start(database, environment).await?;
-    let piece_bytes = reader.total_len().div_ceil(MIN_PIECES).min(PIECE_BYTES) as usize;
+    let piece_bytes = reader.remaining_bytes().div_ceil(MIN_PIECES).min(PIECE_BYTES) as usize;
     let mut written = Vec::new();
     loop {
         let step = environment.workers.blocking(move || (reader.next_chunk(piece_bytes), reader));
