@@ -15,7 +15,7 @@ use stentor_proto::{EtcdError, Revision};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
-use crate::list::{ENTRY_BYTES, List, Start, entries};
+use crate::list::{ENTRY_BYTES, List, ListError, Listed, Start, batches, revision_of};
 use crate::pair::to_wire;
 use crate::relay::Relay;
 use crate::verify::{self, RUSH_TIME, VerifyError};
@@ -23,6 +23,10 @@ use crate::{alarm, compaction, prefix};
 
 /// Delay before a retry. The client has its own retries, so a failure that gets here needs time or an operator.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// Maximum time for which changes wait for a comparison while the relay serves nobody. It is far below the five minutes
+/// of history that Kubernetes keeps.
+const HOLD_TIME: Duration = Duration::from_secs(30);
 
 /// Reason why a relay can't continue its copy.
 #[derive(Debug, thiserror::Error)]
@@ -65,6 +69,9 @@ pub enum CopyError {
     /// The source sent a change that this version doesn't know.
     #[error("the source sends a kind of event that this version doesn't know: run a newer version")]
     UnknownEvent,
+    /// The temporary file of the first copy can't be written or read.
+    #[error("can't use a temporary file in --data-dir, which needs room for twice the source's data: {0}")]
+    Spool(#[source] std::io::Error),
     /// The local store can't be written.
     #[error(transparent)]
     Halted(#[from] Halt),
@@ -83,13 +90,17 @@ impl CopyError {
 
 /// Copies all changes until an error makes that impossible.
 pub(crate) async fn run(relay: &Relay) -> CopyError {
-    let is_new = relay.node().view().compacted().is_none();
-    if is_new && let Err(error) = first_copy(relay).await {
-        return error;
-    }
+    let listed = match relay.node().view().compacted() {
+        Some(_) => Listed::default(),
+        None => match Box::pin(first_copy(relay)).await {
+            Ok(listed) => listed,
+            Err(error) => return error,
+        },
+    };
     let catching_up = async {
         catch_up(relay).await;
-        // A connected copy has passed `check_history`. The sender lives as long as the relay.
+        relay.verification.verified().await;
+        // The sender lives as long as the relay.
         let _ = relay.status().wait_for(|status| status.is_connected).await;
         // Only the recorded result is needed.
         let _ = relay.ensure_unfenced(alarm::MAX_AGE).await;
@@ -97,13 +108,13 @@ pub(crate) async fn run(relay: &Relay) -> CopyError {
         match compaction::run(relay).await {}
     };
     tokio::select! {
-        error = copy_all_changes(relay, is_new.then(Instant::now)) => error,
+        error = copy_all_changes(relay, listed) => error,
         error = catching_up => error,
     }
 }
 
 /// Copies all keys of the source into the empty store.
-async fn first_copy(relay: &Relay) -> Result<(), CopyError> {
+async fn first_copy(relay: &Relay) -> Result<Listed, CopyError> {
     let view = relay.node().view();
     // A single member starts again with an empty store. A cluster can't do that, so its new leader completes the copy.
     if view.is_relay() && view.members().iter().count() == 1 {
@@ -112,25 +123,20 @@ async fn first_copy(relay: &Relay) -> Result<(), CopyError> {
     wait_while_fenced(relay).await;
     info!("copying all keys of the source");
     let mut start = if view.is_relay() { Start::Newest } else { Start::WithHistory };
-    let mut list = loop {
-        match List::read(relay.source(), start).await {
+    let list = loop {
+        match List::read(relay, start, Some(&view).filter(|view| view.is_relay())).await {
             Ok(list) => break list,
             // The source was compacted meanwhile. The newest revision will stay readable for longer than older ones.
-            Err(error) if error.kind() == ErrorKind::Compacted => start = Start::Newest,
-            Err(error) => retry_after(relay, error).await?,
+            Err(ListError::Source(error)) if error.kind() == ErrorKind::Compacted => start = Start::Newest,
+            Err(ListError::Source(error)) => retry_after(relay, error).await?,
+            Err(ListError::Copy(error)) => return Err(error),
         }
     };
-    if view.is_relay() && !list.continue_copy(&view).map_err(Halt::from)? {
-        return Err(CopyError::Incomplete);
-    }
     drop(view);
-    let revision = list.revision.get();
-    for entry in list.into_entries() {
-        apply(relay, entry).await?;
-    }
+    let listed = list.apply().await?;
     relay.metrics.lists.inc();
-    info!(revision, "copied all keys, continuing with later changes");
-    Ok(())
+    info!(revision = relay.revision().get(), "copied all keys, continuing with later changes");
+    Ok(listed)
 }
 
 /// Waits while the source has a CORRUPT alarm. Otherwise a promoted member that has lost its data directory would serve
@@ -166,11 +172,14 @@ async fn catch_up(relay: &Relay) {
     }
 }
 
-/// Copies changes, with a new watch whenever one ends. `listed_at` is set if the copy is new.
-async fn copy_all_changes(relay: &Relay, mut listed_at: Option<Instant>) -> CopyError {
+/// Copies changes, with a new watch whenever one ends.
+async fn copy_all_changes(relay: &Relay, mut listed: Listed) -> CopyError {
     loop {
-        let watched = watch(relay).await;
-        let is_new = listed_at.take().is_some_and(|at| at.elapsed() < RUSH_TIME);
+        let watched = match listed.watch.take() {
+            Some(watch) => Ok(watch),
+            None => watch(relay, relay.revision()).await,
+        };
+        let is_new = listed.at.take().is_some_and(|at| at.elapsed() < RUSH_TIME);
         let ended = match watched {
             Ok(mut watch) => tokio::select! {
                 never = prefix::request_progress(relay, watch.control()) => match never {},
@@ -190,9 +199,9 @@ async fn copy_all_changes(relay: &Relay, mut listed_at: Option<Instant>) -> Copy
     }
 }
 
-/// Watches the changes after the local revision. Waits while the source is unavailable.
-async fn watch(relay: &Relay) -> Result<Watch, Error> {
-    let seen = ReadPoint::in_cluster(relay.revision(), relay.node().identity().cluster_id);
+/// Watches the changes after a revision. Waits while the source is unavailable.
+pub(crate) async fn watch(relay: &Relay, after: Revision) -> Result<Watch, Error> {
+    let seen = ReadPoint::in_cluster(after, relay.node().identity().cluster_id);
     let watch = relay.source().client().watch(prefix::watched_keys(relay.source()).await).after(seen);
     // This also gives it its own stream. On a shared one, watchers of clients could delay progress notifications.
     let watch = watch.backpressure();
@@ -203,7 +212,8 @@ async fn watch(relay: &Relay) -> Result<Watch, Error> {
 /// Checks that the source was not restored from a backup, before its changes are copied. A copy that `is_new` needs no
 /// comparison of all keys. The inner error is one that a retry may fix.
 ///
-/// Clients can't wait for the comparison of a large copy, so it continues in the background if the relay serves any.
+/// The comparison of a large copy continues in the background. Clients can't wait for it, and the source would compact the
+/// changes that are held back.
 async fn check_history(relay: &Relay, is_new: bool) -> Result<Result<(), Error>, CopyError> {
     match verify::recent_changes(relay).await {
         Ok(()) => {}
@@ -216,6 +226,7 @@ async fn check_history(relay: &Relay, is_new: bool) -> Result<Result<(), Error>,
         return Ok(Ok(()));
     }
     relay.verification.resumed();
+    let begun = Instant::now();
     loop {
         match relay.source().has_revision(relay.revision()).await {
             Ok(true) => {}
@@ -223,7 +234,8 @@ async fn check_history(relay: &Relay, is_new: bool) -> Result<Result<(), Error>,
             Ok(false) => return Err(CopyError::Compacted),
             Err(error) => return Ok(Err(error)),
         }
-        if timeout(RUSH_TIME, relay.verification.verified()).await.is_ok() || relay.status().borrow().is_ready {
+        let is_verified = timeout(RUSH_TIME, relay.verification.verified()).await.is_ok();
+        if is_verified || relay.status().borrow().is_ready || begun.elapsed() >= HOLD_TIME {
             return Ok(Ok(()));
         }
     }
@@ -275,31 +287,30 @@ async fn copy_changes(relay: &Relay, watch: &mut Watch, is_new: bool) -> Result<
             ended => {
                 relay.verification.interrupted();
                 changes.apply(relay).await?;
-                return Ok(match ended {
-                    Some(Err(error)) => error,
-                    _ => {
-                        // Only a cancelled watch does this, and nothing cancels this one.
-                        bug!("the watch of the source has ended without an error");
-                        return Err(Halt::Internal("the watch of the source has ended").into());
-                    }
-                });
+                return ended.and_then(Result::err).ok_or_else(ended_without_error);
             }
         }
     }
 }
 
+/// Reports a watch that has ended without an error. Only a cancelled one does this, and nothing cancels that of the copy.
+pub(crate) fn ended_without_error() -> CopyError {
+    bug!("the watch of the source has ended without an error");
+    Halt::Internal("the watch of the source has ended").into()
+}
+
 /// Changes that were received, but not applied yet.
 #[derive(Default)]
-struct Changes {
-    events: Vec<Event>,
+pub(crate) struct Changes {
+    pub(crate) events: Vec<Event>,
     /// Size of keys and values.
-    bytes: usize,
+    pub(crate) bytes: usize,
     /// Revision up to which the changes are complete; zero if nothing was received.
-    revision: Revision,
+    pub(crate) revision: Revision,
 }
 
 impl Changes {
-    fn add(&mut self, batch: Batch, prefix: &[u8]) -> Result<(), CopyError> {
+    pub(crate) fn add(&mut self, batch: Batch, prefix: &[u8]) -> Result<(), CopyError> {
         self.revision = batch.revision();
         for event in batch.into_iter().filter(|event| event.kv().key().starts_with(prefix)) {
             let kind = match event.kind() {
@@ -320,15 +331,19 @@ impl Changes {
             return Ok(());
         }
         relay.metrics.events.inc_by(events.len() as u64);
-        for entry in entries(events.into_iter(), revision, Revision::ZERO) {
-            apply(relay, entry).await?;
+        let mut rest = batches(events.into_iter(), ENTRY_BYTES).peekable();
+        loop {
+            let events = rest.next().unwrap_or_default();
+            if rest.peek().is_none() {
+                return apply(relay, Relayed { revision: revision.get(), events, compacted: 0 }).await;
+            }
+            apply(relay, Relayed { revision: events.last().map_or(0, revision_of), events, compacted: 0 }).await?;
         }
-        Ok(())
     }
 }
 
 /// Applies changes to the local store. Repeats them if the result is unknown, which has no further effect.
-async fn apply(relay: &Relay, changes: Relayed) -> Result<(), CopyError> {
+pub(crate) async fn apply(relay: &Relay, changes: Relayed) -> Result<(), CopyError> {
     loop {
         let error = match relay.node().writes.apply_relayed(changes.clone()).await {
             Ok(_) => return Ok(()),
@@ -345,7 +360,7 @@ async fn apply(relay: &Relay, changes: Relayed) -> Result<(), CopyError> {
 }
 
 /// Returns after a pause if a retry can help against an error of the source.
-async fn retry_after(relay: &Relay, error: Error) -> Result<(), CopyError> {
+pub(crate) async fn retry_after(relay: &Relay, error: Error) -> Result<(), CopyError> {
     match error.kind() {
         ErrorKind::Compacted => {
             // If the source is a relay that has given up its copy, watchers could resume after its restart.

@@ -8,6 +8,7 @@
 //! | `relay` | the local copy: its revision and its state |
 //! | `run` | background work of each member: only the leader copies |
 //! | `list`, `copy` | create the copy from a list, and keep it up to date with a watch |
+//! | `spool` | sorts a list that is larger than memory |
 //! | `verify` | compares the copy with the source, to notice a restore from a backup |
 //! | `alarm` | notices that another relay has fenced the source |
 //! | `prefix` | advances the revision of a copy that has only some keys |
@@ -32,6 +33,7 @@ mod relay;
 pub mod requests;
 mod run;
 mod source;
+mod spool;
 mod verify;
 
 pub use copy::CopyError;

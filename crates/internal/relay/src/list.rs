@@ -1,22 +1,35 @@
 //! The first copy: one list of all keys, as log entries.
-
-use std::collections::HashSet;
+//!
+//! A store takes changes only in the order of their revisions, so nothing can be applied before the list has ended. For
+//! a large source, this and the applying take longer than the source keeps its history. So a list of several pages has
+//! a watch, whose changes are applied after it. If the source compacts the revision of the list, the other pages are
+//! read at a later one, without the pairs that the watch brings. The copy is then complete from that revision on.
 
 use bytes::Bytes;
+use futures::FutureExt as _;
+use futures::stream::FusedStream as _;
 use prost::Message as _;
-use stentor_client::KeyValue;
-use stentor_proto::etcdserverpb::RangeRequest;
+use stentor_client::{Error, ErrorKind, KeyValue, Watch, WatchItem};
+use stentor_mvcc::ProgressLog;
+use stentor_node::Halt;
 use stentor_proto::mvccpb::{self, Event, event::EventType};
 use stentor_proto::storagepb::Relayed;
 use stentor_proto::{KeyRange, Revision};
 use stentor_state::View;
+use tokio::time::{Instant, timeout};
 
 use crate::compaction::oldest_revision;
+use crate::copy::{self, Changes, CopyError};
 use crate::pair::to_wire;
-use crate::source::Source;
+use crate::prefix::REPEAT_INTERVAL;
+use crate::relay::Relay;
+use crate::spool::Spool;
 
 /// Approximate size of a log entry in bytes.
 pub(crate) const ENTRY_BYTES: usize = 1 << 20;
+
+/// Size of the changes that are taken from the watch after each page or log entry, at most.
+const COLLECTED_BYTES: usize = 16 << 20;
 
 /// Number of older revisions that a new relay copies too, if the source still has them. Clients that resume their
 /// watches after a restart of the relay then find what they have missed.
@@ -31,88 +44,202 @@ pub(crate) enum Start {
     WithHistory,
 }
 
-/// All pairs of the source at a revision.
-pub(crate) struct List {
-    pub(crate) revision: Revision,
-    /// Sorted by revision.
-    pairs: Vec<KeyValue>,
-    /// Keys of an incomplete copy that no longer exist.
-    deleted: Vec<Bytes>,
+/// Reason why a list has failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ListError {
+    /// Another list may succeed.
+    #[error(transparent)]
+    Source(#[from] Error),
+    #[error(transparent)]
+    Copy(#[from] CopyError),
 }
 
-impl List {
-    /// Lists all pairs of the source.
-    pub(crate) async fn read(source: &Source, start: Start) -> stentor_client::Result<List> {
-        let (client, newest) = (source.client(), source.newest().await?.revision());
+/// What is known about the source since a copy was listed.
+#[derive(Default)]
+pub(crate) struct Listed {
+    /// When the copy was complete; `None` if the source may have been restored before.
+    pub(crate) at: Option<Instant>,
+    /// A watch that continues after the copy.
+    pub(crate) watch: Option<Watch>,
+}
+
+/// All pairs of the source at a revision, and its changes since then.
+pub(crate) struct List<'a> {
+    relay: &'a Relay,
+    /// Revision of the first page.
+    revision: Revision,
+    /// Revision of the last page.
+    complete: Revision,
+    /// Revision up to which the spool has had all changes.
+    seen: Revision,
+    spool: Spool,
+    /// Number of events that the spool has had.
+    events: u64,
+    watch: Option<Watch>,
+    is_interrupted: bool,
+    progress_requested: Instant,
+}
+
+impl<'a> List<'a> {
+    /// Lists all pairs of the source. `copied` is the store if it contains the beginning of an older list.
+    pub(crate) async fn read(relay: &'a Relay, start: Start, copied: Option<&View>) -> Result<List<'a>, ListError> {
+        let source = relay.source();
+        let newest = source.newest().await?.revision();
         let older = Revision::new(newest.get() - OLDER_REVISIONS).unwrap_or_default().max(Revision::FIRST);
-        let from = match start {
+        let revision = match start {
             Start::Newest => newest,
             Start::WithHistory => oldest_revision(source, older).await?,
         };
-        let mut pages = client.list(source.keys()).at(from).pages();
-        let mut pairs = Vec::new();
-        while let Some(page) = pages.next().await {
-            pairs.extend(page?);
+        if copied.is_some_and(|view| revision <= view.revision()) {
+            return Err(CopyError::Incomplete.into());
         }
-        pairs.sort_by_key(KeyValue::mod_revision);
-        Ok(List { revision: from, pairs, deleted: Vec::new() })
+        let mut list = List {
+            relay,
+            revision,
+            complete: revision,
+            seen: revision,
+            spool: Spool::new(relay.node().local.environment.workers, source.directory()),
+            events: 0,
+            watch: None,
+            is_interrupted: false,
+            progress_requested: Instant::now(),
+        };
+        list.read_pages(copied).await?;
+        while list.seen < list.complete {
+            list.collect(true).await?;
+        }
+        Ok(list)
     }
 
-    /// Prepares the list for a store that contains the beginning of an older list. Returns false if they don't belong
-    /// to the same history.
-    pub(crate) fn continue_copy(&mut self, view: &View) -> Result<bool, stentor_mvcc::Error> {
-        if self.revision <= view.revision() {
-            return Ok(false);
+    async fn read_pages(&mut self, copied: Option<&View>) -> Result<(), ListError> {
+        let source = self.relay.source();
+        let (client, mut last, mut progress) = (source.client(), Bytes::new(), None);
+        let mut pages = client.list(source.keys()).at(self.revision).pages();
+        while let Some(page) = pages.next().await {
+            match page {
+                Ok(page) => {
+                    let is_last = pages.is_terminated();
+                    self.complete = self.complete.max(pages.revision());
+                    if !is_last && self.watch.is_none() {
+                        self.watch = Some(copy::watch(self.relay, self.revision).await?);
+                        let keys = client.count(source.keys()).await.unwrap_or(0);
+                        progress = Some(ProgressLog::new("listing the keys of the source", "keys", keys));
+                    }
+                    let known = copied.map_or(Revision::ZERO, |view| view.revision());
+                    let pairs =
+                        page.iter().filter(|pair| (known.next()..=self.revision).contains(&pair.mod_revision()));
+                    let mut events: Vec<_> =
+                        pairs.map(|pair| Event { kv: Some(to_wire(pair)), ..Event::default() }).collect();
+                    if let Some(view) = copied {
+                        events.extend(self.deletions(view, &last, &page, is_last)?);
+                    }
+                    self.push(events).await?;
+                    progress.iter().for_each(|progress| progress.add(page.len() as u64));
+                    last = page.last().map_or(last, |pair| pair.key().clone());
+                }
+                Err(error) if self.watch.is_some() && error.kind() == ErrorKind::Compacted => {
+                    pages = client.list(source.keys()).after_key(last.clone()).pages();
+                }
+                Err(error) if self.watch.is_some() && error.is_retryable() => {
+                    copy::retry_after(self.relay, error).await?;
+                    pages = client.list(source.keys()).after_key(last.clone()).at(self.complete).pages();
+                }
+                Err(error) => return Err(error.into()),
+            }
+            self.collect(false).await?;
         }
-        for pair in self.pairs.iter().take_while(|pair| pair.mod_revision() <= view.revision()) {
-            if view.pair_at(pair.key(), view.revision())? != Some(to_wire(pair)) {
-                return Ok(false);
+        Ok(())
+    }
+
+    /// Returns deletions for the keys of an incomplete copy that a page lacks. The page follows the key `after`. Fails if
+    /// they don't belong to the same history.
+    fn deletions(&self, view: &View, after: &[u8], page: &[KeyValue], is_last: bool) -> Result<Vec<Event>, CopyError> {
+        for pair in page.iter().filter(|pair| pair.mod_revision() <= view.revision()) {
+            if view.pair_at(pair.key(), view.revision()).map_err(Halt::from)? != Some(to_wire(pair)) {
+                return Err(CopyError::Incomplete);
             }
         }
-        let listed: HashSet<&Bytes> = self.pairs.iter().map(KeyValue::key).collect();
-        let (key, range_end) = KeyRange::all().to_wire();
-        let copied = view.range(&RangeRequest { key, range_end, keys_only: true, ..RangeRequest::default() })?;
-        self.deleted = copied.kvs.into_iter().map(|pair| pair.key).filter(|key| !listed.contains(key)).collect();
-        self.pairs.retain(|pair| pair.mod_revision() > view.revision());
-        Ok(true)
+        let rest = KeyRange::from_key([after, &[0]].concat());
+        let copied = view.index().range(&rest, view.revision()).map(|(key, _)| key);
+        let covered = copied.take_while(|key| is_last || page.last().is_some_and(|last| *key <= &last.key()[..]));
+        let deleted = covered.filter(|key| page.binary_search_by(|pair| pair.key()[..].cmp(key)).is_err());
+        // No watcher sees these events: the history of the copy begins after this revision.
+        let deletion = |key| {
+            let (key, mod_revision) = (Bytes::copy_from_slice(key), self.revision.get());
+            let pair = mvccpb::KeyValue { key, mod_revision, ..Default::default() };
+            Event { r#type: EventType::Delete.into(), kv: Some(pair), prev_kv: None }
+        };
+        Ok(deleted.map(deletion).collect())
     }
 
-    /// Converts the list to log entries. Only the last one makes the store complete, by compacting it at the revision
-    /// of the list.
-    pub(crate) fn into_entries(self) -> impl Iterator<Item = Relayed> {
-        let List { revision, pairs, deleted } = self;
-        let puts = pairs.into_iter().map(|pair| Event { kv: Some(to_wire(&pair)), ..Event::default() });
-        // No watcher sees these events: the history of the copy begins after this revision.
-        let deletes = deleted.into_iter().map(move |key| Event {
-            r#type: EventType::Delete.into(),
-            kv: Some(mvccpb::KeyValue { key, mod_revision: revision.get(), ..Default::default() }),
-            prev_kv: None,
-        });
-        entries(puts.chain(deletes), revision, revision)
+    /// Moves the changes that have arrived into the spool. With `waits`, gives the first one some time.
+    async fn collect(&mut self, mut waits: bool) -> Result<(), ListError> {
+        let Some(watch) = &mut self.watch else { return Ok(()) };
+        let (prefix, mut changes) = (self.relay.source().prefix(), Changes::default());
+        if !prefix.is_empty() && self.progress_requested.elapsed() >= REPEAT_INTERVAL {
+            watch.control().request_progress();
+            self.progress_requested = Instant::now();
+        }
+        while changes.bytes < COLLECTED_BYTES {
+            let item = match std::mem::take(&mut waits) {
+                true => timeout(REPEAT_INTERVAL, watch.next()).await.ok(),
+                false => watch.next().now_or_never(),
+            };
+            let Some(item) = item else { break };
+            match item.ok_or_else(copy::ended_without_error)?? {
+                WatchItem::Events(batch) => changes.add(batch, prefix)?,
+                WatchItem::Progress(revision) => changes.revision = changes.revision.max(revision),
+                WatchItem::Interrupted(_) | WatchItem::Resumed { .. } => self.is_interrupted = true,
+                _ => {}
+            }
+        }
+        self.seen = self.seen.max(changes.revision);
+        Ok(self.push(changes.events).await?)
+    }
+
+    async fn push(&mut self, events: Vec<Event>) -> Result<(), CopyError> {
+        self.events += events.len() as u64;
+        self.spool.push(events).await.map_err(CopyError::Spool)
+    }
+
+    /// Applies the list and the changes since. Only the last entry makes the store complete, by compacting it.
+    pub(crate) async fn apply(mut self) -> Result<Listed, CopyError> {
+        let progress = ProgressLog::new("storing the keys of the source", "changes", self.events);
+        loop {
+            let events = self.spool.take(ENTRY_BYTES).await.map_err(CopyError::Spool)?;
+            progress.add(events.len() as u64);
+            if self.spool.is_empty() {
+                let last = Relayed { revision: self.seen.get(), events, compacted: self.complete.get() };
+                copy::apply(self.relay, last).await?;
+                let listed = Listed { at: Some(Instant::now()), watch: self.watch };
+                return Ok(if self.is_interrupted { Listed::default() } else { listed });
+            }
+            let revision = events.last().map_or(0, revision_of);
+            copy::apply(self.relay, Relayed { revision, events, compacted: 0 }).await?;
+            match self.collect(false).await {
+                Ok(()) => {}
+                // The next watch continues, or has the same problem and reports it.
+                Err(ListError::Source(_)) => (self.watch, self.is_interrupted) = (None, true),
+                Err(ListError::Copy(error)) => return Err(error),
+            }
+        }
     }
 }
 
-/// Splits events into log entries with complete revisions. The last entry sets the newest and the compacted revision.
-pub(crate) fn entries(
-    events: impl Iterator<Item = Event>,
-    newest: Revision,
-    compacted: Revision,
-) -> impl Iterator<Item = Relayed> {
-    let revision_of = |event: &Event| event.kv.as_ref().map_or(0, |pair| pair.mod_revision);
+pub(crate) fn revision_of(event: &Event) -> i64 {
+    event.kv.as_ref().map_or(0, |pair| pair.mod_revision)
+}
+
+/// Splits sorted events into batches of complete revisions, each of which ends once it has `bytes`.
+pub(crate) fn batches(events: impl Iterator<Item = Event>, bytes: usize) -> impl Iterator<Item = Vec<Event>> {
     let mut rest = events.peekable();
-    let mut is_complete = false;
     std::iter::from_fn(move || {
-        if is_complete {
-            return None;
-        }
-        let (mut events, mut bytes, mut last) = (Vec::new(), 0, 0);
-        while let Some(event) = rest.next_if(|event| bytes < ENTRY_BYTES || revision_of(event) == last) {
+        let (mut batch, mut taken, mut last) = (Vec::new(), 0, 0);
+        while let Some(event) = rest.next_if(|event| taken < bytes || revision_of(event) == last) {
             last = revision_of(&event);
-            bytes += event.encoded_len();
-            events.push(event);
+            taken += event.encoded_len();
+            batch.push(event);
         }
-        is_complete = rest.peek().is_none();
-        let (revision, compacted) = if is_complete { (newest.get(), compacted.get()) } else { (last, 0) };
-        Some(Relayed { revision, events, compacted })
+        Some(batch).filter(|batch| !batch.is_empty())
     })
 }

@@ -1,5 +1,7 @@
 //! Connections to the source.
 
+use std::path::PathBuf;
+
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use stentor_client::raw::{PooledChannel, Purpose};
@@ -13,6 +15,7 @@ pub struct Source {
     client: Client,
     prefix: Bytes,
     keeps_diverged_copy: bool,
+    directory: Option<PathBuf>,
 }
 
 /// A gRPC connection to a healthy endpoint of the source, without credentials: its `channel` is a service for HTTP
@@ -23,7 +26,7 @@ pub type SourceConnection = PooledChannel;
 impl Source {
     /// Creates a source from a client with the relay's own credentials.
     pub fn new(client: Client) -> Source {
-        Source { client, prefix: Bytes::new(), keeps_diverged_copy: false }
+        Source { client, prefix: Bytes::new(), keeps_diverged_copy: false, directory: None }
     }
 
     /// Restricts the copy to the keys with a prefix. An existing copy must have been created with the same one.
@@ -39,6 +42,17 @@ impl Source {
     #[must_use]
     pub fn keep_diverged_copy(self, keep: bool) -> Source {
         Source { keeps_diverged_copy: keep, ..self }
+    }
+
+    /// Sets a directory for a temporary file, which holds a large source while the first copy is created. Without one,
+    /// that takes as much memory.
+    #[must_use]
+    pub fn with_directory(self, directory: Option<PathBuf>) -> Source {
+        Source { directory, ..self }
+    }
+
+    pub(crate) fn directory(&self) -> Option<PathBuf> {
+        self.directory.clone()
     }
 
     pub(crate) fn keeps_diverged_copy(&self) -> bool {

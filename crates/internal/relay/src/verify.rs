@@ -12,6 +12,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use stentor_client::{ErrorKind, WatchItem};
+use stentor_mvcc::ProgressLog;
 use stentor_node::Halt;
 use stentor_proto::etcdserverpb::RangeRequest;
 use stentor_proto::mvccpb::KeyValue;
@@ -156,10 +157,17 @@ async fn compare_patiently(relay: &Relay, is_routine: bool) -> Result<(), CopyEr
     }
     let (start, revision) = (Instant::now(), relay.revision());
     let mut next = Some(relay.source().first_key());
+    let progress = progress_log(relay);
     while let Some(from) = next.clone() {
         let begun = Instant::now();
         match compare_part(relay, from).await {
-            Ok(rest) => next = rest,
+            Ok(rest) => {
+                next = rest;
+                // Nobody waits for a routine comparison.
+                if !is_routine {
+                    progress.add(PART_KEYS as u64);
+                }
+            }
             Err(VerifyError::Source(error)) => {
                 // The next attempt uses a later revision.
                 if error.kind() != ErrorKind::Compacted {
@@ -190,10 +198,16 @@ pub(crate) fn differs(relay: &Relay, what: &str, revision: Revision) -> CopyErro
 /// Compares all keys without pauses or retries.
 pub(crate) async fn all_keys(relay: &Relay) -> Result<(), VerifyError> {
     let mut next = Some(relay.source().first_key());
+    let progress = progress_log(relay);
     while let Some(from) = next {
         next = compare_part(relay, from).await?;
+        progress.add(PART_KEYS as u64);
     }
     Ok(())
+}
+
+fn progress_log(relay: &Relay) -> ProgressLog {
+    ProgressLog::new("comparing the copy with the source", "keys", relay.node().view().keys())
 }
 
 /// Compares some keys, beginning at `from`. Returns where the next part begins, if there is one.

@@ -269,6 +269,32 @@ async fn a_large_list_is_copied_in_several_entries() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_list_may_take_longer_than_the_source_keeps_its_history() {
+    let (source, random) = (TestServer::start().await.unwrap(), &mut StdRng::seed_from_u64(1));
+    let (client, disks) = (source.client(), Disks::new());
+    // About 25 pages.
+    for first in (0..1_500).step_by(50) {
+        client.put_all((first..first + 50).map(|n| (format!("/{n}"), vec![b'v'; 16 << 10]))).await.unwrap();
+    }
+    source.compact().await.unwrap();
+    let copy = Copy::start(&source, &disks).await;
+    let mut revisions = Vec::new();
+    while copy.relay.node().view().compacted().is_none() {
+        assert!(revisions.len() < 2_000, "the list never ends");
+        let mut key = || format!("/{}", random.random_range(0..2_000));
+        client.delete(key()).await.unwrap();
+        revisions.push(client.put(key(), "new").await.unwrap());
+        if let Some(old) = revisions.iter().nth_back(4) {
+            client.compact(*old).await.unwrap();
+        }
+    }
+    assert!(copy.relay.floor() > revisions[0], "no compaction has overtaken the list");
+    copy.catch_up(&source).await;
+    assert!(compare(&copy, &client, 0).await > 0);
+    copy.end(&disks).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_copy_that_ends_with_a_deletion_notices_a_restored_source_and_can_be_kept() {
     for is_compacted in [false, true] {
         let source = TestServer::start().await.unwrap();
