@@ -62,7 +62,7 @@ pub use history::change::ChangeId;
 pub use history::record::{ChangeKind, Record, RecordError};
 pub use meta::is_own as is_own_record;
 pub use progress_log::ProgressLog;
-pub use read::hash::KvHash;
+pub use read::hash::{Hashed, KvHash};
 pub use read::limits::ReadLimits;
 pub use read::list_cache::EvictedBytes;
 pub use read::pairs::EncodedPairs;

@@ -1,6 +1,8 @@
 //! Shows in the log that a long operation is still running, and how far it has come.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::thread;
 use std::time::{Duration, Instant};
 
 use tracing::info;
@@ -43,6 +45,19 @@ impl ProgressLog {
             let percent = total.map(|total| (done.saturating_mul(100) / total).min(99));
             info!(percent, done, total, unit = self.unit, elapsed_s = elapsed.as_secs(), "still {}", self.what);
         }
+    }
+
+    /// Runs an operation that can't tell how far it has come. Another thread logs that it is still running.
+    pub(crate) fn while_running(what: &'static str, operation: &dyn Fn()) {
+        let ((running, ended), begun) = (mpsc::channel::<()>(), Instant::now());
+        // The thread ends with the operation. Without it, only the lines are missing.
+        let _ = thread::Builder::new().name("progress".to_owned()).spawn(move || {
+            while ended.recv_timeout(Self::INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                info!(elapsed_s = begun.elapsed().as_secs(), "still {what}");
+            }
+        });
+        operation();
+        drop(running);
     }
 
     /// Returns true once in each interval after the first.

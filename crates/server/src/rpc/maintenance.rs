@@ -167,9 +167,7 @@ impl maintenance_server::Maintenance for MaintenanceService {
     }
 
     async fn defragment(&self, _: Request<DefragmentRequest>) -> Result<Response<DefragmentResponse>, Status> {
-        info!("defragmentation started");
         self.maintenance.defragment().await.map_err(store_status)?;
-        info!("defragmentation finished");
         Ok(Response::new(DefragmentResponse::default()))
     }
 

@@ -13,12 +13,16 @@ mod monitor;
 mod poll;
 mod running;
 
+use std::pin::pin;
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::FutureExt as _;
+use futures::future::{BoxFuture, Either, join_all, maybe_done, select};
 use stentor_mvcc::Error;
 use stentor_proto::{EtcdError, Revision};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
 use tracing::info;
 
 pub use self::initial::InitialCheckError;
@@ -29,8 +33,11 @@ use crate::integrity::Damage;
 use crate::node::Node;
 use crate::replication::HashReport;
 
-/// Maximum time for a member to hash its data. Slower members are not compared.
+/// Time that another member gets for its hash, in addition to [`SLOWER`]. Slower members are not compared.
 const HASH_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Factor by which another member may take longer for its hash than this one.
+const SLOWER: u32 = 10;
 
 /// Like `Maintenance::hash_report`, on behalf of another member that had applied the log entry `applied` when it was at
 /// revision `at`. Waits until this member has applied that entry too, but not longer than a read may take.
@@ -42,7 +49,7 @@ pub(crate) async fn hash_after(node: &Node, at: Revision, applied: u64) -> Resul
         // If the barrier fails, there is no hash.
         let _ = node.replication.barrier.pass().await;
     }
-    node.maintenance.hash_report(Some(at)).await
+    node.maintenance.hash_report(at).await
 }
 
 /// Asks the other members for their hashes at the given or latest revision, and reports damage if this one is outvoted.
@@ -51,21 +58,31 @@ pub(crate) async fn hash_after(node: &Node, at: Revision, applied: u64) -> Resul
 /// # Errors
 /// Returns the errors of `Maintenance::hash_report`, and `Compacted` if the revision was compacted meanwhile.
 async fn compare_hashes(node: &Node, at: Option<Revision>) -> Result<(Revision, Poll), Error> {
-    let own = node.maintenance.hash_report(at).await?;
-    let hash = own.hash.ok_or(EtcdError::Compacted)?;
-    let (applied, revision) = (node.view().applied().index, own.at.get());
+    let (at, applied) = {
+        let view = node.view();
+        (at.unwrap_or(view.revision()), view.applied().index)
+    };
+    // All members hash at the same time. After this one's hash, the others may have compacted more.
+    let (own, answers) = gather(
+        node.maintenance.hash_report(at).boxed(),
+        node.local
+            .other_members()
+            .into_iter()
+            .map(|id| (id, node.replication.backend.hash_report(id, at, applied).boxed()))
+            .collect(),
+    )
+    .await?;
+    let (hash, revision) = (own.hash.ok_or(EtcdError::Compacted)?, at.get());
     let mut poll = Poll::new(node.view().members(), node.identity().member_id, hash.into());
-    let backend = &node.replication.backend;
-    let ask = |id| async move { (id, timeout(HASH_TIMEOUT, backend.hash_report(id, own.at, applied)).await) };
-    for (id, answer) in join_all(node.local.other_members().into_iter().map(ask)).await {
+    for (id, answer) in answers {
         let why = match &answer {
-            Ok(Ok(HashReport { hash: Some(hash), compacted, .. })) if *compacted == own.compacted => {
+            Some(Ok(HashReport { hash: Some(hash), compacted, .. })) if *compacted == own.compacted => {
                 poll.add(id, (*hash).into());
                 continue;
             }
-            Ok(Ok(_)) => "it is behind, or has compacted more history",
-            Ok(Err(status)) => status.message(),
-            Err(_) => "no response in time",
+            Some(Ok(_)) => "it is behind, or has compacted more history",
+            Some(Err(status)) => status.message(),
+            None => "no response in time",
         };
         info!(member = ids(&[id]), revision, why, "can't compare the hash of a member");
     }
@@ -73,5 +90,43 @@ async fn compare_hashes(node: &Node, at: Option<Revision>) -> Result<(Revision, 
         let what = format!("hash of the history up to revision {revision}");
         node.local.integrity.report(Damage::Diverged { what, majority: ids(&majority) });
     }
-    Ok((own.at, poll))
+    Ok((at, poll))
+}
+
+/// The answer of another member.
+type Answer = Result<HashReport, Status>;
+
+/// Waits for the hash of this member, and for those of the others unless they take much longer.
+async fn gather(
+    own: BoxFuture<'_, Result<HashReport, Error>>,
+    others: Vec<(u64, BoxFuture<'_, Answer>)>,
+) -> Result<(HashReport, Vec<(u64, Option<Answer>)>), Error> {
+    let (begun, too_late) = (Instant::now(), &CancellationToken::new());
+    let (ids, answers): (Vec<_>, Vec<_>) = others.into_iter().unzip();
+    let answers = join_all(answers.into_iter().map(|answer| too_late.run_until_cancelled(answer)).collect::<Vec<_>>());
+    let mut answers = pin!(maybe_done(answers));
+    let own = match select(own, &mut answers).await {
+        Either::Left((own, _)) => own?,
+        Either::Right(((), own)) => own.await?,
+    };
+    if timeout(HASH_TIMEOUT + begun.elapsed() * (SLOWER - 1), &mut answers).await.is_err() {
+        too_late.cancel();
+        (&mut answers).await;
+    }
+    Ok((own, ids.into_iter().zip(answers.take_output().unwrap_or_default()).collect()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_time_for_the_others_grows_with_that_of_the_own_hash() {
+        let report = HashReport { hash: Some(1), compacted: None };
+        let minutes = |minutes: u64| tokio::time::sleep(Duration::from_secs(60 * minutes));
+        let others = [1, 30, 60].map(|id| (id, minutes(id).map(move |()| Ok(report)).boxed()));
+        let (_, answers) = gather(minutes(5).map(move |()| Ok(report)).boxed(), others.into()).await.unwrap();
+        let answered: Vec<_> = answers.iter().map(|(id, answer)| (*id, answer.is_some())).collect();
+        assert_eq!(answered, [(1, true), (30, true), (60, false)]);
+    }
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use stentor_history::{Archive, ArchiveDisk, CLOCK_TOLERANCE_MS, Error, Resolved, Retention, Step, Timeline};
+use stentor_mvcc::ProgressLog;
 use stentor_mvcc::engine::EngineError;
 use stentor_proto::{EtcdError, Revision};
 use stentor_state::{Store, View};
@@ -81,10 +82,21 @@ impl History {
         // A store that was restored, salvaged or repaired has a new log. A forced one continues its own history.
         let store_id = self.local.identity.log_id();
         let working = async {
-            let (started, mut is_failing) = (Instant::now(), false);
+            let (started, mut is_failing, mut progress) = (Instant::now(), false, None::<ProgressLog>);
             loop {
                 let step = archive.step(self.local.store.mvcc(), store_id, started.elapsed());
-                ready_for.send_replace(archive.end().unwrap_or(Revision::MAX));
+                let end = archive.end().unwrap_or(Revision::MAX);
+                let before = ready_for.send_replace(end);
+                let compacted = self.local.view().compacted().unwrap_or_default();
+                match &progress {
+                    _ if end >= compacted => progress = None,
+                    None => {
+                        let revisions = compacted.get().abs_diff(end.get());
+                        progress = Some(ProgressLog::new("archiving compacted history", "revisions", revisions));
+                    }
+                    Some(progress) if end > before => progress.add(end.get().abs_diff(before.get())),
+                    Some(_) => {}
+                }
                 match step {
                     Ok(Step::Worked) => yield_now().await,
                     Ok(Step::SetAside(reason)) => {
@@ -128,15 +140,22 @@ impl History {
     /// copied. Cancel safe.
     ///
     /// # Errors
-    /// Returns the errors of [`Reads::read`], and `Timeout` if copying takes too long.
+    /// Returns the errors of [`Reads::read`], and `Timeout` if copying makes no progress.
     pub fn read(&self) -> BoxFuture<'_, Result<View, ProposeError>> {
         Box::pin(async move {
             let view = self.reads.read(Consistency::Linearizable).await?;
             if let Some(archiver) = &self.archiver {
                 let compacted = view.compacted().unwrap_or_default();
                 let mut ready_for = archiver.ready_for.subscribe();
-                let is_ready = async { ready_for.wait_for(|revision| *revision >= compacted).await.is_ok() };
-                timeout(self.local.settings.time_limit(), is_ready).await.map_err(|_| EtcdError::Timeout)?;
+                loop {
+                    let copied = *ready_for.borrow();
+                    if copied >= compacted {
+                        break;
+                    }
+                    let advances = async { ready_for.wait_for(|revision| *revision > copied).await.is_ok() };
+                    let advanced = timeout(self.local.settings.time_limit(), advances).await;
+                    advanced.ok().filter(|advanced| *advanced).ok_or(EtcdError::Timeout)?;
+                }
             }
             Ok(view)
         })

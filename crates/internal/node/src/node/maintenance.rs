@@ -8,10 +8,11 @@ use futures::future::BoxFuture;
 use prometheus_client::metrics::histogram::Histogram;
 use stentor_metrics::GaugeGuard;
 use stentor_mvcc::snapshot::{SnapshotReader, Trailer};
-use stentor_mvcc::{Error, KvHash};
-use stentor_proto::Revision;
+use stentor_mvcc::{Error, Hashed, KvHash};
+use stentor_proto::{EtcdError, Revision};
 use tokio::sync::Notify;
 use tokio::time::Instant;
+use tracing::info;
 
 use super::local::Local;
 use crate::environment::Workers;
@@ -122,15 +123,8 @@ impl Maintenance {
     /// doesn't get its turn.
     pub fn hash_engine(&self) -> BoxFuture<'_, Result<(Revision, u32), Error>> {
         Box::pin(async move {
-            let (store, histogram) = (self.local.store.clone(), self.local.metrics.mvcc.hash_duration.clone());
-            let hash = move || {
-                // The view is taken only when it is this call's turn, so that waiting calls don't hold one.
-                let (view, timed) = (store.view(), Timed::begin(&histogram));
-                let hash = view.hash_engine()?;
-                timed.done();
-                Ok((view.revision(), hash))
-            };
-            self.hashes.run(self.local.environment.workers, hash).await?
+            let hash = self.hash(Hashed::Engine).await?;
+            Ok((hash.revision, hash.hash))
         })
     }
 
@@ -139,36 +133,35 @@ impl Maintenance {
     /// # Errors
     /// Returns `Compacted` or `FutureRev` for an invalid revision, and the errors of [`Maintenance::hash_engine`].
     pub fn hash_kv(&self, revision: i64) -> BoxFuture<'_, Result<KvHash, Error>> {
-        Box::pin(async move {
-            let (store, histogram) = (self.local.store.clone(), self.local.metrics.mvcc.hash_rev_duration.clone());
-            let hash = move || {
-                let timed = Timed::begin(&histogram);
-                let hash = store.view().hash_kv(revision)?;
-                timed.done();
-                Ok(hash)
-            };
-            self.hashes.run(self.local.environment.workers, hash).await?
-        })
+        Box::pin(self.hash(Hashed::Pairs(revision)))
     }
 
-    /// Hashes this member's data up to `at` (above zero), or up to its latest revision.
+    /// Hashes this member's data up to `at`, which must be above zero.
     ///
     /// # Errors
     /// Returns an error if the store can't be read, and `Timeout` or `RequestTooManyRequests` if too many hashes are
     /// running.
-    pub(crate) async fn hash_report(&self, at: Option<Revision>) -> Result<HashReport, Error> {
-        let (store, histogram) = (self.local.store.clone(), self.local.metrics.mvcc.hash_rev_duration.clone());
+    pub(crate) async fn hash_report(&self, at: Revision) -> Result<HashReport, Error> {
+        match self.hash(Hashed::History(at.get())).await {
+            Ok(KvHash { hash, compacted, .. }) => Ok(HashReport { hash: Some(hash), compacted }),
+            Err(Error::Refused(EtcdError::Compacted | EtcdError::FutureRev)) => {
+                Ok(HashReport { hash: None, compacted: self.local.view().compacted() })
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Computes a hash, unless the future is dropped. A client that gives up and tries again would otherwise occupy all
+    /// places for minutes, and keep compactions waiting.
+    async fn hash(&self, hashed: Hashed) -> Result<KvHash, Error> {
+        let (store, metrics) = (self.local.store.clone(), &self.local.metrics.mvcc);
+        let histogram = if hashed == Hashed::Engine { &metrics.hash_duration } else { &metrics.hash_rev_duration };
+        let (histogram, caller) = (histogram.clone(), Arc::new(()));
+        let waiting = Arc::downgrade(&caller);
         let hash = move || {
             // The view is taken only when it is this call's turn, so that waiting calls don't hold one.
-            let (view, begun) = (store.view(), Instant::now());
-            let at = at.unwrap_or(view.revision());
-            let hash = match view.hash_history(at.get()) {
-                Ok(hash) => Some(hash.hash),
-                Err(Error::Refused(_)) => None,
-                Err(error) => return Err(error),
-            };
-            histogram.observe(begun.elapsed().as_secs_f64());
-            Ok(HashReport { at, hash, compacted: view.compacted() })
+            let (view, timed) = (store.view(), Timed::begin(&histogram));
+            view.hash(hashed, &|| waiting.strong_count() > 0).inspect(|_| timed.done())
         };
         self.hashes.run(self.local.environment.workers, hash).await?
     }
@@ -193,19 +186,24 @@ impl Maintenance {
     /// Returns the errors of [`Maintenance::hash_engine`].
     pub fn defragment(&self) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(async move {
-            let (store, disk) = (self.local.store.clone(), &self.local.metrics.disk);
-            let timed = Timed::begin(&disk.backend_defrag_duration);
-            let _running = GaugeGuard::increment(&disk.defrag_inflight);
-            self.defragmentations.run(self.local.environment.workers, move || store.defragment()).await??;
-            timed.done();
-            Ok(())
+            let local = self.local.clone();
+            // It continues if the client gives up, so all reporting is part of it.
+            let defragment = move || {
+                let timed = Timed::begin(&local.metrics.disk.backend_defrag_duration);
+                let _running = GaugeGuard::increment(&local.metrics.disk.defrag_inflight);
+                info!("defragmentation started");
+                local.store.defragment()?;
+                info!("defragmentation finished");
+                timed.done();
+                Ok(())
+            };
+            self.defragmentations.run(self.local.environment.workers, defragment).await?
         })
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use stentor_proto::EtcdError;
     use tokio_util::sync::CancellationToken;
 
     use super::*;

@@ -82,8 +82,6 @@ impl Standing {
 /// The hash of a member's data up to a revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct HashReport {
-    /// Revision up to which the data is hashed.
-    pub(crate) at: Revision,
     /// Hash of the data, or `None` if it can't be read at that revision.
     pub(crate) hash: Option<u32>,
     /// Compacted revision at the time of the hash.
@@ -130,7 +128,7 @@ impl dyn Backend {
     pub(crate) async fn hash_report(&self, of: u64, at: Revision, applied: u64) -> Result<HashReport, Status> {
         let request = Request::HashKv(HashKvRequest { sender: None, revision: at.get(), applied });
         let Response::HashKv(answer) = self.call(of, request).await? else { return Err(unfit()) };
-        Ok(HashReport { at, hash: answer.hash, compacted: Revision::new(answer.compact_revision) })
+        Ok(HashReport { hash: answer.hash, compacted: Revision::new(answer.compact_revision) })
     }
 
     /// Tells another member that its hash differs from that of the majority.

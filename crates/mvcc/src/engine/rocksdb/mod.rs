@@ -342,7 +342,9 @@ impl Engine for RocksDbEngine {
             let mut options = CompactOptions::default();
             // Allow other compactions and writes at the same time.
             options.set_exclusive_manual_compaction(false);
-            self.db.compact_range_cf_opt(self.family(family)?, None::<&[u8]>, to, &options);
+            let family = self.family(family)?;
+            let rewrite = || self.db.compact_range_cf_opt(family, None::<&[u8]>, to, &options);
+            crate::ProgressLog::while_running("rewriting files to free their space", &rewrite);
             // This call reports no errors itself.
             self.check_background()
         })

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::StreamExt as _;
+use futures::{FutureExt as _, StreamExt as _};
 use parking_lot::Mutex;
 use prost::Message as _;
 use stentor_journal::Letter;
@@ -26,7 +26,7 @@ use crate::node::Node;
 /// Maximum number of requests that are answered at once. As many may wait, and further ones are dropped.
 pub(super) const MAX_REQUESTS: usize = 16_384;
 
-/// Time after which no caller waits for an answer any more.
+/// Time after which no caller waits for an answer any more, except for a hash of the whole store.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The calls of this member that wait for a reply.
@@ -82,6 +82,7 @@ pub(super) async fn answer(node: Arc<Node>, journal: Arc<Journal>, requests: mps
     let (node, journal) = (&*node, &*journal);
     let answer = |letter: Letter| async move {
         let response = match PeerCall::decode(letter.payload).ok().and_then(|call| call.request) {
+            Some(request @ Request::HashKv(_)) => Ok(answers::answer(node, request).boxed().await),
             Some(request) => timeout(ANSWER_TIMEOUT, answers::answer(node, request)).await,
             None => Ok(Err(Status::unimplemented("stentor: this member doesn't know the request"))),
         };
