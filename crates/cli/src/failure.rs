@@ -132,6 +132,10 @@ pub(crate) fn advice(message: &str) -> Option<&'static str> {
     let advice = [
         (EtcdError::NoSpace.text(), "The quota is full, and it counts history too. `top` shows what fills it."),
         (EtcdError::Compacted.text(), "`history KEY` shows which versions are kept."),
+        (
+            EtcdError::Timeout.text(),
+            "A write may still be applied, for example a large delete. Check before repeating it.",
+        ),
         ("compaction command needs", "It takes a revision or a time: `compaction 1h` keeps the last hour of history."),
         ("get command needs", "`ls` lists the keys, and `get --prefix ''` reads all of them."),
         ("bad number of arguments", "Name a key or a prefix. `watch --prefix` watches all keys."),

@@ -24,6 +24,7 @@
 //!   reason. `--insecure-skip-tls-verify` applies to every encrypted connection.
 //! - `snapshot status` and `restore` read snapshots of Stentor and etcd. `snapshot export` converts the former for etcd.
 //!   The file `-` is standard input or output.
+//! - The default timeout doesn't apply to work that grows with the store: see `Session::patient`.
 //! - Messages have no size limit unless `--max-request-bytes` or `--max-recv-bytes` sets one.
 //! - `auth enable` creates the user `root` if the client's certificate has that name.
 //! - There is no command `downgrade`.

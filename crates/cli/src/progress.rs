@@ -1,9 +1,11 @@
-//! Progress bars and spinners on standard error, shown only on a terminal.
+//! Progress bars and spinners on standard error. Bars are shown only on a terminal.
 
 use std::io::IsTerminal as _;
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use tokio::task::JoinHandle;
+use tokio::time::sleep;
 
 fn target() -> ProgressDrawTarget {
     if std::io::stderr().is_terminal() { ProgressDrawTarget::stderr() } else { ProgressDrawTarget::hidden() }
@@ -53,21 +55,42 @@ impl Drop for Bar {
     }
 }
 
-/// Spinner, shown until it is dropped.
+/// Shows that a command is waiting, until this is dropped. Without a terminal, it prints a line from time to time.
 #[derive(Debug)]
-pub(crate) struct Spinner(ProgressBar);
+pub(crate) struct Spinner(ProgressBar, JoinHandle<()>);
 
 impl Spinner {
-    pub(crate) fn start(what: String) -> Spinner {
-        let bar = ProgressBar::with_draw_target(None, target());
+    /// Time before it appears on a terminal.
+    const DELAY: Duration = Duration::from_secs(1);
+
+    /// Time between two lines without a terminal.
+    const INTERVAL: Duration = Duration::from_secs(10);
+
+    pub(crate) fn start(what: impl Into<String>) -> Spinner {
+        let bar = ProgressBar::with_draw_target(None, target()).with_style(style("{spinner} {msg} ({elapsed})"));
+        Spinner(bar.clone(), tokio::spawn(Spinner::show(bar, what.into())))
+    }
+
+    async fn show(bar: ProgressBar, what: String) {
+        while bar.is_hidden() {
+            sleep(Spinner::INTERVAL).await;
+            eprintln!("still {what} after {} s", bar.elapsed().as_secs());
+        }
+        sleep(Spinner::DELAY).await;
         bar.set_message(what);
         bar.enable_steady_tick(Duration::from_millis(100));
-        Spinner(bar)
     }
 }
 
 impl Drop for Spinner {
     fn drop(&mut self) {
+        self.1.abort();
         self.0.finish_and_clear();
     }
+}
+
+/// Shows a [`Spinner`] while a call runs.
+pub(crate) async fn waiting<T>(what: impl Into<String>, call: impl Future<Output = T>) -> T {
+    let _spinner = Spinner::start(what);
+    call.await
 }

@@ -31,7 +31,7 @@ pub(crate) struct Globals {
     /// Timeout for each connection attempt; 0 for none [default: 2s]
     #[arg(long, global = true, value_name = "DURATION")]
     dial_timeout: Option<String>,
-    /// Timeout for requests, excluding the connection [default: 5s]
+    /// Timeout for requests, excluding the connection [default: 5s, but none for work that grows with the store]
     #[arg(long, global = true, value_name = "DURATION")]
     command_timeout: Option<String>,
     /// Interval between pings to the server; at least 10s [default: 10s]
@@ -111,6 +111,10 @@ pub(crate) struct Session {
     pub(crate) endpoints: Vec<String>,
     pub(crate) printer: Printer,
     pub(crate) command_timeout: Duration,
+    /// True if the user has chosen the command timeout, which then applies to every request.
+    is_timeout_given: bool,
+    /// See [`Session::patient`].
+    is_patient: bool,
     /// Flags that a suggested command needs to reach the same cluster.
     pub(crate) connection_flags: Vec<String>,
     dial_timeout: Duration,
@@ -191,6 +195,8 @@ impl Session {
                 hex: truth(&flags.hex, "hex", "false")?,
             },
             command_timeout: time(&flags.command_timeout, "command-timeout", "5s")?,
+            is_timeout_given: !text(&flags.command_timeout, "command-timeout", "").is_empty(),
+            is_patient: false,
             connection_flags: flags.connection_flags(),
             dial_timeout: limit(&flags.dial_timeout, "dial-timeout", "2s")?,
             keepalive: (
@@ -219,6 +225,17 @@ impl Session {
             session.print_settings();
         }
         Ok(session)
+    }
+
+    /// Returns these settings for requests whose work grows with the store. The default timeout then limits only the time
+    /// to reach a server, which may take as long as it answers pings.
+    pub(crate) fn patient(&self) -> Session {
+        self.patient_if(true)
+    }
+
+    /// Like [`patient`](Self::patient), for a request that may or may not be of that kind.
+    pub(crate) fn patient_if(&self, is_patient: bool) -> Session {
+        Session { is_patient, ..self.clone() }
     }
 
     /// Returns a command line that reaches the same cluster. The `arguments` are quoted for a shell already.
@@ -262,6 +279,11 @@ impl Session {
             .connect_timeout(unless_zero(self.dial_timeout, Duration::MAX))
             .call_timeout(self.command_timeout)
             .keep_alive(self.keepalive.0, unless_zero(self.keepalive.1, DEFAULT_PING_TIMEOUT));
+        builder = match (self.is_patient, self.is_timeout_given) {
+            (true, true) => builder.try_timeout(self.command_timeout),
+            (true, false) => builder.wait_for_answers(),
+            (false, _) => builder,
+        };
         if let Some(tls) = self.tls.of(endpoints) {
             builder = builder.tls(tls);
         }
@@ -528,6 +550,20 @@ mod tests {
             let builder = format!("{:?}", session(Globals::default(), &env).unwrap().builder(&[]));
             assert!(builder.contains("connect_timeout: 9000000000s, keep_alive: Some((10s, 20s))"), "{builder}");
         }
+    }
+
+    #[test]
+    fn only_a_given_timeout_limits_work_that_grows_with_the_store() {
+        let settings = |session: Session| format!("{:?}", session.builder(&[]));
+        let default = session(Globals::default(), &[]).unwrap();
+        assert!(
+            settings(default.patient()).contains("call_timeout: Some(5s), try_timeout: 2s, waits_for_answers: true")
+        );
+        assert!(settings(default).contains("waits_for_answers: false"));
+        let given = session(Globals::default(), &[("ETCDCTL_COMMAND_TIMEOUT", "9s")]).unwrap();
+        assert!(
+            settings(given.patient()).contains("call_timeout: Some(9s), try_timeout: 9s, waits_for_answers: false")
+        );
     }
 
     #[test]

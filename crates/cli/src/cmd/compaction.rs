@@ -3,6 +3,7 @@ use stentor_proto::etcdserverpb::CompactionRequest;
 
 use crate::failure::{Exit, Failure, Result};
 use crate::print::{show, stamp};
+use crate::progress::waiting;
 use crate::session::Session;
 use crate::{go, moment};
 
@@ -33,8 +34,8 @@ impl Args {
             (Err(_), Ok(time)) => revision_at(time, session).await?,
             (Err(cause), Err(_)) => return Err(Failure::new(Exit::Error, cause)),
         };
-        let client = session.connect().await?;
-        client.kv().compact(CompactionRequest { revision, physical: self.physical }).await?;
+        let client = session.patient_if(self.physical).connect().await?;
+        waiting("compacting", client.kv().compact(CompactionRequest { revision, physical: self.physical })).await?;
         show(format!("compacted revision {revision}\n"))
     }
 }

@@ -4,7 +4,7 @@ use super::{all_endpoints, connect_one};
 use crate::failure::{Exit, Failure, Result, text};
 use crate::go;
 use crate::print::show;
-use crate::progress::Spinner;
+use crate::progress::waiting;
 use crate::session::Session;
 
 /// Reclaim the disk space of deleted history, one member at a time
@@ -12,7 +12,7 @@ use crate::session::Session;
 #[command(after_help = "\
 Examples:
   stentorctl defrag
-  stentorctl defrag --cluster --command-timeout=60s")]
+  stentorctl defrag --cluster")]
 pub(crate) struct Args {
     #[arg(hide = true)]
     ignored: Vec<String>,
@@ -26,9 +26,8 @@ impl Args {
         let mut failed = false;
         for endpoint in all_endpoints(session, self.cluster).await? {
             let start = Instant::now();
-            let spinner = Spinner::start(format!("defragmenting {endpoint}"));
-            let result = async { connect_one(session, &endpoint).await?.maintenance().defragment().await }.await;
-            drop(spinner);
+            let call = async { connect_one(&session.patient(), &endpoint).await?.maintenance().defragment().await };
+            let result = waiting(format!("defragmenting {endpoint}"), call).await;
             let took = go::duration(start.elapsed());
             match result {
                 Ok(_) => show(format!("Finished defragmenting etcd member[{endpoint}]. took {took}\n"))?,

@@ -7,6 +7,7 @@ use super::{ADD_PREFIX, bytes, key_range, lacks_prefix};
 use crate::failure::{Failure, Result};
 use crate::go;
 use crate::print::{Format, hint, show};
+use crate::progress::waiting;
 use crate::session::Session;
 
 /// Delete a key or a range of keys
@@ -67,7 +68,8 @@ impl Args {
             tokio::time::sleep(CANCEL_TIME).await;
         }
         let lacks_prefix = lacks_prefix(&request.key, &request.range_end);
-        let response = session.connect().await?.kv().delete_range(request).await?;
+        let client = session.patient_if(!request.range_end.is_empty()).connect().await?;
+        let response = waiting("deleting", client.kv().delete_range(request)).await?;
         show(session.printer.del(&response))?;
         if lacks_prefix && response.deleted == 0 {
             hint(ADD_PREFIX);

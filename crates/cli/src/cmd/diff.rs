@@ -39,7 +39,7 @@ impl Args {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
         let printer = session.printer;
         printer.refuse_all(&[Format::Fields, Format::Table, Format::Protobuf])?;
-        let history = session.client()?.history();
+        let history = session.patient().client()?.history();
         let from = match history.resolve(self.from.unwrap_or(DEFAULT_FROM)).await {
             Err(error) if self.from.is_none() && moment::is_before_history(&error) => history.oldest().await?,
             found => found?,

@@ -7,6 +7,7 @@ use super::{all_endpoints, connect_one, health};
 use crate::failure::{Exit, Failure, Result, text};
 use crate::flags::int;
 use crate::print::{Format, Health, PerEndpoint, show};
+use crate::progress::waiting;
 use crate::session::Session;
 
 /// Query endpoints individually
@@ -101,8 +102,8 @@ async fn hashkv(endpoints: &[String], revision: i64, session: &Session) -> Resul
     let mut failure = None;
     for endpoint in endpoints {
         let request = HashKvRequest { revision };
-        let answer = async { connect_one(session, endpoint).await?.maintenance().hash_kv(request).await }.await;
-        match answer {
+        let call = async { connect_one(&session.patient(), endpoint).await?.maintenance().hash_kv(request).await };
+        match waiting(format!("hashing the keys of {endpoint}"), call).await {
             Ok(answer) => answers.push(PerEndpoint { endpoint: endpoint.clone(), answer }),
             Err(error) => {
                 eprintln!("Failed to get the hash of endpoint {endpoint} ({})", text(&error));

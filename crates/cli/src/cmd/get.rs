@@ -9,6 +9,7 @@ use crate::failure::{Exit, Failure, Result};
 use crate::flags::int;
 use crate::moment;
 use crate::print::{Format, hint, show};
+use crate::progress::waiting;
 use crate::session::Session;
 
 /// Read a key or a range of keys
@@ -146,10 +147,15 @@ impl Args {
         }
         session.printer.refuse(Format::Table)?;
         let (is_one_key, limit) = (request.range_end.is_empty(), request.limit);
+        let session = &session.patient_if(!is_one_key);
         let response = match at {
-            Some(at) => get_at::read(request, at, session).await?,
-            None if self.stream => stream(&session.connect().await?, request).await?,
-            None => session.connect().await?.kv().range(request).await?,
+            Some(at) => waiting("reading", get_at::read(request, at, session)).await?,
+            None if self.stream => {
+                // Only the simple format can be printed before the end.
+                let print = |chunk: &RangeResponse| show(session.printer.get(chunk, self.print_value_only));
+                stream(&session.connect().await?, request, (format == Format::Simple).then_some(&print)).await?
+            }
+            None => waiting("reading", session.connect().await?.kv().range(request)).await?,
         };
         show(session.printer.get(&response, self.print_value_only))?;
         // The other formats already say whether there are more keys.
@@ -176,12 +182,19 @@ fn unsupported_by_history(request: &RangeRequest) -> [(&'static str, bool); 8] {
     ]
 }
 
-/// Fetches a range in chunks, and combines them to a single response.
-async fn stream(client: &Client, request: RangeRequest) -> Result<RangeResponse> {
+/// Fetches a range in chunks, and combines them to a single response. With `print`, that gets the pairs instead.
+async fn stream(
+    client: &Client,
+    request: RangeRequest,
+    print: Option<&impl Fn(&RangeResponse) -> Result<()>>,
+) -> Result<RangeResponse> {
     let mut chunks = client.kv().range_stream(request).await?;
     let mut whole = RangeResponse::default();
     while let Some(chunk) = chunks.next().await? {
-        whole.kvs.extend(chunk.kvs);
+        match print {
+            Some(print) => print(&chunk)?,
+            None => whole.kvs.extend(chunk.kvs),
+        }
         whole.header = chunk.header.or(whole.header);
         whole.more |= chunk.more;
         whole.count = whole.count.max(chunk.count);

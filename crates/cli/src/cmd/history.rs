@@ -75,7 +75,7 @@ impl Args {
             printer.refuse(Format::Table)?;
         }
         let (is_json, is_prefix) = (printer.format == Format::Json, self.keys.is_prefix());
-        let history = session.client()?.history();
+        let history = session.patient().client()?.history();
         let since = self.resolve(&history).await?;
         let limit = self.limit.unwrap_or(if is_prefix && self.since.is_none() { PREFIX_LIMIT } else { 0 }) as u64;
         let mut changes = self.changes(&history, since, is_json || self.diff);

@@ -90,7 +90,7 @@ async fn revoke(args: &[String], session: &Session) -> Result<()> {
     let [id] = args else { return Err(Failure::args("lease revoke command needs 1 argument")) };
     let id = lease_id(id, "arg ")?;
     let call = async {
-        let client = session.connect().await?;
+        let client = session.patient().connect().await?;
         Ok(client.lease().revoke(LeaseRevokeRequest { id }).await?)
     };
     let response = call.await.map_err(|f: Failure| f.within("failed to revoke lease"))?;
@@ -100,12 +100,12 @@ async fn revoke(args: &[String], session: &Session) -> Result<()> {
 async fn time_to_live(args: &[String], keys: bool, session: &Session) -> Result<()> {
     let [id] = args else { return Err(Failure::args("lease timetolive command needs lease ID as argument")) };
     let request = LeaseTimeToLiveRequest { id: lease_id(id, "arg ")?, keys };
-    let response = session.connect().await?.lease().time_to_live(request).await?;
+    let response = session.patient_if(keys).connect().await?.lease().time_to_live(request).await?;
     show(session.printer.time_to_live(&response, keys))
 }
 
 async fn list(session: &Session) -> Result<()> {
-    let response = session.connect().await?.lease().leases().await?;
+    let response = session.patient().connect().await?.lease().leases().await?;
     show(session.printer.leases(&response))?;
     if !response.leases.is_empty() {
         hint("`lease timetolive ID --keys` shows the remaining time and the keys of a lease.");

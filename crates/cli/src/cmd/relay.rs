@@ -4,6 +4,7 @@ use stentor_proto::relaypb::{DetachRequest, PromoteRequest};
 use super::{UNIMPLEMENTED, all_endpoints, connect_one};
 use crate::failure::{Exit, Failure, Result};
 use crate::print::{Format, show};
+use crate::progress::waiting;
 use crate::session::Session;
 
 /// Inspect a relay of another cluster, or let it take over
@@ -44,7 +45,8 @@ impl Args {
             Command::Status => status(session).await,
             Command::Promote { dry_run, force, lease_ttl } => {
                 let request = PromoteRequest { dry_run, force, lease_ttl_seconds: lease_ttl.into() };
-                let response = session.connect().await?.relay().promote(request).await.map_err(explain)?;
+                let client = session.connect().await?;
+                let response = waiting("checking the copy", client.relay().promote(request)).await.map_err(explain)?;
                 show(session.printer.promotion(&response, dry_run))
             }
             Command::Detach { force } => {

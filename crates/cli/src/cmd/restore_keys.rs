@@ -9,6 +9,7 @@ use super::lease_holder::Interrupts;
 use super::{ADD_PREFIX, bytes, key_or_prefix};
 use crate::failure::{Exit, Failure, Result};
 use crate::print::{Format, restore_json, show, stamp};
+use crate::progress::waiting;
 use crate::session::Session;
 use crate::{escape, moment};
 
@@ -60,7 +61,7 @@ impl Args {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
         self.execution.check(session)?;
         let range = key_or_prefix(bytes(&self.key), self.prefix);
-        let history = session.client()?.history();
+        let history = session.patient().client()?.history();
         let target = history.resolve(self.at).await?;
         if !target.is_reliable {
             return Err(Failure::args(format!(
@@ -71,7 +72,7 @@ impl Args {
                 self.command("--dry-run --values ", target.revision, session),
             )));
         }
-        let mut plan = history.plan_restore(range, target).await?;
+        let mut plan = waiting("comparing", history.plan_restore(range, target)).await?;
         if plan.target().revision == Revision::FIRST && !matches!(self.at, Moment::Revision(_)) {
             return Err(Failure::args(
                 "the store was still empty at that time, so all of these keys would be deleted. `history KEY` shows \
@@ -145,7 +146,7 @@ async fn apply(plan: &mut RestorePlan, advice: &str) -> Result<Revision> {
         eprintln!("If the restore is interrupted, {advice}");
     }
     let applied = tokio::select! {
-        applied = plan.apply() => applied.map_err(Failure::from),
+        applied = waiting("restoring", plan.apply()) => applied.map_err(Failure::from),
         () = interrupts.next() => {
             Err(Failure::new(Exit::Interrupted, "interrupted; one more transaction may have been applied"))
         }

@@ -59,11 +59,11 @@ impl Args {
         session.printer.refuse_all(&[Format::Fields, Format::Table, Format::Protobuf])?;
         let mut revision = None;
         if let Some(at) = self.at {
-            let at = session.client()?.history().resolve(at).await?;
+            let at = session.patient().client()?.history().resolve(at).await?;
             moment::warn_if_unreliable(at);
             revision = Some(at.revision.get());
         }
-        let client = session.connect().await?;
+        let client = session.patient().connect().await?;
         let mut interrupts = Interrupts::listen()?;
         let (mut found, mut count) = (SearchResponse::default(), 0);
         let ended = tokio::select! {

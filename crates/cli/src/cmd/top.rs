@@ -9,6 +9,7 @@ use stentor_proto::introspectionpb::{TopRequest, TopResponse};
 use super::{UNIMPLEMENTED, Within};
 use crate::failure::{Exit, Failure, Result};
 use crate::print::{Format, show};
+use crate::progress::waiting;
 use crate::screen::redraw_text;
 use crate::session::Session;
 
@@ -62,10 +63,10 @@ const OTHER_LINES: u16 = 11;
 impl Args {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
         session.printer.refuse(Format::Fields)?;
-        let client = session.connect().await?;
+        let client = session.patient().connect().await?;
         let is_once = self.once || self.exact;
         if is_once || session.printer.format != Format::Simple || !std::io::stdout().is_terminal() {
-            let (response, errors) = self.ask(&client, None).await.map_err(explain)?;
+            let (response, errors) = waiting("measuring", self.ask(&client, None)).await.map_err(explain)?;
             return show(session.printer.top(&response, &errors));
         }
         tokio::select! {

@@ -1,6 +1,10 @@
+use stentor_proto::etcdserverpb::TxnRequest;
+use stentor_proto::etcdserverpb::request_op::Request;
+
 use super::txn_grammar;
 use crate::failure::{Failure, Result};
 use crate::print::{Format, show};
+use crate::progress::waiting;
 use crate::session::Session;
 
 /// Execute one of two lists of operations atomically, depending on comparisons
@@ -35,7 +39,17 @@ impl Args {
         session.printer.refuse(Format::Table)?;
         let prompt = |what: &str| if self.interactive { show(format!("{what}\n")) } else { Ok(()) };
         let request = txn_grammar::read(&mut std::io::stdin().lock(), prompt)?;
-        let response = session.connect().await?.kv().txn(request).await?;
+        let client = session.patient_if(has_range(&request)).connect().await?;
+        let response = waiting("running the transaction", client.kv().txn(request)).await?;
         show(session.printer.txn(&response))
     }
+}
+
+/// Returns whether a transaction reads or deletes a range of keys.
+fn has_range(txn: &TxnRequest) -> bool {
+    txn.success.iter().chain(&txn.failure).any(|op| match &op.request {
+        Some(Request::RequestRange(range)) => !range.range_end.is_empty(),
+        Some(Request::RequestDeleteRange(delete)) => !delete.range_end.is_empty(),
+        _ => false,
+    })
 }

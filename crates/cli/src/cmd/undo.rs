@@ -9,6 +9,7 @@ use super::restore_keys::{Execution, count};
 use super::selection::Selection;
 use crate::failure::{Exit, Failure, Result};
 use crate::print::{Format, origin, show};
+use crate::progress::waiting;
 use crate::session::Session;
 
 /// Take back the change of one revision, and keep all later ones (Stentor only)
@@ -37,9 +38,11 @@ const FEW_KEYS: usize = 10;
 impl Args {
     pub(crate) async fn run(mut self, session: &Session) -> Result<()> {
         self.execution.check(session)?;
-        let history = session.client()?.history();
+        let history = session.patient().client()?.history();
         let revision = self.revision(&history, session).await?;
-        let made = history.diff(self.keys.range(), revision.previous(), revision).read_all().await?;
+        let made =
+            waiting("reading the change", history.diff(self.keys.range(), revision.previous(), revision).read_all())
+                .await?;
         let (Some(first), Some(last)) = (made.first(), made.last()) else {
             let message =
                 format!("revision {revision} has changed none of these keys: `history` lists those that have");
@@ -47,7 +50,7 @@ impl Args {
         };
         let range = KeyRange::interval(first.key(), [&last.key()[..], b"\0"].concat());
         let made_by_key: BTreeMap<_, _> = made.iter().map(|made| (made.key(), made)).collect();
-        let mut plan = history.plan_restore(range.clone(), revision.previous()).await?;
+        let mut plan = waiting("comparing", history.plan_restore(range.clone(), revision.previous())).await?;
         plan.retain(|change| made_by_key.contains_key(change.key()));
         // The plan applies only to the versions that it has seen, so no change can slip in after this check.
         let is_overtaken = |change: &&Difference| value(change.before()) != value(made_by_key[change.key()].after());

@@ -40,6 +40,7 @@ pub struct ClientBuilder {
     pub(crate) credentials: Source,
     pub(crate) call_timeout: Option<Duration>,
     try_timeout: Duration,
+    pub(crate) waits_for_answers: bool,
     connect_timeout: Duration,
     keep_alive: Option<(Duration, Duration)>,
     backoff: Backoff,
@@ -94,6 +95,7 @@ impl ClientBuilder {
             credentials: Source::None,
             call_timeout: Some(Duration::from_secs(5)),
             try_timeout: Duration::from_secs(2),
+            waits_for_answers: false,
             connect_timeout: Duration::from_secs(2),
             keep_alive: Some((MIN_PING_INTERVAL, Duration::from_secs(5))),
             backoff: Backoff::default(),
@@ -178,6 +180,14 @@ impl ClientBuilder {
     /// Sets the maximum time of one attempt of a repeatable call before another endpoint is tried; 2 s by default.
     pub fn try_timeout(mut self, timeout: Duration) -> Self {
         self.try_timeout = bounded(timeout);
+        self
+    }
+
+    /// Lets the call timeout limit only the time to reach a server. A request that was sent waits for as long as the
+    /// server answers [pings](Self::keep_alive). Use this for a client whose calls grow with the store, such as one that
+    /// deletes millions of keys. It notices a server that hangs much later.
+    pub fn wait_for_answers(mut self) -> Self {
+        self.waits_for_answers = true;
         self
     }
 
@@ -340,6 +350,7 @@ impl ClientBuilder {
             pool,
             backoff: self.backoff,
             call_timeout: self.call_timeout,
+            waits_for_answers: self.waits_for_answers,
             random: Arc::new(Mutex::new(random)),
             observer,
             endpoint_sync: Arc::new(EndpointSync::new(self.sync_interval)),
@@ -378,6 +389,7 @@ impl fmt::Debug for ClientBuilder {
             .field("credentials", &self.credentials)
             .field("call_timeout", &self.call_timeout)
             .field("try_timeout", &self.try_timeout)
+            .field("waits_for_answers", &self.waits_for_answers)
             .field("connect_timeout", &self.connect_timeout)
             .field("keep_alive", &self.keep_alive)
             .field("backoff", &self.backoff)

@@ -135,8 +135,7 @@ impl Top {
         self
     }
 
-    /// Reads every version instead of a sample, which takes some seconds per million versions. The call timeout then
-    /// limits only the time to reach the member.
+    /// Reads every version instead of a sample, which takes some seconds per million versions.
     pub fn exact(mut self) -> Self {
         self.request.exact = true;
         self
@@ -144,7 +143,8 @@ impl Top {
 
     async fn send(self) -> Result<Usage> {
         let core = &self.member.core;
-        let timeouts = if self.request.exact { core.timeouts().unlimited_answer() } else { core.timeouts() };
+        // Even a sample walks all keys.
+        let timeouts = core.timeouts().unlimited_answer();
         let answer = core.call_within(timeouts, Purpose::Bulk, Retry::Always, self.request).await?.answer;
         Ok(Usage {
             total: PrefixUsage::read(answer.total.unwrap_or_default()),

@@ -38,7 +38,8 @@ impl Connection {
             };
             let opened = first_of(endpoints, HEAD_START, open).await;
             let (endpoint, opened) = opened.map_err(|failure| failure.unwrap_or(Error::NoEndpoint))?;
-            let (channel, call_timeout) = (opened.channel.clone(), builder.call_timeout);
+            let (channel, call_timeout) =
+                (opened.channel.clone(), builder.call_timeout.filter(|_| !builder.waits_for_answers));
             Ok(Connection {
                 endpoint,
                 channel,

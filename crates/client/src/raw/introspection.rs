@@ -46,6 +46,14 @@ impl<'a> Introspection<'a> {
         self.connection.unary(ReplicationRequest::default()).await
     }
 
+    /// Like [`replication`](Self::replication), with the version, quota and disk of each member.
+    ///
+    /// # Errors
+    /// See [`Error`](crate::raw::Error).
+    pub async fn member_details(self) -> Result<ReplicationResponse> {
+        self.connection.unary(ReplicationRequest { details: true }).await
+    }
+
     /// Returns the settings and measurements of the member that `stentorctl doctor` checks.
     ///
     /// # Errors

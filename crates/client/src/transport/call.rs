@@ -37,6 +37,8 @@ pub(crate) struct Core {
     pub(crate) auth: Arc<Auth>,
     pub(crate) backoff: Backoff,
     pub(crate) call_timeout: Option<Duration>,
+    /// True if no attempt has a time limit once it is sent.
+    pub(crate) waits_for_answers: bool,
     pub(crate) random: Arc<Mutex<Random>>,
     pub(crate) observer: Observer,
     pub(crate) endpoint_sync: Arc<EndpointSync>,
@@ -283,6 +285,7 @@ impl Core {
             auth: self.auth.clone(),
             backoff: self.backoff,
             call_timeout: self.call_timeout,
+            waits_for_answers: self.waits_for_answers,
             random: Arc::new(Mutex::new(self.fork_random())),
             observer: self.observer.clone(),
             endpoint_sync: Arc::default(),
@@ -327,7 +330,10 @@ impl Core {
 
     /// Returns the default time limits.
     pub(crate) fn timeouts(&self) -> Timeouts {
-        Timeouts { call: self.call_timeout, attempt_timeout: Some(self.pool.try_timeout()) }
+        Timeouts {
+            call: self.call_timeout,
+            attempt_timeout: (!self.waits_for_answers).then(|| self.pool.try_timeout()),
+        }
     }
 
     /// Returns a separate random number generator.

@@ -132,3 +132,14 @@ async fn errors_of_starting_and_stopping_are_reported() -> Result {
     assert!(matches!(server.expire_lease(7).await, Err(TestError::Refused(_))));
     Ok(())
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_waits_for_answers_gives_up_only_after_a_ping() {
+    let server = TestServer::start().await.unwrap();
+    let client = server.builder().wait_for_answers().connect().await.unwrap();
+    client.put("a", "1").await.unwrap();
+    server.hang();
+    let begun = tokio::time::Instant::now();
+    assert_eq!(client.put("a", "2").await.unwrap_err().kind(), ErrorKind::Ambiguous);
+    assert!((10..20).contains(&begun.elapsed().as_secs()), "{:?}", begun.elapsed());
+}
