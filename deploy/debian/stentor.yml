@@ -25,8 +25,9 @@ data-dir: /var/lib/stentor/data
 # compacts, as Kubernetes does, history is kept until the store is full.
 #auto-compaction-retention: 1h
 
-# Writes are refused when keys, values and their history reach this size.
-#quota-backend-bytes: 2GiB
+# Writes are refused when keys, values and their history reach this size. Keep it below
+# a third of the disk. Each key also takes about 100 bytes of memory.
+#quota-backend-bytes: 8GiB
 
 # Backups, which the server takes and verifies. Copy them to another machine.
 #stentor-snapshot-dir: /var/backups/stentor

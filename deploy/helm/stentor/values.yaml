@@ -45,6 +45,7 @@ backups:
 # Further flags of the members, without dashes.
 flags:
   auto-compaction-retention: 1h
+  # Fits the default volumes. Keep storage.size at three times the quota or more, and raise backups.size with it.
   quota-backend-bytes: 2GiB
 
 resources:

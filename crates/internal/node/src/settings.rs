@@ -157,7 +157,7 @@ mod tests {
                 snapshot_catchup_entries: 5_000,
                 keeps_log: false,
                 is_in_memory: false,
-                quota: Quota::Bytes(2 << 30),
+                quota: Quota::Bytes(8 << 30),
                 max_txn_ops: 128,
                 max_request_bytes: 3 << 19,
                 max_answer_bytes: 512 << 20,

@@ -17,8 +17,8 @@ use super::{
     log_rotation, memory, snapshots, tls, tokens,
 };
 
-/// Default quota of etcd, which is also used if the quota is set to 0.
-const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
+/// Quota unless another is set, or if it is set to 0.
+const DEFAULT_QUOTA_BYTES: u64 = 8 << 30;
 /// Minimum interval of progress notifications. Sending them more often would cause noticeable load.
 const MIN_PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum election timeout in milliseconds. With a longer one, a failed member would go unnoticed.

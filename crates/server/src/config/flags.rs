@@ -161,7 +161,7 @@ pub(crate) const FLAGS: &[Flag] = &[
     row(Member, Ignored, Uint, "max-snapshots", "5", "Maximum number of snapshot files to keep"),
     row(Member, Ignored, Uint, "max-wals", "5", "Maximum number of write-ahead log files to keep"),
     row(Member, Ignored, Bool, "memory-mlock", "false", "Lock the memory of the process, so that it isn't swapped out"),
-    row(Member, Acts, Limit, "quota-backend-bytes", "0", "Maximum size of keys and values, including history, such as 8GiB; 0 for 2 GiB, negative for no limit"),
+    row(Member, Acts, Limit, "quota-backend-bytes", "0", "Maximum size of keys and values, including history, such as 32GiB; 0 for 8 GiB, negative for no limit"),
     row(Member, Ignored, Text, "backend-bbolt-freelist-type", "map", "Freelist type of etcd's storage engine"),
     row(Member, Ignored, Duration, "backend-batch-interval", "0", "Maximum time between commits of etcd's storage engine"),
     row(Member, Ignored, Int, "backend-batch-limit", "0", "Maximum operations per commit of etcd's storage engine"),

@@ -20,7 +20,7 @@ fn cache_bytes(available: Option<u64>) -> u64 {
 
 /// Returns the memory that this process can use: that of the machine, or less if a control group limits it. `None` on
 /// systems other than Linux.
-fn available_bytes() -> Option<u64> {
+pub(super) fn available_bytes() -> Option<u64> {
     let total = total_bytes(&fs::read_to_string("/proc/meminfo").ok()?)?;
     let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let limits = limit_files(&groups).filter_map(|file| fs::read_to_string(file).ok()?.trim().parse().ok());

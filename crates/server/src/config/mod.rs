@@ -21,6 +21,7 @@ mod journal;
 mod log_rotation;
 mod memory;
 mod node;
+mod quota;
 #[cfg(test)]
 mod reference;
 pub(crate) mod relay;

@@ -43,7 +43,7 @@ fn defaults_match_etcd() {
     assert_eq!(config.listen_client_urls[0].as_str(), "http://localhost:2379");
     assert_eq!(config.advertise_client_urls[0].as_str(), "http://localhost:2379");
     assert_eq!(config.initial_advertise_peer_urls[0].as_str(), "http://localhost:2380");
-    assert_eq!(config.quota, Quota::Bytes(2 << 30));
+    assert_eq!(config.quota, Quota::Bytes(8 << 30));
     assert_eq!(config.max_txn_ops, 128);
     assert_eq!(config.max_request_bytes, 1_572_864);
     assert_eq!(config.max_concurrent_streams, u32::MAX);

@@ -86,6 +86,7 @@ async fn serve(config: &Config, data: &dyn Data, host: &Host, started: Started) 
             None => {}
         }
         data.record(&node);
+        config.warn_about_quota(node.view().used_bytes());
         let clients = match clients {
             Either::Left(sockets) => sockets,
             Either::Right(standby) => {

@@ -112,6 +112,15 @@ async fn an_existing_cluster_needs_its_data() {
 }
 
 #[tokio::test]
+async fn a_quota_that_does_not_protect_the_machine_is_reported() {
+    for (quota, warnings) in [("--quota-backend-bytes=1MiB", 0), ("--quota-backend-bytes=9000000000000000000", 1)] {
+        let mut server = start(&[quota]);
+        stop(&mut server).await;
+        assert_eq!(server.logged("the disk may be full before the quota"), warnings);
+    }
+}
+
+#[tokio::test]
 async fn flags_for_the_first_start_do_not_stop_a_member_with_data() {
     let mut server = start(&[]);
     stop(&mut server).await;

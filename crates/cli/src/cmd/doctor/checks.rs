@@ -167,6 +167,15 @@ fn compaction(cluster: &Cluster, found: &mut Findings) -> String {
 fn quota(cluster: &Cluster, found: &mut Findings) -> String {
     let mut fullest = None;
     for server in &cluster.servers {
+        if let (Ok(status), Some(free)) = (&server.status, server.free_bytes)
+            && free < status.db_size.unsigned_abs()
+        {
+            let used = size(status.db_size.unsigned_abs());
+            let message = format!("its disk has {} free, which is less than the {used} of its store", size(free));
+            let advice = "A repair or a restore needs room for a second store, and the disk may be full before the quota.\n\
+                          Compact the history, or enlarge the disk to three times the quota.";
+            found.problem(server, message, advice);
+        }
         let (used, quota) = match &server.status {
             Ok(status) if status.db_size_quota > 0 => (status.db_size, status.db_size_quota),
             // 0 means no quota for Stentor, but etcd before 3.6 always reports it.
@@ -181,7 +190,8 @@ fn quota(cluster: &Cluster, found: &mut Findings) -> String {
         let message = format!("{percent} % of {} is used", size(quota.unsigned_abs()));
         if percent >= FULL_PERCENT {
             let advice = "Writes stop at 100 %. `stentorctl top` shows what takes the space. Compact the history,\n\
-                          or raise quota-backend-bytes on all members if their disks have room.";
+                          or raise quota-backend-bytes on all members. Each needs three times as much disk,\n\
+                          and 100 bytes of memory for each key: see docs/guides/sizing.md.";
             found.problem(server, &message, advice);
         }
         fullest = fullest.max(Some((percent, message)));

@@ -39,7 +39,7 @@ enum Check {
     Voters,
     /// The history is compacted
     Compaction,
-    /// Less than 80 % of the quota is used
+    /// Less than 80 % of the quota is used, and the disk has room for a second store
     Quota,
     /// No certificate expires within 30 days
     Certificates,

@@ -47,6 +47,8 @@ pub(super) struct Server {
     /// The member's status, or why it is unknown.
     pub(super) status: Result<StatusResponse, String>,
     pub(super) diagnostics: Result<DiagnosticsResponse, String>,
+    /// Free space on its disk in bytes, if known.
+    pub(super) free_bytes: Option<u64>,
     /// The times on this machine between which the server has read its clock.
     pub(super) asked_unix_ms: (u64, u64),
     /// The members that it knows.
@@ -62,6 +64,7 @@ impl Server {
             is_relay: false,
             status: Err(unknown.clone()),
             diagnostics: Err(unknown),
+            free_bytes: None,
             asked_unix_ms: (0, 0),
             members: None,
         }
@@ -150,11 +153,12 @@ async fn ask(client: &Client, endpoint: &str) -> Server {
         let before = unix_ms(SystemTime::now());
         (client.introspection().diagnostics().await, (before, unix_ms(SystemTime::now())))
     };
-    let ((diagnostics, asked_unix_ms), status, relay, list, (_, illness)) = tokio::join!(
+    let ((diagnostics, asked_unix_ms), status, relay, list, details, (_, illness)) = tokio::join!(
         timed,
         client.maintenance().status(),
         client.relay().status(),
         client.cluster().member_list(false),
+        client.introspection().member_details(),
         health::probe(client),
     );
     let (mut diagnostics, status) = (diagnostics.map_err(reason), status.map_err(reason));
@@ -172,7 +176,12 @@ async fn ask(client: &Client, endpoint: &str) -> Server {
         _ => illness,
     };
     let members = list.ok().filter(|_| !is_relay && status.is_ok()).map(|list| list.members);
-    Server { name: endpoint.to_owned(), illness, is_relay, status, diagnostics, asked_unix_ms, members }
+    let own = details.ok().and_then(|all| {
+        let id = all.header?.member_id;
+        all.members.into_iter().find(|member| member.id == id)?.details
+    });
+    let free_bytes = own.filter(|own| !is_relay && own.disk_bytes > 0).map(|own| own.disk_free_bytes);
+    Server { name: endpoint.to_owned(), illness, is_relay, status, diagnostics, free_bytes, asked_unix_ms, members }
 }
 
 fn reason(error: Error) -> String {

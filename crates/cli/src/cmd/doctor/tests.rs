@@ -118,10 +118,12 @@ fn voters_the_quota_and_the_own_certificate_are_checked() {
     let mut cluster = sound();
     cluster.members.as_mut().unwrap()[2].is_learner = true;
     cluster.servers[1].status.as_mut().unwrap().db_size = 800;
+    (cluster.servers[0].free_bytes, cluster.servers[2].free_bytes) = (Some(790), Some(789));
     cluster.own_certificate = Some(CertificateFile { path: "me.crt".into(), expires_unix_ms: NOW + 3 * DAY });
     let expected = [
         "problem voters : 2 voters survive no more failures than 1",
         "problem quota b: 80 % of 1000 B is used",
+        "problem quota c: its disk has 789 B free, which is less than the 790 B of its store",
         "problem certificates : this client's me.crt expires in 3d",
     ];
     assert_eq!(findings(&cluster), expected);

@@ -131,7 +131,7 @@ test("alarms and unreachable members are shown", async (t) => {
   await see(page, ".members li", /node-3.*unreachable/);
   await page.getByRole("link", { name: "Cluster" }).click();
   await see(page, "tbody tr", /node-3.*unreachable/);
-  await see(page, "tbody tr", /node-2.*of 2 GiB.*free/);
+  await see(page, "tbody tr", /node-2.*of 8 GiB.*free/);
   await see(page, "[aria-label=Users]", "None");
   await page.getByRole("link", { name: "Watchers" }).click();
   await see(page, ".notice", "The watchers of node-3 are missing");

@@ -1,0 +1,38 @@
+//! Warnings about a quota that doesn't protect the machine.
+
+use stentor_node::Quota;
+use tracing::warn;
+
+use super::{Config, memory};
+
+/// Bytes of the quota that one byte of memory is enough for, if pairs have about 400 bytes and a key takes 100.
+const BYTES_PER_MEMORY: u64 = 4;
+
+impl Config {
+    /// Logs a warning if the disk or the memory may be full before the quota, of which `used_bytes` are used.
+    pub(crate) fn warn_about_quota(&self, used_bytes: u64) {
+        // A relay copies whatever its source has, and a member in memory has no directory.
+        let (Quota::Bytes(quota_bytes), None, Ok(disk)) =
+            (self.quota, &self.relay, rustix::fs::statvfs(&self.data_dir))
+        else {
+            return;
+        };
+        let free_bytes = disk.f_bavail.saturating_mul(disk.f_frsize);
+        if free_bytes < quota_bytes.saturating_sub(used_bytes) {
+            warn!(
+                quota_bytes,
+                used_bytes,
+                free_bytes,
+                "the disk may be full before the quota: enlarge it, or set --quota-backend-bytes to a third of it"
+            );
+        }
+        if let Some(memory_bytes) = memory::available_bytes().filter(|bytes| *bytes < quota_bytes / BYTES_PER_MEMORY) {
+            warn!(
+                quota_bytes,
+                memory_bytes,
+                "the memory may be full before the quota, since each key takes about 100 bytes: unless values are \
+                 large, add memory or lower --quota-backend-bytes"
+            );
+        }
+    }
+}
