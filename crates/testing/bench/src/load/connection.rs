@@ -14,7 +14,7 @@ use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use prost::Message;
 use serde::Deserialize;
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, copy_bidirectional_with_sizes, duplex};
 use tokio::net::TcpStream;
 use tokio::sync::Mutex;
 use tokio::task::spawn_local;
@@ -36,6 +36,8 @@ pub(crate) struct Endpoint {
 pub(crate) enum Protocol {
     /// gRPC with windows so large that flow control never limits a measurement.
     Grpc,
+    /// Like [`Protocol::Grpc`], but requests that are ready together share a system call, as in Go's gRPC client.
+    GrpcBatched,
     /// gRPC with the initial windows of HTTP/2, like clients without settings of their own.
     GrpcWithSmallWindows,
     /// The JSON gateway over HTTP/1.1, with one request at a time.
@@ -63,7 +65,8 @@ impl Requests {
             spawn_local(connection);
             return Ok(Requests::Json(Rc::new(Mutex::new(requests))));
         }
-        let (stream, connection) = if protocol == Protocol::Grpc { (16 << 20, 256 << 20) } else { (65_535, 65_535) };
+        let (stream, connection) =
+            if protocol == Protocol::GrpcWithSmallWindows { (65_535, 65_535) } else { (16 << 20, 256 << 20) };
         let mut builder = h2::client::Builder::new();
         builder.initial_window_size(stream).initial_connection_window_size(connection);
         builder.max_concurrent_streams(0).enable_push(false).initial_max_send_streams(usize::MAX >> 1);
@@ -73,12 +76,21 @@ impl Requests {
     }
 }
 
+/// Puts a buffer before a socket, which another task empties. h2 would flush after each request with a large value.
+fn batched(mut socket: TcpStream) -> DuplexStream {
+    const BYTES: usize = 256 << 10;
+    let (near, mut far) = duplex(BYTES);
+    spawn_local(async move { copy_bidirectional_with_sizes(&mut far, &mut socket, BYTES, BYTES).await });
+    near
+}
+
 impl Connection {
     pub(crate) async fn open(endpoint: &Endpoint, protocol: Protocol) -> Result<Connection> {
         let failed = || format!("cannot connect to {}", endpoint.address);
         let socket = TcpStream::connect(endpoint.address).await.with_context(failed)?;
         socket.set_nodelay(true)?;
         let requests = match &endpoint.tls {
+            None if protocol == Protocol::GrpcBatched => Requests::start(batched(socket), protocol).await?,
             None => Requests::start(socket, protocol).await?,
             Some(config) => {
                 let alpn = if protocol == Protocol::Json { "http/1.1" } else { "h2" };

@@ -248,6 +248,12 @@ impl Streams {
         (seen.timed, seen.latency) = (true, Latency::default());
     }
 
+    /// Returns the highest revision that every stream has reached.
+    pub(crate) fn position(&self) -> i64 {
+        let position = |stream: &Stream| stream.state.watchers.borrow().iter().copied().max().unwrap_or(0);
+        self.streams.iter().map(position).min().unwrap_or(0)
+    }
+
     /// Prepares calls of a method on the first connection.
     pub(crate) fn call(&self, method: &str) -> Result<Call> {
         self.connections.first().context("no connection")?.method(method)

@@ -36,8 +36,8 @@ const PUTS_PER_SECOND: f64 = 1_000.0;
 /// A backup has begun when this much has arrived. A header alone proves nothing.
 const FIRST_BYTES: usize = 64 << 10;
 const PAGE: i64 = 10_000;
-/// Number of kills. The slowest restart counts.
-const KILLS: usize = 5;
+/// Number of kills while a quarter of the keys is written again. The slowest restart counts.
+const KILLS: usize = 10;
 
 /// What other figures of a size are compared with.
 struct Baseline {
@@ -224,7 +224,7 @@ async fn back_up(store: &mut Store, baseline: &Baseline, hash: (i64, u32), costs
 /// Kills the server during writes, each time after more of them, so that one kill is long after a checkpoint of the index.
 async fn restart(store: &mut Store, costs: &mut Costs) -> Result<()> {
     let (order, mut slowest, mut revision) = (shuffled(0..store.end), Duration::ZERO, 0);
-    for part in order.chunks(order.len() / 25).take(store.size.or_tiny(KILLS, 1)) {
+    for part in order.chunks(order.len() / (4 * KILLS)).take(store.size.or_tiny(KILLS, 1)) {
         store.put(part).await?;
         revision = kill_during_swaps(store).await?;
         store.target.first()?.spawn()?;

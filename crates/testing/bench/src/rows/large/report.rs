@@ -27,6 +27,7 @@ pub(super) const GOALS: &[Goal] = &[
     Goal("compaction: put p99 / alone", AtMost(3.0)),
     Goal("swaps in the worst period / wanted", AtLeast(0.99)),
     Goal("slowest swap", AtMost(1.0)),
+    Goal("event p99 in the worst period", AtMost(1.0)),
     Goal("peak memory, last third / before", AtMost(1.05)),
     Goal("slowest reclaiming / period", AtMost(0.9)),
     Goal("refused", AtMost(0.0)),

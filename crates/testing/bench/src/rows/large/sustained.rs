@@ -12,14 +12,14 @@ use super::Options;
 use super::report::Report;
 use super::store::Store;
 use crate::figures::{Figures, Unit};
-use crate::load::clients::{Clients, Pace, Until};
+use crate::load::clients::{Clients, Pace};
 use crate::load::connection::Protocol;
 use crate::load::latency::{Latency, now};
 use crate::load::watchers::{Streams, watch_all};
 use crate::rows::memory::with_peak;
 
 const RATE: &str = "swaps";
-const MAX: &str = "max";
+const EVENTS: &str = "event p99";
 const MEMORY: &str = "peak memory";
 const LAG: &str = "reclaiming";
 
@@ -46,7 +46,8 @@ async fn watch(store: &Store) -> Result<(Streams, Streams)> {
 
 pub(super) async fn measure(store: &mut Store, options: &Options, report: &mut Report) -> Result<()> {
     // Otherwise, the first compaction would also scan what loading has written.
-    store.compact(store.check_keys().await?).await?;
+    let mut compacted = store.check_keys().await?;
+    store.compact(compacted).await?;
     let swaps = Arc::new(Mutex::new(Swaps::default()));
     let shared = Arc::clone(&swaps);
     let work = store.swaps(move |turn, revision| {
@@ -55,22 +56,25 @@ pub(super) async fn measure(store: &mut Store, options: &Options, report: &mut R
         swaps.revision = swaps.revision.max(revision);
     });
     let take = || std::mem::take(&mut *swaps.lock().unwrap_or_else(PoisonError::into_inner));
-    let clients = Clients::connect_with(store.target.endpoints(), 4, 4, Protocol::Grpc).await?;
-    clients.run(&work, Until::Count(1)).await?;
-    let mut newest = take().revision;
+    let clients = Clients::connect_with(store.target.endpoints(), 2, 2, Protocol::GrpcBatched).await?;
     store.rest().await?;
     let (all, parts) = watch(store).await?;
 
     let (period, start) = (options.period(), Instant::now());
     let periods = async {
-        // The revision at the start of the previous period, and the start of the oldest unfinished compaction.
-        let (mut compactable, mut unfinished) = (None, None);
+        // The revisions at the start of the previous period and of this one.
+        let (mut previous, mut newest) = (compacted, compacted);
+        // The start of the oldest unfinished compaction.
+        let mut unfinished = None;
         for number in 1..=Duration::from_secs(options.swap_seconds.into()).div_duration_f64(period).round() as u32 {
             let end = start + period * number;
             all.time_events();
             let compaction = async {
                 let mut lag = Duration::ZERO;
-                if let Some(revision) = compactable {
+                // Slow watchers show in the latency of events. If they were cancelled, the rest would mean nothing.
+                let revision = previous.min(all.position()).min(parts.position());
+                if revision > compacted {
+                    compacted = revision;
                     let since = *unfinished.get_or_insert_with(Instant::now);
                     if let Ok(result) = timeout_at(end, store.compact(revision)).await {
                         result?;
@@ -83,17 +87,15 @@ pub(super) async fn measure(store: &mut Store, options: &Options, report: &mut R
             };
             let ((lag, peak), used) = store.target.measure(with_peak(&store.target, compaction)).await?;
             let Swaps { latency, revision } = take();
-            // A revision can be compacted only once.
-            compactable = (revision > newest).then_some(newest);
-            newest = newest.max(revision);
+            (previous, newest) = (newest, newest.max(revision));
 
             let mut figures = Figures::default();
             figures.push("until", Unit::Seconds, (end - start).as_secs_f64());
             figures.push(RATE, Unit::PerSecond, latency.count() as f64 / period.as_secs_f64());
-            for (name, percentile) in [("p50", 50.0), ("p99", 99.0), (MAX, 100.0)] {
+            for (name, percentile) in [("p50", 50.0), ("p99", 99.0), ("max", 100.0)] {
                 figures.push(name, Unit::Micros, latency.micros(percentile));
             }
-            figures.push("event p99", Unit::Micros, all.seen().latency.micros(99.0));
+            figures.push(EVENTS, Unit::Micros, all.seen().latency.micros(99.0));
             figures.ratio("server CPUs", used.server().as_secs_f64(), used.elapsed.as_secs_f64());
             figures.push(MEMORY, Unit::Bytes, peak);
             figures.push("quota used", Unit::Bytes, store.quota_used().await?);
@@ -116,6 +118,7 @@ pub(super) async fn measure(store: &mut Store, options: &Options, report: &mut R
     let (earlier, last) = periods.split_at(periods.len() - third);
     figures.ratio("swaps in the worst period / wanted", rates.fold(f64::INFINITY, f64::min), options.swap_rate.into());
     figures.push("slowest swap", Unit::Seconds, done.latency.micros(100.0) / 1e6);
+    figures.push("event p99 in the worst period", Unit::Seconds, highest(periods, EVENTS) / 1e6);
     figures.ratio("peak memory, last third / before", highest(last, MEMORY), highest(earlier, MEMORY));
     figures.ratio("slowest reclaiming / period", highest(periods, LAG), period.as_secs_f64());
     figures.push("server CPU per swap", Unit::Micros, used.per(done.calls));
