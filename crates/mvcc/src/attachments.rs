@@ -23,12 +23,15 @@ impl LeaseId {
     }
 }
 
+/// The keys attached to one lease.
+pub(crate) type LeaseKeys = RedBlackTreeSetSync<Bytes>;
+
 /// The keys attached to leases at the newest revision. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct Attachments {
     by_key: HashTrieMapSync<Bytes, LeaseId>,
     /// Attached keys by lease. Omits leases without keys.
-    by_lease: HashTrieMapSync<LeaseId, RedBlackTreeSetSync<Bytes>>,
+    by_lease: HashTrieMapSync<LeaseId, LeaseKeys>,
 }
 
 impl Attachments {
@@ -60,6 +63,16 @@ impl Attachments {
     /// Iterates over all attached keys, in no particular order.
     pub fn iter(&self) -> impl Iterator<Item = (&Bytes, LeaseId)> {
         self.by_key.iter().map(|(key, id)| (key, *id))
+    }
+
+    /// Detaches all keys of a lease, and returns them.
+    pub(crate) fn detach_all(&mut self, lease: LeaseId) -> LeaseKeys {
+        let keys = self.by_lease.get(&lease).cloned().unwrap_or_default();
+        self.by_lease.remove_mut(&lease);
+        for key in &keys {
+            self.by_key.remove_mut(key);
+        }
+        keys
     }
 
     /// Attaches a key to a lease, or detaches it.

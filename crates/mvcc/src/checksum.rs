@@ -25,12 +25,16 @@ impl Sums {
     }
 
     pub(crate) fn add_change(&mut self, record: &Record) {
-        // The pair contains the revision.
-        let pair = crc32c::crc32c_append(u32::from(record.is_delete()), record.encoded_pair());
-        self.history = self.history.wrapping_add(term(record.id.sub, pair));
+        self.add_pair(record.id.sub, record.is_delete(), record.encoded_pair());
     }
 
-    pub(crate) fn add_op(&mut self, op: &Op) {
+    /// Adds a change by its sub-revision and its encoded pair, which contains the revision.
+    pub(crate) fn add_pair(&mut self, sub: u32, is_delete: bool, pair: &[u8]) {
+        let pair = crc32c::crc32c_append(u32::from(is_delete), pair);
+        self.history = self.history.wrapping_add(term(sub, pair));
+    }
+
+    pub(crate) fn add_op(&mut self, op: Op<'_>) {
         let (key, value) = match op {
             Op::Put(_, key, value) => (key, crc32c::crc32c_append(1, value)),
             Op::Delete(_, key) => (key, 0),

@@ -13,9 +13,11 @@ pub(crate) const PROGRESS: &[u8] = b"progress";
 pub(crate) const COMPACTION: &[u8] = b"compaction";
 /// Present while a snapshot is being restored. Until it is removed, the engine contains no valid store.
 pub(crate) const RESTORING: &[u8] = b"restoring";
+/// Present while history may have tombstones beyond the store's revision; see [`crate::store::unfinished`].
+pub(crate) const UNFINISHED: &[u8] = b"unfinished";
 
 /// The keys of all records that belong to the store, and not to an extension.
-pub(crate) const OWN: [&[u8]; 3] = [PROGRESS, COMPACTION, RESTORING];
+pub(crate) const OWN: [&[u8]; 4] = [PROGRESS, COMPACTION, RESTORING, UNFINISHED];
 
 /// Returns whether a record in [`Family::Meta`] belongs to the store, and not to an extension.
 pub fn is_own(key: &[u8]) -> bool {

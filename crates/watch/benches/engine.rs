@@ -76,7 +76,13 @@ fn record(revision: i64) -> Record {
 
 fn commit(revision: i64) -> Commit {
     let record = record(revision);
-    Commit { revision: record.id.revision, records: [record].into(), compacted: None, is_replacement: false }
+    Commit {
+        revision: record.id.revision,
+        records: [record].into(),
+        compacted: None,
+        is_replacement: false,
+        is_partial: false,
+    }
 }
 
 /// An outbox that only counts bytes.

@@ -4,7 +4,7 @@
 //! encoded when it was written to the store. Only the head of some ten bytes differs, so delivering an event is a copy.
 
 use prost::encoding::{encode_varint, encoded_len_varint};
-use stentor_mvcc::Record;
+use stentor_mvcc::{ChangeId, Record};
 
 /// Receives the encoded responses of a stream. A transport adds its own framing.
 ///
@@ -27,12 +27,33 @@ pub trait Outbox {
 /// between them.
 pub(crate) const PIECE_BYTES: usize = 40 << 10;
 
+/// Maximum size in bytes of the events in one message. gRPC gives its length in 32 bits; the rest is for its head.
+pub(crate) const MAX_EVENTS_BYTES: usize = u32::MAX as usize - (1 << 10);
+
 const WATCH_ID_TAG: u8 = 2 << 3;
 const FRAGMENT: [u8; 2] = [7 << 3, 1];
 const EVENT_TAG: u8 = 11 << 3 | 2;
 const DELETE_TYPE: [u8; 2] = [1 << 3, 1];
 const PAIR_TAG: u8 = 2 << 3 | 2;
 const PREVIOUS_TAG: u8 = 3 << 3 | 2;
+
+/// The events of a response.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct EventRange {
+    pub(crate) first: ChangeId,
+    pub(crate) last: ChangeId,
+    pub(crate) count: usize,
+    /// Encoded size.
+    pub(crate) bytes: usize,
+}
+
+impl EventRange {
+    /// Returns `events` with one more at their end. `previous` is the size of its previous pair in bytes.
+    pub(crate) fn extended(events: Option<EventRange>, record: &Record, previous: Option<usize>) -> EventRange {
+        let (first, count, bytes) = events.map_or((record.id, 0, 0), |e| (e.first, e.count, e.bytes));
+        EventRange { first, last: record.id, count: count + 1, bytes: bytes + EncodedEvent::len_with(record, previous) }
+    }
+}
 
 /// The bytes between the parts of an event: a small buffer on the stack.
 #[derive(Clone, Copy, Default)]

@@ -6,13 +6,15 @@ use stentor_mvcc::{ChangeId, Error, Record};
 use stentor_proto::mvccpb::KeyValue;
 use stentor_proto::{EtcdError, Revision};
 
+use crate::collections::span::Span;
 use crate::history::HistoryView;
-use crate::history::chunk::{Builder, Chunk, Events, PrevKv};
+use crate::history::chunk::{Builder, Chunk, Events, PrevKv, weight};
 use crate::history::excerpt::{Excerpt, Remaining};
 use crate::history::failure::{ReadFailure, ensure_kept};
+use crate::history::outline::{Measurement, Outline};
 use crate::hub::Hub;
-use crate::outbox::PIECE_BYTES;
-use crate::watcher::WatcherKey;
+use crate::outbox::{EventRange, PIECE_BYTES};
+use crate::watcher::{Options, WatcherKey};
 
 /// A bounded read from history that a stream needs before it can continue. It may block on the disk: run it where that
 /// is acceptable, and pass the result to [`crate::WatchStream::read_done`]. See [`Read::is_quick`].
@@ -28,6 +30,8 @@ pub(crate) enum Request {
     Changes { reader: Reader, from: Revision, to: Revision },
     /// The next events of a large response.
     Excerpt(Remaining),
+    /// More of a watcher's events in an outlined revision, up to the change `last`.
+    Measure { measurement: Box<Measurement>, span: Span, options: Options, last: ChangeId },
     /// Previous key-value pairs of changes in a chunk. For a watcher, reads whole revisions until there are `enough`
     /// bytes and keeps only some of the pairs. For a large response, stops at `enough` bytes.
     PrevKvs { watcher: Option<WatcherKey>, chunk: Arc<Chunk>, positions: Vec<u32>, enough: usize },
@@ -51,6 +55,7 @@ pub struct ReadDone {
 pub(crate) enum Found {
     Changes { reader: Reader, from: Revision, result: Result<Option<Arc<Chunk>>, ReadFailure> },
     Excerpt(Result<Excerpt, ReadFailure>),
+    Measured { watcher: WatcherKey, result: Result<Measurement, ReadFailure> },
     PrevKvs { watcher: Option<WatcherKey>, chunk: Arc<Chunk>, result: Result<Vec<(ChangeId, PrevKv)>, ReadFailure> },
 }
 
@@ -73,6 +78,10 @@ impl Read {
                 Found::Changes { reader, from, result: get_chunk(&self.hub, &*history, (from, to), self.chunk_bytes) }
             }
             Request::Excerpt(remaining) => Found::Excerpt(remaining.read(&*history)),
+            Request::Measure { measurement, span, options, last } => {
+                let result = measure(&*history, *measurement, (&span, options), last, self.chunk_bytes);
+                Found::Measured { watcher: measurement.watcher, result }
+            }
             Request::PrevKvs { watcher, chunk, positions, enough } => {
                 let changes = Events::new(&chunk, &positions, None).map_err(ReadFailure::from);
                 let result =
@@ -98,32 +107,84 @@ fn get_chunk(
     if from > to {
         return Ok(None);
     }
-    let mut builder = read_chunk(history, (from, to), max_bytes, false)?;
-    let _one_at_a_time = builder.is_large().then(|| hub.large_reads.lock());
-    if builder.is_large() {
+    let mut builder = read_chunk(history, (from, to), max_bytes, max_bytes)?;
+    let large = builder.larger_than(max_bytes);
+    let _one_at_a_time = large.map(|_| hub.large_reads.lock());
+    if large.is_some() {
         if let Some(found) = hub.chunk_in_memory(from) {
             return Ok(Some(found));
         }
-        builder = read_chunk(history, (from, to), max_bytes, true)?;
+        builder = read_chunk(history, (from, to), max_bytes, hub.max_revision_bytes())?;
     }
-    let chunk = Arc::new(builder.finish(to));
+    let chunk = Arc::new(match builder.larger_than(hub.max_revision_bytes()) {
+        Some(revision) => Chunk::outlined(from, revision, read_outline(history, revision)?),
+        None => builder.finish(to),
+    });
     hub.chunks.insert(chunk.clone());
     Ok(Some(chunk))
 }
 
-/// Reads until the chunk is full. If its first revision is larger than a chunk, stops early unless `takes_large`.
+/// Reads until the chunk is full. Stops early if its first revision is larger than `max_revision_bytes`.
 fn read_chunk(
     history: &dyn HistoryView,
     (from, to): (Revision, Revision),
     max_bytes: usize,
-    takes_large: bool,
+    max_revision_bytes: usize,
 ) -> Result<Builder, ReadFailure> {
     let mut builder = Builder::new(from, max_bytes);
     history.changes(from.into(), to, &mut |record| {
-        let has_room = builder.push(record) && (takes_large || !builder.is_large());
+        let has_room = builder.push(record) && builder.larger_than(max_revision_bytes).is_none();
         if has_room { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     })?;
     Ok(builder)
+}
+
+fn read_outline(history: &dyn HistoryView, revision: Revision) -> Result<Outline, ReadFailure> {
+    let mut outline = Outline::default();
+    history.changes(revision.into(), revision, &mut |record| {
+        outline.push(&record);
+        ControlFlow::Continue(())
+    })?;
+    Ok(outline)
+}
+
+/// Continues a measurement up to the change `last`, or until it has read about `enough` bytes. The keys of these
+/// changes are in ascending order.
+fn measure(
+    history: &dyn HistoryView,
+    mut measurement: Measurement,
+    (span, options): (&Span, Options),
+    last: ChangeId,
+    enough: usize,
+) -> Result<Measurement, ReadFailure> {
+    let from = std::mem::replace(&mut measurement.next, last.next());
+    ensure_kept(history, from.revision)?;
+    let (mut bytes, mut result) = (0, Ok(()));
+    history.changes(from, last.revision, &mut |record| {
+        let key = record.key();
+        if record.id > last || (span.start() <= key && span.ends_before(key)) {
+            return ControlFlow::Break(());
+        }
+        if bytes > enough {
+            measurement.next = record.id;
+            return ControlFlow::Break(());
+        }
+        bytes += weight(&record);
+        if span.contains(key) && options.pass(&record) {
+            let needs_previous = options.prev_kv() && !is_creation(&record);
+            let previous_len = match needs_previous.then(|| previous(history, &record)).transpose() {
+                Ok(pair) => pair.flatten().map(|pair| pair.encoded_len()),
+                Err(failure) => {
+                    result = Err(failure);
+                    return ControlFlow::Break(());
+                }
+            };
+            bytes += previous_len.unwrap_or(0);
+            measurement.events = Some(EventRange::extended(measurement.events, &record, previous_len));
+        }
+        ControlFlow::Continue(())
+    })?;
+    result.map(|()| measurement)
 }
 
 /// Returns whether the change created its key. Then there is no previous pair, even if the key was deleted earlier in

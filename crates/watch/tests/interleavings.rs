@@ -50,7 +50,13 @@ fn commits() -> Vec<Commit> {
                 record(revision, key)
             })
             .collect();
-        Commit { records: records.into(), revision: at(revision), compacted: None, is_replacement: false }
+        Commit {
+            records: records.into(),
+            revision: at(revision),
+            compacted: None,
+            is_replacement: false,
+            is_partial: false,
+        }
     };
     COMMITS.iter().map(&mut commit).collect()
 }
@@ -122,7 +128,13 @@ fn move_to(hub: &Hub, history: &Written, revision: i64, compacted: Option<i64>) 
     history.compacted.store(compacted.unwrap_or(0), Ordering::SeqCst);
     report(
         hub,
-        &Commit { records: Arc::new([]), revision: at(revision), compacted: compacted.map(at), is_replacement: true },
+        &Commit {
+            records: Arc::new([]),
+            revision: at(revision),
+            compacted: compacted.map(at),
+            is_replacement: true,
+            is_partial: false,
+        },
     );
 }
 

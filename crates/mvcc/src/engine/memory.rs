@@ -62,13 +62,13 @@ impl Maps {
         }
     }
 
-    fn apply(&mut self, op: &Op) {
+    fn apply(&mut self, op: Op<'_>) {
         let (Op::Put(family, key, _) | Op::Delete(family, key)) = op;
-        let map = self.family_mut(*family);
+        let map = self.family_mut(family);
         let before = map.get(key).map_or(0, |value| key.len() + value.len());
         let after = match op {
             Op::Put(_, key, value) => {
-                map.insert_mut(key.clone(), value.clone());
+                map.insert_mut(Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
                 key.len() + value.len()
             }
             Op::Delete(_, key) => {
@@ -89,6 +89,8 @@ struct Writing {
     write_fault: Option<Fault>,
     /// Every write fails with [`Fault::Full`].
     is_full: bool,
+    /// Number of writes in all after which the disk is full.
+    full_at: Option<u64>,
     sync_fault: Option<Fault>,
     /// Blobs by name. Always durable.
     blobs: BTreeMap<String, Bytes>,
@@ -166,6 +168,11 @@ impl Disk {
     /// Makes the next write fail without storing anything.
     pub fn fail_next_write(&self, fault: Fault) {
         self.inner.writing.lock().write_fault = Some(fault);
+    }
+
+    /// Lets `writes` more writes succeed, at least one, and then makes the disk [full](Disk::set_full).
+    pub fn set_full_after(&self, writes: u64) {
+        self.inner.writing.lock().full_at = Some(self.writes() + writes.max(1));
     }
 
     /// Makes every write fail for lack of space until this is called with `false`. Buffered writes succeed again then.
@@ -349,9 +356,10 @@ impl Engine for MemoryEngine {
                 return Err(fault.error("write"));
             }
             let mut maps = Maps::clone(&inner.current.load());
-            batch.ops().iter().for_each(|op| maps.apply(op));
+            batch.ops().for_each(|op| maps.apply(op));
             inner.current.store(Arc::new(maps));
-            inner.writes.fetch_add(1, Ordering::SeqCst);
+            let writes = inner.writes.fetch_add(1, Ordering::SeqCst) + 1;
+            writing.is_full |= writing.full_at == Some(writes);
             match durability {
                 Durability::Synced => inner.sync(writing, "synced write"),
                 Durability::Buffered => Ok(()),

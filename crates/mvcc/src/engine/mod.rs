@@ -4,6 +4,7 @@
 //! crash; that batches survive in the order they were written, so never a later one without an earlier one; and that
 //! failed writes and syncs are always reported.
 
+mod batch;
 mod damage;
 mod error;
 mod failure;
@@ -16,6 +17,7 @@ pub mod rocksdb;
 #[cfg(test)]
 mod tests;
 
+pub use batch::{Batch, Op};
 pub use damage::DamageSignal;
 pub use error::EngineError;
 
@@ -32,53 +34,6 @@ pub enum Family {
     History,
     /// Small records of the store (progress and compaction) and of an [extension](crate::Extension).
     Meta,
-}
-
-/// Changes that are applied atomically.
-#[derive(Clone, Debug, Default)]
-pub struct Batch {
-    ops: Vec<Op>,
-    bytes: usize,
-}
-
-/// A change in a [`Batch`].
-#[derive(Clone, Debug)]
-pub enum Op {
-    /// Sets a key.
-    Put(Family, Bytes, Bytes),
-    /// Removes a key, if it exists.
-    Delete(Family, Bytes),
-}
-
-impl Batch {
-    /// Sets a key.
-    pub fn put(&mut self, family: Family, key: impl Into<Bytes>, value: impl Into<Bytes>) {
-        let (key, value) = (key.into(), value.into());
-        self.bytes += key.len() + value.len();
-        self.ops.push(Op::Put(family, key, value));
-    }
-
-    /// Removes a key.
-    pub fn delete(&mut self, family: Family, key: impl Into<Bytes>) {
-        let key = key.into();
-        self.bytes += key.len();
-        self.ops.push(Op::Delete(family, key));
-    }
-
-    /// Returns the changes in order. The last change of a key wins.
-    pub fn ops(&self) -> &[Op] {
-        &self.ops
-    }
-
-    /// Returns whether the batch is empty.
-    pub fn is_empty(&self) -> bool {
-        self.ops.is_empty()
-    }
-
-    /// Returns the total size of the batch's keys and values in bytes.
-    pub fn bytes(&self) -> usize {
-        self.bytes
-    }
 }
 
 /// When a write becomes durable.
@@ -211,8 +166,7 @@ pub trait Engine: Read + 'static {
     fn load_history(&self, entries: &mut dyn Iterator<Item = Entry>) -> Result<(), EngineError> {
         let mut batch = Batch::default();
         for (key, value) in entries {
-            // A slice would keep all of its buffer in memory.
-            batch.put(Family::History, key.to_vec(), value.to_vec());
+            batch.put(Family::History, key, value);
             if batch.bytes() >= 64 << 10 {
                 self.write(std::mem::take(&mut batch), Durability::Buffered)?;
             }

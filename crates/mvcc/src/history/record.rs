@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use bytes::{Buf, BufMut, Bytes};
+use bytes::{Buf, Bytes};
 use prost::Message;
 use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};
 use stentor_proto::Revision;
@@ -61,6 +61,10 @@ const DELETE: u8 = 1;
 const HAS_USER: u8 = 2;
 /// Tag of field 1, the key, which is encoded first.
 const KEY_TAG: u8 = 0x0a;
+/// Tag of field 3, the revision of the change.
+const MOD_REVISION_TAG: u8 = 0x18;
+/// Maximum size of what precedes the pair, without the name of a user: the kind, and four variable-length numbers.
+const MAX_HEAD_BYTES: usize = 1 + 10 + 10 + 5 + 5;
 
 impl Record {
     /// Creates a record for a put. The pair's mod_revision must be `id.revision`.
@@ -111,30 +115,20 @@ impl Record {
 
     /// Encodes the record. It is stored under [`ChangeId::to_bytes`].
     pub fn encode(&self) -> Bytes {
-        // Encodes a missing previous change as 0, since there are no changes at revision 0.
-        let (revision, sub) = self.previous.map_or((0, 0), |p| (p.revision.get() as u64, p.sub));
-        let sub_len = if revision != 0 { encoded_len_varint(sub.into()) } else { 0 };
-        let user_len = self.user.as_ref().map_or(0, |user| encoded_len_varint(user.len() as u64) + user.len());
-        let head_len = 1 + encoded_len_varint(self.time_unix_ms) + encoded_len_varint(revision) + sub_len + user_len;
-        // Reserves the exact capacity, so that the conversion to `Bytes` doesn't allocate.
-        let mut out = Vec::with_capacity(head_len + self.pair.len());
-        let kind = match self.kind {
-            ChangeKind::Put => PUT,
-            ChangeKind::Delete => DELETE,
-        };
-        out.put_u8(if self.user.is_some() { kind | HAS_USER } else { kind });
-        encode_varint(self.time_unix_ms, &mut out);
-        encode_varint(revision, &mut out);
-        if revision != 0 {
-            encode_varint(sub.into(), &mut out);
-        }
-        if let Some(user) = &self.user {
-            encode_varint(user.len() as u64, &mut out);
-            out.put_slice(user.as_bytes());
-        }
-        out.put_slice(&self.pair);
-        debug_assert_eq!(out.len(), head_len + self.pair.len());
+        let mut out = Vec::with_capacity(self.max_encoded_len());
+        self.encode_to(&mut out);
         out.into()
+    }
+
+    /// Returns an upper bound for the size of the encoded record, in bytes.
+    pub(crate) fn max_encoded_len(&self) -> usize {
+        MAX_HEAD_BYTES + self.user.as_ref().map_or(0, |user| user.len()) + self.pair.len()
+    }
+
+    /// Appends the encoded record.
+    pub(crate) fn encode_to(&self, out: &mut Vec<u8>) {
+        encode_head(self.kind, self.time_unix_ms, self.previous, self.user.as_deref(), out);
+        out.extend_from_slice(&self.pair);
     }
 
     /// Decodes a record.
@@ -217,8 +211,44 @@ fn id_of(key: &[u8]) -> Result<ChangeId, Error> {
     ChangeId::from_bytes(key).ok_or_else(|| Error::inconsistent(format!("history has the key {}", key.escape_ascii())))
 }
 
-fn logical_bytes(pair: &[u8]) -> u64 {
+/// Returns the [size](Record::logical_bytes) of a record with this encoded pair.
+pub(crate) fn logical_bytes(pair: &[u8]) -> u64 {
     (pair.len() + size_of::<[u8; 12]>()) as u64
+}
+
+/// Appends the part of an encoded record that precedes its pair.
+pub(crate) fn encode_head(
+    kind: ChangeKind,
+    time_unix_ms: u64,
+    previous: Option<ChangeId>,
+    user: Option<&str>,
+    out: &mut Vec<u8>,
+) {
+    let kind = match kind {
+        ChangeKind::Put => PUT,
+        ChangeKind::Delete => DELETE,
+    };
+    out.push(if user.is_some() { kind | HAS_USER } else { kind });
+    encode_varint(time_unix_ms, out);
+    // Encodes a missing previous change as 0, since there are no changes at revision 0.
+    let (revision, sub) = previous.map_or((0, 0), |p| (p.revision.get() as u64, p.sub));
+    encode_varint(revision, out);
+    if revision != 0 {
+        encode_varint(sub.into(), out);
+    }
+    if let Some(user) = user {
+        encode_varint(user.len() as u64, out);
+        out.extend_from_slice(user.as_bytes());
+    }
+}
+
+/// Appends the encoded pair of a tombstone. It is that of [`Record::delete`], but needs no allocation.
+pub(crate) fn encode_deleted_pair(key: &[u8], revision: Revision, out: &mut Vec<u8>) {
+    out.push(KEY_TAG);
+    encode_varint(key.len() as u64, out);
+    out.extend_from_slice(key);
+    out.push(MOD_REVISION_TAG);
+    encode_varint(revision.get() as u64, out);
 }
 
 fn varint(bytes: &mut &[u8]) -> Result<u64, RecordError> {

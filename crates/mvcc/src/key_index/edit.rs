@@ -1,5 +1,6 @@
 //! Modifies the tree. Each function copies shared nodes on the path to a key, and changes the others in place.
 
+use std::iter::Peekable;
 use std::sync::Arc;
 
 use super::entry::{Compaction, Edit};
@@ -80,6 +81,41 @@ fn change_below(link: &mut Arc<Node>, key: &[u8], at: ChangeId, edit: Edit, shap
     let parts = node.split(shape, appended);
     let reshaped = reshaped || !parts.is_empty();
     Below { changed, parts, reshaped }
+}
+
+/// Keys in ascending order.
+type SortedKeys<'a, 'k> = Peekable<Box<dyn Iterator<Item = &'k [u8]> + 'a>>;
+
+/// Takes the keys below `end` and adds their tombstones to a subtree, with ids from `next` on. Returns false at the
+/// first key that doesn't exist.
+pub(super) fn delete_sorted(
+    link: &mut Arc<Node>,
+    end: Option<&[u8]>,
+    keys: &mut SortedKeys<'_, '_>,
+    next: &mut ChangeId,
+) -> bool {
+    let node = Arc::make_mut(link);
+    while let Some(key) = keys.peek().copied().filter(|key| end.is_none_or(|end| *key < end)) {
+        let existed = match node {
+            Node::Leaf(leaf) => {
+                keys.next();
+                let at = std::mem::replace(next, next.next());
+                leaf.change(key, at, Edit::Set(None)).0.was_live()
+            }
+            Node::Inner(inner) => {
+                let i = inner.route(key);
+                let end = if i + 1 < inner.lows.len() { Some(inner.lows.get(i + 1)) } else { end };
+                let child = &mut inner.children[i];
+                let existed = delete_sorted(&mut child.node, end, keys, next);
+                child.summary = child.node.summary();
+                existed
+            }
+        };
+        if !existed {
+            return false;
+        }
+    }
+    true
 }
 
 /// Replaces a root that has only one child by that child.

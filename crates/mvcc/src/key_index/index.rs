@@ -78,6 +78,17 @@ impl KeyIndex {
         Some(before)
     }
 
+    /// Adds tombstones for existing keys in ascending order, with consecutive ids from `first` on. Visits each node
+    /// once, but counts below this revision have to scan afterwards. Returns false if a key didn't exist; the index
+    /// must then be dropped.
+    #[must_use]
+    pub(crate) fn delete_sorted(&mut self, keys: Box<dyn Iterator<Item = &[u8]> + '_>, first: ChangeId) -> bool {
+        let all_existed = edit::delete_sorted(&mut self.view.root, None, &mut keys.peekable(), &mut { first });
+        self.view.summary = self.view.root.summary();
+        self.view.log.restart(first.revision);
+        all_existed
+    }
+
     /// Adds a change that was copied from another store: a put with a given generation, or a tombstone. The key may be
     /// unknown or deleted, because earlier changes were compacted. `at` must be above all earlier changes of the index.
     /// Returns the key's previous change.

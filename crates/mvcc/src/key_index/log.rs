@@ -72,6 +72,11 @@ impl Log {
         Log { limits, tail: Arc::default(), levels: Arc::default(), floor }
     }
 
+    /// Drops all transitions. The log is complete again above `floor`.
+    pub(super) fn restart(&mut self, floor: Revision) {
+        *self = Log::new(self.limits, floor);
+    }
+
     /// Returns the revision above which the log is complete.
     pub(super) fn floor(&self) -> Revision {
         self.floor

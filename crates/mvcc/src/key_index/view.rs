@@ -37,6 +37,11 @@ impl IndexView {
         self.entry(key)?.change_at(at)
     }
 
+    /// Returns the newest change of `key` below `id`, including tombstones.
+    pub(crate) fn change_before(&self, key: &[u8], id: ChangeId) -> Option<ChangeId> {
+        self.entry(key)?.changes().map(|change| change.id).find(|change| *change < id)
+    }
+
     /// Iterates over the keys of `range` that exist at `at`, in ascending order. Starting costs O(log n). Each key
     /// costs O(1) unless many keys without relevant changes lie in between; subtrees in which no key exists at `at` are
     /// skipped.

@@ -8,6 +8,7 @@ pub(crate) mod options;
 mod rebuild;
 pub(crate) mod runs;
 mod space;
+pub(crate) mod unfinished;
 pub(crate) mod upkeep;
 
 use std::mem;
@@ -32,6 +33,9 @@ use crate::store::observer::{Commit, Observer};
 use crate::store::options::Options;
 use crate::write::group::Group;
 use crate::{Error, View, check, failpoints, meta};
+
+/// Room for the record of the progress in a batch, in bytes.
+const PROGRESS_BYTES: usize = 96;
 
 /// A multi-version key-value store.
 ///
@@ -63,9 +67,15 @@ struct Writer {
     retired: Vec<Weak<Epoch>>,
     /// The first failed write. All later writes are refused.
     failed: Option<Error>,
+    /// True if a group with a large delete wasn't committed, and may have left tombstones behind.
+    is_unfinished: bool,
 }
 
 impl Writer {
+    fn new(index: KeyIndex) -> Writer {
+        Writer { index, retired: Vec::new(), failed: None, is_unfinished: false }
+    }
+
     /// Refuses all writes after a failed one. Only a buffered write without disk space may be retried: if the engine
     /// can't recover, the retry fails with another error.
     fn fail(&mut self, error: EngineError, durability: Durability) -> Error {
@@ -156,7 +166,7 @@ impl<E: Extension> Store<E> {
         let opened = open::load::<E>(engine, options.cache_bytes, evicted.clone(), &*options.is_stopping)?;
         Ok(Store {
             published: ArcSwap::from_pointee(opened.published),
-            writer: sync::Mutex::new(Writer { index: opened.index, retired: Vec::new(), failed: None }),
+            writer: sync::Mutex::new(Writer::new(opened.index)),
             queue: Mutex::default(),
             observers: Mutex::new(Arc::new([])),
             compactor: Mutex::new(Compactor::resume_at(opened.compaction_finished, opened.is_counted)),
@@ -260,16 +270,22 @@ impl<E: Extension> Store<E> {
         }
         let published = self.published.load_full();
         let base = published.view.state();
+        if writer.is_unfinished {
+            unfinished::roll_back(&*base.engine)?;
+        }
         // Work on a copy, which is free. If the group fails or panics, the index remains unchanged.
-        let mut group = Group::new(base, published.extension.clone(), writer.index.clone());
+        let mut group =
+            Group::new(base, published.extension.clone(), writer.index.clone(), self.options.tombstone_bytes);
         let evaluated = evaluate(&mut group)?;
         if group.is_incomplete {
             return Err(Error::bug("a group was to be committed although one of its writes had failed"));
         }
         group.sum_up();
+        writer.is_unfinished = !group.large_deletes.is_empty();
         if let Err(error) = self.commit(&mut group, base) {
             return Err(writer.fail(error, self.options.durability));
         }
+        writer.is_unfinished = false;
         self.finish(writer, base, group);
         Ok(evaluated)
     }
@@ -282,6 +298,11 @@ impl<E: Extension> Store<E> {
         }
         if is_compaction {
             failpoints::BEFORE_COMPACTION_COMMIT.hit();
+        }
+        if !group.large_deletes.is_empty() {
+            let batch_bytes = self.options.tombstone_bytes / unfinished::BATCHES;
+            unfinished::write(&*base.engine, &group.large_deletes, &group.index, batch_bytes)?;
+            group.batch.delete(Family::Meta, meta::UNFINISHED);
         }
         base.engine.write(batch_of(group, base), self.options.durability)?;
         if is_compaction {
@@ -300,6 +321,7 @@ impl<E: Extension> Store<E> {
         } else {
             base.epoch.clone()
         };
+        let left_out: u64 = group.large_deletes.iter().map(|delete| u64::from(delete.len)).sum();
         let Group { extension, applied, index, attachments, revision, compacted, logical_bytes, records, sums, .. } =
             group;
         base.cache.update(&records);
@@ -322,10 +344,11 @@ impl<E: Extension> Store<E> {
         };
         self.publish(state, extension);
         writer.index = index;
-        let cost = replay_cost(records.len() as u64, logical_bytes.saturating_sub(base.logical_bytes));
+        let cost = replay_cost(records.len() as u64 + left_out, logical_bytes.saturating_sub(base.logical_bytes));
         self.history_cost.fetch_add(cost, Ordering::Relaxed);
         if revision != base.revision || compacting {
-            self.notify(&Commit { records: records.into(), revision, compacted, is_replacement: false });
+            let is_partial = left_out > 0;
+            self.notify(&Commit { records: records.into(), revision, compacted, is_replacement: false, is_partial });
         }
     }
 
@@ -395,13 +418,14 @@ impl<E: Extension> Store<E> {
         *checkpoint = opened.checkpoint;
         self.history_cost.store(opened.cost, Ordering::Relaxed);
         compactor.restart_at(opened.compaction_finished, opened.is_counted);
-        *writer = Writer { index: opened.index, retired: Vec::new(), failed: None };
+        *writer = Writer::new(opened.index);
         let view = &opened.published.view;
         let commit = Commit {
             records: Arc::new([]),
             revision: view.revision(),
             compacted: view.compacted(),
             is_replacement: true,
+            is_partial: false,
         };
         // Damage of the old content no longer matters.
         view.state().engine.damage().set_listener(self.engine().damage().set_listener(None));
@@ -483,8 +507,10 @@ impl Store {
 /// Creates the batch that persists a group.
 fn batch_of<E>(group: &mut Group<'_, E>, base: &State) -> Batch {
     let mut batch = mem::take(&mut group.batch);
+    let bytes: usize = group.records.iter().map(|record| size_of::<[u8; 12]>() + record.max_encoded_len()).sum();
+    batch.reserve(group.records.len() + 1, bytes + PROGRESS_BYTES);
     for record in &group.records {
-        batch.put(Family::History, record.id.to_bytes().to_vec(), record.encode());
+        batch.put_with(Family::History, &record.id.to_bytes(), &|out| record.encode_to(out));
     }
     if let Some(compacted) = group.compacted.filter(|_| group.compacted != base.compacted) {
         let compaction = meta::encode_compaction(compacted, base.compaction_finished, base.compaction_begun);

@@ -16,6 +16,9 @@ pub struct Commit {
     pub compacted: Option<Revision>,
     /// True if the content of the store was replaced. The changes since the previous commit are then only in history.
     pub is_replacement: bool,
+    /// True if `records` lacks the tombstones of a delete that was [too large](crate::Options::tombstone_bytes) to keep
+    /// them in memory. They are only in history.
+    pub is_partial: bool,
 }
 
 /// Receives all changes of a store.

@@ -41,6 +41,7 @@ pub(crate) fn load<E: Extension>(
     if engine.get(Family::Meta, meta::RESTORING)?.is_some() {
         return Err(Error::inconsistent("a restore did not come to its end"));
     }
+    super::unfinished::roll_back(&*engine)?;
     let progress = meta::progress(&*engine)?;
     let stored = meta::compaction(&*engine)?;
     let last = stored.unwrap_or_default();

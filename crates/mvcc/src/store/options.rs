@@ -16,6 +16,9 @@ pub struct Options {
     /// Size in bytes of the caches for key-value pairs: one half for pairs that are read individually, the other for
     /// lists. Default: 64 MiB.
     pub cache_bytes: usize,
+    /// Approximate memory in bytes for the tombstones of a group. Those of larger deletes go straight to the engine,
+    /// and observers get a [partial](crate::Commit::is_partial) commit. Default: 8 MiB, about 50,000 short keys.
+    pub tombstone_bytes: usize,
     /// Called repeatedly while a large store opens. Once it returns true, opening fails with
     /// [`EtcdError::Stopped`](stentor_proto::EtcdError::Stopped). Default: always false.
     pub is_stopping: Arc<dyn Fn() -> bool + Send + Sync>,
@@ -33,6 +36,7 @@ impl Default for Options {
             wall_clock,
             max_txn_ops: check::MAX_TXN_OPS,
             cache_bytes: 64 << 20,
+            tombstone_bytes: 8 << 20,
             is_stopping: Arc::new(|| false),
         }
     }

@@ -28,7 +28,7 @@ impl<E: Extension> Store<E> {
         let freed_bytes = obsolete.iter().map(|(_, bytes)| bytes).sum();
         let mut batch = Batch::default();
         for (id, _) in obsolete {
-            batch.delete(Family::History, id.to_bytes().to_vec());
+            batch.delete(Family::History, id.to_bytes());
         }
         let mut writer = self.writer();
         if let Some(failed) = &writer.failed {

@@ -17,17 +17,25 @@ use stentor_proto::{EtcdError, KeyRange, Revision};
 
 use crate::checksum::Sums;
 use crate::engine::{Batch, DamageSignal, Family};
-use crate::history::record::Record;
+use crate::history::record::{self, Record};
 use crate::key_index::{Generation, IndexView, KeyIndex};
 use crate::read::list_cache::ListCache;
 use crate::read::source::Source;
 use crate::read::state::State;
 use crate::txn::{self, ChosenBranch, revision_header};
 use crate::write::deferred::{Deferred, OperationReads, Pairs};
+use crate::write::large_delete::{DeletedKeys, LargeDelete};
 use crate::{Attachments, ChangeId, Error, Extension, LeaseId, LogPosition, View, meta, work};
 
 /// Maximum size of a user's name in a record.
 const MAX_USER_BYTES: usize = 128;
+
+/// Approximate memory of a tombstone's record beside its key, in bytes.
+const TOMBSTONE_BYTES: usize = 144;
+
+/// A delete whose records take at most one in this many of [`Options::tombstone_bytes`](crate::Options) is never large:
+/// it would keep more memory in nodes of the index.
+const NEVER_LARGE_SHARE: usize = 2048;
 
 /// Writes that are committed together, by [`Store::write`](crate::Store::write).
 ///
@@ -51,8 +59,12 @@ pub struct Group<'a, E = ()> {
     pub(crate) revision: Revision,
     pub(crate) compacted: Option<Revision>,
     pub(crate) logical_bytes: u64,
-    /// The changes of the group in order. Not written to the engine yet.
+    /// The changes of the group in order, except for those of `large_deletes`. Not written to the engine yet.
     pub(crate) records: Vec<Record>,
+    pub(crate) large_deletes: Vec<LargeDelete>,
+    /// Memory of the tombstones in `records`, and its limit, in bytes.
+    tombstone_bytes: usize,
+    max_tombstone_bytes: usize,
     /// Changes outside of history.
     pub(crate) batch: Batch,
     /// Sums of the running checksum, and how many of `records` and of the changes in `batch` they include.
@@ -80,7 +92,7 @@ pub struct Group<'a, E = ()> {
 }
 
 impl<E: Extension> Group<'_, E> {
-    pub(crate) fn new(base: &Arc<State>, extension: E, index: KeyIndex) -> Group<'_, E> {
+    pub(crate) fn new(base: &Arc<State>, extension: E, index: KeyIndex, max_tombstone_bytes: usize) -> Group<'_, E> {
         Group {
             extension,
             applied: base.applied,
@@ -92,6 +104,9 @@ impl<E: Extension> Group<'_, E> {
             compacted: base.compacted,
             logical_bytes: base.logical_bytes,
             records: Vec::new(),
+            large_deletes: Vec::new(),
+            tombstone_bytes: 0,
+            max_tombstone_bytes,
             batch: Batch::default(),
             sums: base.sums,
             summed_records: 0,
@@ -152,7 +167,7 @@ impl<E: Extension> Group<'_, E> {
     /// Adds the changes since the last call to the sums. Called between writes, since a write may be rolled back.
     pub(crate) fn sum_up(&mut self) {
         self.records.iter().skip(self.summed_records).for_each(|record| self.sums.add_change(record));
-        self.batch.ops().iter().skip(self.summed_ops).for_each(|op| self.sums.add_op(op));
+        self.batch.ops_from(self.summed_ops).for_each(|op| self.sums.add_op(op));
         (self.summed_records, self.summed_ops) = (self.records.len(), self.batch.ops().len());
     }
 
@@ -191,10 +206,15 @@ impl<E: Extension> Group<'_, E> {
     /// # Errors
     /// Returns [`Error::Bug`] if an internal invariant is violated.
     pub fn delete_attached(&mut self, lease: LeaseId) -> Result<(Revision, u64), Error> {
-        let keys: Vec<Bytes> = self.attachments.keys_of(lease).cloned().collect();
-        let deleted = keys.len() as u64;
+        let deleted = self.attachments.count_of(lease) as u64;
         let done = self.write(|group| {
-            keys.into_iter().try_for_each(|key| group.delete(key))?;
+            match group.few(group.attachments.keys_of(lease).map(|key| &key[..])) {
+                Some(keys) => keys.into_iter().try_for_each(|key| group.delete(key))?,
+                None => {
+                    let keys = group.attachments.detach_all(lease);
+                    group.delete_many(DeletedKeys::Lease(keys))?;
+                }
+            }
             Ok(group.current())
         })?;
         Ok((done.into_known(), deleted))
@@ -255,12 +275,12 @@ impl<E: Extension> Group<'_, E> {
         Ok(self.revision)
     }
 
-    /// Stores a record of the extension, in [`Family::Meta`]. The keys `progress`, `compaction` and `restoring` belong
-    /// to the store.
+    /// Stores a record of the extension, in [`Family::Meta`]. The keys `progress`, `compaction`, `restoring` and
+    /// `unfinished` belong to the store.
     pub fn put_record(&mut self, key: impl Into<Bytes>, value: impl Into<Bytes>) {
         let key = key.into();
         debug_assert!(!meta::is_own(&key), "the record {key:?} belongs to the store");
-        self.batch.put(Family::Meta, key, value);
+        self.batch.put(Family::Meta, key, value.into());
     }
 
     /// Deletes a record of the extension, if it exists.
@@ -396,16 +416,16 @@ impl<E: Extension> Group<'_, E> {
 
     fn delete_pairs(&mut self, delete: &DeleteRangeRequest) -> Result<DeleteRangeResponse, Error> {
         let range = KeyRange::from_wire(delete.key.clone(), delete.range_end.clone());
-        let live: Vec<(Bytes, ChangeId)> = self
-            .index
-            .range(&range, Revision::MAX)
-            .map(|(key, found)| (Bytes::copy_from_slice(key), found.change))
-            .collect();
-        if delete.prev_kv {
-            self.defer(live.iter().map(|(_, change)| *change));
+        if delete.prev_kv && self.is_awaited {
+            let changes: Vec<ChangeId> = self.index.newest(&range).map(|key| key.change).collect();
+            self.defer(changes);
         }
-        let deleted = live.len() as i64;
-        live.into_iter().try_for_each(|(key, _)| self.delete(key))?;
+        let before = self.changes;
+        match self.few(self.index.range(&range, Revision::MAX).map(|(key, _)| key)) {
+            Some(keys) => keys.into_iter().try_for_each(|key| self.delete(key))?,
+            None => self.delete_many(DeletedKeys::Range(self.index.view(), range))?,
+        }
+        let deleted = i64::from(self.changes - before);
         Ok(DeleteRangeResponse { header: Some(revision_header(self.current())), deleted, prev_kvs: Vec::new() })
     }
 
@@ -415,7 +435,45 @@ impl<E: Extension> Group<'_, E> {
         let deleted = self.index.delete(&key, id);
         let deleted = deleted.ok_or_else(|| Error::bug(format!("key {} to delete is missing", key.escape_ascii())))?;
         self.attachments.attach(&key, None)?;
+        self.tombstone_bytes += TOMBSTONE_BYTES + key.len();
         self.add(Record::delete(id, self.time_unix_ms, Some(deleted.change), key));
+        Ok(())
+    }
+
+    /// Returns copies of the keys, or `None` if they are too many to keep their tombstones in memory.
+    fn few<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) -> Option<Vec<Bytes>> {
+        let left = self.max_tombstone_bytes.saturating_sub(self.tombstone_bytes);
+        let mut room = left.max(self.max_tombstone_bytes / NEVER_LARGE_SHARE);
+        let copies = keys.map(|key| {
+            room = room.checked_sub(TOMBSTONE_BYTES + key.len())?;
+            Some(Bytes::copy_from_slice(key))
+        });
+        copies.collect()
+    }
+
+    /// Deletes existing keys, without creating their records.
+    fn delete_many(&mut self, keys: DeletedKeys) -> Result<(), Error> {
+        let first = self.next_change();
+        let may_be_attached = matches!(keys, DeletedKeys::Range(..));
+        let mut pair = Vec::new();
+        for key in keys.iter() {
+            pair.clear();
+            record::encode_deleted_pair(key, first.revision, &mut pair);
+            self.sums.add_pair(self.changes, true, &pair);
+            self.logical_bytes += record::logical_bytes(&pair);
+            work::add(work::CHANGE + record::logical_bytes(&pair));
+            self.changes += 1;
+            if may_be_attached {
+                self.attachments.attach(key, None)?;
+            }
+        }
+        if !self.index.delete_sorted(keys.iter(), first) {
+            return Err(Error::bug("one of many keys to delete is missing"));
+        }
+        self.latest_unix_ms = self.time_unix_ms;
+        self.seen = None;
+        let (len, time_unix_ms, user) = (self.changes - first.sub, self.time_unix_ms, self.user.clone());
+        self.large_deletes.push(LargeDelete { keys, len, first, time_unix_ms, user });
         Ok(())
     }
 
@@ -442,7 +500,9 @@ impl<E: Extension> Group<'_, E> {
             index: self.index.clone(),
             attachments: self.attachments.clone(),
             logical_bytes: self.logical_bytes,
+            sums: self.sums,
             records: self.records.len(),
+            large_deletes: self.large_deletes.len(),
         }
     }
 
@@ -450,7 +510,9 @@ impl<E: Extension> Group<'_, E> {
         self.index = saved.index;
         self.attachments = saved.attachments;
         self.logical_bytes = saved.logical_bytes;
+        self.sums = saved.sums;
         self.records.truncate(saved.records);
+        self.large_deletes.truncate(saved.large_deletes);
         self.changes = 0;
     }
 }
@@ -464,7 +526,9 @@ struct Saved {
     index: KeyIndex,
     attachments: Attachments,
     logical_bytes: u64,
+    sums: Sums,
     records: usize,
+    large_deletes: usize,
 }
 
 impl<E: Extension> Source for Group<'_, E> {

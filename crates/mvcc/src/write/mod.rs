@@ -4,4 +4,5 @@ pub mod check;
 mod cost;
 pub(crate) mod deferred;
 pub(crate) mod group;
+pub(crate) mod large_delete;
 pub mod txn;

@@ -6,6 +6,7 @@ mod application;
 mod checkpoints;
 mod checksums;
 mod failures;
+mod large_deletes;
 mod model;
 mod property;
 mod snapshots;

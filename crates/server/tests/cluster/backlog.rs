@@ -44,7 +44,7 @@ impl Backlog {
 
 impl Way {
     fn take(&self, batch: &Batch) {
-        if !matches!(batch.ops().first(), Some(Op::Put(Family::History, ..))) {
+        if !matches!(batch.ops().next(), Some(Op::Put(Family::History, ..))) {
             return;
         }
         let written = self.written.fetch_add(batch.bytes() as u64, Ordering::SeqCst);

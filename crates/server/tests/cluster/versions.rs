@@ -40,7 +40,7 @@ fn assert_too_new(disks: &Disks, detail: &str) {
 
 fn write_record(disks: &Disks, key: &'static str, value: &[u8]) {
     let mut batch = Batch::default();
-    batch.put(Family::Meta, key, value.to_vec());
+    batch.put(Family::Meta, key, value);
     disks.storage().unwrap().engine.write(batch, Durability::Synced).unwrap();
     disks.close();
 }

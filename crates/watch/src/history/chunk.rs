@@ -9,6 +9,7 @@ use stentor_mvcc::{ChangeId, Record};
 use stentor_proto::Revision;
 
 use crate::collections::span::{Span, SpanKind};
+use crate::history::outline::Outline;
 use crate::integrity::InternalError;
 use crate::sync::Mutex;
 
@@ -32,6 +33,8 @@ pub(crate) struct Chunk {
     /// The last revision it covers.
     pub(crate) to: Revision,
     records: Arc<[Record]>,
+    /// Set instead of `records` if the last revision is the only one with changes, and is too large for memory.
+    outline: Option<Box<Outline>>,
     bytes: usize,
     /// Positions of the records, sorted by key, then position. Built on first use.
     by_key: OnceLock<Vec<u32>>,
@@ -149,7 +152,20 @@ impl Chunk {
         records: Arc<[Record]>,
     ) -> Chunk {
         let bytes = records.iter().map(weight).sum::<usize>() + size_of::<Chunk>();
-        Chunk { from, to, records, bytes, by_key: OnceLock::new(), prev_kvs: Mutex::default(), counter }
+        Chunk { from, to, records, outline: None, bytes, by_key: OnceLock::new(), prev_kvs: Mutex::default(), counter }
+    }
+
+    /// Creates a chunk that has only the outline of revision `to`. The other revisions have no changes.
+    pub(crate) fn outlined(from: Revision, to: Revision, outline: Outline) -> Chunk {
+        let mut chunk = Chunk::new(from, to, Arc::new([]));
+        chunk.bytes += outline.bytes();
+        chunk.outline = Some(Box::new(outline));
+        chunk
+    }
+
+    /// Returns the outline that stands in for the records, if there is one and its revision is not above `to`.
+    pub(crate) fn outline(&self, to: Revision) -> Option<&Outline> {
+        self.outline.as_deref().filter(|_| self.to <= to)
     }
 
     /// Returns the record at a position, or `None` beyond the end.
@@ -167,6 +183,12 @@ impl Chunk {
         let start = self.records.partition_point(|r| r.id.revision < from);
         let rest = &self.records[start..];
         &rest[..rest.partition_point(|r| r.id.revision <= to)]
+    }
+
+    /// Returns the commit time of the first change of revisions `from` to `to`, in milliseconds since the Unix epoch.
+    pub(crate) fn first_unix_ms(&self, from: Revision, to: Revision) -> Option<u64> {
+        let first = self.between(from, to).first().map(|record| record.time_unix_ms);
+        first.or_else(|| Some(self.outline(to)?.unix_ms))
     }
 
     pub(crate) fn covers(&self, revision: Revision) -> bool {
@@ -347,9 +369,9 @@ impl Builder {
         true
     }
 
-    /// Returns whether a single revision already exceeds the limit.
-    pub(crate) fn is_large(&self) -> bool {
-        self.revisions == 0 && self.open_bytes > self.max_bytes
+    /// Returns the first revision if it alone already exceeds `bytes`.
+    pub(crate) fn larger_than(&self, bytes: usize) -> Option<Revision> {
+        self.open.filter(|_| self.revisions == 0 && self.open_bytes > bytes)
     }
 
     fn close(&mut self) {

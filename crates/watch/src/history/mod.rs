@@ -4,6 +4,7 @@ pub(crate) mod chunk;
 pub(crate) mod chunk_cache;
 pub(crate) mod excerpt;
 pub(crate) mod failure;
+pub(crate) mod outline;
 pub(crate) mod recent;
 
 use std::ops::ControlFlow;

@@ -37,7 +37,7 @@ pub(crate) enum Previous {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Continuity {
     Directly,
-    /// The store was replaced. Changes between this revision and the commit exist only in history.
+    /// The store was replaced, or the commit is partial. Some changes after this revision exist only in history.
     AfterGap(Revision),
 }
 
@@ -61,12 +61,13 @@ impl Recent {
     }
 
     /// Adds a commit. If it doesn't follow the previous one, because a snapshot has replaced the store, all earlier
-    /// commits are dropped.
+    /// commits are dropped. A partial commit is dropped as well.
     pub(crate) fn push(&mut self, commit: &Commit) -> Continuity {
         let first = commit.records.first().map_or(commit.revision.next(), |r| r.id.revision);
         let before = self.newest;
         // Revisions without changes are no gap.
         let first = if commit.is_replacement { first } else { first.min(before.next()) };
+        let first = if commit.is_partial { commit.revision.next() } else { first };
         let follows = if first == before.next() { Continuity::Directly } else { Continuity::AfterGap(before) };
         if follows != Continuity::Directly {
             self.forget_up_to(first.previous());

@@ -36,7 +36,7 @@ pub struct HubOptions {
     /// Bytes of history cached for watchers that are catching up. All streams share the cache.
     pub cache_bytes: usize,
     /// Bytes read from history at a time; less while many streams are reading. A single revision larger than this is
-    /// read whole, by one stream at a time.
+    /// read by one stream at a time. It is kept whole only if it fits the cache.
     pub chunk_bytes: usize,
     /// Maximum total size in bytes of watched ranges that are longer than 1 KiB each. Watches beyond it are refused
     /// with "too many requests".
@@ -247,6 +247,11 @@ impl Hub {
     pub(crate) fn chunk_bytes(&self) -> usize {
         let share = self.options.cache_bytes / (2 * self.readers.load(Ordering::Relaxed).max(1));
         share.max(MIN_CHUNK_BYTES).min(self.options.chunk_bytes)
+    }
+
+    /// Returns the size in bytes up to which a revision is read into memory as a whole.
+    pub(crate) fn max_revision_bytes(&self) -> usize {
+        self.options.cache_bytes.max(self.options.chunk_bytes)
     }
 
     /// Returns a chunk that covers `revision` if it is available without reading from disk.

@@ -11,10 +11,12 @@ use stentor_proto::Revision;
 
 use crate::history::chunk::{Chunk, Events, PrevKv};
 use crate::history::excerpt::{Excerpt, Remaining};
+use crate::history::outline::{Measurement, Outline};
 use crate::history::recent::Previous;
 use crate::hub::{Hub, Tip};
-use crate::outbox::EncodedEvent;
+use crate::outbox::{EncodedEvent, EventRange};
 use crate::read::{Read, Reader, Request, is_creation};
+use crate::watcher::{Watcher, WatcherKey};
 
 pub(super) struct Chunks {
     hub: Arc<Hub>,
@@ -25,13 +27,23 @@ pub(super) struct Chunks {
     excerpt: Option<Excerpt>,
     /// Previous key-value pairs from the last read.
     prev_kvs: HashMap<ChangeId, PrevKv>,
+    /// The result of the last read for an outlined revision. It isn't released, since it may have taken many reads.
+    measurement: Option<Box<Measurement>>,
     /// The tip at which the last read found that history ends before the wanted revision.
     exhausted_at: Option<Tip>,
 }
 
 impl Chunks {
     pub(super) fn new(hub: Arc<Hub>) -> Chunks {
-        Chunks { hub, is_reading: false, chunk: None, excerpt: None, prev_kvs: HashMap::new(), exhausted_at: None }
+        Chunks {
+            hub,
+            is_reading: false,
+            chunk: None,
+            excerpt: None,
+            prev_kvs: HashMap::new(),
+            measurement: None,
+            exhausted_at: None,
+        }
     }
 
     /// Returns a chunk that covers `revision`, or the read that provides one.
@@ -53,13 +65,27 @@ impl Chunks {
             return Ok((excerpt.chunk.clone(), excerpt.end));
         }
         self.excerpt = None;
-        match self.chunk_in_memory(remaining.from.revision) {
+        match self.chunk_in_memory(remaining.from.revision).filter(|chunk| chunk.outline(chunk.to).is_none()) {
             Some(chunk) => {
                 let end = chunk.to.next().into();
                 Ok((chunk, end))
             }
             None => Err(self.read(Request::Excerpt(remaining))),
         }
+    }
+
+    /// Returns the events of a watcher in an outlined revision, or the next read that measures them.
+    pub(super) fn measure(
+        &mut self,
+        (key, watcher): (WatcherKey, &Watcher),
+        revision: Revision,
+        outline: &Outline,
+    ) -> Result<Option<EventRange>, Read> {
+        let known = self.measurement.take().filter(|known| known.watcher == key && known.next.revision == revision);
+        let known = known.map_or(Measurement { watcher: key, next: revision.into(), events: None }, |known| *known);
+        let Some((next, last)) = outline.next_part(&watcher.span, known.next) else { return Ok(known.events) };
+        let measurement = Box::new(Measurement { next, ..known });
+        Err(self.read(Request::Measure { measurement, span: watcher.span.clone(), options: watcher.options, last }))
     }
 
     /// Returns the previous key-value pairs of changes, up to the first one that has to be read from history. Beyond
@@ -107,6 +133,10 @@ impl Chunks {
 
     pub(super) fn hold_excerpt(&mut self, excerpt: Excerpt) {
         self.excerpt = Some(excerpt);
+    }
+
+    pub(super) fn hold_measurement(&mut self, measurement: Measurement) {
+        self.measurement = Some(Box::new(measurement));
     }
 
     /// Holds previous pairs that were read for changes of `chunk`.

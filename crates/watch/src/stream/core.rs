@@ -17,7 +17,7 @@ use stentor_proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchRespons
 use stentor_proto::{EtcdError, KeyRange, Revision};
 
 use super::chunks::Chunks;
-use super::encoder::{Encoder, EventRange};
+use super::encoder::Encoder;
 use super::ids::WatchIds;
 use super::output::Output;
 use super::progress::Progress;
@@ -32,7 +32,7 @@ use super::{Next, Shared, Stop, StreamError, StreamOptions};
 use crate::collections::span::Span;
 use crate::history::failure::ReadFailure;
 use crate::hub::{Hub, Tip};
-use crate::outbox::Outbox;
+use crate::outbox::{EventRange, Outbox};
 use crate::read::{Found, Read, ReadDone, Reader};
 use crate::watcher::{Notification, Options, State, Watcher, WatcherKey};
 
@@ -42,6 +42,9 @@ const MAX_STEPS: usize = 1_000;
 
 /// Bytes sent to synced watchers before the unsynced ones get a turn.
 const QUANTUM_BYTES: u64 = 64 << 10;
+
+/// Reason for cancelling a watcher whose next response can't be sent.
+const TOO_LARGE: &str = "stentor: the events of one revision exceed the 4 GiB of a gRPC message: watch with `fragment`";
 
 /// The state of a stream, except for what the writing thread accesses.
 pub(crate) struct Core {
@@ -326,6 +329,10 @@ impl Core {
         let next = match self.run(shared, out).and_then(|next| self.ensure_intact().map(|()| next)) {
             Ok(next) => next,
             Err(Stop::Read(read)) => Next::Read(read),
+            Err(Stop::TooLarge(key)) => {
+                self.cancel_unreadable(shared, key, ReadFailure::Failed(TOO_LARGE.to_owned()));
+                Next::More
+            }
             Err(Stop::Failed(error)) => {
                 self.output.fail(error);
                 Next::Broken(error)
@@ -471,15 +478,18 @@ impl Core {
         let to = chunk.to.min(tip.revision);
         let notified = shared.inbox.take(to);
         self.synced.skip_to(to.next());
-        let changes = chunk.between(first, to);
-        let Some(oldest) = changes.first() else { return Ok(Work::Done) };
+        let Some(since_unix_ms) = chunk.first_unix_ms(first, to) else { return Ok(Work::Done) };
         let mut victims = VecDeque::new();
-        self.watchers.each_match(changes, &notified, |key, watcher| {
+        let add_victim = |key, watcher: &mut Watcher| {
             watcher.state = State::Victim;
             victims.push_back(key);
-        });
+        };
+        match chunk.outline(to) {
+            Some(outline) => self.watchers.each_in_outline(to, outline, add_victim),
+            None => self.watchers.each_match(chunk.between(first, to), &notified, add_victim),
+        }
         if !victims.is_empty() {
-            self.synced.begin_batch(first, to, victims, oldest.time_unix_ms);
+            self.synced.begin_batch(first, to, victims, since_unix_ms);
         }
         Ok(Work::Done)
     }
@@ -567,8 +577,8 @@ impl Core {
             }
         };
         let to = chunk.to.min(tip.revision);
-        if let Some(change) = chunk.between(from, to).first() {
-            self.unsynced.set_behind_since(key, change.time_unix_ms)?;
+        if let Some(unix_ms) = chunk.first_unix_ms(from, to) {
+            self.unsynced.set_behind_since(key, unix_ms)?;
         }
         let response_bytes = self.options.response_bytes;
         let selected = self.encoder.select((key, watcher), &chunk, (from, to), response_bytes, &mut self.chunks);
@@ -630,7 +640,9 @@ impl Core {
                 Err(ReadFailure::Failed(reason)) => self.cancel_failed(shared, reader, from, &reason),
             },
             Found::PrevKvs { chunk, result: Ok(found), .. } => self.chunks.hold_prev_kvs(chunk, found),
-            Found::PrevKvs { watcher: Some(key), result: Err(failure), .. } => {
+            Found::Measured { result: Ok(measurement), .. } => self.chunks.hold_measurement(measurement),
+            Found::PrevKvs { watcher: Some(key), result: Err(failure), .. }
+            | Found::Measured { watcher: key, result: Err(failure) } => {
                 self.cancel_unreadable(shared, key, failure);
             }
             Found::Excerpt(Ok(excerpt)) => self.chunks.hold_excerpt(excerpt),

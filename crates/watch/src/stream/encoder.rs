@@ -6,7 +6,6 @@
 use std::sync::Arc;
 
 use prost::Message;
-use stentor_mvcc::ChangeId;
 use stentor_proto::Revision;
 use stentor_proto::etcdserverpb::WatchResponse;
 
@@ -17,7 +16,7 @@ use super::{Stop, StreamOptions};
 use crate::collections::span::Span;
 use crate::history::chunk::{Chunk, Events, PrevKv, Selection};
 use crate::integrity::InternalError;
-use crate::outbox::{EncodedEvent, Outbox, PIECE_BYTES, append_head};
+use crate::outbox::{EncodedEvent, EventRange, MAX_EVENTS_BYTES, Outbox, PIECE_BYTES, append_head};
 use crate::read::Request;
 use crate::watcher::{Options, Watcher, WatcherKey};
 
@@ -30,14 +29,11 @@ pub(super) struct Selected {
     pub(super) events: Option<EventRange>,
 }
 
-/// The events of a response.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct EventRange {
-    pub(super) first: ChangeId,
-    pub(super) last: ChangeId,
-    pub(super) count: usize,
-    /// Encoded size.
-    pub(super) bytes: usize,
+impl Selected {
+    /// Returns false if the events exceed the largest message, and the watcher doesn't accept fragments.
+    fn can_be_sent_to(&self, watcher: &Watcher) -> bool {
+        self.events.is_none_or(|events| events.bytes <= MAX_EVENTS_BYTES) || watcher.options.fragment()
+    }
 }
 
 /// Encodes the responses that have events, and keeps the last one.
@@ -46,7 +42,8 @@ pub(super) struct Encoder {
     /// The last header, as an encoded field.
     header: Vec<u8>,
     header_revision: Revision,
-    /// The encoded events that were selected last. Incomplete if they exceed [`PIECE_BYTES`].
+    /// The encoded events that were selected last. Incomplete if they exceed [`PIECE_BYTES`], or if their
+    /// revision is outlined.
     events: Vec<u8>,
     /// Set if `events` can be sent to other watchers.
     shared: Option<(Content, Selected)>,
@@ -77,7 +74,7 @@ impl Encoder {
             && content.to == to
             && content.options == watcher.options.of_content()
             && content.span == watcher.span;
-        is_same.then_some(*selected)
+        (is_same && selected.can_be_sent_to(watcher)).then_some(*selected)
     }
 
     /// Allows sending the events that were selected last to other watchers like this one.
@@ -88,6 +85,27 @@ impl Encoder {
 
     /// Selects and encodes the next events of a watcher among the revisions `from` to `to` of a chunk.
     pub(super) fn select(
+        &mut self,
+        (key, watcher): (WatcherKey, &Watcher),
+        chunk: &Arc<Chunk>,
+        (from, to): (Revision, Revision),
+        response_bytes: usize,
+        chunks: &mut Chunks,
+    ) -> Result<Selected, Stop> {
+        let selected = match chunk.outline(to) {
+            Some(outline) => {
+                let events = chunks.measure((key, watcher), chunk.to, outline)?;
+                self.shared = None;
+                self.events.clear();
+                Selected { next: chunk.to.next(), events }
+            }
+            None => self.select_records((key, watcher), chunk, (from, to), response_bytes, chunks)?,
+        };
+        if selected.can_be_sent_to(watcher) { Ok(selected) } else { Err(Stop::TooLarge(key)) }
+    }
+
+    /// Like [`Encoder::select`], for a chunk that has its records.
+    fn select_records(
         &mut self,
         (key, watcher): (WatcherKey, &Watcher),
         chunk: &Arc<Chunk>,
@@ -137,7 +155,7 @@ impl Encoder {
         append_head(&mut self.head, &self.header, watcher.id, false);
         let is_fragmented =
             watcher.options.fragment() && events.count > 1 && self.head.len() + events.bytes >= options.fragment_bytes;
-        if !is_fragmented && events.bytes <= PIECE_BYTES {
+        if !is_fragmented && events.bytes == self.events.len() {
             return output.send(&self.head, &self.events, out);
         }
         let fragment_bytes = is_fragmented.then_some(options.fragment_bytes);
@@ -180,10 +198,7 @@ fn pack(events: Events<'_>, to: Revision, response_bytes: usize, out: &mut Vec<u
         if packed.is_some_and(|packed| packed.last.revision != record.id.revision) {
             whole = packed;
         }
-        let added = EncodedEvent::len_with(record, prev_kv.and_then(PrevKv::pair_len));
-        let range = packed.map_or(EventRange { first: record.id, last: record.id, count: 1, bytes: added }, |packed| {
-            EventRange { last: record.id, count: packed.count + 1, bytes: packed.bytes + added, ..packed }
-        });
+        let range = EventRange::extended(packed, record, prev_kv.and_then(PrevKv::pair_len));
         if let Some(whole) = whole.filter(|_| range.bytes > response_bytes) {
             out.truncate(whole.bytes);
             return Ok(Selected { next: record.id.revision, events: Some(whole) });

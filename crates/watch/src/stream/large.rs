@@ -6,12 +6,11 @@
 use stentor_mvcc::{ChangeId, Record};
 
 use super::chunks::Chunks;
-use super::encoder::EventRange;
 use super::{Stop, StreamError};
 use crate::collections::span::Span;
 use crate::history::chunk::{Chunk, Events, PrevKv};
 use crate::history::excerpt::Remaining;
-use crate::outbox::{EncodedEvent, Outbox, PIECE_BYTES, append_head, head_len};
+use crate::outbox::{EncodedEvent, EventRange, Outbox, PIECE_BYTES, append_head, head_len};
 use crate::read::Request;
 use crate::watcher::{Options, Watcher};
 

@@ -46,6 +46,7 @@ use crate::outbox::Outbox;
 use crate::read::{Read, ReadDone};
 use crate::source::Source;
 use crate::sync::Mutex;
+use crate::watcher::WatcherKey;
 
 /// Creates the response header for a revision.
 pub type HeaderFn = Arc<dyn Fn(Revision) -> ResponseHeader + Send + Sync>;
@@ -157,6 +158,8 @@ pub enum StreamError {
 enum Stop {
     /// This read has to be done first.
     Read(Read),
+    /// The next events of this watcher don't fit into a message.
+    TooLarge(WatcherKey),
     Failed(StreamError),
 }
 

@@ -16,6 +16,7 @@ use stentor_proto::Revision;
 use super::slots::{Linked, Slots};
 use crate::collections::span::SpanKind;
 use crate::collections::tree::{IntervalTree, Spans as _};
+use crate::history::outline::Outline;
 use crate::hub::filter::Lengths;
 use crate::hub::inbox::Notified;
 use crate::integrity::InternalError;
@@ -259,6 +260,28 @@ impl Watchers {
                     starting.sort_unstable_by_key(|starting| Reverse(*starting));
                     later.insert(first, starting);
                 }
+            }
+        }
+    }
+
+    /// Calls `found` for each synced watcher that may have events in an outlined revision.
+    pub(super) fn each_in_outline(
+        &mut self,
+        revision: Revision,
+        outline: &Outline,
+        mut found: impl FnMut(WatcherKey, &mut Watcher),
+    ) {
+        self.start_up_to(revision);
+        let may_match = |watcher: &Watcher| {
+            watcher.state == State::Synced
+                && watcher.from <= revision
+                && !watcher.options.exclude_everything()
+                && outline.next_part(&watcher.span, revision.into()).is_some()
+        };
+        let keys: Vec<_> = self.iter().filter(|(_, watcher)| may_match(watcher)).map(|(key, _)| key).collect();
+        for key in keys {
+            if let Some(watcher) = self.get_mut(key) {
+                found(key, watcher);
             }
         }
     }

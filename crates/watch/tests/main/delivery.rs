@@ -419,7 +419,13 @@ fn unreadable_history_cancels_only_the_watchers_that_need_it() {
     (0..3).for_each(|_| drop(stream.next_response()));
     // A snapshot: the revisions in between exist only in history.
     let records: Arc<[Record]> = Arc::new([]);
-    hub.committed(&Commit { records, revision: tip(50).revision, compacted: None, is_replacement: true });
+    hub.committed(&Commit {
+        records,
+        revision: tip(50).revision,
+        compacted: None,
+        is_replacement: true,
+        is_partial: false,
+    });
     let canceled: Vec<(i64, String)> =
         std::iter::from_fn(|| stream.next_response()).map(|r| (r.watch_id, r.cancel_reason)).collect();
     let reason = stentor_proto::EtcdError::Corrupt.text().to_owned();
@@ -434,7 +440,13 @@ fn unreadable_history_is_not_read_again_without_need() {
     let mut stream = WatchStream::open(&hub, StreamOptions::default());
     stream.create(key("a"));
     assert!(stream.next_response().is_some_and(|r| r.created));
-    hub.committed(&Commit { records: Arc::new([]), revision: tip(50).revision, compacted: None, is_replacement: true });
+    hub.committed(&Commit {
+        records: Arc::new([]),
+        revision: tip(50).revision,
+        compacted: None,
+        is_replacement: true,
+        is_partial: false,
+    });
     assert!(stream.next_response().is_some_and(|r| r.canceled));
     assert!(stream.next_response().is_none() && stream.is_empty());
 }

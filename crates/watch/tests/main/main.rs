@@ -15,5 +15,6 @@ mod random;
 mod create;
 mod delivery;
 mod known_bugs;
+mod large_revisions;
 mod reads;
 mod scale;

@@ -4,6 +4,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use bytes::Bytes;
 use stentor_mvcc::engine::memory::Disk;
 use stentor_mvcc::{ChangeId, Error, Record, Store, View};
 use stentor_proto::Revision;
@@ -12,6 +13,7 @@ use stentor_proto::mvccpb::KeyValue;
 use stentor_watch::{History, HistoryView, Hub, HubOptions, Next, StreamOptions, Tip, WatchStream};
 
 use crate::connection::Connection;
+use crate::model::{Write, txn_of};
 use crate::requests::{from, key, range};
 use crate::run::open;
 
@@ -106,7 +108,7 @@ fn catching_up_reads_each_revision_once() {
     }
 }
 
-/// Read whole once to match it, then once more for each piece of the response.
+/// Read to outline it, to measure a response, and once more for the pieces of the response.
 #[test]
 fn revisions_larger_than_memory_are_read_a_few_times() {
     const KEYS: usize = 20_000;
@@ -118,7 +120,7 @@ fn revisions_larger_than_memory_are_read_a_few_times() {
     let deletion = store.view().revision();
     // The next change evicts it from memory.
     store.put(PutRequest { key: "k".into(), ..PutRequest::default() }).unwrap();
-    for (cache_bytes, fragment, most) in [(1 << 20, false, 3), (0, false, 4), (0, true, 8)] {
+    for (cache_bytes, fragment, most) in [(1 << 20, false, 3), (0, false, 5), (0, true, 8)] {
         let changes = Arc::new(AtomicUsize::new(0));
         let history = Counted { store: store.clone(), changes: changes.clone() };
         let options = HubOptions { recent_bytes: 0, cache_bytes, ..HubOptions::default() };
@@ -136,4 +138,72 @@ fn revisions_larger_than_memory_are_read_a_few_times() {
         let read = changes.load(Ordering::Relaxed);
         assert!(read <= most * streams.len() * KEYS, "{read} changes with {cache_bytes} bytes, fragments: {fragment}");
     }
+}
+
+/// Returns a hub without memory for the deletion of `keys` keys, and the revision of that.
+fn after_deletion(keys: usize, history: impl FnOnce(Arc<Store>) -> Arc<dyn History>) -> (Arc<Hub>, i64) {
+    let store = open(&Disk::new());
+    let puts: Vec<_> = (0..keys).map(|n| Write::Put(format!("k{n:05}"), String::new())).collect();
+    store.write(|group| group.txn(&txn_of(&puts))).unwrap();
+    store.txn(txn_of(&[Write::Delete("k".into(), "l".into())])).unwrap();
+    let revision = store.view().revision();
+    let options = HubOptions { cache_bytes: 100_000, chunk_bytes: 100_000, ..HubOptions::default() };
+    (Hub::with_history(history(store), Tip { revision, compacted: None }, options), revision.get())
+}
+
+#[test]
+fn watchers_of_few_keys_read_little_of_a_large_revision() {
+    const KEYS: usize = 20_000;
+    let changes = Arc::new(AtomicUsize::new(0));
+    let (hub, deletion) = after_deletion(KEYS, |store| Arc::new(Counted { store, changes: changes.clone() }));
+    let mut stream = WatchStream::open(&hub, StreamOptions::default());
+    (0..50).for_each(|n| stream.create(from(deletion, key(&format!("k{:05}", n * 400 + 7)))));
+    assert_eq!(take_all(&mut stream, 40_000), 50);
+    let read = changes.load(Ordering::Relaxed);
+    assert!(read < 2 * KEYS, "{read} changes");
+}
+
+/// History in which every replaced value has 4 MiB.
+#[derive(Clone)]
+struct Inflated(View, Bytes);
+
+impl History for Inflated {
+    fn view(&self) -> Box<dyn HistoryView> {
+        Box::new(self.clone())
+    }
+}
+
+impl HistoryView for Inflated {
+    fn revision(&self) -> Revision {
+        self.0.revision()
+    }
+
+    fn compacted(&self) -> Option<Revision> {
+        None
+    }
+
+    fn changes(
+        &self,
+        from: ChangeId,
+        to: Revision,
+        take: &mut dyn FnMut(Record) -> ControlFlow<()>,
+    ) -> Result<(), Error> {
+        HistoryView::changes(&self.0, from, to, take)
+    }
+
+    fn pair_at(&self, _: &[u8], _: Revision) -> Result<Option<KeyValue>, Error> {
+        Ok(Some(KeyValue { value: self.1.clone(), ..KeyValue::default() }))
+    }
+}
+
+#[test]
+fn watchers_are_cancelled_if_a_revision_exceeds_the_largest_message() {
+    let (hub, deletion) = after_deletion(1_100, |store| Arc::new(Inflated(store.view(), vec![0; 4 << 20].into())));
+    let mut stream = WatchStream::open(&hub, StreamOptions::default());
+    stream.create(WatchCreateRequest { prev_kv: true, ..from(deletion, range("k", "l")) });
+    stream.create(from(deletion, range("k", "l")));
+    let responses: Vec<_> = std::iter::from_fn(|| stream.next_response()).filter(|r| !r.created).collect();
+    let [canceled, other] = &responses[..] else { panic!("{} responses", responses.len()) };
+    assert!(canceled.canceled && canceled.cancel_reason.contains("fragment"), "{canceled:?}");
+    assert_eq!(other.events.len(), 1_100);
 }

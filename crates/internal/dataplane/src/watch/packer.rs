@@ -59,7 +59,7 @@ impl Outbox for Packer {
 
     fn begin(&mut self, len: usize) {
         self.reserve(PREFIX_BYTES + len);
-        // Responses above 4 GiB can't be sent, but no revision in history is that large.
+        // A stream cancels a watcher rather than send it a response above 4 GiB.
         self.bytes.extend_from_slice(&Prefix::encode(u32::try_from(len).unwrap_or(u32::MAX)));
     }
 

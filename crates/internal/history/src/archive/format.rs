@@ -76,14 +76,14 @@ impl Update {
     pub(super) fn add(&mut self, record: &Record) {
         let (encoded, entry) = (record.encode(), index_key(record.key(), record.id));
         self.state.bytes += stored_bytes(&encoded, &entry);
-        self.batch.put(Family::History, record.id.to_bytes().to_vec(), encoded);
+        self.batch.put(Family::History, record.id.to_bytes(), encoded);
         self.batch.put(Family::Meta, entry, vec![u8::from(record.is_delete())]);
     }
 
     pub(super) fn remove(&mut self, record: &Record) {
         let entry = index_key(record.key(), record.id);
         self.state.bytes = self.state.bytes.saturating_sub(stored_bytes(&record.encode(), &entry));
-        self.batch.delete(Family::History, record.id.to_bytes().to_vec());
+        self.batch.delete(Family::History, record.id.to_bytes());
         self.batch.delete(Family::Meta, entry);
     }
 

@@ -84,7 +84,7 @@ fn arbitrary_data_never_panics() {
 fn use_what_is_found(entries: &[(Family, Vec<u8>, Vec<u8>)]) -> Result<(), Error> {
     let mut batch = Batch::default();
     for (family, key, value) in entries {
-        batch.put(*family, key.clone(), value.clone());
+        batch.put(*family, key, value);
     }
     let engine = MemoryEngine::open(&Disk::new())?;
     engine.write(batch, Durability::Synced)?;

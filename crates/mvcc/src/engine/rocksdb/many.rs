@@ -286,7 +286,7 @@ mod tests {
         let engine = RocksDbEngine::open(directory.path(), &Options::replayed()).unwrap();
         let key = |revision: u32| Wanted(u128::from(revision) << 64).key();
         let mut batch = Batch::default();
-        (0..20_000).for_each(|n| batch.put(Family::History, key(n).to_vec(), n.to_string()));
+        (0..20_000).for_each(|n| batch.put(Family::History, key(n), n.to_string()));
         engine.write(batch, Durability::Synced).unwrap();
         let helpers = |step: usize, slow_lookup| {
             let revisions: Vec<u32> = (0..20_000).rev().step_by(step).collect();

@@ -280,8 +280,8 @@ impl RocksDbEngine {
         let mut writes = WriteBatch::with_capacity_bytes(16 + batch.bytes() + 12 * batch.ops().len());
         for op in batch.ops() {
             match op {
-                Op::Put(family, key, value) => writes.put_cf(handle(*family), key, value),
-                Op::Delete(family, key) => writes.delete_cf(handle(*family), key),
+                Op::Put(family, key, value) => writes.put_cf(handle(family), key, value),
+                Op::Delete(family, key) => writes.delete_cf(handle(family), key),
             }
         }
         Ok(writes)

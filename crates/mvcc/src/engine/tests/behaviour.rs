@@ -20,7 +20,7 @@ pub(super) trait TestStorage {
 pub(super) fn puts(family: Family, entries: &[(&str, &str)]) -> Batch {
     let mut batch = Batch::default();
     for (key, value) in entries {
-        batch.put(family, key.to_string(), value.to_string());
+        batch.put(family, key, value);
     }
     batch
 }
@@ -103,7 +103,7 @@ pub(super) fn long_scans_miss_nothing(storage: &dyn TestStorage) {
     let engine = storage.open().unwrap();
     let expected: Vec<String> = (0..1000).map(|n| format!("{n:04}")).collect();
     let mut batch = Batch::default();
-    expected.iter().rev().for_each(|key| batch.put(History, key.clone(), key.repeat(10)));
+    expected.iter().rev().for_each(|key| batch.put(History, key, key.repeat(10)));
     engine.write(batch, Durability::Buffered).unwrap();
     assert_eq!(keys(&*engine, History, "", None), expected.join(" "));
     engine.flush().unwrap();
@@ -119,7 +119,7 @@ pub(super) fn many_keys_are_read_in_one_call(storage: &dyn TestStorage) {
         key
     };
     let mut batch = Batch::default();
-    (0..500u32).step_by(2).for_each(|n| batch.put(History, key(n).to_vec(), n.to_string()));
+    (0..500u32).step_by(2).for_each(|n| batch.put(History, key(n), n.to_string()));
     engine.write(batch, Durability::Buffered).unwrap();
     engine.flush().unwrap();
     let wanted: Vec<[u8; 12]> = [400, 3, 0, 0, 499, 498].map(key).to_vec();
@@ -131,7 +131,7 @@ pub(super) fn many_keys_are_read_in_one_call(storage: &dyn TestStorage) {
     assert_eq!(values(&*engine), expected);
     let view = engine.view();
     let mut batch = Batch::default();
-    batch.delete(History, key(400).to_vec());
+    batch.delete(History, key(400));
     engine.write(batch, Durability::Buffered).unwrap();
     assert_eq!(values(&*view), expected);
     assert_eq!(values(&*engine)[0], None);

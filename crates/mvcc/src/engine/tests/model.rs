@@ -88,10 +88,10 @@ impl Model {
             let (family, key) = (self.family(), Bytes::copy_from_slice(&self.key()));
             if self.random.below(10) < 7 {
                 let value = self.value();
-                batch.put(family, key.clone(), value.clone());
+                batch.put(family, &key, &value);
                 self.now.insert((family, key), value);
             } else {
-                batch.delete(family, key.clone());
+                batch.delete(family, &key);
                 self.now.remove(&(family, key));
             }
         }

@@ -157,6 +157,14 @@ impl Case {
     fn delete_range(&mut self) {
         let range = self.any_range();
         let live = self.model.range(&range, Revision::MAX);
+        if self.rng.random_bool(0.3) {
+            let keys = live.iter().map(|(key, ..)| &key[..]);
+            assert!(self.index.delete_sorted(Box::new(keys.clone()), id(self.revision, 0)));
+            for (key, sub) in keys.zip(0..) {
+                self.model.delete(key, id(self.revision, sub));
+            }
+            return;
+        }
         for (sub, (key, ..)) in live.into_iter().enumerate() {
             let at = id(self.revision, sub as u32);
             assert_eq!(self.index.delete(&key, at), self.model.delete(&key, at), "seed {}", self.seed);

@@ -52,7 +52,7 @@ fn missing_records_are_reported() {
     let store = Store::open_shared(engine.clone(), options()).unwrap();
     store.put(put("a", "1")).unwrap();
     let mut batch = Batch::default();
-    batch.delete(Family::History, id(2).to_vec());
+    batch.delete(Family::History, id(2));
     engine.write(batch, Durability::Synced).unwrap();
     let error = store.view().range(&everything()).unwrap_err();
     assert!(error.to_string().contains("change 2/0 is not readable (it is missing)"), "{error}");
@@ -96,7 +96,7 @@ fn every_read_reports_damage_once() {
             let count = reports(&store);
             if is_malformed {
                 let mut batch = Batch::default();
-                batch.put(Family::History, id(2).to_vec(), "?");
+                batch.put(Family::History, id(2), "?");
                 store.engine().write(batch, Durability::Synced).unwrap();
             } else {
                 disk.damage(Family::History, &id(2));

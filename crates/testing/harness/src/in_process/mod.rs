@@ -59,7 +59,7 @@ pub fn corrupt(engine: &dyn Engine, revision: i64) -> bool {
     let pair = KeyValue { value: "corrupt".into(), ..record.pair().unwrap() };
     let mut batch = Batch::default();
     let other = Record::put(id, record.time_unix_ms, record.previous, &pair);
-    batch.put(Family::History, id.to_bytes().to_vec(), other.encode());
+    batch.put(Family::History, id.to_bytes(), other.encode());
     engine.write(batch, Durability::Synced).unwrap();
     true
 }

@@ -1,0 +1,88 @@
+//! Changes that an engine applies atomically.
+
+use super::Family;
+
+/// Changes that are applied atomically. Their keys and values are copied into a single buffer.
+#[derive(Clone, Debug, Default)]
+pub struct Batch {
+    bytes: Vec<u8>,
+    ops: Vec<Position>,
+}
+
+/// Where the key and the value of a change are in the buffer.
+#[derive(Clone, Copy, Debug)]
+struct Position {
+    family: Family,
+    is_delete: bool,
+    key: usize,
+    value: usize,
+    end: usize,
+}
+
+/// A change in a [`Batch`].
+#[derive(Clone, Copy, Debug)]
+pub enum Op<'a> {
+    /// Sets a key.
+    Put(Family, &'a [u8], &'a [u8]),
+    /// Removes a key, if it exists.
+    Delete(Family, &'a [u8]),
+}
+
+impl Batch {
+    /// Sets a key.
+    pub fn put(&mut self, family: Family, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) {
+        self.push(family, key.as_ref(), Some(&|out| out.extend_from_slice(value.as_ref())));
+    }
+
+    /// Sets a key to the bytes that `write` appends.
+    pub(crate) fn put_with(&mut self, family: Family, key: &[u8], write: Append<'_>) {
+        self.push(family, key, Some(write));
+    }
+
+    /// Removes a key.
+    pub fn delete(&mut self, family: Family, key: impl AsRef<[u8]>) {
+        self.push(family, key.as_ref(), None);
+    }
+
+    fn push(&mut self, family: Family, key: &[u8], write: Option<Append<'_>>) {
+        let start = self.bytes.len();
+        self.bytes.extend_from_slice(key);
+        if let Some(write) = write {
+            write(&mut self.bytes);
+        }
+        let (value, end) = (start + key.len(), self.bytes.len());
+        self.ops.push(Position { family, is_delete: write.is_none(), key: start, value, end });
+    }
+
+    /// Makes room for more changes, whose keys and values have `bytes` bytes in all.
+    pub(crate) fn reserve(&mut self, ops: usize, bytes: usize) {
+        self.ops.reserve(ops);
+        self.bytes.reserve(bytes);
+    }
+
+    /// Iterates over the changes in order. The last change of a key wins.
+    pub fn ops(&self) -> impl ExactSizeIterator<Item = Op<'_>> {
+        self.ops_from(0)
+    }
+
+    /// Like [`Batch::ops`], without the first `skipped` changes.
+    pub(crate) fn ops_from(&self, skipped: usize) -> impl ExactSizeIterator<Item = Op<'_>> {
+        self.ops[skipped..].iter().map(|at| match at.is_delete {
+            true => Op::Delete(at.family, &self.bytes[at.key..at.value]),
+            false => Op::Put(at.family, &self.bytes[at.key..at.value], &self.bytes[at.value..at.end]),
+        })
+    }
+
+    /// Returns whether the batch is empty.
+    pub fn is_empty(&self) -> bool {
+        self.ops.is_empty()
+    }
+
+    /// Returns the total size of the batch's keys and values in bytes.
+    pub fn bytes(&self) -> usize {
+        self.bytes.len()
+    }
+}
+
+/// Appends a value to a buffer.
+type Append<'a> = &'a dyn Fn(&mut Vec<u8>);

@@ -1,0 +1,56 @@
+//! Revisions that neither the store nor the hub keeps in memory.
+
+use std::sync::Arc;
+
+use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
+use stentor_mvcc::{Options, Store};
+use stentor_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
+use stentor_watch::{Hub, HubOptions, StreamOptions, WatchStream};
+
+use crate::model::{Write, txn_of};
+use crate::requests::{from, key, range};
+
+const KEYS: usize = 5_000;
+const MEMORY_BYTES: usize = 50_000;
+
+/// Returns the responses with events for a transaction that deletes all keys in three runs, and the memory of the hub.
+fn responses(options: Options, hub_options: HubOptions) -> (Vec<WatchResponse>, u64) {
+    let store = Arc::new(Store::open(MemoryEngine::open(&Disk::new()).unwrap(), options).unwrap());
+    let puts: Vec<_> = (0..KEYS).map(|n| Write::Put(format!("k{n:04}"), n.to_string())).collect();
+    store.write(|group| group.txn(&txn_of(&puts))).unwrap();
+    let hub = Hub::new(&store, hub_options);
+    let mut stream = WatchStream::open(&hub, StreamOptions::default());
+    let watches = [
+        range("k", "l"),
+        WatchCreateRequest { prev_kv: true, ..range("k0990", "k3010") },
+        WatchCreateRequest { filters: vec![1], ..range("a", "z") },
+        key("k0000"),
+        key("k2345"),
+        key("k4999"),
+        key("k2345x"),
+        range("a", "k"),
+        range("l", "\0"),
+    ];
+    watches.iter().for_each(|watch| stream.create(watch.clone()));
+    let mut responses: Vec<_> = std::iter::from_fn(|| stream.next_response()).collect();
+    let delete = |from: &str, to: &str| Write::Delete(from.into(), to.into());
+    let writes = [delete("k3", "l"), Write::Put("m".into(), "v".into()), delete("k1", "k3"), delete("k", "k1")];
+    let revision = store.txn(txn_of(&writes)).unwrap().header.unwrap().revision;
+    watches.into_iter().for_each(|watch| stream.create(from(revision, watch)));
+    responses.extend(std::iter::from_fn(|| stream.next_response()));
+    responses.retain(|response| !response.created);
+    responses.sort_by_key(|response| response.watch_id);
+    (responses, hub.held_bytes())
+}
+
+#[test]
+fn watchers_get_the_same_events_from_little_memory() {
+    let (expected, _) = responses(Options::default(), HubOptions::default());
+    let counts: Vec<_> = expected.iter().map(|response| response.events.len()).collect();
+    assert_eq!(counts, [KEYS, 2_020, 1, 1, 1, 1, 1].repeat(2));
+    let options = Options { tombstone_bytes: MEMORY_BYTES, ..Options::default() };
+    let hub_options = HubOptions { cache_bytes: MEMORY_BYTES, chunk_bytes: 10_000, ..HubOptions::default() };
+    let (found, held_bytes) = responses(options, hub_options);
+    assert!(found == expected);
+    assert!(held_bytes < MEMORY_BYTES as u64, "{held_bytes} bytes");
+}
