@@ -16,7 +16,7 @@ use parking_lot::MutexGuard;
 use stentor_proto::Revision;
 
 use crate::engine::Family;
-use crate::read::source::{decode, read_encoded};
+use crate::history::record;
 use crate::{ChangeId, Error, Extension, Record, Store, View, failpoints};
 
 /// Result of a step of reclaiming space.
@@ -46,6 +46,8 @@ pub(crate) struct Compactor {
     current: Option<(Revision, ChangeId)>,
     scanned: ScannedSizes,
     deleted_bytes: u64,
+    /// The space reserved for watches from the revision that is being finished, as far as it is counted.
+    retained: Option<Retained>,
     /// True once the space reserved for watches from the finished revision is known exactly.
     is_counted: bool,
     /// First revision that must not be scanned.
@@ -55,17 +57,24 @@ pub(crate) struct Compactor {
 /// Minimum amount of freed space after which the engine compacts its files.
 const RECLAIM_BYTES: u64 = 32 << 20;
 
+/// Size of the engine's files, in percent of the history that is left, above which all older ones are rewritten after a
+/// compaction. Under steady writes the engine stays below this by itself.
+const MAX_DISK_PERCENT: u64 = 150;
+
 /// Approximate maximum bytes that a step holds in memory.
 const STEP_BYTES: usize = 8 << 20;
 
-/// Number of records in the first batch, when their size is unknown.
-const FIRST_READ: usize = 16;
+/// Number of records after whose reading the CPU is yielded: about 0.1 ms.
+const READS_PER_YIELD: usize = 16;
 
 /// Number of records deleted while holding the write lock, so that a write waits no longer than for another write.
 const DELETED_AT_ONCE: usize = 50;
 
 /// Number of records of a revision that are read together.
-const RETAINED_AT_ONCE: usize = 1000;
+const RETAINED_AT_ONCE: usize = 2_000;
+
+/// Number of records of the compacted revision that a step counts. It deletes nothing, so it can be longer than others.
+const RETAINED_PER_STEP: usize = 20_000;
 
 /// Maximum number of scanned records whose size is remembered. Each takes 24 bytes.
 const MAX_SCANNED: usize = 1 << 16;
@@ -94,7 +103,15 @@ impl ScannedSizes {
 impl Compactor {
     pub(crate) fn resume_at(finished: Revision, is_counted: bool) -> Compactor {
         let scanned = ScannedSizes::default();
-        Compactor { finished, current: None, scanned, deleted_bytes: 0, is_counted, held: Revision::MAX }
+        Compactor {
+            finished,
+            current: None,
+            scanned,
+            deleted_bytes: 0,
+            retained: None,
+            is_counted,
+            held: Revision::MAX,
+        }
     }
 
     /// Starts again for other content of the store. Held history remains held.
@@ -156,12 +173,13 @@ impl<E: Extension> Store<E> {
             return self.finish_compaction(compactor, target);
         };
         let next = ChangeId { sub: last.id.sub + 1, ..last.id };
+        scanned.add(&records);
+        let sizes = replaced_sizes(&view, &records, &scanned)?;
         let mut deleted = 0;
-        for records in records.chunks(DELETED_AT_ONCE) {
+        for (records, sizes) in records.chunks(DELETED_AT_ONCE).zip(sizes.chunks(DELETED_AT_ONCE)) {
             // Writers may be waiting for this CPU.
             thread::yield_now();
-            scanned.add(records);
-            let obsolete = obsolete(&view, records, &scanned)?;
+            let obsolete: Vec<_> = obsolete(records, sizes).collect();
             let mut keys: Vec<_> = records.iter().map(Record::key_bytes).collect();
             // Looks up each key only once, since this is expensive for a key with many versions.
             keys.sort_unstable();
@@ -190,7 +208,12 @@ impl<E: Extension> Store<E> {
     ) -> Result<CompactionStep, Error> {
         let state = self.view();
         let engine = &state.state().engine;
-        let retained = Retained::at(&state, target, usize::MAX)?;
+        let counted = compactor.retained.take().filter(|counted| counted.next.revision == target);
+        let retained = counted.unwrap_or(Retained::new(target)).count(&state, RETAINED_PER_STEP)?;
+        if !retained.is_all {
+            compactor.retained = Some(retained);
+            return Ok(CompactionStep::Worked { scanned: RETAINED_PER_STEP, deleted: 0 });
+        }
         failpoints::BEFORE_COMPACTION_FINISHED.hit();
         self.set_compaction_finished(target, retained.bytes)?;
         failpoints::AFTER_COMPACTION_FINISHED.hit();
@@ -200,7 +223,12 @@ impl<E: Extension> Store<E> {
             compactor.deleted_bytes = 0;
             // This can take minutes. Release the lock, so that a received store doesn't wait for it.
             drop(compactor);
-            engine.reclaim(Family::History, Some(&ChangeId { revision: target, sub: 0 }.to_bytes()))?;
+            if engine.sizes()?.total > state.logical_bytes().saturating_mul(MAX_DISK_PERCENT) / 100 {
+                engine.reclaim(Family::History, Some(&ChangeId::from(target).to_bytes()))?;
+            } else {
+                // The engine rewrites only the files for which it pays, once it has the deletions on disk.
+                engine.flush()?;
+            }
         }
         Ok(CompactionStep::Finished(target))
     }
@@ -232,21 +260,29 @@ pub(crate) struct Retained {
     pub(crate) bytes: u64,
     /// True if all of these records were counted.
     pub(crate) is_all: bool,
+    /// The first change of the revision that is not counted yet.
+    next: ChangeId,
 }
 
 impl Retained {
-    /// Reads at most about `most` changes.
-    pub(crate) fn at(view: &View, at: Revision, most: usize) -> Result<Retained, Error> {
-        let (from, end) = (ChangeId { revision: at, sub: 0 }, ChangeId { revision: at.next(), sub: 0 });
-        let mut records = view.records_between(from, end)?;
-        let (mut bytes, mut seen) = (0, 0);
+    /// Starts to count at the first change of a revision.
+    pub(crate) fn new(at: Revision) -> Retained {
+        Retained { bytes: 0, is_all: false, next: at.into() }
+    }
+
+    /// Counts about `most` more changes.
+    pub(crate) fn count(mut self, view: &View, most: usize) -> Result<Retained, Error> {
+        let mut records = view.records_between(self.next, self.next.revision.next().into())?;
+        let mut seen = 0;
         loop {
             let some = some_records(records.by_ref(), RETAINED_AT_ONCE)?;
-            if some.is_empty() || seen >= most {
-                return Ok(Retained { bytes, is_all: some.is_empty() });
-            }
+            let Some(last) = some.last().filter(|_| seen < most) else {
+                return Ok(Retained { is_all: some.is_empty(), ..self });
+            };
+            let sizes = replaced_sizes(view, &some, &ScannedSizes::default())?;
+            self.bytes += obsolete(&some, &sizes).map(|(_, bytes)| bytes).sum::<u64>();
+            self.next = last.id.next();
             seen += some.len();
-            bytes += obsolete(view, &some, &ScannedSizes::default())?.iter().map(|(_, bytes)| bytes).sum::<u64>();
         }
     }
 }
@@ -262,36 +298,40 @@ fn some_records(mut records: impl Iterator<Item = Result<Record, Error>>, most: 
     Ok(some)
 }
 
-/// Returns the changes that the records have replaced, with their sizes. Skips changes that an earlier, interrupted
-/// pass has deleted.
-fn obsolete(view: &View, records: &[Record], scanned: &ScannedSizes) -> Result<Vec<(ChangeId, u64)>, Error> {
-    let (mut obsolete, mut unknown) = (Vec::with_capacity(records.len()), Vec::new());
-    for id in records.iter().filter_map(|record| record.previous) {
-        match scanned.get(id) {
-            Some(bytes) => obsolete.push((id, bytes)),
-            None => unknown.push(id),
+/// Returns the size of the change that each record has replaced. It is `None` if an earlier, interrupted pass has deleted
+/// that change, and for a tombstone among the records, which is deleted for its own sake.
+fn replaced_sizes(view: &View, records: &[Record], scanned: &ScannedSizes) -> Result<Vec<Option<u64>>, Error> {
+    let is_own_tombstone = |id| records.binary_search_by_key(&id, |r| r.id).is_ok_and(|at| records[at].is_delete());
+    let (mut sizes, mut unknown) = (vec![None; records.len()], Vec::new());
+    for (at, record) in records.iter().enumerate() {
+        let Some(id) = record.previous.filter(|id| !is_own_tombstone(*id)) else { continue };
+        sizes[at] = scanned.get(id);
+        if sizes[at].is_none() {
+            unknown.push((at, id));
         }
     }
-    let (mut rest, mut together) = (&unknown[..], FIRST_READ);
-    while !rest.is_empty() {
-        let (ids, later) = rest.split_at(together.min(rest.len()));
-        rest = later;
-        let mut bytes = 0;
-        for (id, value) in read_encoded(&*view.state().engine, ids)? {
-            if let Some(value) = value {
-                bytes += value.len();
-                let record = decode(&*view.state().engine, id, value)?;
-                obsolete.push((id, record.logical_bytes()));
-            }
+    let keys: Vec<_> = unknown.iter().map(|(_, id)| id.to_bytes()).collect();
+    let (engine, mut reads, mut unreadable) = (&view.state().engine, 0, None);
+    engine.visit_many(Family::History, &keys, &mut |position, value| {
+        let (at, id) = unknown[position];
+        match Record::pair_in(value) {
+            Ok(pair) => sizes[at] = Some(record::logical_bytes(pair)),
+            Err(error) => unreadable = Some(Error::unreadable(id, error)),
         }
-        // Estimate the next batch from the size of this one.
-        together = (STEP_BYTES * ids.len() / bytes.max(1)).clamp(1, together * 8);
-    }
-    obsolete.extend(records.iter().filter(|r| r.is_delete()).map(|r| (r.id, r.logical_bytes())));
-    obsolete.sort_unstable();
-    // A tombstone can also be named by its successor.
-    obsolete.dedup_by_key(|(id, _)| *id);
-    Ok(obsolete)
+        reads += 1;
+        if reads % READS_PER_YIELD == 0 {
+            thread::yield_now();
+        }
+        usize::MAX
+    })?;
+    unreadable.inspect(|error| engine.damage().raise(error)).map_or(Ok(sizes), Err)
+}
+
+/// Iterates over the changes that the records make obsolete, with their sizes: what they have replaced, and tombstones.
+fn obsolete(records: &[Record], replaced_sizes: &[Option<u64>]) -> impl Iterator<Item = (ChangeId, u64)> {
+    records.iter().zip(replaced_sizes).flat_map(|(record, size)| {
+        record.previous.zip(*size).into_iter().chain(record.is_delete().then(|| (record.id, record.logical_bytes())))
+    })
 }
 
 #[cfg(test)]

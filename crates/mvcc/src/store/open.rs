@@ -90,13 +90,14 @@ pub(crate) fn load<E: Extension>(
         cache: Arc::new(RecordCache::new(cache_bytes / 2)),
         lists: Arc::new(ListCache::new(cache_bytes / 2, evicted)),
     };
-    let retained = Retained::at(&View::new(Arc::new(state.clone())), compaction_finished, MAX_RETAINED_CHANGES);
-    let retained = retained.unwrap_or_else(|error| {
-        // Only watches need these events, so open the store anyway.
-        warn!(%error, "can't read the events of the compacted revision, which watches from there need");
-        Retained { bytes: 0, is_all: true }
-    });
-    let view = View::new(Arc::new(State { retained_bytes: retained.bytes, ..state }));
+    let retained = Retained::new(compaction_finished).count(&View::new(Arc::new(state.clone())), MAX_RETAINED_CHANGES);
+    let (retained_bytes, is_counted) =
+        retained.map(|retained| (retained.bytes, retained.is_all)).unwrap_or_else(|error| {
+            // Only watches need these events, so open the store anyway.
+            warn!(%error, "can't read the events of the compacted revision, which watches from there need");
+            (0, true)
+        });
+    let view = View::new(Arc::new(State { retained_bytes, ..state }));
     let published = Published { view, extension };
-    Ok(Opened { published, index, compaction_finished, is_counted: retained.is_all, checkpoint, cost })
+    Ok(Opened { published, index, compaction_finished, is_counted, checkpoint, cost })
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use stentor_invariants::bug;
-use stentor_mvcc::CompactionStep;
+use stentor_mvcc::{CompactionStep, ProgressLog};
 use stentor_proto::etcdserverpb::CompactionRequest;
 use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
 use stentor_proto::storagepb::log_entry::Op;
@@ -149,14 +149,18 @@ impl Compactor {
         let mut compactions = self.compacted.subscribe();
         // Reports compactions that were completed before a restart.
         self.compaction_finished(self.local.store.compaction_finished());
+        let mut progress = None;
         loop {
             let pause = match self.local.store.compact_step(self.local.settings.compaction_batch_limit) {
-                Ok(CompactionStep::Worked { deleted, .. }) => {
+                Ok(CompactionStep::Worked { scanned, deleted }) => {
+                    let begin = || ProgressLog::new("freeing the space of compacted history", "changes", 0);
+                    progress.get_or_insert_with(begin).add(scanned as u64);
                     self.local.metrics.mvcc.db_compaction_keys.inc_by(deleted as u64);
                     self.local.settings.compaction_sleep_interval
                 }
                 Ok(CompactionStep::Waiting) => WAIT_FOR_READERS,
                 Ok(CompactionStep::Finished(revision)) => {
+                    progress = None;
                     info!(revision = revision.get(), "finished scheduled compaction");
                     let now = (self.local.environment.wall_unix_ms)() / 1000;
                     self.local.metrics.mvcc.db_compaction_last.set(i64::try_from(now).unwrap_or(i64::MAX));

@@ -56,6 +56,8 @@ impl Options {
         options.set_skip_stats_update_on_db_open(true);
         // Finishing a scan must not delete files in the reader's thread.
         options.set_avoid_unnecessary_blocking_io(true);
+        // Writes tables to disk as they grow. A sync of the log would otherwise queue behind a whole table.
+        options.set_bytes_per_sync(1 << 20);
         options.set_max_manifest_file_size(8 << 20);
         options.set_stats_dump_period_sec(0);
         options.set_stats_persist_period_sec(0);
@@ -79,12 +81,12 @@ impl Options {
     /// Families with their settings.
     pub(super) fn families(&self) -> Vec<ColumnFamilyDescriptor> {
         let cache = Cache::new_lru_cache(self.block_cache_bytes);
-        let family = |family, memtable_bytes| {
-            ColumnFamilyDescriptor::new(family_name(family), family_options(&cache, memtable_bytes))
-        };
+        let mut meta = family_options(&cache, self.memtable_bytes / 4);
+        // This family is small, so it is compacted as soon as half of a table's entries are deletions.
+        meta.add_compact_on_deletion_collector_factory(4096, 2048, 0.5);
         vec![
-            family(Family::History, self.memtable_bytes),
-            family(Family::Meta, self.memtable_bytes / 4),
+            ColumnFamilyDescriptor::new(family_name(Family::History), family_options(&cache, self.memtable_bytes)),
+            ColumnFamilyDescriptor::new(family_name(Family::Meta), meta),
             // RocksDB requires this family. It stays empty.
             ColumnFamilyDescriptor::new(::rocksdb::DEFAULT_COLUMN_FAMILY_NAME, family_options(&cache, 1 << 20)),
         ]
@@ -120,7 +122,11 @@ fn family_options(cache: &Cache, memtable_bytes: usize) -> DbOptions {
     options.set_level_zero_slowdown_writes_trigger(L0_STOP);
     options.set_level_zero_stop_writes_trigger(L0_STOP);
     options.set_soft_pending_compaction_bytes_limit(0);
-    // Compact tables in which half of the entries are deletions.
-    options.add_compact_on_deletion_collector_factory(4096, 2048, 0.5);
+    // Deletions are scattered over all of history, so merging them into the last level rewrites all of it. They wait in
+    // the levels above, where each counts as two values, until those are full. With the default of 10, that would be
+    // when a twentieth of the last level is garbage; now it is about a quarter.
+    options.set_max_bytes_for_level_multiplier(3.0);
+    // There is one thread for compactions, and new tables pile up while it is busy.
+    options.set_max_compaction_bytes(256 << 20);
     options
 }
