@@ -37,7 +37,7 @@ static NOISE: LazyLock<Vec<u8>> = LazyLock::new(|| (0..1 << 19).flat_map(|n| pse
 pub(crate) struct Objects {
     pub(crate) keys: Keys,
     sizes: RangeInclusive<usize>,
-    /// Each value is a piece of this.
+    /// The bytes from which values are taken.
     content: &'static [u8],
     revisions: Vec<AtomicI64>,
     /// First lease, and number of objects that share one. Without it, objects don't expire.

@@ -39,10 +39,10 @@ const PAGE: i64 = 10_000;
 /// Number of kills while a quarter of the keys is written again. The slowest restart counts.
 const KILLS: usize = 10;
 
-/// What other figures of a size are compared with.
+/// The baseline for the operations at one size.
 struct Baseline {
     copy: Duration,
-    /// In microseconds.
+    /// Latency of puts on an otherwise idle server, in microseconds.
     put_p99: f64,
 }
 
@@ -117,7 +117,7 @@ async fn check_hash(member: &Target, (revision, wanted): (i64, u32)) -> Result<(
 /// Returns how long it takes to copy the data directory and sync the copy.
 async fn copy(store: &Store) -> Result<Duration> {
     let (server, copy) = (store.target.server()?, tempfile::tempdir()?);
-    // Its files must not change meanwhile.
+    // Pause the server, so that its files don't change during the copy.
     server.signal(Signal::STOP)?;
     forget(store)?;
     let (mut command, start) = (Command::new("cp"), Instant::now());
@@ -221,7 +221,7 @@ async fn back_up(store: &mut Store, baseline: &Baseline, hash: (i64, u32), costs
     check_hash(&store.target, hash).await
 }
 
-/// Kills the server during writes, each time after more of them, so that one kill is long after a checkpoint of the index.
+/// Kills the server repeatedly during writes, so that at least one kill comes long after a checkpoint of the index.
 async fn restart(store: &mut Store, costs: &mut Costs) -> Result<()> {
     let (order, mut slowest, mut revision) = (shuffled(0..store.end), Duration::ZERO, 0);
     for part in order.chunks(order.len() / (4 * KILLS)).take(store.size.or_tiny(KILLS, 1)) {

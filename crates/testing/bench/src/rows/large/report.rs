@@ -11,7 +11,7 @@ use crate::goals::Limit::{AtLeast, AtMost};
 use crate::origin::Origin;
 use crate::report::{self, Table};
 
-/// Limits per million keys are a quarter of those that were set for four million.
+/// Goals by the name of their figure. docs/reference/benchmarks/rows.md explains them.
 pub(super) const GOALS: &[Goal] = &[
     Goal("backup: first 64 KiB", AtMost(1.0)),
     Goal("backup / copy", AtMost(2.0)),
@@ -36,8 +36,9 @@ pub(super) const GOALS: &[Goal] = &[
 #[derive(Default)]
 pub(super) struct Report {
     pub(super) sizes: Vec<Costs>,
-    /// Each period of the step `swaps`, and the whole step.
+    /// Figures of each period of the step `swaps`.
     pub(super) periods: Vec<Figures>,
+    /// Figures of that step as a whole.
     pub(super) swaps: Figures,
 }
 

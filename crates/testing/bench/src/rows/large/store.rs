@@ -57,13 +57,13 @@ impl Store {
             }
         };
         let bytes = options.value_bytes as usize;
-        // One more key is the end of the last range.
+        // The extra key is never written. It serves as the end of the last range.
         let objects = Objects::new("/registry/objects/large/", options.largest() + 1, bytes..=bytes).incompressible();
         let puts_per_load = (LOAD_BYTES / options.value_bytes).clamp(1, 100) as usize;
         Ok(Store { target, objects: Arc::new(objects), first: 0, end: 0, size: options.size, ctl, puts_per_load })
     }
 
-    /// Creates those of the first `keys` objects that don't exist, in random order. Waits for the background work.
+    /// Writes the missing objects in random order until there are `keys`, and waits for the server's background work.
     pub(super) async fn grow(&mut self, keys: u64) -> Result<()> {
         let (start, missing) = (Instant::now(), shuffled((0..self.first).chain(self.end..keys)));
         self.put(&missing).await?;
