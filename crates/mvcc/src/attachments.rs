@@ -1,11 +1,15 @@
 //! Index of the keys that are attached to leases.
 
 use std::ops::Bound;
+use std::{panic, thread};
 
 use bytes::Bytes;
 use rpds::{HashTrieMapSync, RedBlackTreeSetSync};
 
-use crate::Error;
+use crate::{Error, ProgressLog};
+
+/// Number of keys from which a second thread is worthwhile, and between two checks whether to stop.
+const MANY_KEYS: usize = 5_000;
 
 /// Id of a lease: any number except 0. To this crate it is only an attribute of keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -35,6 +39,45 @@ pub struct Attachments {
 }
 
 impl Attachments {
+    /// Creates the index of distinct keys, which are sorted by lease. Gives up when `check` fails.
+    ///
+    /// Several times as fast as attaching them one by one: the tree of each lease stays in the processor's cache.
+    pub(crate) fn of(
+        attached: &[(LeaseId, Bytes)],
+        check: &(dyn Fn() -> Result<(), Error> + Sync),
+    ) -> Result<Attachments, Error> {
+        let progress = ProgressLog::new("attaching keys to their leases", "steps", 2 * attached.len() as u64);
+        let step = |n: usize| {
+            if n % MANY_KEYS != MANY_KEYS - 1 {
+                return Ok(());
+            }
+            progress.add(MANY_KEYS as u64);
+            check()
+        };
+        let by_key = || {
+            let mut by_key = HashTrieMapSync::default();
+            for (n, (lease, key)) in attached.iter().enumerate() {
+                by_key.insert_mut(key.clone(), *lease);
+                step(n)?;
+            }
+            Ok::<_, Error>(by_key)
+        };
+        thread::scope(|scope| {
+            let spawn = || thread::Builder::new().name("open".into()).spawn_scoped(scope, by_key).ok();
+            let other = if attached.len() >= MANY_KEYS { spawn() } else { None };
+            let (mut by_lease, mut keys) = (HashTrieMapSync::default(), RedBlackTreeSetSync::default());
+            for (n, (lease, key)) in attached.iter().enumerate() {
+                keys.insert_mut(key.clone());
+                if attached.get(n + 1).is_none_or(|(next, _)| next != lease) {
+                    by_lease.insert_mut(*lease, std::mem::take(&mut keys));
+                }
+                step(n)?;
+            }
+            let by_key = other.map_or_else(by_key, |other| other.join().unwrap_or_else(|e| panic::resume_unwind(e)))?;
+            Ok(Attachments { by_key, by_lease })
+        })
+    }
+
     /// Returns the lease that a key is attached to.
     pub fn lease_of(&self, key: &[u8]) -> Option<LeaseId> {
         if self.by_key.is_empty() { None } else { self.by_key.get(key).copied() }
@@ -123,6 +166,17 @@ mod tests {
         assert_eq!((attachments.lease_of(b"k"), attachments.keys_of(two).count()), (None, 0));
         assert!(attachments.by_lease.is_empty(), "leases without keys take no memory");
         attachments.attach(b"k", None).unwrap();
+    }
+
+    #[test]
+    fn many_keys_are_attached_at_once_unless_that_is_stopped() {
+        let attached: Vec<_> = (0..6_000).map(|n| (LeaseId(1 + n / 2_500), Bytes::from(format!("{n:04}")))).collect();
+        let attachments = Attachments::of(&attached, &|| Ok(())).unwrap();
+        assert!(attached.iter().all(|(lease, key)| attachments.lease_of(key) == Some(*lease)));
+        let by_lease = (1..=3).flat_map(|lease| attachments.keys_of(LeaseId(lease)));
+        assert!(by_lease.eq(attached.iter().map(|(_, key)| key)));
+        assert_eq!([1, 2, 3].map(|lease| attachments.count_of(LeaseId(lease))), [2_500, 2_500, 1_000]);
+        assert!(Attachments::of(&attached, &|| Err(stentor_proto::EtcdError::Stopped.into())).is_err());
     }
 
     /// An attached key must not be a slice of its request: the request may contain a value of a megabyte, and the lease

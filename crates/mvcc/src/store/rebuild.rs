@@ -4,6 +4,7 @@
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::{panic, thread};
 
+use bytes::Bytes;
 use stentor_proto::{EtcdError, Revision};
 use tracing::warn;
 
@@ -17,7 +18,7 @@ use crate::{Attachments, ChangeId, Error, LeaseId, ProgressLog, Record};
 /// Size in bytes from which history is read by several threads.
 const PARALLEL_BYTES: u64 = 32 << 20;
 
-/// Maximum number of these threads. Each takes up to about 100 MB for sorting.
+/// Maximum number of these threads. Each takes memory for sorting.
 const MAX_THREADS: usize = 4;
 
 /// Number of pieces in which they read history. There are many, since compaction thins out the old revisions.
@@ -138,12 +139,14 @@ impl Source<'_> {
             "keys",
             runs.iter().map(|run| run.keys).fold(0, u64::saturating_add),
         );
-        let (mut merge, mut builder, mut attachments) = (Merge::new(runs)?, Builder::new(), Attachments::default());
+        let (mut merge, mut builder, mut attached) = (Merge::new(runs)?, Builder::new(), Vec::new());
         let mut keys = 0;
         while let Some(item) = merge.next()? {
-            let bad = |what| Error::inconsistent(format!("key {} {what}", item.key.escape_ascii()));
-            if item.changes[0].id.revision > self.revision {
-                return Err(bad("has a change beyond the store's revision"));
+            let (newest, revision) = (item.changes[0].id, self.revision);
+            if newest.revision > revision {
+                return Err(Error::inconsistent(format!(
+                    "history has {newest}, beyond the store's revision {revision}"
+                )));
             }
             let changes = self.compacted.map_or(&item.changes[..], |at| needed_changes(&item.changes, at));
             if !changes.is_empty() {
@@ -151,10 +154,7 @@ impl Source<'_> {
                 builder.push(&item.key, changes, generation).map_err(|e| Error::inconsistent(e.to_string()))?;
             }
             if let Some((_, Some(lease))) = item.live {
-                if !(self.has_lease)(lease) {
-                    return Err(bad("names a lease that is gone"));
-                }
-                attachments.attach(&item.key, Some(lease))?;
+                attached.push((lease, Bytes::copy_from_slice(&item.key)));
             }
             keys += 1;
             if keys % CHECK_KEYS == 0 {
@@ -162,7 +162,11 @@ impl Source<'_> {
                 self.check()?;
             }
         }
-        Ok((builder.finish(), attachments))
+        attached.sort_by_key(|(lease, _)| *lease);
+        if let Some((_, key)) = attached.iter().find(|(lease, _)| !(self.has_lease)(*lease)) {
+            return Err(Error::inconsistent(format!("key {} names a lease that is gone", key.escape_ascii())));
+        }
+        Ok((builder.finish(), Attachments::of(&attached, &|| self.check())?))
     }
 
     fn check(&self) -> Result<(), Error> {

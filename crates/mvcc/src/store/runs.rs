@@ -1,4 +1,4 @@
-//! Runs: keys in order with their changes, encoded compactly.
+//! Sorted runs: keys in order with their changes, encoded compactly.
 //!
 //! A checkpoint of the index is one run, and a [`Sorter`] makes others of history. The index is built by merging them.
 
