@@ -66,7 +66,7 @@ impl<E: Extension> Store<E> {
     }
 
     /// Writes a checkpoint of the current index. Opening the store then reads only the checkpoint and later changes.
-    /// Takes about a tenth of a second per million keys; writes continue. A store with an external log is flushed first.
+    /// Takes a fraction of a second per million keys; writes continue. A store with an external log is flushed first.
     pub fn checkpoint_index(&self) -> Result<(), Error> {
         let _one_at_a_time = self.checkpointing.lock();
         self.save_checkpoint()
