@@ -123,7 +123,7 @@ impl Compactor {
 impl<E: Extension> Store<E> {
     /// Reclaims some of the space of compacted history: scans at most `max_records` records. Call it repeatedly until
     /// it returns [`CompactionStep::Idle`], pausing as needed. Writes continue between its short critical sections.
-    /// If the compaction passes the [checkpoint of the index](Store::checkpoint_index), the first step writes a new one.
+    /// If the compaction passes the [index checkpoint](Store::checkpoint_index), the first step writes a new one.
     ///
     /// ```
     /// use stentor_mvcc::{CompactionStep, Store, engine::memory};

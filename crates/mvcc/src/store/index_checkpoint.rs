@@ -6,8 +6,8 @@
 //!
 //! Checkpoints are optional. If a checkpoint is corrupt, has another format or doesn't fit the store, a warning is
 //! logged, and the index is built from history. A checkpoint fits if its sum of history and the later changes add up to
-//! the store's [sum](crate::checksum). None of these changes may be missing, so a compaction renews the checkpoint before
-//! it reclaims them.
+//! the store's [sum](crate::checksum). None of these changes may be missing, so a compaction renews the checkpoint
+//! before it reclaims them.
 
 use std::io::{self, Read, Write};
 use std::sync::Arc;

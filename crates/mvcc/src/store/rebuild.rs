@@ -29,7 +29,7 @@ const PIECES: i64 = 256;
 const CHECK_COST: u64 = 4 << 20;
 const CHECK_KEYS: u64 = 5_000;
 
-/// What is known about a store before its index is built.
+/// A store that has no index yet.
 pub(super) struct Source<'a> {
     pub(super) engine: &'a dyn Engine,
     pub(super) revision: Revision,
@@ -113,7 +113,7 @@ impl Source<'_> {
             true => (revisions.clamp(1, PIECES), thread::available_parallelism().map_or(1, usize::from)),
             false => (1, 1),
         };
-        // How much history follows a checkpoint is unknown.
+        // The size of the history after a checkpoint is unknown.
         let total = if after.is_none() { self.logical_bytes } else { 0 };
         let progress = ProgressLog::new("reading history for the key index", "bytes", total);
         let (next_piece, cost, sum) = Default::default();
