@@ -3,8 +3,9 @@
 //! The engine caches whole blocks. For a small read, searching a block and copying the record would take longer than
 //! everything else together.
 //!
-//! New records wait in a short queue, and large ones move to the main cache only if they are read. The queue also has
-//! replaced records, which watchers need as previous values.
+//! New records wait in a short queue, and move to the main cache only if they are read. The queue also has replaced
+//! records, which watchers need as previous values. Small records have a queue of their own, so that large ones don't
+//! push them out: they save the most time per byte.
 
 use std::collections::VecDeque;
 use std::sync::{PoisonError, RwLock};
@@ -22,10 +23,10 @@ const OVERHEAD_BYTES: u64 = 160;
 /// evict everything else.
 pub(crate) const MAX_CACHED_READ: usize = 16;
 
-/// Share of the cache for new records: one in this many.
+/// Share of the cache for each queue of new records: one in this many.
 const NEW_SHARE: usize = 16;
 
-/// Maximum size in bytes of a pair that enters the main cache when it is written. Small pairs save the most time per byte.
+/// Maximum size of a small pair in bytes.
 const SMALL_PAIR: usize = 512;
 
 /// A cache of records, limited by their size in bytes. Records are immutable, so entries remain valid as long
@@ -33,7 +34,8 @@ const SMALL_PAIR: usize = 512;
 pub(crate) struct RecordCache {
     /// Records that were read, evicted in LRU-like order.
     read: Option<Cache<ChangeId, Record, ByBytes>>,
-    new: RwLock<NewRecords>,
+    /// The queues of small and of large records.
+    new: RwLock<[NewRecords; 2]>,
 }
 
 /// The latest records, in the order of history.
@@ -78,11 +80,12 @@ impl Weighter<ChangeId, Record> for ByBytes {
 impl RecordCache {
     /// Creates a cache of `bytes` bytes. With 0 it stores nothing.
     pub(crate) fn new(bytes: usize) -> RecordCache {
-        let (for_new, for_read) = (bytes / NEW_SHARE, bytes - bytes / NEW_SHARE);
+        let (for_new, for_read) = (bytes / NEW_SHARE, bytes - 2 * (bytes / NEW_SHARE));
+        let queue = || NewRecords { records: VecDeque::new(), bytes: 0, max_bytes: for_new as u64 };
         let items = for_read / 512;
         RecordCache {
             read: (items > 0).then(|| Cache::with_weighter(items, for_read as u64, ByBytes)),
-            new: RwLock::new(NewRecords { records: VecDeque::new(), bytes: 0, max_bytes: for_new as u64 }),
+            new: RwLock::new([queue(), queue()]),
         }
     }
 
@@ -91,12 +94,12 @@ impl RecordCache {
         let Some(cache) = &self.read else { return };
         for record in records {
             let was_cached = record.previous.is_some_and(|previous| cache.remove(&previous).is_some());
-            if (was_cached || record.encoded_pair().len() <= SMALL_PAIR) && !record.is_delete() {
+            if was_cached && !record.is_delete() {
                 cache.insert(record.id, record.clone());
             }
         }
         let mut new = self.new.write().unwrap_or_else(PoisonError::into_inner);
-        records.iter().for_each(|record| new.push(record));
+        records.iter().for_each(|record| new[usize::from(record.encoded_pair().len() > SMALL_PAIR)].push(record));
     }
 
     /// Returns a record without moving it to the main cache.
@@ -105,7 +108,7 @@ impl RecordCache {
     }
 
     fn get_new(&self, id: ChangeId) -> Option<Record> {
-        self.new.read().unwrap_or_else(PoisonError::into_inner).get(id).cloned()
+        self.new.read().unwrap_or_else(PoisonError::into_inner).iter().find_map(|queue| queue.get(id)).cloned()
     }
 
     pub(crate) fn insert(&self, record: &Record) {
@@ -194,15 +197,17 @@ mod tests {
     }
 
     #[test]
-    fn large_pairs_stay_in_the_cache_only_if_their_key_is_read() {
+    fn pairs_stay_in_the_cache_only_if_their_key_is_read() {
         let cache = RecordCache::new(1 << 20);
         cache.update(&[put(1, None), put(2, None), put(3, None)]);
         cache.get_or_read(&[id(1), id(2)], refuse).unwrap();
         cache.update(&[put(4, Some(2)), put(5, Some(3)), Record::put(id(6), 0, None, &KeyValue::default())]);
         // These records exceed the queue, but would fit into the main cache.
         (7..700).for_each(|revision| cache.update(&[put(revision, None)]));
-        let cached: Vec<_> = (1..500).filter(|revision| cache.get(id(*revision)).is_some()).collect();
-        assert_eq!(cached, [1, 4, 6]);
+        let cached = || (1..500).filter(|revision| cache.get(id(*revision)).is_some()).collect::<Vec<_>>();
+        assert_eq!(cached(), [1, 4, 6], "large records don't push out the small one");
+        (700..1_400).for_each(|revision| cache.update(&[Record::put(id(revision), 0, None, &KeyValue::default())]));
+        assert_eq!(cached(), [1, 4]);
     }
 
     #[test]

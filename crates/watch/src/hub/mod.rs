@@ -44,9 +44,9 @@ pub struct HubOptions {
 }
 
 impl Default for HubOptions {
-    /// 16 MiB of recent commits, a 16 MiB cache, reads of 1 MiB, and 64 MiB of long ranges.
+    /// 8 MiB of recent commits, a 16 MiB cache, reads of 1 MiB, and 64 MiB of long ranges.
     fn default() -> HubOptions {
-        HubOptions { recent_bytes: 16 << 20, cache_bytes: 16 << 20, chunk_bytes: 1 << 20, range_bytes: 64 << 20 }
+        HubOptions { recent_bytes: 8 << 20, cache_bytes: 16 << 20, chunk_bytes: 1 << 20, range_bytes: 64 << 20 }
     }
 }
 
