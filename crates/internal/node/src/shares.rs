@@ -133,7 +133,7 @@ impl Proposals {
         &self,
         store: &Store,
         limit: Duration,
-        entry: LogEntry,
+        entry: Box<LogEntry>,
         work: u64,
     ) -> Result<Answer, ProposeError> {
         let work = work.max(ENTRY_WORK);
@@ -153,7 +153,7 @@ impl Proposals {
         &'a self,
         store: &'a Store,
         limit: Duration,
-        entry: LogEntry,
+        entry: Box<LogEntry>,
         mut work: u64,
     ) -> BoxFuture<'a, Result<Answer, ProposeError>> {
         Box::pin(async move {

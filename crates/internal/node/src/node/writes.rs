@@ -50,8 +50,8 @@ impl Writes {
     ///
     /// # Errors
     /// Returns a [`ProposeError`] if the write fails or its result is unknown.
-    pub async fn write(&self, caller: &Caller, op: Op) -> Result<Answer, ProposeError> {
-        self.write_within(self.local.settings.time_limit(), caller, op).await
+    pub fn write(&self, caller: &Caller, op: Op) -> impl Future<Output = Result<Answer, ProposeError>> {
+        self.write_within(self.local.settings.time_limit(), caller, op)
     }
 
     /// Like [`Writes::write`], but waits for `limit` before it returns `Timeout`. Use it to learn whether a write is
@@ -59,24 +59,35 @@ impl Writes {
     ///
     /// # Errors
     /// Returns the errors of [`Writes::write`].
-    pub async fn write_within(&self, limit: Duration, caller: &Caller, op: Op) -> Result<Answer, ProposeError> {
-        let examine = || {
-            let view = self.local.view();
-            // The applier repeats this check.
-            let (allowed, checking) = work::measure(|| view.authorize(caller, &Request::of_op(&op)));
-            (allowed, work_of(&view, &op).saturating_add(checking))
-        };
-        let (allowed, work) = self.reads.in_place(examine).await;
-        if allowed.is_err() {
-            self.reads.authorize(caller, &Request::of_op(&op)).await?;
-        }
-        let entry = LogEntry {
+    pub fn write_within(
+        &self,
+        limit: Duration,
+        caller: &Caller,
+        op: Op,
+    ) -> impl Future<Output = Result<Answer, ProposeError>> {
+        // Boxed at once, since each future that it passes through would reserve room for it and copy it.
+        let entry = Box::new(LogEntry {
             user: caller.user().unwrap_or_default().to_owned(),
             by_member: *caller == Caller::Member,
             records_user: self.local.settings.records_users && caller.user().is_some(),
             op: Some(op),
             ..LogEntry::default()
+        });
+        self.propose(limit, caller, entry)
+    }
+
+    async fn propose(&self, limit: Duration, caller: &Caller, entry: Box<LogEntry>) -> Result<Answer, ProposeError> {
+        let Some(op) = &entry.op else { return Err(ProposeError::unexpected(&Answer::Nothing)) };
+        let examine = || {
+            let view = self.local.view();
+            // The applier repeats this check.
+            let (allowed, checking) = work::measure(|| view.authorize(caller, &Request::of_op(op)));
+            (allowed, work_of(&view, op).saturating_add(checking))
         };
+        let (allowed, work) = self.reads.in_place(examine).await;
+        if allowed.is_err() {
+            self.reads.authorize(caller, &Request::of_op(op)).await?;
+        }
         self.proposals.propose(&self.local.store, limit, entry, work).await
     }
 

@@ -33,7 +33,7 @@ pub(crate) struct Pending {
 #[derive(Debug)]
 pub(crate) struct Waiting {
     /// Original entry, which saves decoding it on the member that proposed it.
-    pub(crate) entry: LogEntry,
+    pub(crate) entry: Box<LogEntry>,
     pub(crate) answer: oneshot::Sender<Applied>,
 }
 
@@ -65,7 +65,7 @@ impl Pending {
     pub(crate) fn wait(
         self: &Arc<Self>,
         id: ProposalId,
-        entry: LogEntry,
+        entry: Box<LogEntry>,
         answer: oneshot::Sender<Applied>,
     ) -> Option<Ticket> {
         let mut waiting = self.waiting.lock();
@@ -133,9 +133,9 @@ mod tests {
         let (first, second) = (pending.next_id(), pending.next_id());
         assert_eq!((first.number, second.number), (u64::MAX, 0));
         let (answer, mut given_up) = oneshot::channel();
-        let first = pending.wait(first, LogEntry::default(), answer).unwrap();
+        let first = pending.wait(first, Box::default(), answer).unwrap();
         let (answer, mut failed) = oneshot::channel();
-        let second = pending.wait(second, LogEntry { time_unix_ms: 5, ..LogEntry::default() }, answer).unwrap();
+        let second = pending.wait(second, Box::default(), answer).unwrap();
         let of_another = ProposalId { member_id: 8, number: second.id.number };
         assert!(matches!(pending.take(vec![of_another], |id| *id)[..], [(_, None)]));
         let id = first.id;

@@ -91,7 +91,7 @@ impl Proposer {
     /// Returns `RequestTooLarge`, `RequestTooManyRequests`, `Timeout` (the write may still be applied) or `Stopped`,
     /// the error with which the store refuses the write, or the failure of a member that can't continue.
     pub(crate) async fn propose(&self, entry: LogEntry) -> Result<Answer, ProposeError> {
-        self.propose_within(self.time_limit, entry, &mut 0).await
+        self.propose_within(self.time_limit, Box::new(entry), &mut 0).await
     }
 
     /// Like [`Proposer::propose`], but returns `Timeout` only after `limit`. If the entry was applied, `work` is set to
@@ -99,7 +99,7 @@ impl Proposer {
     pub(crate) async fn propose_within(
         &self,
         limit: Duration,
-        entry: LogEntry,
+        entry: Box<LogEntry>,
         work: &mut u64,
     ) -> Result<Answer, ProposeError> {
         let (kind, begun) = (entry.op.as_ref().and_then(RequestKind::of), Instant::now());
@@ -138,7 +138,7 @@ impl Proposer {
         &self,
         begun: Instant,
         mut limit: Duration,
-        mut entry: LogEntry,
+        mut entry: Box<LogEntry>,
         work: &mut u64,
     ) -> Result<Answer, ProposeError> {
         let time = self.clock.at(begun);

@@ -99,7 +99,7 @@ pub(super) struct Prepared {
 
 /// A committed entry in the form that the store expects.
 struct Decoded {
-    entry: LogEntry,
+    entry: Box<LogEntry>,
     /// Index of the entry. The checksum is set when it is applied.
     mark: Mark,
     /// Set while a caller on this member waits for the answer.
@@ -268,7 +268,7 @@ impl Applier {
             // Entries proposed by this member are still in memory; others are decoded.
             let (mut entry, proposer) = match waiting {
                 Some(waiting) => (waiting.entry, Some(waiting.answer)),
-                None => (log_entry::decode(body)?, None),
+                None => (Box::new(log_entry::decode(body)?), None),
             };
             if entry.only_in_term != 0 && entry.only_in_term != term {
                 // The proposer lost leadership before the entry was committed.
