@@ -35,8 +35,12 @@ const SLOW_LOOKUP: Duration = Duration::from_micros(30);
 /// Number of bytes that may take as long as one more lookup.
 const BYTES_PER_LOOKUP: usize = 16 << 10;
 
+/// Maximum size in bytes of a chunk that gets help. Larger values keep the disk busy anyway, and each thread holds a
+/// chunk in memory.
+const MAX_HELPED_BYTES: usize = 1 << 20;
+
 /// Maximum number of helping threads, for all reads of an engine.
-const MAX_HELPERS: usize = 15;
+const MAX_HELPERS: usize = 31;
 
 /// Number of helpers that are started after each slow chunk.
 const NEW_HELPERS: usize = 4;
@@ -192,6 +196,7 @@ impl<'a> Many<'a> {
             let Ok(Cost { lookups, bytes }) = read.map_err(|error| self.fail(error)) else { return };
             // An iterator that hardly seeks reads ahead, which other threads would only disturb.
             let is_slow = lookups >= CHUNK / 2
+                && bytes <= MAX_HELPED_BYTES
                 && begun.elapsed() >= self.slow_lookup * (lookups + bytes / BYTES_PER_LOOKUP) as u32;
             if !go_on(is_slow) {
                 return;
