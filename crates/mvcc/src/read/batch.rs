@@ -14,6 +14,9 @@ use crate::{ChangeId, Error};
 /// Tag of field 2 of `RangeResponse`, a key-value pair.
 const PAIR_TAG: u8 = 2 << 3 | 2;
 
+/// Room for each pair beyond its expected size, in bytes. Equal values still have revisions of different lengths.
+const SPARE_BYTES: usize = 8;
+
 /// Changes whose pairs are read together, in groups.
 #[derive(Default)]
 pub(super) struct Batch {
@@ -54,7 +57,7 @@ impl Batch {
     ) -> Result<vec::IntoIter<Pairs>, Error> {
         let (mut read, mut group_of) = (Vec::with_capacity(self.groups.len()), Vec::with_capacity(self.len()));
         for (group, n) in self.groups.iter().zip(0..u32::MAX) {
-            let bytes = Vec::with_capacity(group.len() * pair_bytes);
+            let bytes = Vec::with_capacity(group.len() * (pair_bytes + SPARE_BYTES));
             read.push(Pairs { bytes, spans: vec![0..0; group.len()] });
             group_of.resize(group.end, n);
         }
