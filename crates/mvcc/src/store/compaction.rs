@@ -123,6 +123,7 @@ impl Compactor {
 impl<E: Extension> Store<E> {
     /// Reclaims some of the space of compacted history: scans at most `max_records` records. Call it repeatedly until
     /// it returns [`CompactionStep::Idle`], pausing as needed. Writes continue between its short critical sections.
+    /// The last steps may read more, since they only count the changes at the compacted revision.
     /// If the compaction passes the [index checkpoint](Store::checkpoint_index), the first step writes a new one.
     ///
     /// ```
@@ -174,13 +175,19 @@ impl<E: Extension> Store<E> {
         };
         let next = ChangeId { sub: last.id.sub + 1, ..last.id };
         scanned.add(&records);
-        let sizes = replaced_sizes(&view, &records, &scanned)?;
+        // Writers may be waiting for this CPU. But on a busy one, each yield can cost a time slice: once the next
+        // compaction is due, it matters more to keep up.
+        let yields = compacted == target;
+        let sizes = replaced_sizes(&view, &records, &scanned, yields)?;
         let mut deleted = 0;
         for (records, sizes) in records.chunks(DELETED_AT_ONCE).zip(sizes.chunks(DELETED_AT_ONCE)) {
-            // Writers may be waiting for this CPU.
-            thread::yield_now();
+            if yields {
+                thread::yield_now();
+            }
             let obsolete: Vec<_> = obsolete(records, sizes).collect();
-            let mut keys: Vec<_> = records.iter().map(Record::key_bytes).collect();
+            // The first put of a key leaves nothing to remove from the index.
+            let replacing = records.iter().filter(|record| record.previous.is_some() || record.is_delete());
+            let mut keys: Vec<_> = replacing.map(Record::key_bytes).collect();
             // Looks up each key only once, since this is expensive for a key with many versions.
             keys.sort_unstable();
             keys.dedup();
@@ -279,7 +286,7 @@ impl Retained {
             let Some(last) = some.last().filter(|_| seen < most) else {
                 return Ok(Retained { is_all: some.is_empty(), ..self });
             };
-            let sizes = replaced_sizes(view, &some, &ScannedSizes::default())?;
+            let sizes = replaced_sizes(view, &some, &ScannedSizes::default(), true)?;
             self.bytes += obsolete(&some, &sizes).map(|(_, bytes)| bytes).sum::<u64>();
             self.next = last.id.next();
             seen += some.len();
@@ -300,7 +307,12 @@ fn some_records(mut records: impl Iterator<Item = Result<Record, Error>>, most: 
 
 /// Returns the size of the change that each record has replaced. It is `None` if an earlier, interrupted pass has deleted
 /// that change, and for a tombstone among the records, which is deleted for its own sake.
-fn replaced_sizes(view: &View, records: &[Record], scanned: &ScannedSizes) -> Result<Vec<Option<u64>>, Error> {
+fn replaced_sizes(
+    view: &View,
+    records: &[Record],
+    scanned: &ScannedSizes,
+    yields: bool,
+) -> Result<Vec<Option<u64>>, Error> {
     let is_own_tombstone = |id| records.binary_search_by_key(&id, |r| r.id).is_ok_and(|at| records[at].is_delete());
     let (mut sizes, mut unknown) = (vec![None; records.len()], Vec::new());
     for (at, record) in records.iter().enumerate() {
@@ -319,7 +331,7 @@ fn replaced_sizes(view: &View, records: &[Record], scanned: &ScannedSizes) -> Re
             Err(error) => unreadable = Some(Error::unreadable(id, error)),
         }
         reads += 1;
-        if reads % READS_PER_YIELD == 0 {
+        if yields && reads % READS_PER_YIELD == 0 {
             thread::yield_now();
         }
         usize::MAX
