@@ -110,7 +110,7 @@ struct Many<'a> {
     error: Mutex<Option<::rocksdb::Error>>,
 }
 
-/// What a chunk has cost.
+/// The cost of reading a chunk.
 #[derive(Default)]
 struct Cost {
     lookups: usize,
@@ -307,7 +307,7 @@ mod tests {
             assert_eq!(engine.helpers.0.load(Relaxed), 0);
             started.unwrap()
         };
-        // With an iterator, and with lookups.
+        // The first step uses an iterator, and the second one uses lookups.
         for step in [20, 40] {
             assert!(helpers(step, Duration::ZERO) > 0);
             assert_eq!(helpers(step, Duration::from_secs(3_600)), 0);
