@@ -151,7 +151,7 @@ impl<E: Extension> Store<E> {
             }
             // Counts the changes that opening the store has skipped.
             let finished = compactor.finished;
-            return self.finish_compaction(compactor, finished);
+            return self.finish_compaction(compactor, view, finished);
         };
         let start = ChangeId { revision: compactor.finished, sub: 0 };
         let (target, from) = *compactor.current.get_or_insert((compacted, start));
@@ -171,7 +171,7 @@ impl<E: Extension> Store<E> {
             if compactor.held < target {
                 return Ok(CompactionStep::Waiting);
             }
-            return self.finish_compaction(compactor, target);
+            return self.finish_compaction(compactor, view, target);
         };
         let next = ChangeId { sub: last.id.sub + 1, ..last.id };
         scanned.add(&records);
@@ -211,12 +211,12 @@ impl<E: Extension> Store<E> {
     fn finish_compaction(
         &self,
         mut compactor: MutexGuard<'_, Compactor>,
+        view: View,
         target: Revision,
     ) -> Result<CompactionStep, Error> {
-        let state = self.view();
-        let engine = &state.state().engine;
+        let (engine, logical_bytes) = (view.state().engine.clone(), view.logical_bytes());
         let counted = compactor.retained.take().filter(|counted| counted.next.revision == target);
-        let retained = counted.unwrap_or(Retained::new(target)).count(&state, RETAINED_PER_STEP)?;
+        let retained = counted.unwrap_or(Retained::new(target)).count(&view, RETAINED_PER_STEP)?;
         if !retained.is_all {
             compactor.retained = Some(retained);
             return Ok(CompactionStep::Worked { scanned: RETAINED_PER_STEP, deleted: 0 });
@@ -226,11 +226,11 @@ impl<E: Extension> Store<E> {
         failpoints::AFTER_COMPACTION_FINISHED.hit();
         (compactor.finished, compactor.is_counted) = (target, true);
         compactor.current = None;
-        if compactor.deleted_bytes >= RECLAIM_BYTES.max(state.logical_bytes() / 4) {
+        if compactor.deleted_bytes >= RECLAIM_BYTES.max(logical_bytes / 4) {
             compactor.deleted_bytes = 0;
-            // This can take minutes. Release the lock, so that a received store doesn't wait for it.
-            drop(compactor);
-            if engine.sizes()?.total > state.logical_bytes().saturating_mul(MAX_DISK_PERCENT) / 100 {
+            // This can take minutes. A received store would wait for the lock, and the view would keep a copy of the index.
+            drop((compactor, view));
+            if engine.sizes()?.total > logical_bytes.saturating_mul(MAX_DISK_PERCENT) / 100 {
                 engine.reclaim(Family::History, Some(&ChangeId::from(target).to_bytes()))?;
             } else {
                 // The engine rewrites only the files for which it pays, once it has the deletions on disk.
