@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use prost::Message as _;
+use stentor_invariants::bug;
 use stentor_mvcc::work;
 use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
 use stentor_proto::etcdserverpb::{AlarmRequest, PutRequest};
@@ -77,7 +78,10 @@ impl Writes {
     }
 
     async fn propose(&self, limit: Duration, caller: &Caller, entry: Box<LogEntry>) -> Result<Answer, ProposeError> {
-        let Some(op) = &entry.op else { return Err(ProposeError::unexpected(&Answer::Nothing)) };
+        let Some(op) = &entry.op else {
+            bug!("a write has no operation");
+            return Err(ProposeError::Internal);
+        };
         let examine = || {
             let view = self.local.view();
             // The applier repeats this check.
