@@ -13,6 +13,9 @@ use super::errors::{from_text, is_no_space};
 /// Time for which an ENOSPC error counts as current: RocksDB retries every five seconds.
 const FULL_TIME: Duration = Duration::from_secs(10);
 
+/// Warnings that RocksDB gives for each table that it ingests. They need no action.
+const HARMLESS: [&str; 2] = ["Tail prefetch size", "opened without unique ID to verify"];
+
 /// Errors of RocksDB's background work.
 #[derive(Clone, Default)]
 pub(super) struct BackgroundError(Arc<Errors>);
@@ -39,7 +42,9 @@ impl BackgroundError {
     }
 
     fn message(&self, level: LogLevel, message: &str) {
+        let is_harmless = || HARMLESS.iter().any(|text| message.contains(text));
         match level {
+            LogLevel::Warn if is_harmless() => tracing::debug!(target: "rocksdb", "{message}"),
             LogLevel::Debug | LogLevel::Header => tracing::trace!(target: "rocksdb", "{message}"),
             LogLevel::Info => tracing::debug!(target: "rocksdb", "{message}"),
             LogLevel::Warn => tracing::warn!(target: "rocksdb", "{message}"),
