@@ -1,6 +1,5 @@
 //! Memory of the server: for idle and slow clients, and at its peak under load.
 
-use std::pin::pin;
 use std::time::Duration;
 
 use anyhow::Result;
@@ -136,13 +135,19 @@ pub(super) async fn after_puts(target: &Target, size: Size) -> Result<Figures> {
 }
 
 /// Runs `work`, and returns its result with the highest resident memory of the server, which is read every 50 ms.
-pub(super) async fn with_peak<T>(target: &Target, work: impl Future<Output = Result<T>>) -> Result<(T, f64)> {
-    let (mut work, mut peak) = (pin!(work), 0.0);
-    loop {
-        let result = tokio::time::timeout(Duration::from_millis(50), &mut work).await;
-        peak = target.resident()?.max(peak);
-        if let Ok(result) = result {
-            return Ok((result?, peak));
+pub(super) fn with_peak<T>(
+    target: &Target,
+    work: impl Future<Output = Result<T>>,
+) -> impl Future<Output = Result<(T, f64)>> {
+    // An `async fn` would hold the future twice. Nested calls would then overflow the stack of an unoptimised build.
+    let (mut work, mut peak) = (Box::pin(work), 0.0);
+    async move {
+        loop {
+            let result = tokio::time::timeout(Duration::from_millis(50), &mut work).await;
+            peak = target.resident()?.max(peak);
+            if let Ok(result) = result {
+                return Ok((result?, peak));
+            }
         }
     }
 }

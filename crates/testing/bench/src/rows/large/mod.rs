@@ -153,14 +153,14 @@ async fn measure(options: &Options, report: &mut Report) -> Result<()> {
     if options.steps != [Step::Swaps] {
         for &keys in &options.keys {
             let mut figures = Costs { figures: Figures::default(), keys };
-            let result = operations::measure(&mut store, options, &mut figures).await;
+            let result = Box::pin(operations::measure(&mut store, options, &mut figures)).await;
             report.sizes.push(figures);
             result.with_context(|| format!("with {} keys", report::short(keys)))?;
         }
     }
     if options.includes(Step::Swaps) {
         store.grow(options.largest()).await?;
-        sustained::measure(&mut store, options, report).await?;
+        Box::pin(sustained::measure(&mut store, options, report)).await?;
     }
     let faults = report.swaps.faults();
     ensure!(faults.is_empty(), "{}", faults.join("; "));

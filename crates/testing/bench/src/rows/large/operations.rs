@@ -77,17 +77,17 @@ pub(super) async fn measure(store: &mut Store, options: &Options, costs: &mut Co
         let (hash, took) = timed(hash(&store.target, revision)).await?;
         costs.time("hash of all keys", took);
         if options.includes(Step::Member) {
-            add_member(store, &baseline, (revision, hash), costs).await.context("adding a member")?;
+            Box::pin(add_member(store, &baseline, (revision, hash), costs)).await.context("adding a member")?;
         }
         if options.includes(Step::Backup) {
-            back_up(store, &baseline, (revision, hash), costs).await.context("backup and restore")?;
+            Box::pin(back_up(store, &baseline, (revision, hash), costs)).await.context("backup and restore")?;
         }
     }
     if options.includes(Step::Restart) {
-        restart(store, costs).await.context("restarting")?;
+        Box::pin(restart(store, costs)).await.context("restarting")?;
     }
     if options.includes(Step::Delete) {
-        delete(store, &baseline, costs).await.context("deleting")?;
+        Box::pin(delete(store, &baseline, costs)).await.context("deleting")?;
     }
     Ok(())
 }
@@ -96,9 +96,12 @@ async fn puts(store: &Store) -> Result<Writers> {
     writers(&store.target, 16, &Keys::new("present/", 1_000), Pace::Open(PUTS_PER_SECOND)).await
 }
 
-async fn timed<T>(work: impl Future<Output = Result<T>>) -> Result<(T, Duration)> {
-    let start = Instant::now();
-    Ok((work.await?, start.elapsed()))
+fn timed<T>(work: impl Future<Output = Result<T>>) -> impl Future<Output = Result<(T, Duration)>> {
+    let work = Box::pin(work);
+    async move {
+        let start = Instant::now();
+        Ok((work.await?, start.elapsed()))
+    }
 }
 
 /// Evicts the store from the page cache, and lets the file system finish earlier work, such as deleting files.

@@ -206,6 +206,8 @@ pub(super) async fn hash(member: &Target, revision: i64) -> Result<u32> {
     Ok(limited(call.send::<HashKvResponse>(&HashKvRequest { revision })).await?.hash)
 }
 
-pub(super) async fn limited<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
-    timeout(LIMIT, work).await.with_context(|| format!("not finished after {LIMIT:?}"))?
+/// Fails if `work` takes longer than [`LIMIT`].
+pub(super) fn limited<T>(work: impl Future<Output = Result<T>>) -> impl Future<Output = Result<T>> {
+    let work = Box::pin(work);
+    async move { timeout(LIMIT, work).await.with_context(|| format!("not finished after {LIMIT:?}"))? }
 }
