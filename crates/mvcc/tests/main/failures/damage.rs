@@ -80,7 +80,11 @@ fn every_read_reports_damage_once() {
         ("history", |store| {
             store.view().records_between(Revision::FIRST.into(), Revision::MAX.into())?.try_for_each(|r| r.map(drop))
         }),
-        ("snapshot", |store| store.snapshot("test").map(drop)),
+        ("snapshot", |store| {
+            let mut snapshot = store.snapshot("test")?;
+            while snapshot.next_chunk(1 << 20)?.is_some() {}
+            Ok(())
+        }),
         ("hash", |store| store.view().hash_kv(0).map(drop)),
         ("write", |store| store.put(PutRequest { ignore_value: true, ..put("a", "") }).map(drop)),
         ("compaction", |store| store.finish_compactions()),
