@@ -91,7 +91,7 @@ async fn serves(port: u16, client: Arc<ClientConfig>) -> bool {
 fn listening_on(urls: &str, flags: &[&[String]]) -> Server {
     let mut server = unstarted(&[&format!("--listen-client-urls={urls}"), &format!("--advertise-client-urls={urls}")]);
     // The default quota would cause a warning on a small machine.
-    server.flags.push("--quota-backend-bytes=1MiB".to_owned());
+    server.flags.push("--quota-backend-bytes=128MiB".to_owned());
     server.flags.extend(flags.concat());
     server
 }

@@ -3,32 +3,48 @@
 use std::time::Duration;
 
 use stentor_client::Client;
-use stentor_harness::network::Mode;
+use stentor_harness::network::{Link, Mode};
+use stentor_proto::etcdserverpb::RangeRequest;
+use stentor_proto::mvccpb::Event;
 use stentor_proto::relaypb::status_response::State;
+use stentor_proto::storagepb::Relayed;
 use stentor_relay::{Relay, RelayMetrics, Source};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{CLUSTER, Pair};
+use super::CLUSTER;
 use crate::harness::TestMember;
 
 #[tokio::test(start_paused = true)]
 async fn changes_are_copied_during_a_long_comparison_after_a_restart() {
-    let source = TestMember::start(&[CLUSTER]).await;
-    let port = source.port();
-    let direct = Client::builder(["source:1"]).connector(move |_| std::future::ready(port.connect())).build().unwrap();
-    for first in (0..40_000).step_by(100) {
-        direct.put_all((first..first + 100).map(|n| (format!("{n}"), "v"))).await.unwrap();
+    let source = TestMember::start(&[CLUSTER, "--stentor-member-id=0xa1"]).await;
+    let link = Link::default();
+    let (route, port) = (link.clone(), source.port());
+    let connect = move |_| std::future::ready(route.connect(|| port.connect()));
+    let client = Client::builder(["source:1"]).connector(connect).build().unwrap();
+    for first in (0..60_000).step_by(100) {
+        client.put_all((first..first + 100).map(|n| (format!("{n}"), "v"))).await.unwrap();
     }
-    let pair = Pair::relay(source, |client| client).await;
-    pair.is_copying.send_replace(false);
-    let changed = direct.put("k", "v").await.unwrap();
-    pair.link.set(Mode::Slow(Duration::from_millis(400)));
-    let source = Source::new(pair.copy.source().client().clone());
-    let restarted = Relay::new(pair.copy.node().clone(), source, RelayMetrics::default());
-    let running = AbortOnDropHandle::new(tokio::spawn(restarted.clone().run()));
-    restarted.reached(changed).await;
-    assert_eq!((restarted.state(), restarted.status().borrow().is_ready), (State::Verifying, false));
-    restarted.ready().await;
-    drop((running, restarted));
-    pair.stop().await;
+
+    // The member has the copy of an earlier run.
+    let member = TestMember::start(&[CLUSTER, "--stentor-member-id=0xf1"]).await;
+    let view = source.member.node.view();
+    let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..RangeRequest::default() };
+    let (mut pairs, revision) = (view.range(&all).unwrap().kvs, view.revision().get());
+    drop(view);
+    pairs.sort_by_key(|pair| pair.mod_revision);
+    let events = pairs.into_iter().map(|pair| Event { kv: Some(pair), ..Event::default() }).collect();
+    member.member.node.writes.apply_relayed(Relayed { revision, events, compacted: revision }).await.unwrap();
+
+    let changed = client.put("k", "v").await.unwrap();
+    link.set(Mode::Slow(Duration::from_millis(250)));
+    let relay = Relay::new(member.member.node.clone(), Source::new(client), RelayMetrics::default());
+    let running = AbortOnDropHandle::new(tokio::spawn(relay.clone().run()));
+    relay.reached(changed).await;
+    assert_eq!(relay.state(), State::Verifying);
+    assert!(!relay.status().borrow().is_ready);
+    link.set(Mode::Open);
+    relay.ready().await;
+    drop((running, relay));
+    member.stop().await;
+    source.stop().await;
 }
