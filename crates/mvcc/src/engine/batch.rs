@@ -9,7 +9,7 @@ pub struct Batch {
     ops: Vec<Position>,
 }
 
-/// Where the key and the value of a change are in the buffer.
+/// Position of a change's key and value in the buffer.
 #[derive(Clone, Copy, Debug)]
 struct Position {
     family: Family,

@@ -12,7 +12,7 @@ const EMPTY: u32 = 1_084_519_789;
 /// Number of bytes after which a hash reports its progress, and checks that it is still wanted.
 const STEP_BYTES: u64 = 1 << 20;
 
-/// What [`View::hash`] covers.
+/// The data that [`View::hash`] covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Hashed {
     /// The pairs at a revision: see [`View::hash_kv`].

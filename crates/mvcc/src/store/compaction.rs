@@ -64,7 +64,7 @@ const MAX_DISK_PERCENT: u64 = 150;
 /// Approximate maximum bytes that a step holds in memory.
 const STEP_BYTES: usize = 8 << 20;
 
-/// Number of records after whose reading the CPU is yielded: about 0.1 ms.
+/// Number of records to read before yielding the CPU: about 0.1 ms.
 const READS_PER_YIELD: usize = 16;
 
 /// Number of records deleted while holding the write lock, so that a write waits no longer than for another write.
