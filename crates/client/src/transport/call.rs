@@ -184,7 +184,7 @@ impl Core {
                 Some(timeouts) => (None, timeouts),
             };
             self.lifetime.check()?;
-            let deadline = timeouts.call.map(|timeout| Instant::now() + timeout);
+            let mut deadline = timeouts.call.map(|timeout| Instant::now() + timeout);
             let span = spans::call(plan.request);
             let mut attempt = Attempt::new(plan.retry, timeouts.attempt_timeout, self.backoff.start(), span.clone());
             self.endpoint_sync.start(self);
@@ -193,7 +193,16 @@ impl Core {
                 loop {
                     match self.attempt(deadline, &mut attempt, plan.purpose, send).await {
                         Ok(answered) => return Ok(answered),
-                        Err(fault) => attempt.handle_failure(self, &fault, deadline).await?,
+                        Err(fault) => {
+                            // A member that is cut off fails the attempt after the deadline, but each of the others may answer.
+                            if self.waits_for_answers
+                                && attempt.sent_to.is_some()
+                                && (attempt.count as usize) < self.pool.endpoints().len()
+                            {
+                                deadline = deadline.map(|deadline| deadline + attempt.sent_at.elapsed());
+                            }
+                            attempt.handle_failure(self, &fault, deadline).await?;
+                        }
                     }
                 }
             };
