@@ -140,16 +140,21 @@ impl maintenance_server::Maintenance for MaintenanceService {
         info!(estimated_bytes = snapshot.remaining_bytes(), "sending a snapshot");
         let (parts, mut taken) = mpsc::channel(1);
         let reading = async move {
-            loop {
-                let (rest, chunk) = snapshot.next_chunk(CHUNK_BYTES).await.map_err(store_status)?;
-                snapshot = rest;
-                let Some(chunk) = chunk else { break };
-                // The previous chunk may still be in the channel.
-                charge.set(2 * chunk.len() + snapshot.buffered_bytes());
-                send_part(&parts, part(chunk, snapshot.remaining_bytes())).await?;
-            }
-            snapshot.sent();
-            Ok::<_, Status>(())
+            let sent = async {
+                loop {
+                    let (rest, chunk) = snapshot.next_chunk(CHUNK_BYTES).await.map_err(store_status)?;
+                    snapshot = rest;
+                    let Some(chunk) = chunk else { break };
+                    // The previous chunk may still be in the channel.
+                    charge.set(2 * chunk.len() + snapshot.buffered_bytes());
+                    send_part(&parts, part(chunk, snapshot.remaining_bytes())).await?;
+                }
+                snapshot.sent();
+                Ok::<_, Status>(())
+            };
+            let sent = sent.await;
+            // The last chunk stays in the channel until the stream takes it or ends.
+            (sent, charge)
         };
         // Snapshots are read in a separate task, so that a client that reads nothing doesn't hold the snapshot, which
         // would delay compaction. The task ends with the stream.
@@ -160,7 +165,7 @@ impl maintenance_server::Maintenance for MaintenanceService {
             while let Some(part) = taken.recv().await {
                 yield part;
             }
-            reading.await.map_err(|error| Status::internal(error.to_string()))??;
+            reading.await.map_err(|error| Status::internal(error.to_string()))?.0?;
             sent_unix_ms.store(now_unix_ms(), Ordering::Relaxed);
         };
         Ok(Response::new(Box::pin(chunks)))
