@@ -130,6 +130,13 @@ impl<'a> List<'a> {
                         page.iter().filter(|pair| (known.next()..=self.revision).contains(&pair.mod_revision()));
                     let mut events: Vec<_> =
                         pairs.map(|pair| Event { kv: Some(to_wire(pair)), ..Event::default() }).collect();
+                    if events.len() < page.len() {
+                        // Otherwise a few pairs would keep their whole page in memory.
+                        for pair in events.iter_mut().filter_map(|event| event.kv.as_mut()) {
+                            (pair.key, pair.value) =
+                                (Bytes::copy_from_slice(&pair.key), Bytes::copy_from_slice(&pair.value));
+                        }
+                    }
                     if let Some(view) = copied {
                         events.extend(self.deletions(view, &last, &page, is_last)?);
                     }
