@@ -151,9 +151,11 @@ impl Args {
         let response = match at {
             Some(at) => waiting("reading", get_at::read(request, at, session)).await?,
             None if self.stream => {
-                // Only the simple format can be printed before the end.
+                // Only the simple format can be printed before the end. A pipe may block, and the server drops a stalled read.
+                let is_early =
+                    format == Format::Simple && std::fs::metadata("/dev/stdout").is_ok_and(|out| out.is_file());
                 let print = |chunk: &RangeResponse| show(session.printer.get(chunk, self.print_value_only));
-                stream(&session.connect().await?, request, (format == Format::Simple).then_some(&print)).await?
+                stream(&session.connect().await?, request, is_early.then_some(&print)).await?
             }
             None => waiting("reading", session.connect().await?.kv().range(request)).await?,
         };
