@@ -1,7 +1,7 @@
 //! Compares a starting member with the others before it serves clients.
 
 use futures::future::BoxFuture;
-use stentor_proto::Revision;
+use stentor_proto::{EtcdError, Revision};
 use tracing::info;
 
 use super::compare_hashes;
@@ -46,7 +46,13 @@ async fn check(node: &Node) -> Result<(), InitialCheckError> {
         return Ok(());
     }
     info!("starting initial corruption check");
-    let (at, poll) = compare_hashes(node, None).await?;
+    let (at, poll) = match compare_hashes(node, None).await {
+        Err(stentor_mvcc::Error::Refused(EtcdError::Compacted)) => {
+            info!("skipped the initial corruption check, because this member has compacted the revision meanwhile");
+            return Ok(());
+        }
+        compared => compared?,
+    };
     match poll.verdict() {
         Verdict::Disputed(members) => return Err(InitialCheckError::Differs { at, members: ids(&members) }),
         Verdict::Outvoted(_) => {}
