@@ -23,15 +23,17 @@ impl Config {
                 quota_bytes,
                 used_bytes,
                 free_bytes,
-                "the disk may be full before the quota: enlarge it, or set --quota-backend-bytes to a third of it"
+                "the disk may be full before the quota: enlarge it, or set --quota-backend-bytes to a third of it, \
+                 but above used_bytes"
             );
         }
         if let Some(memory_bytes) = memory::available_bytes().filter(|bytes| *bytes < quota_bytes / BYTES_PER_MEMORY) {
             warn!(
                 quota_bytes,
+                used_bytes,
                 memory_bytes,
                 "the memory may be full before the quota, since each key takes about 100 bytes: unless values are \
-                 large, add memory or lower --quota-backend-bytes"
+                 large, add memory or lower --quota-backend-bytes, but keep it above used_bytes"
             );
         }
     }
