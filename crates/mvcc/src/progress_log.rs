@@ -1,8 +1,6 @@
 //! Shows in the log that a long operation is still running, and how far it has come.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::mpsc::{self, RecvTimeoutError};
-use std::thread;
 use std::time::{Duration, Instant};
 
 use tracing::info;
@@ -48,10 +46,13 @@ impl ProgressLog {
     }
 
     /// Runs an operation that can't tell how far it has come. Another thread logs that it is still running.
+    #[cfg(feature = "rocksdb")]
     pub(crate) fn while_running(what: &'static str, operation: &dyn Fn()) {
+        use std::sync::mpsc::{self, RecvTimeoutError};
+
         let ((running, ended), begun) = (mpsc::channel::<()>(), Instant::now());
         // The thread ends with the operation. Without it, only the lines are missing.
-        let _ = thread::Builder::new().name("progress".to_owned()).spawn(move || {
+        let _ = std::thread::Builder::new().name("progress".to_owned()).spawn(move || {
             while ended.recv_timeout(Self::INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 info!(elapsed_s = begun.elapsed().as_secs(), "still {what}");
             }
