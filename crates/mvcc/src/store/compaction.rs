@@ -173,7 +173,7 @@ impl<E: Extension> Store<E> {
             }
             return self.finish_compaction(compactor, view, target);
         };
-        let next = ChangeId { sub: last.id.sub + 1, ..last.id };
+        let next = last.id.next();
         scanned.add(&records);
         // Writers may be waiting for this CPU. But on a busy one, each yield can cost a time slice: once the next
         // compaction is due, it matters more to keep up.

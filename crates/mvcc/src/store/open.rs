@@ -61,6 +61,9 @@ pub(crate) fn load<E: Extension>(
             LogPosition { term: p.applied_term, index: p.applied_index },
         ),
     };
+    if compacted > Some(revision) {
+        return Err(Error::inconsistent(format!("history is compacted beyond the store's revision {revision}")));
+    }
     let extension = E::load(&*engine)?;
     let source = Source {
         engine: &*engine,
