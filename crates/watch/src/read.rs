@@ -159,6 +159,10 @@ fn measure(
 ) -> Result<Measurement, ReadFailure> {
     let from = std::mem::replace(&mut measurement.next, last.next());
     ensure_kept(history, from.revision)?;
+    if history.revision() < last.revision {
+        // Finding no events would pass for a revision without any.
+        return Err(ReadFailure::Failed("stentor: the store was replaced by an older one".to_owned()));
+    }
     let (mut bytes, mut result) = (0, Ok(()));
     history.changes(from, last.revision, &mut |record| {
         let key = record.key();
