@@ -72,7 +72,7 @@ pub use read::view::View;
 pub use scrub::{Scrub, verify};
 pub use stentor_proto::LogPosition;
 pub use store::compaction::CompactionStep;
-pub use store::observer::{Commit, Observer};
+pub use store::observer::{Commit, LeftOut, Observer};
 pub use store::options::Options;
 pub use store::upkeep::applied_position;
 pub use store::{AnswerGuard, Store};

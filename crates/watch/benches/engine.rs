@@ -81,7 +81,7 @@ fn commit(revision: i64) -> Commit {
         records: [record].into(),
         compacted: None,
         is_replacement: false,
-        is_partial: false,
+        left_out: Vec::new(),
     }
 }
 

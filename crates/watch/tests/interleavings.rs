@@ -55,7 +55,7 @@ fn commits() -> Vec<Commit> {
             revision: at(revision),
             compacted: None,
             is_replacement: false,
-            is_partial: false,
+            left_out: Vec::new(),
         }
     };
     COMMITS.iter().map(&mut commit).collect()
@@ -133,7 +133,7 @@ fn move_to(hub: &Hub, history: &Written, revision: i64, compacted: Option<i64>) 
             revision: at(revision),
             compacted: compacted.map(at),
             is_replacement: true,
-            is_partial: false,
+            left_out: Vec::new(),
         },
     );
 }

@@ -29,7 +29,7 @@ use crate::read::list_cache::EvictedBytes;
 use crate::read::state::{Epoch, State};
 use crate::store::compaction::Compactor;
 use crate::store::index_checkpoint::{LastCheckpoint, replay_cost};
-use crate::store::observer::{Commit, Observer};
+use crate::store::observer::{Commit, LeftOut, Observer};
 use crate::store::options::Options;
 use crate::write::group::Group;
 use crate::{Error, View, check, failpoints, meta};
@@ -321,7 +321,7 @@ impl<E: Extension> Store<E> {
         } else {
             base.epoch.clone()
         };
-        let left_out: u64 = group.large_deletes.iter().map(|delete| u64::from(delete.len)).sum();
+        let tombstones: u64 = group.large_deletes.iter().map(|delete| u64::from(delete.len)).sum();
         let Group { extension, applied, index, attachments, revision, compacted, logical_bytes, records, sums, .. } =
             group;
         base.cache.update(&records);
@@ -344,11 +344,11 @@ impl<E: Extension> Store<E> {
         };
         self.publish(state, extension);
         writer.index = index;
-        let cost = replay_cost(records.len() as u64 + left_out, logical_bytes.saturating_sub(base.logical_bytes));
+        let cost = replay_cost(records.len() as u64 + tombstones, logical_bytes.saturating_sub(base.logical_bytes));
         self.history_cost.fetch_add(cost, Ordering::Relaxed);
         if revision != base.revision || compacting {
-            let is_partial = left_out > 0;
-            self.notify(&Commit { records: records.into(), revision, compacted, is_replacement: false, is_partial });
+            let left_out = group.large_deletes.into_iter().map(|delete| LeftOut(delete.keys)).collect();
+            self.notify(&Commit { records: records.into(), revision, compacted, is_replacement: false, left_out });
         }
     }
 
@@ -425,7 +425,7 @@ impl<E: Extension> Store<E> {
             revision: view.revision(),
             compacted: view.compacted(),
             is_replacement: true,
-            is_partial: false,
+            left_out: Vec::new(),
         };
         // Damage of the old content no longer matters.
         view.state().engine.damage().set_listener(self.engine().damage().set_listener(None));

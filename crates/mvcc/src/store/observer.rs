@@ -1,8 +1,10 @@
+use std::fmt;
 use std::sync::Arc;
 
 use stentor_proto::Revision;
 
 use crate::Record;
+use crate::write::large_delete::DeletedKeys;
 
 /// The changes made by a group of log entries, as reported to observers: after they are durable (or their log is) and
 /// visible, in order, and exactly once.
@@ -16,9 +18,26 @@ pub struct Commit {
     pub compacted: Option<Revision>,
     /// True if the content of the store was replaced. The changes since the previous commit are then only in history.
     pub is_replacement: bool,
-    /// True if `records` lacks the tombstones of a delete that was [too large](crate::Options::tombstone_bytes) to keep
-    /// them in memory. They are only in history.
-    pub is_partial: bool,
+    /// Deletes that were [too large](crate::Options::tombstone_bytes) to keep their tombstones in memory. `records` lacks
+    /// those, so they are only in history.
+    pub left_out: Vec<LeftOut>,
+}
+
+/// A delete whose tombstones a [`Commit`] lacks. It keeps an old version of the key index in memory.
+#[derive(Clone)]
+pub struct LeftOut(pub(crate) DeletedKeys);
+
+impl LeftOut {
+    /// Iterates over the deleted keys in ascending order.
+    pub fn keys(&self) -> impl Iterator<Item = &[u8]> {
+        self.0.iter()
+    }
+}
+
+impl fmt::Debug for LeftOut {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LeftOut").finish_non_exhaustive()
+    }
 }
 
 /// Receives all changes of a store.

@@ -17,7 +17,7 @@ pub struct Options {
     /// lists. Default: 64 MiB.
     pub cache_bytes: usize,
     /// Approximate memory in bytes for the tombstones of a group. Those of larger deletes go straight to the engine,
-    /// and observers get a [partial](crate::Commit::is_partial) commit. Default: 8 MiB, about 50,000 short keys.
+    /// and observers get a [partial](crate::Commit::left_out) commit. Default: 8 MiB, about 50,000 short keys.
     pub tombstone_bytes: usize,
     /// Called repeatedly while a large store opens. Once it returns true, opening fails with
     /// [`EtcdError::Stopped`](stentor_proto::EtcdError::Stopped). Default: always false.

@@ -13,6 +13,7 @@ use crate::key_index::IndexView;
 use crate::{ChangeId, ChangeKind};
 
 /// The keys to delete.
+#[derive(Clone)]
 pub(crate) enum DeletedKeys {
     /// The keys of a range that exist in this index.
     Range(IndexView, KeyRange),

@@ -67,7 +67,7 @@ impl Recent {
         let before = self.newest;
         // Revisions without changes are no gap.
         let first = if commit.is_replacement { first } else { first.min(before.next()) };
-        let first = if commit.is_partial { commit.revision.next() } else { first };
+        let first = if commit.left_out.is_empty() { first } else { commit.revision.next() };
         let follows = if first == before.next() { Continuity::Directly } else { Continuity::AfterGap(before) };
         if follows != Continuity::Directly {
             self.forget_up_to(first.previous());

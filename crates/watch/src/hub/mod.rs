@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use slab::Slab;
-use stentor_mvcc::{Commit, Extension, Observer, Record, Store};
+use stentor_mvcc::{Commit, Extension, LeftOut, Observer, Record, Store};
 use stentor_proto::Revision;
 
 use crate::counts::{Canceled, Gauges, Sent, Totals};
@@ -305,7 +305,7 @@ impl Hub {
         for records in commit.records.chunk_by(|a, b| a.id.revision == b.id.revision) {
             // A group is never empty.
             let [first, ..] = records else { continue };
-            self.matching(records, &mut matching);
+            self.matching(records.iter().map(Record::key), &mut matching);
             if self.filter.is_damaged() {
                 // A damaged filter may miss streams, so let each stream check whether the change matches.
                 matching = streams.iter().map(|(_, stream)| stream.id).collect();
@@ -320,10 +320,10 @@ impl Hub {
         notified
     }
 
-    /// Collects the streams that any of the records may match, each once.
-    fn matching(&self, records: &[Record], streams: &mut Vec<StreamId>) {
+    /// Collects the streams that any of the keys may match, in order and each once.
+    fn matching<'k>(&self, keys: impl Iterator<Item = &'k [u8]>, streams: &mut Vec<StreamId>) {
         let mut many = 1024;
-        self.filter.matching(records.iter().map(Record::key), |id| {
+        self.filter.matching(keys, |id| {
             if streams.len() >= many {
                 streams.sort_unstable();
                 streams.dedup();
@@ -357,7 +357,13 @@ impl Observer for Hub {
         if let Continuity::AfterGap(last) = follows {
             self.chunks.clear();
             let unix_ms = commit.records.first().map_or(0, |record| record.time_unix_ms);
-            for (_, stream) in streams.iter() {
+            // After a large delete, other streams have no need of its history, so a compaction can't cancel their watchers.
+            let mut concerned = Vec::new();
+            self.matching(commit.left_out.iter().flat_map(LeftOut::keys), &mut concerned);
+            let is_unknown = commit.left_out.is_empty() || self.filter.is_damaged();
+            for (_, stream) in
+                streams.iter().filter(|(_, stream)| is_unknown || concerned.binary_search(&stream.id).is_ok())
+            {
                 stream.inbox.notify_all(last.next(), commit.revision, unix_ms);
             }
         }
@@ -487,7 +493,7 @@ mod tests {
             Record::delete(id, 0, None, "k".repeat(50).into())
         };
         let mut streams = Vec::new();
-        hub.matching(&[record(0), record(1)], &mut streams);
+        hub.matching([record(0), record(1)].iter().map(Record::key), &mut streams);
         assert_eq!(streams.len(), 1);
     }
 

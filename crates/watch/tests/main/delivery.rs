@@ -424,7 +424,7 @@ fn unreadable_history_cancels_only_the_watchers_that_need_it() {
         revision: tip(50).revision,
         compacted: None,
         is_replacement: true,
-        is_partial: false,
+        left_out: Vec::new(),
     });
     let canceled: Vec<(i64, String)> =
         std::iter::from_fn(|| stream.next_response()).map(|r| (r.watch_id, r.cancel_reason)).collect();
@@ -445,7 +445,7 @@ fn unreadable_history_is_not_read_again_without_need() {
         revision: tip(50).revision,
         compacted: None,
         is_replacement: true,
-        is_partial: false,
+        left_out: Vec::new(),
     });
     assert!(stream.next_response().is_some_and(|r| r.canceled));
     assert!(stream.next_response().is_none() && stream.is_empty());

@@ -54,3 +54,24 @@ fn watchers_get_the_same_events_from_little_memory() {
     assert!(found == expected);
     assert!(held_bytes < MEMORY_BYTES as u64, "{held_bytes} bytes");
 }
+
+#[test]
+fn compacting_a_large_delete_cancels_only_the_watchers_that_missed_it() {
+    let options = Options { tombstone_bytes: MEMORY_BYTES, ..Options::default() };
+    let store = Arc::new(Store::open(MemoryEngine::open(&Disk::new()).unwrap(), options).unwrap());
+    let puts: Vec<_> = (0..KEYS).map(|n| Write::Put(format!("k{n:04}"), String::new())).collect();
+    store.write(|group| group.txn(&txn_of(&puts))).unwrap();
+    let hub = Hub::new(&store, HubOptions::default());
+    let [mut other, mut concerned] = ["other", "k2345"].map(|watched| {
+        let mut stream = WatchStream::open(&hub, StreamOptions::default());
+        stream.create(key(watched));
+        assert!(stream.next_response().unwrap().created);
+        stream
+    });
+    store.txn(txn_of(&[Write::Delete("k".into(), "l".into())])).unwrap();
+    store.txn(txn_of(&[Write::Put("other".into(), "v".into())])).unwrap();
+    store.compact(store.view().revision()).unwrap();
+    let response = other.next_response().unwrap();
+    assert_eq!((response.canceled, response.events.len()), (false, 1));
+    assert_eq!(concerned.next_response().unwrap().compact_revision, store.view().revision().get());
+}
