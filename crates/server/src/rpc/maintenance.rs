@@ -56,8 +56,11 @@ impl MaintenanceService {
     }
 }
 
-/// Size of the messages in which a snapshot is sent. With etcd's 32 KiB, the cost of each message would dominate.
-const CHUNK_BYTES: usize = 512 << 10;
+/// Size of the messages in which a snapshot is sent, as in etcd. Each relay on the way buffers some for a stalled client.
+const SEND_BYTES: usize = 32 << 10;
+
+/// Size of the chunks in which a snapshot is read. Reading each one involves another thread.
+const READ_BYTES: usize = 512 << 10;
 
 fn part(blob: Bytes, remaining_bytes: u64) -> SnapshotResponse {
     let version = version::ETCD_VERSION.to_owned();
@@ -142,12 +145,15 @@ impl maintenance_server::Maintenance for MaintenanceService {
         let reading = async move {
             let sent = async {
                 loop {
-                    let (rest, chunk) = snapshot.next_chunk(CHUNK_BYTES).await.map_err(store_status)?;
+                    let (rest, chunk) = snapshot.next_chunk(READ_BYTES).await.map_err(store_status)?;
                     snapshot = rest;
-                    let Some(chunk) = chunk else { break };
+                    let Some(mut chunk) = chunk else { break };
                     // The previous chunk may still be in the channel.
                     charge.set(2 * chunk.len() + snapshot.buffered_bytes());
-                    send_part(&parts, part(chunk, snapshot.remaining_bytes())).await?;
+                    while !chunk.is_empty() {
+                        let blob = chunk.split_to(chunk.len().min(SEND_BYTES));
+                        send_part(&parts, part(blob, snapshot.remaining_bytes() + chunk.len() as u64)).await?;
+                    }
                 }
                 snapshot.sent();
                 Ok::<_, Status>(())
