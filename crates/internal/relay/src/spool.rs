@@ -21,7 +21,7 @@ const RUN_BYTES: usize = 64 << 20;
 /// Number of chunks in a run. While events are taken, one chunk of each run is in memory.
 const CHUNKS_PER_RUN: usize = 256;
 
-/// A queue that returns events in the order of their revisions, and those of one revision in the order of a push.
+/// A queue that returns events sorted by revision. Events of one revision keep the order in which they were pushed.
 ///
 /// It keeps them in a file without a name, so nothing is left of it after a crash. No future is cancel safe.
 pub(crate) struct Spool {
@@ -65,7 +65,7 @@ impl Spool {
         self.held.is_empty() && self.chunks.is_empty()
     }
 
-    /// Adds events, whose revisions must be above all that were taken.
+    /// Adds events. They must be newer than every event taken so far.
     pub(crate) async fn push(&mut self, events: Vec<Event>) -> io::Result<()> {
         self.pushed_bytes += events.iter().map(|event| size_of::<Event>() + event.encoded_len()).sum::<usize>();
         self.hold(events);

@@ -163,7 +163,7 @@ async fn compare_patiently(relay: &Relay, is_routine: bool) -> Result<(), CopyEr
         match compare_part(relay, from).await {
             Ok(rest) => {
                 next = rest;
-                // Nobody waits for a routine comparison.
+                // A routine comparison delays no client.
                 if !is_routine {
                     progress.add(PART_KEYS as u64);
                 }

@@ -62,7 +62,7 @@ async fn compare_hashes(node: &Node, at: Option<Revision>) -> Result<(Revision, 
         let view = node.view();
         (at.unwrap_or(view.revision()), view.applied().index)
     };
-    // All members hash at the same time. After this one's hash, the others may have compacted more.
+    // All members hash at the same time: if the others were asked afterwards, they might have compacted more.
     let (own, answers) = gather(
         node.maintenance.hash_report(at).boxed(),
         node.local

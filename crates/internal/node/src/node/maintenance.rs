@@ -187,7 +187,7 @@ impl Maintenance {
     pub fn defragment(&self) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(async move {
             let local = self.local.clone();
-            // It continues if the client gives up, so all reporting is part of it.
+            // The work continues if the client disconnects, so it does its own reporting.
             let defragment = move || {
                 let timed = Timed::begin(&local.metrics.disk.backend_defrag_duration);
                 let _running = GaugeGuard::increment(&local.metrics.disk.defrag_inflight);
