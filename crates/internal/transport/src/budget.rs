@@ -42,7 +42,7 @@ const MIN_MESSAGES: usize = 16;
 /// stalled connections, so that a crowd on its address can't shrink its share below one request.
 const LIGHT_MESSAGES: usize = 2;
 
-/// A connection that holds at most this many bytes is never refused.
+/// A connection that holds at most this many bytes, apart from queued responses, is never refused.
 const SMALL_BYTES: usize = 256 << 10;
 
 /// A connection that holds more than [`SMALL_BYTES`] counts as stalled once it has held memory for this long.
@@ -162,10 +162,11 @@ impl Budget {
         }
     }
 
-    /// Returns whether a request must be refused that would make `client` hold `bytes`.
-    fn refuses(&self, client: ClientId, bytes: usize) -> bool {
+    /// Returns whether a request must be refused that would make `client` hold `bytes`, of which `queued` are
+    /// responses. These only make a small call wait: a client that is reading a large list must still be able to write.
+    fn refuses(&self, client: ClientId, bytes: usize, queued: usize) -> bool {
         // In a burst of large requests, a refusal is better than closing a connection that is making progress.
-        bytes > SMALL_BYTES
+        bytes.saturating_sub(queued) > SMALL_BYTES
             && self.is_short_for(client, self.bytes / 4 * 3)
             && (bytes > self.light_bytes || !self.ledger.lock().has_stalled())
     }
@@ -393,10 +394,9 @@ impl Charge {
     /// # Errors
     /// Refuses an increase if memory is short and the connection has its share. The client may try again.
     pub(crate) fn try_set(&mut self, bytes: usize) -> Result<(), Status> {
-        let Balance { budget, client, held, .. } = &*self.account.0;
-        if bytes > self.bytes
-            && (self.account.is_closed() || budget.refuses(*client, held.load(Relaxed) + (bytes - self.bytes)))
-        {
+        let Balance { budget, client, held, queued, .. } = &*self.account.0;
+        let is_refused = |more| budget.refuses(*client, held.load(Relaxed) + more, queued.load(Relaxed));
+        if bytes > self.bytes && (self.account.is_closed() || is_refused(bytes - self.bytes)) {
             return Err(refusal());
         }
         self.set(bytes);
@@ -485,6 +485,18 @@ mod tests {
         drop(heavy);
         assert!(budget.ledger.lock().addresses.is_empty());
         assert_eq!((budget.used.load(Relaxed), budget.metrics.request_bytes.get()), (0, 0));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn queued_responses_do_not_get_a_small_request_refused() {
+        let budget = budget();
+        let mut request = hold(&budget, 1, 1, 0);
+        let mut responses = request.account.for_queue();
+        responses.set(50 * MIB);
+        assert!(request.account.must_wait());
+        request.try_set(SMALL_BYTES).unwrap();
+        tokio::time::advance(STALL_TIME).await;
+        assert!(request.try_set(SMALL_BYTES + 1).is_err());
     }
 
     #[test]
