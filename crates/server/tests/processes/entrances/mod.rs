@@ -1,5 +1,8 @@
 //! Attacks every entrance of a member and of a relay, while a well-behaved client uses both.
 //!
+//! The two are attacked in turn. To its source a relay is one client, so it would share the fate of its own attackers if
+//! the source were out of memory too.
+//!
 //! The entrances come from the table of methods, so a new method is attacked too. `STENTOR_TEST_ATTACK=Stalled` runs
 //! only one [`Attack`].
 
@@ -23,7 +26,7 @@ use stentor_harness::process::{Server, free_port};
 use stentor_harness::programs;
 use tokio::task::JoinSet;
 
-use self::attacker::Attacker;
+use self::attacker::{Attacker, Call};
 use self::attacks::Attack;
 use self::list::Port;
 use self::steady::Steady;
@@ -142,10 +145,10 @@ async fn watch_memory(targets: &[Target]) -> Result<()> {
 
 /// Runs the well-behaved clients until all calls have arrived, and have had their effect.
 async fn endure(
-    attack: Attack,
+    (attack, attacked): (Attack, &Target),
     targets: &[Target],
     clients: &mut [Steady],
-    attackers: &[(&str, Arc<Attacker>)],
+    attackers: &[Arc<Attacker>],
 ) -> Result<()> {
     let started = Instant::now();
     let (mut moved, mut quiet_rounds, mut rounds_since_arrival) = (0, 0, 0);
@@ -155,15 +158,14 @@ async fn endure(
             client.round().await.with_context(|| format!("the well-behaved client of the {}", target.name))
         });
         tokio::join!(try_join_all(rounds), tokio::time::sleep(ROUND_TIME)).0?;
-        let now: usize = attackers.iter().map(|(_, attacker)| attacker.bytes.load(Relaxed)).sum();
+        let now: usize = attackers.iter().map(|attacker| attacker.bytes.load(Relaxed)).sum();
         (moved, quiet_rounds) = (now, if now == moved { quiet_rounds + 1 } else { 0 });
 
-        let missing = attackers.iter().filter(|(_, attacker)| !attacker.has_arrived());
-        let mut missing: Vec<_> = missing
-            .map(|(name, attacker)| format!("{name}: {}: {:?}", attacker.call.entrance, attacker.events.lock()))
-            .collect();
+        let missing = attackers.iter().filter(|attacker| !attacker.has_arrived());
+        let mut missing: Vec<_> =
+            missing.map(|attacker| format!("{}: {:?}", attacker.call.entrance, attacker.events.lock())).collect();
         if attack == Attack::Crowd {
-            missing.extend(targets.iter().flat_map(Target::ports_with_room));
+            missing.extend(attacked.ports_with_room());
         }
         if missing.is_empty() {
             rounds_since_arrival += 1;
@@ -174,26 +176,29 @@ async fn endure(
     Ok(())
 }
 
-async fn run(attack: Attack, targets: &[Target], clients: &mut [Steady], root: &Token) -> Result<()> {
+async fn run(
+    (attack, attacked): (Attack, &Target),
+    targets: &[Target],
+    clients: &mut [Steady],
+    root: &Token,
+) -> Result<()> {
     let (calls, started) = (attack.calls(&root.0), Instant::now());
-    let (mut tasks, mut attackers) = (JoinSet::new(), Vec::new());
-    for target in targets {
-        for call in &calls {
-            attackers.push((target.name, Attacker::start(call.clone(), target.port(call.entrance.port), &mut tasks)));
-        }
-    }
+    let mut tasks = JoinSet::new();
+    let start = |call: &Call| Attacker::start(call.clone(), attacked.port(call.entrance.port), &mut tasks);
+    let attackers: Vec<_> = calls.iter().map(start).collect();
     let result = tokio::select! {
         biased;
         result = watch_memory(targets) => result,
-        result = endure(attack, targets, clients, &attackers) => result,
+        result = endure((attack, attacked), targets, clients, &attackers) => result,
     };
     let (mut bytes, mut events) = (0, BTreeMap::new());
-    for (_, attacker) in &attackers {
+    for attacker in &attackers {
         bytes += attacker.bytes.load(Relaxed);
         attacker.events.lock().iter().for_each(|event| *events.entry(*event).or_insert(0) += 1);
     }
     println!(
-        "{attack:?}: {} calls moved {} MiB in {:.1?}: {events:?}",
+        "{attack:?}, {}: {} calls moved {} MiB in {:.1?}: {events:?}",
+        attacked.name,
         attackers.len(),
         bytes >> 20,
         started.elapsed()
@@ -227,8 +232,10 @@ async fn no_entrance_lets_a_client_exceed_the_bounds_or_disturb_another() {
     let attacks: Vec<_> = attacks.collect();
     assert!(!attacks.is_empty(), "the attacks are {:?}", Attack::ALL);
     for attack in attacks {
-        if let Err(error) = run(attack, &targets, &mut clients, &root).await {
-            panic!("{attack:?}: {error:#}");
+        for attacked in &targets {
+            if let Err(error) = run((attack, attacked), &targets, &mut clients, &root).await {
+                panic!("{attack:?}, {}: {error:#}", attacked.name);
+            }
         }
     }
 }
