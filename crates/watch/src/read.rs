@@ -62,6 +62,9 @@ pub(crate) enum Found {
 /// Maximum number of previous pairs in a quick read.
 const FEW_PAIRS: usize = 4;
 
+/// Maximum number of previous pairs that are read together.
+const MAX_PAIRS_TOGETHER: usize = 4096;
+
 impl Read {
     /// Returns whether the read takes hardly longer than a get, so that moving it to another thread would cost more than
     /// the read itself.
@@ -205,18 +208,31 @@ fn read_prev_kvs<'r>(
     enough: usize,
     whole_revisions: bool,
 ) -> Result<Vec<(ChangeId, PrevKv)>, ReadFailure> {
+    let records: Vec<&Record> = records.collect();
     let mut found: Vec<(ChangeId, PrevKv)> = Vec::new();
-    let mut bytes = 0;
-    for record in records {
+    let (mut bytes, mut ahead) = (0, Vec::new().into_iter());
+    for (at, record) in records.iter().enumerate() {
         let may_end = !whole_revisions || found.last().is_none_or(|(last, _)| last.revision != record.id.revision);
         if bytes >= enough && may_end && !found.is_empty() {
             break;
         }
-        let previous = if is_creation(record) { None } else { previous(history, record)? };
-        let prev_kv = match previous {
+        // The first few pairs tell how large the others will be.
+        if ahead.len() == 0 && at >= FEW_PAIRS {
+            let room = if bytes < enough { enough - bytes } else { enough };
+            let count = (room / (bytes / at).max(1) + 1).min(records.len() - at).min(MAX_PAIRS_TOGETHER);
+            if count > FEW_PAIRS {
+                ahead = history.pairs_before(&records[at..at + count], 2 * room)?.into_iter();
+            }
+        }
+        let pair = match ahead.next().flatten() {
+            _ if is_creation(record) => None,
+            Some(pair) => Some(pair),
+            None => previous(history, record)?.map(|pair| pair.encode_to_vec().into()),
+        };
+        let prev_kv = match pair {
             None => PrevKv::Absent,
-            Some(pair) if bytes <= enough + PIECE_BYTES => PrevKv::Pair(pair.encode_to_vec().into()),
-            Some(pair) => PrevKv::Size(pair.encoded_len()),
+            Some(pair) if bytes <= enough + PIECE_BYTES => PrevKv::Pair(pair),
+            Some(pair) => PrevKv::Size(pair.len()),
         };
         bytes += prev_kv.pair_len().unwrap_or(0);
         found.push((record.id, prev_kv));

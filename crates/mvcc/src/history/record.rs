@@ -170,7 +170,7 @@ pub(crate) struct Parts<'a> {
 }
 
 impl<'a> Parts<'a> {
-    fn parse(mut bytes: &'a [u8]) -> Result<Parts<'a>, RecordError> {
+    pub(crate) fn parse(mut bytes: &'a [u8]) -> Result<Parts<'a>, RecordError> {
         let first = bytes.try_get_u8().map_err(|_| RecordError::Short)?;
         let kind = match first & !HAS_USER {
             PUT => ChangeKind::Put,
@@ -199,6 +199,11 @@ impl<'a> Parts<'a> {
     /// Like [`Record::key`].
     pub(crate) fn key(&self) -> &'a [u8] {
         &self.pair[self.key_at.0 as usize..self.key_at.1 as usize]
+    }
+
+    /// Returns the encoded pair, unless the change is a deletion.
+    pub(crate) fn put(&self) -> Option<&'a [u8]> {
+        (self.kind == ChangeKind::Put).then_some(self.pair)
     }
 
     /// Like [`Record::logical_bytes`].

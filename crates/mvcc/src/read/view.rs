@@ -1,12 +1,13 @@
 use std::sync::Arc;
 use std::thread;
 
+use bytes::Bytes;
 use stentor_proto::etcdserverpb::RangeRequest;
 use stentor_proto::mvccpb::KeyValue;
 use stentor_proto::{EtcdError, KeyRange, Revision};
 
 use crate::engine::Family;
-use crate::history::record::Record;
+use crate::history::record::{Parts, Record};
 use crate::key_index::IndexView;
 use crate::read::range::{self, RangeResult};
 use crate::read::source::Source;
@@ -151,6 +152,36 @@ impl View {
         self.state.pair_of(&record).map(Some)
     }
 
+    /// Reads the [previous pairs](View::pair_before) of many changes together, which is several times faster if they are
+    /// on disk. Returns them encoded, in the order of `changes`.
+    ///
+    /// `None` means "not read", so [`View::pair_before`] has to answer for that change. This is the case once the pairs
+    /// exceed `max_bytes`, and wherever a change hasn't simply replaced a put of an earlier revision.
+    ///
+    /// # Errors
+    /// Returns an error if the storage engine fails.
+    pub fn pairs_before(&self, changes: &[&Record], max_bytes: usize) -> Result<Vec<Option<Bytes>>, Error> {
+        let (mut pairs, mut positions, mut keys) = (vec![None; changes.len()], Vec::new(), Vec::new());
+        for (at, change) in changes.iter().enumerate() {
+            let Some(before) = change.previous.filter(|before| before.revision < change.id.revision) else { continue };
+            match self.state.cache.get(before) {
+                Some(record) => pairs[at] = (!record.is_delete()).then(|| record.encoded_pair().clone()),
+                None => {
+                    positions.push(at);
+                    keys.push(before.to_bytes());
+                }
+            }
+        }
+        let (mut records, mut bytes) = (0, 0);
+        self.state.engine.visit_many(Family::History, &keys, &mut |n, value| {
+            pairs[positions[n]] = Parts::parse(value).ok().and_then(|parts| parts.put()).map(Bytes::copy_from_slice);
+            (records, bytes) = (records + 1, bytes + value.len());
+            if bytes > max_bytes { 0 } else { usize::MAX }
+        })?;
+        work::add(records * work::RECORD + work::of_bytes(bytes));
+        Ok(pairs)
+    }
+
     /// Iterates over the changes from `from` (a revision or a change) to revision `to`, both inclusive, in order. Reads
     /// from disk without locks.
     ///
@@ -189,14 +220,57 @@ impl View {
         from: ChangeId,
         before: ChangeId,
     ) -> Result<impl Iterator<Item = Result<Record, Error>> + Send + '_, Error> {
+        self.scan(from, before, true)
+    }
+
+    /// Like [`View::records_between`], which always `yields` the CPU now and then.
+    pub(crate) fn scan(
+        &self,
+        from: ChangeId,
+        before: ChangeId,
+        yields: bool,
+    ) -> Result<impl Iterator<Item = Result<Record, Error>> + Send + '_, Error> {
         let scan = self.state.engine.scan(Family::History, &from.to_bytes(), Some(&before.to_bytes()))?;
-        Ok(scan.enumerate().map(|(n, entry)| {
-            if n % RECORDS_PER_YIELD == RECORDS_PER_YIELD - 1 {
+        Ok(scan.enumerate().map(move |(n, entry)| {
+            if yields && n % RECORDS_PER_YIELD == RECORDS_PER_YIELD - 1 {
                 thread::yield_now();
             }
             let entry = entry?;
             work::add_record(entry.1.len());
             Record::from_entry(entry).inspect_err(|error| self.state.damage().raise(error))
         }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message as _;
+    use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
+
+    use crate::engine::memory::{Disk, MemoryEngine};
+    use crate::{Options, Store};
+
+    #[test]
+    fn pairs_that_are_read_together_equal_single_ones() {
+        for cache_bytes in [0, 1 << 20] {
+            let options = Options { cache_bytes, ..Options::default() };
+            let store = Store::open(MemoryEngine::open(&Disk::new()).unwrap(), options).unwrap();
+            let put = PutRequest { key: "k".into(), value: vec![1; 100].into(), ..Default::default() };
+            let delete = DeleteRangeRequest { key: "k".into(), ..Default::default() };
+            (0..2).for_each(|_| drop(store.put(put.clone()).unwrap()));
+            store.delete_range(delete.clone()).unwrap();
+            store.put(put.clone()).unwrap();
+            store.delete_range(delete).unwrap();
+
+            let view = store.view();
+            let records: Vec<_> = view.history(view.complete_from(), view.revision()).unwrap().flatten().collect();
+            let changes: Vec<_> = records.iter().collect();
+            let single = |change| view.pair_before(change).unwrap().map(|pair| pair.encode_to_vec().into());
+            let pairs = view.pairs_before(&changes, usize::MAX).unwrap();
+            assert_eq!(pairs, records.iter().map(single).collect::<Vec<_>>());
+            assert_eq!(pairs.iter().flatten().count(), 3);
+            let within_limit = view.pairs_before(&changes, 50).unwrap().into_iter().flatten().count();
+            assert_eq!(within_limit, if cache_bytes == 0 { 1 } else { 3 }, "cached pairs take no more memory");
+        }
     }
 }

@@ -84,6 +84,8 @@ impl PrevKv {
 struct PrevKvCache {
     pairs: HashMap<ChangeId, PrevKv>,
     bytes: usize,
+    /// True once it was emptied for lack of room.
+    has_overflowed: bool,
 }
 
 /// Positions of the records that match a watcher.
@@ -295,6 +297,11 @@ impl Chunk {
         self.prev_kvs.lock().pairs.get(&change).cloned()
     }
 
+    /// Returns whether all previous pairs so far have fit into the cache.
+    pub(crate) fn keeps_prev_kvs(&self) -> bool {
+        !self.prev_kvs.lock().has_overflowed
+    }
+
     /// Caches the previous pair of a change for other watchers, within a limit.
     pub(crate) fn cache_prev_kv(&self, change: ChangeId, prev_kv: &PrevKv) {
         let bytes = prev_kv.pair_len().unwrap_or(0);
@@ -304,7 +311,7 @@ impl Chunk {
         let mut cache = self.prev_kvs.lock();
         if cache.bytes + bytes > MAX_PREV_KV_BYTES {
             self.counter.fetch_sub(cache.bytes, Ordering::Relaxed);
-            *cache = PrevKvCache::default();
+            *cache = PrevKvCache { has_overflowed: true, ..PrevKvCache::default() };
         }
         if cache.pairs.insert(change, prev_kv.clone()).is_none() {
             cache.bytes += bytes;

@@ -9,6 +9,7 @@ pub(crate) mod recent;
 
 use std::ops::ControlFlow;
 
+use bytes::Bytes;
 use stentor_mvcc::{ChangeId, Error, Extension, Record, Store, View};
 use stentor_proto::Revision;
 use stentor_proto::mvccpb::KeyValue;
@@ -52,6 +53,15 @@ pub trait HistoryView: Send {
     fn pair_before(&self, change: &Record) -> Result<Option<KeyValue>, Error> {
         self.pair_at(change.key(), change.id.revision.previous())
     }
+
+    /// Returns the encoded [previous pairs](HistoryView::pair_before) of those changes for which it is cheaper to read
+    /// them together, up to about `max_bytes`. The others are `None`, which is the default for all.
+    ///
+    /// # Errors
+    /// Fails if history can't be read.
+    fn pairs_before(&self, changes: &[&Record], _max_bytes: usize) -> Result<Vec<Option<Bytes>>, Error> {
+        Ok(vec![None; changes.len()])
+    }
 }
 
 impl<E: Extension> History for Store<E> {
@@ -89,5 +99,9 @@ impl HistoryView for View {
 
     fn pair_before(&self, change: &Record) -> Result<Option<KeyValue>, Error> {
         View::pair_before(self, change)
+    }
+
+    fn pairs_before(&self, changes: &[&Record], max_bytes: usize) -> Result<Vec<Option<Bytes>>, Error> {
+        View::pairs_before(self, changes, max_bytes)
     }
 }

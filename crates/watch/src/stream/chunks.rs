@@ -113,6 +113,11 @@ impl Chunks {
         Some(prev_kv)
     }
 
+    /// Returns how many bytes of previous pairs are worth reading ahead. They are wasted unless the chunk keeps them.
+    pub(super) fn read_ahead_bytes(&self, chunk: &Chunk) -> usize {
+        if chunk.keeps_prev_kvs() { self.hub.chunk_bytes() / 4 } else { 0 }
+    }
+
     /// Creates a read. The stream waits for it until [`Chunks::end_read`].
     pub(super) fn read(&mut self, request: Request) -> Read {
         self.is_reading = true;
@@ -133,6 +138,10 @@ impl Chunks {
 
     pub(super) fn hold_excerpt(&mut self, excerpt: Excerpt) {
         self.excerpt = Some(excerpt);
+    }
+
+    pub(super) fn release_excerpt(&mut self) {
+        self.excerpt = None;
     }
 
     pub(super) fn hold_measurement(&mut self, measurement: Measurement) {

@@ -121,12 +121,11 @@ impl Encoder {
             if prev_kvs.len() < selection.positions.len()
                 && !truncate_to_known(chunk, selection, &mut prev_kvs, response_bytes)?
             {
-                return Err(Stop::Read(chunks.read(Request::PrevKvs {
-                    watcher: Some(key),
-                    chunk: chunk.clone(),
-                    positions: selection.positions.clone(),
-                    enough: response_bytes,
-                })));
+                // Reads ahead for the next responses: a disk serves many pairs at once almost as fast as one.
+                let enough = chunks.read_ahead_bytes(chunk).max(response_bytes);
+                chunk.select(&watcher.span, (from, to), enough, |record| options.pass(record), selection);
+                let (watcher, chunk, positions) = (Some(key), chunk.clone(), selection.positions.clone());
+                return Err(Stop::Read(chunks.read(Request::PrevKvs { watcher, chunk, positions, enough })));
             }
             known = Some(prev_kvs);
         }

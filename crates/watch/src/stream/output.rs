@@ -115,6 +115,7 @@ impl Output {
         let piece = large.next_piece(chunks, out)?;
         if large.is_over() {
             self.large = None;
+            chunks.release_excerpt();
         }
         if !piece.is_empty() {
             (self.unsent, self.sent) = (piece, 0);

@@ -1,8 +1,8 @@
 //! Counts how much history is read to catch up.
 
 use std::ops::ControlFlow;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use stentor_mvcc::engine::memory::Disk;
@@ -161,6 +161,82 @@ fn watchers_of_few_keys_read_little_of_a_large_revision() {
     assert_eq!(take_all(&mut stream, 40_000), 50);
     let read = changes.load(Ordering::Relaxed);
     assert!(read < 2 * KEYS, "{read} changes");
+}
+
+/// A store that notes how many previous pairs each read has returned.
+#[derive(Clone)]
+struct PairReads(View, Arc<Mutex<Vec<usize>>>);
+
+impl History for PairReads {
+    fn view(&self) -> Box<dyn HistoryView> {
+        Box::new(self.clone())
+    }
+}
+
+impl HistoryView for PairReads {
+    fn revision(&self) -> Revision {
+        self.0.revision()
+    }
+
+    fn compacted(&self) -> Option<Revision> {
+        None
+    }
+
+    fn changes(
+        &self,
+        from: ChangeId,
+        to: Revision,
+        take: &mut dyn FnMut(Record) -> ControlFlow<()>,
+    ) -> Result<(), Error> {
+        HistoryView::changes(&self.0, from, to, take)
+    }
+
+    fn pair_at(&self, key: &[u8], at: Revision) -> Result<Option<KeyValue>, Error> {
+        self.1.lock().unwrap().push(1);
+        self.0.pair_at(key, at)
+    }
+
+    fn pairs_before(&self, changes: &[&Record], max_bytes: usize) -> Result<Vec<Option<Bytes>>, Error> {
+        let pairs = self.0.pairs_before(changes, max_bytes)?;
+        self.1.lock().unwrap().push(pairs.iter().flatten().count());
+        Ok(pairs)
+    }
+}
+
+/// Number of keys in [`pair_reads`].
+const REPLACED: usize = 4_000;
+
+/// Replaces keys with values of 1,000 bytes, and returns the reads of pairs for `watchers` that share the keys.
+fn pair_reads(watchers: usize, replace: fn(String) -> Write) -> Vec<usize> {
+    let store = open(&Disk::new());
+    let name = |n: usize| format!("{}/{n:04}", n % watchers);
+    (0..REPLACED).for_each(|n| drop(store.txn(txn_of(&[Write::Put(name(n), format!("{:1000}", name(n)))])).unwrap()));
+    let first = store.view().revision().next().get();
+    (0..REPLACED).rev().for_each(|n| drop(store.txn(txn_of(&[replace(name(n))])).unwrap()));
+    let (view, reads) = (store.view(), Arc::default());
+    let tip = Tip { revision: view.revision(), compacted: None };
+    let hub = Hub::with_history(Arc::new(PairReads(view, Arc::clone(&reads))), tip, HubOptions::default());
+    let mut stream = WatchStream::open(&hub, StreamOptions::default());
+    for n in 0..watchers {
+        stream.create(WatchCreateRequest { prev_kv: true, ..from(first, range(&format!("{n}/"), &format!("{n}0"))) });
+    }
+    let events = std::iter::from_fn(|| stream.next_response()).flat_map(|response| response.events);
+    let right =
+        events.filter(|event| event.prev_kv.as_ref().unwrap().value.starts_with(&event.kv.as_ref().unwrap().key));
+    assert_eq!(right.count(), REPLACED);
+    reads.lock().unwrap().clone()
+}
+
+#[test]
+fn previous_pairs_are_read_many_at_a_time() {
+    let reads = pair_reads(1, |key| Write::Put(key, "x".repeat(1_000)));
+    assert!(reads.len() < REPLACED / 20, "{reads:?}");
+}
+
+#[test]
+fn watchers_stop_reading_ahead_when_they_displace_each_other() {
+    let pairs: usize = pair_reads(8, |key| Write::Delete(key, String::new())).iter().sum();
+    assert!(pairs < REPLACED * 2, "{pairs} pairs were read");
 }
 
 /// History in which every replaced value has 4 MiB.
