@@ -17,6 +17,7 @@ use stentor_proto::Revision;
 
 use crate::engine::Family;
 use crate::history::record;
+use crate::store::index_checkpoint::replay_cost;
 use crate::{ChangeId, Error, Extension, Record, Store, View, failpoints};
 
 /// Result of a step of reclaiming space.
@@ -45,6 +46,8 @@ pub(crate) struct Compactor {
     /// Revision of the current compaction, and the next record to scan.
     current: Option<(Revision, ChangeId)>,
     scanned: ScannedSizes,
+    /// `None` while there is nothing to reclaim.
+    pace: Option<Pace>,
     deleted_bytes: u64,
     /// The space reserved for watches from the revision that is being finished, as far as it is counted.
     retained: Option<Retained>,
@@ -79,6 +82,25 @@ const RETAINED_PER_STEP: usize = 20_000;
 /// Maximum number of scanned records whose size is remembered. Each takes 24 bytes.
 const MAX_SCANNED: usize = 1 << 16;
 
+/// Decides whether reclaiming yields its CPU to writes. On a busy machine each yield can cost a time slice, so a compaction
+/// that always yielded would fall behind for good.
+#[derive(Clone, Copy)]
+struct Pace {
+    /// [Cost](replay_cost) of the store's history when reclaiming began.
+    begun_at: u64,
+    /// Cost of the changes that were scanned since.
+    scanned: u64,
+}
+
+impl Pace {
+    /// Yields while reclaiming is this many times as fast as writing.
+    const LEAD: u64 = 2;
+
+    fn yields(self, history_cost: u64) -> bool {
+        self.scanned / Pace::LEAD >= history_cost.saturating_sub(self.begun_at)
+    }
+}
+
 /// Sizes of the puts that a compaction has scanned last, in the order of history. Most of the records that it deletes
 /// are among them, and don't have to be read again.
 #[derive(Default)]
@@ -107,6 +129,7 @@ impl Compactor {
             finished,
             current: None,
             scanned,
+            pace: None,
             deleted_bytes: 0,
             retained: None,
             is_counted,
@@ -166,25 +189,28 @@ impl<E: Extension> Store<E> {
         let end = ChangeId::from(target.min(compactor.held)).max(from);
         // A failed step drops the sizes: when it is repeated, some of these records are already gone.
         let mut scanned = mem::take(&mut compactor.scanned);
-        let records = some_records(view.records_between(from, end)?, max_records.max(1))?;
+        let mut pace = compactor.pace.unwrap_or(Pace { begun_at: self.history_cost(), scanned: 0 });
+        let yields = pace.yields(self.history_cost());
+        let records = some_records(view.scan(from, end, yields)?, max_records.max(1))?;
         let Some(last) = records.last() else {
             if compactor.held < target {
+                compactor.pace = None;
                 return Ok(CompactionStep::Waiting);
             }
             return self.finish_compaction(compactor, view, target);
         };
         let next = last.id.next();
         scanned.add(&records);
-        // Writers may be waiting for this CPU. But on a busy one, each yield can cost a time slice: once the next
-        // compaction is due, it matters more to keep up.
-        let yields = compacted == target;
+        pace.scanned += replay_cost(records.len() as u64, records.iter().map(Record::logical_bytes).sum());
         let sizes = replaced_sizes(&view, &records, &scanned, yields)?;
         let mut deleted = 0;
         for (records, sizes) in records.chunks(DELETED_AT_ONCE).zip(sizes.chunks(DELETED_AT_ONCE)) {
             if yields {
                 thread::yield_now();
             }
-            let obsolete: Vec<_> = obsolete(records, sizes).collect();
+            let mut obsolete: Vec<_> = obsolete(records, sizes).collect();
+            // The engine inserts neighbours faster.
+            obsolete.sort_unstable();
             // The first put of a key leaves nothing to remove from the index.
             let replacing = records.iter().filter(|record| record.previous.is_some() || record.is_delete());
             let mut keys: Vec<_> = replacing.map(Record::key_bytes).collect();
@@ -192,12 +218,14 @@ impl<E: Extension> Store<E> {
             keys.sort_unstable();
             keys.dedup();
             failpoints::BEFORE_COMPACTION_STEP.hit();
-            self.drop_history(&obsolete, &keys, target, end.revision)?;
+            if !keys.is_empty() {
+                self.drop_history(&obsolete, &keys, target, end.revision)?;
+            }
             failpoints::AFTER_COMPACTION_STEP.hit();
             deleted += obsolete.len();
             compactor.deleted_bytes += obsolete.iter().map(|(_, bytes)| bytes).sum::<u64>();
         }
-        (compactor.current, compactor.scanned) = (Some((target, next)), scanned);
+        (compactor.current, compactor.scanned, compactor.pace) = (Some((target, next)), scanned, Some(pace));
         Ok(CompactionStep::Worked { scanned: records.len(), deleted })
     }
 
@@ -225,7 +253,7 @@ impl<E: Extension> Store<E> {
         self.set_compaction_finished(target, retained.bytes)?;
         failpoints::AFTER_COMPACTION_FINISHED.hit();
         (compactor.finished, compactor.is_counted) = (target, true);
-        compactor.current = None;
+        (compactor.current, compactor.pace) = (None, None);
         if compactor.deleted_bytes >= RECLAIM_BYTES.max(logical_bytes / 4) {
             compactor.deleted_bytes = 0;
             // This can take minutes. A received store would wait for the lock, and the view would keep a copy of the index.
@@ -352,6 +380,25 @@ mod tests {
 
     use super::*;
     use crate::engine::memory::{Disk, MemoryEngine};
+
+    #[test]
+    fn reclaiming_yields_only_while_it_is_well_ahead_of_writes() {
+        let store = Store::open(MemoryEngine::open(&Disk::new()).unwrap(), Default::default()).unwrap();
+        let put =
+            |times| (0..times).for_each(|_| drop(store.put(PutRequest { key: "k".into(), ..Default::default() })));
+        let yields = || store.compactor.lock().pace.unwrap().yields(store.history_cost());
+        put(100);
+        store.compact(store.view().revision()).unwrap();
+        store.compact_step(10).unwrap();
+        put(4);
+        assert!(yields());
+        put(4);
+        assert!(!yields());
+        store.compact_step(10).unwrap();
+        assert!(yields());
+        store.finish_compactions().unwrap();
+        assert!(store.compactor.lock().pace.is_none(), "writes between two compactions don't count");
+    }
 
     #[test]
     fn scanned_records_are_deleted_without_reading_them_again() {

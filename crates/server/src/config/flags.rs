@@ -279,7 +279,7 @@ pub(crate) const FLAGS: &[Flag] = &[
 
     row(Features, Acts, Duration, "watch-progress-notify-interval", "10m", "Interval between progress notifications to idle watchers; at least 100ms"),
     row(Features, Acts, Uint, "compaction-batch-limit", "1000", "Maximum number of revisions that compaction deletes in one batch"),
-    row(Features, Acts, Duration, "compaction-sleep-interval", "10ms", "Pause between two batches of a compaction"),
+    row(Features, Acts, Duration, "compaction-sleep-interval", "10ms", "Longest pause between two batches of a compaction"),
     row(Features, Acts, Duration, "corrupt-check-time", "0s", "Interval at which the leader compares the data of all members; 0 to disable"),
     row(Features, Acts, Bool, "initial-corrupt-check", "false", "Compare the data with the other members before serving clients; same as --feature-gates=InitialCorruptCheck=true"),
     row(Features, Acts, Bool, "compact-hash-check-enabled", "false", "Compare the data of all members after each compaction; same as --feature-gates=CompactHashCheck=true"),

@@ -113,6 +113,17 @@ async fn compaction_steps_respect_the_configured_interval() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn compaction_does_not_pause_where_it_deletes_nothing() {
+    let server = TestMember::start(&["--compaction-batch-limit=10", "--compaction-sleep-interval=1h"]).await;
+    for n in 0..100 {
+        server.put(&format!("k{n}"), "v").await;
+    }
+    let (begun, all) = (tokio::time::Instant::now(), server.revision());
+    server.kv().compact(CompactionRequest { revision: all, physical: true }).await.unwrap();
+    assert!(begun.elapsed() < HOUR);
+}
+
+#[tokio::test(start_paused = true)]
 async fn periodic_compaction_keeps_the_configured_history() {
     let server = TestMember::start(&["--auto-compaction-retention=2h"]).await;
     let begun = tokio::time::Instant::now();
