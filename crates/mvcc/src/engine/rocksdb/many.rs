@@ -3,6 +3,8 @@
 //! Moving an iterator to the next entry takes a tenth of the time of a lookup. Lookups that wait for the disk get help
 //! from other threads, since a disk serves several requests at a time.
 
+use std::cell::Cell;
+use std::fs;
 use std::slice::Chunks;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::thread::{self, Scope};
@@ -65,6 +67,22 @@ impl Drop for Helper<'_> {
     }
 }
 
+/// Returns whether this thread has read from a disk since the last call, or true if the system doesn't tell. On a busy
+/// machine, lookups are slow without that, and helpers would only make it busier.
+fn has_used_disk() -> bool {
+    thread_local! {
+        static READ_BYTES: Cell<u64> = const { Cell::new(0) };
+    }
+    let counters = fs::read_to_string("/proc/thread-self/io").unwrap_or_default();
+    let bytes = counters.lines().find_map(|line| line.strip_prefix("read_bytes: ")?.parse().ok());
+    bytes.is_none_or(|bytes| READ_BYTES.replace(bytes) != bytes)
+}
+
+/// Returns whether reading a chunk has waited for the disk, given the time that it took.
+fn has_waited(Cost { lookups, bytes }: Cost, took: Duration) -> bool {
+    took >= SLOW_LOOKUP * (lookups + bytes / BYTES_PER_LOOKUP) as u32 && has_used_disk()
+}
+
 /// A key, followed by its position in the request. Numbers are much faster to sort than byte strings.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Wanted(u128);
@@ -101,7 +119,7 @@ struct Many<'a> {
     family: &'a ColumnFamily,
     options: &'a (dyn Fn() -> ReadOptions + Sync),
     fills_cache: bool,
-    slow_lookup: Duration,
+    has_waited: fn(Cost, Duration) -> bool,
     /// Number of keys at the start of the request that are still wanted.
     wanted: AtomicUsize,
     /// Keys that no thread has taken yet. No two locks are held at the same time.
@@ -111,7 +129,7 @@ struct Many<'a> {
 }
 
 /// The cost of reading a chunk.
-#[derive(Default)]
+#[derive(Clone, Copy, Default)]
 struct Cost {
     lookups: usize,
     bytes: usize,
@@ -126,7 +144,7 @@ impl RocksDbEngine {
         options: &(dyn Fn() -> ReadOptions + Sync),
         visit: &mut VisitValue<'_>,
     ) -> Result<(), EngineError> {
-        self.visit_with_helpers(family, keys, options, SLOW_LOOKUP, visit).map(drop)
+        self.visit_with_helpers(family, keys, options, has_waited, visit).map(drop)
     }
 
     /// Returns the number of helpers that were started.
@@ -135,7 +153,7 @@ impl RocksDbEngine {
         family: Family,
         keys: &[Key],
         options: &(dyn Fn() -> ReadOptions + Sync),
-        slow_lookup: Duration,
+        has_waited: fn(Cost, Duration) -> bool,
         visit: &mut VisitValue<'_>,
     ) -> Result<usize, EngineError> {
         let mut sorted: Vec<Wanted> =
@@ -146,7 +164,7 @@ impl RocksDbEngine {
             family: self.family(family)?,
             options,
             fills_cache: keys.len() <= MAX_CACHED_KEYS,
-            slow_lookup,
+            has_waited,
             wanted: AtomicUsize::new(keys.len()),
             chunks: Mutex::new(sorted.chunks(CHUNK)),
             visit: Mutex::new(visit),
@@ -193,11 +211,10 @@ impl<'a> Many<'a> {
             } else {
                 self.look_up(chunk, &options)
             };
-            let Ok(Cost { lookups, bytes }) = read.map_err(|error| self.fail(error)) else { return };
+            let Ok(cost) = read.map_err(|error| self.fail(error)) else { return };
             // An iterator that hardly seeks reads ahead, which other threads would only disturb.
-            let is_slow = lookups >= CHUNK / 2
-                && bytes <= MAX_HELPED_BYTES
-                && begun.elapsed() >= self.slow_lookup * (lookups + bytes / BYTES_PER_LOOKUP) as u32;
+            let is_slow =
+                cost.lookups >= CHUNK / 2 && cost.bytes <= MAX_HELPED_BYTES && (self.has_waited)(cost, begun.elapsed());
             if !go_on(is_slow) {
                 return;
             }
@@ -293,7 +310,7 @@ mod tests {
         let mut batch = Batch::default();
         (0..20_000).for_each(|n| batch.put(Family::History, key(n), n.to_string()));
         engine.write(batch, Durability::Synced).unwrap();
-        let helpers = |step: usize, slow_lookup| {
+        let helpers = |step: usize, has_waited: fn(Cost, Duration) -> bool| {
             let revisions: Vec<u32> = (0..20_000).rev().step_by(step).collect();
             let keys: Vec<Key> = revisions.iter().copied().map(key).collect();
             let mut values = vec![Vec::new(); keys.len()];
@@ -302,21 +319,21 @@ mod tests {
                 usize::MAX
             };
             let started =
-                engine.visit_with_helpers(Family::History, &keys, &ReadOptions::default, slow_lookup, &mut visit);
+                engine.visit_with_helpers(Family::History, &keys, &ReadOptions::default, has_waited, &mut visit);
             assert!(values.iter().zip(revisions).all(|(value, n)| value == n.to_string().as_bytes()), "step {step}");
             assert_eq!(engine.helpers.0.load(Relaxed), 0);
             started.unwrap()
         };
         // The first step uses an iterator, and the second one uses lookups.
         for step in [20, 40] {
-            assert!(helpers(step, Duration::ZERO) > 0);
-            assert_eq!(helpers(step, Duration::from_secs(3_600)), 0);
+            assert!(helpers(step, |_, _| true) > 0);
+            assert_eq!(helpers(step, |_, _| false), 0);
         }
-        assert_eq!(helpers(2, Duration::ZERO), 0, "adjacent keys need no lookups");
+        assert_eq!(helpers(2, |_, _| true), 0, "adjacent keys need no lookups");
         let _others: Vec<_> = std::iter::from_fn(|| engine.helpers.try_add()).collect();
         let keys: Vec<Key> = (0..20_000).step_by(40).map(key).collect();
         let visit = &mut |_, _: &[u8]| usize::MAX;
-        let started = engine.visit_with_helpers(Family::History, &keys, &ReadOptions::default, Duration::ZERO, visit);
+        let started = engine.visit_with_helpers(Family::History, &keys, &ReadOptions::default, |_, _| true, visit);
         assert_eq!(started.unwrap(), 0, "all reads share one limit");
     }
 }
