@@ -389,6 +389,21 @@ mod tests {
     use super::*;
 
     #[test]
+    fn lookups_skip_tables_of_other_deletions() {
+        let (directory, options) = (tempfile::tempdir().unwrap(), Options::replayed());
+        let mut database = options.database();
+        database.enable_statistics();
+        let engine = RocksDbEngine::open_with(directory.path(), &options, database.clone(), false).unwrap();
+        let (mut puts, mut deletions) = (Batch::default(), Batch::default());
+        ["a", "b", "c"].iter().for_each(|key| puts.put(Family::History, key, "value"));
+        ["a", "c"].iter().for_each(|key| deletions.delete(Family::History, key));
+        engine.write(puts, Durability::Synced).unwrap();
+        engine.write(deletions, Durability::Synced).unwrap();
+        assert!(engine.get(Family::History, b"b").unwrap().is_some());
+        assert_eq!(database.get_ticker_count(Ticker::BloomFilterUseful), 1);
+    }
+
+    #[test]
     fn concurrent_writes_share_syncs() {
         let directory = tempfile::tempdir().unwrap();
         let options = Options::default();

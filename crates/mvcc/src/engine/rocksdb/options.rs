@@ -95,7 +95,10 @@ impl Options {
 
 /// Settings for tables of history that are written outside of the database.
 pub(super) fn table_options() -> DbOptions {
-    family_options(&Cache::new_lru_cache(0), 0)
+    let mut options = family_options(&Cache::new_lru_cache(0), 0);
+    // They go to the last level, so they need no filters.
+    options.set_block_based_table_factory(&table_format());
+    options
 }
 
 pub(super) fn family_name(family: Family) -> &'static str {
@@ -105,17 +108,25 @@ pub(super) fn family_name(family: Family) -> &'static str {
     }
 }
 
-fn family_options(cache: &Cache, memtable_bytes: usize) -> DbOptions {
+fn table_format() -> BlockBasedOptions {
     let mut tables = BlockBasedOptions::default();
-    tables.set_block_cache(cache);
     // Larger blocks compress better and scan faster. With 16 KiB, uncached reads take 25 % longer; with 4 KiB they are
     // no faster.
     tables.set_block_size(8 << 10);
     // The index of each open table is in memory. This shrinks it to a third, about 1 MB for each GB, and lookups are as
     // fast.
     tables.set_index_block_restart_interval(8);
-    // No bloom filters: almost every lookup succeeds, and tables of history don't overlap.
+    tables
+}
+
+fn family_options(cache: &Cache, memtable_bytes: usize) -> DbOptions {
+    let mut tables = table_format();
+    tables.set_block_cache(cache);
+    // Tables with deletions overlap all of history, so a lookup would read a block of each one. In the last level it
+    // succeeds anyway.
+    tables.set_bloom_filter(10.0, false);
     let mut options = DbOptions::default();
+    options.set_optimize_filters_for_hits(true);
     options.set_block_based_table_factory(&tables);
     // Use the same compression at every level, so that tables can move down without being rewritten.
     options.set_compression_type(DBCompressionType::Lz4);
