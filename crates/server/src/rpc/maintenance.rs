@@ -141,15 +141,16 @@ impl maintenance_server::Maintenance for MaintenanceService {
         let mut charge = request.extensions().get::<MemoryAccount>().cloned().unwrap_or_default().for_response();
         let mut snapshot = self.maintenance.snapshot(version::STENTOR_VERSION).await.map_err(store_status)?;
         info!(estimated_bytes = snapshot.remaining_bytes(), "sending a snapshot");
-        let (parts, mut taken) = mpsc::channel(1);
+        // One chunk is sent while the next one is read.
+        let (parts, mut taken) = mpsc::channel(READ_BYTES / SEND_BYTES);
         let reading = async move {
             let sent = async {
                 loop {
                     let (rest, chunk) = snapshot.next_chunk(READ_BYTES).await.map_err(store_status)?;
                     snapshot = rest;
                     let Some(mut chunk) = chunk else { break };
-                    // The previous chunk may still be in the channel.
-                    charge.set(2 * chunk.len() + snapshot.buffered_bytes());
+                    // Earlier chunks may still be in the channel.
+                    charge.set(charge.bytes().max(2 * chunk.len() + snapshot.buffered_bytes()));
                     while !chunk.is_empty() {
                         let blob = chunk.split_to(chunk.len().min(SEND_BYTES));
                         send_part(&parts, part(blob, snapshot.remaining_bytes() + chunk.len() as u64)).await?;
