@@ -1,7 +1,7 @@
 //! Reads snapshot files, and writes files that are either complete or missing.
 
 use std::fs::{File, OpenOptions};
-use std::io::{self, ErrorKind, IsTerminal as _, Read, Seek, SeekFrom, Write as _};
+use std::io::{self, ErrorKind, IsTerminal as _, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,6 +18,9 @@ use crate::progress::Bar;
 
 /// File name that stands for standard input or output.
 pub(super) const STANDARD: &str = "-";
+
+/// Number of bytes after which the system is asked to write a file to its disk.
+const WRITE_BACK_BYTES: usize = 2 << 20;
 
 /// An open snapshot, which can be read several times.
 pub(super) struct Input {
@@ -147,6 +150,35 @@ pub(super) fn unreadable(path: &Path, error: &ImportError) -> Failure {
 pub(super) fn failed(what: &str, path: &Path, error: &io::Error) -> Failure {
     let path = path.display();
     Failure::new(Exit::Interrupted, format!("could not {what} {path} ({what} {path}: {})", io_text(error)))
+}
+
+/// A file that goes to its disk as it is written. Gigabytes that are synced at the end would stall a server on the same
+/// disk, and push its store out of the system's cache.
+pub(super) struct WriteBack {
+    file: File,
+    dirty_bytes: usize,
+}
+
+impl WriteBack {
+    pub(super) fn new(file: File) -> WriteBack {
+        WriteBack { file, dirty_bytes: 0 }
+    }
+}
+
+impl Write for WriteBack {
+    fn write(&mut self, data: &[u8]) -> io::Result<usize> {
+        if self.dirty_bytes >= WRITE_BACK_BYTES {
+            self.dirty_bytes = 0;
+            // This is only a hint, which pipes refuse. Linux starts to write the dirty pages, and drops the others.
+            #[cfg(target_os = "linux")]
+            let _ = rustix::fs::fadvise(&self.file, 0, None, rustix::fs::Advice::DontNeed);
+        }
+        self.file.write(data).inspect(|len| self.dirty_bytes += len)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.file.flush()
+    }
 }
 
 /// A file that is being written as `FILE.part`. It is removed unless it is [persisted](Partial::persist).

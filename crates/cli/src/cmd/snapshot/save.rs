@@ -11,7 +11,7 @@ use stentor_client::raw::{Error, SnapshotStream};
 use stentor_proto::etcdserverpb::SnapshotResponse;
 use tokio::sync::mpsc;
 
-use super::file::{Partial, STANDARD, failed};
+use super::file::{Partial, STANDARD, WriteBack, failed};
 use super::{kine, stopped, unless_interrupted};
 use crate::cmd::lease_holder::Interrupts;
 use crate::failure::{Exit, Failure, Result, io_text};
@@ -21,9 +21,6 @@ use crate::session::Session;
 
 /// Number of chunks that may wait to be written.
 const WAITING_CHUNKS: usize = 8;
-
-/// Number of bytes after which the system is asked to write a file to its disk.
-const WRITE_BACK_BYTES: usize = 2 << 20;
 
 /// Saves a snapshot to FILE.part, and renames it to FILE after verifying and syncing it. Removes the partial file after
 /// a failure.
@@ -68,7 +65,7 @@ async fn fetch(out: File, unwritten: impl Fn(io::Error) -> Failure, session: &Se
     let (chunks, mut waiting) = mpsc::channel::<Bytes>(WAITING_CHUNKS);
     // On a thread, so that the connection stays alive while a disk or the reader of a pipe is slow.
     let writing = tokio::task::spawn_blocking(move || {
-        let mut verifier = Verifier::new(WriteBack { file: out, dirty_bytes: 0 });
+        let mut verifier = Verifier::new(WriteBack::new(out));
         while let Some(data) = waiting.blocking_recv() {
             verifier.pass(&data)?;
         }
@@ -88,29 +85,6 @@ async fn fetch(out: File, unwritten: impl Fn(io::Error) -> Failure, session: &Se
         ));
     }
     Ok(download.version)
-}
-
-/// A file that goes to its disk as it is written. Gigabytes that are synced at the end would stall a server on the same
-/// disk, and push its store out of the system's cache.
-struct WriteBack {
-    file: File,
-    dirty_bytes: usize,
-}
-
-impl Write for WriteBack {
-    fn write(&mut self, data: &[u8]) -> io::Result<usize> {
-        if self.dirty_bytes >= WRITE_BACK_BYTES {
-            self.dirty_bytes = 0;
-            // This is only a hint, which pipes refuse. Linux starts to write the dirty pages, and drops the others.
-            #[cfg(target_os = "linux")]
-            let _ = rustix::fs::fadvise(&self.file, 0, None, rustix::fs::Advice::DontNeed);
-        }
-        self.file.write(data).inspect(|len| self.dirty_bytes += len)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        self.file.flush()
-    }
 }
 
 /// A snapshot that is being received, with a progress bar.
