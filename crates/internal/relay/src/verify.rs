@@ -230,19 +230,23 @@ async fn compare_part(relay: &Relay, from: Bytes) -> Result<Option<Bytes>, Verif
         let page: Vec<_> = page?.iter().map(to_wire).collect();
         for theirs in &page {
             match ours.next() {
-                Some(pair) if pair.key == theirs.key => {}
+                Some(pair) if pair.key == theirs.key && pair.mod_revision == theirs.mod_revision => {}
                 Some(pair) if pair.key < theirs.key => return Err(differs_in(&pair.key)),
                 _ => return Err(differs_in(&theirs.key)),
             }
         }
-        read(relay, &view, move |view| page.iter().try_for_each(|theirs| compare_pair(view, theirs))).await?;
+        read(relay, &view, move |view| compare_page(view, &page)).await?;
     }
     ours.next().map_or(Ok(next), |extra| Err(differs_in(&extra.key)))
 }
 
-fn compare_pair(view: &View, theirs: &KeyValue) -> Result<(), VerifyError> {
-    let is_same = view.pair_at(&theirs.key, view.revision())?.as_ref() == Some(theirs);
-    if is_same { Ok(()) } else { Err(differs_in(&theirs.key)) }
+/// Compares the pairs of consecutive keys. A range reads them from disk several times faster than single lookups.
+fn compare_page(view: &View, theirs: &[KeyValue]) -> Result<(), VerifyError> {
+    let Some((first, last)) = theirs.first().zip(theirs.last()) else { return Ok(()) };
+    let range_end = [&last.key[..], &[0]].concat().into();
+    let ours = view.range(&RangeRequest { key: first.key.clone(), range_end, ..RangeRequest::default() })?.kvs;
+    let different = theirs.iter().enumerate().find(|(at, pair)| ours.get(*at) != Some(pair));
+    different.map_or(Ok(()), |(_, pair)| Err(differs_in(&pair.key)))
 }
 
 /// Compares the newest changes, since a restore loses them first. This finds most restores at once, before a change of
