@@ -61,6 +61,34 @@ impl Cpu {
     }
 }
 
+/// Measures how much CPU time the host of a virtual machine gives to others, which makes all times longer.
+pub(crate) struct Steal {
+    stolen: u64,
+    total: u64,
+}
+
+impl Steal {
+    /// Begins to measure.
+    pub(crate) fn start() -> Result<Steal> {
+        Steal::parse(&fs::read_to_string("/proc/stat")?).context("/proc/stat is not as expected")
+    }
+
+    fn parse(stat: &str) -> Option<Steal> {
+        let ticks = stat.split_whitespace().skip(1).take(8).map(|word| word.parse().ok());
+        let ticks: Vec<u64> = ticks.collect::<Option<_>>()?;
+        Some(Steal { stolen: *ticks.get(7)?, total: ticks.iter().sum() })
+    }
+
+    /// Returns the stolen share of all CPU time since the start.
+    pub(crate) fn share(&self) -> Result<f64> {
+        let now = Steal::start()?;
+        Ok(now.stolen.saturating_sub(self.stolen) as f64 / now.total.saturating_sub(self.total).max(1) as f64)
+    }
+}
+
+/// Name of the figure for [`Steal::share`].
+pub(crate) const STOLEN: &str = "share of CPU time stolen by the host";
+
 /// Parses user and system time from `/proc/PID/stat`.
 fn process_ticks(stat: &str) -> Option<u64> {
     Some(stat_field(stat, 14)? + stat_field(stat, 15)?)
@@ -188,6 +216,12 @@ mod tests {
         assert!(family(std::process::id()).unwrap().contains(&shell.id()));
         assert!(family_cpu(shell.id()).unwrap() >= Duration::from_millis(500));
         shell.wait().unwrap();
+    }
+
+    #[test]
+    fn stolen_time_is_a_part_of_all_time_without_guests() {
+        let steal = Steal::parse("cpu  1 2 3 4 5 6 7 8 100 200\ncpu0 1 2 3").unwrap();
+        assert_eq!((steal.stolen, steal.total), (8, 36));
     }
 
     #[test]

@@ -8,8 +8,9 @@ use anyhow::{Result, bail, ensure};
 use serde::{Deserialize, Serialize};
 use stentor_harness::programs::Version;
 
+use crate::account::{STOLEN, Steal};
 use crate::database;
-use crate::figures::Figures;
+use crate::figures::{Figures, Unit};
 use crate::origin::Origin;
 use crate::rows::{Row, Size};
 use crate::target::{Setup, Target};
@@ -92,7 +93,10 @@ impl Servers {
             }
             (None, None) => bail!("there is no server"),
         };
-        row.run(&mut target, size).await
+        let steal = Steal::start()?;
+        let mut figures = row.run(&mut target, size).await?;
+        figures.push(STOLEN, Unit::Ratio, steal.share()?);
+        Ok(figures)
     }
 }
 
@@ -130,7 +134,6 @@ impl Rounds {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::figures::Unit;
 
     /// Adds a round for each rate and number of lost events.
     fn rounds(results: &[(f64, u64)], tolerate_faults: bool) -> Rounds {

@@ -17,6 +17,7 @@ use clap::{ValueEnum, value_parser};
 use self::report::Report;
 use self::store::Store;
 use super::Size;
+use crate::account::{STOLEN, Steal};
 use crate::figures::{Figures, Unit};
 use crate::origin::Origin;
 
@@ -153,14 +154,18 @@ async fn measure(options: &Options, report: &mut Report) -> Result<()> {
     if options.steps != [Step::Swaps] {
         for &keys in &options.keys {
             let mut figures = Costs { figures: Figures::default(), keys };
+            let steal = Steal::start()?;
             let result = Box::pin(operations::measure(&mut store, options, &mut figures)).await;
+            figures.push(STOLEN, Unit::Ratio, steal.share()?);
             report.sizes.push(figures);
             result.with_context(|| format!("with {} keys", report::short(keys)))?;
         }
     }
     if options.includes(Step::Swaps) {
         store.grow(options.largest()).await?;
+        let steal = Steal::start()?;
         Box::pin(sustained::measure(&mut store, options, report)).await?;
+        report.swaps.push(STOLEN, Unit::Ratio, steal.share()?);
     }
     let faults = report.swaps.faults();
     ensure!(faults.is_empty(), "{}", faults.join("; "));

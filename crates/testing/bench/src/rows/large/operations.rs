@@ -68,9 +68,12 @@ pub(super) async fn measure(store: &mut Store, options: &Options, costs: &mut Co
     costs.growing("data directory", Unit::Bytes, store.target.on_disk()?);
     costs.growing("quota used", Unit::Bytes, store.quota_used().await?);
     costs.growing("memory", Unit::Bytes, store.target.resident()?);
+    let before = account::ended_children_cpu(std::process::id())?;
     let baseline = Baseline { copy: copy(store).await?, put_p99: alone.latency.micros(99.0) };
     costs.push("put p99, alone", Unit::Micros, baseline.put_p99);
     costs.time("copy of the data directory", baseline.copy);
+    let copying = account::ended_children_cpu(std::process::id())? - before;
+    costs.push("copy: CPU per GB", Unit::Seconds, copying.as_secs_f64() * 1e9 / store.target.on_disk()?);
     if options.includes(Step::Member) || options.includes(Step::Backup) {
         let revision = store.check_keys().await?;
         forget(store)?;
