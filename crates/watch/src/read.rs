@@ -260,9 +260,22 @@ fn previous(history: &dyn HistoryView, record: &Record) -> Result<Option<KeyValu
 mod tests {
     use stentor_mvcc::Store;
     use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
+    use stentor_proto::KeyRange;
     use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
 
     use super::*;
+
+    #[test]
+    fn a_large_revision_is_not_skipped_after_the_store_was_replaced_by_an_older_one() {
+        let store = Store::open(MemoryEngine::open(&Disk::new()).unwrap(), Default::default()).unwrap();
+        let change = ChangeId::from(store.view().revision().next());
+        let measurement = Measurement { watcher: WatcherKey { slot: 0, generation: 0 }, next: change, events: None };
+        let span = Span::of(&KeyRange::key("k"));
+        let read = || measure(&store.view(), measurement, (&span, Options::default()), change, 1_000);
+        assert!(matches!(read(), Err(ReadFailure::Failed(why)) if why.contains("replaced")));
+        store.put(PutRequest { key: "k".into(), ..Default::default() }).unwrap();
+        assert!(read().unwrap().events.is_some());
+    }
 
     #[test]
     fn previous_pairs_are_read_until_there_are_enough() {

@@ -271,6 +271,22 @@ async fn a_proxy_without_a_backend_is_avoided_until_it_recovers() {
     let [ClientEvent::EndpointDown { .. }, ClientEvent::EndpointUp { .. }] = &events[..] else { panic!("{events:?}") };
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_client_that_waits_for_answers_tries_another_endpoint_after_a_slow_failure() {
+    let cut_off = Mutex::new(None);
+    let client = scripted::busy_client(Duration::from_secs(7), move |asked| {
+        if asked.path.ends_with("/Status") {
+            return Ok(StatusResponse { leader: 1, ..StatusResponse::default() }.encode_to_vec());
+        }
+        // The endpoint that is asked first always fails.
+        let fails = *cut_off.lock().unwrap().get_or_insert_with(|| asked.endpoint.clone()) == asked.endpoint;
+        if fails { Err(EtcdError::Timeout.into()) } else { Ok(RangeResponse::default().encode_to_vec()) }
+    });
+    let client = client.call_timeout(Duration::from_secs(5)).wait_for_answers().build().unwrap();
+    client.set_endpoints(["a:1", "b:1"]).unwrap();
+    assert_eq!(soon(client.get("k")).await.unwrap(), None);
+}
+
 #[test]
 fn endpoints_are_probed_after_the_probers_runtime_ends() {
     let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();

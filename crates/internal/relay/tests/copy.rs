@@ -225,6 +225,29 @@ async fn a_restored_source_with_later_revisions_needs_a_new_copy() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_restored_source_that_differs_only_in_an_old_value_needs_a_new_copy() {
+    async fn source_with(value: &'static str) -> TestServer {
+        let source = TestServer::start_with(&["--stentor-cluster-id=0xc1"]).await.unwrap();
+        source.put("old", value).await.unwrap();
+        // More than the recent changes, which are compared separately.
+        for _ in 0..100 {
+            source.put("other", "v").await.unwrap();
+        }
+        source
+    }
+    let (original, disks) = (source_with("1").await, Disks::new());
+    let copy = Copy::start(&original, &disks).await;
+    copy.relay.ready().await;
+    copy.catch_up(&original).await;
+    copy.end(&disks).await;
+    let restored = source_with("2").await;
+    let mut copy = Copy::start(&restored, &disks).await;
+    let error = copy.failed().await;
+    assert!(matches!(error, CopyError::Restored(_)) && error.needs_new_copy(), "{error}");
+    copy.end(&disks).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_copy_has_older_history_and_survives_an_unreachable_source() {
     let source = TestServer::start().await.unwrap();
     for value in 0..20 {

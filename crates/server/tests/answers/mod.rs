@@ -13,6 +13,7 @@ use stentor_proto::etcdserverpb::{CompactionRequest, RangeRequest, RequestOp, Sn
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::harness::{TIMEOUT, TestMember, get, prefixed, put, quick_or_full, until};
+use crate::watch::client::{UNSENT_BYTES, metric};
 use client::{RANGE, RANGE_STREAM, SNAPSHOT, SlowCall, TXN, Taken};
 
 /// Memory budget in these tests.
@@ -231,6 +232,19 @@ async fn unread_snapshots_are_aborted() {
     sleep(Duration::from_secs(11)).await;
     until(finished).await;
     assert_eq!(call.finish().await, Taken::End("8".to_owned()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_last_chunk_of_an_aborted_snapshot_counts_until_it_is_dropped() {
+    let server = filled(3000).await;
+    let call = stalled(&server, SNAPSHOT, &SnapshotRequest {}).await;
+    sleep(Duration::from_secs(20)).await;
+    let held = metric(&server, UNSENT_BYTES);
+    assert!(held > 512 << 10, "{held}");
+    sleep(Duration::from_secs(11)).await;
+    assert_eq!(metric(&server, UNSENT_BYTES), held);
+    drop(call);
+    until(|| metric(&server, UNSENT_BYTES) == 0).await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -3,11 +3,13 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use prost::Message as _;
 use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
 use stentor_mvcc::engine::{Batch, Durability, Engine, EngineError, Family};
 use stentor_mvcc::{ChangeId, Error, Scrub, Store, verify};
 use stentor_proto::Revision;
 use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest};
+use stentor_proto::storagepb::Compaction;
 
 use super::{content, everything, open, options, put};
 
@@ -60,6 +62,20 @@ fn missing_records_are_reported() {
     assert!(store.put(PutRequest { ignore_value: true, ..put("a", "") }).is_err());
     store.put(put("a", "3")).unwrap();
     assert_eq!(content(&store), "a=3");
+}
+
+#[test]
+fn a_compacted_revision_beyond_the_store_is_refused() {
+    let disk = Disk::new();
+    let engine = Arc::new(MemoryEngine::open(&disk).unwrap());
+    let store = Store::open_shared(engine.clone(), options()).unwrap();
+    store.put(put("a", "1")).unwrap();
+    drop(store);
+    let mut batch = Batch::default();
+    batch.put(Family::Meta, b"compaction", Compaction { revision: 3, finished: 0, begun: 0 }.encode_to_vec());
+    engine.write(batch, Durability::Synced).unwrap();
+    let error = Store::open_shared(engine, options()).map(|_: Store| ()).unwrap_err();
+    assert!(error.to_string().contains("compacted beyond the store's revision 2"), "{error}");
 }
 
 /// Returns the number of times that a store has reported damage.
