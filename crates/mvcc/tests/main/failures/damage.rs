@@ -40,7 +40,7 @@ fn corrupt_blocks_are_reported_and_stop_writes() {
     let error = store.put(put("d", "1")).unwrap_err();
     assert!(error.is_damage(), "{error}");
     assert_eq!(store.view().range(&key("c")).unwrap().count, 1);
-    assert!(store.compact_step(100).is_err());
+    assert!(store.finish_compactions().is_err());
     drop(store);
     assert!(matches!(open(&disk).err(), Some(Error::Engine(EngineError::Corrupt(_)))));
     disk.repair();
