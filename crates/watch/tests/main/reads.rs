@@ -21,16 +21,25 @@ use crate::run::open;
 struct Counted {
     store: Arc<Store>,
     changes: Arc<AtomicUsize>,
+    /// The number of previous pairs that each read has returned.
+    pairs: Arc<Mutex<Vec<usize>>>,
+}
+
+impl Counted {
+    fn new(store: Arc<Store>, changes: &Arc<AtomicUsize>) -> Counted {
+        Counted { store, changes: changes.clone(), pairs: Arc::default() }
+    }
 }
 
 struct CountedView {
     view: View,
     changes: Arc<AtomicUsize>,
+    pairs: Arc<Mutex<Vec<usize>>>,
 }
 
 impl History for Counted {
     fn view(&self) -> Box<dyn HistoryView> {
-        Box::new(CountedView { view: self.store.view(), changes: self.changes.clone() })
+        Box::new(CountedView { view: self.store.view(), changes: self.changes.clone(), pairs: self.pairs.clone() })
     }
 }
 
@@ -56,7 +65,14 @@ impl HistoryView for CountedView {
     }
 
     fn pair_at(&self, key: &[u8], at: Revision) -> Result<Option<KeyValue>, Error> {
+        self.pairs.lock().unwrap().push(1);
         self.view.pair_at(key, at)
+    }
+
+    fn pairs_before(&self, changes: &[&Record], max_bytes: usize) -> Result<Vec<Option<Bytes>>, Error> {
+        let pairs = self.view.pairs_before(changes, max_bytes)?;
+        self.pairs.lock().unwrap().push(pairs.iter().flatten().count());
+        Ok(pairs)
     }
 }
 
@@ -90,7 +106,7 @@ fn changes_read(revisions: usize) -> usize {
     let changes = Arc::new(AtomicUsize::new(0));
     // Small chunks, so that many reads are needed.
     let options = HubOptions { chunk_bytes: 10_000, ..HubOptions::default() };
-    let hub = Hub::with_history(Arc::new(Counted { store, changes: changes.clone() }), tip, options);
+    let hub = Hub::with_history(Arc::new(Counted::new(store, &changes)), tip, options);
     let mut stream = WatchStream::open(&hub, StreamOptions::default());
     (0..WATCHERS).for_each(|n| stream.create(from(1, key(&format!("k{n}")))));
     assert_eq!(take_all(&mut stream, 1_000), revisions);
@@ -122,7 +138,7 @@ fn revisions_larger_than_memory_are_read_a_few_times() {
     store.put(PutRequest { key: "k".into(), ..PutRequest::default() }).unwrap();
     for (cache_bytes, fragment, most) in [(1 << 20, false, 3), (0, false, 5), (0, true, 8)] {
         let changes = Arc::new(AtomicUsize::new(0));
-        let history = Counted { store: store.clone(), changes: changes.clone() };
+        let history = Counted::new(store.clone(), &changes);
         let options = HubOptions { recent_bytes: 0, cache_bytes, ..HubOptions::default() };
         let hub = Hub::with_history(Arc::new(history), Tip { revision: deletion.next(), compacted: None }, options);
         let mut streams: Vec<_> = (0..3)
@@ -155,52 +171,12 @@ fn after_deletion(keys: usize, history: impl FnOnce(Arc<Store>) -> Arc<dyn Histo
 fn watchers_of_few_keys_read_little_of_a_large_revision() {
     const KEYS: usize = 20_000;
     let changes = Arc::new(AtomicUsize::new(0));
-    let (hub, deletion) = after_deletion(KEYS, |store| Arc::new(Counted { store, changes: changes.clone() }));
+    let (hub, deletion) = after_deletion(KEYS, |store| Arc::new(Counted::new(store, &changes)));
     let mut stream = WatchStream::open(&hub, StreamOptions::default());
     (0..50).for_each(|n| stream.create(from(deletion, key(&format!("k{:05}", n * 400 + 7)))));
     assert_eq!(take_all(&mut stream, 40_000), 50);
     let read = changes.load(Ordering::Relaxed);
     assert!(read < 2 * KEYS, "{read} changes");
-}
-
-/// A store that notes how many previous pairs each read has returned.
-#[derive(Clone)]
-struct PairReads(View, Arc<Mutex<Vec<usize>>>);
-
-impl History for PairReads {
-    fn view(&self) -> Box<dyn HistoryView> {
-        Box::new(self.clone())
-    }
-}
-
-impl HistoryView for PairReads {
-    fn revision(&self) -> Revision {
-        self.0.revision()
-    }
-
-    fn compacted(&self) -> Option<Revision> {
-        None
-    }
-
-    fn changes(
-        &self,
-        from: ChangeId,
-        to: Revision,
-        take: &mut dyn FnMut(Record) -> ControlFlow<()>,
-    ) -> Result<(), Error> {
-        HistoryView::changes(&self.0, from, to, take)
-    }
-
-    fn pair_at(&self, key: &[u8], at: Revision) -> Result<Option<KeyValue>, Error> {
-        self.1.lock().unwrap().push(1);
-        self.0.pair_at(key, at)
-    }
-
-    fn pairs_before(&self, changes: &[&Record], max_bytes: usize) -> Result<Vec<Option<Bytes>>, Error> {
-        let pairs = self.0.pairs_before(changes, max_bytes)?;
-        self.1.lock().unwrap().push(pairs.iter().flatten().count());
-        Ok(pairs)
-    }
 }
 
 /// Number of keys in [`pair_reads`].
@@ -213,9 +189,9 @@ fn pair_reads(watchers: usize, replace: fn(String) -> Write) -> Vec<usize> {
     (0..REPLACED).for_each(|n| drop(store.txn(txn_of(&[Write::Put(name(n), format!("{:1000}", name(n)))])).unwrap()));
     let first = store.view().revision().next().get();
     (0..REPLACED).rev().for_each(|n| drop(store.txn(txn_of(&[replace(name(n))])).unwrap()));
-    let (view, reads) = (store.view(), Arc::default());
-    let tip = Tip { revision: view.revision(), compacted: None };
-    let hub = Hub::with_history(Arc::new(PairReads(view, Arc::clone(&reads))), tip, HubOptions::default());
+    let tip = Tip { revision: store.view().revision(), compacted: None };
+    let history = Arc::new(Counted::new(store, &Arc::default()));
+    let hub = Hub::with_history(history.clone(), tip, HubOptions::default());
     let mut stream = WatchStream::open(&hub, StreamOptions::default());
     for n in 0..watchers {
         stream.create(WatchCreateRequest { prev_kv: true, ..from(first, range(&format!("{n}/"), &format!("{n}0"))) });
@@ -224,7 +200,7 @@ fn pair_reads(watchers: usize, replace: fn(String) -> Write) -> Vec<usize> {
     let right =
         events.filter(|event| event.prev_kv.as_ref().unwrap().value.starts_with(&event.kv.as_ref().unwrap().key));
     assert_eq!(right.count(), REPLACED);
-    reads.lock().unwrap().clone()
+    history.pairs.lock().unwrap().clone()
 }
 
 #[test]
