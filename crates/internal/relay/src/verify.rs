@@ -240,7 +240,7 @@ async fn compare_part(relay: &Relay, from: Bytes) -> Result<Option<Bytes>, Verif
     ours.next().map_or(Ok(next), |extra| Err(differs_in(&extra.key)))
 }
 
-/// Compares the pairs of consecutive keys. A range reads them from disk several times faster than single lookups.
+/// Compares the pairs of consecutive keys. Unlike single lookups, a range reads them from disk in parallel.
 fn compare_page(view: &View, theirs: &[KeyValue]) -> Result<(), VerifyError> {
     let Some((first, last)) = theirs.first().zip(theirs.last()) else { return Ok(()) };
     let range_end = [&last.key[..], &[0]].concat().into();

@@ -229,7 +229,7 @@ async fn a_restored_source_that_differs_only_in_an_old_value_needs_a_new_copy() 
     async fn source_with(value: &'static str) -> TestServer {
         let source = TestServer::start_with(&["--stentor-cluster-id=0xc1"]).await.unwrap();
         source.put("old", value).await.unwrap();
-        // More than the recent changes, which are compared separately.
+        // Pushes the key out of the recent changes, which are compared separately.
         for _ in 0..100 {
             source.put("other", "v").await.unwrap();
         }

@@ -163,7 +163,7 @@ impl Budget {
     }
 
     /// Returns whether a request must be refused that would make `client` hold `bytes`, of which `queued` are
-    /// responses. These only make a small call wait: a client that is reading a large list must still be able to write.
+    /// responses. Responses alone never get a small request refused, so a client can write while it reads a large list.
     fn refuses(&self, client: ClientId, bytes: usize, queued: usize) -> bool {
         // In a burst of large requests, a refusal is better than closing a connection that is making progress.
         bytes.saturating_sub(queued) > SMALL_BYTES

@@ -152,8 +152,8 @@ impl View {
         self.state.pair_of(&record).map(Some)
     }
 
-    /// Reads the [previous pairs](View::pair_before) of many changes together, which is several times faster if they are
-    /// on disk. Returns them encoded, in the order of `changes`.
+    /// Reads the [previous pairs](View::pair_before) of many changes together, in parallel if they are on disk.
+    /// Returns them encoded, in the order of `changes`.
     ///
     /// `None` means "not read", so [`View::pair_before`] has to answer for that change. This is the case once the pairs
     /// exceed `max_bytes`, and wherever a change hasn't simply replaced a put of an earlier revision.
@@ -223,7 +223,7 @@ impl View {
         self.scan(from, before, true)
     }
 
-    /// Like [`View::records_between`], which always `yields` the CPU now and then.
+    /// Like [`View::records_between`], but yields the CPU only if `yields` is set.
     pub(crate) fn scan(
         &self,
         from: ChangeId,

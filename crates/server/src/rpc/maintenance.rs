@@ -141,7 +141,7 @@ impl maintenance_server::Maintenance for MaintenanceService {
         let mut charge = request.extensions().get::<MemoryAccount>().cloned().unwrap_or_default().for_response();
         let mut snapshot = self.maintenance.snapshot(version::STENTOR_VERSION).await.map_err(store_status)?;
         info!(estimated_bytes = snapshot.remaining_bytes(), "sending a snapshot");
-        // One chunk is sent while the next one is read.
+        // Has room for a whole chunk, so that reading the next one overlaps with sending.
         let (parts, mut taken) = mpsc::channel(READ_BYTES / SEND_BYTES);
         let reading = async move {
             let sent = async {

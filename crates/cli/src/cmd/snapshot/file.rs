@@ -152,8 +152,8 @@ pub(super) fn failed(what: &str, path: &Path, error: &io::Error) -> Failure {
     Failure::new(Exit::Interrupted, format!("could not {what} {path} ({what} {path}: {})", io_text(error)))
 }
 
-/// A file that goes to its disk as it is written. Gigabytes that are synced at the end would stall a server on the same
-/// disk, and push its store out of the system's cache.
+/// Flushes a file to disk as it grows. Syncing gigabytes at the end would stall a server on the same disk, and evict
+/// its store from the page cache.
 pub(super) struct WriteBack {
     file: File,
     dirty_bytes: usize,

@@ -156,7 +156,7 @@ impl Compactor {
                     let begin = || ProgressLog::new("freeing the space of compacted history", "changes", 0);
                     progress.get_or_insert_with(begin).add(scanned as u64);
                     self.local.metrics.mvcc.db_compaction_keys.inc_by(deleted as u64);
-                    // A part of history in which little was replaced delays writes just as little.
+                    // Only deleting delays writes, so the pause is proportional to what was deleted.
                     let share = deleted.min(scanned) as f64 / scanned.max(1) as f64;
                     self.local.settings.compaction_sleep_interval.mul_f64(share)
                 }

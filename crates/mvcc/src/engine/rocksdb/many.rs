@@ -68,7 +68,7 @@ impl Drop for Helper<'_> {
 }
 
 /// Returns whether this thread has read from a disk since the last call, or true if the system doesn't tell. On a busy
-/// machine, lookups are slow without that, and helpers would only make it busier.
+/// machine, lookups are slow even from memory, and helpers would only make it busier.
 fn has_used_disk() -> bool {
     thread_local! {
         static READ_BYTES: Cell<u64> = const { Cell::new(0) };

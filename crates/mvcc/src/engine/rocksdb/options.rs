@@ -96,7 +96,7 @@ impl Options {
 /// Settings for tables of history that are written outside of the database.
 pub(super) fn table_options() -> DbOptions {
     let mut options = family_options(&Cache::new_lru_cache(0), 0);
-    // They go to the last level, so they need no filters.
+    // These tables are ingested into the last level, which needs no Bloom filters.
     options.set_block_based_table_factory(&table_format());
     options
 }
@@ -122,8 +122,8 @@ fn table_format() -> BlockBasedOptions {
 fn family_options(cache: &Cache, memtable_bytes: usize) -> DbOptions {
     let mut tables = table_format();
     tables.set_block_cache(cache);
-    // Tables with deletions overlap all of history, so a lookup would read a block of each one. In the last level it
-    // succeeds anyway.
+    // Tables with deletions overlap all of history, so without filters a lookup would read a block of each one. The
+    // last level gets none, since lookups that reach it almost always succeed.
     tables.set_bloom_filter(10.0, false);
     let mut options = DbOptions::default();
     options.set_optimize_filters_for_hits(true);
