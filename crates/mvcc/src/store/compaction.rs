@@ -9,7 +9,6 @@
 //! The only state is the position of the scan, and repeating a part has no effect, so the work can resume after a
 //! crash.
 
-use std::collections::VecDeque;
 use std::{mem, thread};
 
 use parking_lot::MutexGuard;
@@ -18,6 +17,7 @@ use stentor_proto::Revision;
 use crate::engine::Family;
 use crate::history::record;
 use crate::store::index_checkpoint::replay_cost;
+use crate::store::scanned_sizes::ScannedSizes;
 use crate::{ChangeId, Error, Extension, Record, Store, View, failpoints};
 
 /// Result of a step of reclaiming space.
@@ -79,9 +79,6 @@ const RETAINED_AT_ONCE: usize = 2_000;
 /// Number of records of the compacted revision that a step counts. It deletes nothing, so it can be longer than others.
 const RETAINED_PER_STEP: usize = 20_000;
 
-/// Maximum number of scanned records whose size is remembered. Each takes 24 bytes.
-const MAX_SCANNED: usize = 1 << 16;
-
 /// Decides whether reclaiming yields its CPU to writes. On a busy machine each yield can cost a time slice, so a compaction
 /// that always yielded would fall behind for good.
 #[derive(Clone, Copy)]
@@ -98,27 +95,6 @@ impl Pace {
 
     fn yields(self, history_cost: u64) -> bool {
         self.scanned / Pace::LEAD >= history_cost.saturating_sub(self.begun_at)
-    }
-}
-
-/// Sizes of the puts that a compaction has scanned last, in the order of history. Most of the records that it deletes
-/// are among them, and don't have to be read again.
-#[derive(Default)]
-struct ScannedSizes(VecDeque<(ChangeId, u64)>);
-
-impl ScannedSizes {
-    /// Leaves out tombstones, since they may be deleted before their successor is scanned.
-    fn add(&mut self, records: &[Record]) {
-        for record in records.iter().filter(|record| !record.is_delete()) {
-            if self.0.len() == MAX_SCANNED {
-                self.0.pop_front();
-            }
-            self.0.push_back((record.id, record.logical_bytes()));
-        }
-    }
-
-    fn get(&self, id: ChangeId) -> Option<u64> {
-        self.0.binary_search_by_key(&id, |(id, _)| *id).ok().map(|at| self.0[at].1)
     }
 }
 
@@ -187,8 +163,6 @@ impl<E: Extension> Store<E> {
             return self.compact_step(max_records);
         }
         let end = ChangeId::from(target.min(compactor.held)).max(from);
-        // A failed step drops the sizes: when it is repeated, some of these records are already gone.
-        let mut scanned = mem::take(&mut compactor.scanned);
         let mut pace = compactor.pace.unwrap_or(Pace { begun_at: self.history_cost(), scanned: 0 });
         let yields = pace.yields(self.history_cost());
         let records = some_records(view.scan(from, end, yields)?, max_records.max(1))?;
@@ -200,7 +174,10 @@ impl<E: Extension> Store<E> {
             return self.finish_compaction(compactor, view, target);
         };
         let next = last.id.next();
-        scanned.add(&records);
+        // A failed step drops the sizes: when it is repeated, some of these records are already gone.
+        let mut scanned = mem::take(&mut compactor.scanned);
+        // Tombstones are left out, since they may be deleted before their successor is scanned.
+        records.iter().filter(|record| !record.is_delete()).for_each(|put| scanned.push(put.id, put.logical_bytes()));
         pace.scanned += replay_cost(records.len() as u64, records.iter().map(Record::logical_bytes).sum());
         let sizes = replaced_sizes(&view, &records, &scanned, yields)?;
         let mut deleted = 0;
@@ -222,6 +199,7 @@ impl<E: Extension> Store<E> {
                 self.drop_history(&obsolete, &keys, target, end.revision)?;
             }
             failpoints::AFTER_COMPACTION_STEP.hit();
+            obsolete.iter().for_each(|(id, _)| scanned.remove(*id));
             deleted += obsolete.len();
             compactor.deleted_bytes += obsolete.iter().map(|(_, bytes)| bytes).sum::<u64>();
         }
@@ -244,7 +222,7 @@ impl<E: Extension> Store<E> {
     ) -> Result<CompactionStep, Error> {
         let (engine, logical_bytes) = (view.state().engine.clone(), view.logical_bytes());
         let counted = compactor.retained.take().filter(|counted| counted.next.revision == target);
-        let retained = counted.unwrap_or(Retained::new(target)).count(&view, RETAINED_PER_STEP)?;
+        let retained = counted.unwrap_or(Retained::new(target)).count(&view, &compactor.scanned, RETAINED_PER_STEP)?;
         if !retained.is_all {
             compactor.retained = Some(retained);
             return Ok(CompactionStep::Worked { scanned: RETAINED_PER_STEP, deleted: 0 });
@@ -306,7 +284,7 @@ impl Retained {
     }
 
     /// Counts about `most` more changes.
-    pub(crate) fn count(mut self, view: &View, most: usize) -> Result<Retained, Error> {
+    pub(super) fn count(mut self, view: &View, scanned: &ScannedSizes, most: usize) -> Result<Retained, Error> {
         let mut records = view.records_between(self.next, self.next.revision.next().into())?;
         let mut seen = 0;
         loop {
@@ -314,7 +292,7 @@ impl Retained {
             let Some(last) = some.last().filter(|_| seen < most) else {
                 return Ok(Retained { is_all: some.is_empty(), ..self });
             };
-            let sizes = replaced_sizes(view, &some, &ScannedSizes::default(), true)?;
+            let sizes = replaced_sizes(view, &some, scanned, true)?;
             self.bytes += obsolete(&some, &sizes).map(|(_, bytes)| bytes).sum::<u64>();
             self.next = last.id.next();
             seen += some.len();
@@ -405,14 +383,21 @@ mod tests {
         let disk = Disk::new();
         let store = Store::open(MemoryEngine::open(&disk).unwrap(), Default::default()).unwrap();
         let put = || store.put(PutRequest { key: "k".into(), ..Default::default() }).unwrap();
+        let compact = || {
+            store.compact(store.view().revision()).unwrap();
+            store.finish_compactions().unwrap();
+        };
         put();
         let (first, bytes) = (ChangeId::from(store.view().revision()), store.view().logical_bytes());
-        put();
-        put();
-        store.compact(store.view().revision()).unwrap();
-        assert_eq!(store.compact_step(1).unwrap(), CompactionStep::Worked { scanned: 1, deleted: 0 });
+        store.put(PutRequest { key: "l".into(), ..Default::default() }).unwrap();
+        compact();
         disk.damage(Family::History, &first.to_bytes());
-        assert_eq!(store.compact_step(1).unwrap(), CompactionStep::Worked { scanned: 1, deleted: 1 });
-        assert_eq!(store.view().logical_bytes(), 2 * bytes);
+        // The first compaction only counts the record as retained, and the second one deletes it.
+        for _ in 0..2 {
+            put();
+            compact();
+        }
+        assert_eq!(store.view().logical_bytes(), 3 * bytes);
+        assert_eq!(store.compactor.lock().scanned.get(first), None);
     }
 }

@@ -7,6 +7,7 @@ mod open;
 pub(crate) mod options;
 mod rebuild;
 pub(crate) mod runs;
+mod scanned_sizes;
 mod space;
 pub(crate) mod unfinished;
 pub(crate) mod upkeep;

@@ -14,6 +14,7 @@ use crate::read::state::{Epoch, State};
 use crate::store::compaction::Retained;
 use crate::store::index_checkpoint::LastCheckpoint;
 use crate::store::rebuild::{Rebuilt, Source};
+use crate::store::scanned_sizes::ScannedSizes;
 use crate::{Error, Extension, LogPosition, Published, View, meta};
 
 pub(crate) struct Opened<E> {
@@ -93,7 +94,8 @@ pub(crate) fn load<E: Extension>(
         cache: Arc::new(RecordCache::new(cache_bytes / 2)),
         lists: Arc::new(ListCache::new(cache_bytes / 2, evicted)),
     };
-    let retained = Retained::new(compaction_finished).count(&View::new(Arc::new(state.clone())), MAX_RETAINED_CHANGES);
+    let view = View::new(Arc::new(state.clone()));
+    let retained = Retained::new(compaction_finished).count(&view, &ScannedSizes::default(), MAX_RETAINED_CHANGES);
     let (retained_bytes, is_counted) =
         retained.map(|retained| (retained.bytes, retained.is_all)).unwrap_or_else(|error| {
             // Only watches need these events, so open the store anyway.
