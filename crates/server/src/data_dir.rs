@@ -27,6 +27,7 @@ use std::sync::Arc;
 use stentor_mvcc::Options as StoreOptions;
 use stentor_mvcc::engine::Engine;
 use stentor_mvcc::engine::rocksdb::{Options, RocksDbEngine};
+use stentor_mvcc::snapshot::Uncached;
 use stentor_node::{Joined, Node, Storage, begin_restored};
 use stentor_proto::snapshot::{BLOCK, HASH, read_restore};
 use stentor_proto::storagepb::Identity;
@@ -300,11 +301,11 @@ pub(crate) fn awaits_repair(storage: &Storage) -> Result<bool, DataDirError> {
 fn build(path: &Path, source: &Path, restoring: &Path) -> Result<(), DataDirError> {
     let failed = |cause| DataDirError::io(path, cause);
     files::unless_missing(fs::remove_dir_all(restoring)).map_err(failed)?;
-    let mut source = BufReader::with_capacity(1 << 20, File::open(source).map_err(failed)?);
+    let file = File::open(source).map_err(failed)?;
+    let mut source = BufReader::with_capacity(1 << 20, Uncached::new(&file));
     let unreadable = |cause| DataDirError::Restore { path: path.to_path_buf(), cause };
     let restore = read_restore(&mut source).map_err(|error| unreadable(error.into()))?.unwrap_or_default();
-    let len =
-        source.get_ref().metadata().and_then(|file| Ok(file.len() - source.stream_position()?)).map_err(failed)?;
+    let len = file.metadata().and_then(|file| Ok(file.len() - source.stream_position()?)).map_err(failed)?;
     let options = RestoreOptions {
         // A saved snapshot ends with its hash. A file copied in another way may lack it.
         trailer: len % BLOCK == HASH && !restore.skip_hash_check,

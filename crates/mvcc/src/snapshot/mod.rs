@@ -13,6 +13,7 @@ mod contents;
 mod frame;
 mod reader;
 mod restore;
+mod uncached;
 mod writer;
 
 use sha2::{Digest, Sha256};
@@ -23,6 +24,7 @@ use crate::engine::EngineError;
 pub use contents::{Content, SnapshotContents, verify};
 pub use reader::SnapshotReader;
 pub use restore::{RecordAction, RestoreOptions, Restored, restore, restore_with};
+pub use uncached::Uncached;
 pub use writer::SnapshotWriter;
 
 /// Errors of restoring a snapshot. The engine then contains an incomplete store, which can't be opened.

@@ -11,7 +11,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
-use stentor_mvcc::snapshot::verify;
+use stentor_mvcc::snapshot::{Uncached, verify};
 use stentor_proto::snapshot::{BLOCK, HASH};
 
 use super::Error;
@@ -172,7 +172,7 @@ impl Partial {
         file.sync_all().map_err(failed("write", &path))?;
         evict(&file);
         file.rewind().map_err(failed("read", &path))?;
-        let header = verify(&mut BufReader::new(&file)).map_err(Error::Unverified)?;
+        let header = verify(&mut BufReader::new(Uncached::new(&file))).map_err(Error::Unverified)?;
         evict(&file);
         Ok(header.revision)
     }

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::atomic::AtomicBool;
 
 use stentor_cli::snapshot::Format;
+use stentor_mvcc::snapshot::Uncached;
 
 use super::file::{Input, Partial, check, failed, verify};
 use crate::failure::{Exit, Failure, Result};
@@ -49,7 +50,7 @@ impl Export {
         let part = Partial::create(&target)?;
         let snapshot = input.source("converting", stop).map_err(|e| failed("open", source, &e))?;
         let snapshot = BufReader::with_capacity(1 << 20, snapshot);
-        let mut database = BufWriter::with_capacity(1 << 20, &part.file);
+        let mut database = BufWriter::with_capacity(1 << 20, Uncached::new(&part.file));
         let header = stentor_etcd_snapshot::export(snapshot, &mut database)
             .map_err(|e| Failure::new(Exit::Error, format!("cannot convert {}: {e}", source.display())))?;
         drop(database);

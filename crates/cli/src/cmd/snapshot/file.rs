@@ -2,14 +2,15 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind, IsTerminal as _, Read, Seek, SeekFrom, Write};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
-use stentor_cli::snapshot::{SnapshotError, Summary, summarize};
+use stentor_cli::snapshot::{MAGIC, SnapshotError, Summary, summarize};
 use stentor_etcd_snapshot::{EtcdSnapshot, ImportError};
+use stentor_mvcc::snapshot::Uncached;
 use tempfile::TempPath;
 
 use super::stopped;
@@ -18,9 +19,6 @@ use crate::progress::Bar;
 
 /// File name that stands for standard input or output.
 pub(super) const STANDARD: &str = "-";
-
-/// Number of bytes after which the system is asked to write a file to its disk.
-const WRITE_BACK_BYTES: usize = 2 << 20;
 
 /// An open snapshot, which can be read several times.
 pub(super) struct Input {
@@ -76,13 +74,17 @@ impl Input {
         file.rewind()?;
         let bar = Bar::bytes(what);
         bar.set_total(file.metadata()?.len());
-        Ok(Source { file, stop, bar })
+        // The pages of etcd's snapshots are read in any order, which is slow without the cache.
+        let mut start = [0; MAGIC.len()];
+        let is_sequential = file.read_exact_at(&mut start, 0).is_ok() && start == *MAGIC;
+        Ok(Source { file, uncached: is_sequential.then(|| Uncached::new(file)), stop, bar })
     }
 }
 
 /// A file with a progress bar. It can't be read any more after `stop` was set.
 pub(super) struct Source<'a> {
     file: &'a File,
+    uncached: Option<Uncached<&'a File>>,
     stop: &'a AtomicBool,
     bar: Bar,
 }
@@ -93,7 +95,10 @@ impl Read for Source<'_> {
         if self.stop.load(Ordering::Relaxed) {
             return Err(ErrorKind::Other.into());
         }
-        let len = self.file.read(buffer)?;
+        let len = match &mut self.uncached {
+            Some(file) => file.read(buffer)?,
+            None => self.file.read(buffer)?,
+        };
         self.bar.add(len as u64);
         Ok(len)
     }
@@ -150,35 +155,6 @@ pub(super) fn unreadable(path: &Path, error: &ImportError) -> Failure {
 pub(super) fn failed(what: &str, path: &Path, error: &io::Error) -> Failure {
     let path = path.display();
     Failure::new(Exit::Interrupted, format!("could not {what} {path} ({what} {path}: {})", io_text(error)))
-}
-
-/// Flushes a file to disk as it grows. Syncing gigabytes at the end would stall a server on the same disk, and evict
-/// its store from the page cache.
-pub(super) struct WriteBack {
-    file: File,
-    dirty_bytes: usize,
-}
-
-impl WriteBack {
-    pub(super) fn new(file: File) -> WriteBack {
-        WriteBack { file, dirty_bytes: 0 }
-    }
-}
-
-impl Write for WriteBack {
-    fn write(&mut self, data: &[u8]) -> io::Result<usize> {
-        if self.dirty_bytes >= WRITE_BACK_BYTES {
-            self.dirty_bytes = 0;
-            // This is only a hint, which pipes refuse. Linux starts to write the dirty pages, and drops the others.
-            #[cfg(target_os = "linux")]
-            let _ = rustix::fs::fadvise(&self.file, 0, None, rustix::fs::Advice::DontNeed);
-        }
-        self.file.write(data).inspect(|len| self.dirty_bytes += len)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        self.file.flush()
-    }
 }
 
 /// A file that is being written as `FILE.part`. It is removed unless it is [persisted](Partial::persist).

@@ -8,10 +8,11 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
 
 use stentor_cli::snapshot::Format;
+use stentor_mvcc::snapshot::Uncached;
 use stentor_proto::snapshot::{MEMBER_FILE, RESTORE_NOTE, encode_restore};
 use stentor_proto::storagepb::MemberRecord;
 
-use super::file::{Input, Partial, WriteBack, check, failed, open_etcd, sync_dir, unreadable, verify};
+use super::file::{Input, Partial, check, failed, open_etcd, sync_dir, unreadable, verify};
 use crate::failure::{Exit, Failure, Result};
 use crate::print::show;
 
@@ -185,7 +186,7 @@ const RESTORE: &str = "restore.snapshot";
 fn place(
     restore: &stentor_proto::storagepb::Restore,
     dir: &Path,
-    write_snapshot: impl FnOnce(&mut BufWriter<WriteBack>) -> Result<()>,
+    write_snapshot: impl FnOnce(&mut BufWriter<Uncached<&File>>) -> Result<()>,
 ) -> Result<()> {
     fs::DirBuilder::new().mode(0o700).recursive(true).create(dir).map_err(|e| failed("create", dir, &e))?;
     // The note comes first, so that no server takes the directory for a new one if this process is killed.
@@ -203,11 +204,11 @@ fn place(
 fn write_file(
     restore: &stentor_proto::storagepb::Restore,
     dir: &Path,
-    write_snapshot: impl FnOnce(&mut BufWriter<WriteBack>) -> Result<()>,
+    write_snapshot: impl FnOnce(&mut BufWriter<Uncached<&File>>) -> Result<()>,
 ) -> Result<()> {
     let part = Partial::create_new(&dir.join(RESTORE))?;
     let unwritten = |e: io::Error| failed("write", &part.path, &e);
-    let mut out = BufWriter::with_capacity(1 << 20, WriteBack::new(part.file.try_clone().map_err(unwritten)?));
+    let mut out = BufWriter::with_capacity(1 << 20, Uncached::new(&part.file));
     out.write_all(&encode_restore(restore)).map_err(unwritten)?;
     write_snapshot(&mut out)?;
     out.flush().map_err(unwritten)?;

@@ -8,10 +8,11 @@ use std::path::Path;
 use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
 use stentor_client::raw::{Error, SnapshotStream};
+use stentor_mvcc::snapshot::Uncached;
 use stentor_proto::etcdserverpb::SnapshotResponse;
 use tokio::sync::mpsc;
 
-use super::file::{Partial, STANDARD, WriteBack, failed};
+use super::file::{Partial, STANDARD, failed};
 use super::{kine, stopped, unless_interrupted};
 use crate::cmd::lease_holder::Interrupts;
 use crate::failure::{Exit, Failure, Result, io_text};
@@ -65,7 +66,7 @@ async fn fetch(out: File, unwritten: impl Fn(io::Error) -> Failure, session: &Se
     let (chunks, mut waiting) = mpsc::channel::<Bytes>(WAITING_CHUNKS);
     // On a thread, so that the connection stays alive while a disk or the reader of a pipe is slow.
     let writing = tokio::task::spawn_blocking(move || {
-        let mut verifier = Verifier::new(WriteBack::new(out));
+        let mut verifier = Verifier::new(Uncached::new(out));
         while let Some(data) = waiting.blocking_recv() {
             verifier.pass(&data)?;
         }
