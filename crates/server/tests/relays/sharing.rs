@@ -2,13 +2,19 @@
 
 use std::time::Duration;
 
-use futures::{StreamExt as _, stream};
+use futures::future::try_join_all;
+use futures::{StreamExt as _, TryStreamExt, stream};
 use http_body_util::BodyExt as _;
 use prost::Message;
 use stentor_grpc::framing;
+use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::lease_client::LeaseClient;
+use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use stentor_proto::etcdserverpb::request_op::Request;
-use stentor_proto::etcdserverpb::{DeleteRangeRequest, LeaseKeepAliveRequest, RangeRequest, RequestOp, TxnRequest};
+use stentor_proto::etcdserverpb::{
+    DeleteRangeRequest, LeaseKeepAliveRequest, RangeRequest, RequestOp, SnapshotRequest, TxnRequest,
+};
+use stentor_proto::historypb::VersionsRequest;
 use stentor_proto::v3electionpb::election_client::ElectionClient;
 use stentor_proto::v3electionpb::{CampaignRequest, LeaderRequest};
 use stentor_proto::v3lockpb::LockRequest;
@@ -20,8 +26,11 @@ use tonic::{Code, Status};
 use tower::ServiceExt as _;
 
 use super::{CLUSTER, Pair};
-use crate::harness::{TIMEOUT, TestMember, get, put};
-use crate::watch::client::{Watching, everything, from};
+use crate::auth::{log_in, set_up};
+use crate::harness::{TIMEOUT, TestMember, get, put, refused};
+use crate::watch::client::{UNSENT_BYTES, Watching, everything, from, metric};
+
+const SNAPSHOT: &str = "/etcdserverpb.Maintenance/Snapshot";
 
 /// Starts a call with these bytes as its requests. Returns the body of the answer unread.
 async fn call(channel: &Channel, path: &str, requests: Vec<u8>) -> Body {
@@ -50,7 +59,9 @@ async fn others_are_served(pair: &Pair) {
 
 #[tokio::test(start_paused = true)]
 async fn unread_answers_stop_only_their_client() {
-    let pair = Pair::start().await;
+    // The source has room for all answers, so no call waits there until the first ones count as stalled.
+    let source = TestMember::start(&[CLUSTER, "--stentor-max-answer-bytes=8GiB"]).await;
+    let pair = Pair::relay(source, |client| client).await;
     for key in ["big/1", "big/2", "big/3", "big/4", "big/5"] {
         pair.source.put(key, vec![0; 800_000]).await;
     }
@@ -69,6 +80,67 @@ async fn unread_answers_stop_only_their_client() {
     let answer = slow.collect().await.unwrap();
     assert_eq!(Status::from_header_map(answer.trailers().unwrap()).unwrap().code(), Code::Ok);
     assert!(answer.to_bytes().len() > 4_000_000);
+}
+
+/// Returns a relay whose source has 64 MiB of buffers, and much more data than the windows on the way can hold.
+async fn with_large_source() -> Pair {
+    let source = TestMember::start(&[CLUSTER, "--bcrypt-cost=4", "--stentor-max-buffer-bytes=64MiB"]).await;
+    for n in 0..16 {
+        source.put(&format!("big/{n}"), vec![n; 640_000]).await;
+    }
+    Pair::relay(source, |client| client.credentials("root", "root's")).await
+}
+
+/// Reads the rest of an answer, and returns its status.
+async fn code_of(answer: Body) -> Option<Code> {
+    Some(Status::from_header_map(answer.collect().await.unwrap().trailers()?)?.code())
+}
+
+#[tokio::test(start_paused = true)]
+async fn unread_snapshots_do_not_delay_the_large_reads_of_others() {
+    let pair = with_large_source().await;
+    let (attacker, mut unread) = (pair.relay.channel(), Vec::new());
+    for _ in 0..24 {
+        unread.push(call(&attacker, SNAPSHOT, framed(&SnapshotRequest {})).await);
+    }
+    // The clock is paused, so this ends when all snapshots have got as far as they can.
+    sleep(Duration::from_millis(100)).await;
+    let other = pair.relay.channel();
+    let versions = framed(&VersionsRequest { key: "big/0".into(), ..VersionsRequest::default() });
+    for (path, request) in [("/stentor.history.v1.History/Versions", versions), (SNAPSHOT, framed(&SnapshotRequest {}))]
+    {
+        let code = timeout(Duration::from_secs(1), async { code_of(call(&other, path, request).await).await });
+        assert_eq!(code.await.expect(path), Some(Code::Ok));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_caller_without_permission_displaces_no_snapshot() {
+    let pair = with_large_source().await;
+    set_up(pair.source.channel()).await;
+    let root = log_in(pair.relay.channel(), "root").await;
+    let (mut maintenance, mut snapshots) =
+        (MaintenanceClient::with_interceptor(pair.relay.channel(), root), Vec::new());
+    for _ in 0..4 {
+        snapshots.push(maintenance.snapshot(SnapshotRequest {}).await.unwrap().into_inner());
+    }
+    refused(MaintenanceClient::new(pair.relay.channel()).snapshot(SnapshotRequest {}).await, EtcdError::UserEmpty);
+    for snapshot in try_join_all(snapshots.into_iter().map(TryStreamExt::try_collect::<Vec<_>>)).await.unwrap() {
+        assert_eq!(snapshot.last().unwrap().remaining_bytes, 0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_answer_is_dropped_if_its_client_reads_nothing_for_30_seconds() {
+    let pair = with_large_source().await;
+    let start = async || call(&pair.relay.channel(), SNAPSHOT, framed(&SnapshotRequest {})).await;
+    let (paused, stalled) = (start().await, start().await);
+    sleep(Duration::from_secs(29)).await;
+    assert_eq!(code_of(paused).await, Some(Code::Ok));
+    assert!(metric(&pair.source, UNSENT_BYTES) > 0);
+    sleep(Duration::from_secs(2)).await;
+    assert_eq!(metric(&pair.source, UNSENT_BYTES), 0);
+    assert_eq!(code_of(stalled).await, Some(Code::Unavailable));
 }
 
 #[tokio::test(start_paused = true)]

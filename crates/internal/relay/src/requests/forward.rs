@@ -1,7 +1,7 @@
 //! Passes calls to the source and their answers back, as bytes: methods, messages and errors needn't be known here.
 //!
 //! All clients share a few connections to the source, so none of them may use up a connection's window or its streams,
-//! or make an endpoint look unhealthy.
+//! keep the source's memory for long, or make an endpoint look unhealthy.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -40,7 +40,15 @@ const SMALL_ANSWER_BYTES: usize = 16 << 10;
 /// Size in bytes below which received data is copied, since it would keep the connection's whole buffer in memory.
 const COPIED_BYTES: usize = 4 << 10;
 
-/// Message for a call that has lost its share.
+/// Maximum time for which a client may read nothing of a large answer, as on a member. The source frees its buffers for a
+/// call only when the relay reads or ends it.
+const STALL_TIME: Duration = Duration::from_secs(30);
+
+/// Maximum number of snapshots at a time. The source buffers megabytes for each, and makes all calls of a connection wait
+/// while it holds too much.
+const MAX_SNAPSHOTS: usize = 4;
+
+/// Message for a call that has stalled or lost its share.
 const REVOKED: &str = "stentor: this client uses too much of the relay's connections to its source: read answers faster, \
                        or keep fewer calls open";
 
@@ -56,7 +64,8 @@ impl Requests {
             return Status::from(EtcdError::NoLeader).into_http();
         };
         let client = request.extensions().get::<ClientId>().copied().unwrap_or_default();
-        let is_stream = methods::find(request.uri().path()).is_some_and(|method| method.kind.server_streams());
+        let method = methods::find(request.uri().path());
+        let is_stream = method.is_some_and(|method| method.kind.server_streams());
         let revoked = CancellationToken::new();
         let stream_share = self.stream_share(&connection, purpose, client, &revoked);
         let mut end_requests = None;
@@ -83,7 +92,10 @@ impl Requests {
             return Response::from_parts(parts, Body::empty());
         }
         connection.succeeded();
-        let held = Held { _stream_share: stream_share, _end_requests: end_requests };
+        // Only now, so that a caller whom the source refuses can't displace a backup.
+        let is_snapshot = method.is_some_and(|method| method.name == "Snapshot");
+        let snapshot_share = is_snapshot.then(|| self.snapshots.one_of(MAX_SNAPSHOTS, client, revoked.clone()));
+        let held = Held { _shares: [stream_share, snapshot_share], _end_requests: end_requests };
         let (mut frames, mut unread_bytes) = (frames(body, held), STREAM_WINDOW_BYTES as usize);
         if !is_stream {
             let (start, end) = receive_start(&mut frames).await;
@@ -98,8 +110,8 @@ impl Requests {
         // If the source limits the streams of a connection, answers that wait for clients may have half of them.
         let for_stream = connection.max_streams().map_or(0, |max| MAX_WAITING_BYTES / (max as usize / 2).max(2));
         let size = |frame: &Frame<Bytes>| frame.data_ref().map_or(0, Bytes::len);
-        let frames =
-            ReadAhead::start(frames, size, unread_bytes.max(for_stream), self.waiting_bytes.share(client, revoked));
+        let share = self.waiting_bytes.share(client, revoked);
+        let frames = ReadAhead::start(frames, size, unread_bytes.max(for_stream), Some(STALL_TIME), share);
         let frames = frames.map(|frame| frame.unwrap_or_else(|Discarded| trailers(&Status::unavailable(REVOKED))));
         Response::from_parts(parts, body_of(frames.boxed()))
     }
@@ -117,16 +129,13 @@ impl Requests {
             Purpose::Lease => &self.renewal_streams,
             Purpose::Call | Purpose::Bulk | Purpose::Watch => return None,
         };
-        let max = connection.max_streams()?;
-        let mut share = streams.share(client, revoked.clone());
-        share.resize(1, max as usize);
-        Some(share)
+        Some(streams.one_of(connection.max_streams()? as usize, client, revoked.clone()))
     }
 }
 
 /// Resources that a call holds until the source has sent its whole answer.
 struct Held {
-    _stream_share: Option<Share>,
+    _shares: [Option<Share>; 2],
     /// Ends the requests, which would otherwise keep the stream open.
     _end_requests: Option<DropGuard>,
 }

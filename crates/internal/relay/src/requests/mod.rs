@@ -70,6 +70,8 @@ pub struct Requests {
     /// Streams of the connections for waiting calls and for renewals, if the source limits them.
     waiting_streams: Shares,
     renewal_streams: Shares,
+    /// Snapshots that the source is sending.
+    snapshots: Shares,
     /// Task that asks the source about permissions. It ends with the last clone.
     _monitor: Arc<AbortOnDropHandle<()>>,
 }
@@ -88,6 +90,7 @@ impl Requests {
             waiting_bytes: Shares::default(),
             waiting_streams: Shares::default(),
             renewal_streams: Shares::default(),
+            snapshots: Shares::default(),
         }
     }
 

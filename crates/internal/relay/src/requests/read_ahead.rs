@@ -7,12 +7,15 @@ use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
+use futures::future::OptionFuture;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt as _};
 use parking_lot::Mutex;
 use stentor_client::raw::CONNECTION_WINDOW_BYTES;
 use tokio::sync::Notify;
+use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::shares::Share;
@@ -33,7 +36,8 @@ pub(super) struct ReadAhead<T> {
     _task: AbortOnDropHandle<()>,
 }
 
-/// Ends a [`ReadAhead`] whose client held the most of a resource that was short. Its waiting items were discarded.
+/// Ends a [`ReadAhead`] whose client has stalled, or held the most of a resource that was short. Its waiting items were
+/// discarded.
 pub(super) struct Discarded;
 
 struct Shared<T> {
@@ -52,16 +56,17 @@ struct Queue<T> {
 
 impl<T: Send + 'static> ReadAhead<T> {
     /// Starts to read `items`. While the queue is full, up to `unread_bytes` more may pile up in that stream, which
-    /// count towards `share` as well.
+    /// count towards `share` as well. The client has stalled if it takes nothing from a full queue for `stall_time`.
     pub(super) fn start(
         items: BoxStream<'static, T>,
         size: fn(&T) -> usize,
         unread_bytes: usize,
+        stall_time: Option<Duration>,
         share: Share,
     ) -> ReadAhead<T> {
         let queue = Queue { items: VecDeque::new(), bytes: 0, has_ended: false, reader: None };
         let shared = Arc::new(Shared { queue: Mutex::new(queue), taken: Notify::new() });
-        let task = tokio::spawn(shared.clone().fill(items, size, unread_bytes, share));
+        let task = tokio::spawn(shared.clone().fill(items, size, unread_bytes, stall_time, share));
         ReadAhead { shared, _task: AbortOnDropHandle::new(task) }
     }
 }
@@ -73,6 +78,7 @@ impl<T> Shared<T> {
         mut items: BoxStream<'static, T>,
         size: fn(&T) -> usize,
         unread_bytes: usize,
+        stall_time: Option<Duration>,
         mut share: Share,
     ) {
         let mut has_ended = false;
@@ -87,11 +93,7 @@ impl<T> Shared<T> {
             share.resize(waiting.min(MAX_WAITING_BYTES / 2), MAX_WAITING_BYTES);
             tokio::select! {
                 biased;
-                () = share.revoked() => {
-                    return self.change(|queue| {
-                        (queue.items, queue.bytes, queue.has_ended) = ([(Err(Discarded), 0)].into(), 0, true);
-                    });
-                }
+                () = share.revoked() => break,
                 item = items.next(), if !is_full && !has_ended => {
                     has_ended = item.is_none();
                     self.change(|queue| {
@@ -104,8 +106,10 @@ impl<T> Shared<T> {
                     });
                 }
                 () = self.taken.notified() => {}
+                Some(()) = OptionFuture::from(stall_time.filter(|_| is_full).map(sleep)) => break,
             }
         }
+        self.change(|queue| (queue.items, queue.bytes, queue.has_ended) = ([(Err(Discarded), 0)].into(), 0, true));
     }
 
     /// Changes the queue, and wakes its reader.

@@ -50,6 +50,13 @@ impl Shares {
         let key = Key { amount: 0, number: ledger.created };
         Share { shares: self.clone(), client, key, revoked }
     }
+
+    /// Returns a share with one of `count` equal things. If none is free, a share is revoked, which may be this one.
+    pub(super) fn one_of(&self, count: usize, client: ClientId, revoked: CancellationToken) -> Share {
+        let mut share = self.share(client, revoked);
+        share.resize(1, count);
+        share
+    }
 }
 
 impl Share {

@@ -110,6 +110,8 @@ impl Feed for SourceFeed {
                     items.boxed(),
                     size,
                     BUFFER_BYTES,
+                    // A watcher may pause for as long as it likes.
+                    None,
                     waiting_bytes.share(self.client, CancellationToken::new()),
                 )
             });
