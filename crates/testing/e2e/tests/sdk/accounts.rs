@@ -139,8 +139,8 @@ async fn watches_survive_a_changed_password(binary: &Path) -> Result<()> {
         let refused = async {
             loop {
                 match hurried.get("/task/1").await {
-                    // The server has not checked the password yet.
-                    Err(error) if error.kind() == ErrorKind::DeadlineExceeded => {}
+                    // The client has not reconnected, or the server has not checked the password yet.
+                    Err(error) if matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::DeadlineExceeded) => {}
                     result => break result,
                 }
             }
