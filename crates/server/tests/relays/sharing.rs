@@ -92,8 +92,8 @@ async fn with_large_source() -> Pair {
 }
 
 /// Reads the rest of an answer, and returns its status.
-async fn code_of(answer: Body) -> Option<Code> {
-    Some(Status::from_header_map(answer.collect().await.unwrap().trailers()?)?.code())
+async fn status_of(answer: Body) -> Status {
+    Status::from_header_map(answer.collect().await.unwrap().trailers().unwrap()).unwrap()
 }
 
 #[tokio::test(start_paused = true)]
@@ -109,8 +109,8 @@ async fn unread_snapshots_do_not_delay_the_large_reads_of_others() {
     let versions = framed(&VersionsRequest { key: "big/0".into(), ..VersionsRequest::default() });
     for (path, request) in [("/stentor.history.v1.History/Versions", versions), (SNAPSHOT, framed(&SnapshotRequest {}))]
     {
-        let code = timeout(Duration::from_secs(1), async { code_of(call(&other, path, request).await).await });
-        assert_eq!(code.await.expect(path), Some(Code::Ok));
+        let status = timeout(Duration::from_secs(1), async { status_of(call(&other, path, request).await).await });
+        assert_eq!(status.await.expect(path).code(), Code::Ok);
     }
 }
 
@@ -136,11 +136,12 @@ async fn an_answer_is_dropped_if_its_client_reads_nothing_for_30_seconds() {
     let start = async || call(&pair.relay.channel(), SNAPSHOT, framed(&SnapshotRequest {})).await;
     let (paused, stalled) = (start().await, start().await);
     sleep(Duration::from_secs(29)).await;
-    assert_eq!(code_of(paused).await, Some(Code::Ok));
+    assert_eq!(status_of(paused).await.code(), Code::Ok);
     assert!(metric(&pair.source, UNSENT_BYTES) > 0);
     sleep(Duration::from_secs(2)).await;
     assert_eq!(metric(&pair.source, UNSENT_BYTES), 0);
-    assert_eq!(code_of(stalled).await, Some(Code::Unavailable));
+    let status = status_of(stalled).await;
+    assert!(status.code() == Code::Unavailable && status.message().contains("from the source"), "{status}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -52,6 +52,10 @@ const MAX_SNAPSHOTS: usize = 4;
 const REVOKED: &str = "stentor: this client uses too much of the relay's connections to its source: read answers faster, \
                        or keep fewer calls open";
 
+/// The same for a snapshot, whose client may have done nothing wrong.
+const SNAPSHOT_REVOKED: &str = "stentor: the relay has ended this snapshot, because it forwards too many at once or this one \
+                                wasn't read: try again later, or take the snapshot from the source";
+
 type Frames = BoxStream<'static, Frame<Bytes>>;
 
 impl Requests {
@@ -112,7 +116,8 @@ impl Requests {
         let size = |frame: &Frame<Bytes>| frame.data_ref().map_or(0, Bytes::len);
         let share = self.waiting_bytes.share(client, revoked);
         let frames = ReadAhead::start(frames, size, unread_bytes.max(for_stream), Some(STALL_TIME), share);
-        let frames = frames.map(|frame| frame.unwrap_or_else(|Discarded| trailers(&Status::unavailable(REVOKED))));
+        let reason = if is_snapshot { SNAPSHOT_REVOKED } else { REVOKED };
+        let frames = frames.map(move |frame| frame.unwrap_or_else(|Discarded| trailers(&Status::unavailable(reason))));
         Response::from_parts(parts, body_of(frames.boxed()))
     }
 
