@@ -82,7 +82,7 @@ async fn unread_answers_stop_only_their_client() {
     assert!(answer.to_bytes().len() > 4_000_000);
 }
 
-/// Returns a relay whose source has 64 MiB of buffers, and much more data than the windows on the way can hold.
+/// Starts a relay and a source with 64 MiB of buffers. A snapshot of the source exceeds the flow-control windows.
 async fn with_large_source() -> Pair {
     let source = TestMember::start(&[CLUSTER, "--bcrypt-cost=4", "--stentor-max-buffer-bytes=64MiB"]).await;
     for n in 0..16 {

@@ -52,7 +52,7 @@ const MAX_SNAPSHOTS: usize = 4;
 const REVOKED: &str = "stentor: this client uses too much of the relay's connections to its source: read answers faster, \
                        or keep fewer calls open";
 
-/// The same for a snapshot, whose client may have done nothing wrong.
+/// Message for a snapshot that has stalled or lost its share. Other clients' backups can cause this, so the advice differs.
 const SNAPSHOT_REVOKED: &str = "stentor: the relay has ended this snapshot, because it forwards too many at once or this one \
                                 wasn't read: try again later, or take the snapshot from the source";
 
@@ -96,7 +96,7 @@ impl Requests {
             return Response::from_parts(parts, Body::empty());
         }
         connection.succeeded();
-        // Only now, so that a caller whom the source refuses can't displace a backup.
+        // The share is taken after the source has accepted the call, so an unauthorized caller can't displace a backup.
         let is_snapshot = method.is_some_and(|method| method.name == "Snapshot");
         let snapshot_share = is_snapshot.then(|| self.snapshots.one_of(MAX_SNAPSHOTS, client, revoked.clone()));
         let held = Held { _shares: [stream_share, snapshot_share], _end_requests: end_requests };

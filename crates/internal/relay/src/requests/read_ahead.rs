@@ -36,8 +36,7 @@ pub(super) struct ReadAhead<T> {
     _task: AbortOnDropHandle<()>,
 }
 
-/// Ends a [`ReadAhead`] whose client has stalled, or held the most of a resource that was short. Its waiting items were
-/// discarded.
+/// Last item of a [`ReadAhead`] whose queue was discarded, because the client stalled or its share was revoked.
 pub(super) struct Discarded;
 
 struct Shared<T> {

@@ -51,7 +51,7 @@ impl Shares {
         Share { shares: self.clone(), client, key, revoked }
     }
 
-    /// Returns a share with one of `count` equal things. If none is free, a share is revoked, which may be this one.
+    /// Takes one of `count` slots. If none is free, a share is revoked, which may be the new one.
     pub(super) fn one_of(&self, count: usize, client: ClientId, revoked: CancellationToken) -> Share {
         let mut share = self.share(client, revoked);
         share.resize(1, count);
