@@ -81,8 +81,12 @@ impl Done {
 
     /// Fails unless every response was correct and no call was refused.
     pub(crate) fn all_right(self) -> Result<Done> {
-        ensure!(self.wrong == 0, "{} of {} responses were wrong", self.wrong, self.calls);
         ensure!(self.refused == 0, "{} calls were refused", self.refused);
+        self.none_wrong()
+    }
+
+    fn none_wrong(self) -> Result<Done> {
+        ensure!(self.wrong == 0, "{} of {} responses were wrong", self.wrong, self.calls);
         Ok(self)
     }
 }
@@ -161,7 +165,7 @@ impl Clients {
     }
 }
 
-/// Clients that always do the same work at the same pace, and whose calls must all succeed.
+/// Clients that always do the same work at the same pace, and whose responses must all be correct.
 pub(crate) struct Writers {
     clients: Clients,
     work: Work,
@@ -178,8 +182,14 @@ impl Writers {
     }
 
     pub(crate) async fn during<T>(&self, other: impl Future<Output = Result<T>>) -> Result<(Done, T)> {
-        let (done, other) = self.clients.during(&self.work, self.pace, other).await?;
+        let (done, other) = self.during_stall(other).await?;
         Ok((done.all_right()?, other))
+    }
+
+    /// Like [`Writers::during`], but calls may be refused. Those have no latency in the result.
+    pub(crate) async fn during_stall<T>(&self, other: impl Future<Output = Result<T>>) -> Result<(Done, T)> {
+        let (done, other) = self.clients.during(&self.work, self.pace, other).await?;
+        Ok((done.none_wrong()?, other))
     }
 }
 

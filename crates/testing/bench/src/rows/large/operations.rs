@@ -24,7 +24,7 @@ use crate::account;
 use crate::figures::Unit;
 use crate::load::TIMEOUT;
 use crate::load::clients::{Clients, Done, Pace, Until, Writers};
-use crate::load::connection::{Body, Call, framed};
+use crate::load::connection::{Body, Call, Refused, framed};
 use crate::load::keys::{Keys, shuffled};
 use crate::load::work::Work;
 use crate::rows::memory::with_peak;
@@ -277,23 +277,46 @@ async fn page(store: &Store) -> Result<f64> {
     Ok(clients.run(&work, Until::Count(1)).await?.elapsed.as_secs_f64())
 }
 
+/// Deletes the keys before `store.first` with one request, and waits until they are gone.
+///
+/// Returns false if the request has timed out. The server still applies it then.
+async fn delete_first_keys(store: &Store) -> Result<bool> {
+    let keys = &store.objects.keys;
+    let request = DeleteRangeRequest { key: keys.get(0), range_end: keys.get(store.first), prev_kv: false };
+    let call = Call::connect(store.target.endpoint(), "KV/DeleteRange").await?;
+    match limited(call.send(&request)).await {
+        Ok(DeleteRangeResponse { deleted, .. }) => {
+            ensure!(deleted == store.first.cast_signed(), "{deleted} keys were deleted, not {}", store.first);
+            Ok(true)
+        }
+        Err(error) if error.downcast_ref::<Refused>().is_some_and(Refused::is_busy) => {
+            store.serving(&store.target, 0, true).await.context(error)?;
+            Ok(false)
+        }
+        Err(error) => Err(error),
+    }
+}
+
 /// Deletes the first half of the keys with one request, and frees their space.
 async fn delete(store: &mut Store, baseline: &Baseline, costs: &mut Costs) -> Result<()> {
     store.rest().await?;
-    let (keys, half, writers) = (&store.objects.keys, store.end / 2, puts(store).await?);
-    let request = DeleteRangeRequest { key: keys.get(0), range_end: keys.get(half), prev_kv: false };
-    let (call, before) = (Call::connect(store.target.endpoint(), "KV/DeleteRange").await?, store.target.resident()?);
+    store.first = store.end / 2;
+    let (writers, before) = (puts(store).await?, store.target.resident()?);
     let delete = async {
-        let response = timed(limited(call.send::<DeleteRangeResponse>(&request))).await?;
+        let result = timed(delete_first_keys(store)).await?;
         // Writes may also stall after the response.
         sleep(store.size.phase()).await;
-        Ok(response)
+        Ok(result)
     };
-    let (puts, ((response, took), peak)) = writers.during(with_peak(&store.target, delete)).await?;
-    ensure!(response.deleted == half.cast_signed(), "{} keys were deleted, not {half}", response.deleted);
-    store.first = half;
+    let (puts, ((is_answered, took), peak)) = writers.during_stall(with_peak(&store.target, delete)).await?;
+    let mut slowest = puts.latency.micros(100.0) / 1e6;
+    if puts.refused > 0 {
+        // Their clients had to wait until the end, which the latencies don't show.
+        slowest = slowest.max(took.as_secs_f64());
+    }
     costs.time("deleting half", took);
-    costs.growing("deleting half: slowest put", Unit::Seconds, puts.latency.micros(100.0) / 1e6);
+    costs.growing("deleting half: slowest put", Unit::Seconds, slowest);
+    costs.push("deleting half: failed requests", Unit::Count, (puts.refused + u64::from(!is_answered)) as f64);
     costs.growing("deleting half: more memory", Unit::Bytes, (peak - before).max(0.0));
 
     store.rest().await?;

@@ -23,6 +23,7 @@ pub(super) const GOALS: &[Goal] = &[
     Goal("restart after kill -9, per million keys", AtMost(0.625)),
     Goal("first page, cold page cache", AtMost(0.4)),
     Goal("deleting half: slowest put, per million keys", AtMost(0.375)),
+    Goal("deleting half: failed requests", AtMost(0.0)),
     Goal("deleting half: more memory, per million keys", AtMost(100e6)),
     Goal("compaction: put p99 / alone", AtMost(3.0)),
     Goal("swaps in the worst period / wanted", AtLeast(0.99)),

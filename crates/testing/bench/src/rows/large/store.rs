@@ -127,7 +127,7 @@ impl Store {
         Ok(answer.revision)
     }
 
-    /// Waits until a starting `member` answers a read with all objects and at least this revision.
+    /// Waits until `member` answers a read with all objects and at least this revision.
     pub(super) async fn serving(&self, member: &Target, revision: i64, serializable: bool) -> Result<()> {
         let serves = async {
             loop {
@@ -144,7 +144,10 @@ impl Store {
         };
         let result = limited(serves).await;
         result.with_context(|| {
-            format!("no start; the log ends:\n{}", member.server().map(Server::log_tail).unwrap_or_default())
+            format!(
+                "the server doesn't serve the expected keys; its log ends:\n{}",
+                member.server().map(Server::log_tail).unwrap_or_default()
+            )
         })
     }
 
