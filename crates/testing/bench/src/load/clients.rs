@@ -165,7 +165,7 @@ impl Clients {
     }
 }
 
-/// Clients that always do the same work at the same pace, and whose responses must all be correct.
+/// Clients with fixed work and pace. An incorrect response is an error.
 pub(crate) struct Writers {
     clients: Clients,
     work: Work,
