@@ -10,6 +10,7 @@ use super::super::parse::format::{self, Format};
 use super::super::{BlobWriter, EngineError};
 use super::errors::io_error;
 use super::manifest::{NOTE_FILE, Note};
+use super::trash::Intake;
 
 /// The file with the format version. Written before anything else.
 const FORMAT_FILE: &str = "FORMAT";
@@ -25,6 +26,8 @@ pub(super) struct Directory {
     is_new: bool,
     /// Set once the database is open, so that a failed attempt changes nothing.
     note: Mutex<Option<Note>>,
+    /// Held while a blob is opened or replaced.
+    blobs: Mutex<()>,
     _lock: Lock,
 }
 
@@ -81,7 +84,7 @@ impl Directory {
         if !is_new {
             Note::read(&path)?.unwrap_or_default().check(&path)?;
         }
-        Ok(Directory { path, is_new, note: Mutex::new(None), _lock: lock })
+        Ok(Directory { path, is_new, note: Mutex::new(None), blobs: Mutex::new(()), _lock: lock })
     }
 
     /// Returns whether a database may be created.
@@ -118,26 +121,32 @@ impl Directory {
     }
 
     /// Replaces a blob atomically.
-    pub(super) fn save_blob(&self, name: &str, write: &mut BlobWriter<'_>) -> Result<(), EngineError> {
+    pub(super) fn save_blob(&self, name: &str, write: &mut BlobWriter<'_>, trash: &Intake) -> Result<(), EngineError> {
         let path = self.blob(name);
         let temporary = path.with_extension("tmp");
         let mut run = || -> io::Result<()> {
             let mut file = BufWriter::with_capacity(256 << 10, Paced { file: File::create(&temporary)?, unsynced: 0 });
             write(&mut file)?;
-            file.into_inner()?.file.sync_all()?;
-            fs::rename(&temporary, &path)
+            file.into_inner()?.file.sync_all()
         };
-        if let Err(error) = run() {
+        let failed = |error| {
             // The earlier blob remains. A leftover temporary file only takes space, and is overwritten the next time.
             let _ = fs::remove_file(&temporary);
-            return Err(io_error("write", &temporary, &error));
-        }
-        sync_directory(&self.path)
+            io_error("write", &temporary, &error)
+        };
+        run().map_err(failed)?;
+        let _no_reader_between = self.blobs.lock();
+        trash.replacing(&path, || {
+            fs::rename(&temporary, &path).map_err(failed)?;
+            sync_directory(&self.path)
+        })
     }
 
     pub(super) fn load_blob(&self, name: &str) -> Result<Option<File>, EngineError> {
         let path = self.blob(name);
-        match File::open(&path) {
+        let _no_replacement_between = self.blobs.lock();
+        // The lock keeps the trash from truncating the file if it is replaced.
+        match File::open(&path).and_then(|file| file.lock_shared().map(|()| file)) {
             Ok(file) => Ok(Some(file)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(io_error("open", &path, &error)),

@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use super::super::EngineError;
 use super::super::failure::Failure;
 use super::errors::{from_text, is_no_space};
+use super::trash::Intake;
 
 /// Time for which an ENOSPC error counts as current: RocksDB retries every five seconds.
 const FULL_TIME: Duration = Duration::from_secs(10);
@@ -35,10 +36,13 @@ impl BackgroundError {
         BackgroundError(Arc::new(Errors { failure, ..Errors::default() }))
     }
 
-    /// Returns the logger that detects these errors.
-    pub(super) fn logger(&self) -> InfoLogger {
+    /// Returns the logger that detects these errors, and tells `trash` about tables.
+    pub(super) fn logger(&self, trash: Intake) -> InfoLogger {
         let error = self.clone();
-        InfoLogger::new_callback_logger(LogLevel::Info, move |level, message| error.message(level, message.trim_end()))
+        InfoLogger::new_callback_logger(LogLevel::Info, move |level, message| {
+            trash.follow(message);
+            error.message(level, message.trim_end());
+        })
     }
 
     fn message(&self, level: LogLevel, message: &str) {

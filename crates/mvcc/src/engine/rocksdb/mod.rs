@@ -9,6 +9,7 @@ mod many;
 mod options;
 mod read;
 mod torn;
+mod trash;
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -29,6 +30,7 @@ use log::BackgroundError;
 use many::Helpers;
 pub use options::Options;
 use options::family_name;
+use trash::Trash;
 
 const FAMILIES: [Family; 2] = [Family::History, Family::Meta];
 
@@ -67,6 +69,7 @@ pub struct RocksDbEngine {
     persisted: AtomicU64,
     failed: Failure,
     background: BackgroundError,
+    trash: Trash,
     /// Declared last, so that the directory stays locked until the database is closed.
     directory: Directory,
 }
@@ -102,7 +105,9 @@ impl RocksDbEngine {
         database.create_missing_column_families(directory.is_new());
         let failed = Failure::default();
         let background = BackgroundError::new(failed.clone());
-        database.set_info_logger(background.logger());
+        let trash = Trash::start(directory.path(), options.trash_descriptors().into())
+            .map_err(|error| io_error("start a thread for", directory.path(), &error))?;
+        database.set_info_logger(background.logger(trash.intake().clone()));
         let open = |database: &::rocksdb::Options| {
             DB::open_cf_descriptors(database, directory.path(), options.families()).map_err(engine_error)
         };
@@ -139,6 +144,7 @@ impl RocksDbEngine {
             persisted: AtomicU64::new(0),
             failed,
             background,
+            trash,
             directory,
         };
         engine.directory.opened()?;
@@ -351,7 +357,7 @@ impl Engine for RocksDbEngine {
     }
 
     fn save_blob(&self, name: &str, write: &mut BlobWriter<'_>) -> Result<(), EngineError> {
-        self.directory.save_blob(name, write)
+        self.directory.save_blob(name, write, self.trash.intake())
     }
 
     fn load_blob(&self, name: &str) -> Result<Option<Box<dyn io::Read + Send>>, EngineError> {

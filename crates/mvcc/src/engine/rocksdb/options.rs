@@ -46,13 +46,19 @@ impl Options {
         Options { write_ahead_log: false, ..Options::default() }
     }
 
+    /// Returns how many of the open tables may be those that are being deleted. The maximum limits the space that waits
+    /// to be freed.
+    pub(super) fn trash_descriptors(&self) -> u16 {
+        (self.max_open_tables / 15).min(33)
+    }
+
     /// Database-wide settings.
     pub(super) fn database(&self) -> DbOptions {
         let mut options = DbOptions::default();
         options.set_paranoid_checks(true);
         // Uses one job for flushing and one for compaction. More jobs would compete with the server for CPU.
         options.set_max_background_jobs(2);
-        options.set_max_open_files(i32::from(self.max_open_tables.max(16)));
+        options.set_max_open_files(i32::from((self.max_open_tables - self.trash_descriptors()).max(16)));
         options.set_skip_stats_update_on_db_open(true);
         // Finishing a scan must not delete files in the reader's thread.
         options.set_avoid_unnecessary_blocking_io(true);

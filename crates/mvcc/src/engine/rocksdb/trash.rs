@@ -1,0 +1,226 @@
+//! Frees the space of deleted files in small pieces.
+//!
+//! A file system that is mounted with `discard` tells the disk about the blocks that it frees. For a whole table, that can
+//! block the disk for tens of milliseconds, and with it every sync of a log. So we keep a file open while it is deleted,
+//! and then truncate it step by step. If the process ends, the kernel frees the rest.
+//!
+//! The crate `rocksdb` offers neither RocksDB's own slow deletion nor its event listeners, so the tables that will be
+//! deleted are taken from its log. A table that we miss is only freed at once.
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::mpsc::{self, SyncSender};
+use std::thread::{self, JoinHandle};
+use std::time::Instant;
+use std::{io, iter};
+
+use parking_lot::Mutex;
+
+/// Number of bytes that are freed at a time.
+const PIECE_BYTES: u64 = 2 << 20;
+
+/// Owns the thread that truncates deleted files. Dropping it frees the rest without pauses.
+pub(super) struct Trash {
+    intake: Intake,
+    thread: Option<JoinHandle<()>>,
+}
+
+/// Passes files on to a [`Trash`].
+#[derive(Clone)]
+pub(super) struct Intake(Arc<Shared>);
+
+struct Shared {
+    directory: PathBuf,
+    capacity: usize,
+    /// Tables that compactions have read and that still exist, by their numbers.
+    inputs: Mutex<HashMap<u64, File>>,
+    /// `None` once the trash is dropped.
+    deleted: Mutex<Option<SyncSender<File>>>,
+}
+
+impl Trash {
+    /// Starts the thread for the tables in `directory`. At most `descriptors` files are open for it, but at least one.
+    pub(super) fn start(directory: &Path, descriptors: usize) -> io::Result<Trash> {
+        // Half are for inputs, and the others wait for the thread.
+        let capacity = descriptors.saturating_sub(1) / 2;
+        let (sender, deleted) = mpsc::sync_channel::<File>(capacity);
+        let (directory, inputs) = (directory.to_owned(), Mutex::default());
+        let intake = Intake(Arc::new(Shared { directory, capacity, inputs, deleted: Mutex::new(Some(sender)) }));
+        let shared = Arc::clone(&intake.0);
+        let thread = thread::Builder::new().name("trash".to_owned()).spawn(move || {
+            for file in deleted {
+                if let Err(error) = truncate(&file, || shared.deleted.lock().is_some()) {
+                    tracing::debug!(%error, "can't truncate a deleted file, so its space is freed at once");
+                }
+            }
+        })?;
+        Ok(Trash { intake, thread: Some(thread) })
+    }
+
+    pub(super) fn intake(&self) -> &Intake {
+        &self.intake
+    }
+}
+
+impl Drop for Trash {
+    fn drop(&mut self) {
+        self.intake.0.inputs.lock().clear();
+        *self.intake.0.deleted.lock() = None;
+        // A panic of the thread has been printed, and leaves nothing to clean up.
+        let _ = self.thread.take().map(JoinHandle::join);
+    }
+}
+
+impl Intake {
+    /// Runs `replace`, and frees the file that was at `path` gradually. `replace` must be durable, or a power failure could
+    /// bring back a truncated file.
+    pub(super) fn replacing<E>(&self, path: &Path, replace: impl FnOnce() -> Result<(), E>) -> Result<(), E> {
+        let old = open_large(path);
+        replace()?;
+        old.into_iter().for_each(|file| self.free(file));
+        Ok(())
+    }
+
+    /// Follows a message of RocksDB's log. Must be called before RocksDB goes on.
+    pub(super) fn follow(&self, message: &str) {
+        let Shared { directory, capacity, inputs, .. } = &*self.0;
+        let mut inputs_to_open = compaction_inputs(message);
+        while let Some(number) = inputs_to_open.next().filter(|_| inputs.lock().len() < *capacity) {
+            let table = open_large(&directory.join(format!("{number:06}.sst")));
+            inputs.lock().extend(table.map(|table| (number, table)));
+        }
+        if let Some(table) = deleted_table(message).and_then(|number| inputs.lock().remove(&number)) {
+            self.free(table);
+        }
+    }
+
+    /// If too many files are waiting, this one is freed at once: space matters more than latency then.
+    fn free(&self, file: File) {
+        let sender = self.0.deleted.lock().clone();
+        let _ = sender.map(|sender| sender.try_send(file));
+    }
+}
+
+/// Opens a file for truncating, unless it is too small for that to matter.
+fn open_large(path: &Path) -> Option<File> {
+    let is_large = path.metadata().is_ok_and(|file| file.len() > PIECE_BYTES);
+    is_large.then(|| File::options().write(true).open(path).ok()).flatten()
+}
+
+/// Empties a deleted file. While `pauses` returns true, it leaves the disk to others for half of the time.
+fn truncate(file: &File, pauses: impl Fn() -> bool) -> io::Result<()> {
+    let metadata = file.metadata()?;
+    // The content must remain if the file has another name, as in a backup with hard links, or a reader has locked it.
+    if metadata.nlink() > 0 || file.try_lock().is_err() {
+        return Ok(());
+    }
+    let shorter = |len: &u64| (*len > 0).then(|| len.saturating_sub(PIECE_BYTES));
+    for len in iter::successors(shorter(&metadata.len()), shorter) {
+        let start = Instant::now();
+        file.set_len(len)?;
+        if pauses() {
+            thread::sleep(start.elapsed());
+        }
+    }
+    Ok(())
+}
+
+/// Returns the numbers of the tables that a compaction begins to read, if the message announces one.
+fn compaction_inputs(message: &str) -> impl Iterator<Item = u64> {
+    let event = message.split_once(r#""event": "compaction_started""#).map_or("", |(_, event)| event);
+    let levels = event.split(r#""files_L"#).skip(1).filter_map(|level| level.split(['[', ']']).nth(1));
+    levels.flat_map(|numbers| numbers.split(", ")).filter_map(|number| number.parse().ok())
+}
+
+/// Returns the number of the table whose deletion the message reports.
+fn deleted_table(message: &str) -> Option<u64> {
+    let (_, event) = message.split_once(r#""event": "table_file_deletion", "file_number": "#)?;
+    event.split(',').next()?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::io::Read as _;
+
+    use super::super::{Options, RocksDbEngine};
+    use super::*;
+    use crate::engine::{Batch, Durability, Engine, Family, Read};
+
+    const LARGE: usize = 3 * PIECE_BYTES as usize / 2;
+
+    fn len(file: &File) -> usize {
+        file.metadata().unwrap().len() as usize
+    }
+
+    fn tables(directory: &Path) -> Vec<PathBuf> {
+        let files = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
+        files.filter(|path| path.extension().is_some_and(|extension| extension == "sst")).collect()
+    }
+
+    /// Also fails if a new version of RocksDB words its messages differently.
+    #[test]
+    fn merged_tables_are_truncated_unless_they_have_another_name() {
+        let (directory, backup) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let engine = RocksDbEngine::open(directory.path(), &Options::replayed()).unwrap();
+        let mut value = vec![0; LARGE];
+        File::open("/dev/urandom").unwrap().read_exact(&mut value).unwrap();
+        for _ in 0..3 {
+            let mut batch = Batch::default();
+            batch.put(Family::History, "key", &value);
+            // Makes the tables overlap. Otherwise RocksDB would only move them.
+            batch.put(Family::History, "other", "");
+            engine.write(batch, Durability::Synced).unwrap();
+        }
+        let tables = tables(directory.path());
+        fs::hard_link(&tables[0], backup.path().join("table")).unwrap();
+        let tables: Vec<_> = tables.iter().map(|path| File::open(path).unwrap()).collect();
+        let size = len(&tables[0]);
+        engine.reclaim(Family::History, None).unwrap();
+        assert!(engine.get(Family::History, b"key").unwrap().unwrap() == value);
+        drop(engine);
+        assert_eq!(tables.iter().map(len).collect::<Vec<_>>(), [size, 0, 0]);
+    }
+
+    #[test]
+    fn a_replaced_blob_is_truncated_unless_it_has_a_reader() {
+        let directory = tempfile::tempdir().unwrap();
+        let engine = RocksDbEngine::open(directory.path(), &Options::replayed()).unwrap();
+        let save = |byte| engine.save_blob("a", &mut |out| out.write_all(&vec![byte; LARGE])).unwrap();
+        let open = || File::open(directory.path().join("STENTOR-A")).unwrap();
+        save(1);
+        let mut reader = engine.load_blob("a").unwrap().unwrap();
+        save(2);
+        let second = open();
+        save(3);
+        drop(engine);
+        let mut first = Vec::new();
+        reader.read_to_end(&mut first).unwrap();
+        assert!(first == vec![1; LARGE]);
+        assert_eq!((len(&second), len(&open())), (0, LARGE));
+    }
+
+    #[test]
+    fn only_a_few_tables_are_kept_open() {
+        let directory = tempfile::tempdir().unwrap();
+        for number in 1..=4 {
+            let size = if number == 1 { PIECE_BYTES } else { LARGE as u64 };
+            File::create(directory.path().join(format!("{number:06}.sst"))).unwrap().set_len(size).unwrap();
+        }
+        let trash = Trash::start(directory.path(), 5).unwrap();
+        let follow = |message| {
+            trash.intake().follow(message);
+            let mut open: Vec<_> = trash.intake().0.inputs.lock().keys().copied().collect();
+            open.sort_unstable();
+            open
+        };
+        let started = r#"{"event": "compaction_started", "files_L0": [1, 2], "files_L6": [9, 3, 4], "score": 1}"#;
+        assert_eq!(follow(started), [2, 3]);
+        assert_eq!(follow(r#"{"event": "table_file_deletion", "file_number": 2, "status": "IO error"}"#), [3]);
+        drop(trash);
+        assert_eq!(len(&File::open(directory.path().join("000002.sst")).unwrap()), LARGE, "it still exists");
+    }
+}
