@@ -145,7 +145,7 @@ impl Directory {
     pub(super) fn load_blob(&self, name: &str) -> Result<Option<File>, EngineError> {
         let path = self.blob(name);
         let _no_replacement_between = self.blobs.lock();
-        // The lock keeps the trash from truncating the file if it is replaced.
+        // The lock on the file keeps the trash from truncating the file if it is replaced.
         match File::open(&path).and_then(|file| file.lock_shared().map(|()| file)) {
             Ok(file) => Ok(Some(file)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),

@@ -46,8 +46,8 @@ impl Options {
         Options { write_ahead_log: false, ..Options::default() }
     }
 
-    /// Returns how many of the open tables may be those that are being deleted. The maximum limits the space that waits
-    /// to be freed.
+    /// Returns the share of `max_open_tables` that is reserved for deleting files. It is capped, since each of these
+    /// files still takes disk space.
     pub(super) fn trash_descriptors(&self) -> u16 {
         (self.max_open_tables / 15).min(33)
     }

@@ -9,13 +9,13 @@
 
 use std::collections::HashMap;
 use std::fs::File;
+use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::{self, SyncSender};
 use std::thread::{self, JoinHandle};
 use std::time::Instant;
-use std::{io, iter};
 
 use parking_lot::Mutex;
 
@@ -84,11 +84,11 @@ impl Intake {
         Ok(())
     }
 
-    /// Follows a message of RocksDB's log. Must be called before RocksDB goes on.
+    /// Opens or frees the tables that a message of RocksDB's log names. Call it from the logger itself, while the
+    /// inputs of a compaction still exist.
     pub(super) fn follow(&self, message: &str) {
         let Shared { directory, capacity, inputs, .. } = &*self.0;
-        let mut inputs_to_open = compaction_inputs(message);
-        while let Some(number) = inputs_to_open.next().filter(|_| inputs.lock().len() < *capacity) {
+        for number in compaction_inputs(message).take_while(|_| inputs.lock().len() < *capacity) {
             let table = open_large(&directory.join(format!("{number:06}.sst")));
             inputs.lock().extend(table.map(|table| (number, table)));
         }
@@ -97,7 +97,7 @@ impl Intake {
         }
     }
 
-    /// If too many files are waiting, this one is freed at once: space matters more than latency then.
+    /// Queues a deleted file. If too many are waiting, it is freed at once: space matters more than latency then.
     fn free(&self, file: File) {
         let sender = self.0.deleted.lock().clone();
         let _ = sender.map(|sender| sender.try_send(file));
@@ -117,10 +117,9 @@ fn truncate(file: &File, pauses: impl Fn() -> bool) -> io::Result<()> {
     if metadata.nlink() > 0 || file.try_lock().is_err() {
         return Ok(());
     }
-    let shorter = |len: &u64| (*len > 0).then(|| len.saturating_sub(PIECE_BYTES));
-    for len in iter::successors(shorter(&metadata.len()), shorter) {
+    for pieces_left in (0..metadata.len().div_ceil(PIECE_BYTES)).rev() {
         let start = Instant::now();
-        file.set_len(len)?;
+        file.set_len(pieces_left * PIECE_BYTES)?;
         if pauses() {
             thread::sleep(start.elapsed());
         }
@@ -135,7 +134,7 @@ fn compaction_inputs(message: &str) -> impl Iterator<Item = u64> {
     levels.flat_map(|numbers| numbers.split(", ")).filter_map(|number| number.parse().ok())
 }
 
-/// Returns the number of the table whose deletion the message reports.
+/// Returns the table's number, if the message says that a table was deleted.
 fn deleted_table(message: &str) -> Option<u64> {
     let (_, event) = message.split_once(r#""event": "table_file_deletion", "file_number": "#)?;
     event.split(',').next()?.parse().ok()
