@@ -27,7 +27,7 @@ pub use disk::{ArchiveDisk, MemoryDisk, Space};
 use format::{State, Update};
 use writer::Writer;
 
-use crate::timeline::oldest_in_store;
+use crate::timeline::oldest_from;
 use crate::{Error, Stamp, Timeline};
 
 /// Time for which an archive that fails still holds the store's history, so that a short failure leaves no gap.
@@ -101,6 +101,8 @@ impl From<EngineError> for ArchiveError {
 pub struct Archive {
     disk: Arc<dyn ArchiveDisk>,
     retention: Retention,
+    /// The compacted revision when the hold began. A store that was imported may never have had earlier changes.
+    first_held: Revision,
     /// Readers hold this lock, since the engine must be closed before it is moved.
     engine: RwLock<Option<Arc<dyn Engine>>>,
     /// True if a reader has found damage.
@@ -136,7 +138,8 @@ impl Archive {
         store.hold_history(Revision::ZERO);
         // An earlier process may have set some aside.
         let work = Mutex::new(Work { set_aside_at: Some(Duration::ZERO), ..Work::default() });
-        Ok(Archive { disk, retention, engine: RwLock::default(), is_damaged: AtomicBool::new(false), work })
+        let first_held = store.view().compacted().unwrap_or_default();
+        Ok(Archive { disk, retention, first_held, engine: RwLock::default(), is_damaged: AtomicBool::new(false), work })
     }
 
     /// Copies some compacted changes, or removes some old ones. Call it until it returns [`Step::Idle`]: after each
@@ -262,7 +265,10 @@ impl Archive {
                 return Err(stentor_mvcc::Error::inconsistent("the state of the archive is missing").into());
             }
             None => {
-                let oldest = oldest_in_store(&store.view()).map_err(ArchiveError::Store)?;
+                // The member already serves, so it may have compacted changes that are still held.
+                let view = store.view();
+                let held = view.complete_from().max(self.first_held);
+                let oldest = oldest_from(&view, held).map_err(ArchiveError::Store)?;
                 let start = oldest.revision.into();
                 let state = State { store_id, start, end: start, oldest, bytes: 0 };
                 engine.write(Update::new(state).into_batch(), Durability::Synced)?;

@@ -16,7 +16,7 @@ pub use browse::TreeEntry;
 pub use changes::Change;
 pub use range::Difference;
 pub use search::{Match, Search, Searched};
-pub(crate) use time::oldest_in_store;
+pub(crate) use time::oldest_from;
 pub use time::{CLOCK_TOLERANCE_MS, Resolved, Stamp};
 
 use crate::Error;
@@ -56,7 +56,7 @@ impl<'a> Timeline<'a> {
     pub fn oldest(&self) -> Result<Stamp, Error> {
         match self.archive {
             Some((_, state)) => Ok(state.oldest),
-            None => Ok(oldest_in_store(self.view)?),
+            None => Ok(oldest_from(self.view, self.compacted)?),
         }
     }
 

@@ -119,12 +119,12 @@ impl Timeline<'_> {
     }
 }
 
-/// Returns the oldest revision that the store itself can read.
-pub(crate) fn oldest_in_store(view: &View) -> Result<Stamp, stentor_mvcc::Error> {
-    let Some(revision) = view.compacted().filter(|compacted| *compacted > Revision::FIRST) else {
+/// Returns the oldest revision of a history that begins at `revision`, whose changes must still be in the store.
+pub(crate) fn oldest_from(view: &View, revision: Revision) -> Result<Stamp, stentor_mvcc::Error> {
+    if revision <= Revision::FIRST {
         return Ok(Stamp { revision: Revision::FIRST, unix_ms: 0 });
-    };
-    let first = view.history(revision, revision)?.next().transpose()?;
+    }
+    let first = view.records_between(revision.into(), revision.next().into())?.next().transpose()?;
     Ok(Stamp { revision, unix_ms: first.map_or(0, |record| record.time_unix_ms) })
 }
 

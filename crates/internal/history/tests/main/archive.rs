@@ -35,6 +35,23 @@ fn space_is_reclaimed_only_after_history_is_archived() {
 }
 
 #[test]
+fn a_new_archive_has_what_was_compacted_since_the_start() {
+    let fixture = Fixture::before_first_step(UNLIMITED);
+    fixture.put("k", "a");
+    let first = fixture.put("k", "b");
+    fixture.store.compact(first).unwrap();
+    let fixture = fixture.crash_as(1);
+    fixture.put("k", "c");
+    fixture.put("k", "d");
+    fixture.compact();
+    let oldest = fixture.read(|timeline| timeline.oldest()).unwrap();
+    assert_eq!((oldest.revision, oldest.unix_ms), (first, fixture.now_ms));
+    let changes = fixture.read(|timeline| timeline.changes(&KeyRange::all(), first.into(), true, 10)).unwrap().items;
+    let replaced: Vec<_> = changes.into_iter().map(|change| change.replaced.unwrap().id.revision.get()).collect();
+    assert_eq!(replaced, [2, 3, 4]);
+}
+
+#[test]
 fn an_archive_without_space_holds_nothing_back_and_starts_again() {
     let faults: [fn(&Fixture, bool); 2] = [
         |fixture, is_on| fixture.archive_disk.disk().set_full(is_on),

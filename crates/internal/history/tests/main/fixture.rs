@@ -26,9 +26,13 @@ pub(crate) struct Fixture {
 
 impl Fixture {
     pub(crate) fn new(retention: Retention) -> Fixture {
-        let fixture = Fixture::open(Disk::new(), MemoryDisk::default(), retention, 1, 1_000_000);
+        let fixture = Fixture::before_first_step(retention);
         fixture.settle().unwrap();
         fixture
+    }
+
+    pub(crate) fn before_first_step(retention: Retention) -> Fixture {
+        Fixture::open(Disk::new(), MemoryDisk::default(), retention, 1, 1_000_000)
     }
 
     fn open(store_disk: Disk, archive_disk: MemoryDisk, retention: Retention, store_id: u64, now_ms: u64) -> Fixture {
