@@ -60,16 +60,26 @@ impl Baseline {
     }
 }
 
+/// Returns the lowest p99 of three phases, in microseconds. A baseline with a stall in it would let any operation pass.
+async fn put_p99_alone(store: &Store) -> Result<f64> {
+    let mut lowest = f64::INFINITY;
+    for _ in 0..3 {
+        let phase = puts(store).await?.run(Until::Elapsed(store.size.long_phase(10))).await?;
+        lowest = lowest.min(phase.latency.micros(99.0));
+        store.rest().await?;
+    }
+    Ok(lowest)
+}
+
 /// Grows the store to the size of `costs`, and runs the chosen steps.
 pub(super) async fn measure(store: &mut Store, options: &Options, costs: &mut Costs) -> Result<()> {
     store.grow(costs.keys).await?;
-    let alone = puts(store).await?.run(Until::Elapsed(store.size.long_phase(10))).await?;
-    store.rest().await?;
+    let put_p99 = put_p99_alone(store).await?;
     costs.growing("data directory", Unit::Bytes, store.target.on_disk()?);
     costs.growing("quota used", Unit::Bytes, store.quota_used().await?);
     costs.growing("memory", Unit::Bytes, store.target.resident()?);
     let before = account::ended_children_cpu(std::process::id())?;
-    let baseline = Baseline { copy: copy(store).await?, put_p99: alone.latency.micros(99.0) };
+    let baseline = Baseline { copy: copy(store).await?, put_p99 };
     costs.push("put p99, alone", Unit::Micros, baseline.put_p99);
     costs.time("copy of the data directory", baseline.copy);
     let copying = account::ended_children_cpu(std::process::id())? - before;
