@@ -119,7 +119,7 @@ impl Timeline<'_> {
     }
 }
 
-/// Returns the oldest revision of a history that begins at `revision`, whose changes must still be in the store.
+/// Returns the start of a history: `revision` with its time. The store must still have the changes of that revision.
 pub(crate) fn oldest_from(view: &View, revision: Revision) -> Result<Stamp, stentor_mvcc::Error> {
     if revision <= Revision::FIRST {
         return Ok(Stamp { revision: Revision::FIRST, unix_ms: 0 });
