@@ -20,6 +20,14 @@ pub enum Error {
         /// The newest revision.
         newest: Revision,
     },
+    /// The store has skipped the revision. A client may have seen it before writes were lost.
+    #[error(
+        "revision {revision} was skipped, as after a restore, so its state is unknown: choose the revision of a change"
+    )]
+    Skipped {
+        /// The revision that was asked for.
+        revision: Revision,
+    },
     /// The store or the archive can't be read.
     #[error(transparent)]
     Store(#[from] stentor_mvcc::Error),

@@ -136,7 +136,7 @@ pub(super) fn status(error: Error) -> Status {
                 time.map(|time| format!(" ({time})")).unwrap_or_default(),
             ))
         }
-        Error::Future { .. } => Status::out_of_range(format!("stentor: {error}")),
+        Error::Future { .. } | Error::Skipped { .. } => Status::out_of_range(format!("stentor: {error}")),
         Error::Store(error) => store_status(error),
     }
 }

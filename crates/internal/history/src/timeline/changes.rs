@@ -55,8 +55,8 @@ impl Timeline<'_> {
     /// Returns the changes of a range from a position on, oldest first. A page may end within a revision.
     ///
     /// # Errors
-    /// Returns [`Error::TooOld`] if some of these changes are gone, and [`Error::Future`] if the position is after the
-    /// next revision.
+    /// Returns [`Error::TooOld`] if some of these changes are gone, [`Error::Future`] if the position is after the next
+    /// revision, and [`Error::Skipped`] if it lies between two skipped revisions.
     pub fn changes(
         &self,
         range: &KeyRange,
@@ -70,6 +70,10 @@ impl Timeline<'_> {
         }
         if from < self.start() {
             return Err(Error::TooOld { oldest: self.oldest()? });
+        }
+        // The caller may have seen writes that were lost, and no change would take those back.
+        if self.is_skipped(from.revision.previous())? && self.is_skipped(from.revision)? {
+            return Err(Error::Skipped { revision: from.revision.previous() });
         }
         let mut page = PageBuilder::new(limit);
         for record in self.records_from(from)? {

@@ -27,7 +27,8 @@ use crate::error::pair;
 /// [`Archive::read`](crate::Archive::read).
 ///
 /// Methods that return a [`Page`](crate::Page) take the maximum number of its items as `limit`. All methods return
-/// [`Error::Store`] if the store or the archive can't be read. The [crate](crate) has an example.
+/// [`Error::Store`] if the store or the archive can't be read, and those that read at a revision return
+/// [`Error::Skipped`] if the store has jumped over it. The [crate](crate) has an example.
 pub struct Timeline<'a> {
     view: &'a View,
     /// The store has the changes from this revision on, and the archive has earlier ones.
@@ -82,7 +83,22 @@ impl<'a> Timeline<'a> {
         if at < self.oldest_revision() {
             return Err(Error::TooOld { oldest: self.oldest()? });
         }
+        if self.is_skipped(at)? {
+            return Err(Error::Skipped { revision: at });
+        }
         Ok(())
+    }
+
+    /// Returns whether the store has jumped over a revision. The revision at which a jump ends has no changes either,
+    /// but the store has been there, and the next revision has some.
+    fn is_skipped(&self, revision: Revision) -> Result<bool, Error> {
+        let is_inside = revision > self.oldest_revision() && revision < self.newest();
+        Ok(is_inside && !self.has_changes(revision)? && !self.has_changes(revision.next())?)
+    }
+
+    fn has_changes(&self, revision: Revision) -> Result<bool, Error> {
+        let first = self.records_from(revision.into())?.next().transpose()?;
+        Ok(first.is_some_and(|record| record.id.revision == revision))
     }
 
     /// Returns the archive, if it is needed to read at a revision.

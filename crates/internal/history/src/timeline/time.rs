@@ -86,7 +86,9 @@ impl Timeline<'_> {
         let revision = self.revision_in(era, unix_ms)?.ok_or(Error::TooOld { oldest })?;
         // A restore or an import has left this state, and it isn't known when.
         let is_timeless = revision > Revision::FIRST && revision == oldest.revision && oldest.unix_ms == 0;
-        let mut is_reliable = believed.is_some() && !is_timeless;
+        // The time may belong to writes that were lost.
+        let precedes_skipped = self.is_skipped(revision.next())?;
+        let mut is_reliable = believed.is_some() && !is_timeless && !precedes_skipped;
         for other in eras.iter().filter(|other| !other.is_believed) {
             is_reliable = is_reliable && !self.has_revision_near(other, unix_ms)?;
         }

@@ -1,6 +1,7 @@
 //! Times are mapped to revisions, also if clocks jump.
 
 use stentor_history::Error;
+use stentor_proto::KeyRange;
 use stentor_proto::storagepb::ClockJump;
 
 use crate::fixture::{Fixture, UNLIMITED, revision};
@@ -82,4 +83,44 @@ fn a_restored_state_without_a_time_lasts_until_the_next_change() {
     fixture.now_ms = 300;
     fixture.put("k", "v");
     assert_eq!([299, 300].map(|time| revision_at(&fixture, time)), [1_000, 1_001]);
+}
+
+/// Returns a store that has jumped from revision 3 to 1,000, and whose archive has the earlier changes.
+fn with_skipped_revisions() -> Fixture {
+    let mut fixture = with_times([100, 200]);
+    fixture.store.write(|group| group.copy_changes(&[], revision(1_000))).unwrap();
+    // The archive's clock must not run backwards.
+    fixture.now_ms = 1_000_000;
+    fixture.compact();
+    fixture
+}
+
+#[test]
+fn times_of_skipped_revisions_are_unreliable() {
+    let mut fixture = with_skipped_revisions();
+    let resolve = |fixture: &Fixture, time| {
+        let resolved = fixture.read(|timeline| timeline.revision_at(time, &[])).unwrap();
+        (resolved.revision.get(), resolved.is_reliable)
+    };
+    assert_eq!([199, 299].map(|time| resolve(&fixture, time)), [(2, true), (3, false)]);
+    fixture.now_ms = 300;
+    fixture.put("k", "v");
+    assert_eq!([199, 299, 300].map(|time| resolve(&fixture, time)), [(2, true), (3, false), (1_001, true)]);
+}
+
+#[test]
+fn skipped_revisions_are_refused() {
+    let (fixture, all) = (with_skipped_revisions(), KeyRange::all());
+    let is_refused = |result: Result<(), Error>| match result {
+        Err(Error::Skipped { .. }) => true,
+        other => other.map(|()| false).unwrap(),
+    };
+    let read = |at| is_refused(fixture.read(|timeline| timeline.range(&all, revision(at), 1).map(drop)));
+    let follow =
+        |from| is_refused(fixture.read(|timeline| timeline.changes(&all, revision(from).into(), false, 1).map(drop)));
+    for _ in 0..2 {
+        assert_eq!([3, 4, 999, 1_000].map(read), [false, true, true, false]);
+        assert_eq!([4, 5, 999, 1_000].map(follow), [false, true, true, false]);
+        fixture.put("k", "v");
+    }
 }
