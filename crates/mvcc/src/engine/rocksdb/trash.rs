@@ -22,7 +22,7 @@ use parking_lot::Mutex;
 /// Number of bytes that are freed at a time.
 const PIECE_BYTES: u64 = 2 << 20;
 
-/// Owns the thread that truncates deleted files. Dropping it frees the rest without pauses.
+/// Owns the thread that truncates deleted files. Dropping it frees the rest at once.
 pub(super) struct Trash {
     intake: Intake,
     thread: Option<JoinHandle<()>>,
@@ -110,21 +110,20 @@ fn open_large(path: &Path) -> Option<File> {
     is_large.then(|| File::options().write(true).open(path).ok()).flatten()
 }
 
-/// Empties a deleted file. While `pauses` returns true, it leaves the disk to others for half of the time.
-fn truncate(file: &File, pauses: impl Fn() -> bool) -> io::Result<()> {
+/// Empties a deleted file. While `has_time` returns true, it does so in pieces, and leaves the disk to others for half
+/// of the time.
+fn truncate(file: &File, has_time: impl Fn() -> bool) -> io::Result<()> {
     let metadata = file.metadata()?;
     // The content must remain if the file has another name, as in a backup with hard links, or a reader has locked it.
     if metadata.nlink() > 0 || file.try_lock().is_err() {
         return Ok(());
     }
-    for pieces_left in (0..metadata.len().div_ceil(PIECE_BYTES)).rev() {
+    for pieces_left in (1..metadata.len().div_ceil(PIECE_BYTES)).rev().take_while(|_| has_time()) {
         let start = Instant::now();
         file.set_len(pieces_left * PIECE_BYTES)?;
-        if pauses() {
-            thread::sleep(start.elapsed());
-        }
+        thread::sleep(start.elapsed());
     }
-    Ok(())
+    file.set_len(0)
 }
 
 /// Returns the numbers of the tables that a compaction begins to read, if the message announces one.
@@ -200,6 +199,19 @@ mod tests {
         reader.read_to_end(&mut first).unwrap();
         assert!(first == vec![1; LARGE]);
         assert_eq!((len(&second), len(&open())), (0, LARGE));
+    }
+
+    #[test]
+    fn the_rest_is_freed_at_once_when_time_is_up() {
+        let file = tempfile::tempfile().unwrap();
+        file.set_len(10 * PIECE_BYTES).unwrap();
+        let sizes = Mutex::new(Vec::new());
+        let has_time = || {
+            sizes.lock().push(len(&file) as u64 / PIECE_BYTES);
+            sizes.lock().len() < 3
+        };
+        truncate(&file, has_time).unwrap();
+        assert_eq!((sizes.into_inner(), len(&file)), (vec![10, 9, 8], 0));
     }
 
     #[test]
