@@ -93,8 +93,17 @@ impl Checkpoints {
         }
     }
 
-    /// Waits until `not_before`, and then until at least `flush_after` applied entries are not on disk yet.
+    /// Waits until the log requests a flush, or enough entries were applied.
     async fn flush_due(&self, not_before: Instant) -> Result<(), stentor_mvcc::Error> {
+        tokio::select! {
+            biased;
+            () = self.progress.flush_requested() => Ok(()),
+            applied = self.enough_applied(not_before) => applied,
+        }
+    }
+
+    /// Waits until `not_before`, and then until at least `flush_after` applied entries are not on disk yet.
+    async fn enough_applied(&self, not_before: Instant) -> Result<(), stentor_mvcc::Error> {
         sleep_until(not_before).await;
         loop {
             // The engine also flushes by itself when its memory is full.

@@ -85,6 +85,16 @@ pub struct Settings {
 }
 
 impl Settings {
+    /// Returns the size in bytes up to which the log keeps entries for members that lag, unless the store is larger. A
+    /// small quota suggests a small disk.
+    pub(crate) fn catch_up_bytes(&self) -> u64 {
+        const MAX_BYTES: u64 = 1 << 30;
+        match self.quota {
+            Quota::Bytes(quota) => (quota / 2).min(MAX_BYTES),
+            Quota::Unlimited => MAX_BYTES,
+        }
+    }
+
     /// Returns the size limit for messages between members: an entry is as large as a request, and a batch may exceed
     /// the request limit by one entry.
     pub fn max_message_bytes(&self) -> usize {

@@ -11,12 +11,13 @@ use rustix::process::{Resource, getrlimit, setrlimit};
 use stentor_harness::process::{READY, Server, disk, free_port, free_url};
 use stentor_harness::skip;
 use stentor_proto::etcdserverpb::kv_client::KvClient;
-use stentor_proto::etcdserverpb::{PutRequest, RangeRequest};
+use stentor_proto::etcdserverpb::request_op::Request;
+use stentor_proto::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest};
 use tonic::Status;
 use tonic::transport::Channel;
 
 use super::{STENTOR, http_get, kv, refusal, start, stop, unstarted};
-use crate::harness::TIMEOUT;
+use crate::harness::{TIMEOUT, until};
 
 /// Number of idle connections.
 pub(super) const IDLE: usize = 1_100;
@@ -229,4 +230,21 @@ async fn joining_through_a_loopback_peer_url_is_explained() {
     ];
     let error = refusal(&mut unstarted(&flags)).await["error"].to_string();
     assert!(error.contains("member update ID"), "{error}");
+}
+
+#[tokio::test]
+async fn large_requests_that_write_nothing_do_not_fill_the_disk() {
+    let mut server = start(&["--quota-backend-bytes=8MiB"]);
+    let mut client = kv(&server).await;
+    let files = fs::read_dir(server.data_dir().join("log")).unwrap().map(|file| file.unwrap().path());
+    let oldest = files.filter(|path| path.extension().is_some_and(|extension| extension == "log")).min().unwrap();
+    let unused = PutRequest { key: "k".into(), value: vec![0; 1 << 20].into(), ..PutRequest::default() };
+    let txn =
+        TxnRequest { failure: vec![RequestOp { request: Some(Request::RequestPut(unused)) }], ..TxnRequest::default() };
+    // That is more than two files of the log.
+    for _ in 0..140 {
+        assert!(client.txn(txn.clone()).await.unwrap().into_inner().succeeded);
+    }
+    until(|| !oldest.exists()).await;
+    stop(&mut server).await;
 }

@@ -10,10 +10,6 @@ use tokio::time::Instant;
 /// Time without progress after which the log no longer keeps entries for a member.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Maximum size of the log kept for lagging members, unless the store is larger. Beyond it, sending the store is
-/// cheaper.
-const MAX_LOG_BYTES: u64 = 1 << 30;
-
 /// Members that have not caught up since their snapshot, with the last entry that each one has or is being sent.
 #[derive(Debug, Default)]
 pub(super) struct CatchingUp(BTreeMap<u64, Place>);
@@ -39,10 +35,7 @@ impl CatchingUp {
     }
 
     /// Returns the index of the last entry that the log can delete. No other member needs entries up to `needless`.
-    pub(super) fn purgeable(&mut self, needless: u64, followers: &[Follower], log_bytes: u64, store_bytes: u64) -> u64 {
-        if log_bytes > store_bytes.max(MAX_LOG_BYTES) {
-            self.0.clear();
-        }
+    pub(super) fn purgeable(&mut self, needless: u64, followers: &[Follower]) -> u64 {
         let now = Instant::now();
         self.0.retain(|id, place| {
             let Some(follower) = followers.iter().find(|follower| follower.id == *id) else { return false };
@@ -72,32 +65,29 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn log_entries_after_a_sent_store_are_kept_for_its_receiver() {
         let mut catching_up = after_a_store_of_100();
-        assert_eq!(catching_up.purgeable(90, &follower(0, true), 0, 0), 90, "the sent store contains these entries");
+        assert_eq!(catching_up.purgeable(90, &follower(0, true)), 90, "the sent store contains these entries");
         tokio::time::advance(PROGRESS_TIMEOUT * 10).await;
         assert_eq!(
-            catching_up.purgeable(5_000, &follower(0, true), 0, 0),
+            catching_up.purgeable(5_000, &follower(0, true)),
             100,
             "entries are kept however long the transfer takes"
         );
         assert_eq!(
-            catching_up.purgeable(5_000, &follower(0, false), 0, 0),
+            catching_up.purgeable(5_000, &follower(0, false)),
             100,
             "the follower has only just received the store"
         );
-        assert_eq!(catching_up.purgeable(5_000, &follower(3_000, false), 0, 0), 3_000);
-        assert_eq!(catching_up.purgeable(6_000, &follower(6_000, false), 0, 0), 6_000);
-        assert_eq!(catching_up.purgeable(9_000, &follower(6_000, false), 0, 0), 9_000, "the follower has caught up");
+        assert_eq!(catching_up.purgeable(5_000, &follower(3_000, false)), 3_000);
+        assert_eq!(catching_up.purgeable(6_000, &follower(6_000, false)), 6_000);
+        assert_eq!(catching_up.purgeable(9_000, &follower(6_000, false)), 9_000, "the follower has caught up");
     }
 
     #[tokio::test(start_paused = true)]
     async fn log_retention_for_lagging_members_is_bounded() {
         let mut catching_up = after_a_store_of_100();
-        assert_eq!(catching_up.purgeable(5_000, &follower(100, false), 0, 0), 100);
+        assert_eq!(catching_up.purgeable(5_000, &follower(100, false)), 100);
         tokio::time::advance(PROGRESS_TIMEOUT).await;
-        assert_eq!(catching_up.purgeable(5_000, &follower(100, false), 0, 0), 5_000, "the follower makes no progress");
-        assert_eq!(after_a_store_of_100().purgeable(5_000, &[], 0, 0), 5_000, "the follower was removed");
-        let bytes = MAX_LOG_BYTES * 2;
-        assert_eq!(after_a_store_of_100().purgeable(5_000, &follower(0, true), bytes, bytes), 100);
-        assert_eq!(after_a_store_of_100().purgeable(5_000, &follower(0, true), bytes, bytes - 1), 5_000);
+        assert_eq!(catching_up.purgeable(5_000, &follower(100, false)), 5_000, "the follower makes no progress");
+        assert_eq!(after_a_store_of_100().purgeable(5_000, &[]), 5_000, "the follower was removed");
     }
 }

@@ -83,9 +83,13 @@ pub(crate) struct Driver {
     pub(super) store: Arc<Store>,
     pub(super) heartbeat: Duration,
     pub(super) catch_up_entries: u64,
+    /// Size in bytes up to which the log keeps entries for other members, unless the store is larger.
+    pub(super) catch_up_bytes: u64,
     pub(super) catching_up: CatchingUp,
     /// Index after which the log should be checked for entries to delete.
     pub(super) purge_after: u64,
+    /// Last entry that exceeded `catch_up_bytes` at that check. The log is checked again when this changes.
+    pub(super) checked_excess: u64,
     /// True if the last group had several proposals, or if its sync took long.
     pub(super) is_busy: bool,
     /// Retry schedule while the log lacks disk space or file descriptors.
@@ -522,9 +526,12 @@ impl Driver {
         if let Ok(term) = self.replica.log().term(applied) {
             self.replica.applied(LogPosition { term, index: applied });
         }
-        if applied < self.purge_after {
+        let excess_beyond = |bytes| self.replica.log().excess(bytes).min(applied);
+        let excess = excess_beyond(self.catch_up_bytes);
+        if applied < self.purge_after && excess == self.checked_excess {
             return Ok(());
         }
+        self.checked_excess = excess;
         self.purge_after = applied + self.catch_up_entries.clamp(1, MAX_PURGE_STEP);
         let durable = match self.store.persisted_position().map_err(Halt::Store) {
             // Retried later.
@@ -532,8 +539,14 @@ impl Driver {
             durable => durable?,
         };
         let needless = durable.index.min(applied.saturating_sub(self.catch_up_entries));
-        let (log_bytes, store_bytes) = (self.replica.log().bytes_in_use(), self.store.view().used_bytes());
-        let needless = self.catching_up.purgeable(needless, &self.replica.followers(), log_bytes, store_bytes);
+        let needless = self.catching_up.purgeable(needless, &self.replica.followers());
+        // A log that is smaller than the store is cheaper to send.
+        let excess = excess.min(excess_beyond(self.store.view().used_bytes()));
+        if excess > durable.index {
+            // Large requests that write little, such as failed transactions, don't make the engine flush by itself.
+            self.progress.request_flush();
+        }
+        let needless = needless.max(excess.min(durable.index));
         if needless > self.replica.log().start().index {
             self.replica.purge(needless).map_err(Arc::new)?;
         }

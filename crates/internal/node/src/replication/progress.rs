@@ -40,6 +40,8 @@ pub(crate) struct Progress {
     awaited: Milestone,
     /// Entry after which the store is flushed.
     flush: Milestone,
+    /// Notified if the log is too large, and can't delete entries before the store is flushed.
+    flush_request: Notify,
 }
 
 impl Progress {
@@ -51,6 +53,7 @@ impl Progress {
             waiting_bytes: AtomicUsize::new(0),
             awaited: Milestone::default(),
             flush: Milestone::default(),
+            flush_request: Notify::new(),
         }
     }
 
@@ -111,6 +114,15 @@ impl Progress {
             self.flush.reached.notified().await;
         }
         self.flush.index.store(u64::MAX, Ordering::SeqCst);
+    }
+
+    pub(super) fn request_flush(&self) {
+        self.flush_request.notify_one();
+    }
+
+    /// Waits until the log needs a flush of the store, however few entries were applied. Cancel safe.
+    pub(crate) async fn flush_requested(&self) {
+        self.flush_request.notified().await;
     }
 
     pub(super) fn set_applied(&self, index: u64) {

@@ -75,6 +75,12 @@ impl Index {
         self.groups.front().map(|group| group.place.segment)
     }
 
+    /// Returns the index of the last entry in a segment before this one, or the start if there is none.
+    pub(super) fn last_before(&self, segment: u64) -> u64 {
+        let earlier = self.groups.partition_point(|group| group.place.segment < segment);
+        self.groups.get(earlier).map_or(self.last.index, |group| group.first - 1).max(self.start.index)
+    }
+
     /// Adds consecutive entries of one frame, replacing all from the first index on. The first index must be accepted.
     pub(super) fn append(&mut self, positions: impl Iterator<Item = LogPosition>, place: FrameLocation) {
         let mut first = true;

@@ -290,12 +290,16 @@ impl Log {
         self.current.bytes + self.files.bytes()
     }
 
-    /// Returns the size in bytes of the files that contain entries of the log. Excludes spare files, and files that are
-    /// kept although all of their entries were purged.
-    pub fn bytes_in_use(&self) -> u64 {
-        let first = self.first_segment();
-        let older = self.files.older.iter().filter(|segment| segment.number >= first);
-        self.current.bytes + older.map(|segment| segment.bytes).sum::<u64>()
+    /// Returns the index through which to [purge](Log::purge), so that the log keeps `bytes` and less than two files more.
+    /// If it is that small already, this is its start.
+    pub fn excess(&self, bytes: u64) -> u64 {
+        // The current file isn't counted, since it may still be empty.
+        let mut kept = 0;
+        let oldest_kept = self.files.older.iter().rev().find(|segment| {
+            kept += segment.bytes;
+            kept >= bytes
+        });
+        oldest_kept.map_or(self.start().index, |segment| self.index.last_before(segment.number))
     }
 
     /// Creates the header for a segment that continues here.

@@ -86,6 +86,19 @@ fn new_logs_are_small_and_recycle_purged_segments() {
 }
 
 #[test]
+fn purging_the_excess_keeps_the_newest_bytes() {
+    let (_disk, mut log) = created(SMALL);
+    let limit = 5 * SMALL.segment_bytes;
+    for index in 1..=200 {
+        log.append(None, &[entry(1, index, 1 << 10)], Durability::Synced).unwrap();
+        log.purge(log.excess(limit)).unwrap();
+        // A file has room for six entries.
+        let kept = index - log.start().index;
+        assert!((index.min(5 * 6)..=6 * 6).contains(&kept), "{kept} of {index}");
+    }
+}
+
+#[test]
 fn purged_entries_can_be_read_if_their_files_are_kept() {
     let keeping = Options { keeps_purged: true, ..SMALL };
     let (disk, mut log) = created(keeping);
@@ -98,7 +111,7 @@ fn purged_entries_can_be_read_if_their_files_are_kept() {
     drop(log);
     let mut log = Log::open(Arc::new(disk.clone()), keeping).unwrap().unwrap();
     assert_eq!(log.start().index, 250);
-    assert!(log.bytes_in_use() < log.bytes() / 2, "{} of {}", log.bytes_in_use(), log.bytes());
+    assert_eq!(log.excess(log.bytes() / 2), 250, "files of purged entries don't count");
     // The last entry was never committed, and the snapshot has another one in its place.
     log.reset(LogPosition { term: 2, index: 300 }, HardState { term: 2, vote: 0, commit: 300 }).unwrap();
     let after = [entry(2, 301, 1), entry(2, 302, 1)];
