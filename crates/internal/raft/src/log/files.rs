@@ -121,8 +121,11 @@ impl Files {
         self.older.iter().map(|segment| segment.bytes).sum::<u64>() + self.spares.iter().map(|s| s.bytes).sum::<u64>()
     }
 
-    /// Creates a segment of at least `bytes` bytes from a spare or a new file, and writes its header. Nothing is
-    /// synced.
+    /// Creates a segment of at least `bytes` bytes from a spare or a new file, and writes its header. Its name is
+    /// durable, but its content isn't.
+    ///
+    /// A header marks the end of the previous segment, so one that reappeared after a crash would hide later appends to
+    /// that segment. Therefore the name is synced first: a header never waits in a spare file, where recovery can't see it.
     pub(super) fn take(&mut self, header: &SegmentHeader, bytes: u64) -> io::Result<Segment> {
         let number = header.number;
         let name = segment_name(number);
@@ -136,13 +139,19 @@ impl Files {
             None => (self.disk.create(&name)?, 0),
         };
         let mut segment = Segment { number, file, bytes: length, mark: Mark::new(header.salt, number) };
-        segment.lengthen(bytes).and_then(|()| segment.file.write(&header.encode(), 0)).inspect_err(|_| {
-            // The incomplete file would waste space. If its header was written nevertheless and the file came back after a
-            // crash, it would hide later appends to the current segment, so the removal must be durable.
-            if let Err(error) = self.disk.remove(&name).and_then(|()| self.disk.sync()) {
+        let discard = || self.disk.remove(&name).and_then(|()| self.disk.sync());
+        if let Err(error) = segment.lengthen(bytes).and_then(|()| self.disk.sync()) {
+            if let Err(error) = discard() {
                 tracing::warn!(%name, %error, "can't remove an unused log file");
             }
-        })?;
+            return Err(error);
+        }
+        if let Err(error) = segment.file.write(&header.encode(), 0) {
+            // The header may have been written nevertheless. Unless it is gone, the failure must not look like a full disk,
+            // after which the log goes on.
+            discard().map_err(io::Error::other)?;
+            return Err(error);
+        }
         Ok(segment)
     }
 

@@ -170,7 +170,7 @@ impl Log {
             failed: None,
             options,
         };
-        log.begin_current()?;
+        log.sync_file()?;
         log.begin_epoch(1)?;
         log.begin_note()?;
         Ok(log)

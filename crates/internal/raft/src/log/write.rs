@@ -280,15 +280,9 @@ impl Log {
         let old = std::mem::replace(&mut self.current, new);
         self.files.older.push_back(old);
         self.end = FIRST_FRAME as u64;
-        self.begin_current()?;
+        self.sync_file()?;
         self.retire();
         Ok(())
-    }
-
-    /// Makes the header and the name of the current segment durable.
-    pub(super) fn begin_current(&mut self) -> Result<(), LogError> {
-        self.sync_file()?;
-        self.files.disk.sync().map_err(|e| self.fail("sync", "", e))
     }
 
     /// Syncs if there may be unsynced frames.
@@ -296,7 +290,7 @@ impl Log {
         if self.synced + 1 == self.next { Ok(()) } else { self.sync_file() }
     }
 
-    fn sync_file(&mut self) -> Result<(), LogError> {
+    pub(super) fn sync_file(&mut self) -> Result<(), LogError> {
         failpoints::BEFORE_SYNC.hit();
         self.current.file.sync().map_err(|e| self.fail_on_current("sync", e))?;
         failpoints::AFTER_SYNC.hit();

@@ -255,6 +255,38 @@ fn an_unfinished_segment_does_not_hide_later_appends() {
 }
 
 #[test]
+fn a_log_fails_if_an_unfinished_segment_may_come_back() {
+    let (disk, mut log) = created(SMALL);
+    log.append(None, &[entry(1, 1, 5_000)], Durability::Synced).unwrap();
+    // The write of the header fails, and so does the removal of its file.
+    disk.fail_write(2, io::ErrorKind::StorageFull);
+    disk.fail_write(0, io::ErrorKind::StorageFull);
+    log.append(None, &[entry(1, 2, 5_000)], Durability::Synced).unwrap_err();
+    let refused = log.append(None, &[entry(1, 2, 1)], Durability::Synced);
+    assert!(matches!(refused, Err(LogError::Failed { .. })), "{refused:?}");
+}
+
+/// Two crashes interrupt the start of the same segment, in the same spare file. The header of the first attempt would
+/// end the log before the appends in between.
+#[test]
+fn a_spare_file_does_not_hide_later_appends() {
+    for seed in 0..200 {
+        let mut rng = StdRng::seed_from_u64(seed);
+        let (disk, mut log) = created(SMALL);
+        log.append(None, &[entry(1, 1, 5_000)], Durability::Synced).unwrap();
+        while log.prepare().unwrap() {}
+        for index in [2, 3] {
+            log.append(None, &[entry(1, index, 1)], Durability::Synced).unwrap();
+            disk.fail_sync(rng.random_range(0..2), io::ErrorKind::Other);
+            let appended = log.append(None, &[entry(1, index + 1, 5_000)], Durability::Synced);
+            disk.crash(&mut || rng.random());
+            log = opened(&disk).unwrap().unwrap();
+            assert!(log.last().index >= index + u64::from(appended.is_ok()), "seed {seed}");
+        }
+    }
+}
+
+#[test]
 fn newer_log_versions_are_refused() {
     let (disk, log) = created(SMALL);
     drop(log);
