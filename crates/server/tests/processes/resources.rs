@@ -241,7 +241,7 @@ async fn large_requests_that_write_nothing_do_not_fill_the_disk() {
     let unused = PutRequest { key: "k".into(), value: vec![0; 1 << 20].into(), ..PutRequest::default() };
     let txn =
         TxnRequest { failure: vec![RequestOp { request: Some(Request::RequestPut(unused)) }], ..TxnRequest::default() };
-    // That is more than two files of the log.
+    // Fill more than two files of the log.
     for _ in 0..140 {
         assert!(client.txn(txn.clone()).await.unwrap().into_inner().succeeded);
     }

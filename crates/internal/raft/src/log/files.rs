@@ -147,8 +147,8 @@ impl Files {
             return Err(error);
         }
         if let Err(error) = segment.file.write(&header.encode(), 0) {
-            // The header may have been written nevertheless. Unless it is gone, the failure must not look like a full disk,
-            // after which the log goes on.
+            // The header may have been written nevertheless, so the log must stop if the file can't be removed. Wrapping
+            // the error keeps the caller from treating it as a full disk, which it would retry.
             discard().map_err(io::Error::other)?;
             return Err(error);
         }
