@@ -18,7 +18,10 @@ use super::work::{Check, Turn, Work};
 use super::{TIMEOUT, block_on};
 
 /// Maximum number of concurrent calls in an open loop. Further calls wait, which counts as latency.
-const IN_FLIGHT: usize = 65_536;
+///
+/// It exceeds the 5,000 writes that a server queues, so refusals still show. It must not be much higher: h2 sends the
+/// headers of all new calls before any body, so a large backlog fills the server with calls that it can't begin.
+const IN_FLIGHT: usize = 8_192;
 /// Requests of a turn before its conflicts count as a wrong response.
 const ATTEMPTS: usize = 5;
 
@@ -49,8 +52,12 @@ impl Until {
         match self {
             Until::Count(count) => number >= *count,
             Until::Elapsed(time) => Duration::from_nanos(nanos) >= *time,
-            Until::Stopped(stop) => stop.load(Ordering::Relaxed),
+            Until::Stopped(_) => self.is_stopped(),
         }
+    }
+
+    fn is_stopped(&self) -> bool {
+        matches!(self, Until::Stopped(stop) if stop.load(Ordering::Relaxed))
     }
 }
 
@@ -252,6 +259,10 @@ impl Run {
         let room = Arc::new(Semaphore::new(IN_FLIGHT));
         for call in calls.iter().cycle() {
             let Some(turn) = due.recv().await else { break };
+            // Working off the backlog of an overloaded server could take longer than the measurement did.
+            if room.available_permits() == 0 && self.load.until.is_stopped() {
+                break;
+            }
             let (permit, run, call) = (Arc::clone(&room).acquire_owned().await?, Rc::clone(self), call.clone());
             tasks.spawn_local(async move {
                 let _permit = permit;
