@@ -401,6 +401,6 @@ impl Probe for MemberProbe {
         self.node.measure();
         self.metrics.relay.inherited_leases.set(self.node.view().leases().inherited().len() as i64);
         self.metrics.set_watchers(&self.hub.gauges());
-        self.metrics.count_watching(self.hub.sent(), self.hub.canceled());
+        self.metrics.count_watching(&self.hub);
     }
 }

@@ -40,6 +40,15 @@ pub struct Canceled {
     pub by_compaction: u64,
 }
 
+/// Number of changes that were read from history for unsynced watchers, by the way in which they were found.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ChangesRead {
+    /// Changes of a watched range, which the key index has found.
+    pub looked_up: u64,
+    /// Consecutive changes of any keys.
+    pub scanned: u64,
+}
+
 /// Totals over all streams of a hub.
 #[derive(Default)]
 pub(crate) struct Totals {
@@ -47,6 +56,8 @@ pub(crate) struct Totals {
     bytes: AtomicU64,
     canceled_by_client: AtomicU64,
     canceled_by_compaction: AtomicU64,
+    looked_up: AtomicU64,
+    scanned: AtomicU64,
 }
 
 impl Totals {
@@ -64,6 +75,18 @@ impl Totals {
 
     pub(crate) fn count_canceled_by_compaction(&self) {
         self.canceled_by_compaction.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(crate) fn count_looked_up(&self, changes: usize) {
+        self.looked_up.fetch_add(changes as u64, Ordering::Relaxed);
+    }
+
+    pub(crate) fn count_scanned(&self, changes: usize) {
+        self.scanned.fetch_add(changes as u64, Ordering::Relaxed);
+    }
+
+    pub(crate) fn changes_read(&self) -> ChangesRead {
+        ChangesRead { looked_up: self.looked_up.load(Ordering::Relaxed), scanned: self.scanned.load(Ordering::Relaxed) }
     }
 
     pub(crate) fn sent(&self) -> Sent {

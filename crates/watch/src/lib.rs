@@ -32,6 +32,7 @@
 //! # Ok::<(), stentor_mvcc::Error>(())
 //! ```
 
+mod catch_up; // How an unsynced watcher finds what it has missed.
 mod history; // Where events come from: chunks of history, on disk and in memory.
 mod hub; // What all streams share, and which of them a commit wakes.
 mod stream; // The watchers of one client, and their responses.
@@ -47,7 +48,7 @@ mod integrity;
 mod sync;
 mod watcher;
 
-pub use counts::{Canceled, Gauges, Sent};
+pub use counts::{Canceled, ChangesRead, Gauges, Sent};
 pub use history::{History, HistoryView};
 pub use hub::{Hub, HubOptions, Tip};
 pub use outbox::Outbox;

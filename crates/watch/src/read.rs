@@ -3,15 +3,16 @@ use std::sync::Arc;
 
 use prost::Message;
 use stentor_mvcc::{ChangeId, Error, Record};
+use stentor_proto::EtcdError;
 use stentor_proto::mvccpb::KeyValue;
-use stentor_proto::{EtcdError, Revision};
 
+use crate::catch_up::{Missed, Way};
 use crate::collections::span::Span;
 use crate::history::HistoryView;
-use crate::history::chunk::{Builder, Chunk, Events, PrevKv, weight};
+use crate::history::chunk::{Chunk, Events, PrevKv, weight};
 use crate::history::excerpt::{Excerpt, Remaining};
 use crate::history::failure::{ReadFailure, ensure_kept};
-use crate::history::outline::{Measurement, Outline};
+use crate::history::outline::Measurement;
 use crate::hub::Hub;
 use crate::outbox::{EventRange, PIECE_BYTES};
 use crate::watcher::{Options, WatcherKey};
@@ -26,8 +27,8 @@ pub struct Read {
 }
 
 pub(crate) enum Request {
-    /// A chunk of changes.
-    Changes { reader: Reader, from: Revision, to: Revision },
+    /// The next changes of an unsynced watcher.
+    Changes { watcher: WatcherKey, missed: Missed },
     /// The next events of a large response.
     Excerpt(Remaining),
     /// More of a watcher's events in an outlined revision, up to the change `last`.
@@ -35,14 +36,6 @@ pub(crate) enum Request {
     /// Previous key-value pairs of changes in a chunk. For a watcher, reads whole revisions until there are `enough`
     /// bytes and keeps only some of the pairs. For a large response, stops at `enough` bytes.
     PrevKvs { watcher: Option<WatcherKey>, chunk: Arc<Chunk>, positions: Vec<u32>, enough: usize },
-}
-
-/// The watchers that need a chunk.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum Reader {
-    /// The synced watchers of a stream.
-    Synced,
-    Unsynced(WatcherKey),
 }
 
 /// The result of a [`Read`].
@@ -53,7 +46,7 @@ pub struct ReadDone {
 
 /// Data found by a [`Request`].
 pub(crate) enum Found {
-    Changes { reader: Reader, from: Revision, result: Result<Option<Arc<Chunk>>, ReadFailure> },
+    Changes { watcher: WatcherKey, result: Result<Option<(Arc<Chunk>, Way)>, ReadFailure> },
     Excerpt(Result<Excerpt, ReadFailure>),
     Measured { watcher: WatcherKey, result: Result<Measurement, ReadFailure> },
     PrevKvs { watcher: Option<WatcherKey>, chunk: Arc<Chunk>, result: Result<Vec<(ChangeId, PrevKv)>, ReadFailure> },
@@ -77,8 +70,8 @@ impl Read {
     pub fn run(self) -> ReadDone {
         let history = self.hub.history().view();
         let found = match self.request {
-            Request::Changes { reader, from, to } => {
-                Found::Changes { reader, from, result: get_chunk(&self.hub, &*history, (from, to), self.chunk_bytes) }
+            Request::Changes { watcher, missed } => {
+                Found::Changes { watcher, result: missed.read(&self.hub, &*history, self.chunk_bytes) }
             }
             Request::Excerpt(remaining) => Found::Excerpt(remaining.read(&*history)),
             Request::Measure { measurement, span, options, last } => {
@@ -94,61 +87,6 @@ impl Read {
         };
         ReadDone { found }
     }
-}
-
-/// Reads a chunk that starts at `from` and ends at `to` at the latest, and caches it for all streams. Returns `None` if
-/// history ends before `from`. A revision that is larger than a chunk is read by one stream at a time, since all
-/// watchers need it at once.
-fn get_chunk(
-    hub: &Hub,
-    history: &dyn HistoryView,
-    (from, to): (Revision, Revision),
-    max_bytes: usize,
-) -> Result<Option<Arc<Chunk>>, ReadFailure> {
-    ensure_kept(history, from)?;
-    let to = to.min(history.revision());
-    if from > to {
-        return Ok(None);
-    }
-    let mut builder = read_chunk(history, (from, to), max_bytes, max_bytes)?;
-    let large = builder.larger_than(max_bytes);
-    let _one_at_a_time = large.map(|_| hub.large_reads.lock());
-    if large.is_some() {
-        if let Some(found) = hub.chunk_in_memory(from) {
-            return Ok(Some(found));
-        }
-        builder = read_chunk(history, (from, to), max_bytes, hub.max_revision_bytes())?;
-    }
-    let chunk = Arc::new(match builder.larger_than(hub.max_revision_bytes()) {
-        Some(revision) => Chunk::outlined(from, revision, read_outline(history, revision)?),
-        None => builder.finish(to),
-    });
-    hub.chunks.insert(chunk.clone());
-    Ok(Some(chunk))
-}
-
-/// Reads until the chunk is full. Stops early if its first revision is larger than `max_revision_bytes`.
-fn read_chunk(
-    history: &dyn HistoryView,
-    (from, to): (Revision, Revision),
-    max_bytes: usize,
-    max_revision_bytes: usize,
-) -> Result<Builder, ReadFailure> {
-    let mut builder = Builder::new(from, max_bytes);
-    history.changes(from.into(), to, &mut |record| {
-        let has_room = builder.push(record) && builder.larger_than(max_revision_bytes).is_none();
-        if has_room { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-    })?;
-    Ok(builder)
-}
-
-fn read_outline(history: &dyn HistoryView, revision: Revision) -> Result<Outline, ReadFailure> {
-    let mut outline = Outline::default();
-    history.changes(revision.into(), revision, &mut |record| {
-        outline.push(&record);
-        ControlFlow::Continue(())
-    })?;
-    Ok(outline)
 }
 
 /// Continues a measurement up to the change `last`, or until it has read about `enough` bytes. The keys of these

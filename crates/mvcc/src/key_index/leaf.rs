@@ -99,6 +99,11 @@ impl Leaf {
         self.heads[from..to].iter().filter_map(Head::live)
     }
 
+    /// Iterates over the keys at these positions that have a change at or above `revision`.
+    pub(super) fn changed_since(&self, from: usize, to: usize, revision: Revision) -> impl Iterator<Item = Entry<'_>> {
+        (from..to).filter(move |i| self.heads[*i].revision() >= revision).map(|i| self.entry(i))
+    }
+
     pub(super) fn find(&self, key: &[u8]) -> Option<Entry<'_>> {
         self.keys.search(key).ok().map(|i| self.entry(i))
     }

@@ -9,9 +9,12 @@ use super::leaf::{Leaf, LeafId};
 use super::log::Log;
 use super::node::{Node, Summary};
 use super::reached::{Point, reached};
-use super::walk::Walk;
+use super::walk::{Skip, Walk};
 use super::{Found, Generation, KeyChange, Newest};
 use crate::ChangeId;
+
+/// Maximum number of leaves that [`IndexView::changes_since`] visits: up to half a million keys.
+const MAX_CHANGED_LEAVES: usize = 8192;
 
 /// An immutable view of the key index. Cloning is O(1).
 ///
@@ -46,12 +49,12 @@ impl IndexView {
     /// costs O(1) unless many keys without relevant changes lie in between; subtrees in which no key exists at `at` are
     /// skipped.
     pub fn range(&self, range: &KeyRange, at: Revision) -> Range<'_> {
-        Range { walk: Walk::new(&self.root, range, Some(at), false), at }
+        Range { walk: Walk::new(&self.root, range, Skip::EmptyAt(at), false), at }
     }
 
     /// Like [`IndexView::range`], but returns the keys leaf by leaf.
     pub(crate) fn leaves(&self, range: &KeyRange, at: Revision) -> impl Iterator<Item = LeafRange<'_>> {
-        let mut walk = Walk::new(&self.root, range, Some(at), false);
+        let mut walk = Walk::new(&self.root, range, Skip::EmptyAt(at), false);
         std::iter::from_fn(move || {
             let (leaf, from, to) = walk.next_leaf()?;
             Some(LeafRange { leaf, from, to, at })
@@ -65,7 +68,7 @@ impl IndexView {
 
     /// Like [`IndexView::range`], in descending order.
     pub fn range_rev(&self, range: &KeyRange, at: Revision) -> Range<'_> {
-        Range { walk: Walk::new(&self.root, range, Some(at), true), at }
+        Range { walk: Walk::new(&self.root, range, Skip::EmptyAt(at), true), at }
     }
 
     /// Counts the keys of `range` that exist at `at`.
@@ -116,7 +119,29 @@ impl IndexView {
 
     /// Iterates over the keys of `range` with all of their changes, in ascending order. Includes deleted keys.
     pub fn entries_in(&self, range: &KeyRange) -> Entries<'_> {
-        Entries { walk: Walk::new(&self.root, range, None, false) }
+        Entries { walk: Walk::new(&self.root, range, Skip::Nothing, false) }
+    }
+
+    /// Returns the changes of `range` from revision `from` on, including tombstones, in no particular order. `from` must
+    /// not be below the compacted revision.
+    ///
+    /// Visits only the ends of the range and the leaves with such changes. Gives up and returns `None` if there are more
+    /// than `limit` changes, or if they are scattered over more than 8,192 leaves.
+    pub fn changes_since(&self, range: &KeyRange, from: Revision, limit: usize) -> Option<Vec<ChangeId>> {
+        let mut walk = Walk::new(&self.root, range, Skip::OlderThan(from), false);
+        let mut found = Vec::new();
+        for _ in 0..=MAX_CHANGED_LEAVES {
+            let Some((leaf, start, end)) = walk.next_leaf() else { return Some(found) };
+            for entry in leaf.changed_since(start, end, from) {
+                for change in entry.changes().take_while(|change| change.id.revision >= from) {
+                    if found.len() == limit {
+                        return None;
+                    }
+                    found.push(change.id);
+                }
+            }
+        }
+        None
     }
 
     /// Returns the key at position `n` among all keys that exist at the newest revision, starting at 0. O(log n).

@@ -10,8 +10,7 @@ use crate::work;
 #[derive(Debug)]
 pub(super) struct Walk<'a> {
     range: KeyRange,
-    /// Skips subtrees in which no key exists at this revision; `None` skips nothing.
-    at: Option<Revision>,
+    skip: Skip,
     reverse: bool,
     /// Inner nodes on the path from the root, with their remaining children.
     stack: Vec<Frame<'a>>,
@@ -19,6 +18,16 @@ pub(super) struct Walk<'a> {
     /// Remaining positions in `leaf`.
     from: usize,
     to: usize,
+}
+
+/// The subtrees that a walk leaves out.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Skip {
+    Nothing,
+    /// Those in which no key exists at this revision.
+    EmptyAt(Revision),
+    /// Those whose changes are all below this revision.
+    OlderThan(Revision),
 }
 
 /// An inner node with its remaining children.
@@ -31,8 +40,8 @@ struct Frame<'a> {
 }
 
 impl<'a> Walk<'a> {
-    pub(super) fn new(root: &'a Node, range: &KeyRange, at: Option<Revision>, reverse: bool) -> Walk<'a> {
-        let mut walk = Walk::nowhere(range.clone(), at, reverse);
+    pub(super) fn new(root: &'a Node, range: &KeyRange, skip: Skip, reverse: bool) -> Walk<'a> {
+        let mut walk = Walk::nowhere(range.clone(), skip, reverse);
         if !range.is_empty() {
             walk.enter(root, Clip::BOTH);
         }
@@ -41,13 +50,13 @@ impl<'a> Walk<'a> {
 
     /// Iterates over all keys, including the empty one.
     pub(super) fn over_all(root: &'a Node) -> Walk<'a> {
-        let mut walk = Walk::nowhere(KeyRange::all(), None, false);
+        let mut walk = Walk::nowhere(KeyRange::all(), Skip::Nothing, false);
         walk.enter(root, Clip::NONE);
         walk
     }
 
-    fn nowhere(range: KeyRange, at: Option<Revision>, reverse: bool) -> Walk<'a> {
-        Walk { range, at, reverse, stack: Vec::new(), leaf: Leaf::EMPTY, from: 0, to: 0 }
+    fn nowhere(range: KeyRange, skip: Skip, reverse: bool) -> Walk<'a> {
+        Walk { range, skip, reverse, stack: Vec::new(), leaf: Leaf::EMPTY, from: 0, to: 0 }
     }
 
     fn enter(&mut self, node: &'a Node, clip: Clip) {
@@ -82,7 +91,12 @@ impl<'a> Walk<'a> {
                 self.stack.pop();
                 continue;
             };
-            if self.at.is_some_and(|at| child.summary.nothing_at(at)) {
+            let is_skipped = match self.skip {
+                Skip::Nothing => false,
+                Skip::EmptyAt(at) => child.summary.nothing_at(at),
+                Skip::OlderThan(from) => child.summary.newest < from,
+            };
+            if is_skipped {
                 reached(Point::SubtreeSkipped);
                 continue;
             }

@@ -10,7 +10,7 @@ use crate::engine::Family;
 use crate::history::record::{Parts, Record};
 use crate::key_index::IndexView;
 use crate::read::range::{self, RangeResult};
-use crate::read::source::Source;
+use crate::read::source::{Source, decode};
 use crate::read::state::State;
 use crate::{Attachments, ChangeId, Error, LogPosition, work};
 
@@ -207,6 +207,33 @@ impl View {
     /// Returns [`Error::Record`] if there is no such change, or an error of the storage engine.
     pub fn record(&self, id: ChangeId) -> Result<Record, Error> {
         self.state.replaced_record(id)
+    }
+
+    /// Reads the records of changes that the [index](View::index) has found, given in ascending order. Returns only the
+    /// first ones if these take more than `max_bytes` of memory, but at least one.
+    ///
+    /// # Errors
+    /// Returns [`Error::Record`] if a record is missing or invalid, or an error of the storage engine.
+    pub fn records(&self, ids: &[ChangeId], max_bytes: usize) -> Result<Vec<Record>, Error> {
+        let keys: Vec<_> = ids.iter().map(|id| id.to_bytes()).collect();
+        let mut values = vec![None; ids.len()];
+        let mut wanted = ids.len();
+        let mut bytes = 0;
+        self.state.engine.visit_many(Family::History, &keys, &mut |position, value| {
+            values[position] = Some(Bytes::copy_from_slice(value));
+            bytes += size_of::<Record>() + value.len();
+            if bytes > max_bytes {
+                // Values may arrive out of order, and the result must have no gaps.
+                wanted = wanted.min(position + 1);
+            }
+            wanted
+        })?;
+        let records = ids.iter().zip(values).take(wanted).map(|(id, value)| {
+            let value = value.ok_or_else(|| Error::missing(*id)).inspect_err(|e| self.state.damage().raise(e))?;
+            work::add_record(value.len());
+            decode(&*self.state.engine, *id, value)
+        });
+        records.collect()
     }
 
     /// Iterates over the stored records from `from` (inclusive) to `before` (exclusive). Unlike [`View::history`], it

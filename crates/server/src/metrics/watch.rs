@@ -1,13 +1,14 @@
 //! Metrics of watchers: `stentor_watch_`, and the ones of etcd.
 
-use parking_lot::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
+
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 use stentor_metrics::Scope;
-use stentor_watch::{Canceled, Gauges, Sent};
+use stentor_watch::{Gauges, Hub};
 
 use super::Metrics;
 
@@ -34,23 +35,27 @@ pub struct WatchMetrics {
     pub slow_watchers: Gauge,
     /// Number of reads from history, each of up to 1 MiB or one revision, because the events were no longer in memory.
     pub history_reads: Counter,
+    /// Changes that were read from history after the key index had found them.
+    pub looked_up: Counter,
+    /// Changes that were read from history in a scan.
+    pub scanned: Counter,
     streams: Gauge,
     behind: Gauge,
     synced: Gauge,
     unsynced: Gauge,
     blocked: Gauge,
     slowest_lag_revisions: Gauge,
-    slowest_lag_seconds: Gauge<f64, std::sync::atomic::AtomicU64>,
+    slowest_lag_seconds: Gauge<f64, AtomicU64>,
     held_bytes: Gauge,
     stream_lag_seconds: Histogram,
-    /// Totals already added to the counters.
-    counted: Mutex<(Sent, Canceled)>,
 }
 
 impl WatchMetrics {
     pub(super) fn new(registry: &mut Registry) -> WatchMetrics {
         let watchers = Family::<Label, Gauge>::default();
         let canceled = Family::<Label, Counter>::default();
+        let changes = Family::<Label, Counter>::default();
+        let way = |name| changes.get_or_create(&[("way", name)]).clone();
         let state = |name| watchers.get_or_create(&[("state", name)]).clone();
         let reason = |name| canceled.get_or_create(&[("reason", name)]).clone();
         let metrics = WatchMetrics {
@@ -61,6 +66,8 @@ impl WatchMetrics {
             canceled_by_compaction: reason("compaction"),
             slow_watchers: Gauge::default(),
             history_reads: Counter::default(),
+            looked_up: way("lookup"),
+            scanned: way("scan"),
             streams: Gauge::default(),
             behind: Gauge::default(),
             synced: state("synced"),
@@ -70,7 +77,6 @@ impl WatchMetrics {
             slowest_lag_seconds: Gauge::default(),
             held_bytes: Gauge::default(),
             stream_lag_seconds: Histogram::new(LAG_BUCKETS),
-            counted: Mutex::default(),
         };
         let s = &mut Scope::new(registry, "etcd_debugging_mvcc_");
         s.add(&metrics.streams, "watch_stream_total", "Number of open watch streams");
@@ -111,6 +117,11 @@ impl WatchMetrics {
             "Number of reads of history from the store, for events that are no longer in memory",
         );
         s.add(
+            &changes,
+            "history_changes",
+            "Number of changes that watchers have read to catch up, by way: lookup or scan",
+        );
+        s.add(
             &metrics.stream_lag_seconds,
             "stream_lag_seconds",
             "Lag of watch streams in seconds, sampled every second for each stream with watchers",
@@ -141,18 +152,20 @@ impl Metrics {
         metrics.watchers.set(gauge(gauges.watchers()));
         metrics.behind.set(gauge(gauges.unsynced + gauges.victims));
     }
-}
 
-impl Metrics {
     /// Updates the counters from the totals since the start.
-    pub(crate) fn count_watching(&self, sent: Sent, canceled: Canceled) {
+    pub(crate) fn count_watching(&self, hub: &Hub) {
         let metrics = &self.watch;
-        let mut counted = metrics.counted.lock();
-        let (was_sent, was_canceled) = std::mem::replace(&mut *counted, (sent, canceled));
-        metrics.events.inc_by(sent.events.saturating_sub(was_sent.events));
-        metrics.sent_bytes.inc_by(sent.bytes.saturating_sub(was_sent.bytes));
-        metrics.canceled_by_client.inc_by(canceled.by_client.saturating_sub(was_canceled.by_client));
-        metrics.canceled_by_compaction.inc_by(canceled.by_compaction.saturating_sub(was_canceled.by_compaction));
+        for (counter, total) in [
+            (&metrics.events, hub.sent().events),
+            (&metrics.sent_bytes, hub.sent().bytes),
+            (&metrics.canceled_by_client, hub.canceled().by_client),
+            (&metrics.canceled_by_compaction, hub.canceled().by_compaction),
+            (&metrics.looked_up, hub.changes_read().looked_up),
+            (&metrics.scanned, hub.changes_read().scanned),
+        ] {
+            counter.inner().fetch_max(total, Ordering::Relaxed);
+        }
     }
 }
 

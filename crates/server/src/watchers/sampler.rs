@@ -74,6 +74,7 @@ impl<S: Streams> Sampler<S> {
         metrics.slow_watchers.set(i64::try_from(count).unwrap_or(i64::MAX));
         metrics.set_slowest(slowest.revisions, slowest.ms);
         self.metrics.set_watchers(&gauges);
+        self.streams.count(&self.metrics);
         log_changes(changes);
     }
 }

@@ -2,6 +2,8 @@
 
 use stentor_watch::{Hub, StreamReport, Tip, WatcherReport, WatcherState};
 
+use crate::metrics::Metrics;
+
 /// Returns the name of a state for log lines and reports.
 pub(crate) fn state_name(state: WatcherState) -> &'static str {
     match state {
@@ -24,6 +26,9 @@ pub trait Streams: Send + Sync {
 
     /// Returns all open streams.
     fn streams(&self) -> Vec<Self::Stream>;
+
+    /// Updates the counters of what all streams have done, including closed ones.
+    fn count(&self, _metrics: &Metrics) {}
 }
 
 /// A stream that can be monitored.
@@ -48,6 +53,10 @@ impl Streams for Hub {
 
     fn streams(&self) -> Vec<Self::Stream> {
         Hub::streams(self)
+    }
+
+    fn count(&self, metrics: &Metrics) {
+        metrics.count_watching(self);
     }
 }
 

@@ -122,6 +122,9 @@ reached! {
     comparisons_in_part,
     watches,
     events,
+    /// Changes that members read for unsynced watchers, in each of the two ways.
+    changes_looked_up,
+    changes_scanned,
     /// Broken streams.
     breaks,
     resumes,

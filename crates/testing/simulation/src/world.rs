@@ -352,6 +352,8 @@ impl State {
         else {
             return;
         };
+        self.reached.changes_looked_up += client_counters.watch.looked_up.get();
+        self.reached.changes_scanned += client_counters.watch.scanned.get();
         self.reached.relay_source_watches += client_counters.relay.source_watches.get();
         self.reached.comparisons += client_counters.node.corruption.equal.get();
         self.reached.comparisons_in_part += client_counters.node.corruption.incomplete.get();

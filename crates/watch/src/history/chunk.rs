@@ -26,12 +26,15 @@ const MAX_PREV_KV_BYTES: usize = 1 << 20;
 const MAX_SCANNED: usize = 256;
 const MAX_SCANNED_IF_SORTED: usize = 16;
 
-/// Consecutive revisions with all their changes: a single commit, or a piece read from history.
+/// Consecutive revisions: a single commit, or a piece read from history. A *complete* chunk has all their changes, and a
+/// *sparse* one has those of one range.
 pub(crate) struct Chunk {
     /// The first revision it covers.
     pub(crate) from: Revision,
     /// The last revision it covers.
     pub(crate) to: Revision,
+    /// The range of a sparse chunk.
+    span: Option<Span>,
     records: Arc<[Record]>,
     /// Set instead of `records` if the last revision is the only one with changes, and is too large for memory.
     outline: Option<Box<Outline>>,
@@ -154,7 +157,17 @@ impl Chunk {
         records: Arc<[Record]>,
     ) -> Chunk {
         let bytes = records.iter().map(weight).sum::<usize>() + size_of::<Chunk>();
-        Chunk { from, to, records, outline: None, bytes, by_key: OnceLock::new(), prev_kvs: Mutex::default(), counter }
+        Chunk {
+            from,
+            to,
+            span: None,
+            records,
+            outline: None,
+            bytes,
+            by_key: OnceLock::new(),
+            prev_kvs: Mutex::default(),
+            counter,
+        }
     }
 
     /// Creates a chunk that has only the outline of revision `to`. The other revisions have no changes.
@@ -163,6 +176,17 @@ impl Chunk {
         chunk.bytes += outline.bytes();
         chunk.outline = Some(Box::new(outline));
         chunk
+    }
+
+    /// Marks a chunk that has only the changes of `span`.
+    pub(crate) fn sparse(mut self, span: Span) -> Chunk {
+        self.bytes += span.long_bytes();
+        self.span = Some(span);
+        self
+    }
+
+    pub(crate) fn is_sparse(&self) -> bool {
+        self.span.is_some()
     }
 
     /// Returns the outline that stands in for the records, if there is one and its revision is not above `to`.
@@ -193,8 +217,9 @@ impl Chunk {
         first.or_else(|| Some(self.outline(to)?.unix_ms))
     }
 
-    pub(crate) fn covers(&self, revision: Revision) -> bool {
-        self.from <= revision && revision <= self.to
+    /// Returns whether the chunk has every change that `revision` made to `span`, or to any key if that is `None`.
+    pub(crate) fn covers(&self, revision: Revision, span: Option<&Span>) -> bool {
+        self.from <= revision && revision <= self.to && self.span.as_ref().is_none_or(|own| Some(own) == span)
     }
 
     /// Returns the approximate memory of the records, in bytes.
@@ -355,15 +380,20 @@ impl Builder {
         }
     }
 
+    /// Announces the revision of the next record. Returns false if the chunk is full, and from then on.
+    pub(crate) fn advance_to(&mut self, revision: Revision) -> bool {
+        if !self.full && self.open != Some(revision) {
+            self.close();
+            self.full = self.bytes >= self.max_bytes || self.revisions >= MAX_REVISIONS;
+            self.open = Some(revision);
+        }
+        !self.full
+    }
+
     /// Adds the next record. Returns false if the chunk is full; then the record is not in it.
     pub(crate) fn push(&mut self, record: Record) -> bool {
-        if self.open != Some(record.id.revision) {
-            self.close();
-            if self.bytes >= self.max_bytes || self.revisions >= MAX_REVISIONS {
-                self.full = true;
-                return false;
-            }
-            self.open = Some(record.id.revision);
+        if !self.advance_to(record.id.revision) {
+            return false;
         }
         self.open_bytes += weight(&record);
         self.records.push(record);
@@ -374,6 +404,14 @@ impl Builder {
             return false;
         }
         true
+    }
+
+    /// Estimates how many records to read next, from the sizes of those so far. At least one.
+    pub(crate) fn expected_records(&self) -> usize {
+        let bytes = self.bytes + self.open_bytes;
+        // The first revision is completed even if it doesn't fit.
+        let room = self.max_bytes.checked_sub(bytes).unwrap_or(self.max_bytes);
+        bytes.checked_div(self.records.len()).map_or(1, |each| room / each + 1)
     }
 
     /// Returns the first revision if it alone already exceeds `bytes`.

@@ -1,26 +1,32 @@
 //! Chunks of history that were read or merged recently, for all streams of a hub.
 
 use std::collections::VecDeque;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 
 use stentor_proto::Revision;
 
+use crate::collections::span::Span;
 use crate::history::chunk::Chunk;
 use crate::sync::Mutex;
 
 /// Maximum number of cached chunks.
-const MAX_CHUNKS: usize = 256;
+const MAX_CHUNKS: usize = 512;
+
+/// Number of locks for reads in progress. Different reads rarely get the same one.
+const READ_LOCKS: usize = 32;
 
 /// A cache with a limit in bytes. It evicts the chunks that were used least recently.
 pub(crate) struct ChunkCache {
     /// The least recently used chunk is first.
     chunks: Mutex<VecDeque<Arc<Chunk>>>,
     max_bytes: usize,
+    reads: [Mutex<()>; READ_LOCKS],
 }
 
 impl ChunkCache {
     pub(crate) fn new(max_bytes: usize) -> ChunkCache {
-        ChunkCache { chunks: Mutex::default(), max_bytes }
+        ChunkCache { chunks: Mutex::default(), max_bytes, reads: Default::default() }
     }
 
     /// Returns the approximate memory in bytes.
@@ -28,15 +34,29 @@ impl ChunkCache {
         self.chunks.lock().iter().map(|chunk| chunk.all_bytes()).sum()
     }
 
-    /// Returns the chunk that reaches furthest beyond `revision`. Skips a chunk that ends at `revision` if newer
-    /// commits are in memory, since those may reach further: the commits from `oldest` to `newest` are.
-    pub(crate) fn get(&self, revision: Revision, oldest: Revision, newest: Revision) -> Option<Arc<Chunk>> {
+    /// Returns the lock to hold while a chunk is read and inserted. Streams that need the same chunk at the same moment
+    /// wait for it, and then find the chunk here.
+    ///
+    /// Lock order: one of these, `Hub::large_reads`, then any other. No stream is locked meanwhile.
+    pub(crate) fn read_lock(&self, from: Revision, span: Option<&Span>) -> &Mutex<()> {
+        let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one((from, span));
+        &self.reads[hash as usize % READ_LOCKS]
+    }
+
+    /// Returns the chunk that [covers](Chunk::covers) `revision` and reaches furthest beyond it.
+    pub(crate) fn get(&self, revision: Revision, span: Option<&Span>) -> Option<Arc<Chunk>> {
+        self.furthest(|chunk| chunk.covers(revision, span))
+    }
+
+    /// Like [`ChunkCache::get`], but ignores complete chunks.
+    pub(crate) fn get_sparse(&self, revision: Revision, span: &Span) -> Option<Arc<Chunk>> {
+        self.furthest(|chunk| chunk.is_sparse() && chunk.covers(revision, Some(span)))
+    }
+
+    fn furthest(&self, covers: impl Fn(&Chunk) -> bool) -> Option<Arc<Chunk>> {
         let mut chunks = self.chunks.lock();
-        let covering = chunks.iter().enumerate().filter(|(_, chunk)| chunk.covers(revision));
-        let (at, found) = covering.max_by_key(|(_, chunk)| chunk.to)?;
-        if found.to == revision && found.to != newest && revision >= oldest {
-            return None;
-        }
+        let covering = chunks.iter().enumerate().filter(|(_, chunk)| covers(chunk));
+        let (at, _) = covering.max_by_key(|(_, chunk)| chunk.to)?;
         let found = chunks.remove(at)?;
         chunks.push_back(found.clone());
         Some(found)

@@ -11,8 +11,8 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use stentor_mvcc::{ChangeId, Error, Extension, Record, Store, View};
-use stentor_proto::Revision;
 use stentor_proto::mvccpb::KeyValue;
+use stentor_proto::{KeyRange, Revision};
 
 /// Provides the events that are no longer in memory.
 pub trait History: Send + Sync + 'static {
@@ -38,6 +38,29 @@ pub trait HistoryView: Send {
         to: Revision,
         take: &mut dyn FnMut(Record) -> ControlFlow<()>,
     ) -> Result<(), Error>;
+
+    /// Returns the ids of all changes of `range` from revision `from` on, in any order. `from` was not compacted. Must
+    /// not block, and must take a time in proportion to `limit` at most.
+    ///
+    /// `None` means that there are more than `limit`, or that only a scan can find them, which is the default.
+    fn changes_since(&self, _range: &KeyRange, _from: Revision, _limit: usize) -> Option<Vec<ChangeId>> {
+        None
+    }
+
+    /// Reads the first of some ascending changes, and as many of the next ones as fit into about `max_bytes`.
+    ///
+    /// # Errors
+    /// Fails if history can't be read.
+    fn records(&self, ids: &[ChangeId], _max_bytes: usize) -> Result<Vec<Record>, Error> {
+        let mut records = Vec::new();
+        if let Some(first) = ids.first() {
+            self.changes(*first, first.revision, &mut |record| {
+                records.push(record);
+                ControlFlow::Break(())
+            })?;
+        }
+        Ok(records)
+    }
 
     /// Returns the key-value pair of a key at a revision, or `None` if it didn't exist. Reliable for pairs that were
     /// superseded at or above the compacted revision.
@@ -91,6 +114,14 @@ impl HistoryView for View {
             }
         }
         Ok(())
+    }
+
+    fn changes_since(&self, range: &KeyRange, from: Revision, limit: usize) -> Option<Vec<ChangeId>> {
+        self.index().changes_since(range, from, limit)
+    }
+
+    fn records(&self, ids: &[ChangeId], max_bytes: usize) -> Result<Vec<Record>, Error> {
+        View::records(self, ids, max_bytes)
     }
 
     fn pair_at(&self, key: &[u8], at: Revision) -> Result<Option<KeyValue>, Error> {

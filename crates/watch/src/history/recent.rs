@@ -131,11 +131,11 @@ impl Recent {
     /// nothing.
     pub(crate) fn alone(&self, revision: Revision, large: usize) -> Option<Arc<Chunk>> {
         let newest = self.commits.back()?;
-        if newest.covers(revision) {
+        if newest.covers(revision, None) {
             return Some(newest.clone());
         }
         let at = self.commits.partition_point(|commit| commit.to < revision);
-        self.commits.get(at).filter(|chunk| chunk.covers(revision) && chunk.bytes() >= large).cloned()
+        self.commits.get(at).filter(|chunk| chunk.covers(revision, None) && chunk.bytes() >= large).cloned()
     }
 
     /// Returns the state of the record's key at the end of the previous revision.
@@ -152,7 +152,7 @@ impl Recent {
         }
     }
 
-    fn find(&self, id: ChangeId) -> Option<&Record> {
+    pub(crate) fn find(&self, id: ChangeId) -> Option<&Record> {
         let at = self.commits.partition_point(|commit| commit.to < id.revision);
         let commit = self.commits.get(at)?;
         commit.get(commit.position_of(id)).filter(|record| record.id == id)

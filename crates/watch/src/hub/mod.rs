@@ -8,10 +8,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use slab::Slab;
-use stentor_mvcc::{Commit, Extension, LeftOut, Observer, Record, Store};
+use stentor_mvcc::{ChangeId, Commit, Extension, LeftOut, Observer, Record, Store};
 use stentor_proto::Revision;
 
-use crate::counts::{Canceled, Gauges, Sent, Totals};
+use crate::collections::span::Span;
+use crate::counts::{Canceled, ChangesRead, Gauges, Sent, Totals};
 use crate::history::History;
 use crate::history::chunk::{Builder, Chunk};
 use crate::history::chunk_cache::ChunkCache;
@@ -25,8 +26,9 @@ use crate::sync::{AtomicI64, AtomicRevision, Mutex, RwLock};
 /// Size in bytes above which a commit is delivered on its own instead of being merged with its neighbours.
 const LARGE_BYTES: usize = 32 << 10;
 
-/// Minimum number of bytes read from history at a time.
-const MIN_CHUNK_BYTES: usize = 64 << 10;
+/// Minimum number of bytes read from history at a time. One response takes that much, so nothing is read in vain even if
+/// there are too many readers for the cache.
+const MIN_CHUNK_BYTES: usize = 32 << 10;
 
 /// Memory limits of a [`Hub`].
 #[derive(Clone, Debug)]
@@ -35,8 +37,8 @@ pub struct HubOptions {
     pub recent_bytes: usize,
     /// Bytes of history cached for watchers that are catching up. All streams share the cache.
     pub cache_bytes: usize,
-    /// Bytes read from history at a time; less while many streams are reading. A single revision larger than this is
-    /// read by one stream at a time. It is kept whole only if it fits the cache.
+    /// Bytes read from history at a time; less while many streams are reading. A larger revision is kept whole
+    /// only if it fits the cache. Also limits the memory, and thereby the time, of a search in the key index.
     pub chunk_bytes: usize,
     /// Maximum total size in bytes of watched ranges that are longer than 1 KiB each. Watches beyond it are refused
     /// with "too many requests".
@@ -79,7 +81,7 @@ pub struct Hub {
     compacted: AtomicI64,
     scheduled_wakes: ScheduledWakes,
     wakes: WakeQueue,
-    /// Serializes reads of single revisions that are larger than a chunk.
+    /// Serializes reads of revisions beyond [`Hub::large_revision_bytes`], to bound their memory.
     pub(crate) large_reads: Mutex<()>,
     /// Number of streams with watchers that are catching up from history.
     pub(crate) readers: AtomicUsize,
@@ -158,6 +160,11 @@ impl Hub {
     /// Returns the number of watchers cancelled, by reason.
     pub fn canceled(&self) -> Canceled {
         self.totals.canceled()
+    }
+
+    /// Returns the number of changes that were read from history for unsynced watchers.
+    pub fn changes_read(&self) -> ChangesRead {
+        self.totals.changes_read()
     }
 
     /// Returns all open streams, for introspection.
@@ -245,8 +252,23 @@ impl Hub {
 
     /// Bytes to read from history at a time, so that all readers together fit the cache.
     pub(crate) fn chunk_bytes(&self) -> usize {
-        let share = self.options.cache_bytes / (2 * self.readers.load(Ordering::Relaxed).max(1));
+        self.chunk_bytes_among(1)
+    }
+
+    /// Like [`Hub::chunk_bytes`], for a stream that needs this many chunks at a time.
+    pub(crate) fn chunk_bytes_among(&self, chunks: usize) -> usize {
+        let share = self.options.cache_bytes / (2 * self.readers.load(Ordering::Relaxed).max(1)) / chunks;
         share.max(MIN_CHUNK_BYTES).min(self.options.chunk_bytes)
+    }
+
+    /// Returns the number of changes at which a search in the key index gives up.
+    pub(crate) fn search_limit(&self) -> usize {
+        self.options.chunk_bytes / size_of::<ChangeId>()
+    }
+
+    /// Returns the size in bytes above which a revision is read by one stream at a time. By default, no put is that large.
+    pub(crate) fn large_revision_bytes(&self) -> usize {
+        self.options.chunk_bytes.saturating_mul(2).min(self.max_revision_bytes())
     }
 
     /// Returns the size in bytes up to which a revision is read into memory as a whole.
@@ -254,8 +276,8 @@ impl Hub {
         self.options.cache_bytes.max(self.options.chunk_bytes)
     }
 
-    /// Returns a chunk that covers `revision` if it is available without reading from disk.
-    pub(crate) fn chunk_in_memory(&self, revision: Revision) -> Option<Arc<Chunk>> {
+    /// Returns a chunk that [covers](Chunk::covers) `revision` if it is available without reading from disk.
+    pub(crate) fn chunk_in_memory(&self, revision: Revision, span: Option<&Span>) -> Option<Arc<Chunk>> {
         let (alone, oldest, newest) = {
             let recent = self.recent.read();
             (recent.alone(revision, LARGE_BYTES), recent.oldest(), recent.newest())
@@ -263,7 +285,9 @@ impl Hub {
         if alone.is_some() {
             return alone;
         }
-        if let Some(chunk) = self.chunks.get(revision, oldest, newest) {
+        // If a cached chunk ends right here, the recent commits may reach further.
+        let is_best = |chunk: &Arc<Chunk>| chunk.to > revision || !(oldest..newest).contains(&revision);
+        if let Some(chunk) = self.chunks.get(revision, span).filter(is_best) {
             return Some(chunk);
         }
         let chunk = self.merge_commits(revision)?;
@@ -293,6 +317,12 @@ impl Hub {
     /// Returns the oldest revision in memory. All later ones are in memory too.
     pub(crate) fn oldest_in_memory(&self) -> Revision {
         self.recent.read().oldest()
+    }
+
+    /// Returns the records of some changes, if all are among the recent commits.
+    pub(crate) fn records_in_memory(&self, ids: &[ChangeId]) -> Option<Arc<[Record]>> {
+        let recent = self.recent.read();
+        ids.iter().map(|id| recent.find(*id).cloned()).collect()
     }
 
     pub(crate) fn previous_in_memory(&self, record: &Record) -> Previous {
@@ -401,13 +431,11 @@ mod tests {
     use std::panic::{AssertUnwindSafe, catch_unwind};
     use std::task::{Context, Waker};
 
-    use stentor_mvcc::ChangeId;
     use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
     use stentor_proto::KeyRange;
     use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, WatchCreateRequest};
 
     use super::*;
-    use crate::collections::span::Span;
     use crate::{StreamOptions, WatchStream};
 
     fn store() -> Arc<Store> {

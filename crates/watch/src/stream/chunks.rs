@@ -9,13 +9,15 @@ use std::sync::Arc;
 use stentor_mvcc::{ChangeId, Record};
 use stentor_proto::Revision;
 
+use crate::catch_up::{self, Way};
+use crate::collections::span::Span;
 use crate::history::chunk::{Chunk, Events, PrevKv};
 use crate::history::excerpt::{Excerpt, Remaining};
 use crate::history::outline::{Measurement, Outline};
 use crate::history::recent::Previous;
 use crate::hub::{Hub, Tip};
 use crate::outbox::{EncodedEvent, EventRange};
-use crate::read::{Read, Reader, Request, is_creation};
+use crate::read::{Read, Request, is_creation};
 use crate::watcher::{Watcher, WatcherKey};
 
 pub(super) struct Chunks {
@@ -46,15 +48,36 @@ impl Chunks {
         }
     }
 
-    /// Returns a chunk that covers `revision`, or the read that provides one.
-    pub(super) fn chunk_at(&mut self, revision: Revision, to: Revision, reader: Reader) -> Result<Arc<Chunk>, Read> {
-        self.chunk_in_memory(revision).ok_or_else(|| self.read(Request::Changes { reader, from: revision, to }))
+    /// Returns a chunk with the next changes of a watcher, or the read that provides one. `unsynced` is the number of
+    /// such watchers in the stream.
+    pub(super) fn for_unsynced(
+        &mut self,
+        (key, watcher): (WatcherKey, &Watcher),
+        tip: Revision,
+        way: &mut Way,
+        unsynced: usize,
+    ) -> Result<Arc<Chunk>, Read> {
+        let held = self.chunk.take().filter(|chunk| chunk.covers(watcher.from, Some(&watcher.span)));
+        match held.map_or_else(|| catch_up::from_memory(&self.hub, &watcher.span, (watcher.from, tip), way), Ok) {
+            Ok(chunk) => Ok(self.chunk.insert(chunk).clone()),
+            Err(missed) => {
+                // Watchers take turns, and the sparse chunk of each one should stay in the cache until its next turn.
+                let chunk_bytes = self.hub.chunk_bytes_among(unsynced);
+                Err(Read { chunk_bytes, ..self.read(Request::Changes { watcher: key, missed }) })
+            }
+        }
     }
 
-    /// Returns a chunk that covers `revision` if it is in memory, and holds on to it.
-    fn chunk_in_memory(&mut self, revision: Revision) -> Option<Arc<Chunk>> {
-        let held = self.chunk.take().filter(|chunk| chunk.covers(revision));
-        self.chunk = held.or_else(|| self.hub.chunk_in_memory(revision));
+    /// Returns a complete chunk with the records of `revision`, if that is among the recent commits.
+    pub(super) fn for_synced(&mut self, revision: Revision) -> Option<Arc<Chunk>> {
+        self.in_memory(revision, None)
+            .filter(|chunk| revision >= self.hub.oldest_in_memory() && chunk.outline(chunk.to).is_none())
+    }
+
+    /// Returns a chunk that [covers](Chunk::covers) `revision` if it is in memory, and holds on to it.
+    pub(super) fn in_memory(&mut self, revision: Revision, span: Option<&Span>) -> Option<Arc<Chunk>> {
+        let held = self.chunk.take().filter(|chunk| chunk.covers(revision, span));
+        self.chunk = held.or_else(|| self.hub.chunk_in_memory(revision, span));
         self.chunk.clone()
     }
 
@@ -65,7 +88,10 @@ impl Chunks {
             return Ok((excerpt.chunk.clone(), excerpt.end));
         }
         self.excerpt = None;
-        match self.chunk_in_memory(remaining.from.revision).filter(|chunk| chunk.outline(chunk.to).is_none()) {
+        match self
+            .in_memory(remaining.from.revision, Some(&remaining.span))
+            .filter(|chunk| chunk.outline(chunk.to).is_none())
+        {
             Some(chunk) => {
                 let end = chunk.to.next().into();
                 Ok((chunk, end))

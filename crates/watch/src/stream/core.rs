@@ -32,8 +32,9 @@ use super::{Next, Shared, Stop, StreamError, StreamOptions};
 use crate::collections::span::Span;
 use crate::history::failure::ReadFailure;
 use crate::hub::{Hub, Tip};
+use crate::integrity::InternalError;
 use crate::outbox::{EventRange, Outbox};
-use crate::read::{Found, Read, ReadDone, Reader};
+use crate::read::{Found, ReadDone};
 use crate::watcher::{Notification, Options, State, Watcher, WatcherKey};
 
 /// Maximum number of steps per call of [`Core::fill`]. Each step handles a watcher or a response. Bounds how long other
@@ -466,28 +467,37 @@ impl Core {
     }
 
     /// Matches the next revisions against the synced watchers. Matching watchers become victims.
-    fn match_next(&mut self, shared: &Shared, tip: Tip) -> Result<Work, Read> {
-        let Some(first) = shared.inbox.first(tip.revision) else { return Ok(Work::Nothing) };
+    fn match_next(&mut self, shared: &Shared, tip: Tip) -> Result<Work, InternalError> {
+        let Some((first, first_unix_ms)) = shared.inbox.first_since(tip.revision) else { return Ok(Work::Nothing) };
         let first = first.max(self.synced.matched().next());
         if first > tip.revision {
             // Happens only after an older store has replaced this one.
             drop(shared.inbox.take(tip.revision));
             return Ok(Work::Nothing);
         }
-        let chunk = self.chunks.chunk_at(first, tip.revision, Reader::Synced)?;
+        let Some(chunk) = self.chunks.for_synced(first) else {
+            // The client has read nothing for long, or the commits were never here, as after a snapshot.
+            let may_have_missed = |watcher: &Watcher| {
+                watcher.state != State::Unsynced
+                    && watcher.from <= tip.revision
+                    && !watcher.options.exclude_everything()
+            };
+            for key in self.watchers.select(may_have_missed) {
+                self.fall_behind(key, first, Some(first_unix_ms).filter(|ms| *ms > 0))?;
+            }
+            drop(shared.inbox.take(tip.revision));
+            self.synced.skip_to(tip.revision.next());
+            return Ok(Work::Done);
+        };
         let to = chunk.to.min(tip.revision);
         let notified = shared.inbox.take(to);
         self.synced.skip_to(to.next());
         let Some(since_unix_ms) = chunk.first_unix_ms(first, to) else { return Ok(Work::Done) };
         let mut victims = VecDeque::new();
-        let add_victim = |key, watcher: &mut Watcher| {
+        self.watchers.each_match(chunk.between(first, to), &notified, |key, watcher| {
             watcher.state = State::Victim;
             victims.push_back(key);
-        };
-        match chunk.outline(to) {
-            Some(outline) => self.watchers.each_in_outline(to, outline, add_victim),
-            None => self.watchers.each_match(chunk.between(first, to), &notified, add_victim),
-        }
+        });
         if !victims.is_empty() {
             self.synced.begin_batch(first, to, victims, since_unix_ms);
         }
@@ -506,14 +516,17 @@ impl Core {
         let from = watcher.from.max(from);
         let selected = match self.encoder.shared(watcher, from, to) {
             Some(selected) => Ok(selected),
-            None => self.chunks.chunk_at(from, to, Reader::Synced).map_err(Stop::Read).and_then(|chunk| {
-                let (revisions, response_bytes) = ((from, to.min(chunk.to)), self.options.response_bytes);
-                let selected =
-                    self.encoder.select((key, watcher), &chunk, revisions, response_bytes, &mut self.chunks)?;
+            None => {
+                let Some(chunk) = self.chunks.in_memory(from, None) else {
+                    self.fall_behind(key, from, self.synced.behind_since_unix_ms())?;
+                    return Ok(0);
+                };
+                let revisions = (from, to.min(chunk.to));
+                let response_bytes = self.options.response_bytes;
+                let selected = self.encoder.select((key, watcher), &chunk, revisions, response_bytes, &mut self.chunks);
                 // Use the end of the batch: a chunk that ends earlier limits other watchers in the same way.
-                self.encoder.share(watcher, from, to, selected);
-                Ok(selected)
-            }),
+                selected.inspect(|selected| self.encoder.share(watcher, from, to, *selected))
+            }
         };
         let selected = match selected {
             Ok(selected) => selected,
@@ -527,7 +540,8 @@ impl Core {
         }
         let bytes = selected.events.map_or(0, |events| events.bytes as u64);
         if selected.next <= to && selected.events.is_some() && self.others_have_no_events() {
-            self.fall_behind(key, selected.next)?;
+            // It needs more responses, for which the next events of the others shouldn't wait.
+            self.fall_behind(key, selected.next, self.synced.behind_since_unix_ms())?;
             return Ok(bytes);
         }
         let watcher = self.watchers.existing_mut(key)?;
@@ -546,11 +560,18 @@ impl Core {
         self.watchers.len() - self.unsynced.len() > self.synced.victims()
     }
 
-    /// Turns a victim with more events than fit one response into an unsynced watcher, so that others don't wait for
-    /// all of its events.
-    fn fall_behind(&mut self, key: WatcherKey, from: Revision) -> Result<(), Stop> {
-        let since_unix_ms = self.synced.behind_since_unix_ms();
-        self.synced.remove_victim()?;
+    /// Turns a synced watcher or a victim into an unsynced one. It needs nothing below `from`.
+    fn fall_behind(
+        &mut self,
+        key: WatcherKey,
+        from: Revision,
+        since_unix_ms: Option<u64>,
+    ) -> Result<(), InternalError> {
+        let watcher = self.watchers.existing_mut(key)?;
+        let from = from.max(watcher.from);
+        if watcher.state == State::Victim {
+            self.synced.remove_victim()?;
+        }
         self.watchers.leave_synced(key, from);
         // The stream was notified of every change since the watcher was created.
         self.unsynced.add(key, Revision::ZERO, since_unix_ms);
@@ -569,13 +590,9 @@ impl Core {
             Turn::Nobody => return Ok(Work::Nothing),
         };
         let from = watcher.from;
-        let chunk = match self.chunks.chunk_at(from, tip.revision, Reader::Unsynced(key)) {
-            Ok(chunk) => chunk,
-            Err(read) => {
-                self.unsynced.retry_turn(key);
-                return Err(Stop::Read(read));
-            }
-        };
+        let unsynced = self.unsynced.len();
+        let chunk = self.chunks.for_unsynced((key, watcher), tip.revision, self.unsynced.way(key)?, unsynced);
+        let chunk = chunk.inspect_err(|_| self.unsynced.retry_turn(key))?;
         let to = chunk.to.min(tip.revision);
         if let Some(unix_ms) = chunk.first_unix_ms(from, to) {
             self.unsynced.set_behind_since(key, unix_ms)?;
@@ -628,20 +645,21 @@ impl Core {
     pub(super) fn read_done(&mut self, shared: &Shared, done: ReadDone) {
         self.chunks.end_read();
         match done.found {
-            Found::Changes { reader, from, result } => match result {
-                Ok(Some(chunk)) => {
-                    if matches!(reader, Reader::Unsynced(_)) {
-                        self.unsynced.prioritize_readers_of(&chunk, &self.watchers);
-                    }
-                    self.chunks.hold_chunk(chunk);
+            Found::Changes { watcher, result: Ok(Some((chunk, way))) } => {
+                self.unsynced.set_way(watcher, way);
+                if !chunk.is_sparse() {
+                    self.unsynced.prioritize_readers_of(&chunk, &self.watchers);
                 }
-                Ok(None) => self.chunks.set_exhausted(self.tip),
-                Err(ReadFailure::Compacted(compacted)) => self.cancel_compacted(shared, compacted),
-                Err(ReadFailure::Failed(reason)) => self.cancel_failed(shared, reader, from, &reason),
-            },
+                self.chunks.hold_chunk(chunk);
+            }
+            Found::Changes { result: Ok(None), .. } => self.chunks.set_exhausted(self.tip),
+            Found::Changes { result: Err(ReadFailure::Compacted(compacted)), .. } => {
+                self.cancel_compacted(shared, compacted);
+            }
             Found::PrevKvs { chunk, result: Ok(found), .. } => self.chunks.hold_prev_kvs(chunk, found),
             Found::Measured { result: Ok(measurement), .. } => self.chunks.hold_measurement(measurement),
             Found::PrevKvs { watcher: Some(key), result: Err(failure), .. }
+            | Found::Changes { watcher: key, result: Err(failure) }
             | Found::Measured { watcher: key, result: Err(failure) } => {
                 self.cancel_unreadable(shared, key, failure);
             }
@@ -675,36 +693,12 @@ impl Core {
         });
     }
 
-    /// Cancels watchers that need events which compaction has removed and which are not in memory.
+    /// Cancels unsynced watchers that need events which compaction has removed and which are not in memory.
     fn cancel_compacted(&mut self, shared: &Shared, compacted: Revision) {
         // History is available from either revision on.
         let kept = compacted.min(self.hub.oldest_in_memory());
-        let is_lost = |watcher: &Watcher| self.cursor(watcher) < kept && !watcher.options.exclude_everything();
-        let lost: Vec<WatcherKey> = self.watchers.iter().filter(|(_, w)| is_lost(w)).map(|(key, _)| key).collect();
-        for key in lost {
+        for key in self.watchers.select(|watcher| watcher.state == State::Unsynced && watcher.from < kept) {
             self.cancel_unreadable(shared, key, ReadFailure::Compacted(compacted));
-        }
-        self.synced.skip_to(kept);
-        drop(shared.inbox.take(self.synced.matched()));
-    }
-
-    /// Cancels the watchers that needed history which can't be read.
-    fn cancel_failed(&mut self, shared: &Shared, reader: Reader, from: Revision, reason: &str) {
-        let needed = |key: WatcherKey, watcher: &Watcher| match reader {
-            Reader::Unsynced(one) => one == key,
-            Reader::Synced => watcher.state != State::Unsynced && self.cursor(watcher) <= from,
-        };
-        let lost: Vec<WatcherKey> = self.watchers.iter().filter(|(k, w)| needed(*k, w)).map(|(key, _)| key).collect();
-        for key in lost {
-            self.cancel_unreadable(shared, key, ReadFailure::Failed(reason.to_owned()));
-        }
-        if matches!(reader, Reader::Synced) && self.synced.is_delivered() {
-            // The remaining synced watchers don't need the unreadable history. Skip it.
-            let synced = self.watchers.iter().filter(|(_, w)| w.state != State::Unsynced);
-            if let Some(needed) = synced.map(|(_, w)| w.from).min() {
-                self.synced.skip_to(needed.min(self.hub.tip().revision.next()));
-            }
-            drop(shared.inbox.take(self.synced.matched()));
         }
     }
 

@@ -13,6 +13,7 @@ use std::collections::hash_map::{Entry, HashMap};
 use stentor_proto::Revision;
 
 use super::watchers::Watchers;
+use crate::catch_up::Way;
 use crate::history::chunk::Chunk;
 use crate::integrity::InternalError;
 use crate::watcher::{Watcher, WatcherKey};
@@ -21,11 +22,11 @@ use crate::watcher::{Watcher, WatcherKey};
 pub(super) struct Unsynced {
     /// Watchers in the order of their turns. May contain keys of watchers that are gone.
     queue: VecDeque<WatcherKey>,
-    scans: HashMap<WatcherKey, Scan>,
+    lags: HashMap<WatcherKey, Lag>,
 }
 
 /// State that a watcher needs only while it is unsynced. Its cursor is [`Watcher::from`].
-struct Scan {
+struct Lag {
     /// Newest committed revision when the watcher was created. The stream may have missed notifications up to here, so
     /// the watcher has to read these revisions itself.
     created_at: Revision,
@@ -33,6 +34,7 @@ struct Scan {
     since_unix_ms: Option<u64>,
     /// Bytes received beyond its share.
     debt: u64,
+    way: Way,
 }
 
 /// Next watcher to be served, if any.
@@ -48,46 +50,56 @@ impl Unsynced {
     /// Adds a watcher. `since_unix_ms` is the commit time of the first change that it needs, if known.
     pub(super) fn add(&mut self, key: WatcherKey, created_at: Revision, since_unix_ms: Option<u64>) {
         self.queue.push_back(key);
-        self.scans.insert(key, Scan { created_at, since_unix_ms, debt: 0 });
+        self.lags.insert(key, Lag { created_at, since_unix_ms, debt: 0, way: Way::Undecided });
     }
 
     /// Removes a cancelled watcher.
     pub(super) fn remove(&mut self, key: WatcherKey) {
-        self.scans.remove(&key);
+        self.lags.remove(&key);
         self.release();
     }
 
     /// Releases the memory of both collections after the last watcher.
     fn release(&mut self) {
-        if self.scans.is_empty() {
+        if self.lags.is_empty() {
             *self = Unsynced::default();
         }
     }
 
     pub(super) fn len(&self) -> usize {
-        self.scans.len()
+        self.lags.len()
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.scans.is_empty()
+        self.lags.is_empty()
     }
 
     pub(super) fn keys(&self) -> impl Iterator<Item = WatcherKey> {
-        self.scans.keys().copied()
+        self.lags.keys().copied()
     }
 
     /// Returns the commit time of the first change that a watcher has not read yet, if known.
     pub(super) fn behind_since_unix_ms(&self, key: WatcherKey) -> Option<u64> {
-        self.scans.get(&key)?.since_unix_ms
+        self.lags.get(&key)?.since_unix_ms
     }
 
     /// Returns the earliest commit time of a change that an unsynced watcher has not read yet.
     pub(super) fn oldest_since_unix_ms(&self) -> Option<u64> {
-        self.scans.values().filter_map(|scan| scan.since_unix_ms).min()
+        self.lags.values().filter_map(|lag| lag.since_unix_ms).min()
     }
 
-    fn scan(&mut self, key: WatcherKey) -> Result<&mut Scan, InternalError> {
-        self.scans.get_mut(&key).ok_or_else(|| not_unsynced(key))
+    fn lag(&mut self, key: WatcherKey) -> Result<&mut Lag, InternalError> {
+        self.lags.get_mut(&key).ok_or_else(|| not_unsynced(key))
+    }
+
+    /// Returns the way in which a watcher reads history.
+    pub(super) fn way(&mut self, key: WatcherKey) -> Result<&mut Way, InternalError> {
+        Ok(&mut self.lag(key)?.way)
+    }
+
+    /// Sets the way that a read has chosen, unless the watcher was cancelled meanwhile.
+    pub(super) fn set_way(&mut self, key: WatcherKey, way: Way) {
+        self.lags.entry(key).and_modify(|lag| lag.way = way);
     }
 
     /// Takes the next watcher from the queue. A watcher may receive `share` bytes per turn.
@@ -104,21 +116,21 @@ impl Unsynced {
         {
             // The watcher may have been cancelled.
             let Some(watcher) = watchers.get(key) else { continue };
-            let scan = self.scan(key)?;
+            let lag = self.lag(key)?;
             if watcher.from > tip {
                 // Either it was created while the stream was being notified of a commit, which may have missed it, or
                 // an older store has replaced this one. It continues once the store reaches its cursor.
                 (waiting, first) = (waiting + 1, first.min(watcher.from));
-            } else if scan.debt >= share {
-                scan.debt -= share;
+            } else if lag.debt >= share {
+                lag.debt -= share;
                 waiting = 0;
             } else {
                 return Ok(Turn::Watcher(key, watcher));
             }
             self.queue.push_back(key);
         }
-        if waiting < self.scans.len() {
-            let lost = self.scans.len() - waiting;
+        if waiting < self.lags.len() {
+            let lost = self.lags.len() - waiting;
             return Err(InternalError::report(format_args!("{lost} unsynced watchers never get a turn")));
         }
         Ok(if waiting > 0 { Turn::WaitFor(first) } else { Turn::Nobody })
@@ -131,7 +143,7 @@ impl Unsynced {
 
     /// Records the commit time of the first change that a watcher has not received yet.
     pub(super) fn set_behind_since(&mut self, key: WatcherKey, unix_ms: u64) -> Result<(), InternalError> {
-        self.scan(key)?.since_unix_ms = Some(unix_ms);
+        self.lag(key)?.since_unix_ms = Some(unix_ms);
         Ok(())
     }
 
@@ -145,23 +157,23 @@ impl Unsynced {
         bytes: u64,
         share: u64,
     ) -> Result<bool, InternalError> {
-        let Entry::Occupied(mut scan) = self.scans.entry(key) else { return Err(not_unsynced(key)) };
-        if next > matched.max(scan.get().created_at) {
-            scan.remove();
+        let Entry::Occupied(mut lag) = self.lags.entry(key) else { return Err(not_unsynced(key)) };
+        if next > matched.max(lag.get().created_at) {
+            lag.remove();
             self.release();
             return Ok(true);
         }
         if bytes > 0 {
-            let scan = scan.get_mut();
-            scan.debt = (scan.debt + bytes).saturating_sub(share);
+            let lag = lag.get_mut();
+            lag.debt = (lag.debt + bytes).saturating_sub(share);
         }
         self.queue.push_back(key);
         Ok(false)
     }
 
-    /// Moves the watchers that can continue from this chunk to the front, so that it is read once for all of them.
+    /// Moves the watchers that can continue from a complete chunk to the front, so that it is read once for all of them.
     pub(super) fn prioritize_readers_of(&mut self, chunk: &Chunk, watchers: &Watchers) {
-        let inside = |key: &WatcherKey| watchers.get(*key).is_some_and(|watcher| chunk.covers(watcher.from));
+        let inside = |key: &WatcherKey| watchers.get(*key).is_some_and(|watcher| chunk.covers(watcher.from, None));
         let (first, rest): (Vec<WatcherKey>, Vec<WatcherKey>) = self.queue.drain(..).partition(inside);
         self.queue = first.into_iter().chain(rest).collect();
     }

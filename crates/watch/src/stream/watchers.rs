@@ -16,7 +16,6 @@ use stentor_proto::Revision;
 use super::slots::{Linked, Slots};
 use crate::collections::span::SpanKind;
 use crate::collections::tree::{IntervalTree, Spans as _};
-use crate::history::outline::Outline;
 use crate::hub::filter::Lengths;
 use crate::hub::inbox::Notified;
 use crate::integrity::InternalError;
@@ -117,6 +116,11 @@ impl Watchers {
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (WatcherKey, &Watcher)> {
         self.slots.iter()
+    }
+
+    /// Returns the keys of the selected watchers.
+    pub(super) fn select(&self, is_selected: impl Fn(&Watcher) -> bool) -> Vec<WatcherKey> {
+        self.iter().filter(|(_, watcher)| is_selected(watcher)).map(|(key, _)| key).collect()
     }
 
     pub(super) fn by_id(&self, id: i64) -> Option<WatcherKey> {
@@ -260,28 +264,6 @@ impl Watchers {
                     starting.sort_unstable_by_key(|starting| Reverse(*starting));
                     later.insert(first, starting);
                 }
-            }
-        }
-    }
-
-    /// Calls `found` for each synced watcher that may have events in an outlined revision.
-    pub(super) fn each_in_outline(
-        &mut self,
-        revision: Revision,
-        outline: &Outline,
-        mut found: impl FnMut(WatcherKey, &mut Watcher),
-    ) {
-        self.start_up_to(revision);
-        let may_match = |watcher: &Watcher| {
-            watcher.state == State::Synced
-                && watcher.from <= revision
-                && !watcher.options.exclude_everything()
-                && outline.next_part(&watcher.span, revision.into()).is_some()
-        };
-        let keys: Vec<_> = self.iter().filter(|(_, watcher)| may_match(watcher)).map(|(key, _)| key).collect();
-        for key in keys {
-            if let Some(watcher) = self.get_mut(key) {
-                found(key, watcher);
             }
         }
     }

@@ -12,6 +12,7 @@ mod run;
 mod random;
 
 // Tests by example.
+mod catch_up;
 mod create;
 mod delivery;
 mod known_bugs;

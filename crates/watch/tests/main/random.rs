@@ -129,7 +129,9 @@ fn act(run: &mut Run, random: &mut SmallRng, wild: bool) {
 
 fn writes(random: &mut SmallRng) -> Vec<Write> {
     let key = |random: &mut SmallRng| KEYS[random.random_range(0..KEYS.len())].to_owned();
-    let value = |random: &mut SmallRng| "v".repeat(random.random_range(0..60));
+    // A few values are large enough for a sparse chunk to be cached.
+    let value =
+        |random: &mut SmallRng| "v".repeat(if random.random_bool(0.005) { 4_000 } else { random.random_range(0..60) });
     match random.random_range(0..10) {
         0..5 => vec![Write::Put(key(random), value(random))],
         5..7 => vec![Write::Delete(key(random), String::new())],
@@ -175,6 +177,8 @@ impl Reached {
         self.refused += other.refused;
         self.cancelled += other.cancelled;
         self.reads += other.reads;
+        self.looked_up += other.looked_up;
+        self.scanned += other.scanned;
         self.forgotten += other.forgotten;
         self.resumed += other.resumed;
         self.unsynced += other.unsynced;
@@ -197,6 +201,8 @@ impl Reached {
             ("refusals", self.refused),
             ("cancels", self.cancelled),
             ("reads of history", self.reads),
+            ("lookups after a compaction", self.looked_up),
+            ("scans after a compaction", self.scanned),
             ("reads that were forgotten", self.forgotten),
             ("resumed watchers", self.resumed),
             ("unsynced watchers", self.unsynced),

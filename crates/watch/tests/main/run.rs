@@ -26,6 +26,8 @@ pub(crate) struct Reached {
     pub(crate) refused: usize,
     pub(crate) cancelled: usize,
     pub(crate) reads: usize,
+    pub(crate) looked_up: usize,
+    pub(crate) scanned: usize,
     pub(crate) forgotten: usize,
     pub(crate) resumed: usize,
     pub(crate) unsynced: usize,
@@ -142,7 +144,12 @@ impl Run {
     pub(crate) fn step(&mut self, client: usize) -> bool {
         let this = &mut self.clients[client];
         if let Some(read) = this.read.take() {
+            let before = self.hub.changes_read();
             this.stream.read_done(read.run());
+            if self.log.compacted() > 0 {
+                self.reached.looked_up += usize::from(self.hub.changes_read().looked_up > before.looked_up);
+                self.reached.scanned += usize::from(self.hub.changes_read().scanned > before.scanned);
+            }
             return true;
         }
         let next = this.stream.fill(this.connection.open());

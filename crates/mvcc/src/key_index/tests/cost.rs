@@ -46,6 +46,20 @@ fn counts_visit_only_the_ends_of_their_range() {
 }
 
 #[test]
+fn searches_for_changes_visit_only_changed_subtrees() {
+    let mut index = filled();
+    index.delete(&key(500), id(KEYS + 2, 0)).unwrap();
+    index.put(&key(70_000), id(KEYS + 3, 0));
+    let search = |from, limit| entered(|| index.changes_since(&KeyRange::all(), rev(from), limit));
+    let (found, nodes) = search(KEYS + 2, 2);
+    assert_eq!(found, Some(vec![id(KEYS + 2, 0), id(KEYS + 3, 0)]));
+    assert!(nodes <= 2 * DEPTH, "{nodes}");
+    assert_eq!(search(KEYS + 4, 0), (Some(Vec::new()), 1));
+    let (found, nodes) = search(2, 10);
+    assert!(found.is_none() && nodes <= DEPTH, "{nodes}");
+}
+
+#[test]
 fn pages_skip_deleted_subtrees() {
     let mut index = filled();
     let before = KEYS + 1;

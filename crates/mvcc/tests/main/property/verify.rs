@@ -9,7 +9,7 @@ use stentor_mvcc::engine::{Batch, Durability, Engine, Family};
 use stentor_mvcc::key_index::{Generation, KeyChange};
 use stentor_mvcc::{ChangeId, LeaseId, Options, Published, Record, Store, View};
 use stentor_proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
-use stentor_proto::{EtcdError, Revision};
+use stentor_proto::{EtcdError, KeyRange, Revision};
 
 use super::harness::{Checked, refusal};
 use crate::application::Leases;
@@ -88,6 +88,15 @@ fn history(view: &View, model: &Model) -> Checked {
     let records = records.collect::<Result<Vec<_>, _>>().map_err(|e| e.to_string())?;
     let expected: Vec<_> = model.history(from).cloned().collect();
     events(records.iter(), expected.iter())?;
+    for from in [from, from.midpoint(model.revision())] {
+        for range in [KeyRange::all(), KeyRange::prefix("a"), KeyRange::key("b")] {
+            let mut ids = view.index().changes_since(&range, revision(from), usize::MAX).ok_or("the search gave up")?;
+            ids.sort_unstable();
+            let found = view.records(&ids, usize::MAX).map_err(|e| e.to_string())?;
+            let scanned = records.iter().filter(|r| r.id.revision.get() >= from && range.contains(r.key()));
+            ensure!(found.iter().eq(scanned), "the index finds {ids:?} in {range:?} from {from} on");
+        }
+    }
     for event in &expected {
         let key = &event.pair.key;
         let before = event.revision - 1;

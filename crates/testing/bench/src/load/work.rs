@@ -151,7 +151,7 @@ impl Work {
 }
 
 /// Returns a put whose value starts with the time of the turn, from which watchers compute the latency of its event.
-fn put(key: Bytes, value_size: usize, turn: Turn) -> PutRequest {
+pub(crate) fn put(key: Bytes, value_size: usize, turn: Turn) -> PutRequest {
     let mut value = Vec::with_capacity(value_size);
     value.extend(turn.start.to_le_bytes());
     value.resize(value_size, b'v');

@@ -21,7 +21,7 @@ pub(super) const SHARE: &str = "fan-out through all: the busiest member's part";
 pub(super) const FAILOVER: &str = "kill of the leader to the first write accepted";
 
 /// Moves the leader to the front.
-async fn lead_first(target: &mut Target) -> Result<()> {
+pub(super) async fn lead_first(target: &mut Target) -> Result<()> {
     for member in 0..target.endpoints().len() {
         let call = Call::connect(&target.endpoints()[member], "Maintenance/Status").await?;
         let status: StatusResponse = call.send(&StatusRequest::default()).await?;
@@ -116,7 +116,7 @@ async fn write(put: Call) -> Result<()> {
 }
 
 /// Starts a write every 5 ms until one succeeds. Earlier ones may never return, if they went to the dead leader.
-async fn first_write(members: &[Call]) {
+pub(super) async fn first_write(members: &[Call]) {
     let (mut attempts, mut ticks) = (JoinSet::new(), interval(Duration::from_millis(5)));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     for member in members.iter().cycle() {

@@ -11,6 +11,7 @@ mod memory;
 mod postgres;
 mod relay;
 mod replay;
+mod resume;
 mod table;
 
 use std::pin::Pin;

@@ -1,6 +1,8 @@
 //! All rows with their goals. docs/reference/benchmarks/rows.md describes their loads.
 
-use super::{Measure, Row, auth, calls, cluster, disturbance, events, kubernetes, memory, postgres, relay, replay};
+use super::{
+    Measure, Row, auth, calls, cluster, disturbance, events, kubernetes, memory, postgres, relay, replay, resume,
+};
 use crate::goals::Goal;
 use crate::goals::Limit::{AtLeast, AtMost, AtMostOr, TimesAtLeast, TimesAtMost};
 use crate::load::watchers::Distinct;
@@ -16,6 +18,7 @@ const GETS: &[Goal] = &[Goal(PER_GET, TimesAtMost(1.0 / 3.0)), Goal("gets per se
 const OTHER_GETS: &[Goal] = &[Goal(PER_GET, TimesAtMost(0.5))];
 const STREAMS: &[Goal] = &[Goal(PER_EVENT, TimesAtMost(0.25))];
 const SMALL_STORE: &[Goal] = &[Goal(memory::AFTER_PUTS, TimesAtMost(1.0)), Goal(memory::WITH_FILES, TimesAtMost(1.0))];
+const FLEET: &[Goal] = &[Goal(resume::LAST_EVENT, AtMost(3.0)), Goal(resume::SLOWEST_PUT, AtMost(100_000.0))];
 
 /// Creates a row of the suite `quick`.
 const fn quick(name: &'static str, measure: Measure, goals: &'static [Goal]) -> Row {
@@ -108,6 +111,16 @@ pub(crate) static ROWS: &[Row] = &[
         Goal("events per second from disk", TimesAtLeast(5.0)),
     ]),
     quick("catchup-length", |t, s| Box::pin(replay::length(t, s)), &[Goal(replay::GROWTH, AtMost(1.25))]).without_peer(),
+    row("resume", |t, s| Box::pin(resume::cost(t, s)), &[
+        Goal(resume::RESTART, TimesAtMost(0.25)),
+        Goal(resume::SPREAD, TimesAtMost(0.25)),
+        Goal(resume::ONE_STREAM, TimesAtMost(0.25)),
+        Goal(resume::GROWTH, AtMost(1.5)),
+        Goal(resume::BUSY, TimesAtMost(1.0)),
+        Goal(resume::ONE_RANGE, TimesAtMost(1.0)),
+    ]),
+    row("resume-restart", |t, s| Box::pin(resume::fleet(t, s)), FLEET).without_peer(),
+    row("resume-failover", |t, s| Box::pin(resume::fleet(t, s)), FLEET).on(Setup::Cluster).without_peer(),
     quick("non-matching", |t, s| Box::pin(disturbance::non_matching(t, s)), &[
         Goal("CPU per put, most keys / none", AtMost(1.05)),
         Goal("CPU per put, most ranges / none", AtMost(1.05)),
@@ -153,7 +166,7 @@ pub(crate) static ROWS: &[Row] = &[
 ];
 
 /// The lines of the overview: row, figure, and description.
-pub(crate) const HEADLINES: [(&str, &str, &str); 13] = [
+pub(crate) const HEADLINES: [(&str, &str, &str); 14] = [
     ("kubernetes", "server CPUs", "Kubernetes, 5,000 nodes (CPUs)"),
     ("put-100", PER_PUT, "Put, 100 clients"),
     ("put-1000", PER_PUT, "Put, 1,000 connections"),
@@ -167,6 +180,7 @@ pub(crate) const HEADLINES: [(&str, &str, &str); 13] = [
     ("fanout-streams-1000", PER_EVENT, "Event, 1,000 streams of one watcher"),
     ("prev-kv", PER_EVENT, "Event with 4 KB and prev_kv"),
     ("catchup", "server CPU per event from memory", "Replayed event"),
+    ("resume", resume::SPREAD, "500 agents resume over 200,000 other changes"),
 ];
 
 /// The lines of the overview about a relay, whose source is Stentor or etcd.

@@ -1,0 +1,142 @@
+//! What catching up costs, in records that are read.
+
+use std::sync::Barrier;
+
+use stentor_proto::etcdserverpb::WatchCreateRequest;
+use stentor_watch::{ChangesRead, HubOptions, StreamOptions, WatchStream};
+
+use crate::model::Write;
+use crate::requests::{from, key, range};
+use crate::run::Run;
+
+const AGENTS: u64 = 300;
+
+fn agent(n: u64) -> WatchCreateRequest {
+    range(&format!("task/{n}/"), &format!("task/{n}0"))
+}
+
+/// Returns 5,000 changes of keys that lie between the ranges of the agents.
+fn unrelated() -> Vec<Vec<Write>> {
+    vec![(0..100).map(|n| Write::Put(format!("task/{n}-other"), "v".into())).collect(); 50]
+}
+
+fn write_unrelated(run: &mut Run) {
+    unrelated().iter().for_each(|writes| run.write(writes));
+}
+
+fn connect(run: &mut Run, request: WatchCreateRequest) -> usize {
+    let client = run.client();
+    run.create(client, request);
+    client
+}
+
+/// Lets all watchers catch up, and checks their events.
+fn changes_read(run: &mut Run) -> ChangesRead {
+    run.drain_all();
+    run.check(true).unwrap();
+    assert_eq!((run.hub.gauges().unsynced, run.reached.compacted), (0, 0));
+    run.hub.changes_read()
+}
+
+#[test]
+fn quiet_watchers_read_nothing() {
+    let mut run = Run::forgetful();
+    write_unrelated(&mut run);
+    for n in 0..AGENTS {
+        connect(&mut run, from(1, agent(n)));
+    }
+    assert_eq!(changes_read(&mut run), ChangesRead::default());
+    assert_eq!(run.reached.reads, 0);
+}
+
+#[test]
+fn watchers_read_only_their_own_changes() {
+    let mut run = Run::forgetful();
+    (0..AGENTS).for_each(|n| run.put(&format!("task/{n}/job"), "v"));
+    write_unrelated(&mut run);
+    run.write(&[Write::Delete("task/".into(), "task0".into())]);
+    for n in 0..AGENTS {
+        connect(&mut run, from(1, agent(n)));
+    }
+    assert_eq!(changes_read(&mut run), ChangesRead { looked_up: 2 * AGENTS, scanned: 0 });
+}
+
+#[test]
+fn watchers_read_only_their_own_changes_after_a_snapshot() {
+    let mut run = Run::plain();
+    for n in 0..AGENTS {
+        connect(&mut run, agent(n));
+    }
+    run.drain_all();
+    let mut writes = unrelated();
+    writes[20].push(Write::Put("task/7/job".into(), "v".into()));
+    run.replace(&writes, None);
+    assert_eq!(changes_read(&mut run), ChangesRead { looked_up: 1, scanned: 0 });
+}
+
+#[test]
+fn streams_that_were_blocked_read_only_their_own_changes() {
+    let mut run = Run::new(HubOptions { recent_bytes: 200_000, ..HubOptions::default() }, StreamOptions::default());
+    let client = run.client();
+    (0..AGENTS).for_each(|n| run.create(client, agent(n)));
+    run.drain_all();
+    (0..AGENTS).for_each(|n| run.put(&format!("task/{n}/job"), "v"));
+    // One watcher gets its event, and the others stay victims.
+    run.step(client);
+    (0..AGENTS).for_each(|n| run.put(&format!("task/{n}/job"), "w"));
+    write_unrelated(&mut run);
+    let read = changes_read(&mut run);
+    assert!(read.scanned == 0 && (AGENTS..2 * AGENTS).contains(&read.looked_up), "{read:?}");
+}
+
+#[test]
+fn watchers_stop_scanning_after_a_burst() {
+    let options = HubOptions { recent_bytes: 0, chunk_bytes: 1_000, ..HubOptions::default() };
+    let mut run = Run::new(options, StreamOptions::default());
+    (0..100).for_each(|_| run.put("busy", "v"));
+    (0..100).for_each(|_| run.put("other", "v"));
+    write_unrelated(&mut run);
+    connect(&mut run, from(1, key("busy")));
+    let read = changes_read(&mut run);
+    assert!((100..200).contains(&read.scanned), "{read:?}");
+}
+
+#[test]
+fn a_sparse_chunk_serves_no_other_range() {
+    let mut run = Run::plain();
+    for key in ["task/1/a", "task/1/b", "task/2/a"].repeat(50) {
+        run.put(key, &"v".repeat(1_000));
+    }
+    write_unrelated(&mut run);
+    run.reopen();
+    let without_puts = WatchCreateRequest { filters: vec![0], ..key("task/1/a") };
+    for request in [without_puts, key("task/1/a"), agent(1), agent(2)] {
+        connect(&mut run, from(1, request));
+    }
+    assert_eq!(changes_read(&mut run), ChangesRead { looked_up: 50 + 100 + 50, scanned: 0 });
+}
+
+#[test]
+fn streams_that_ask_at_the_same_moment_share_one_read() {
+    const STREAMS: usize = 8;
+    for (request, expected) in [
+        (range("a", "z"), ChangesRead { looked_up: 0, scanned: 5_000 }),
+        (key("task/1-other"), ChangesRead { looked_up: 50, scanned: 0 }),
+    ] {
+        let mut run = Run::plain();
+        write_unrelated(&mut run);
+        run.reopen();
+        let mut stalled = WatchStream::open(&run.hub, StreamOptions::default());
+        stalled.create(from(1, request.clone()));
+        let start = Barrier::new(STREAMS);
+        let replay = || {
+            let mut stream = WatchStream::open(&run.hub, StreamOptions::default());
+            stream.create(from(1, request.clone()));
+            start.wait();
+            let events: usize = std::iter::from_fn(|| stream.next_response()).map(|r| r.events.len()).sum();
+            assert_eq!(events as u64, expected.looked_up + expected.scanned);
+        };
+        std::thread::scope(|scope| (0..STREAMS).for_each(|_| drop(scope.spawn(replay))));
+        assert_eq!(run.hub.changes_read(), expected);
+    }
+}
