@@ -115,7 +115,7 @@ impl KvService {
     /// Estimates how many bytes a transaction reads for its response.
     ///
     /// # Errors
-    /// Returns an error if the transaction reads more than `most` bytes, or if there is no capacity for the estimate.
+    /// Returns an error if the transaction reads more than `most` bytes, or if the member is stopping.
     async fn txn_cost(&self, request: &TxnRequest, most: u64) -> Result<u64, Status> {
         let view = self.local.view();
         if let Some(small) = self.reads.in_place(|| view.txn_cost(request, SMALL_BYTES)).await {
@@ -129,8 +129,8 @@ impl KvService {
 
     /// Proposes a write and reads its answer, which needs about `cost` bytes and at most `limit`.
     async fn write(&self, caller: &Caller, op: Op, cost: u64, limit: u64) -> Result<raw::Answer, Status> {
-        // Memory is reserved first, since a write can't be refused any more after it was applied.
-        let admitted = if cost > SMALL_BYTES { Some(self.reads.admission().admit(cost).await?) } else { None };
+        // Memory is reserved first, since an answer that waits for it keeps an old state of the store.
+        let admitted = if cost > SMALL_BYTES { Some(self.reads.admission().admit(cost).await) } else { None };
         let answer = self.writes.write(caller, op).await?;
         let header = self.local.header_without_revision();
         if admitted.is_none() {
@@ -144,7 +144,7 @@ impl KvService {
         large::read(self.reads.admission(), cost, admitted, limit, read).await.map_err(|refusal| match refusal {
             Refusal::Store(error) => store_status(error),
             // Any other error would imply that nothing was written.
-            Refusal::Admission(_) | Refusal::TooLarge(_) => EtcdError::Timeout.into(),
+            Refusal::TooLarge(_) => EtcdError::Timeout.into(),
         })
     }
 

@@ -1,8 +1,9 @@
 //! Reads large answers under admission control.
 
 use stentor_mvcc::{Error, ReadLimits, Segments, work};
-use stentor_node::{Admitted, ReadAdmission, SMALL_BYTES, store_status};
+use stentor_node::{ReadAdmission, SMALL_BYTES, store_status};
 use stentor_proto::EtcdError;
+use stentor_transport::Reservation;
 use tonic::Status;
 
 use super::raw::{Answer, MAX_MESSAGE_BYTES, unsendable};
@@ -35,9 +36,7 @@ pub(super) fn unless_too_long<M>(read: Result<Option<M>, Error>) -> Result<Optio
 
 /// Errors of [`read`].
 pub(super) enum Refusal {
-    /// There was no capacity in time, or the server is stopping.
-    Admission(EtcdError),
-    /// The store returned an error.
+    /// The store returned an error, or the member is stopping.
     Store(Error),
     /// The answer exceeds this limit in bytes.
     TooLarge(u64),
@@ -46,7 +45,6 @@ pub(super) enum Refusal {
 impl From<Refusal> for Status {
     fn from(refusal: Refusal) -> Status {
         match refusal {
-            Refusal::Admission(error) => error.into(),
             Refusal::Store(error) => store_status(error),
             Refusal::TooLarge(MAX_MESSAGE_BYTES) => unsendable(),
             Refusal::TooLarge(limit) => reads_too_much(limit),
@@ -69,7 +67,7 @@ pub(super) fn reads_too_much(limit: u64) -> Status {
 pub(super) async fn read<M: Into<Segments> + Send + 'static>(
     admission: &ReadAdmission,
     mut bytes: u64,
-    mut admitted: Option<Admitted>,
+    mut admitted: Option<Reservation>,
     limit: u64,
     read: impl Fn(ReadLimits<'_>) -> Result<Option<M>, Error> + Clone + Send + 'static,
 ) -> Result<Answer, Refusal> {
@@ -80,9 +78,9 @@ pub(super) async fn read<M: Into<Segments> + Send + 'static>(
     loop {
         let mut share = match admitted.take() {
             Some(admitted) => admitted,
-            None => admission.admit(bytes).await.map_err(Refusal::Admission)?,
+            None => admission.admit(bytes).await,
         };
-        let max_bytes = share.bytes().min(limit);
+        let max_bytes = limit.min(share.limit() as u64);
         let read = read.clone();
         let within = move |cancelled: &_| {
             let expected_bytes = bytes.min(max_bytes).min(MAX_RESERVED) as usize;
@@ -91,11 +89,11 @@ pub(super) async fn read<M: Into<Segments> + Send + 'static>(
             let most_work = bytes.saturating_mul(WORK_PER_BYTE).saturating_add(BASE_WORK);
             unless_too_long(work::within(most_work, || read(limits)))
         };
-        let message = admission.run(bytes, within).await.map_err(Refusal::Admission)?;
+        let message = admission.run(bytes, within).await.unwrap_or_else(|stopped| Err(stopped.into()));
         match message.map_err(Refusal::Store)? {
             Some(message) => {
                 let message = message.into();
-                share.shrink_to((message.len() - message.cached_len()) as u64);
+                share.shrink_to(message.len() - message.cached_len());
                 return Ok(Answer::new(message, Some(share)));
             }
             None if max_bytes == limit => return Err(Refusal::TooLarge(limit)),

@@ -29,5 +29,5 @@ pub use caller::caller;
 pub use interceptor::{interceptor, user};
 pub use kv::KvService;
 pub use metrics::ClientMetrics;
-pub use raw::{STALL_TIME, hold_share};
+pub use raw::hold_share;
 pub use watch::{ClientAuthority, StreamLabel, WatchAudit, WatchService, WatchSettings, wake_streams};

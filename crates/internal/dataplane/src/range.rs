@@ -1,5 +1,6 @@
 //! Reads ranges directly into encoded responses.
 
+use futures::FutureExt as _;
 use stentor_mvcc::{ReadLimits, check};
 use stentor_node::{Consistency, Local, Reads, RequestKind, SMALL_BYTES, store_status};
 use stentor_proto::etcdserverpb::RangeRequest;
@@ -39,16 +40,23 @@ async fn read_from(
 ) -> Result<Answer, Status> {
     view.authorize(&caller, &auth::Request::Range(request))?;
     let header = local.header_without_revision();
+    // The size of a single pair is known only after reading it.
+    let limits =
+        if request.range_end.is_empty() { ReadLimits { max_bytes: usize::MAX, ..large::SMALL } } else { large::SMALL };
     let read_small = || {
         let cost = view.range_cost(request);
-        (cost, if cost <= SMALL_BYTES { view.range_encoded_within(request, &header, large::SMALL) } else { Ok(None) })
+        (cost, if cost <= SMALL_BYTES { view.range_encoded_within(request, &header, limits) } else { Ok(None) })
     };
-    let (cost, small) = reads.in_place(read_small).await;
+    let (mut cost, small) = reads.in_place(read_small).await;
     if let Some(message) = large::unless_too_long(small).map_err(store_status)? {
-        return Ok(Answer::new(message, None));
+        cost = message.len() as u64;
+        if cost <= SMALL_BYTES {
+            return Ok(Answer::new(message, None));
+        }
+        if let Some(admitted) = reads.admission().admit(cost).now_or_never() {
+            return Ok(Answer::new(message, Some(admitted)));
+        }
     }
-    // A single pair can't be larger than the write that created it.
-    let cost = if request.range_end.is_empty() { SMALL_BYTES + local.settings.max_request_bytes as u64 } else { cost };
     // The view is released while waiting. The one taken later can only be newer.
     drop(view);
     let (store, request) = (local.store.clone(), request.clone());

@@ -7,11 +7,12 @@ use futures::Stream;
 use prost::Message;
 use prost::encoding::encode_varint;
 use stentor_mvcc::{EncodedPairs, Error, Segments, work};
-use stentor_node::{Admitted, Local, Reads, SMALL_BYTES, store_status};
+use stentor_node::{Local, Reads, SMALL_BYTES, store_status};
 use stentor_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use stentor_proto::etcdserverpb::{RangeRequest, RangeResponse};
 use stentor_proto::{EtcdError, Revision};
 use stentor_state::View;
+use stentor_transport::Reservation;
 use tonic::Status;
 
 use super::raw::Answer;
@@ -64,7 +65,7 @@ pub(super) struct Chunks {
 /// Pairs of one chunk, encoded as fields of a `RangeResponse`.
 struct Chunk {
     pairs: EncodedPairs,
-    admitted: Admitted,
+    admitted: Option<Reservation>,
 }
 
 impl Chunks {
@@ -112,7 +113,7 @@ impl Chunks {
         }
         let is_last = !pairs.more || self.limit == Some(0);
         self.adapt(pairs.bytes.len());
-        let answer = self.answer(pairs.bytes, is_last.then_some(pairs.more), Some(admitted));
+        let answer = self.answer(pairs.bytes, is_last.then_some(pairs.more), admitted);
         if let Some(key) = pairs.last_key {
             self.rest.key = [&key[..], b"\0"].concat().into();
         }
@@ -138,19 +139,19 @@ impl Chunks {
             let pairs = read_within(SMALL_BYTES).await?.map_err(of_read)?;
             let read = pairs.bytes.len() as u64;
             if read <= SMALL_BYTES {
-                return Ok(Chunk { pairs, admitted: self.reads.admission().admit(read).await? });
+                return Ok(Chunk { pairs, admitted: None });
             }
             // A single pair is larger. It is read again once there is room, so that no memory is held while waiting.
             bytes = read;
         }
-        let mut admitted = self.reads.admission().admit(bytes).await?;
+        let mut admitted = self.reads.admission().admit(bytes).await;
         let pairs = read_within(bytes).await?.map_err(of_read)?;
-        admitted.shrink_to((pairs.bytes.len() - pairs.bytes.cached_len()) as u64);
-        Ok(Chunk { pairs, admitted })
+        admitted.shrink_to(pairs.bytes.len() - pairs.bytes.cached_len());
+        Ok(Chunk { pairs, admitted: Some(admitted) })
     }
 
     /// Encodes a chunk. The last one contains the header, the total count and whether there are more keys.
-    fn answer(&self, pairs: Segments, more: Option<bool>, admitted: Option<Admitted>) -> Answer {
+    fn answer(&self, pairs: Segments, more: Option<bool>, admitted: Option<Reservation>) -> Answer {
         let last = more.map(|more| RangeResponse {
             header: Some(self.local.header(self.current)),
             kvs: Vec::new(),

@@ -5,9 +5,8 @@
 //! that stop reading lose their answer after a while, or within seconds if others are waiting for that memory.
 
 use std::pin::Pin;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 
 use axum::body::Body;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -19,10 +18,9 @@ use parking_lot::Mutex;
 use prost::Message;
 use stentor_grpc::framing::{self, PREFIX_BYTES, Prefix};
 use stentor_mvcc::Segments;
-use stentor_node::Admitted;
 use stentor_state::Caller;
-use stentor_transport::interrupted;
-use tokio::time::sleep;
+use stentor_transport::{Reservation, STALL_TIME, interrupted};
+use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
 use super::caller;
@@ -34,27 +32,15 @@ pub(crate) const MAX_MESSAGE_BYTES: u64 = u32::MAX as u64;
 /// one.
 const SLICE_BYTES: usize = 32 << 10;
 
-/// Maximum time without progress. A client that takes no data of a large answer for this long is disconnected.
-pub const STALL_TIME: Duration = Duration::from_secs(30);
-
-/// Interval at which the progress of a large answer is checked.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-
-/// A client is slow while it reads at a rate at which its whole answer would take more than this many intervals.
-const SLOW_INTERVALS: usize = 60;
-
-/// Time after which a slow client loses its answer if other reads are waiting. They wait longer than this.
-const SLOW_TIME: Duration = Duration::from_secs(2);
-
 /// An encoded response, with its share of the memory budget if it is large.
 pub(crate) struct Answer {
     pub(crate) message: Segments,
-    admitted: Option<Arc<Admitted>>,
+    admitted: Option<Arc<Reservation>>,
 }
 
 impl Answer {
-    pub(crate) fn new(message: impl Into<Segments>, admitted: Option<Admitted>) -> Answer {
-        Answer { message: message.into(), admitted: admitted.filter(Admitted::is_share).map(Arc::new) }
+    pub(crate) fn new(message: impl Into<Segments>, admitted: Option<Reservation>) -> Answer {
+        Answer { message: message.into(), admitted: admitted.map(Arc::new) }
     }
 }
 
@@ -87,14 +73,14 @@ pub(crate) async fn serve<M: Message + Default>(
     respond(answer.await.and_then(AnswerBody::new))
 }
 
-/// Middleware for generated stubs. If a unary method has put an `Arc<Admitted>` among the extensions of its response,
+/// Middleware for generated stubs. If a unary method has put an `Arc<Reservation>` among the extensions of its response,
 /// holds this share of the memory budget until the client has received the message, as for a large range.
 pub async fn hold_share(mut response: Response<Body>) -> Response<Body> {
-    let Some(share) = response.extensions_mut().remove::<Arc<Admitted>>() else { return response };
+    let Some(share) = response.extensions_mut().remove::<Arc<Reservation>>() else { return response };
     let body = response.into_body().collect().await.map_err(|error| Status::from_error(error.into()));
     respond(body.and_then(|body| {
         let message = Vec::from(framing::unframe(body.to_bytes()));
-        AnswerBody::new(Answer { message: message.into(), admitted: share.is_share().then_some(share) })
+        AnswerBody::new(Answer { message: message.into(), admitted: Some(share) })
     }))
 }
 
@@ -151,19 +137,17 @@ struct Outgoing {
 /// Unsent part of the current message.
 enum Rest {
     Small(Segments),
-    Large(Arc<Large>),
+    /// The task removes the message if its client stalls, since the body isn't polled then.
+    Large {
+        message: Arc<Mutex<Option<Large>>>,
+        _watchdog: AbortOnDropHandle<()>,
+    },
 }
 
-/// A large message with its share of the memory budget. Both are released together, at the end of the message or after
-/// a stall.
+/// A large message with its share of the memory budget, which is released after it.
 struct Large {
-    state: Mutex<LargeState>,
-}
-
-struct LargeState {
     rest: Segments,
-    admitted: Option<Arc<Admitted>>,
-    cut: bool,
+    admitted: Arc<Reservation>,
 }
 
 impl AnswerBody {
@@ -192,14 +176,19 @@ impl AnswerBody {
 impl Outgoing {
     fn new(Answer { message, admitted }: Answer) -> Result<Outgoing, Status> {
         let prefix = Prefix::encode(frame_length(message.len())?);
-        let length = message.len();
         let rest = match admitted {
             None => Rest::Small(message),
-            Some(_) => {
-                let state = LargeState { rest: message, admitted, cut: false };
-                let large = Arc::new(Large { state: Mutex::new(state) });
-                tokio::spawn(cut_when_stalled(Arc::downgrade(&large), length));
-                Rest::Large(large)
+            Some(admitted) => {
+                let forfeited = admitted.forfeited(message.len(), STALL_TIME / 2);
+                let message = Arc::new(Mutex::new(Some(Large { rest: message, admitted })));
+                let watched = Arc::downgrade(&message);
+                let watchdog = tokio::spawn(async move {
+                    forfeited.await;
+                    if let Some(message) = watched.upgrade() {
+                        *message.lock() = None;
+                    }
+                });
+                Rest::Large { message, _watchdog: AbortOnDropHandle::new(watchdog) }
             }
         };
         Ok(Outgoing { prefix: Some(prefix), rest })
@@ -218,32 +207,14 @@ impl Outgoing {
         if let Some(prefix) = prefix {
             return Ok(Some(Bytes::copy_from_slice(&prefix)));
         }
-        let Rest::Large(large) = &self.rest else { return Ok(None) };
-        let LargeState { rest, cut, .. } = &mut *large.state.lock();
-        if *cut {
-            // gRPC clients report this as "resource exhausted".
-            return Err(h2::Reason::ENHANCE_YOUR_CALM.into());
-        }
+        let Rest::Large { message, .. } = &self.rest else { return Ok(None) };
+        let mut message = message.lock();
+        // gRPC clients report this as "resource exhausted".
+        let Large { rest, admitted } = message.as_mut().ok_or(h2::Reason::ENHANCE_YOUR_CALM)?;
+        let length = rest.len().min(SLICE_BYTES);
+        admitted.advance(length);
         // The slice is a copy: a reference that waits to be sent would keep more than itself in memory, even after a stall.
-        Ok((!rest.is_empty()).then(|| rest.copy_to_bytes(rest.len().min(SLICE_BYTES))))
-    }
-}
-
-/// Releases a large answer of `length` bytes if its client has stalled, or is slow and keeps others waiting. Ends with
-/// the answer.
-async fn cut_when_stalled(large: Weak<Large>, length: usize) {
-    let (mut left, mut stalled, mut slow) = (length, Duration::ZERO, Duration::ZERO);
-    loop {
-        sleep(CHECK_INTERVAL).await;
-        let Some(large) = large.upgrade() else { return };
-        let mut state = large.state.lock();
-        let taken = std::mem::replace(&mut left, state.rest.len()) - state.rest.len();
-        stalled = if taken == 0 { stalled + CHECK_INTERVAL } else { Duration::ZERO };
-        slow = if taken < length / SLOW_INTERVALS { slow + CHECK_INTERVAL } else { Duration::ZERO };
-        if stalled >= STALL_TIME || slow >= SLOW_TIME && state.admitted.as_deref().is_some_and(Admitted::is_awaited) {
-            *state = LargeState { rest: Segments::default(), admitted: None, cut: true };
-            return;
-        }
+        Ok((!rest.is_empty()).then(|| rest.copy_to_bytes(length)))
     }
 }
 
@@ -282,14 +253,15 @@ mod tests {
     use super::*;
     use stentor_mvcc::EvictedBytes;
     use stentor_node::{ReadAdmission, Workers};
+    use tokio::time::sleep;
 
     async fn large(reads: &ReadAdmission, bytes: usize) -> AnswerBody {
-        AnswerBody::new(Answer::new(vec![7; bytes], Some(reads.admit(bytes as u64).await.unwrap()))).unwrap()
+        AnswerBody::new(Answer::new(vec![7; bytes], Some(reads.admit(bytes as u64).await))).unwrap()
     }
 
     #[tokio::test(start_paused = true)]
     async fn answers_are_complete_and_release_their_memory() {
-        let reads = ReadAdmission::new(Workers::Tasks, 1 << 30, STALL_TIME, &EvictedBytes::default());
+        let reads = ReadAdmission::new(Workers::Tasks, 1 << 30, &EvictedBytes::default());
         let body = large(&reads, 1 << 20).await;
         assert_eq!(reads.in_flight_bytes(), 1 << 20);
         let bytes = body.collect().await.unwrap().to_bytes();
@@ -299,7 +271,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn stalled_clients_are_disconnected_but_slow_ones_are_not() {
-        let reads = ReadAdmission::new(Workers::Tasks, 1 << 30, STALL_TIME, &EvictedBytes::default());
+        let reads = ReadAdmission::new(Workers::Tasks, 1 << 30, &EvictedBytes::default());
         let mut slow = large(&reads, 1 << 20).await;
         let mut stalled = large(&reads, 1 << 20).await;
         for _ in 0..4 {
@@ -315,29 +287,11 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_slow_clients_make_room_for_waiting_reads() {
-        const BYTES: usize = 8 << 20;
-        for (slices_per_second, is_cut) in [(1, true), (16, false)] {
-            let reads = ReadAdmission::new(Workers::Tasks, BYTES as u64, STALL_TIME, &EvictedBytes::default());
-            let mut body = large(&reads, BYTES).await;
-            let reading = async move {
-                while let Some(frame) = body.frame().await {
-                    frame?;
-                    sleep(Duration::from_secs(1) / slices_per_second).await;
-                }
-                Ok::<_, h2::Error>(())
-            };
-            let (read, admitted) = tokio::join!(reading, reads.admit(BYTES as u64));
-            assert_eq!((read.is_err(), admitted.is_ok()), (is_cut, true));
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
     async fn responses_of_generated_stubs_hold_their_share_until_they_are_sent() {
-        let reads = ReadAdmission::new(Workers::Tasks, 1 << 30, STALL_TIME, &EvictedBytes::default());
+        let reads = ReadAdmission::new(Workers::Tasks, 1 << 30, &EvictedBytes::default());
         let framed = [&Prefix::encode(1 << 20)[..], &vec![7; 1 << 20]].concat();
         let mut response = Response::new(Body::from(framed.clone()));
-        response.extensions_mut().insert(Arc::new(reads.admit(1 << 20).await.unwrap()));
+        response.extensions_mut().insert(Arc::new(reads.admit(1 << 20).await));
         let body = hold_share(response).await.into_body();
         assert_eq!(reads.in_flight_bytes(), 1 << 20);
         assert!(body.collect().await.unwrap().to_bytes() == framed);
@@ -354,7 +308,7 @@ mod tests {
 
     #[tokio::test]
     async fn slices_in_flight_do_not_hold_the_whole_message() {
-        let reads = ReadAdmission::new(Workers::Tasks, 1 << 30, STALL_TIME, &EvictedBytes::default());
+        let reads = ReadAdmission::new(Workers::Tasks, 1 << 30, &EvictedBytes::default());
         let mut body = large(&reads, 1 << 20).await;
         body.frame().await.unwrap().unwrap();
         let slice = body.frame().await.unwrap().unwrap().into_data().unwrap();

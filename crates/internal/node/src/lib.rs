@@ -22,8 +22,8 @@ mod storage;
 // Limits for calls and for the store.
 mod admission;
 mod quota;
-mod semaphore;
 mod shares;
+mod threads;
 
 // Logins and tokens.
 mod auth;
@@ -55,7 +55,7 @@ pub mod journal {
     pub use crate::replication::journal::{Attached, JournalError, attach, restore};
 }
 
-pub use admission::{Admitted, ReadAdmission, SMALL_BYTES};
+pub use admission::{ReadAdmission, SMALL_BYTES};
 pub use auth::{Attempt, KeyError, LoginClient, LoginThrottle, Outcome, TokenError, TokenKind};
 #[cfg(feature = "jwt")]
 pub use auth::{Jwt, JwtError, JwtSettings, Key};
@@ -76,10 +76,10 @@ pub use node::{
     MAX_ASK_BYTES, Maintenance, MemberProgress, Membership, Node, Promotion, Reads, Snapshot, SourceStatus, Writes,
 };
 pub use peer_service::peer_service;
-pub use proposals::{Halt, MAX_PENDING, ProposeError};
+pub use proposals::{Halt, ProposeError};
 pub use quota::Growth;
-pub use semaphore::FairSemaphore;
 pub use settings::{AutoCompaction, CorruptionChecks, Quota, Settings};
 pub use start::{Running, StartError, diagnose};
 pub use status::store_status;
 pub use storage::{Disks, Received, Storage};
+pub use threads::FairThreads;

@@ -10,6 +10,5 @@ mod proposer;
 
 pub use error::{Halt, ProposeError};
 pub(crate) use health::{Part, Retry, WriteHealth};
-pub use pending::MAX_PENDING;
 pub(crate) use pending::{Applied, Pending};
-pub(crate) use proposer::{Limits, Proposal, Proposer};
+pub(crate) use proposer::{Limits, MAX_PENDING, Proposal, Proposer};

@@ -4,21 +4,28 @@
 //! that has caused the least work goes first. Work that was done without a turn, although it wasn't cheap, becomes a debt
 //! of the connection ([`WorkAccount`]), whose next requests take turns until it is paid.
 
+use std::convert::Infallible;
+use std::future::pending;
+use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use prost::Message as _;
 use stentor_mvcc::{LeaseId, work};
 use stentor_proto::EtcdError;
+use stentor_proto::etcdserverpb::{TxnRequest, request_op::Request};
 use stentor_proto::storagepb::{LogEntry, log_entry::Op};
 use stentor_state::{Answer, Store, View};
-use stentor_transport::WorkAccount;
+use stentor_transport::{FairSemaphore, Permits, WorkAccount};
 use tokio::sync::oneshot;
 use tokio::task::yield_now;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::proposals::{MAX_PENDING, ProposeError, Proposer};
-use crate::semaphore::{FairSemaphore, Permits};
+use crate::proposals::{ProposeError, Proposer};
+use crate::replication::Progress;
 
 /// Work on an async thread that causes no debt.
 const FREE_WORK: u64 = 64 << 10;
@@ -32,11 +39,14 @@ const DEBT_PER_TURN: u64 = 16 << 10;
 /// Maximum work of a light write. All others are heavy.
 const LIGHT_WORK: u64 = 128 << 10;
 
-/// Maximum work that is proposed and not yet applied, for each of three kinds of writes: those without a turn, light
-/// ones and heavy ones. A write with more work than this is the only one of its kind.
-const PROPOSED_WORK: u64 = 8 << 20;
+/// Maximum work that may wait for the applier, for each of three kinds of writes: those without a turn, light ones and
+/// heavy ones. A write with more work than this is a load of its own.
+const LOAD: u64 = 8 << 20;
 
-/// Minimum work of a write. It keeps the number of proposals below [`MAX_PENDING`], so that no client can reach that.
+/// Maximum number of loads of heavy writes that are being replicated.
+const LOADS_IN_FLIGHT: usize = 3;
+
+/// Minimum work of a write.
 const ENTRY_WORK: u64 = 4 << 10;
 
 /// Maximum time for which a heavy write keeps its turn after it was applied.
@@ -53,12 +63,12 @@ pub(crate) struct InPlace(FairSemaphore);
 
 impl InPlace {
     pub(crate) fn new() -> InPlace {
-        InPlace(FairSemaphore::patient(2 * std::thread::available_parallelism().map_or(1, usize::from)))
+        InPlace(FairSemaphore::new(2 * std::thread::available_parallelism().map_or(1, usize::from)))
     }
 
     /// See [`Reads::in_place`](crate::Reads::in_place).
     pub(crate) async fn run<T>(&self, call: impl FnOnce() -> T) -> T {
-        let turn = if needs_turn() { self.turn().await } else { None };
+        let turn = if needs_turn() { Some(self.turn().await) } else { None };
         let (result, work) = work::measure(|| work::within(IN_PLACE_WORK, call));
         match turn {
             Some(turn) => turn.charge(work),
@@ -68,9 +78,9 @@ impl InPlace {
         result
     }
 
-    fn turn(&self) -> BoxFuture<'_, Option<Permits>> {
+    fn turn(&self) -> BoxFuture<'_, Permits> {
         Box::pin(async {
-            let turn = self.0.acquire(1).await.ok();
+            let turn = self.0.acquire(1, 1).await;
             // All requests of a connection run in one task. Yield, so that other connections run in between.
             yield_now().await;
             turn
@@ -83,12 +93,31 @@ pub(crate) fn work_of(view: &View, op: &Op) -> u64 {
     match op {
         Op::Put(put) => view.put_work(put),
         Op::DeleteRange(delete) => view.delete_work(delete),
-        Op::Txn(txn) => view.txn_work(txn),
+        // Both branches are replicated.
+        Op::Txn(txn) => view.txn_work(txn).max(txn.encoded_len() as u64),
         Op::LeaseRevoke(revoke) => {
             LeaseId::new(revoke.id).map_or(0, |lease| view.attachments().count_of(lease) as u64 * work::CHANGE)
         }
         _ => 0,
     }
+}
+
+/// Returns whether a write is light, and earlier writes can't make it much heavier before it is applied.
+fn is_light(entry: &LogEntry, work: u64) -> bool {
+    fn is_bounded(txn: &TxnRequest) -> bool {
+        txn.compare.iter().all(|compare| compare.range_end.is_empty())
+            && txn.success.iter().chain(&txn.failure).all(|op| match &op.request {
+                Some(Request::RequestPut(put)) => !put.ignore_value,
+                Some(Request::RequestTxn(nested)) => is_bounded(nested),
+                _ => true,
+            })
+    }
+    work <= LIGHT_WORK
+        && match &entry.op {
+            Some(Op::Put(put)) => !put.ignore_value,
+            Some(Op::Txn(txn)) => is_bounded(txn),
+            _ => true,
+        }
 }
 
 /// Shares the appliers of all members between the clients of this one, by limiting the work that they have proposed.
@@ -99,6 +128,11 @@ pub(crate) struct Proposals {
     /// Light writes have a queue of their own, so that they never wait for the turns of heavy ones.
     light: FairSemaphore,
     heavy: FairSemaphore,
+    /// The part of the heavy writes that may still occupy the applier.
+    applier: FairSemaphore,
+    progress: Arc<Progress>,
+    /// When a write that had a turn was last applied.
+    applied_at: Arc<Mutex<Instant>>,
 }
 
 /// A write that is proposed without a turn.
@@ -119,16 +153,23 @@ impl Drop for WithoutTurn<'_> {
 }
 
 impl Proposals {
-    /// Creates the limits. A write waits for its turn for at most `time_limit`.
-    pub(crate) fn new(proposer: Proposer, time_limit: Duration) -> Proposals {
-        let lane = || FairSemaphore::new(PROPOSED_WORK as usize, time_limit).with_max_waiting(MAX_PENDING);
-        Proposals { proposer, without_turn: AtomicU64::new(0), light: lane(), heavy: lane() }
+    pub(crate) fn new(proposer: Proposer, progress: Arc<Progress>) -> Proposals {
+        Proposals {
+            proposer,
+            without_turn: AtomicU64::new(0),
+            light: FairSemaphore::new(LOAD as usize),
+            heavy: FairSemaphore::new(LOAD as usize * LOADS_IN_FLIGHT),
+            applier: FairSemaphore::new(LOAD as usize),
+            progress,
+            applied_at: Arc::new(Mutex::new(Instant::now())),
+        }
     }
 
-    /// Proposes a write of about `work` for the current client, and waits for its answer for at most `limit`.
+    /// Proposes a write of about `work` for the current client, and waits for its answer for at most `limit`. The wait
+    /// for its turn counts only while no other write is applied, as without a quorum.
     ///
     /// # Errors
-    /// Returns the errors of [`FairSemaphore::acquire`] and [`Proposer::propose`].
+    /// Returns the errors of [`Proposer::propose`].
     pub(crate) async fn propose(
         &self,
         store: &Store,
@@ -137,9 +178,9 @@ impl Proposals {
         work: u64,
     ) -> Result<Answer, ProposeError> {
         let work = work.max(ENTRY_WORK);
-        if work <= LIGHT_WORK && !needs_turn() {
+        if is_light(&entry, work) && !needs_turn() {
             let mut write = WithoutTurn { total: &self.without_turn, work, is_proposed: false };
-            if self.without_turn.fetch_add(work, Ordering::Relaxed) + work <= PROPOSED_WORK {
+            if self.without_turn.fetch_add(work, Ordering::Relaxed) + work <= LOAD {
                 write.is_proposed = true;
                 let answer = self.proposer.propose_within(limit, entry, &mut 0).await;
                 write.is_proposed = false;
@@ -149,38 +190,69 @@ impl Proposals {
         self.propose_in_turn(store, limit, entry, work).await
     }
 
+    async fn turn(&self, store: &Store, entry: &LogEntry, mut work: u64) -> Turn {
+        loop {
+            let permits = work.min(LOAD) as usize;
+            let turn = if is_light(entry, work) {
+                Turn { work, applier: None, in_flight: self.light.acquire(permits, work).await }
+            } else {
+                let applier = Some(self.applier.acquire(permits, work).await);
+                // Only one load of bytes, since other writes wait behind them on the disk and the network.
+                let permits = permits.max(entry.encoded_len() * LOADS_IN_FLIGHT);
+                Turn { work, applier, in_flight: self.heavy.acquire(permits, work).await }
+            };
+            // Estimate again, because keys may have been added during the wait.
+            let estimate = |op| work::within(IN_PLACE_WORK, || work_of(&store.view(), op));
+            work = entry.op.as_ref().filter(|_| work < LOAD).map_or(0, estimate);
+            if work / 2 <= turn.work {
+                return turn;
+            }
+        }
+    }
+
     fn propose_in_turn<'a>(
         &'a self,
         store: &'a Store,
         limit: Duration,
         entry: Box<LogEntry>,
-        mut work: u64,
+        work: u64,
     ) -> BoxFuture<'a, Result<Answer, ProposeError>> {
+        let arrived = Instant::now();
+        let deadline = move || arrived.max(*self.applied_at.lock()) + limit;
         Box::pin(async move {
-            let (turn, reserved) = loop {
-                let lane = if work <= LIGHT_WORK { &self.light } else { &self.heavy };
-                let reserved = work.min(PROPOSED_WORK);
-                let turn = lane.acquire_with_cost(reserved as usize, work).await?;
-                if reserved == PROPOSED_WORK {
-                    break (turn, reserved);
-                }
-                // Estimate again, because keys may have been added during the wait.
-                work = entry.op.as_ref().map_or(0, |op| work_of(&store.view(), op));
-                if work <= 2 * reserved {
-                    break (turn, reserved);
+            let mut turn = {
+                let mut waiting = pin!(self.turn(store, &entry, work));
+                loop {
+                    match timeout_at(deadline(), &mut waiting).await {
+                        _ if deadline() <= Instant::now() => return Err(EtcdError::Timeout.into()),
+                        Ok(turn) => break turn,
+                        Err(_) => {}
+                    }
                 }
             };
-            let (proposer, (answer, answered)) = (self.proposer.clone(), oneshot::channel());
+            let limit = deadline() - Instant::now();
+            let proposer = self.proposer.clone();
+            let progress = self.progress.clone();
+            let applied_at = self.applied_at.clone();
+            let (answer, answered) = oneshot::channel();
             // A task holds the turn, since the write is applied even if its caller goes away. It ends with the proposal.
             tokio::spawn(async move {
+                let is_heavy = turn.applier.is_some();
                 let mut work = 0;
-                let result = proposer.propose_within(limit, entry, &mut work).await;
-                turn.charge(work);
+                let result = tokio::select! {
+                    biased;
+                    result = proposer.propose_within(limit, entry, &mut work) => result,
+                    never = turn.leave_applier(&progress), if is_heavy => match never {},
+                };
+                if !matches!(result, Err(ProposeError::Etcd(EtcdError::Timeout))) {
+                    *applied_at.lock() = Instant::now();
+                }
+                turn.applier.as_ref().unwrap_or(&turn.in_flight).charge(work);
                 drop(proposer);
                 // The caller may be gone.
                 let _ = answer.send(result);
-                if let Some(rest) = rest(reserved, work) {
-                    sleep(rest).await;
+                if is_heavy {
+                    turn.rest(work).await;
                 }
             });
             answered.await.unwrap_or(Err(EtcdError::Stopped.into()))
@@ -188,12 +260,35 @@ impl Proposals {
     }
 }
 
-/// Returns how long a write keeps its turn after it was applied: as long as a full load of such writes takes to apply.
-/// Heavy writes thus leave about half of the applier's time to light ones, however many are waiting.
-fn rest(reserved: u64, work: u64) -> Option<Duration> {
-    let rest = Duration::from_nanos(work.saturating_mul(PROPOSED_WORK) / reserved).min(MAX_REST);
-    // Timers can't wait for less.
-    (reserved > LIGHT_WORK && rest >= Duration::from_millis(1)).then_some(rest)
+/// The right to propose a write.
+struct Turn {
+    /// The estimate.
+    work: u64,
+    applier: Option<Permits>,
+    in_flight: Permits,
+}
+
+impl Turn {
+    /// Releases the share of the applier if the write still isn't applied when it would have had its time and its rest,
+    /// although the applier is idle. It is then waiting for a disk or for other members.
+    async fn leave_applier(&mut self, progress: &Progress) -> Infallible {
+        sleep(2 * Duration::from_nanos(self.work.max(LOAD))).await;
+        while progress.applied() < progress.committed() {
+            sleep(Duration::from_nanos(LOAD)).await;
+        }
+        self.applier = None;
+        pending().await
+    }
+
+    /// Keeps the turn for as long as a load of writes with this real `work` takes to apply. Heavy writes thus leave about
+    /// half of the applier's time to light ones, however many are waiting.
+    async fn rest(self, work: u64) {
+        let rest = Duration::from_nanos(work.saturating_mul(LOAD) / self.work.min(LOAD)).min(MAX_REST);
+        // Timers can't wait for less.
+        if rest >= Duration::from_millis(1) {
+            sleep(rest).await;
+        }
+    }
 }
 
 #[cfg(test)]

@@ -1,21 +1,18 @@
 //! The memory budget for the requests and responses of all clients; see docs/design/security.md.
 //!
-//! Each connection has a [`MemoryAccount`], and whatever keeps bytes for it holds a [`Charge`]. The fuller the budget, the
-//! more a connection above its fair share pays:
+//! Each connection has a [`MemoryAccount`], and whatever keeps bytes for it holds a [`Charge`]. What happens when memory
+//! is short depends on who can free it:
 //!
-//! | budget in use | consequence |
-//! |---|---|
-//! | a half | its calls wait until it has read the responses that it was sent |
-//! | three quarters | its requests are refused |
-//! | all | the heaviest connection has its uploads refused, or is closed if its memory is in something else |
+//! | part | size | when it is full |
+//! |---|---|---|
+//! | uploads | up to 3/8 | further ones wait under flow control |
+//! | calls that wait for the server | up to 3/8 | further ones are refused |
+//! | urgent calls beyond that | up to 1/16 | the same |
+//! | buffers that wait for clients | the rest | a stalled connection is closed; from a half on, calls wait for their clients |
 //!
-//! The budget counts whole blocks, so a connection with a few small calls never takes its lock. No other lock is taken
-//! while that one is held.
+//! The budget counts whole blocks, so a connection with a few small calls is never refused, and never takes the lock.
 
-use std::cmp::Reverse;
-use std::collections::BTreeMap;
 use std::fmt;
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
@@ -31,28 +28,10 @@ use tonic::Status;
 
 use crate::call::status::TOO_MANY_REQUESTS;
 use crate::client::ClientId;
+use crate::fair::{Ledger, MemoryPool};
 
 /// Unit in which the budget counts the memory of a connection, rounding down.
-const BLOCK_BYTES: usize = 64 << 10;
-
-/// Minimum size of the budget, in messages of the maximum size. As JSON, one of them may take six times its size.
-const MIN_MESSAGES: usize = 16;
-
-/// A connection is light while it holds no more than this many messages of the maximum size. Its requests displace
-/// stalled connections, so that a crowd on its address can't shrink its share below one request.
-const LIGHT_MESSAGES: usize = 2;
-
-/// A connection that holds at most this many bytes, apart from queued responses, is never refused.
-const SMALL_BYTES: usize = 256 << 10;
-
-/// A connection that holds more than [`SMALL_BYTES`] counts as stalled once it has held memory for this long.
-pub(crate) const STALL_TIME: Duration = Duration::from_secs(2);
-
-/// A connection that waits for the answers to its uploads is spared for this long. A write takes less, or times out.
-const ANSWER_TIME: Duration = Duration::from_secs(10);
-
-/// Calls never wait while their connection has at most this many bytes queued.
-const QUEUED_BYTES: usize = 32 << 10;
+pub(crate) const BLOCK_BYTES: usize = 64 << 10;
 
 /// Interval at which a waiting connection checks whether others have released memory.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -65,95 +44,98 @@ pub(crate) struct BudgetMetrics {
     pub(crate) closed: Counter,
 }
 
+/// Determines whether a small call may use the reserve.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Priority {
+    Normal,
+    Urgent,
+}
+
+/// What a charge is for. The last three are buffers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    Upload,
+    Call,
+    Reserve,
+    /// What a stream keeps of its requests.
+    Request,
+    Response,
+    /// Responses that the HTTP library releases as the client reads.
+    Queue,
+}
+
+/// Index of the last part of the budget.
+const BUFFERS: usize = Purpose::Request as usize;
+
+impl Purpose {
+    fn part(self) -> usize {
+        BUFFERS.min(self as usize)
+    }
+}
+
 /// The memory that the connections of a server share.
 #[derive(Debug)]
 pub(crate) struct Budget {
     bytes: usize,
-    light_bytes: usize,
-    /// Sum of the ledger, which can be read without its lock.
+    uploads: MemoryPool,
+    /// Sum of the ledgers, which can be read without their lock.
     used: AtomicUsize,
-    ledger: Mutex<Ledger>,
+    /// One for each part. No other lock is taken while this one is held.
+    ledgers: Mutex<[Ledger<Option<Holder>>; BUFFERS + 1]>,
     metrics: BudgetMetrics,
 }
 
-/// The connections that hold at least one block, by address.
-#[derive(Debug, Default)]
-struct Ledger {
-    addresses: BTreeMap<IpAddr, Address>,
-    bytes: usize,
-    /// Number of entries that were ever made.
-    entries: u64,
-}
-
-#[derive(Debug, Default)]
-struct Address {
-    connections: BTreeMap<u64, Entry>,
-    bytes: usize,
-}
-
 #[derive(Debug)]
-struct Entry {
+struct Holder {
     account: MemoryAccount,
-    bytes: usize,
-    /// Lower for a connection that has been holding memory for longer.
-    number: u64,
+    /// When the connection began to hold memory, or last released some.
     since: Instant,
 }
 
-impl Entry {
-    /// Returns whether it is the server that keeps most of this memory in use. Closing the connection would not free
-    /// it, and would leave the client in doubt about its writes.
-    fn awaits_answers(&self) -> bool {
-        self.account.0.uploads.unanswered.load(Relaxed) >= self.bytes / 2 && self.since.elapsed() < ANSWER_TIME
-    }
-}
-
 impl Budget {
-    /// Creates a budget of `bytes`, or more if messages of up to `message_bytes` need it.
-    pub(crate) fn new(bytes: usize, message_bytes: usize, metrics: BudgetMetrics) -> Arc<Budget> {
-        Arc::new(Budget {
-            bytes: bytes.max(message_bytes.saturating_mul(MIN_MESSAGES)),
-            light_bytes: message_bytes.saturating_mul(LIGHT_MESSAGES),
-            used: AtomicUsize::new(0),
-            ledger: Mutex::default(),
-            metrics,
-        })
+    pub(crate) fn new(bytes: usize, metrics: BudgetMetrics) -> Arc<Budget> {
+        let uploads = MemoryPool::new(bytes / 8 * 3, || 0);
+        Arc::new(Budget { bytes, uploads, used: AtomicUsize::new(0), ledgers: Mutex::default(), metrics })
     }
 
     /// Opens the account of a connection, which must end when `close` is cancelled.
     pub(crate) fn account(self: &Arc<Self>, client: ClientId, close: CancellationToken) -> MemoryAccount {
-        let (held, queued, uploads, is_closed, sent, turn) = Default::default();
-        let budget = self.clone();
-        MemoryAccount(Arc::new(Balance { budget, client, held, queued, uploads, is_closed, close, sent, turn }))
+        let (held, queued, is_closed, sent, turn) = Default::default();
+        MemoryAccount(Arc::new(Balance { budget: self.clone(), client, held, queued, is_closed, close, sent, turn }))
     }
 
-    /// Enters what an account holds now, and refuses uploads or closes connections until the rest fits into the budget.
-    fn update(&self, account: &MemoryAccount) {
-        let (mut refused, mut closed) = (Vec::new(), Vec::new());
-        let mut ledger = self.ledger.lock();
-        ledger.set(account, account.counted());
-        while ledger.bytes > self.bytes
-            && let Some(heaviest) = ledger.heaviest(self.light_bytes)
-        {
-            let uploads = &heaviest.0.uploads;
-            if uploads.unfinished.load(Relaxed) >= heaviest.counted() / 2 && !uploads.is_refused.swap(true, Relaxed) {
-                refused.push(heaviest.clone());
-            } else {
-                heaviest.0.is_closed.store(true, Relaxed);
-                closed.push(heaviest.clone());
+    /// Enters what an account holds of a part, and closes connections until the buffers fit into the budget.
+    fn update(&self, account: &MemoryAccount, part: usize) {
+        let now = Instant::now();
+        let mut ledgers = self.ledgers.lock();
+        ledgers[part].update(account.0.client, |before, holder| {
+            // What is about to be freed is left out, or more clients would pay for it.
+            let bytes = if account.is_closed() { 0 } else { whole_blocks(account.0.held[part].load(Relaxed)) };
+            if holder.is_none() || bytes < before {
+                *holder = Some(Holder { account: account.clone(), since: now });
             }
-            ledger.set(&heaviest, heaviest.counted());
+            bytes
+        });
+        // Memory counts up to twenty times as much if its client has stalled.
+        let weight = |of_address: usize, bytes: usize, holder: &Option<Holder>| {
+            let stall = holder.as_ref().map_or(0, |holder| (now - holder.since).as_millis().clamp(100, 2000));
+            stall * (of_address as u128 / 16 + bytes as u128)
+        };
+        let mut closed = Vec::new();
+        while used(&*ledgers) > self.bytes
+            && let Some((client, Some(holder))) = ledgers[BUFFERS].heaviest(weight)
+        {
+            holder.account.0.is_closed.store(true, Relaxed);
+            closed.push(holder.account.clone());
+            ledgers[BUFFERS].update(client, |_, _| 0);
         }
-        self.used.store(ledger.bytes, Relaxed);
-        drop(ledger);
-        for MemoryAccount(balance) in refused {
-            balance.uploads.refused.notify_waiters();
-        }
+        self.used.store(used(&*ledgers), Relaxed);
+        drop(ledgers);
         for MemoryAccount(balance) in closed {
             self.metrics.closed.inc();
             tracing::warn!(
                 remote = %balance.client.peer(),
-                held_bytes = balance.held.load(Relaxed),
+                held_bytes = balance.held[BUFFERS].load(Relaxed),
                 budget_bytes = self.bytes,
                 "closed the connection that holds the most memory in unfinished requests and unread responses; if the \
                  client is behaving well, raise --stentor-max-buffer-bytes"
@@ -162,64 +144,30 @@ impl Budget {
         }
     }
 
-    /// Returns whether a request must be refused that would make `client` hold `bytes`, of which `queued` are
-    /// responses. Responses alone never get a small request refused, so a client can write while it reads a large list.
-    fn refuses(&self, client: ClientId, bytes: usize, queued: usize) -> bool {
-        // In a burst of large requests, a refusal is better than closing a connection that is making progress.
-        bytes.saturating_sub(queued) > SMALL_BYTES
-            && self.is_short_for(client, self.bytes / 4 * 3)
-            && (bytes > self.light_bytes || !self.ledger.lock().has_stalled())
+    /// Returns whether a client's waiting calls may take `more` bytes. The more a connection and its address hold, the
+    /// more they must leave for others.
+    fn has_room(&self, client: ClientId, purpose: Purpose, more: usize) -> bool {
+        let limit = if purpose == Purpose::Reserve { self.bytes / 16 } else { self.bytes / 8 * 3 };
+        let ledger = &self.ledgers.lock()[purpose.part()];
+        ledger.total() + more + (ledger.of_connection(client) + ledger.of_address(client.address())) / 16 <= limit
     }
 
-    /// Returns whether `limit` bytes are in use, and `client` has at least its fair share of them.
-    fn is_short_for(&self, client: ClientId, limit: usize) -> bool {
-        self.used.load(Relaxed) >= limit && self.ledger.lock().has_share(client, limit)
+    /// Returns whether the buffers take half of the memory that is left for them, and `client` has its share of that.
+    fn is_short_for(&self, client: ClientId) -> bool {
+        self.used.load(Relaxed) >= self.bytes / 2 && {
+            let [others @ .., buffers] = &*self.ledgers.lock();
+            let half = self.bytes.saturating_sub(used(others)) / 2;
+            buffers.total() >= half && buffers.has_share(client, half)
+        }
     }
 }
 
-impl Ledger {
-    fn set(&mut self, account: &MemoryAccount, bytes: usize) {
-        let client = account.0.client;
-        let address = self.addresses.entry(client.address()).or_default();
-        let entry = address.connections.entry(client.connection()).or_insert_with(|| {
-            self.entries += 1;
-            Entry { account: account.clone(), bytes: 0, number: self.entries, since: Instant::now() }
-        });
-        let before = std::mem::replace(&mut entry.bytes, bytes);
-        address.bytes = address.bytes - before + bytes;
-        self.bytes = self.bytes - before + bytes;
-        if address.bytes == 0 {
-            self.addresses.remove(&client.address());
-        } else if bytes == 0 {
-            address.connections.remove(&client.connection());
-        }
-    }
+fn used(ledgers: &[Ledger<Option<Holder>>]) -> usize {
+    ledgers.iter().map(Ledger::total).sum()
+}
 
-    /// Returns whether both the address and the connection of `client` hold at least their even share of `bytes`.
-    fn has_share(&self, client: ClientId, bytes: usize) -> bool {
-        let Some(address) = self.addresses.get(&client.address()) else { return false };
-        let Some(entry) = address.connections.get(&client.connection()) else { return false };
-        let share = bytes / self.addresses.len();
-        address.bytes >= share && entry.bytes >= share / address.connections.len()
-    }
-
-    fn has_stalled(&self) -> bool {
-        let mut entries = self.addresses.values().flat_map(|address| address.connections.values());
-        entries.any(|entry| entry.bytes > SMALL_BYTES && entry.since.elapsed() >= STALL_TIME && !entry.awaits_answers())
-    }
-
-    /// Returns the heaviest connection of the heaviest address. Among light ones, it is the one that has held its memory
-    /// longest: a request that is being served passes quickly, whereas one that has stalled stays. Those with less than
-    /// half of the average are spared, since a busy connection always holds a little.
-    fn heaviest(&self, light_bytes: usize) -> Option<MemoryAccount> {
-        let weight = |entry: &&Entry| (entry.bytes.max(light_bytes), !entry.awaits_answers(), Reverse(entry.number));
-        let most = self.addresses.values().map(|address| address.bytes.max(light_bytes)).max()?;
-        let addresses = self.addresses.values().filter(|address| address.bytes.max(light_bytes) == most);
-        let entries = addresses.flat_map(|address| address.connections.values());
-        let average = entries.clone().map(|entry| entry.bytes).sum::<usize>() / entries.clone().count().max(1);
-        let entries = entries.filter(|entry| entry.bytes >= average / 2);
-        entries.max_by_key(weight).map(|entry| entry.account.clone())
-    }
+fn whole_blocks(bytes: usize) -> usize {
+    bytes / BLOCK_BYTES * BLOCK_BYTES
 }
 
 /// The part of the memory budget that one connection holds. Available as an extension of every HTTP request, and
@@ -233,11 +181,10 @@ pub struct MemoryAccount(Arc<Balance>);
 struct Balance {
     budget: Arc<Budget>,
     client: ClientId,
-    /// Sum of all charges.
-    held: AtomicUsize,
-    /// The part of `held` that the HTTP library releases as the client reads.
+    /// Sum of the charges for each part.
+    held: [AtomicUsize; BUFFERS + 1],
+    /// Sum of the charges for [`Purpose::Queue`].
     queued: AtomicUsize,
-    uploads: Uploads,
     is_closed: AtomicBool,
     close: CancellationToken,
     /// Notified when queued bytes were sent.
@@ -246,40 +193,26 @@ struct Balance {
     turn: tokio::sync::Mutex<()>,
 }
 
-/// The large requests of a connection that arrive in pieces, except for those of client streams.
-#[derive(Default)]
-struct Uploads {
-    /// The part of `held` that is in uploads which are still arriving. They can be refused without harm.
-    unfinished: AtomicUsize,
-    /// The part of `held` that is in complete uploads.
-    unanswered: AtomicUsize,
-    /// Set from the decision to refuse the unfinished uploads until none is left.
-    is_refused: AtomicBool,
-    refused: Notify,
-}
-
-impl Uploads {
-    fn add_unfinished(&self, more: usize) {
-        if self.unfinished.fetch_add(more, Relaxed).wrapping_add(more) == 0 {
-            self.is_refused.store(false, Relaxed);
-        }
-    }
-}
+/// Calls never wait while their connection has at most this many bytes queued.
+const QUEUED_BYTES: usize = 32 << 10;
 
 impl MemoryAccount {
     /// Returns an empty charge for bytes of a request.
     pub fn for_request(&self) -> Charge {
-        Charge { account: self.clone(), purpose: Purpose::Request, bytes: 0 }
+        self.charge(Purpose::Request)
     }
 
     /// Returns an empty charge for bytes of a response.
     pub fn for_response(&self) -> Charge {
-        Charge { account: self.clone(), purpose: Purpose::Response, bytes: 0 }
+        self.charge(Purpose::Response)
     }
 
-    /// Returns an empty charge for bytes that were passed to the HTTP library.
-    pub(crate) fn for_queue(&self) -> Charge {
-        Charge { account: self.clone(), purpose: Purpose::Queue, bytes: 0 }
+    pub(crate) fn charge(&self, purpose: Purpose) -> Charge {
+        Charge { account: self.clone(), purpose, bytes: 0 }
+    }
+
+    pub(crate) fn uploads(&self) -> &MemoryPool {
+        &self.0.budget.uploads
     }
 
     /// Returns whether less than a quarter of the budget is in use, so that optional buffers are affordable.
@@ -292,14 +225,6 @@ impl MemoryAccount {
         self.0.is_closed.load(Relaxed)
     }
 
-    /// Returns the bytes that the budget counts. What is about to be freed is left out, or more clients would pay for it.
-    fn counted(&self) -> usize {
-        let Balance { held, uploads, .. } = &*self.0;
-        let refused = if uploads.is_refused.load(Relaxed) { uploads.unfinished.load(Relaxed) } else { 0 };
-        let bytes = if self.is_closed() { 0 } else { held.load(Relaxed).saturating_sub(refused) };
-        bytes / BLOCK_BYTES * BLOCK_BYTES
-    }
-
     /// Returns the token that ends the connection and its tasks.
     pub(crate) fn close_token(&self) -> &CancellationToken {
         &self.0.close
@@ -307,8 +232,7 @@ impl MemoryAccount {
 
     /// Returns whether the client must read some of its responses before further ones are made.
     pub(crate) fn must_wait(&self) -> bool {
-        let Balance { budget, client, queued, .. } = &*self.0;
-        queued.load(Relaxed) > QUEUED_BYTES && budget.is_short_for(*client, budget.bytes / 2)
+        self.0.queued.load(Relaxed) > QUEUED_BYTES && self.0.budget.is_short_for(self.0.client)
     }
 
     /// Waits until [`MemoryAccount::must_wait`] is false. The calls of a connection continue one by one, in order.
@@ -326,26 +250,14 @@ impl MemoryAccount {
 impl Default for MemoryAccount {
     /// Creates an account without a limit, for a request that didn't arrive on a connection.
     fn default() -> MemoryAccount {
-        Budget::new(usize::MAX, 0, BudgetMetrics::default()).account(ClientId::default(), CancellationToken::new())
+        Budget::new(usize::MAX, BudgetMetrics::default()).account(ClientId::default(), CancellationToken::new())
     }
 }
 
 impl fmt::Debug for MemoryAccount {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("MemoryAccount")
-            .field("client", &self.0.client)
-            .field("held", &self.0.held)
-            .finish_non_exhaustive()
+        f.debug_tuple("MemoryAccount").field(&self.0.client).finish()
     }
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Purpose {
-    Request,
-    UnfinishedUpload,
-    UnansweredUpload,
-    Response,
-    Queue,
 }
 
 /// Bytes that count towards the memory budget until the charge is dropped.
@@ -362,7 +274,7 @@ impl Charge {
         self.bytes
     }
 
-    /// Changes the number of bytes. If they exceed the budget, the heaviest connection pays, which may be this one.
+    /// Changes the number of bytes. If they exceed the budget, a connection is closed, which may be this one.
     pub fn set(&mut self, bytes: usize) {
         // A decrease wraps around, and so does each sum that it is added to.
         let more = bytes.wrapping_sub(self.bytes);
@@ -370,77 +282,46 @@ impl Charge {
             return;
         }
         self.bytes = bytes;
-        let Balance { budget, held, queued, uploads, sent, .. } = &*self.account.0;
-        let BudgetMetrics { request_bytes, response_bytes, .. } = &budget.metrics;
-        let gauge =
-            if matches!(self.purpose, Purpose::Response | Purpose::Queue) { response_bytes } else { request_bytes };
+        let Balance { budget, held, queued, sent, .. } = &*self.account.0;
+        let gauge = match self.purpose {
+            Purpose::Response | Purpose::Queue => &budget.metrics.response_bytes,
+            _ => &budget.metrics.request_bytes,
+        };
         gauge.inc_by(more as isize as i64);
-        match self.purpose {
-            Purpose::UnfinishedUpload => uploads.add_unfinished(more),
-            Purpose::UnansweredUpload => _ = uploads.unanswered.fetch_add(more, Relaxed),
-            Purpose::Request | Purpose::Response | Purpose::Queue => {}
-        }
-        let before = held.fetch_add(more, Relaxed);
-        if before / BLOCK_BYTES != before.wrapping_add(more) / BLOCK_BYTES {
-            budget.update(&self.account);
+        let before = held[self.purpose.part()].fetch_add(more, Relaxed);
+        if whole_blocks(before) != whole_blocks(before.wrapping_add(more)) {
+            budget.update(&self.account, self.purpose.part());
         }
         if self.purpose == Purpose::Queue && queued.fetch_add(more, Relaxed) > QUEUED_BYTES && bytes == 0 {
             sent.notify_one();
         }
     }
 
-    /// Like [`Charge::set`], for a request that can still be refused.
-    ///
-    /// # Errors
-    /// Refuses an increase if memory is short and the connection has its share. The client may try again.
-    pub(crate) fn try_set(&mut self, bytes: usize) -> Result<(), Status> {
-        let Balance { budget, client, held, queued, .. } = &*self.account.0;
-        let is_refused = |more| budget.refuses(*client, held.load(Relaxed) + more, queued.load(Relaxed));
-        if bytes > self.bytes && (self.account.is_closed() || is_refused(bytes - self.bytes)) {
-            return Err(refusal());
+    /// Like [`Charge::set`], and changes the purpose.
+    pub(crate) fn set_for(&mut self, purpose: Purpose, bytes: usize) {
+        if purpose != self.purpose {
+            self.set(0);
+            self.purpose = purpose;
         }
         self.set(bytes);
-        Ok(())
     }
 
-    /// Marks a request whose rest has yet to arrive as an upload, unless it is small or marked already. The caller must
-    /// then poll the future, and fail the request with its output.
-    pub(crate) fn start_upload(&mut self) -> Option<BoxFuture<'static, Status>> {
-        if self.purpose != Purpose::Request || self.bytes < BLOCK_BYTES {
-            return None;
-        }
-        self.purpose = Purpose::UnfinishedUpload;
-        let MemoryAccount(balance) = self.account.clone();
-        balance.uploads.add_unfinished(self.bytes);
-        Some(Box::pin(async move {
-            let refused = balance.uploads.refused.notified();
-            if !balance.uploads.is_refused.load(Relaxed) {
-                refused.await;
-            }
-            refusal()
-        }))
-    }
-
-    /// Marks a request as complete.
+    /// Like [`Charge::set_for`], for a request that can still be refused.
     ///
     /// # Errors
-    /// Fails if it is an upload that was refused meanwhile.
-    pub(crate) fn finish_upload(&mut self) -> Result<(), Status> {
-        if self.purpose == Purpose::UnfinishedUpload {
-            let uploads = &self.account.0.uploads;
-            if uploads.is_refused.load(Relaxed) {
-                return Err(refusal());
-            }
-            self.purpose = Purpose::UnansweredUpload;
-            uploads.unanswered.fetch_add(self.bytes, Relaxed);
-            uploads.add_unfinished(self.bytes.wrapping_neg());
+    /// Fails if the connection is being closed, or there is no room for a waiting call. The client may try again.
+    pub(crate) fn try_set(&mut self, purpose: Purpose, bytes: usize) -> Result<(), Status> {
+        let Balance { budget, client, held, .. } = &*self.account.0;
+        let before = held[purpose.part()].load(Relaxed);
+        let after = before + bytes - if purpose == self.purpose { self.bytes } else { 0 };
+        let more = whole_blocks(after).saturating_sub(whole_blocks(before));
+        if self.account.is_closed() || more > 0 && purpose.part() != BUFFERS && !budget.has_room(*client, purpose, more)
+        {
+            return Err(Status::new(TOO_MANY_REQUESTS.0, TOO_MANY_REQUESTS.1));
         }
+        self.set_for(purpose, bytes);
         Ok(())
     }
-}
-
-fn refusal() -> Status {
-    Status::new(TOO_MANY_REQUESTS.0, TOO_MANY_REQUESTS.1)
 }
 
 impl Drop for Charge {
@@ -455,14 +336,13 @@ mod tests {
 
     const MIB: usize = 1 << 20;
 
-    /// Returns a budget of 64 MiB, in which a connection with up to 2 MiB is light.
     fn budget() -> Arc<Budget> {
-        Budget::new(64 * MIB, MIB, BudgetMetrics::default())
+        Budget::new(64 * MIB, BudgetMetrics::default())
     }
 
     fn hold(budget: &Arc<Budget>, host: u8, connection: u64, bytes: usize) -> Charge {
         let client = ClientId::new(([10, 0, 0, host], 1).into(), connection);
-        let mut charge = budget.account(client, CancellationToken::new()).for_request();
+        let mut charge = budget.account(client, CancellationToken::new()).charge(Purpose::Queue);
         charge.set(bytes);
         charge
     }
@@ -473,81 +353,46 @@ mod tests {
     }
 
     #[test]
-    fn only_connections_with_their_share_are_refused() {
+    fn waiting_calls_leave_room_for_other_connections_and_addresses() {
         let budget = budget();
-        let mut heavy = hold(&budget, 1, 1, 40 * MIB);
-        heavy.try_set(50 * MIB).unwrap();
-        assert!(heavy.try_set(51 * MIB).is_err());
-        for (host, connection) in [(1, 2), (2, 3)] {
-            hold(&budget, host, connection, 5 * MIB).try_set(10 * MIB).unwrap();
-        }
-        heavy.try_set(49 * MIB).unwrap();
-        drop(heavy);
-        assert!(budget.ledger.lock().addresses.is_empty());
+        let fill = |host, connection| {
+            let mut charge = hold(&budget, host, connection, 0);
+            while charge.try_set(Purpose::Call, charge.bytes() + 4096).is_ok() {}
+            charge
+        };
+        let crowd: Vec<_> = (0..100).map(|connection| fill(1, connection)).collect();
+        assert!(crowd[0].bytes() > 21 * MIB && crowd[1].bytes() > MIB);
+        assert_eq!(crowd[99].bytes(), BLOCK_BYTES - 4096);
+        assert!(fill(2, 100).bytes() > MIB);
+        drop(crowd);
         assert_eq!((budget.used.load(Relaxed), budget.metrics.request_bytes.get()), (0, 0));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn queued_responses_do_not_get_a_small_request_refused() {
-        let budget = budget();
-        let mut request = hold(&budget, 1, 1, 0);
-        let mut responses = request.account.for_queue();
-        responses.set(50 * MIB);
-        assert!(request.account.must_wait());
-        request.try_set(SMALL_BYTES).unwrap();
-        tokio::time::advance(STALL_TIME).await;
-        assert!(request.try_set(SMALL_BYTES + 1).is_err());
-    }
-
-    #[test]
-    fn a_crowd_pays_before_a_heavier_connection_elsewhere() {
-        let budget = budget();
-        let mut charges = vec![hold(&budget, 1, 0, 20 * MIB)];
-        charges.extend((1..=46).map(|connection| hold(&budget, 2, connection, MIB)));
-        assert_eq!(closed(&charges), [1, 2]);
-        charges[0].try_set(21 * MIB).unwrap();
-        assert_eq!(closed(&charges), [1, 2, 3]);
-        assert_eq!((budget.used.load(Relaxed), budget.metrics.closed.get()), (64 * MIB, 3));
-    }
-
-    #[test]
-    fn an_old_connection_that_holds_little_is_spared() {
-        let budget = budget();
-        let mut charges = vec![hold(&budget, 1, 0, 2 * BLOCK_BYTES)];
-        charges.extend((1..=33).map(|connection| hold(&budget, 1, connection, 2 * MIB)));
-        assert_eq!(closed(&charges), [1, 2]);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_slow_burst_of_uploads_closes_no_connection() {
+    async fn calls_displace_unread_responses_and_are_never_closed_themselves() {
         let budget = budget();
         let mut charges: Vec<_> = (0..64).map(|connection| hold(&budget, 1, connection, MIB)).collect();
-        let mut refusals: Vec<_> = charges.iter_mut().map(|charge| charge.start_upload().unwrap()).collect();
-        charges[0].finish_upload().unwrap();
-        tokio::time::advance(STALL_TIME).await;
-
-        let mut newcomer = hold(&budget, 1, 64, 0);
-        newcomer.try_set(MIB).unwrap();
-        assert_eq!(budget.metrics.closed.get(), 0);
-        assert_eq!(futures::future::select_all(&mut refusals).await.1, 1);
-        assert!(charges[1].finish_upload().is_err());
-        charges[2].finish_upload().unwrap();
-
-        charges[1].set(0);
-        assert!(!charges[1].account.0.uploads.is_refused.load(Relaxed));
+        assert!(charges[0].account.must_wait());
+        charges[0].try_set(Purpose::Call, 11 * MIB).unwrap();
+        assert_eq!(closed(&charges), Vec::from_iter(54..64));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_light_newcomer_displaces_only_those_that_have_stalled() {
-        let hosts: [fn(u64) -> u8; 2] = [|_| 1, |connection| connection as u8];
-        for host_of in hosts {
-            let budget = budget();
-            let mut charges: Vec<_> = (0..128).map(|n| hold(&budget, host_of(n), n, MIB / 2)).collect();
-            charges.push(hold(&budget, host_of(128), 128, MIB / 2));
-            assert!(charges[128].try_set(2 * MIB).is_err());
-            tokio::time::advance(STALL_TIME).await;
-            charges[128].try_set(2 * MIB).unwrap();
-            assert_eq!(closed(&charges), [0, 1, 2, 3]);
-        }
+    async fn a_crowd_pays_before_a_heavier_connection_elsewhere() {
+        let budget = budget();
+        let mut charges = vec![hold(&budget, 1, 0, 4 * MIB)];
+        charges.extend((1..=62).map(|connection| hold(&budget, 2, connection, MIB)));
+        assert_eq!(closed(&charges), [61, 62]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn stalled_connections_pay_before_a_heavier_one_that_reads() {
+        let budget = budget();
+        let mut charges = vec![hold(&budget, 1, 0, 20 * MIB)];
+        charges.extend((1..=44).map(|connection| hold(&budget, 1, connection, MIB)));
+        tokio::time::advance(Duration::from_secs(2)).await;
+        charges[0].set(19 * MIB);
+        charges[0].set(22 * MIB);
+        assert_eq!(closed(&charges), [43, 44]);
     }
 }

@@ -11,6 +11,7 @@
 mod budget; // The memory for requests and responses.
 mod call; // One call: routing, messages and status.
 mod connection; // The task that serves one connection.
+mod fair; // Ledgers and queues that share resources between clients.
 mod listener; // Sources of connections, and their limit.
 mod server; // Accepts connections, and shuts them down.
 mod wire; // The bytes of a connection, below the HTTP/2 library.
@@ -37,6 +38,7 @@ pub use call::response::Idle;
 pub use call::service::{App, CertificateName};
 pub use call::status::{interrupted, message_too_large};
 pub use client::{ClientId, WorkAccount};
+pub use fair::{FairSemaphore, Ledger, MemoryPool, Permits, Reservation, STALL_TIME};
 pub use listener::limit::{ConnectionLimit, Limited, LimitedIo, Port, Slot};
 pub use listener::memory::{MemoryListener, MemoryPort};
 #[cfg(unix)]

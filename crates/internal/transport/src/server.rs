@@ -45,7 +45,7 @@ impl Server {
     pub fn new(settings: Settings, metrics: Arc<Metrics>, stop: CancellationToken) -> Server {
         Server {
             settings,
-            budget: Budget::new(settings.max_buffer_bytes, settings.max_message_bytes, metrics.budget.clone()),
+            budget: Budget::new(settings.budget_bytes(), metrics.budget.clone()),
             metrics,
             accepted: Arc::default(),
             stop,
@@ -60,16 +60,13 @@ impl Server {
             app: app.clone(),
             metrics: self.metrics.clone(),
             stop: self.stop.clone(),
-            slow_call: self.settings.slow_call,
-            waiting_calls: self.settings.waiting_calls,
+            settings: self.settings,
             is_encrypted,
-            max_message_bytes: self.settings.max_message_bytes,
             tasks: self.tasks.clone(),
         };
         let acceptor = Acceptor {
             plain: Arc::new(shared(false)),
             encrypted: Arc::new(shared(true)),
-            settings: self.settings,
             accepted: self.accepted.clone(),
             budget: self.budget.clone(),
             tasks: self.tasks.clone(),
@@ -105,7 +102,6 @@ struct Acceptor {
     /// State for connections without and with TLS. A listener may have both.
     plain: Arc<Shared>,
     encrypted: Arc<Shared>,
-    settings: Settings,
     accepted: Arc<AtomicU64>,
     budget: Arc<Budget>,
     tasks: TaskTracker,
@@ -159,7 +155,7 @@ impl Acceptor {
             slot.observe(service.state());
         }
         let open = GaugeGuard::increment(&shared.metrics.open_connections);
-        let run = connection::run(stream, service, self.settings, busy.handle(), shared.stop.clone(), kill);
+        let run = connection::run(stream, service, shared.settings, busy.handle(), shared.stop.clone(), kill);
         self.tasks.spawn(WorkAccount::scope(id, async move {
             let _open = open;
             run.await;

@@ -10,15 +10,26 @@ pub struct Settings {
     /// Limits and intervals of HTTP/2 pings.
     pub keepalive: Keepalive,
     /// Maximum size of a gRPC request message in bytes, compressed or not. Services then receive whole, uncompressed
-    /// messages, each of which must arrive within a minute.
+    /// messages.
     pub max_message_bytes: usize,
     /// Memory budget in bytes for the requests and responses of all connections. It is raised to 16 messages of the
     /// maximum size.
     pub max_buffer_bytes: usize,
+    /// Flow control window of a stream in bytes: what a client can send in a round trip, and while its upload waits.
+    pub stream_window_bytes: u32,
     /// Duration above which a unary call is logged as slow. Zero disables this.
     pub slow_call: Duration,
     /// Paths of unary calls that wait for other clients, and are therefore never logged as slow.
     pub waiting_calls: &'static [&'static str],
+    /// Paths of the methods whose small calls are served even while their connection is out of memory.
+    pub urgent_calls: &'static [&'static str],
+}
+
+impl Settings {
+    /// Returns the size of the memory budget. As JSON, one message may take eight times its size.
+    pub(crate) fn budget_bytes(&self) -> usize {
+        self.max_buffer_bytes.max(self.max_message_bytes.saturating_mul(16))
+    }
 }
 
 /// Limits and intervals of a connection's HTTP/2 pings.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 
 use crate::budget::MemoryAccount;
+use crate::wire::unread::UnreadFrames;
 
 /// Progress of the handshake, the open requests and the memory of a connection.
 #[derive(Debug, Default)]
@@ -11,13 +12,14 @@ pub(crate) struct ConnectionState {
     established: AtomicBool,
     used: AtomicBool,
     open: AtomicUsize,
+    pub(crate) unread: UnreadFrames,
     pub(crate) account: MemoryAccount,
 }
 
 impl ConnectionState {
     pub(crate) fn new(account: MemoryAccount) -> ConnectionState {
-        let (established, used, open) = Default::default();
-        ConnectionState { established, used, open, account }
+        let (established, used, open, unread) = Default::default();
+        ConnectionState { established, used, open, unread, account }
     }
 
     pub(crate) fn set_established(&self) {

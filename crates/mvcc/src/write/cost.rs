@@ -7,22 +7,21 @@ use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest};
 
 use crate::View;
-use crate::work::{CHANGE, KEY, LOOKUP};
+use crate::read::source::Source as _;
+use crate::work::{self, CHANGE, KEY, LOOKUP, RECORD};
 
-/// Assumed work of comparing a value, whose size the index doesn't know.
-const COMPARED_VALUE: u64 = 64 << 10;
+/// Assumed size in bytes of a pair that the estimate can't read [within](work::within) its limit.
+const UNREAD_BYTES: usize = 1 << 20;
 
-/// Assumed work of writing an old value again.
-const KEPT_VALUE: u64 = 1 << 20;
-
-/// Minimum estimate for a compare of a range, since earlier writes may fill the range before it is applied. Deletes
-/// need no minimum: a key is deleted only once, and its put was as much work.
-const COMPARED_RANGE: u64 = 512 << 10;
+/// Minimum estimate for a kept value, and for a compare of a value or a range, since earlier writes may enlarge them
+/// before it is applied. Deletes need no minimum: a key is deleted only once, and its put was as much work.
+const UNCERTAIN: u64 = 32 << 10;
 
 impl View {
     /// Estimates the [work](crate::work) of applying a put.
     pub fn put_work(&self, put: &PutRequest) -> u64 {
-        CHANGE + (put.key.len() + put.value.len()) as u64 + if put.ignore_value { KEPT_VALUE } else { 0 }
+        let kept = put.ignore_value.then(|| self.bytes_of(&KeyRange::key(put.key.clone())) as u64);
+        CHANGE + (put.key.len() + put.value.len()) as u64 + kept.map_or(0, |bytes| bytes.max(UNCERTAIN))
     }
 
     /// Estimates the [work](crate::work) of applying a delete.
@@ -53,17 +52,29 @@ impl View {
     }
 
     fn compare_work(&self, compare: &Compare) -> u64 {
-        let per_key = match compare.target() {
-            CompareTarget::Value => COMPARED_VALUE,
-            CompareTarget::Lease => 4 * KEY,
-            CompareTarget::Version | CompareTarget::Create | CompareTarget::Mod => KEY,
-        };
-        let keys = if compare.range_end.is_empty() {
-            per_key
-        } else {
-            let range = KeyRange::from_wire(compare.key.clone(), compare.range_end.clone());
-            (self.count(&range) * per_key).max(COMPARED_RANGE)
+        let range = || KeyRange::from_wire(compare.key.clone(), compare.range_end.clone());
+        let per_key = if compare.target() == CompareTarget::Lease { 4 * KEY } else { KEY };
+        let keys = match compare.target() {
+            CompareTarget::Value => {
+                UNCERTAIN.max(self.count(&range()) * RECORD + work::of_bytes(self.bytes_of(&range())))
+            }
+            _ if compare.range_end.is_empty() => per_key,
+            _ => UNCERTAIN.max(self.count(&range()) * per_key),
         };
         LOOKUP + compare.encoded_len() as u64 + keys
+    }
+
+    /// Returns the size of the pairs in a range. The index doesn't know it, so they are read.
+    fn bytes_of(&self, range: &KeyRange) -> usize {
+        let mut unread = self.count(range) as usize;
+        let mut bytes = 0;
+        for (_, found) in self.index().range(range, self.revision()).take_while(|_| work::allows(0)) {
+            work::add(LOOKUP);
+            // The write itself will report a pair that can't be read.
+            let Ok(record) = self.state().record(found.change) else { break };
+            bytes += record.encoded_pair().len();
+            unread -= 1;
+        }
+        unread.saturating_mul(UNREAD_BYTES).saturating_add(bytes)
     }
 }

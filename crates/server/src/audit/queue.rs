@@ -3,13 +3,11 @@
 //! A call reserves room before it is served, and the thread releases it when the entry has become a line. A client may
 //! use only as much as remains free for the others, so the one that holds the most waits first.
 
-use std::collections::HashMap;
-use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 use prometheus_client::metrics::counter::Counter;
-use stentor_transport::ClientId;
+use stentor_transport::Ledger;
 use tokio::sync::Notify;
 
 use super::entry::Entry;
@@ -50,19 +48,12 @@ pub(super) struct Queue {
 #[derive(Debug, Default)]
 struct State {
     waiting: Batch,
-    /// Reserved room in bytes, without zeros.
-    held: HashMap<Holder, usize>,
+    /// Reserved room in bytes.
+    held: Ledger,
     disk: Disk,
     /// True if the thread waits for an entry, so that it has to be woken.
     is_idle: bool,
     is_closed: bool,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum Holder {
-    Connection(ClientId),
-    Address(IpAddr),
-    All,
 }
 
 /// Next step of the thread.
@@ -95,22 +86,19 @@ impl Disk {
     }
 }
 
-fn holders(client: ClientId) -> [Holder; 3] {
-    [Holder::Connection(client), Holder::Address(client.address()), Holder::All]
-}
-
 impl State {
     /// Returns whether what the connection holds, and its address, would still fit into the free room once more.
     fn has_room(&self, entry: &Entry) -> bool {
-        let [connection, address, all] = holders(entry.client).map(|holder| *self.held.get(&holder).unwrap_or(&0));
+        let address = self.held.of_address(entry.client.address());
         // A request must fit even if the limit for requests was raised.
-        let connection = connection + entry.memory_bytes().min(SPARE_BYTES);
-        connection + address + all <= if connection <= LIGHT_BYTES { ROOM_BYTES } else { ROOM_BYTES - SPARE_BYTES }
+        let connection = self.held.of_connection(entry.client) + entry.memory_bytes().min(SPARE_BYTES);
+        connection + address + self.held.total()
+            <= if connection <= LIGHT_BYTES { ROOM_BYTES } else { ROOM_BYTES - SPARE_BYTES }
     }
 
     fn hold(&mut self, entry: &mut Entry) {
         entry.room = entry.memory_bytes();
-        holders(entry.client).into_iter().for_each(|holder| *self.held.entry(holder).or_default() += entry.room);
+        self.held.update(entry.client, |held, ()| held + entry.room);
     }
 
     /// Returns whether it is useless to wait for room.
@@ -175,12 +163,7 @@ impl Queue {
     /// Releases the room of entries that were taken.
     pub(super) fn release(&self, batch: Batch) {
         for entry in batch.entries {
-            let mut state = self.state.lock();
-            for holder in holders(entry.client) {
-                if let Some(held) = state.held.remove(&holder).filter(|held| *held > entry.room) {
-                    state.held.insert(holder, held - entry.room);
-                }
-            }
+            self.state.lock().held.update(entry.client, |held, ()| held - entry.room);
         }
         self.released.notify_waiters();
     }
@@ -250,7 +233,7 @@ mod tests {
         (1..100).for_each(|connection| fill(connection, 1 << 20));
         assert_eq!((put(&queue, 1, 100, 1_000), put(&queue, 2, 101, 1 << 20)), (Some(true), Some(true)));
         queue.release(queue.take().0);
-        assert!(queue.state.lock().held.is_empty());
+        assert_eq!(queue.state.lock().held.total(), 0);
     }
 
     #[tokio::test]

@@ -89,12 +89,9 @@ pub(crate) fn build(values: &Values, warnings: &mut Vec<String>) -> Result<Confi
         },
         max_txn_ops: bounded(values, "max-txn-ops")?,
         max_request_bytes: bounded(values, "max-request-bytes")?,
-        cache_bytes: match values.uint("stentor-cache-bytes") {
-            0 => usize::try_from(memory::default_cache_bytes()).unwrap_or(usize::MAX),
-            _ => bounded(values, "stentor-cache-bytes")?,
-        },
-        max_answer_bytes: bounded(values, "stentor-max-answer-bytes")?,
-        max_buffer_bytes: bounded(values, "stentor-max-buffer-bytes")?,
+        cache_bytes: memory_size(values, "stentor-cache-bytes", memory::CACHES)?,
+        max_answer_bytes: memory_size(values, "stentor-max-answer-bytes", memory::ANSWERS)? as u64,
+        max_buffer_bytes: memory_size(values, "stentor-max-buffer-bytes", memory::BUFFERS)?,
         max_concurrent_streams: bounded(values, "max-concurrent-streams")?,
         keepalive: keepalive(values),
         auto_compaction: auto_compaction(values)?,
@@ -359,6 +356,14 @@ fn bounded<T: TryFrom<u64>>(values: &Values, name: &str) -> Result<T, ConfigErro
     match T::try_from(number) {
         Ok(fits) if number > 0 => Ok(fits),
         _ => Err(ConfigError::Usage(format!("--{name}: {number} is out of range"))),
+    }
+}
+
+/// Returns a size in bytes, for which 0 stands for a portion of the available memory.
+fn memory_size(values: &Values, name: &str, default: memory::Portion) -> Result<usize, ConfigError> {
+    match values.uint(name) {
+        0 => Ok(default.of(memory::available_bytes()) as usize),
+        _ => bounded(values, name),
     }
 }
 

@@ -3,19 +3,27 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Maximum default size of the caches of key-value pairs in bytes.
-const MAX_CACHE_BYTES: u64 = 256 << 20;
+/// A default size: one part in `divisor` of the memory, up to `max_bytes`.
+#[derive(Clone, Copy)]
+pub(super) struct Portion {
+    divisor: u64,
+    max_bytes: u64,
+}
 
-/// The caches take at most one part in this many of the memory.
-const CACHE_SHARE: u64 = 32;
+pub(super) const CACHES: Portion = Portion { divisor: 32, max_bytes: 256 << 20 };
+pub(super) const ANSWERS: Portion = Portion { divisor: 8, max_bytes: 512 << 20 };
+pub(super) const BUFFERS: Portion = Portion { divisor: 8, max_bytes: 1 << 30 };
+
+impl Portion {
+    /// Returns the size in bytes, if this much memory is available.
+    pub(super) fn of(self, available: Option<u64>) -> u64 {
+        available.map_or(self.max_bytes, |bytes| (bytes / self.divisor).clamp(1 << 20, self.max_bytes))
+    }
+}
 
 /// Returns the default size of the caches of key-value pairs in bytes.
 pub(crate) fn default_cache_bytes() -> u64 {
-    cache_bytes(available_bytes())
-}
-
-fn cache_bytes(available: Option<u64>) -> u64 {
-    available.map_or(MAX_CACHE_BYTES, |bytes| (bytes / CACHE_SHARE).clamp(1 << 20, MAX_CACHE_BYTES))
+    CACHES.of(available_bytes())
 }
 
 /// Returns the memory that this process can use: that of the machine, or less if a control group limits it. `None` on
@@ -45,11 +53,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_default_cache_size_depends_on_the_memory() {
-        assert_eq!(cache_bytes(None), 256 << 20);
-        assert_eq!(cache_bytes(Some(64 << 30)), 256 << 20);
-        assert_eq!(cache_bytes(Some(2 << 30)), 64 << 20);
-        assert_eq!(cache_bytes(Some(0)), 1 << 20);
+    fn default_sizes_depend_on_the_memory() {
+        assert_eq!([ANSWERS, BUFFERS].map(|portion| portion.of(Some(256 << 20))), [32 << 20; 2]);
+        assert_eq!(CACHES.of(None), 256 << 20);
+        assert_eq!(CACHES.of(Some(64 << 30)), 256 << 20);
+        assert_eq!(CACHES.of(Some(2 << 30)), 64 << 20);
+        assert_eq!(CACHES.of(Some(0)), 1 << 20);
         #[cfg(target_os = "linux")]
         assert!(available_bytes().is_some_and(|bytes| bytes > 64 << 20));
     }

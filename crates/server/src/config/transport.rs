@@ -21,6 +21,20 @@ const PEER_KEEPALIVE: Keepalive =
 static WAITING: LazyLock<Vec<&str>> =
     LazyLock::new(|| METHODS.iter().filter(|method| method.waits()).map(|method| method.path).collect());
 
+/// Paths of the methods that keep leases alive, release locks, and check health.
+const URGENT: &[&str] = &[
+    "/etcdserverpb.KV/DeleteRange",
+    "/etcdserverpb.Lease/LeaseKeepAlive",
+    "/etcdserverpb.Lease/LeaseRevoke",
+    "/etcdserverpb.Maintenance/Status",
+    "/grpc.health.v1.Health/Check",
+    "/v3electionpb.Election/Resign",
+    "/v3lockpb.Lock/Unlock",
+];
+
+/// Maximum flow control window of a stream in bytes. A request of the default maximum size nearly fits.
+const MAX_WINDOW_BYTES: usize = 1 << 20;
+
 impl Config {
     /// Returns the URLs of all sockets.
     pub(crate) fn listen_urls(&self) -> [&Vec<Url>; 4] {
@@ -57,6 +71,9 @@ impl Config {
             max_buffer_bytes: self.max_buffer_bytes,
             slow_call: self.warning_unary_request_duration,
             waiting_calls: &WAITING,
+            urgent_calls: URGENT,
+            // Lets about 700 uploads wait, each of which may fill its window.
+            stream_window_bytes: (self.max_buffer_bytes / 2048).clamp(64 << 10, MAX_WINDOW_BYTES) as u32,
         }
     }
 
@@ -70,6 +87,18 @@ impl Config {
             max_buffer_bytes: self.max_buffer_bytes,
             slow_call: self.warning_unary_request_duration,
             waiting_calls: &[],
+            urgent_calls: &[],
+            stream_window_bytes: MAX_WINDOW_BYTES as u32,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn urgent_methods_exist() {
+        assert_eq!(METHODS.iter().filter(|method| URGENT.contains(&method.path)).count(), URGENT.len());
     }
 }

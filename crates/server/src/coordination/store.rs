@@ -5,7 +5,7 @@ use bytes::Bytes;
 use stentor_dataplane::ClientAuthority;
 use stentor_invariants::bug;
 use stentor_mvcc::{LeaseId, check};
-use stentor_node::{Consistency, FairSemaphore, Growth, Leases, Local, Node, ProposeError, Reads, Workers, Writes};
+use stentor_node::{Consistency, FairThreads, Growth, Leases, Local, Node, ProposeError, Reads, Workers, Writes};
 use stentor_proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use stentor_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use stentor_proto::etcdserverpb::request_op::Request;
@@ -39,7 +39,7 @@ pub(super) struct Store {
     leases: Arc<Leases>,
     hub: Arc<Hub>,
     /// Shares the thread that searches long queues.
-    searches: FairSemaphore,
+    searches: FairThreads,
     caller: Caller,
 }
 
@@ -51,7 +51,7 @@ impl Store {
             writes: node.writes.clone(),
             leases: node.leases.clone(),
             hub,
-            searches: FairSemaphore::patient(1),
+            searches: FairThreads::new(1),
             caller: Caller::Anonymous,
         }
     }

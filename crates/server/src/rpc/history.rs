@@ -102,9 +102,10 @@ impl HistoryService {
         // Like a watch, each method shows the changes of its range.
         let access = keys.as_ref().filter(|_| !R::SKIPS_FORBIDDEN).map_or(auth::Request::Any, auth::Request::Watch);
         self.reads.authorize(&caller, &access).await?;
+        // A view that waits for memory would delay compaction.
+        let mut share = self.reads.admission().admit(RESERVED_BYTES).await;
         let view = self.history.read().await?;
         view.authorize(&caller, &access)?;
-        let mut share = self.reads.admission().admit(RESERVED_BYTES).await?;
         let (local, history) = (self.local.clone(), self.history.clone());
         let read = move |_: &_| {
             let (header, compacted) = (Some(local.header(view.revision())), view.compacted().unwrap_or_default());
@@ -115,7 +116,7 @@ impl HistoryService {
             })
         };
         let message = self.reads.admission().run(RESERVED_BYTES, read).await?.map_err(status)?;
-        share.shrink_to(message.encoded_len() as u64);
+        share.shrink_to(message.encoded_len());
         let mut response = Response::new(message);
         // `hold_share` releases it when the client has received the page.
         response.extensions_mut().insert(Arc::new(share));

@@ -16,7 +16,7 @@ use futures::future::{BoxFuture, join, join_all};
 use prost::Message;
 use stentor_history::Precision;
 use stentor_node::{
-    Consistency, FairSemaphore, Leadership, Local, Membership, Node, Reads, SMALL_BYTES, Writes, store_status,
+    Consistency, FairThreads, Leadership, Local, Membership, Node, Reads, SMALL_BYTES, Writes, store_status,
 };
 use stentor_proto::EtcdError;
 use stentor_proto::introspectionpb::introspection_server::Introspection;
@@ -48,7 +48,7 @@ pub struct IntrospectionService {
     membership: Arc<Membership>,
     own: Arc<Answers>,
     /// Serializes measurements of prefixes.
-    measurements: FairSemaphore,
+    measurements: FairThreads,
 }
 
 impl IntrospectionService {
@@ -59,7 +59,7 @@ impl IntrospectionService {
             leases: node.leases.clone(),
             hub,
             diagnostics: Arc::new(diagnostics),
-            surveys: FairSemaphore::patient(1),
+            surveys: FairThreads::new(1),
         });
         // A strong reference would let the node keep itself alive.
         let answers = Arc::downgrade(&own);
@@ -74,7 +74,7 @@ impl IntrospectionService {
             leadership: node.leadership.clone(),
             membership: node.membership.clone(),
             own,
-            measurements: FairSemaphore::patient(1),
+            measurements: FairThreads::new(1),
         }
     }
 

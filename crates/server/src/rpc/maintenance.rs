@@ -7,7 +7,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use async_stream::try_stream;
 use bytes::Bytes;
 use futures::Stream;
-use stentor_dataplane::STALL_TIME;
 use stentor_node::{Consistency, Leadership, Local, Maintenance, Reads, Writes, store_status};
 use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
 use stentor_proto::etcdserverpb::downgrade_request::DowngradeAction;
@@ -18,7 +17,7 @@ use stentor_proto::etcdserverpb::{
     SnapshotRequest, SnapshotResponse, StatusRequest, StatusResponse,
 };
 use stentor_proto::{EtcdError, Revision};
-use stentor_transport::MemoryAccount;
+use stentor_transport::{MemoryAccount, STALL_TIME};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;

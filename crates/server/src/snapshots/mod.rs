@@ -11,11 +11,11 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use stentor_dataplane::STALL_TIME;
 use stentor_mvcc::snapshot::RestoreError;
 use stentor_node::{Halt, Node, Stopping};
 use stentor_proto::storagepb::promotion_record::Phase;
 use stentor_state::AlarmKind;
+use stentor_transport::STALL_TIME;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use h2::Reason;
-use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{CompactionRequest, RangeRequest, RequestOp, SnapshotRequest, TxnRequest};
 use tokio::time::{Instant, sleep, timeout};
@@ -22,27 +21,17 @@ const BUDGET: u64 = 4 << 20;
 /// Share of the budget available to large reads.
 const FOR_LARGE: u64 = BUDGET / 8 * 7;
 
-/// Flag that lets reads wait up to 65 s for admission.
-const PATIENT: &str = "--election-timeout=30000";
-
 /// Time after which a client that reads nothing has been disconnected.
 const STALLED: Duration = Duration::from_secs(32);
 
 /// Starts a member that caches nothing, so that all of an answer counts towards the budget.
-async fn start_member(flags: &[&str]) -> TestMember {
-    TestMember::start(
-        &[&["--stentor-max-answer-bytes", &BUDGET.to_string(), "--stentor-cache-bytes=1"], flags].concat(),
-    )
-    .await
+async fn start_member() -> TestMember {
+    TestMember::start(&["--stentor-max-answer-bytes", &BUDGET.to_string(), "--stentor-cache-bytes=1"]).await
 }
 
 /// Starts a member with this number of pairs under "k", each slightly larger than 1 KiB.
 async fn filled(pairs: usize) -> TestMember {
-    filled_with(pairs, &[]).await
-}
-
-async fn filled_with(pairs: usize, flags: &[&str]) -> TestMember {
-    let server = start_member(flags).await;
+    let server = start_member().await;
     fill(&server, "k", pairs, 1024).await;
     server
 }
@@ -84,7 +73,7 @@ async fn list_slowly(server: &TestMember, path: &str) -> usize {
 async fn slow_lists_stay_within_the_memory_budget() {
     const CLIENTS: usize = 30;
     for path in [RANGE, RANGE_STREAM] {
-        let server = filled_with(1000, &[PATIENT]).await;
+        let server = filled(1000).await;
         let listing = Cell::new(true);
         let lists = async {
             let taken = join_all((0..CLIENTS).map(|_| list_slowly(&server, path))).await;
@@ -169,7 +158,7 @@ async fn answers_share_cached_pairs() {
 /// A request of some kilobytes can ask for a pair of a megabyte thousands of times.
 #[tokio::test(start_paused = true)]
 async fn repeated_reads_in_a_transaction_count_towards_the_budget() {
-    let server = start_member(&[]).await;
+    let server = start_member().await;
     server.put("large", vec![b'v'; 100_000]).await;
     let read = || RequestOp { request: Some(Request::RequestRange(get("large"))) };
     let nested = TxnRequest { success: (0..15).map(|_| read()).collect(), ..TxnRequest::default() };
@@ -210,7 +199,7 @@ async fn transactions_that_read_too_much_are_refused_before_writing() {
 /// The actual size counts, regardless of the estimate.
 #[tokio::test(start_paused = true)]
 async fn answers_to_writes_count_with_their_actual_size() {
-    let server = start_member(&[]).await;
+    let server = start_member().await;
     server.put("large", vec![b'v'; 1_000_000]).await;
     let read = || RequestOp { request: Some(Request::RequestRange(get("large"))) };
     let write = RequestOp { request: Some(Request::RequestPut(put("k", "v"))) };
@@ -248,27 +237,22 @@ async fn the_last_chunk_of_an_aborted_snapshot_counts_until_it_is_dropped() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn reads_without_memory_time_out_with_an_error() {
+async fn any_number_of_reads_wait_for_memory_for_any_time() {
     let server = filled(3000).await;
     let txn = TxnRequest {
         success: vec![RequestOp { request: Some(Request::RequestRange(prefixed("k"))) }],
         ..TxnRequest::default()
     };
-    let holding = server.member.node.reads.admission().admit(BUDGET).await.unwrap();
-    let mut kv = server.kv();
-    for round in 0..2 {
-        let asked = Instant::now();
-        let refused = match round {
-            0 => kv.range(prefixed("k")).await.unwrap_err(),
-            _ => kv.txn(txn.clone()).await.unwrap_err(),
-        };
-        assert_eq!(refused.code(), tonic::Code::Unavailable, "{refused:?}");
-        assert_eq!(refused.message(), EtcdError::Timeout.to_string());
-        assert!((7..8).contains(&asked.elapsed().as_secs()), "{:?}", asked.elapsed());
-    }
+    let holding = server.member.node.reads.admission().admit(BUDGET).await;
+    server.put("large", vec![0; 140_000]).await;
+    let kv = server.kv();
+    let gets = join_all((0..1100).map(async |_| kv.clone().range(get("large")).await.unwrap().into_inner().count));
+    let mut reads = Box::pin(futures::future::join(gets, async { kv.clone().txn(txn).await.unwrap() }));
+    assert!(timeout(Duration::from_secs(100), &mut reads).await.is_err());
     drop(holding);
-    until(|| in_flight(&server) == 0).await;
-    assert_eq!(kv.range(prefixed("k")).await.unwrap().into_inner().count, 3000);
+    assert_eq!(reads.await.0, [1; 1100]);
+    let _call = stalled(&server, RANGE, &get("large")).await;
+    assert!((140_000..141_000).contains(&in_flight(&server)), "{}", in_flight(&server));
 }
 
 /// A client that doesn't read its response must not keep others from being served.
@@ -322,7 +306,7 @@ async fn slow_clients_are_not_disconnected() {
 /// The estimate doesn't rely on the average size of pairs alone.
 #[tokio::test(start_paused = true)]
 async fn estimates_consider_pairs_above_the_average_size() {
-    let server = start_member(&[]).await;
+    let server = start_member().await;
     fill(&server, "small", 5000, 10).await;
     fill(&server, "large", 40, 200_000).await;
     for (request, bytes) in [

@@ -112,18 +112,18 @@ async fn the_answer_of_a_transaction_keeps_its_share_until_it_is_read() {
 
 #[tokio::test(start_paused = true)]
 async fn unfinished_bodies_do_not_keep_others_from_writing() {
-    let server = TestMember::start(&[]).await;
+    let server = TestMember::start(&["--stentor-max-buffer-bytes=256MiB"]).await;
     let (spaces, mut pipes) = (vec![b' '; 4 << 20], Vec::new());
     for _ in 0..64 {
         let mut pipe = server.pipe();
         let head = b"POST /v3/kv/put HTTP/1.1\r\nHost: localhost\r\nContent-Length: 4194305\r\n\r\n";
         pipe.write_all(head).await.unwrap();
-        // The server may refuse it.
-        let _ = pipe.write_all(&spaces).await;
+        // The server may let it wait.
+        let _ = tokio::time::timeout(Duration::from_millis(1), pipe.write_all(&spaces)).await;
         pipes.push(pipe);
     }
     settle().await;
     let put = format!(r#"{{"key":"YQ==","value":"{}"}}"#, "A".repeat(100_000));
     assert_eq!(post(&server, "/v3/kv/put", &put).await.0, 200);
-    assert!(metric(&server, "stentor_unfinished_request_bytes").await > 128 << 20);
+    assert!(metric(&server, "stentor_unfinished_request_bytes").await > 64 << 20);
 }

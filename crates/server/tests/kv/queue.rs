@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::sync::mpsc as blocking;
 
-use futures::StreamExt as _;
-use futures::stream::FuturesUnordered;
+use futures::future::join_all;
 use parking_lot::Mutex;
+use stentor_harness::cluster::Cluster as _;
+use stentor_harness::in_process::TestCluster;
 use stentor_mvcc::{Commit, Observer};
-use stentor_node::MAX_PENDING;
 use stentor_proto::EtcdError;
 
-use crate::harness::{Setup, TIMEOUT, get, put, refused};
+use crate::harness::{Setup, TIMEOUT, get, put, refused, revision, until};
 
 /// Blocks the task that applies writes, and its thread, until it is dropped.
 struct Hold {
@@ -24,11 +24,10 @@ impl Observer for Hold {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn writes_beyond_the_queue_are_refused_immediately() {
-    const REFUSED: usize = 100;
-    /// Half of the proposed writes had no turn. The others wait for theirs.
-    const ACCEPTED: usize = 4_096 + MAX_PENDING;
-    let server = Setup::new(&["--election-timeout=50000"]).on_threads().start().await;
+async fn writes_beyond_the_queue_wait_for_their_turn() {
+    const WRITES: usize = 12_000;
+    let server =
+        Setup::new(&["--election-timeout=50000", "--stentor-max-buffer-bytes=256MiB"]).on_threads().start().await;
     let (open, opened) = blocking::channel();
     let hold = Arc::new(Hold { open: Mutex::new(opened) });
     server.member.node.store().observe(&hold);
@@ -37,31 +36,34 @@ async fn writes_beyond_the_queue_are_refused_immediately() {
         let mut kv = kv.clone();
         async move { kv.put(put(&format!("{n}"), "")).await }
     };
-    let first = tokio::spawn(write(0));
-    crate::harness::until(|| server.revision() == 2).await;
-    // The first write is being applied. The next ones fill the queue, and the rest is refused.
-    let mut writes: FuturesUnordered<_> = (1..ACCEPTED + REFUSED).map(write).collect();
-    for _ in 0..REFUSED {
-        let answer = tokio::time::timeout(TIMEOUT, writes.next()).await.unwrap().unwrap();
-        refused(answer, EtcdError::RequestTooManyRequests);
-    }
+    let writes = tokio::spawn(join_all((0..WRITES).map(write)));
+    let have_arrived = |count: usize| {
+        let is_counter = |line: &&str| line.starts_with("grpc_server_msg_received_total") && line.contains("\"Put\"");
+        server.metrics.text().lines().filter(is_counter).any(|line| line.ends_with(&format!(" {count}")))
+    };
+    until(|| have_arrived(WRITES)).await;
     // Reads don't queue.
-    assert_eq!(server.kv().range(get("0")).await.unwrap().into_inner().count, 1);
-    // Another client takes the place of the last write.
+    server.kv().range(get("0")).await.unwrap();
     let mut other = server.kv();
     let other = tokio::spawn(async move { other.put(put("other", "")).await });
-    refused(writes.next().await.unwrap(), EtcdError::RequestTooManyRequests);
-    assert!(!first.is_finished());
+    until(|| have_arrived(WRITES + 1)).await;
     drop(open);
-    first.await.unwrap().unwrap();
-    other.await.unwrap().unwrap();
-    let mut acknowledged = 2;
-    while let Some(answer) = writes.next().await {
-        answer.unwrap();
-        acknowledged += 1;
-    }
-    assert_eq!(acknowledged, ACCEPTED);
-    assert_eq!(server.revision(), 1 + ACCEPTED as i64);
-    server.put("again", "").await;
+    let ahead = revision(other.await.unwrap().unwrap().into_inner().header);
+    assert!(ahead < WRITES as i64, "another client overtakes the waiting writes");
+    assert!(writes.await.unwrap().iter().all(Result::is_ok));
+    assert_eq!(server.revision(), 2 + WRITES as i64);
     assert!(server.metrics.text().contains("\netcd_server_proposals_pending 0\n"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiting_writes_time_out_together_without_a_quorum() {
+    let cluster = TestCluster::start(3, &[]).await;
+    let leader = cluster.until_leader(&[1, 2, 3]).await;
+    cluster.network.set_reachable(leader, &cluster.others(leader), false);
+    let begun = tokio::time::Instant::now();
+    let write = async |_| cluster.kv(leader).put(put("k", vec![0; 1_000_000])).await;
+    for answer in join_all((0..30).map(write)).await {
+        refused(answer, EtcdError::Timeout);
+    }
+    assert!(begun.elapsed().as_secs() <= 7, "{:?}", begun.elapsed());
 }

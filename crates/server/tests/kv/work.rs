@@ -7,7 +7,7 @@ use stentor_proto::etcdserverpb::compare::CompareResult;
 use stentor_proto::etcdserverpb::kv_client::KvClient;
 use stentor_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use stentor_proto::etcdserverpb::request_op::Request;
-use stentor_proto::etcdserverpb::{Compare, DeleteRangeRequest, RangeRequest, TxnRequest};
+use stentor_proto::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest};
 use tonic::transport::Channel;
 
 use super::{always, delete, version_is};
@@ -28,10 +28,10 @@ async fn fill(mut kv: KvClient<Channel>) -> i64 {
     last
 }
 
-/// Returns a small transaction that visits all keys 16 times, and writes one.
+/// Returns a small transaction that visits all keys 127 times, and writes one.
 fn expensive() -> TxnRequest {
     let exist = Compare { range_end: "l".into(), result: CompareResult::Greater.into(), ..version_is("k", 0) };
-    TxnRequest { compare: vec![exist; 16], ..always(vec![Request::RequestPut(put("expensive", ""))]) }
+    TxnRequest { compare: vec![exist; 127], ..always(vec![Request::RequestPut(put("expensive", ""))]) }
 }
 
 /// Sends expensive transactions through `greedy`, and checks that a write of `value` overtakes most of them.
@@ -80,7 +80,24 @@ async fn a_transaction_keeps_its_turn_if_its_caller_goes_away() {
     }
     cluster.network.set_reachable(leader, &others, true);
     let ahead = revision(cluster.kv(leader).put(put("other", "")).await.unwrap().into_inner().header) - before - 1;
-    assert!(ahead <= 1, "{ahead} of {SENT} abandoned transactions were applied");
+    // Three loads may be in flight.
+    assert!(ahead <= 3, "{ahead} of {SENT} abandoned transactions were applied");
+}
+
+#[tokio::test(start_paused = true)]
+async fn small_guarded_writes_do_not_wait_for_the_round_trips_of_others() {
+    const WRITES: usize = 600;
+    let cluster = TestCluster::start(3, &[]).await;
+    let leader = cluster.until_leader(&[1, 2, 3]).await;
+    let mut kv = cluster.kv(leader);
+    kv.put(put("k", "v")).await.unwrap();
+    let guarded = TxnRequest { compare: expensive().compare[..1].to_vec(), ..expensive() };
+    let keeping = always(vec![Request::RequestPut(PutRequest { ignore_value: true, ..put("k", "") })]);
+    cluster.network.set_reachable(leader, &cluster.others(leader), false);
+    let writes = [guarded, keeping].into_iter().cycle().take(WRITES).map(async |txn| kv.clone().txn(txn).await);
+    let mut writes = Box::pin(join_all(writes));
+    assert!(tokio::time::timeout(std::time::Duration::from_millis(50), &mut writes).await.is_err());
+    assert_eq!(cluster.metric(leader, "etcd_server_proposals_pending"), Some(WRITES as f64));
 }
 
 /// These reads look cheap at the newest revision. They give up on the async thread, and are repeated on another.

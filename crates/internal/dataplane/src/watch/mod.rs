@@ -22,7 +22,7 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use http::{HeaderValue, Request, Response};
 use prometheus_client::metrics::counter::Counter;
-use stentor_node::{FairSemaphore, Local};
+use stentor_node::{FairThreads, Local};
 use stentor_proto::EtcdError;
 use stentor_transport::Idle;
 use stentor_watch::{Authority, Hub, Source, StreamOptions, WatchStream};
@@ -83,7 +83,7 @@ impl WatchService {
         let shared = Shared {
             local: local.clone(),
             hub,
-            readers: FairSemaphore::patient(READERS_PER_CORE * available_parallelism().map_or(1, usize::from)),
+            readers: FairThreads::new(READERS_PER_CORE * available_parallelism().map_or(1, usize::from)),
             history_reads,
             options,
             progress_interval: settings.progress_interval,

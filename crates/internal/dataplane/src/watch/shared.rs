@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use prometheus_client::metrics::counter::Counter;
-use stentor_node::{FairSemaphore, Local};
+use stentor_node::{FairThreads, Local};
 use stentor_watch::{Hub, StreamOptions};
 use tokio_util::sync::CancellationToken;
 
@@ -13,7 +13,7 @@ pub(super) struct Shared {
     pub(super) local: Arc<Local>,
     pub(super) hub: Arc<Hub>,
     /// Shares the threads that read history between clients. It refuses no read, since that would end a stream.
-    pub(super) readers: FairSemaphore,
+    pub(super) readers: FairThreads,
     pub(super) history_reads: Counter,
     pub(super) options: StreamOptions,
     pub(super) progress_interval: Duration,

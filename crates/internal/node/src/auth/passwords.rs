@@ -13,7 +13,7 @@ use stentor_state::{Auth, auth::User};
 use super::throttle::{LoginClient, LoginThrottle, Outcome};
 use crate::environment::{Environment, Workers};
 use crate::metrics::LoginMetrics;
-use crate::semaphore::FairSemaphore;
+use crate::threads::FairThreads;
 
 /// Number of successful logins that are remembered. After an election or a restart of the clients, thousands of them
 /// may log in again at once.
@@ -37,7 +37,7 @@ pub(crate) struct Passwords {
     /// Limits the passwords that are verified.
     throttle: LoginThrottle,
     /// Limits the new passwords that are hashed at a time.
-    semaphore: FairSemaphore,
+    semaphore: FairThreads,
     /// Random key of the digests in `verified`.
     key: [u8; 32],
     /// Digests of right passwords.
@@ -57,7 +57,7 @@ impl Passwords {
             workers: environment.workers,
             random: environment.random.clone(),
             throttle: LoginThrottle::for_member(threads, metrics, time_limit),
-            semaphore: FairSemaphore::new(threads, time_limit),
+            semaphore: FairThreads::new(threads),
             key: random_bytes(&*environment.random),
             verified: Arc::new(Cache::new(REMEMBERED)),
             unmatched: format!("$2b${cost:02}${}", ".".repeat(53)),

@@ -17,7 +17,7 @@ use tracing::info;
 use super::local::Local;
 use crate::environment::Workers;
 use crate::replication::HashReport;
-use crate::semaphore::FairSemaphore;
+use crate::threads::FairThreads;
 
 /// Maximum number of concurrent calls that read the whole store, for each kind of call.
 const MAX_SCANS: usize = 4;
@@ -46,7 +46,7 @@ pub struct Snapshot {
     reader: SnapshotReader,
     /// `None` once the hash was returned.
     trailer: Option<Trailer>,
-    semaphore: FairSemaphore,
+    threads: FairThreads,
     workers: Workers,
     timed: Timed,
 }
@@ -65,13 +65,12 @@ impl Snapshot {
     /// Reads the next chunk of up to `max_bytes`, or `None` at the end. The last chunk is the hash.
     ///
     /// # Errors
-    /// Returns an error if the store can't be read, and `Timeout`, `RequestTooManyRequests` or `Stopped` if the read
-    /// doesn't get its turn.
+    /// Returns an error if the store can't be read, and `Stopped` if the member is stopping.
     pub fn next_chunk(self, max_bytes: usize) -> BoxFuture<'static, Result<(Snapshot, Option<Bytes>), Error>> {
         Box::pin(async move {
-            let (semaphore, workers, mut snapshot) = (self.semaphore.clone(), self.workers, self);
+            let (threads, workers, mut snapshot) = (self.threads.clone(), self.workers, self);
             let read = move || snapshot.read(max_bytes).map(|chunk| (snapshot, chunk));
-            semaphore.run(workers, read).await?
+            threads.run(workers, read).await?
         })
     }
 
@@ -96,21 +95,20 @@ impl Snapshot {
 /// Hashes, snapshots and defragments the store of this member.
 pub struct Maintenance {
     local: Arc<Local>,
-    hashes: FairSemaphore,
+    hashes: FairThreads,
     /// Limits the reading of chunks, so that a slow client doesn't block others.
-    snapshots: FairSemaphore,
-    defragmentations: FairSemaphore,
+    snapshots: FairThreads,
+    defragmentations: FairThreads,
     /// Notified when another member claims that the hash of this one differs from that of the majority.
     pub(crate) suspected: Notify,
 }
 
 impl Maintenance {
     pub(crate) fn new(local: Arc<Local>) -> Maintenance {
-        let limit = |calls| FairSemaphore::new(calls, local.settings.time_limit());
         Maintenance {
-            hashes: limit(MAX_SCANS),
-            snapshots: limit(MAX_SCANS),
-            defragmentations: limit(1),
+            hashes: FairThreads::new(MAX_SCANS),
+            snapshots: FairThreads::new(MAX_SCANS),
+            defragmentations: FairThreads::new(1),
             suspected: Notify::new(),
             local,
         }
@@ -119,8 +117,7 @@ impl Maintenance {
     /// Hashes everything that the engine contains, and returns the revision of the store and the hash.
     ///
     /// # Errors
-    /// Returns an error if the store can't be read, and `Timeout`, `RequestTooManyRequests` or `Stopped` if the call
-    /// doesn't get its turn.
+    /// Returns an error if the store can't be read, and `Stopped` if the member is stopping.
     pub fn hash_engine(&self) -> BoxFuture<'_, Result<(Revision, u32), Error>> {
         Box::pin(async move {
             let hash = self.hash(Hashed::Engine).await?;
@@ -139,8 +136,7 @@ impl Maintenance {
     /// Hashes this member's data up to `at`, which must be above zero.
     ///
     /// # Errors
-    /// Returns an error if the store can't be read, and `Timeout` or `RequestTooManyRequests` if too many hashes are
-    /// running.
+    /// Returns an error if the store can't be read, and `Stopped` if the member is stopping.
     pub(crate) async fn hash_report(&self, at: Revision) -> Result<HashReport, Error> {
         match self.hash(Hashed::History(at.get())).await {
             Ok(KvHash { hash, compacted, .. }) => Ok(HashReport { hash: Some(hash), compacted }),
@@ -173,10 +169,10 @@ impl Maintenance {
     pub fn snapshot(&self, version: &'static str) -> BoxFuture<'_, Result<Snapshot, Error>> {
         Box::pin(async move {
             let timed = Timed::begin(&self.local.metrics.disk.backend_snapshot_duration);
-            let (store, semaphore, workers) =
+            let (store, threads, workers) =
                 (self.local.store.clone(), self.snapshots.clone(), self.local.environment.workers);
-            let reader = semaphore.run(workers, move || store.snapshot(version)).await??;
-            Ok(Snapshot { reader, trailer: Some(Trailer::default()), semaphore, workers, timed })
+            let reader = threads.run(workers, move || store.snapshot(version)).await??;
+            Ok(Snapshot { reader, trailer: Some(Trailer::default()), threads, workers, timed })
         })
     }
 
@@ -219,23 +215,19 @@ mod tests {
         Node::start(storage, &Settings::default(), environment, metrics().1, None, stop).unwrap().0.maintenance.clone()
     }
 
-    /// Returns the protocol error with which a call was refused.
-    fn refusal<T>(result: Result<T, Error>) -> Option<EtcdError> {
-        match result {
-            Ok(_) => None,
-            Err(Error::Refused(error)) => Some(error),
-            Err(error) => panic!("{error}"),
-        }
+    /// Returns whether a call still waits after a minute. Otherwise it must succeed.
+    async fn waits<T>(call: impl Future<Output = Result<T, Error>>) -> bool {
+        tokio::time::timeout(std::time::Duration::from_secs(60), call).await.map(Result::unwrap).is_err()
     }
 
     #[tokio::test(start_paused = true)]
     async fn concurrent_defragmentations_are_limited() {
         let stop = CancellationToken::new();
         let maintenance = maintenance(&stop);
-        let another = maintenance.defragmentations.acquire(1).await.unwrap();
-        assert_eq!(refusal(maintenance.defragment().await), Some(EtcdError::Timeout));
+        let another = maintenance.defragmentations.occupy().await;
+        assert!(waits(maintenance.defragment()).await);
         drop(another);
-        assert_eq!(refusal(maintenance.defragment().await), None);
+        assert!(!waits(maintenance.defragment()).await);
         stop.cancel();
     }
 
@@ -243,20 +235,17 @@ mod tests {
     async fn concurrent_reads_of_the_whole_store_are_limited() {
         let stop = CancellationToken::new();
         let maintenance = maintenance(&stop);
-        let timeout = Some(EtcdError::Timeout);
 
-        let hashing = maintenance.hashes.acquire(MAX_SCANS).await.unwrap();
-        let begun = Instant::now();
-        assert_eq!(refusal(maintenance.hash_kv(0).await), timeout);
-        assert_eq!(begun.elapsed(), maintenance.local.settings.time_limit());
-        assert_eq!(refusal(maintenance.hash_engine().await), timeout);
-        assert_eq!(refusal(maintenance.snapshot("test").await), None, "snapshots have their own limit");
+        let hashing = maintenance.hashes.occupy().await;
+        assert!(waits(maintenance.hash_kv(0)).await);
+        assert!(waits(maintenance.hash_engine()).await);
+        assert!(!waits(maintenance.snapshot("test")).await, "snapshots have their own limit");
         drop(hashing);
-        assert_eq!(refusal(maintenance.hash_kv(0).await), None);
+        assert!(!waits(maintenance.hash_kv(0)).await);
 
-        let _reading = maintenance.snapshots.acquire(MAX_SCANS).await.unwrap();
-        assert_eq!(refusal(maintenance.snapshot("test").await), timeout);
-        assert_eq!(refusal(maintenance.hash_kv(0).await), None);
+        let _reading = maintenance.snapshots.occupy().await;
+        assert!(waits(maintenance.snapshot("test")).await);
+        assert!(!waits(maintenance.hash_kv(0)).await);
         stop.cancel();
     }
 }

@@ -41,7 +41,7 @@ impl Writes {
         let quota = SpaceQuota::new(local.settings.quota);
         local.metrics.server.quota_backend_bytes.set(i64::try_from(quota.left(0)).unwrap_or(i64::MAX));
         let proposer = replication.proposer.clone();
-        let proposals = Proposals::new(proposer.clone(), local.settings.time_limit());
+        let proposals = Proposals::new(proposer.clone(), replication.progress.clone());
         Writes { local, reads, proposer, proposals, health: replication.health.clone(), quota }
     }
 

@@ -14,9 +14,6 @@ use tokio::sync::oneshot;
 
 use super::error::Halt;
 
-/// Maximum number of writes that wait for their answer. Further ones are refused with "too many requests".
-pub const MAX_PENDING: usize = 5_000;
-
 /// Result for a proposer: the answer of the store and its [work](stentor_mvcc::work), or the reason why the member has
 /// halted.
 pub(crate) type Applied = Result<(Outcome, u64), Halt>;
@@ -61,22 +58,18 @@ impl Pending {
         ProposalId { member_id: self.member_id, number: self.next.fetch_add(1, Ordering::Relaxed) }
     }
 
-    /// Registers a waiting proposal, unless too many are waiting.
+    /// Registers a waiting proposal.
     pub(crate) fn wait(
         self: &Arc<Self>,
         id: ProposalId,
         entry: Box<LogEntry>,
         answer: oneshot::Sender<Applied>,
-    ) -> Option<Ticket> {
-        let mut waiting = self.waiting.lock();
-        if waiting.len() >= MAX_PENDING {
-            return None;
-        }
-        if waiting.insert(id.number, Waiting { entry, answer }).is_some() {
+    ) -> Ticket {
+        if self.waiting.lock().insert(id.number, Waiting { entry, answer }).is_some() {
             // The earlier caller is told that the member is stopping.
             bug!("two proposals have the number {}", id.number);
         }
-        Some(Ticket { pending: self.clone(), id })
+        Ticket { pending: self.clone(), id }
     }
 
     /// Returns whether a caller still waits for this proposal.
@@ -133,9 +126,9 @@ mod tests {
         let (first, second) = (pending.next_id(), pending.next_id());
         assert_eq!((first.number, second.number), (u64::MAX, 0));
         let (answer, mut given_up) = oneshot::channel();
-        let first = pending.wait(first, Box::default(), answer).unwrap();
+        let first = pending.wait(first, Box::default(), answer);
         let (answer, mut failed) = oneshot::channel();
-        let second = pending.wait(second, Box::default(), answer).unwrap();
+        let second = pending.wait(second, Box::default(), answer);
         let of_another = ProposalId { member_id: 8, number: second.id.number };
         assert!(matches!(pending.take(vec![of_another], |id| *id)[..], [(_, None)]));
         let id = first.id;

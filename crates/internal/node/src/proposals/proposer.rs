@@ -21,6 +21,9 @@ use crate::clock::Clock;
 use crate::cluster;
 use crate::metrics::{Metrics, RequestKind};
 
+/// Maximum number of entries in the queue. Further ones wait.
+pub(crate) const MAX_PENDING: usize = 5_000;
+
 /// Maximum size of the large entries in the queue. A queued entry stays there even if its caller is cancelled, so the
 /// memory budget of the callers doesn't limit them.
 const QUEUED_BYTES: usize = 32 << 20;
@@ -131,7 +134,7 @@ impl Proposer {
     /// Waits until the queue has room for an entry of `bytes`.
     async fn wait_for_room(&self, limit: Duration, bytes: usize) -> Result<OwnedSemaphorePermit, EtcdError> {
         let room = self.room.clone().acquire_many_owned(bytes.min(QUEUED_BYTES) as u32);
-        timeout(limit, room).await.ok().and_then(Result::ok).ok_or(EtcdError::RequestTooManyRequests)
+        timeout(limit, room).await.ok().and_then(Result::ok).ok_or(EtcdError::Timeout)
     }
 
     async fn propose_and_wait(
@@ -167,16 +170,19 @@ impl Proposer {
             Box::pin(self.wait_for_clock(limit, &entry)).await?;
             (entry.time_unix_ms, limit) = (self.clock.unix_ms(), allowed.saturating_sub(begun.elapsed()));
         }
-        let place = self.queue.try_reserve().map_err(|e| match e {
-            mpsc::error::TrySendError::Full(()) => EtcdError::RequestTooManyRequests,
-            mpsc::error::TrySendError::Closed(()) => EtcdError::Stopped,
-        })?;
+        let place = match self.queue.try_reserve() {
+            Ok(place) => place,
+            Err(_) => {
+                let place = Box::pin(timeout(limit, self.queue.reserve())).await.map_err(|_| EtcdError::Timeout)?;
+                limit = allowed.saturating_sub(begun.elapsed());
+                place.map_err(|_| EtcdError::Stopped)?
+            }
+        };
         let id = self.pending.next_id();
         let change = cluster::change_of(&entry);
         let data = log_entry::encode(id, &entry);
         let (answer, answered) = oneshot::channel();
-        let ticket = self.pending.wait(id, entry, answer);
-        let _ticket = ticket.ok_or(EtcdError::RequestTooManyRequests)?;
+        let _ticket = self.pending.wait(id, entry, answer);
         // Waiting proposals fail when the member halts, but this one may have arrived just afterwards.
         if let Some(halt) = self.health.obstacle() {
             return Err(halt.into());

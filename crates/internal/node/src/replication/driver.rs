@@ -364,7 +364,7 @@ impl Driver {
     }
 
     /// Returns whether proposals are accepted now. They wait while there is no leader, while this member transfers
-    /// leadership, and while the applier lags. If too many wait, new ones are refused.
+    /// leadership, and while the applier lags.
     fn takes_proposals(&self) -> bool {
         self.retry.is_none()
             && self.has_leader()

@@ -1,16 +1,15 @@
 //! Shares a resource of the connections to the source between the relay's clients.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use stentor_transport::ClientId;
+use stentor_transport::{ClientId, Ledger};
 use tokio_util::sync::CancellationToken;
 
 /// A resource. When it is short, the client that holds the most loses its largest share. Clones refer to the same one.
 #[derive(Clone, Default)]
-pub(super) struct Shares(Arc<Mutex<Ledger>>);
+pub(super) struct Shares(Arc<Mutex<State>>);
 
 /// The part of a resource that one call holds. It is returned when this is dropped.
 pub(super) struct Share {
@@ -29,25 +28,17 @@ struct Key {
 
 /// No other lock of the relay is taken while this is locked.
 #[derive(Default)]
-struct Ledger {
-    total: usize,
+struct State {
     created: u64,
-    /// Only the clients that hold something.
-    holders: BTreeMap<ClientId, Holder>,
-}
-
-#[derive(Default)]
-struct Holder {
-    total: usize,
-    shares: BTreeMap<Key, CancellationToken>,
+    ledger: Ledger<BTreeMap<Key, CancellationToken>>,
 }
 
 impl Shares {
     /// Returns an empty share for a call of `client`. The shares of one call can have the same token `revoked`.
     pub(super) fn share(&self, client: ClientId, revoked: CancellationToken) -> Share {
-        let mut ledger = self.0.lock();
-        ledger.created += 1;
-        let key = Key { amount: 0, number: ledger.created };
+        let mut state = self.0.lock();
+        state.created += 1;
+        let key = Key { amount: 0, number: state.created };
         Share { shares: self.clone(), client, key, revoked }
     }
 
@@ -65,16 +56,16 @@ impl Share {
         if amount == self.key.amount {
             return;
         }
-        let mut ledger = self.shares.0.lock();
-        ledger.remove(self.client, self.key);
+        let mut state = self.shares.0.lock();
+        state.remove(self.client, self.key);
         self.key.amount = amount;
         if amount == 0 || self.revoked.is_cancelled() {
             return;
         }
-        ledger.insert(self.client, self.key, self.revoked.clone());
-        while ledger.total > limit
-            && let Some((client, key)) = ledger.heaviest()
-            && let Some(revoked) = ledger.remove(client, key)
+        state.insert(self.client, self.key, self.revoked.clone());
+        while state.ledger.total() > limit
+            && let Some((client, key)) = state.heaviest()
+            && let Some(revoked) = state.remove(client, key)
         {
             revoked.cancel();
         }
@@ -92,35 +83,25 @@ impl Drop for Share {
     }
 }
 
-impl Ledger {
+impl State {
     fn insert(&mut self, client: ClientId, key: Key, revoked: CancellationToken) {
-        let holder = self.holders.entry(client).or_default();
-        holder.shares.insert(key, revoked);
-        holder.total += key.amount;
-        self.total += key.amount;
+        self.ledger.update(client, |total, shares| {
+            shares.insert(key, revoked);
+            total + key.amount
+        });
     }
 
     fn remove(&mut self, client: ClientId, key: Key) -> Option<CancellationToken> {
-        let holder = self.holders.get_mut(&client)?;
-        let revoked = holder.shares.remove(&key)?;
-        holder.total -= key.amount;
-        self.total -= key.amount;
-        if holder.shares.is_empty() {
-            self.holders.remove(&client);
-        }
+        let revoked = self.ledger.note(client)?.remove(&key)?;
+        self.ledger.update(client, |total, _| total - key.amount);
         Some(revoked)
     }
 
     /// Returns the largest share of the heaviest connection of the heaviest address.
     fn heaviest(&self) -> Option<(ClientId, Key)> {
-        let mut addresses = BTreeMap::<IpAddr, usize>::new();
-        for (client, holder) in &self.holders {
-            *addresses.entry(client.address()).or_default() += holder.total;
-        }
-        let weights = self.holders.iter().filter_map(|(client, holder)| {
-            Some((addresses.get(&client.address()), holder.total, *holder.shares.last_key_value()?.0, *client))
-        });
-        weights.max().map(|(_, _, key, client)| (client, key))
+        let (client, shares) =
+            self.ledger.heaviest(|address, own, shares| (address, own, shares.keys().next_back().copied()))?;
+        Some((client, *shares.keys().next_back()?))
     }
 }
 
@@ -147,7 +128,7 @@ mod tests {
         held.push(take(1, 1, 41));
         assert_eq!(revoked(&held), [false, false, false, true, false, true]);
         drop(held);
-        let ledger = shares.0.lock();
-        assert!(ledger.total == 0 && ledger.holders.is_empty());
+        let state = shares.0.lock();
+        assert!(state.ledger.total() == 0 && state.heaviest().is_none());
     }
 }

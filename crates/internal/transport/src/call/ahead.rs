@@ -15,7 +15,8 @@ use http_body::{Body as _, Frame};
 use parking_lot::Mutex;
 
 use crate::budget::Charge;
-use crate::connection::STREAM_WINDOW;
+use crate::state::ConnectionState;
+use crate::wire::unread::{Parked, UnreadFrames};
 
 /// Number of bytes after which reading ahead stops, so that flow control slows the client down. The stream is then
 /// charged for the whole window that the client may still fill.
@@ -27,6 +28,7 @@ pub(crate) struct Ahead(Arc<Mutex<Inbox>>);
 struct Inbox {
     bytes: Vec<u8>,
     charge: Charge,
+    parked: Option<Parked>,
     /// Result of the body, once it has ended or the service has dropped it.
     end: Option<Result<(), axum::Error>>,
     service: Option<Waker>,
@@ -34,27 +36,37 @@ struct Inbox {
 }
 
 /// Returns a body with the data of `body`, and the future that reads it, which ends with either body.
-pub(crate) fn read_ahead(mut body: Body, charge: Charge) -> (Ahead, BoxFuture<'static, ()>) {
-    let inbox = Arc::new(Mutex::new(Inbox { bytes: Vec::new(), charge, end: None, service: None, reader: None }));
+pub(crate) fn read_ahead(
+    mut body: Body,
+    connection: Arc<ConnectionState>,
+    window: usize,
+) -> (Ahead, BoxFuture<'static, ()>) {
+    let charge = connection.account.for_request();
+    let inbox =
+        Arc::new(Mutex::new(Inbox { bytes: Vec::new(), charge, parked: None, end: None, service: None, reader: None }));
     let ahead = Ahead(inbox.clone());
-    (ahead, Box::pin(poll_fn(move |cx| inbox.lock().poll_fill(&mut body, cx))))
+    (ahead, Box::pin(poll_fn(move |cx| inbox.lock().poll_fill(&mut body, &connection.unread, window, cx))))
 }
 
 impl Inbox {
-    fn poll_fill(&mut self, body: &mut Body, cx: &mut Context<'_>) -> Poll<()> {
+    fn poll_fill(&mut self, body: &mut Body, unread: &UnreadFrames, window: usize, cx: &mut Context<'_>) -> Poll<()> {
         while self.end.is_none()
             && !self.is_full()
             && let Poll::Ready(frame) = Pin::new(&mut *body).poll_frame(cx)
         {
             match frame {
-                Some(Ok(frame)) => self.bytes.extend_from_slice(frame.data_ref().map_or(&[][..], |data| &data[..])),
+                Some(Ok(frame)) => {
+                    let data = frame.into_data().unwrap_or_default();
+                    unread.taken(&data);
+                    self.bytes.extend_from_slice(&data);
+                }
                 Some(Err(error)) => self.end = Some(Err(error)),
                 None => self.end = Some(Ok(())),
             }
             wake(&mut self.service);
         }
-        let window = if self.is_full() { STREAM_WINDOW as usize } else { 0 };
-        self.charge.set(self.bytes.capacity() + window);
+        self.parked = self.is_full().then(|| unread.park());
+        self.charge.set(self.bytes.capacity() + if self.is_full() { window } else { 0 });
         if self.end.is_some() {
             return Poll::Ready(());
         }

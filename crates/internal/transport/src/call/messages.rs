@@ -8,7 +8,6 @@ use http::{HeaderMap, HeaderName};
 use stentor_grpc::framing::{self, PREFIX_BYTES, Prefix};
 use tonic::Status;
 
-use crate::budget::Charge;
 use crate::call::status::message_too_large;
 
 const ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
@@ -31,7 +30,6 @@ pub(crate) struct Messages {
     /// Size of the largest message that was passed on, unless it is small. The service keeps either the message or,
     /// for a stream, a buffer of that size.
     largest: usize,
-    charge: Charge,
 }
 
 /// Compression of the messages marked as compressed.
@@ -52,7 +50,7 @@ pub(crate) struct Complete {
 impl Messages {
     /// Creates the state for a request with `headers`, whose messages have up to `limit` bytes. Removes the compression
     /// header, since services receive uncompressed messages.
-    pub(crate) fn new(limit: usize, charge: Charge, headers: &mut HeaderMap) -> Messages {
+    pub(crate) fn new(limit: usize, headers: &mut HeaderMap) -> Messages {
         let encoding = match headers.remove(ENCODING) {
             None => Encoding::Identity,
             Some(name) => match name.as_bytes() {
@@ -61,7 +59,7 @@ impl Messages {
                 other => Encoding::Unknown(String::from_utf8_lossy(other).into_owned()),
             },
         };
-        Messages { limit, encoding, partial: Vec::new(), rest: Bytes::new(), rest_capacity: 0, largest: 0, charge }
+        Messages { limit, encoding, partial: Vec::new(), rest: Bytes::new(), rest_capacity: 0, largest: 0 }
     }
 
     /// Returns whether there are bytes that [`Messages::next`] has not returned.
@@ -69,8 +67,14 @@ impl Messages {
         !self.partial.is_empty() || !self.rest.is_empty()
     }
 
-    pub(crate) fn charge(&mut self) -> &mut Charge {
-        &mut self.charge
+    /// Returns the memory in bytes that the messages take, here and in the service.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.partial.capacity() + self.rest_capacity + self.largest
+    }
+
+    /// Returns the size that the incomplete message will have, or 0 if that is unknown.
+    pub(crate) fn announced_bytes(&self) -> usize {
+        Prefix::read(&self.partial).map_or(0, |prefix| prefix.framed_length())
     }
 
     /// Adds the next bytes of the request, after [`Messages::next`] has returned `None`.
@@ -82,7 +86,7 @@ impl Messages {
     /// Returns the next message, or a few small ones. Each is decompressed only when it is asked for.
     ///
     /// # Errors
-    /// Fails if a message is too large or can't be decompressed, or if the memory budget has no room for it.
+    /// Fails if a message is too large or can't be decompressed.
     pub(crate) fn next(&mut self) -> Result<Option<Complete>, Status> {
         if self.rest.is_empty() {
             return Ok(None);
@@ -98,7 +102,6 @@ impl Messages {
         if let Some(complete) = complete.as_ref().filter(|complete| complete.bytes.len() > BATCH_BYTES) {
             self.largest = self.largest.max(complete.bytes.len());
         }
-        self.charge.try_set(self.partial.capacity() + self.rest_capacity + self.largest)?;
         Ok(complete)
     }
 
@@ -118,12 +121,12 @@ impl Messages {
 
     /// Moves bytes from `rest` to the incomplete message, and returns it if that completes it.
     fn assemble(&mut self) -> Result<Option<Bytes>, Status> {
-        self.fill(PREFIX_BYTES)?;
+        self.fill(PREFIX_BYTES);
         let Some(prefix) = Prefix::read(&self.partial) else { return Ok(None) };
         if prefix.length > self.limit {
             return Err(message_too_large(prefix.length, self.limit));
         }
-        self.fill(prefix.framed_length())?;
+        self.fill(prefix.framed_length());
         if self.partial.len() < prefix.framed_length() {
             return Ok(None);
         }
@@ -136,18 +139,16 @@ impl Messages {
     }
 
     /// Moves bytes from `rest` to the incomplete message, until that has `length` bytes.
-    fn fill(&mut self, length: usize) -> Result<(), Status> {
+    fn fill(&mut self, length: usize) {
         let more = length.saturating_sub(self.partial.len()).min(self.rest.len());
         let needed = self.partial.len() + more;
         if needed > self.partial.capacity() {
             // The announced length is only an upper bound, since it costs the client nothing.
             let capacity = (self.partial.capacity() * 2).min(length).max(needed);
-            self.charge.try_set(capacity + self.rest_capacity + self.largest)?;
             self.partial.reserve_exact(capacity - self.partial.len());
         }
         self.partial.extend_from_slice(self.rest.get(..more).unwrap_or_default());
         self.rest.advance(more);
-        Ok(())
     }
 
     /// Decompresses a message, and returns it with its prefix.
@@ -176,15 +177,9 @@ impl Messages {
         Ok(framed.into_boxed_slice().into())
     }
 
-    /// Frees what was received, and releases its charge.
+    /// Frees what was received.
     pub(crate) fn clear(&mut self) {
         self.partial = Vec::new();
         self.push(Bytes::new());
-        self.charge.set(0);
-    }
-
-    /// Returns the charge for the messages that were passed on.
-    pub(crate) fn into_charge(self) -> Charge {
-        self.charge
     }
 }

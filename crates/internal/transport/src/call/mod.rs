@@ -1,6 +1,7 @@
 //! A call, from its request to the end of its response.
 
 mod ahead;
+mod intake;
 pub(crate) mod interceptor;
 pub(crate) mod local;
 pub(crate) mod messages;

@@ -16,8 +16,8 @@ use tokio_util::sync::WaitForCancellationFutureOwned;
 use tonic::Code;
 
 use crate::budget::Charge;
+use crate::call::intake::CALL_BYTES;
 use crate::call::interceptor::Interruption;
-use crate::call::request::CALL_BYTES;
 use crate::call::status;
 use crate::call::unsent::UnsentBytes;
 use crate::metrics::Call;
@@ -32,10 +32,6 @@ const FULL_FRAME_BYTES: usize = 16 << 10;
 
 /// Memory that is charged after a full frame of a stream, for the rest that its service has prepared.
 const PREPARED_BYTES: usize = 48 << 10;
-
-/// A request that was charged more than this stays charged during its response, since a stream may keep it. Smaller
-/// ones don't, so that idle streams use none of the budget.
-const KEPT_BYTES: usize = 16 << 10;
 
 /// Conditions that end a response before the service does.
 #[derive(Default)]
@@ -102,8 +98,8 @@ pub(crate) enum Pace {
     Whole,
     /// A response that is produced as the client reads it. It waits while the connection holds too much memory.
     Stream,
-    /// A stream that an HTTP handler reads. The response of the handler waits instead.
-    LocalStream,
+    /// A stream that never waits: it is urgent, or an HTTP handler reads it, whose response waits instead.
+    Unpaced,
 }
 
 /// Body of a response.
@@ -121,7 +117,7 @@ pub(crate) struct ResponseBody {
     room: Option<BoxFuture<'static, ()>>,
     /// Charge for what the service of a stream has prepared beyond the last frame.
     prepared: Option<Charge>,
-    _request: Option<Box<[Charge]>>,
+    _request: Option<Charge>,
     open: OpenStream,
 }
 
@@ -132,11 +128,9 @@ impl ResponseBody {
         grpc: Option<(Call, Counter)>,
         ends: EndConditions,
         pace: Pace,
-        request: [Option<Charge>; 2],
+        request: Option<Charge>,
         open: OpenStream,
     ) -> Self {
-        let is_kept = request.iter().flatten().map(Charge::bytes).sum::<usize>() > KEPT_BYTES;
-        let _request = is_kept.then(|| request.into_iter().flatten().collect());
         let messages = MessageScanner::default();
         ResponseBody {
             body: Some(body),
@@ -148,7 +142,7 @@ impl ResponseBody {
             is_pending: false,
             room: None,
             prepared: None,
-            _request,
+            _request: request,
             open,
         }
     }
@@ -296,7 +290,7 @@ mod tests {
         let ends = EndConditions { stop: Some(Box::pin(stop.clone().cancelled_owned())), ..EndConditions::default() };
         let body = axum::body::Body::new(Last { stop, has_said: false });
         let open = OpenStream::new(&Arc::new(ConnectionState::default()));
-        let mut body = ResponseBody::new(body, None, ends, Pace::Stream, [None, None], open);
+        let mut body = ResponseBody::new(body, None, ends, Pace::Stream, None, open);
         let last = body.frame().await.unwrap().unwrap().into_data().unwrap();
         assert_eq!(last.remaining(), 4);
         assert!(body.frame().await.unwrap().unwrap().is_trailers());

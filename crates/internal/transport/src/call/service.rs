@@ -22,17 +22,19 @@ use tonic::service::Routes;
 use tower::Service;
 
 use crate::browsers::BrowserRules;
-use crate::budget::MemoryAccount;
+use crate::budget::{MemoryAccount, Priority};
 use crate::call::ahead::read_ahead;
+use crate::call::intake::Intake;
 use crate::call::interceptor::{CallInfo, Interceptor};
 use crate::call::local::LocalGrpc;
 use crate::call::messages::Messages;
-use crate::call::request::{JSON_FACTOR, Received, RequestBody, head_bytes, read_http};
+use crate::call::request::{JSON_FACTOR, Received, RequestBody, read_http};
 use crate::call::response::{EndConditions, Pace, ResponseBody};
 use crate::call::status;
 use crate::client::ClientId;
 use crate::connection::requests::Begun;
 use crate::metrics::{Call, MethodKind, Metrics};
+use crate::settings::Settings;
 use crate::state::{ConnectionState, OpenStream};
 
 const GRPC: &str = "application/grpc";
@@ -103,10 +105,8 @@ pub(crate) struct Shared {
     pub(crate) app: App,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) stop: CancellationToken,
-    pub(crate) slow_call: Duration,
-    pub(crate) waiting_calls: &'static [&'static str],
+    pub(crate) settings: Settings,
     pub(crate) is_encrypted: bool,
-    pub(crate) max_message_bytes: usize,
     /// Tasks of the server, which end before it does.
     pub(crate) tasks: TaskTracker,
 }
@@ -193,14 +193,15 @@ fn is_grpc(request: &Request<Incoming>) -> bool {
 
 async fn answer_http(shared: Arc<Shared>, request: Request<Incoming>, client: Client, open: OpenStream) -> Answer {
     let (parts, body) = request.into_parts();
-    let mut charge = open.account().for_request();
-    charge.set(head_bytes(&parts));
-    let limit = shared.max_message_bytes.saturating_mul(JSON_FACTOR);
-    let body = match read_http(body, limit, &mut charge).await {
+    let limit = shared.settings.max_message_bytes.saturating_mul(JSON_FACTOR);
+    let window = if parts.version == Version::HTTP_2 { shared.settings.stream_window_bytes as usize } else { 0 };
+    // Health checks arrive here.
+    let mut intake = Intake::new(open.connection(), &parts, Priority::Urgent, Some(window));
+    let body = match read_http(body, limit, &mut intake).await {
         Ok(whole) => Body::from(whole),
         // The handler knows the format in which its clients expect errors.
         Err(status) => {
-            charge.set(head_bytes(&parts));
+            intake.discard_body();
             Body::from_stream(futures::stream::iter([Err::<Bytes, _>(status)]))
         }
     };
@@ -209,9 +210,10 @@ async fn answer_http(shared: Arc<Shared>, request: Request<Incoming>, client: Cl
     request.extensions_mut().insert(LocalGrpc::new(shared.clone(), open.connection().clone(), client.clone()));
     client.describe(request.extensions_mut());
     let serve = |request| shared.app.http.clone().call(request);
-    let response = shared.app.browsers.answer(request, shared.is_encrypted, serve).await?;
+    let response = intake.serve(pin!(shared.app.browsers.answer(request, shared.is_encrypted, serve))).await?;
     let pace = if response.body().size_hint().exact().is_some() { Pace::Whole } else { Pace::Stream };
-    Ok(response.map(|body| ResponseBody::new(body, None, EndConditions::default(), pace, [Some(charge), None], open)))
+    let kept = intake.into_kept(pace);
+    Ok(response.map(|body| ResponseBody::new(body, None, EndConditions::default(), pace, kept, open)))
 }
 
 pub(crate) async fn answer_grpc<B>(
@@ -235,70 +237,63 @@ where
     let mut grpc = call.map(|call| (call, shared.metrics.sent_bytes.clone()));
     let mut deadline = status::timeout(request.headers()).map(|time| Box::pin(sleep(time)));
     let path = request.uri().path();
-    let may_be_slow = kind == Some(MethodKind::Unary) && !shared.waiting_calls.contains(&path);
+    let may_be_slow = kind == Some(MethodKind::Unary) && !shared.settings.waiting_calls.contains(&path);
+    let priority = if shared.settings.urgent_calls.contains(&path) { Priority::Urgent } else { Priority::Normal };
     let path = may_be_slow.then(|| path.to_owned());
     let begun = Instant::now();
 
     let pace = match (kind.is_some_and(MethodKind::server_streams), &entrance) {
         (false, _) => Pace::Whole,
-        (true, Entrance::Connection(_)) => Pace::Stream,
-        (true, Entrance::Local) => Pace::LocalStream,
+        (true, Entrance::Connection(_)) if priority == Priority::Normal => Pace::Stream,
+        (true, _) => Pace::Unpaced,
     };
     let account = open.account();
-    let (mut head, mut message) = (account.for_request(), None);
     let (mut parts, body) = request.into_parts();
     client.describe(&mut parts.extensions);
     if kind == Some(MethodKind::ServerStream) {
         parts.extensions.insert(account.clone());
     }
-    let messages = Messages::new(shared.max_message_bytes, account.for_request(), &mut parts.headers);
+    let messages = Messages::new(shared.settings.max_message_bytes, &mut parts.headers);
+    let window = shared.settings.stream_window_bytes as usize;
+    let is_remote = matches!(entrance, Entrance::Connection(_));
+    let mut intake = Intake::new(open.connection(), &parts, priority, is_remote.then_some(window));
     let answered = {
         let answer = pin!(async {
-            if let Err(refusal) = head.try_set(head_bytes(&parts)) {
-                return Ok((refusal.into_http(), None));
-            }
-            // Requests are read before anything else may wait, since bytes that stay in the HTTP/2 library can't be charged.
+            intake.admit(0)?;
+            let charge = account.for_request();
+            // Requests are read before anything else may wait, since bytes that stay in the HTTP/2 library can't be counted.
             let body = match entrance {
                 _ if kind.is_some_and(|kind| !kind.client_streams()) => {
-                    match RequestBody::new(body, received, messages).single().await {
-                        Ok((bytes, charge)) => {
-                            message = Some(charge);
-                            Body::from(bytes)
-                        }
-                        Err(refusal) => return Ok((refusal.into_http(), None)),
-                    }
+                    Body::from(RequestBody::new(body, received, messages, charge).single(&mut intake).await?)
                 }
                 Entrance::Connection(begun) => {
-                    let (body, reading) = read_ahead(Body::new(body), account.for_request());
+                    let (body, reading) = read_ahead(Body::new(body), open.connection().clone(), window);
                     begun.execute(reading);
-                    Body::new(RequestBody::new(body, received, messages))
+                    Body::new(RequestBody::new(body, received, messages, charge))
                 }
-                Entrance::Local => Body::new(RequestBody::new(body, received, messages)),
+                Entrance::Local => Body::new(RequestBody::new(body, received, messages, charge)),
             };
-            if pace == Pace::Whole && account.must_wait() {
-                account.room().await;
-            }
-            let mut request = Request::from_parts(parts, body);
-            let mut interruption = None;
-            if let Some(interceptor) = &shared.app.interceptor {
-                let (parts, body) = request.into_parts();
-                let Parts { uri, headers, extensions, .. } = &parts;
-                let info = CallInfo { path: uri.path(), kind, headers, extensions };
-                let admitted = match interceptor.intercept(info).await {
-                    Ok(admitted) => admitted,
-                    Err(refusal) => return Ok((refusal.into_http(), None)),
-                };
-                interruption = admitted.interruption;
-                request = Request::from_parts(parts, body);
-                request.extensions_mut().extend(admitted.extensions);
-            }
-            let response = shared.app.grpc.clone().call(request).await?;
-            Ok::<_, Infallible>((response, interruption))
+            let answer = pin!(async {
+                if pace == Pace::Whole && priority == Priority::Normal && account.must_wait() {
+                    account.room().await;
+                }
+                let mut interruption = None;
+                if let Some(interceptor) = &shared.app.interceptor {
+                    let Parts { uri, headers, extensions, .. } = &parts;
+                    let admitted =
+                        interceptor.intercept(CallInfo { path: uri.path(), kind, headers, extensions }).await?;
+                    interruption = admitted.interruption;
+                    parts.extensions.extend(admitted.extensions);
+                }
+                let Ok(response) = shared.app.grpc.clone().call(Request::from_parts(parts, body)).await;
+                Ok::<_, tonic::Status>((response, interruption))
+            });
+            intake.serve(answer).await
         });
         within(answer, &mut deadline).await
     };
     let (mut response, interruption) = match answered {
-        Some(answered) => answered?,
+        Some(answered) => answered.unwrap_or_else(|refusal| (refusal.into_http(), None)),
         None => (deadline_response(), None),
     };
     let code = status::settle(response.headers_mut());
@@ -306,12 +301,13 @@ where
         call.set_code(code);
     }
     if let Some(path) = path {
-        warn_if_slow(&path, begun.elapsed(), shared.slow_call, client.id);
+        warn_if_slow(&path, begun.elapsed(), shared.settings.slow_call, client.id);
     }
     let stop = kind.is_some_and(MethodKind::server_streams).then(|| Box::pin(shared.stop.clone().cancelled_owned()));
     let ends = EndConditions { deadline, stop, interruption, ..EndConditions::default() };
     let idle = response.extensions_mut().remove();
-    Ok(response.map(|body| ResponseBody::new(body, grpc, ends, pace, [Some(head), message], open).with_idle(idle)))
+    let kept = intake.into_kept(pace);
+    Ok(response.map(|body| ResponseBody::new(body, grpc, ends, pace, kept, open).with_idle(idle)))
 }
 
 /// Returns the result of `future`, or `None` if the deadline expires first.

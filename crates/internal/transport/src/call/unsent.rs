@@ -2,7 +2,7 @@
 
 use bytes::{Buf, Bytes};
 
-use crate::budget::{Charge, MemoryAccount};
+use crate::budget::{Charge, MemoryAccount, Purpose};
 
 /// Bytes that count towards the memory budget until they are dropped.
 #[derive(Debug)]
@@ -14,7 +14,7 @@ pub(crate) struct UnsentBytes {
 impl UnsentBytes {
     /// Charges `bytes`, and the `overhead` that stays in memory with them.
     pub(crate) fn new(bytes: Bytes, overhead: usize, account: &MemoryAccount) -> UnsentBytes {
-        let mut charge = account.for_queue();
+        let mut charge = account.charge(Purpose::Queue);
         charge.set(bytes.len() + overhead);
         UnsentBytes { bytes, _charge: charge }
     }

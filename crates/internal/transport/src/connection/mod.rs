@@ -26,12 +26,6 @@ const HTTP1_HEADER_TIME: Duration = Duration::from_secs(30);
 /// Buffer size of an HTTP/1.1 connection in bytes. It also limits the request line and headers.
 const HTTP1_BUFFER: usize = 64 << 10;
 const HTTP1_HEADERS: usize = 64;
-/// Flow control window of a stream in bytes. A request of the default maximum size nearly fits.
-pub(crate) const STREAM_WINDOW: u32 = 1 << 20;
-/// Flow control window of a connection in bytes. h2 also derives from it how many small unread DATA frames it accepts
-/// before it closes the connection (ENHANCE_YOUR_CALM): 16 MiB allow over 30,000, and 10,000 concurrent puts are
-/// normal.
-const CONNECTION_WINDOW: u32 = 16 << 20;
 /// Maximum number of bytes that hyper buffers per stream before it applies backpressure. The default of 400 KiB would
 /// add up to a lot of untracked memory with many slow readers.
 const STREAM_SEND_BUFFER: usize = 64 << 10;
@@ -50,6 +44,9 @@ pub(crate) trait ByteStream: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> ByteStream for S {}
 
 fn builder(settings: &Settings, begun: Begun) -> auto::Builder<Begun> {
+    // Waiting uploads take less than half of the budget, so they can't fill this window and block other calls. h2 also
+    // derives from it how many small unread frames it accepts: 16 MiB allow over 30,000.
+    let connection_window = (settings.budget_bytes() / 2).clamp(16 << 20, i32::MAX as usize) as u32;
     let mut builder = auto::Builder::new(begun);
     builder
         .http1()
@@ -64,8 +61,8 @@ fn builder(settings: &Settings, begun: Begun) -> auto::Builder<Begun> {
         .http2()
         .timer(TokioTimer::new())
         .adaptive_window(false)
-        .initial_stream_window_size(STREAM_WINDOW)
-        .initial_connection_window_size(CONNECTION_WINDOW)
+        .initial_stream_window_size(settings.stream_window_bytes)
+        .initial_connection_window_size(connection_window)
         .max_send_buf_size(STREAM_SEND_BUFFER)
         .max_header_list_size(HEADER_LIST_SIZE)
         .max_pending_accept_reset_streams(PENDING_RESET_STREAMS)
@@ -94,11 +91,18 @@ pub(crate) async fn run(
     let mut requests = Requests::new(begun, busy);
     let mut stopping = false;
     let mut handshake = Some(Box::pin(tokio::time::sleep(HANDSHAKE_TIME)));
+    let mut unread = state.account.for_request();
     loop {
+        let mut metered = poll_fn(|cx| {
+            state.unread.settle();
+            let polled = connection.as_mut().poll(cx);
+            unread.set(state.unread.bytes());
+            polled
+        });
         tokio::select! {
             biased;
             () = kill.cancelled() => return,
-            result = poll_fn(|cx| requests.poll_with(connection.as_mut(), cx)) => {
+            result = poll_fn(|cx| requests.poll_with(std::pin::Pin::new(&mut metered), cx)) => {
                 if let Err(error) = result {
                     tracing::debug!(%error, "connection ended");
                 }

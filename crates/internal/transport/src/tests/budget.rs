@@ -3,10 +3,10 @@
 use futures::future::join_all;
 use http_body_util::BodyExt as _;
 use tokio::io::AsyncWriteExt as _;
+use tokio::time::Instant;
 
 use super::messages::{echo, framed, gzip};
 use super::*;
-use crate::budget::STALL_TIME;
 
 const BUDGET: f64 = SETTINGS.max_buffer_bytes as f64;
 const MIB: usize = 1 << 20;
@@ -49,8 +49,69 @@ fn streaming(frames: usize) -> App {
     })
 }
 
+/// Answers each call after a while.
+fn slow(time: Duration) -> App {
+    app(move |request: Request<Body>| async move {
+        if request.uri().path() == PUT {
+            tokio::time::sleep(time).await;
+        }
+        unary_ok()
+    })
+}
+
+fn call(send: &mut SendRequest<Bytes>, path: &str, message: Bytes) -> impl Future<Output = String> + use<> {
+    let (response, mut body) = send.send_request(grpc(path), false).unwrap();
+    body.send_data(message, true).unwrap();
+    async { finish(response).await.unwrap().0["grpc-status"].clone() }
+}
+
 #[tokio::test(start_paused = true)]
-async fn unfinished_calls_are_refused_once_their_connection_has_its_share() {
+async fn uploads_wait_for_memory_while_small_calls_pass() {
+    let large = Bytes::from(framed(0, &vec![0; MIB]));
+    for connections in [1, 100] {
+        let harness = Harness::new(slow(Duration::from_secs(8)));
+        let mut clients = join_all((0..connections).map(|_| harness.h2())).await;
+        let uploads = join_all((0..100).map(|n| call(&mut clients[n % connections].0, PUT, large.clone())));
+        settle().await;
+        assert!((BUDGET / 2.0..BUDGET).contains(&harness.held()), "{}", harness.held());
+        let begun = Instant::now();
+        assert_eq!(call(&mut clients[connections - 1].0, WATCH, message(9)).await, "0");
+        assert_eq!(begun.elapsed(), Duration::ZERO);
+        assert_eq!(uploads.await, ["0"; 100]);
+        assert_eq!((harness.held(), harness.closed()), (0.0, 0.0));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn urgent_calls_pass_when_waiting_ones_have_used_up_their_memory() {
+    let harness = Harness::new(slow(Duration::from_secs(1000)));
+    let (mut send, _) = harness.h2().await;
+    let waiting = join_all((0..3000).map(|_| call(&mut send, PUT, message(9))));
+    settle().await;
+    assert_eq!(call(&mut send, PUT, message(9)).await, "8");
+    assert_eq!(call(&mut send, UNLOCK, message(9)).await, "0");
+    assert_eq!(call(&mut harness.h2().await.0, WATCH, message(9)).await, "0");
+    assert_eq!(waiting.await[..2500], ["0"; 2500]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn uploads_that_are_never_answered_do_not_block_others() {
+    let (arrived, mut arrivals) = mpsc::unbounded_channel();
+    let harness = Harness::new(app(move |_| {
+        arrived.send(()).unwrap();
+        std::future::pending()
+    }));
+    let (mut send, _) = harness.h2().await;
+    let _calls: Vec<_> = (0..20).map(|_| call(&mut send, PUT, framed(0, &vec![0; MIB]).into())).collect();
+    for _ in 0..2 {
+        tokio::time::sleep(Duration::from_secs(9)).await;
+        assert_eq!(arrivals.recv_many(&mut Vec::new(), 20).await, 10);
+    }
+    assert!(harness.held() > (20 * MIB) as f64);
+}
+
+#[tokio::test(start_paused = true)]
+async fn stalled_uploads_make_room_and_their_connection_stays_open() {
     let whole = framed(1, &gzip(&vec![0; MIB]));
     for sent in [Bytes::from(whole), Bytes::from(framed(0, &vec![0; MIB])).slice(..MIB)] {
         let harness = Harness::new(app(echo));
@@ -64,10 +125,11 @@ async fn unfinished_calls_are_refused_once_their_connection_has_its_share() {
             calls.push((response, body));
             settle().await;
         }
-        assert!((BUDGET / 2.0..BUDGET).contains(&harness.held()), "{}", harness.held());
-        let (refused, _) = finish(calls.pop().unwrap().0).await.unwrap();
-        assert_eq!(refused["grpc-message"].replace("%20", " "), "etcdserver: too many requests");
+        assert!((BUDGET / 4.0..BUDGET).contains(&harness.held()), "{}", harness.held());
+        let begun = Instant::now();
         harness.serves_another_client().await;
+        assert!(begun.elapsed() <= Duration::from_secs(3));
+        assert_eq!(finish(calls.remove(0).0).await.unwrap().0["grpc-status"], "4");
         assert!(!connection.is_finished());
         drop(calls);
         settle().await;
@@ -76,21 +138,32 @@ async fn unfinished_calls_are_refused_once_their_connection_has_its_share() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn slow_uploads_are_refused_and_their_connections_stay_open() {
-    let harness = Harness::new(app(echo));
-    let (message, mut calls) = (Bytes::from(framed(0, &vec![0; MIB])), Vec::new());
-    for _ in 0..2 * SETTINGS.max_buffer_bytes / MIB {
+async fn slow_uploads_finish_while_others_wait() {
+    let harness = Harness::new(slow(Duration::ZERO));
+    let upload = async |_| {
         let (response, mut body) = harness.h2().await.0.send_request(grpc(PUT), false).unwrap();
-        body.send_data(message.slice(..MIB), false).unwrap();
-        calls.push((response, body));
-        tokio::time::sleep(STALL_TIME / 4).await;
-    }
-    assert!(harness.closed() == 0.0 && harness.held() < BUDGET * 1.1, "{}", harness.held());
-    let (refused, _) = finish(calls.remove(0).0).await.unwrap();
-    assert_eq!(refused["grpc-message"].replace("%20", " "), "etcdserver: too many requests");
-    let (response, mut body) = calls.pop().unwrap();
-    body.send_data(message.slice(MIB..), true).unwrap();
-    assert_eq!(finish(response).await.unwrap().0["grpc-status"], "0");
+        for piece in framed(0, &vec![0; MIB / 2]).chunks(5000) {
+            body.send_data(Bytes::copy_from_slice(piece), false).unwrap();
+            tokio::time::sleep(Duration::from_millis(900)).await;
+        }
+        body.send_data(Bytes::new(), true).unwrap();
+        finish(response).await.unwrap().0["grpc-status"].clone()
+    };
+    assert_eq!(join_all((0..40).map(upload)).await, ["0"; 40]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn tiny_frames_of_a_waiting_upload_are_charged() {
+    let harness = Harness::new(slow(Duration::from_secs(8)));
+    let (mut send, _) = harness.h2().await;
+    let large = Bytes::from(framed(0, &vec![0; MIB]));
+    let _calls: Vec<_> = (0..10).map(|_| call(&mut send, PUT, large.clone())).collect();
+    settle().await;
+    let before = harness.held();
+    let (_response, mut body) = send.send_request(grpc(PUT), false).unwrap();
+    (0..10_000).for_each(|n| body.send_data(large.slice(n..=n), false).unwrap());
+    settle().await;
+    assert!(harness.held() - before > 4e6, "{}", harness.held() - before);
 }
 
 #[tokio::test(start_paused = true)]
@@ -100,19 +173,17 @@ async fn unfinished_http_bodies_leave_room_for_others() {
     for _ in 0..40 {
         let mut pipe = harness.pipe();
         pipe.write_all(b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 1048577\r\n\r\n").await.unwrap();
-        // Fails once the budget is short.
-        let _ = pipe.write_all(&vec![b' '; MIB]).await;
+        pipe.write_all(&vec![b' '; MIB]).await.unwrap();
         pipes.push(pipe);
         settle().await;
     }
-    assert!((BUDGET / 2.0..BUDGET * 1.1).contains(&harness.held()), "{}", harness.held());
-    tokio::time::sleep(STALL_TIME).await;
+    assert!((BUDGET / 4.0..BUDGET).contains(&harness.held()), "{}", harness.held());
     harness.serves_another_client().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn requests_that_a_service_does_not_take_are_charged() {
-    let harness = Harness::new(streaming(usize::MAX));
+    let harness = Harness::with(streaming(usize::MAX), Settings { stream_window_bytes: 1 << 20, ..SETTINGS });
     let mut clients = Vec::new();
     for _ in 0..40 {
         let (response, mut body) = harness.h2().await.0.send_request(grpc(WATCH), false).unwrap();
@@ -121,7 +192,6 @@ async fn requests_that_a_service_does_not_take_are_charged() {
         settle().await;
     }
     assert!(harness.closed() > 0.0 && harness.held() < BUDGET * 1.1, "{}", harness.held());
-    tokio::time::sleep(STALL_TIME).await;
     harness.serves_another_client().await;
 }
 

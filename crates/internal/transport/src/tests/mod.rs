@@ -38,7 +38,9 @@ const SETTINGS: Settings = Settings {
     max_message_bytes: 2 << 20,
     max_buffer_bytes: 32 << 20,
     slow_call: Duration::from_millis(300),
+    stream_window_bytes: 64 << 10,
     waiting_calls: &[],
+    urgent_calls: &[UNLOCK],
 };
 
 /// Metrics of a few methods, and the registry that renders them.
@@ -116,6 +118,7 @@ where
 }
 
 const PUT: &str = "/etcdserverpb.KV/Put";
+const UNLOCK: &str = "/v3lockpb.Lock/Unlock";
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 
 fn grpc(path: &str) -> Request<()> {

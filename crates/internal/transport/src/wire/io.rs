@@ -118,6 +118,9 @@ impl<S> ServerIo<S> {
             if let (frames::HEADERS, Some(backlog)) = (frame.kind, &mut self.backlog) {
                 backlog.set(backlog.bytes() + HEADERS_BYTES);
             }
+            if frame.kind == frames::DATA && frame.length > 0 {
+                self.state.unread.arrived();
+            }
             if frame.kind == frames::PING
                 && frame.flags & frames::FLAG_ACK == 0
                 && self.pings.is_too_many(Instant::now(), self.state.open_streams())

@@ -5,3 +5,4 @@ pub(crate) mod frames;
 mod inbound;
 pub(crate) mod io;
 pub(crate) mod pings;
+pub(crate) mod unread;

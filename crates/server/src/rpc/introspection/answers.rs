@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message as _;
-use stentor_node::{FairSemaphore, Leases, Local, MAX_ASK_BYTES};
+use stentor_node::{FairThreads, Leases, Local, MAX_ASK_BYTES};
 use stentor_proto::EtcdError;
 use stentor_proto::introspectionpb::{Coverage, CoveredMember, MemberDetails, WatchersResponse};
 use stentor_proto::peerpb::question::About;
@@ -27,7 +27,7 @@ pub(super) struct Answers {
     pub(super) hub: Arc<Hub>,
     pub(super) diagnostics: Arc<Diagnostics>,
     /// Serializes surveys, which need processor time and memory, and diagnostics, which read files.
-    pub(super) surveys: FairSemaphore,
+    pub(super) surveys: FairThreads,
 }
 
 impl Answers {

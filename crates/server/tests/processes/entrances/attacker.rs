@@ -21,7 +21,7 @@ use super::list::{Entrance, Port, Protocol};
 
 /// The attacker uses the address of the well-behaved client, and another one.
 const ADDRESSES: [Ipv4Addr; 2] = [Ipv4Addr::LOCALHOST, Ipv4Addr::new(127, 0, 0, 2)];
-/// A client can send this many bytes on a stream before the server reads any of them.
+/// A client can send at most this many bytes on a stream before the server reads any of them.
 const STREAM_WINDOW: usize = 1 << 20;
 const RETRY_TIME: Duration = Duration::from_millis(200);
 

@@ -115,7 +115,15 @@ fn expensive(call: Call) -> Vec<Call> {
     calls.collect()
 }
 
-fn stalled(call: Call) -> Vec<Call> {
+fn stalled(mut call: Call) -> Vec<Call> {
+    // Most of these wait for memory. The error at their deadline shows that they have arrived.
+    if call
+        .entrance
+        .method
+        .is_some_and(|method| method.service.ends_with(".KV") || method.service.ends_with(".History"))
+    {
+        call.headers.insert("grpc-timeout", "7S".to_owned());
+    }
     let calls = with_costs(call, quick_or_full(10, 100)).into_iter().map(|(call, cost)| match cost {
         Cost::Answer => Call { reads: false, proof: Proof::Valid, copies: quick_or_full(6, 20), ..call },
         _ => Call { reads: false, ..call },

@@ -152,10 +152,17 @@ async fn endure(
 ) -> Result<()> {
     let started = Instant::now();
     let (mut moved, mut quiet_rounds, mut rounds_since_arrival) = (0, 0, 0);
+    let mut round = 0;
     // A server may also let an attack trickle for a long time.
     while rounds_since_arrival < quick_or_full(15, 150) && quiet_rounds.min(rounds_since_arrival) < QUIET_ROUNDS {
+        round += 1;
         let rounds = clients.iter_mut().zip(targets).map(async |(client, target)| {
-            client.round().await.with_context(|| format!("the well-behaved client of the {}", target.name))
+            let who = || format!("the well-behaved client of the {}", target.name);
+            // By the third round, the attack holds what it can get, and has lost little of it.
+            if round == 3 && target.name == attacked.name {
+                client.burst().await.with_context(who)?;
+            }
+            client.round().await.with_context(who)
         });
         tokio::join!(try_join_all(rounds), tokio::time::sleep(ROUND_TIME)).0?;
         let now: usize = attackers.iter().map(|attacker| attacker.bytes.load(Relaxed)).sum();

@@ -4,13 +4,16 @@ use std::io::Write as _;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use bytes::Bytes;
+use futures::future::{join_all, try_join_all};
 use stentor_proto::etcdserverpb::kv_client::KvClient;
 use stentor_proto::etcdserverpb::lease_client::LeaseClient;
+use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::watch_client::WatchClient;
 use stentor_proto::etcdserverpb::watch_request::RequestUnion;
 use stentor_proto::etcdserverpb::{
-    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, PutRequest, WatchCreateRequest, WatchRequest,
-    WatchResponse,
+    DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, PutRequest, RequestOp,
+    TxnRequest, WatchCreateRequest, WatchRequest, WatchResponse,
 };
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
@@ -28,6 +31,9 @@ use crate::processes::channel;
 /// Maximum time of one step. It is above the server's own time limit, whose error says more.
 const STEP_TIME: Duration = Duration::from_secs(20);
 
+/// Number of leases that one stream keeps alive.
+const LEASES: usize = 1000;
+
 /// Uses one server as `alice`, and never retries.
 pub(super) struct Steady {
     key: String,
@@ -35,7 +41,7 @@ pub(super) struct Steady {
     ports: [u16; 2],
     kv: KvClient<Calls>,
     events: Streaming<WatchResponse>,
-    lease: i64,
+    leases: Vec<i64>,
     renew: mpsc::Sender<LeaseKeepAliveRequest>,
     renewals: Streaming<LeaseKeepAliveResponse>,
     rounds: usize,
@@ -50,16 +56,40 @@ impl Steady {
         let mut events = watches.watch(create.chain(tokio_stream::pending())).await.unwrap().into_inner();
         assert!(!events.message().await.unwrap().unwrap().canceled);
 
-        let mut leases = LeaseClient::with_interceptor(channel.clone(), token.clone());
-        let lease = leases.lease_grant(LeaseGrantRequest { id: 0, ttl: 60 }).await.unwrap().into_inner().id;
-        let (renew, requests) = mpsc::channel(1);
-        renew.send(LeaseKeepAliveRequest { id: lease }).await.unwrap();
-        let mut renewals = leases.lease_keep_alive(ReceiverStream::new(requests)).await.unwrap().into_inner();
+        let mut client = LeaseClient::with_interceptor(channel.clone(), token.clone());
+        let grant =
+            async |_| client.clone().lease_grant(LeaseGrantRequest { id: 0, ttl: 60 }).await.unwrap().into_inner().id;
+        let leases = join_all((0..LEASES).map(grant)).await;
+        let (renew, requests) = mpsc::channel(LEASES);
+        renew.send(LeaseKeepAliveRequest { id: leases[0] }).await.unwrap();
+        let mut renewals = client.lease_keep_alive(ReceiverStream::new(requests)).await.unwrap().into_inner();
         renewals.message().await.unwrap().unwrap();
 
         let kv = KvClient::with_interceptor(channel, token.clone());
         let ports = [target.server.port, target.metrics_port];
-        Steady { key, token: token.0.clone(), ports, kv, events, lease, renew, renewals, rounds: 0 }
+        Steady { key, token: token.0.clone(), ports, kv, events, leases, renew, renewals, rounds: 0 }
+    }
+
+    /// Makes many calls at once. The uploads and the answers each need more memory than the server has for them.
+    pub(super) async fn burst(&self) -> Result<()> {
+        let key = format!("{}/burst", self.key);
+        let value = Bytes::from(vec![0; 500_000]);
+        // Uploads the value without storing it, which would make later attacks on the history slower.
+        let unused = RequestOp { request: Some(Request::RequestPut(put(&key, value.clone()))) };
+        let upload = TxnRequest { failure: vec![unused], ..TxnRequest::default() };
+        step("burst of uploads", try_join_all((0..60).map(async |_| self.kv.clone().txn(upload.clone()).await)))
+            .await?;
+
+        step("put", self.kv.clone().put(put(&key, value.slice(..100_000)))).await?;
+        let gets = (0..700).map(async |_| self.kv.clone().range(get(&key)).await.map(drop));
+        step("burst of gets", try_join_all(gets)).await?;
+
+        let sessions = self.leases.iter().take(200).map(async |&lease| {
+            let key = format!("{key}/{lease}");
+            self.kv.clone().put(PutRequest { lease, ..put(&key, "") }).await?;
+            self.kv.clone().delete_range(DeleteRangeRequest { key: key.into(), ..DeleteRangeRequest::default() }).await
+        });
+        step("burst of sessions", try_join_all(sessions)).await.map(drop)
     }
 
     /// Does each thing once.
@@ -67,7 +97,7 @@ impl Steady {
         self.rounds += 1;
         // Every other value is too large for the shortcuts that small requests and answers take.
         let value = vec![self.rounds as u8; [10, 100_000][self.rounds % 2]];
-        step("put", self.kv.put(PutRequest { lease: self.lease, ..put(&self.key, value.clone()) })).await?;
+        step("put", self.kv.put(PutRequest { lease: self.leases[0], ..put(&self.key, value.clone()) })).await?;
         let found = step("get", self.kv.range(get(&self.key))).await?.into_inner().kvs;
         ensure!(found.first().is_some_and(|pair| pair.value == value), "get: the value is wrong");
         loop {
@@ -79,8 +109,13 @@ impl Steady {
                 break;
             }
         }
-        step("lease", self.renew.send(LeaseKeepAliveRequest { id: self.lease })).await?;
-        ensure!(step("lease", self.renewals.message()).await?.is_some_and(|lease| lease.ttl > 0), "lease: it is lost");
+        for &id in &self.leases {
+            step("lease", self.renew.send(LeaseKeepAliveRequest { id })).await?;
+        }
+        for &id in &self.leases {
+            let renewed = step("lease", self.renewals.message()).await?;
+            ensure!(renewed.is_some_and(|lease| lease.id == id && lease.ttl > 0), "lease: it is lost");
+        }
 
         let json = format!(r#"{{"key":{}}}"#, base64("a/json"));
         let rest = format!("authorization: {}\r\ncontent-length: {}\r\n\r\n{json}", self.token, json.len());

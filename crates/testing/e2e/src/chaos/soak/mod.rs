@@ -76,6 +76,8 @@ const SETUP: Setup = Setup {
         "--snapshot-count=200",
         "--snapshot-catchup-entries=100",
         "--watch-progress-notify-interval=300ms",
+        // The default depends on the machine.
+        "--stentor-max-buffer-bytes=256MiB",
     ],
     has_tls: true,
     open_files: Some(OPEN_FILES),

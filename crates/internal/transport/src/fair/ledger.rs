@@ -1,0 +1,71 @@
+//! Who holds how much of a resource.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use crate::client::ClientId;
+
+/// The amounts that connections and their addresses hold. Each connection has a note `T` while it holds anything.
+#[derive(Debug, Default)]
+pub struct Ledger<T = ()> {
+    total: usize,
+    addresses: BTreeMap<IpAddr, Address<T>>,
+}
+
+#[derive(Debug, Default)]
+struct Address<T> {
+    total: usize,
+    connections: BTreeMap<ClientId, (usize, T)>,
+}
+
+impl<T: Default> Ledger<T> {
+    /// Returns the sum of all amounts.
+    pub fn total(&self) -> usize {
+        self.total
+    }
+
+    /// Returns what all connections of an address hold.
+    pub fn of_address(&self, address: IpAddr) -> usize {
+        self.addresses.get(&address).map_or(0, |address| address.total)
+    }
+
+    /// Returns what a connection holds.
+    pub fn of_connection(&self, client: ClientId) -> usize {
+        self.addresses.get(&client.address()).and_then(|address| address.connections.get(&client)).map_or(0, |e| e.0)
+    }
+
+    /// Returns the note of a connection, unless it holds nothing.
+    pub fn note(&mut self, client: ClientId) -> Option<&mut T> {
+        Some(&mut self.addresses.get_mut(&client.address())?.connections.get_mut(&client)?.1)
+    }
+
+    /// Replaces what a connection holds by the result of `change`, which may also edit its note.
+    pub fn update(&mut self, client: ClientId, change: impl FnOnce(usize, &mut T) -> usize) {
+        let address = self.addresses.entry(client.address()).or_default();
+        let (amount, note) = address.connections.entry(client).or_default();
+        let before = *amount;
+        *amount = change(before, note);
+        address.total = address.total - before + *amount;
+        self.total = self.total - before + *amount;
+        if address.total == 0 {
+            self.addresses.remove(&client.address());
+        } else if *amount == 0 {
+            address.connections.remove(&client);
+        }
+    }
+
+    /// Returns whether both a connection and its address hold at least their even share of `amount`.
+    pub(crate) fn has_share(&self, client: ClientId, amount: usize) -> bool {
+        let Some(address) = self.addresses.get(&client.address()) else { return false };
+        let share = amount / self.addresses.len();
+        address.total >= share && self.of_connection(client) >= share / address.connections.len()
+    }
+
+    /// Returns the connection with the greatest `weight`, which is called with the amount of its address, its own
+    /// amount and its note.
+    pub fn heaviest<W: Ord>(&self, weight: impl Fn(usize, usize, &T) -> W) -> Option<(ClientId, &T)> {
+        let all = self.addresses.values().flat_map(|address| address.connections.iter().map(|c| (address.total, c)));
+        let (_, (client, (_, note))) = all.max_by_key(|(total, (_, (amount, note)))| weight(*total, *amount, note))?;
+        Some((*client, note))
+    }
+}

@@ -1,0 +1,13 @@
+//! Shares resources between addresses, and then between the connections of each address; see docs/design/security.md.
+//!
+//! A [`Ledger`] says who holds how much. A [`FairSemaphore`] adds a queue to it. A [`MemoryPool`] consists of two of
+//! these, and takes memory back from clients that make no progress.
+
+mod ledger;
+mod pool;
+mod queue;
+mod semaphore;
+
+pub use ledger::Ledger;
+pub use pool::{MemoryPool, Reservation, STALL_TIME};
+pub use semaphore::{FairSemaphore, Permits};

@@ -1,0 +1,316 @@
+//! A semaphore with a fair queue.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::task::{Poll, Waker};
+
+use parking_lot::Mutex;
+
+use super::ledger::Ledger;
+use super::queue::{Queue, Ticket};
+use crate::client::WorkAccount;
+
+/// A client that holds more than one in this many permits has far more than its share.
+const GREEDY_SHARE: usize = 16;
+
+/// Semaphore with a queue that is fair between addresses, and then between the connections of each address. Calls are
+/// made for the client of the current task ([`WorkAccount`]). The queue has no maximum length and no time limit.
+///
+/// Each client is charged for its calls: the estimated cost when a call is admitted, and the rest when it is known. One
+/// with many or expensive calls therefore delays its own calls, but hardly those of others. Charges are forgotten
+/// whenever the semaphore is unused.
+#[derive(Clone)]
+pub struct FairSemaphore(Arc<Mutex<State>>);
+
+struct State {
+    permits: usize,
+    per_address: usize,
+    taken: Box<dyn Fn() -> usize + Send>,
+    /// The note is the progress of the connection.
+    held: Ledger<usize>,
+    queue: Queue,
+    /// The calls in the queue, by their number.
+    waiting: BTreeMap<u64, Waker>,
+    last_number: u64,
+}
+
+/// The permits of a call, or its place in the queue; released when dropped.
+#[derive(Debug)]
+pub struct Permits {
+    semaphore: FairSemaphore,
+    ticket: Ticket,
+}
+
+/// How a client that holds permits affects others.
+pub(super) struct Standing {
+    /// Wrapping sum of what the calls of its connection have reported to [`Permits::advance`].
+    pub(super) progress: usize,
+    /// True if any call is waiting.
+    pub(super) is_awaited: bool,
+    /// True if its address or its connection holds far more than its share, and another one is waiting.
+    pub(super) is_greedy: bool,
+}
+
+impl FairSemaphore {
+    /// Creates a semaphore with this number of permits.
+    pub fn new(permits: usize) -> FairSemaphore {
+        FairSemaphore::with_limits(permits, usize::MAX, Box::new(|| 0))
+    }
+
+    /// Like [`FairSemaphore::new`], but an address that holds `per_address` permits gets no more. `taken` returns the
+    /// number of permits that are in use although no call holds them. They are ignored while no call holds any.
+    pub(super) fn with_limits(permits: usize, per_address: usize, taken: Box<dyn Fn() -> usize + Send>) -> Self {
+        let (held, queue, waiting, last_number) = Default::default();
+        FairSemaphore(Arc::new(Mutex::new(State { permits, per_address, taken, held, queue, waiting, last_number })))
+    }
+
+    /// Waits for `permits`, but at most for all of them, for a call with an estimated `cost`. Cancel safe.
+    pub async fn acquire(&self, permits: usize, cost: u64) -> Permits {
+        let ticket = self.0.lock().enqueue(permits, cost);
+        let permits = Permits { semaphore: self.clone(), ticket };
+        poll_fn(|cx| {
+            let mut state = self.0.lock();
+            let Some(waker) = state.waiting.get_mut(&ticket.number) else { return Poll::Ready(()) };
+            waker.clone_from(cx.waker());
+            Poll::Pending
+        })
+        .await;
+        permits
+    }
+
+    /// Returns the number of permits that calls hold.
+    pub fn in_use(&self) -> usize {
+        self.0.lock().held.total()
+    }
+}
+
+impl fmt::Debug for FairSemaphore {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("FairSemaphore").finish_non_exhaustive()
+    }
+}
+
+impl State {
+    fn enqueue(&mut self, permits: usize, cost: u64) -> Ticket {
+        self.last_number += 1;
+        let client = WorkAccount::client();
+        let ticket = Ticket { client, number: self.last_number, cost: cost.max(1), permits: permits.min(self.permits) };
+        self.waiting.insert(ticket.number, Waker::noop().clone());
+        self.queue.update(client, 0, |calls| _ = calls.insert(ticket.number, ticket));
+        self.admit();
+        ticket
+    }
+
+    /// Removes a call from the queue and charges `cost`. Returns its waker, or `None` if it wasn't waiting.
+    fn dequeue(&mut self, ticket: Ticket, cost: u64) -> Option<Waker> {
+        let waker = self.waiting.remove(&ticket.number)?;
+        self.queue.update(ticket.client, cost, |calls| _ = calls.remove(&ticket.number));
+        Some(waker)
+    }
+
+    /// Returns the call whose turn it is, if there are enough permits for it.
+    fn next(&self) -> Option<Ticket> {
+        let next =
+            self.queue.by_address().find(|next| self.held.of_address(next.client.address()) < self.per_address)?;
+        let free = (self.permits - self.held.total()).saturating_sub((self.taken)());
+        (self.held.total() == 0 || next.permits <= free).then_some(next)
+    }
+
+    fn admit(&mut self) {
+        while let Some(next) = self.next()
+            && let Some(waker) = self.dequeue(next, next.cost)
+        {
+            self.held.update(next.client, |held, _| held + next.permits);
+            waker.wake();
+        }
+        if self.held.total() == 0 && self.waiting.is_empty() {
+            self.queue = Queue::default();
+        }
+    }
+}
+
+impl Permits {
+    /// Charges the client for the part of the call's real cost that exceeds the estimate.
+    pub fn charge(&self, cost: u64) {
+        if cost > self.ticket.cost {
+            self.semaphore.0.lock().queue.update(self.ticket.client, cost - self.ticket.cost, |_| ());
+        }
+    }
+
+    /// Releases permits until only this number is held.
+    pub(super) fn shrink_to(&mut self, permits: usize) {
+        let spare = self.ticket.permits.saturating_sub(permits);
+        self.ticket.permits -= spare;
+        let mut state = self.semaphore.0.lock();
+        if state.dequeue(self.ticket, 0).is_none() {
+            state.held.update(self.ticket.client, |held, _| held - spare);
+        }
+        state.admit();
+    }
+
+    /// Adds to the progress of the connection.
+    pub(super) fn advance(&self, amount: usize) {
+        if let Some(progress) = self.semaphore.0.lock().held.note(self.ticket.client) {
+            *progress = progress.wrapping_add(amount);
+        }
+    }
+
+    /// Returns a function that tells the current standing of the client, and doesn't keep the permits.
+    pub(super) fn inspector(&self) -> impl Fn() -> Standing + use<> {
+        let semaphore = self.semaphore.clone();
+        let client = self.ticket.client;
+        move || {
+            let mut state = semaphore.0.lock();
+            // Nothing reports when fewer permits are taken.
+            state.admit();
+            let State { permits, held, queue, waiting, .. } = &mut *state;
+            let share = *permits / GREEDY_SHARE;
+            let has_stranger = queue.by_address().any(|next| next.client.address() != client.address());
+            Standing {
+                progress: held.note(client).map_or(0, |progress| *progress),
+                is_awaited: !waiting.is_empty(),
+                is_greedy: held.of_address(client.address()) > share && has_stranger
+                    || held.of_connection(client) > share && queue.has_neighbour_of(client),
+            }
+        }
+    }
+}
+
+impl Drop for Permits {
+    fn drop(&mut self) {
+        self.shrink_to(0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use futures::FutureExt;
+    use futures::future::join_all;
+
+    use super::*;
+    use crate::ClientId;
+
+    /// Waits for one permit on behalf of a connection from an address.
+    async fn acquire_for(semaphore: &FairSemaphore, (address, connection): (u8, u64), cost: u64) -> Permits {
+        let client = ClientId::new(([10, 0, 0, address], 1).into(), connection);
+        WorkAccount::scope(client, semaphore.acquire(1, cost)).await
+    }
+
+    /// Queues calls, each with its client, estimate and real work. Returns their clients in the order of their turns.
+    async fn turns(calls: impl IntoIterator<Item = ((u8, u64), u64, u64)>) -> Vec<(u8, u64)> {
+        let semaphore = FairSemaphore::new(1);
+        let held = semaphore.acquire(1, 1).await;
+        let order = Mutex::new(Vec::new());
+        let call = async |(client, cost, work)| {
+            let permits = acquire_for(&semaphore, client, cost).await;
+            permits.charge(work);
+            order.lock().push(client);
+        };
+        let mut calls = Box::pin(join_all(calls.into_iter().map(call)));
+        assert!(calls.as_mut().now_or_never().is_none());
+        drop(held);
+        calls.await;
+        assert!(semaphore.0.lock().waiting.is_empty());
+        order.lock().clone()
+    }
+
+    #[tokio::test]
+    async fn any_number_of_calls_can_wait() {
+        let clients = (0..20_000).map(|connection| (1, connection));
+        assert!(turns(clients.clone().map(|client| (client, 1, 1))).await.into_iter().eq(clients));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn calls_of_one_client_stay_in_order() {
+        let semaphore = FairSemaphore::new(4);
+        let held = semaphore.acquire(1, 1).await;
+        let mut large = Box::pin(semaphore.acquire(4, 4));
+        assert!(large.as_mut().now_or_never().is_none());
+        let mut small = Box::pin(semaphore.acquire(1, 1));
+        assert!(small.as_mut().now_or_never().is_none(), "the free permits are reserved for the first call");
+        drop(held);
+        let large = large.await;
+        assert!(small.as_mut().now_or_never().is_none());
+        drop(large);
+        assert!(small.now_or_never().is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn clients_take_turns_by_cost() {
+        let calls = [(0, 100), (0, 100), (0, 100), (0, 100), (1, 50), (1, 50), (2, 1)];
+        let order = turns(calls.map(|(connection, cost)| ((1, connection), cost, cost))).await;
+        assert_eq!(order, [2, 1, 0, 1, 0, 0, 0].map(|connection| (1, connection)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn many_connections_of_one_address_have_one_share() {
+        let many = (0..20).map(|connection| ((1, connection), 10, 10));
+        let order = turns(many.chain([((2, 20), 10, 10); 3])).await;
+        assert_eq!(order[..6], [(1, 0), (2, 20), (1, 1), (2, 20), (1, 2), (2, 20)]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn work_beyond_the_estimate_is_charged() {
+        let (underestimated, exact) = (((1, 1), 1, 1_000), ((1, 2), 10, 10));
+        let order = turns([underestimated, underestimated, exact, exact, exact]).await;
+        assert_eq!(order, [(1, 1), (1, 2), (1, 2), (1, 2), (1, 1)]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn cheap_calls_do_not_starve_expensive_ones() {
+        let semaphore = FairSemaphore::new(1);
+        let held = semaphore.acquire(1, 1).await;
+        let mut expensive = Box::pin(acquire_for(&semaphore, (1, 0), 100));
+        assert!(expensive.as_mut().now_or_never().is_none());
+        let mut present = held;
+        let mut passed = 0;
+        while expensive.as_mut().now_or_never().is_none() {
+            let mut cheap = Box::pin(acquire_for(&semaphore, (1, passed + 1), 10));
+            assert!(cheap.as_mut().now_or_never().is_none());
+            drop(present);
+            match cheap.as_mut().now_or_never() {
+                Some(permit) => present = permit,
+                None => break,
+            }
+            passed += 1;
+        }
+        // More than ten pass, since each comes from a new connection, which has a share of its own.
+        assert!((10..=150).contains(&passed), "{passed}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn permits_taken_by_no_call_are_not_available() {
+        let taken = Arc::new(AtomicUsize::new(3));
+        let current = taken.clone();
+        let semaphore = FairSemaphore::with_limits(4, 4, Box::new(move || current.load(Ordering::Relaxed)));
+        let first = semaphore.acquire(2, 2).await;
+        let mut second = Box::pin(semaphore.acquire(1, 1));
+        assert!(second.as_mut().now_or_never().is_none());
+        // No call holds permits any more, so the taken ones are ignored.
+        drop(first);
+        let second = second.as_mut().now_or_never().unwrap();
+        let mut third = Box::pin(semaphore.acquire(1, 1));
+        assert!(third.as_mut().now_or_never().is_none());
+        taken.store(2, Ordering::Relaxed);
+        assert!(!second.inspector()().is_awaited);
+        assert!(third.now_or_never().is_some());
+        drop(second);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn cancelled_calls_leave_the_queue() {
+        let semaphore = FairSemaphore::new(2);
+        let _held = semaphore.acquire(1, 1).await;
+        let mut large = Box::pin(semaphore.acquire(2, 2));
+        assert!(large.as_mut().now_or_never().is_none());
+        let mut small = Box::pin(semaphore.acquire(1, 1));
+        assert!(small.as_mut().now_or_never().is_none());
+        drop(large);
+        assert!(small.as_mut().now_or_never().is_some());
+        assert_eq!(semaphore.in_use(), 1, "its permit was released");
+    }
+}

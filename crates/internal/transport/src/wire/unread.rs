@@ -1,0 +1,52 @@
+//! Counts the DATA frames that wait in the HTTP/2 library.
+//!
+//! Flow control limits only their payload. A client could fill the window of a stream that isn't read with frames of
+//! one byte, each of which takes hundreds in memory.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
+/// Memory of a frame in bytes, apart from its payload.
+const FRAME_BYTES: usize = 512;
+
+/// Number of frames that aren't charged, so that ordinary calls don't have to be.
+const FREE_FRAMES: usize = 128;
+
+/// The unread frames of a connection.
+#[derive(Debug, Default)]
+pub(crate) struct UnreadFrames {
+    count: AtomicUsize,
+    parked: Parked,
+}
+
+/// Marks a stream as not being read, until it is dropped.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Parked(Arc<()>);
+
+impl UnreadFrames {
+    pub(crate) fn arrived(&self) {
+        self.count.fetch_add(1, Relaxed);
+    }
+
+    /// Records that a call has read a frame with this payload.
+    pub(crate) fn taken(&self, payload: &[u8]) {
+        // All calls of a connection run in its task.
+        self.count.store(self.count.load(Relaxed).saturating_sub(payload.len().min(1)), Relaxed);
+    }
+
+    pub(crate) fn park(&self) -> Parked {
+        self.parked.clone()
+    }
+
+    /// Forgets the frames that the library has discarded, if possible. Call it when all calls have been polled.
+    pub(crate) fn settle(&self) {
+        if Arc::strong_count(&self.parked.0) == 1 {
+            self.count.store(0, Relaxed);
+        }
+    }
+
+    /// Returns the memory to charge.
+    pub(crate) fn bytes(&self) -> usize {
+        self.count.load(Relaxed).saturating_sub(FREE_FRAMES) * FRAME_BYTES
+    }
+}
