@@ -388,7 +388,7 @@ impl Session {
         let mut endpoints = self.endpoints.clone();
         let mut asked = 0;
         loop {
-            let answer = async { self.connect_in_turn(&mut endpoints).await?.kv().range(request.clone()).await };
+            let answer = async { self.connect_in_turn(&mut endpoints).await?.call(request.clone()).await };
             let error = match answer.await {
                 Ok(response) => return Ok(response),
                 Err(error) => error,

@@ -13,14 +13,11 @@ pub type Result<T> = std::result::Result<T, Error>;
 
 /// Error of a call or a watch.
 ///
-/// Use [`kind`](Error::kind) to decide how to react. The message is for humans, and is complete without the
-/// sources. If a call has timed out, it says which endpoints answer, and whether they have a leader.
+/// Use [`kind`](Error::kind) to decide how to react. The message is for humans, and includes the
+/// cause. If a call has timed out, it says which endpoints answer, and whether they have a leader.
 ///
-/// [`source`](std::error::Error::source) returns the cause, if it is in this process: the [`std::io::Error`] of a
-/// connection or a file, the error of rustls, a [`DecodeError`](crate::DecodeError), or the error of your own codec or
-/// source of credentials. If several endpoints have failed, it is the cause of the first one.
-///
-/// Since the message includes the cause, a report that prints all sources, such as `{:#}` of `anyhow`, repeats it.
+/// [`reason`](Error::reason) returns the cause as a value. It is not the [`source`](std::error::Error::source), since
+/// reports such as `{:#}` of `anyhow` would print it twice.
 ///
 /// ```no_run
 /// # async fn example(client: stentor_client::Client) -> stentor_client::Result<()> {
@@ -241,6 +238,13 @@ impl Error {
         self.0.detail.as_ref().map(Reason::as_str).filter(|_| self.0.from_server)
     }
 
+    /// Returns the cause, if it is in this process: the [`std::io::Error`] of a connection or a file, the error of rustls,
+    /// a [`DecodeError`](crate::DecodeError), or the error of your own codec or source of credentials. If several
+    /// endpoints have failed, it is the cause of the first one.
+    pub fn reason(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        self.0.detail.iter().chain(&self.0.findings).find_map(std::error::Error::source)
+    }
+
     /// Returns whether a write may have been applied although it failed.
     pub fn may_have_applied(&self) -> bool {
         self.0.kind == ErrorKind::Ambiguous
@@ -265,10 +269,12 @@ impl Error {
             Fault::Dropped => Error::from_server(ErrorKind::Unavailable, fault.reason()),
             Fault::Server { code, message } => Error::from_server(kind_of_code(*code), message.clone()),
             Fault::NoEndpoint | Fault::InvalidEndpoint(_) => Error::with(ErrorKind::InvalidEndpoint, fault.reason()),
+            Fault::Closed => Error::with(ErrorKind::Closed, fault.reason()),
             Fault::Name => Error::with(ErrorKind::InvalidArgument, fault.reason()),
-            Fault::Unreachable { .. } | Fault::Connection { .. } | Fault::Credentials { .. } => {
-                Error::with(ErrorKind::Unavailable, fault.reason())
-            }
+            Fault::Unreachable { .. }
+            | Fault::Connection { .. }
+            | Fault::Credentials { .. }
+            | Fault::OtherCluster { .. } => Error::with(ErrorKind::Unavailable, fault.reason()),
             Fault::OutdatedPassword => Error::with(ErrorKind::Unauthenticated, fault.reason()),
             Fault::Tls { .. } | Fault::Untrusted | Fault::Settings(_) => Error::with(ErrorKind::Tls, fault.reason()),
             Fault::DeadlineExceeded => Error::new(ErrorKind::DeadlineExceeded),
@@ -436,11 +442,7 @@ impl fmt::Debug for Error {
     }
 }
 
-impl std::error::Error for Error {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        self.0.detail.iter().chain(&self.0.findings).find_map(std::error::Error::source)
-    }
-}
+impl std::error::Error for Error {}
 
 #[cfg(test)]
 mod tests {

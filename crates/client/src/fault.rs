@@ -31,7 +31,6 @@ pub enum Fault {
         /// Endpoint of the last attempt.
         endpoint: String,
         /// Error of the last attempt.
-        #[source]
         reason: Reason,
     },
     /// The client or the server doesn't trust the certificate of the other side. The call was not executed.
@@ -40,7 +39,6 @@ pub enum Fault {
         /// Endpoint of the last attempt.
         endpoint: String,
         /// Refused credential and the reason.
-        #[source]
         reason: Reason,
     },
     /// No endpoint can be used, because of TLS. Nothing was sent.
@@ -48,12 +46,11 @@ pub enum Fault {
     Untrusted,
     /// The TLS settings are invalid. Nothing was sent.
     #[error("{0}")]
-    Settings(#[source] Reason),
+    Settings(Reason),
     /// The program's source of credentials failed. Nothing was sent.
     #[error("no credentials: {reason}")]
     Credentials {
         /// Error of the source.
-        #[source]
         reason: Reason,
     },
     /// The server refused the password that the program's source returned, but accepted an earlier one. Source and
@@ -80,9 +77,21 @@ pub enum Fault {
         /// The endpoint called.
         endpoint: String,
         /// Description of the failure.
-        #[source]
         reason: Reason,
     },
+    /// The answer came from another cluster than the earlier ones.
+    #[error("{endpoint} belongs to cluster {cluster:x}, but this client uses cluster {own:x}: check the endpoints")]
+    OtherCluster {
+        /// The endpoint called.
+        endpoint: String,
+        /// Id of the cluster that answered.
+        cluster: u64,
+        /// Id of the client's cluster.
+        own: u64,
+    },
+    /// The runtime that owns the client has shut down. Nothing was sent.
+    #[error("its runtime has shut down: choose one that outlives it with `ClientBuilder::runtime`")]
+    Closed,
     /// The deadline of the call passed.
     #[error("deadline exceeded")]
     DeadlineExceeded,
@@ -117,7 +126,7 @@ pub(crate) enum EndpointProblem {
     Unreachable(Reason),
     /// The client or the server doesn't trust the certificate of the other side.
     Untrusted(Reason),
-    /// The endpoint answers that it can't serve: no leader, a learner, or shutting down.
+    /// The endpoint answers that it can't serve: no leader, a learner, shutting down, or another cluster.
     Unfit(Reason),
 }
 
@@ -162,7 +171,9 @@ impl Fault {
     /// Returns whether a write may have been applied although it failed.
     pub fn may_have_applied(&self) -> bool {
         match self {
-            Fault::Connection { .. } | Fault::DeadlineExceeded | Fault::Protocol(_) => true,
+            Fault::Connection { .. } | Fault::DeadlineExceeded | Fault::Protocol(_) | Fault::OtherCluster { .. } => {
+                true
+            }
             Fault::Etcd(error) => matches!(
                 error,
                 EtcdError::Timeout
@@ -181,6 +192,7 @@ impl Fault {
             Fault::NoEndpoint
             | Fault::InvalidEndpoint(_)
             | Fault::Name
+            | Fault::Closed
             | Fault::Unreachable { .. }
             | Fault::Tls { .. }
             | Fault::Untrusted
@@ -199,6 +211,7 @@ impl Fault {
             | Fault::Unreachable { .. }
             | Fault::Credentials { .. }
             | Fault::OutdatedPassword
+            | Fault::OtherCluster { .. }
             | Fault::Dropped => true,
             Fault::Etcd(error) => {
                 error.code() as i32 == UNAVAILABLE
@@ -208,6 +221,7 @@ impl Fault {
             Fault::NoEndpoint
             | Fault::InvalidEndpoint(_)
             | Fault::Name
+            | Fault::Closed
             | Fault::Tls { .. }
             | Fault::Untrusted
             | Fault::Settings(_)
@@ -219,9 +233,13 @@ impl Fault {
 
     /// Returns the message, with the error that caused the fault.
     pub(crate) fn reason(&self) -> Reason {
-        match StdError::source(self).and_then(|source| source.downcast_ref::<Reason>()) {
-            Some(reason) => reason.clone().worded(self.to_string()),
-            None => self.to_string().into(),
+        match self {
+            Fault::Unreachable { reason, .. }
+            | Fault::Tls { reason, .. }
+            | Fault::Settings(reason)
+            | Fault::Credentials { reason }
+            | Fault::Connection { reason, .. } => reason.clone().worded(self.to_string()),
+            _ => self.to_string().into(),
         }
     }
 
@@ -242,6 +260,7 @@ impl Fault {
             Fault::Unreachable { .. } | Fault::Connection { .. } | Fault::DeadlineExceeded | Fault::Protocol(_) => {
                 elsewhere(EndpointProblem::Unreachable)
             }
+            Fault::OtherCluster { .. } => elsewhere(EndpointProblem::Unfit),
             Fault::Tls { .. } => elsewhere(EndpointProblem::Untrusted),
             Fault::Etcd(E::NoLeader | E::Stopped | E::Unhealthy | E::NotCapable | E::NotSupportedForLearner) => {
                 elsewhere(EndpointProblem::Unfit)
@@ -270,6 +289,7 @@ impl Fault {
             | Fault::NoEndpoint
             | Fault::InvalidEndpoint(_)
             | Fault::Name
+            | Fault::Closed
             | Fault::Untrusted
             | Fault::Settings(_) => Reaction::Fail,
         }

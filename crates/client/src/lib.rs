@@ -128,8 +128,8 @@
 //!
 //! # Runtime
 //!
-//! Calls need a tokio runtime, which also runs the client's background tasks. Outside of one they fail with
-//! [`Closed`](ErrorKind::Closed).
+//! A client belongs to the tokio runtime in which it is built, or to [another one](ClientBuilder::runtime), and can be
+//! called from any. Outside of a runtime, and after its own has shut down, it fails with [`Closed`](ErrorKind::Closed).
 
 // docs.rs sets `docsrs` and builds with nightly Rust, so that each item shows the features that it requires.
 #![cfg_attr(docsrs, feature(doc_cfg))]

@@ -31,7 +31,7 @@ enum Command {
 /// Requests the alarms of all members.
 pub(crate) async fn list(client: &Client) -> stentor_client::raw::Result<AlarmResponse> {
     let request = AlarmRequest { action: AlarmAction::Get.into(), ..Default::default() };
-    client.maintenance().alarm(request).await
+    client.call(request).await
 }
 
 impl Args {
@@ -62,7 +62,7 @@ async fn disarm_all(client: &Client) -> Result<AlarmResponse> {
         }
         let request =
             AlarmRequest { action: AlarmAction::Deactivate.into(), member_id: alarm.member_id, alarm: alarm.alarm };
-        disarmed.alarms.extend(client.maintenance().alarm(request).await?.alarms);
+        disarmed.alarms.extend(client.call(request).await?.alarms);
     }
     Ok(disarmed)
 }

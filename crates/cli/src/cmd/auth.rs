@@ -1,7 +1,11 @@
 use stentor_client::raw::{Client, Error};
 use stentor_proto::EtcdError;
 use stentor_proto::authpb::UserAddOptions;
-use stentor_proto::etcdserverpb::{AuthRoleAddRequest, AuthUserAddRequest, AuthUserGrantRoleRequest};
+use stentor_proto::etcdserverpb::{
+    AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthStatusRequest, AuthUserAddRequest,
+    AuthUserGrantRoleRequest,
+};
+use stentor_proto::introspectionpb::DiagnosticsRequest;
 
 use crate::failure::{Failure, Result};
 use crate::print::{Format, show};
@@ -58,7 +62,7 @@ impl Args {
                     Err(Error::Etcd(EtcdError::RootUserNotExist)) if is_root_by_certificate(&client, session).await => {
                         let options = Some(UserAddOptions { no_password: true });
                         let root = AuthUserAddRequest { name: ROOT.to_owned(), options, ..Default::default() };
-                        client.auth().user_add(root).await?;
+                        client.call(root).await?;
                         show("User root created\n")?;
                         enable(&client).await?;
                     }
@@ -68,12 +72,12 @@ impl Args {
                 show("Authentication Enabled\n")
             }
             Command::Disable { .. } => {
-                session.connect().await?.auth().disable().await?;
+                session.connect().await?.call(AuthDisableRequest {}).await?;
                 show("Authentication Disabled\n")
             }
             Command::Status { .. } => {
                 session.printer.refuse(Format::Table)?;
-                let status = session.connect().await?.auth().status().await?;
+                let status = session.connect().await?.call(AuthStatusRequest {}).await?;
                 show(session.printer.auth_status(&status))
             }
         }
@@ -84,18 +88,18 @@ const ROOT: &str = "root";
 
 /// Asks the server, since one that doesn't verify certificates would lock out a user without a password.
 async fn is_root_by_certificate(client: &Client, session: &Session) -> bool {
-    !session.logs_in() && client.introspection().diagnostics().await.is_ok_and(|member| member.certificate_user == ROOT)
+    !session.logs_in() && client.call(DiagnosticsRequest {}).await.is_ok_and(|member| member.certificate_user == ROOT)
 }
 
 async fn enable(client: &Client) -> std::result::Result<(), Error> {
-    match client.auth().enable().await {
+    match client.call(AuthEnableRequest {}).await {
         Err(Error::Etcd(EtcdError::RootRoleNotExist)) => {}
         enabled => return enabled.map(|_| ()),
     }
-    match client.auth().role_add(AuthRoleAddRequest { name: ROOT.to_owned() }).await {
+    match client.call(AuthRoleAddRequest { name: ROOT.to_owned() }).await {
         Ok(_) | Err(Error::Etcd(EtcdError::RoleAlreadyExist)) => {}
         Err(error) => return Err(error),
     }
-    client.auth().user_grant_role(AuthUserGrantRoleRequest { user: ROOT.to_owned(), role: ROOT.to_owned() }).await?;
-    client.auth().enable().await.map(|_| ())
+    client.call(AuthUserGrantRoleRequest { user: ROOT.to_owned(), role: ROOT.to_owned() }).await?;
+    client.call(AuthEnableRequest {}).await.map(|_| ())
 }

@@ -3,7 +3,7 @@ use std::time::Duration;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use stentor_client::raw::Client;
 use stentor_proto::KeyRange;
-use stentor_proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest};
+use stentor_proto::etcdserverpb::{CompactionRequest, DefragmentRequest, DeleteRangeRequest, PutRequest, RangeRequest};
 use tokio::time::Instant;
 
 use crate::failure::{Exit, Failure, Result, text};
@@ -183,7 +183,7 @@ impl CheckKeys {
     async fn reserve(session: &Session, prefix: String) -> Result<CheckKeys> {
         let client = session.connect().await?;
         let (key, range_end) = KeyRange::prefix(prefix.clone()).to_wire();
-        let found = client.kv().range(RangeRequest { key, range_end, limit: 1, ..Default::default() }).await?;
+        let found = client.call(RangeRequest { key, range_end, limit: 1, ..Default::default() }).await?;
         if !found.kvs.is_empty() {
             let quoted = go::quote(prefix.as_bytes());
             let message = format!("prefix {quoted} has keys. Delete with \"stentorctl del --prefix {prefix}\" first.");
@@ -195,22 +195,22 @@ impl CheckKeys {
     async fn put(&self, n: u64, due: Instant) -> Write {
         let key = format!("{}{n:016x}", self.prefix).into();
         let request = PutRequest { key, value: self.value.clone(), ..Default::default() };
-        self.client.kv().put(request).await.map(|_| due.elapsed()).map_err(|e| text(&e))
+        self.client.call(request).await.map(|_| due.elapsed()).map_err(|e| text(&e))
     }
 
     async fn clean(&self, common: &Common) -> Result<()> {
         let (key, range_end) = KeyRange::prefix(self.prefix.clone()).to_wire();
-        let deleted = self.client.kv().delete_range(DeleteRangeRequest { key, range_end, prev_kv: false }).await?;
+        let deleted = self.client.call(DeleteRangeRequest { key, range_end, prev_kv: false }).await?;
         if common.auto_compact {
             let revision = deleted.header.map_or(0, |h| h.revision);
             show(format!("Compacting with revision {revision}\n"))?;
-            self.client.kv().compact(CompactionRequest { revision, physical: true }).await?;
+            self.client.call(CompactionRequest { revision, physical: true }).await?;
             show(format!("Compacted with revision {revision}\n"))?;
         }
         if common.auto_defrag {
             let endpoint = self.client.endpoint();
             show(format!("Defragmenting \"{endpoint}\"\n"))?;
-            self.client.maintenance().defragment().await?;
+            self.client.call(DefragmentRequest {}).await?;
             show(format!("Defragmented \"{endpoint}\"\n"))?;
         }
         Ok(())

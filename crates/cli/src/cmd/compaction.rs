@@ -35,7 +35,7 @@ impl Args {
             (Err(cause), Err(_)) => return Err(Failure::new(Exit::Error, cause)),
         };
         let client = session.patient_if(self.physical).connect().await?;
-        waiting("compacting", client.kv().compact(CompactionRequest { revision, physical: self.physical })).await?;
+        waiting("compacting", client.call(CompactionRequest { revision, physical: self.physical })).await?;
         show(format!("compacted revision {revision}\n"))
     }
 }

@@ -6,6 +6,7 @@ use crate::go;
 use crate::print::show;
 use crate::progress::waiting;
 use crate::session::Session;
+use stentor_proto::etcdserverpb::DefragmentRequest;
 
 /// Reclaim the disk space of deleted history, one member at a time
 #[derive(Debug, clap::Args)]
@@ -26,7 +27,7 @@ impl Args {
         let mut failed = false;
         for endpoint in all_endpoints(session, self.cluster).await? {
             let start = Instant::now();
-            let call = async { connect_one(&session.patient(), &endpoint).await?.maintenance().defragment().await };
+            let call = async { connect_one(&session.patient(), &endpoint).await?.call(DefragmentRequest {}).await };
             let result = waiting(format!("defragmenting {endpoint}"), call).await;
             let took = go::duration(start.elapsed());
             match result {

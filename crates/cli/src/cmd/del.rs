@@ -69,7 +69,7 @@ impl Args {
         }
         let lacks_prefix = lacks_prefix(&request.key, &request.range_end);
         let client = session.patient_if(!request.range_end.is_empty()).connect().await?;
-        let response = waiting("deleting", client.kv().delete_range(request)).await?;
+        let response = waiting("deleting", client.call(request)).await?;
         show(session.printer.del(&response))?;
         if lacks_prefix && response.deleted == 0 {
             hint(ADD_PREFIX);

@@ -1,7 +1,7 @@
 use std::time::Instant;
 
 use futures::future::join_all;
-use stentor_proto::etcdserverpb::{HashKvRequest, StatusResponse};
+use stentor_proto::etcdserverpb::{HashKvRequest, MemberListRequest, StatusRequest, StatusResponse};
 
 use super::{all_endpoints, connect_one, health};
 use crate::failure::{Exit, Failure, Result, text};
@@ -70,7 +70,8 @@ impl Args {
 
 /// Returns the endpoints of the members that a given endpoint knows by itself, or else the given ones.
 async fn last_known_endpoints(session: &Session) -> Vec<String> {
-    let ask = async { session.connect_once(&session.endpoints).await?.cluster().member_list(false).await };
+    let ask =
+        async { session.connect_once(&session.endpoints).await?.call(MemberListRequest { linearizable: false }).await };
     match tokio::time::timeout(session.command_timeout, ask).await {
         Ok(Ok(list)) => list.members.into_iter().flat_map(|member| member.client_ur_ls).collect(),
         _ => session.endpoints.clone(),
@@ -79,7 +80,7 @@ async fn last_known_endpoints(session: &Session) -> Vec<String> {
 
 async fn status(endpoints: &[String], session: &Session) -> Result<()> {
     let ask = |endpoint: String| async move {
-        let answer = async { connect_one(session, &endpoint).await?.maintenance().status().await }.await;
+        let answer = async { connect_one(session, &endpoint).await?.call(StatusRequest {}).await }.await;
         PerEndpoint { endpoint, answer }
     };
     let mut answers: Vec<PerEndpoint<StatusResponse>> = Vec::new();
@@ -102,7 +103,7 @@ async fn hashkv(endpoints: &[String], revision: i64, session: &Session) -> Resul
     let mut failure = None;
     for endpoint in endpoints {
         let request = HashKvRequest { revision };
-        let call = async { connect_one(&session.patient(), endpoint).await?.maintenance().hash_kv(request).await };
+        let call = async { connect_one(&session.patient(), endpoint).await?.call(request).await };
         match waiting(format!("hashing the keys of {endpoint}"), call).await {
             Ok(answer) => answers.push(PerEndpoint { endpoint: endpoint.clone(), answer }),
             Err(error) => {

@@ -1,7 +1,7 @@
 use std::ffi::OsString;
 
 use stentor_client::history::Moment;
-use stentor_client::raw::{Client, proto::etcdserverpb::RangeRequest, proto::etcdserverpb::RangeResponse};
+use stentor_client::raw::{Client, Error, proto::etcdserverpb::RangeRequest, proto::etcdserverpb::RangeResponse};
 use stentor_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 
 use super::{bytes, get_at, key_range, linearizable, refuse_with};
@@ -157,7 +157,7 @@ impl Args {
                 let print = |chunk: &RangeResponse| show(session.printer.get(chunk, self.print_value_only));
                 stream(&session.connect().await?, request, is_early.then_some(&print)).await?
             }
-            None => waiting("reading", session.connect().await?.kv().range(request)).await?,
+            None => waiting("reading", session.connect().await?.call(request)).await?,
         };
         show(session.printer.get(&response, self.print_value_only))?;
         // The other formats already say whether there are more keys.
@@ -190,9 +190,10 @@ async fn stream(
     request: RangeRequest,
     print: Option<&impl Fn(&RangeResponse) -> Result<()>>,
 ) -> Result<RangeResponse> {
-    let mut chunks = client.kv().range_stream(request).await?;
+    let mut chunks = client.range_stream(request).await?;
     let mut whole = RangeResponse::default();
     while let Some(chunk) = chunks.next().await? {
+        let chunk = chunk.range_response.ok_or(Error::Protocol("a chunk without a response"))?;
         match print {
             Some(print) => print(&chunk)?,
             None => whole.kvs.extend(chunk.kvs),

@@ -4,8 +4,9 @@ use std::time::{Duration, Instant};
 
 use stentor_client::raw::{Client, Error};
 use stentor_proto::EtcdError;
-use stentor_proto::etcdserverpb::{Member, RangeRequest};
-use stentor_proto::introspectionpb::MemberProgress;
+use stentor_proto::etcdserverpb::{Member, MemberListRequest, RangeRequest, StatusRequest};
+use stentor_proto::introspectionpb::{MemberProgress, ReplicationRequest};
+use stentor_proto::relaypb;
 use stentor_proto::relaypb::status_response::State;
 use tokio::time::timeout;
 
@@ -40,7 +41,7 @@ pub(super) async fn connect(session: &Session, endpoint: &str) -> Result<Client,
 /// reason if it is unhealthy.
 pub(super) async fn probe(client: &Client) -> (Duration, Option<String>) {
     let start = Instant::now();
-    let read = client.kv().range(RangeRequest { key: "health".into(), ..Default::default() }).await;
+    let read = client.call(RangeRequest { key: "health".into(), ..Default::default() }).await;
     let took = start.elapsed();
     match read {
         // The member is healthy if it responds, even if it denies permission.
@@ -75,10 +76,10 @@ fn is_vague(error: &Error) -> bool {
 /// Asks the member what it knows by itself. Returns `None` if it refuses to tell.
 async fn explain(client: &Client) -> Option<String> {
     let (status, relay, replication, list) = tokio::join!(
-        timeout(EXPLANATION_TIME, client.maintenance().status()),
-        timeout(EXPLANATION_TIME, client.relay().status()),
-        timeout(EXPLANATION_TIME, client.introspection().replication()),
-        timeout(EXPLANATION_TIME, client.cluster().member_list(false)),
+        timeout(EXPLANATION_TIME, client.call(StatusRequest {})),
+        timeout(EXPLANATION_TIME, client.call(relaypb::StatusRequest {})),
+        timeout(EXPLANATION_TIME, client.call(ReplicationRequest::default())),
+        timeout(EXPLANATION_TIME, client.call(MemberListRequest { linearizable: false })),
     );
     let status = match status {
         Ok(Ok(status)) => status,

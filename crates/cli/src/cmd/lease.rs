@@ -1,9 +1,10 @@
 use std::time::Duration;
 
-use stentor_client::raw::{Error, LeaseKeepAlive};
+use stentor_client::raw::{Client, Error};
+use stentor_proto::EtcdError;
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::{
-    LeaseGrantRequest, LeaseKeepAliveResponse, LeaseRevokeRequest, LeaseTimeToLiveRequest,
+    LeaseGrantRequest, LeaseKeepAliveResponse, LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
 };
 use tokio::time::{Instant, timeout};
 
@@ -80,7 +81,7 @@ async fn grant(args: &[String], session: &Session) -> Result<()> {
     let ttl = ttl.map_err(|cause| Failure::args(format!("bad TTL ({cause})")))?;
     let call = async {
         let client = session.connect().await?;
-        Ok(client.lease().grant(LeaseGrantRequest { ttl, id: 0 }).await?)
+        Ok(client.call(LeaseGrantRequest { ttl, id: 0 }).await?)
     };
     let response = call.await.map_err(|f: Failure| f.within("failed to grant lease"))?;
     show(session.printer.grant(&response))
@@ -91,7 +92,7 @@ async fn revoke(args: &[String], session: &Session) -> Result<()> {
     let id = lease_id(id, "arg ")?;
     let call = async {
         let client = session.patient().connect().await?;
-        Ok(client.lease().revoke(LeaseRevokeRequest { id }).await?)
+        Ok(client.call(LeaseRevokeRequest { id }).await?)
     };
     let response = call.await.map_err(|f: Failure| f.within("failed to revoke lease"))?;
     show(session.printer.revoke(id, &response))
@@ -100,12 +101,12 @@ async fn revoke(args: &[String], session: &Session) -> Result<()> {
 async fn time_to_live(args: &[String], keys: bool, session: &Session) -> Result<()> {
     let [id] = args else { return Err(Failure::args("lease timetolive command needs lease ID as argument")) };
     let request = LeaseTimeToLiveRequest { id: lease_id(id, "arg ")?, keys };
-    let response = session.patient_if(keys).connect().await?.lease().time_to_live(request).await?;
+    let response = session.patient_if(keys).connect().await?.call(request).await?;
     show(session.printer.time_to_live(&response, keys))
 }
 
 async fn list(session: &Session) -> Result<()> {
-    let response = session.patient().connect().await?.lease().leases().await?;
+    let response = session.patient().connect().await?.call(LeaseLeasesRequest {}).await?;
     show(session.printer.leases(&response))?;
     if !response.leases.is_empty() {
         hint("`lease timetolive ID --keys` shows the remaining time and the keys of a lease.");
@@ -120,7 +121,7 @@ async fn keep_alive(args: &[String], once: bool, session: &Session) -> Result<()
         let client = session.connect().await?;
         // etcdctl uses this exit code for all errors here.
         let bad = |f: Failure| Failure { exit: Exit::BadConnection, ..f };
-        let response = client.lease().keep_alive().renew(id).await.map_err(|e| bad(e.into()))?;
+        let response = client.renew(id).await.map_err(|e| bad(e.into()))?;
         if response.ttl <= 0 {
             return Err(Failure::new(Exit::BadConnection, EtcdError::LeaseNotFound));
         }
@@ -132,7 +133,7 @@ async fn keep_alive(args: &[String], once: bool, session: &Session) -> Result<()
 /// Renews the lease every third of its TTL, until a member reports that it is gone or no renewal succeeded for a whole
 /// TTL.
 async fn renew_until_gone(id: i64, session: &Session) -> Result<()> {
-    let mut renewals = Renewals { session, endpoints: session.endpoints.clone(), stream: None };
+    let mut renewals = Renewals { session, endpoints: session.endpoints.clone(), client: None };
     // Allow each member to use the full command timeout for the first response.
     let members = u32::try_from(session.endpoints.len()).unwrap_or(u32::MAX).max(1);
     let patience = session.command_timeout.saturating_mul(members);
@@ -162,7 +163,7 @@ struct Renewals<'a> {
     session: &'a Session,
     /// Endpoints in the order of the next attempts.
     endpoints: Vec<String>,
-    stream: Option<LeaseKeepAlive>,
+    client: Option<Client>,
 }
 
 const FIRST_PAUSE: Duration = Duration::from_millis(20);
@@ -190,14 +191,18 @@ impl Renewals<'_> {
         }
     }
 
-    /// Renews the lease over the open stream, or over a new one. A stream that fails or times out is dropped.
+    /// Renews the lease over the open connection, or over a new one. One that fails or times out is dropped.
     async fn renew(&mut self, id: i64) -> stentor_client::raw::Result<LeaseKeepAliveResponse> {
-        let mut stream = match self.stream.take() {
-            Some(stream) => stream,
-            None => self.session.connect_in_turn(&mut self.endpoints).await?.lease().keep_alive(),
-        };
-        let response = stream.renew(id).await?;
-        self.stream = Some(stream);
+        if let Some(client) = self.client.take() {
+            match client.renew(id).await {
+                // A new connection logs in again.
+                Err(Error::Etcd(EtcdError::InvalidAuthToken | EtcdError::AuthOldRevision)) => {}
+                renewed => return renewed.inspect(|_| self.client = Some(client)),
+            }
+        }
+        let client = self.session.connect_in_turn(&mut self.endpoints).await?;
+        let response = client.renew(id).await?;
+        self.client = Some(client);
         Ok(response)
     }
 }

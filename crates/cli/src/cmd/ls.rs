@@ -135,7 +135,7 @@ impl Reader {
     }
 
     async fn read(&mut self, request: RangeRequest) -> Result<RangeResponse> {
-        let response = self.client.kv().range(RangeRequest { revision: self.revision, ..request }).await?;
+        let response = self.client.call(RangeRequest { revision: self.revision, ..request }).await?;
         if self.revision == 0 {
             self.revision = response.header.unwrap_or_default().revision;
         }

@@ -1,8 +1,8 @@
 use std::net::IpAddr;
 
 use stentor_proto::etcdserverpb::{
-    Member, MemberAddRequest, MemberAddResponse, MemberListResponse, MemberPromoteRequest, MemberRemoveRequest,
-    MemberUpdateRequest,
+    Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse, MemberPromoteRequest,
+    MemberRemoveRequest, MemberUpdateRequest,
 };
 
 use super::{linearizable, member_id};
@@ -81,25 +81,25 @@ impl Args {
             Command::Add { name, peer_urls, learner } => return add(&name, &peer_urls, learner, session).await,
             Command::List { consistency, .. } => {
                 let linearizable = linearizable(&consistency)?;
-                let response = session.connect().await?.cluster().member_list(linearizable).await?;
+                let response = session.connect().await?.call(MemberListRequest { linearizable }).await?;
                 show(session.printer.members(&response))?;
                 hint("A member counts as started even if it is down now. `status` asks each one.");
                 return Ok(());
             }
             Command::Remove { id } => {
                 let id = only(&id)?;
-                let r = session.connect().await?.cluster().member_remove(MemberRemoveRequest { id }).await?;
+                let r = session.connect().await?.call(MemberRemoveRequest { id }).await?;
                 ("removed from", id, MemberListResponse { header: r.header, members: r.members })
             }
             Command::Update { id, peer_urls } => {
                 let id = only(&id)?;
                 let request = MemberUpdateRequest { id, peer_ur_ls: urls(&peer_urls)? };
-                let r = session.connect().await?.cluster().member_update(request).await?;
+                let r = session.connect().await?.call(request).await?;
                 ("updated in", id, MemberListResponse { header: r.header, members: r.members })
             }
             Command::Promote { id } => {
                 let id = only(&id)?;
-                let r = session.connect().await?.cluster().member_promote(MemberPromoteRequest { id }).await?;
+                let r = session.connect().await?.call(MemberPromoteRequest { id }).await?;
                 ("promoted in", id, MemberListResponse { header: r.header, members: r.members })
             }
         };
@@ -118,7 +118,7 @@ async fn add(name: &[String], peer_urls: &str, is_learner: bool, session: &Sessi
         }
     };
     let request = MemberAddRequest { peer_ur_ls: urls(peer_urls)?, is_learner };
-    let MemberAddResponse { header, member, members } = session.connect().await?.cluster().member_add(request).await?;
+    let MemberAddResponse { header, member, members } = session.connect().await?.call(request).await?;
     let added = member.unwrap_or_default();
     let change = MemberChange {
         done: if added.is_learner { "added as learner to" } else { "added to" },

@@ -51,6 +51,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use bytes::Bytes;
 use futures::future::LocalBoxFuture;
 use stentor_client::raw::{Client, Error};
+use stentor_proto::etcdserverpb::MemberListRequest;
 use stentor_proto::{EtcdError, KeyRange, RangeEnd};
 
 use crate::args::Command;
@@ -237,7 +238,7 @@ async fn all_endpoints(session: &Session, cluster: bool) -> Result<Vec<String>> 
     }
     let fetch = async {
         let client = session.connect_to(&session.endpoints).await?;
-        client.cluster().member_list(true).await
+        client.call(MemberListRequest { linearizable: true }).await
     };
     let members = fetch.await.map_err(|e| {
         let cause = crate::failure::text(&e);
@@ -254,7 +255,8 @@ async fn mention_other_members(session: &Session) {
     if !crate::print::is_for_people() {
         return;
     }
-    let ask = async { session.connect_once(&session.endpoints).await?.cluster().member_list(false).await };
+    let ask =
+        async { session.connect_once(&session.endpoints).await?.call(MemberListRequest { linearizable: false }).await };
     if let Ok(Ok(list)) = tokio::time::timeout(std::time::Duration::from_secs(1), ask).await
         && list.members.len() > session.endpoints.len()
     {

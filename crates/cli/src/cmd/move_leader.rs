@@ -1,7 +1,7 @@
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use stentor_client::raw::{Client, Error};
-use stentor_proto::etcdserverpb::MoveLeaderRequest;
+use stentor_proto::etcdserverpb::{MoveLeaderRequest, StatusRequest};
 
 use super::{all_endpoints, connect_one};
 use crate::failure::{Failure, Result};
@@ -30,7 +30,7 @@ impl Args {
         };
         let target_id = go::parse_uint(id, 16).map_err(Failure::args)?;
         let (leader, client) = leader(session).await?;
-        let response = client.maintenance().move_leader(MoveLeaderRequest { target_id }).await?;
+        let response = client.call(MoveLeaderRequest { target_id }).await?;
         show(session.printer.leader_moved(leader, target_id, &response))
     }
 }
@@ -39,7 +39,7 @@ impl Args {
 async fn leader(session: &Session) -> Result<(u64, Client)> {
     let ask = |endpoint: String| async move {
         let client = connect_one(session, &endpoint).await?;
-        let status = client.maintenance().status().await?;
+        let status = client.call(StatusRequest {}).await?;
         let id = status.header.unwrap_or_default().member_id;
         Ok::<_, Error>((status.leader == id).then_some((id, client)))
     };

@@ -1,5 +1,5 @@
 use stentor_client::raw::Error;
-use stentor_proto::relaypb::{DetachRequest, PromoteRequest};
+use stentor_proto::relaypb::{self, DetachRequest, PromoteRequest};
 
 use super::{UNIMPLEMENTED, all_endpoints, connect_one};
 use crate::failure::{Exit, Failure, Result};
@@ -46,11 +46,12 @@ impl Args {
             Command::Promote { dry_run, force, lease_ttl } => {
                 let request = PromoteRequest { dry_run, force, lease_ttl_seconds: lease_ttl.into() };
                 let client = session.connect().await?;
-                let response = waiting("checking the copy", client.relay().promote(request)).await.map_err(explain)?;
+                let response =
+                    waiting("checking the copy", client.without_timeout().call(request)).await.map_err(explain)?;
                 show(session.printer.promotion(&response, dry_run))
             }
             Command::Detach { force } => {
-                let response = session.connect().await?.relay().detach(DetachRequest { force }).await;
+                let response = session.connect().await?.call(DetachRequest { force }).await;
                 show(session.printer.detached(response.map_err(explain)?.leases))
             }
         }
@@ -61,7 +62,7 @@ impl Args {
 async fn status(session: &Session) -> Result<()> {
     let (mut answers, mut result) = (Vec::new(), Ok(()));
     for endpoint in all_endpoints(session, false).await? {
-        match async { connect_one(session, &endpoint).await?.relay().status().await }.await {
+        match async { connect_one(session, &endpoint).await?.call(relaypb::StatusRequest {}).await }.await {
             Ok(status) => answers.push((endpoint, status)),
             Err(error) => result = result.and(Err(explain(error).within(&format!("no status from {endpoint}")))),
         }

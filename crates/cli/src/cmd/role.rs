@@ -5,7 +5,7 @@ use stentor_proto::KeyRange;
 use stentor_proto::authpb::Permission;
 use stentor_proto::authpb::permission::Type;
 use stentor_proto::etcdserverpb::{
-    AuthRoleAddRequest, AuthRoleDeleteRequest, AuthRoleGetRequest, AuthRoleGrantPermissionRequest,
+    AuthRoleAddRequest, AuthRoleDeleteRequest, AuthRoleGetRequest, AuthRoleGrantPermissionRequest, AuthRoleListRequest,
     AuthRoleRevokePermissionRequest,
 };
 
@@ -88,25 +88,25 @@ impl Args {
             Command::Add { name } => {
                 let name = only(name, "role add", "role name")?;
                 let done = format!("Role {name} created");
-                let r = session.connect().await?.auth().role_add(AuthRoleAddRequest { name }).await?;
+                let r = session.connect().await?.call(AuthRoleAddRequest { name }).await?;
                 show(printer.change(&r, r.header.as_ref(), done))
             }
             Command::Delete { name } => {
                 let role = only(name, "role delete", "role name")?;
                 let done = format!("Role {role} deleted");
-                let r = session.connect().await?.auth().role_delete(AuthRoleDeleteRequest { role }).await?;
+                let r = session.connect().await?.call(AuthRoleDeleteRequest { role }).await?;
                 show(printer.change(&r, r.header.as_ref(), done))
             }
             Command::Get { name } => {
                 let role = only(name, "role get", "role name")?;
                 let request = AuthRoleGetRequest { role: role.clone() };
-                show(printer.role(&role, &session.connect().await?.auth().role_get(request).await?))
+                show(printer.role(&role, &session.connect().await?.call(request).await?))
             }
             Command::List { arguments } => {
                 if !arguments.is_empty() {
                     return Err(Failure::args("role list command requires no arguments"));
                 }
-                show(printer.roles(&session.connect().await?.auth().role_list().await?))
+                show(printer.roles(&session.connect().await?.call(AuthRoleListRequest {}).await?))
             }
             Command::GrantPermission { role_type_and_keys, range } => {
                 let [role, access, keys @ ..] = role_type_and_keys.as_slice() else { return Err(grant_usage()) };
@@ -115,7 +115,7 @@ impl Args {
                 let perm = Some(Permission { perm_type: perm_type.into(), key, range_end });
                 let done = format!("Role {name} updated");
                 let request = AuthRoleGrantPermissionRequest { name, perm };
-                let r = session.connect().await?.auth().role_grant_permission(request).await?;
+                let r = session.connect().await?.call(request).await?;
                 show(printer.change(&r, r.header.as_ref(), done))
             }
             Command::RevokePermission { role_and_keys, range } => {
@@ -135,7 +135,7 @@ impl Args {
                 ]
                 .concat();
                 let request = AuthRoleRevokePermissionRequest { role, key, range_end };
-                let r = session.connect().await?.auth().role_revoke_permission(request).await?;
+                let r = session.connect().await?.call(request).await?;
                 show(printer.change(&r, r.header.as_ref(), done))
             }
         }

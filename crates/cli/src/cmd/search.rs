@@ -110,7 +110,7 @@ impl Args {
                 in_values: self.values,
                 match_case: self.match_case,
             };
-            let page = client.history().search(request).await.map_err(explain)?;
+            let page = client.call(request).await.map_err(explain)?;
             let mut matches = std::mem::take(&mut found.matches);
             if session.printer.format == Format::Json {
                 matches.extend_from_slice(&page.matches);

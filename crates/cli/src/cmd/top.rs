@@ -3,6 +3,7 @@ use std::time::Duration;
 
 use console::Term;
 use stentor_client::raw::{Client, Error};
+use stentor_proto::etcdserverpb::StatusRequest;
 use stentor_proto::introspectionpb::top_request::Order;
 use stentor_proto::introspectionpb::{TopRequest, TopResponse};
 
@@ -80,8 +81,10 @@ impl Args {
 
     /// Returns the usage, and the errors of the member's status, which include the alarms.
     async fn ask(&self, client: &Client, fits: Option<u32>) -> stentor_client::raw::Result<(TopResponse, Vec<String>)> {
-        let usage = client.introspection().top(self.request(fits)).await?;
-        Ok((usage, client.maintenance().status().await?.errors))
+        let request = self.request(fits);
+        // An exact request reads every version.
+        let usage = if request.exact { client.without_timeout() } else { client.clone() }.call(request).await?;
+        Ok((usage, client.call(StatusRequest {}).await?.errors))
     }
 
     fn request(&self, fits: Option<u32>) -> TopRequest {

@@ -40,7 +40,7 @@ impl Args {
         let prompt = |what: &str| if self.interactive { show(format!("{what}\n")) } else { Ok(()) };
         let request = txn_grammar::read(&mut std::io::stdin().lock(), prompt)?;
         let client = session.patient_if(has_range(&request)).connect().await?;
-        let response = waiting("running the transaction", client.kv().txn(request)).await?;
+        let response = waiting("running the transaction", client.call(request)).await?;
         show(session.printer.txn(&response))
     }
 }

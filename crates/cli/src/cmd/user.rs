@@ -1,7 +1,7 @@
 use stentor_proto::authpb::UserAddOptions;
 use stentor_proto::etcdserverpb::{
     AuthRoleGetRequest, AuthUserAddRequest, AuthUserChangePasswordRequest, AuthUserDeleteRequest, AuthUserGetRequest,
-    AuthUserGrantRoleRequest, AuthUserRevokeRoleRequest,
+    AuthUserGrantRoleRequest, AuthUserListRequest, AuthUserRevokeRoleRequest,
 };
 
 use super::only;
@@ -106,13 +106,13 @@ impl Args {
                 let name = only(name, "user add", "user name")?;
                 let request = new_user(name, no_password, new_user_password, interactive)?;
                 let done = format!("User {} created", request.name);
-                let r = session.connect().await?.auth().user_add(request).await?;
+                let r = session.connect().await?.call(request).await?;
                 show(printer.change(&r, r.header.as_ref(), done))
             }
             Command::Delete { name } => {
                 let name = only(name, "user delete", "user name")?;
                 let done = format!("User {name} deleted");
-                let r = session.connect().await?.auth().user_delete(AuthUserDeleteRequest { name }).await?;
+                let r = session.connect().await?.call(AuthUserDeleteRequest { name }).await?;
                 show(printer.change(&r, r.header.as_ref(), done))
             }
             Command::Get { name, detail } => get(only(name, "user get", "user name")?, detail, session).await,
@@ -120,27 +120,27 @@ impl Args {
                 if !arguments.is_empty() {
                     return Err(Failure::args("user list command requires no arguments"));
                 }
-                show(printer.users(&session.connect().await?.auth().user_list().await?))
+                show(printer.users(&session.connect().await?.call(AuthUserListRequest {}).await?))
             }
             Command::Passwd { name, interactive } => {
                 let name = only(name, "user passwd", "user name")?;
                 let password = password::ask_new(&name, interactive)?;
                 let request = AuthUserChangePasswordRequest { name, password, ..Default::default() };
-                let r = session.connect().await?.auth().user_change_password(request).await?;
+                let r = session.connect().await?.call(request).await?;
                 show(printer.change(&r, r.header.as_ref(), "Password updated"))
             }
             Command::GrantRole { user_and_role } => {
                 let [user, role] = pair(user_and_role, "user grant command")?;
                 let done = format!("Role {role} is granted to user {user}");
                 let request = AuthUserGrantRoleRequest { user, role };
-                let r = session.connect().await?.auth().user_grant_role(request).await?;
+                let r = session.connect().await?.call(request).await?;
                 show(printer.change(&r, r.header.as_ref(), done))
             }
             Command::RevokeRole { user_and_role } => {
                 let [name, role] = pair(user_and_role, "user revoke-role")?;
                 let done = format!("Role {role} is revoked from user {name}");
                 let request = AuthUserRevokeRoleRequest { name, role };
-                let r = session.connect().await?.auth().user_revoke_role(request).await?;
+                let r = session.connect().await?.call(request).await?;
                 show(printer.change(&r, r.header.as_ref(), done))
             }
         }
@@ -170,13 +170,13 @@ fn new_user(name: String, no_password: bool, new_password: String, interactive: 
 
 async fn get(name: String, detail: bool, session: &Session) -> Result<()> {
     let client = session.connect().await?;
-    let user = client.auth().user_get(AuthUserGetRequest { name: name.clone() }).await?;
+    let user = client.call(AuthUserGetRequest { name: name.clone() }).await?;
     if !detail {
         return show(session.printer.user(&name, &user));
     }
     show(format!("User: {name}\n"))?;
     for role in user.roles {
-        let permissions = client.auth().role_get(AuthRoleGetRequest { role: role.clone() }).await?;
+        let permissions = client.call(AuthRoleGetRequest { role: role.clone() }).await?;
         show("\n")?;
         show(session.printer.role(&role, &permissions))?;
     }

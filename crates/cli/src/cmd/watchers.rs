@@ -131,7 +131,7 @@ impl Args {
                     stopped?;
                     return Ok(());
                 }
-                response = client.introspection().watchers(request) => response,
+                response = client.call(request) => response,
             };
             let list = match response {
                 Ok(response) => WatcherList::next(response, self.streams, last.take()),
@@ -153,7 +153,7 @@ impl Args {
 }
 
 async fn list_watchers(client: &Client, request: WatchersRequest) -> Result<WatchersResponse> {
-    client.introspection().watchers(request).await.map_err(explain)
+    client.call(request).await.map_err(explain)
 }
 
 /// Explains that etcd doesn't support this call.

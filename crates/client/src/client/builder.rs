@@ -9,9 +9,11 @@ use tokio::runtime::Handle;
 
 use crate::client::Client;
 use crate::endpoint::Endpoint;
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::fault::Fault;
 use crate::keyspace::NewestRevision;
+use crate::reason::Reason;
+use crate::transport::runtime::Owner;
 use crate::transport::{
     Auth, Backoff, ClientEvent, Core, Dial, DialOptions, EndpointSync, KeepAlive, Lifetime, Metrics, Observer, Pool,
     PoolOptions, Random, Resolver, Secret, Source, bounded, user_agent,
@@ -50,9 +52,8 @@ pub struct ClientBuilder {
     seed: Option<u64>,
     observer: Observer,
     sync_interval: Option<Duration>,
-    rebalance: Option<Duration>,
     monotonic_reads: bool,
-    lease_runtime: Option<Handle>,
+    runtime: Option<Handle>,
 }
 
 impl Client {
@@ -105,9 +106,8 @@ impl ClientBuilder {
             seed: None,
             observer: Observer::default(),
             sync_interval: None,
-            rebalance: None,
             monotonic_reads: false,
-            lease_runtime: None,
+            runtime: None,
         }
     }
 
@@ -167,7 +167,7 @@ impl ClientBuilder {
     }
 
     /// Sets the maximum time of a call, including retries and pauses; 5 s by default, `None` for no limit. For a list,
-    /// the limit applies to each page. It does not apply to watches. To change it for some calls only, use
+    /// it limits the time in which nothing arrives. It does not apply to watches. To change it for some calls only, use
     /// [`Client::with_call_timeout`].
     ///
     /// When a program makes thousands of calls at once, the client sends some hundreds at a time. Waiting for its turn
@@ -177,7 +177,8 @@ impl ClientBuilder {
         self
     }
 
-    /// Sets the maximum time of one attempt of a repeatable call before another endpoint is tried; 2 s by default.
+    /// Sets how long a repeatable call may receive nothing before it is also sent over another connection; 2 s by
+    /// default. The first attempt goes on until the call timeout.
     pub fn try_timeout(mut self, timeout: Duration) -> Self {
         self.try_timeout = bounded(timeout);
         self
@@ -265,15 +266,6 @@ impl ClientBuilder {
         self
     }
 
-    /// Moves watch streams to endpoints that have recovered or were added, until the streams are distributed evenly. At
-    /// most one stream of this client moves per interval; one minute is a good value. Disabled by default. A move loses
-    /// and repeats no events, and is reported as [`Interruption::Moved`](crate::Interruption::Moved) with
-    /// [`notices`](crate::request::WatchBuilder::notices).
-    pub fn rebalance(mut self, interval: Duration) -> Self {
-        self.rebalance = Some(bounded(interval.max(MIN_BACKGROUND_INTERVAL)));
-        self
-    }
-
     /// Guarantees that a read never returns data older than what this client and its clones had seen when it was sent,
     /// through reads, writes or watches. Disabled by default.
     ///
@@ -285,13 +277,15 @@ impl ClientBuilder {
         self
     }
 
-    /// Renews leases on this runtime, over separate connections. By default the runtime is used on which a lease is
-    /// granted.
+    /// Sets the runtime that owns the client: it runs the connections, watches, reflectors and lease renewals, whichever
+    /// runtime calls the client. By default it is the one in which the client is built; a client that is built
+    /// outside of any gets a thread of its own. When the runtime shuts down, everything ends
+    /// with [`Closed`](crate::ErrorKind::Closed).
     ///
-    /// Use it if tasks of the program may block its runtime for as long as a lease lives. A runtime with one worker
-    /// thread is enough. It must outlive the leases, which are [`Closed`](crate::LeaseLoss::Closed) when it shuts down.
-    pub fn lease_runtime(mut self, runtime: Handle) -> Self {
-        self.lease_runtime = Some(runtime);
+    /// Use it to share a client between runtimes, or if tasks of the program may block theirs for as long as a lease
+    /// lives. A runtime with one worker thread is enough.
+    pub fn runtime(mut self, runtime: Handle) -> Self {
+        self.runtime = Some(runtime);
         self
     }
 
@@ -335,15 +329,10 @@ impl ClientBuilder {
         let (endpoints, dial) = self.dialling().map_err(|fault| Error::from_fault(&fault, false))?;
         let mut random = Random::seeded(self.seed.unwrap_or_else(Random::seed_of_system));
         let (backoff, try_timeout, observer) = (self.backoff, self.try_timeout, self.observer);
-        let lease_runtime = self.lease_runtime;
-        let options = PoolOptions {
-            endpoints,
-            dial,
-            backoff,
-            try_timeout,
-            observer: observer.clone(),
-            lease_runtime: lease_runtime.clone(),
-        };
+        let owner = Owner::new(self.runtime).map_err(|error| {
+            Error::with(ErrorKind::Other, Reason::of(error).context("can't start the client's thread"))
+        })?;
+        let options = PoolOptions { endpoints, dial, backoff, try_timeout, observer: observer.clone(), owner };
         let pool = Pool::new(options, random.fork());
         Ok(Client::new(Core {
             auth: Arc::new(Auth::new(self.credentials, pool.clone(), backoff, random.fork())?),
@@ -354,9 +343,9 @@ impl ClientBuilder {
             random: Arc::new(Mutex::new(random)),
             observer,
             endpoint_sync: Arc::new(EndpointSync::new(self.sync_interval)),
-            rebalance: self.rebalance,
             newest_revision: Arc::new(NewestRevision::new(self.monotonic_reads)),
-            lease_runtime,
+            hedges: Arc::default(),
+            lease_hedges: Arc::default(),
             pinned: false,
             lifetime: Lifetime::default(),
             in_flight: Arc::default(),
@@ -400,7 +389,6 @@ impl fmt::Debug for ClientBuilder {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::error::ErrorKind;
 
     #[test]
     fn secrets_stay_out_of_debug() {

@@ -27,9 +27,8 @@ pub use status::{ClientStatus, EndpointStatus};
 
 /// Client of a cluster. Cheap to clone; clones share connections, token and streams.
 ///
-/// Background tasks run on the runtime that first needed them. When it shuts down, its watches end with
-/// [`Closed`](crate::ErrorKind::Closed), and new ones use the caller's runtime. Watches continue after the last clone
-/// was dropped.
+/// Its background tasks belong to [one runtime](ClientBuilder::runtime). Watches continue after the last clone was
+/// dropped.
 #[derive(Clone)]
 pub struct Client {
     /// Settings of this client, and the state shared with its clones.

@@ -57,8 +57,8 @@ impl Member {
             Ok(stub!(MaintenanceClient<_>, channel).snapshot(head.map(|()| SnapshotRequest {})).await?.into_inner())
         };
         let timeouts = self.core.timeouts().unlimited_answer();
-        let plan = Plan::new::<SnapshotRequest>(Purpose::Bulk, Retry::Always).within(timeouts);
-        let answered = self.core.call_with(plan, send).await?;
+        let plan = Plan::new::<SnapshotRequest>(Purpose::Bulk, Retry::Always, timeouts);
+        let answered = self.core.call_with(plan, send, |_| None).await?;
         let endpoint = answered.connection.endpoint;
         let chunks = Box::pin(verified(answered.answer, endpoint.clone()));
         Ok(Backup { chunks, endpoint, remaining: None, ended: false })

@@ -227,6 +227,7 @@ impl Observation {
 
 impl Observe {
     async fn start(self) -> Result<Observation> {
+        crate::transport::runtime::current()?;
         let copy = self.0.client.reflect(self.0.candidates()).start();
         copy.ready().await?;
         let (now, changes) = copy.subscribe();

@@ -194,12 +194,11 @@ async fn join(
             None => return Ok(None),
         },
     };
-    let runtime = runtime::current()?;
     let (sender, receiver) = oneshot::channel();
-    let key = QueueKey::new(client.clone(), key, (lease, owns_lease), claim, runtime.clone());
+    let key = QueueKey::new(client.clone(), key, (lease, owns_lease), claim);
     let queue = KeyRange::prefix(prefix);
     let task_queue = queue.clone();
-    runtime.spawn(async move { sender.send(key.create(&task_queue, value, wait).await).ok() });
+    client.core().runtime().spawn(async move { sender.send(key.create(&task_queue, value, wait).await).ok() });
     let created = receiver.await.map_err(|_| Error::new(ErrorKind::Closed))??;
     Ok(created.map(|Created { key, revision, is_first }| (Ownership { key, queue, created: revision }, is_first)))
 }

@@ -4,7 +4,6 @@ use std::fmt;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use tokio::runtime::Handle;
 use tokio::time::Instant;
 
 use crate::client::Client;
@@ -35,7 +34,6 @@ pub(super) struct QueueKey {
     created: Option<Revision>,
     /// Shared, since a leadership can end while the program still has references to it.
     cleanup: Mutex<PendingCleanup>,
-    runtime: Handle,
 }
 
 /// Work that is left when the key is no longer needed.
@@ -58,15 +56,9 @@ pub(super) struct Created {
 }
 
 impl QueueKey {
-    pub(super) fn new(
-        client: Client,
-        key: Bytes,
-        (lease, owns_lease): (Lease, bool),
-        claim: Claim,
-        runtime: Handle,
-    ) -> QueueKey {
+    pub(super) fn new(client: Client, key: Bytes, (lease, owns_lease): (Lease, bool), claim: Claim) -> QueueKey {
         let cleanup = Mutex::new(PendingCleanup { claim: Some(claim), ..PendingCleanup::default() });
-        QueueKey { client, key, lease, owns_lease, created: None, cleanup, runtime }
+        QueueKey { client, key, lease, owns_lease, created: None, cleanup }
     }
 
     /// Creates the key, unless the queue is occupied and the caller doesn't want to wait.
@@ -152,7 +144,7 @@ impl QueueKey {
         let PendingCleanup { claim, mut deleted_at, delayed_until } = std::mem::take(&mut *self.pending_cleanup());
         if self.owns_lease {
             let lease = self.lease.clone();
-            self.runtime.spawn(async move {
+            self.client.core().runtime().spawn(async move {
                 // If it fails, the lease expires, and the key with it. A delayed request fails without the lease.
                 lease.revoke().await.ok();
                 drop(claim);
@@ -177,7 +169,7 @@ impl QueueKey {
                 cleanup.keep_deleted(&claims, deleted_at, until).await;
             }
         };
-        self.runtime.spawn(async move {
+        self.client.core().runtime().spawn(async move {
             tokio::select! {
                 _ = lease_lost => {}
                 () = delete => {}

@@ -13,7 +13,7 @@ use crate::coordination::loss::key_deleted;
 use crate::error::{Error, ErrorKind, Result};
 use crate::keyspace::{IntoBytes, Revision};
 use crate::lease::{Lease, LeaseLoss, LeaseState};
-use crate::transport::{Backoff, runtime};
+use crate::transport::Backoff;
 use crate::txn::{get, key, put};
 
 /// Default TTL of the lease.
@@ -83,13 +83,12 @@ impl Register {
     }
 
     async fn start(self) -> Result<Registration> {
-        let runtime = runtime::current()?;
         let Register { key, ttl } = self;
         let lease = key.client.lease(ttl).await?;
         let written = key.client.put(&key.key, &key.value).lease(&lease).await?;
         let (close, closed) = oneshot::channel();
         let name = key.key.clone();
-        let task = runtime.spawn(key.keep(lease, written, closed));
+        let task = key.client.core().runtime().clone().spawn(key.keep(lease, written, closed));
         Ok(Registration { key: name, close: Some(close), task })
     }
 }

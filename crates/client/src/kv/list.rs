@@ -32,8 +32,9 @@ pub struct ListBuilder {
 /// Result of a list: the pairs in key order, and their revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Listing {
-    pairs: Vec<KeyValue>,
-    point: ReadPoint,
+    pub(super) pairs: Vec<KeyValue>,
+    pub(super) point: ReadPoint,
+    pub(super) has_more: bool,
 }
 
 /// Default maximum number of pairs per request.
@@ -73,14 +74,14 @@ impl ListBuilder {
         self
     }
 
-    /// Returns only the first pairs in key order. A limit of 0 counts as 1.
+    /// Returns only the first pairs in key order; see [`Listing::has_more`]. A limit of 0 counts as 1.
     pub fn limit(mut self, pairs: usize) -> Self {
         self.options.limit = pairs.max(1);
         self
     }
 
     /// Sets the maximum number of pairs per request; 1,000 by default. The first page has up to 100 pairs, and later
-    /// ones about 1 MiB. Pages shrink if that exceeds the message size limit or arrives too slowly.
+    /// ones about 1 MiB. Pages shrink if that exceeds the message size limit.
     pub fn page_entries(mut self, entries: usize) -> Self {
         self.options.page_entries = entries.max(1);
         self
@@ -100,7 +101,7 @@ impl ListBuilder {
     ///
     /// let all = KeyRange::prefix("/log/");
     /// let first = client.list(all.clone()).limit(50).await?;
-    /// if let Some(last) = first.pairs().last() {
+    /// if let Some(last) = first.pairs().last().filter(|_| first.has_more()) {
     ///     // At the same revision, so that no pair is missed or repeated.
     ///     let second = client.list(all).after_key(last.key()).at(first.revision()).limit(50).await?;
     /// }
@@ -214,8 +215,7 @@ impl ListBuilder {
 
     async fn read(self) -> Result<Listing> {
         let read = |point| Pages::new(self.options.clone(), point).read();
-        let (pairs, point) = ReadPoint::with_retries(self.at, read).await?;
-        Ok(Listing { pairs, point })
+        ReadPoint::with_retries(self.at, read).await
     }
 }
 
@@ -240,6 +240,11 @@ impl Listing {
     /// [after](crate::request::WatchBuilder::after) the list.
     pub fn revision(&self) -> Revision {
         self.point.revision
+    }
+
+    /// Returns whether the [limit](ListBuilder::limit) has left out pairs.
+    pub fn has_more(&self) -> bool {
+        self.has_more
     }
 
     pub(super) fn point(&self) -> ReadPoint {

@@ -57,18 +57,6 @@ impl ListThenWatch {
         self
     }
 
-    /// Sets the maximum number of pairs per request of the list; see [`ListBuilder::page_entries`].
-    pub fn page_entries(mut self, entries: usize) -> Self {
-        self.list = self.list.page_entries(entries);
-        self
-    }
-
-    /// Sets the size of the watch's buffer; see [`WatchBuilder::buffer_bytes`].
-    pub fn buffer_bytes(mut self, bytes: usize) -> Self {
-        self.watch = self.watch.buffer_bytes(bytes);
-        self
-    }
-
     async fn start(self) -> Result<(Listing, Watch)> {
         for _ in 0..RESTARTS {
             match self.clone().start_once().await {

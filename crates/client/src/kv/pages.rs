@@ -17,8 +17,9 @@ use tracing::Instrument as _;
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
 use crate::keyspace::{KeyRange, KeyValue, Revision};
+use crate::kv::Listing;
 use crate::kv::read_point::ReadPoint;
-use crate::transport::{Answered, Plan, Purpose, Retry, grpc, runtime};
+use crate::transport::{Answered, Limit, Plan, Purpose, Retry, grpc, runtime};
 
 /// Stream of the pages of a list; see [`ListBuilder::pages`](crate::request::ListBuilder::pages). Use it as a
 /// [`Stream`] or call [`next`](Self::next).
@@ -35,6 +36,8 @@ pub struct Pages {
     left: usize,
     /// Average size of a pair on the last page; `None` before the first page.
     pair_bytes: Option<usize>,
+    /// True if the limit has left out pairs.
+    has_more: bool,
     pending: Option<PageTask>,
 }
 
@@ -82,17 +85,17 @@ struct PageTask(JoinHandle<PageAnswer>);
 /// Size of the first page, before the size of the pairs is known.
 const FIRST_PAGE_ENTRIES: usize = 100;
 
-/// Target size of later pages, which must arrive within the timeout of an attempt.
+/// Target size of later pages.
 const PAGE_BYTES: usize = 1 << 20;
 
-/// Factor by which the page shrinks with each retry, in case the previous one was too large to arrive in time.
+/// Factor by which the page shrinks with each retry, in case the previous one was too large for the server.
 const FEWER: usize = 10;
 
 impl Pages {
     pub(super) fn new(options: ListOptions, point: ReadPoint) -> Pages {
         let (page_entries, left) = (options.page_entries, options.limit);
         let rest = options.parts().into();
-        Pages { options, rest, point, page_entries, left, pair_bytes: None, pending: None }
+        Pages { options, rest, point, page_entries, left, pair_bytes: None, has_more: false, pending: None }
     }
 
     /// Returns the next page, or `None` after the last. There is at least one page, which may be empty. An error is the
@@ -110,12 +113,17 @@ impl Pages {
         self.point.revision
     }
 
+    /// Returns whether the [limit](crate::request::ListBuilder::limit) has left out pairs. Known after the last page.
+    pub fn has_more(&self) -> bool {
+        self.has_more
+    }
+
     pub(super) fn point(&self) -> ReadPoint {
         self.point
     }
 
     /// Reads all remaining pages, without a background task.
-    pub(crate) async fn read(mut self) -> Result<(Vec<KeyValue>, ReadPoint)> {
+    pub(crate) async fn read(mut self) -> Result<Listing> {
         let mut pairs = Vec::new();
         while let Some(request) = self.next_request() {
             let answered = request.send().await;
@@ -123,7 +131,7 @@ impl Pages {
                 pairs.extend(page?);
             }
         }
-        Ok((pairs, self.point))
+        Ok(Listing { pairs, point: self.point, has_more: self.has_more })
     }
 
     /// Returns the next request, or `None` at the end.
@@ -156,7 +164,7 @@ impl Pages {
         };
         let bytes: usize = answer.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
         self.pair_bytes = bytes.checked_div(answer.kvs.len()).or(self.pair_bytes);
-        let pairs = client.namespace().pairs(answer.kvs);
+        let mut pairs = client.namespace().pairs(answer.kvs);
         let part = self.rest.pop_front();
         if answer.more {
             let (Some(part), Some(last)) = (part, pairs.last()) else {
@@ -165,8 +173,11 @@ impl Pages {
             };
             self.rest.push_front(after(last.key(), &part));
         }
-        self.left = self.left.saturating_sub(pairs.len());
-        if self.left == 0 {
+        // If the limit is reached at the end of a part, one pair of the next shows whether there are more.
+        self.has_more = pairs.len() + usize::from(answer.more) > self.left;
+        pairs.truncate(self.left);
+        self.left -= pairs.len();
+        if self.has_more {
             self.rest.clear();
         }
         Some(Ok(pairs))
@@ -183,7 +194,15 @@ impl PageRequest {
             let limit = i64::try_from((self.entries / fewer).max(1)).unwrap_or(i64::MAX);
             grpc::unary(channel, head, Arc::new(RangeRequest { limit, ..request.clone() }))
         };
-        self.client.core().call_with(Plan::new::<RangeRequest>(Purpose::Bulk, Retry::Always), send).await
+        let core = self.client.core();
+        let _turn = core.turn(Purpose::Bulk, core.call_timeout).await?;
+        // The client has chosen the size of the page, so it must not fail because the link is too slow for that.
+        let mut timeouts = core.timeouts();
+        if timeouts.limit == Limit::Whole {
+            timeouts.limit = Limit::Silence;
+        }
+        core.call_with(Plan::new::<RangeRequest>(Purpose::Bulk, Retry::Always, timeouts), send, |page| page.header)
+            .await
     }
 }
 

@@ -16,7 +16,7 @@ use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::fault::Fault;
 use crate::keyspace::LeaseId;
-use crate::transport::{Answered, Core, Plan, Purpose, Retry, Timeouts, bounded, stub};
+use crate::transport::{Answered, Core, Plan, Purpose, Retry, Timeouts, bounded, require_leader, stub};
 
 /// Request for a new lease; see [`Client::lease_grant`]. Await it to send it.
 ///
@@ -198,12 +198,13 @@ impl Core {
     pub(super) async fn renew(&self, lease: LeaseId, timeouts: Timeouts) -> Result<Renewed> {
         let request = LeaseKeepAliveRequest { id: lease.get() };
         let send = |channel, head: Request<()>| async move {
-            let requests = head.map(|()| tokio_stream::once(request));
+            let mut requests = head.map(|()| tokio_stream::once(request));
+            require_leader(&mut requests);
             let mut answers = stub!(LeaseClient<_>, channel).lease_keep_alive(requests).await?.into_inner();
             answers.message().await?.ok_or_else(|| Status::internal("the server ended the stream of renewals"))
         };
-        let plan = Plan::new::<LeaseKeepAliveRequest>(Purpose::Lease, Retry::Always).within(timeouts);
-        let Answered { answer, sent, .. } = self.call_with(plan, send).await?;
+        let plan = Plan::new::<LeaseKeepAliveRequest>(Purpose::Lease, Retry::Always, timeouts);
+        let Answered { answer, sent, .. } = self.call_with(plan, send, |answer| answer.header).await?;
         Ok(Renewed { ttl: from_seconds(answer.ttl), sent })
     }
 

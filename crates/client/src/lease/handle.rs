@@ -91,13 +91,11 @@ impl LeaseBuilder {
     }
 
     async fn start(self) -> Result<Lease> {
-        let here = runtime::current()?;
-        let runtime = self.client.core().lease_runtime.clone().unwrap_or(here);
         // Closing the client waits for the grant, to revoke the lease.
         let guard = self.client.core().lifetime.add_lease()?;
         let (granted, sent) = self.grant.grant().await?;
         let (task, keeper) = Keeper::new(self.client.shared_core(), granted, sent, guard);
-        runtime.spawn(task.run());
+        self.client.core().runtime().spawn(task.run());
         Ok(Lease(Arc::new(Inner { granted, client: self.client, keeper, claims: Arc::default() })))
     }
 }

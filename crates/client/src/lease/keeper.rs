@@ -11,7 +11,7 @@ use crate::error::{ErrorKind, Result};
 use crate::keyspace::LeaseId;
 use crate::lease::calls::{Granted, Renewed};
 use crate::lease::renewal::{LeaseLoss, Renewal, Validity};
-use crate::transport::{Core, LeaseGuard, Pauses, Timeouts};
+use crate::transport::{Core, LeaseGuard, Limit, Pauses, Timeouts};
 
 /// Renews a lease until it is lost or no longer needed.
 pub(super) struct Keeper {
@@ -34,7 +34,7 @@ pub(super) struct KeeperHandle {
 
 type Call = Pin<Box<dyn Future<Output = Result<Renewed>> + Send>>;
 
-/// Minimum timeout for one attempt of a renewal.
+/// Minimum time before a silent renewal is sent again.
 const SHORTEST_TRY: Duration = Duration::from_millis(250);
 
 impl Keeper {
@@ -43,10 +43,9 @@ impl Keeper {
         let validity = watch::Sender::new(renewal.validity());
         let (sender, revoke_requested) = watch::channel(false);
         let keeper = KeeperHandle { validity: validity.subscribe(), revoke_requested: sender };
-        // If a member doesn't answer, there must be time to try another one.
-        let attempt_timeout = core.pool.try_timeout().min((granted.ttl / 4).max(SHORTEST_TRY));
-        let timeouts =
-            Timeouts { call: Some(granted.ttl.max(attempt_timeout)), attempt_timeout: Some(attempt_timeout) };
+        // If a member doesn't answer, there must be time to try several others.
+        let patience = core.pool.try_timeout().min((granted.ttl / 10).max(SHORTEST_TRY));
+        let timeouts = Timeouts { call: Some(granted.ttl.max(patience)), limit: Limit::Whole, patience };
         let pauses = core.backoff.start();
         (Keeper { core, id: granted.id, timeouts, pauses, renewal, validity, revoke_requested, guard }, keeper)
     }

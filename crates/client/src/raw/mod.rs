@@ -10,68 +10,62 @@
 //! use stentor_client::raw::proto::etcdserverpb::{PutRequest, RangeRequest};
 //!
 //! # async fn example() -> Result<(), stentor_client::raw::Error> {
-//! let client = Client::connect(["127.0.0.1:2379"]).await?;
-//! client.kv().put(PutRequest { key: "hello".into(), value: "world".into(), ..Default::default() }).await?;
-//! let found = client.kv().range(RangeRequest { key: "hello".into(), ..Default::default() }).await?;
+//! let client = Client::connect_with(stentor_client::Client::builder(["127.0.0.1:2379"])).await?;
+//! client.call(PutRequest { key: "hello".into(), value: "world".into(), ..Default::default() }).await?;
+//! let found = client.call(RangeRequest { key: "hello".into(), ..Default::default() }).await?;
 //! assert_eq!(found.kvs[0].value, "world");
 //! # Ok(())
 //! # }
 //! ```
 
-mod auth;
-mod call;
-mod cluster;
-mod connection;
-mod error;
-mod history;
-mod introspection;
-mod kv;
-mod lease;
-mod login;
-mod maintenance;
 mod pooled;
-mod relay;
+mod streams;
 
 use std::sync::Arc;
+use std::time::Duration;
 
-pub use crate::endpoint::InvalidEndpoint;
-pub use crate::transport::{CONNECTION_WINDOW_BYTES, Purpose, STREAM_WINDOW_BYTES};
-pub use auth::Auth;
-pub use cluster::Cluster;
-pub use error::{Error, Reason, Result};
-pub use history::History;
-pub use introspection::Introspection;
-pub use kv::{Kv, RangeStream};
-pub use lease::{Lease, LeaseKeepAlive};
-pub use maintenance::{Maintenance, SnapshotStream};
-pub use pooled::PooledChannel;
-pub use relay::Relay;
-pub use stentor_proto as proto;
+use bytes::Bytes;
+use futures_core::future::BoxFuture;
+use stentor_proto::EtcdError;
+use stentor_proto::etcdserverpb::AuthenticateRequest;
+use tokio::time::Instant;
+use tonic::metadata::{Ascii, MetadataValue};
+use tonic::{Request, Status};
+use tracing::Instrument as _;
 
 use crate::client::ClientBuilder;
-use connection::Connection;
+use crate::endpoint::Endpoint;
+use crate::transport::grpc::{self, AnyRequest};
+use crate::transport::{
+    DialHistory, Dialed, HEAD_START, NO_LIMIT, Secret, SecretKind, Source, first_of, header, spans, until, unusable,
+};
+
+pub use crate::endpoint::InvalidEndpoint;
+pub use crate::fault::Fault as Error;
+pub use crate::reason::Reason;
+pub use crate::transport::{CONNECTION_WINDOW_BYTES, Purpose, STREAM_WINDOW_BYTES, Unary};
+pub use pooled::PooledChannel;
+pub use stentor_proto as proto;
+pub use streams::Responses;
+
+/// The result of a call.
+pub type Result<T> = std::result::Result<T, Error>;
 
 /// Connection to one member of a cluster. Cheap to clone; clones share the connection.
 ///
 /// If the future of a call is dropped, a write may still be applied.
 #[derive(Clone, Debug)]
 pub struct Client {
-    connection: Arc<Connection>,
+    endpoint: Endpoint,
+    opened: Arc<Dialed>,
+    call_timeout: Option<Duration>,
+    /// Marked as sensitive, so `Debug` hides it.
+    token: Option<MetadataValue<Ascii>>,
+    max_request_bytes: usize,
+    max_response_bytes: usize,
 }
 
 impl Client {
-    /// Connects with the default settings.
-    ///
-    /// # Errors
-    /// Returns the errors of [`connect_with`](Self::connect_with).
-    pub async fn connect<I, S>(endpoints: I) -> Result<Client>
-    where
-        I: IntoIterator<Item = S>,
-        S: AsRef<str>,
-    {
-        Client::connect_with(crate::Client::builder(endpoints)).await
-    }
-
     /// Connects with the timeouts, pings, credentials, TLS settings and connector of a builder. Its other settings are
     /// ignored.
     ///
@@ -84,9 +78,9 @@ impl Client {
     /// trust the other; [`Error::Credentials`] if the source of credentials failed; or the server's error if it refused
     /// the credentials.
     pub async fn connect_with(builder: ClientBuilder) -> Result<Client> {
-        let mut connection = Connection::open(&builder).await?;
-        connection.token = login::token(&connection, &builder.credentials).await?;
-        Ok(Client { connection: Arc::new(connection) })
+        let client = Client::open(&builder).await?;
+        let token = client.log_in(&builder.credentials).await?;
+        Ok(Client { token, ..client })
     }
 
     /// Like [`connect_with`](Self::connect_with), but uses the login of another connection instead of the builder's
@@ -95,62 +89,103 @@ impl Client {
     /// # Errors
     /// Returns the errors of [`connect_with`](Self::connect_with), except for those of a login.
     pub async fn with_login_of(other: &Client, builder: ClientBuilder) -> Result<Client> {
-        let mut connection = Connection::open(&builder).await?;
-        connection.token = other.connection.token.clone();
-        Ok(Client { connection: Arc::new(connection) })
+        Ok(Client { token: other.token.clone(), ..Client::open(&builder).await? })
     }
 
     /// Limits the size of the request and the response of each unary call, in bytes. A call with a larger message fails
     /// with [`Error::TooLarge`]. By default there are no limits.
     #[must_use]
-    pub fn with_message_limits(mut self, request_bytes: usize, response_bytes: usize) -> Client {
-        let connection = Arc::make_mut(&mut self.connection);
-        (connection.max_request_bytes, connection.max_response_bytes) = (request_bytes, response_bytes);
-        self
+    pub fn with_message_limits(self, max_request_bytes: usize, max_response_bytes: usize) -> Client {
+        Client { max_request_bytes, max_response_bytes, ..self }
+    }
+
+    /// Returns a client of the same connection whose calls have no deadline.
+    #[must_use]
+    pub fn without_timeout(&self) -> Client {
+        Client { call_timeout: None, ..self.clone() }
     }
 
     /// Returns the connected endpoint.
-    pub fn endpoint(&self) -> &crate::Endpoint {
-        &self.connection.endpoint
+    pub fn endpoint(&self) -> &Endpoint {
+        &self.endpoint
     }
 
-    /// Returns the calls on keys and values.
-    pub fn kv(&self) -> Kv<'_> {
-        Kv::new(&self.connection)
+    /// Calls the unary method that takes this request, within the call timeout.
+    ///
+    /// # Errors
+    /// See [`Error`], and [`Error::may_have_applied`] for writes. etcd refuses Stentor's own methods with
+    /// [`Error::Server`] and code 12.
+    pub async fn call<Q: Unary>(&self, request: Q) -> Result<Q::Answer> {
+        let answer = self.exchange(Q::PATH, request.encoded_len(), Arc::new(request)).await?;
+        grpc::decode(answer).map_err(|status| self.error(&status))
     }
 
-    /// Returns the calls on leases.
-    pub fn lease(&self) -> Lease<'_> {
-        Lease::new(&self.connection)
+    fn exchange(&self, path: &'static str, bytes: usize, request: Arc<dyn AnyRequest>) -> BoxFuture<'_, Result<Bytes>> {
+        Box::pin(async move {
+            let limit = self.max_request_bytes;
+            if bytes > limit {
+                return Err(Error::TooLarge(format!("trying to send message larger than max ({bytes} vs. {limit})")));
+            }
+            let mut head = self.request(());
+            if let Some(timeout) = self.call_timeout {
+                head.set_timeout(timeout);
+            }
+            let channel = (&self.opened.channel).into();
+            self.in_time(grpc::exchange(channel, path, head, request, self.max_response_bytes)).await
+        })
     }
 
-    /// Returns the calls about the member: status, hashes, snapshots and alarms.
-    pub fn maintenance(&self) -> Maintenance<'_> {
-        Maintenance::new(&self.connection)
+    /// Connects to the first endpoint that answers. If one is slow, the next is tried in parallel.
+    fn open(builder: &ClientBuilder) -> BoxFuture<'_, Result<Client>> {
+        Box::pin(async move {
+            let (endpoints, dial) = builder.dialling()?;
+            let dial = &dial;
+            let open = |endpoint: Endpoint| async move {
+                let history = Arc::<DialHistory>::default();
+                let opened = dial.open(&endpoint, &history).instrument(spans::dial(&endpoint)).await?;
+                Ok(Client {
+                    endpoint,
+                    opened: Arc::new(opened),
+                    call_timeout: builder.call_timeout.filter(|_| !builder.waits_for_answers),
+                    token: None,
+                    max_request_bytes: NO_LIMIT,
+                    max_response_bytes: NO_LIMIT,
+                })
+            };
+            first_of(endpoints, HEAD_START, open).await.map_err(|failure| failure.unwrap_or(Error::NoEndpoint))
+        })
     }
 
-    /// Returns the calls that only Stentor supports, such as the list of watchers.
-    pub fn introspection(&self) -> Introspection<'_> {
-        Introspection::new(&self.connection)
+    /// Returns the token for calls; `None` without credentials, or if the server has authentication disabled.
+    async fn log_in(&self, source: &Source) -> Result<Option<MetadataValue<Ascii>>> {
+        let token = match source.secret().await? {
+            None => return Ok(None),
+            Some(Secret(SecretKind::Token(token))) => token,
+            Some(Secret(SecretKind::Password { user: name, password })) => {
+                match self.call(AuthenticateRequest { name, password }).await {
+                    Err(Error::Etcd(EtcdError::AuthNotEnabled)) => return Ok(None),
+                    answer => answer?.token,
+                }
+            }
+        };
+        header(&token).map(Some).ok_or_else(unusable)
     }
 
-    /// Returns the calls on Stentor's history.
-    pub fn history(&self) -> History<'_> {
-        History { connection: &self.connection }
+    /// Creates a request with the token.
+    fn request<T>(&self, message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        if let Some(token) = &self.token {
+            request.metadata_mut().insert("token", token.clone());
+        }
+        request
     }
 
-    /// Returns the calls on a Stentor relay.
-    pub fn relay(&self) -> Relay<'_> {
-        Relay { connection: &self.connection }
+    async fn in_time<T>(&self, answer: impl Future<Output = std::result::Result<T, Status>>) -> Result<T> {
+        let deadline = self.call_timeout.map(|timeout| Instant::now() + timeout);
+        until(deadline, answer).await.ok_or(Error::DeadlineExceeded)?.map_err(|status| self.error(&status))
     }
 
-    /// Returns the calls on cluster membership.
-    pub fn cluster(&self) -> Cluster<'_> {
-        Cluster::new(&self.connection)
-    }
-
-    /// Returns the calls on authentication, users and roles.
-    pub fn auth(&self) -> Auth<'_> {
-        Auth::new(&self.connection)
+    fn error(&self, status: &Status) -> Error {
+        self.opened.refusal.fault(status, &self.endpoint)
     }
 }

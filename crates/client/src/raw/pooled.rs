@@ -1,10 +1,9 @@
 use futures_core::future::BoxFuture;
-use stentor_proto::etcdserverpb::{LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, StatusRequest, StatusResponse};
 use tonic::transport::Channel;
 
 use crate::endpoint::Endpoint;
-use crate::fault::{Fault, Reaction};
-use crate::transport::{Connection, Pool, Purpose, Retry, Route};
+use crate::fault::Fault;
+use crate::transport::{Connection, Pool, Purpose, Retry, Unary};
 
 /// A gRPC connection to a healthy endpoint, for proxies that forward calls with the credentials of their callers.
 ///
@@ -23,26 +22,17 @@ impl crate::Client {
     pub fn pooled_channel(&self, purpose: Purpose) -> BoxFuture<'_, PooledChannel> {
         Box::pin(async move {
             let pool = self.core().pool.clone();
-            let connection = pool.connection(purpose, Route::default()).await;
+            let connection = pool.connection(purpose, None).await;
             PooledChannel { channel: connection.channel.clone(), connection, pool }
         })
     }
 
-    /// Returns the status of any healthy member, for proxies that answer in its place. Cancel safe.
+    /// Sends a request that changes nothing to any healthy member, for proxies that answer in its place. Cancel safe.
     ///
     /// # Errors
     /// Returns the errors of a read.
-    pub fn pooled_status(&self) -> BoxFuture<'_, crate::Result<StatusResponse>> {
-        Box::pin(async move { Ok(self.core().call(Purpose::Call, Retry::Always, StatusRequest {}).await?.answer) })
-    }
-
-    /// Asks any healthy member for the remaining time of a lease, and returns its whole response. Cancel safe.
-    ///
-    /// # Errors
-    /// Returns the errors of a read.
-    pub fn pooled_time_to_live(&self, id: i64) -> BoxFuture<'_, crate::Result<LeaseTimeToLiveResponse>> {
-        let request = LeaseTimeToLiveRequest { id, keys: false };
-        Box::pin(async move { Ok(self.core().call(Purpose::Call, Retry::Always, request).await?.answer) })
+    pub async fn pooled_read<Q: Unary>(&self, request: Q) -> crate::Result<Q::Answer> {
+        Ok(self.core().call(Purpose::Call, Retry::Always, request).await?.answer)
     }
 }
 
@@ -66,11 +56,7 @@ impl PooledChannel {
     /// of that, since the caller may have set a short one.
     pub fn failed(&self, status: &tonic::Status) -> Fault {
         let fault = self.connection.fault(status);
-        if let Reaction::RetryElsewhere(Some(problem)) = fault.reaction()
-            && !matches!(fault, Fault::DeadlineExceeded)
-        {
-            self.pool.failed(&self.connection, problem);
-        }
+        self.pool.report(&self.connection, &fault);
         fault
     }
 }

@@ -126,8 +126,7 @@ impl<V: Pair> ReflectBuilder<V> {
         self
     }
 
-    /// Starts the reflector on the caller's runtime. Outside of a runtime, it ends immediately with
-    /// [`Closed`](crate::ErrorKind::Closed).
+    /// Starts the reflector on the client's runtime.
     pub fn start(self) -> Reflector<V> {
         Reflector::start(self.options, self.subscriber_changes)
     }

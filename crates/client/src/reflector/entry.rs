@@ -169,7 +169,7 @@ impl<T: fmt::Debug> fmt::Debug for Entry<T> {
 
 impl fmt::Display for DecodeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "invalid value of {}: {}", self.pair().key().escape_ascii(), self.reason())
+        write!(f, "invalid value of {}: {}", self.pair().key().escape_ascii(), crate::reason::describe(self.reason()))
     }
 }
 
@@ -179,11 +179,7 @@ impl fmt::Debug for DecodeError {
     }
 }
 
-impl Error for DecodeError {
-    fn source(&self) -> Option<&(dyn Error + 'static)> {
-        Some(self.reason())
-    }
-}
+impl Error for DecodeError {}
 
 impl From<DecodeError> for crate::Error {
     fn from(error: DecodeError) -> crate::Error {

@@ -54,7 +54,7 @@ struct Owner<V> {
     range: KeyRange,
     subscriber_changes: usize,
     shared: Arc<Shared<V>>,
-    task: Option<JoinHandle<()>>,
+    task: JoinHandle<()>,
 }
 
 impl<V: Pair> Reflector<V> {
@@ -62,14 +62,12 @@ impl<V: Pair> Reflector<V> {
         let shared = Arc::new(Shared::new());
         let client = options.client.clone();
         let range = options.range.clone();
-        let task = match Handle::try_current() {
-            Ok(runtime) => Some(runtime.spawn(Task::new(options, shared.clone()).run())),
-            Err(_) => {
-                shared.end(Error::with(ErrorKind::Closed, "started outside of a runtime"));
-                None
-            }
-        };
+        let task = client.core().runtime().spawn(Task::new(options, shared.clone()).run());
         Reflector(Arc::new(Owner { client, range, subscriber_changes, shared, task }))
+    }
+
+    pub(super) fn runtime(&self) -> &Handle {
+        self.0.client.core().runtime()
     }
 
     pub(super) fn shared(&self) -> &Shared<V> {
@@ -79,11 +77,6 @@ impl<V: Pair> Reflector<V> {
     /// Returns the maximum number of changes queued for each subscriber.
     pub(super) fn subscriber_changes(&self) -> usize {
         self.0.subscriber_changes
-    }
-
-    /// Returns the reflected range.
-    pub fn key_range(&self) -> &KeyRange {
-        &self.0.range
     }
 
     /// Waits until the copy is complete for the first time.
@@ -294,9 +287,7 @@ impl<'a, V: Pair> IntoFuture for ReflectorWait<'a, V> {
 
 impl<V> Drop for Owner<V> {
     fn drop(&mut self) {
-        if let Some(task) = &self.task {
-            task.abort();
-        }
+        self.task.abort();
     }
 }
 

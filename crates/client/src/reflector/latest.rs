@@ -77,7 +77,7 @@ impl<V: Pair> Latest<V> {
     }
 
     async fn start(self) -> Result<watch::Receiver<Option<Arc<V>>>> {
-        let runtime = runtime::current()?;
+        runtime::current()?;
         let copy = self.copy.start();
         copy.ready().await?;
         let (now, mut changes) = copy.subscribe();
@@ -85,7 +85,7 @@ impl<V: Pair> Latest<V> {
             return Err(error.clone().into());
         }
         let (sender, receiver) = watch::channel(now.entries().first().cloned());
-        runtime.spawn(async move {
+        copy.runtime().clone().spawn(async move {
             loop {
                 tokio::select! {
                     () = sender.closed() => return,

@@ -15,7 +15,7 @@ use crate::transport::connection::Purpose;
 use crate::transport::credentials::{Secret, SecretKind, SecretSource};
 use crate::transport::grpc;
 use crate::transport::panics::caught;
-use crate::transport::pool::{Pool, Route};
+use crate::transport::pool::Pool;
 use crate::transport::random::Random;
 use crate::transport::renewal::{Lifetime, Renewal, Usage};
 use crate::transport::single_flight::SingleFlight;
@@ -98,17 +98,13 @@ impl Auth {
             return Ok(Token { value: None, number: 0, lifetime: Lifetime::Unknown });
         }
         let is_good = |known: &Token| refused.is_none_or(|refused| refused < known.number);
-        loop {
-            if let Some(known) = self.login.pool.token().filter(is_good) {
-                return Ok(self.renewed(known).await);
-            }
-            let fetched = self.fetch.get(is_good, None, || self.login.clone().fetch());
-            // The fetch ends early if its runtime shuts down.
-            if let Some(fetched) = fetched.wait().await {
-                self.usage().fetched(fetched.is_ok());
-                return fetched;
-            }
+        if let Some(known) = self.login.pool.token().filter(is_good) {
+            return Ok(self.renewed(known).await);
         }
+        let fetch = self.fetch.get(is_good, &self.login.pool.owner().handle, || self.login.clone().fetch());
+        let fetched = fetch.wait().await.ok_or(Fault::Closed)?;
+        self.usage().fetched(fetched.is_ok());
+        fetched
     }
 
     /// Returns the token, or a new one if it has probably expired. If that can't be fetched, the server decides.
@@ -118,7 +114,7 @@ impl Auth {
             return known;
         }
         let is_newer = |fetched: &Token| known.number < fetched.number;
-        let fetch = self.fetch.get(is_newer, None, || self.login.clone().fetch());
+        let fetch = self.fetch.get(is_newer, &self.login.pool.owner().handle, || self.login.clone().fetch());
         if renewal == Renewal::Soon {
             // The fetch continues in the background.
             return known;
@@ -243,15 +239,21 @@ impl Source {
 
 /// Exchanges a password for a token. Returns `None` if the server has authentication disabled.
 async fn log_in(pool: &Pool, user: &str, password: &str) -> Result<Option<String>, Fault> {
-    let mut route = Route::default();
+    let mut avoid = None;
+    let mut patience = pool.try_timeout();
     loop {
-        let connection = pool.connection(Purpose::Call, route).await;
+        let connection = pool.connection(Purpose::Call, avoid).await;
         let request = AuthenticateRequest { name: user.to_owned(), password: password.to_owned() };
-        let answer = grpc::unary(connection.channel.clone(), Request::new(()), Arc::new(request));
-        let answer = match tokio::time::timeout(pool.try_timeout(), answer).await {
+        let answer = grpc::unary((&connection.channel).into(), Request::new(()), Arc::new(request));
+        let answer = match tokio::time::timeout(patience, answer).await {
             Ok(answer) => answer.map_err(|status| connection.fault(&status)),
-            Err(_) => Err(Fault::DeadlineExceeded),
+            Err(_) => {
+                // A busy server takes long to hash a password.
+                patience = pool.more_patience(patience);
+                Err(Fault::DeadlineExceeded)
+            }
         };
+        let answer = answer.and_then(|answer| pool.identify(&connection, answer.header).map(|()| answer));
         let fault = match answer {
             Ok(answer) => {
                 pool.succeeded(&connection);
@@ -269,7 +271,7 @@ async fn log_in(pool: &Pool, user: &str, password: &str) -> Result<Option<String
             Reaction::RetryElsewhere(Some(problem)) => pool.failed(&connection, problem),
             _ => return Err(fault),
         }
-        route.avoid = Some(connection.index);
+        avoid = Some(connection.index);
     }
 }
 

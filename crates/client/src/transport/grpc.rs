@@ -11,10 +11,11 @@ use http::uri::PathAndQuery;
 use prost::Message;
 use tonic::client::Grpc;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
-use tonic::transport::Channel;
+use tonic::metadata::MetadataValue;
 use tonic::{Request, Status};
 
 use crate::fault::NOT_READY;
+use crate::transport::activity::Tracked;
 use crate::transport::methods::Unary;
 
 /// etcd's responses have no size limit, so the client accepts any size.
@@ -28,8 +29,13 @@ macro_rules! stub {
 }
 pub(crate) use stub;
 
+/// Asks a member without a leader to refuse or end a stream. It would otherwise deliver nothing, and say nothing.
+pub(crate) fn require_leader<T>(request: &mut Request<T>) {
+    request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
+}
+
 /// Sends a request, and decodes the answer. `head` has the metadata.
-pub(crate) async fn unary<Q: Unary>(channel: Channel, head: Request<()>, request: Arc<Q>) -> Result<Q::Answer, Status> {
+pub(crate) async fn unary<Q: Unary>(channel: Tracked, head: Request<()>, request: Arc<Q>) -> Result<Q::Answer, Status> {
     decode(exchange(channel, Q::PATH, head, request, NO_LIMIT).await?)
 }
 
@@ -40,7 +46,7 @@ pub(crate) fn decode<A: Message + Default>(answer: Bytes) -> Result<A, Status> {
 
 /// Sends a request to the method with this path, and returns the encoded answer.
 pub(crate) fn exchange(
-    channel: Channel,
+    channel: Tracked,
     path: &'static str,
     head: Request<()>,
     request: Arc<dyn AnyRequest>,

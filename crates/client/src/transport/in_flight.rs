@@ -3,12 +3,14 @@
 use std::pin::pin;
 use std::time::Duration;
 
+use futures_core::future::BoxFuture;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::transport::call::Core;
 use crate::transport::connection::Purpose;
+use crate::transport::runtime;
 
 /// Calls in progress of a client and its clones.
 #[derive(Debug)]
@@ -20,7 +22,7 @@ pub(crate) struct InFlight {
 }
 
 /// Maximum number of small calls in progress. It must be small enough that a busy server answers all of them within the
-/// timeout of an attempt, and large enough to hide the latency of a distant one.
+/// timeout of a call, and large enough to hide the latency of a distant one.
 const CALLS: usize = 1024;
 
 /// Maximum number of list requests in progress. Each one can return a megabyte.
@@ -41,7 +43,16 @@ impl Core {
     ///
     /// # Errors
     /// Fails after `timeout` if the queue doesn't move because no server is available.
-    pub(crate) async fn turn(&self, purpose: Purpose, timeout: Option<Duration>) -> Result<SemaphorePermit<'_>> {
+    pub(crate) fn turn(
+        &self,
+        purpose: Purpose,
+        timeout: Option<Duration>,
+    ) -> BoxFuture<'_, Result<SemaphorePermit<'_>>> {
+        Box::pin(self.queue(purpose, timeout))
+    }
+
+    async fn queue(&self, purpose: Purpose, timeout: Option<Duration>) -> Result<SemaphorePermit<'_>> {
+        runtime::current()?;
         let queue = match purpose {
             Purpose::Call | Purpose::Waiting => &self.in_flight.calls,
             Purpose::Bulk => &self.in_flight.lists,

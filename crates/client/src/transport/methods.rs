@@ -1,13 +1,30 @@
 //! The unary methods that the client calls, by the types of their requests.
 
 use prost::Message;
+use stentor_proto::etcdserverpb::ResponseHeader;
+use stentor_proto::relaypb;
 
 /// The request of a unary method.
-pub(crate) trait Unary: Message + 'static {
+#[cfg_attr(not(feature = "raw"), allow(unreachable_pub))]
+pub trait Unary: Message + 'static {
+    /// The response.
     type Answer: Message + Default + 'static;
 
     /// Path of the method, such as `/etcdserverpb.KV/Range`.
     const PATH: &'static str;
+
+    /// Returns the header of a response.
+    fn header(answer: &Self::Answer) -> Option<ResponseHeader>;
+}
+
+impl Unary for relaypb::StatusRequest {
+    type Answer = relaypb::StatusResponse;
+
+    const PATH: &'static str = "/stentor.relay.v1.Relay/RelayStatus";
+
+    fn header(_: &Self::Answer) -> Option<ResponseHeader> {
+        None
+    }
 }
 
 macro_rules! methods {
@@ -16,6 +33,10 @@ macro_rules! methods {
             type Answer = stentor_proto::$package::$answer;
 
             const PATH: &'static str = concat!("/", $service, "/", stringify!($method));
+
+            fn header(answer: &Self::Answer) -> Option<ResponseHeader> {
+                answer.header
+            }
         })*)*
 
         /// The path, the request and the answer of each method.
@@ -87,7 +108,6 @@ methods! {
         Diagnostics(DiagnosticsRequest) -> DiagnosticsResponse;
     }
     "stentor.relay.v1.Relay" in relaypb {
-        RelayStatus(StatusRequest) -> StatusResponse;
         RelayPromote(PromoteRequest) -> PromoteResponse;
         RelayDetach(DetachRequest) -> DetachResponse;
     }

@@ -2,7 +2,8 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `call` | unary calls with their deadline and retries |
+//! | `call`, `attempts` | unary calls; their deadline and retries |
+//! | `activity`, `hedge` | tells slow calls from silent ones; limits second attempts of the latter |
 //! | `grpc`, `methods` | one attempt of a unary call; the path and the answer of each request |
 //! | `pool/` | chooses an endpoint by its health, and holds the connections |
 //! | `connection/` | opens a connection: name resolution, TLS, HTTP/2, keepalive |
@@ -13,11 +14,13 @@
 //! | `in_flight` | limits the number of calls in progress |
 //! | `lifetime` | closing of a client |
 //! | `observe`, `spans` | events, counters and tracing spans for the program |
-//! | `duration`, `panics`, `random`, `runtime` | limits of durations, panics of the program's callbacks, jitter, the caller's runtime |
+//! | `duration`, `panics`, `random`, `runtime` | limits of durations, panics of the program's callbacks, jitter, the runtime that owns the tasks |
 //!
 //! An `async fn` is compiled again in each crate that awaits it, with everything that it awaits. So the large futures
 //! that programs reach are boxed by functions without type parameters, which are compiled only here.
 
+mod activity;
+mod attempts;
 mod auth;
 mod backoff;
 mod call;
@@ -25,6 +28,7 @@ mod connection;
 mod credentials;
 mod duration;
 pub(crate) mod grpc;
+mod hedge;
 mod in_flight;
 mod lifetime;
 mod methods;
@@ -40,12 +44,13 @@ pub(crate) mod spans;
 mod sync;
 mod token;
 
+pub(crate) use activity::Activity;
 pub(crate) use auth::{Auth, Source};
 pub use backoff::Backoff;
 pub(crate) use backoff::Pauses;
 #[cfg(feature = "raw")]
 pub(crate) use call::until;
-pub(crate) use call::{Answered, Core, Plan, Retry, Timeouts};
+pub(crate) use call::{Answered, Core, Limit, Plan, Retry, Timeouts};
 #[cfg_attr(not(feature = "raw"), allow(unreachable_pub))]
 pub use connection::Purpose;
 #[cfg(feature = "tls")]
@@ -61,14 +66,14 @@ pub use credentials::Secret;
 #[cfg(feature = "raw")]
 pub(crate) use credentials::SecretKind;
 pub(crate) use duration::bounded;
-pub(crate) use grpc::{NO_LIMIT, stub};
+pub(crate) use grpc::{NO_LIMIT, require_leader, stub};
 pub(crate) use lifetime::{LeaseGuard, Lifetime};
 #[cfg(feature = "raw")]
-pub(crate) use methods::Unary;
+pub use methods::Unary;
 pub(crate) use observe::Observer;
 pub use observe::{ClientEvent, Counter, Metrics};
 pub(crate) use panics::{caught, caught_call};
-pub(crate) use pool::{Pool, PoolOptions, Route};
+pub(crate) use pool::{Pool, PoolOptions};
 #[cfg(feature = "raw")]
 pub(crate) use race::{HEAD_START, first_of};
 pub(crate) use random::Random;

@@ -37,6 +37,20 @@ where
     }
 }
 
+/// Starts an attempt up to `times` times, each after a head start, and returns the outcome of the first one that ends.
+pub(crate) async fn staggered<F: Future>(times: usize, head_start: Duration, attempt: impl Fn() -> F) -> F::Output {
+    let mut begun = Vec::new();
+    loop {
+        begun.push(Box::pin(attempt()));
+        let has_more = begun.len() < times;
+        tokio::select! {
+            biased;
+            outcome = any(&mut begun) => return outcome,
+            () = tokio::time::sleep(head_start), if has_more => {}
+        }
+    }
+}
+
 /// Returns the output of the first completed future, and removes that future.
 async fn any<F: Future>(futures: &mut Vec<Pin<Box<F>>>) -> F::Output {
     poll_fn(|context| {

@@ -24,11 +24,11 @@ pub(crate) struct Fetch<T>(watch::Receiver<Option<Result<T, Fault>>>);
 
 impl<T: Clone + Send + Sync + 'static> SingleFlight<T> {
     /// Returns the last value if it `is_valid`; otherwise the result of the current fetch, or of a new one by `fetch`,
-    /// which runs on the given runtime or on the caller's.
+    /// which runs on the given runtime.
     pub(crate) fn get<F>(
         &self,
         is_valid: impl FnOnce(&T) -> bool,
-        runtime: Option<&Handle>,
+        runtime: &Handle,
         fetch: impl FnOnce() -> F,
     ) -> Fetch<T>
     where
@@ -46,10 +46,7 @@ impl<T: Clone + Send + Sync + 'static> SingleFlight<T> {
             sender.send_replace(Some(result.await));
         };
         while state.task.try_join_next().is_some() {}
-        match runtime {
-            Some(runtime) => state.task.spawn_on(task, runtime),
-            None => state.task.spawn(task),
-        };
+        state.task.spawn_on(task, runtime);
         state.fetch.insert(Fetch(receiver)).clone()
     }
 

@@ -48,17 +48,15 @@ impl EndpointSync {
         EndpointSync { sync_interval, task: Mutex::default() }
     }
 
-    /// Starts the task if there is periodic work and it is not running yet. It ends with the runtime on which it was
-    /// started.
+    /// Starts the task if there is periodic work and it is not running yet.
     pub(crate) fn start(&self, core: &Core) {
         let Some(interval) = self.sync_interval else { return };
         let mut task = self.task.lock().unwrap_or_else(PoisonError::into_inner);
-        task.try_join_next();
         if task.is_empty() {
             // The task must not keep itself alive, so its core has a separate `EndpointSync`. A sync may take until the
             // next one is due.
             let core = Core { endpoint_sync: Arc::default(), call_timeout: Some(interval), ..core.clone() };
-            task.spawn(sync_periodically(core, interval));
+            task.spawn_on(sync_periodically(core.clone(), interval), core.runtime());
         }
     }
 }

@@ -37,7 +37,7 @@ use bytes::Bytes;
 /// # }
 /// ```
 pub trait Codec<T>: Send + Sync + 'static {
-    /// Encodes a value. Equal values should have the same encoding.
+    /// Encodes a value.
     ///
     /// # Errors
     /// Returns an error for values that the encoding can't represent.
@@ -50,19 +50,12 @@ pub trait Codec<T>: Send + Sync + 'static {
     fn decode(&self, bytes: &[u8]) -> Result<T, Box<dyn Error + Send + Sync>>;
 
     /// Encodes a value that replaces a stored one, and keeps the fields of that which `T` doesn't have. By default,
-    /// nothing is kept. Implement it together with [`keeps_fields`](Self::keeps_fields).
+    /// nothing is kept.
     ///
     /// # Errors
-    /// Returns the errors of [`encode`](Self::encode). Invalid stored data is no error: it is replaced.
+    /// Returns the errors of [`encode`](Self::encode), or an error if it is uncertain where such a field belongs.
     fn encode_over(&self, value: &T, stored: &[u8]) -> Result<Bytes, Box<dyn Error + Send + Sync>> {
         let _ = stored;
         self.encode(value)
-    }
-
-    /// Returns whether [`encode_over`](Self::encode_over) can add anything to this encoded value. If not, which is the
-    /// default, a put doesn't read the stored value first.
-    fn keeps_fields(&self, encoded: &[u8]) -> bool {
-        let _ = encoded;
-        false
     }
 }

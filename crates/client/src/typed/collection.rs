@@ -65,52 +65,17 @@ impl<T: Send + Sync + 'static> Collection<T> {
         pair.map(|pair| self.decode(pair)).transpose()
     }
 
-    /// Creates or replaces a key. To change a value that others change too, use [`update`](Self::update).
-    ///
-    /// Fields of the stored value that `T` doesn't have are kept, if the [`Codec`] can do that, as JSON can. For that, the
-    /// key is read first; [`overwrite`](Self::overwrite) needs only one request, and no permission to read.
+    /// Creates or replaces a key with exactly this value. To keep the fields of the stored value that `T` doesn't have,
+    /// or to change a value that others change too, use [`update`](Self::update).
     ///
     /// # Errors
     /// Returns [`InvalidArgument`](ErrorKind::InvalidArgument) if the value can't be encoded, and the errors of
-    /// [`Client::put`]. Returns [`Conflict`](ErrorKind::Conflict) if other clients changed the key between the read and
-    /// the write in each of 64 attempts.
+    /// [`Client::put`].
     ///
     /// # Cancel safety
     /// If the future is dropped, the write may or may not have been applied.
     pub async fn put(&self, key: impl IntoBytes, value: &T) -> Result<Revision> {
-        let (key, encoded) = (key.into_bytes(), self.encode(value)?);
-        if !self.codec.keeps_fields(&encoded) {
-            return self.put_encoded(key, encoded).await;
-        }
-        let run = |transaction: Transaction| {
-            let (key, encoded) = (key.clone(), encoded.clone());
-            async move {
-                let encoded = match transaction.stored(&key).await? {
-                    Some(stored) => self.encode_over(value, &stored)?,
-                    None => encoded,
-                };
-                match self.lease {
-                    Some(lease) => transaction.put_with_lease(key, encoded, lease),
-                    None => transaction.put(key, encoded),
-                }
-                Ok(())
-            }
-        };
-        Ok(self.client.stm(run).await?.revision)
-    }
-
-    /// Creates or replaces a key with exactly this value. Fields of the stored value that `T` doesn't have are lost.
-    ///
-    /// # Errors
-    /// Returns the errors of [`put`](Self::put), except [`Conflict`](ErrorKind::Conflict).
-    ///
-    /// # Cancel safety
-    /// If the future is dropped, the write may or may not have been applied.
-    pub async fn overwrite(&self, key: impl IntoBytes, value: &T) -> Result<Revision> {
-        self.put_encoded(key.into_bytes(), self.encode(value)?).await
-    }
-
-    async fn put_encoded(&self, key: Bytes, value: Bytes) -> Result<Revision> {
+        let (key, value) = (key.into_bytes(), self.encode(value)?);
         // Only transactions are fenced.
         match (self.client.fences(), self.lease) {
             ([], None) => self.client.put(key, value).await,
@@ -146,7 +111,7 @@ impl<T: Send + Sync + 'static> Collection<T> {
     /// ```
     ///
     /// # Errors
-    /// Returns the errors of [`overwrite`](Self::overwrite).
+    /// Returns the errors of [`put`](Self::put).
     ///
     /// # Cancel safety
     /// If the future is dropped, the write may or may not have been applied.
@@ -178,7 +143,7 @@ impl<T: Send + Sync + 'static> Collection<T> {
     ///
     /// Fields of the stored value that `T` doesn't have are kept, if the [`Codec`] can do that, as JSON can.
     ///
-    /// If the function changes nothing, nothing is written. The key keeps its lease, unless the collection has
+    /// If the new value equals the old one, nothing is written. The key keeps its lease, unless the collection has
     /// [another one](Self::with_lease): then the key is attached to that, even if its value stays the same.
     ///
     /// ```no_run
@@ -202,13 +167,17 @@ impl<T: Send + Sync + 'static> Collection<T> {
     /// Returns [`KeyNotFound`](ErrorKind::KeyNotFound) if the key doesn't exist; see
     /// [`update_or_insert`](Self::update_or_insert).
     /// Returns [`InvalidValue`](ErrorKind::InvalidValue) if its value can't be decoded,
-    /// [`InvalidArgument`](ErrorKind::InvalidArgument) if the new one can't be encoded, and the errors of
+    /// [`InvalidArgument`](ErrorKind::InvalidArgument) if the new one can't be encoded or the owner of an unknown field
+    /// is uncertain, and the errors of
     /// [`Client::stm`], including [`Conflict`](ErrorKind::Conflict) if other clients were faster in each of
     /// 64 attempts.
     ///
     /// # Cancel safety
     /// If the future is dropped, the write may or may not have been applied.
-    pub async fn update(&self, key: impl IntoBytes, mut change: impl FnMut(&mut T) + Send) -> Result<Entry<T>> {
+    pub async fn update(&self, key: impl IntoBytes, mut change: impl FnMut(&mut T) + Send) -> Result<Entry<T>>
+    where
+        T: PartialEq,
+    {
         let key = key.into_bytes();
         let missing = || Error::with(ErrorKind::KeyNotFound, key.escape_ascii().to_string());
         let change = move |value: Option<T>| {
@@ -240,31 +209,34 @@ impl<T: Send + Sync + 'static> Collection<T> {
         &self,
         key: impl IntoBytes,
         mut change: impl FnMut(Option<T>) -> T + Send,
-    ) -> Result<Entry<T>> {
+    ) -> Result<Entry<T>>
+    where
+        T: PartialEq,
+    {
         self.write(key.into_bytes(), move |value| Ok(change(value))).await
     }
 
     /// Writes the value that the function returns for the current one, if the value or the lease is different.
-    async fn write(&self, key: Bytes, change: impl FnMut(Option<T>) -> Result<T> + Send) -> Result<Entry<T>> {
+    async fn write(&self, key: Bytes, change: impl FnMut(Option<T>) -> Result<T> + Send) -> Result<Entry<T>>
+    where
+        T: PartialEq,
+    {
         let change = Mutex::new(change);
         let run = |transaction: Transaction| {
             let (key, change) = (key.clone(), &change);
             async move {
-                let stored = transaction.stored(&key).await?;
-                let (pair, before, value) = match stored.map(|pair| self.decode(pair)).transpose()? {
-                    Some(Entry { pair, value }) => (Some(pair), Some(self.encode(&value)?), Some(value)),
-                    None => (None, None, None),
-                };
-                let value = change.lock().unwrap_or_else(PoisonError::into_inner)(value)?;
-                let after = self.encode(&value)?;
+                let pair = transaction.stored(&key).await?;
+                let current = || pair.clone().map(|pair| self.decode(pair).map(Entry::into_value)).transpose();
+                let value = change.lock().unwrap_or_else(PoisonError::into_inner)(current()?)?;
                 let old_lease = pair.as_ref().and_then(KeyValue::lease);
                 let lease = self.lease.or(old_lease);
-                if before.as_ref() == Some(&after) && lease == old_lease {
+                // Equal values can have different encodings, as hash maps do.
+                if current()?.as_ref() == Some(&value) && lease == old_lease {
                     return Ok((pair, None, value));
                 }
                 let after = match &pair {
                     Some(stored) => self.encode_over(&value, stored)?,
-                    None => after,
+                    None => self.encode(&value)?,
                 };
                 match lease {
                     Some(lease) => transaction.put_with_lease(key, &after, lease),

@@ -14,14 +14,20 @@ use crate::typed::unknown;
 ///
 /// # Unknown fields
 ///
-/// Writes keep the fields of the stored value that the type doesn't have, at any depth, so that an older version of a
-/// program doesn't erase what a newer one has written. Only [`Collection::overwrite`] discards them.
+/// [`Collection::update`] and [`Collection::replace`] keep the fields of the stored value that the type doesn't have, at
+/// any depth, so that an older version of a program doesn't erase what a newer one has written.
 ///
-/// What the program removes stays removed, with the unknown fields inside it: an optional field, an entry of a map, an
-/// element of a list. An element that is changed or moved keeps its unknown fields. JSON gives it no identity, so it is
-/// recognised by being equal, else by fields whose values no other element has, such as a name, and else by its
-/// position, unless the list has become shorter. If that is not exact enough, give the type of the elements a field
-/// `#[serde(flatten)] rest: serde_json::Map<String, serde_json::Value>`.
+/// Such a field belongs to its object, and is removed with it. An object in a field or a map is identified by its name
+/// there, whatever is assigned to it. An element of a list has no name, so it is identified by its value, and may move.
+///
+/// The write fails with [`InvalidArgument`](crate::ErrorKind::InvalidArgument) if the owner of an unknown field is
+/// uncertain:
+///
+/// - It disappears while another object appears. A changed element of a list looks like that, and a renamed entry of a map.
+/// - It takes over the value of another object that changes, or the reverse, as in a swap.
+/// - It is one of several equal elements, and their number changes.
+///
+/// To make such changes, give the type a field `#[serde(flatten)] rest: serde_json::Map<String, serde_json::Value>`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Json;
 
@@ -36,11 +42,7 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for Json {
 
     fn encode_over(&self, value: &T, stored: &[u8]) -> Result<Bytes, Box<dyn Error + Send + Sync>> {
         let reread = |text: &[u8]| serde_json::to_vec(&serde_json::from_slice::<T>(text).ok()?).ok();
-        Ok(unknown::keep(stored, serde_json::to_vec(value)?, &reread).into())
-    }
-
-    fn keeps_fields(&self, encoded: &[u8]) -> bool {
-        matches!(encoded.first(), Some(b'{' | b'[')) && encoded.contains(&b'{')
+        Ok(unknown::keep(stored, serde_json::to_vec(value)?, &reread)?.into())
     }
 }
 

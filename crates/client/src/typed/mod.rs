@@ -29,7 +29,7 @@
 //! | write only if a key has not changed since I read it | [`replace`](Collection::replace), [`delete_unchanged`](Collection::delete_unchanged) |
 //! | write only while I hold a lock or leadership | [`fenced`](Collection::fenced) |
 //!
-//! With JSON, all of them keep the fields that the type doesn't have. [`overwrite`](Collection::overwrite) doesn't.
+//! With JSON, `update` and `replace` keep the fields that the type doesn't have. `put` replaces the whole value.
 
 // | module | purpose |
 // |---|---|

@@ -1,192 +1,169 @@
 //! Keeps the fields of a JSON value that the program's type doesn't have.
 //!
 //! Three texts are compared: the *stored* one, the *old* one into which the type turns it, and the *new* one. A field
-//! that is stored but not in the old text is unknown, and is kept. One that is in the old text but not in the new one was
-//! removed. Values are copied as text, so that no number loses digits.
+//! that is stored but not in the old text is unknown. [`Json`](super::Json) has the rules. Values are copied as text, so
+//! that no number loses digits.
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::de::IgnoredAny;
 
 /// Valid JSON.
 type Text<'a> = &'a [u8];
 
-/// Depth and name of unknown fields.
-type Field = (usize, String);
-
 /// Decodes a text as the program's type, and encodes it again.
 pub(super) type Reread<'a> = &'a dyn Fn(&[u8]) -> Option<Vec<u8>>;
 
+/// An unknown field whose owner is uncertain.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the type lacks the stored field `{0}`, and it is uncertain which object has it after this change: add the field or \
+     a map with `#[serde(flatten)]` to the type, or discard it with `put`"
+)]
+pub(super) struct Uncertain(String);
+
 /// Returns the new text with the unknown fields of the stored one.
-pub(super) fn keep(stored: Text<'_>, new: Vec<u8>, reread: Reread<'_>) -> Vec<u8> {
-    let Some(old) = reread(stored) else { return new };
-    let merge = |only: Option<&BTreeSet<Field>>| {
-        let mut merge = Merge { only, found: BTreeSet::new(), output: Vec::new() };
-        merge.value(stored.trim_ascii(), &old, &new, 0);
-        (merge.output, merge.found)
-    };
-    let (merged, found) = merge(None);
-    if found.is_empty() {
-        return merged;
-    }
-    // A field that looks unknown can have a meaning, for example as an alias. It would undo the change.
+pub(super) fn keep(stored: Text<'_>, new: Vec<u8>, reread: Reread<'_>) -> Result<Vec<u8>, Uncertain> {
+    let Some(old) = reread(stored) else { return Ok(new) };
     let meaning = |text: &[u8]| reread(text).map(|text| sorted(&text));
-    let expected = meaning(&new);
-    let is_harmless = |text: &[u8]| match meaning(text) {
-        meant if meant == expected => true,
-        // Some types never encode the same text twice.
-        meant => meant.is_some() && meaning(&new) != expected,
+    let merge = |is_unknown: &dyn Fn(Text<'_>) -> bool| {
+        let mut merge = Merge { is_unknown, changes: Vec::new(), removed: None, has_added: false };
+        let Some(field) = merge.unknown(stored.trim_ascii(), &old) else { return Ok(new.clone()) };
+        let merged = merge.value(stored.trim_ascii(), &old, &new)?;
+        merge.check()?;
+        if meaning(&merged) == meaning(&new) { Ok(merged) } else { Err(field) }
     };
-    if is_harmless(&merged) {
-        return merged;
-    }
-    let found: Vec<_> = found.into_iter().collect();
-    let (mut kept, mut candidates) = (BTreeSet::new(), vec![&found[..]]);
-    while let Some(fields) = candidates.pop() {
-        let more = kept.iter().chain(fields).cloned().collect();
-        if is_harmless(&merge(Some(&more)).0) {
-            kept = more;
-        } else if fields.len() > 1 {
-            let (first, second) = fields.split_at(fields.len() / 2);
-            candidates.extend([first, second]);
-        }
-    }
-    merge(Some(&kept)).0
+    // Aliases and fields that are skipped when empty only look unknown: the type minds if their value is nonsense.
+    // Finding that out decodes the whole text for each field, so it is done only if it matters.
+    let is_ignored = |value: Text<'_>| {
+        let (before, rest) = stored.split_at(value.as_ptr().addr() - stored.as_ptr().addr());
+        meaning(&[before, b"[[{}],0]", &rest[value.len()..]].concat()) == Some(sorted(&old))
+    };
+    // That takes a type which encodes the same text twice, unlike one with the time as a default.
+    merge(&|_| true)
+        .or_else(|field| if meaning(stored) == Some(sorted(&old)) { merge(&is_ignored) } else { Err(field) })
 }
 
 struct Merge<'a> {
-    /// Unknown fields to keep; `None` for all.
-    only: Option<&'a BTreeSet<Field>>,
-    found: BTreeSet<Field>,
-    output: Vec<u8>,
+    /// Takes the value of a field that the old text lacks, as a slice of the stored text.
+    is_unknown: &'a dyn Fn(Text<'_>) -> bool,
+    /// Old and new value of each changed or removed object, and one of its unknown fields.
+    changes: Vec<(Vec<u8>, Vec<u8>, Option<Uncertain>)>,
+    /// An unknown field of an object that has disappeared.
+    removed: Option<Uncertain>,
+    /// True if an object has appeared.
+    has_added: bool,
 }
 
 impl Merge<'_> {
-    fn value(&mut self, stored: Text<'_>, old: Text<'_>, new: Text<'_>, depth: usize) {
+    /// Merges the three texts of a value. One that doesn't exist is empty.
+    fn value(&mut self, stored: Text<'_>, old: Text<'_>, new: Text<'_>) -> Result<Vec<u8>, Uncertain> {
+        if old.starts_with(b"{") && sorted(old) != sorted(new) {
+            self.changes.push((sorted(old), sorted(new), self.unknown(stored, old)));
+        }
         if let (Some(stored), Some(old), Some(new)) = (members(stored), members(old), members(new)) {
-            self.object(&stored, &old, &new, depth);
-        } else if let (Some(stored), Some(old), Some(new)) = (elements(stored), elements(old), elements(new)) {
-            self.array(&stored, &old, &new, depth);
-        } else {
-            self.output.extend(new);
+            return self.object(&stored, &old, &new);
         }
+        if old == new {
+            return Ok(if stored.is_empty() { new } else { stored }.to_vec());
+        }
+        if let (Some(stored), Some(old), Some(new)) = (elements(stored), elements(old), elements(new)) {
+            return self.array(&stored, &old, &new);
+        }
+        self.removed = self.removed.take().or_else(|| self.unknown(stored, old));
+        self.has_added |= !new.starts_with(b"\"") && new.contains(&b'{');
+        Ok(new.to_vec())
     }
 
-    /// Keeps the stored order, so that an equal value has an equal text.
-    fn object(&mut self, stored: &[Member<'_>], old: &[Member<'_>], new: &[Member<'_>], depth: usize) {
-        let old: BTreeMap<_, _> = old.iter().map(|member| (&member.name, member.value)).collect();
-        let mut left: BTreeMap<_, _> = new.iter().map(|member| (&member.name, member.value)).collect();
-        self.output.push(b'{');
-        for member in stored {
-            match (old.get(&member.name), left.remove(&member.name)) {
-                (Some(old), Some(new)) => {
-                    self.name(member);
-                    self.value(member.value, old, new, depth + 1);
-                }
-                (None, Some(new)) => {
-                    self.name(member);
-                    self.output.extend(new);
-                }
-                (Some(_), None) => {}
-                (None, None) => {
-                    let field = (depth, member.name.clone());
-                    if self.only.is_none_or(|only| only.contains(&field)) {
-                        self.name(member);
-                        self.output.extend(member.value);
-                    }
-                    self.found.insert(field);
+    fn object(&mut self, stored: &Members<'_>, old: &Members<'_>, new: &Members<'_>) -> Result<Vec<u8>, Uncertain> {
+        let mut fields = Vec::new();
+        // Keeps the order of the texts, which matters to some maps.
+        let mut names: Vec<_> = new.iter().chain(stored.iter().filter(|(name, _)| !new.contains_key(*name))).collect();
+        names.sort_by_key(|(name, value)| (!new.contains_key(*name), value.as_ptr()));
+        for (name, _) in names {
+            let value = match [stored, old, new].map(|members| members.get(name).copied().unwrap_or_default()) {
+                [stored, b"", b""] if (self.is_unknown)(stored) => stored.to_vec(),
+                // An alias, whose value can't be compared with what the type has made of it.
+                [stored, b"", b""] if stored.windows(2).any(|it| it == b"\":") => return Err(Uncertain(name.clone())),
+                [_, b"", b""] => continue,
+                [stored, old, new] => self.value(stored, old, new)?,
+            };
+            if !value.is_empty() {
+                fields.push([format!("{}:", serde_json::Value::from(&**name)).into_bytes(), value].concat());
+            }
+        }
+        Ok([b"{", &fields.join(&b',')[..], b"}"].concat())
+    }
+
+    fn array(&mut self, stored: &[Text<'_>], old: &[Text<'_>], new: &[Text<'_>]) -> Result<Vec<u8>, Uncertain> {
+        // The stored text of each old element. A set has its own order.
+        let mut origins = old.to_vec();
+        let mut taken = BTreeSet::new();
+        for (at, stored) in stored.iter().enumerate() {
+            let Some(field) = self.unknown(stored, old.get(at).or(old.first()).unwrap_or(stored)) else { continue };
+            let mut places = [at].into_iter().chain(0..old.len());
+            let at = places.find(|&at| old.get(at).is_some_and(|old| agree(stored, old)) && taken.insert(at));
+            origins[at.ok_or(field)?] = stored;
+        }
+        let mut equals = BTreeMap::<_, (Vec<_>, Vec<_>)>::new();
+        old.iter().enumerate().for_each(|(at, old)| equals.entry(sorted(old)).or_default().0.push(at));
+        new.iter().enumerate().for_each(|(at, new)| equals.entry(sorted(new)).or_default().1.push(at));
+        let mut merged: Vec<_> = new.iter().map(|new| new.to_vec()).collect();
+        for (from, to) in equals.into_values() {
+            let is_intact = from.iter().map(|&at| old[at]).eq(to.iter().map(|&at| new[at]));
+            if !is_intact && !to.is_empty() && from.len() + to.len() > 2 {
+                from.iter().find_map(|&at| self.unknown(origins[at], old[at])).map_or(Ok(()), Err)?;
+            }
+            for index in 0..from.len().max(to.len()) {
+                let (stored, old) = from.get(index).map(|&at| (origins[at], old[at])).unwrap_or_default();
+                match to.get(index) {
+                    Some(&at) => merged[at] = self.value(stored, old, new[at])?,
+                    None => drop(self.value(stored, old, b"")?),
                 }
             }
         }
-        for member in new.iter().filter(|member| left.contains_key(&member.name)) {
-            self.name(member);
-            self.output.extend(member.value);
-        }
-        self.output.push(b'}');
+        Ok([b"[", &merged.join(&b',')[..], b"]"].concat())
     }
 
-    fn array(&mut self, stored: &[Text<'_>], old: &[Text<'_>], new: &[Text<'_>], depth: usize) {
-        // A set has its own order, so the stored elements have to be found too.
-        let in_stored = origins(stored, old);
-        self.output.push(b'[');
-        for (new, in_old) in new.iter().zip(origins(old, new)) {
-            self.separate();
-            match in_old.and_then(|at| Some((stored[in_stored[at]?], old[at]))) {
-                Some((stored, old)) => self.value(stored, old, new, depth + 1),
-                None => self.output.extend(*new),
-            }
-        }
-        self.output.push(b']');
+    /// Fails if the owner of an unknown field may have moved, or another object may have taken its place.
+    fn check(self) -> Result<(), Uncertain> {
+        let (old, new): (BTreeSet<_>, BTreeSet<_>) = self.changes.iter().map(|it| (it.0.clone(), it.1.clone())).unzip();
+        let mut moved = self.changes.into_iter().filter(|(from, to, _)| new.contains(from) || old.contains(to));
+        self.removed.filter(|_| self.has_added).or_else(|| moved.find_map(|(.., field)| field)).map_or(Ok(()), Err)
     }
 
-    fn name(&mut self, member: &Member<'_>) {
-        self.separate();
-        self.output.extend(member.quoted);
-        self.output.push(b':');
-    }
-
-    fn separate(&mut self) {
-        if !matches!(self.output.last(), Some(b'{' | b'[')) {
-            self.output.push(b',');
-        }
+    /// Returns one of the unknown fields of a value, at any depth.
+    fn unknown(&self, stored: Text<'_>, old: Text<'_>) -> Option<Uncertain> {
+        let Some(old) = members(old) else {
+            let old = elements(old)?.into_iter().cycle();
+            return elements(stored)?.into_iter().zip(old).find_map(|(stored, old)| self.unknown(stored, old));
+        };
+        members(stored)?.into_iter().find_map(|(name, stored)| match old.get(&name) {
+            Some(old) => self.unknown(stored, old),
+            None => (stored.contains(&b'{') || (self.is_unknown)(stored)).then_some(Uncertain(name)),
+        })
     }
 }
 
-/// Returns for each element of `after` the index of the element of `before` that it was, if any.
-fn origins(before: &[Text<'_>], after: &[Text<'_>]) -> Vec<Option<usize>> {
-    let (mut origins, mut taken) = (vec![None; after.len()], vec![false; before.len()]);
-    let mut pair = |from: usize, to: usize| {
-        if !taken[from] && origins[to].is_none() {
-            (taken[from], origins[to]) = (true, Some(from));
-        }
-    };
-
-    // Equal elements, preferably in the same place.
-    let stayed = |at: usize| before.get(at) == after.get(at);
-    let mut moved = BTreeMap::<Text<'_>, VecDeque<usize>>::new();
-    for (from, element) in before.iter().enumerate() {
-        if stayed(from) { pair(from, from) } else { moved.entry(*element).or_default().push_back(from) }
+/// Returns whether two values are equal in all fields that both have.
+fn agree(stored: Text<'_>, old: Text<'_>) -> bool {
+    if let (Some(stored), Some(old)) = (members(stored), members(old)) {
+        return old.iter().all(|(name, old)| stored.get(name).is_none_or(|stored| agree(stored, old)));
     }
-    for (to, element) in after.iter().enumerate().filter(|(to, _)| !stayed(*to)) {
-        if let Some(from) = moved.get_mut(element).and_then(VecDeque::pop_front) {
-            pair(from, to);
-        }
+    if let (Some(stored), Some(old)) = (elements(stored), elements(old)) {
+        let has_match = |(at, it): (usize, &Text<'_>)| old[at..].iter().chain(&old[..at]).any(|old| agree(it, old));
+        return stored.len() == old.len() && stored.iter().enumerate().all(has_match);
     }
-
-    // Elements that share fields which no other element has, such as a name.
-    let (marks, mut shared) = (marks(before), BTreeMap::<_, usize>::new());
-    for (mark, to) in self::marks(after) {
-        if let (Some(&Some(from)), Some(to)) = (marks.get(&mark), to) {
-            *shared.entry((from, to)).or_default() += 1;
-        }
-    }
-    let mut shared: Vec<_> = shared.into_iter().collect();
-    shared.sort_by_key(|&((from, to), count)| (Reverse(count), from.abs_diff(to)));
-    shared.into_iter().for_each(|((from, to), _)| pair(from, to));
-
-    // Elements in the same place, unless a removal may have moved them.
-    if before.len() <= after.len() {
-        (0..before.len()).for_each(|at| pair(at, at));
-    }
-    origins
-}
-
-/// Returns the fields of the elements with their values, and the index of the element if only one has them.
-fn marks<'a>(elements: &[Text<'a>]) -> BTreeMap<(String, Text<'a>), Option<usize>> {
-    let mut marks = BTreeMap::new();
-    for (index, element) in elements.iter().enumerate() {
-        for Member { name, value, .. } in members(element).unwrap_or_default() {
-            marks.entry((name, value)).and_modify(|only| *only = None).or_insert(Some(index));
-        }
-    }
-    marks
+    let [stored, old] = [stored, old].map(|text| serde_json::from_slice::<serde_json::Value>(text).unwrap_or_default());
+    stored == old || (old.is_f64() && stored.as_f64() == old.as_f64())
 }
 
 /// Returns a text that is the same for any order of fields and elements, since hash maps and sets have none.
 fn sorted(text: Text<'_>) -> Vec<u8> {
     let (bracket, mut parts): (&[u8], Vec<_>) = match (members(text), elements(text)) {
-        (Some(members), _) => (b"{", members.iter().map(|it| [it.quoted, &sorted(it.value)[..]].concat()).collect()),
+        (Some(members), _) => {
+            (b"{", members.iter().map(|(name, it)| [format!("{name:?}").into_bytes(), sorted(it)].concat()).collect())
+        }
         (_, Some(elements)) => (b"[", elements.into_iter().map(sorted).collect()),
         _ => return text.to_vec(),
     };
@@ -194,21 +171,13 @@ fn sorted(text: Text<'_>) -> Vec<u8> {
     [bracket, &parts.join(&b',')[..], &b"]"[..]].concat()
 }
 
-/// A field of an object.
-struct Member<'a> {
-    name: String,
-    quoted: Text<'a>,
-    value: Text<'a>,
-}
+/// The fields of an object.
+type Members<'a> = BTreeMap<String, Text<'a>>;
 
 /// Splits an object. Returns `None` for other values.
-fn members(text: Text<'_>) -> Option<Vec<Member<'_>>> {
+fn members(text: Text<'_>) -> Option<Members<'_>> {
     let parts = parts(text.strip_prefix(b"{")?.strip_suffix(b"}")?)?;
-    let mut members = Vec::new();
-    for pair in parts.chunks_exact(2) {
-        members.push(Member { name: serde_json::from_slice(pair[0]).ok()?, quoted: pair[0], value: pair[1] });
-    }
-    Some(members)
+    parts.chunks_exact(2).map(|pair| Some((serde_json::from_slice(pair[0]).ok()?, pair[1]))).collect()
 }
 
 /// Splits an array. Returns `None` for other values.
@@ -271,13 +240,16 @@ mod tests {
         let stored = stored.replace('\'', "\"");
         let mut app: App = Json.decode(stored.as_bytes()).unwrap();
         change(&mut app);
-        String::from_utf8(Json.encode_over(&app, stored.as_bytes()).unwrap().to_vec()).unwrap().replace('"', "'")
+        match Json.encode_over(&app, stored.as_bytes()) {
+            Ok(text) => String::from_utf8(text.to_vec()).unwrap().replace('"', "'"),
+            Err(error) => error.to_string(),
+        }
     }
 
     #[test]
     fn unknown_fields_keep_their_text() {
         let stored = r" { 'z' : 1e400 , 'replicas':3, 'a\u0062':[0.10000000000000000000001, '},{\''],'x':null } ";
-        let expected = r"{'z':1e400,'replicas':4,'a\u0062':[0.10000000000000000000001, '},{\''],'x':null}";
+        let expected = r"{'replicas':4,'z':1e400,'ab':[0.10000000000000000000001, '},{\''],'x':null}";
         assert_eq!(changed(stored, |app| app.replicas = Some(4)), expected);
     }
 
@@ -289,13 +261,13 @@ mod tests {
         let stored = "{'state':{'Up':{'since':1,'x':1}}}";
         let with = |state| changed(stored, |app| app.state = Some(state));
         assert_eq!(with(State::Up { since: 2 }), "{'state':{'Up':{'since':2,'x':1}}}");
-        assert_eq!(with(State::Down { since: 2 }), "{'state':{'Down':{'since':2}}}");
+        assert!(with(State::Down { since: 2 }).contains("field `x`"));
     }
 
     #[test]
     fn aliases_are_not_unknown() {
         let stored = "{'a':1,'count':3,'z':2}";
-        assert_eq!(changed(stored, |app| app.replicas = Some(4)), "{'a':1,'z':2,'replicas':4}");
+        assert_eq!(changed(stored, |app| app.replicas = Some(4)), "{'replicas':4,'a':1,'z':2}");
         assert_eq!(changed(stored, |app| app.replicas = None), "{'a':1,'z':2}");
     }
 
@@ -306,18 +278,17 @@ mod tests {
             assert_eq!(changed(stored, |app| change(&mut app.ports)), format!("{{'ports':[{expected}]}}"));
         };
         check(|ports| ports.reverse(), "{'id':2,'n':2,'x':'b'},{'id':1,'n':1,'x':'a'}");
-        check(|ports| ports.iter_mut().for_each(|port| port.n += 1), "{'id':1,'n':2,'x':'a'},{'id':2,'n':3,'x':'b'}");
-        check(|ports| *ports = vec![Port { id: 2, n: 7 }], "{'id':2,'n':7,'x':'b'}");
-        check(
-            |ports| *ports = vec![Port { id: 2, n: 2 }, Port { id: 3, n: 3 }],
-            "{'id':2,'n':2,'x':'b'},{'id':3,'n':3}",
-        );
+        check(|ports| _ = ports.remove(0), "{'id':2,'n':2,'x':'b'}");
+        assert!(changed(stored, |app| app.ports[0].n = 7).contains("field `x`"));
+        assert!(changed(stored, |app| app.ports = vec![Port { id: 3, n: 3 }]).contains("field `x`"));
+        let twins = "{'ports':[{'id':1,'n':1,'x':'a'},{'id':1,'n':1}]}";
+        assert!(changed(twins, |app| _ = app.ports.remove(0)).contains("field `x`"));
     }
 
     #[test]
     fn sets_may_have_another_order() {
         let stored = "{'set':[{'id':2,'n':0,'x':'b'},{'id':1,'n':0,'x':'a'}]}";
-        assert_eq!(changed(stored, |_| {}), "{'set':[{'id':1,'n':0,'x':'a'},{'id':2,'n':0,'x':'b'}]}");
+        assert_eq!(changed(stored, |app| _ = app.set.pop_last()), "{'set':[{'id':1,'n':0,'x':'a'}]}");
         assert!(changed("{'tags':[1,2,3,4,5,6,7,8],'x':1}", |app| app.replicas = Some(1)).contains("'x':1"));
     }
 }

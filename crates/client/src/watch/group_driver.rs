@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use crate::error::{Error, ErrorKind};
 use crate::fault::{Fault, Reaction};
 use crate::keyspace::revision;
-use crate::transport::{ClientEvent, Connection, Core, Counter, Route};
+use crate::transport::{Activity, ClientEvent, Connection, Core, Counter};
 use crate::watch::resume::{Counters, Distance, WatcherGroup};
 use crate::watch::stream::Opened;
 
@@ -22,8 +22,8 @@ pub(super) struct GroupDriver {
     pub(super) stream: Option<StreamTask>,
     /// Number of streams requested so far. Reports of earlier ones are ignored.
     pub(super) epoch: u64,
-    /// Endpoint for the next stream, different from the one where the last stream broke.
-    pub(super) route: Route,
+    /// Endpoint where the last stream broke.
+    pub(super) avoid: Option<usize>,
     /// Start of the current interruption; `None` while the watchers are served.
     pub(super) interrupted: Option<Instant>,
     /// Counters that have been reported.
@@ -39,6 +39,7 @@ pub(super) struct GroupDriver {
 pub(super) struct StreamTask {
     pub(super) requests: mpsc::UnboundedSender<WatchRequest>,
     pub(super) task: AbortHandle,
+    pub(super) activity: Activity,
     pub(super) connection: Option<Connection>,
 }
 
@@ -49,7 +50,7 @@ impl GroupDriver {
             distance,
             stream: None,
             epoch: 0,
-            route: Route::default(),
+            avoid: None,
             interrupted: None,
             reported: Counters::default(),
             token: None,
@@ -102,6 +103,19 @@ impl GroupDriver {
         }
     }
 
+    pub(super) fn tick(&mut self, core: &Core, now: Instant) {
+        // A large message may take long on a slow link.
+        if let Some(last) = self.stream.as_ref().and_then(|stream| stream.activity.last()) {
+            self.group.data_received(last);
+        }
+        let abandoned = self.group.counters.silent_streams;
+        self.group.tick(now);
+        if let Some(connection) = self.connection().filter(|_| self.group.counters.silent_streams > abandoned) {
+            // A new connection to the same address may lead to another member.
+            core.pool.discard(connection);
+        }
+    }
+
     pub(super) fn opened(&mut self, opened: Opened, now: Instant) {
         let endpoint = opened.connection.endpoint.clone();
         self.token = Some(opened.token);
@@ -133,7 +147,7 @@ impl GroupDriver {
         let mut error = Error::from_fault(fault, false);
         if let Some(connection) = &connection {
             error = error.at(&connection.endpoint);
-            self.route.avoid = Some(connection.index);
+            self.avoid = Some(connection.index);
         }
         self.close();
         match fault.reaction() {

@@ -20,9 +20,8 @@ use tonic::Request;
 use crate::error::{Error, ErrorKind, Result};
 use crate::fault::{Fault, OUTDATED_PAUSE, Reaction};
 use crate::keyspace::{Revision, revision};
-use crate::transport::{Connection, Core, Purpose, Random, Retry, Route, grpc, runtime};
+use crate::transport::{Activity, Connection, Core, Purpose, Random, Retry, grpc};
 use crate::watch::group_driver::{GroupDriver, StreamTask};
-use crate::watch::rebalance::Rebalancer;
 use crate::watch::resume::{Action, Distance, GroupOptions, ServerVersion, Watcher, WatcherGroup, WatcherId};
 use crate::watch::stream::{self, Report};
 
@@ -84,13 +83,12 @@ struct Hub {
     tasks: JoinSet<()>,
     /// Notifies the hub when different endpoints become usable.
     endpoints: tokio::sync::watch::Receiver<u64>,
-    balance: Option<Rebalancer>,
 }
 
 impl HubHandle {
-    /// Starts the hub on the caller's runtime.
-    pub(crate) fn start(core: Arc<Core>, counts: Arc<Mutex<Counts>>) -> Result<HubHandle> {
-        let runtime = runtime::current()?;
+    /// Starts the hub on the client's runtime.
+    pub(crate) fn start(core: Arc<Core>, counts: Arc<Mutex<Counts>>) -> HubHandle {
+        let runtime = core.runtime().clone();
         let (commands, received) = mpsc::unbounded_channel();
         let (reporter, reports) = mpsc::channel(REPORTS);
         let options = GroupOptions {
@@ -100,10 +98,8 @@ impl HubHandle {
             can_catch_up: core.auth.can_catch_up(),
         };
         let endpoints = core.pool.changes();
-        let balance = core.rebalance.map(|interval| Rebalancer::new(interval, core.pool.health().usable()));
         let hub = Hub {
             endpoints,
-            balance,
             random: core.fork_random(),
             core,
             counts,
@@ -120,7 +116,7 @@ impl HubHandle {
             tasks: JoinSet::new(),
         };
         runtime.spawn(hub.run());
-        Ok(HubHandle { commands, ids: Arc::default() })
+        HubHandle { commands, ids: Arc::default() }
     }
 
     /// Adds a watcher. It ends with `Closed` if the hub has ended.
@@ -176,8 +172,7 @@ impl WeakHubHandle {
 impl Hub {
     async fn run(mut self) {
         loop {
-            let balance = self.balance.as_ref().and_then(Rebalancer::wake_at);
-            let wake_at = self.groups.values().filter_map(|driver| driver.group.wake_at()).chain(balance).min();
+            let wake_at = self.groups.values().filter_map(|driver| driver.group.wake_at()).min();
             let wake = async {
                 match wake_at {
                     Some(at) => tokio::time::sleep_until(at).await,
@@ -298,11 +293,10 @@ impl Hub {
         due.sort_unstable();
         for id in due {
             if let Some(driver) = self.groups.get_mut(&id) {
-                driver.group.tick(now);
+                driver.tick(&self.core, now);
                 self.run_actions(id);
             }
         }
-        self.rebalance(now);
     }
 
     /// Handles endpoints that were added, removed or have recovered.
@@ -311,30 +305,15 @@ impl Hub {
         let mut stranded: Vec<_> = self.groups.iter().filter(|(_, driver)| gone(driver)).map(|(id, _)| *id).collect();
         stranded.sort_unstable();
         for id in stranded {
-            self.move_stream(id, None, "the endpoint is not one of the client's any more");
-        }
-        if let Some(balance) = &mut self.balance {
-            balance.noticed(self.core.pool.health().usable(), Instant::now(), &mut self.random);
-        }
-    }
-
-    fn rebalance(&mut self, now: Instant) {
-        let Some(balance) = self.balance.as_mut().filter(|balance| balance.is_due(now)) else { return };
-        let mut streams: Vec<_> =
-            self.groups.iter().filter_map(|(id, driver)| Some((*id, driver.endpoint()?))).collect();
-        streams.sort_unstable();
-        let usable: Vec<_> = self.core.pool.health().usable().map(|(index, _)| index).collect();
-        if let Some((id, to)) = balance.next_move(&usable, &streams, now, &mut self.random) {
-            self.move_stream(id, Some(to), "moved to an endpoint that is used less");
+            self.move_stream(id);
         }
     }
 
     /// Moves the stream of a group to another endpoint.
-    fn move_stream(&mut self, id: GroupId, to: Option<usize>, why: &str) {
+    fn move_stream(&mut self, id: GroupId) {
         let Some(driver) = self.groups.get_mut(&id) else { return };
-        let from = driver.endpoint();
         if driver.group.move_stream(Instant::now()) {
-            driver.route = Route { prefer: to, avoid: from };
+            let why = "the endpoint is not one of the client's any more";
             tracing::debug!(why, watchers = driver.group.len(), "moving watch stream");
             driver.report_interruption(&self.core, &Error::with(ErrorKind::Unavailable, why), Instant::now());
             self.run_actions(id);
@@ -408,7 +387,7 @@ impl Hub {
                 Action::Open => self.open(id),
                 Action::Close => {
                     // Avoid the endpoint of the closed stream.
-                    driver.route.avoid = driver.endpoint().or(driver.route.avoid);
+                    driver.avoid = driver.endpoint().or(driver.avoid);
                     driver.close();
                     self.count_streams();
                 }
@@ -449,16 +428,17 @@ impl Hub {
         let epoch = driver.epoch;
         let (requests, queue) = mpsc::unbounded_channel();
         let (core, reporter) = (self.core.clone(), self.reporter.clone());
-        let (route, refused) = (driver.route, driver.refused);
-        driver.route.prefer = None;
+        let (avoid, refused) = (driver.avoid, driver.refused);
+        let activity = Activity::default();
+        let tracked = activity.clone();
         let backpressure = driver.group.backpressure().cloned();
         let task = self.tasks.spawn(async move {
             let report = |report| reporter.send((id, epoch, report));
-            if let Err(fault) = stream::run(&core, route, refused, queue, backpressure, report).await {
+            if let Err(fault) = stream::run(&core, avoid, refused, queue, &tracked, backpressure, report).await {
                 reporter.send((id, epoch, Report::Broke(fault))).await.ok();
             }
         });
-        driver.stream = Some(StreamTask { requests, task, connection: None });
+        driver.stream = Some(StreamTask { requests, task, activity, connection: None });
     }
 
     /// Requests the version of the stream's member.
@@ -547,7 +527,7 @@ async fn fetch_version(core: &Core, connection: &Connection) -> Option<ServerVer
         let token = core.auth.token(refused).await.ok()?;
         let mut head = Request::new(());
         token.sign(&mut head);
-        let answer = grpc::unary(connection.channel.clone(), head, Arc::new(StatusRequest {}));
+        let answer = grpc::unary((&connection.channel).into(), head, Arc::new(StatusRequest {}));
         let Ok(answer) = tokio::time::timeout(core.pool.try_timeout(), answer).await else { continue };
         match answer.map_err(|status| connection.fault(&status)) {
             Ok(status) => return ServerVersion::parse(&status.version),

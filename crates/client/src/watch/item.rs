@@ -44,8 +44,7 @@ pub enum Interruption {
     /// The program takes events too slowly and the buffer is full. The rest is read from the server again once half of
     /// the buffer is free.
     SlowConsumer,
-    /// The client moves the stream to an endpoint with fewer streams (see
-    /// [`rebalance`](crate::ClientBuilder::rebalance)), or away from an endpoint that was removed.
+    /// The stream was moved away from an endpoint that was removed.
     Moved,
 }
 

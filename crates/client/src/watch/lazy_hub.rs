@@ -24,15 +24,14 @@ impl LazyHub {
         LazyHub { core, state: Mutex::new(State::NotStarted), counts: Arc::default() }
     }
 
-    /// Returns the running hub. Starts it for the first watch, and again for the next watch after its runtime has shut
-    /// down.
+    /// Returns the running hub. Starts it for the first watch, and again if it has panicked.
     pub(super) fn get(&self) -> Result<HubHandle> {
         let mut state = self.state();
         match &*state {
             State::Running(hub) if hub.is_running() => Ok(hub.clone()),
             State::Closed => Err(Error::new(ErrorKind::Closed)),
             State::NotStarted | State::Running(_) => {
-                let hub = HubHandle::start(self.core.clone(), self.counts.clone())?;
+                let hub = HubHandle::start(self.core.clone(), self.counts.clone());
                 *state = State::Running(hub.clone());
                 Ok(hub)
             }

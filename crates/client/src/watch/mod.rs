@@ -9,7 +9,6 @@
 //! | `lazy_hub` | starts the hub with the first watch |
 //! | `group_driver` | connects a state machine to its gRPC stream |
 //! | `stream` | opens and reads a gRPC stream |
-//! | `rebalance` | decides when a stream moves to a recovered endpoint; free of I/O |
 
 mod buffer;
 mod builder;
@@ -18,7 +17,6 @@ mod handle;
 mod hub;
 mod item;
 mod lazy_hub;
-mod rebalance;
 mod resume;
 mod stream;
 

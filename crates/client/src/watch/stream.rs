@@ -7,11 +7,10 @@ use stentor_proto::etcdserverpb::{WatchRequest, WatchResponse};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Request;
-use tonic::metadata::MetadataValue;
 
 use crate::fault::Fault;
 use crate::keyspace::Revision;
-use crate::transport::{Connection, Core, Purpose, Route, stub};
+use crate::transport::{Activity, Connection, Core, Purpose, require_leader, stub};
 use crate::watch::buffer::Buffer;
 use crate::watch::resume::ServerVersion;
 
@@ -35,22 +34,22 @@ pub(crate) enum Report {
 /// two requests per watcher. After events, the stream waits for room in `backpressure`.
 pub(crate) async fn run<E, Fut: Future<Output = Result<(), E>>>(
     core: &Core,
-    route: Route,
+    avoid: Option<usize>,
     refused: Option<u64>,
     requests: mpsc::UnboundedReceiver<WatchRequest>,
+    activity: &Activity,
     backpressure: Option<Buffer>,
     report: impl Fn(Report) -> Fut,
 ) -> Result<(), Fault> {
     let token = core.auth.token(refused).await?;
-    let connection = core.pool.connection(Purpose::Watch, route).await;
+    let connection = core.pool.connection(Purpose::Watch, avoid).await;
     let endpoint = connection.endpoint.clone();
     let called = connection.clone();
     let fault = |status| called.fault(&status);
     let mut request = Request::new(UnboundedReceiverStream::new(requests));
     token.sign(&mut request);
-    // A member without a leader would deliver nothing, and say nothing.
-    request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
-    let mut stub = stub!(WatchClient<_>, connection.channel.clone());
+    require_leader(&mut request);
+    let mut stub = stub!(WatchClient<_>, activity.track(&connection.channel));
     // Reported before the answer, because a server may send nothing, not even headers, before it receives a request.
     if report(Report::Opened(Opened { connection, token: token.number })).await.is_err() {
         return Ok(());

@@ -165,6 +165,13 @@ impl TestListener {
         TestListener::open(&Config::from_flags(&[]).unwrap(), cluster.metrics(number), cluster.member(number).app())
     }
 
+    /// Passes every call to a handler.
+    pub(crate) fn of_handler(handler: axum::routing::MethodRouter) -> TestListener {
+        let config = Config::from_flags(&[]).unwrap();
+        let app = App::grpc_only(axum::Router::new().route("/{*call}", handler).into());
+        TestListener::open(&config, &Metrics::new(config.metrics), app)
+    }
+
     pub(crate) fn port(&self) -> MemoryPort {
         self.port.clone()
     }
@@ -172,7 +179,6 @@ impl TestListener {
 
 /// Starts a server that refuses every call with this status, and counts the calls.
 pub(crate) fn refusing_server(code: &'static str, message: &'static str) -> (TestListener, Arc<AtomicU64>) {
-    let config = Config::from_flags(&[]).unwrap();
     let headers = [("content-type", "application/grpc"), ("grpc-status", code), ("grpc-message", message)];
     let calls = Arc::new(AtomicU64::new(0));
     let counted = calls.clone();
@@ -180,9 +186,7 @@ pub(crate) fn refusing_server(code: &'static str, message: &'static str) -> (Tes
         counted.fetch_add(1, Ordering::Relaxed);
         std::future::ready(headers)
     };
-    let router = axum::Router::new().route("/{*call}", axum::routing::any(answer));
-    let app = App::grpc_only(tonic::service::Routes::from(router));
-    (TestListener::open(&config, &Metrics::new(config.metrics), app), calls)
+    (TestListener::of_handler(axum::routing::any(answer)), calls)
 }
 
 /// Checks that a call failed with this kind of error.

@@ -141,10 +141,8 @@ fn public_types_are_send_and_sync() {
     shared![Tls];
     #[cfg(feature = "raw")]
     {
-        use stentor_client::raw::{self, Cluster, Introspection, Kv, LeaseKeepAlive, Maintenance};
-        shared![raw::Client, raw::Error, raw::Lease<'static>, Cluster<'static>];
-        shared![Introspection<'static>, Kv<'static>];
-        shared![LeaseKeepAlive, Maintenance<'static>, raw::RangeStream, raw::SnapshotStream];
+        use stentor_client::raw;
+        shared![raw::Client, raw::Error, raw::Responses<()>];
     }
 }
 
@@ -244,33 +242,15 @@ fn futures_are_moved(
 #[allow(dead_code)]
 fn raw_futures_are_moved(
     client: &'static stentor_client::raw::Client,
-    keep_alive: &'static mut stentor_client::raw::LeaseKeepAlive,
-    range: &'static mut stentor_client::raw::RangeStream,
-    snapshot: &'static mut stentor_client::raw::SnapshotStream,
+    responses: &'static mut stentor_client::raw::Responses<()>,
 ) {
-    moved(stentor_client::raw::Client::connect(["a:1"]));
     moved(stentor_client::raw::Client::connect_with(Client::builder(["a:1"])));
-    moved(client.kv().range(Default::default()));
-    moved(client.kv().range_stream(Default::default()));
-    moved(client.kv().put(Default::default()));
-    moved(client.kv().delete_range(Default::default()));
-    moved(client.kv().txn(Default::default()));
-    moved(client.kv().compact(Default::default()));
-    moved(client.lease().grant(Default::default()));
-    moved(client.lease().revoke(Default::default()));
-    moved(client.lease().time_to_live(Default::default()));
-    moved(client.lease().leases());
-    moved(client.cluster().member_list(true));
-    moved(client.introspection().watchers(Default::default()));
-    moved(client.maintenance().status());
-    moved(client.maintenance().hash_kv(Default::default()));
-    moved(client.maintenance().alarm(Default::default()));
-    moved(client.maintenance().defragment());
-    moved(client.maintenance().snapshot());
+    moved(client.call(stentor_proto::etcdserverpb::RangeRequest::default()));
+    moved(client.range_stream(Default::default()));
+    moved(client.snapshot());
+    moved(client.renew(1));
+    moved(responses.next());
     moved(Client::builder(["a:1"]).build().unwrap().watch(KeyRange::all()).with_responses());
-    moved(keep_alive.renew(1));
-    moved(range.next());
-    moved(snapshot.next());
 }
 
 /// Like above, for streams that must be opened first.

@@ -189,3 +189,16 @@ async fn lists_can_be_filtered_and_sorted_by_revision() {
     let rest = list().created_before(revisions[3]).after_key("/t/1").newest_first().await.unwrap();
     assert_eq!(keys(&rest), ["/t/2", "/t/3"]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_limited_list_says_whether_there_is_more() {
+    let server = TestServer::start().await;
+    let client = server.client();
+    client.put_all(["a", "a/1", "a/2", "b"].map(|key| (key, ""))).await.unwrap();
+    for (segment, limit, pairs, has_more) in
+        [("a", 1, 1, true), ("a", 2, 2, true), ("a", 3, 3, false), ("a", 4, 3, false), ("b", 1, 1, false)]
+    {
+        let list = client.list(KeyRange::segment(segment)).page_entries(1).limit(limit).await.unwrap();
+        assert_eq!((list.pairs().len(), list.has_more()), (pairs, has_more), "{limit} of {segment}");
+    }
+}

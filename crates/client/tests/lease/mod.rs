@@ -256,7 +256,7 @@ fn a_separate_runtime_renews_leases() {
     let own = runtime(tokio::runtime::Builder::new_multi_thread().worker_threads(1));
     let programs = runtime(&mut tokio::runtime::Builder::new_current_thread());
     let server = own.block_on(TestServer::start());
-    let client = server.builder().lease_runtime(own.handle().clone()).build().unwrap();
+    let client = server.builder().runtime(own.handle().clone()).build().unwrap();
     let lease = programs.block_on(client.lease(Duration::from_secs(5)).into_future()).unwrap();
     let mut changes = lease.changes();
     let renewed = async {

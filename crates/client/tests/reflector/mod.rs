@@ -66,13 +66,12 @@ fn apply(has: &mut BTreeMap<String, String>, changes: &Changes) {
 async fn list_then_watch_misses_and_repeats_nothing() {
     let member = TestServer::of_cluster(1).await;
     let client = member.other_network().client();
-    for n in 0..25 {
+    for n in 0..125 {
         member.put(&format!("/a/{n:02}"), "1").await;
     }
     let newest = member.put("/b", "not in it").await;
-    let (list, mut watch) =
-        soon(client.list_then_watch(KeyRange::prefix("/a/")).page_entries(10).into_future()).await.unwrap();
-    assert_eq!((list.pairs().len(), list.revision()), (25, newest));
+    let (list, mut watch) = soon(client.list_then_watch(KeyRange::prefix("/a/")).into_future()).await.unwrap();
+    assert_eq!((list.pairs().len(), list.revision()), (125, newest));
     assert_eq!(watch.position(), Some(newest));
     member.put("/a/00", "2").await;
     member.delete("/a/01").await;

@@ -10,11 +10,12 @@ use stentor_harness::in_process::TestCluster;
 use crate::harness::{Route, TestListener, over};
 
 #[tokio::test(start_paused = true)]
-async fn errors_of_connections_are_the_source() {
+async fn errors_of_connections_are_kept_and_reported_once() {
     let refuse = |_| std::future::ready(Err::<tokio::io::DuplexStream, _>(io::ErrorKind::PermissionDenied.into()));
     let client = Client::builder(["a:1", "b:1"]).connector(refuse).build().unwrap();
     let error = client.get("k").await.unwrap_err();
-    let source = error.source().and_then(|source| source.downcast_ref::<io::Error>());
+    assert!(error.source().is_none() && error.to_string().contains("permission denied"), "{error}");
+    let source = error.reason().and_then(|source| source.downcast_ref::<io::Error>());
     assert_eq!(source.map(io::Error::kind), Some(io::ErrorKind::PermissionDenied), "{error:?}");
 }
 

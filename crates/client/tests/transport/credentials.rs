@@ -263,7 +263,7 @@ async fn failing_credential_sources_are_retried_until_the_deadline() {
     let error = client.get("k").await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     assert!(error.to_string().contains("the vault is sealed"), "{error}");
-    assert_eq!(std::error::Error::source(&error).unwrap().to_string(), "the vault is sealed");
+    assert_eq!(error.reason().unwrap().to_string(), "the vault is sealed");
     assert!(vault.asked.load(Ordering::Relaxed) > 3);
     let waiting = tokio::spawn(async move { get(&client).await });
     tokio::task::yield_now().await;

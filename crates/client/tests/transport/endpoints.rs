@@ -2,8 +2,7 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, mpsc};
-use std::task::{Context, Waker};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use prost::Message as _;
@@ -61,7 +60,7 @@ async fn huge_timeouts_mean_no_limit() {
     let forever = Duration::MAX;
     let backoff = Backoff::default().first(forever).longest(forever);
     let builder = server.builder().call_timeout(forever).try_timeout(forever).connect_timeout(forever).backoff(backoff);
-    let builder = builder.keep_alive(forever, forever).sync_endpoints_every(forever).rebalance(forever);
+    let builder = builder.keep_alive(forever, forever).sync_endpoints_every(forever);
     let client = soon(builder.connect()).await.unwrap();
     let mut events = client.watch(KeyRange::key("k")).ready_timeout(forever).await.unwrap().into_events();
     soon(client.put("k", "v")).await.unwrap();
@@ -202,38 +201,6 @@ async fn outages_are_visible_in_status_events_and_counters() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn streams_return_to_a_recovered_endpoint_without_losing_events() {
-    const WATCHES: usize = 300; // More than one stream takes.
-    let server = TestServer::start().await;
-    server.open("a:1");
-    let client = server.by_address(&["a:1", "b:1"]).rebalance(Duration::from_secs(10)).build().unwrap();
-    let mut watches = Vec::new();
-    for _ in 0..WATCHES {
-        watches.push(client.watch(KeyRange::key("k")).await.unwrap().into_events());
-    }
-    assert_eq!(streams(&client), [("a:1".to_owned(), 2), ("b:1".to_owned(), 0)]);
-    client.put("k", "0").await.unwrap();
-    server.open("b:1");
-    // Writes continuously in the meantime.
-    let mut written = 0;
-    let even = [("a:1".to_owned(), 1), ("b:1".to_owned(), 1)];
-    while streams(&client) != even {
-        assert!(written < 1000, "the streams stay where they are: {:?}", streams(&client));
-        written += 1;
-        client.put("k", written.to_string()).await.unwrap();
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-    client.put("k", "end").await.unwrap();
-    for watch in &mut watches {
-        for expected in 0..=written {
-            assert_eq!(next(watch).await, expected.to_string());
-        }
-        assert_eq!(next(watch).await, "end");
-    }
-    assert_eq!(streams(&client), even);
-}
-
-#[tokio::test(start_paused = true)]
 async fn a_hanging_write_marks_its_endpoint() {
     let server = TestServer::start().await;
     for (timeout_s, in_trouble) in [(1, false), (5, true)] {
@@ -267,7 +234,8 @@ async fn a_proxy_without_a_backend_is_avoided_until_it_recovers() {
     failed(client.put("k", "3").await, ErrorKind::Unavailable);
     has_member.store(true, Ordering::Relaxed);
     client.get("k").await.unwrap();
-    let events = told.events.lock().unwrap();
+    let mut events = told.events.lock().unwrap();
+    events.retain(|event| !matches!(event, ClientEvent::Reconnected { .. }));
     let [ClientEvent::EndpointDown { .. }, ClientEvent::EndpointUp { .. }] = &events[..] else { panic!("{events:?}") };
 }
 
@@ -285,49 +253,4 @@ async fn a_client_that_waits_for_answers_tries_another_endpoint_after_a_slow_fai
     let client = client.call_timeout(Duration::from_secs(5)).wait_for_answers().build().unwrap();
     client.set_endpoints(["a:1", "b:1"]).unwrap();
     assert_eq!(soon(client.get("k")).await.unwrap(), None);
-}
-
-#[test]
-fn endpoints_are_probed_after_the_probers_runtime_ends() {
-    let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
-    let has_leader = Arc::new(AtomicBool::new(false));
-    let asked_of = has_leader.clone();
-    let client = scripted::client(move |asked| match asked_of.load(Ordering::Relaxed) {
-        leader if asked.path.ends_with("/Status") => {
-            Ok(StatusResponse { leader: leader.into(), ..StatusResponse::default() }.encode_to_vec())
-        }
-        true => Ok(RangeResponse::default().encode_to_vec()),
-        false => Err(EtcdError::NoLeader.into()),
-    });
-    let client = client.build().unwrap();
-    failed(runtime().block_on(async { client.get("k").await }), ErrorKind::Unavailable);
-    has_leader.store(true, Ordering::Relaxed);
-    assert_eq!(runtime().block_on(async { client.get("k").await }).unwrap(), None);
-}
-
-#[test]
-fn a_call_does_not_spin_while_its_runtime_shuts_down() {
-    let client = scripted::client(|_| Err(EtcdError::NoLeader.into())).build().unwrap();
-    let first = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
-    failed(first.block_on(async { client.get("k").await }), ErrorKind::Unavailable);
-    drop(first);
-
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-    let (reports, reported) = mpsc::channel();
-    let (shutdown, shutting_down) = mpsc::channel();
-    runtime.spawn(async move {
-        // Blocks, so that the task is still running when the runtime no longer accepts tasks.
-        reports.send(()).unwrap();
-        shutting_down.recv().unwrap();
-        while !tokio::spawn(std::future::pending::<()>()).is_finished() {
-            std::thread::yield_now();
-        }
-        let mut call = std::pin::pin!(async { client.get("k").await });
-        let _ = call.as_mut().poll(&mut Context::from_waker(Waker::noop()));
-        reports.send(()).unwrap();
-    });
-    reported.recv().unwrap();
-    runtime.shutdown_background();
-    shutdown.send(()).unwrap();
-    reported.recv_timeout(TIMEOUT).expect("the call has not yielded");
 }

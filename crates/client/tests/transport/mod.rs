@@ -1,6 +1,7 @@
 //! Tests of endpoints, credentials, pings and TLS.
 
 mod causes;
+mod clusters;
 mod credentials;
 mod endpoints;
 mod monotonic;
@@ -9,7 +10,9 @@ mod panics;
 mod pings;
 pub(crate) mod scripted;
 mod silent;
+mod slow;
 #[cfg(all(feature = "tls-ring", feature = "tls-native-roots", feature = "rustls-0_23", feature = "dangerous"))]
 mod tls;
+mod topologies;
 mod user_agent;
 mod version;

@@ -104,7 +104,7 @@ async fn servers_with_another_authority_or_name_are_refused() {
     let error = scene.connect(Tls::new().ca_pem(Authority::new().pem)).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Tls, "{error}");
     assert!(error.to_string().contains("UnknownIssuer") && !error.is_retryable(), "{error}");
-    assert!(std::error::Error::source(&error).is_some_and(|source| source.is::<rustls::Error>()), "{error:?}");
+    assert!(error.reason().is_some_and(|source| source.is::<rustls::Error>()), "{error:?}");
     let error = scene.call(scene.trust().server_name("b")).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Tls, "{error}");
     // The address doesn't match the name in the certificate.
@@ -290,9 +290,9 @@ async fn raw_connections_use_the_same_tls_settings() {
     let me = clients.sign("me", &[]);
     let known = connect(scene.trust().identity_pem(me.certificate, me.key)).await.unwrap();
     let put = PutRequest { key: "k".into(), value: "v".into(), ..PutRequest::default() };
-    known.kv().put(put).await.unwrap();
+    known.call(put).await.unwrap();
     let get = || RangeRequest { key: "k".into(), ..RangeRequest::default() };
-    assert_eq!(known.kv().range(get()).await.unwrap().kvs[0].value, "v");
+    assert_eq!(known.call(get()).await.unwrap().kvs[0].value, "v");
     let error = connect(Tls::new().ca_pem(Authority::new().pem)).await.unwrap_err();
     assert!(matches!(error, raw::Error::Tls { .. }), "{error}");
     // The server refuses the client certificate after the handshake.
@@ -324,7 +324,7 @@ fn invalid_tls_settings_are_refused_when_building() {
         assert!(error.to_string().contains(word), "{word}: {error}");
     }
     let missing = build(Tls::new().ca_file("/nonexistent/ca.pem"));
-    assert!(std::error::Error::source(&missing).is_some_and(|source| source.is::<std::io::Error>()), "{missing:?}");
+    assert!(missing.reason().is_some_and(|source| source.is::<std::io::Error>()), "{missing:?}");
     assert_eq!(build(trusting().server_name("no name")).kind(), ErrorKind::InvalidEndpoint);
 }
 

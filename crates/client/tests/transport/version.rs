@@ -82,6 +82,9 @@ async fn failed_version_requests_are_retried() {
                 Some(RequestUnion::ProgressRequest(_)) => {
                     WatchResponse { header: header(6), watch_id: -1, ..WatchResponse::default() }
                 }
+                Some(RequestUnion::CreateRequest(ping)) if ping.key == ping.range_end => {
+                    WatchResponse { created: true, canceled: true, watch_id: -1, ..WatchResponse::default() }
+                }
                 _ => WatchResponse { header: header(5), created: true, ..WatchResponse::default() },
             };
             return Ok(scripted::frames([response]));

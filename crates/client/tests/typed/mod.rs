@@ -1,8 +1,8 @@
 //! Tests of collections with typed values.
 
 mod controller;
+mod unknown;
 
-use std::error::Error as _;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -195,12 +195,12 @@ async fn values_that_cannot_be_encoded_are_refused() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn all_writes_keep_unknown_fields() {
+async fn all_writes_but_put_keep_unknown_fields() {
     let server = TestServer::start().await;
     let jobs = jobs(&server);
     let has = async |runs: u32| {
         let stored = jobs.get("a").await.unwrap().unwrap();
-        assert_eq!(stored.pair().value_str().unwrap(), format!(r#"{{"owner":"a","command":"tar","runs":{runs}}}"#));
+        assert_eq!(stored.pair().value_str().unwrap(), format!(r#"{{"command":"tar","runs":{runs},"owner":"a"}}"#));
         stored
     };
     server.put("/jobs/a", r#"{"owner":"a","command":"tar","runs":0}"#).await;
@@ -209,19 +209,28 @@ async fn all_writes_keep_unknown_fields() {
     jobs.update_or_insert("a", |_| job("tar", 2)).await.unwrap();
     has(2).await;
     let lease = lease(&server).await;
-    jobs.with_lease(lease).put("a", &job("tar", 3)).await.unwrap();
+    jobs.with_lease(lease).update("a", |job| job.runs = 3).await.unwrap();
     let read = has(3).await;
     assert!(jobs.replace(&read, &job("tar", 4)).await.unwrap().is_some());
     assert_eq!(jobs.replace(&read, &job("tar", 5)).await.unwrap(), None);
     assert_eq!(has(4).await.pair().lease(), Some(lease));
 
-    jobs.overwrite("a", &job("tar", 6)).await.unwrap();
+    jobs.put("a", &job("tar", 6)).await.unwrap();
     assert_eq!(jobs.get("a").await.unwrap().unwrap().pair().value_str(), Some(r#"{"command":"tar","runs":6}"#));
 
     // A put repairs an invalid value.
     server.put("/jobs/a", "{").await;
     let error = jobs.get("a").await.unwrap_err();
-    assert!(error.source().unwrap().source().unwrap().is::<serde_json::Error>(), "{error:?}");
+    assert!(
+        error
+            .reason()
+            .unwrap()
+            .downcast_ref::<stentor_client::DecodeError>()
+            .unwrap()
+            .reason()
+            .is::<serde_json::Error>(),
+        "{error:?}"
+    );
     jobs.put("a", &job("tar", 7)).await.unwrap();
     assert_eq!(jobs.get("a").await.unwrap().unwrap().runs, 7);
 }
@@ -231,7 +240,7 @@ async fn fenced_writes_end_with_the_leadership() {
     let server = TestServer::start().await;
     let leadership = server.client().namespaced("/other/").election("leader").campaign("").await.unwrap();
     let jobs = jobs(&server).fenced(&leadership);
-    jobs.overwrite("a", &job("tar", 0)).await.unwrap();
+    jobs.put("a", &job("tar", 0)).await.unwrap();
     assert!(jobs.delete("a").await.unwrap() && !jobs.delete("a").await.unwrap());
     let created = jobs.create("a", &job("tar", 0)).await.unwrap();
     assert_eq!(created, Revision::new(server.revision()));
@@ -241,7 +250,6 @@ async fn fenced_writes_end_with_the_leadership() {
     let lost = server.delete(&format!("/other/{}", leadership.key().escape_ascii())).await;
     let new = job("late", 2);
     failed(jobs.put("a", &new).await, ErrorKind::LeaseLost);
-    failed(jobs.overwrite("a", &new).await, ErrorKind::LeaseLost);
     failed(jobs.create("b", &new).await, ErrorKind::LeaseLost);
     failed(jobs.replace(&read, &new).await, ErrorKind::LeaseLost);
     failed(jobs.update("a", |job| job.runs += 1).await, ErrorKind::LeaseLost);

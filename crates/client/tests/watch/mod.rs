@@ -135,23 +135,22 @@ async fn a_stream_without_a_final_status_counts_as_interrupted() {
 
 /// Several runtimes may share a client, for example in the tests of a program.
 #[test]
-fn a_client_can_watch_from_several_runtimes() {
-    let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
+fn watches_end_with_the_runtime_that_owns_the_client_and_no_other() {
+    let runtime = || tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let client = member(|request, _| match request {
         RequestUnion::CreateRequest(_) => created(),
         _ => Ok(Vec::new()),
     });
-    let client = client.build().unwrap();
-    let first = runtime();
-    let mut old = first.block_on(client.watch(KeyRange::key("k")).into_future()).unwrap();
-    drop(first);
+    let owner = runtime();
+    let client = client.runtime(owner.handle().clone()).call_timeout(None).build().unwrap();
+    let mut first = runtime().block_on(client.watch(KeyRange::key("k")).into_future()).unwrap();
+    runtime().block_on(client.get("k").into_future()).unwrap();
+    assert_eq!(client.status().watchers, 1);
+    drop(owner);
     runtime().block_on(async {
-        let new = client.watch(KeyRange::key("k")).await.unwrap();
-        failed(old.next().await.unwrap(), ErrorKind::Closed);
-        assert_eq!(client.status().watchers, 1);
-        client.close().await.unwrap();
-        drop(new);
+        failed(first.next().await.unwrap(), ErrorKind::Closed);
         failed(client.watch(KeyRange::key("k")).await, ErrorKind::Closed);
+        failed(client.get("k").await, ErrorKind::Closed);
     });
 }
 

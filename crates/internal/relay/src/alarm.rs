@@ -9,6 +9,7 @@ use futures::future::BoxFuture;
 use stentor_client::ErrorKind;
 use stentor_client::admin::AlarmKind;
 use stentor_proto::EtcdError;
+use stentor_proto::etcdserverpb::StatusRequest;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
@@ -84,7 +85,7 @@ async fn is_fenced(relay: &Relay, was_fenced: bool) -> Option<bool> {
     let (client, node) = (relay.source().client(), relay.node());
     let is_refusal = |kind| matches!(kind, ErrorKind::PermissionDenied | ErrorKind::Unauthenticated);
     // etcd writes a log entry to list alarms, but not for its status. That may be outdated, however.
-    let is_in_status = match client.pooled_status().await {
+    let is_in_status = match client.pooled_read(StatusRequest {}).await {
         Ok(status) => {
             let has_alarm = status.errors.iter().any(|error| error.contains("CORRUPT"));
             if !has_alarm && !was_fenced && status.leader != 0 {

@@ -1,6 +1,7 @@
 //! Programs that watch keys, and record what they receive.
 
 use std::ops::Range;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use stentor_checks::log::Pair;
@@ -207,11 +208,17 @@ pub(crate) async fn run(
     mut random: Random,
 ) -> turmoil::Result {
     let members = world.lock().hosts.len();
-    let client = Client::builder(watched.map(member::endpoint))
-        .seed(random.next())
-        .connector(|endpoint: Endpoint| async move { TcpStream::connect(endpoint.to_string()).await })
-        .metrics(world.lock().client_counters.clone())
-        .build()?;
+    let endpoints: Vec<_> = watched.map(member::endpoint).collect();
+    // One client has a single address, whose connections go to the members in turn.
+    let builder = if number == 0 {
+        let turn = AtomicUsize::new(0);
+        Client::builder(["balancer:2379"]).connector(move |_| {
+            TcpStream::connect(endpoints[turn.fetch_add(1, Ordering::Relaxed) % endpoints.len()].clone())
+        })
+    } else {
+        Client::builder(endpoints).connector(|endpoint: Endpoint| TcpStream::connect(endpoint.to_string()))
+    };
+    let client = builder.seed(random.next()).metrics(world.lock().client_counters.clone()).build()?;
     for slot in 0..slots {
         tokio::spawn(follow(world.clone(), client.clone(), number, slot, random.fork()));
     }

@@ -6,8 +6,9 @@ use futures::FutureExt as _;
 use futures::future::{LocalBoxFuture, join_all};
 use stentor_client::raw::{Client, Error};
 use stentor_proto::EtcdError;
-use stentor_proto::etcdserverpb::{Member, StatusResponse};
-use stentor_proto::introspectionpb::{CertificateFile, DiagnosticsResponse};
+use stentor_proto::etcdserverpb::{AuthStatusRequest, Member, MemberListRequest, StatusRequest, StatusResponse};
+use stentor_proto::introspectionpb::{CertificateFile, DiagnosticsRequest, DiagnosticsResponse, ReplicationRequest};
+use stentor_proto::relaypb;
 use stentor_proto::relaypb::status_response::State;
 
 use crate::cmd::health::{self, is_on_journal};
@@ -151,21 +152,21 @@ fn examine<'a>(session: &'a Session, endpoint: &'a str) -> LocalBoxFuture<'a, Se
 async fn ask(client: &Client, endpoint: &str) -> Server {
     let timed = async {
         let before = unix_ms(SystemTime::now());
-        (client.introspection().diagnostics().await, (before, unix_ms(SystemTime::now())))
+        (client.call(DiagnosticsRequest {}).await, (before, unix_ms(SystemTime::now())))
     };
     let ((diagnostics, asked_unix_ms), status, relay, list, details, (_, illness)) = tokio::join!(
         timed,
-        client.maintenance().status(),
-        client.relay().status(),
-        client.cluster().member_list(false),
-        client.introspection().member_details(),
+        client.call(StatusRequest {}),
+        client.call(relaypb::StatusRequest {}),
+        client.call(MemberListRequest { linearizable: false }),
+        client.call(ReplicationRequest { details: true }),
         health::probe(client),
     );
     let (mut diagnostics, status) = (diagnostics.map_err(reason), status.map_err(reason));
     let is_relay = relay.is_ok_and(|relay| relay.state() != State::Promoted);
     if let (true, Ok(own)) = (is_relay, &mut diagnostics) {
         // A relay leaves authentication to its source.
-        match client.auth().status().await {
+        match client.call(AuthStatusRequest {}).await {
             Ok(source) => own.auth_enabled = source.enabled,
             Err(error) => diagnostics = Err(reason(error)),
         }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
 use stentor_client::raw::{Client, Error};
 use stentor_etcd_snapshot::KineKeys;
-use stentor_proto::etcdserverpb::{RangeRequest, RangeResponse};
+use stentor_proto::etcdserverpb::{MemberListRequest, RangeRequest, RangeResponse};
 use tokio::time::timeout;
 
 use crate::failure::{Exit, Failure, Result};
@@ -19,14 +19,14 @@ const END: &str = "\u{10ffff}";
 
 /// Returns whether the server says that it is kine.
 pub(super) async fn is_kine(client: &Client, session: &Session) -> bool {
-    let list = timeout(session.command_timeout, client.cluster().member_list(false)).await;
+    let list = timeout(session.command_timeout, client.call(MemberListRequest { linearizable: false })).await;
     matches!(list, Ok(Ok(list)) if matches!(&list.members[..], [member] if member.name == "kine" && member.id == 0))
 }
 
 /// Returns a snapshot of all keys at kine's current revision, with its hash. The command timeout applies to each page.
 pub(super) async fn snapshot(client: &Client, session: &Session) -> Result<Bytes> {
     let range = async |request| {
-        let response = timeout(session.command_timeout, client.kv().range(request)).await;
+        let response = timeout(session.command_timeout, client.call(request)).await;
         response.unwrap_or(Err(Error::DeadlineExceeded))
     };
     let count = || RangeRequest { key: "\0".into(), range_end: "\0".into(), count_only: true, ..Default::default() };

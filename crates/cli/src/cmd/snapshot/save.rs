@@ -7,8 +7,9 @@ use std::path::Path;
 
 use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
-use stentor_client::raw::{Error, SnapshotStream};
+use stentor_client::raw::{Error, Responses};
 use stentor_mvcc::snapshot::Uncached;
+use stentor_proto::etcdserverpb::SnapshotResponse;
 use stentor_proto::etcdserverpb::SnapshotResponse;
 use tokio::sync::mpsc;
 
@@ -91,7 +92,7 @@ async fn fetch(out: File, unwritten: impl Fn(io::Error) -> Failure, session: &Se
 /// A snapshot that is being received, with a progress bar.
 struct Download {
     /// Missing if `first` is the whole snapshot.
-    stream: Option<SnapshotStream>,
+    stream: Option<Responses<SnapshotResponse>>,
     first: Option<SnapshotResponse>,
     version: String,
     received: u64,
@@ -103,7 +104,7 @@ impl Download {
     async fn start(session: &Session) -> Result<Download> {
         let client = session.connect().await?;
         let begun = tokio::time::timeout(session.command_timeout, async {
-            let mut stream = client.maintenance().snapshot().await?;
+            let mut stream = client.snapshot().await?;
             let first = stream.next().await?;
             Ok::<_, Error>((stream, first))
         });

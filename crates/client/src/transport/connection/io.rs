@@ -15,6 +15,7 @@ use tonic::Status;
 use crate::endpoint::Endpoint;
 use crate::fault::Fault;
 use crate::reason::Reason;
+use crate::transport::activity::Activity;
 use crate::transport::connection::keepalive::{ConnectionPings, GoawayScanner};
 use crate::transport::connection::preface::{ServerPreface, Unusable};
 use crate::transport::observe::{ClientEvent, Counter, Observer};
@@ -40,7 +41,7 @@ pub(crate) struct DialHistory {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct IoState {
     status: watch::Sender<IoStatus>,
-    last_received: Arc<Mutex<Option<Instant>>>,
+    received: Activity,
 }
 
 #[derive(Debug, Default)]
@@ -66,13 +67,13 @@ impl IoState {
 
     /// Returns when the host last sent anything, including the end of the stream; `None` if it never did.
     pub(crate) fn last_received(&self) -> Option<Instant> {
-        *self.last_received.lock().unwrap_or_else(PoisonError::into_inner)
+        self.received.last()
     }
 
     /// Records the result of a read. Timeouts are no sign of life.
     fn received(&self, read: &io::Result<()>) {
         if read.as_ref().map_or_else(|error| error.kind() == io::ErrorKind::ConnectionReset, |()| true) {
-            *self.last_received.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+            self.received.record();
         }
     }
 

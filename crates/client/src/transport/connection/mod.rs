@@ -18,6 +18,8 @@ mod resolver;
 mod tls;
 
 use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use tokio::time::Instant;
 use tonic::Status;
@@ -66,12 +68,20 @@ pub(crate) struct Connection {
     pub(super) purpose: Purpose,
     /// Number of the connection among those for the same purpose.
     pub(super) number: u64,
+    /// Id of the member that answered first.
+    pub(super) member: Arc<OnceLock<u64>>,
+    /// Set when the connection or its member has proved unhealthy.
+    pub(super) failed: Arc<AtomicBool>,
 }
 
 impl Connection {
     /// Classifies the status of a call on this connection.
     pub(crate) fn fault(&self, status: &Status) -> Fault {
         self.refusal.fault(status, &self.endpoint)
+    }
+
+    pub(super) fn has_failed(&self) -> bool {
+        self.failed.load(Ordering::Relaxed)
     }
 
     /// Returns when the server last gave a sign of life on this connection.

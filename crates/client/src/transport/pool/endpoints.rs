@@ -19,17 +19,8 @@ pub(super) struct Endpoints {
 
 pub(super) struct PooledEndpoint {
     pub(super) endpoint: Endpoint,
-    slots: Slots,
-}
-
-/// Connections by [`Purpose`].
-#[derive(Default)]
-struct Slots {
-    call: Slot,
-    bulk: Slot,
-    watch: Slot,
-    lease: Slot,
-    waiting: Slot,
+    /// Connections by [`Purpose`].
+    slots: [Slot; 5],
 }
 
 /// The connection of one purpose to one endpoint.
@@ -79,12 +70,13 @@ impl PooledEndpoint {
     }
 
     pub(super) fn slot(&self, purpose: Purpose) -> &Slot {
-        match purpose {
-            Purpose::Call => &self.slots.call,
-            Purpose::Bulk => &self.slots.bulk,
-            Purpose::Watch => &self.slots.watch,
-            Purpose::Lease => &self.slots.lease,
-            Purpose::Waiting => &self.slots.waiting,
+        &self.slots[purpose as usize]
+    }
+
+    /// Discards the connections that may lead to a member; all of them if it is unknown.
+    pub(super) fn leave(&self, member: Option<&u64>) {
+        for slot in &self.slots {
+            slot.connection.discard(|held| held.member.get().zip(member).is_none_or(|(held, member)| held == member));
         }
     }
 }

@@ -27,8 +27,6 @@ struct EndpointHealth {
     healthy_since: Option<Instant>,
     /// Last failure and its time, kept after recovery.
     last_problem: Option<(EndpointProblem, Instant)>,
-    /// Number of times it became usable, including when it was added.
-    arrivals: u64,
 }
 
 /// Time without failures after which the next one counts as the first.
@@ -70,7 +68,6 @@ impl Health {
             has_prober: false,
             healthy_since: None,
             last_problem: None,
-            arrivals: 1,
         };
         self.members.insert(index, member);
     }
@@ -90,9 +87,9 @@ impl Health {
         usable
     }
 
-    /// Returns the usable endpoints, and how often each one has recovered.
-    pub(crate) fn usable(&self) -> impl Iterator<Item = (usize, u64)> {
-        self.members.iter().filter(|(_, member)| member.is_usable()).map(|(index, member)| (*index, member.arrivals))
+    /// Returns the usable endpoints.
+    pub(crate) fn usable(&self) -> impl Iterator<Item = usize> {
+        self.members.iter().filter(|(_, member)| member.is_usable()).map(|(index, _)| *index)
     }
 
     /// Records a failed call.
@@ -119,28 +116,18 @@ impl Health {
         !member.has_prober
     }
 
-    /// Records that a prober stopped before the endpoint recovered.
-    pub(crate) fn lost_prober(&mut self, index: usize) {
-        if let Some(member) = self.members.get_mut(&index) {
-            member.has_prober = false;
-        }
-    }
-
-    /// Returns a failed endpoint without a prober, and records that it has one now.
-    pub(crate) fn needs_prober(&mut self) -> Option<usize> {
-        let (index, member) = self.members.iter_mut().find(|(_, member)| !member.is_usable() && !member.has_prober)?;
-        member.has_prober = true;
-        Some(*index)
-    }
-
     /// Records an answered call. Returns true if the endpoint was unhealthy before.
     pub(crate) fn succeeded(&mut self, index: usize, now: Instant) -> bool {
         let Some(member) = self.members.get_mut(&index) else { return false };
         member.healthy_since.get_or_insert(now);
         let was_troubled = !member.is_usable();
         member.condition = Condition::Usable;
-        member.arrivals += u64::from(was_troubled);
         was_troubled
+    }
+
+    /// Returns true or false, at random.
+    pub(crate) fn toss(&mut self) -> bool {
+        self.random.next().is_multiple_of(2)
     }
 
     /// Returns the delay before the next probe.
@@ -247,7 +234,7 @@ mod tests {
         assert!(health.ends_probing(0));
         health.failed(2, down(), Instant::now());
         health.succeeded(2, Instant::now());
-        assert_eq!(health.usable().collect::<Vec<_>>(), [(1, 1), (2, 2)]);
+        assert_eq!(health.usable().collect::<Vec<_>>(), [1, 2]);
         assert_eq!(health.last_problem(2).map(|(problem, _)| problem), Some(&down()));
     }
 

@@ -1,28 +1,31 @@
 //! Chooses an endpoint, and holds the connections to all of them.
 //!
-//! Health is derived from the results of calls. A failed endpoint is contacted only by its prober until it recovers.
+//! Health belongs to a connection and the member behind it, since one endpoint may lead to many members. A connection
+//! that fails is discarded, and only the prober contacts its endpoint until a new one has reached a healthy member.
 //!
 //! | module | purpose |
 //! |---|---|
 //! | `health` | the health of each endpoint, and the choice between them; free of I/O |
 //! | `endpoints` | the endpoints and their connections |
+//! | `identity` | the cluster to which the client belongs; free of I/O |
+//! | `probe` | asks a member who it is, and whether it can serve |
 //! | `survey` | asks the endpoints why a call gets no answer |
 
 mod endpoints;
 mod health;
+mod identity;
+mod probe;
 mod survey;
 
 use std::fmt;
-use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use stentor_proto::etcdserverpb::{StatusRequest, StatusResponse};
-use tokio::runtime::Handle;
+use stentor_proto::etcdserverpb::ResponseHeader;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
-use tonic::Request;
 use tracing::Instrument as _;
 
 use crate::endpoint::{Endpoint, InvalidEndpoint};
@@ -30,13 +33,14 @@ use crate::error::{Error, ErrorKind};
 use crate::fault::{EndpointProblem, Fault, Reaction};
 use crate::transport::backoff::Backoff;
 use crate::transport::connection::{Connection, DialOptions, Dialed, Purpose};
-use crate::transport::grpc;
 use crate::transport::observe::{ClientEvent, Observer};
 use crate::transport::pool::endpoints::{Endpoints, PooledEndpoint};
 use crate::transport::pool::health::{Failed, Health};
+use crate::transport::pool::identity::{Identity, Origin};
 use crate::transport::pool::survey::{Survey, summary};
-use crate::transport::race::{HEAD_START, first_of};
+use crate::transport::race::{HEAD_START, first_of, staggered};
 use crate::transport::random::Random;
+use crate::transport::runtime::Owner;
 use crate::transport::spans;
 use crate::transport::token::Token;
 
@@ -49,19 +53,21 @@ pub(crate) struct PoolOptions {
     pub(crate) endpoints: Vec<Endpoint>,
     pub(crate) dial: DialOptions,
     pub(crate) backoff: Backoff,
-    /// Maximum time of one attempt.
+    /// Time without any data after which a call counts as silent.
     pub(crate) try_timeout: Duration,
     pub(crate) observer: Observer,
-    /// Runtime for lease connections; `None` for the one on which they are opened.
-    pub(crate) lease_runtime: Option<Handle>,
+    pub(crate) owner: Owner,
 }
 
+/// Lock order: `members`, `health`, the slot of a connection. The other locks are held alone.
 struct Inner {
     members: Mutex<Endpoints>,
     dial: DialOptions,
     try_timeout: Duration,
     observer: Observer,
-    lease_runtime: Option<Handle>,
+    owner: Owner,
+    identity: Mutex<Identity>,
+    is_behind_proxy: AtomicBool,
     health: Mutex<Health>,
     /// Incremented when an endpoint recovers or the endpoints change.
     recoveries: watch::Sender<u64>,
@@ -77,17 +83,12 @@ struct Inner {
 /// Time without any usable member of the reported ones before the program's endpoints are tried again.
 const RETRY_ORIGINALS_AFTER: Duration = Duration::from_secs(10);
 
-/// Preferences for the endpoint of a connection.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Route {
-    pub(crate) prefer: Option<usize>,
-    pub(crate) avoid: Option<usize>,
-}
+/// Number of members that the client expects behind an only endpoint.
+const USUAL_MEMBERS: usize = 3;
 
 /// Preference for an endpoint, best first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Rank {
-    Preferred,
     Usual,
     /// A connection to this endpoint is already being opened for other calls, so it may be unreachable.
     Awaited,
@@ -106,7 +107,9 @@ impl Pool {
             dial: options.dial,
             try_timeout: options.try_timeout,
             observer: options.observer,
-            lease_runtime: options.lease_runtime,
+            owner: options.owner,
+            identity: Mutex::default(),
+            is_behind_proxy: AtomicBool::new(false),
             health: Mutex::new(health),
             recoveries: watch::Sender::new(0),
             distrust: watch::Sender::new(0),
@@ -128,6 +131,20 @@ impl Pool {
 
     pub(crate) fn try_timeout(&self) -> Duration {
         self.0.try_timeout
+    }
+
+    /// Returns how long to wait for a member that may be merely busy, after `patience` was not enough.
+    pub(crate) fn more_patience(&self, patience: Duration) -> Duration {
+        (patience * 2).min(self.0.try_timeout * 4)
+    }
+
+    pub(crate) fn owner(&self) -> &Owner {
+        &self.0.owner
+    }
+
+    /// Returns the number of endpoints.
+    pub(crate) fn len(&self) -> usize {
+        self.0.members().known.len()
     }
 
     /// Returns the endpoints with their numbers.
@@ -180,14 +197,11 @@ impl Pool {
     /// Returns a connection to a usable endpoint. If one is slow, others are tried in parallel. Waits while all
     /// endpoints are unhealthy, so callers need a deadline. Cancel safe: an attempt to connect continues in the
     /// background.
-    pub(crate) async fn connection(&self, purpose: Purpose, route: Route) -> Connection {
+    pub(crate) async fn connection(&self, purpose: Purpose, avoid: Option<usize>) -> Connection {
         let mut recoveries = self.0.recoveries.subscribe();
         loop {
             recoveries.mark_unchanged();
-            // Collected first: a runtime that is shutting down drops each new prober at once.
-            let unprobed: Vec<_> = std::iter::from_fn(|| self.endpoint_without_prober()).collect();
-            unprobed.into_iter().for_each(|index| self.start_prober(index));
-            let candidates = self.0.candidates(purpose, route);
+            let candidates = self.0.candidates(purpose, avoid);
             if let Some(connection) = candidates.first().and_then(|&index| self.0.open_connection(index, purpose)) {
                 return connection;
             }
@@ -204,8 +218,8 @@ impl Pool {
     /// Waits until an etcd-compatible server has answered. Cancel safe.
     pub(crate) async fn answers(&self) {
         loop {
-            let connection = self.connection(Purpose::Call, Route::default()).await;
-            match self.0.status(&connection).await {
+            let connection = self.connection(Purpose::Call, None).await;
+            match self.status(&connection, self.0.try_timeout).await {
                 Ok(_) => return self.succeeded(&connection),
                 Err(problem) => self.failed(&connection, problem),
             }
@@ -219,9 +233,14 @@ impl Pool {
 
     /// Returns a pool with the same options and token for a single endpoint.
     pub(crate) fn for_endpoint(&self, endpoint: Endpoint, backoff: Backoff, random: Random) -> Pool {
-        let (dial, try_timeout, observer) = (self.0.dial.clone(), self.0.try_timeout, self.0.observer.clone());
-        let (endpoints, lease_runtime) = (vec![endpoint], self.0.lease_runtime.clone());
-        let options = PoolOptions { endpoints, dial, backoff, try_timeout, observer, lease_runtime };
+        let options = PoolOptions {
+            endpoints: vec![endpoint],
+            dial: self.0.dial.clone(),
+            backoff,
+            try_timeout: self.0.try_timeout,
+            observer: self.0.observer.clone(),
+            owner: self.0.owner.clone(),
+        };
         Pool::with_token(options, random, self.0.token.clone())
     }
 
@@ -230,13 +249,60 @@ impl Pool {
         self.0.recovered(connection.index);
     }
 
-    /// Records a failure that indicates a problem with the endpoint.
+    /// Records the failure of a call. A passed deadline says nothing about the member, since it may have been short.
+    pub(crate) fn report(&self, connection: &Connection, fault: &Fault) {
+        if let Reaction::RetryElsewhere(Some(problem)) = fault.reaction()
+            && !matches!(fault, Fault::DeadlineExceeded)
+        {
+            self.failed(connection, problem);
+        }
+    }
+
+    /// Records that a connection or its member is unhealthy.
     pub(crate) fn failed(&self, connection: &Connection, problem: EndpointProblem) {
-        if !matches!(problem, EndpointProblem::Unfit(_)) && !self.0.discard(connection) {
+        connection.failed.store(true, Ordering::Relaxed);
+        if !self.discard(connection) {
             // A newer connection is in use, which this failure doesn't affect.
             return;
         }
+        if let (EndpointProblem::Unfit(_), Some(endpoint)) = (&problem, self.0.member(connection.index)) {
+            endpoint.leave(connection.member.get());
+        }
         self.problem(connection.index, problem);
+    }
+
+    /// Stops using a connection for new calls. Returns false if it has been replaced, or is being replaced.
+    pub(crate) fn discard(&self, connection: &Connection) -> bool {
+        let Some(member) = self.0.member(connection.index) else { return false };
+        member.slot(connection.purpose).connection.discard(|held| held.number == connection.number)
+    }
+
+    /// Returns whether several members have answered over one connection.
+    pub(crate) fn is_behind_proxy(&self) -> bool {
+        self.0.is_behind_proxy.load(Ordering::Relaxed)
+    }
+
+    /// Records who has answered, and checks that it is a member of the client's cluster.
+    pub(crate) fn identify(&self, connection: &Connection, header: Option<ResponseHeader>) -> Result<(), Fault> {
+        let endpoint = &connection.endpoint;
+        let Some(ResponseHeader { cluster_id: cluster, member_id, .. }) = header else { return Ok(()) };
+        if *connection.member.get_or_init(|| member_id) != member_id {
+            self.0.is_behind_proxy.store(true, Ordering::Relaxed);
+        }
+        let origin = lock(&self.0.identity).answered(cluster, Instant::now());
+        match origin {
+            Origin::Own => {}
+            Origin::Foreign { own } => {
+                // An idle client would otherwise never hear that its cluster is still there.
+                self.survey(None);
+                return Err(Fault::OtherCluster { endpoint: endpoint.to_string(), cluster, own });
+            }
+            Origin::Successor { old } => {
+                tracing::warn!(%endpoint, "cluster {old:x} no longer answers: using cluster {cluster:x} instead");
+                self.0.members().known.values().for_each(|endpoint| endpoint.leave(None));
+            }
+        }
+        Ok(())
     }
 
     /// Returns the reason why no endpoint is usable, if there is one.
@@ -260,20 +326,14 @@ impl Pool {
             self.0.observer.emit(|| ClientEvent::EndpointDown { endpoint, reason });
         }
         if failed.needs_prober {
-            self.start_prober(index);
+            self.spawn(probe::until_healthy(Arc::downgrade(&self.0), index));
         }
     }
 
-    /// Returns a failed endpoint that has no prober any more, because the prober's runtime has shut down.
-    fn endpoint_without_prober(&self) -> Option<usize> {
-        self.0.health().needs_prober()
-    }
-
-    fn start_prober(&self, index: usize) {
-        let mut probers = lock(&self.0.probers);
-        while probers.try_join_next().is_some() {}
-        let guard = ProberGuard(Arc::downgrade(&self.0), index);
-        probers.spawn(run_prober(guard));
+    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        let mut tasks = lock(&self.0.probers);
+        while tasks.try_join_next().is_some() {}
+        tasks.spawn_on(task, &self.0.owner.handle);
     }
 }
 
@@ -291,12 +351,11 @@ impl Inner {
     }
 
     /// Returns the usable endpoints, best first.
-    fn candidates(&self, purpose: Purpose, route: Route) -> Vec<usize> {
+    fn candidates(&self, purpose: Purpose, avoid: Option<usize>) -> Vec<usize> {
         let members = self.members();
         let is_awaited = |index| members.known.get(&index).is_some_and(|m| m.slot(purpose).connection.is_fetching());
         self.health().candidates(|index| match Some(index) {
-            preferred if preferred == route.prefer => Rank::Preferred,
-            avoided if avoided == route.avoid => Rank::Avoided,
+            avoided if avoided == avoid => Rank::Avoided,
             _ if is_awaited(index) => Rank::Awaited,
             _ => Rank::Usual,
         })
@@ -309,19 +368,14 @@ impl Inner {
 
     /// Returns the connection for this purpose, and opens it if necessary.
     async fn open(self: &Arc<Inner>, index: usize, purpose: Purpose) -> Result<Connection, Fault> {
-        let mut runtime = self.lease_runtime.as_ref().filter(|_| purpose == Purpose::Lease);
-        loop {
-            // Not held while waiting: if the endpoint is removed, the attempt to connect is cancelled.
-            let member = self.member(index).ok_or(Fault::NoEndpoint)?;
-            let dial = || self.dial(&member, index, purpose);
-            let fetch = member.slot(purpose).connection.get(Connection::is_open, runtime, dial);
-            drop(member);
-            if let Some(opened) = fetch.wait().await {
-                return opened;
-            }
-            // The runtime has shut down. Use the caller's instead.
-            runtime = None;
-        }
+        let member = self.member(index).ok_or(Fault::NoEndpoint)?;
+        let is_only = self.members().known.len() == 1;
+        // An only endpoint gets as many parallel attempts as its members would if each had its own.
+        let dial = || self.dial(&member, index, purpose, if is_only { USUAL_MEMBERS } else { 1 });
+        let fetch = member.slot(purpose).connection.get(Connection::is_open, &self.owner.handle, dial);
+        // Not held while waiting: if the endpoint is removed, the attempt to connect is cancelled.
+        drop(member);
+        fetch.wait().await.unwrap_or(Err(Fault::Closed))
     }
 
     /// Opens a connection. A failure marks the endpoint as unhealthy, even if no caller waits any more.
@@ -330,6 +384,7 @@ impl Inner {
         member: &PooledEndpoint,
         index: usize,
         purpose: Purpose,
+        attempts: usize,
     ) -> impl Future<Output = Result<Connection, Fault>> + use<> {
         let slot = member.slot(purpose);
         let number = slot.dials.fetch_add(1, Ordering::Relaxed);
@@ -337,17 +392,24 @@ impl Inner {
         let endpoint = member.endpoint.clone();
         let span = spans::dial(&endpoint);
         let dialling = async move {
-            match dial.open(&endpoint, &history).await {
-                Ok(Dialed { channel, refusal, io_state }) => {
-                    Ok(Connection { channel, refusal, io_state, endpoint, index, purpose, number })
-                }
-                Err(fault) => {
-                    if let Some(pool) = pool.upgrade() {
-                        Pool(pool).problem(index, EndpointProblem::of_opening(&fault));
-                    }
-                    Err(fault)
-                }
-            }
+            let dialed = staggered(attempts, dial.connect_timeout / 4, || dial.open(&endpoint, &history)).await;
+            let pool = Pool(pool.upgrade().ok_or(Fault::Closed)?);
+            let greeted = async {
+                let Dialed { channel, refusal, io_state } = dialed?;
+                pool.greet(Connection {
+                    channel,
+                    refusal,
+                    io_state,
+                    endpoint,
+                    index,
+                    purpose,
+                    number,
+                    member: Arc::default(),
+                    failed: Arc::default(),
+                })
+                .await
+            };
+            greeted.await.inspect_err(|fault| pool.problem(index, EndpointProblem::of_opening(fault)))
         };
         dialling.instrument(span)
     }
@@ -382,100 +444,6 @@ impl Inner {
                 drop((health, members));
                 self.recoveries.send_modify(|count| *count += 1);
             }
-        }
-    }
-
-    /// Checks whether an endpoint can serve.
-    async fn probe(self: &Arc<Inner>, index: usize) -> Result<(), EndpointProblem> {
-        let connection = self.open(index, Purpose::Call).await.map_err(|fault| EndpointProblem::of_opening(&fault))?;
-        match self.status(&connection).await {
-            Ok(status) => status.map_or(Ok(()), |status| check_fitness(&status, &connection.endpoint)),
-            Err(problem) => {
-                if !matches!(problem, EndpointProblem::Unfit(_)) {
-                    self.discard(&connection);
-                }
-                Err(problem)
-            }
-        }
-    }
-
-    /// Requests a member's status; `None` if it answers but requires another token or the root role.
-    async fn status(&self, connection: &Connection) -> Result<Option<StatusResponse>, EndpointProblem> {
-        let endpoint = &connection.endpoint;
-        let mut head = Request::new(());
-        if let Some(token) = &*lock(&self.token) {
-            token.sign(&mut head);
-        }
-        let answer = grpc::unary(connection.channel.clone(), head, Arc::new(StatusRequest {}));
-        let fault = match tokio::time::timeout(self.try_timeout, answer).await {
-            Ok(Ok(status)) => return Ok(Some(status)),
-            Ok(Err(status)) => connection.fault(&status),
-            Err(_) => return Err(EndpointProblem::Unreachable(format!("{endpoint}: no response in time").into())),
-        };
-        match fault.reaction() {
-            Reaction::RetryElsewhere(Some(problem)) => Err(problem),
-            _ if fault.is_of_another_service() => {
-                Err(EndpointProblem::Unfit(format!("{endpoint} does not serve clients of etcd: {fault}").into()))
-            }
-            _ => Ok(None),
-        }
-    }
-
-    /// Discards a connection. Returns false if it has been replaced, or is being replaced.
-    fn discard(&self, connection: &Connection) -> bool {
-        let Some(member) = self.member(connection.index) else { return false };
-        member.slot(connection.purpose).connection.discard(|held| held.number == connection.number)
-    }
-}
-
-/// Checks whether a member can serve, by its status.
-fn check_fitness(status: &StatusResponse, endpoint: &Endpoint) -> Result<(), EndpointProblem> {
-    if status.is_learner {
-        return Err(EndpointProblem::Unfit(format!("{endpoint} is a learner").into()));
-    }
-    if status.leader == 0 {
-        return Err(EndpointProblem::Unfit(format!("{endpoint} answers, but has no leader").into()));
-    }
-    Ok(())
-}
-
-/// Endpoint of a prober. If it is dropped before the endpoint has recovered, another prober can be started.
-struct ProberGuard(Weak<Inner>, usize);
-
-impl Drop for ProberGuard {
-    fn drop(&mut self) {
-        if let Some(pool) = self.0.upgrade() {
-            pool.health().lost_prober(self.1);
-            // The next caller that waits for the endpoint starts a new prober.
-            pool.recoveries.send_modify(|count| *count += 1);
-        }
-    }
-}
-
-/// Probes a failed endpoint until it recovers or the pool is dropped.
-async fn run_prober(mut guard: ProberGuard) {
-    probe_until_healthy(&guard.0, guard.1).await;
-    guard.0 = Weak::new();
-}
-
-async fn probe_until_healthy(pool: &Weak<Inner>, index: usize) {
-    loop {
-        let Some(pause) = pool.upgrade().map(|pool| pool.health().pause(index)) else { return };
-        tokio::time::sleep(pause).await;
-        let Some(pool) = pool.upgrade() else { return };
-        // A call in progress may have succeeded meanwhile.
-        if pool.health().ends_probing(index) {
-            return;
-        }
-        match pool.probe(index).await {
-            Ok(()) => pool.recovered(index),
-            Err(problem) => {
-                pool.failed(index, problem);
-                pool.add_original_endpoints();
-            }
-        }
-        if pool.health().ends_probing(index) {
-            return;
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Asks the endpoints for their status while a call gets no answer, so that its error can give the reason.
+//! Asks the endpoints for their status while a call gets no answer: the client leaves members that can't serve, and
+//! the error can give the reason.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -6,12 +7,17 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::endpoint::Endpoint;
+use crate::fault::EndpointProblem;
 use crate::reason::Reason;
-use crate::transport::connection::Purpose;
-use crate::transport::pool::{Pool, check_fitness, lock};
+use crate::transport::connection::{Connection, Purpose};
+use crate::transport::pool::probe::check_fitness;
+use crate::transport::pool::{Pool, lock};
 
 /// Minimum time between two surveys, however many calls are waiting.
 const INTERVAL: Duration = Duration::from_secs(1);
+
+/// Time after which a member that sends nothing at all counts as gone.
+const PATIENCE: Duration = Duration::from_secs(2);
 
 /// Results of the last survey. Its lock is never held together with another one.
 #[derive(Clone, Default)]
@@ -23,8 +29,11 @@ pub(super) struct Survey {
 
 impl Pool {
     /// Asks the usable endpoints for their status, in the background. The others have probers.
-    pub(crate) fn survey(&self) {
-        let (now, usable): (_, Vec<_>) = (Instant::now(), self.0.health().usable().map(|(index, _)| index).collect());
+    ///
+    /// The endpoint of a `silent` connection is asked over that, since its other ones may lead to other members.
+    pub(crate) fn survey(&self, silent: Option<&Connection>) {
+        let now = Instant::now();
+        let usable: Vec<_> = self.0.health().usable().collect();
         {
             let mut survey = lock(&self.0.survey);
             if survey.begun.is_some_and(|begun| now < begun + INTERVAL) {
@@ -32,33 +41,39 @@ impl Pool {
             }
             *survey = Survey { begun: Some(now), findings: usable.iter().map(|&index| (index, None)).collect() };
         }
-        let mut tasks = lock(&self.0.probers);
-        while tasks.try_join_next().is_some() {}
         for index in usable {
             let pool = self.clone();
-            tasks.spawn(async move {
+            let silent = silent.filter(|connection| connection.index == index).cloned();
+            self.spawn(async move {
                 // The task keeps the pool alive, so it must not wait for long.
-                let Ok(finding) = tokio::time::timeout(INTERVAL, pool.ask(index)).await else { return };
-                lock(&pool.0.survey).findings.insert(index, Some(finding));
+                let Ok(finding) = tokio::time::timeout(2 * PATIENCE, pool.ask(index, silent)).await else { return };
+                lock(&pool.0.survey).findings.insert(index, Some(finding.unwrap_or_else(|it| it.reason().clone())));
             });
         }
     }
 
-    async fn ask(&self, index: usize) -> Reason {
-        let connection = match self.0.open(index, Purpose::Call).await {
-            Ok(connection) => connection,
-            Err(fault) => return fault.reason(),
+    async fn ask(&self, index: usize, silent: Option<Connection>) -> Result<Reason, EndpointProblem> {
+        let connection = match silent {
+            Some(connection) => connection,
+            None => self.0.open(index, Purpose::Call).await.map_err(|fault| EndpointProblem::of_opening(&fault))?,
         };
         let endpoint = &connection.endpoint;
-        match self.0.status(&connection).await {
-            Ok(None) => format!("{endpoint} answers").into(),
-            Ok(Some(status)) => match check_fitness(&status, endpoint) {
-                Ok(()) if status.errors.is_empty() => format!("{endpoint} answers and has a leader").into(),
-                Ok(()) => format!("{endpoint} answers, but reports: {}", status.errors.join(", ")).into(),
-                Err(problem) => problem.reason().clone(),
-            },
-            Err(problem) => problem.reason().clone(),
+        let asked = Instant::now();
+        let finding = self.status(&connection, PATIENCE).await.and_then(|status| {
+            let Some(status) = status else { return Ok(format!("{endpoint} answers")) };
+            check_fitness(&status, endpoint)?;
+            Ok(match status.errors.is_empty() {
+                true => format!("{endpoint} answers and has a leader"),
+                false => format!("{endpoint} answers, but reports: {}", status.errors.join(", ")),
+            })
+        });
+        match &finding {
+            // The status may be waiting behind other answers.
+            Err(EndpointProblem::Unreachable(_)) if connection.last_received() > Some(asked) => {}
+            Err(problem) => self.failed(&connection, problem.clone()),
+            Ok(_) => {}
         }
+        finding.map(Reason::from)
     }
 
     /// Describes each endpoint of which something is known, for a call that was sent at this time.

@@ -1,10 +1,12 @@
 //! Create requests in flight, and the classification of refusals.
+//!
+//! A create request is the only one that every server answers in every state, so it also shows that a stream is alive.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use stentor_proto::EtcdError;
-use stentor_proto::etcdserverpb::WatchResponse;
+use stentor_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use tokio::time::Instant;
 
 use crate::error::{Error, ErrorKind};
@@ -12,19 +14,43 @@ use crate::keyspace::revision;
 use crate::watch::resume::watcher::WatcherId;
 
 /// Create requests that wait for their responses, oldest first.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Creates {
-    /// `None` for a watcher that was removed meanwhile.
+    /// `None` for a [ping], or a watcher that was removed meanwhile.
     in_flight: VecDeque<Option<WatcherId>>,
-    /// Time of the last response, or of the oldest request if that is later; `None` if there are no requests.
-    silent_since: Option<Instant>,
+    /// Time of the last data on the stream.
+    pub(super) last_heard: Instant,
+    /// The same, or the time of the oldest request if that is later.
+    silent_since: Instant,
 }
 
 /// Maximum number of create requests in flight per stream. It hides the round-trip time without flooding a server to
 /// which thousands of watchers return.
 const IN_FLIGHT: usize = 64;
 
+/// Returns a request that the server refuses without creating anything.
+pub(super) fn ping() -> WatchCreateRequest {
+    WatchCreateRequest {
+        // Every server refuses an empty range.
+        key: "ping".into(),
+        range_end: "ping".into(),
+        // Recent ones refuse this before they check, and log, permissions.
+        start_revision: -1,
+        // Old ones repeat the id in their refusal, and 0 would silence the first watcher.
+        watch_id: -1,
+        ..WatchCreateRequest::default()
+    }
+}
+
 impl Creates {
+    pub(super) fn new(now: Instant) -> Creates {
+        Creates { in_flight: VecDeque::new(), last_heard: now, silent_since: now }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.in_flight.is_empty()
+    }
+
     pub(super) fn abandon(&mut self, id: WatcherId) {
         for slot in &mut self.in_flight {
             if *slot == Some(id) {
@@ -37,32 +63,25 @@ impl Creates {
         self.in_flight.len() >= IN_FLIGHT
     }
 
-    pub(super) fn sent(&mut self, id: WatcherId, now: Instant) {
-        self.in_flight.push_back(Some(id));
-        self.silent_since.get_or_insert(now);
+    pub(super) fn sent(&mut self, id: Option<WatcherId>, now: Instant) {
+        if self.is_empty() {
+            self.silent_since = now;
+        }
+        self.in_flight.push_back(id);
     }
 
-    pub(super) fn data_received(&mut self, now: Instant) {
-        if let Some(since) = &mut self.silent_since {
-            *since = now;
-        }
+    pub(super) fn data_received(&mut self, at: Instant) {
+        self.last_heard = self.last_heard.max(at);
+        self.silent_since = self.silent_since.max(at);
     }
 
     pub(super) fn answered(&mut self) -> Option<Option<WatcherId>> {
-        let slot = self.in_flight.pop_front();
-        if self.in_flight.is_empty() {
-            self.silent_since = None;
-        }
-        slot
+        self.in_flight.pop_front()
     }
 
-    /// Returns when the requests time out, or `other` if that is earlier.
-    pub(super) fn due(&self, patience: Duration, other: Instant) -> Instant {
-        self.silent_since.map_or(other, |since| other.min(since + patience))
-    }
-
-    pub(super) fn overdue(&self, patience: Duration, now: Instant) -> bool {
-        self.silent_since.is_some_and(|since| since + patience <= now)
+    /// Returns when the requests time out, or when a ping is due if there are none.
+    pub(super) fn due(&self, patience: Duration) -> Instant {
+        self.silent_since + patience
     }
 }
 

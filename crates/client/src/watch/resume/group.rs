@@ -13,8 +13,8 @@ use crate::keyspace::{Revision, revision};
 use crate::transport::{Backoff, Pauses, Random, spans};
 use crate::watch::buffer::Buffer;
 use crate::watch::item::Interruption;
-use crate::watch::resume::create::{Creates, Refusal, refusal};
-use crate::watch::resume::progress::{Due, Progress, ProgressOptions};
+use crate::watch::resume::create::{Creates, Refusal, ping, refusal};
+use crate::watch::resume::progress::{Progress, ProgressOptions};
 use crate::watch::resume::version::ServerVersion;
 use crate::watch::resume::watcher::{Creation, Delivery, Phase, Watcher, WatcherId};
 
@@ -182,7 +182,9 @@ impl WatcherGroup {
         let stream = match &self.stream {
             StreamState::Idle | StreamState::Opening => None,
             StreamState::Waiting { until } => Some(*until),
-            StreamState::Open(open) => Some(open.creates.due(self.options.progress.patience, open.progress.wake_at())),
+            StreamState::Open(open) => {
+                Some(open.creates.due(self.options.progress.patience).min(open.progress.wake_at()))
+            }
         };
         [stream, self.read_again_at].into_iter().flatten().min()
     }
@@ -194,34 +196,46 @@ impl WatcherGroup {
         }
         // A stream that isn't read can't be expected to answer.
         let is_read = !self.backpressure().is_some_and(Buffer::is_full);
+        if !is_read {
+            self.data_received(now);
+        }
         match &mut self.stream {
             StreamState::Waiting { until } if *until <= now => {
                 self.stream = StreamState::Opening;
                 self.actions.push_back(Action::Open);
             }
-            StreamState::Open(open) if open.creates.overdue(self.options.progress.patience, now) => {
-                self.abandon_stream("the server answers no create on this stream", now);
+            StreamState::Open(open) if open.creates.due(self.options.progress.patience) <= now => {
+                if !open.creates.is_empty() {
+                    return self.abandon_stream("the server does not answer on this stream", now);
+                }
+                open.creates.sent(None, now);
+                let ping = RequestUnion::CreateRequest(ping());
+                self.actions.push_back(Action::Send(WatchRequest { request_union: Some(ping) }));
             }
-            StreamState::Open(open) => match open.progress.tick(now, is_read && !open.ids.is_empty()) {
-                Due::Nothing => {}
+            StreamState::Open(open) if open.progress.wake_at() <= now => {
                 // A member that merely lags has caught up by now. This one may have another history than the member
                 // that was read, and would keep the watchers waiting for ever. The next read shows whether it has.
-                Due::Request if is_read && open.reached < open.expected => {
-                    self.abandon_stream("the member stays behind a revision that the store had reached", now);
+                if is_read && open.reached < open.expected {
+                    return self.abandon_stream("the member stays behind a revision that the store had reached", now);
                 }
-                Due::Request => {
-                    let served = self.watchers.values().filter(|watcher| matches!(watcher.phase, Phase::Active(_)));
-                    open.expected = served.map(Watcher::seen).max().filter(|_| is_read).unwrap_or_default();
-                    self.send_progress_request();
-                }
-                Due::GiveUp => self.abandon_stream("the server answers no progress request on this stream", now),
-            },
+                let served = self.watchers.values().filter(|watcher| matches!(watcher.phase, Phase::Active(_)));
+                open.expected = served.map(Watcher::seen).max().filter(|_| is_read).unwrap_or_default();
+                open.progress.asked(now);
+                self.send_progress_request();
+            }
             _ => {}
         }
     }
 
+    /// Records that data arrived on the stream, even if it is only part of a response.
+    pub(crate) fn data_received(&mut self, at: Instant) {
+        if let StreamState::Open(open) = &mut self.stream {
+            open.creates.data_received(at);
+        }
+    }
+
     fn abandon_stream(&mut self, why: &str, now: Instant) {
-        let last_heard = if let StreamState::Open(open) = &self.stream { open.progress.last_heard() } else { now };
+        let last_heard = if let StreamState::Open(open) = &self.stream { open.creates.last_heard } else { now };
         self.counters.silent_streams += 1;
         self.actions.push_back(Action::Close);
         self.broke(Error::with(ErrorKind::Unavailable, why), last_heard, now);
@@ -299,7 +313,7 @@ impl WatcherGroup {
             since: now,
             version: None,
             version_requested: false,
-            creates: Creates::default(),
+            creates: Creates::new(now),
             ids: HashMap::new(),
             progress,
             reached: Revision::ZERO,
@@ -410,7 +424,6 @@ impl WatcherGroup {
             bug!("a response on a stream that is not open");
             return;
         };
-        open.progress.data_received(now);
         open.creates.data_received(now);
         let current = revision(response.header.as_ref().map_or(0, |header| header.revision));
         open.reached = open.reached.max(current);
@@ -605,8 +618,7 @@ impl WatcherGroup {
             };
             watcher.phase = Phase::Creating;
             watcher.creation = Creation { requests: open.progress.requests(), revision: None };
-            open.creates.sent(*id, now);
-            open.progress.watcher_added();
+            open.creates.sent(Some(*id), now);
             let create = RequestUnion::CreateRequest(create);
             self.actions.push_back(Action::Send(WatchRequest { request_union: Some(create) }));
         }

@@ -127,7 +127,7 @@ impl Stream {
     }
 
     fn create(&mut self, store: &Store, create: WatchCreateRequest) {
-        assert!(create.start_revision > 0, "the client leaves the start to the server");
+        assert!(create.start_revision != 0, "the client leaves the start to the server");
         let header = self.header(store);
         let denied = create.key == DENIED || !self.token_good;
         let interval = Interval::from_wire(create.key, create.range_end);

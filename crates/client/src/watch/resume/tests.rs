@@ -515,12 +515,15 @@ fn a_stream_is_replaced_if_its_member_never_reaches_the_revision_that_was_read()
         group.opened(Endpoint::parse("a:1").unwrap(), now);
         group.read_done(1, Revision::new(1000).unwrap(), 7, now);
         group.received(WatchResponse { header: header(10), created: true, ..Default::default() }, now);
-        now = group.wake_at().unwrap();
+        now += Duration::from_secs(60);
+        group.data_received(now);
         group.tick(now);
         if catches_up {
             group.received(WatchResponse { header: header(1000), watch_id: -1, ..Default::default() }, now);
         }
-        group.tick(group.wake_at().unwrap());
+        now += Duration::from_secs(60);
+        group.data_received(now);
+        group.tick(now);
         assert_eq!(group.is_serving(), catches_up);
     }
 }

@@ -9,7 +9,9 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use stentor_client::raw::{self, Client};
 use stentor_mvcc::snapshot::{Content, SnapshotContents};
 use stentor_proto::authpb::Permission;
-use stentor_proto::etcdserverpb::{AuthRoleGetRequest, AuthUserGetRequest};
+use stentor_proto::etcdserverpb::{
+    AuthRoleGetRequest, AuthRoleListRequest, AuthStatusRequest, AuthUserGetRequest, AuthUserListRequest,
+};
 use stentor_state::snapshot::TableRows;
 use tonic::Code;
 
@@ -38,8 +40,11 @@ pub(super) enum Version {
 
 /// Returns the current version. Requires the role `root`.
 pub(super) async fn version(source: &Client) -> raw::Result<Version> {
-    let auth = source.auth();
-    let (users, roles, status) = tokio::join!(auth.user_list(), auth.role_list(), auth.status());
+    let (users, roles, status) = tokio::join!(
+        source.call(AuthUserListRequest {}),
+        source.call(AuthRoleListRequest {}),
+        source.call(AuthStatusRequest {})
+    );
     let (users, roles) = (users?.users, roles?.roles);
     match status {
         _ if users.is_empty() && roles.is_empty() => return Ok(Version::Empty),
@@ -48,10 +53,10 @@ pub(super) async fn version(source: &Client) -> raw::Result<Version> {
         Err(error) => return Err(error),
     }
     let users = stream::iter(users).map(|name| async move {
-        auth.user_get(AuthUserGetRequest { name: name.clone() }).await.map(|user| (name, user.roles))
+        source.call(AuthUserGetRequest { name: name.clone() }).await.map(|user| (name, user.roles))
     });
     let roles = stream::iter(roles).map(|name| async move {
-        auth.role_get(AuthRoleGetRequest { role: name.clone() }).await.map(|role| (name, role.perm))
+        source.call(AuthRoleGetRequest { role: name.clone() }).await.map(|role| (name, role.perm))
     });
     Ok(Version::Listing {
         users: users.buffered(CONCURRENT_CALLS).try_collect().await?,

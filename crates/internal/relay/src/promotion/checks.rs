@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use stentor_client::raw::{self, Client};
 use stentor_proto::Revision;
-use stentor_proto::etcdserverpb::{RangeRequest, ResponseHeader};
+use stentor_proto::etcdserverpb::{MemberListRequest, RangeRequest, ResponseHeader, StatusRequest};
+use stentor_proto::relaypb;
 use stentor_proto::relaypb::status_response::State;
 use tokio::time::timeout;
 
@@ -34,14 +35,14 @@ pub(super) fn local(relay: &Relay) -> Result<(), PromoteError> {
 
 /// Checks that the source can be fenced. Returns the number of its members, and warnings for the operator.
 pub(super) async fn source(relay: &Relay, source: &Client) -> Result<(usize, Vec<String>), PromoteError> {
-    match source.relay().status().await {
+    match source.call(relaypb::StatusRequest {}).await {
         Ok(status) if status.state() != State::Promoted => return Err(PromoteError::SourceIsRelay),
         // etcd doesn't know the method, and other members of Stentor refuse it.
         Ok(_) | Err(raw::Error::Server { .. }) => {}
         Err(error) => return Err(error.into()),
     }
     fence::check(source, None).await?;
-    let members = source.cluster().member_list(false).await?.members;
+    let members = source.call(MemberListRequest { linearizable: false }).await?.members;
     let theirs = members.iter().filter(|member| !member.is_learner).count();
     let ours = relay.node().view().members().voters().count();
     let warning =
@@ -51,7 +52,7 @@ pub(super) async fn source(relay: &Relay, source: &Client) -> Result<(usize, Vec
 
 /// Returns a warning if the source may stop checking permissions when an alarm is raised.
 pub(super) async fn permissions_while_fenced(source: &Client) -> raw::Result<Option<String>> {
-    let version = source.maintenance().status().await?.version;
+    let version = source.call(StatusRequest {}).await?.version;
     let is_affected = version.starts_with("3.4.") || version.starts_with("3.5.");
     Ok(is_affected.then(|| {
         format!(
@@ -64,7 +65,7 @@ pub(super) async fn permissions_while_fenced(source: &Client) -> raw::Result<Opt
 pub(super) async fn catch_up(relay: &Relay, source: &Client) -> Result<ResponseHeader, PromoteError> {
     let copied = relay.revision();
     let request = RangeRequest { key: relay.source().first_key(), count_only: true, ..RangeRequest::default() };
-    let header = source.kv().range(request).await?.header.unwrap_or_default();
+    let header = source.call(request).await?.header.unwrap_or_default();
     let newest = Revision::new(header.revision).unwrap_or_default();
     if header.cluster_id != relay.node().identity().cluster_id || newest < copied {
         return Err(PromoteError::Differs("its history".to_owned()));

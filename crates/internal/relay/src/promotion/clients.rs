@@ -54,7 +54,7 @@ pub(super) async fn with_watches(relay: &Relay, settings: &PromotionSettings, me
     for endpoint in relay.source().client().endpoints() {
         let request = WatchersRequest { streams_only: true, limit: MAX_STREAMS, ..WatchersRequest::default() };
         if let Ok(member) = raw::Client::connect_with((settings.client)(endpoint.as_str())).await
-            && let Ok(answer) = member.introspection().watchers(request).await
+            && let Ok(answer) = member.call(request).await
         {
             answers.insert(answer.header.unwrap_or_default().member_id, answer.streams);
         }

@@ -22,14 +22,14 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Raises the alarm. Afterwards, the connected member has applied the last change of keys and leases.
 pub(super) async fn raise(source: &Client, id: u64) -> Result<(), PromoteError> {
     let (action, alarm) = (AlarmAction::Activate.into(), AlarmType::Corrupt.into());
-    source.maintenance().alarm(AlarmRequest { action, member_id: id, alarm }).await?;
+    source.call(AlarmRequest { action, member_id: id, alarm }).await?;
     Ok(())
 }
 
 /// Checks that the source has no CORRUPT alarm but `own`, and that `own` is still raised. If two relays raise their
 /// alarms at the same time, at least one of them sees that of the other.
 pub(super) async fn check(source: &Client, own: Option<u64>) -> Result<(), PromoteError> {
-    let mut alarms = source.maintenance().alarm(AlarmRequest::default()).await?.alarms;
+    let mut alarms = source.call(AlarmRequest::default()).await?.alarms;
     alarms.retain(|alarm| alarm.alarm() == AlarmType::Corrupt);
     match alarms.iter().find(|alarm| Some(alarm.member_id) != own) {
         Some(other) => Err(PromoteError::SourceAlarm(other.member_id)),

@@ -13,6 +13,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use futures::{StreamExt as _, stream};
 use stentor_mvcc::LeaseId;
+use stentor_proto::etcdserverpb::LeaseTimeToLiveRequest;
 use stentor_proto::storagepb::LeaseIds;
 use stentor_proto::storagepb::promotion_step::Step;
 use tokio::time::{Instant, sleep, timeout};
@@ -103,7 +104,7 @@ async fn ask_all(relay: &Relay, ids: Vec<i64>) -> HashMap<i64, Answer> {
 
 /// Returns `None` unless the fenced source answers. Its address may belong to another cluster by now.
 async fn ask(relay: &Relay, id: i64) -> Option<Answer> {
-    let lease = relay.source().client().pooled_time_to_live(id).await.ok()?;
+    let lease = relay.source().client().pooled_read(LeaseTimeToLiveRequest { id, keys: false }).await.ok()?;
     let header = lease.header?;
     let fenced = (relay.node().identity().cluster_id, relay.promotion().state().revision);
     // The TTL is rounded towards zero, so a lease with 0 may still be renewed.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, TryStreamExt as _, future, stream};
 use stentor_client::raw::{Client, Result};
-use stentor_proto::etcdserverpb::LeaseTimeToLiveRequest;
+use stentor_proto::etcdserverpb::{LeaseLeasesRequest, LeaseTimeToLiveRequest};
 use stentor_proto::storagepb::LeaseRecord;
 use tokio::time::Instant;
 
@@ -22,7 +22,7 @@ pub(super) type Leases = BTreeMap<i64, LeaseRecord>;
 /// since they may have been renewed.
 pub(super) async fn read(source: &Client, known: &Leases) -> Result<Leases> {
     let deadline = Instant::now() + REFRESH_TIME;
-    let mut ids: Vec<i64> = source.lease().leases().await?.leases.iter().map(|lease| lease.id).collect();
+    let mut ids: Vec<i64> = source.call(LeaseLeasesRequest {}).await?.leases.iter().map(|lease| lease.id).collect();
     // New leases come first, followed by those that a full TTL would extend most.
     ids.sort_by_cached_key(|id| known.get(id).map(|lease| Reverse(lease.ttl_seconds - lease.remaining_seconds)));
     let read = stream::iter(ids).map(|id| async move {
@@ -37,7 +37,7 @@ pub(super) async fn read(source: &Client, known: &Leases) -> Result<Leases> {
 
 /// Returns `None` if the lease no longer exists.
 async fn read_one(source: &Client, id: i64) -> Result<Option<LeaseRecord>> {
-    let lease = source.lease().time_to_live(LeaseTimeToLiveRequest { id, keys: false }).await?;
+    let lease = source.call(LeaseTimeToLiveRequest { id, keys: false }).await?;
     Ok((lease.granted_ttl > 0).then(|| LeaseRecord {
         id,
         ttl_seconds: lease.granted_ttl,
