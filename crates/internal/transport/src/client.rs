@@ -2,6 +2,8 @@
 
 use std::cell::Cell;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 
 /// The connection on which a request has arrived, available as an extension of every request.
 ///
@@ -57,17 +59,23 @@ tokio::task_local! {
 pub struct WorkAccount {
     client: ClientId,
     debt: Cell<u64>,
+    progress: Arc<AtomicUsize>,
 }
 
 impl WorkAccount {
     /// Runs `task` for a client, without debt.
     pub fn scope<F: Future>(client: ClientId, task: F) -> impl Future<Output = F::Output> {
-        ACCOUNT.scope(WorkAccount { client, debt: Cell::new(0) }, task)
+        ACCOUNT.scope(WorkAccount { client, debt: Cell::new(0), progress: Arc::default() }, task)
     }
 
     /// Returns the client of the current task, or the default if it has none.
     pub fn client() -> ClientId {
         ACCOUNT.try_with(|account| account.client).unwrap_or_default()
+    }
+
+    /// Returns the wrapping count of the bytes that the large messages of the current task have moved.
+    pub(crate) fn progress() -> Arc<AtomicUsize> {
+        ACCOUNT.try_with(|account| account.progress.clone()).unwrap_or_default()
     }
 
     /// Adds to the debt of the current task.

@@ -94,7 +94,7 @@ impl Idle {
 /// Determines whether a response waits while memory is short.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Pace {
-    /// A complete response. Delaying it would save no memory.
+    /// A complete response. It waits only between the slices of a large message, whose rest has a reservation.
     Whole,
     /// A response that is produced as the client reads it. It waits while the connection holds too much memory.
     Stream,
@@ -156,12 +156,12 @@ impl ResponseBody {
     fn poll_room(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let account = self.open.account();
         let is_busy = self.is_pending && !self.idle.as_ref().is_some_and(|idle| idle.0.load(Relaxed));
-        if self.room.is_none()
-            && self.pace == Pace::Stream
-            && self.prepared.is_none()
-            && !is_busy
-            && account.must_wait()
-        {
+        let may_wait = match self.pace {
+            Pace::Whole => !self.messages.at_boundary(),
+            Pace::Stream => self.prepared.is_none() && !is_busy,
+            Pace::Unpaced => false,
+        };
+        if self.room.is_none() && may_wait && account.must_wait() {
             self.room = Some(account.room());
         }
         if let Some(room) = &mut self.room {

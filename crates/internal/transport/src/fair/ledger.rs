@@ -39,6 +39,11 @@ impl<T: Default> Ledger<T> {
         Some(&mut self.addresses.get_mut(&client.address())?.connections.get_mut(&client)?.1)
     }
 
+    /// Returns the note of each connection, with the amount of its address.
+    pub(crate) fn notes(&self) -> impl Iterator<Item = (usize, &T)> {
+        self.addresses.values().flat_map(|address| address.connections.values().map(|(_, note)| (address.total, note)))
+    }
+
     /// Replaces what a connection holds by the result of `change`, which may also edit its note.
     pub fn update(&mut self, client: ClientId, change: impl FnOnce(usize, &mut T) -> usize) {
         let address = self.addresses.entry(client.address()).or_default();

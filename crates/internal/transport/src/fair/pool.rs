@@ -7,6 +7,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::semaphore::{FairSemaphore, Permits};
+use crate::client::WorkAccount;
 
 /// Time after which a transfer that doesn't move is given up, even if nobody waits for its memory.
 pub const STALL_TIME: Duration = Duration::from_secs(30);
@@ -72,6 +73,7 @@ impl MemoryPool {
             permits,
             limit: if wanted == self.main_bytes { usize::MAX } else { bytes },
             moved: Arc::default(),
+            progress: WorkAccount::progress(),
         }
     }
 }
@@ -83,6 +85,8 @@ pub struct Reservation {
     limit: usize,
     /// Bytes that were transferred since the last check.
     moved: Arc<AtomicUsize>,
+    /// Progress of the whole connection, whose messages may take turns on a slow link.
+    progress: Arc<AtomicUsize>,
 }
 
 impl Reservation {
@@ -100,7 +104,7 @@ impl Reservation {
     /// Records that the client has sent or received more bytes of the message.
     pub fn advance(&self, bytes: usize) {
         self.moved.fetch_add(bytes, Relaxed);
-        self.permits.advance(bytes);
+        self.progress.fetch_add(bytes, Relaxed);
     }
 
     /// Returns a future that ends when the transfer of a message of `length` bytes must be given up:
@@ -112,9 +116,10 @@ impl Reservation {
     /// Buffers on the way make a steady client look like one that pauses after each burst. So a burst justifies a pause,
     /// of up to `max_pause`.
     pub fn forfeited(&self, length: usize, max_pause: Duration) -> impl Future<Output = ()> + use<> {
-        let inspect = self.permits.inspector();
+        let inspect = self.permits.inspector(length);
         let moved = self.moved.clone();
-        let mut before = inspect().progress;
+        let progress = self.progress.clone();
+        let mut before = progress.load(Relaxed);
         let max_pause = PAUSE_SECONDS.max(max_pause.as_secs() as usize);
         async move {
             // Counts checks instead of time, so that a pause of the server isn't blamed on its clients.
@@ -123,12 +128,11 @@ impl Reservation {
             let mut patience = PAUSE_SECONDS;
             while still < STALL_TIME.as_secs() {
                 sleep(Duration::from_secs(1)).await;
-                let moved = moved.swap(0, Relaxed);
-                still = if moved == 0 { still + 1 } else { 0 };
-                slow = if moved < length / GREEDY_SECONDS { slow + 1 } else { 0 };
                 let client = inspect();
-                let burst = client.progress.wrapping_sub(before);
-                before = client.progress;
+                let burst = progress.load(Relaxed).wrapping_sub(before);
+                before = before.wrapping_add(burst);
+                still = if moved.swap(0, Relaxed) == 0 { still + 1 } else { 0 };
+                slow = if burst < client.held / GREEDY_SECONDS { slow + 1 } else { 0 };
                 patience = patience.saturating_sub(1);
                 if burst >= PROGRESS_BYTES {
                     patience = patience.max(burst / BYTES_PER_PAUSE).clamp(PAUSE_SECONDS, max_pause);
@@ -147,7 +151,7 @@ mod tests {
     use tokio::time::Instant;
 
     use super::*;
-    use crate::{ClientId, WorkAccount};
+    use crate::ClientId;
 
     const MIB: usize = 1 << 20;
 

@@ -95,7 +95,7 @@ impl<K: Ord, T: Default> Level<K, T> {
         }
         self.even += scaled(cost) / self.shares.len() as u128;
         self.updates += 1;
-        if self.updates >= self.shares.len() / 2 {
+        if self.updates >= self.shares.len() / 16 {
             self.updates = 0;
             self.shares.retain(|_, share| share.place.is_some() || share.charges > self.even);
         }

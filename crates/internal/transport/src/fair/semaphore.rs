@@ -28,8 +28,7 @@ struct State {
     permits: usize,
     per_address: usize,
     taken: Box<dyn Fn() -> usize + Send>,
-    /// The note is the progress of the connection.
-    held: Ledger<usize>,
+    held: Ledger,
     queue: Queue,
     /// The calls in the queue, by their number.
     waiting: BTreeMap<u64, Waker>,
@@ -45,8 +44,8 @@ pub struct Permits {
 
 /// How a client that holds permits affects others.
 pub(super) struct Standing {
-    /// Wrapping sum of what the calls of its connection have reported to [`Permits::advance`].
-    pub(super) progress: usize,
+    /// What its connection holds.
+    pub(super) held: usize,
     /// True if any call is waiting.
     pub(super) is_awaited: bool,
     /// True if its address or its connection holds far more than its share, and another one is waiting.
@@ -150,29 +149,24 @@ impl Permits {
         state.admit();
     }
 
-    /// Adds to the progress of the connection.
-    pub(super) fn advance(&self, amount: usize) {
-        if let Some(progress) = self.semaphore.0.lock().held.note(self.ticket.client) {
-            *progress = progress.wrapping_add(amount);
-        }
-    }
-
-    /// Returns a function that tells the current standing of the client, and doesn't keep the permits.
-    pub(super) fn inspector(&self) -> impl Fn() -> Standing + use<> {
+    /// Returns a function that tells the current standing of the client, and doesn't keep the permits. The client
+    /// counts as holding `at_least` permits, since it may be the cause of taken ones.
+    pub(super) fn inspector(&self, at_least: usize) -> impl Fn() -> Standing + use<> {
         let semaphore = self.semaphore.clone();
         let client = self.ticket.client;
         move || {
             let mut state = semaphore.0.lock();
             // Nothing reports when fewer permits are taken.
             state.admit();
-            let State { permits, held, queue, waiting, .. } = &mut *state;
+            let State { permits, held, queue, waiting, .. } = &*state;
+            let own = held.of_connection(client).max(at_least);
             let share = *permits / GREEDY_SHARE;
             let has_stranger = queue.by_address().any(|next| next.client.address() != client.address());
             Standing {
-                progress: held.note(client).map_or(0, |progress| *progress),
+                held: own,
                 is_awaited: !waiting.is_empty(),
-                is_greedy: held.of_address(client.address()) > share && has_stranger
-                    || held.of_connection(client) > share && queue.has_neighbour_of(client),
+                is_greedy: held.of_address(client.address()).max(own) > share && has_stranger
+                    || own > share && queue.has_neighbour_of(client),
             }
         }
     }
@@ -296,7 +290,7 @@ mod tests {
         let mut third = Box::pin(semaphore.acquire(1, 1));
         assert!(third.as_mut().now_or_never().is_none());
         taken.store(2, Ordering::Relaxed);
-        assert!(!second.inspector()().is_awaited);
+        assert!(!second.inspector(0)().is_awaited);
         assert!(third.now_or_never().is_some());
         drop(second);
     }

@@ -7,7 +7,7 @@
 //! The locks of the table and of a socket are never held together.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
@@ -23,6 +23,7 @@ use tracing::{info, warn};
 
 use crate::client::ClientId;
 use crate::connection::ByteStream;
+use crate::fair::Ledger;
 use crate::listener::Listener;
 use crate::metrics::{ConnectionGauges, Metrics};
 use crate::state::ConnectionState;
@@ -33,7 +34,7 @@ const HANDSHAKE_GRACE: Duration = Duration::from_secs(1);
 /// Choosing visits every connection, so it closes up to one in this many, which makes room for a while.
 const CONNECTIONS_PER_CLOSED: usize = 256;
 
-/// Time for which an address is refused without another search, after one has found nothing to replace.
+/// Maximum time for which an address is refused without another search, after one has found nothing to replace.
 const REFUSAL_TIME: Duration = Duration::from_millis(100);
 
 /// Purpose of a listener, which decides whether a connection with running calls may be replaced.
@@ -75,17 +76,13 @@ struct Shared {
 /// The open connections.
 #[derive(Debug, Default)]
 struct Table {
-    addresses: BTreeMap<IpAddr, Address>,
-    open: usize,
+    /// Each connection holds one descriptor.
+    open: Ledger<Option<Arc<Slot>>>,
+    /// Addresses for which a recent search has found nothing to replace.
+    refused: BTreeSet<IpAddr>,
+    refused_until: Option<Instant>,
     /// True after the limit was logged, until recovery is logged.
     is_reached: bool,
-}
-
-#[derive(Debug, Default)]
-struct Address {
-    /// Connections by their number.
-    slots: BTreeMap<u64, Arc<Slot>>,
-    refused_until: Option<Instant>,
 }
 
 /// A connection that counts towards a limit.
@@ -152,11 +149,12 @@ impl Table {
     /// Connections that are stuck in their handshake go first, and so does a flood that has made no requests. Otherwise
     /// the address with the most connections loses the one that has been idle for longest.
     fn choose(&self, port: Port, newcomer: IpAddr, now: Instant) -> Vec<Arc<Slot>> {
-        let own = self.addresses.get(&newcomer).map_or(0, |address| address.slots.len());
-        let all = || self.addresses.values().flat_map(|Address { slots, .. }| slots.values().map(|s| (slots.len(), s)));
+        let own = self.open.of_address(newcomer);
+        let all = || self.open.notes().filter_map(|(held, slot)| Some((held, slot.as_ref()?)));
         let unused = [Stage::Silent, Stage::Handshake, Stage::Established]
             .map(|stage| (all().filter(|(_, slot)| slot.stage() == stage).count(), stage));
-        let is_flooded = port != Port::Metrics && unused.iter().map(|(count, _)| count).sum::<usize>() * 2 > self.open;
+        let is_flooded =
+            port != Port::Metrics && unused.iter().map(|(count, _)| count).sum::<usize>() * 2 > self.open.total();
         // Only the most common stage counts as the flood, since honest connections pass through all of them.
         let flood = unused.into_iter().max().map(|(_, stage)| stage).filter(|_| is_flooded);
         let rank = |held: usize, slot: &Slot| {
@@ -172,7 +170,7 @@ impl Table {
         let mut ranked: Vec<_> = all().filter_map(|(held, slot)| Some((rank(held, slot)?, slot))).collect();
         let Some(first) = ranked.iter().map(|((class, ..), _)| *class).min() else { return Vec::new() };
         ranked.retain(|((class, ..), _)| *class == first);
-        let count = self.open.div_ceil(CONNECTIONS_PER_CLOSED);
+        let count = self.open.total().div_ceil(CONNECTIONS_PER_CLOSED);
         if count < ranked.len() {
             ranked.select_nth_unstable_by_key(count, |(rank, _)| *rank);
         }
@@ -181,12 +179,16 @@ impl Table {
 
     /// Makes room for a connection from `newcomer` if possible, and returns the connections to close.
     fn make_room(&mut self, port: Port, newcomer: IpAddr, now: Instant) -> Vec<Arc<Slot>> {
-        if self.addresses.get(&newcomer).and_then(|address| address.refused_until).is_some_and(|until| now < until) {
+        if self.refused_until <= Some(now) {
+            self.refused.clear();
+            self.refused_until = Some(now + REFUSAL_TIME);
+        }
+        if self.refused.contains(&newcomer) {
             return Vec::new();
         }
         let chosen = self.choose(port, newcomer, now);
-        if let Some(address) = self.addresses.get_mut(&newcomer).filter(|_| chosen.is_empty()) {
-            address.refused_until = Some(now + REFUSAL_TIME);
+        if chosen.is_empty() {
+            self.refused.insert(newcomer);
         }
         for slot in &chosen {
             self.remove(slot.id);
@@ -196,12 +198,8 @@ impl Table {
 
     /// Returns false if the connection was removed before.
     fn remove(&mut self, id: ClientId) -> bool {
-        let Some(address) = self.addresses.get_mut(&id.address()) else { return false };
-        let was_open = address.slots.remove(&id.connection()).is_some();
-        if address.slots.is_empty() {
-            self.addresses.remove(&id.address());
-        }
-        self.open -= usize::from(was_open);
+        let was_open = self.open.of_connection(id) > 0;
+        self.open.update(id, |_, _| 0);
         was_open
     }
 }
@@ -223,12 +221,14 @@ impl ConnectionLimit {
         let slot = Arc::new(Slot { id, opened, active, has_received: false.into(), state: OnceLock::new(), socket });
 
         let mut table = table.lock();
-        let is_full = table.open >= *most;
+        let is_full = table.open.total() >= *most;
         let replaced = if is_full { table.make_room(*port, id.address(), opened) } else { Vec::new() };
-        let has_room = table.open < *most;
+        let has_room = table.open.total() < *most;
         if has_room {
-            table.addresses.entry(id.address()).or_default().slots.insert(id.connection(), slot.clone());
-            table.open += 1;
+            table.open.update(id, |_, note| {
+                *note = Some(slot.clone());
+                1
+            });
         }
         let is_news = is_full && !mem::replace(&mut table.is_reached, true);
         drop(table);
@@ -326,7 +326,7 @@ impl Drop for LimitedIo {
         if table.remove(self.slot.id) {
             gauges.open.dec();
         }
-        let open = table.open;
+        let open = table.open.total();
         // The margin prevents the log from alternating between the two lines.
         let has_recovered = open <= most - most.div_ceil(8) && mem::take(&mut table.is_reached);
         drop(table);
@@ -466,6 +466,6 @@ mod tests {
         assert!(limit.0.table.lock().is_reached);
         drop((new, open));
         let table = limit.0.table.lock();
-        assert!(!table.is_reached && table.addresses.is_empty() && limit.0.gauges.open.get() == 0, "{table:?}");
+        assert!(!table.is_reached && table.open.total() == 0 && limit.0.gauges.open.get() == 0, "{table:?}");
     }
 }

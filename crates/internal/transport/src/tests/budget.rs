@@ -210,6 +210,26 @@ async fn many_streams_of_one_connection_wait_for_their_client() {
     assert_eq!((harness.held(), harness.closed()), (0.0, 0.0));
 }
 
+#[tokio::test(start_paused = true)]
+async fn many_large_answers_of_one_connection_wait_for_their_client() {
+    let answer = Bytes::from(framed(0, &[0; 99_995]));
+    let harness = Harness::new(app(move |_| {
+        let slices =
+            [0..5, 5..30_000, 30_000..60_000, 60_000..100_000].map(|range| Ok::<_, io::Error>(answer.slice(range)));
+        async {
+            // All calls are admitted before the first one is answered.
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            let data = Body::from_stream(futures::stream::iter(slices));
+            grpc_response(Body::new(data.with_trailers(async { Some(Ok(ok_trailers())) })))
+        }
+    }));
+    let (mut send, _) = harness.h2().await;
+    let calls = join_all((0..1000).map(|_| call(&mut send, PUT, message(1))));
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert!((BUDGET / 4.0..BUDGET).contains(&harness.held()), "{}", harness.held());
+    assert_eq!(calls.await, ["0"; 1000]);
+}
+
 /// A stream that waits in a queue would block it if it weren't polled when its turn has come.
 #[tokio::test(start_paused = true)]
 async fn only_idle_streams_wait_before_their_next_frame() {
