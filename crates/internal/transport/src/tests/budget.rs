@@ -128,7 +128,8 @@ async fn stalled_uploads_make_room_and_their_connection_stays_open() {
         assert!((BUDGET / 4.0..BUDGET).contains(&harness.held()), "{}", harness.held());
         let begun = Instant::now();
         harness.serves_another_client().await;
-        assert!(begun.elapsed() <= Duration::from_secs(3));
+        // One more upload of the stalled client is ahead in the queue, so it takes two pauses instead of 30 s.
+        assert!(begun.elapsed() <= Duration::from_secs(6), "{:?}", begun.elapsed());
         assert_eq!(finish(calls.remove(0).0).await.unwrap().0["grpc-status"], "4");
         assert!(!connection.is_finished());
         drop(calls);
