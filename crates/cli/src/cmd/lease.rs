@@ -2,7 +2,6 @@ use std::time::Duration;
 
 use stentor_client::raw::{Client, Error};
 use stentor_proto::EtcdError;
-use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveResponse, LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
 };

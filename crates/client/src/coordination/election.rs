@@ -20,6 +20,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::keyspace::{IntoBytes, KeyRange, KeyValue, Revision};
 use crate::lease::Lease;
 use crate::reflector::{Snapshot, Subscription, SubscriptionItem};
+use crate::transport::runtime;
 use crate::txn::{OpResult, list, put};
 
 /// Leader election; see [`Client::election`]. Cheap to clone.
@@ -227,7 +228,7 @@ impl Observation {
 
 impl Observe {
     async fn start(self) -> Result<Observation> {
-        crate::transport::runtime::current()?;
+        runtime::current()?;
         let copy = self.0.client.reflect(self.0.candidates()).start();
         copy.ready().await?;
         let (now, changes) = copy.subscribe();

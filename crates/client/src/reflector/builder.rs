@@ -6,7 +6,7 @@ use crate::keyspace::{KeyRange, KeyValue};
 use crate::reflector::entry::{Entry, Pair, Reason};
 use crate::reflector::handle::Reflector;
 use crate::reflector::task::Options;
-use crate::transport::{Backoff, caught_call};
+use crate::transport::caught_call;
 
 /// Options of a [`Reflector`]; see [`Client::reflect`].
 #[must_use = "nothing is copied until it is started"]
@@ -17,9 +17,6 @@ pub struct ReflectBuilder<V = KeyValue> {
 
 /// Default number of changes queued per subscriber.
 const SUBSCRIBER_CHANGES: usize = 1024;
-
-/// Maximum delay before a retry. Lists are expensive.
-const LONGEST_PAUSE: std::time::Duration = std::time::Duration::from_secs(30);
 
 impl Client {
     /// Maintains an in-memory copy of a range of keys. It survives reconnects, membership changes, compaction, and a
@@ -51,13 +48,8 @@ impl Client {
     /// # }
     /// ```
     pub fn reflect(&self, range: KeyRange) -> ReflectBuilder {
-        let options = Options {
-            client: self.clone(),
-            range,
-            page_entries: None,
-            backoff: Backoff::default().longest(LONGEST_PAUSE),
-            decode: Arc::new(|pair| Ok(Arc::new(pair))),
-        };
+        let options =
+            Options { client: self.clone(), range, page_entries: None, decode: Arc::new(|pair| Ok(Arc::new(pair))) };
         ReflectBuilder { options, subscriber_changes: SUBSCRIBER_CHANGES }
     }
 }
@@ -99,8 +91,8 @@ impl<V: Pair> ReflectBuilder<V> {
             };
             Entry::decoded(pair, decoded)
         };
-        let Options { client, range, page_entries, backoff, .. } = self.options;
-        let options = Options { client, range, page_entries, backoff, decode: Arc::new(decode) };
+        let Options { client, range, page_entries, .. } = self.options;
+        let options = Options { client, range, page_entries, decode: Arc::new(decode) };
         ReflectBuilder { options, subscriber_changes: self.subscriber_changes }
     }
 
@@ -118,14 +110,6 @@ impl<V: Pair> ReflectBuilder<V> {
         self
     }
 
-    /// Sets the delays before a list or watch is started again after it failed. By default, the first retry is
-    /// immediate, and the delays then grow from 20 ms to 30 s. After 30 s in sync they start again at the minimum.
-    /// Reconnects of the watch don't use them.
-    pub fn backoff(mut self, backoff: Backoff) -> Self {
-        self.options.backoff = backoff;
-        self
-    }
-
     /// Starts the reflector on the client's runtime.
     pub fn start(self) -> Reflector<V> {
         Reflector::start(self.options, self.subscriber_changes)
@@ -134,12 +118,11 @@ impl<V: Pair> ReflectBuilder<V> {
 
 impl<V> Clone for ReflectBuilder<V> {
     fn clone(&self) -> Self {
-        let Options { client, range, page_entries, backoff, decode } = &self.options;
+        let Options { client, range, page_entries, decode } = &self.options;
         let options = Options {
             client: client.clone(),
             range: range.clone(),
             page_entries: *page_entries,
-            backoff: *backoff,
             decode: decode.clone(),
         };
         ReflectBuilder { options, subscriber_changes: self.subscriber_changes }
@@ -148,9 +131,6 @@ impl<V> Clone for ReflectBuilder<V> {
 
 impl<V> fmt::Debug for ReflectBuilder<V> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ReflectBuilder")
-            .field("range", &self.options.range)
-            .field("backoff", &self.options.backoff)
-            .finish_non_exhaustive()
+        f.debug_struct("ReflectBuilder").field("range", &self.options.range).finish_non_exhaustive()
     }
 }

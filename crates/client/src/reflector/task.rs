@@ -18,6 +18,9 @@ use crate::reflector::store::Op;
 use crate::transport::{Backoff, Pauses, Random};
 use crate::watch::{Batch, EventKind, Interruption, Watch, WatchEvent, WatchItem};
 
+/// Maximum delay after a failure.
+const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+
 /// Time in sync after which delays start again at the minimum.
 const HEALTHY: Duration = Duration::from_secs(30);
 
@@ -30,7 +33,6 @@ pub(super) struct Options<V> {
     pub(super) client: Client,
     pub(super) range: KeyRange,
     pub(super) page_entries: Option<usize>,
-    pub(super) backoff: Backoff,
     pub(super) decode: Arc<Decode<V>>,
 }
 
@@ -49,8 +51,9 @@ pub(super) struct Task<V: Pair> {
 impl<V: Pair> Task<V> {
     pub(super) fn new(options: Options<V>, shared: Arc<Shared<V>>) -> Task<V> {
         let random = options.client.core().fork_random();
-        let Options { client, range, page_entries, decode, backoff } = options;
-        let (list, pauses) = (Revision::ZERO.into(), backoff.start());
+        let Options { client, range, page_entries, decode } = options;
+        let list = Revision::ZERO.into();
+        let pauses = Backoff::default().longest(LONGEST_PAUSE).start();
         Task { client, range, page_entries, decode, list, pauses, random, shared }
     }
 

@@ -230,8 +230,10 @@ impl<T: Send + Sync + 'static> Collection<T> {
                 let value = change.lock().unwrap_or_else(PoisonError::into_inner)(current()?)?;
                 let old_lease = pair.as_ref().and_then(KeyValue::lease);
                 let lease = self.lease.or(old_lease);
-                // Equal values can have different encodings, as hash maps do.
-                if current()?.as_ref() == Some(&value) && lease == old_lease {
+                // Equal values can have different encodings, as hash maps do, and the reverse, as with skipped fields.
+                let is_same =
+                    |old: T| old == value || self.encode(&old).is_ok_and(|old| self.encode(&value).ok() == Some(old));
+                if current()?.is_some_and(is_same) && lease == old_lease {
                     return Ok((pair, None, value));
                 }
                 let after = match &pair {

@@ -3,7 +3,7 @@
 //! ```no_run
 //! # #[cfg(feature = "json")]
 //! # async fn example(client: stentor_client::Client) -> stentor_client::Result<()> {
-//! #[derive(serde::Serialize, serde::Deserialize)]
+//! #[derive(PartialEq, serde::Serialize, serde::Deserialize)]
 //! struct Job {
 //!     command: String,
 //!     runs: u32,

@@ -86,6 +86,8 @@ impl Merge<'_> {
                 // An alias, whose value can't be compared with what the type has made of it.
                 [stored, b"", b""] if stored.windows(2).any(|it| it == b"\":") => return Err(Uncertain(name.clone())),
                 [_, b"", b""] => continue,
+                // An object that the type skips while it is empty.
+                [stored @ [b'{', ..], b"", new] => self.value(stored, b"{}", new)?,
                 [stored, old, new] => self.value(stored, old, new)?,
             };
             if !value.is_empty() {

@@ -116,7 +116,7 @@ impl GroupDriver {
         }
     }
 
-    pub(super) fn opened(&mut self, opened: Opened, now: Instant) {
+    pub(super) fn opened(&mut self, core: &Core, opened: Opened, now: Instant) {
         let endpoint = opened.connection.endpoint.clone();
         self.token = Some(opened.token);
         let Some(stream) = &mut self.stream else {
@@ -125,6 +125,10 @@ impl GroupDriver {
         };
         stream.connection = Some(opened.connection);
         self.group.opened(endpoint, now);
+        if core.pool.is_behind_proxy() {
+            // The connection works, but the proxy may have given this stream to a member that hangs.
+            self.group.hurry(core.pool.try_timeout());
+        }
     }
 
     pub(super) fn received(&mut self, core: &Core, response: WatchResponse, now: Instant) {

@@ -353,7 +353,7 @@ impl Hub {
             Report::Opened(opened) => {
                 self.newest_token = self.newest_token.max(opened.token);
                 let stranded = !self.core.pool.has(opened.connection.index);
-                driver.opened(opened, now);
+                driver.opened(&self.core, opened, now);
                 self.count_streams();
                 if stranded {
                     self.endpoints_changed();

@@ -10,7 +10,6 @@ use sha2::{Digest as _, Sha256};
 use stentor_client::raw::{Error, Responses};
 use stentor_mvcc::snapshot::Uncached;
 use stentor_proto::etcdserverpb::SnapshotResponse;
-use stentor_proto::etcdserverpb::SnapshotResponse;
 use tokio::sync::mpsc;
 
 use super::file::{Partial, STANDARD, failed};

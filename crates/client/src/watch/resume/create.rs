@@ -22,6 +22,8 @@ pub(super) struct Creates {
     pub(super) last_heard: Instant,
     /// The same, or the time of the oldest request if that is later.
     silent_since: Instant,
+    /// A shorter time limit that applies until the stream has received anything.
+    pub(super) first_patience: Option<Duration>,
 }
 
 /// Maximum number of create requests in flight per stream. It hides the round-trip time without flooding a server to
@@ -44,7 +46,7 @@ pub(super) fn ping() -> WatchCreateRequest {
 
 impl Creates {
     pub(super) fn new(now: Instant) -> Creates {
-        Creates { in_flight: VecDeque::new(), last_heard: now, silent_since: now }
+        Creates { in_flight: VecDeque::new(), last_heard: now, silent_since: now, first_patience: None }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -71,6 +73,7 @@ impl Creates {
     }
 
     pub(super) fn data_received(&mut self, at: Instant) {
+        self.first_patience = None;
         self.last_heard = self.last_heard.max(at);
         self.silent_since = self.silent_since.max(at);
     }
@@ -81,7 +84,7 @@ impl Creates {
 
     /// Returns when the requests time out, or when a ping is due if there are none.
     pub(super) fn due(&self, patience: Duration) -> Instant {
-        self.silent_since + patience
+        self.silent_since + self.first_patience.filter(|_| !self.is_empty()).unwrap_or(patience)
     }
 }
 

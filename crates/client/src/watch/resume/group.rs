@@ -323,6 +323,16 @@ impl WatcherGroup {
         self.advance(now);
     }
 
+    /// Gives a new stream less time for its first answer. Now and then it has the full time, for a busy server.
+    pub(crate) fn hurry(&mut self, patience: Duration) {
+        const PATIENT_EVERY: u64 = 8;
+        if let StreamState::Open(open) = &mut self.stream
+            && !(self.counters.silent_streams + 1).is_multiple_of(PATIENT_EVERY)
+        {
+            open.creates.first_patience = Some(patience.min(self.options.progress.patience));
+        }
+    }
+
     /// Sets the member's version. If it could not be determined, it is requested again with the next progress
     /// notification.
     pub(crate) fn version(&mut self, version: Option<ServerVersion>) {
