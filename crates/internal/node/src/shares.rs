@@ -1,4 +1,4 @@
-//! Shares the applier and the async threads between clients, by the [work](stentor_mvcc::work) that they cause.
+//! Shares the applier and the async threads between clients, by the [work] that they cause.
 //!
 //! Cheap requests run at once, without a lock or a timer. All others take turns in a [`FairSemaphore`], where the client
 //! that has caused the least work goes first. Work that was done without a turn, although it wasn't cheap, becomes a debt

@@ -1,4 +1,4 @@
-//! Estimates the [work](crate::work) of applying a write, before it is proposed.
+//! Estimates the [work] of applying a write, before it is proposed.
 
 use prost::Message;
 use stentor_proto::KeyRange;
@@ -18,13 +18,13 @@ const UNREAD_BYTES: usize = 1 << 20;
 const UNCERTAIN: u64 = 32 << 10;
 
 impl View {
-    /// Estimates the [work](crate::work) of applying a put.
+    /// Estimates the [work] of applying a put.
     pub fn put_work(&self, put: &PutRequest) -> u64 {
         let kept = put.ignore_value.then(|| self.bytes_of(&KeyRange::key(put.key.clone())) as u64);
         CHANGE + (put.key.len() + put.value.len()) as u64 + kept.map_or(0, |bytes| bytes.max(UNCERTAIN))
     }
 
-    /// Estimates the [work](crate::work) of applying a delete.
+    /// Estimates the [work] of applying a delete.
     pub fn delete_work(&self, delete: &DeleteRangeRequest) -> u64 {
         let keys = match delete.range_end.is_empty() {
             true => 1,
@@ -33,7 +33,7 @@ impl View {
         LOOKUP + delete.encoded_len() as u64 + keys * CHANGE
     }
 
-    /// Estimates the [work](crate::work) of applying a transaction, if all compares scan their whole range and the more
+    /// Estimates the [work] of applying a transaction, if all compares scan their whole range and the more
     /// expensive branch runs. Ranges cost little, since their pairs are [read later](crate::Deferred).
     pub fn txn_work(&self, txn: &TxnRequest) -> u64 {
         let branch = |ops: &[RequestOp]| ops.iter().map(|op| self.operation_work(op)).fold(0, u64::saturating_add);
