@@ -3,6 +3,7 @@
 //! This is a crate of its own because `stentor-testkit` is published and contains the server, while the harness of
 //! Stentor's own tests is not published and also runs without the server.
 
+use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -12,7 +13,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, DuplexStream, ReadHalf, WriteHalf};
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, sleep_until};
 
 /// Bytes that a link buffers in each direction of a connection.
 const BUFFER_BYTES: usize = 64 << 10;
@@ -20,13 +21,16 @@ const BUFFER_BYTES: usize = 64 << 10;
 /// The same for a throttled link. With more, keepalive pings would wait behind seconds of data, and time out.
 const THROTTLED_BYTES: usize = 4 << 10;
 
+/// Maximum number of reads whose data is under way in each direction of a slow connection.
+const MAX_UNDER_WAY: usize = 1_024;
+
 /// How a link forwards data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Mode {
     /// Forwards data immediately.
     #[default]
     Open,
-    /// Forwards data after a delay.
+    /// Forwards data after a delay in each direction, like a long cable: later data is under way meanwhile.
     Slow(Duration),
     /// Forwards this many bytes per second, in each direction of each connection.
     Throttled(u32),
@@ -203,37 +207,66 @@ impl Shared {
         };
         let mut buffer = vec![0; BUFFER_BYTES];
         let mut is_first = true;
+        let mut under_way = VecDeque::new();
         loop {
-            let Ok(length @ 1..) = from.read(&mut buffer[..self.piece_bytes()]).await else { return };
+            let next = match under_way.pop_front() {
+                None => self.read(&mut from, &mut buffer).await,
+                next => next,
+            };
+            let Some((sent, piece)) = next else { return };
+            let length = piece.len();
             if !std::mem::take(&mut is_first) && drops.load(Relaxed) {
                 self.count_disruption();
                 continue;
             }
-            self.delay(length).await;
+            let read_on = async {
+                while matches!(self.mode(), Mode::Slow(_))
+                    && under_way.len() < MAX_UNDER_WAY
+                    && let Some(later) = self.read(&mut from, &mut buffer).await
+                {
+                    under_way.push_back(later);
+                }
+                std::future::pending().await
+            };
+            tokio::select! {
+                biased;
+                () = self.delay(sent, length) => {}
+                () = read_on => {}
+            }
             let cut_at = if direction == Direction::Responses { self.cut_within(length) } else { None };
             // If the receiver has closed the connection, its last data may still be under way. The other direction
             // delivers that, and then ends the connection.
-            let _ = to.write_all(&buffer[..cut_at.unwrap_or(length)]).await;
+            let _ = to.write_all(&piece[..cut_at.unwrap_or(length)]).await;
             if cut_at.is_some() {
                 return self.count_disruption();
             }
         }
     }
 
+    /// Returns the next data with the time of its arrival, or `None` at the end. Cancel safe.
+    async fn read(&self, from: &mut ReadHalf<Box<dyn Stream>>, buffer: &mut [u8]) -> Option<(Instant, Vec<u8>)> {
+        let Ok(length @ 1..) = from.read(&mut buffer[..self.piece_bytes()]).await else { return None };
+        Some((Instant::now(), buffer[..length].to_vec()))
+    }
+
+    fn mode(&self) -> Mode {
+        *self.mode.borrow()
+    }
+
     /// Returns how many bytes are buffered and forwarded at once.
     fn piece_bytes(&self) -> usize {
-        if matches!(*self.mode.borrow(), Mode::Throttled(_)) { THROTTLED_BYTES } else { BUFFER_BYTES }
+        if matches!(self.mode(), Mode::Throttled(_)) { THROTTLED_BYTES } else { BUFFER_BYTES }
     }
 
     /// Waits until this many bytes may be forwarded.
-    async fn delay(&self, bytes: usize) {
-        if *self.mode.borrow() == Mode::Open {
+    async fn delay(&self, sent: Instant, bytes: usize) {
+        if self.mode() == Mode::Open {
             return;
         }
         self.count_disruption();
         let mode = self.mode.subscribe().wait_for(|mode| !matches!(mode, Mode::Held | Mode::Down)).await.map(|m| *m);
         match mode {
-            Ok(Mode::Slow(delay)) => sleep(delay).await,
+            Ok(Mode::Slow(delay)) => sleep_until(sent + delay).await,
             Ok(Mode::Throttled(rate)) => sleep(Duration::from_secs(bytes as u64) / rate).await,
             _ => {}
         }
@@ -254,7 +287,7 @@ impl Shared {
 
 #[cfg(test)]
 mod tests {
-    use tokio::time::{Instant, timeout};
+    use tokio::time::timeout;
 
     use super::*;
 
@@ -291,6 +324,18 @@ mod tests {
         let start = Instant::now();
         assert_eq!(server.read_u8().await.unwrap(), 7);
         assert_eq!(start.elapsed(), Duration::from_millis(500));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_delays_of_a_slow_link_do_not_add_up() {
+        let link = Link::default();
+        let (mut client, mut server) = open(&link).await;
+        link.set(Mode::Slow(Duration::from_secs(1)));
+        let start = Instant::now();
+        client.write_all(&vec![7; 10 * BUFFER_BYTES]).await.unwrap();
+        drop(client);
+        assert_eq!(server.read_to_end(&mut Vec::new()).await.unwrap(), 10 * BUFFER_BYTES);
+        assert_eq!(start.elapsed(), Duration::from_secs(1));
     }
 
     #[tokio::test(start_paused = true)]

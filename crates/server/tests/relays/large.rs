@@ -1,7 +1,5 @@
 //! Relays of a source with many keys.
 
-use std::time::Duration;
-
 use stentor_client::Client;
 use stentor_harness::network::{Link, Mode};
 use stentor_proto::etcdserverpb::RangeRequest;
@@ -36,7 +34,7 @@ async fn changes_are_copied_during_a_long_comparison_after_a_restart() {
     member.member.node.writes.apply_relayed(Relayed { revision, events, compacted: revision }).await.unwrap();
 
     let changed = client.put("k", "v").await.unwrap();
-    link.set(Mode::Slow(Duration::from_millis(250)));
+    link.set(Mode::Throttled(64 << 10));
     let relay = Relay::new(member.member.node.clone(), Source::new(client), RelayMetrics::default());
     let running = AbortOnDropHandle::new(tokio::spawn(relay.clone().run()));
     relay.reached(changed).await;

@@ -46,6 +46,13 @@ impl Network {
         others.iter().for_each(|other| self.link(*other, one).set(if receives { Mode::Open } else { Mode::Down }));
     }
 
+    /// Sets the mode of all links between these members.
+    pub fn set_all(&self, members: &[usize], mode: Mode) {
+        for from in members {
+            members.iter().for_each(|to| self.link(*from, *to).set(mode));
+        }
+    }
+
     /// Ends the faults of all links.
     pub fn heal(&self) {
         self.0.lock().links.values().for_each(Link::heal);
