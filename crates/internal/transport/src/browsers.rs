@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use axum::body::Body;
 use http::header::{
     ACCEPT_LANGUAGE, ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN,
-    CONTENT_TYPE, HOST, ORIGIN, USER_AGENT, VARY, X_CONTENT_TYPE_OPTIONS,
+    CONTENT_TYPE, HOST, ORIGIN, PRAGMA, SEC_WEBSOCKET_KEY, USER_AGENT, VARY, X_CONTENT_TYPE_OPTIONS,
 };
 use http::uri::Authority;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri};
@@ -181,7 +181,11 @@ fn is_of_browser<B>(request: &Request<B>) -> bool {
     let has_language = headers.contains_key(ACCEPT_LANGUAGE) && !headers.contains_key(FETCH_MODE);
     // Every browser claims to be Gecko, or like it. Some let a page replace this header, so it isn't enough.
     let is_gecko = |agent: &HeaderValue| agent.to_str().is_ok_and(|agent| agent.contains("Gecko"));
-    names_its_page(headers)
+    // WebSocket libraries send Origin too. A page can't set Sec-WebSocket-Key in other requests, nor change the headers of
+    // a handshake, which include Pragma (the WebSockets Standard requires the cache mode "no-store").
+    let is_of_library = headers.contains_key(SEC_WEBSOCKET_KEY) && !headers.contains_key(PRAGMA);
+    headers.contains_key(FETCH_SITE)
+        || (headers.contains_key(ORIGIN) && !is_of_library)
         || (request.method().is_safe() && has_language)
         || headers.get(USER_AGENT).is_some_and(is_gecko)
 }

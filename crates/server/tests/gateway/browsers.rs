@@ -66,6 +66,25 @@ async fn only_browsers_must_use_an_advertised_name() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn websocket_libraries_may_use_any_name() {
+    let server = TestMember::start(&[]).await;
+    // The handshake of Python's websocket-client.
+    let handshake = [
+        ("Host", "service:2379"),
+        ("Origin", "http://service:2379"),
+        ("Upgrade", "websocket"),
+        ("Connection", "Upgrade"),
+        ("Sec-WebSocket-Key", "a"),
+    ];
+    assert_eq!(Response::to(&server, "GET /v3/watch", &handshake, "").await.status, 101);
+    for of_browser in [("Pragma", "no-cache"), ("Accept-Language", "en"), ("User-Agent", "(KHTML, like Gecko)")] {
+        let handshake = [&handshake[..], &[of_browser]].concat();
+        assert_eq!(Response::to(&server, "GET /v3/watch", &handshake, "").await.status, 421, "{of_browser:?}");
+    }
+    server.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_root_leads_to_the_console_if_there_is_one() {
     for (flag, expected) in [("--ui=true", (307, Some("ui/"))), ("--ui=false", (404, None))] {
         let server = TestMember::start(&[flag]).await;
