@@ -451,7 +451,7 @@ fn logins(registry: &mut Registry) -> LoginMetrics {
     s.add(
         &metrics.throttled,
         "throttled_logins",
-        "Number of logins that were refused or abandoned while they waited for their password to be checked",
+        "Number of logins that were abandoned while they waited for their password to be checked",
     );
     metrics
 }

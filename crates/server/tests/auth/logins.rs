@@ -65,12 +65,13 @@ pub(crate) async fn time_to_log_in(channel: Channel, name: &str) -> Duration {
 }
 
 /// Guesses the password of `root` with ten calls at a time, each for another claimed address, until the result is dropped.
-pub(crate) fn guess(channel: &Channel) -> JoinSet<()> {
+pub(crate) fn guess(server: &TestMember, host: u8) -> JoinSet<()> {
+    let channel = channel_from(server, host);
     let guesser = |number: u32| {
         let mut auth = AuthClient::new(channel.clone());
         async move {
             for round in 0.. {
-                let password = format!("{number} {round}");
+                let password = format!("{host} {number} {round}");
                 let mut request = tonic::Request::new(AuthenticateRequest { name: "root".to_owned(), password });
                 request.metadata_mut().insert("x-forwarded-for", format!("11.0.{number}.{round}").parse().unwrap());
                 auth.authenticate(request).await.unwrap_err();
@@ -147,8 +148,8 @@ async fn wrong_passwords_lock_nobody_out_and_reveal_no_names() {
     let mut times = Vec::new();
     for (host, name) in [(1, "root"), (2, "nobody")] {
         let begun = Instant::now();
-        for _ in 0..12 {
-            assert!(!is_right(channel_from(&server, host), name, "wrong").await);
+        for number in 0..12 {
+            assert!(!is_right(channel_from(&server, host), name, &format!("wrong {number}")).await);
         }
         times.push(begun.elapsed().as_millis() / 100);
     }
@@ -160,11 +161,44 @@ async fn wrong_passwords_lock_nobody_out_and_reveal_no_names() {
 #[tokio::test(start_paused = true)]
 async fn a_guesser_is_slow_and_its_neighbours_go_first() {
     let server = start_member(&[]).await;
-    let _guessers = guess(&channel_from(&server, 1));
+    let _guessers = guess(&server, 1);
     sleep(Duration::from_millis(10_100)).await;
     assert_eq!(metric(&server, FAILED), 10 + 20);
     assert!(time_to_log_in(channel_from(&server, 2), "root").await < AT_ONCE);
     assert!(time_to_log_in(channel_from(&server, 1), "root").await < Duration::from_millis(600));
+}
+
+/// Checks that programs which retry an old password delay no login at their address, and get in once it is valid again.
+pub(crate) async fn old_passwords_delay_nobody(server: &TestMember) {
+    for _ in 0..10 {
+        let retries = (0..15).map(|_| is_right(channel_from(server, 1), "alice", "old"));
+        let (retries, time) = tokio::join!(join_all(retries), time_to_log_in(channel_from(server, 1), "alice"));
+        assert!(retries == [false; 15] && time < AT_ONCE, "{time:?}");
+        sleep(Duration::from_secs(1)).await;
+    }
+    assert_eq!(metric(server, FAILED), 150);
+    let change = AuthUserChangePasswordRequest { name: "alice".into(), password: "old".into(), ..Default::default() };
+    auth(server, &log_in(server.channel(), "root").await).user_change_password(change).await.unwrap();
+    assert!(is_right(channel_from(server, 1), "alice", "old").await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_repeated_password_is_no_new_guess() {
+    old_passwords_delay_nobody(&start_member(&[]).await).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_repeated_password_waits_for_its_turn_however_long_that_takes() {
+    let server = start_member(&[]).await;
+    assert!(!is_right(channel_from(&server, 1), "root", "old").await);
+    let channel = channel_from(&server, 1);
+    let begun = Instant::now();
+    let guesses = (0..49).map(|number| format!("guess {number}")).chain(["old".to_owned()]);
+    let times = guesses.map(async |guess| {
+        assert!(!is_right(channel.clone(), "root", &guess).await);
+        begun.elapsed().as_secs()
+    });
+    assert_eq!(join_all(times).await[49], 20);
 }
 
 #[tokio::test(start_paused = true)]

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::{CLUSTER, Pair};
-use crate::auth::logins::{AT_ONCE, FAILED, channel_from, guess, time_to_log_in};
+use crate::auth::logins::{AT_ONCE, FAILED, channel_from, guess, old_passwords_delay_nobody, time_to_log_in};
 use crate::auth::set_up;
 use crate::harness::TestMember;
 use crate::watch::client::metric;
@@ -19,7 +19,7 @@ async fn pair() -> Pair {
 #[tokio::test(start_paused = true)]
 async fn a_guesser_is_slow_and_delays_no_other_client_of_the_relay() {
     let pair = pair().await;
-    let _guessers = guess(&channel_from(&pair.relay, 1));
+    let _guessers = guess(&pair.relay, 1);
     sleep(Duration::from_millis(10_500)).await;
     assert_eq!([&pair.relay, &pair.source].map(|member| metric(member, FAILED)), [5 + 10; 2]);
     for _ in 0..10 {
@@ -31,8 +31,13 @@ async fn a_guesser_is_slow_and_delays_no_other_client_of_the_relay() {
 #[tokio::test(start_paused = true)]
 async fn other_clients_of_a_relay_go_ahead_of_many_guessers() {
     let pair = pair().await;
-    let _guessers: Vec<_> = (1..6).map(|host| guess(&channel_from(&pair.relay, host))).collect();
+    let _guessers: Vec<_> = (1..6).map(|host| guess(&pair.relay, host)).collect();
     sleep(Duration::from_millis(5_100)).await;
     assert_eq!(metric(&pair.source, FAILED), 10 + 10);
     assert!(time_to_log_in(channel_from(&pair.relay, 9), "root").await < Duration::from_millis(600));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_repeated_password_is_no_new_guess() {
+    old_passwords_delay_nobody(&pair().await.relay).await;
 }

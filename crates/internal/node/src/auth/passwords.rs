@@ -1,7 +1,6 @@
 //! Verifies and hashes passwords. bcrypt is slow on purpose, so this runs beside the threads that serve requests.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bcrypt::HashParts;
@@ -10,14 +9,10 @@ use sha2::{Digest, Sha256};
 use stentor_proto::EtcdError;
 use stentor_state::{Auth, auth::User};
 
-use super::throttle::{LoginClient, LoginThrottle, Outcome};
+use super::throttle::{LoginClient, LoginThrottle, Outcome, REMEMBERED};
 use crate::environment::{Environment, Workers};
 use crate::metrics::LoginMetrics;
 use crate::threads::FairThreads;
-
-/// Number of successful logins that are remembered. After an election or a restart of the clients, thousands of them
-/// may log in again at once.
-const REMEMBERED: usize = 10_000;
 
 /// Number of bytes of a password that bcrypt uses.
 const MAX_PASSWORD_BYTES: usize = 72;
@@ -37,7 +32,7 @@ pub(crate) struct Passwords {
     /// Limits the passwords that are verified.
     throttle: LoginThrottle,
     /// Limits the new passwords that are hashed at a time.
-    semaphore: FairThreads,
+    threads: FairThreads,
     /// Random key of the digests in `verified`.
     key: [u8; 32],
     /// Digests of right passwords.
@@ -49,15 +44,15 @@ pub(crate) struct Passwords {
 
 impl Passwords {
     /// `cost` is bcrypt's, from 4 to 31.
-    pub(crate) fn new(cost: u32, environment: &Environment, metrics: LoginMetrics, time_limit: Duration) -> Passwords {
+    pub(crate) fn new(cost: u32, environment: &Environment, metrics: LoginMetrics) -> Passwords {
         // Half of the processors remain for requests.
         let threads = std::thread::available_parallelism().map_or(1, |n| n.get().div_ceil(2));
         Passwords {
             cost,
             workers: environment.workers,
             random: environment.random.clone(),
-            throttle: LoginThrottle::for_member(threads, metrics, time_limit),
-            semaphore: FairThreads::new(threads),
+            throttle: LoginThrottle::for_member(threads, metrics),
+            threads: FairThreads::new(threads),
             key: random_bytes(&*environment.random),
             verified: Arc::new(Cache::new(REMEMBERED)),
             unmatched: format!("$2b${cost:02}${}", ".".repeat(53)),
@@ -75,21 +70,26 @@ impl Passwords {
         name: &str,
         password: &str,
     ) -> Result<(), EtcdError> {
-        // A quick answer reveals that the password is right. Even remembered ones therefore wait for their turn, and
-        // from then on a wrong one costs a whole check, whether or not its client waits for it.
-        let mut attempt = self.throttle.start(client, name, name.len() + password.len()).await?;
         let user = auth.user(name);
-        let digest = self.digest(name, password, user.map_or(0, User::credentials_revision));
+        let revision = user.map_or(0, User::credentials_revision);
+        // A quick answer reveals that the password is right. Even remembered ones therefore wait for their turn, and
+        // from then on a new guess costs a whole check, whether or not its client waits for it.
+        let mut attempt = self.throttle.start(client, name, password, revision).await?;
+        let digest = self.digest(name, password, revision);
         if self.verified.get(&digest).is_some() {
             attempt.set_outcome(Outcome::Succeeded);
             return Ok(());
         }
         attempt.set_outcome(Outcome::Failed);
+        if attempt.is_repeated() {
+            return Err(EtcdError::AuthFailed);
+        }
         let hash = user.and_then(User::password_hash).and_then(|hash| std::str::from_utf8(hash).ok());
         let hash = hash.filter(|hash| cost_of(hash).is_some()).unwrap_or(&self.unmatched).to_owned();
         let (password, verified) = (password.to_owned(), self.verified.clone());
         let check = move || {
             if !bcrypt::verify(password, &hash).unwrap_or(false) {
+                attempt.reject();
                 return Err(EtcdError::AuthFailed);
             }
             verified.insert(digest, ());
@@ -115,7 +115,7 @@ impl Passwords {
         }
         if !password.is_empty() {
             let (cost, salt) = (self.cost, random_bytes(&*self.random));
-            let hash = self.semaphore.run(self.workers, move || bcrypt::hash_with_salt(password, cost, salt)).await?;
+            let hash = self.threads.run(self.workers, move || bcrypt::hash_with_salt(password, cost, salt)).await?;
             return hash.map(|hash| hash.to_string()).map_err(|error| refuse(&error.to_string()));
         }
         if hashed.is_empty() {

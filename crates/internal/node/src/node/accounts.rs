@@ -59,8 +59,7 @@ impl Accounts {
     /// Verifies a password and returns a new token.
     ///
     /// # Errors
-    /// Returns `AuthNotEnabled`, `AuthFailed` for an unknown user or a wrong password, `RequestTooManyRequests` if too
-    /// many logins are waiting, or another [`ProposeError`].
+    /// Returns `AuthNotEnabled`, `AuthFailed` for an unknown user or a wrong password, or another [`ProposeError`].
     pub fn log_in<'a>(
         &'a self,
         client: LoginClient,

@@ -21,20 +21,25 @@ impl Requests {
         let (mut parts, message) = receive(request).await?;
         let client = LoginClient::of(&parts.headers, &parts.extensions);
         client.add_to(&mut parts.headers);
-        let user = messages::decode::<AuthenticateRequest>(&message).unwrap_or_default().name;
-        let mut attempt = self.logins.start(client, &user, message.len()).await?;
+        // The source must see the same password as the throttle, or different guesses could pass as repetitions.
+        let message = messages::plain::<AuthenticateRequest>(&message)
+            .ok_or_else(|| Status::internal("stentor: can't decode the login"))?;
+        let AuthenticateRequest { name: user, password } = messages::decode(&message).unwrap_or_default();
+        // A repeated password is forwarded too, since only the source knows whether it is still wrong.
+        let mut attempt = self.logins.start(client, &user, &password, self.permissions.changes()).await?;
         // A client that doesn't wait for the answer may have learned from the delay that its password is wrong.
         attempt.set_outcome(Outcome::Failed);
         let request = Request::from_parts(parts, Body::from(message));
         let (response, status) = with_status(self.forward(request, Purpose::Call).await).await;
-        attempt.set_outcome(match status.map_or(Code::Ok, |status| status.code()) {
-            Code::Ok => Outcome::Succeeded,
+        match status.as_ref().map_or(Code::Ok, Status::code) {
+            Code::Ok => attempt.set_outcome(Outcome::Succeeded),
             // Authentication is disabled, or the source can't serve logins at the moment.
             Code::FailedPrecondition | Code::Unavailable | Code::ResourceExhausted | Code::DataLoss => {
-                Outcome::Unchecked
+                attempt.set_outcome(Outcome::Unchecked);
             }
-            _ => Outcome::Failed,
-        });
+            Code::InvalidArgument => attempt.reject(),
+            _ => {}
+        }
         let users = self.users.clone();
         let noted = move |frame: http_body::Frame<_>| {
             if let Some(AuthenticateResponse { token, .. }) = frame.data_ref().and_then(messages::decode)

@@ -14,6 +14,14 @@ pub(super) fn decode<M: Message + Default>(framed: &Bytes) -> Option<M> {
     M::decode(framing::unframe(framed.clone())).ok()
 }
 
+/// Returns a framed message without unknown fields, which could make it as large as any request. `None` if it is invalid.
+pub(super) fn plain<M: Message + Default>(framed: &Bytes) -> Option<Bytes> {
+    let message = decode::<M>(framed)?;
+    let mut plain = Vec::new();
+    framing::append(&mut plain, |to| message.encode(to)).ok()?;
+    Some(plain.into())
+}
+
 /// Returns the revision in the header of a response. `response` needn't be complete after the header.
 pub(super) fn header_revision(response: &[u8]) -> Option<Revision> {
     let rest = response.get(PREFIX_BYTES..)?.strip_prefix(&[HEADER_TAG])?;

@@ -4,10 +4,13 @@
 //! counting unless the password was wrong. Clients that know their password are therefore limited only by the time of
 //! the checks, and a guesser gains nothing by sending many guesses at once or by not waiting for the answers. Nothing
 //! here knows whether a user exists.
+//!
+//! A wrong password counts only once for its address, since repeating it is no new guess. A repetition still waits for
+//! its turn: a quick answer would let a guesser search, at any rate, for the passwords that its neighbours have tried.
 
 mod table;
 
-use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::hash::{BuildHasher as _, DefaultHasher, Hash as _, Hasher as _, RandomState};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,6 +18,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use http::{Extensions, HeaderMap, HeaderValue};
 use parking_lot::Mutex;
+use quick_cache::sync::Cache;
 use stentor_proto::EtcdError;
 use stentor_transport::ClientId;
 use tokio::sync::oneshot;
@@ -33,6 +37,10 @@ const MAX_LOGIN_BYTES: usize = 1 << 10;
 
 /// Maximum number of characters of a name in the log.
 const LOGGED_CHARS: usize = 128;
+
+/// Number of right passwords that are remembered, and of wrong ones. After an election or a restart of the clients,
+/// thousands of them may log in again at once.
+pub(super) const REMEMBERED: usize = 10_000;
 
 /// The client that tries to log in.
 #[derive(Clone, Copy, Debug, Default)]
@@ -75,13 +83,16 @@ impl LoginClient {
 pub struct LoginThrottle {
     table: Arc<Mutex<Table>>,
     metrics: LoginMetrics,
-    time_limit: Duration,
+    /// Fingerprints of the logins whose password was wrong.
+    wrong: Arc<Cache<u64, ()>>,
+    /// Random key of the fingerprints, so that nobody can make a wrong password collide with the right one.
+    key: RandomState,
 }
 
 impl LoginThrottle {
     /// Creates the throttle of a member, which checks `at_once` passwords at a time.
-    pub(crate) fn for_member(at_once: usize, metrics: LoginMetrics, time_limit: Duration) -> LoginThrottle {
-        LoginThrottle::new(Limits { at_once, burst: 10, interval: Duration::from_millis(500) }, metrics, time_limit)
+    pub(crate) fn for_member(at_once: usize, metrics: LoginMetrics) -> LoginThrottle {
+        LoginThrottle::new(Limits { at_once, burst: 10, interval: Duration::from_millis(500) }, metrics)
     }
 
     /// Creates the throttle for the logins that a relay forwards.
@@ -90,37 +101,49 @@ impl LoginThrottle {
     /// source allows that address, so that a guesser leaves enough for the others.
     pub fn for_relay(local: &Local) -> LoginThrottle {
         let limits = Limits { at_once: 256, burst: 5, interval: Duration::from_secs(1) };
-        LoginThrottle::new(limits, local.metrics.logins.clone(), local.settings.time_limit())
+        LoginThrottle::new(limits, local.metrics.logins.clone())
     }
 
-    fn new(limits: Limits, metrics: LoginMetrics, time_limit: Duration) -> LoginThrottle {
-        LoginThrottle { table: Arc::new(Mutex::new(Table::new(limits))), metrics, time_limit }
+    fn new(limits: Limits, metrics: LoginMetrics) -> LoginThrottle {
+        LoginThrottle {
+            table: Arc::new(Mutex::new(Table::new(limits))),
+            metrics,
+            wrong: Arc::new(Cache::new(REMEMBERED)),
+            key: RandomState::new(),
+        }
     }
 
-    /// Waits until a login may be checked. `bytes` is the size of what the caller keeps meanwhile. Cancel safe.
+    /// Waits until a login may be checked, however long that takes. Cancel safe.
+    ///
+    /// `version` must change with the user's password, after which a password that was wrong is a new guess.
     ///
     /// # Errors
-    /// Returns `AuthFailed` if the login is too large, `RequestTooManyRequests` if too many are waiting, and `Timeout` if
-    /// this one has waited for too long.
-    pub fn start(&self, client: LoginClient, user: &str, bytes: usize) -> BoxFuture<'_, Result<Attempt, EtcdError>> {
-        let user: String = user.chars().take(LOGGED_CHARS).collect();
+    /// Returns `AuthFailed` if the login is too large.
+    pub fn start<'a>(
+        &'a self,
+        client: LoginClient,
+        name: &'a str,
+        password: &'a str,
+        version: u64,
+    ) -> BoxFuture<'a, Result<Attempt, EtcdError>> {
         Box::pin(async move {
-            if bytes > MAX_LOGIN_BYTES {
+            let user: String = name.chars().take(LOGGED_CHARS).collect();
+            if name.len() + password.len() > MAX_LOGIN_BYTES {
                 self.report_failure(client, &user);
                 return Err(EtcdError::AuthFailed);
             }
+            let address = client.id.address();
+            let fingerprint = self.key.hash_one((address, name, password, version));
             let (start, mut started) = oneshot::channel();
-            let (address, now) = (client.id.address(), Instant::now());
-            let ticket = self.table.lock().arrive(address, client.labels(&user), start, now);
-            let attempt = Attempt { throttle: self.clone(), ticket, client, user, outcome: Outcome::Unchecked };
-            let deadline = now + self.time_limit;
-            while Instant::now() < deadline {
+            let ticket = self.table.lock().arrive(address, client.labels(&user), start, Instant::now());
+            let attempt =
+                Attempt { throttle: self.clone(), ticket, client, user, fingerprint, outcome: Outcome::Unchecked };
+            loop {
                 let next = self.table.lock().recheck(address, Instant::now());
-                if let Ok(started) = timeout_at(next.min(deadline), &mut started).await {
-                    return started.map(|()| attempt).map_err(|_| EtcdError::RequestTooManyRequests);
+                if timeout_at(next, &mut started).await.is_ok() {
+                    return Ok(attempt);
                 }
             }
-            Err(EtcdError::Timeout)
         })
     }
 
@@ -147,6 +170,7 @@ pub struct Attempt {
     ticket: Ticket,
     client: LoginClient,
     user: String,
+    fingerprint: u64,
     outcome: Outcome,
 }
 
@@ -155,12 +179,29 @@ impl Attempt {
     pub fn set_outcome(&mut self, outcome: Outcome) {
         self.outcome = outcome;
     }
+
+    /// Returns whether the same login from the same address was [rejected](Attempt::reject) before.
+    pub(super) fn is_repeated(&self) -> bool {
+        self.throttle.wrong.get(&self.fingerprint).is_some()
+    }
+
+    /// Ends the attempt, and remembers that its password is certainly wrong.
+    pub fn reject(mut self) {
+        let wrong = self.throttle.wrong.clone();
+        let fingerprint = self.fingerprint;
+        self.outcome = Outcome::Failed;
+        // The first failure must be counted before it looks like a repetition.
+        drop(self);
+        wrong.insert(fingerprint, ());
+    }
 }
 
 impl Drop for Attempt {
     fn drop(&mut self) {
         let LoginThrottle { table, metrics, .. } = &self.throttle;
-        let has_started = table.lock().leave(&self.ticket, self.outcome, Instant::now());
+        let counted =
+            if self.outcome == Outcome::Failed && self.is_repeated() { Outcome::Unchecked } else { self.outcome };
+        let has_started = table.lock().leave(&self.ticket, counted, Instant::now());
         match self.outcome {
             Outcome::Unchecked if has_started => {}
             Outcome::Unchecked => drop(metrics.throttled.inc()),

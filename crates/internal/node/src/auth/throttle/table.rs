@@ -9,11 +9,8 @@ use tokio::time::Instant;
 
 use super::Outcome;
 
-/// Maximum number of waiting logins. After an election, thousands of clients may log in at once.
-const MAX_WAITING: usize = 20_000;
-
-/// Number of addresses at which those without a login in progress are forgotten. Far above [`MAX_WAITING`], so that this
-/// is rare, and only someone with tens of thousands of addresses can cause it.
+/// Number of addresses, beyond one for each waiting login, at which the idle ones are forgotten. Only someone with tens of
+/// thousands of addresses can cause that.
 const MAX_ADDRESSES: usize = 50_000;
 
 /// Number of labels at which their counts are forgotten. They affect only the order of logins.
@@ -57,8 +54,6 @@ pub(super) struct Table {
     ready: [BTreeMap<u64, IpAddr>; 3],
     /// Index of the queue that had the last turn.
     last_queue: usize,
-    /// The address that had the most waiting logins when one of them arrived.
-    busiest: Option<IpAddr>,
     waiting: usize,
     running: usize,
     last_number: u64,
@@ -91,16 +86,15 @@ impl Table {
             unsuccessful: HashMap::new(),
             ready: Default::default(),
             last_queue: 0,
-            busiest: None,
             waiting: 0,
             running: 0,
             last_number: 0,
         }
     }
 
-    /// Adds a login. `start` receives a message when it may start, and is dropped if it is refused.
+    /// Adds a login. `start` receives a message when it may start.
     pub(super) fn arrive(&mut self, ip: IpAddr, labels: Labels, start: oneshot::Sender<()>, now: Instant) -> Ticket {
-        if self.addresses.len() >= MAX_ADDRESSES {
+        if self.addresses.len() >= MAX_ADDRESSES + self.waiting {
             self.addresses.retain(|_, address| !address.is_idle());
         }
         if self.unsuccessful.len() >= MAX_LABELS {
@@ -123,7 +117,6 @@ impl Table {
         });
         address.waiting.insert(rank, start);
         self.waiting += 1;
-        self.shorten(ip, now);
         self.advance(ip, now);
         Ticket { address: ip, labels, rank }
     }
@@ -163,19 +156,6 @@ impl Table {
         }
         self.advance(ip, now);
         has_started
-    }
-
-    /// Refuses the last login of the busiest address if too many are waiting, after one has arrived from `ip`.
-    fn shorten(&mut self, ip: IpAddr, now: Instant) {
-        let waiting = |ip: &IpAddr| self.addresses.get(ip).map_or(0, |address| address.waiting.len());
-        let busiest = self.busiest.filter(|busiest| waiting(busiest) > waiting(&ip)).unwrap_or(ip);
-        self.busiest = Some(busiest);
-        if self.waiting > MAX_WAITING
-            && let Some(address) = self.addresses.get_mut(&busiest)
-        {
-            self.waiting -= usize::from(address.waiting.pop_last().is_some());
-            self.update(busiest, now);
-        }
     }
 
     /// Starts as many logins as possible, after the state of an address has changed.
@@ -231,8 +211,6 @@ fn present(labels: Labels) -> impl Iterator<Item = (usize, u64)> {
 #[cfg(test)]
 mod tests {
     use std::net::Ipv4Addr;
-
-    use tokio::sync::oneshot::error::TryRecvError;
 
     use super::*;
 
@@ -315,19 +293,6 @@ mod tests {
             }
         }
         assert!(logins.last().unwrap().has_started());
-    }
-
-    #[test]
-    fn a_full_queue_refuses_the_busiest_connection_of_the_busiest_address() {
-        let mut scene = Scene::new(1);
-        let mut guesses: Vec<_> = (0..=MAX_WAITING).map(|_| scene.arrive(1, 0)).collect();
-        for (address, connection) in [(2, 0), (1, 1)] {
-            assert_eq!(scene.arrive(address, connection).1.try_recv(), Err(TryRecvError::Empty));
-            let mut refused = guesses.pop().unwrap();
-            assert_eq!(refused.1.try_recv(), Err(TryRecvError::Closed));
-            assert!(!scene.table.leave(&refused.0, Outcome::Unchecked, scene.now));
-            assert_eq!(scene.table.waiting, MAX_WAITING);
-        }
     }
 
     #[test]
