@@ -8,12 +8,14 @@ use crate::args::Args;
 use crate::{cargo, dist, machine, peers, postgresql};
 
 pub(crate) const USAGE: &str = "quick|headline|postgres|full [--server PATH] [--peer PATH | --alone] [ROW...]
+       cargo xtask bench sweep [--server PATH] [--peer PATH | --alone] [CELL...]
        cargo xtask bench large [--server PATH] [--keys 1M,4M,10M] [--value-bytes N] [STEP...]
 
   quick     Measure the rows at small sizes, within three minutes
   headline  Measure the rows of the overview, and update docs/reference/benchmarks.md: takes about 12 minutes
   postgres  Measure the rows on PostgreSQL beside kine, and update docs/reference/benchmarks/postgresql.md: 4 minutes
   full      Measure all other rows at full size, and update the documents: takes hours
+  sweep     Raise one dimension of each ordinary operation at a time, and print the cells worst first
   large     Measure backup, restore, a new member, restart and deletion as a store grows, and then ten minutes of
             compare-and-swaps. Needs twice the store's size in TMPDIR. Updates docs/guides/sizing.md
   --server  Server to measure, instead of the one that `cargo xtask dist` builds
@@ -23,13 +25,14 @@ pub(crate) const USAGE: &str = "quick|headline|postgres|full [--server PATH] [--
 Other flags, such as --rounds N or --json FILE, go to stentor-bench: see docs/reference/benchmarks.md.";
 
 pub(crate) fn run(mut args: Args) -> Result<()> {
-    let suite = args.word()?.filter(|suite| ["quick", "headline", "postgres", "full", "large"].contains(&&**suite));
-    let suite = suite.context("choose quick, headline, postgres, full or large: see --help")?;
+    let suite =
+        args.word()?.filter(|suite| ["quick", "headline", "postgres", "full", "sweep", "large"].contains(&&**suite));
+    let suite = suite.context("choose quick, headline, postgres, full, sweep or large: see --help")?;
     if suite == "large" {
         return large(args);
     }
     let (server, peer, alone) = (args.path("--server")?, args.path("--peer")?, args.flag("--alone"));
-    let is_documented = suite != "quick" && server.is_none() && peer.is_none() && !alone;
+    let is_documented = !["quick", "sweep"].contains(&&*suite) && server.is_none() && peer.is_none() && !alone;
     // The peer comes first, since building takes minutes.
     let postgresql = (suite == "postgres").then(postgresql::install).transpose()?;
     let (flag, name, program) =
@@ -47,7 +50,7 @@ pub(crate) fn run(mut args: Args) -> Result<()> {
         Some(server) => command.arg(server),
         None => {
             command.arg(dist::build(&["stentor-server"], None)?.get("stentor")?);
-            command.args(commit().iter().flat_map(|commit| ["--commit", commit]))
+            command.args(commit().iter().filter(|_| suite != "sweep").flat_map(|commit| ["--commit", commit]))
         }
     };
     if let Some((flag, peer)) = peer {

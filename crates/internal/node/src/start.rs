@@ -267,7 +267,6 @@ impl Node {
         store.on_damage(move |error| reporting.report(Damage::Store(error.clone())));
         metrics.corruption.last_repair.set(identity.repair.map_or(0, |repair| repair.time_unix_ms / 1000) as i64);
         let lessor = Arc::new(Lessor::new(metrics.clone()));
-        let time_limit = settings.time_limit();
         let tokens = Arc::new(Tokens::new(&settings.tokens)?);
         let [compacted, accounts_changed, promotion_advanced] =
             [Compactor::signal(), Accounts::signal(), Promotion::signal()].map(Arc::new);
@@ -298,7 +297,7 @@ impl Node {
         let put_bytes = Arc::new(PutBytes(metrics.clone()));
         store.observe(&put_bytes);
         metrics.server.set_id(identity.member_id);
-        let passwords = Passwords::new(settings.bcrypt_cost, &environment, metrics.logins.clone(), time_limit);
+        let passwords = Passwords::new(settings.bcrypt_cost, &environment, metrics.logins.clone());
         let local = Arc::new(Local {
             store,
             identity,

@@ -14,6 +14,7 @@ mod load;
 mod origin;
 mod report;
 mod rows;
+mod sweep;
 mod target;
 
 use std::path::PathBuf;
@@ -60,6 +61,8 @@ struct Cli {
 enum Command {
     /// Measure operations on a whole store of millions of keys, and sustained writes to it
     Large(large::Options),
+    /// Search for loads under which the server fails, or is slower than the peer
+    Sweep(sweep::Options),
 }
 
 #[derive(Clone, Copy, PartialEq, ValueEnum)]
@@ -104,8 +107,10 @@ fn main() -> Result<()> {
 }
 
 async fn run(cli: &Cli) -> Result<()> {
-    if let Some(Command::Large(options)) = &cli.command {
-        return large::run(options).await;
+    match &cli.command {
+        Some(Command::Large(options)) => return large::run(options).await,
+        Some(Command::Sweep(options)) => return sweep::run(options).await,
+        None => {}
     }
     let suite = cli.suite.context("choose a suite")?;
     let size = if suite == Suite::Quick { Size::Quick } else { Size::Full };

@@ -4,14 +4,15 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 use stentor_harness::process::Server;
 use stentor_harness::programs::Version;
+use stentor_proto::etcdserverpb::{StatusRequest, StatusResponse};
 
 use crate::account::{self, Cpu};
 use crate::certificates::Certificates;
 use crate::database::Database;
-use crate::load::connection::Endpoint;
+use crate::load::connection::{Call, Endpoint};
 use crate::load::users::{Administrator, PASSWORD};
 
 /// A quota that no row reaches.
@@ -136,10 +137,18 @@ impl Target {
         &self.endpoints
     }
 
-    /// Moves a member of a cluster to the front.
-    pub(crate) fn put_first(&mut self, member: usize) {
-        self.endpoints.swap(0, member);
-        self.servers.swap(0, member);
+    /// Moves the leader of a cluster to the front.
+    pub(crate) async fn lead_first(&mut self) -> Result<()> {
+        for member in 0..self.endpoints.len() {
+            let call = Call::connect(&self.endpoints[member], "Maintenance/Status").await?;
+            let status: StatusResponse = call.send(&StatusRequest::default()).await?;
+            if status.header.is_some_and(|header| header.member_id == status.leader) {
+                self.endpoints.swap(0, member);
+                self.servers.swap(0, member);
+                return Ok(());
+            }
+        }
+        bail!("the cluster has no leader")
     }
 
     /// Returns the first member.

@@ -160,7 +160,7 @@ mod tests {
     use super::*;
 
     fn passwords(metrics: LoginMetrics) -> Passwords {
-        Passwords::new(4, &Environment::system(), metrics, Duration::from_secs(10))
+        Passwords::new(4, &Environment::system(), metrics)
     }
 
     /// Otherwise, the time of a login would reveal which users exist.

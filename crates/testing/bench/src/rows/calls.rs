@@ -48,11 +48,6 @@ pub(super) async fn put(target: &Target, size: Size, clients: usize) -> Result<F
     measure(target, size, "put", clients, Work::random_puts(&put_keys(size), VALUE_SIZE)).await
 }
 
-pub(super) async fn put_large(target: &Target, size: Size, value_size: usize) -> Result<Figures> {
-    let clients = Clients::connect(target.endpoints(), 100).await?;
-    measure(target, size, "put", clients, Work::random_puts(&put_keys(size), value_size)).await
-}
-
 /// Puts by clients with a connection each.
 pub(super) async fn put_connections(target: &Target, size: Size) -> Result<Figures> {
     let count = size.or_tiny(1_000, 20);

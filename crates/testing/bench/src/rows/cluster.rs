@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail};
-use stentor_proto::etcdserverpb::{PutRequest, StatusRequest, StatusResponse, WatchCreateRequest};
+use anyhow::{Context, Result};
+use stentor_proto::etcdserverpb::{PutRequest, WatchCreateRequest};
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
@@ -20,35 +20,22 @@ use crate::target::{Target, Used};
 pub(super) const SHARE: &str = "fan-out through all: the busiest member's part";
 pub(super) const FAILOVER: &str = "kill of the leader to the first write accepted";
 
-/// Moves the leader to the front.
-pub(super) async fn lead_first(target: &mut Target) -> Result<()> {
-    for member in 0..target.endpoints().len() {
-        let call = Call::connect(&target.endpoints()[member], "Maintenance/Status").await?;
-        let status: StatusResponse = call.send(&StatusRequest::default()).await?;
-        if status.header.is_some_and(|header| header.member_id == status.leader) {
-            target.put_first(member);
-            return Ok(());
-        }
-    }
-    bail!("the cluster has no leader")
-}
-
 /// Measures puts of random keys. A single client uses the leader, several use all members.
 pub(super) async fn put(target: &mut Target, size: Size, clients: usize) -> Result<Figures> {
-    lead_first(target).await?;
+    target.lead_first().await?;
     calls::put(target, size, clients).await
 }
 
 /// Measures linearizable gets through all members.
 pub(super) async fn get(target: &mut Target, size: Size) -> Result<Figures> {
-    lead_first(target).await?;
+    target.lead_first().await?;
     calls::get(target, size, false).await
 }
 
 /// Measures watchers of one key on the leader, then spread over all members. Events have a fixed rate, so both cases
 /// have the same work.
 pub(super) async fn fanout(target: &mut Target, size: Size) -> Result<Figures> {
-    lead_first(target).await?;
+    target.lead_first().await?;
     let (watchers, connections) = size.or_tiny((1_200, 12), (24, 3));
     let (keys, phase) = (Keys::new("fanout/", 1), Until::Elapsed(size.phase()));
     let writers = writers(target, 4, &keys, Pace::Open(size.or_tiny(200.0, 100.0))).await?;
@@ -89,7 +76,7 @@ pub(super) async fn fanout(target: &mut Target, size: Size) -> Result<Figures> {
 pub(super) async fn failover(target: &mut Target, size: Size) -> Result<Figures> {
     let mut times = Vec::new();
     for _ in 0..size.pick(1, 5, 15) {
-        lead_first(target).await?;
+        target.lead_first().await?;
         let mut survivors = Vec::new();
         for endpoint in &target.endpoints()[1..] {
             survivors.push(Call::connect(endpoint, "KV/Put").await?);

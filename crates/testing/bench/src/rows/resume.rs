@@ -7,7 +7,7 @@ use bytes::Bytes;
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{RequestOp, TxnRequest, WatchCreateRequest};
 
-use super::cluster::{first_write, lead_first};
+use super::cluster::first_write;
 use super::{SHORT_REST, Size};
 use crate::figures::{Figures, Unit, median};
 use crate::load::clients::{Clients, Pace, Until};
@@ -185,7 +185,7 @@ pub(super) async fn fleet(target: &mut Target, size: Size) -> Result<Figures> {
         target.restart()?;
         target.endpoints()
     } else {
-        lead_first(target).await?;
+        target.lead_first().await?;
         target.kill()?;
         &target.endpoints()[1..]
     };

@@ -52,8 +52,6 @@ pub(crate) static ROWS: &[Row] = &[
         Goal("put p99", TimesAtMost(0.35)),
         Goal(PER_PUT, TimesAtMost(1.0 / 3.0)),
     ]),
-    row("put-1k", |t, s| Box::pin(calls::put_large(t, s, 1_024)), OTHER_PUTS),
-    row("put-10k", |t, s| Box::pin(calls::put_large(t, s, 10_240)), OTHER_PUTS),
     row("put-1000", |t, s| Box::pin(calls::put_connections(t, s)), OTHER_PUTS),
     row("put-tls", |t, s| Box::pin(calls::put(t, s, 100)), OTHER_PUTS).on(Setup::Tls),
     row("put-auth", |t, s| Box::pin(calls::put(t, s, 100)), OTHER_PUTS).on(Setup::Auth),

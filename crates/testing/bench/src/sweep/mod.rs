@@ -1,0 +1,180 @@
+//! Searches for loads under which Stentor fails, or is slower than etcd.
+//!
+//! Each of the [`cells`] is an ordinary operation with one dimension raised far above its usual size.
+
+mod cells;
+mod scene;
+mod steps;
+mod tally;
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+use tokio::time::timeout;
+
+use self::cells::Cell;
+use self::tally::Tally;
+use crate::load::TIMEOUT;
+
+/// A cell that takes more than this many times as long as on the peer is measured once more.
+const SUSPECT_RATIO: f64 = 1.2;
+
+#[derive(clap::Args)]
+pub(crate) struct Options {
+    /// Cells to run, by their names or parts of them: get/calls/30, lock, distance/1000, burst [default: all]
+    cells: Vec<String>,
+    /// Stentor's binary
+    #[arg(long, value_name = "PATH")]
+    server: PathBuf,
+    /// Binary to compare with: etcd, or another build of Stentor
+    #[arg(long, value_name = "PATH")]
+    peer: Option<PathBuf>,
+}
+
+pub(crate) async fn run(options: &Options) -> Result<()> {
+    let cells = select(&options.cells)?;
+    let head = line(["cell", "server", "peer", "ratio", "errors", "peer's"].map(String::from));
+    println!("Times are those of one operation, for the slowest client.\n\n{head}");
+    let mut outcomes = Vec::new();
+    for cell in &cells {
+        let mut outcome = Outcome::measure(cell, options).await;
+        // A second run must not hide the errors of the first.
+        if outcome.server.failed == 0 && outcome.ratio() > Some(SUSPECT_RATIO) {
+            println!("{outcome}  (will be repeated)");
+            outcome = Outcome::measure(cell, options).await;
+        }
+        println!("{outcome}");
+        outcomes.push(outcome);
+    }
+    sort_worst_first(&mut outcomes);
+    println!("\nWorst first:\n\n{head}");
+    outcomes.iter().for_each(|outcome| println!("{outcome}"));
+    let failed: Vec<_> = outcomes.iter().filter(|outcome| outcome.fails_alone()).map(|outcome| outcome.name).collect();
+    ensure!(failed.is_empty(), "only the server has errors in these cells: {}", failed.join(" "));
+    Ok(())
+}
+
+/// Returns the cells that match any pattern, or all if there is none.
+fn select(patterns: &[String]) -> Result<Vec<Cell>> {
+    let mut cells = Cell::all();
+    for pattern in patterns {
+        let is_known = cells.iter().any(|cell| cell.matches(pattern));
+        ensure!(is_known, "no cell matches {pattern}: see docs/reference/benchmarks/rows.md");
+    }
+    cells.retain(|cell| patterns.is_empty() || patterns.iter().any(|pattern| cell.matches(pattern)));
+    Ok(cells)
+}
+
+fn sort_worst_first(outcomes: &mut [Outcome<'_>]) {
+    let errors = |outcome: &Outcome<'_>| (outcome.fails_alone(), outcome.server.failed > 0);
+    let ratio = |outcome: &Outcome<'_>| outcome.ratio().unwrap_or(0.0);
+    outcomes.sort_by(|a, b| errors(b).cmp(&errors(a)).then(ratio(b).total_cmp(&ratio(a))));
+}
+
+/// Results of a cell on both servers.
+struct Outcome<'a> {
+    name: &'a str,
+    server: Tally,
+    /// Empty if there is no peer.
+    peer: Tally,
+}
+
+impl<'a> Outcome<'a> {
+    async fn measure(cell: &'a Cell, options: &Options) -> Outcome<'a> {
+        let on = async |binary: &Path| {
+            let measured = timeout(TIMEOUT * 2, scene::measure(binary, cell.operation, cell.shape)).await;
+            let measured = measured.map_err(anyhow::Error::from).flatten().context("cannot prepare the cell");
+            measured.unwrap_or_else(|error| Tally { failed: 1, first_error: Some(error), ..Tally::default() })
+        };
+        let server = on(&options.server).await;
+        let peer = if let Some(peer) = &options.peer { on(peer).await } else { Tally::default() };
+        Outcome { name: &cell.name, server, peer }
+    }
+
+    fn ratio(&self) -> Option<f64> {
+        Some(self.server.time?.div_duration_f64(self.peer.time?))
+    }
+
+    fn fails_alone(&self) -> bool {
+        self.server.failed > 0 && self.peer.failed == 0
+    }
+}
+
+impl fmt::Display for Outcome<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Outcome { name, server, peer } = self;
+        let time = |tally: &Tally| tally.time.map_or("-".into(), |time| format!("{time:.1?}"));
+        let errors = |tally: &Tally| format!("{}/{}", tally.failed, tally.failed + tally.succeeded);
+        let ratio = self.ratio().map_or("-".into(), |ratio| format!("{ratio:.2}"));
+        f.write_str(&line([(*name).to_owned(), time(server), time(peer), ratio, errors(server), errors(peer)]))?;
+        for (side, tally) in [("server", server), ("peer", peer)] {
+            if let Some(error) = &tally.first_error {
+                write!(f, "\n    {side}: {error:#}")?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Formats a line with fixed widths, since it is printed before the later ones are known.
+fn line([name, server, peer, ratio, errors, peer_errors]: [String; 6]) -> String {
+    format!("{name:<24}{server:>10}{peer:>10}{ratio:>8}{errors:>12}{peer_errors:>12}")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use stentor_harness::programs;
+
+    use super::cells::{Operation, Shape, USUAL};
+    use super::*;
+    use crate::load::block_on;
+
+    #[test]
+    fn every_operation_runs() {
+        let mut cells = Cell::all();
+        cells.dedup_by_key(|cell| cell.operation);
+        for Cell { name, operation, shape } in cells {
+            let shape = Shape { distance: shape.distance, read_rate: shape.read_rate, time: Duration::ZERO, ..USUAL };
+            let tally = block_on(scene::measure(programs::stentor(), operation, shape)).expect(&name);
+            let clients = if matches!(operation, Operation::Renew { .. }) { 2 } else { 4 };
+            assert_eq!((tally.succeeded, tally.failed), (clients, 0), "{name}: {tally:?}");
+        }
+    }
+
+    #[test]
+    fn refused_calls_are_counted() {
+        let client = |is_refused: bool| async move |_| if is_refused { anyhow::bail!("refused") } else { Ok(()) };
+        let tally =
+            block_on(async { Ok(tally::repeat(Duration::ZERO, [true, false, true].map(client)).await) }).unwrap();
+        assert_eq!((tally.succeeded, tally.failed), (1, 2));
+    }
+
+    #[test]
+    fn cells_are_selected_by_parts_of_their_names() {
+        let cells = select(&["lock/30".into(), "herd".into()]).unwrap();
+        let names: Vec<_> = cells.iter().map(|cell| &cell.name).collect();
+        assert_eq!(names, ["burst/herd", "lock/calls/30", "lock/connections/30", "lock/distance/30"]);
+        assert!(select(&["lock/values".into()]).is_err());
+    }
+
+    #[test]
+    fn errors_are_worse_than_slowness() {
+        let tally = |seconds, failed| Tally {
+            succeeded: 1,
+            failed,
+            first_error: None,
+            time: Some(Duration::from_secs(seconds)),
+        };
+        let mut outcomes = [
+            Outcome { name: "fast", server: tally(1, 0), peer: tally(2, 1) },
+            Outcome { name: "slow", server: tally(9, 0), peer: tally(2, 0) },
+            Outcome { name: "both fail", server: tally(2, 1), peer: tally(2, 1) },
+            Outcome { name: "fails", server: tally(1, 1), peer: tally(2, 0) },
+        ];
+        sort_worst_first(&mut outcomes);
+        assert_eq!(outcomes.map(|outcome| outcome.name), ["fails", "both fail", "slow", "fast"]);
+    }
+}
