@@ -7,7 +7,7 @@ use stentor_proto::peerpb::peer_reply::Response;
 use stentor_proto::peerpb::{
     AskRequest, AskResponse, ChecksumRequest, ChecksumResponse, FollowerProgress, HashKvRequest, HashKvResponse,
     LeaseTimeLeftRequest, LeaseTimeLeftResponse, MembersResponse, ProgressResponse, ReachesSourceResponse,
-    RenewLeaseRequest, RenewLeaseResponse, SuspectResponse,
+    RenewLeasesRequest, RenewLeasesResponse, SuspectResponse,
 };
 use stentor_proto::{EtcdError, Revision};
 use tonic::Status;
@@ -23,7 +23,7 @@ pub(crate) async fn answer(node: &Node, request: Request) -> Result<Response, St
     node.integrity.check().map_err(ProposeError::from)?;
     Ok(match request {
         Request::Members(_) => Response::Members(members(node)),
-        Request::RenewLease(request) => Response::RenewLease(renew_lease(node, request).await?),
+        Request::RenewLeases(request) => Response::RenewLeases(renew_leases(node, request).await?),
         Request::LeaseTimeLeft(request) => Response::LeaseTimeLeft(lease_time_left(node, request).await?),
         Request::Progress(_) => Response::Progress(progress(node).await?),
         Request::Checksum(request) => Response::Checksum(checksum(node, request).await),
@@ -48,8 +48,8 @@ pub(crate) fn members(node: &Node) -> MembersResponse {
     }
 }
 
-pub(crate) async fn renew_lease(node: &Node, request: RenewLeaseRequest) -> Result<RenewLeaseResponse, Status> {
-    Ok(RenewLeaseResponse { ttl: node.leases.renew_here(request.id).await? })
+pub(crate) async fn renew_leases(node: &Node, request: RenewLeasesRequest) -> Result<RenewLeasesResponse, Status> {
+    Ok(RenewLeasesResponse { ttls: node.leases.renew_here(&request.ids).await? })
 }
 
 pub(crate) async fn lease_time_left(

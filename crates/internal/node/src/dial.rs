@@ -26,7 +26,7 @@ const HEAD_START: Duration = Duration::from_millis(250);
 
 /// Keepalive interval and timeout. A silent connection is pinged after this time, and closed if it stays silent for the
 /// same time again.
-const KEEPALIVE: Duration = Duration::from_secs(1);
+pub(crate) const KEEPALIVE: Duration = Duration::from_secs(1);
 
 /// Keepalive timeout for store transfers, where pings queue behind up to a megabyte of data.
 const BULK_KEEPALIVE: Duration = Duration::from_secs(20);

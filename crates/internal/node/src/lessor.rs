@@ -88,11 +88,15 @@ impl Deadlines {
         }
     }
 
+    fn is_expired(&self, id: i64, now: Instant) -> bool {
+        self.by_id.get(&id).is_some_and(|lease| lease.expired || lease.deadline <= now && !self.inherited.contains(&id))
+    }
+
     fn renew(&mut self, id: i64, now: Instant) -> Renewal {
         match self.by_id.get(&id) {
             None if self.term.is_none() => Renewal::NotLeader,
             None => Renewal::Gone,
-            Some(lease) if lease.expired || lease.deadline <= now && !self.inherited.contains(&id) => Renewal::Expired,
+            Some(_) if self.is_expired(id, now) => Renewal::Expired,
             Some(lease) => {
                 let (ttl_seconds, stored) = (lease.ttl_seconds, lease.stored);
                 self.set(id, ttl_seconds, stored, now + seconds(ttl_seconds));
@@ -276,43 +280,57 @@ impl Lessor {
         self.ended.subscribe()
     }
 
-    /// Renews a lease and returns its full TTL in seconds, or `None` if it doesn't exist. An expired lease can't be
-    /// renewed: in this case the function waits until the lease is revoked.
+    /// Renews leases and returns the full TTL of each in seconds, or 0 if it doesn't exist. An expired lease can't be
+    /// renewed: in this case the function renews the others, and waits until that lease is revoked.
     ///
     /// # Errors
     /// Returns `NotLeader` if this member is not the leader. Returns `Corrupt` if the cluster was fenced before this
     /// term: a fence keeps expired leases in the store, and an earlier leader may have reported them as expired to the
     /// relay that has taken over.
-    pub(crate) async fn renew(&self, id: i64, view: impl Fn() -> View) -> Result<Option<i64>, EtcdError> {
-        let mut ended = self.ended.subscribe();
+    pub(crate) async fn renew(&self, ids: &[i64], view: impl Fn() -> View) -> Result<Vec<i64>, EtcdError> {
+        // Clients count a TTL from the answer, so the leases are renewed again after a wait.
         loop {
-            match self.renew_now(id, &view)? {
-                Renewal::Renewed(ttl_seconds) => {
-                    self.metrics.lease.renewed.inc();
-                    return Ok(Some(ttl_seconds));
+            let mut ttls = Vec::with_capacity(ids.len());
+            for (id, renewal) in ids.iter().zip(self.renew_now(ids, &view)?) {
+                match renewal {
+                    Renewal::Renewed(ttl_seconds) => ttls.push(ttl_seconds),
+                    Renewal::Gone => ttls.push(0),
+                    Renewal::NotLeader => return Err(EtcdError::NotLeader),
+                    Renewal::Expired => self.wait_while_expired(*id).await,
                 }
-                Renewal::Gone => return Ok(None),
-                Renewal::NotLeader => return Err(EtcdError::NotLeader),
-                // This can't fail, since the lessor holds the sender.
-                Renewal::Expired => ended.changed().await.map_err(|_| EtcdError::Stopped)?,
+            }
+            if ttls.len() == ids.len() {
+                self.metrics.lease.renewed.inc_by(ttls.iter().filter(|ttl| **ttl > 0).count() as u64);
+                return Ok(ttls);
             }
         }
     }
 
-    fn renew_now(&self, id: i64, view: impl Fn() -> View) -> Result<Renewal, EtcdError> {
+    /// Waits until an expired lease is revoked, or the term ends.
+    async fn wait_while_expired(&self, id: i64) {
+        let mut ended = self.ended.subscribe();
+        while self.deadlines.lock().is_expired(id, Instant::now()) {
+            // This can't fail, since the lessor holds the sender.
+            let _ = ended.changed().await;
+        }
+    }
+
+    fn renew_now(&self, ids: &[i64], view: impl Fn() -> View) -> Result<Vec<Renewal>, EtcdError> {
         let mut deadlines = self.deadlines.lock();
-        if deadlines.earlier_fence.is_some() && deadlines.earlier_fence == fence_of(&view()) {
+        let is_fenced = deadlines.earlier_fence.is_some() && deadlines.earlier_fence == fence_of(&view());
+        if is_fenced && ids.iter().any(|id| deadlines.by_id.contains_key(id)) {
             return Err(EtcdError::Corrupt);
         }
         let before = deadlines.next();
-        let renewal = deadlines.renew(id, Instant::now());
+        let now = Instant::now();
+        let renewals = ids.iter().map(|id| deadlines.renew(*id, now)).collect();
         let is_earlier = deadlines.next() < before;
         drop(deadlines);
         if is_earlier {
             // The old deadline can be later than the new one, since it includes the grace period after a leader change.
             self.changed.notify_one();
         }
-        Ok(renewal)
+        Ok(renewals)
     }
 
     /// Returns the remaining time of a lease, or `None` if it doesn't exist.
@@ -502,8 +520,23 @@ mod tests {
         assert_eq!(lessor.deadlines.lock().expire(Instant::now(), 9), [1]);
         // Another member was the leader in term 3 and may have renewed both leases.
         let promoted = async { lessor.promote(4, || store.view(), grace) };
-        let (renewed, ()) = tokio::join!(tokio::time::timeout(grace, lessor.renew(1, || store.view())), promoted);
-        assert_eq!((renewed, lessor.remaining(2)), (Ok(Ok(Some(10))), Ok(Some(seconds(21)))));
+        let (renewed, ()) = tokio::join!(tokio::time::timeout(grace, lessor.renew(&[1], || store.view())), promoted);
+        assert_eq!((renewed, lessor.remaining(2)), (Ok(Ok(vec![10])), Ok(Some(seconds(21)))));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_expired_lease_does_not_shorten_the_others_of_its_batch() {
+        let store = store_with(&[1, 10]);
+        let lessor = Lessor::new(metrics().1);
+        lessor.promote(2, || store.view(), Duration::ZERO);
+        tokio::time::advance(seconds(9)).await;
+        let revoked = async {
+            tokio::time::advance(seconds(5)).await;
+            lessor.revoked(1);
+        };
+        let (ttls, ()) = tokio::join!(lessor.renew(&[1, 2], || store.view()), revoked);
+        assert_eq!(ttls, Ok(vec![0, 10]));
+        assert_eq!(lessor.remaining(2), Ok(Some(seconds(10))));
     }
 
     #[tokio::test(start_paused = true)]
@@ -512,17 +545,17 @@ mod tests {
         let grace = seconds(1);
         let lessor = Lessor::new(metrics().1);
         assert!(
-            lessor.remaining(4).is_err() && lessor.renew(4, || store.view()).await.is_err(),
+            lessor.remaining(4).is_err() && lessor.renew(&[4], || store.view()).await.is_err(),
             "only the leader knows the remaining time"
         );
         lessor.promote(2, || store.view(), grace);
         let left: Vec<_> = (1..=7).map(|id| lessor.remaining(id).unwrap().unwrap()).collect();
         let most = seconds(MAX_TTL_SECONDS) + grace;
         assert_eq!(left, [grace, grace, grace, grace * 2, most, most, most]);
-        assert_eq!(lessor.renew(7, || store.view()).await, Ok(Some(i64::MAX)), "as granted");
-        assert_eq!(lessor.renew(8, || store.view()).await, Ok(None));
+        assert_eq!(lessor.renew(&[7], || store.view()).await, Ok(vec![i64::MAX]), "as granted");
+        assert_eq!(lessor.renew(&[8], || store.view()).await, Ok(vec![0]));
         lessor.demote();
-        assert!(lessor.remaining(7).is_err() && lessor.renew(7, || store.view()).await.is_err());
+        assert!(lessor.remaining(7).is_err() && lessor.renew(&[7], || store.view()).await.is_err());
         lessor.granted(9, 5);
         lessor.promote(3, || store.view(), grace);
         assert_eq!(

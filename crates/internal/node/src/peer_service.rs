@@ -18,15 +18,15 @@ use stentor_proto::peerpb::{
     AskRequest, AskResponse, ChecksumRequest, ChecksumResponse, HashKvRequest, HashKvResponse, LeaseTimeLeftRequest,
     LeaseTimeLeftResponse, Lineage, MembersRequest, MembersResponse, MessagesRequest, MessagesResponse,
     ProgressRequest, ProgressResponse, RaftMessage, ReachesSourceRequest, ReachesSourceResponse, RejoinRequest,
-    RejoinResponse, RenewLeaseRequest, RenewLeaseResponse, Sender, SnapshotRequest, SnapshotResponse, SuspectRequest,
+    RejoinResponse, RenewLeasesRequest, RenewLeasesResponse, Sender, SnapshotRequest, SnapshotResponse, SuspectRequest,
     SuspectResponse, WitnessRequest, WitnessResponse,
 };
 use stentor_proto::storagepb::LineageRecord;
 use stentor_proto::{EtcdError, Revision};
 use stentor_raft::Message;
 use stentor_state::version;
-use tokio::sync::{Semaphore, oneshot};
-use tokio::time::Instant;
+use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::time::{Instant, sleep};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
@@ -36,6 +36,7 @@ use tracing::info;
 use self::entries::check_entries;
 use crate::answers;
 use crate::cluster;
+use crate::dial::KEEPALIVE;
 use crate::node::Node;
 use crate::peers::{Event, Peers, REMOVED, ReceivedStore, lineage};
 use crate::proposals::ProposeError;
@@ -210,6 +211,16 @@ impl PeerService {
     }
 }
 
+/// Sends empty responses until the stream ends, so that the sender of messages has no silence to answer with a ping. On a
+/// slow network, its ping would wait behind its own entries, and time out.
+async fn show_life(responses: &mpsc::Sender<Result<MessagesResponse, Status>>) {
+    while !responses.is_closed() {
+        sleep(KEEPALIVE / 4).await;
+        // If the last response is still waiting, another one adds nothing.
+        let _ = responses.try_send(Ok(MessagesResponse {}));
+    }
+}
+
 /// A store that is being received. If the transfer ends early for any reason, the received part is removed, because it
 /// takes up space that the current store may need.
 struct Incoming<'a> {
@@ -242,7 +253,7 @@ impl Peer for PeerService {
         if self.ask(|answer| Event::Held(held, answer)).await?.is_none() {
             return Err(Status::unavailable("stentor: this member is checking whether it has lost data"));
         }
-        let (end, ended) = tokio::sync::mpsc::channel(1);
+        let (end, ended) = mpsc::channel(1);
         let service = self.clone();
         // Ends with the request stream or with the server.
         tokio::spawn(async move {
@@ -250,6 +261,7 @@ impl Peer for PeerService {
                 taken = service.take(from, sender.and_then(|sender| sender.lineage), requests) => taken,
                 () = service.stop.cancelled() => Err(EtcdError::Stopped.into()),
                 () = end.closed() => Ok(()),
+                () = show_life(&end) => Ok(()),
             };
             if let Err(status) = taken {
                 // The sender may be gone.
@@ -341,9 +353,12 @@ impl Peer for PeerService {
         Ok(Response::new(answer.ok_or(EtcdError::Stopped)?))
     }
 
-    async fn renew_lease(&self, request: Request<RenewLeaseRequest>) -> Result<Response<RenewLeaseResponse>, Status> {
+    async fn renew_leases(
+        &self,
+        request: Request<RenewLeasesRequest>,
+    ) -> Result<Response<RenewLeasesResponse>, Status> {
         self.check(request.get_ref().sender.as_ref()).await?;
-        Ok(Response::new(answers::renew_lease(&self.node, request.into_inner()).await?))
+        Ok(Response::new(answers::renew_leases(&self.node, request.into_inner()).await?))
     }
 
     async fn lease_time_left(

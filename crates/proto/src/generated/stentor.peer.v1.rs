@@ -12,7 +12,7 @@ pub mod peer_call {
         #[prost(message, tag = "1")]
         Members(super::MembersRequest),
         #[prost(message, tag = "2")]
-        RenewLease(super::RenewLeaseRequest),
+        RenewLeases(super::RenewLeasesRequest),
         #[prost(message, tag = "3")]
         LeaseTimeLeft(super::LeaseTimeLeftRequest),
         #[prost(message, tag = "4")]
@@ -49,7 +49,7 @@ pub mod peer_reply {
         #[prost(message, tag = "1")]
         Members(super::MembersResponse),
         #[prost(message, tag = "2")]
-        RenewLease(super::RenewLeaseResponse),
+        RenewLeases(super::RenewLeasesResponse),
         #[prost(message, tag = "3")]
         LeaseTimeLeft(super::LeaseTimeLeftResponse),
         #[prost(message, tag = "4")]
@@ -217,18 +217,18 @@ pub struct WitnessResponse {
     #[prost(bool, tag = "2")]
     pub conflicts: bool,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RenewLeaseRequest {
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RenewLeasesRequest {
     #[prost(message, optional, tag = "1")]
     pub sender: ::core::option::Option<Sender>,
-    #[prost(int64, tag = "2")]
-    pub id: i64,
+    #[prost(int64, repeated, tag = "2")]
+    pub ids: ::prost::alloc::vec::Vec<i64>,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RenewLeaseResponse {
-    /// in seconds; 0 if there is no such lease
-    #[prost(int64, tag = "1")]
-    pub ttl: i64,
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RenewLeasesResponse {
+    /// one for each id, in seconds; 0 if there is no such lease
+    #[prost(int64, repeated, tag = "1")]
+    pub ttls: ::prost::alloc::vec::Vec<i64>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LeaseTimeLeftRequest {
@@ -596,8 +596,8 @@ pub mod peer_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Sends Raft messages from one member to another, in order. The response stream is empty; it opens when the receiver has
-        /// accepted the sender.
+        /// Sends Raft messages from one member to another, in order. The response stream opens when the receiver has accepted the
+        /// sender. Its messages only show that the receiver is alive.
         pub async fn messages(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::MessagesRequest>,
@@ -672,12 +672,12 @@ pub mod peer_client {
                 .insert(GrpcMethod::new("stentor.peer.v1.Peer", "Members"));
             self.inner.unary(req, path, codec).await
         }
-        /// Renews a lease. Only the leader serves it.
-        pub async fn renew_lease(
+        /// Renews leases. Only the leader serves it.
+        pub async fn renew_leases(
             &mut self,
-            request: impl tonic::IntoRequest<super::RenewLeaseRequest>,
+            request: impl tonic::IntoRequest<super::RenewLeasesRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::RenewLeaseResponse>,
+            tonic::Response<super::RenewLeasesResponse>,
             tonic::Status,
         > {
             self.inner
@@ -690,11 +690,11 @@ pub mod peer_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/stentor.peer.v1.Peer/RenewLease",
+                "/stentor.peer.v1.Peer/RenewLeases",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("stentor.peer.v1.Peer", "RenewLease"));
+                .insert(GrpcMethod::new("stentor.peer.v1.Peer", "RenewLeases"));
             self.inner.unary(req, path, codec).await
         }
         /// Returns the remaining time of a lease. Only the leader serves it.
@@ -933,8 +933,8 @@ pub mod peer_server {
             >
             + std::marker::Send
             + 'static;
-        /// Sends Raft messages from one member to another, in order. The response stream is empty; it opens when the receiver has
-        /// accepted the sender.
+        /// Sends Raft messages from one member to another, in order. The response stream opens when the receiver has accepted the
+        /// sender. Its messages only show that the receiver is alive.
         async fn messages(
             &self,
             request: tonic::Request<tonic::Streaming<super::MessagesRequest>>,
@@ -952,12 +952,12 @@ pub mod peer_server {
             &self,
             request: tonic::Request<super::MembersRequest>,
         ) -> std::result::Result<tonic::Response<super::MembersResponse>, tonic::Status>;
-        /// Renews a lease. Only the leader serves it.
-        async fn renew_lease(
+        /// Renews leases. Only the leader serves it.
+        async fn renew_leases(
             &self,
-            request: tonic::Request<super::RenewLeaseRequest>,
+            request: tonic::Request<super::RenewLeasesRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::RenewLeaseResponse>,
+            tonic::Response<super::RenewLeasesResponse>,
             tonic::Status,
         >;
         /// Returns the remaining time of a lease. Only the leader serves it.
@@ -1231,23 +1231,23 @@ pub mod peer_server {
                     };
                     Box::pin(fut)
                 }
-                "/stentor.peer.v1.Peer/RenewLease" => {
+                "/stentor.peer.v1.Peer/RenewLeases" => {
                     #[allow(non_camel_case_types)]
-                    struct RenewLeaseSvc<T: Peer>(pub Arc<T>);
-                    impl<T: Peer> tonic::server::UnaryService<super::RenewLeaseRequest>
-                    for RenewLeaseSvc<T> {
-                        type Response = super::RenewLeaseResponse;
+                    struct RenewLeasesSvc<T: Peer>(pub Arc<T>);
+                    impl<T: Peer> tonic::server::UnaryService<super::RenewLeasesRequest>
+                    for RenewLeasesSvc<T> {
+                        type Response = super::RenewLeasesResponse;
                         type Future = BoxFuture<
                             tonic::Response<Self::Response>,
                             tonic::Status,
                         >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<super::RenewLeaseRequest>,
+                            request: tonic::Request<super::RenewLeasesRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as Peer>::renew_lease(&inner, request).await
+                                <T as Peer>::renew_leases(&inner, request).await
                             };
                             Box::pin(fut)
                         }
@@ -1258,7 +1258,7 @@ pub mod peer_server {
                     let max_encoding_message_size = self.max_encoding_message_size;
                     let inner = self.inner.clone();
                     let fut = async move {
-                        let method = RenewLeaseSvc(inner);
+                        let method = RenewLeasesSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

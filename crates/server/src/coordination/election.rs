@@ -99,7 +99,8 @@ impl Coordination {
 /// begins with the current one.
 async fn find_leader(store: &Store, queue: &Queue, mut at: Option<Revision>) -> Result<Leader, Error> {
     loop {
-        let keys = store.read_patiently(queue.keys()).await?;
+        // The revision is that of an event, so this member has applied it and needn't ask the others.
+        let keys = if at.is_some() { store.applied(queue.keys())? } else { store.read_patiently(queue.keys()).await? };
         let from = at.unwrap_or_else(|| keys.revision());
         at = match store.search(keys, move |keys| keys.oldest_at(from)).await? {
             Ok(Some(leader)) => return Ok((leader, from)),

@@ -160,7 +160,7 @@ impl Store {
 
     /// Renews a lease. Returns whether it exists.
     pub(super) async fn renew(&self, lease: LeaseId) -> Result<bool, Error> {
-        Ok(self.leases.renew(lease.get()).await? > 0)
+        Ok(self.leases.renew(&[lease.get()]).await? != [0])
     }
 
     /// Revokes a lease and deletes its keys.

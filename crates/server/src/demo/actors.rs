@@ -111,7 +111,7 @@ pub(super) async fn keep_writing(node: &Node) {
     for second in START.. {
         ticks.tick().await;
         let lease = shop::lease(second as usize % INSTANCES.len());
-        if matches!(node.leases.renew(lease.id).await, Ok(0)) {
+        if matches!(node.leases.renew(&[lease.id]).await.as_deref(), Ok([0])) {
             let _ = node.leases.grant(&Caller::named(PROGRAM), lease.id, lease.ttl).await;
         }
         for (user, op) in shop::writes(second, is_checkout_broken(node)) {

@@ -1,10 +1,13 @@
 //! Lease service: grants, renews, revokes and lists leases.
 
+mod renewals;
+
 use std::pin::Pin;
 use std::sync::Arc;
 
 use async_stream::try_stream;
 use futures::Stream;
+use futures::stream::BoxStream;
 use stentor_mvcc::{LeaseId, work};
 use stentor_node::{Consistency, Granted, Leases, Local, Reads, SMALL_BYTES};
 use stentor_proto::EtcdError;
@@ -14,11 +17,14 @@ use stentor_proto::etcdserverpb::{
     LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus, LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
 };
-use stentor_state::AlarmKind;
 use stentor_state::auth::Request as Access;
+use stentor_state::{AlarmKind, Caller};
+use stentor_transport::MemoryAccount;
+use tokio::task::consume_budget;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
+use self::renewals::Renewals;
 use super::caller;
 
 /// gRPC service `Lease`.
@@ -34,6 +40,24 @@ impl LeaseService {
     /// Creates the service, which ends its streams at `stop`.
     pub fn new(local: Arc<Local>, reads: Arc<Reads>, leases: Arc<Leases>, stop: CancellationToken) -> LeaseService {
         LeaseService { local, reads, leases, stop }
+    }
+
+    /// Returns the ids of the leases to renew, and fails at the first one that the caller may not renew.
+    fn permitted(
+        &self,
+        caller: Caller,
+        mut requests: Streaming<LeaseKeepAliveRequest>,
+    ) -> BoxStream<'static, Result<i64, Status>> {
+        let LeaseService { local, reads, .. } = self.clone();
+        Box::pin(try_stream! {
+            while let Some(LeaseKeepAliveRequest { id }) = requests.message().await? {
+                local.ensure_unexpired(&caller)?;
+                reads.authorize(&caller, &Access::ChangeLease(id)).await?;
+                yield id;
+                // Lets other tasks run, since the check visits every key of the lease.
+                consume_budget().await;
+            }
+        })
     }
 }
 
@@ -63,18 +87,18 @@ impl Lease for LeaseService {
         request: Request<Streaming<LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
         let caller = caller(request.extensions());
-        let mut requests = request.into_inner();
-        let LeaseService { local, reads, leases, stop } = self.clone();
+        let charge = request.extensions().get::<MemoryAccount>().cloned().unwrap_or_default().for_request();
+        let mut renewals = Renewals::new(self.permitted(caller, request.into_inner()), charge);
+        let LeaseService { local, leases, stop, .. } = self.clone();
         let stopped = || Status::from(EtcdError::Stopped);
         let answers = try_stream! {
-            while let Some(request) = stop.run_until_cancelled(requests.message()).await.ok_or_else(stopped)?? {
+            while let Some(ids) = stop.run_until_cancelled(renewals.next_batch()).await.ok_or_else(stopped)?? {
                 // The header is created before the renewal, so that its revision is never newer than the renewal.
                 let header = Some(local.current_header());
-                local.ensure_unexpired(&caller)?;
-                reads.authorize(&caller, &Access::ChangeLease(request.id)).await?;
-                let renewed = stop.run_until_cancelled(leases.renew(request.id)).await;
-                let ttl = renewed.ok_or_else(stopped)??;
-                yield LeaseKeepAliveResponse { header, id: request.id, ttl };
+                let renewed = stop.run_until_cancelled(renewals.gather_during(leases.renew(&ids))).await;
+                for (id, ttl) in ids.into_iter().zip(renewed.ok_or_else(stopped)??) {
+                    yield LeaseKeepAliveResponse { header, id, ttl };
+                }
             }
         };
         Ok(Response::new(Box::pin(answers)))

@@ -31,7 +31,7 @@ use stentor_server::instance::Instance;
 use tokio::time::{sleep, timeout};
 use tonic::Code;
 
-use super::leases::{keep_alive, leases};
+use super::leases::{grant_many, keep_alive, leases, renew_many};
 use crate::auth::{log_in, set_up};
 use crate::harness::{TIMEOUT, get, put, refused, until};
 use crate::history::value_at;
@@ -329,4 +329,13 @@ async fn a_start_waits_for_the_database_unless_that_refuses_it() {
     assert!(timeout(TIMEOUT, &mut starting).await.is_err());
     database.set_outage(None);
     starting.await.unwrap().member.node.leadership.caught_up().await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn every_member_renews_many_leases_on_one_stream() {
+    let (cluster, _database) = start(&[]).await;
+    grant_many(leases(&cluster, 1)).await;
+    for number in MEMBERS {
+        renew_many(leases(&cluster, number)).await;
+    }
 }

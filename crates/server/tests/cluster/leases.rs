@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
+use futures::{StreamExt as _, stream};
 use stentor_harness::cluster::Cluster as _;
 use stentor_harness::in_process::TestCluster;
+use stentor_harness::network::Mode;
 use stentor_mvcc::LeaseId;
 use stentor_proto::etcdserverpb::lease_client::LeaseClient;
 use stentor_proto::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest, LeaseTimeToLiveRequest, PutRequest};
@@ -46,6 +48,43 @@ async fn any_member_renews_a_lease() {
         }
         assert_eq!((keep_alive(&cluster, number, 99).await, time_to_live(&cluster, number, 99).await), (0, -1));
     }
+}
+
+/// Grants every 100th lease up to 50,000, with a TTL that tells its id. The others cost a stream as many round trips.
+pub(crate) async fn grant_many(client: LeaseClient<Channel>) {
+    let grant = async |n: i64| {
+        drop(client.clone().lease_grant(LeaseGrantRequest { id: n * 100, ttl: 1_000 + n }).await.unwrap())
+    };
+    stream::iter(1..=500).for_each_concurrent(None, grant).await;
+}
+
+/// Checks that one stream renews 50,000 leases in order, and as often as a TTL of 10 s requires. Needs a paused clock.
+pub(crate) async fn renew_many(mut client: LeaseClient<Channel>) {
+    let begun = Instant::now();
+    let requests = stream::iter(1..=50_000).map(|id| LeaseKeepAliveRequest { id });
+    let mut answers = client.lease_keep_alive(requests).await.unwrap().into_inner();
+    for id in 1..=50_000 {
+        let answer = answers.message().await.unwrap().unwrap();
+        assert_eq!((answer.id, answer.ttl), (id, if id % 100 == 0 { 1_000 + id / 100 } else { 0 }));
+        assert!(begun.elapsed() < Duration::from_secs(10) / 3, "only {id} were renewed in time");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn renewals_share_their_round_trips_and_the_reset_of_their_checkpoints() {
+    let cluster = TestCluster::start(3, &["--max-request-bytes=1000"]).await;
+    grant_many(leases(&cluster, 1)).await;
+    let checkpoints = || {
+        let view = cluster.member(1).node.view();
+        view.leases().iter().filter(|(_, lease)| lease.remaining_seconds.is_some()).count()
+    };
+    sleep(Duration::from_secs(70)).await;
+    assert_eq!(checkpoints(), 500);
+    cluster.network.set_all(&[1, 2, 3], Mode::Slow(Duration::from_millis(100)));
+    for number in [1, 2, 3] {
+        renew_many(leases(&cluster, number)).await;
+    }
+    assert_eq!(checkpoints(), 0);
 }
 
 /// etcd 13932: right after the grant a keep-alive through another member said that there is no such lease. That member

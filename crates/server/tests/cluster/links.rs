@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
+use stentor_harness::cluster::Cluster as _;
 use stentor_harness::in_process::TestCluster;
+use stentor_harness::network::Mode;
 use stentor_proto::etcdserverpb::{LeaseGrantRequest, MemberUpdateRequest};
 use tokio::time::sleep;
 
@@ -43,4 +45,23 @@ async fn links_between_members_are_long_lived() {
     sleep(Duration::from_secs(5 * 60)).await;
     call_each_other().await;
     assert_eq!(cluster.network.accepted(), made);
+}
+
+/// The buffers of the link hold more than a second of entries, behind which a ping would wait.
+#[tokio::test(start_paused = true)]
+async fn a_slow_link_stays_open_and_a_silent_one_does_not() {
+    let cluster = TestCluster::start(3, &[]).await;
+    let leader = cluster.until_leader(&[1, 2, 3]).await;
+    let slow = leader % 3 + 1;
+    // Some connections are opened only when they are first needed.
+    sleep(Duration::from_secs(60)).await;
+    let link = cluster.network.link(leader, slow);
+    let made = link.accepted();
+    cluster.throttle(slow, 40_000);
+    cluster.put(leader, "k", &"v".repeat(500_000)).await.unwrap();
+    cluster.until_caught_up(slow, leader).await;
+    assert_eq!(link.accepted(), made);
+    link.set(Mode::Held);
+    sleep(Duration::from_millis(2_500)).await;
+    assert!(link.accepted() > made);
 }

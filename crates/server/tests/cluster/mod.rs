@@ -11,7 +11,7 @@ mod introspection;
 mod journal;
 mod leader;
 mod learners;
-mod leases;
+pub(crate) mod leases;
 mod lineages;
 mod links;
 mod locks;

@@ -230,6 +230,24 @@ async fn changes_that_were_made_while_the_source_was_lost_wait_for_a_check() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn new_watchers_share_a_question_but_not_its_refusal() {
+    let pair = pair().await;
+    let mut watching = watch_as_alice(&pair.relay).await;
+    permissions_are_checked().await;
+    pair.link.set(Mode::Slow(Duration::from_millis(50)));
+    let begun = tokio::time::Instant::now();
+    (0..200).for_each(|n| watching.create(key(format!("a{n}"))));
+    for _ in 0..200 {
+        assert!(!watching.response().await.canceled);
+    }
+    assert!(begun.elapsed() < Duration::from_secs(1), "{:?}", begun.elapsed());
+    ["a", "x", "b"].into_iter().for_each(|name| watching.create(key(name)));
+    for is_refused in [false, true, false] {
+        assert_eq!(watching.response().await.canceled, is_refused);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn without_the_source_a_token_permits_nothing() {
     let pair = open_pair().await;
     pair.link.set(Mode::Down);

@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use futures::future::try_join_all;
-use futures::{StreamExt as _, TryStreamExt, stream};
+use futures::{TryStreamExt, stream};
 use http_body_util::BodyExt as _;
 use prost::Message;
 use stentor_grpc::framing;
+use stentor_harness::network::Mode;
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::lease_client::LeaseClient;
 use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -27,6 +28,7 @@ use tower::ServiceExt as _;
 
 use super::{CLUSTER, Pair};
 use crate::auth::{log_in, set_up};
+use crate::cluster::leases::{grant_many, renew_many};
 use crate::harness::{TIMEOUT, TestMember, get, put, refused};
 use crate::watch::client::{UNSENT_BYTES, Watching, everything, from, metric};
 
@@ -181,13 +183,11 @@ async fn open_calls_leave_streams_for_others() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_burst_of_renewals_is_answered_completely() {
+async fn a_burst_of_renewals_shares_its_round_trips() {
     let pair = Pair::start().await;
-    pair.source.grant(7, 600).await;
-    // More than a relay forwards at a time.
-    let renewals = stream::repeat(LeaseKeepAliveRequest { id: 7 }).take(2_000);
-    let renewed = pair.relay.lease().lease_keep_alive(renewals).await.unwrap().into_inner();
-    assert_eq!(renewed.map(Result::unwrap).count().await, 2_000);
+    grant_many(pair.source.lease()).await;
+    pair.link.set(Mode::Slow(Duration::from_millis(100)));
+    renew_many(pair.relay.lease()).await;
 }
 
 #[tokio::test(start_paused = true)]

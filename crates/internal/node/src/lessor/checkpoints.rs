@@ -4,6 +4,7 @@
 //! Leases that are renewed in time need no checkpoint, since they have their full TTL anyway. If a lease is renewed
 //! after a checkpoint, the checkpoint is reset before the client receives the answer.
 
+use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,6 +15,7 @@ use stentor_proto::storagepb::{LogEntry, log_entry::Op};
 use stentor_state::Answer;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 use tracing::debug;
 
 use super::{Deadlines, Lessor, seconds};
@@ -37,6 +39,10 @@ const MAX_REGAINED: Duration = Duration::from_secs(60);
 const MAX_REGAINED_BY_STOP: Duration = Duration::from_secs(2);
 
 impl Deadlines {
+    fn has_checkpoint(&self, id: i64) -> bool {
+        self.by_id.get(&id).is_some_and(|lease| lease.stored < seconds(lease.ttl_seconds))
+    }
+
     /// Returns the leases that would gain more than `max_regained` or half their TTL by a restart, with their remaining
     /// time. Each call examines a limited number of leases, and continues where the last call ended.
     fn checkpoint(&mut self, now: Instant, max_regained: Duration) -> Vec<LeaseCheckpoint> {
@@ -104,34 +110,45 @@ impl Lessor {
         }
     }
 
-    /// Resets the checkpoint of a renewed lease, if it has one, so that a restart doesn't shorten the time promised to
+    /// Resets the checkpoints of renewed leases, in one entry, so that a restart doesn't shorten the time promised to
     /// the client.
     ///
     /// # Errors
     /// `NotLeader` if another member has become the leader and doesn't know of the renewal; the errors of
     /// [`Proposer::propose`].
-    pub(crate) async fn forget_checkpoint(&self, id: i64, proposer: &Proposer) -> Result<(), ProposeError> {
-        let term = {
+    pub(crate) async fn reset_checkpoints(
+        self: &Arc<Self>,
+        ids: &[i64],
+        proposer: &Proposer,
+    ) -> Result<(), ProposeError> {
+        let (term, ids): (_, BTreeSet<i64>) = {
             let deadlines = self.deadlines.lock();
-            match deadlines.by_id.get(&id) {
-                Some(lease) if lease.stored < seconds(lease.ttl_seconds) => deadlines.term,
-                _ => return Ok(()),
-            }
+            (deadlines.term, ids.iter().copied().filter(|id| deadlines.has_checkpoint(*id)).collect())
         };
         let term = term.ok_or(EtcdError::NotLeader)?;
+        if ids.is_empty() {
+            return Ok(());
+        }
+        // A task of its own holds the lock, since a stream isn't polled while its client reads no responses.
+        let reset = tokio::spawn(self.clone().reset(term, ids, proposer.clone()));
+        AbortOnDropHandle::new(reset).await.map_err(|_| EtcdError::Stopped)?
+    }
+
+    async fn reset(self: Arc<Self>, term: u64, ids: BTreeSet<i64>, proposer: Proposer) -> Result<(), ProposeError> {
         // Keeps a checkpoint made before the renewal from entering the log after this entry.
         let _others = self.checkpoints.read().await;
-        let full = vec![LeaseCheckpoint { id, remaining_ttl: 0 }];
-        match propose(term, full, proposer).await? {
+        let full = ids.iter().map(|&id| LeaseCheckpoint { id, remaining_ttl: 0 }).collect();
+        if matches!(propose(term, full, &proposer).await?, Answer::Nothing) {
             // The entry was committed in a later term, in which it has no effect.
-            Answer::Nothing => Err(EtcdError::NotLeader.into()),
-            _ => {
-                if let Some(lease) = self.deadlines.lock().by_id.get_mut(&id) {
-                    lease.stored = seconds(lease.ttl_seconds);
-                }
-                Ok(())
+            return Err(EtcdError::NotLeader.into());
+        }
+        let mut deadlines = self.deadlines.lock();
+        for id in &ids {
+            if let Some(lease) = deadlines.by_id.get_mut(id) {
+                lease.stored = seconds(lease.ttl_seconds);
             }
         }
+        Ok(())
     }
 }
 

@@ -10,7 +10,7 @@ use stentor_proto::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest};
 use stentor_proto::storagepb::log_entry::Op;
 use stentor_proto::{EtcdError, Revision};
 use stentor_raft::Role;
-use stentor_state::{Answer, Caller};
+use stentor_state::{Answer, Caller, View};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::Status;
 
@@ -49,6 +49,11 @@ fn free_id(random: u64, is_taken: impl Fn(LeaseId) -> bool) -> LeaseId {
 /// Returns the minimum TTL in seconds: one and a half election timeouts, rounded up.
 fn min_ttl_seconds(election_timeout: Duration) -> i64 {
     (election_timeout * 3 / 2).as_millis().div_ceil(1000) as i64
+}
+
+/// Returns whether a lease exists. Clients can see a revocation in the store just before the lessor learns of it.
+fn exists(view: &View, id: i64) -> bool {
+    LeaseId::new(id).is_some_and(|id| view.leases().get(id).is_some())
 }
 
 /// Grants, renews and revokes leases.
@@ -114,15 +119,16 @@ impl Leases {
         })
     }
 
-    /// Renews a lease and returns its full TTL in seconds, or 0 if it doesn't exist.
+    /// Renews leases, with the round trips of a single renewal. Returns the full TTL of each in seconds, or 0 if it
+    /// doesn't exist. Cancel safe.
     ///
     /// # Errors
     /// Returns `Timeout` if no leader answers in time, `Corrupt` if a relay took over before the leader was elected, or
     /// the failure of this member if it can't continue.
-    pub fn renew(&self, id: i64) -> BoxFuture<'_, Result<i64, ProposeError>> {
+    pub fn renew<'a>(&'a self, ids: &'a [i64]) -> BoxFuture<'a, Result<Vec<i64>, ProposeError>> {
         Box::pin(async move {
-            let there = |leader| self.backend.renew_lease(leader, id);
-            self.by_leader(|| self.renew_here(id), there).await
+            let there = |leader| self.backend.renew_leases(leader, ids);
+            self.by_leader(|| self.renew_here(ids), there).await
         })
     }
 
@@ -141,13 +147,12 @@ impl Leases {
     ///
     /// # Errors
     /// Returns the errors of [`Leases::renew`], and `NotLeader` if this member is not the leader.
-    pub(crate) async fn renew_here(&self, id: i64) -> Result<i64, ProposeError> {
-        if !self.exists(id).await? {
-            return Ok(0);
-        }
-        let ttl_seconds = self.lessor.renew(id, || self.local.view()).await?;
-        self.lessor.forget_checkpoint(id, &self.proposer).await?;
-        Ok(ttl_seconds.unwrap_or(0))
+    pub(crate) async fn renew_here(&self, ids: &[i64]) -> Result<Vec<i64>, ProposeError> {
+        self.confirm_leadership().await?;
+        let ttls = self.lessor.renew(ids, || self.local.view()).await?;
+        self.lessor.reset_checkpoints(ids, &self.proposer).await?;
+        let view = self.local.view();
+        Ok(ids.iter().zip(ttls).map(|(id, ttl)| if exists(&view, *id) { ttl } else { 0 }).collect())
     }
 
     /// Records the remaining time of all leases before this member stops. Gives up after `within`.
@@ -166,8 +171,8 @@ impl Leases {
     /// # Errors
     /// Returns the errors of [`Leases::time_left`], and `NotLeader` if this member is not the leader.
     pub(crate) async fn time_left_here(&self, id: i64) -> Result<Option<Duration>, ProposeError> {
-        let exists = self.exists(id).await?;
-        Ok(self.lessor.remaining(id)?.filter(|_| exists))
+        self.confirm_leadership().await?;
+        Ok(self.lessor.remaining(id)?.filter(|_| exists(&self.local.view(), id)))
     }
 
     /// Returns the remaining time of each lease, which is zero if it has ended. Cancel safe.
@@ -176,19 +181,18 @@ impl Leases {
     /// Returns `NotLeader` unless this member is the leader, and the errors of a linearizable read.
     pub fn times_left_here<'a>(&'a self, ids: &'a [i64]) -> BoxFuture<'a, Result<Vec<Duration>, ProposeError>> {
         Box::pin(async move {
-            self.ensure_leads()?;
-            self.barrier.pass().await?;
+            self.confirm_leadership().await?;
             ids.iter().map(|id| Ok(self.lessor.remaining(*id)?.unwrap_or_default())).collect()
         })
     }
 
-    /// Returns whether a lease exists. Fails unless this member is the leader, since other members may be behind.
-    async fn exists(&self, id: i64) -> Result<bool, ProposeError> {
+    /// Fails unless a majority confirms that this member still leads. A deposed leader would promise time that its
+    /// successor doesn't know of.
+    async fn confirm_leadership(&self) -> Result<(), EtcdError> {
         self.ensure_leads()?;
         self.barrier.pass().await?;
-        // If another member has become the leader in the meantime, it may have renewed the lease.
-        self.ensure_leads()?;
-        Ok(LeaseId::new(id).is_some_and(|id| self.local.view().leases().get(id).is_some()))
+        // Followers pass the barrier too.
+        self.ensure_leads()
     }
 
     /// # Errors

@@ -9,7 +9,7 @@ use stentor_proto::peerpb::peer_client::PeerClient;
 use stentor_proto::peerpb::peer_reply::Response;
 use stentor_proto::peerpb::{
     AskRequest, ChecksumRequest, Clocks, HashKvRequest, LeaseTimeLeftRequest, MembersRequest, MembersResponse,
-    ProgressRequest, ReachesSourceRequest, RenewLeaseRequest, SuspectRequest,
+    ProgressRequest, ReachesSourceRequest, RenewLeasesRequest, SuspectRequest,
 };
 use stentor_raft::Follower;
 use tokio::sync::{mpsc, oneshot};
@@ -54,8 +54,8 @@ impl Backend for Peers {
             let (sender, mut client) = (Some(self.shared.sender(to)), self.client(to)?);
             Ok(match request {
                 Request::Members(_) => Response::Members(self.members(to).await?),
-                Request::RenewLease(request) => Response::RenewLease(
-                    client.renew_lease(RenewLeaseRequest { sender, ..request }).await?.into_inner(),
+                Request::RenewLeases(request) => Response::RenewLeases(
+                    client.renew_leases(RenewLeasesRequest { sender, ..request }).await?.into_inner(),
                 ),
                 Request::LeaseTimeLeft(request) => {
                     let request = LeaseTimeLeftRequest { sender, ..request };

@@ -10,7 +10,7 @@ use stentor_proto::peerpb::peer_call::Request;
 use stentor_proto::peerpb::peer_reply::Response;
 use stentor_proto::peerpb::{
     AskRequest, ChecksumRequest, Clocks, FollowerProgress, HashKvRequest, LeaseTimeLeftRequest, MembersRequest,
-    MembersResponse, ReachesSourceResponse, RenewLeaseRequest,
+    MembersResponse, ReachesSourceResponse, RenewLeasesRequest,
 };
 use stentor_proto::{EtcdError, Revision};
 use stentor_raft::Follower;
@@ -101,11 +101,11 @@ impl dyn Backend {
         Ok(answer)
     }
 
-    /// Asks the leader to renew a lease. Returns the full TTL in seconds, or 0 if the lease doesn't exist.
-    pub(crate) async fn renew_lease(&self, leader: u64, id: i64) -> Result<i64, Status> {
-        let request = Request::RenewLease(RenewLeaseRequest { sender: None, id });
-        let Response::RenewLease(answer) = self.call(leader, request).await? else { return Err(unfit()) };
-        Ok(answer.ttl)
+    /// Asks the leader to renew leases. Returns the full TTL of each in seconds, or 0 if it doesn't exist.
+    pub(crate) async fn renew_leases(&self, leader: u64, ids: &[i64]) -> Result<Vec<i64>, Status> {
+        let request = Request::RenewLeases(RenewLeasesRequest { sender: None, ids: ids.to_vec() });
+        let Response::RenewLeases(answer) = self.call(leader, request).await? else { return Err(unfit()) };
+        if answer.ttls.len() == ids.len() { Ok(answer.ttls) } else { Err(unfit()) }
     }
 
     /// Asks the leader how long a lease has left; `None` if it doesn't exist.

@@ -27,7 +27,7 @@ use tower::Service as _;
 
 use super::Requests;
 use super::credentials::Credentials;
-use super::read_ahead::{Discarded, MAX_WAITING_BYTES, ReadAhead};
+use super::read_ahead::{Discarded, MAX_WAITING_BYTES, QUEUE_BYTES, ReadAhead};
 use super::shares::Share;
 use crate::source::SourceConnection;
 
@@ -115,7 +115,10 @@ impl Requests {
         let for_stream = connection.max_streams().map_or(0, |max| MAX_WAITING_BYTES / (max as usize / 2).max(2));
         let size = |frame: &Frame<Bytes>| frame.data_ref().map_or(0, Bytes::len);
         let share = self.waiting_bytes.share(client, revoked);
-        let frames = ReadAhead::start(frames, size, unread_bytes.max(for_stream), Some(STALL_TIME), share);
+        // `streams.rs` limits the open renewals. etcd answers each in a frame of its own, and h2 would close the shared
+        // connection if too many small frames stayed unread.
+        let queue_bytes = if matches!(purpose, Purpose::Lease) { usize::MAX } else { QUEUE_BYTES };
+        let frames = ReadAhead::start(frames, size, queue_bytes, unread_bytes.max(for_stream), Some(STALL_TIME), share);
         let reason = if is_snapshot { SNAPSHOT_REVOKED } else { REVOKED };
         let frames = frames.map(move |frame| frame.unwrap_or_else(|Discarded| trailers(&Status::unavailable(reason))));
         Response::from_parts(parts, body_of(frames.boxed()))

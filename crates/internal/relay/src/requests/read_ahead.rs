@@ -24,8 +24,8 @@ use super::shares::Share;
 /// clients that read.
 pub(super) const MAX_WAITING_BYTES: usize = CONNECTION_WINDOW_BYTES as usize / 4 * 3;
 
-/// Size of a queue in bytes from which the source has to wait for the client.
-const QUEUE_BYTES: usize = 64 << 10;
+/// Usual size of a queue in bytes from which the source has to wait for the client.
+pub(super) const QUEUE_BYTES: usize = 64 << 10;
 
 /// Approximate memory of an item in bytes, apart from its data.
 const ITEM_BYTES: usize = 64;
@@ -54,18 +54,19 @@ struct Queue<T> {
 }
 
 impl<T: Send + 'static> ReadAhead<T> {
-    /// Starts to read `items`. While the queue is full, up to `unread_bytes` more may pile up in that stream, which
+    /// Starts to read `items`. While `queue_bytes` are queued, up to `unread_bytes` more may pile up in that stream, which
     /// count towards `share` as well. The client has stalled if it takes nothing from a full queue for `stall_time`.
     pub(super) fn start(
         items: BoxStream<'static, T>,
         size: fn(&T) -> usize,
+        queue_bytes: usize,
         unread_bytes: usize,
         stall_time: Option<Duration>,
         share: Share,
     ) -> ReadAhead<T> {
         let queue = Queue { items: VecDeque::new(), bytes: 0, has_ended: false, reader: None };
         let shared = Arc::new(Shared { queue: Mutex::new(queue), taken: Notify::new() });
-        let task = tokio::spawn(shared.clone().fill(items, size, unread_bytes, stall_time, share));
+        let task = tokio::spawn(shared.clone().fill(items, size, queue_bytes, unread_bytes, stall_time, share));
         ReadAhead { shared, _task: AbortOnDropHandle::new(task) }
     }
 }
@@ -76,6 +77,7 @@ impl<T> Shared<T> {
         self: Arc<Self>,
         mut items: BoxStream<'static, T>,
         size: fn(&T) -> usize,
+        queue_bytes: usize,
         unread_bytes: usize,
         stall_time: Option<Duration>,
         mut share: Share,
@@ -86,7 +88,7 @@ impl<T> Shared<T> {
             if has_ended && bytes == 0 {
                 return;
             }
-            let is_full = bytes >= QUEUE_BYTES;
+            let is_full = bytes >= queue_bytes;
             let waiting = if is_full { bytes + unread_bytes } else { bytes };
             // A single item must get through, however large it is.
             share.resize(waiting.min(MAX_WAITING_BYTES / 2), MAX_WAITING_BYTES);

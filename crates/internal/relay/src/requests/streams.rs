@@ -1,7 +1,6 @@
 //! Forwards streams that stay open: lease renewals and observed elections. After a promotion, the local service
 //! continues them with the requests that are still open.
 
-use std::collections::VecDeque;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
@@ -9,29 +8,30 @@ use std::task::{Context, Poll, Waker, ready};
 use async_stream::stream;
 use axum::body::Body;
 use axum::middleware::Next;
-use bytes::{Bytes, BytesMut};
-use futures::{Stream, StreamExt as _, future, stream};
+use bytes::{Buf as _, Bytes, BytesMut};
+use futures::{FutureExt as _, Stream, StreamExt as _, future, stream};
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Request, Response};
 use http_body::Frame;
 use http_body_util::{BodyStream, StreamBody};
 use parking_lot::Mutex;
-use prost::Message as _;
 use stentor_client::raw::Purpose;
 use stentor_grpc::{Handling, framing};
 use stentor_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
 use stentor_proto::storagepb::promotion_record::Phase;
+use stentor_transport::{Charge, MemoryAccount};
 use tonic::Status;
 
 use super::forward::trailers;
 use super::{Requests, messages};
 
-/// Maximum number of responses that share a check for a promotion.
-const BATCH: usize = 64;
+/// Size in bytes at which no more responses share a check for a promotion.
+const BATCH_BYTES: usize = 256 << 10;
 
 /// Maximum number of renewals of a stream that were forwarded, and whose responses the client hasn't taken. The source
 /// therefore never waits for the client, and never leaves requests unread in the window of the shared connection.
-const MAX_OPEN: usize = 512;
+/// 50,000 leases of 10 s need this many if a renewal takes two seconds.
+const MAX_OPEN: usize = 32_768;
 
 type Received = Result<Frame<Bytes>, axum::Error>;
 
@@ -43,7 +43,11 @@ struct Incoming {
     /// Requests that were not forwarded yet. The connection delivers only whole messages.
     received: Bytes,
     /// Forwarded requests that the local service would have to answer.
-    open: VecDeque<Bytes>,
+    open: BytesMut,
+    /// Number of requests in `open`.
+    open_count: usize,
+    /// Charge for `open`, and for its copy on the way to the source.
+    charge: Option<Charge>,
     /// Woken when another request may be forwarded.
     forwarder: Option<Waker>,
     /// Reason why the requests have ended early.
@@ -55,7 +59,7 @@ impl Incoming {
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Received>> {
         let mut forwarded = BytesMut::new();
         while self.failure.is_none() {
-            if self.open.len() >= MAX_OPEN {
+            if self.open_count >= MAX_OPEN {
                 self.forwarder = Some(cx.waker().clone());
                 if forwarded.is_empty() {
                     return Poll::Pending;
@@ -63,10 +67,12 @@ impl Incoming {
                 break;
             }
             if let Some(message) = framing::split_first(&mut self.received) {
-                match if self.is_renewals { plain_renewal(&message) } else { Some(message) } {
+                match if self.is_renewals { messages::plain::<LeaseKeepAliveRequest>(&message) } else { Some(message) }
+                {
                     Some(message) => {
                         forwarded.extend_from_slice(&message);
-                        self.open.push_back(message);
+                        self.open.extend_from_slice(&message);
+                        self.open_count += 1;
                     }
                     None => self.failure = Some(Status::internal("stentor: can't decode the renewal of a lease")),
                 }
@@ -86,18 +92,33 @@ impl Incoming {
                 }
             }
         }
+        self.update_charge();
         Poll::Ready((!forwarded.is_empty()).then(|| Ok(Frame::data(forwarded.freeze()))))
     }
 
     /// Records that the oldest open request was answered.
     fn answered(&mut self) {
-        self.open.pop_front();
+        if let Some(length) = framing::first_length(&self.open) {
+            self.open.advance(length);
+            self.open_count -= 1;
+        }
+        if self.open.is_empty() {
+            // Frees the buffer.
+            self.open = BytesMut::new();
+        }
+        self.update_charge();
         self.forwarder.take().into_iter().for_each(Waker::wake);
+    }
+
+    fn update_charge(&mut self) {
+        if let Some(charge) = &mut self.charge {
+            charge.set(2 * self.open.len());
+        }
     }
 
     /// Returns the open requests, followed by all later ones.
     fn into_body(self) -> Body {
-        let known = self.open.into_iter().chain([self.received]).filter(|messages| !messages.is_empty());
+        let known = [self.open.freeze(), self.received].into_iter().filter(|messages| !messages.is_empty());
         let known = stream::iter(known).map(|messages| Ok(Frame::data(messages)));
         let later = match self.failure {
             Some(failure) => stream::once(future::ready(Err(axum::Error::new(failure)))).left_stream(),
@@ -107,20 +128,14 @@ impl Incoming {
     }
 }
 
-/// Returns a renewal without unknown fields, which could make it as large as any request. `None` if it is invalid.
-fn plain_renewal(framed: &Bytes) -> Option<Bytes> {
-    let (renewal, mut plain) = (messages::decode::<LeaseKeepAliveRequest>(framed)?, Vec::new());
-    framing::append(&mut plain, |to| renewal.encode(to)).ok()?;
-    Some(plain.into())
-}
-
 impl Requests {
     /// Serves a call with [`Handling::ForwardRenewals`] or [`Handling::ForwardStream`].
     pub(super) fn stream(&self, handling: Handling, request: Request<Body>, next: Next) -> Response<Body> {
         let (layer, (parts, body)) = (self.clone(), request.into_parts());
         let responses = stream! {
             let is_renewals = handling == Handling::ForwardRenewals;
-            let incoming = Arc::new(Mutex::new(Incoming { body, is_renewals, ..Incoming::default() }));
+            let charge = parts.extensions.get().filter(|_| is_renewals).map(MemoryAccount::for_request);
+            let incoming = Arc::new(Mutex::new(Incoming { body, is_renewals, charge, ..Incoming::default() }));
             let shared = incoming.clone();
             let requests = Body::new(StreamBody::new(stream::poll_fn(move |cx| shared.lock().poll_next(cx))));
             let request = Request::from_parts(parts.clone(), requests);
@@ -164,10 +179,12 @@ impl Requests {
         let purpose = if is_renewals { Purpose::Lease } else { Purpose::Waiting };
         stream! {
             let forwarded = stream::once(self.forward(request, purpose)).flat_map(frames);
-            // Responses that arrive together share a check.
-            let mut forwarded = pin!(forwarded.take_until(self.relay.promotion().promoted()).ready_chunks(BATCH));
+            let mut forwarded = pin!(forwarded.take_until(self.relay.promotion().promoted()).fuse());
             let mut partial = BytesMut::new();
-            while let Some(batch) = forwarded.next().await {
+            while let Some(first) = forwarded.next().await {
+                // Responses that arrive together share a check.
+                let arrived = std::iter::from_fn(|| forwarded.next().now_or_never().flatten());
+                let end = gather(std::iter::once(first).chain(arrived), &mut partial);
                 // A renewal counts only if it happened before the promotion read the leases.
                 match self.decided().await {
                     Ok(state) if state.phase() == Phase::Promoted => return,
@@ -177,23 +194,37 @@ impl Requests {
                         return;
                     }
                 }
-                for received in batch {
-                    match received.as_ref().ok().and_then(Frame::data_ref) {
-                        Some(data) => partial.extend_from_slice(data),
-                        None => yield received,
+                let mut whole = BytesMut::new();
+                while let Some(length) = framing::first_length(&partial) {
+                    let message = partial.split_to(length).freeze();
+                    if is_renewals {
+                        incoming.lock().answered();
+                        self.note_lease(&message);
                     }
-                    while let Some(length) = framing::first_length(&partial) {
-                        let message = partial.split_to(length).freeze();
-                        if is_renewals {
-                            incoming.lock().answered();
-                            self.note_lease(&message);
-                        }
-                        yield Ok(Frame::data(message));
-                    }
+                    whole.extend_from_slice(&message);
+                }
+                if !whole.is_empty() {
+                    yield Ok(Frame::data(whole.freeze()));
+                }
+                if let Some(end) = end {
+                    yield end;
                 }
             }
         }
     }
+}
+
+/// Appends about [`BATCH_BYTES`] of data at most. Returns the trailers or the error, if the response ends within them.
+fn gather(frames: impl Iterator<Item = Received>, data: &mut BytesMut) -> Option<Received> {
+    let limit = data.len() + BATCH_BYTES;
+    for received in frames {
+        let Some(more) = received.as_ref().ok().and_then(Frame::data_ref) else { return Some(received) };
+        data.extend_from_slice(more);
+        if data.len() >= limit {
+            break;
+        }
+    }
+    None
 }
 
 /// Returns the frames of a response. A status in its headers becomes trailers.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use axum::body::Body;
 use bytes::Bytes;
+use futures::future::join_all;
 use futures::stream;
 use http_body::Frame;
 use http_body_util::{BodyExt as _, StreamBody};
@@ -16,6 +17,7 @@ use tokio::time::sleep;
 
 use super::verdict::Verdict;
 use crate::requests::credentials::Credentials;
+use crate::requests::permissions::MAX_RANGES;
 use crate::requests::{Requests, messages};
 
 /// Pause before the source is asked again for the permission of a watcher.
@@ -29,14 +31,14 @@ pub(super) struct WatchRequests {
     body: Body,
     /// Received messages that have not been handled. The connection delivers only whole messages.
     received: Bytes,
-    /// Set if the source was found to require no authentication after these messages had arrived, so that they needn't
-    /// ask one by one. The value is the number of changes of permissions until then.
-    open_after: Option<u64>,
+    /// Set if the source has permitted all watchers in these messages together, so that they needn't ask one by one. The
+    /// value is the number of changes of permissions until then.
+    permitted_after: Option<u64>,
 }
 
 impl WatchRequests {
     pub(super) fn new(layer: Requests, caller: Credentials, verdict: Arc<Verdict>, body: Body) -> WatchRequests {
-        WatchRequests { layer, caller, verdict, body, received: Bytes::new(), open_after: None }
+        WatchRequests { layer, caller, verdict, body, received: Bytes::new(), permitted_after: None }
     }
 
     /// Returns the requests for the local service.
@@ -65,39 +67,59 @@ impl WatchRequests {
                 return Some(Ok(message));
             }
             match self.body.frame().await? {
-                Ok(frame) => (self.received, self.open_after) = (frame.into_data().unwrap_or_default(), None),
+                Ok(frame) => {
+                    self.received = frame.into_data().unwrap_or_default();
+                    Box::pin(self.prepare_all()).await;
+                }
                 Err(error) => return Some(Err(error)),
             }
         }
     }
 
+    /// Asks the source about all new watchers that have arrived, in one round trip.
+    async fn prepare_all(&mut self) {
+        let mut received = self.received.clone();
+        let messages = std::iter::from_fn(|| framing::split_first(&mut received));
+        let creates: Vec<_> = messages.filter_map(|message| create_of(&message)).collect();
+        let changes = self.layer.permissions.changes();
+        let questions = creates.chunks(MAX_RANGES).map(|creates| refusal(&self.layer, &self.caller, creates));
+        let is_permitted = creates.len() > 1 && join_all(questions).await.iter().all(Option::is_none);
+        self.permitted_after = is_permitted.then_some(changes);
+    }
+
     /// Obtains the source's decision about a new watcher.
     async fn prepare(&mut self, message: &Bytes) {
-        // The local service reports invalid messages.
-        let request = messages::decode::<WatchRequest>(message).and_then(|request| request.request_union);
-        let Some(RequestUnion::CreateRequest(create)) = request else { return };
-        // Events are complete only then.
-        self.layer.relay.ready().await;
-        let range = range_of(&create);
-        if create.start_revision == 0 && !self.layer.relay.source().is_copied(&range) {
-            // The watcher starts after the local revision, which changes of its keys don't advance at once. If this
-            // fails, it starts earlier, as on a member that is behind.
-            let _ = self.layer.catch_up(&self.caller, &[range.to_wire()]).await;
+        if self.permitted_after == Some(self.layer.permissions.changes()) {
+            self.verdict.set(None);
+        } else if let Some(create) = create_of(message) {
+            self.verdict.set(refusal(&self.layer, &self.caller, &[create]).await);
         }
-        let (permissions, changes) = (&self.layer.permissions, self.layer.permissions.changes());
-        if range.is_empty() || self.open_after == Some(changes) {
-            return self.verdict.set(None);
-        }
-        let refusal = refusal(&self.layer, &self.caller, &range).await;
-        self.open_after = (refusal.is_none() && permissions.is_open()).then_some(changes);
-        self.verdict.set(refusal);
     }
 }
 
-/// Returns the reason why the source refuses a watcher. Waits while the source can't be reached, since the other
-/// watchers of the call go on.
-async fn refusal(layer: &Requests, caller: &Credentials, range: &KeyRange) -> Option<EtcdError> {
-    let ranges = [range.to_wire()];
+/// Decodes a request for a new watcher. The local service reports invalid messages.
+fn create_of(message: &Bytes) -> Option<WatchCreateRequest> {
+    match messages::decode::<WatchRequest>(message)?.request_union? {
+        RequestUnion::CreateRequest(create) => Some(create),
+        _ => None,
+    }
+}
+
+/// Waits until these watchers can start, and returns the reason if the source refuses one. Also waits while the source
+/// can't be reached, since the other watchers of the call go on.
+async fn refusal(layer: &Requests, caller: &Credentials, creates: &[WatchCreateRequest]) -> Option<EtcdError> {
+    // Events are complete only then.
+    layer.relay.ready().await;
+    let ranges: Vec<_> =
+        creates.iter().map(range_of).filter(|range| !range.is_empty()).map(|range| range.to_wire()).collect();
+    if ranges.is_empty() {
+        return None;
+    }
+    if creates.iter().any(|create| create.start_revision == 0 && !layer.relay.source().is_copied(&range_of(create))) {
+        // The watcher starts after the local revision, which changes of its keys don't advance at once. If this
+        // fails, it starts earlier, as on a member that is behind.
+        let _ = layer.catch_up(caller, &ranges).await;
+    }
     loop {
         if layer.relay.promotion().is_promoted() {
             return None;

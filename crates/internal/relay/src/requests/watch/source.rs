@@ -27,7 +27,7 @@ use crate::prefix::REPEAT_INTERVAL;
 use crate::relay::Relay;
 use crate::requests::Requests;
 use crate::requests::credentials::Credentials;
-use crate::requests::read_ahead::{Discarded, ReadAhead};
+use crate::requests::read_ahead::{Discarded, QUEUE_BYTES, ReadAhead};
 
 /// Approximate limit in bytes for the events that wait for one watcher. Beyond it, its watch at the source waits.
 const BUFFER_BYTES: usize = 1 << 20;
@@ -109,6 +109,7 @@ impl Feed for SourceFeed {
                 ReadAhead::start(
                     items.boxed(),
                     size,
+                    QUEUE_BYTES,
                     BUFFER_BYTES,
                     // A watcher may pause for as long as it likes.
                     None,
