@@ -17,6 +17,7 @@ use crate::history::failure::{ReadFailure, ensure_kept};
 use crate::history::outline::Outline;
 use crate::hub::Hub;
 use crate::integrity::InternalError;
+use crate::watcher::{Options, Watcher};
 
 /// Maximum number of changes that a stream searches for on its own thread, which takes microseconds.
 const FEW_CHANGES: usize = 32;
@@ -25,6 +26,7 @@ const FEW_CHANGES: usize = 32;
 const MAX_LOOKED_UP: usize = 1024;
 
 /// Size in bytes from which a sparse chunk is cached. The single events of a fleet would push everything else out.
+/// Chunks for watchers with `prev_kv` are always cached, since they also keep the previous values between two reads.
 const MIN_CACHED_BYTES: usize = 4 << 10;
 
 /// The way in which a watcher reads history.
@@ -40,6 +42,7 @@ pub(crate) enum Way {
 /// The revisions that a watcher has yet to receive.
 pub(crate) struct Missed {
     span: Span,
+    options: Options,
     from: Revision,
     to: Revision,
     way: Way,
@@ -52,19 +55,20 @@ enum Lookup {
     ScanTo(Revision),
 }
 
-/// Returns a chunk with the changes of `span` from `from` on if that needs no disk, and otherwise what has to be read.
+/// Returns a chunk with the next changes of a watcher if that needs no disk, and otherwise what has to be read.
 /// `to` is the newest revision.
-pub(crate) fn from_memory(
-    hub: &Hub,
-    span: &Span,
-    (from, to): (Revision, Revision),
-    way: &mut Way,
-) -> Result<Arc<Chunk>, Missed> {
+pub(crate) fn from_memory(hub: &Hub, watcher: &Watcher, to: Revision, way: &mut Way) -> Result<Arc<Chunk>, Missed> {
+    let Watcher { ref span, options, from, .. } = *watcher;
     if matches!(*way, Way::ScanTo(last) if last < from) {
         *way = Way::Undecided;
     }
     // The index comes before the chunks in memory: even there, a fleet of quiet watchers must not look at every change.
-    let few = if matches!(way, Way::ScanTo(_)) { None } else { few_changes(hub, span, (from, to)) };
+    let few = match way {
+        Way::ScanTo(_) => None,
+        Way::Undecided | Way::Lookup => {
+            search(&*hub.history().view(), span, (from, to), FEW_CHANGES.min(hub.search_limit()))
+        }
+    };
     let chunk = match few {
         Some(ids) => match hub.records_in_memory(&ids) {
             Some(records) => Some(Arc::new(Chunk::new(from, to, records).sparse(span.clone()))),
@@ -73,7 +77,7 @@ pub(crate) fn from_memory(
         },
         None => hub.chunk_in_memory(from, Some(span)),
     };
-    let chunk = chunk.ok_or_else(|| Missed { span: span.clone(), from, to, way: *way })?;
+    let chunk = chunk.ok_or_else(|| Missed { span: span.clone(), options, from, to, way: *way })?;
     if *way == Way::Undecided && !chunk.is_sparse() {
         // Saves a search for each of the other responses from this chunk.
         *way = Way::ScanTo(chunk.to);
@@ -81,13 +85,17 @@ pub(crate) fn from_memory(
     Ok(chunk)
 }
 
-/// Returns the changes of `span` in order, if they are few and the index has all of these revisions.
-fn few_changes(hub: &Hub, span: &Span, (from, to): (Revision, Revision)) -> Option<Vec<ChangeId>> {
-    let history = hub.history().view();
-    if ensure_kept(&*history, from).is_err() || history.revision() < to {
+/// Returns the changes of `span` in order, unless there are more than `limit`, or the index lacks some of these revisions.
+pub(crate) fn search(
+    history: &dyn HistoryView,
+    span: &Span,
+    (from, to): (Revision, Revision),
+    limit: usize,
+) -> Option<Vec<ChangeId>> {
+    if ensure_kept(history, from).is_err() || history.revision() < to {
         return None;
     }
-    let ids = history.changes_since(&span.range(), from, FEW_CHANGES.min(hub.search_limit()))?;
+    let ids = history.changes_since(&span.range(), from, limit)?;
     Some(sorted_up_to(ids, to))
 }
 
@@ -130,6 +138,15 @@ impl Missed {
         if let Some(chunk) = hub.chunks.get_sparse(from, &self.span) {
             return Ok(Lookup::Found(chunk));
         }
+        // A search visits all that the watcher has missed, so its result serves for several chunks.
+        if let Some(before) = hub.chunks.get_sparse(from.previous(), &self.span)
+            && before.to < from
+            && let Some(last) = before.next_changes().last()
+        {
+            to = to.min(last.revision);
+            let ids = sorted_up_to(before.next_changes().to_vec(), to);
+            return self.read_records(hub, history, &ids, to, max_bytes);
+        }
         let Some(mut ids) = history.changes_since(&self.span.range(), from, hub.search_limit()) else {
             // The changes may all be at the start. Asking again halfway keeps the number of searches logarithmic.
             let halfway = Revision::new(from.get().midpoint(to.get())).unwrap_or(to);
@@ -143,10 +160,21 @@ impl Missed {
         if ids.len() > most {
             to = to.min(ids.select_nth_unstable(most).1.revision);
         }
-        let ids = sorted_up_to(ids, to);
+        self.read_records(hub, history, &sorted_up_to(ids, to), to, max_bytes)
+    }
 
+    /// Reads the first of `ids`, which are all changes of the range up to revision `to`.
+    fn read_records(
+        &self,
+        hub: &Hub,
+        history: &dyn HistoryView,
+        ids: &[ChangeId],
+        to: Revision,
+        max_bytes: usize,
+    ) -> Result<Lookup, ReadFailure> {
+        let from = self.from;
         let mut builder = Builder::new(from, max_bytes);
-        let mut rest = &ids[..];
+        let mut rest = ids;
         while rest.first().is_some_and(|next| builder.advance_to(next.revision)) {
             let next = &rest[..rest.len().min(builder.expected_records())];
             let records = history.records(next, max_bytes)?;
@@ -168,8 +196,8 @@ impl Missed {
                 None => {}
             }
         }
-        let chunk = Arc::new(builder.finish(to).sparse(self.span.clone()));
-        if chunk.bytes() >= MIN_CACHED_BYTES {
+        let chunk = Arc::new(builder.finish(to).sparse(self.span.clone()).with_next_changes(ids));
+        if chunk.bytes() >= MIN_CACHED_BYTES || self.options.prev_kv() {
             hub.chunks.insert(chunk.clone());
         }
         Ok(Lookup::Found(chunk))

@@ -35,6 +35,7 @@ pub(crate) struct Chunk {
     pub(crate) to: Revision,
     /// The range of a sparse chunk.
     span: Option<Span>,
+    next_changes: Box<[ChangeId]>,
     records: Arc<[Record]>,
     /// Set instead of `records` if the last revision is the only one with changes, and is too large for memory.
     outline: Option<Box<Outline>>,
@@ -161,6 +162,7 @@ impl Chunk {
             from,
             to,
             span: None,
+            next_changes: Box::default(),
             records,
             outline: None,
             bytes,
@@ -183,6 +185,18 @@ impl Chunk {
         self.bytes += span.long_bytes();
         self.span = Some(span);
         self
+    }
+
+    /// Keeps those of some ascending changes that come after the chunk.
+    pub(crate) fn with_next_changes(mut self, ids: &[ChangeId]) -> Chunk {
+        self.next_changes = ids[ids.partition_point(|id| id.revision <= self.to)..].into();
+        self.bytes += size_of_val(&*self.next_changes);
+        self
+    }
+
+    /// Returns the changes of the range that follow a sparse chunk, in whole revisions, as far as they are known.
+    pub(crate) fn next_changes(&self) -> &[ChangeId] {
+        &self.next_changes
     }
 
     pub(crate) fn is_sparse(&self) -> bool {

@@ -58,7 +58,7 @@ impl Chunks {
         unsynced: usize,
     ) -> Result<Arc<Chunk>, Read> {
         let held = self.chunk.take().filter(|chunk| chunk.covers(watcher.from, Some(&watcher.span)));
-        match held.map_or_else(|| catch_up::from_memory(&self.hub, &watcher.span, (watcher.from, tip), way), Ok) {
+        match held.map_or_else(|| catch_up::from_memory(&self.hub, watcher, tip, way), Ok) {
             Ok(chunk) => Ok(self.chunk.insert(chunk).clone()),
             Err(missed) => {
                 // Watchers take turns, and the sparse chunk of each one should stay in the cache until its next turn.

@@ -29,6 +29,7 @@ use super::unsynced::{Turn, Unsynced};
 use super::usage::Usage;
 use super::watchers::Watchers;
 use super::{Next, Shared, Stop, StreamError, StreamOptions};
+use crate::catch_up::{self, Way};
 use crate::collections::span::Span;
 use crate::history::failure::ReadFailure;
 use crate::hub::{Hub, Tip};
@@ -477,14 +478,7 @@ impl Core {
         }
         let Some(chunk) = self.chunks.for_synced(first) else {
             // The client has read nothing for long, or the commits were never here, as after a snapshot.
-            let may_have_missed = |watcher: &Watcher| {
-                watcher.state != State::Unsynced
-                    && watcher.from <= tip.revision
-                    && !watcher.options.exclude_everything()
-            };
-            for key in self.watchers.select(may_have_missed) {
-                self.fall_behind(key, first, Some(first_unix_ms).filter(|ms| *ms > 0))?;
-            }
+            self.unsync_concerned((first, tip.revision), Some(first_unix_ms).filter(|ms| *ms > 0))?;
             drop(shared.inbox.take(tip.revision));
             self.synced.skip_to(tip.revision.next());
             return Ok(Work::Done);
@@ -558,6 +552,30 @@ impl Core {
     /// Returns whether some synced watchers have no events in this batch. Their next events come after it.
     fn others_have_no_events(&self) -> bool {
         self.watchers.len() - self.unsynced.len() > self.synced.victims()
+    }
+
+    /// Turns the synced watchers that may have events in these revisions into unsynced ones. The others stay, so that a
+    /// compaction can't cancel them while they wait for their turn.
+    fn unsync_concerned(
+        &mut self,
+        (from, to): (Revision, Revision),
+        since_unix_ms: Option<u64>,
+    ) -> Result<(), InternalError> {
+        let history = self.hub.history().view();
+        let concerned = self.watchers.select(|watcher| {
+            watcher.state != State::Unsynced
+                && watcher.from <= to
+                && !watcher.options.exclude_everything()
+                && catch_up::search(&*history, &watcher.span, (from.max(watcher.from), to), 0).is_none()
+        });
+        // With more watchers than revisions, as after a large delete, one scan is better than a lookup for each.
+        let revisions = to.next().get() - from.get();
+        let way = if concerned.len() as i64 > revisions { Way::ScanTo(to) } else { Way::Undecided };
+        for key in concerned {
+            self.fall_behind(key, from, since_unix_ms)?;
+            self.unsynced.set_way(key, way);
+        }
+        Ok(())
     }
 
     /// Turns a synced watcher or a victim into an unsynced one. It needs nothing below `from`.

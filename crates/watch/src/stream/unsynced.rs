@@ -97,7 +97,7 @@ impl Unsynced {
         Ok(&mut self.lag(key)?.way)
     }
 
-    /// Sets the way that a read has chosen, unless the watcher was cancelled meanwhile.
+    /// Sets the way of a watcher, unless it was cancelled.
     pub(super) fn set_way(&mut self, key: WatcherKey, way: Way) {
         self.lags.entry(key).and_modify(|lag| lag.way = way);
     }

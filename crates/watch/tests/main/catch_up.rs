@@ -140,3 +140,30 @@ fn streams_that_ask_at_the_same_moment_share_one_read() {
         assert_eq!(run.hub.changes_read(), expected);
     }
 }
+
+#[test]
+fn long_lookups_continue_from_chunk_to_chunk() {
+    let mut run = Run::new(HubOptions { chunk_bytes: 10_000, ..HubOptions::default() }, StreamOptions::default());
+    for _ in 0..200 {
+        run.write(&["task/1/a", "other", "task/1/b"].map(|key| Write::Put(key.into(), "v".repeat(700))));
+    }
+    write_unrelated(&mut run);
+    run.reopen();
+    connect(&mut run, from(100, agent(1)));
+    connect(&mut run, from(1, agent(1)));
+    let read = changes_read(&mut run);
+    assert!(read.scanned == 0 && (400..500).contains(&read.looked_up), "{read:?}");
+}
+
+#[test]
+fn large_previous_values_are_read_once() {
+    let mut run = Run::plain();
+    run.put("large", &"v".repeat(900_000));
+    run.delete("large");
+    write_unrelated(&mut run);
+    run.reopen();
+    let client = connect(&mut run, WatchCreateRequest { prev_kv: true, ..from(3, key("large")) });
+    run.clients[client].connection.room = 16_000;
+    changes_read(&mut run);
+    assert_eq!(run.reached.reads, 2);
+}

@@ -75,3 +75,24 @@ fn compacting_a_large_delete_cancels_only_the_watchers_that_missed_it() {
     assert_eq!((response.canceled, response.events.len()), (false, 1));
     assert_eq!(concerned.next_response().unwrap().compact_revision, store.view().revision().get());
 }
+
+#[test]
+fn a_compaction_during_the_delivery_of_a_large_delete_cancels_nobody() {
+    let options = Options { tombstone_bytes: MEMORY_BYTES, ..Options::default() };
+    let store = Arc::new(Store::open(MemoryEngine::open(&Disk::new()).unwrap(), options).unwrap());
+    let puts: Vec<_> = (0..KEYS).map(|n| Write::Put(format!("k{n:04}"), String::new())).collect();
+    store.write(|group| group.txn(&txn_of(&puts))).unwrap();
+    let hub = Hub::new(&store, HubOptions::default());
+    let mut stream = WatchStream::open(&hub, StreamOptions::default());
+    for watched in ["k0001", "k0002", "k0003", "idle"] {
+        stream.create(key(watched));
+        assert!(stream.next_response().unwrap().created);
+    }
+    store.txn(txn_of(&[Write::Delete("k".into(), "l".into())])).unwrap();
+    assert_eq!(stream.next_response().unwrap().events.len(), 1);
+    assert_eq!(hub.gauges().unsynced, 2);
+    store.txn(txn_of(&[Write::Put("other".into(), "v".into())])).unwrap();
+    store.compact(store.view().revision()).unwrap();
+    let events: Vec<_> = std::iter::from_fn(|| stream.next_response()).map(|r| r.events.len()).collect();
+    assert_eq!((events, stream.len()), (vec![1, 1], 4));
+}
