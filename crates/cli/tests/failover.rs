@@ -2,10 +2,12 @@
 
 use std::time::Instant;
 
+use stentor_harness::cluster::Cluster as _;
 use stentor_harness::network::{Mode, Proxy};
-use stentor_harness::process::{Running, Server, TIMEOUT};
+use stentor_harness::process::{Processes, Running, Server, TIMEOUT};
+use stentor_harness::programs;
 
-use crate::harness::{Tool, stentor, two_stentors};
+use crate::harness::{Tool, stentor};
 use crate::steps::granted;
 
 fn grant(server: &Server, ttl: &str) -> String {
@@ -53,18 +55,19 @@ fn an_expired_lease_ends_keep_alive() {
 
 #[test]
 fn a_watch_moves_away_from_a_member_without_a_leader() {
-    let mut members = two_stentors();
-    // This server belongs to another cluster. It only matters that it is contacted.
-    let healthy = stentor(&[]);
-    members[1].kill();
-    // A watch that the member had confirmed would refuse to continue in another cluster.
+    let cluster = Processes::new(programs::stentor(), 3, &[]).unwrap().with_network().unwrap().start().unwrap();
+    let members = &cluster.servers;
+    cluster.network().set_reachable(0, &[1, 2], false);
     let deadline = Instant::now() + TIMEOUT;
     while !Tool::ours().ok(&members[0].address(), &["endpoint", "status", "-w", "fields"]).contains("\"Leader\" : 0\n")
     {
         assert!(Instant::now() < deadline, "the member still has a leader");
     }
-    let endpoints = format!("{},{}", members[0].address(), healthy.address());
+    let endpoints = format!("{},{}", members[0].address(), members[1].address());
     let mut watching = Tool::ours().start(&endpoints, &["watch", "w", "--rev=1"]);
-    Tool::ours().ok(&healthy.address(), &["put", "w", "1"]);
+    // The other members may still be electing a leader.
+    while Tool::ours().start(&members[1].address(), &["put", "w", "1"]).end().code != 0 {
+        assert!(Instant::now() < deadline, "the other members accept no write");
+    }
     watching.until("w\n1\n");
 }
