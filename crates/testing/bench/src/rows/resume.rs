@@ -74,17 +74,18 @@ struct Resumes {
 }
 
 impl Resumes {
-    /// Returns the server's CPU time in microseconds, from connecting until the watchers have all `events`.
+    /// Returns the server's CPU time in microseconds, from connecting until the watchers have all `events`. Each
+    /// has its own connection.
     async fn cpu<T>(
         &mut self,
         target: &Target,
-        (watchers, connections): (u64, u64),
+        watchers: u64,
         watch: impl Fn(u64) -> WatchCreateRequest,
         then: impl Future<Output = Result<T>>,
         events: u64,
     ) -> Result<f64> {
         let work = async {
-            let mut streams = Streams::open(target.endpoints(), connections as usize, connections as usize).await?;
+            let mut streams = Streams::open(target.endpoints(), watchers as usize, watchers as usize).await?;
             streams.create(watchers as usize, watch).await?;
             then.await?;
             streams.expect(events).await?;
@@ -106,7 +107,7 @@ impl Resumes {
                 let agents = Keys::new(&format!("restart/{round}/{start}/"), count);
                 target.restart()?;
                 let watch = |agent| resume(agents.get(agent), start);
-                costs.push(self.cpu(target, (count, count), watch, assign(target.endpoints(), &agents), count).await?);
+                costs.push(self.cpu(target, count, watch, assign(target.endpoints(), &agents), count).await?);
             }
         }
         let [resumed, current] = costs.map(median);
@@ -120,11 +121,20 @@ impl Resumes {
         assign(target.endpoints(), &agents).await?;
         let start = |agent| starts.start + (starts.end - starts.start) * agent as i64 / count as i64;
         let mut costs = Vec::new();
-        for _ in 0..self.size.or_tiny(9, 1) {
-            let watch = |agent| resume(agents.get(agent), start(agent));
-            let resumed = self.cpu(target, (count, connections), watch, nothing(), count).await?;
-            let watch = |agent| resume(agents.get(agent), 0);
-            costs.push(resumed - self.cpu(target, (count, connections), watch, nothing(), 0).await?);
+        for _ in 0..self.size.or_tiny(21, 1) {
+            let mut cpu = async |start: &dyn Fn(u64) -> i64, events| {
+                // Connecting costs the same in both cases, and varies by more than their difference.
+                let mut streams = Streams::open(target.endpoints(), connections as usize, connections as usize).await?;
+                target.idle_for(SHORT_REST.min(self.size.rest())).await?;
+                let work = async {
+                    streams.create(count as usize, |agent| resume(agents.get(agent), start(agent))).await?;
+                    streams.expect(events).await
+                };
+                let ((), used) = target.measure(work).await?;
+                self.delivery.add(streams.seen().events);
+                anyhow::Ok(used.per(1))
+            };
+            costs.push(cpu(&start, count).await? - cpu(&|_| 0, 0).await?);
         }
         Ok(median(costs))
     }
@@ -157,7 +167,7 @@ pub(super) async fn cost(target: &mut Target, size: Size) -> Result<Figures> {
     let busy = scaled(BUSY_PREFIXES);
     let events = busy * many / BUSY_PREFIXES;
     let watch = |agent| resume(format!("other/{agent}/").into(), first);
-    let cpu = resumes.cpu(target, (busy, busy), watch, nothing(), events).await?;
+    let cpu = resumes.cpu(target, busy, watch, nothing(), events).await?;
     figures.push(BUSY, Unit::Micros, cpu / events as f64);
 
     let shared = Keys::new("shared/", many);
@@ -168,7 +178,7 @@ pub(super) async fn cost(target: &mut Target, size: Size) -> Result<Figures> {
     let missed = |watcher| (watcher + 1) * (many / 10) / agents;
     let events = (0..agents).map(missed).sum();
     let watch = |watcher| watch_all(&shared, last + 1 - missed(watcher).cast_signed());
-    let cpu = resumes.cpu(target, (agents, agents), watch, nothing(), events).await?;
+    let cpu = resumes.cpu(target, agents, watch, nothing(), events).await?;
     figures.push(ONE_RANGE, Unit::Micros, cpu / events as f64);
 
     figures.delivery(resumes.delivery);
