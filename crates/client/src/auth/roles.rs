@@ -19,7 +19,7 @@ impl Client {
     /// empty, and the errors of [`auth_disable`](Self::auth_disable).
     pub async fn role_add(&self, name: impl Into<String>) -> Result<()> {
         let request = AuthRoleAddRequest { name: name.into() };
-        self.core().call(Purpose::Call, Retry::IfNotApplied, request).await?;
+        self.core().write(request).await?;
         Ok(())
     }
 
@@ -52,7 +52,7 @@ impl Client {
     /// `root` while authentication is enabled, and the errors of [`auth_disable`](Self::auth_disable).
     pub async fn role_delete(&self, name: impl Into<String>) -> Result<()> {
         let request = AuthRoleDeleteRequest { role: name.into() };
-        self.core().call(Purpose::Call, Retry::IfNotApplied, request).await?;
+        self.core().write(request).await?;
         Ok(())
     }
 
@@ -69,7 +69,7 @@ impl Client {
         for range in self.namespace().range(&permission.range)?.parts() {
             let request =
                 AuthRoleGrantPermissionRequest { name: name.clone(), perm: Some(permission.access.of(&range)) };
-            self.core().call(Purpose::Call, Retry::IfNotApplied, request).await?;
+            self.core().write(request).await?;
         }
         Ok(())
     }
@@ -85,7 +85,7 @@ impl Client {
         for part in self.namespace().range(&range)?.parts() {
             let (key, range_end) = part.to_wire();
             let request = AuthRoleRevokePermissionRequest { role: role.clone(), key, range_end };
-            match self.core().call(Purpose::Call, Retry::IfNotApplied, request).await {
+            match self.core().write(request).await {
                 Ok(_) => revoked = true,
                 // An earlier call may have revoked only one part of a segment.
                 Err(error) if error.kind() == ErrorKind::NotGranted => missing = Some(error),

@@ -60,7 +60,7 @@ impl Client {
     /// # Cancel safety
     /// If the future is dropped, authentication may or may not be enabled. The same applies to all changes.
     pub async fn auth_enable(&self) -> Result<()> {
-        self.core().call(Purpose::Call, Retry::IfNotApplied, AuthEnableRequest {}).await?;
+        self.core().write(AuthEnableRequest {}).await?;
         Ok(())
     }
 
@@ -70,7 +70,7 @@ impl Client {
     /// Returns [`PermissionDenied`](ErrorKind::PermissionDenied) if the user is no administrator;
     /// [`Ambiguous`](ErrorKind::Ambiguous) if it was sent, but no answer arrived. The same applies to all changes.
     pub async fn auth_disable(&self) -> Result<()> {
-        self.core().call(Purpose::Call, Retry::IfNotApplied, AuthDisableRequest {}).await?;
+        self.core().write(AuthDisableRequest {}).await?;
         Ok(())
     }
 
@@ -105,7 +105,7 @@ impl Client {
     }
 
     async fn add(&self, request: AuthUserAddRequest) -> Result<()> {
-        self.core().call(Purpose::Call, Retry::IfNotApplied, request).await?;
+        self.core().write(request).await?;
         Ok(())
     }
 
@@ -136,7 +136,7 @@ impl Client {
     /// `root` while authentication is enabled, and the errors of [`auth_disable`](Self::auth_disable).
     pub async fn user_delete(&self, name: impl Into<String>) -> Result<()> {
         let request = AuthUserDeleteRequest { name: name.into() };
-        self.core().call(Purpose::Call, Retry::IfNotApplied, request).await?;
+        self.core().write(request).await?;
         Ok(())
     }
 
@@ -149,7 +149,7 @@ impl Client {
     pub async fn user_change_password(&self, name: impl Into<String>, password: impl Into<String>) -> Result<()> {
         let (name, password) = (name.into(), given("password", password.into())?);
         let request = AuthUserChangePasswordRequest { name, password, ..AuthUserChangePasswordRequest::default() };
-        self.core().call(Purpose::Call, Retry::IfNotApplied, request).await?;
+        self.core().write(request).await?;
         Ok(())
     }
 
@@ -160,7 +160,7 @@ impl Client {
     /// [`auth_disable`](Self::auth_disable).
     pub async fn user_grant_role(&self, user: impl Into<String>, role: impl Into<String>) -> Result<()> {
         let request = AuthUserGrantRoleRequest { user: user.into(), role: role.into() };
-        self.core().call(Purpose::Call, Retry::IfNotApplied, request).await?;
+        self.core().write(request).await?;
         Ok(())
     }
 
@@ -172,7 +172,7 @@ impl Client {
     /// authentication is enabled, and the errors of [`auth_disable`](Self::auth_disable).
     pub async fn user_revoke_role(&self, user: impl Into<String>, role: impl Into<String>) -> Result<()> {
         let request = AuthUserRevokeRoleRequest { name: user.into(), role: role.into() };
-        self.core().call(Purpose::Call, Retry::IfNotApplied, request).await?;
+        self.core().write(request).await?;
         Ok(())
     }
 }

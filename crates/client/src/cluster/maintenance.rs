@@ -225,7 +225,7 @@ impl Member {
     /// If the future is dropped, the call may or may not have been applied.
     pub async fn move_leader(&self, to: MemberId) -> Result<()> {
         let request = MoveLeaderRequest { target_id: to.get() };
-        self.core.call(Purpose::Call, Retry::IfNotApplied, request).await.map(|_| ())
+        self.core.write(request).await.map(|_| ())
     }
 }
 

@@ -103,7 +103,7 @@ impl Client {
     /// If the future is dropped, the call may or may not have been applied.
     pub async fn member_remove(&self, id: MemberId) -> Result<Vec<MemberInfo>> {
         let request = MemberRemoveRequest { id: id.get() };
-        let answer = self.core().call(Purpose::Call, Retry::IfNotApplied, request).await?.answer;
+        let answer = self.core().write(request).await?.answer;
         Ok(infos(answer.members))
     }
 
@@ -121,7 +121,7 @@ impl Client {
     ) -> Result<Vec<MemberInfo>> {
         let peer_ur_ls = peer_urls.into_iter().map(Into::into).collect();
         let request = MemberUpdateRequest { id: id.get(), peer_ur_ls };
-        let answer = self.core().call(Purpose::Call, Retry::IfNotApplied, request).await?.answer;
+        let answer = self.core().write(request).await?.answer;
         Ok(infos(answer.members))
     }
 
@@ -134,7 +134,7 @@ impl Client {
     /// If the future is dropped, the call may or may not have been applied.
     pub async fn member_promote(&self, id: MemberId) -> Result<Vec<MemberInfo>> {
         let request = MemberPromoteRequest { id: id.get() };
-        let answer = self.core().call(Purpose::Call, Retry::IfNotApplied, request).await?.answer;
+        let answer = self.core().write(request).await?.answer;
         Ok(infos(answer.members))
     }
 }
@@ -162,8 +162,7 @@ impl MemberAdd {
     }
 
     async fn send(self) -> Result<MemberAdded> {
-        let Answered { answer, connection, .. } =
-            self.client.core().call(Purpose::Call, Retry::IfNotApplied, self.request).await?;
+        let Answered { answer, connection, .. } = self.client.core().write(self.request).await?;
         let Some(member) = answer.member else {
             let fault = Fault::Protocol("the response doesn't contain the added member");
             return Err(Error::from_fault(&fault, true).at(&connection.endpoint));

@@ -16,7 +16,7 @@ use crate::coordination::{self, Campaign, Leadership, is_final};
 use crate::error::{Error, ErrorKind, Result};
 use crate::reason::{BoxError, describe};
 use crate::reflector::{Change, Changes, Entry, Reflector, Snapshot, Subscription, SubscriptionItem};
-use crate::transport::{Backoff, Random, bounded, caught, runtime};
+use crate::transport::{Backoff, Random, bounded, caught, runtime, sleep_until};
 use crate::typed::Collection;
 
 /// Time in which the copy usually catches up after an election.
@@ -466,11 +466,4 @@ async fn outcome(
     let error = describe(&*error);
     tracing::warn!(key = key(), failures = failures.saturating_add(1), %error, "a run of the controller has failed");
     Outcome::Failed
-}
-
-async fn sleep_until(due: Option<Instant>) {
-    match due {
-        Some(due) => tokio::time::sleep_until(due).await,
-        None => std::future::pending().await,
-    }
 }

@@ -226,7 +226,7 @@ impl Put {
 
     async fn put(mut self) -> Result<PutResponse> {
         self.request.key = self.client.namespace().key(self.request.key)?;
-        let answer = self.client.core().call(Purpose::Call, Retry::IfNotApplied, self.request).await?.answer;
+        let answer = self.client.core().write(self.request).await?.answer;
         self.client.core().newest_revision.observe(written(&answer));
         Ok(answer)
     }
@@ -275,7 +275,7 @@ impl Client {
     async fn delete_interval(&self, interval: &Interval, prev_kv: bool) -> Result<Deleted> {
         let (key, range_end) = self.namespace().to_wire(interval)?;
         let request = DeleteRangeRequest { key, range_end, prev_kv };
-        let answer = self.core().call(Purpose::Call, Retry::IfNotApplied, request).await?.answer;
+        let answer = self.core().write(request).await?.answer;
         let revision = revision(answer.header.map_or(0, |header| header.revision));
         self.core().newest_revision.observe(revision);
         let count = u64::try_from(answer.deleted).unwrap_or(0);

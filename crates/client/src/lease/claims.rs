@@ -1,7 +1,6 @@
 //! Mutual exclusion of tasks that share a lease.
 
 use std::collections::HashSet;
-use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
@@ -45,11 +44,5 @@ impl Drop for Claim {
     fn drop(&mut self) {
         self.claims.taken.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.name);
         self.claims.freed.notify_waiters();
-    }
-}
-
-impl fmt::Debug for Claim {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Claim").field(&self.name).finish()
     }
 }

@@ -11,7 +11,7 @@ use crate::error::{ErrorKind, Result};
 use crate::keyspace::LeaseId;
 use crate::lease::calls::{Granted, Renewed};
 use crate::lease::renewal::{LeaseLoss, Renewal, Validity};
-use crate::transport::{Core, LeaseGuard, Limit, Pauses, Timeouts};
+use crate::transport::{Core, LeaseGuard, Limit, Pauses, Timeouts, sleep_until};
 
 /// Renews a lease until it is lost or no longer needed.
 pub(super) struct Keeper {
@@ -153,13 +153,6 @@ async fn gone(revoke_requested: &mut watch::Receiver<bool>) {
 async fn pending_without(call: &mut Option<Call>) -> Result<Renewed> {
     match call {
         Some(call) => call.await,
-        None => std::future::pending().await,
-    }
-}
-
-async fn sleep_until(due: Option<Instant>) {
-    match due {
-        Some(due) => tokio::time::sleep_until(due).await,
         None => std::future::pending().await,
     }
 }

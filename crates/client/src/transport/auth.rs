@@ -5,7 +5,6 @@ use std::time::{Duration, SystemTime};
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::AuthenticateRequest;
 use tokio::time::Instant;
-use tonic::Request;
 
 use crate::error::{Error, ErrorKind};
 use crate::fault::{Fault, Reaction};
@@ -13,7 +12,6 @@ use crate::reason::Reason;
 use crate::transport::backoff::{Backoff, Pauses};
 use crate::transport::connection::Purpose;
 use crate::transport::credentials::{Secret, SecretKind, SecretSource};
-use crate::transport::grpc;
 use crate::transport::panics::caught;
 use crate::transport::pool::Pool;
 use crate::transport::random::Random;
@@ -95,7 +93,7 @@ impl Auth {
     /// Callers must report each refusal: a fetch may fail, or return the same token while the source has no newer one.
     pub(crate) async fn token(&self, refused: Option<u64>) -> Result<Token, Fault> {
         if matches!(self.login.source, Source::None) {
-            return Ok(Token { value: None, number: 0, lifetime: Lifetime::Unknown });
+            return Ok(Token { value: None, number: 0, lifetime: Lifetime::Unknown, login: None });
         }
         let is_good = |known: &Token| refused.is_none_or(|refused| refused < known.number);
         if let Some(known) = self.login.pool.token().filter(is_good) {
@@ -160,6 +158,7 @@ impl Login {
         self.failures().newest.get_or_insert_with(silent);
         let secret = self.source.secret().await?;
         self.failures().newest = None;
+        let mut login = None;
         let (value, lifetime) = match secret {
             None => (None, Lifetime::Unknown),
             Some(Secret(SecretKind::Token(text))) => {
@@ -175,12 +174,13 @@ impl Login {
                 Some(token) => {
                     let value = header(&token)
                         .ok_or(Fault::Protocol("the token contains characters that are not allowed in a header"))?;
+                    login = Some(Arc::new(AuthenticateRequest { name: user, password }));
                     (Some(value), Lifetime::of_issued(&token))
                 }
             },
         };
         let number = self.pool.token().map_or(1, |known| known.number + 1);
-        let token = Token { value, number, lifetime };
+        let token = Token { value, number, lifetime, login };
         self.pool.set_token(token.clone());
         Ok(token)
     }
@@ -244,15 +244,11 @@ async fn log_in(pool: &Pool, user: &str, password: &str) -> Result<Option<String
     loop {
         let connection = pool.connection(Purpose::Call, avoid).await;
         let request = AuthenticateRequest { name: user.to_owned(), password: password.to_owned() };
-        let answer = grpc::unary((&connection.channel).into(), Request::new(()), Arc::new(request));
-        let answer = match tokio::time::timeout(patience, answer).await {
-            Ok(answer) => answer.map_err(|status| connection.fault(&status)),
-            Err(_) => {
-                // A busy server takes long to hash a password.
-                patience = pool.more_patience(patience);
-                Err(Fault::DeadlineExceeded)
-            }
-        };
+        let answer = tokio::time::timeout(patience, connection.send(None, request)).await.unwrap_or_else(|_| {
+            // A busy server takes long to hash a password.
+            patience = pool.more_patience(patience);
+            Err(Fault::DeadlineExceeded)
+        });
         let answer = answer.and_then(|answer| pool.identify(&connection, answer.header).map(|()| answer));
         let fault = match answer {
             Ok(answer) => {

@@ -137,6 +137,11 @@ impl Core {
         self.call_within(self.timeouts(), purpose, retry, request).await
     }
 
+    /// Runs a [`call`](Self::call) that must not be applied twice.
+    pub(crate) async fn write<Q: Unary>(&self, request: Q) -> Result<Answered<Q::Answer>> {
+        self.call(Purpose::Call, Retry::IfNotApplied, request).await
+    }
+
     /// Like [`call`](Self::call), with a separate deadline, and without queueing.
     pub(crate) fn call_within<Q: Unary>(
         &self,

@@ -2,12 +2,22 @@
 
 use std::time::Duration;
 
+use tokio::time::Instant;
+
 /// 285 years: the maximum that all clocks and gRPC deadlines support.
 const LONGEST: Duration = Duration::from_secs(9_000_000_000);
 
 /// Caps a duration so that adding it to an instant can't overflow. The cap is long enough to mean no limit.
 pub(crate) fn bounded(time: Duration) -> Duration {
     time.min(LONGEST)
+}
+
+/// Sleeps until a time, or for ever if there is none.
+pub(crate) async fn sleep_until(due: Option<Instant>) {
+    match due {
+        Some(due) => tokio::time::sleep_until(due).await,
+        None => std::future::pending().await,
+    }
 }
 
 #[cfg(test)]
@@ -18,6 +28,6 @@ mod tests {
     fn the_maximum_duration_can_be_added_to_the_current_time() {
         assert_eq!(bounded(Duration::from_secs(5)), Duration::from_secs(5));
         // Random intervals are up to one and a half times as long.
-        assert!(tokio::time::Instant::now().checked_add(bounded(Duration::MAX) * 3 / 2).is_some());
+        assert!(Instant::now().checked_add(bounded(Duration::MAX) * 3 / 2).is_some());
     }
 }

@@ -65,7 +65,7 @@ pub(crate) use connection::{DialHistory, Dialed};
 pub use credentials::Secret;
 #[cfg(feature = "raw")]
 pub(crate) use credentials::SecretKind;
-pub(crate) use duration::bounded;
+pub(crate) use duration::{bounded, sleep_until};
 pub(crate) use grpc::{NO_LIMIT, require_leader, stub};
 pub(crate) use lifetime::{LeaseGuard, Lifetime};
 #[cfg(feature = "raw")]

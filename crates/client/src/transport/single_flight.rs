@@ -1,6 +1,5 @@
 //! Shares one background fetch between all callers that need its result. Dropping a caller does not cancel it.
 
-use std::fmt;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use tokio::runtime::Handle;
@@ -96,11 +95,5 @@ impl<T: Clone> Fetch<T> {
 impl<T> Default for SingleFlight<T> {
     fn default() -> SingleFlight<T> {
         SingleFlight(Mutex::new(State { fetch: None, task: JoinSet::new() }))
-    }
-}
-
-impl<T> fmt::Debug for SingleFlight<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("SingleFlight")
     }
 }

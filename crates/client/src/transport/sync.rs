@@ -1,6 +1,5 @@
 //! Takes the endpoints from the cluster's member list, once or periodically.
 
-use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -70,11 +69,5 @@ async fn sync_periodically(core: Core, interval: Duration) {
             Err(error) => tracing::debug!(%error, "can't sync endpoints from the cluster"),
             Ok(()) => {}
         }
-    }
-}
-
-impl fmt::Debug for EndpointSync {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("EndpointSync").field("sync_interval", &self.sync_interval).finish_non_exhaustive()
     }
 }

@@ -1,5 +1,8 @@
 //! Authentication tokens.
 
+use std::sync::Arc;
+
+use stentor_proto::etcdserverpb::AuthenticateRequest;
 use tonic::metadata::{Ascii, MetadataValue};
 
 use crate::fault::Fault;
@@ -13,6 +16,8 @@ pub(crate) struct Token {
     /// Number of the fetched token; 0 if the client has no credentials.
     pub(crate) number: u64,
     pub(super) lifetime: Lifetime,
+    /// The request for which the server has issued it.
+    pub(super) login: Option<Arc<AuthenticateRequest>>,
 }
 
 impl Token {

@@ -143,7 +143,10 @@ impl<T: Send + Sync + 'static> Collection<T> {
     ///
     /// Fields of the stored value that `T` doesn't have are kept, if the [`Codec`] can do that, as JSON can.
     ///
-    /// If the new value equals the old one, nothing is written. The key keeps its lease, unless the collection has
+    /// Nothing is written if the encoding stays the same, or if the values are equal and their encodings differ only in
+    /// order: that of fields and elements for JSON, that of bytes otherwise.
+    ///
+    /// The key keeps its lease, unless the collection has
     /// [another one](Self::with_lease): then the key is attached to that, even if its value stays the same.
     ///
     /// ```no_run
@@ -231,14 +234,18 @@ impl<T: Send + Sync + 'static> Collection<T> {
                 let old_lease = pair.as_ref().and_then(KeyValue::lease);
                 let lease = self.lease.or(old_lease);
                 // Equal values can have different encodings, as hash maps do, and the reverse, as with skipped fields.
-                let is_same =
-                    |old: T| old == value || self.encode(&old).is_ok_and(|old| self.encode(&value).ok() == Some(old));
+                // `PartialEq` alone is not enough, since it may compare only an id.
+                let encoded = self.encode(&value)?;
+                let is_same = |old: T| {
+                    self.encode(&old)
+                        .is_ok_and(|it| it == encoded || (old == value && unordered(&it) == unordered(&encoded)))
+                };
                 if current()?.is_some_and(is_same) && lease == old_lease {
                     return Ok((pair, None, value));
                 }
                 let after = match &pair {
                     Some(stored) => self.encode_over(&value, stored)?,
-                    None => self.encode(&value)?,
+                    None => encoded,
                 };
                 match lease {
                     Some(lease) => transaction.put_with_lease(key, &after, lease),
@@ -341,6 +348,17 @@ impl<T: Send + Sync + 'static> Collection<T> {
             Err(reason) => Err(DecodeError::new(pair, reason).into()),
         }
     }
+}
+
+/// Returns bytes that are the same for any order of an encoding's parts.
+fn unordered(encoded: &[u8]) -> Vec<u8> {
+    #[cfg(feature = "json")]
+    if let [b'{', .., b'}'] | [b'[', .., b']'] = encoded {
+        return super::unknown::sorted(encoded);
+    }
+    let mut bytes = encoded.to_vec();
+    bytes.sort_unstable();
+    bytes
 }
 
 fn not_encodable(error: BoxError) -> Error {

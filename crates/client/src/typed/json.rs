@@ -18,16 +18,21 @@ use crate::typed::unknown;
 /// any depth, so that an older version of a program doesn't erase what a newer one has written.
 ///
 /// Such a field belongs to its object, and is removed with it. An object in a field or a map is identified by its name
-/// there, whatever is assigned to it. An element of a list has no name, so it is identified by its value, and may move.
+/// there, as long as one of the known strings, numbers or booleans in it keeps its value.
+/// An element of a list has no name, so it is identified by its value, and may move.
 ///
 /// The write fails with [`InvalidArgument`](crate::ErrorKind::InvalidArgument) if the owner of an unknown field is
 /// uncertain:
 ///
 /// - It disappears while another object appears. A changed element of a list looks like that, and a renamed entry of a map.
-/// - It takes over the value of another object that changes, or the reverse, as in a swap.
+///   So does an inner object whose known values all change, even if it has only one.
+/// - It takes over the value of another object that changes or appears, or the reverse, as in a swap.
 /// - It is one of several equal elements, and their number changes.
 ///
-/// To make such changes, give the type a field `#[serde(flatten)] rest: serde_json::Map<String, serde_json::Value>`.
+/// Assigning another object looks like an edit if the two have a value in common, if one has no values, or if it is the
+/// whole document. The new object then gets the unknown fields of the old one. Use [`Collection::put`] to discard them.
+///
+/// To avoid all of this, give the type a field `#[serde(flatten)] rest: serde_json::Map<String, serde_json::Value>`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Json;
 

@@ -14,40 +14,50 @@ type Text<'a> = &'a [u8];
 /// Decodes a text as the program's type, and encodes it again.
 pub(super) type Reread<'a> = &'a dyn Fn(&[u8]) -> Option<Vec<u8>>;
 
-/// An unknown field whose owner is uncertain.
+/// An unknown field whose owner is uncertain: its name, and the address and length of its value in the stored text.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "the type lacks the stored field `{0}`, and it is uncertain which object has it after this change: add the field or \
      a map with `#[serde(flatten)]` to the type, or discard it with `put`"
 )]
-pub(super) struct Uncertain(String);
+pub(super) struct Uncertain(String, (usize, usize));
+
+fn place(value: Text<'_>) -> (usize, usize) {
+    (value.as_ptr().addr(), value.len())
+}
 
 /// Returns the new text with the unknown fields of the stored one.
 pub(super) fn keep(stored: Text<'_>, new: Vec<u8>, reread: Reread<'_>) -> Result<Vec<u8>, Uncertain> {
+    let stored = stored.trim_ascii();
     let Some(old) = reread(stored) else { return Ok(new) };
     let meaning = |text: &[u8]| reread(text).map(|text| sorted(&text));
-    let merge = |is_unknown: &dyn Fn(Text<'_>) -> bool| {
+    // The inner error means that the merged text has another meaning, for which any field may be to blame.
+    let merge = |is_unknown: &dyn Fn(Text<'_>) -> bool| -> Result<_, Uncertain> {
         let mut merge = Merge { is_unknown, changes: Vec::new(), removed: None, has_added: false };
-        let Some(field) = merge.unknown(stored.trim_ascii(), &old) else { return Ok(new.clone()) };
-        let merged = merge.value(stored.trim_ascii(), &old, &new)?;
+        let Some(field) = merge.unknown(stored, &old) else { return Ok(Ok(new.clone())) };
+        let merged = merge.value(stored, &old, &new)?;
         merge.check()?;
-        if meaning(&merged) == meaning(&new) { Ok(merged) } else { Err(field) }
+        Ok(if meaning(&merged) == meaning(&new) { Ok(merged) } else { Err(field) })
     };
+    let old_meaning = Some(sorted(&old));
     // Aliases and fields that are skipped when empty only look unknown: the type minds if their value is nonsense.
     // Finding that out decodes the whole text for each field, so it is done only if it matters.
-    let is_ignored = |value: Text<'_>| {
-        let (before, rest) = stored.split_at(value.as_ptr().addr() - stored.as_ptr().addr());
-        meaning(&[before, b"[[{}],0]", &rest[value.len()..]].concat()) == Some(sorted(&old))
+    let is_ignored = |(address, length): (usize, usize)| {
+        let (before, rest) = stored.split_at(address - stored.as_ptr().addr());
+        meaning(&[before, b"[[{}],0]", &rest[length..]].concat()) == old_meaning
     };
-    // That takes a type which encodes the same text twice, unlike one with the time as a default.
-    merge(&|_| true)
-        .or_else(|field| if meaning(stored) == Some(sorted(&old)) { merge(&is_ignored) } else { Err(field) })
+    match merge(&|_| true) {
+        Err(field) if is_ignored(field.1) => Err(field),
+        // That takes a type which encodes the same text twice, unlike one with the time as a default.
+        Err(_) | Ok(Err(_)) if meaning(stored) == old_meaning => merge(&|value| is_ignored(place(value)))?,
+        merged => merged?,
+    }
 }
 
 struct Merge<'a> {
     /// Takes the value of a field that the old text lacks, as a slice of the stored text.
     is_unknown: &'a dyn Fn(Text<'_>) -> bool,
-    /// Old and new value of each changed or removed object, and one of its unknown fields.
+    /// Old and new value of each added, changed or removed object, and one of its unknown fields.
     changes: Vec<(Vec<u8>, Vec<u8>, Option<Uncertain>)>,
     /// An unknown field of an object that has disappeared.
     removed: Option<Uncertain>,
@@ -58,7 +68,7 @@ struct Merge<'a> {
 impl Merge<'_> {
     /// Merges the three texts of a value. One that doesn't exist is empty.
     fn value(&mut self, stored: Text<'_>, old: Text<'_>, new: Text<'_>) -> Result<Vec<u8>, Uncertain> {
-        if old.starts_with(b"{") && sorted(old) != sorted(new) {
+        if (old.starts_with(b"{") || new.starts_with(b"{")) && sorted(old) != sorted(new) {
             self.changes.push((sorted(old), sorted(new), self.unknown(stored, old)));
         }
         if let (Some(stored), Some(old), Some(new)) = (members(stored), members(old), members(new)) {
@@ -70,8 +80,16 @@ impl Merge<'_> {
         if let (Some(stored), Some(old), Some(new)) = (elements(stored), elements(old), elements(new)) {
             return self.array(&stored, &old, &new);
         }
+        self.replace(stored, old, new)
+    }
+
+    /// Records that a value has disappeared, and that another one has appeared with all objects in it.
+    fn replace(&mut self, stored: Text<'_>, old: Text<'_>, new: Text<'_>) -> Result<Vec<u8>, Uncertain> {
         self.removed = self.removed.take().or_else(|| self.unknown(stored, old));
-        self.has_added |= !new.starts_with(b"\"") && new.contains(&b'{');
+        self.has_added |= new.starts_with(b"{");
+        for (_, child) in children(new).unwrap_or_default() {
+            self.value(b"", b"", child)?;
+        }
         Ok(new.to_vec())
     }
 
@@ -84,10 +102,13 @@ impl Merge<'_> {
             let value = match [stored, old, new].map(|members| members.get(name).copied().unwrap_or_default()) {
                 [stored, b"", b""] if (self.is_unknown)(stored) => stored.to_vec(),
                 // An alias, whose value can't be compared with what the type has made of it.
-                [stored, b"", b""] if stored.windows(2).any(|it| it == b"\":") => return Err(Uncertain(name.clone())),
+                [stored, b"", b""] if stored.windows(2).any(|it| it == b"\":") => {
+                    return Err(Uncertain(name.clone(), place(stored)));
+                }
                 [_, b"", b""] => continue,
                 // An object that the type skips while it is empty.
                 [stored @ [b'{', ..], b"", new] => self.value(stored, b"{}", new)?,
+                [stored, old @ [b'{', ..], new] if is_replaced(old, new) => self.replace(stored, old, new)?,
                 [stored, old, new] => self.value(stored, old, new)?,
             };
             if !value.is_empty() {
@@ -142,8 +163,23 @@ impl Merge<'_> {
         };
         members(stored)?.into_iter().find_map(|(name, stored)| match old.get(&name) {
             Some(old) => self.unknown(stored, old),
-            None => (stored.contains(&b'{') || (self.is_unknown)(stored)).then_some(Uncertain(name)),
+            None => (stored.contains(&b'{') || (self.is_unknown)(stored)).then_some(Uncertain(name, place(stored))),
         })
+    }
+}
+
+/// Returns whether two values both have contents, but none in common.
+fn is_replaced(old: Text<'_>, new: Text<'_>) -> bool {
+    let [old, new] = [old, new].map(|text| leaves("", text));
+    !old.is_empty() && !new.is_empty() && old.is_disjoint(&new)
+}
+
+/// Returns the strings, numbers and booleans in a value, each with the name of its field.
+fn leaves<'a>(path: &str, text: Text<'a>) -> BTreeSet<(String, Text<'a>)> {
+    match children(text) {
+        Some(children) => children.into_iter().flat_map(|(name, it)| leaves(&format!("{path}/{name}"), it)).collect(),
+        None if matches!(text, b"" | b"null") => BTreeSet::new(),
+        None => [(path.to_owned(), text)].into(),
     }
 }
 
@@ -157,20 +193,24 @@ fn agree(stored: Text<'_>, old: Text<'_>) -> bool {
         return stored.len() == old.len() && stored.iter().enumerate().all(has_match);
     }
     let [stored, old] = [stored, old].map(|text| serde_json::from_slice::<serde_json::Value>(text).unwrap_or_default());
-    stored == old || (old.is_f64() && stored.as_f64() == old.as_f64())
+    let as_f32 = stored.as_f64().and_then(|it| (it as f32).to_string().parse().ok());
+    stored == old || (old.is_f64() && [stored.as_f64(), as_f32].contains(&old.as_f64()))
 }
 
 /// Returns a text that is the same for any order of fields and elements, since hash maps and sets have none.
-fn sorted(text: Text<'_>) -> Vec<u8> {
-    let (bracket, mut parts): (&[u8], Vec<_>) = match (members(text), elements(text)) {
-        (Some(members), _) => {
-            (b"{", members.iter().map(|(name, it)| [format!("{name:?}").into_bytes(), sorted(it)].concat()).collect())
-        }
-        (_, Some(elements)) => (b"[", elements.into_iter().map(sorted).collect()),
-        _ => return text.to_vec(),
-    };
+pub(super) fn sorted(text: Text<'_>) -> Vec<u8> {
+    let Some(children) = children(text) else { return text.to_vec() };
+    let mut parts: Vec<_> =
+        children.iter().map(|(name, it)| [format!("{name:?}").into_bytes(), sorted(it)].concat()).collect();
     parts.sort();
-    [bracket, &parts.join(&b',')[..], &b"]"[..]].concat()
+    [&text[..1], &parts.join(&b','), b"]"].concat()
+}
+
+/// Splits an object, or an array, whose elements have empty names.
+fn children(text: Text<'_>) -> Option<Vec<(String, Text<'_>)>> {
+    members(text)
+        .map(Vec::from_iter)
+        .or_else(|| Some(elements(text)?.into_iter().map(|it| (String::new(), it)).collect()))
 }
 
 /// The fields of an object.
@@ -262,8 +302,44 @@ mod tests {
         assert_eq!(changed(stored, |app| _ = app.named.remove("a")), "{'named':{'b':{'id':2,'n':2,'x':2}}}");
         let stored = "{'state':{'Up':{'since':1,'x':1}}}";
         let with = |state| changed(stored, |app| app.state = Some(state));
-        assert_eq!(with(State::Up { since: 2 }), "{'state':{'Up':{'since':2,'x':1}}}");
+        assert!(with(State::Up { since: 2 }).contains("field `x`"));
         assert!(with(State::Down { since: 2 }).contains("field `x`"));
+    }
+
+    #[test]
+    fn another_object_under_the_same_name_inherits_nothing() {
+        let stored = "{'named':{'a':{'id':1,'n':1,'x':1},'b':{'id':2,'n':2}}}";
+        let set = |app: &mut App, name: &str, id, n| app.named.insert(name.into(), Port { id, n });
+        assert!(changed(stored, |app| _ = set(app, "a", 1, 3)).contains("{'id':1,'n':3,'x':1}"));
+        let refused = |change: &dyn Fn(&mut App)| assert!(changed(stored, change).contains("field `x`"));
+        refused(&|app| _ = set(app, "a", 3, 3));
+        refused(&|app| app.ports = Vec::from_iter(set(app, "a", 3, 1)));
+        refused(&|app| {
+            set(app, "a", 3, 1);
+            set(app, "previous", 1, 1);
+        });
+        refused(&|app| {
+            app.named.remove("a");
+            set(app, "b", 1, 3);
+        });
+    }
+
+    #[test]
+    fn a_refusal_does_not_decode_the_text_for_each_field() {
+        let ports: Vec<_> = (0..100).map(|id| serde_json::json!({ "id": id, "n": 0, "x": 1 })).collect();
+        let count = std::cell::Cell::new(0);
+        let reread = |text: &[u8]| {
+            count.set(count.get() + 1);
+            serde_json::to_vec(&serde_json::from_slice::<Vec<Port>>(text).ok()?).ok()
+        };
+        super::keep(&serde_json::to_vec(&ports).unwrap(), br#"[{"id":0,"n":1}]"#.to_vec(), &reread).unwrap_err();
+        assert_eq!(count.get(), 2);
+    }
+
+    #[test]
+    fn numbers_may_be_rounded_to_f32() {
+        assert!(super::agree(b"0.123456789", b"0.12345679"));
+        assert!(!super::agree(b"0.123456789", b"0.123456788"));
     }
 
     #[test]

@@ -15,12 +15,11 @@ use stentor_proto::etcdserverpb::{RangeRequest, StatusRequest};
 use tokio::sync::mpsc;
 use tokio::task::{self, JoinError, JoinSet};
 use tokio::time::Instant;
-use tonic::Request;
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::fault::{Fault, OUTDATED_PAUSE, Reaction};
 use crate::keyspace::{Revision, revision};
-use crate::transport::{Activity, Connection, Core, Purpose, Random, Retry, grpc};
+use crate::transport::{Activity, Connection, Core, Purpose, Random, Retry};
 use crate::watch::group_driver::{GroupDriver, StreamTask};
 use crate::watch::resume::{Action, Distance, GroupOptions, ServerVersion, Watcher, WatcherGroup, WatcherId};
 use crate::watch::stream::{self, Report};
@@ -525,11 +524,9 @@ async fn fetch_version(core: &Core, connection: &Connection) -> Option<ServerVer
     let mut refused = None;
     for _ in 0..VERSION_TRIES {
         let token = core.auth.token(refused).await.ok()?;
-        let mut head = Request::new(());
-        token.sign(&mut head);
-        let answer = grpc::unary((&connection.channel).into(), head, Arc::new(StatusRequest {}));
+        let answer = connection.send(Some(&token), StatusRequest {});
         let Ok(answer) = tokio::time::timeout(core.pool.try_timeout(), answer).await else { continue };
-        match answer.map_err(|status| connection.fault(&status)) {
+        match answer {
             Ok(status) => return ServerVersion::parse(&status.version),
             Err(Fault::Etcd(EtcdError::PermissionDenied)) => return Some(ServerVersion::HIDDEN_FROM_USERS),
             Err(fault) => match fault.reaction() {

@@ -28,3 +28,21 @@ async fn another_cluster_is_used_only_when_the_first_one_is_gone() {
     servers[other].put("new", "").await;
     until(|| copy.len() == 1 && copy.get("new").is_some()).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_cluster_that_refuses_the_token_is_identified_by_a_login() {
+    let servers = [TestServer::of_cluster(1).await, TestServer::with_flags(&["--initial-cluster-token=other"]).await];
+    for server in &servers {
+        let admin = server.client();
+        admin.user_add("root", "secret").await.unwrap();
+        admin.user_grant_role("root", "root").await.unwrap();
+        admin.auth_enable().await.unwrap();
+    }
+    let routes = servers.each_ref().map(|server| server.network.clone());
+    let client = over(routes).credentials("root", "secret").build().unwrap();
+    for _ in 0..6 {
+        client.put("k", "").await.unwrap();
+    }
+    let mut problems = client.status().endpoints.into_iter().filter_map(|endpoint| endpoint.problem);
+    assert!(problems.any(|(problem, _)| problem.contains("belongs to cluster")));
+}

@@ -400,7 +400,10 @@ async fn status_requests_are_authenticated() {
         "Authenticate" => Ok(AuthenticateResponse { header: None, token: "t-1".into() }.encode_to_vec()),
         "Status" if asked.token.is_none() => Err(EtcdError::UserEmpty.into()),
         // The member has no leader.
-        "Status" => Ok(StatusResponse::default().encode_to_vec()),
+        "Status" => {
+            let header = Some(ResponseHeader { member_id: 1, ..ResponseHeader::default() });
+            Ok(StatusResponse { header, ..StatusResponse::default() }.encode_to_vec())
+        }
         _ => {
             counted.fetch_add(1, Ordering::Relaxed);
             Err(EtcdError::NoLeader.into())

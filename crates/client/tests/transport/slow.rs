@@ -31,6 +31,10 @@ async fn large_values_arrive_over_a_slow_link() {
     let error = client.get("k").await.unwrap_err();
     assert!(error.attempts() == 1 && error.to_string().contains("still arriving"), "{error}");
     assert_eq!(client.status().endpoints[0].last_error, None);
+
+    server.network.set(Mode::Throttled(125_000));
+    client.with_call_timeout(Duration::from_secs(60)).put("upload", value).await.unwrap();
+    assert_eq!(client.status().endpoints[0].last_error, None);
 }
 
 #[tokio::test(start_paused = true)]

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::Channel;
 use tower::ServiceExt as _;
 
-use crate::harness::{Route, TestListener, soon};
+use crate::harness::{Route, TestListener, TestServer, over, soon};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Topology {
@@ -112,6 +112,15 @@ impl Front {
     }
 }
 
+/// Writes twice for each endpoint that a client may have, and counts the failures.
+async fn failed_puts(client: &Client) -> usize {
+    let mut failures = 0;
+    for _ in 0..6 {
+        failures += usize::from(client.put("other", "").await.is_err());
+    }
+    failures
+}
+
 /// Runs one cell. Returns whether the fault has hit the watch.
 async fn cell(topology: Topology, fault: Fault, writes: Option<Duration>, victim: usize) -> bool {
     println!("{topology:?}, {fault:?} of member {victim}, writes every {writes:?}");
@@ -160,6 +169,13 @@ async fn cell(topology: Topology, fault: Fault, writes: Option<Duration>, victim
     watched.expect("the watch and the reflector recover");
     lost.expect_err("the lock survives");
 
+    // The proxy goes on sending a share of the writes to the victim.
+    if topology != Topology::Http2Proxy {
+        // One may still find a connection that has been idle since the fault.
+        let failures = failed_puts(&client).await;
+        assert!(failures <= 1, "{failures} writes have failed");
+    }
+
     // No healthy member is left.
     writer.abort();
     let rest = if fault == Fault::Kill { cluster.others(victim) } else { cluster.members() };
@@ -188,4 +204,24 @@ fn clients_reach_a_healthy_member_or_report_that_there_is_none() {
             }
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn writes_leave_a_proxy_whose_member_is_silent() {
+    let server = TestServer::start().await;
+    let upstreams = [server.other_network(), server.other_network()];
+    let proxies = upstreams.clone().map(|route| {
+        let routes = Mutex::new([route.clone(), route.clone(), route]);
+        Arc::new(Front { topology: Topology::Http2Proxy, routes, turn: AtomicUsize::new(0) }).proxy()
+    });
+    let client = over(proxies.each_ref().map(|proxy| Route::to(proxy.port()))).build().unwrap();
+    client.put("k", "").await.unwrap();
+    let mut failures = 0;
+    for upstream in upstreams {
+        upstream.set(Mode::Held);
+        failures += failed_puts(&client).await;
+        upstream.set(Mode::Slow(Duration::ZERO));
+        sleep(Duration::from_secs(30)).await;
+    }
+    assert!((1..=2).contains(&failures), "{failures} writes have failed");
 }

@@ -258,3 +258,19 @@ async fn fenced_writes_end_with_the_leadership() {
     failed(jobs.delete_unchanged(&read).await, ErrorKind::LeaseLost);
     assert_eq!((server.revision(), jobs.get("a").await.unwrap().unwrap().runs), (lost.get(), 1));
 }
+
+#[tokio::test(start_paused = true)]
+async fn update_writes_a_change_that_partial_eq_ignores() {
+    #[derive(Serialize, Deserialize)]
+    struct ByCommand(Job);
+    impl PartialEq for ByCommand {
+        fn eq(&self, other: &Self) -> bool {
+            self.0.command == other.0.command
+        }
+    }
+    let server = TestServer::start().await;
+    let jobs = server.client().json::<ByCommand>("/");
+    jobs.put("a", &ByCommand(job("tar", 12))).await.unwrap();
+    jobs.update("a", |job| job.0.runs = 21).await.unwrap();
+    assert_eq!(jobs.get("a").await.unwrap().unwrap().value().0.runs, 21);
+}

@@ -39,8 +39,8 @@ fn owners(node: &Value) -> BTreeMap<u64, bool> {
 }
 
 fn change(node: &mut Node, random: &mut StdRng) {
-    let new = Node { id: random.random(), ..Node::default() };
-    match random.random_range(0..14) {
+    let new = Node { id: random.random(), count: random.random_range(10..1 << 30), ..Node::default() };
+    match random.random_range(0..16) {
         0 => node.count += 1,
         1 => node.list.shuffle(random),
         2 => node.list.insert(0, new),
@@ -58,6 +58,8 @@ fn change(node: &mut Node, random: &mut StdRng) {
             node.map = node.map.drain().collect();
             node.tags = node.tags.drain().collect();
         }
+        12 => drop(node.map.insert("a".into(), new)),
+        13 => node.list.extend(node.map.insert("b".into(), new)),
         10 | 11 => node.map.get_mut("a").into_iter().for_each(|child| change(child, random)),
         _ => node.list.first_mut().into_iter().for_each(|child| change(child, random)),
     }

@@ -9,14 +9,13 @@ use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::watch;
-use tokio::time::Instant;
 use tonic::Status;
 
 use crate::endpoint::Endpoint;
 use crate::fault::Fault;
 use crate::reason::Reason;
 use crate::transport::activity::Activity;
-use crate::transport::connection::keepalive::{ConnectionPings, GoawayScanner};
+use crate::transport::connection::keepalive::{ConnectionPings, FrameScanner};
 use crate::transport::connection::preface::{ServerPreface, Unusable};
 use crate::transport::observe::{ClientEvent, Counter, Observer};
 
@@ -41,7 +40,10 @@ pub(crate) struct DialHistory {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct IoState {
     status: watch::Sender<IoStatus>,
-    received: Activity,
+    /// When the host last sent anything, including the end of the stream.
+    pub(super) received: Activity,
+    /// When it last sent part of an answer. Pings and window updates may come from a proxy.
+    pub(crate) progress: Activity,
 }
 
 #[derive(Debug, Default)]
@@ -63,11 +65,6 @@ impl IoState {
     #[cfg(feature = "raw")]
     pub(crate) fn max_streams(&self) -> Option<u32> {
         self.status.borrow().max_streams
-    }
-
-    /// Returns when the host last sent anything, including the end of the stream; `None` if it never did.
-    pub(crate) fn last_received(&self) -> Option<Instant> {
-        self.received.last()
     }
 
     /// Records the result of a read. Timeouts are no sign of life.
@@ -95,7 +92,7 @@ impl IoState {
 pub(super) struct MonitoredIo<T> {
     io: T,
     pings: Option<ConnectionPings>,
-    goaway: GoawayScanner,
+    frames: FrameScanner,
     /// `None` once the server has sent its first HTTP/2 frame.
     preface: Option<ServerPreface>,
     state: IoState,
@@ -113,8 +110,8 @@ impl<T> MonitoredIo<T> {
         endpoint: Endpoint,
         observer: Observer,
     ) -> MonitoredIo<T> {
-        let (goaway, preface) = (GoawayScanner::default(), Some(ServerPreface::default()));
-        MonitoredIo { io, pings, goaway, preface, state, history, endpoint, observer }
+        let (frames, preface) = (FrameScanner::default(), Some(ServerPreface::default()));
+        MonitoredIo { io, pings, frames, preface, state, history, endpoint, observer }
     }
 
     /// Inspects the result of a read until the server has proved that it speaks HTTP/2. `bytes` is empty at the end of
@@ -173,8 +170,8 @@ impl<T: AsyncRead + Unpin> AsyncRead for MonitoredIo<T> {
             this.state.received(read);
             this.inspect_preface(read, new);
         }
-        if let Some(pings) = &this.pings
-            && this.goaway.receive(new)
+        if this.frames.receive(new, &this.state.progress)
+            && let Some(pings) = &this.pings
         {
             pings.slow_down();
         }

@@ -1,6 +1,8 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use crate::transport::activity::Activity;
+
 /// Ping settings for connections with an open call or stream. Clones share the interval.
 #[derive(Clone, Debug)]
 pub(crate) struct KeepAlive {
@@ -56,50 +58,46 @@ impl ConnectionPings {
     }
 }
 
-/// Searches the received HTTP/2 frames for a GOAWAY frame that complains about too many pings.
+/// Searches the received HTTP/2 frames for the progress of calls, and for a complaint about too many pings.
 #[derive(Debug, Default)]
-pub(super) struct GoawayScanner {
-    /// Header of the next frame, as far as it has been received.
-    header: Vec<u8>,
-    /// Remaining bytes of the current frame.
+pub(super) struct FrameScanner {
+    /// Beginning of the current frame.
+    frame: Vec<u8>,
+    /// Remaining bytes of its payload.
     left: usize,
-    /// Payload of the current frame if it is a GOAWAY.
-    goaway: Option<Vec<u8>>,
 }
 
 const FRAME_HEADER: usize = 9;
+const DATA: u8 = 0;
 const GOAWAY: u8 = 7;
-/// Maximum number of bytes read from a GOAWAY frame: two numbers and a text.
-const MAX_GOAWAY: usize = 256;
+/// Maximum number of bytes kept of a frame.
+const MAX_KEPT: usize = 256;
 const TOO_MANY_PINGS: &[u8] = b"too_many_pings";
 
-impl GoawayScanner {
+impl FrameScanner {
     /// Takes the next received bytes. Returns true if a GOAWAY frame for too many pings ends in them.
-    pub(super) fn receive(&mut self, mut bytes: &[u8]) -> bool {
+    pub(super) fn receive(&mut self, mut bytes: &[u8], progress: &Activity) -> bool {
+        let Self { frame, left } = self;
         let mut too_many = false;
         while !bytes.is_empty() {
-            if self.left == 0 {
-                let (header, rest) = bytes.split_at(bytes.len().min(FRAME_HEADER - self.header.len()));
-                self.header.extend_from_slice(header);
-                bytes = rest;
-                if let [a, b, c, kind, ..] = self.header[..]
-                    && self.header.len() == FRAME_HEADER
-                {
-                    self.left = u32::from_be_bytes([0, a, b, c]) as usize;
-                    self.goaway = (kind == GOAWAY).then(Vec::new);
-                    self.header.clear();
-                }
-                continue;
-            }
-            let (payload, rest) = bytes.split_at(bytes.len().min(self.left));
-            self.left -= payload.len();
+            let wanted = if *left == 0 { FRAME_HEADER - frame.len() } else { *left };
+            let (part, rest) = bytes.split_at(bytes.len().min(wanted));
             bytes = rest;
-            if let Some(goaway) = &mut self.goaway {
-                goaway.extend(payload.iter().take(MAX_GOAWAY - goaway.len().min(MAX_GOAWAY)));
-                if self.left == 0 {
-                    too_many |= goaway.windows(TOO_MANY_PINGS.len()).any(|text| text == TOO_MANY_PINGS);
-                    self.goaway = None;
+            frame.extend(part.iter().take(MAX_KEPT - frame.len()));
+            match frame.len() {
+                ..FRAME_HEADER => break,
+                FRAME_HEADER => *left = u32::from_be_bytes([0, frame[0], frame[1], frame[2]]) as usize,
+                _ => *left -= part.len(),
+            }
+            match frame[3] {
+                DATA => progress.record(),
+                GOAWAY if *left == 0 => {
+                    too_many |= frame.windows(TOO_MANY_PINGS.len()).any(|text| text == TOO_MANY_PINGS)
                 }
+                _ => {}
+            }
+            if *left == 0 {
+                frame.clear();
             }
         }
         too_many
@@ -131,18 +129,30 @@ mod tests {
     }
 
     #[test]
+    fn only_answers_are_progress() {
+        let is_progress = |bytes: &[u8]| {
+            let progress = Activity::default();
+            FrameScanner::default().receive(bytes, &progress);
+            progress.last().is_some()
+        };
+        assert!(is_progress(&frame(DATA, &[7; 300])[..20]));
+        assert!(!is_progress(&frame(6, b"12345678")), "a ping");
+        assert!(!is_progress(&frame(8, &[0, 1, 0, 0])), "a window update");
+    }
+
+    #[test]
     fn a_goaway_frame_is_recognized_for_any_packet_boundaries() {
         let wish = frame(GOAWAY, b"\0\0\0\x01\0\0\0\x0btoo_many_pings");
         let data = frame(0, &[7; 300]);
         let mut bytes = [frame(4, b""), data.clone(), frame(6, b"12345678"), wish].concat();
         for size in 1..bytes.len() {
-            let mut frames = GoawayScanner::default();
-            let found: Vec<_> = bytes.chunks(size).map(|chunk| frames.receive(chunk)).collect();
+            let mut frames = FrameScanner::default();
+            let found: Vec<_> = bytes.chunks(size).map(|chunk| frames.receive(chunk, &Activity::default())).collect();
             assert_eq!(found.iter().filter(|found| **found).count(), 1, "in pieces of {size}");
             assert_eq!(found.last(), Some(&true));
         }
         // A GOAWAY for a different reason, and the same text as data.
         bytes = [frame(GOAWAY, &[0; 1000]), frame(0, TOO_MANY_PINGS), data].concat();
-        assert!(!GoawayScanner::default().receive(&bytes));
+        assert!(!FrameScanner::default().receive(&bytes, &Activity::default()));
     }
 }

@@ -22,11 +22,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use tokio::time::Instant;
-use tonic::Status;
 use tonic::transport::Channel;
+use tonic::{Request, Status};
 
 use crate::endpoint::Endpoint;
 use crate::fault::Fault;
+use crate::transport::grpc;
+use crate::transport::methods::Unary;
+use crate::transport::token::Token;
 
 #[cfg(feature = "raw")]
 pub use dial::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES};
@@ -75,6 +78,16 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
+    /// Sends a request once.
+    pub(crate) async fn send<Q: Unary>(&self, token: Option<&Token>, request: Q) -> Result<Q::Answer, Fault> {
+        let mut head = Request::new(());
+        if let Some(token) = token {
+            token.sign(&mut head);
+        }
+        let answer = grpc::unary((&self.channel).into(), head, Arc::new(request));
+        answer.await.map_err(|status| self.fault(&status))
+    }
+
     /// Classifies the status of a call on this connection.
     pub(crate) fn fault(&self, status: &Status) -> Fault {
         self.refusal.fault(status, &self.endpoint)
@@ -86,7 +99,7 @@ impl Connection {
 
     /// Returns when the server last gave a sign of life on this connection.
     pub(crate) fn last_received(&self) -> Option<Instant> {
-        self.io_state.last_received()
+        self.io_state.received.last()
     }
 
     /// Returns the server's limit for concurrent streams, if it has one.

@@ -76,7 +76,7 @@ struct Inner {
     /// Tasks that probe failed endpoints, at most one for each, and those of a survey. They end with the pool.
     probers: Mutex<JoinSet<()>>,
     survey: Mutex<Survey>,
-    /// The newest token. Probers use it, but fetch none, since that would require a usable endpoint.
+    /// The newest token. Probers use it, but don't replace it.
     token: Arc<Mutex<Option<Token>>>,
 }
 
@@ -251,10 +251,15 @@ impl Pool {
 
     /// Records the failure of a call. A passed deadline says nothing about the member, since it may have been short.
     pub(crate) fn report(&self, connection: &Connection, fault: &Fault) {
-        if let Reaction::RetryElsewhere(Some(problem)) = fault.reaction()
-            && !matches!(fault, Fault::DeadlineExceeded)
-        {
-            self.failed(connection, problem);
+        match fault.reaction() {
+            Reaction::RetryElsewhere(Some(problem)) if !matches!(fault, Fault::DeadlineExceeded) => {
+                self.failed(connection, problem);
+            }
+            // It may have been opened before the first login, when its cluster could not be checked.
+            Reaction::RetryWithNewToken if connection.number == 0 && connection.member.get().is_none() => {
+                self.discard(connection);
+            }
+            _ => {}
         }
     }
 

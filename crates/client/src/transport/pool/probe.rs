@@ -1,18 +1,17 @@
 //! Asks a member who it is, and whether it can serve.
 
-use std::sync::{Arc, Weak};
+use std::sync::Weak;
 use std::time::Duration;
 
 use stentor_proto::EtcdError;
-use stentor_proto::etcdserverpb::{MemberListRequest, ResponseHeader, StatusRequest, StatusResponse};
+use stentor_proto::etcdserverpb::{
+    AuthenticateRequest, MemberListRequest, ResponseHeader, StatusRequest, StatusResponse,
+};
 use tokio::time::{Instant, sleep, timeout};
-use tonic::Request;
 
 use crate::endpoint::Endpoint;
 use crate::fault::{EndpointProblem, Fault, Reaction};
 use crate::transport::connection::{Connection, Purpose};
-use crate::transport::grpc;
-use crate::transport::methods::Unary;
 use crate::transport::pool::{Inner, Pool, USUAL_MEMBERS, lock};
 use crate::transport::race::staggered;
 
@@ -71,26 +70,30 @@ impl Pool {
         patience: Duration,
     ) -> Result<(Option<ResponseHeader>, Option<StatusResponse>), Fault> {
         let inquiry = || async {
-            match self.send(connection, StatusRequest {}).await {
+            let token = self.token();
+            let status = connection.send(token.as_ref(), StatusRequest {}).await;
+            let header = match (status, self.login()) {
                 // Some releases of etcd tell their status only to the root role.
-                Err(Fault::Etcd(EtcdError::PermissionDenied)) => {
-                    Ok((self.send(connection, MemberListRequest::default()).await?.header, None))
+                (Err(Fault::Etcd(EtcdError::PermissionDenied)), _) => {
+                    connection.send(token.as_ref(), MemberListRequest::default()).await?.header
                 }
-                status => status.map(|status| (status.header, Some(status))),
-            }
+                // The token has expired, or this is another cluster.
+                (Err(Fault::Etcd(EtcdError::InvalidAuthToken)), Some(login)) => {
+                    connection.send(None, login).await?.header
+                }
+                (status, _) => return status.map(|status| (status.header, Some(status))),
+            };
+            Ok((header, None))
         };
         // A proxy may pass one request to a member that hangs, and the next to a healthy one.
         let times = if self.is_behind_proxy() { USUAL_MEMBERS } else { 1 };
         timeout(patience, staggered(times, patience / 4, inquiry)).await.unwrap_or(Err(Fault::DeadlineExceeded))
     }
 
-    async fn send<Q: Unary>(&self, connection: &Connection, request: Q) -> Result<Q::Answer, Fault> {
-        let mut head = Request::new(());
-        if let Some(token) = self.token() {
-            token.sign(&mut head);
-        }
-        let answer = grpc::unary((&connection.channel).into(), head, Arc::new(request));
-        answer.await.map_err(|status| connection.fault(&status))
+    /// Returns the request that identifies a member which refuses the token. It is expensive for the member, so it is
+    /// only used to tell several endpoints apart.
+    fn login(&self) -> Option<AuthenticateRequest> {
+        self.token()?.login.as_deref().filter(|_| self.len() > 1).cloned()
     }
 
     /// Checks whether an endpoint leads to a member that can serve. `number` counts the probes of this outage.
@@ -117,7 +120,8 @@ pub(super) fn check_fitness(status: &StatusResponse, endpoint: &Endpoint) -> Res
     if status.is_learner {
         return Err(EndpointProblem::Unfit(format!("{endpoint} is a learner").into()));
     }
-    if status.leader == 0 {
+    // Servers without members, such as kine, have no leader either.
+    if status.leader == 0 && status.header.is_some_and(|header| header.member_id != 0) {
         return Err(EndpointProblem::Unfit(format!("{endpoint} answers, but has no leader").into()));
     }
     Ok(())
@@ -143,6 +147,20 @@ pub(super) async fn until_healthy(pool: Weak<Inner>, index: usize) {
         }
         if pool.health().ends_probing(index) {
             return;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_members_need_a_leader() {
+        for member_id in [0, 1] {
+            let header = Some(ResponseHeader { member_id, ..Default::default() });
+            let status = StatusResponse { header, ..Default::default() };
+            assert_eq!(check_fitness(&status, &Endpoint::parse("a:1").unwrap()).is_ok(), member_id == 0);
         }
     }
 }

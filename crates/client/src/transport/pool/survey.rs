@@ -16,7 +16,7 @@ use crate::transport::pool::{Pool, lock};
 /// Minimum time between two surveys, however many calls are waiting.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Time after which a member that sends nothing at all counts as gone.
+/// Time after which a member that answers no call counts as gone.
 const PATIENCE: Duration = Duration::from_secs(2);
 
 /// Results of the last survey. Its lock is never held together with another one.
@@ -69,7 +69,7 @@ impl Pool {
         });
         match &finding {
             // The status may be waiting behind other answers.
-            Err(EndpointProblem::Unreachable(_)) if connection.last_received() > Some(asked) => {}
+            Err(EndpointProblem::Unreachable(_)) if connection.io_state.progress.last() > Some(asked) => {}
             Err(problem) => self.failed(&connection, problem.clone()),
             Ok(_) => {}
         }

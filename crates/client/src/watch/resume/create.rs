@@ -31,7 +31,7 @@ pub(super) struct Creates {
 const IN_FLIGHT: usize = 64;
 
 /// Returns a request that the server refuses without creating anything.
-pub(super) fn ping() -> WatchCreateRequest {
+pub(super) fn ping(cluster: u64) -> WatchCreateRequest {
     WatchCreateRequest {
         // Every server refuses an empty range.
         key: "ping".into(),
@@ -39,7 +39,8 @@ pub(super) fn ping() -> WatchCreateRequest {
         // Recent ones refuse this before they check, and log, permissions.
         start_revision: -1,
         // Old ones repeat the id in their refusal, and 0 would silence the first watcher.
-        watch_id: -1,
+        // kine, which has no cluster id, may ignore any other.
+        watch_id: if cluster == 0 { 0 } else { -1 },
         ..WatchCreateRequest::default()
     }
 }

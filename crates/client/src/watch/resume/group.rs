@@ -125,6 +125,8 @@ struct OpenStream {
     version: Option<ServerVersion>,
     /// True while the version is being requested.
     version_requested: bool,
+    /// Cluster id in the responses; 0 if none had one.
+    cluster: u64,
     creates: Creates,
     ids: HashMap<i64, WatcherId>,
     progress: Progress,
@@ -209,7 +211,7 @@ impl WatcherGroup {
                     return self.abandon_stream("the server does not answer on this stream", now);
                 }
                 open.creates.sent(None, now);
-                let ping = RequestUnion::CreateRequest(ping());
+                let ping = RequestUnion::CreateRequest(ping(open.cluster));
                 self.actions.push_back(Action::Send(WatchRequest { request_union: Some(ping) }));
             }
             StreamState::Open(open) if open.progress.wake_at() <= now => {
@@ -313,6 +315,7 @@ impl WatcherGroup {
             since: now,
             version: None,
             version_requested: false,
+            cluster: 0,
             creates: Creates::new(now),
             ids: HashMap::new(),
             progress,
@@ -435,12 +438,14 @@ impl WatcherGroup {
             return;
         };
         open.creates.data_received(now);
-        let current = revision(response.header.as_ref().map_or(0, |header| header.revision));
+        let header = response.header.unwrap_or_default();
+        let cluster = header.cluster_id;
+        let current = revision(header.revision);
+        open.cluster = open.cluster.max(cluster);
         open.reached = open.reached.max(current);
         if response.created {
             return self.create_answered(&response, now);
         }
-        let cluster = response.header.as_ref().map_or(0, |header| header.cluster_id);
         // The id -1 stands for all watchers of the stream.
         if response.watch_id == -1 && response.events.is_empty() && !response.canceled {
             self.watchers.values().for_each(|watcher| watcher.pass_on(&response));

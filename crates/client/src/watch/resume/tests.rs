@@ -606,3 +606,8 @@ fn every_watch_receives_the_stores_history_or_a_justified_error() {
         assert!(times >= least, "{what}: only {times} in all runs");
     }
 }
+
+#[test]
+fn pings_have_no_watcher_id_if_the_server_has_no_cluster_id() {
+    assert_eq!([0, 7].map(|cluster| super::create::ping(cluster).watch_id), [0, -1]);
+}
