@@ -21,12 +21,12 @@ pub(crate) struct ChunkCache {
     /// The least recently used chunk is first.
     chunks: Mutex<VecDeque<Arc<Chunk>>>,
     max_bytes: usize,
-    reads: [Mutex<()>; READ_LOCKS],
+    reads: Vec<Mutex<()>>,
 }
 
 impl ChunkCache {
     pub(crate) fn new(max_bytes: usize) -> ChunkCache {
-        ChunkCache { chunks: Mutex::default(), max_bytes, reads: Default::default() }
+        ChunkCache { chunks: Mutex::default(), max_bytes, reads: (0..READ_LOCKS).map(|_| Mutex::default()).collect() }
     }
 
     /// Returns the approximate memory in bytes.
