@@ -22,6 +22,7 @@ impl Portion {
 }
 
 /// Returns the default size of the caches of key-value pairs in bytes.
+#[cfg(feature = "rocksdb")]
 pub(crate) fn default_cache_bytes() -> u64 {
     CACHES.of(available_bytes())
 }
