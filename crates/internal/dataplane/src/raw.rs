@@ -102,9 +102,12 @@ async fn read_message<M: Message + Default>(mut body: Body) -> Result<M, Status>
     while let Some(frame) = body.frame().await {
         framed = frame.map_err(|error| interrupted(error.into()))?.into_data().unwrap_or(framed);
     }
-    if framing::first_length(&framed) != Some(framed.len()) {
-        return Err(Status::internal("the request has no message"));
-    }
+    take_message(&mut framed)
+}
+
+/// Removes the first of some framed messages, and decodes it.
+pub(crate) fn take_message<M: Message + Default>(messages: &mut Bytes) -> Result<M, Status> {
+    let framed = framing::split_first(messages).ok_or_else(|| Status::internal("the request has no message"))?;
     M::decode(framing::unframe(framed)).map_err(|e| Status::internal(format!("the request can't be read: {e}")))
 }
 

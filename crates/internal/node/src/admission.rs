@@ -36,15 +36,6 @@ pub struct ReadAdmission {
     evicted: EvictedBytes,
 }
 
-/// Sets the cancellation flag of a read when dropped.
-struct CancelOnDrop(Arc<AtomicBool>);
-
-impl Drop for CancelOnDrop {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
-}
-
 fn saturated(bytes: u64) -> usize {
     usize::try_from(bytes).unwrap_or(usize::MAX)
 }
@@ -95,7 +86,7 @@ impl ReadAdmission {
         read: impl FnOnce(&AtomicBool) -> T + Send + 'static,
     ) -> Result<T, EtcdError> {
         let cancelled = Arc::new(AtomicBool::new(false));
-        let _cancel = CancelOnDrop(cancelled.clone());
+        let _cancel = scopeguard::guard(cancelled.clone(), |cancelled| cancelled.store(true, Ordering::Relaxed));
         let threads = if self.memory.is_medium(saturated(bytes)) { &self.medium } else { &self.large };
         threads.run_with_cost(self.workers, bytes, move || read(&cancelled)).await
     }

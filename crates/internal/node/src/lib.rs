@@ -21,6 +21,7 @@ mod storage;
 
 // Limits for calls and for the store.
 mod admission;
+mod pacer;
 mod quota;
 mod shares;
 mod threads;

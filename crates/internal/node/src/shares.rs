@@ -1,31 +1,28 @@
 //! Shares the applier and the async threads between clients, by the [work] that they cause.
 //!
-//! Cheap requests run at once, without a lock or a timer. All others take turns in a [`FairSemaphore`], where the client
+//! Cheap requests run at once, without a queue. All others take turns in a [`FairSemaphore`], where the client
 //! that has caused the least work goes first. Work that was done without a turn, although it wasn't cheap, becomes a debt
 //! of the connection ([`WorkAccount`]), whose next requests take turns until it is paid.
 
-use std::convert::Infallible;
-use std::future::pending;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use prost::Message as _;
+use scopeguard::ScopeGuard;
 use stentor_mvcc::{LeaseId, work};
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::{TxnRequest, request_op::Request};
 use stentor_proto::storagepb::{LogEntry, log_entry::Op};
 use stentor_state::{Answer, Store, View};
 use stentor_transport::{FairSemaphore, Permits, WorkAccount};
-use tokio::sync::oneshot;
+use tokio::sync::Semaphore;
 use tokio::task::yield_now;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
+use crate::pacer::Pacer;
 use crate::proposals::{ProposeError, Proposer};
-use crate::replication::Progress;
 
 /// Work on an async thread that causes no debt.
 const FREE_WORK: u64 = 64 << 10;
@@ -40,16 +37,16 @@ const DEBT_PER_TURN: u64 = 16 << 10;
 const LIGHT_WORK: u64 = 128 << 10;
 
 /// Maximum work that may wait for the applier, for each of three kinds of writes: those without a turn, light ones and
-/// heavy ones. A write with more work than this is a load of its own.
+/// heavy ones.
 const LOAD: u64 = 8 << 20;
 
-/// Maximum number of loads of heavy writes that are being replicated.
+/// Maximum number of loads of heavy writes that are being replicated. A larger write is proposed alone.
 const LOADS_IN_FLIGHT: usize = 3;
 
 /// Minimum work of a write.
 const ENTRY_WORK: u64 = 4 << 10;
 
-/// Maximum time for which a heavy write keeps its turn after it was applied.
+/// Maximum time for which a heavy write delays the next one after it was applied.
 const MAX_REST: Duration = Duration::from_millis(250);
 
 /// Returns whether the current connection is in debt, and pays for one turn if so.
@@ -68,7 +65,7 @@ impl InPlace {
 
     /// See [`Reads::in_place`](crate::Reads::in_place).
     pub(crate) async fn run<T>(&self, call: impl FnOnce() -> T) -> T {
-        let turn = if needs_turn() { Some(self.turn().await) } else { None };
+        let turn = if needs_turn() { Some(Box::pin(self.turn()).await) } else { None };
         let (result, work) = work::measure(|| work::within(IN_PLACE_WORK, call));
         match turn {
             Some(turn) => turn.charge(work),
@@ -78,13 +75,11 @@ impl InPlace {
         result
     }
 
-    fn turn(&self) -> BoxFuture<'_, Permits> {
-        Box::pin(async {
-            let turn = self.0.acquire(1, 1).await;
-            // All requests of a connection run in one task. Yield, so that other connections run in between.
-            yield_now().await;
-            turn
-        })
+    async fn turn(&self) -> Permits {
+        let turn = self.0.acquire(1, 1).await;
+        // All requests of a connection run in one task. Yield, so that other connections run in between.
+        yield_now().await;
+        turn
     }
 }
 
@@ -123,45 +118,26 @@ fn is_light(entry: &LogEntry, work: u64) -> bool {
 /// Shares the appliers of all members between the clients of this one, by limiting the work that they have proposed.
 pub(crate) struct Proposals {
     proposer: Proposer,
-    /// Work that was proposed without a turn.
-    without_turn: AtomicU64,
+    /// Work that may be proposed without a turn.
+    without_turn: Semaphore,
     /// Light writes have a queue of their own, so that they never wait for the turns of heavy ones.
     light: FairSemaphore,
     heavy: FairSemaphore,
-    /// The part of the heavy writes that may still occupy the applier.
-    applier: FairSemaphore,
-    progress: Arc<Progress>,
+    /// Lets heavy writes have about half of the applier's time, however long their round trips take.
+    applier: Pacer,
     /// When a write that had a turn was last applied.
-    applied_at: Arc<Mutex<Instant>>,
-}
-
-/// A write that is proposed without a turn.
-struct WithoutTurn<'a> {
-    total: &'a AtomicU64,
-    work: u64,
-    /// True if the write may still be applied when this is dropped.
-    is_proposed: bool,
-}
-
-impl Drop for WithoutTurn<'_> {
-    fn drop(&mut self) {
-        self.total.fetch_sub(self.work, Ordering::Relaxed);
-        if self.is_proposed {
-            WorkAccount::owe(self.work);
-        }
-    }
+    applied_at: Mutex<Instant>,
 }
 
 impl Proposals {
-    pub(crate) fn new(proposer: Proposer, progress: Arc<Progress>) -> Proposals {
+    pub(crate) fn new(proposer: Proposer) -> Proposals {
         Proposals {
             proposer,
-            without_turn: AtomicU64::new(0),
+            without_turn: Semaphore::new(LOAD as usize),
             light: FairSemaphore::new(LOAD as usize),
             heavy: FairSemaphore::new(LOAD as usize * LOADS_IN_FLIGHT),
-            applier: FairSemaphore::new(LOAD as usize),
-            progress,
-            applied_at: Arc::new(Mutex::new(Instant::now())),
+            applier: Pacer::new(),
+            applied_at: Mutex::new(Instant::now()),
         }
     }
 
@@ -171,124 +147,90 @@ impl Proposals {
     /// # Errors
     /// Returns the errors of [`Proposer::propose`].
     pub(crate) async fn propose(
-        &self,
+        self: &Arc<Self>,
         store: &Store,
         limit: Duration,
         entry: Box<LogEntry>,
         work: u64,
     ) -> Result<Answer, ProposeError> {
         let work = work.max(ENTRY_WORK);
-        if is_light(&entry, work) && !needs_turn() {
-            let mut write = WithoutTurn { total: &self.without_turn, work, is_proposed: false };
-            if self.without_turn.fetch_add(work, Ordering::Relaxed) + work <= LOAD {
-                write.is_proposed = true;
-                let answer = self.proposer.propose_within(limit, entry, &mut 0).await;
-                write.is_proposed = false;
-                return answer;
-            }
+        if is_light(&entry, work)
+            && !needs_turn()
+            && let Ok(_permits) = self.without_turn.try_acquire_many(work as u32)
+        {
+            // An abandoned write is still applied, although it returns its permits.
+            let owe_if_abandoned = scopeguard::guard(work, WorkAccount::owe);
+            let answer = self.proposer.propose_until(Instant::now() + limit, entry, &mut 0).await;
+            ScopeGuard::into_inner(owe_if_abandoned);
+            return answer;
         }
-        self.propose_in_turn(store, limit, entry, work).await
+        // Boxed, so that it doesn't enlarge the future of every write.
+        Box::pin(self.clone().propose_in_turn(store, limit, entry, work)).await
     }
 
-    async fn turn(&self, store: &Store, entry: &LogEntry, mut work: u64) -> Turn {
+    /// Waits for the right to propose a write. For a heavy one, also returns the time that it has booked at the applier.
+    async fn turn(&self, store: &Store, entry: &LogEntry, mut work: u64) -> (Permits, Option<Duration>) {
         loop {
-            let permits = work.min(LOAD) as usize;
-            let turn = if is_light(entry, work) {
-                Turn { work, applier: None, in_flight: self.light.acquire(permits, work).await }
-            } else {
-                let applier = Some(self.applier.acquire(permits, work).await);
-                // Only one load of bytes, since other writes wait behind them on the disk and the network.
-                let permits = permits.max(entry.encoded_len() * LOADS_IN_FLIGHT);
-                Turn { work, applier, in_flight: self.heavy.acquire(permits, work).await }
+            let booked = (!is_light(entry, work)).then(|| applier_time(work.min(LOAD)));
+            let permits = match booked {
+                None => self.light.acquire(work as usize, work).await,
+                Some(time) => {
+                    // Only one load of bytes, since other writes wait behind them on the disk and the network.
+                    let permits = (entry.encoded_len() * LOADS_IN_FLIGHT).max(work as usize);
+                    let permits = self.heavy.acquire(permits, work).await;
+                    self.applier.take(time).await;
+                    permits
+                }
             };
             // Estimate again, because keys may have been added during the wait.
             let estimate = |op| work::within(IN_PLACE_WORK, || work_of(&store.view(), op));
-            work = entry.op.as_ref().filter(|_| work < LOAD).map_or(0, estimate);
-            if work / 2 <= turn.work {
-                return turn;
+            match entry.op.as_ref().map(estimate) {
+                Some(grown) if grown / 2 > work => work = grown,
+                _ => return (permits, booked),
             }
         }
     }
 
-    fn propose_in_turn<'a>(
-        &'a self,
-        store: &'a Store,
+    async fn propose_in_turn(
+        self: Arc<Self>,
+        store: &Store,
         limit: Duration,
         entry: Box<LogEntry>,
         work: u64,
-    ) -> BoxFuture<'a, Result<Answer, ProposeError>> {
+    ) -> Result<Answer, ProposeError> {
         let arrived = Instant::now();
-        let deadline = move || arrived.max(*self.applied_at.lock()) + limit;
-        Box::pin(async move {
-            let mut turn = {
-                let mut waiting = pin!(self.turn(store, &entry, work));
-                loop {
-                    match timeout_at(deadline(), &mut waiting).await {
-                        _ if deadline() <= Instant::now() => return Err(EtcdError::Timeout.into()),
-                        Ok(turn) => break turn,
-                        Err(_) => {}
-                    }
+        let deadline = || arrived.max(*self.applied_at.lock()) + limit;
+        let (permits, booked) = {
+            let mut waiting = pin!(self.turn(store, &entry, work));
+            loop {
+                match timeout_at(deadline(), &mut waiting).await {
+                    _ if deadline() <= Instant::now() => return Err(EtcdError::Timeout.into()),
+                    Ok(turn) => break turn,
+                    Err(_) => {}
                 }
-            };
-            let limit = deadline() - Instant::now();
-            let proposer = self.proposer.clone();
-            let progress = self.progress.clone();
-            let applied_at = self.applied_at.clone();
-            let (answer, answered) = oneshot::channel();
-            // A task holds the turn, since the write is applied even if its caller goes away. It ends with the proposal.
-            tokio::spawn(async move {
-                let is_heavy = turn.applier.is_some();
-                let mut work = 0;
-                let result = tokio::select! {
-                    biased;
-                    result = proposer.propose_within(limit, entry, &mut work) => result,
-                    never = turn.leave_applier(&progress), if is_heavy => match never {},
-                };
-                if !matches!(result, Err(ProposeError::Etcd(EtcdError::Timeout))) {
-                    *applied_at.lock() = Instant::now();
-                }
-                turn.applier.as_ref().unwrap_or(&turn.in_flight).charge(work);
-                drop(proposer);
-                // The caller may be gone.
-                let _ = answer.send(result);
-                if is_heavy {
-                    turn.rest(work).await;
-                }
-            });
-            answered.await.unwrap_or(Err(EtcdError::Stopped.into()))
-        })
+            }
+        };
+        let deadline = deadline();
+        // A task holds the turn, since the write is applied even if its caller goes away. It ends with the proposal.
+        let proposal = tokio::spawn(async move {
+            let mut work = 0;
+            let result = self.proposer.propose_until(deadline, entry, &mut work).await;
+            if !matches!(result, Err(ProposeError::Etcd(EtcdError::Timeout))) {
+                *self.applied_at.lock() = Instant::now();
+            }
+            permits.charge(work);
+            if let Some(booked) = booked {
+                self.applier.correct(booked, applier_time(work).min(MAX_REST));
+            }
+            result
+        });
+        proposal.await.unwrap_or(Err(EtcdError::Stopped.into()))
     }
 }
 
-/// The right to propose a write.
-struct Turn {
-    /// The estimate.
-    work: u64,
-    applier: Option<Permits>,
-    in_flight: Permits,
-}
-
-impl Turn {
-    /// Releases the share of the applier if the write still isn't applied when it would have had its time and its rest,
-    /// although the applier is idle. It is then waiting for a disk or for other members.
-    async fn leave_applier(&mut self, progress: &Progress) -> Infallible {
-        sleep(2 * Duration::from_nanos(self.work.max(LOAD))).await;
-        while progress.applied() < progress.committed() {
-            sleep(Duration::from_nanos(LOAD)).await;
-        }
-        self.applier = None;
-        pending().await
-    }
-
-    /// Keeps the turn for as long as a load of writes with this real `work` takes to apply. Heavy writes thus leave about
-    /// half of the applier's time to light ones, however many are waiting.
-    async fn rest(self, work: u64) {
-        let rest = Duration::from_nanos(work.saturating_mul(LOAD) / self.work.min(LOAD)).min(MAX_REST);
-        // Timers can't wait for less.
-        if rest >= Duration::from_millis(1) {
-            sleep(rest).await;
-        }
-    }
+/// Returns the time in which heavy work is applied, and as much again for light writes.
+fn applier_time(work: u64) -> Duration {
+    2 * Duration::from_nanos(work)
 }
 
 #[cfg(test)]

@@ -36,7 +36,7 @@ pub use call::local::LocalGrpc;
 pub use call::request::JSON_FACTOR;
 pub use call::response::Idle;
 pub use call::service::{App, CertificateName};
-pub use call::status::{interrupted, message_too_large};
+pub use call::status::interrupted;
 pub use client::{ClientId, WorkAccount};
 pub use fair::{FairSemaphore, Ledger, MemoryPool, Permits, Reservation, STALL_TIME};
 pub use listener::limit::{ConnectionLimit, Limited, LimitedIo, Port, Slot};

@@ -56,7 +56,6 @@ impl Config {
     pub(crate) fn watch(&self) -> WatchSettings {
         WatchSettings {
             max_request_bytes: self.max_request_bytes,
-            max_message_bytes: self.max_message_bytes(),
             progress_interval: self.watch_progress_notify_interval,
         }
     }

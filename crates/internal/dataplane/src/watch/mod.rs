@@ -47,8 +47,6 @@ const READERS_PER_CORE: usize = 2;
 pub struct WatchSettings {
     /// Maximum size of a write in bytes, which determines the size of fragments.
     pub max_request_bytes: usize,
-    /// Maximum size of a request message in bytes.
-    pub max_message_bytes: usize,
     /// Interval of progress notifications.
     pub progress_interval: Duration,
 }
@@ -87,7 +85,6 @@ impl WatchService {
             history_reads,
             options,
             progress_interval: settings.progress_interval,
-            message_limit: settings.max_message_bytes,
             stop,
         };
         WatchService { shared: Arc::new(shared) }
@@ -125,7 +122,7 @@ impl WatchService {
         let options =
             StreamOptions { label: Some(label), authority: Arc::new(authority), source, ..self.shared.options.clone() };
         let stream = WatchStream::open(&self.shared.hub, options);
-        let requests = Requests::new(request.into_body(), self.shared.message_limit);
+        let requests = Requests::new(request.into_body());
         Ok(Call::new(self.shared.clone(), stream, requests))
     }
 }

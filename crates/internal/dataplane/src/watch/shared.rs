@@ -17,8 +17,6 @@ pub(super) struct Shared {
     pub(super) history_reads: Counter,
     pub(super) options: StreamOptions,
     pub(super) progress_interval: Duration,
-    /// Maximum size of a request in bytes.
-    pub(super) message_limit: usize,
     pub(super) stop: CancellationToken,
 }
 

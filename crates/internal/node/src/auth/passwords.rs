@@ -30,7 +30,7 @@ pub(crate) struct Passwords {
     workers: Workers,
     random: Arc<dyn Fn() -> u64 + Send + Sync>,
     /// Limits the passwords that are verified.
-    throttle: LoginThrottle,
+    throttle: Arc<LoginThrottle>,
     /// Limits the new passwords that are hashed at a time.
     threads: FairThreads,
     /// Random key of the digests in `verified`.

@@ -31,7 +31,7 @@ pub struct Writes {
     local: Arc<Local>,
     reads: Arc<Reads>,
     proposer: Proposer,
-    proposals: Proposals,
+    proposals: Arc<Proposals>,
     health: Arc<WriteHealth>,
     pub(super) quota: SpaceQuota,
 }
@@ -41,7 +41,7 @@ impl Writes {
         let quota = SpaceQuota::new(local.settings.quota);
         local.metrics.server.quota_backend_bytes.set(i64::try_from(quota.left(0)).unwrap_or(i64::MAX));
         let proposer = replication.proposer.clone();
-        let proposals = Proposals::new(proposer.clone(), replication.progress.clone());
+        let proposals = Arc::new(Proposals::new(proposer.clone()));
         Writes { local, reads, proposer, proposals, health: replication.health.clone(), quota }
     }
 

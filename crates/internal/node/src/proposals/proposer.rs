@@ -12,7 +12,7 @@ use stentor_proto::storagepb::{LogEntry, log_entry::Op};
 use stentor_raft::Change;
 use stentor_state::{Answer, Store};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout_at};
 
 use super::error::ProposeError;
 use super::health::WriteHealth;
@@ -94,19 +94,24 @@ impl Proposer {
     /// Returns `RequestTooLarge`, `RequestTooManyRequests`, `Timeout` (the write may still be applied) or `Stopped`,
     /// the error with which the store refuses the write, or the failure of a member that can't continue.
     pub(crate) async fn propose(&self, entry: LogEntry) -> Result<Answer, ProposeError> {
-        self.propose_within(self.time_limit, Box::new(entry), &mut 0).await
+        self.propose_until(Instant::now() + self.time_limit, Box::new(entry), &mut 0).await
     }
 
-    /// Like [`Proposer::propose`], but returns `Timeout` only after `limit`. If the entry was applied, `work` is set to
+    /// Like [`Proposer::propose`], but returns `Timeout` only at `deadline`. If the entry was applied, `work` is set to
     /// the [work](stentor_mvcc::work) of that, even if the store refused it.
-    pub(crate) async fn propose_within(
+    pub(crate) async fn propose_until(
         &self,
-        limit: Duration,
+        deadline: Instant,
         entry: Box<LogEntry>,
         work: &mut u64,
     ) -> Result<Answer, ProposeError> {
-        let (kind, begun) = (entry.op.as_ref().and_then(RequestKind::of), Instant::now());
-        let answer = self.propose_and_wait(begun, limit, entry, work).await;
+        let kind = entry.op.as_ref().and_then(RequestKind::of);
+        let begun = Instant::now();
+        let _pending = GaugeGuard::increment(&self.metrics.server.proposals_pending);
+        let answer = timeout_at(deadline, self.propose_and_wait(begun, entry, work)).await.unwrap_or_else(|_| {
+            self.metrics.server.proposals_failed.inc();
+            Err(EtcdError::Timeout.into())
+        });
         if let Some(kind) = kind {
             self.metrics.requests.answered(kind, answer.is_ok(), begun.elapsed());
         }
@@ -114,33 +119,19 @@ impl Proposer {
     }
 
     /// Waits until this member knows the cluster time, if the entry needs it. Its own clock may be wrong.
-    async fn wait_for_clock(&self, limit: Duration, entry: &LogEntry) -> Result<(), EtcdError> {
-        if !matches!(entry.op, Some(Op::Put(_) | Op::DeleteRange(_) | Op::Txn(_) | Op::LeaseRevoke(_) | Op::Relayed(_)))
-        {
-            return Ok(());
-        }
-        let _pending = GaugeGuard::increment(&self.metrics.server.proposals_pending);
-        tokio::select! {
-            biased;
-            () = self.clock.until_set() => Ok(()),
-            () = self.queue.closed() => Err(EtcdError::Stopped),
-            () = sleep(limit) => {
-                self.metrics.server.proposals_failed.inc();
-                Err(EtcdError::Timeout)
+    async fn wait_for_clock(&self, entry: &LogEntry) {
+        if let Some(Op::Put(_) | Op::DeleteRange(_) | Op::Txn(_) | Op::LeaseRevoke(_) | Op::Relayed(_)) = entry.op {
+            tokio::select! {
+                biased;
+                () = self.clock.until_set() => {}
+                () = self.queue.closed() => {}
             }
         }
-    }
-
-    /// Waits until the queue has room for an entry of `bytes`.
-    async fn wait_for_room(&self, limit: Duration, bytes: usize) -> Result<OwnedSemaphorePermit, EtcdError> {
-        let room = self.room.clone().acquire_many_owned(bytes.min(QUEUED_BYTES) as u32);
-        timeout(limit, room).await.ok().and_then(Result::ok).ok_or(EtcdError::Timeout)
     }
 
     async fn propose_and_wait(
         &self,
         begun: Instant,
-        mut limit: Duration,
         mut entry: Box<LogEntry>,
         work: &mut u64,
     ) -> Result<Answer, ProposeError> {
@@ -160,25 +151,17 @@ impl Proposer {
         if let Some(halt) = self.health.obstacle() {
             return Err(halt.into());
         }
-        let allowed = limit;
         let mut room = None;
         if bytes > SMALL_BYTES {
-            room = Some(Box::pin(self.wait_for_room(limit, bytes)).await?);
-            limit = allowed.saturating_sub(begun.elapsed());
+            // The semaphore is never closed.
+            room = self.room.clone().acquire_many_owned(bytes.min(QUEUED_BYTES) as u32).await.ok();
         }
         if time.is_none() {
             // Boxed, so that this rare case doesn't enlarge the future of every write.
-            Box::pin(self.wait_for_clock(limit, &entry)).await?;
-            (entry.time_unix_ms, limit) = (self.clock.unix_ms(), allowed.saturating_sub(begun.elapsed()));
+            Box::pin(self.wait_for_clock(&entry)).await;
+            entry.time_unix_ms = self.clock.unix_ms();
         }
-        let place = match self.queue.try_reserve() {
-            Ok(place) => place,
-            Err(_) => {
-                let place = Box::pin(timeout(limit, self.queue.reserve())).await.map_err(|_| EtcdError::Timeout)?;
-                limit = allowed.saturating_sub(begun.elapsed());
-                place.map_err(|_| EtcdError::Stopped)?
-            }
-        };
+        let place = self.queue.reserve().await.map_err(|_| EtcdError::Stopped)?;
         let id = self.pending.next_id();
         let change = cluster::change_of(&entry);
         let data = log_entry::encode(id, &entry);
@@ -189,18 +172,8 @@ impl Proposer {
             return Err(halt.into());
         }
         place.send(Proposal { id, change, data, _room: room });
-        let _pending = GaugeGuard::increment(&self.metrics.server.proposals_pending);
-        match timeout(limit, answered).await {
-            Ok(Ok(Ok((outcome, done)))) => {
-                *work = done;
-                Ok(outcome?)
-            }
-            Ok(Ok(Err(halt))) => Err(halt.into()),
-            Ok(Err(_)) => Err(EtcdError::Stopped.into()),
-            Err(_) => {
-                self.metrics.server.proposals_failed.inc();
-                Err(EtcdError::Timeout.into())
-            }
-        }
+        let (outcome, done) = answered.await.map_err(|_| EtcdError::Stopped)??;
+        *work = done;
+        Ok(outcome?)
     }
 }

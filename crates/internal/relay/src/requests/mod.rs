@@ -62,7 +62,7 @@ pub struct Requests {
     relay: Arc<Relay>,
     pub(crate) permissions: Arc<Permissions>,
     users: Arc<Users>,
-    logins: LoginThrottle,
+    logins: Arc<LoginThrottle>,
     /// Limits the watches of clients that apply backpressure at the source.
     backpressure: Arc<Semaphore>,
     /// Data from the source that waits for clients.

@@ -19,7 +19,7 @@ use crate::budget::Charge;
 use crate::call::intake::CALL_BYTES;
 use crate::call::interceptor::Interruption;
 use crate::call::status;
-use crate::call::unsent::UnsentBytes;
+use crate::call::unsent::charged;
 use crate::metrics::Call;
 use crate::state::OpenStream;
 use crate::wire::frames::MessageScanner;
@@ -171,18 +171,18 @@ impl ResponseBody {
         Poll::Ready(())
     }
 
-    fn charge(&mut self, bytes: Bytes) -> UnsentBytes {
+    fn charge(&mut self, bytes: Bytes) -> Bytes {
         let account = self.open.account();
         if self.pace == Pace::Whole {
             // The call stays in memory until this is sent.
-            return UnsentBytes::new(bytes, CALL_BYTES, account);
+            return charged(bytes, CALL_BYTES, account);
         }
         if bytes.len() >= FULL_FRAME_BYTES {
             self.prepared.get_or_insert_with(|| account.for_response()).set(PREPARED_BYTES);
         } else {
             self.prepared = None;
         }
-        UnsentBytes::new(bytes, FRAME_BYTES, account)
+        charged(bytes, FRAME_BYTES, account)
     }
 
     fn note(&mut self, frame: &mut Frame<Bytes>) {
@@ -195,7 +195,7 @@ impl ResponseBody {
         }
     }
 
-    fn cut(&mut self, (code, message): (Code, &'static str)) -> Frame<UnsentBytes> {
+    fn cut(&mut self, (code, message): (Code, &'static str)) -> Frame<Bytes> {
         (self.body, self.room) = (None, None);
         if let Some((call, _)) = &mut self.grpc {
             call.set_code(code);
@@ -207,10 +207,10 @@ impl ResponseBody {
 }
 
 impl Body for ResponseBody {
-    type Data = UnsentBytes;
+    type Data = Bytes;
     type Error = axum::Error;
 
-    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<UnsentBytes>, axum::Error>>> {
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         let this = self.get_mut();
         if this.open.account().is_closed() {
             // Stops now, so that no more memory is used before the connection's task ends.

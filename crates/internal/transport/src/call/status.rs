@@ -29,7 +29,7 @@ pub fn interrupted(error: BoxError) -> Status {
 }
 
 /// Returns the status for a request message of `length` bytes, which is above the limit.
-pub fn message_too_large(length: usize, limit: usize) -> Status {
+pub(crate) fn message_too_large(length: usize, limit: usize) -> Status {
     Status::resource_exhausted(too_large(length, limit))
 }
 

@@ -8,24 +8,24 @@
 //! A wrong password counts only once for its address, since repeating it is no new guess. A repetition still waits for
 //! its turn: a quick answer would let a guesser search, at any rate, for the passwords that its neighbours have tried.
 
-mod table;
+mod allowance;
 
-use std::hash::{BuildHasher as _, DefaultHasher, Hash as _, Hasher as _, RandomState};
+use std::convert::Infallible;
+use std::hash::{BuildHasher as _, RandomState};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
 use http::{Extensions, HeaderMap, HeaderValue};
 use parking_lot::Mutex;
 use quick_cache::sync::Cache;
 use stentor_proto::EtcdError;
-use stentor_transport::ClientId;
+use stentor_transport::{ClientId, FairSemaphore, Permits};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 use tracing::warn;
 
-use self::table::{Limits, Table, Ticket};
+use self::allowance::{Allowance, Limits, Rank};
 use crate::metrics::LoginMetrics;
 use crate::node::Local;
 
@@ -41,6 +41,9 @@ const LOGGED_CHARS: usize = 128;
 /// Number of right passwords that are remembered, and of wrong ones. After an election or a restart of the clients,
 /// thousands of them may log in again at once.
 pub(super) const REMEMBERED: usize = 10_000;
+
+/// Number of addresses that are remembered, and of labels. Only someone with that many can make the throttle forget.
+const MAX_ADDRESSES: usize = 50_000;
 
 /// The client that tries to log in.
 #[derive(Clone, Copy, Debug, Default)]
@@ -65,52 +68,51 @@ impl LoginClient {
             headers.insert(FORWARDED_FOR, address);
         }
     }
-
-    /// Returns the attributes that distinguish the logins of one address, most significant first.
-    fn labels(self, user: &str) -> table::Labels {
-        let mut name = DefaultHasher::new();
-        user.hash(&mut name);
-        let forwarded_for = self.forwarded_for.map(|ip| match ClientId::new((ip, 0).into(), 0).address() {
-            IpAddr::V4(address) => u64::from(address.to_bits()),
-            IpAddr::V6(network) => (network.to_bits() >> 64) as u64,
-        });
-        [forwarded_for, Some(self.id.connection()), Some(name.finish())]
-    }
 }
 
-/// Decides when logins are checked, and logs and counts their outcomes. Clones share their state.
-#[derive(Clone)]
+/// Hashes of what distinguishes the logins of an address: the client of a proxy, the connection and the user.
+type Labels = [Option<u64>; 3];
+
+/// Decides when logins are checked, and logs and counts their outcomes.
 pub struct LoginThrottle {
-    table: Arc<Mutex<Table>>,
-    metrics: LoginMetrics,
+    limits: Limits,
+    allowances: Cache<IpAddr, Arc<Mutex<Allowance>>>,
+    /// Limits the running checks of all addresses.
+    checks: FairSemaphore,
+    /// Number of logins with a label that have arrived and not succeeded. It affects only the order of logins, so an
+    /// update may get lost.
+    unsuccessful: Cache<u64, u32>,
     /// Fingerprints of the logins whose password was wrong.
-    wrong: Arc<Cache<u64, ()>>,
-    /// Random key of the fingerprints, so that nobody can make a wrong password collide with the right one.
+    wrong: Cache<u64, ()>,
+    /// Random key of the hashes, so that nobody can make a wrong password collide with the right one.
     key: RandomState,
+    metrics: LoginMetrics,
 }
 
 impl LoginThrottle {
     /// Creates the throttle of a member, which checks `at_once` passwords at a time.
-    pub(crate) fn for_member(at_once: usize, metrics: LoginMetrics) -> LoginThrottle {
-        LoginThrottle::new(Limits { at_once, burst: 10, interval: Duration::from_millis(500) }, metrics)
+    pub(crate) fn for_member(at_once: usize, metrics: LoginMetrics) -> Arc<Self> {
+        Self::new(at_once, Limits { burst: 10, interval: Duration::from_millis(500) }, metrics)
     }
 
     /// Creates the throttle for the logins that a relay forwards.
     ///
     /// All of them come from one address as far as the source is concerned. A client of the relay gets half of what the
     /// source allows that address, so that a guesser leaves enough for the others.
-    pub fn for_relay(local: &Local) -> LoginThrottle {
-        let limits = Limits { at_once: 256, burst: 5, interval: Duration::from_secs(1) };
-        LoginThrottle::new(limits, local.metrics.logins.clone())
+    pub fn for_relay(local: &Local) -> Arc<Self> {
+        Self::new(256, Limits { burst: 5, interval: Duration::from_secs(1) }, local.metrics.logins.clone())
     }
 
-    fn new(limits: Limits, metrics: LoginMetrics) -> LoginThrottle {
-        LoginThrottle {
-            table: Arc::new(Mutex::new(Table::new(limits))),
-            metrics,
-            wrong: Arc::new(Cache::new(REMEMBERED)),
+    fn new(at_once: usize, limits: Limits, metrics: LoginMetrics) -> Arc<Self> {
+        Arc::new(LoginThrottle {
+            limits,
+            allowances: Cache::new(MAX_ADDRESSES),
+            checks: FairSemaphore::new(at_once),
+            unsuccessful: Cache::new(MAX_ADDRESSES),
+            wrong: Cache::new(REMEMBERED),
             key: RandomState::new(),
-        }
+            metrics,
+        })
     }
 
     /// Waits until a login may be checked, however long that takes. Cancel safe.
@@ -119,31 +121,58 @@ impl LoginThrottle {
     ///
     /// # Errors
     /// Returns `AuthFailed` if the login is too large.
-    pub fn start<'a>(
-        &'a self,
+    pub async fn start(
+        self: &Arc<Self>,
         client: LoginClient,
-        name: &'a str,
-        password: &'a str,
+        name: &str,
+        password: &str,
         version: u64,
-    ) -> BoxFuture<'a, Result<Attempt, EtcdError>> {
-        Box::pin(async move {
-            let user: String = name.chars().take(LOGGED_CHARS).collect();
-            if name.len() + password.len() > MAX_LOGIN_BYTES {
-                self.report_failure(client, &user);
-                return Err(EtcdError::AuthFailed);
-            }
-            let address = client.id.address();
-            let fingerprint = self.key.hash_one((address, name, password, version));
-            let (start, mut started) = oneshot::channel();
-            let ticket = self.table.lock().arrive(address, client.labels(&user), start, Instant::now());
-            let attempt =
-                Attempt { throttle: self.clone(), ticket, client, user, fingerprint, outcome: Outcome::Unchecked };
-            loop {
-                let next = self.table.lock().recheck(address, Instant::now());
-                if timeout_at(next, &mut started).await.is_ok() {
-                    return Ok(attempt);
-                }
-            }
+    ) -> Result<Attempt, EtcdError> {
+        let user: String = name.chars().take(LOGGED_CHARS).collect();
+        if name.len() + password.len() > MAX_LOGIN_BYTES {
+            self.report_failure(client, &user);
+            return Err(EtcdError::AuthFailed);
+        }
+        let address = client.id.address();
+        let labels = [
+            client.forwarded_for.map(|ip| self.key.hash_one((address, ClientId::new((ip, 0).into(), 0).address()))),
+            Some(self.key.hash_one(client.id)),
+            Some(self.key.hash_one((address, name))),
+        ];
+        let new = || Ok::<_, Infallible>(Arc::new(Mutex::new(Allowance::new(self.limits, Instant::now()))));
+        let Ok(allowance) = self.allowances.get_or_insert_with(&address, new);
+        let (start, mut started) = oneshot::channel();
+        let rank = allowance.lock().arrive(self.count(labels, 1), start);
+        let mut attempt = Attempt {
+            throttle: self.clone(),
+            allowance,
+            rank,
+            labels,
+            check: None,
+            client,
+            user,
+            fingerprint: self.key.hash_one((address, name, password, version)),
+            outcome: Outcome::Unchecked,
+        };
+        let advance = || attempt.allowance.lock().advance(Instant::now());
+        while timeout_at(advance(), &mut started).await.is_err() {}
+        // Guessers at many addresses must not hold up those that have not failed.
+        let cost = match attempt.allowance.lock().last {
+            Outcome::Succeeded => 1,
+            Outcome::Unchecked => 16,
+            Outcome::Failed => 256,
+        };
+        attempt.check = Some(self.checks.acquire(1, cost).await);
+        Ok(attempt)
+    }
+
+    /// Adds to the unsuccessful logins of each label, and returns their numbers before.
+    fn count(&self, labels: Labels, more: i32) -> [u32; 3] {
+        labels.map(|label| {
+            let Some(label) = label else { return 0 };
+            let before = self.unsuccessful.get(&label).unwrap_or(0);
+            self.unsuccessful.insert(label, before.saturating_add_signed(more));
+            before
         })
     }
 
@@ -166,8 +195,12 @@ pub enum Outcome {
 
 /// Permission to check one password. The outcome takes effect when this is dropped.
 pub struct Attempt {
-    throttle: LoginThrottle,
-    ticket: Ticket,
+    throttle: Arc<LoginThrottle>,
+    allowance: Arc<Mutex<Allowance>>,
+    rank: Rank,
+    labels: Labels,
+    /// `None` while the login waits.
+    check: Option<Permits>,
     client: LoginClient,
     user: String,
     fingerprint: u64,
@@ -187,26 +220,57 @@ impl Attempt {
 
     /// Ends the attempt, and remembers that its password is certainly wrong.
     pub fn reject(mut self) {
-        let wrong = self.throttle.wrong.clone();
+        let throttle = self.throttle.clone();
         let fingerprint = self.fingerprint;
+        // The next check must see that it is a repetition, and this one must not look like one.
+        let _check = self.check.take();
         self.outcome = Outcome::Failed;
-        // The first failure must be counted before it looks like a repetition.
         drop(self);
-        wrong.insert(fingerprint, ());
+        throttle.wrong.insert(fingerprint, ());
     }
 }
 
 impl Drop for Attempt {
     fn drop(&mut self) {
-        let LoginThrottle { table, metrics, .. } = &self.throttle;
+        let metrics = &self.throttle.metrics;
         let counted =
             if self.outcome == Outcome::Failed && self.is_repeated() { Outcome::Unchecked } else { self.outcome };
-        let has_started = table.lock().leave(&self.ticket, counted, Instant::now());
+        self.allowance.lock().leave(self.rank, counted, Instant::now());
         match self.outcome {
-            Outcome::Unchecked if has_started => {}
+            Outcome::Unchecked if self.check.is_some() => {}
             Outcome::Unchecked => drop(metrics.throttled.inc()),
             Outcome::Failed => self.throttle.report_failure(self.client, &self.user),
-            Outcome::Succeeded => drop(metrics.succeeded.inc()),
+            Outcome::Succeeded => {
+                metrics.succeeded.inc();
+                self.throttle.count(self.labels, -1);
+            }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::stream::{FuturesUnordered, StreamExt as _};
+    use stentor_transport::WorkAccount;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn guessers_at_many_addresses_do_not_hold_up_the_others() {
+        let throttle = LoginThrottle::for_member(1, LoginMetrics::default());
+        let start = |host: u8| {
+            let id = ClientId::new(([10, 0, 0, host], 1).into(), host.into());
+            WorkAccount::scope(id, throttle.start(LoginClient { id, forwarded_for: None }, "root", "", 0))
+        };
+        start(0).await.unwrap().set_outcome(Outcome::Succeeded);
+        for host in 1..100 {
+            start(host).await.unwrap().set_outcome(Outcome::Failed);
+        }
+        // Half of the guessers are new.
+        let mut logins: FuturesUnordered<_> = (1..200).chain([0]).map(start).collect();
+        let running = logins.next().await;
+        assert!(timeout_at(Instant::now() + Duration::from_millis(1), logins.next()).await.is_err());
+        drop(running);
+        assert_eq!(logins.next().await.unwrap().unwrap().client.id.connection(), 0);
     }
 }

@@ -1,0 +1,144 @@
+//! The attempts that an address has left, and the logins that wait for one.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use super::Outcome;
+
+/// Maximum number of running attempts that an address earns with successful logins, on top of its allowance. A relay
+/// needs them if its source is far away. They don't raise the rate of guesses, since each failure has to be regained.
+const MAX_EARNED: u32 = 32;
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Limits {
+    /// Maximum number of running attempts and recent failures together.
+    pub(super) burst: u32,
+    /// Time in which one attempt is regained.
+    pub(super) interval: Duration,
+}
+
+/// The order of logins: by how often others like them have not succeeded, and then by arrival. A client therefore goes
+/// ahead of a guesser at the same address.
+pub(super) type Rank = ([u32; 3], u64);
+
+pub(super) struct Allowance {
+    limits: Limits,
+    /// Time at which all failed attempts are regained.
+    regained_at: Instant,
+    /// Outcome of the last check.
+    pub(super) last: Outcome,
+    /// Number of successful logins since the last failure, up to [`MAX_EARNED`].
+    earned: u32,
+    running: u32,
+    arrived: u64,
+    waiting: BTreeMap<Rank, oneshot::Sender<()>>,
+}
+
+impl Allowance {
+    pub(super) fn new(limits: Limits, now: Instant) -> Allowance {
+        let last = Outcome::Unchecked;
+        Allowance { limits, regained_at: now, last, earned: 0, running: 0, arrived: 0, waiting: BTreeMap::new() }
+    }
+
+    /// Adds a login. `start` receives a message when it has an attempt.
+    pub(super) fn arrive(&mut self, unsuccessful: [u32; 3], start: oneshot::Sender<()>) -> Rank {
+        self.arrived += 1;
+        let rank = (unsuccessful, self.arrived);
+        self.waiting.insert(rank, start);
+        rank
+    }
+
+    /// Starts as many logins as possible. Returns the time at which to call this again.
+    pub(super) fn advance(&mut self, now: Instant) -> Instant {
+        let Limits { burst, interval } = self.limits;
+        let failures = (self.regained_at - now).div_duration_f64(interval).ceil() as u32;
+        while failures + self.running.saturating_sub(self.earned) < burst
+            && let Some((_, start)) = self.waiting.pop_first()
+        {
+            self.running += 1;
+            // A caller that is gone is about to leave.
+            let _ = start.send(());
+        }
+        self.regained_at.max(now) + interval - interval * failures
+    }
+
+    /// Removes a login, whether it is waiting or running.
+    pub(super) fn leave(&mut self, rank: Rank, outcome: Outcome, now: Instant) {
+        if self.waiting.remove(&rank).is_none() {
+            self.running -= 1;
+        }
+        match outcome {
+            Outcome::Unchecked => {}
+            Outcome::Failed => {
+                self.last = outcome;
+                self.earned = 0;
+                self.regained_at = self.regained_at.max(now) + self.limits.interval;
+            }
+            Outcome::Succeeded => {
+                self.last = outcome;
+                self.earned = MAX_EARNED.min(self.earned + 1);
+            }
+        }
+        self.advance(now);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const INTERVAL: Duration = Duration::from_secs(1);
+    const LIMITS: Limits = Limits { burst: 3, interval: INTERVAL };
+
+    struct Login(Rank, oneshot::Receiver<()>);
+
+    impl Login {
+        fn new(allowance: &mut Allowance, now: Instant) -> Login {
+            let (start, started) = oneshot::channel();
+            let rank = allowance.arrive([0; 3], start);
+            allowance.advance(now);
+            Login(rank, started)
+        }
+
+        fn has_started(&self) -> bool {
+            !self.1.is_empty()
+        }
+    }
+
+    #[test]
+    fn attempts_count_from_their_start() {
+        let now = Instant::now();
+        let mut allowance = Allowance::new(LIMITS, now);
+        let logins = [0; 5].map(|_| Login::new(&mut allowance, now));
+        assert_eq!(logins.each_ref().map(Login::has_started), [true, true, true, false, false]);
+        allowance.leave(logins[1].0, Outcome::Failed, now);
+        assert!(!logins[3].has_started());
+        allowance.leave(logins[0].0, Outcome::Unchecked, now);
+        assert!(logins[3].has_started());
+        let next = allowance.advance(now + INTERVAL / 4);
+        assert!(next == now + INTERVAL && !logins[4].has_started());
+        allowance.advance(next);
+        assert!(logins[4].has_started());
+    }
+
+    #[test]
+    fn successes_allow_more_attempts_at_once_but_no_more_failures() {
+        let now = Instant::now();
+        let mut allowance = Allowance::new(LIMITS, now);
+        for _ in 0..100 {
+            let login = Login::new(&mut allowance, now);
+            allowance.leave(login.0, Outcome::Succeeded, now);
+        }
+        let logins = [0; 3 + MAX_EARNED as usize + 1].map(|_| Login::new(&mut allowance, now));
+        let (last, running) = logins.split_last().unwrap();
+        assert!(running.iter().all(Login::has_started));
+        running.iter().for_each(|login| allowance.leave(login.0, Outcome::Failed, now));
+        allowance.advance(now + INTERVAL * MAX_EARNED);
+        assert!(!last.has_started());
+        allowance.advance(now + INTERVAL * (MAX_EARNED + 1));
+        assert!(last.has_started());
+    }
+}
