@@ -165,7 +165,7 @@ pub(crate) struct Parts<'a> {
     time_unix_ms: u64,
     previous: Option<ChangeId>,
     user: Option<&'a [u8]>,
-    pair: &'a [u8],
+    pub(crate) pair: &'a [u8],
     key_at: (u32, u32),
 }
 

@@ -83,7 +83,8 @@ impl Pairs {
             // Doubling would waste too much, since most buffers are only a little too small.
             self.bytes.reserve_exact(length + start / 4);
         }
-        append_pair(pair, &mut self.bytes);
+        append_pair_head(pair, &mut self.bytes);
+        self.bytes.extend_from_slice(pair);
         self.spans[n] = start..start + length;
         length
     }
@@ -94,9 +95,8 @@ impl Pairs {
     }
 }
 
-/// Appends a pair as a field of a `RangeResponse`.
-pub(super) fn append_pair(pair: &[u8], out: &mut Vec<u8>) {
+/// Appends what precedes a pair in a `RangeResponse`.
+pub(super) fn append_pair_head(pair: &[u8], out: &mut Vec<u8>) {
     out.push(PAIR_TAG);
     encode_varint(pair.len() as u64, out);
-    out.extend_from_slice(pair);
 }

@@ -1,16 +1,26 @@
 //! Hashes of the store's content, which members compare to detect differences.
 
-use stentor_proto::{EtcdError, Revision};
+use std::cmp::Ordering;
+use std::ops::ControlFlow;
+use std::thread;
+
+use stentor_proto::{EtcdError, KeyRange, Revision};
 
 use crate::engine::Family;
+use crate::history::record::Parts;
+use crate::key_index::IndexView;
 use crate::read::source::Source;
-use crate::{ChangeId, Error, ProgressLog, Record, View, work};
+use crate::read::view::RECORDS_PER_YIELD;
+use crate::{ChangeId, Error, ProgressLog, View, work};
 
 /// Hash of a store without changes, as in etcd. JSON would omit the checksum of nothing, which is 0.
 const EMPTY: u32 = 1_084_519_789;
 
 /// Number of bytes after which a hash reports its progress, and checks that it is still wanted.
 const STEP_BYTES: u64 = 1 << 20;
+
+/// Number of puts that a hash takes from the index at a time. They need up to 32 MiB.
+const LIVE_PUTS: usize = 1 << 20;
 
 /// The data that [`View::hash`] covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,44 +81,59 @@ impl View {
         };
         match hashed {
             Hashed::Pairs(revision) => {
-                self.hash_changes(revision, on_read, &|at, record| !record.is_delete() && self.is_newest(record, at))
+                let at = self.state().readable(revision)?;
+                let mut live = LivePuts::new(self.index(), at, LIVE_PUTS);
+                self.hash_changes(at, on_read, &mut |id, _| live.contains(id))
             }
-            Hashed::History(revision) => self.hash_changes(revision, on_read, &|_, record| self.is_readable(record)),
+            Hashed::History(revision) => {
+                let compacted = self.compacted().unwrap_or_default();
+                let mut live = LivePuts::new(self.index(), compacted, LIVE_PUTS);
+                let is_readable = &mut |id: ChangeId, key: &[u8]| match id.revision.cmp(&compacted) {
+                    Ordering::Less => live.contains(id),
+                    // A watch from here also reads the tombstones.
+                    Ordering::Equal => self.index().change_at(key, compacted).is_some_and(|newest| newest.id == id),
+                    Ordering::Greater => true,
+                };
+                self.hash_changes(self.state().readable(revision)?, on_read, is_readable)
+            }
             Hashed::Engine => self.hash_engine(on_read),
         }
     }
 
     fn hash_changes(
         &self,
-        revision: i64,
+        at: Revision,
         on_read: &mut dyn FnMut(u64) -> Result<(), EtcdError>,
-        is_hashed: &dyn Fn(Revision, &Record) -> bool,
+        is_hashed: &mut dyn FnMut(ChangeId, &[u8]) -> bool,
     ) -> Result<KvHash, Error> {
-        let at = self.state().readable(revision)?;
-        let first = ChangeId { revision: Revision::ZERO, sub: 0 };
         let mut hash = 0;
-        for record in self.records_between(first, ChangeId { revision: at.next(), sub: 0 })? {
-            let record = record?;
-            on_read(record.logical_bytes())?;
-            if is_hashed(at, &record) {
-                hash = crc32c::crc32c_append(hash, &record.id.to_bytes());
-                hash = crc32c::crc32c_append(hash, &[u8::from(record.is_delete())]);
-                hash = crc32c::crc32c_append(hash, record.encoded_pair());
+        let mut records = 0;
+        let mut add = |key: &[u8], value: &[u8]| -> Result<(), Error> {
+            let (id, record) = Parts::of_entry(key, value).inspect_err(|error| self.state().damage().raise(error))?;
+            if is_hashed(id, record.key()) {
+                hash = [key, &[u8::from(record.put().is_none())], record.pair]
+                    .into_iter()
+                    .fold(hash, crc32c::crc32c_append);
             }
-        }
+            work::add_record(value.len());
+            records += 1;
+            if records % RECORDS_PER_YIELD == 0 {
+                thread::yield_now();
+            }
+            Ok(on_read(record.logical_bytes())?)
+        };
+        let mut result = Ok(());
+        self.state().engine.visit(
+            Family::History,
+            &[],
+            Some(&ChangeId::from(at.next()).to_bytes()),
+            &mut |key, value| {
+                result = add(key, value);
+                if result.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+            },
+        )?;
+        result?;
         Ok(KvHash { hash: if hash == 0 { EMPTY } else { hash }, compacted: self.compacted(), revision: at })
-    }
-
-    /// Returns whether a record is its key's newest change at a revision.
-    fn is_newest(&self, record: &Record, at: Revision) -> bool {
-        self.state().index.change_at(record.key(), at).is_some_and(|newest| newest.id == record.id)
-    }
-
-    /// Returns whether a record is readable under the current compaction: it is above the compacted revision, found by
-    /// a read at it, or a tombstone exactly at it.
-    fn is_readable(&self, record: &Record) -> bool {
-        let Some(compacted) = self.compacted().filter(|c| record.id.revision <= *c) else { return true };
-        self.is_newest(record, compacted) && !(record.is_delete() && record.id.revision < compacted)
     }
 
     fn hash_engine(&self, on_read: &mut dyn FnMut(u64) -> Result<(), EtcdError>) -> Result<KvHash, Error> {
@@ -127,6 +152,42 @@ impl View {
     }
 }
 
+/// The puts that a read at a revision finds, in the order of history. Walking the index and sorting them is much faster
+/// than a lookup for each record, which misses the processor's caches.
+struct LivePuts<'a> {
+    index: &'a IndexView,
+    at: Revision,
+    at_a_time: usize,
+    /// The next ones, which are all that come before `end`.
+    next: Vec<ChangeId>,
+    end: ChangeId,
+}
+
+impl LivePuts<'_> {
+    fn new(index: &IndexView, at: Revision, at_a_time: usize) -> LivePuts<'_> {
+        LivePuts { index, at, at_a_time, next: Vec::new(), end: Revision::ZERO.into() }
+    }
+
+    /// Changes must be asked for in ascending order.
+    fn contains(&mut self, id: ChangeId) -> bool {
+        if id >= self.end {
+            self.next.clear();
+            self.end = Revision::MAX.into();
+            for put in self.index.leaves(&KeyRange::all(), self.at).flat_map(|leaf| leaf.changes()) {
+                if (id..self.end).contains(&put) {
+                    self.next.push(put);
+                }
+                if self.next.len() == 2 * self.at_a_time {
+                    self.end = *self.next.select_nth_unstable(self.at_a_time).1;
+                    self.next.truncate(self.at_a_time);
+                }
+            }
+            self.next.sort_unstable();
+        }
+        self.next.binary_search(&id).is_ok()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use stentor_proto::etcdserverpb::PutRequest;
@@ -134,6 +195,20 @@ mod tests {
     use super::*;
     use crate::Store;
     use crate::engine::memory::{Disk, MemoryEngine};
+
+    #[test]
+    fn live_puts_are_found_in_several_passes() {
+        let store = Store::open(MemoryEngine::open(&Disk::new()).unwrap(), Default::default()).unwrap();
+        for n in 0..100 {
+            store.put(PutRequest { key: (n * 7 % 30).to_string().into(), ..Default::default() }).unwrap();
+        }
+        let view = store.view();
+        let revision = |number| Revision::new(number).unwrap();
+        for at_a_time in [1, 4, 100] {
+            let mut live = LivePuts::new(view.index(), revision(80), at_a_time);
+            assert!((2..=101).filter(|number| live.contains(revision(*number).into())).eq(51..=80));
+        }
+    }
 
     #[test]
     fn a_hash_that_is_no_longer_wanted_ends() {

@@ -9,7 +9,7 @@ use stentor_proto::etcdserverpb::RangeRequest;
 
 use crate::history::record::Record;
 use crate::key_index::LeafRange;
-use crate::read::batch::{self, Batch, append_pair};
+use crate::read::batch::{self, Batch, append_pair_head};
 use crate::read::list_cache::{CachedLeaf, EMPTY, EncodedLeaf};
 use crate::read::source::Source;
 use crate::{ChangeId, Error, Segments};
@@ -59,7 +59,7 @@ pub(crate) fn append_pairs(
     let mut pairs = Pairs { source, max_bytes, begin: out.bytes.len(), out };
     if let Some(key) = range.single() {
         if let Some(found) = source.index().get(key, at) {
-            pairs.append_small(&source.record(found.change)?);
+            pairs.append_single(&source.record(found.change)?);
             pairs.out.last_key = Some(request.key.clone());
         }
         return Ok(());
@@ -230,8 +230,9 @@ impl<S: Source> Pairs<'_, S> {
         Ok(appended)
     }
 
-    fn append_small(&mut self, record: &Record) {
-        append_pair(record.encoded_pair(), self.out.bytes.tail());
+    fn append_single(&mut self, record: &Record) {
+        append_pair_head(record.encoded_pair(), self.out.bytes.tail());
+        self.out.bytes.push(record.encoded_pair().clone());
         self.out.keys += 1;
     }
 
