@@ -84,6 +84,8 @@ impl Delivery {
 #[derive(Default)]
 pub(crate) struct Seen {
     created: u64,
+    /// Watchers that the server has cancelled. Each also fails its stream.
+    pub(crate) canceled: u64,
     pub(crate) events: Delivery,
     /// Events that included the previous key-value pair.
     pub(crate) with_prev: u64,
@@ -215,6 +217,9 @@ impl Streams {
     pub(crate) fn request_progress(&mut self, index: usize) -> Result<()> {
         let index = index % self.streams.len();
         let stream = &mut self.streams[index];
+        if stream.reader.is_finished() {
+            return Ok(());
+        }
         stream.state.progress_requests.borrow_mut().push(now());
         Ok(stream.sender.send_data(request(RequestUnion::ProgressRequest(WatchProgressRequest {})), false)?)
     }
@@ -303,6 +308,7 @@ impl State {
     fn check(&self, message: &[u8], now: u64, seen: &mut Seen) -> Result<()> {
         let mut response = Response::read(message)?;
         let (id, mut watchers) = (response.watch_id, self.watchers.borrow_mut());
+        seen.canceled += u64::from(response.canceled);
         ensure!(!response.canceled, "a watcher was cancelled: {:?}", WatchResponse::decode(message)?);
         if response.created && watchers.is_empty() {
             self.first_id.set(id);

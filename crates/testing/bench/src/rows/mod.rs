@@ -5,7 +5,7 @@ mod calls;
 mod cluster;
 mod disturbance;
 mod events;
-mod kubernetes;
+pub(crate) mod kubernetes;
 pub(crate) mod large;
 mod memory;
 mod postgres;

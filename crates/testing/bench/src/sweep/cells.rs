@@ -23,6 +23,23 @@ pub(super) enum Operation {
     /// A put that is guarded by a compare of all keys.
     TxnOverPrefix,
     LoginBesideOldPasswords,
+    /// On a store whose keys were written in random order, with values like those of Kubernetes.
+    Scattered(Access),
+}
+
+/// What clients do with a scattered store.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Access {
+    /// Lists 150 keys at a random place.
+    Lists,
+    /// Reads all keys in pages of 5,000.
+    Pages,
+    Gets,
+    /// Replays a change of a third of the keys, with previous values.
+    Replay,
+    Hash,
+    /// Swaps 1,500 random keys a second beside three watchers with previous values, and compacts.
+    Swaps,
 }
 
 /// The size of a load.
@@ -99,6 +116,20 @@ const BURSTS: [(&str, Operation, Shape); 8] = [
     ("old-password", Operation::LoginBesideOldPasswords, Shape { connections: 10, ..ONCE }),
 ];
 
+const LARGE: Shape = Shape { keys: 150_000, value_bytes: 3_000, time: Duration::from_secs(4), ..USUAL };
+const ONE_CLIENT: Shape = Shape { calls: 1, connections: 1, ..LARGE };
+
+/// Ordinary work on stores that exceed the caches.
+const UNCACHED: [(&str, Access, Shape); 7] = [
+    ("lists", Access::Lists, LARGE),
+    ("pages", Access::Pages, ONE_CLIENT),
+    ("gets", Access::Gets, Shape { calls: 16, ..LARGE }),
+    ("replay", Access::Replay, ONE_CLIENT),
+    ("hash", Access::Hash, ONE_CLIENT),
+    ("megabytes", Access::Gets, Shape { keys: 450, value_bytes: 1_000_000, ..LARGE }),
+    ("swaps", Access::Swaps, Shape { keys: 300_000, value_bytes: 2 << 10, time: Duration::from_secs(15), ..USUAL }),
+];
+
 pub(super) struct Cell {
     pub(super) name: String,
     pub(super) operation: Operation,
@@ -109,6 +140,9 @@ impl Cell {
     pub(super) fn all() -> Vec<Cell> {
         let burst = |(name, operation, shape)| Cell { name: format!("burst/{name}"), operation, shape };
         let mut cells = Vec::from(BURSTS.map(burst));
+        for (name, access, shape) in UNCACHED {
+            cells.push(Cell { name: format!("uncached/{name}"), operation: Operation::Scattered(access), shape });
+        }
         for (name, operation, dimensions) in GRID {
             for (dimension, raise) in dimensions {
                 let cell =

@@ -3,6 +3,7 @@
 //! Each of the [`cells`] is an ordinary operation with one dimension raised far above its usual size.
 
 mod cells;
+mod scattered;
 mod scene;
 mod steps;
 mod tally;
@@ -34,8 +35,8 @@ pub(crate) struct Options {
 
 pub(crate) async fn run(options: &Options) -> Result<()> {
     let cells = select(&options.cells)?;
-    let head = line(["cell", "server", "peer", "ratio", "errors", "peer's"].map(String::from));
-    println!("Times are those of one operation, for the slowest client.\n\n{head}");
+    let head = line(["cell", "server", "peer", "ratio", "CPU", "errors", "peer's"].map(String::from));
+    println!("Times are those of one operation, for the slowest client. CPU is the ratio for one operation.\n\n{head}");
     let mut outcomes = Vec::new();
     for cell in &cells {
         let mut outcome = Outcome::measure(cell, options).await;
@@ -107,7 +108,9 @@ impl fmt::Display for Outcome<'_> {
         let time = |tally: &Tally| tally.time.map_or("-".into(), |time| format!("{time:.1?}"));
         let errors = |tally: &Tally| format!("{}/{}", tally.failed, tally.failed + tally.succeeded);
         let ratio = self.ratio().map_or("-".into(), |ratio| format!("{ratio:.2}"));
-        f.write_str(&line([(*name).to_owned(), time(server), time(peer), ratio, errors(server), errors(peer)]))?;
+        let cpu =
+            server.cpu.zip(peer.cpu).map_or("-".into(), |(own, peer)| format!("{:.2}", own.div_duration_f64(peer)));
+        f.write_str(&line([(*name).to_owned(), time(server), time(peer), ratio, cpu, errors(server), errors(peer)]))?;
         for (side, tally) in [("server", server), ("peer", peer)] {
             if let Some(error) = &tally.first_error {
                 write!(f, "\n    {side}: {error:#}")?;
@@ -118,8 +121,8 @@ impl fmt::Display for Outcome<'_> {
 }
 
 /// Formats a line with fixed widths, since it is printed before the later ones are known.
-fn line([name, server, peer, ratio, errors, peer_errors]: [String; 6]) -> String {
-    format!("{name:<24}{server:>10}{peer:>10}{ratio:>8}{errors:>12}{peer_errors:>12}")
+fn line([name, server, peer, ratio, cpu, errors, peer_errors]: [String; 7]) -> String {
+    format!("{name:<24}{server:>10}{peer:>10}{ratio:>8}{cpu:>8}{errors:>12}{peer_errors:>12}")
 }
 
 #[cfg(test)]
@@ -128,7 +131,7 @@ mod tests {
 
     use stentor_harness::programs;
 
-    use super::cells::{Operation, Shape, USUAL};
+    use super::cells::{Access, Operation, Shape, USUAL};
     use super::*;
     use crate::load::block_on;
 
@@ -139,7 +142,11 @@ mod tests {
         for Cell { name, operation, shape } in cells {
             let shape = Shape { distance: shape.distance, read_rate: shape.read_rate, time: Duration::ZERO, ..USUAL };
             let tally = block_on(scene::measure(programs::stentor(), operation, shape)).expect(&name);
-            let clients = if matches!(operation, Operation::Renew { .. }) { 2 } else { 4 };
+            let clients = match operation {
+                Operation::Renew { .. } => 2,
+                Operation::Scattered(Access::Swaps) => 1,
+                _ => 4,
+            };
             assert_eq!((tally.succeeded, tally.failed), (clients, 0), "{name}: {tally:?}");
         }
     }
@@ -166,6 +173,7 @@ mod tests {
             succeeded: 1,
             failed,
             first_error: None,
+            cpu: None,
             time: Some(Duration::from_secs(seconds)),
         };
         let mut outcomes = [

@@ -17,6 +17,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::cells::{LEASES_PER_CALL, Operation, Shape};
+use super::scattered;
 use super::steps::{self, Watcher};
 use super::tally::{Tally, repeat};
 use crate::load::clients::{Clients, Until};
@@ -24,7 +25,7 @@ use crate::load::connection::{Call, Connection, Endpoint, Protocol, framed};
 use crate::load::keys::Keys;
 use crate::load::users::{Administrator, PASSWORD};
 use crate::load::watchers::{watch_all, watch_key};
-use crate::load::work::{Check, Work, put};
+use crate::load::work::{Check, Turn, Work, put};
 use crate::target::{QUOTA, Setup, Target};
 
 /// Time for which a client beside the load waits for a response: the default of etcdctl.
@@ -34,8 +35,10 @@ const PATIENCE: Duration = Duration::from_secs(5);
 pub(super) async fn measure(binary: &Path, operation: Operation, shape: Shape) -> Result<Tally> {
     let (target, _links) = start(binary, shape.distance).await?;
     let keys = Keys::new("sweep/", shape.keys);
-    let writers = Clients::connect(target.endpoints(), if shape.versions > 1 { 256 } else { 32 }).await?;
-    writers.run(&Work::puts(&keys, shape.value_bytes), Until::Count(shape.keys * shape.versions)).await?;
+    if !matches!(operation, Operation::Scattered(_)) {
+        let writers = Clients::connect(target.endpoints(), if shape.versions > 1 { 256 } else { 32 }).await?;
+        writers.run(&Work::puts(&keys, shape.value_bytes), Until::Count(shape.keys * shape.versions)).await?;
+    }
     let proxy;
     let connections = if let Some(rate) = shape.read_rate {
         proxy = Proxy::start(&target.endpoint().address.to_string())?;
@@ -60,9 +63,9 @@ async fn start(binary: &Path, distance: Option<Duration>) -> Result<(Target, Opt
 }
 
 /// Servers that have their keys, and the connections of the clients.
-struct Scene {
-    target: Target,
-    shape: Shape,
+pub(super) struct Scene {
+    pub(super) target: Target,
+    pub(super) shape: Shape,
     keys: Keys,
     connections: Vec<Connection>,
 }
@@ -86,26 +89,38 @@ impl Scene {
             Operation::Renew { ttl_seconds } => {
                 let count = self.grant(self.shape.calls * LEASES_PER_CALL, ttl_seconds).await?;
                 let client = |connection| async move |_| steps::renew(&connection, count).await;
-                repeat(self.shape.time, self.connections.iter().cloned().map(client)).await
+                self.repeat(self.connections.iter().cloned().map(client)).await
             }
             Operation::Lock => {
                 self.grant(self.clients().count(), 600).await?;
                 let client = |(connection, lease)| async move |_| steps::lock(&connection, lease).await;
-                repeat(self.shape.time, self.clients().zip(1..).map(client)).await
+                self.repeat(self.clients().zip(1..).map(client)).await
             }
             Operation::Login => self.log_in_beside(0).await?,
             Operation::LoginBesideOldPasswords => self.log_in_beside(15).await?,
             Operation::GetAfterEvent => self.get_after_event().await?,
             Operation::GetBesideFastClient => self.get_beside_fast_client().await,
+            Operation::Scattered(access) => Box::pin(scattered::measure(self, access)).await?,
         })
     }
 
     /// Returns the connection of each client.
-    fn clients(&self) -> impl Iterator<Item = Connection> {
+    pub(super) fn clients(&self) -> impl Iterator<Item = Connection> {
         self.connections.iter().cycle().take(self.shape.connections * self.shape.calls).cloned()
     }
 
-    async fn call(&self, work: Work) -> Tally {
+    /// [Repeats](repeat) the turns of clients, and measures the CPU time of the servers.
+    pub(super) async fn repeat<C: AsyncFnMut(Turn) -> Result<()> + 'static>(
+        &self,
+        clients: impl IntoIterator<Item = C>,
+    ) -> Tally {
+        match self.target.measure(async { Ok(repeat(self.shape.time, clients).await) }).await {
+            Ok((tally, used)) => Tally { cpu: used.server().checked_div(tally.succeeded), ..tally },
+            Err(error) => Tally { failed: 1, first_error: Some(error), ..Tally::default() },
+        }
+    }
+
+    pub(super) async fn call(&self, work: Work) -> Tally {
         let client = |connection: Connection| {
             let work = work.clone();
             async move |turn| {
@@ -114,7 +129,7 @@ impl Scene {
                 Ok(())
             }
         };
-        repeat(self.shape.time, self.clients().map(client)).await
+        self.repeat(self.clients().map(client)).await
     }
 
     /// Puts each key if the keys of its guard exist.
@@ -139,7 +154,7 @@ impl Scene {
             let create = WatchCreateRequest { range_end: self.keys.get(watched), ..watch_all(&self.keys, 1) };
             async move |_| Watcher::open(&connection, create.clone()).await?.expect(events).await
         };
-        repeat(self.shape.time, self.clients().map(client)).await
+        self.repeat(self.clients().map(client)).await
     }
 
     /// Grants leases with ids from 1, and returns the last id.
@@ -182,7 +197,7 @@ impl Scene {
         }
         let change = PutRequest { key: "changed".into(), ..Default::default() };
         Call::connect(self.target.endpoint(), "KV/Put").await?.send::<()>(&change).await?;
-        Ok(repeat(Duration::ZERO, clients).await)
+        Ok(self.repeat(clients).await)
     }
 
     async fn get_beside_fast_client(&self) -> Tally {

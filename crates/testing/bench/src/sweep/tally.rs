@@ -22,6 +22,8 @@ pub(super) struct Tally {
     pub(super) first_error: Option<anyhow::Error>,
     /// Mean time of an operation for the slowest client without a failure. In a total, fast clients would hide it.
     pub(super) time: Option<Duration>,
+    /// CPU time of the servers for each operation.
+    pub(super) cpu: Option<Duration>,
 }
 
 impl Tally {

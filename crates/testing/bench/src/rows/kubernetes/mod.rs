@@ -1,6 +1,6 @@
 //! The requests of a Kubernetes API server. docs/reference/benchmarks/rows.md explains the rates.
 
-pub(super) mod objects;
+pub(crate) mod objects;
 
 use std::cmp::Reverse;
 use std::sync::Arc;

@@ -37,7 +37,19 @@ pub(crate) struct Options {
     /// Compare-and-swaps per second in the step `swaps`
     #[arg(long, default_value_t = 13_000, value_parser = value_parser!(u32).range(1..))]
     swap_rate: u32,
-    /// Duration of the step `swaps`. It compacts and reports once a minute, or ten times if it is shorter than 600
+    /// Let this many clients swap as fast as they can instead
+    #[arg(long, conflicts_with = "swap_rate", value_parser = value_parser!(u16).range(1..))]
+    swap_clients: Option<u16>,
+    /// Watchers of all keys with previous values in the step `swaps`, each on its own connection
+    #[arg(long, default_value_t = 1, value_parser = value_parser!(u16).range(1..))]
+    watchers: u16,
+    /// Let one of them stop reading for this time, halfway through the step
+    #[arg(long, default_value_t = 0)]
+    pause_seconds: u32,
+    /// Run only the step `swaps`, on three members: write to the leader, and watch on a follower
+    #[arg(long, conflicts_with_all = ["endpoint", "docs"])]
+    on_follower: bool,
+    /// Duration of the step `swaps`. Every 15 s it compacts and reports, or four times if it is shorter than a minute
     #[arg(long, default_value_t = 600, value_parser = value_parser!(u32).range(1..))]
     swap_seconds: u32,
     /// Stentor's binary
@@ -96,7 +108,7 @@ impl Options {
 
     /// Time between two compactions in the step `swaps`.
     fn period(&self) -> Duration {
-        Duration::from_secs(self.swap_seconds.min(600).into()) / 10
+        Duration::from_secs(self.swap_seconds.min(60).into()) / 4
     }
 
     /// Returns the bytes of disk space that the run needs at its peak.
@@ -111,6 +123,7 @@ impl Options {
 
     fn check(&self) -> Result<()> {
         ensure!(self.keys.is_sorted_by(|a, b| a < b), "--keys must ascend, since one store grows through all sizes");
+        ensure!(!self.on_follower || self.steps == [Step::Swaps], "only the step `swaps` works with --on-follower");
         if self.endpoint.is_some() {
             ensure!(self.steps == [Step::Swaps], "only the step `swaps` works on a running server");
             return Ok(());
@@ -130,8 +143,10 @@ impl Options {
     fn command(&self) -> String {
         let steps = self.steps.iter().filter_map(Step::to_possible_value).map(|step| step.get_name().to_owned() + " ");
         let keys: Vec<_> = self.keys.iter().map(|keys| report::short(*keys)).collect();
-        let Options { value_bytes, swap_rate, swap_seconds, .. } = self;
-        let swaps = format!(" --swap-rate {swap_rate} --swap-seconds {swap_seconds}");
+        let Options { value_bytes, swap_rate, swap_clients, swap_seconds, watchers, pause_seconds, .. } = self;
+        let load = swap_clients.map_or(format!("--swap-rate {swap_rate}"), |count| format!("--swap-clients {count}"));
+        let swaps =
+            format!(" {load} --swap-seconds {swap_seconds} --watchers {watchers} --pause-seconds {pause_seconds}");
         let (steps, swaps) = (steps.collect::<String>(), if self.includes(Step::Swaps) { &swaps } else { "" });
         format!("cargo xtask bench large {steps}--keys {} --value-bytes {value_bytes}{swaps}", keys.join(","))
     }

@@ -16,7 +16,7 @@ use stentor_proto::etcdserverpb::{
 };
 use tokio::time::{sleep, timeout};
 
-use super::Options;
+use super::{Options, Step};
 use crate::load::clients::{Clients, Until};
 use crate::load::connection::{Call, Protocol, framed};
 use crate::load::keys::{pseudo_random, shuffled};
@@ -51,8 +51,9 @@ impl Store {
         let ctl = options.ctl.clone().unwrap_or_else(|| binary.with_file_name("stentorctl"));
         let target = match options.endpoint {
             Some(address) => Target::running(address, options.pid),
+            None if options.on_follower => Target::of_servers(Server::start_cluster(&binary, 3, &[QUOTA])?)?,
             None => {
-                ensure!(ctl.is_file(), "there is no {}: pass --ctl", ctl.display());
+                ensure!(options.steps == [Step::Swaps] || ctl.is_file(), "there is no {}: pass --ctl", ctl.display());
                 Target::of_servers(vec![Server::start(&binary, &[QUOTA])?])?
             }
         };

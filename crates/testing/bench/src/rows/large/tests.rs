@@ -26,7 +26,7 @@ fn every_step_runs_and_measures_its_goals() {
         let value = report.sizes[1].figures.get(goal.0).or(report.swaps.get(goal.0));
         assert!(value.is_some_and(f64::is_finite), "{}: {value:?}", goal.0);
     }
-    assert_eq!((report.tables(&options).len(), report.periods.len()), (4, 10));
+    assert_eq!((report.tables(&options).len(), report.periods.len()), (4, 4));
 }
 
 #[test]
