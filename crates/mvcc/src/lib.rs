@@ -71,7 +71,7 @@ pub use read::segments::Segments;
 pub use read::view::View;
 pub use scrub::{Scrub, verify};
 pub use stentor_proto::LogPosition;
-pub use store::compaction::CompactionStep;
+pub use store::compaction::{CompactionStep, Lead};
 pub use store::observer::{Commit, LeftOut, Observer};
 pub use store::options::Options;
 pub use store::upkeep::applied_position;

@@ -25,8 +25,11 @@ const FEW_CHANGES: usize = 32;
 /// Number of changes after which a lookup ends with the current revision. Bounds its time if the values are small.
 const MAX_LOOKED_UP: usize = 1024;
 
+/// Number of records, about 0.1 ms, after which a replay yields the CPU (docs/design/decisions/0011).
+const RECORDS_PER_YIELD: usize = 64;
+
 /// Size in bytes from which a sparse chunk is cached. The single events of a fleet would push everything else out.
-/// Chunks for watchers with `prev_kv` are always cached, since they also keep the previous values between two reads.
+/// Chunks for watchers with `prev_kv` are always cached, since they are needed again after the previous values were read.
 const MIN_CACHED_BYTES: usize = 4 << 10;
 
 /// The way in which a watcher reads history.
@@ -39,6 +42,15 @@ pub(crate) enum Way {
     ScanTo(Revision),
 }
 
+/// Reason why a watcher reads history.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Phase {
+    /// The watcher has asked for changes from before its creation. Writes come first.
+    Replay,
+    /// The watcher has fallen behind, and must be faster than the writes.
+    Live,
+}
+
 /// The revisions that a watcher has yet to receive.
 pub(crate) struct Missed {
     span: Span,
@@ -46,6 +58,7 @@ pub(crate) struct Missed {
     from: Revision,
     to: Revision,
     way: Way,
+    phase: Phase,
 }
 
 /// The result of a lookup.
@@ -57,7 +70,13 @@ enum Lookup {
 
 /// Returns a chunk with the next changes of a watcher if that needs no disk, and otherwise what has to be read.
 /// `to` is the newest revision.
-pub(crate) fn from_memory(hub: &Hub, watcher: &Watcher, to: Revision, way: &mut Way) -> Result<Arc<Chunk>, Missed> {
+pub(crate) fn from_memory(
+    hub: &Hub,
+    watcher: &Watcher,
+    to: Revision,
+    phase: Phase,
+    way: &mut Way,
+) -> Result<Arc<Chunk>, Missed> {
     let Watcher { ref span, options, from, .. } = *watcher;
     if matches!(*way, Way::ScanTo(last) if last < from) {
         *way = Way::Undecided;
@@ -77,7 +96,7 @@ pub(crate) fn from_memory(hub: &Hub, watcher: &Watcher, to: Revision, way: &mut 
         },
         None => hub.chunk_in_memory(from, Some(span)),
     };
-    let chunk = chunk.ok_or_else(|| Missed { span: span.clone(), options, from, to, way: *way })?;
+    let chunk = chunk.ok_or_else(|| Missed { span: span.clone(), options, from, to, way: *way, phase })?;
     if *way == Way::Undecided && !chunk.is_sparse() {
         // Saves a search for each of the other responses from this chunk.
         *way = Way::ScanTo(chunk.to);
@@ -214,6 +233,9 @@ impl Missed {
         let mut scanned = 0;
         history.changes(self.from.into(), self.to, &mut |record| {
             scanned += 1;
+            if self.phase == Phase::Replay && scanned % RECORDS_PER_YIELD == 0 {
+                std::thread::yield_now();
+            }
             let has_room = builder.push(record) && builder.larger_than(hub.max_revision_bytes()).is_none();
             if builder.larger_than(hub.large_revision_bytes()).is_some() {
                 one_at_a_time.get_or_insert_with(|| hub.large_reads.lock());

@@ -13,6 +13,7 @@ use crate::history::chunk::{Chunk, Events, PrevKv, weight};
 use crate::history::excerpt::{Excerpt, Remaining};
 use crate::history::failure::{ReadFailure, ensure_kept};
 use crate::history::outline::Measurement;
+use crate::history::prev_kv_cache::PrevKvCache;
 use crate::hub::Hub;
 use crate::outbox::{EventRange, PIECE_BYTES};
 use crate::watcher::{Options, WatcherKey};
@@ -22,6 +23,7 @@ use crate::watcher::{Options, WatcherKey};
 #[must_use = "the stream waits for it"]
 pub struct Read {
     pub(crate) hub: Arc<Hub>,
+    pub(crate) prev_kvs: Arc<PrevKvCache>,
     pub(crate) chunk_bytes: usize,
     pub(crate) request: Request,
 }
@@ -69,6 +71,7 @@ impl Read {
     /// Runs the read. Blocks while the disk does.
     pub fn run(self) -> ReadDone {
         let history = self.hub.history().view();
+        let is_quick = self.is_quick();
         let found = match self.request {
             Request::Changes { watcher, missed } => {
                 Found::Changes { watcher, result: missed.read(&self.hub, &*history, self.chunk_bytes) }
@@ -80,8 +83,15 @@ impl Read {
             }
             Request::PrevKvs { watcher, chunk, positions, enough } => {
                 let changes = Events::new(&chunk, &positions, None).map_err(ReadFailure::from);
-                let result =
-                    changes.and_then(|changes| read_prev_kvs(&*history, changes.records(), enough, watcher.is_some()));
+                let result = changes.and_then(|changes| {
+                    // Late streams run out of cached pairs at the same change. One reads on, and the others wait for it.
+                    let is_missing = |record: &&Record| {
+                        !is_quick && !is_creation(record) && self.hub.prev_kv_in_memory(record).is_none()
+                    };
+                    let first = changes.records().find(is_missing);
+                    let _reading = first.map(|first| self.hub.chunks.read_lock(first.id.revision, None).lock());
+                    read_prev_kvs(&*history, &self.prev_kvs, changes.records(), enough, watcher.is_some())
+                });
                 Found::PrevKvs { watcher, chunk, result }
             }
         };
@@ -142,6 +152,7 @@ pub(crate) fn is_creation(record: &Record) -> bool {
 /// the first piece of a response only the sizes are returned, since a large response is encoded piece by piece.
 fn read_prev_kvs<'r>(
     history: &dyn HistoryView,
+    cache: &PrevKvCache,
     records: impl Iterator<Item = &'r Record>,
     enough: usize,
     whole_revisions: bool,
@@ -154,22 +165,26 @@ fn read_prev_kvs<'r>(
         if bytes >= enough && may_end && !found.is_empty() {
             break;
         }
+        let cached = cache.get(record.id);
         // The first few pairs tell how large the others will be.
-        if ahead.len() == 0 && at >= FEW_PAIRS {
+        if cached.is_none() && ahead.len() == 0 && at >= FEW_PAIRS {
             let room = if bytes < enough { enough - bytes } else { enough };
             let count = (room / (bytes / at).max(1) + 1).min(records.len() - at).min(MAX_PAIRS_TOGETHER);
             if count > FEW_PAIRS {
                 ahead = history.pairs_before(&records[at..at + count], 2 * room)?.into_iter();
             }
         }
-        let pair = match ahead.next().flatten() {
+        let pair = match ahead.next().flatten().or(cached) {
             _ if is_creation(record) => None,
             Some(pair) => Some(pair),
             None => previous(history, record)?.map(|pair| pair.encode_to_vec().into()),
         };
         let prev_kv = match pair {
             None => PrevKv::Absent,
-            Some(pair) if bytes <= enough + PIECE_BYTES => PrevKv::Pair(pair),
+            Some(pair) if bytes <= enough + PIECE_BYTES => {
+                cache.insert(record.id, pair.clone());
+                PrevKv::Pair(pair)
+            }
             Some(pair) => PrevKv::Size(pair.len()),
         };
         bytes += prev_kv.pair_len().unwrap_or(0);
@@ -233,7 +248,8 @@ mod tests {
         let records: Vec<_> = view.history(first, view.revision()).unwrap().map(Result::unwrap).collect();
         assert_eq!(records.len(), 40);
         let read = |from: usize, whole_revisions| {
-            let found = read_prev_kvs(&view, records[from..].iter(), 32_000, whole_revisions).unwrap();
+            let found =
+                read_prev_kvs(&view, &PrevKvCache::new(0), records[from..].iter(), 32_000, whole_revisions).unwrap();
             let kept = found.iter().filter(|(_, prev_kv)| matches!(prev_kv, PrevKv::Pair(_))).count();
             (found.len(), kept)
         };

@@ -7,11 +7,12 @@ use stentor_proto::peerpb::peer_reply::Response;
 use stentor_proto::peerpb::{
     AskRequest, AskResponse, ChecksumRequest, ChecksumResponse, FollowerProgress, HashKvRequest, HashKvResponse,
     LeaseTimeLeftRequest, LeaseTimeLeftResponse, MembersResponse, ProgressResponse, ReachesSourceResponse,
-    RenewLeasesRequest, RenewLeasesResponse, SuspectResponse,
+    RenewLeasesRequest, RenewLeasesResponse, SlowDownRequest, SlowDownResponse, SuspectResponse,
 };
 use stentor_proto::{EtcdError, Revision};
 use tonic::Status;
 
+use crate::backpressure::Backlog;
 use crate::corruption;
 use crate::node::Node;
 use crate::peers::lineage;
@@ -31,6 +32,7 @@ pub(crate) async fn answer(node: &Node, request: Request) -> Result<Response, St
         Request::HashKv(request) => Response::HashKv(hash_kv(node, request).await?),
         Request::ReachesSource(_) => Response::ReachesSource(reaches_source(node)),
         Request::Ask(request) => Response::Ask(ask(node, request).await?),
+        Request::SlowDown(request) => Response::SlowDown(slow_down(node, &request)),
     })
 }
 
@@ -94,4 +96,9 @@ pub(crate) fn reaches_source(node: &Node) -> ReachesSourceResponse {
 
 pub(crate) async fn ask(node: &Node, request: AskRequest) -> Result<AskResponse, Status> {
     Ok(AskResponse { answer: node.membership.answer(request.question).await? })
+}
+
+pub(crate) fn slow_down(node: &Node, request: &SlowDownRequest) -> SlowDownResponse {
+    node.local.backpressure.report(Backlog::OtherMember, request.revisions_per_second as f64);
+    SlowDownResponse {}
 }

@@ -21,6 +21,8 @@ use stentor_metrics::{Durations, Scope};
 use stentor_raft::Follower;
 use stentor_state::{Alarm, AlarmKind};
 
+use crate::backpressure::Backlog;
+
 pub use corruption::CorruptionMetrics;
 use history::HistoryMetrics;
 use journal::JournalMetrics;
@@ -62,6 +64,8 @@ pub struct Handles {
     /// Durations of requests by kind.
     pub requests: RequestMetrics,
     pub(crate) history: HistoryMetrics,
+    /// One for each [`Backlog`].
+    pub(crate) slowed_seconds: [Counter<f64>; 3],
     pub(crate) journal: JournalMetrics,
     pub(crate) clock_offset_seconds: Gauge<f64, AtomicU64>,
 }
@@ -80,6 +84,7 @@ impl Metrics {
             followers: FollowerMetrics::new(registry),
             requests: RequestMetrics::new(registry),
             history: HistoryMetrics::new(registry),
+            slowed_seconds: slowed_seconds(registry),
             journal: JournalMetrics::new(registry),
             clock_offset_seconds: clock_offset(registry),
         }))
@@ -99,6 +104,13 @@ impl Metrics {
         self.requests.answered(RequestKind::Put, true, Duration::ZERO);
         self.requests.applied(RequestKind::Put, true, Duration::ZERO);
     }
+}
+
+fn slowed_seconds(registry: &mut Registry) -> [Counter<f64>; 3] {
+    let family = Family::<_, Counter<f64>>::default();
+    let help = "Time for which writes were limited, because watchers, compaction or another member fell behind";
+    registry.register("stentor_backpressure_seconds", help, family.clone());
+    Backlog::LABELS.map(|reason| family.get_or_create_owned(&[("reason", reason)]))
 }
 
 /// Metrics of the member: `etcd_server_`, and some of `stentor_`. Fields are named like the metrics, without prefix and

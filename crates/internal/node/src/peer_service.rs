@@ -18,8 +18,8 @@ use stentor_proto::peerpb::{
     AskRequest, AskResponse, ChecksumRequest, ChecksumResponse, HashKvRequest, HashKvResponse, LeaseTimeLeftRequest,
     LeaseTimeLeftResponse, Lineage, MembersRequest, MembersResponse, MessagesRequest, MessagesResponse,
     ProgressRequest, ProgressResponse, RaftMessage, ReachesSourceRequest, ReachesSourceResponse, RejoinRequest,
-    RejoinResponse, RenewLeasesRequest, RenewLeasesResponse, Sender, SnapshotRequest, SnapshotResponse, SuspectRequest,
-    SuspectResponse, WitnessRequest, WitnessResponse,
+    RejoinResponse, RenewLeasesRequest, RenewLeasesResponse, Sender, SlowDownRequest, SlowDownResponse,
+    SnapshotRequest, SnapshotResponse, SuspectRequest, SuspectResponse, WitnessRequest, WitnessResponse,
 };
 use stentor_proto::storagepb::LineageRecord;
 use stentor_proto::{EtcdError, Revision};
@@ -395,6 +395,11 @@ impl Peer for PeerService {
     ) -> Result<Response<ReachesSourceResponse>, Status> {
         self.check(request.get_ref().sender.as_ref()).await?;
         Ok(Response::new(answers::reaches_source(&self.node)))
+    }
+
+    async fn slow_down(&self, request: Request<SlowDownRequest>) -> Result<Response<SlowDownResponse>, Status> {
+        self.check(request.get_ref().sender.as_ref()).await?;
+        Ok(Response::new(answers::slow_down(&self.node, request.get_ref())))
     }
 
     async fn ask(&self, request: Request<AskRequest>) -> Result<Response<AskResponse>, Status> {

@@ -70,6 +70,7 @@ use stentor_state::{Members, Store};
 use tokio_util::sync::CancellationToken;
 
 use crate::auth::{KeyError, Passwords, Tokens};
+use crate::backpressure::{self, Backpressure};
 use crate::checkpoints::{Checkpoints, Schedule};
 use crate::clock::Clock;
 use crate::cluster::{self, Joined};
@@ -308,6 +309,7 @@ impl Node {
             integrity: integrity.clone(),
             raft_status: handle.raft_status.clone(),
             source: OnceLock::new(),
+            backpressure: Backpressure::new(),
         });
         let reads = Arc::new(Reads::new(local.clone(), handle.barrier.clone()));
         let writes = Arc::new(Writes::new(local.clone(), reads.clone(), &handle));
@@ -396,6 +398,8 @@ impl Node {
                 Workers::Tasks.spawn("peer-metrics", self.membership.clone().measure_others(stop.clone()))?,
             ],
         };
+        let controlling = stop.clone().run_until_cancelled_owned(backpressure::control(self.clone()));
+        running.also(Workers::Tasks.spawn("backpressure", controlling.map(drop))?);
         for (name, task) in of_backend {
             running.also(Workers::Tasks.spawn(name, task)?);
         }

@@ -5,6 +5,8 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 
+use tokio::task::coop::has_budget_remaining;
+
 /// The connection on which a request has arrived, available as an extension of every request.
 ///
 /// Resources are shared in two levels: first between [addresses](Self::address), and then between the connections of
@@ -47,6 +49,9 @@ impl Default for ClientId {
     }
 }
 
+/// A response whose client takes data is polled again in fewer rounds than this, even if flushes are delayed.
+pub(crate) const BLOCKED_ROUNDS: u64 = 4;
+
 tokio::task_local! {
     static ACCOUNT: WorkAccount;
 }
@@ -55,17 +60,19 @@ tokio::task_local! {
 ///
 /// All requests of a connection run in its task (docs/design/decisions/0010). So the code that limits work finds the
 /// client here, and no service can forget to pass it on.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct WorkAccount {
     client: ClientId,
     debt: Cell<u64>,
     progress: Arc<AtomicUsize>,
+    rounds: Cell<u64>,
+    is_late: Cell<bool>,
 }
 
 impl WorkAccount {
     /// Runs `task` for a client, without debt.
     pub fn scope<F: Future>(client: ClientId, task: F) -> impl Future<Output = F::Output> {
-        ACCOUNT.scope(WorkAccount { client, debt: Cell::new(0), progress: Arc::default() }, task)
+        ACCOUNT.scope(WorkAccount { client, ..WorkAccount::default() }, task)
     }
 
     /// Returns the client of the current task, or the default if it has none.
@@ -76,6 +83,35 @@ impl WorkAccount {
     /// Returns the wrapping count of the bytes that the large messages of the current task have moved.
     pub(crate) fn progress() -> Arc<AtomicUsize> {
         ACCOUNT.try_with(|account| account.progress.clone()).unwrap_or_default()
+    }
+
+    /// Returns the position of the current connection, for [`WorkAccount::was_blocked_since`].
+    pub fn round() -> u64 {
+        ACCOUNT.try_with(|account| account.rounds.get()).unwrap_or(0)
+    }
+
+    /// Returns whether a response that was last polled in `round` has waited for its client since, and not only for the
+    /// CPU. That is so if the connection went to sleep, or has served only others. Outside of a connection, it is assumed.
+    pub fn was_blocked_since(round: u64) -> bool {
+        round == 0 || WorkAccount::round().wrapping_sub(round) >= BLOCKED_ROUNDS
+    }
+
+    /// Counts rounds in which the current connection has sent all that its client takes.
+    pub(crate) fn count_rounds(more: u64) {
+        // Without budget, the runtime interrupts the connection although its client would take more.
+        if has_budget_remaining() {
+            let _ = ACCOUNT.try_with(|account| account.rounds.update(|rounds| rounds + more));
+        }
+    }
+
+    /// Keeps the current connection from yielding its CPU the next time, since it has late events to send.
+    pub fn hurry() {
+        let _ = ACCOUNT.try_with(|account| account.is_late.set(true));
+    }
+
+    /// Returns whether [`WorkAccount::hurry`] was called since the last time.
+    pub(crate) fn take_hurry() -> bool {
+        ACCOUNT.try_with(|account| account.is_late.take()).unwrap_or(false)
     }
 
     /// Adds to the debt of the current task.

@@ -197,7 +197,7 @@ impl View {
         if self.is_compacted(from.revision) {
             return Err(EtcdError::Compacted.into());
         }
-        self.records_between(from, to.next().into())
+        self.scan(from, to.next().into(), false)
     }
 
     /// Returns the record of a change that this view can read: one in its [history](View::history), one that such a
@@ -238,7 +238,7 @@ impl View {
 
     /// Iterates over the stored records from `from` (inclusive) to `before` (exclusive). Unlike [`View::history`], it
     /// also reads below the compacted revision, where records are missing unless they are
-    /// [held](crate::Store::hold_history).
+    /// [held](crate::Store::hold_history). It is meant for background work, and yields the CPU regularly.
     ///
     /// # Errors
     /// Returns an error if the storage engine fails, also from the iterator.

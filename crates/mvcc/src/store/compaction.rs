@@ -34,9 +34,25 @@ pub enum CompactionStep {
         scanned: usize,
         /// Number of deleted records.
         deleted: usize,
+        /// Tells whether there is time for a pause.
+        lead: Lead,
     },
     /// Reclaimed all space of the compaction at this revision.
     Finished(Revision),
+}
+
+/// Speed of reclaiming, compared with that of writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Lead {
+    /// At least twice as fast. Reclaiming yields its CPU.
+    Ahead,
+    /// Less than twice as fast.
+    Behind,
+    /// Less than twice as fast, and the next compaction is already waiting.
+    Overtaken {
+        /// Number of revisions like the recent ones that the step makes up for.
+        revisions: u64,
+    },
 }
 
 /// Progress of reclaiming space.
@@ -85,6 +101,8 @@ const RETAINED_PER_STEP: usize = 20_000;
 struct Pace {
     /// [Cost](replay_cost) of the store's history when reclaiming began.
     begun_at: u64,
+    /// The newest revision at that time.
+    revision: Revision,
     /// Cost of the changes that were scanned since.
     scanned: u64,
 }
@@ -95,6 +113,12 @@ impl Pace {
 
     fn yields(self, history_cost: u64) -> bool {
         self.scanned / Pace::LEAD >= history_cost.saturating_sub(self.begun_at)
+    }
+
+    /// Returns the average cost of the revisions since reclaiming began; at least 1.
+    fn cost_per_revision(self, history_cost: u64, revision: Revision) -> u64 {
+        let revisions = revision.get().abs_diff(self.revision.get());
+        (history_cost.saturating_sub(self.begun_at) / revisions.max(1)).max(1)
     }
 }
 
@@ -163,7 +187,8 @@ impl<E: Extension> Store<E> {
             return self.compact_step(max_records);
         }
         let end = ChangeId::from(target.min(compactor.held)).max(from);
-        let mut pace = compactor.pace.unwrap_or(Pace { begun_at: self.history_cost(), scanned: 0 });
+        let mut pace =
+            compactor.pace.unwrap_or(Pace { begun_at: self.history_cost(), revision: view.revision(), scanned: 0 });
         let yields = pace.yields(self.history_cost());
         let records = some_records(view.scan(from, end, yields)?, max_records.max(1))?;
         let Some(last) = records.last() else {
@@ -178,7 +203,15 @@ impl<E: Extension> Store<E> {
         let mut scanned = mem::take(&mut compactor.scanned);
         // Tombstones are left out, since they may be deleted before their successor is scanned.
         records.iter().filter(|record| !record.is_delete()).for_each(|put| scanned.push(put.id, put.logical_bytes()));
-        pace.scanned += replay_cost(records.len() as u64, records.iter().map(Record::logical_bytes).sum());
+        let cost = replay_cost(records.len() as u64, records.iter().map(Record::logical_bytes).sum());
+        pace.scanned += cost;
+        let lead = if yields {
+            Lead::Ahead
+        } else if target == compacted {
+            Lead::Behind
+        } else {
+            Lead::Overtaken { revisions: cost.div_ceil(pace.cost_per_revision(self.history_cost(), view.revision())) }
+        };
         let sizes = replaced_sizes(&view, &records, &scanned, yields)?;
         let mut deleted = 0;
         for (records, sizes) in records.chunks(DELETED_AT_ONCE).zip(sizes.chunks(DELETED_AT_ONCE)) {
@@ -204,7 +237,7 @@ impl<E: Extension> Store<E> {
             compactor.deleted_bytes += obsolete.iter().map(|(_, bytes)| bytes).sum::<u64>();
         }
         (compactor.current, compactor.scanned, compactor.pace) = (Some((target, next)), scanned, Some(pace));
-        Ok(CompactionStep::Worked { scanned: records.len(), deleted })
+        Ok(CompactionStep::Worked { scanned: records.len(), deleted, lead })
     }
 
     /// Keeps the changes from revision `from` on, and the pairs that they have replaced, even if they are compacted.
@@ -225,7 +258,7 @@ impl<E: Extension> Store<E> {
         let retained = counted.unwrap_or(Retained::new(target)).count(&view, &compactor.scanned, RETAINED_PER_STEP)?;
         if !retained.is_all {
             compactor.retained = Some(retained);
-            return Ok(CompactionStep::Worked { scanned: RETAINED_PER_STEP, deleted: 0 });
+            return Ok(CompactionStep::Worked { scanned: RETAINED_PER_STEP, deleted: 0, lead: Lead::Ahead });
         }
         failpoints::BEFORE_COMPACTION_FINISHED.hit();
         self.set_compaction_finished(target, retained.bytes)?;
@@ -374,6 +407,14 @@ mod tests {
         assert!(!yields());
         store.compact_step(10).unwrap();
         assert!(yields());
+        put(20);
+        let lead = || match store.compact_step(10).unwrap() {
+            CompactionStep::Worked { lead, .. } => lead,
+            step => panic!("{step:?}"),
+        };
+        assert_eq!(lead(), Lead::Behind);
+        store.compact(store.view().revision()).unwrap();
+        assert!(matches!(lead(), Lead::Overtaken { revisions: 10..=11 }));
         store.finish_compactions().unwrap();
         assert!(store.compactor.lock().pace.is_none(), "writes between two compactions don't count");
     }

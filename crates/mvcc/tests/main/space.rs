@@ -40,6 +40,6 @@ fn steps_of_reclaiming_space_hold_the_lock_briefly() {
     store.write(|group| (0..1001).try_for_each(|_| group.put(&put).map(drop))).unwrap();
     store.compact(store.view().revision()).unwrap();
     let before = disk.writes();
-    assert_eq!(store.compact_step(1000).unwrap(), CompactionStep::Worked { scanned: 1000, deleted: 999 });
+    assert!(matches!(store.compact_step(1000).unwrap(), CompactionStep::Worked { scanned: 1000, deleted: 999, .. }));
     assert!(disk.writes() - before >= 20, "{} parts", disk.writes() - before);
 }

@@ -2,7 +2,7 @@
 /// A call that works with Raft and with a journal. There it travels as a letter, and has no `sender`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PeerCall {
-    #[prost(oneof = "peer_call::Request", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9")]
+    #[prost(oneof = "peer_call::Request", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10")]
     pub request: ::core::option::Option<peer_call::Request>,
 }
 /// Nested message and enum types in `PeerCall`.
@@ -27,6 +27,8 @@ pub mod peer_call {
         ReachesSource(super::ReachesSourceRequest),
         #[prost(message, tag = "9")]
         Ask(super::AskRequest),
+        #[prost(message, tag = "10")]
+        SlowDown(super::SlowDownRequest),
     }
 }
 /// Result of a PeerCall.
@@ -38,7 +40,7 @@ pub struct PeerReply {
     #[prost(string, tag = "15")]
     pub message: ::prost::alloc::string::String,
     /// missing if the call has failed
-    #[prost(oneof = "peer_reply::Response", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9")]
+    #[prost(oneof = "peer_reply::Response", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10")]
     pub response: ::core::option::Option<peer_reply::Response>,
 }
 /// Nested message and enum types in `PeerReply`.
@@ -64,6 +66,8 @@ pub mod peer_reply {
         ReachesSource(super::ReachesSourceResponse),
         #[prost(message, tag = "9")]
         Ask(super::AskResponse),
+        #[prost(message, tag = "10")]
+        SlowDown(super::SlowDownResponse),
     }
 }
 /// What a member on a journal tells the others with each exchange.
@@ -504,6 +508,16 @@ pub struct ReachesSourceResponse {
     #[prost(int64, repeated, tag = "16")]
     pub forwarded_leases: ::prost::alloc::vec::Vec<i64>,
 }
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SlowDownRequest {
+    #[prost(message, optional, tag = "1")]
+    pub sender: ::core::option::Option<Sender>,
+    /// rate of the whole cluster at which the sender would catch up
+    #[prost(uint64, tag = "2")]
+    pub revisions_per_second: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SlowDownResponse {}
 /// Generated client implementations.
 #[cfg(feature = "client")]
 pub mod peer_client {
@@ -911,6 +925,31 @@ pub mod peer_client {
             req.extensions_mut().insert(GrpcMethod::new("stentor.peer.v1.Peer", "Ask"));
             self.inner.unary(req, path, codec).await
         }
+        /// Asks the receiver to admit fewer writes, because the sender falls behind. It is repeated while that lasts.
+        pub async fn slow_down(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SlowDownRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SlowDownResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/stentor.peer.v1.Peer/SlowDown",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("stentor.peer.v1.Peer", "SlowDown"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -1018,6 +1057,14 @@ pub mod peer_server {
             &self,
             request: tonic::Request<super::AskRequest>,
         ) -> std::result::Result<tonic::Response<super::AskResponse>, tonic::Status>;
+        /// Asks the receiver to admit fewer writes, because the sender falls behind. It is repeated while that lasts.
+        async fn slow_down(
+            &self,
+            request: tonic::Request<super::SlowDownRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SlowDownResponse>,
+            tonic::Status,
+        >;
     }
     #[derive(Debug)]
     pub struct PeerServer<T> {
@@ -1650,6 +1697,49 @@ pub mod peer_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = AskSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/stentor.peer.v1.Peer/SlowDown" => {
+                    #[allow(non_camel_case_types)]
+                    struct SlowDownSvc<T: Peer>(pub Arc<T>);
+                    impl<T: Peer> tonic::server::UnaryService<super::SlowDownRequest>
+                    for SlowDownSvc<T> {
+                        type Response = super::SlowDownResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SlowDownRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Peer>::slow_down(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SlowDownSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

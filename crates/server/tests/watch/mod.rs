@@ -8,6 +8,7 @@ pub(crate) mod client;
 mod raw;
 pub(crate) mod writes;
 
+mod backpressure;
 mod cancel;
 mod create;
 mod fragments;

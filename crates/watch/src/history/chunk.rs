@@ -1,7 +1,5 @@
 //! Consecutive revisions of history in memory, from which events are delivered.
 
-use std::collections::HashMap;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
@@ -11,16 +9,12 @@ use stentor_proto::Revision;
 use crate::collections::span::{Span, SpanKind};
 use crate::history::outline::Outline;
 use crate::integrity::InternalError;
-use crate::sync::Mutex;
 
 /// Maximum number of revisions in a chunk. A chunk also has a limit in bytes, which only a single revision may exceed.
 const MAX_REVISIONS: usize = 4096;
 
 /// Approximate memory of a record beside its key-value pair, in bytes.
 const RECORD_OVERHEAD: usize = size_of::<Record>();
-
-/// Maximum bytes of previous key-value pairs that a chunk caches.
-const MAX_PREV_KV_BYTES: usize = 1 << 20;
 
 /// Number of non-matching records that are scanned before switching to the index by key. Lower once the index exists.
 const MAX_SCANNED: usize = 256;
@@ -42,9 +36,6 @@ pub(crate) struct Chunk {
     bytes: usize,
     /// Positions of the records, sorted by key, then position. Built on first use.
     by_key: OnceLock<Vec<u32>>,
-    prev_kvs: Mutex<PrevKvCache>,
-    /// Counts the bytes in `prev_kvs` of this chunk and of related ones.
-    counter: Arc<AtomicUsize>,
 }
 
 /// The key-value pair that a change replaced, for watchers with `prev_kv`.
@@ -81,15 +72,6 @@ impl PrevKv {
             }
         }
     }
-}
-
-/// Previous key-value pairs that were looked up for one watcher, and may be needed by others.
-#[derive(Default)]
-struct PrevKvCache {
-    pairs: HashMap<ChangeId, PrevKv>,
-    bytes: usize,
-    /// True once it was emptied for lack of room.
-    has_overflowed: bool,
 }
 
 /// Positions of the records that match a watcher.
@@ -147,16 +129,6 @@ impl<'a> Events<'a> {
 impl Chunk {
     /// Creates a chunk with all changes of revisions `from` to `to`.
     pub(crate) fn new(from: Revision, to: Revision, records: Arc<[Record]>) -> Chunk {
-        Chunk::counted_with(Arc::default(), from, to, records)
-    }
-
-    /// Like [`Chunk::new`], but counts cached bytes in the given counter.
-    pub(crate) fn counted_with(
-        counter: Arc<AtomicUsize>,
-        from: Revision,
-        to: Revision,
-        records: Arc<[Record]>,
-    ) -> Chunk {
         let bytes = records.iter().map(weight).sum::<usize>() + size_of::<Chunk>();
         Chunk {
             from,
@@ -167,8 +139,6 @@ impl Chunk {
             outline: None,
             bytes,
             by_key: OnceLock::new(),
-            prev_kvs: Mutex::default(),
-            counter,
         }
     }
 
@@ -239,11 +209,6 @@ impl Chunk {
     /// Returns the approximate memory of the records, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
-    }
-
-    /// Returns the approximate memory including cached pairs, in bytes.
-    pub(crate) fn all_bytes(&self) -> usize {
-        self.bytes + self.prev_kvs.lock().bytes
     }
 
     /// Selects the changes of revisions `from` to `to` that lie in `span` and satisfy `pass`. Stops after a whole
@@ -329,39 +294,6 @@ impl Chunk {
     /// Returns the key at a position of `by_key`.
     fn key(&self, position: u32) -> &[u8] {
         self.records[position as usize].key()
-    }
-
-    /// Returns the cached previous pair of a change.
-    pub(crate) fn cached_prev_kv(&self, change: ChangeId) -> Option<PrevKv> {
-        self.prev_kvs.lock().pairs.get(&change).cloned()
-    }
-
-    /// Returns whether all previous pairs so far have fit into the cache.
-    pub(crate) fn keeps_prev_kvs(&self) -> bool {
-        !self.prev_kvs.lock().has_overflowed
-    }
-
-    /// Caches the previous pair of a change for other watchers, within a limit.
-    pub(crate) fn cache_prev_kv(&self, change: ChangeId, prev_kv: &PrevKv) {
-        let bytes = prev_kv.pair_len().unwrap_or(0);
-        if matches!(prev_kv, PrevKv::Size(_)) || bytes > MAX_PREV_KV_BYTES {
-            return;
-        }
-        let mut cache = self.prev_kvs.lock();
-        if cache.bytes + bytes > MAX_PREV_KV_BYTES {
-            self.counter.fetch_sub(cache.bytes, Ordering::Relaxed);
-            *cache = PrevKvCache { has_overflowed: true, ..PrevKvCache::default() };
-        }
-        if cache.pairs.insert(change, prev_kv.clone()).is_none() {
-            cache.bytes += bytes;
-            self.counter.fetch_add(bytes, Ordering::Relaxed);
-        }
-    }
-}
-
-impl Drop for Chunk {
-    fn drop(&mut self) {
-        self.counter.fetch_sub(self.prev_kvs.lock().bytes, Ordering::Relaxed);
     }
 }
 

@@ -31,7 +31,7 @@ impl ChunkCache {
 
     /// Returns the approximate memory in bytes.
     pub(crate) fn bytes(&self) -> usize {
-        self.chunks.lock().iter().map(|chunk| chunk.all_bytes()).sum()
+        self.chunks.lock().iter().map(|chunk| chunk.bytes()).sum()
     }
 
     /// Returns the lock to hold while a chunk is read and inserted. Streams that need the same chunk at the same moment
@@ -66,13 +66,13 @@ impl ChunkCache {
     pub(crate) fn insert(&self, chunk: Arc<Chunk>) {
         let mut chunks = self.chunks.lock();
         chunks.push_back(chunk);
-        let mut bytes: usize = chunks.iter().map(|chunk| chunk.all_bytes()).sum();
+        let mut bytes: usize = chunks.iter().map(|chunk| chunk.bytes()).sum();
         // Keep at least one: a chunk that exceeds the limit is needed until it was delivered piece by piece.
         let least = usize::from(self.max_bytes > 0);
         while ((bytes > self.max_bytes && chunks.len() > least) || chunks.len() > MAX_CHUNKS)
             && let Some(evicted) = chunks.pop_front()
         {
-            bytes = bytes.saturating_sub(evicted.all_bytes());
+            bytes = bytes.saturating_sub(evicted.bytes());
         }
     }
 

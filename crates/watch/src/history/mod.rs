@@ -5,6 +5,7 @@ pub(crate) mod chunk_cache;
 pub(crate) mod excerpt;
 pub(crate) mod failure;
 pub(crate) mod outline;
+pub(crate) mod prev_kv_cache;
 pub(crate) mod recent;
 
 use std::ops::ControlFlow;

@@ -2,12 +2,12 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 use stentor_mvcc::{ChangeId, Commit, Record};
 use stentor_proto::Revision;
 
-use crate::history::chunk::Chunk;
+use crate::history::chunk::{Chunk, PrevKv};
+use crate::history::prev_kv_cache::PrevKvCache;
 
 /// Maximum number of commits copied at a time. Bounds how long the lock is held, which blocks the writer.
 const MAX_TAKEN: usize = 64;
@@ -20,17 +20,9 @@ pub(crate) struct Recent {
     /// The newest reported revision.
     newest: Revision,
     bytes: usize,
-    /// Bytes of previous key-value pairs cached in the commits.
-    remembered: Arc<AtomicUsize>,
     max_bytes: usize,
-}
-
-/// The previous value of a key, if it is in memory.
-pub(crate) enum Previous {
-    /// The previous change, or `None` if the key didn't exist.
-    Known(Option<Record>),
-    /// The value has to be read from history.
-    Unknown,
+    /// Replaced after a gap instead of cleared, since a read of the old store may still add to it.
+    pub(crate) prev_kvs: Arc<PrevKvCache>,
 }
 
 /// Position of a commit relative to the one before.
@@ -42,13 +34,13 @@ pub(crate) enum Continuity {
 }
 
 impl Recent {
-    pub(crate) fn new(max_bytes: usize) -> Recent {
+    pub(crate) fn new(max_bytes: usize, prev_kvs: PrevKvCache) -> Recent {
         Recent {
             commits: VecDeque::new(),
             oldest: Revision::FIRST,
             newest: Revision::ZERO,
             bytes: 0,
-            remembered: Arc::default(),
+            prev_kvs: Arc::new(prev_kvs),
             max_bytes,
         }
     }
@@ -74,14 +66,13 @@ impl Recent {
         }
         self.newest = commit.revision;
         if first <= commit.revision {
-            let counter = self.remembered.clone();
-            let chunk = Chunk::counted_with(counter, first, commit.revision, commit.records.clone());
+            let chunk = Chunk::new(first, commit.revision, commit.records.clone());
             self.bytes += chunk.bytes();
             self.commits.push_back(Arc::new(chunk));
         }
         // Keep at least one: a commit that exceeds the limit is needed until it was delivered piece by piece.
         let least = usize::from(self.max_bytes > 0);
-        while self.bytes() > self.max_bytes
+        while self.bytes > self.max_bytes
             && self.commits.len() > least
             && let Some(evicted) = self.commits.pop_front()
         {
@@ -93,6 +84,7 @@ impl Recent {
 
     fn forget_up_to(&mut self, revision: Revision) {
         self.commits.clear();
+        self.prev_kvs = Arc::new(PrevKvCache::new(self.prev_kvs.max_bytes));
         self.bytes = 0;
         self.oldest = revision.next();
         self.newest = revision;
@@ -105,7 +97,7 @@ impl Recent {
 
     /// Returns the approximate memory in bytes.
     pub(crate) fn bytes(&self) -> usize {
-        self.bytes + self.remembered.load(Ordering::Relaxed)
+        self.bytes + self.prev_kvs.bytes()
     }
 
     /// Returns whether all changes from `from` on are in memory, and there are any.
@@ -138,14 +130,18 @@ impl Recent {
         self.commits.get(at).filter(|chunk| chunk.covers(revision, None) && chunk.bytes() >= large).cloned()
     }
 
-    /// Returns the state of the record's key at the end of the previous revision.
-    pub(crate) fn previous(&self, record: &Record) -> Previous {
+    /// Returns the state of the record's key at the end of the previous revision, if that is in memory.
+    pub(crate) fn prev_kv(&self, record: &Record) -> Option<PrevKv> {
         let mut of = record;
         loop {
-            let Some(id) = of.previous else { return Previous::Known(None) };
-            let Some(found) = self.find(id) else { return Previous::Unknown };
+            let Some(id) = of.previous else { return Some(PrevKv::Absent) };
+            let Some(found) = self.find(id) else { return self.prev_kvs.get(record.id).map(PrevKv::Pair) };
             if id.revision < record.id.revision {
-                return Previous::Known((!found.is_delete()).then(|| found.clone()));
+                return Some(if found.is_delete() {
+                    PrevKv::Absent
+                } else {
+                    PrevKv::Pair(found.encoded_pair().clone())
+                });
             }
             // The key was changed earlier in the same revision: continue with what that change replaced.
             of = found;

@@ -14,9 +14,10 @@ use stentor_proto::Revision;
 use crate::collections::span::Span;
 use crate::counts::{Canceled, ChangesRead, Gauges, Sent, Totals};
 use crate::history::History;
-use crate::history::chunk::{Builder, Chunk};
+use crate::history::chunk::{Builder, Chunk, PrevKv};
 use crate::history::chunk_cache::ChunkCache;
-use crate::history::recent::{Continuity, Previous, Recent};
+use crate::history::prev_kv_cache::PrevKvCache;
+use crate::history::recent::{Continuity, Recent};
 use crate::hub::filter::{Filter, StreamId};
 use crate::hub::wake::{ScheduledWakes, WakeQueue};
 use crate::integrity::InternalError;
@@ -35,7 +36,8 @@ const MIN_CHUNK_BYTES: usize = 32 << 10;
 pub struct HubOptions {
     /// Bytes of recent commits kept in memory.
     pub recent_bytes: usize,
-    /// Bytes of history cached for watchers that are catching up. All streams share the cache.
+    /// Bytes of history cached for watchers that are catching up. All streams share the cache. Previous values
+    /// take up to a quarter of this in addition.
     pub cache_bytes: usize,
     /// Bytes read from history at a time; less while many streams are reading. A larger revision is kept whole
     /// only if it fits the cache. Also limits the memory, and thereby the time, of a search in the key index.
@@ -109,7 +111,7 @@ impl Hub {
 
     /// Creates a hub over any history. The writer must report each commit through [`Observer`].
     pub fn with_history(history: Arc<dyn History>, tip: Tip, options: HubOptions) -> Arc<Hub> {
-        let mut recent = Recent::new(options.recent_bytes);
+        let mut recent = Recent::new(options.recent_bytes, PrevKvCache::new(options.cache_bytes / 4));
         recent.begin_after(tip.revision);
         Arc::new(Hub {
             history,
@@ -325,8 +327,13 @@ impl Hub {
         ids.iter().map(|id| recent.find(*id).cloned()).collect()
     }
 
-    pub(crate) fn previous_in_memory(&self, record: &Record) -> Previous {
-        self.recent.read().previous(record)
+    pub(crate) fn prev_kv_in_memory(&self, record: &Record) -> Option<PrevKv> {
+        self.recent.read().prev_kv(record)
+    }
+
+    /// Returns the cache for previous pairs that are read from now on.
+    pub(crate) fn prev_kvs(&self) -> Arc<PrevKvCache> {
+        self.recent.read().prev_kvs.clone()
     }
 
     /// Notifies the streams that a commit may match. They can't see its revision yet.
@@ -478,9 +485,9 @@ mod tests {
     }
 
     #[test]
-    fn cached_previous_values_count_towards_the_memory_limit() {
+    fn cached_previous_values_have_a_memory_limit() {
         let store = store();
-        let options = HubOptions { recent_bytes: 1 << 20, ..HubOptions::default() };
+        let options = HubOptions { recent_bytes: 100_000, cache_bytes: 4 << 20, ..HubOptions::default() };
         let hub = Hub::new(&store, options.clone());
         let mut stream = WatchStream::open(&hub, StreamOptions::default());
         for n in 0..50 {
@@ -496,10 +503,9 @@ mod tests {
             store.delete_range(DeleteRangeRequest { key: format!("k{n}").into(), ..Default::default() }).unwrap();
             let event = stream.next_response().unwrap().events.remove(0);
             assert_eq!(event.prev_kv.unwrap().value.len(), 100_000);
-            assert!(hub.recent.read().bytes() <= options.recent_bytes + 200_000);
+            assert!(hub.recent.read().bytes() <= options.recent_bytes + options.cache_bytes / 4);
         }
-        let remembered = hub.recent.read().newest().get() - hub.oldest_in_memory().get();
-        assert!((5..15).contains(&remembered), "{remembered}");
+        assert_eq!(hub.prev_kvs().bytes() / 100_000, 10);
     }
 
     #[test]

@@ -9,12 +9,11 @@ use std::sync::Arc;
 use stentor_mvcc::{ChangeId, Record};
 use stentor_proto::Revision;
 
-use crate::catch_up::{self, Way};
+use crate::catch_up::{self, Phase, Way};
 use crate::collections::span::Span;
 use crate::history::chunk::{Chunk, Events, PrevKv};
 use crate::history::excerpt::{Excerpt, Remaining};
 use crate::history::outline::{Measurement, Outline};
-use crate::history::recent::Previous;
 use crate::hub::{Hub, Tip};
 use crate::outbox::{EncodedEvent, EventRange};
 use crate::read::{Read, Request, is_creation};
@@ -23,6 +22,8 @@ use crate::watcher::{Watcher, WatcherKey};
 pub(super) struct Chunks {
     hub: Arc<Hub>,
     is_reading: bool,
+    /// Number of watchers that take turns with chunks of their own, as far as known; at least 1.
+    readers: u32,
     /// The chunk that events are taken from.
     chunk: Option<Arc<Chunk>>,
     /// Events of the large response, if no chunk has them.
@@ -40,6 +41,7 @@ impl Chunks {
         Chunks {
             hub,
             is_reading: false,
+            readers: 1,
             chunk: None,
             excerpt: None,
             prev_kvs: HashMap::new(),
@@ -54,11 +56,13 @@ impl Chunks {
         &mut self,
         (key, watcher): (WatcherKey, &Watcher),
         tip: Revision,
+        phase: Phase,
         way: &mut Way,
         unsynced: usize,
     ) -> Result<Arc<Chunk>, Read> {
+        self.readers = unsynced as u32;
         let held = self.chunk.take().filter(|chunk| chunk.covers(watcher.from, Some(&watcher.span)));
-        match held.map_or_else(|| catch_up::from_memory(&self.hub, watcher, tip, way), Ok) {
+        match held.map_or_else(|| catch_up::from_memory(&self.hub, watcher, tip, phase, way), Ok) {
             Ok(chunk) => Ok(self.chunk.insert(chunk).clone()),
             Err(missed) => {
                 // Watchers take turns, and the sparse chunk of each one should stay in the cache until its next turn.
@@ -116,38 +120,32 @@ impl Chunks {
 
     /// Returns the previous key-value pairs of changes, up to the first one that has to be read from history. Beyond
     /// `piece` bytes of events the size of a pair is sufficient, since those events are encoded later.
-    pub(super) fn prev_kvs(&self, chunk: &Chunk, changes: Events<'_>, piece: usize) -> Vec<PrevKv> {
+    pub(super) fn prev_kvs(&self, changes: Events<'_>, piece: usize) -> Vec<PrevKv> {
         let mut bytes = 0;
         let known = changes.records().map_while(|record| {
-            let prev_kv = self.prev_kv(chunk, record)?;
+            let prev_kv = self.prev_kv(record)?;
             bytes += EncodedEvent::len_with(record, prev_kv.pair_len());
             (bytes > piece || !matches!(prev_kv, PrevKv::Size(_))).then_some(prev_kv)
         });
         known.collect()
     }
 
-    fn prev_kv(&self, chunk: &Chunk, record: &Record) -> Option<PrevKv> {
+    fn prev_kv(&self, record: &Record) -> Option<PrevKv> {
         if is_creation(record) {
             return Some(PrevKv::Absent);
         }
-        if let Some(known) = self.prev_kvs.get(&record.id).cloned().or_else(|| chunk.cached_prev_kv(record.id)) {
-            return Some(known);
-        }
-        let Previous::Known(previous) = self.hub.previous_in_memory(record) else { return None };
-        let prev_kv = previous.map_or(PrevKv::Absent, |record| PrevKv::Pair(record.encoded_pair().clone()));
-        chunk.cache_prev_kv(record.id, &prev_kv);
-        Some(prev_kv)
+        self.prev_kvs.get(&record.id).cloned().or_else(|| self.hub.prev_kv_in_memory(record))
     }
 
-    /// Returns how many bytes of previous pairs are worth reading ahead. They are wasted unless the chunk keeps them.
-    pub(super) fn read_ahead_bytes(&self, chunk: &Chunk) -> usize {
-        if chunk.keeps_prev_kvs() { self.hub.chunk_bytes() / 4 } else { 0 }
+    /// Returns how many bytes of previous pairs are worth reading ahead. They are wasted unless the cache keeps them.
+    pub(super) fn read_ahead_bytes(&self) -> usize {
+        self.hub.chunk_bytes_among(self.readers as usize) / 4
     }
 
     /// Creates a read. The stream waits for it until [`Chunks::end_read`].
     pub(super) fn read(&mut self, request: Request) -> Read {
         self.is_reading = true;
-        Read { hub: self.hub.clone(), chunk_bytes: self.hub.chunk_bytes(), request }
+        Read { hub: self.hub.clone(), prev_kvs: self.hub.prev_kvs(), chunk_bytes: self.hub.chunk_bytes(), request }
     }
 
     pub(super) fn is_reading(&self) -> bool {
@@ -176,7 +174,6 @@ impl Chunks {
 
     /// Holds previous pairs that were read for changes of `chunk`.
     pub(super) fn hold_prev_kvs(&mut self, chunk: Arc<Chunk>, found: Vec<(ChangeId, PrevKv)>) {
-        found.iter().for_each(|(change, prev_kv)| chunk.cache_prev_kv(*change, prev_kv));
         self.prev_kvs = found.into_iter().collect();
         if self.excerpt.is_none() {
             self.chunk = Some(chunk);
@@ -196,6 +193,7 @@ impl Chunks {
 
     /// Releases everything that was read.
     pub(super) fn release(&mut self) {
+        self.readers = 1;
         self.chunk = None;
         self.excerpt = None;
         self.prev_kvs = HashMap::new();

@@ -609,7 +609,8 @@ impl Core {
         };
         let from = watcher.from;
         let unsynced = self.unsynced.len();
-        let chunk = self.chunks.for_unsynced((key, watcher), tip.revision, self.unsynced.way(key)?, unsynced);
+        let phase = self.unsynced.phase(key, from);
+        let chunk = self.chunks.for_unsynced((key, watcher), tip.revision, phase, self.unsynced.way(key)?, unsynced);
         let chunk = chunk.inspect_err(|_| self.unsynced.retry_turn(key))?;
         let to = chunk.to.min(tip.revision);
         if let Some(unix_ms) = chunk.first_unix_ms(from, to) {

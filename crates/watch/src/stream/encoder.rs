@@ -117,12 +117,12 @@ impl Encoder {
         chunk.select(&watcher.span, (from, to), response_bytes, |record| options.pass(record), selection);
         let mut known = None;
         if options.prev_kv() {
-            let mut prev_kvs = chunks.prev_kvs(chunk, Events::new(chunk, &selection.positions, None)?, PIECE_BYTES);
+            let mut prev_kvs = chunks.prev_kvs(Events::new(chunk, &selection.positions, None)?, PIECE_BYTES);
             if prev_kvs.len() < selection.positions.len()
                 && !truncate_to_known(chunk, selection, &mut prev_kvs, response_bytes)?
             {
                 // Reads ahead for the next responses: a disk serves many pairs at once almost as fast as one.
-                let enough = chunks.read_ahead_bytes(chunk).max(response_bytes);
+                let enough = chunks.read_ahead_bytes().max(response_bytes);
                 chunk.select(&watcher.span, (from, to), enough, |record| options.pass(record), selection);
                 let (watcher, chunk, positions) = (Some(key), chunk.clone(), selection.positions.clone());
                 return Err(Stop::Read(chunks.read(Request::PrevKvs { watcher, chunk, positions, enough })));
@@ -190,6 +190,10 @@ fn truncate_to_known(
 /// Encodes events up to the size of a response, in whole revisions and at least one. They are complete up to `to`.
 fn pack(events: Events<'_>, to: Revision, response_bytes: usize, out: &mut Vec<u8>) -> Result<Selected, InternalError> {
     out.clear();
+    // Growing step by step would copy everything once more.
+    let lengths =
+        events.iter().map(|(record, prev_kv)| EncodedEvent::len_with(record, prev_kv.and_then(PrevKv::pair_len)));
+    out.reserve(lengths.sum::<usize>().min(PIECE_BYTES));
     let mut packed: Option<EventRange> = None;
     // The events before the current revision.
     let mut whole: Option<EventRange> = None;

@@ -80,7 +80,7 @@ impl LargeResponse {
         let mut positions = self.positions(&chunk, enough);
         let mut known = None;
         if self.options.prev_kv() {
-            let prev_kvs = chunks.prev_kvs(&chunk, Events::new(&chunk, &positions, None)?, usize::MAX);
+            let prev_kvs = chunks.prev_kvs(Events::new(&chunk, &positions, None)?, usize::MAX);
             let bytes: usize = prev_kvs.iter().filter_map(PrevKv::pair_len).sum();
             if prev_kvs.len() < positions.len() && bytes < enough {
                 return Err(Stop::Read(chunks.read(Request::PrevKvs { watcher: None, chunk, positions, enough })));

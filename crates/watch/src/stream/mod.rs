@@ -282,6 +282,12 @@ impl WatchStream {
         self.shared.core.lock().output.error()
     }
 
+    /// Returns about the lowest revision that the *live* watchers still need: those that have replayed everything from
+    /// before their creation. Visits each unsynced watcher.
+    pub fn live_cursor(&self) -> Revision {
+        self.shared.core.lock().live_cursor(&self.shared)
+    }
+
     /// Returns the events and bytes sent on this stream.
     pub fn sent(&self) -> Sent {
         self.shared.core.lock().usage.sent

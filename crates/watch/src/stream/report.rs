@@ -11,6 +11,7 @@ use stentor_proto::{KeyRange, Revision};
 use super::Shared;
 use super::core::Core;
 use super::watchers::Watchers;
+use crate::catch_up::Phase;
 use crate::counts::Gauges;
 use crate::hub::Hub;
 use crate::hub::inbox::Inbox;
@@ -217,6 +218,18 @@ impl Core {
             let state = if remote.is_copied { WatcherState::Unsynced } else { WatcherState::Synced };
             visit(report(&remote.watcher, state, remote.watcher.from, None));
         }
+    }
+
+    pub(super) fn live_cursor(&self, shared: &Shared) -> Revision {
+        let tip = self.hub.revision();
+        // Victims take turns, so the next one has received the least.
+        let victim = self.synced.peek_victim().and_then(|key| self.watchers.get(key)).map(|next| self.cursor(next));
+        let unmatched = shared.inbox.first(tip).filter(|_| self.watchers.len() > self.unsynced.len());
+        let unsynced = self.unsynced.keys().filter_map(|key| {
+            let from = self.watchers.get(key)?.from;
+            (self.unsynced.phase(key, from) == Phase::Live).then_some(from)
+        });
+        unsynced.chain(victim).chain(unmatched).min().unwrap_or(tip.next())
     }
 
     /// Returns the matched revision as it would be if the stream ran now. A stream without matching changes sleeps and

@@ -76,6 +76,10 @@ impl Synced {
         self.batch.as_ref().filter(|batch| batch.count > 0).map(|batch| batch.since_unix_ms)
     }
 
+    pub(super) fn peek_victim(&self) -> Option<WatcherKey> {
+        self.batch.as_ref()?.victims.front().copied()
+    }
+
     /// Takes the next victim from the queue, with the revisions of the batch. Ends the batch if there is none.
     ///
     /// # Errors

@@ -13,7 +13,7 @@ use std::collections::hash_map::{Entry, HashMap};
 use stentor_proto::Revision;
 
 use super::watchers::Watchers;
-use crate::catch_up::Way;
+use crate::catch_up::{Phase, Way};
 use crate::history::chunk::Chunk;
 use crate::integrity::InternalError;
 use crate::watcher::{Watcher, WatcherKey};
@@ -86,6 +86,11 @@ impl Unsynced {
     /// Returns the earliest commit time of a change that an unsynced watcher has not read yet.
     pub(super) fn oldest_since_unix_ms(&self) -> Option<u64> {
         self.lags.values().filter_map(|lag| lag.since_unix_ms).min()
+    }
+
+    /// Returns the phase of a watcher whose cursor is `from`.
+    pub(super) fn phase(&self, key: WatcherKey, from: Revision) -> Phase {
+        if self.lags.get(&key).is_some_and(|lag| from <= lag.created_at) { Phase::Replay } else { Phase::Live }
     }
 
     fn lag(&mut self, key: WatcherKey) -> Result<&mut Lag, InternalError> {

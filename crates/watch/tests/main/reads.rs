@@ -259,3 +259,42 @@ fn watchers_are_cancelled_if_a_revision_exceeds_the_largest_message() {
     assert!(canceled.canceled && canceled.cancel_reason.contains("fragment"), "{canceled:?}");
     assert_eq!(other.events.len(), 1_100);
 }
+
+#[test]
+fn late_streams_share_their_previous_pairs() {
+    const KEYS: usize = 100;
+    let store = open(&Disk::new());
+    for n in 0..2 * KEYS {
+        store.put(PutRequest { key: format!("k{}", n % KEYS).into(), ..PutRequest::default() }).unwrap();
+    }
+    let tip = Tip { revision: store.view().revision(), compacted: None };
+    let history = Arc::new(Counted::new(store, &Arc::default()));
+    let hub = Hub::with_history(history.clone(), tip, HubOptions::default());
+    // Each stream starts before the previous one, so that it needs a chunk of its own.
+    for missed in [KEYS - 2, KEYS - 1, KEYS] {
+        let mut stream = WatchStream::open(&hub, StreamOptions::default());
+        let start_revision = tip.revision.next().get() - missed as i64;
+        stream.create(WatchCreateRequest { prev_kv: true, start_revision, ..range("k", "l") });
+        assert_eq!(stream.live_cursor(), tip.revision.next(), "a replay is no backlog");
+        assert_eq!(take_all(&mut stream, 1 << 20), missed);
+    }
+    assert_eq!(history.pairs.lock().unwrap().iter().sum::<usize>(), KEYS);
+}
+
+#[test]
+fn the_live_cursor_follows_a_watcher_that_has_fallen_behind() {
+    for recent_bytes in [0, 1 << 20] {
+        let store = open(&Disk::new());
+        let hub = Hub::new(&store, HubOptions { recent_bytes, ..HubOptions::default() });
+        let mut stream = WatchStream::open(&hub, StreamOptions { response_bytes: 1, ..StreamOptions::default() });
+        stream.create(key("k"));
+        assert!(stream.next_response().unwrap().created);
+        for _ in 0..5 {
+            store.put(PutRequest { key: "k".into(), ..PutRequest::default() }).unwrap();
+        }
+        for next in 2..=7 {
+            assert_eq!(stream.live_cursor().get(), next);
+            stream.next_response();
+        }
+    }
+}

@@ -16,6 +16,7 @@ use stentor_watch::{Next, Read, ReadDone, StreamError, WatchStream};
 use tokio::time::{Instant, Sleep, sleep};
 use tonic::Status;
 
+use super::lag::Lag;
 use super::packer::Packer;
 use super::requests::Requests;
 use super::shared::Shared;
@@ -41,6 +42,8 @@ pub(super) struct Call {
     tick: Option<Pin<Box<Sleep>>>,
     /// True if the last check found no pending work.
     is_idle: bool,
+    /// Set from the first frame that leaves work, until there is none.
+    lag: Option<Box<Lag>>,
     /// Set when the server is stopping: pending events may be sent until then.
     drain_until: Option<Instant>,
 }
@@ -56,12 +59,27 @@ impl Call {
             has_put_off: false,
             tick: None,
             is_idle: false,
+            lag: None,
             drain_until: None,
         }
     }
 
     /// Returns the next frame, or the status with which the call ends.
     fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Result<Bytes, Status>> {
+        if let Some(lag) = &mut self.lag {
+            lag.polled();
+        }
+        let frame = self.poll_stream(cx);
+        if self.is_idle {
+            self.lag = None;
+        } else if frame.is_ready() {
+            let lag = self.lag.get_or_insert_with(|| Box::new(Lag::begin(self.stream.live_cursor())));
+            lag.sending(&self.stream, &self.shared);
+        }
+        frame
+    }
+
+    fn poll_stream(&mut self, cx: &mut Context<'_>) -> Poll<Result<Bytes, Status>> {
         let mut quick_reads = 0;
         loop {
             // A postponed read has priority over further requests, since their responses could postpone it forever.

@@ -7,6 +7,7 @@
 mod authority;
 mod call;
 mod label;
+mod lag;
 mod packer;
 mod requests;
 mod shared;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use stentor_invariants::bug;
-use stentor_mvcc::{CompactionStep, ProgressLog};
+use stentor_mvcc::{CompactionStep, Lead, ProgressLog};
 use stentor_proto::etcdserverpb::CompactionRequest;
 use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
 use stentor_proto::storagepb::log_entry::Op;
@@ -14,6 +14,7 @@ use stentor_proto::storagepb::promotion_record::Phase;
 use stentor_proto::{EtcdError, Revision};
 use stentor_state::{Answer, Caller};
 use tokio::sync::watch;
+use tokio::task::yield_now;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info};
@@ -21,6 +22,7 @@ use tracing::{error, info};
 use super::leadership::Leadership;
 use super::local::Local;
 use super::writes::Writes;
+use crate::backpressure::{Backlog, TICK};
 use crate::effects::{Effect, Signal};
 use crate::lessor::Lessor;
 use crate::proposals::{Halt, ProposeError};
@@ -31,6 +33,9 @@ const WAIT_FOR_READERS: Duration = Duration::from_millis(2);
 
 /// Delay of space reclamation after an error: a full disk won't free space by itself within moments.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// Share of the speed of reclaiming at which writes are admitted, once the next compaction has to wait.
+const WRITES_PER_RECLAIMED: f64 = 0.8;
 
 /// Interval of revision-based compaction.
 const REVISION_PERIOD: Duration = Duration::from_secs(5 * 60);
@@ -150,12 +155,23 @@ impl Compactor {
         // Reports compactions that were completed before a restart.
         self.compaction_finished(self.local.store.compaction_finished());
         let mut progress = None;
-        loop {
+        let mut speed = Speed::default();
+        while !stop.is_cancelled() {
+            let begun = Instant::now();
             let pause = match self.local.store.compact_step(self.local.settings.compaction_batch_limit) {
-                Ok(CompactionStep::Worked { scanned, deleted }) => {
+                Ok(CompactionStep::Worked { scanned, deleted, lead }) => {
                     let begin = || ProgressLog::new("freeing the space of compacted history", "changes", 0);
                     progress.get_or_insert_with(begin).add(scanned as u64);
                     self.local.metrics.mvcc.db_compaction_keys.inc_by(deleted as u64);
+                    if let Lead::Overtaken { revisions } = lead
+                        && let Some(rate) = speed.add(revisions, begun.elapsed())
+                    {
+                        self.local.backpressure.report(Backlog::Compaction, rate * WRITES_PER_RECLAIMED);
+                    }
+                    if lead != Lead::Ahead {
+                        yield_now().await;
+                        continue;
+                    }
                     // Only deleting delays writes, so the pause is proportional to what was deleted.
                     let share = deleted.min(scanned) as f64 / scanned.max(1) as f64;
                     self.local.settings.compaction_sleep_interval.mul_f64(share)
@@ -231,6 +247,23 @@ impl Compactor {
                 Err(error) => info!(revision = revision.get(), %error, "automatic compaction was refused"),
             }
         }
+    }
+}
+
+/// Measures the speed of reclaiming. Only the steps count, so waiting for a backup never slows a write.
+#[derive(Default)]
+struct Speed {
+    revisions: u64,
+    time: Duration,
+}
+
+impl Speed {
+    /// Adds a step. Returns the revisions per second whenever a [`TICK`] is complete.
+    fn add(&mut self, revisions: u64, time: Duration) -> Option<f64> {
+        self.revisions += revisions;
+        self.time += time;
+        let Speed { revisions, time } = (self.time >= TICK).then(|| std::mem::take(self))?;
+        Some(revisions as f64 / time.as_secs_f64())
     }
 }
 

@@ -12,6 +12,7 @@ use stentor_state::auth::UserIdentity;
 use stentor_state::{Caller, Store, View};
 use tokio::sync::watch;
 
+use crate::backpressure::Backpressure;
 use crate::clock::Clock;
 use crate::environment::Environment;
 use crate::integrity::Integrity;
@@ -44,6 +45,8 @@ pub struct Local {
     pub metrics: Metrics,
     /// Reports damage to this member's data.
     pub integrity: Arc<Integrity>,
+    /// Slows writes down while this member or another one falls behind.
+    pub backpressure: Backpressure,
     pub(crate) clock: Arc<Clock>,
     pub(crate) raft_status: watch::Receiver<RaftStatus>,
     /// Set if the member is a relay.

@@ -9,7 +9,7 @@ use stentor_proto::peerpb::peer_client::PeerClient;
 use stentor_proto::peerpb::peer_reply::Response;
 use stentor_proto::peerpb::{
     AskRequest, ChecksumRequest, Clocks, HashKvRequest, LeaseTimeLeftRequest, MembersRequest, MembersResponse,
-    ProgressRequest, ReachesSourceRequest, RenewLeasesRequest, SuspectRequest,
+    ProgressRequest, ReachesSourceRequest, RenewLeasesRequest, SlowDownRequest, SuspectRequest,
 };
 use stentor_raft::Follower;
 use tokio::sync::{mpsc, oneshot};
@@ -73,6 +73,9 @@ impl Backend for Peers {
                 }
                 Request::ReachesSource(_) => {
                     Response::ReachesSource(client.reaches_source(ReachesSourceRequest { sender }).await?.into_inner())
+                }
+                Request::SlowDown(request) => {
+                    Response::SlowDown(client.slow_down(SlowDownRequest { sender, ..request }).await?.into_inner())
                 }
                 Request::Ask(request) => {
                     Response::Ask(client.ask(AskRequest { sender, ..request }).await?.into_inner())

@@ -15,6 +15,7 @@ use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 use tokio::task::unconstrained;
 
+use crate::client::{BLOCKED_ROUNDS, WorkAccount};
 use crate::connection::busy::BusyHandle;
 
 /// Maximum number of turns before the task yields to others. A call takes two or three turns, and each turn may
@@ -90,12 +91,16 @@ impl Requests {
                 self.running.extend(begun);
                 self.of_requests.wake_by_ref();
             }
+            WorkAccount::count_rounds(1);
             if self.wakes.end() {
+                WorkAccount::count_rounds(BLOCKED_ROUNDS);
                 return Poll::Pending;
             }
         }
         // Yields to other threads: a busy connection would delay them by milliseconds (docs/design/decisions/0011).
-        std::thread::yield_now();
+        if !WorkAccount::take_hurry() {
+            std::thread::yield_now();
+        }
         drop(permit);
         self.busy.enqueue(cx);
         Poll::Pending
