@@ -9,14 +9,16 @@ use anyhow::Result;
 use crate::args::Args;
 use crate::{cargo, machine, native, peers, postgresql};
 
-pub(crate) const SIMULATE: &str = "[--seeds N] [--from SEED] [--relays | --journal [--hide HAZARD]] [--trace]
+pub(crate) const SIMULATE: &str =
+    "[--seeds N] [--from SEED] [--rollbacks | --relays | --journal [--hide HAZARD]] [--trace]
 
-  --seeds    Number of runs
-  --from     Seed of the first run; a new one by default
-  --relays   Put two levels of relays between the cluster and its clients
-  --journal  Run the members on a journal in a simulated database, instead of Raft
-  --hide     Let that database hide cancelled-waits, unreplicated-rows or deposed-primary: runs should then fail
-  --trace    Print the events of each run";
+  --seeds      Number of runs
+  --from       Seed of the first run; a new one by default
+  --rollbacks  Put back older copies of directories in every run
+  --relays     Put two levels of relays between the cluster and its clients
+  --journal    Run the members on a journal in a simulated database, instead of Raft
+  --hide       Let that database hide cancelled-waits, unreplicated-rows or deposed-primary: runs should then fail
+  --trace      Print the events of each run";
 
 pub(crate) const INTEROP: &str = "[--server PATH] [--peer PATH] [--requests N] [--seeds N] [--first-seed N] [--auth]
                            [--postgres] [--keep-going] [--trace] [--document]

@@ -7,8 +7,8 @@
 use stentor_proto::Revision;
 use stentor_proto::storagepb::Progress;
 
-use crate::Record;
 use crate::engine::Op;
+use crate::{Error, Record, View};
 
 /// The sums over all changes since the store was created.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -46,6 +46,23 @@ impl Sums {
     pub(crate) fn checksum(self, revision: Revision, compacted: Option<Revision>) -> u64 {
         let parts = [self.history, self.extension, revision.get() as u64, compacted.map_or(-1, Revision::get) as u64];
         parts.into_iter().fold(0, |checksum, part| mix(checksum ^ part))
+    }
+}
+
+impl View {
+    /// Returns the sum over all changes of keys up to a revision, which tells histories with the same revisions apart.
+    /// Reads the later changes, so `revision` must not precede [`View::complete_from`].
+    ///
+    /// # Errors
+    /// Returns an error if the storage engine fails.
+    pub fn history_sum(&self, revision: Revision) -> Result<u64, Error> {
+        let mut later = Sums::default();
+        if revision < self.revision() {
+            for record in self.records_between(revision.next().into(), self.revision().next().into())? {
+                later.add_change(&record?);
+            }
+        }
+        Ok(self.state().sums.history.wrapping_sub(later.history))
     }
 }
 

@@ -52,6 +52,8 @@ mod extension;
 pub mod failpoints;
 mod meta;
 mod progress_log;
+#[cfg(feature = "rocksdb")]
+mod salvage;
 mod scrub;
 pub mod work;
 
@@ -69,6 +71,8 @@ pub use read::pairs::EncodedPairs;
 pub use read::range::RangeResult;
 pub use read::segments::Segments;
 pub use read::view::View;
+#[cfg(feature = "rocksdb")]
+pub use salvage::{Losses, salvage};
 pub use scrub::{Scrub, verify};
 pub use stentor_proto::LogPosition;
 pub use store::compaction::{CompactionStep, Lead};

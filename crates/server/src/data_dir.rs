@@ -28,7 +28,7 @@ use stentor_mvcc::Options as StoreOptions;
 use stentor_mvcc::engine::Engine;
 use stentor_mvcc::engine::rocksdb::{Options, RocksDbEngine};
 use stentor_mvcc::snapshot::Uncached;
-use stentor_node::{Joined, Node, Storage, begin_restored};
+use stentor_node::{Damage, Joined, Node, Storage, begin_restored};
 use stentor_proto::snapshot::{BLOCK, HASH, read_restore};
 use stentor_proto::storagepb::Identity;
 use stentor_raft::log::SystemDisk;
@@ -120,12 +120,21 @@ impl DataDir {
             (Some(_), None) if !is_joining => return Err(Fault::RepairInterrupted.into()),
             _ => {}
         }
-        Ok(Storage {
-            engine,
-            log: Arc::new(self.log.clone()),
-            received: Arc::new(received),
-            archive: Arc::new(history::HistoryDir::of(&self.path)),
-        })
+        if let Some(damage) = self.read()?.store_damage {
+            warn!(damage, "an earlier run has found damage: reading the whole store to see whether it is still there");
+            stentor_mvcc::verify(&*engine)?;
+        }
+        Ok(self.storage(engine, received))
+    }
+
+    /// Uses `engine` in place of the stores in the directory. They are moved aside when a received one is adopted.
+    pub(crate) fn open_log(&self, engine: Arc<dyn Engine>) -> Result<Storage, DataDirError> {
+        Ok(self.storage(engine, stores::Stores::replacing(&self.path).map_err(|cause| self.failed(cause))?))
+    }
+
+    fn storage(&self, engine: Arc<dyn Engine>, received: stores::Stores) -> Storage {
+        let archive = Arc::new(history::HistoryDir::of(&self.path));
+        Storage { engine, log: Arc::new(self.log.clone()), received: Arc::new(received), archive }
     }
 
     /// Adds the ids of a member that has just started to the file `member`, unless it has them.
@@ -137,14 +146,24 @@ impl DataDir {
         }
     }
 
-    /// Updates the file `member`.
+    /// Updates the file `member`, for a member whose store is intact.
     pub(crate) fn record(&self, mut member: Ownership) -> Result<(), DataDirError> {
         let old = self.read()?;
         member.lineage = member.lineage.or_else(|| old.member.as_ref()?.lineage);
         let elsewhere = std::path::absolute(&self.log_path).ok().filter(|_| self.log_path != self.path.join(LOG));
         let wal_dir = elsewhere.map(|path| path.display().to_string());
-        let new = MemberFile { member: Some(member), wal_dir, ..old.clone() };
+        let new = MemberFile { member: Some(member), wal_dir, store_damage: None, ..old.clone() };
         if new == old { Ok(()) } else { self.write(&new) }
+    }
+
+    /// Notes what a running member has found, so that the next start doesn't overlook it.
+    pub(crate) fn note_finding(&self, damage: &Damage) -> Result<(), DataDirError> {
+        match damage {
+            Damage::Store(_) => self.write(&MemberFile { store_damage: Some(damage.to_string()), ..self.read()? }),
+            // Every start reads the log and compares it with the others. This copy may be the best one by then.
+            Damage::Log(_) | Damage::Conflict { .. } => Ok(()),
+            _ => self.note_damage(damage),
+        }
     }
 
     /// Notes damage in the file `member`, so that no later start uses this data.
@@ -163,6 +182,8 @@ impl DataDir {
         let stored = stores::open(&self.path, true).ok().and_then(|(engine, _)| Ownership::stored(&*engine).ok()?);
         Ok(match (file.member, stored) {
             (Some(named), Some(stored)) if (named.cluster_id, named.id) != (stored.cluster_id, stored.id) => None,
+            // A floor reaches the store first.
+            (Some(named), Some(stored)) => Some(Ownership { floor: named.floor.max(stored.floor), ..named }),
             (named, stored) => named.or(stored),
         })
     }

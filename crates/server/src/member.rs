@@ -7,7 +7,7 @@ use stentor_state::{AlarmKind, View};
 
 use axum::Router;
 use axum::body::Body;
-use axum::response::Redirect;
+use axum::response::{IntoResponse, Redirect};
 use axum::routing::{any, get};
 use futures::FutureExt;
 use stentor_dataplane::{WatchService, interceptor, wake_streams};
@@ -59,6 +59,21 @@ async fn refuse_etcd(request: ::http::Request<Body>) -> (::http::StatusCode, &'s
     let from = request.extensions().get::<ClientId>().copied().unwrap_or_default().peer();
     tracing::warn!(%from, "{MIXED}");
     (::http::StatusCode::NOT_IMPLEMENTED, MIXED)
+}
+
+/// Lists the members for Patroni, which finds their client URLs this way. Unlike etcd's answer, this one has no header
+/// with the id of the cluster, so that etcd can't join.
+fn list_members(view: &View) -> impl IntoResponse + use<> {
+    let members = view.members().iter().map(|member| {
+        serde_json::json!({
+            "id": member.id,
+            "name": member.name,
+            "peerURLs": member.peer_urls,
+            "clientURLs": member.client_urls,
+            "isLearner": member.is_learner,
+        })
+    });
+    ([(::http::header::CONTENT_TYPE, "application/json")], members.collect::<serde_json::Value>().to_string())
 }
 
 /// Reason why a member could not start.
@@ -233,7 +248,9 @@ impl Member {
 
     /// Returns the services for other members.
     pub fn peer_app(&self) -> App {
-        let etcd = Router::new().route("/raft/probing", any(refuse_etcd)).route("/members", any(refuse_etcd));
+        let local = self.node.local.clone();
+        let members = get(move || std::future::ready(list_members(&local.view())));
+        let etcd = Router::new().route("/raft/probing", any(refuse_etcd)).route("/members", members);
         App::new(self.peers.clone(), etcd)
     }
 

@@ -29,7 +29,6 @@ pub(crate) enum Optimize {
 /// them: remove it from this list.
 const UNUSED: &[&str] = &[
     "db/experimental",
-    "db/repair",
     "db/db_impl/db_impl_debug",
     "table/adaptive/",
     "table/sst_file_dumper",

@@ -1,13 +1,23 @@
 //! Tracks whether this member's data can be trusted. See docs/design/integrity.md.
+//!
+//! - `judge.rs`: turns all evidence into a verdict.
+//! - `poll.rs`: counts the members that agree on a checksum or a hash.
 
+mod judge;
+mod poll;
+
+use std::mem::discriminant;
 use std::sync::Arc;
 
 use prometheus_client::metrics::gauge::Gauge;
 use stentor_mvcc::LogPosition;
 use tokio::sync::watch;
 use tonic::Code;
-use tracing::error;
+use tracing::{error, info};
 
+pub(crate) use self::judge::{Account, Evidence, Judge, Promises, Testimony};
+use self::judge::{Loss, Verdict};
+pub(crate) use self::poll::{Poll, Tally, ids};
 use crate::metrics::CorruptionMetrics;
 use crate::proposals::Halt;
 
@@ -61,16 +71,6 @@ pub enum Damage {
     /// There is no data, but the other members know that this one has run before.
     #[error("this member has been part of its cluster before, but has no data")]
     Empty,
-    /// This member lacks entries that another member saw it acknowledge.
-    #[error("member {witness:x} knows that this member once had log entry {held}, but its log ends with entry {last}")]
-    Forgotten {
-        /// Id of the other member.
-        witness: u64,
-        /// Index of an entry that this member had.
-        held: u64,
-        /// Index of the last entry of the log.
-        last: u64,
-    },
     /// A majority of the voters agrees on other data.
     #[error("the data of this member differs from that of the majority ({majority}) in the {what}")]
     Diverged {
@@ -79,23 +79,24 @@ pub enum Damage {
         /// Ids of the members of that majority.
         majority: String,
     },
-    /// The leader lacks an entry that is committed here.
-    #[error("log entry {index} is committed here, but the leader {leader:x} has a different one")]
+    /// A majority follows a leader whose log contradicts that of this member.
+    #[error(
+        "the majority around leader {leader:x} has continued without writes that this member has, since one of them went \
+         back to an older copy of its data"
+    )]
     Conflict {
         /// Id of the leader.
         leader: u64,
-        /// Index of the entry.
-        index: u64,
     },
 }
 
-/// Takes a member out of service once its data is known to be damaged.
+/// Collects the evidence about a member's data, and takes the member out of service if that is necessary.
 #[derive(Debug)]
 pub struct Integrity {
-    damage: watch::Sender<Option<Damage>>,
+    /// Its receivers are woken when the verdict changes.
+    judge: watch::Sender<Judge>,
     is_damaged: Gauge,
-    disputed: watch::Sender<bool>,
-    /// A copy of `disputed` that calls can read without a lock.
+    /// Calls read this without a lock.
     is_disputed: Gauge,
 }
 
@@ -107,11 +108,35 @@ impl Integrity {
     pub const DISPUTE: (Code, &str) =
         (Code::Unavailable, "stentor: the members have different data, and no majority shows which is right");
 
-    pub(crate) fn new(metrics: &CorruptionMetrics) -> Integrity {
-        let (is_damaged, is_disputed) = (metrics.damaged.clone(), metrics.disputed.clone());
-        is_damaged.set(0);
-        is_disputed.set(0);
-        Integrity { damage: watch::Sender::new(None), is_damaged, disputed: watch::Sender::new(false), is_disputed }
+    pub(crate) fn new(judge: Judge, metrics: &CorruptionMetrics) -> Integrity {
+        metrics.damaged.set(0);
+        metrics.disputed.set(0);
+        Integrity {
+            judge: watch::Sender::new(judge),
+            is_damaged: metrics.damaged.clone(),
+            is_disputed: metrics.disputed.clone(),
+        }
+    }
+
+    /// Returns the judge. Evidence waits while it is borrowed, so don't use the store or the log meanwhile.
+    pub(crate) fn judge(&self) -> watch::Ref<'_, Judge> {
+        self.judge.borrow()
+    }
+
+    /// Passes evidence to the judge, and announces a new verdict.
+    pub(crate) fn weigh(&self, evidence: Evidence) {
+        self.judge.send_if_modified(|judge| {
+            let before = discriminant(&judge.verdict());
+            judge.weigh(evidence);
+            let verdict = judge.verdict();
+            self.is_damaged.set(matches!(verdict, Verdict::Damaged(_) | Verdict::Outdated(_)).into());
+            self.is_disputed.set(judge.is_disputed().into());
+            let is_new = discriminant(&verdict) != before;
+            if is_new {
+                log(verdict);
+            }
+            is_new
+        });
     }
 
     /// Returns whether another voter has different data, while no majority shows which is right. The member then serves
@@ -120,19 +145,11 @@ impl Integrity {
         self.is_disputed.get() != 0
     }
 
-    /// Begins or ends a dispute. Returns whether that is a change.
-    pub(crate) fn set_disputed(&self, is_disputed: bool) -> bool {
-        self.disputed.send_if_modified(|disputed| {
-            self.is_disputed.set(is_disputed.into());
-            std::mem::replace(disputed, is_disputed) != is_disputed
-        })
-    }
-
     /// Waits until the data is disputed. Cancel safe.
     pub fn disputed(&self) -> impl Future<Output = ()> + Send + use<> {
-        let mut disputed = self.disputed.subscribe();
+        let mut judge = self.judge.subscribe();
         async move {
-            if disputed.wait_for(|disputed| *disputed).await.is_err() {
+            if judge.wait_for(Judge::is_disputed).await.is_err() {
                 // The member has ended, which callers learn in other ways.
                 std::future::pending::<()>().await;
             }
@@ -144,15 +161,7 @@ impl Integrity {
     ///
     /// The first report is kept as the cause. This doesn't block, and may be called from any thread.
     pub fn report(&self, damage: Damage) {
-        self.damage.send_if_modified(|known| {
-            let is_first = known.is_none();
-            if is_first {
-                error!(error = %damage, "the data of this member is damaged: it stops serving");
-                self.is_damaged.set(1);
-                *known = Some(damage);
-            }
-            is_first
-        });
+        self.weigh(Evidence::Damage(damage));
     }
 
     /// Reports a failure if damage has caused it.
@@ -172,19 +181,40 @@ impl Integrity {
 
     /// Returns the damage, if any was reported.
     pub fn damage(&self) -> Option<Damage> {
-        self.damage.borrow().clone()
+        self.judge().damage().cloned()
     }
 
     /// Waits until damage is reported. Cancel safe.
     pub fn damaged(&self) -> impl Future<Output = Damage> + Send + use<> {
-        let mut damage = self.damage.subscribe();
+        let mut judge = self.judge.subscribe();
         async move {
-            let reported = damage.wait_for(Option::is_some).await.ok().and_then(|damage| damage.clone());
+            let reported =
+                judge.wait_for(|judge| judge.damage().is_some()).await.ok().and_then(|judge| judge.damage().cloned());
             match reported {
                 Some(damage) => damage,
                 // The member has ended, which callers learn in other ways.
                 None => std::future::pending().await,
             }
         }
+    }
+}
+
+fn log(verdict: Verdict) {
+    match verdict {
+        Verdict::Sound => info!("the data of this member is no longer in question: it takes part again"),
+        Verdict::Disputed(members) => error!(
+            members = ids(&members),
+            "this member has different data than others, and no majority shows which is right: it serves no keys until \
+             one does. Start the members that are down. If all are running, see \"When a member's data differs\" in the \
+             operations guide"
+        ),
+        Verdict::Outdated(Loss { witness, index }) => error!(
+            witness = ids(&[witness]),
+            lost_entry = index,
+            help = "start the members that are down. If they are lost for good, see `The majority is lost` in \
+                    docs/guides/recovery.md",
+            "this member has an older copy of its data: it catches up once the others have a leader, or all voters run"
+        ),
+        Verdict::Damaged(damage) => error!(error = %damage, "the data of this member is damaged: it stops serving"),
     }
 }

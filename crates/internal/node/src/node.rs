@@ -18,6 +18,7 @@ mod writes;
 
 use std::sync::Arc;
 
+use futures::stream::{self, BoxStream, StreamExt as _};
 use stentor_proto::storagepb::Identity;
 use stentor_state::{Store, View};
 
@@ -79,6 +80,19 @@ impl Node {
     /// Returns the current state of this member, which may lag behind the cluster; see [`Reads::read`].
     pub fn view(&self) -> View {
         self.local.view()
+    }
+
+    /// Returns the peer URLs of the other members. Once the known ones were read, it asks those members for more, since
+    /// this one may have missed how a member was added.
+    pub fn peer_urls(&self) -> BoxStream<'static, String> {
+        let Some(peers) = self.peers.clone() else { return stream::empty().boxed() };
+        let known = stream::iter(peers.urls());
+        let asked = stream::once(async move {
+            // No member has this id, so all are asked.
+            peers.look_up(0).await;
+            stream::iter(peers.urls())
+        });
+        known.chain(asked.flatten()).boxed()
     }
 
     /// Returns the ids of this cluster and member.

@@ -7,22 +7,22 @@ mod entries;
 use std::fmt::Display;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::{Stream, TryStreamExt as _};
 use prometheus_client::metrics::counter::Counter;
 use stentor_metrics::GaugeGuard;
 use stentor_mvcc::engine::Engine;
+use stentor_proto::EtcdError;
 use stentor_proto::peerpb::peer_server::{Peer, PeerServer};
 use stentor_proto::peerpb::{
     AskRequest, AskResponse, ChecksumRequest, ChecksumResponse, HashKvRequest, HashKvResponse, LeaseTimeLeftRequest,
     LeaseTimeLeftResponse, Lineage, MembersRequest, MembersResponse, MessagesRequest, MessagesResponse,
     ProgressRequest, ProgressResponse, RaftMessage, ReachesSourceRequest, ReachesSourceResponse, RejoinRequest,
-    RejoinResponse, RenewLeasesRequest, RenewLeasesResponse, Sender, SlowDownRequest, SlowDownResponse,
-    SnapshotRequest, SnapshotResponse, SuspectRequest, SuspectResponse, WitnessRequest, WitnessResponse,
+    RejoinResponse, RenewLeasesRequest, RenewLeasesResponse, SendStoreRequest, SendStoreResponse, Sender,
+    SlowDownRequest, SlowDownResponse, SnapshotRequest, SnapshotResponse, SuspectRequest, SuspectResponse,
+    WitnessRequest, WitnessResponse,
 };
 use stentor_proto::storagepb::LineageRecord;
-use stentor_proto::{EtcdError, Revision};
 use stentor_raft::Message;
 use stentor_state::version;
 use tokio::sync::{Semaphore, mpsc, oneshot};
@@ -44,16 +44,12 @@ use crate::replication::{Backend as _, Mark, incoming};
 use crate::status::store_status;
 use crate::storage::Received;
 
-/// Time after an empty start in which the members of a forgotten cluster are expected to call. They retry within seconds.
-const NEW_TIME: Duration = Duration::from_secs(30);
-
 /// Returns the service for the other members, which answers for `node` until `stop`. Stores that they send are stored
 /// in `received`. It is empty if the node is on a journal.
 pub fn peer_service(node: Arc<Node>, received: Arc<dyn Received>, stop: CancellationToken) -> Routes {
     let Some(peers) = node.peers.clone() else { return Routes::default() };
     let limit = node.local.settings.max_message_bytes();
-    let new_until = (node.view().revision() == Revision::FIRST).then(|| Instant::now() + NEW_TIME);
-    let service = PeerService { node, peers, received, new_until, receiving: Arc::new(Semaphore::new(1)), stop };
+    let service = PeerService { node, peers, received, receiving: Arc::new(Semaphore::new(1)), stop };
     Routes::new(PeerServer::new(service).max_decoding_message_size(limit).max_encoding_message_size(limit))
 }
 
@@ -65,8 +61,6 @@ struct PeerService {
     received: Arc<dyn Received>,
     /// Allows one incoming store at a time.
     receiving: Arc<Semaphore>,
-    /// End of the [`NEW_TIME`], if the member has started without any key.
-    new_until: Option<Instant>,
     stop: CancellationToken,
 }
 
@@ -77,14 +71,9 @@ impl PeerService {
         self.check_integrity()?;
         let sender = sender.ok_or_else(|| Status::invalid_argument("stentor: the request doesn't name its sender"))?;
         let identity = self.node.identity();
-        let their_lineage = sender.lineage.map_or(0, |lineage| lineage.id);
         if sender.cluster_id != identity.cluster_id {
-            // Any misconfigured member may call, so this counts only while a lost directory would explain it.
-            if their_lineage != 0 && self.new_until.is_some_and(|until| Instant::now() < until) {
-                self.claim_if_sole_voter(sender);
-            }
             let other =
-                "it belongs to another cluster. If it should not, one of the two was restored without the other";
+                "it belongs to another cluster. If it should not, one of the two was restored or has lost its data";
             self.peers.reject(sender.member_id, "cluster", &other);
             return Err(EtcdError::ClusterIDMismatch.into());
         }
@@ -96,22 +85,11 @@ impl PeerService {
             return Err(Status::failed_precondition(REMOVED));
         }
         if !self.peers.is_member(sender.member_id).await {
-            // The sender has joined this very lineage, so this member has gone back to an older copy.
-            if their_lineage != 0 && their_lineage == self.node.view().lineage().id {
-                self.claim_if_sole_voter(sender);
-            }
             let unknown = "stentor: the sender is no member of this cluster";
             self.peers.reject(sender.member_id, "sender", &unknown);
             return Err(Status::permission_denied(unknown));
         }
         Ok(sender.member_id)
-    }
-
-    /// Takes a sole voter out of service. Other members find out by their own calls, which can't be forged.
-    fn claim_if_sole_voter(&self, sender: &Sender) {
-        if self.node.view().members().voters().eq([self.node.identity().member_id]) {
-            self.peers.claimed(sender.member_id);
-        }
     }
 
     fn check_lineage(&self, from: u64, theirs: Option<Lineage>) -> Result<(), Status> {
@@ -248,11 +226,6 @@ impl Peer for PeerService {
         let mut requests = request.into_inner();
         let sender = requests.message().await?.and_then(|first| first.sender);
         let from = self.check(sender.as_ref()).await?;
-        // Precedes all messages of the sender, so that no vote is based on a log that it knows to be incomplete.
-        let held = sender.map_or(0, |sender| sender.held_index);
-        if self.ask(|answer| Event::Held(held, answer)).await?.is_none() {
-            return Err(Status::unavailable("stentor: this member is checking whether it has lost data"));
-        }
         let (end, ended) = mpsc::channel(1);
         let service = self.clone();
         // Ends with the request stream or with the server.
@@ -279,21 +252,28 @@ impl Peer for PeerService {
         let first = requests.message().await?.unwrap_or_default();
         let from = self.check(first.sender.as_ref()).await?;
         let unfit = || Status::invalid_argument("stentor: the store was sent without its Raft message");
-        let wire = first.message.ok_or_else(unfit)?;
-        let message = Message::from_wire(wire).map_err(|e| Status::invalid_argument(e.to_string()))?;
-        let (place, members) = message.snapshot().filter(|_| self.is_for_us(&message, from)).ok_or_else(unfit)?;
-        self.validate(from, &message).await?;
+        let message = first.message.map(Message::from_wire).transpose();
+        let message = message.map_err(|e| Status::invalid_argument(e.to_string()))?;
+        match &message {
+            Some(message) if message.is_snapshot() && self.is_for_us(message, from) => {
+                self.validate(from, message).await?
+            }
+            None if self.node.view().applied().index == 0 => {}
+            _ => return Err(unfit()),
+        }
         let receiving = self.receiving.clone();
         let disk_permit = receiving
             .try_acquire_owned()
             .map_err(|_| Status::unavailable("stentor: this member is already receiving a store"))?;
         let _receiving = GaugeGuard::increment(&self.node.local.metrics.server.snapshot_apply_in_progress);
-        info!(from = format!("{from:x}"), index = place.index, "receiving the store of another member");
+        info!(from = format!("{from:x}"), "receiving the store of another member");
         let internal = |error: &dyn std::fmt::Display| Status::internal(error.to_string());
         // This is dropped after the engine, and before another store may be received.
         let mut incoming = Incoming { received: &*self.received, is_handed_on: false };
         let engine = self.received.begin().map_err(|error| internal(&error))?;
-        stentor_state::set_identity(&*engine, self.node.identity()).map_err(|error| internal(&error))?;
+        // The stored identity may have a newer floor.
+        let identity = self.node.store().identity().map_err(store_status)?.unwrap_or(*self.node.identity());
+        stentor_state::set_identity(&*engine, &identity).map_err(|error| internal(&error))?;
         let workers = self.node.local.environment.workers;
         let bytes = self.bytes_from(from).unwrap_or_default();
         let begun = Instant::now();
@@ -304,7 +284,8 @@ impl Peer for PeerService {
         let restored = incoming::receive(Box::pin(chunks), engine.clone(), workers, Default::default()).await?;
         self.check_received(from, &*engine)?;
         let stored = stentor_state::members(&*engine).map_err(|error| internal(&error))?;
-        if restored.applied != place || cluster::membership(&stored) != members {
+        let content = (restored.applied, cluster::membership(&stored));
+        if message.as_ref().and_then(Message::snapshot).is_some_and(|announced| announced != content) {
             return Err(unfit());
         }
         let received = Instant::now();
@@ -316,9 +297,27 @@ impl Peer for PeerService {
         let event = self.peers.events().reserve().await.map_err(|_| Status::from(EtcdError::Stopped))?;
         // The log may be reset to this store from now on, so the store must not be removed.
         incoming.is_handed_on = true;
-        event.send(Event::Received(message, ReceivedStore::new(engine, self.received.clone(), disk_permit, done)));
+        event.send(Event::Received(
+            message,
+            Box::new(content),
+            ReceivedStore::new(engine, self.received.clone(), disk_permit, done),
+        ));
         is_done.await.map_err(|_| Status::from(EtcdError::Stopped))?;
         Ok(Response::new(SnapshotResponse {}))
+    }
+
+    async fn send_store(&self, request: Request<SendStoreRequest>) -> Result<Response<SendStoreResponse>, Status> {
+        let SendStoreRequest { sender, log_start, committed } = request.into_inner();
+        let to = self.check(sender.as_ref()).await?;
+        let refusal = match self.node.view().applied().index {
+            0 => "it has no store either",
+            applied if applied < log_start => "its store is older than the first entry of this log",
+            _ if self.node.leadership.is_leader() && committed < self.node.leadership.log_start() => {
+                "it sends a snapshot anyway, since this log is too far behind"
+            }
+            _ => return self.peers.send_store(to).await.map(|()| Response::new(SendStoreResponse {})),
+        };
+        Err(Status::unavailable(refusal))
     }
 
     async fn members(&self, _: Request<MembersRequest>) -> Result<Response<MembersResponse>, Status> {
@@ -334,6 +333,8 @@ impl Peer for PeerService {
         // The request is forged, or comes from a second process with the same id. The first one would go on to make
         // promises that the floor doesn't cover.
         if self.peers.is_active(id) {
+            // If the running member confirms that it is outdated, the link closes.
+            self.peers.ask_witnesses();
             return Err(Status::unavailable("stentor: a member with this id is still running"));
         }
         let floor = self.ask(|answer| Event::Rejoin(id, answer)).await?.ok_or(EtcdError::LeaderChanged)?;
@@ -349,7 +350,7 @@ impl Peer for PeerService {
     async fn witness(&self, request: Request<WitnessRequest>) -> Result<Response<WitnessResponse>, Status> {
         let request = request.into_inner();
         let id = self.check(request.sender.as_ref()).await?;
-        let answer = self.ask(|answer| Event::Witness(id, request, answer)).await?;
+        let answer = self.ask(|answer| Event::Witness(id, request.log.unwrap_or_default(), answer)).await?;
         Ok(Response::new(answer.ok_or(EtcdError::Stopped)?))
     }
 

@@ -85,6 +85,12 @@ pub struct Settings {
 }
 
 impl Settings {
+    /// Returns the election timeout in heartbeat intervals.
+    pub(crate) fn election_ticks(&self) -> usize {
+        let ticks = self.election_timeout.as_millis() / self.heartbeat_interval.as_millis().max(1);
+        usize::try_from(ticks.max(2)).unwrap_or(usize::MAX)
+    }
+
     /// Returns the size in bytes up to which the log keeps entries for members that lag, unless the store is larger. A
     /// small quota suggests a small disk.
     pub(crate) fn catch_up_bytes(&self) -> u64 {

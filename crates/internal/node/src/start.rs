@@ -17,10 +17,9 @@
 //!    - `leases` revokes expired leases, and `lease-checkpoints` records how much time the others have left.
 //!    - `leadership` reacts to leader changes, and `stalls` lets another member lead if this one can't apply writes.
 //!    - `checksums` and `corruption` compare the members, and `peer-metrics` measures them and keeps the cluster time.
-//!    - `scrub` reads the store to find damage.
+//!    - `scrub` reads the store to find damage, and `fetch` asks the others for a store while this member lacks one.
 //!    - `publish` begins the lineage of a new cluster, and announces this member and how far its log reaches.
-//!    - `witnesses` asks the other members if a message suggests that this one has lost data.
-//!    - On a journal, instead of the last two: `attendance` keeps the list of members, `letters` answers the other members,
+//!    - On a journal, instead of the last one: `attendance` keeps the list of members, `letters` answers the other members,
 //!      `snapshot-writer` writes snapshots and trims the journal, and `snapshot-loader` replaces a cache that is behind.
 //!    - Tasks that the server adds with [`Running::also`].
 //!
@@ -77,7 +76,7 @@ use crate::cluster::{self, Joined};
 use crate::corruption;
 use crate::effects::Signal;
 use crate::environment::{Environment, Worker, Workers};
-use crate::integrity::{Damage, Integrity};
+use crate::integrity::{Damage, Integrity, Judge};
 use crate::journal::{Attached, JournalError};
 use crate::lessor::Lessor;
 use crate::metrics::Metrics;
@@ -263,7 +262,8 @@ impl Node {
         let clock = Arc::new(Clock::new(environment.wall_unix_ms.clone()));
         let cluster_time = clock.clone();
         let environment = Environment { wall_unix_ms: Arc::new(move || cluster_time.unix_ms()), ..environment };
-        let integrity = Arc::new(Integrity::new(&metrics.corruption));
+        let judge = Judge::new(identity.member_id, settings.election_ticks());
+        let integrity = Arc::new(Integrity::new(judge, &metrics.corruption));
         let reporting = integrity.clone();
         store.on_damage(move |error| reporting.report(Damage::Store(error.clone())));
         metrics.corruption.last_repair.set(identity.repair.map_or(0, |repair| repair.time_unix_ms / 1000) as i64);
@@ -429,8 +429,16 @@ fn open(
         (log_options.segment_bytes, log_options.cached_bytes) = (1 << 20, 1 << 20);
     }
     let log = Log::open(storage.log.clone(), log_options)?;
-    let store = open_store(choose(storage, log.as_ref())?, settings, environment)?;
-    diagnose(&store, log.as_ref(), settings)?;
+    let store = match (joined.and_then(|joined| joined.kept_log), &log) {
+        (Some(_), None) => return Err(Damage::LogMissing.into()),
+        (Some(kept), Some(log)) if kept.id != log.id() => return Err(Damage::LogOfAnother.into()),
+        (Some(_), Some(_)) => open_store(storage.engine.clone(), settings, environment)?,
+        (None, _) => {
+            let store = open_store(choose(storage, log.as_ref())?, settings, environment)?;
+            diagnose(&store, log.as_ref(), settings)?;
+            store
+        }
+    };
     let mut identity = cluster::begin(&store, settings, joined, environment)?;
     let log = match log {
         Some(log) => log,

@@ -8,7 +8,7 @@ use stentor_mvcc::engine::memory::MemoryEngine;
 use stentor_mvcc::engine::{Engine, EngineError, memory};
 use stentor_raft::log;
 
-use crate::cluster::Remembered;
+use crate::cluster::{self, KeptLog, Remembered};
 
 /// The parts of a member's data. They belong together: never open one of them without the others, and never combine
 /// parts of different members.
@@ -126,11 +126,13 @@ impl Disks {
         let identity = stentor_state::identity(&engine).ok()??;
         let members = stentor_state::members(&engine).unwrap_or_default();
         let others = members.iter().filter(|member| member.id != identity.member_id);
+        let lineage_id = stentor_state::lineage(&engine).map_or(0, |lineage| lineage.id);
         Some(Remembered {
             cluster_id: Some(identity.cluster_id),
-            lineage_id: stentor_state::lineage(&engine).ok().map(|lineage| lineage.id).filter(|id| *id != 0),
+            lineage_id: Some(lineage_id).filter(|id| *id != 0),
             member_id: Some(identity.member_id),
             peer_urls: others.flat_map(|member| member.peer_urls.clone()).collect(),
+            log: identity.log_id.map(|id| KeptLog { id, lineage_id, floor: cluster::floor(&identity) }),
         })
     }
 

@@ -7,6 +7,7 @@ mod outputs;
 mod proposals;
 mod rounds;
 mod steps;
+mod storeless;
 #[cfg(test)]
 mod tests;
 
@@ -57,10 +58,12 @@ pub struct Replica {
     postponed_campaign: Option<Message>,
     /// Remaining steps of the library's last `Ready`. Empty between two calls unless the log is stalled.
     steps: VecDeque<Step>,
+    /// The settings with which the library starts again, while this member [lacks a store](Replica::lacks_store).
+    awaiting_store: Option<Config>,
     /// See [`Options::floor`].
     floor: LogPosition,
-    /// True while this member may have lost data.
-    abstains: bool,
+    /// See [`Replica::require`].
+    required: LogPosition,
     /// The last floor that this member has proposed for each other one.
     floors: BTreeMap<u64, LogPosition>,
 }
@@ -75,8 +78,9 @@ impl Replica {
         options: Options,
         mut random: Box<dyn FnMut() -> u64 + Send>,
     ) -> Result<Replica, ReplicaError> {
-        let applied = options.applied;
         let (start, last) = (log.start(), log.last());
+        let lacks_store = options.applied.index == 0 && start.index > 0;
+        let applied = if lacks_store { start } else { options.applied };
         if applied.index < start.index || applied.index > last.index {
             return Err(ReplicaError::Apart { applied, first: start.index + 1, last: last.index });
         }
@@ -124,8 +128,9 @@ impl Replica {
             leaving: None,
             postponed_campaign: None,
             steps: VecDeque::new(),
+            awaiting_store: lacks_store.then_some(config),
             floor: options.floor,
-            abstains: false,
+            required: LogPosition::default(),
             floors: BTreeMap::new(),
         };
         replica.draw_election_timeout();
@@ -139,7 +144,7 @@ impl Replica {
             return;
         }
         self.keep_election_timeout();
-        if self.may_vote() || self.node.raft.state == StateRole::Leader {
+        if self.may_stand() || self.node.raft.state == StateRole::Leader {
             self.node.tick();
         } else {
             // Time passes, but starts no election.
@@ -147,12 +152,12 @@ impl Replica {
         }
     }
 
-    /// Starts an election immediately, if this member [may vote](Replica::may_vote). A sole voter wins at once.
+    /// Starts an election immediately, if this member [may stand](Replica::may_stand). A sole voter wins at once.
     ///
     /// # Errors
     /// An error in the Raft library.
     pub fn campaign(&mut self) -> Result<(), ReplicaError> {
-        if self.may_vote() { self.node.campaign().map_err(library) } else { Ok(()) }
+        if self.may_stand() { self.node.campaign().map_err(library) } else { Ok(()) }
     }
 
     /// Requests the index from which on all reads that have arrived so far are linearizable. The request is lost if
@@ -208,13 +213,15 @@ impl Replica {
             message.0.take_entries().into_iter().for_each(|entry| self.propose_for_another(from, entry));
             return;
         }
-        if self.is_stalled() || (loss::is_for_election(&message.0) && !self.may_vote()) {
+        if self.is_stalled() || self.abstains_from(&message.0) {
             return;
         }
         self.forget_again(&message.0);
         if message.0.get_msg_type() == MessageType::MsgHeartbeat {
-            // Below the floor, a heartbeat may refer to entries that this member has lost.
-            message.0.commit = message.0.commit.min(self.node.raft.raft_log.last_index());
+            // Below the floor, a heartbeat may refer to entries that this member has lost, and has older ones in place of.
+            let log = &self.node.raft.raft_log;
+            let known = if self.log().last() < self.floor { log.committed } else { log.last_index() };
+            message.0.commit = message.0.commit.min(known);
         }
         // A sole voter becomes the leader as soon as it starts an election, and the library panics if its log is not
         // saved by then. Ignore the request, because the election timeout starts an election soon.

@@ -88,11 +88,6 @@ pub enum InvalidMessage {
 }
 
 impl InvalidMessage {
-    /// Returns true if a correct leader sends such a message to a member that has lost data, or has diverged.
-    pub fn suggests_damage(self) -> bool {
-        matches!(self, InvalidMessage::Commit | InvalidMessage::Conflict)
-    }
-
     /// Returns a short name for metrics.
     pub fn name(self) -> &'static str {
         match self {
@@ -269,13 +264,18 @@ fn validate_entries(message: &Message) -> Result<(), InvalidMessage> {
     Ok(())
 }
 
-/// Checks that a log with this entry can contain the last entry that is committed here. Terms never decrease in a log.
+/// Returns whether no log can contain both entries. Terms never decrease in a log.
+pub(crate) fn excludes(a: LogPosition, b: LogPosition) -> bool {
+    match a.index.cmp(&b.index) {
+        Ordering::Less => a.term > b.term,
+        Ordering::Equal => a.term != b.term,
+        Ordering::Greater => a.term < b.term,
+    }
+}
+
+/// Checks that a log with this entry can contain the last entry that is committed here.
 fn validate_conflict(index: u64, term: u64, message: &Message, state: &State) -> Result<(), InvalidMessage> {
-    let differs = match index.cmp(&state.committed.index) {
-        Ordering::Less => term > state.committed.term,
-        Ordering::Equal => term != state.committed.term,
-        Ordering::Greater => term < state.committed.term,
-    };
+    let differs = excludes(LogPosition { term, index }, state.committed);
     if message.term >= state.term && differs { Err(InvalidMessage::Conflict) } else { Ok(()) }
 }
 

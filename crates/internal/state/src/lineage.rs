@@ -7,6 +7,7 @@
 //! | a restore | [`Store::mark_restored`], and then the first `BeginLineage` |
 //! | `--force-new-cluster`, salvage | [`Store::fork`], and then the `BeginLineage` of that fork |
 //! | a forced promotion | the entry that completes it |
+//! | older copies on most voters | the first `BeginLineage` that names the present lineage as its parent |
 
 use prost::Message;
 use stentor_mvcc::Error;
@@ -140,9 +141,9 @@ fn set_fork(tables: &mut crate::Tables, batch: &mut Batch, fork: ForkRecord) {
 
 /// Applies an entry that begins a lineage.
 pub(crate) fn apply(group: &mut Group<'_>, entry: &BeginLineage) -> Result<Answer, Error> {
-    if entry.id != 0 && (entry.is_fork || group.extension.lineage.id == 0) {
-        // The members of the old lineage get no parent to recognize: they don't share this log.
-        set(group, entry.id, 0);
+    if entry.id != 0 && (entry.is_fork || group.extension.lineage.id == entry.parent) {
+        // A fork has no parent for the members of the old lineage to recognize: they don't share this log.
+        set(group, entry.id, entry.parent);
         if let Some(unix_ms) = entry.bump_unix_ms {
             bump(group, unix_ms)?;
         }

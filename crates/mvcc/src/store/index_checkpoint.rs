@@ -216,7 +216,17 @@ pub(crate) fn open(
     compacted: Option<Revision>,
     complete_from: Revision,
 ) -> Result<Option<Checkpoint>, Unusable> {
-    let Some(mut blob) = engine.load_blob(NAME).map_err(io::Error::other)? else { return Ok(None) };
+    let blob = engine.load_blob(NAME).map_err(io::Error::other)?;
+    blob.map(|blob| read(blob, revision, compacted, complete_from)).transpose()
+}
+
+/// Like [`open`], for a checkpoint outside of an engine.
+pub(crate) fn read(
+    mut blob: Box<dyn Read + Send>,
+    revision: Revision,
+    compacted: Option<Revision>,
+    complete_from: Revision,
+) -> Result<Checkpoint, Unusable> {
     let mut magic = [0; MAGIC.len()];
     blob.read_exact(&mut magic)?;
     if magic != MAGIC {
@@ -235,7 +245,7 @@ pub(crate) fn open(
         Ok(block) => (!block.is_empty()).then_some(Ok(block)),
         Err(_) => Some(Err(Malformed)),
     };
-    Ok(Some(Checkpoint { revision: at, history_sum, run: Run { blocks: Box::new(std::iter::from_fn(next)), keys } }))
+    Ok(Checkpoint { revision: at, history_sum, run: Run { blocks: Box::new(std::iter::from_fn(next)), keys } })
 }
 
 fn read_block(blob: &mut dyn Read) -> Result<Vec<u8>, Unusable> {

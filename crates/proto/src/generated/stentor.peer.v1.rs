@@ -98,9 +98,6 @@ pub struct Sender {
     /// missing if the sender has no data
     #[prost(message, optional, tag = "4")]
     pub lineage: ::core::option::Option<Lineage>,
-    /// a committed entry that the receiver is known to have had on its disk; 0 if there is none
-    #[prost(uint64, tag = "12")]
-    pub held_index: u64,
 }
 /// Lineage of a member, as it tells another one.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -108,7 +105,7 @@ pub struct Lineage {
     /// 0 until it has begun
     #[prost(fixed64, tag = "1")]
     pub id: u64,
-    /// the lineage that a forced promotion has ended
+    /// the lineage that has ended within the same log
     #[prost(fixed64, tag = "2")]
     pub parent: u64,
     /// the cluster was created by a restore
@@ -138,7 +135,7 @@ pub struct SnapshotRequest {
     /// only in the first message of a stream
     #[prost(message, optional, tag = "1")]
     pub sender: ::core::option::Option<Sender>,
-    /// only in the first message: the Raft message that announces the snapshot
+    /// only in the first message: the Raft message that announces the snapshot; missing after SendStore
     #[prost(message, optional, tag = "2")]
     pub message: ::core::option::Option<RaftMessage>,
     /// next part of the store's snapshot
@@ -147,6 +144,19 @@ pub struct SnapshotRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SnapshotResponse {}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SendStoreRequest {
+    #[prost(message, optional, tag = "1")]
+    pub sender: ::core::option::Option<Sender>,
+    /// the sender's log begins after this entry, so an older store is of no use
+    #[prost(uint64, tag = "2")]
+    pub log_start: u64,
+    /// last entry that the sender knows to be committed
+    #[prost(uint64, tag = "3")]
+    pub committed: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SendStoreResponse {}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MembersRequest {}
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -203,23 +213,55 @@ pub struct RejoinResponse {
 pub struct WitnessRequest {
     #[prost(message, optional, tag = "1")]
     pub sender: ::core::option::Option<Sender>,
-    /// term of the sender
-    #[prost(uint64, tag = "2")]
-    pub term: u64,
-    /// last entry that the sender knows to be committed
-    #[prost(uint64, tag = "3")]
-    pub committed_term: u64,
-    #[prost(uint64, tag = "4")]
-    pub committed_index: u64,
+    #[prost(message, optional, tag = "5")]
+    pub log: ::core::option::Option<LogSummary>,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WitnessResponse {
     /// a committed entry that the sender is known to have had on its disk; 0 if there is none
     #[prost(uint64, tag = "1")]
     pub held_index: u64,
-    /// true if the receiver leads in the sender's term or a later one, and lacks the sender's committed entry
+    /// the two logs can't be parts of one history
     #[prost(bool, tag = "2")]
     pub conflicts: bool,
+    /// this and the following fields describe the receiver
+    #[prost(message, optional, tag = "3")]
+    pub log: ::core::option::Option<LogSummary>,
+    #[prost(uint64, tag = "4")]
+    pub floor_index: u64,
+    #[prost(uint64, repeated, tag = "5")]
+    pub voters: ::prost::alloc::vec::Vec<u64>,
+    /// its own id if it leads; otherwise its leader, once it has committed a new entry since its start
+    #[prost(uint64, optional, tag = "6")]
+    pub leader: ::core::option::Option<u64>,
+    /// it knows that it has lost entries, and waits for a floor
+    #[prost(bool, tag = "7")]
+    pub is_outdated: bool,
+    /// all other voters have answered it
+    #[prost(bool, tag = "8")]
+    pub hears_all: bool,
+}
+/// Enough of a log to tell whether another one has the same history.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LogSummary {
+    /// newest term that the member knows
+    #[prost(uint64, tag = "1")]
+    pub term: u64,
+    #[prost(message, optional, tag = "2")]
+    pub committed: ::core::option::Option<LogMark>,
+    #[prost(message, optional, tag = "3")]
+    pub last: ::core::option::Option<LogMark>,
+}
+/// An entry of a log.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LogMark {
+    #[prost(uint64, tag = "1")]
+    pub term: u64,
+    #[prost(uint64, tag = "2")]
+    pub index: u64,
+    /// CRC-32C of its data; missing if that is not at hand
+    #[prost(uint32, optional, tag = "3")]
+    pub checksum: ::core::option::Option<u32>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RenewLeasesRequest {
@@ -661,6 +703,32 @@ pub mod peer_client {
                 .insert(GrpcMethod::new("stentor.peer.v1.Peer", "Snapshot"));
             self.inner.client_streaming(req, path, codec).await
         }
+        /// Asks the receiver to call Snapshot on the sender, which has lost its store but not its log. Any member serves it.
+        /// Returns when that call has ended.
+        pub async fn send_store(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SendStoreRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SendStoreResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/stentor.peer.v1.Peer/SendStore",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("stentor.peer.v1.Peer", "SendStore"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Returns the members. Members that join or were removed call it.
         pub async fn members(
             &mut self,
@@ -881,7 +949,7 @@ pub mod peer_client {
                 .insert(GrpcMethod::new("stentor.peer.v1.Peer", "Rejoin"));
             self.inner.unary(req, path, codec).await
         }
-        /// Returns what the receiver knows about the sender's log. A member calls it if a message suggests that it has lost data.
+        /// Compares the logs of two members, and returns what the receiver knows about the sender's. It precedes Messages.
         pub async fn witness(
             &mut self,
             request: impl tonic::IntoRequest<super::WitnessRequest>,
@@ -986,6 +1054,15 @@ pub mod peer_server {
             tonic::Response<super::SnapshotResponse>,
             tonic::Status,
         >;
+        /// Asks the receiver to call Snapshot on the sender, which has lost its store but not its log. Any member serves it.
+        /// Returns when that call has ended.
+        async fn send_store(
+            &self,
+            request: tonic::Request<super::SendStoreRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SendStoreResponse>,
+            tonic::Status,
+        >;
         /// Returns the members. Members that join or were removed call it.
         async fn members(
             &self,
@@ -1047,7 +1124,7 @@ pub mod peer_server {
             &self,
             request: tonic::Request<super::RejoinRequest>,
         ) -> std::result::Result<tonic::Response<super::RejoinResponse>, tonic::Status>;
-        /// Returns what the receiver knows about the sender's log. A member calls it if a message suggests that it has lost data.
+        /// Compares the logs of two members, and returns what the receiver knows about the sender's. It precedes Messages.
         async fn witness(
             &self,
             request: tonic::Request<super::WitnessRequest>,
@@ -1231,6 +1308,49 @@ pub mod peer_server {
                                 max_encoding_message_size,
                             );
                         let res = grpc.client_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/stentor.peer.v1.Peer/SendStore" => {
+                    #[allow(non_camel_case_types)]
+                    struct SendStoreSvc<T: Peer>(pub Arc<T>);
+                    impl<T: Peer> tonic::server::UnaryService<super::SendStoreRequest>
+                    for SendStoreSvc<T> {
+                        type Response = super::SendStoreResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SendStoreRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Peer>::send_store(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SendStoreSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
                     Box::pin(fut)

@@ -80,7 +80,7 @@ pub struct JournalCursor {
     #[prost(uint64, tag = "5")]
     pub bytes: u64,
 }
-/// Begins a lineage. It has no effect if the store has one already, unless it is a fork.
+/// Begins a lineage. It has no effect if the store has another one than `parent`, unless it is a fork.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BeginLineage {
     /// random, and never 0
@@ -93,6 +93,9 @@ pub struct BeginLineage {
     /// the proposer has left its cluster, and continues alone
     #[prost(bool, tag = "3")]
     pub is_fork: bool,
+    /// the lineage that ends because it has lost writes; otherwise 0
+    #[prost(fixed64, tag = "4")]
+    pub parent: u64,
 }
 /// Lineage of a store: one unbroken sequence of writes.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -100,7 +103,7 @@ pub struct LineageRecord {
     /// 0 until it has begun
     #[prost(fixed64, tag = "1")]
     pub id: u64,
-    /// the lineage that a forced promotion has ended; members that lag still have it
+    /// the lineage that has ended within the same log; members that lag still have it
     #[prost(fixed64, tag = "2")]
     pub parent: u64,
     /// identifies the restore that has created the cluster; 0 if there was none
@@ -601,6 +604,11 @@ pub struct ArchiveState {
     /// size of all keys and values in the archive
     #[prost(uint64, tag = "8")]
     pub bytes: u64,
+    /// the store's revision when changes were last copied, or 0, and its sum of history then
+    #[prost(int64, tag = "9")]
+    pub seal_revision: i64,
+    #[prost(fixed64, tag = "10")]
+    pub seal_sum: u64,
 }
 /// How long the changes of a store have existed, counting only the time in which its archive was open.
 #[derive(Clone, PartialEq, ::prost::Message)]

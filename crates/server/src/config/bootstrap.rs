@@ -1,5 +1,7 @@
 //! The flags that matter only at the first start of a member. After that, the membership is read from its data.
 
+use std::net::ToSocketAddrs as _;
+
 use stentor_transport::Url;
 
 use super::values::{Values, list};
@@ -7,6 +9,16 @@ use super::values::{Values, list};
 const CLUSTER: &str = "initial-cluster";
 const OWN_URLS: &str = "initial-advertise-peer-urls";
 const DISCOVERY: [&str; 4] = ["discovery", "discovery-endpoints", "discovery-srv", "discovery-token"];
+
+/// Returns whether two URLs lead to the same address, or `None` if a host name can't be resolved. May block.
+pub(super) fn is_same_address(a: &Url, b: &Url) -> Option<bool> {
+    if a.host() == b.host() || (a.is_secure(), a.port()) != (b.is_secure(), b.port()) {
+        return Some(a.as_str() == b.as_str());
+    }
+    let resolve = |url: &Url| (url.host(), url.port()).to_socket_addrs().ok();
+    let of_a: Vec<_> = resolve(a)?.collect();
+    Some(resolve(b)?.any(|address| of_a.contains(&address)))
+}
 
 /// Makes sure that outdated values of these flags don't stop a member that has data.
 pub(super) fn relax_if_done(values: &mut Values, warnings: &mut Vec<String>) {
@@ -40,9 +52,15 @@ fn relax(values: &mut Values, warnings: &mut Vec<String>) {
     let name = values.text("name").to_owned();
     let (cluster, advertised) = (values.take(CLUSTER).unwrap_or_default(), values.take(OWN_URLS));
     let listed = || list(&cluster).filter_map(|item| item.split_once('=')).filter(|(_, url)| is_usable(url));
+    let listed_own = || listed().filter(|(member, _)| *member == name).map(|(_, url)| url);
+    let is_same = |a: &str, b: &str| is_same_address(&Url::parse_peer(a).ok()?, &Url::parse_peer(b).ok()?);
+    let as_listed = |url| {
+        let exact = listed_own().find(|own| *own == url);
+        exact.or_else(|| listed_own().find(|own| is_same(own, url) == Some(true))).unwrap_or(url)
+    };
     let mut own: Vec<_> = match &advertised {
-        Some(urls) => list(urls).filter(is_usable).collect(),
-        None => listed().filter(|(member, _)| *member == name).map(|(_, url)| url).collect(),
+        Some(urls) => list(urls).filter(is_usable).map(as_listed).collect(),
+        None => listed_own().collect(),
     };
     if own.is_empty() {
         own.push(values.text(OWN_URLS));

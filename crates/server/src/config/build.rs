@@ -8,6 +8,7 @@ use stentor_history::Retention;
 use stentor_node::{AutoCompaction, Quota};
 use stentor_transport::{Keepalive, Url};
 
+use super::bootstrap::is_same_address;
 use super::error::ConfigError;
 use super::flags::Effect;
 use super::gates::Gates;
@@ -227,16 +228,18 @@ fn initial_cluster(values: &Values, name: &str) -> Result<BTreeMap<String, Vec<U
             "--initial-cluster does not name this member: add {name}=URL, or correct --name"
         )));
     };
-    let sorted = |urls: &[Url]| {
-        let mut texts: Vec<_> = urls.iter().map(|url| url.as_str().to_owned()).collect();
-        texts.sort_unstable();
-        texts
+    // A name that can't be resolved yet is no reason to refuse, since only the URLs in --initial-cluster are used.
+    let cover = |these: &[Url], those: &[Url]| {
+        those
+            .iter()
+            .all(|that| these.contains(that) || these.iter().any(|this| is_same_address(this, that).unwrap_or(true)))
     };
-    if values.is_given("initial-advertise-peer-urls") && sorted(own) != sorted(&peers) {
+    if values.is_given("initial-advertise-peer-urls") && !(cover(own, &peers) && cover(&peers, own)) {
         return Err(ConfigError::Usage(format!(
-            "--initial-cluster has {} for {name}, --initial-advertise-peer-urls has {}: they must be the same",
-            sorted(own).join(","),
-            sorted(&peers).join(",")
+            "--initial-cluster has {} for {name}, --initial-advertise-peer-urls has {}: they must be the same, or \
+             resolve to the same addresses",
+            own.iter().map(Url::as_str).collect::<Vec<_>>().join(","),
+            values.text("initial-advertise-peer-urls")
         )));
     }
     let mut all: Vec<_> = members.values().flatten().map(Url::as_str).collect();

@@ -57,8 +57,8 @@ mod tests {
         for args in [&["--compact-hash-check-time=0s"][..], &["--feature-gates=CompactHashCheck"]] {
             assert_eq!(error(args).exit_code(), 2, "{args:?}");
         }
-        let (_, warnings) = run(&["--feature-gates=PriorityRequest=true,CompactHashCheck=true"], &[]).unwrap();
-        assert_eq!(warnings, ["--feature-gates: PriorityRequest has no effect in this version"]);
+        let (_, warnings) = run(&["--feature-gates=OfTheFuture=true,CompactHashCheck=true"], &[]).unwrap();
+        assert_eq!(warnings, ["--feature-gates: OfTheFuture has no effect in this version"]);
         let acts = ["--corrupt-check-time=1h", "--compact-hash-check-enabled", "--initial-corrupt-check"];
         assert_eq!(run(&acts, &[]).unwrap().1, Vec::<String>::new());
         assert_eq!(ok(&acts).corruption_checks.newest, Some(Duration::from_secs(3600)));

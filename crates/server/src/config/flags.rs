@@ -337,18 +337,3 @@ pub(crate) const LEASE_CHECKPOINT_PERSIST: &str = "LeaseCheckpointPersist";
 /// Feature gates that have an effect in Stentor.
 pub(crate) const GATES_THAT_ACT: &[&str] =
     &[ALL_ALPHA, COMPACT_HASH_CHECK, INITIAL_CORRUPT_CHECK, LEASE_CHECKPOINT, LEASE_CHECKPOINT_PERSIST];
-
-/// Feature gates of etcd 3.7.
-pub(crate) const FEATURE_GATES: &[&str] = &[
-    ALL_ALPHA,
-    "AllBeta",
-    COMPACT_HASH_CHECK,
-    "FastLeaseKeepAlive",
-    INITIAL_CORRUPT_CHECK,
-    LEASE_CHECKPOINT,
-    LEASE_CHECKPOINT_PERSIST,
-    "PriorityRequest",
-    "SetMemberLocalAddr",
-    "StopGRPCServiceOnDefrag",
-    "TxnModeWriteWithSharedBuffer",
-];

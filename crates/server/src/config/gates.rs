@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::error::ConfigError;
-use super::flags::{ALL_ALPHA, FEATURE_GATES, GATES_THAT_ACT, LEASE_CHECKPOINT, LEASE_CHECKPOINT_PERSIST};
+use super::flags::{ALL_ALPHA, GATES_THAT_ACT, LEASE_CHECKPOINT, LEASE_CHECKPOINT_PERSIST};
 use super::values::{Values, list, parse_bool};
 
 /// Feature gates set by `--feature-gates`. If a gate is repeated, the last value is used.
@@ -15,15 +15,8 @@ impl<'v> Gates<'v> {
         let mut gates = BTreeMap::new();
         for item in list(values.text("feature-gates")) {
             let (name, value) = item.split_once('=').unwrap_or((item, ""));
-            match parse_bool(value.trim()).filter(|_| FEATURE_GATES.contains(&name.trim())) {
-                Some(on) => gates.insert(name.trim(), on),
-                None => {
-                    return Err(ConfigError::Usage(format!(
-                        "--feature-gates: {item:?} is invalid: use NAME=true or NAME=false, where NAME is one of {}",
-                        FEATURE_GATES.join(", ")
-                    )));
-                }
-            };
+            let invalid = || format!("--feature-gates: {item:?} is invalid: use NAME=true or NAME=false");
+            gates.insert(name.trim(), parse_bool(value.trim()).ok_or_else(|| ConfigError::Usage(invalid()))?);
         }
         let without = gates.keys().filter(|name| !GATES_THAT_ACT.contains(name));
         warnings.extend(without.map(|name| format!("--feature-gates: {name} has no effect in this version")));

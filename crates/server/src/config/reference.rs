@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use super::args::{ETCD, STENTOR, flag_of_variable, variable};
-use super::flags::{Effect, FEATURE_GATES, FLAGS, Flag, GATES_THAT_ACT, Kind, ONCE_EXPERIMENTAL};
+use super::flags::{Effect, FLAGS, Flag, GATES_THAT_ACT, Kind, ONCE_EXPERIMENTAL};
 use super::help::title;
 
 const INTRODUCTION: &str = "\
@@ -64,10 +64,9 @@ fn the_reference_is_current() {
         text.extend(group.iter().map(row));
     }
     text += &format!(
-        "\n## Feature gates\n\nThese gates of `--feature-gates` have an effect: {}.\n\nThese are only accepted: {}.\n\
+        "\n## Feature gates\n\nThese gates of `--feature-gates` have an effect: {}. Any other is accepted with a warning.\n\
          \n## Older names\n\nThese flags are also accepted with the prefix `--experimental-`, as in etcd 3.4 to 3.6: {}.\n",
         list(GATES_THAT_ACT),
-        list(FEATURE_GATES.iter().filter(|gate| !GATES_THAT_ACT.contains(gate))),
         list(ONCE_EXPERIMENTAL),
     );
     stentor_harness::assert_current(

@@ -139,6 +139,10 @@ fn unparsable_arguments_exit_with_status_2() {
         (&["--initial-cluster=other=http://127.0.0.1:2380"], "does not name this member"),
         (&["--initial-cluster=default"], "NAME=URL"),
         (
+            &["--initial-cluster=default=http://localhost:1", "--initial-advertise-peer-urls=http://10.0.0.1:1"],
+            "resolve to",
+        ),
+        (
             &["--initial-cluster=default=http://127.0.0.1:1", "--initial-advertise-peer-urls=http://127.0.0.1:2"],
             "must be the same",
         ),
@@ -146,7 +150,7 @@ fn unparsable_arguments_exit_with_status_2() {
         (&["--auto-compaction-retention=soon"], "duration"),
         (&["--auto-compaction-mode=revision", "--auto-compaction-retention=1h"], "number of revisions"),
         (&["--auto-compaction-mode=never"], "periodic nor revision"),
-        (&["--feature-gates=NoSuch=true"], "NoSuch"),
+        (&["--feature-gates=NoSuch=maybe"], "NoSuch"),
         (&["--stentor-cluster-id=0"], "id"),
         (&["--config-file=/no/such/file"], "/no/such/file"),
     ] {

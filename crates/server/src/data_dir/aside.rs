@@ -54,13 +54,29 @@ pub(super) fn set_aside(path: &Path, log: &Path, next: &MemberFile) -> io::Resul
         Err(error) if error.kind() == ErrorKind::CrossesDevices => move_all(&log_files, log, &moving_log)?,
         moved => moved?,
     }
-    let name = format!("{PREFIX}{}", jiff::Timestamp::now().strftime("%Y-%m-%dT%H-%M-%S%.3fZ"));
+    let name = new_name();
     for (directory, folder) in [(log, moving_log), (path, moving)] {
         unless_missing(fs::rename(folder, directory.join(&name)))?;
         sync(directory)?;
     }
     next.write(path)?;
     Ok(Some(path.join(name)))
+}
+
+/// Moves only these stores into a new folder, as far as they still exist.
+pub(super) fn set_stores_aside(path: &Path, stores: &[PathBuf]) -> io::Result<()> {
+    let mut left = names(path)?;
+    left.retain(|name| stores.contains(&path.join(name)));
+    if !left.is_empty() {
+        let folder = path.join(new_name());
+        move_all(&left, path, &folder)?;
+        tracing::warn!(folder = %folder.display(), "moved the damaged store aside. Keep it until you have found the cause");
+    }
+    Ok(())
+}
+
+fn new_name() -> String {
+    format!("{PREFIX}{}", jiff::Timestamp::now().strftime("%Y-%m-%dT%H-%M-%S%.3fZ"))
 }
 
 fn move_all(names: &[String], from: &Path, to: &Path) -> io::Result<()> {

@@ -148,6 +148,16 @@ impl DataDirError {
         owner.map_or(self, DataDirError::WrongOwner)
     }
 
+    /// Returns true if the error concerns only the store.
+    pub(crate) fn is_of_store(&self) -> bool {
+        matches!(
+            self,
+            DataDirError::Engine(_)
+                | DataDirError::Store(_)
+                | DataDirError::Damaged(Fault::StoreMissing | Fault::StoreEmpty)
+        )
+    }
+
     /// Returns true if stored data is damaged, so that a restart does not help.
     pub(crate) fn is_damage(&self) -> bool {
         match self {

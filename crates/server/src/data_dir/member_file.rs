@@ -13,6 +13,7 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 use sha1::{Digest as _, Sha1};
 use stentor_mvcc::engine::Engine;
+use stentor_mvcc::engine::rocksdb::stays_unreadable;
 use stentor_node::Node;
 use stentor_proto::snapshot::{MEMBER_FILE, RESTORE_NOTE};
 use stentor_proto::storagepb::{Identity, MemberRecord};
@@ -24,6 +25,7 @@ pub(super) const FORMAT: u32 = 1;
 
 /// The result of reading the file.
 #[derive(Debug, PartialEq, Eq)]
+#[allow(clippy::large_enum_variant, reason = "there is one at a time")]
 pub(super) enum Found {
     Missing,
     /// A directory, which etcd has created.
@@ -49,6 +51,9 @@ pub(super) struct MemberFile {
     /// Damage that was found while the member was running, and that a start might not find again.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) damage: Option<String>,
+    /// Damage that was found in the store. A start reads all of the store before it uses it again.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) store_damage: Option<String>,
 }
 
 /// The member that a directory belongs to, and its cluster.
@@ -62,6 +67,9 @@ pub(crate) struct Ownership {
     pub(crate) lineage: Option<Id>,
     /// `None` from the moment when a repair has moved the old files aside, until there is a new log.
     pub(crate) log_id: Option<Id>,
+    /// Term and index of the floor from the last repair, which must outlast the store.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) floor: Option<(u64, u64)>,
     /// True if the store is a relay's copy.
     pub(crate) is_copy: bool,
     /// Peer URLs of the other members.
@@ -80,6 +88,7 @@ impl Ownership {
             cluster_id: Id(identity.cluster_id),
             lineage: None,
             log_id: identity.log_id.map(Id),
+            floor: identity.repair.map(|repair| (repair.floor_term, repair.floor_index)),
             is_copy: false,
             others: urls(&others),
         }
@@ -139,6 +148,7 @@ impl MemberFile {
             Ok(bytes) => Ok(decode(&bytes).unwrap_or(Found::Invalid)),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(Found::Missing),
             Err(error) if error.kind() == ErrorKind::IsADirectory => Ok(Found::Directory),
+            Err(_) if stays_unreadable(&directory.join(MEMBER_FILE)) => Ok(Found::Invalid),
             Err(error) => Err(error),
         }
     }
@@ -192,7 +202,7 @@ mod tests {
         };
         let identity = Identity { cluster_id: 0xc1, member_id: 0xa, log_id: Some(u64::MAX), ..Identity::default() };
         let member = Ownership::new(&identity, &[member(0xa, "a"), member(0xb, "b")]);
-        MemberFile { member: Some(member), wal_dir: None, damage: Some("two \"lines\"\nsha1 0".to_owned()) }
+        MemberFile { member: Some(member), damage: Some("two \"lines\"\nsha1 0".to_owned()), ..MemberFile::default() }
     }
 
     #[test]

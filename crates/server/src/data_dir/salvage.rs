@@ -9,18 +9,18 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
 
-use rustix::io::Errno;
-use stentor_mvcc::engine::Durability;
-use stentor_mvcc::engine::rocksdb::{Options, RocksDbEngine};
-use stentor_mvcc::{LogPosition, Options as StoreOptions};
+use stentor_mvcc::engine::rocksdb::{Options, RocksDbEngine, stays_unreadable};
+use stentor_mvcc::engine::{Durability, EngineError};
+use stentor_mvcc::{LogPosition, Losses, Options as StoreOptions};
 use stentor_node::{BEFORE_FIRST, Environment};
+use stentor_proto::Revision;
 use stentor_proto::log_entry::{self, LogEntryError};
 use stentor_proto::storagepb::log_entry::Op;
 use stentor_proto::storagepb::member_change::Change;
 use stentor_proto::storagepb::{ForkRecord, Identity, LogEntry, MemberChange, MemberRecord};
 use stentor_raft::Payload;
 use stentor_raft::log::{self, Log, LogError, ReadError, Reading, Remains};
-use stentor_state::Store;
+use stentor_state::{Store, Tables};
 
 use super::member_file::{Found, MemberFile};
 use super::{Contents, DataDir, DataDirError, LOG, Ownership, STORE, aside, compare, files, stores};
@@ -70,6 +70,11 @@ pub(crate) struct Salvaged {
     pub(crate) keys: u64,
     /// True if the log is intact, and all of it was applied.
     pub(crate) is_complete: bool,
+    /// What a damaged store has lost, without the keys that the log has written again.
+    pub(crate) losses: Losses,
+    /// The revision after which the log was applied.
+    pub(crate) replayed_after: i64,
+    pub(crate) has_authentication: bool,
     /// True for a relay's copy, whose revisions stay those of its source.
     pub(crate) is_copy: bool,
     /// Folder with the old files.
@@ -83,9 +88,18 @@ struct Candidate {
     path: PathBuf,
     store: Store,
     identity: Option<Identity>,
+    /// Its revision before the log was applied.
+    replayed_after: Revision,
+    /// Set if the original is damaged.
+    losses: Option<Losses>,
 }
 
 impl Candidate {
+    fn new(original: Option<PathBuf>, path: PathBuf, store: Store) -> Result<Candidate, stentor_mvcc::Error> {
+        let (identity, replayed_after) = (store.identity()?, store.view().revision());
+        Ok(Candidate { original, path, store, identity, replayed_after, losses: None })
+    }
+
     fn log_id(&self) -> Option<u64> {
         self.identity.and_then(|identity| identity.log_id)
     }
@@ -98,6 +112,8 @@ struct Salvage<'a> {
     /// Directories that this attempt has created in [`WORK`].
     copies: Vec<PathBuf>,
     damage: Vec<String>,
+    /// Stores that can't be read completely.
+    damaged: Vec<PathBuf>,
     /// Names of the members that have announced themselves in the applied entries.
     announced: BTreeSet<String>,
 }
@@ -133,7 +149,8 @@ pub(crate) fn salvage(config: &Config, is_forced: bool) -> Result<Option<Salvage
     let directory = &DataDir::lock(&config.data_dir, &config.wal_dir)?;
     let contents = directory.contents()?;
     let damage = contents.fault().iter().map(ToString::to_string).collect();
-    Salvage { directory, contents, copies: Vec::new(), damage, announced: BTreeSet::new() }.run(config, is_forced)
+    Salvage { directory, contents, copies: Vec::new(), damage, damaged: Vec::new(), announced: BTreeSet::new() }
+        .run(config, is_forced)
 }
 
 impl Salvage<'_> {
@@ -150,7 +167,7 @@ impl Salvage<'_> {
         if self.damage.is_empty() {
             self.damage.extend(self.mismatch(&candidates, log, config));
         }
-        let best = match self.best(candidates)? {
+        let mut best = match self.best(candidates)? {
             Some(best) => self.replay(best)?,
             None if self.damage.is_empty() => None,
             None => {
@@ -161,18 +178,62 @@ impl Salvage<'_> {
         if self.damage.is_empty() {
             return Ok(None);
         }
+        let is_complete = |best: &Candidate| {
+            let is_own = |log: &Log| best.original.is_none() || best.log_id() == Some(log.id());
+            log.is_some_and(|log| is_own(log) && log.last() == best.store.view().applied())
+        };
+        if !best.as_ref().is_some_and(is_complete) {
+            for original in std::mem::take(&mut self.damaged) {
+                // Of equal ones, this takes the last, which has lost nothing.
+                best = self.mend(original, config)?.into_iter().chain(best).max_by_key(|it| it.store.view().revision());
+            }
+        }
         let others = self.other_voters(best.as_ref());
         if !others.is_empty() && !is_forced {
             return Err(SalvageError::HasOthers(others));
         }
         let Some(best) = best else { return Err(SalvageError::NothingLeft(std::mem::take(&mut self.damage))) };
         let view = best.store.view();
-        let is_own = |log: &Log| best.original.is_none() || best.log_id() == Some(log.id());
-        let is_complete = others.is_empty() && log.is_some_and(|log| is_own(log) && log.last() == view.applied());
-        let (revision, keys, is_copy) = (view.revision().get(), view.keys(), view.is_relay());
+        let mut losses = best.losses.clone().unwrap_or_default();
+        for keys in [&mut losses.stale, &mut losses.doubtful] {
+            let last_change = |key: &[u8]| view.index().change_at(key, view.revision());
+            keys.retain(|key| last_change(key).is_none_or(|change| change.id.revision <= best.replayed_after));
+        }
+        let salvaged = Salvaged {
+            damage: std::mem::take(&mut self.damage),
+            revision: view.revision().get(),
+            keys: view.keys(),
+            is_complete: others.is_empty() && is_complete(&best),
+            losses,
+            replayed_after: best.replayed_after.get(),
+            has_authentication: view.auth().is_enabled(),
+            is_copy: view.is_relay(),
+            aside: None,
+        };
         drop(view);
-        let aside = self.adopt(best)?;
-        Ok(Some(Salvaged { damage: std::mem::take(&mut self.damage), revision, keys, is_complete, is_copy, aside }))
+        Ok(Some(Salvaged { aside: self.adopt(best)?, ..salvaged }))
+    }
+
+    /// Builds a store from what is readable in a damaged one, and applies the log. Returns `None` if that gives no data.
+    fn mend(&mut self, original: PathBuf, config: &Config) -> Result<Option<Candidate>, SalvageError> {
+        let path = self.new_copy()?;
+        let engine = RocksDbEngine::open(&path, &Options::replayed()).map_err(DataDirError::from)?;
+        let (disk, named_log) = (&self.directory.log, self.named_log());
+        let can_replay = |after| Remains::find(disk, named_log, after).is_ok_and(|remains| remains.last() > after);
+        let losses = stentor_mvcc::salvage::<Tables>(&original, &self.new_copy()?, &engine, &can_replay);
+        let mut candidate = match losses.and_then(|losses| Ok((losses, Store::open(engine, store_options())?))) {
+            Ok((losses, store)) => Candidate { losses: Some(losses), ..Candidate::new(Some(original), path, store)? },
+            Err(error) if error.is_damage() => {
+                self.damage.push(error.to_string());
+                return Ok(None);
+            }
+            Err(error) => return Err(error.into()),
+        };
+        let has_position = candidate.store.view().applied() != LogPosition::default();
+        self.complete(&mut candidate, config)?;
+        let Some((candidate, remains)) = self.best(vec![candidate])? else { return Ok(None) };
+        let candidate = self.replay((candidate, remains.filter(|_| has_position)))?;
+        Ok(candidate.filter(|candidate| candidate.store.view().keys() > 0))
     }
 
     /// Copies and verifies all stores, and returns the readable ones.
@@ -180,27 +241,20 @@ impl Salvage<'_> {
         let (path, failed) = (&self.directory.path, |cause| self.directory.failed(cause));
         let mut originals = stores::complete(path).map_err(failed)?;
         let work = path.join(WORK);
-        originals.extend(files::names(&work).map_err(failed)?.iter().map(|name| work.join(name)));
+        // Until an interrupted attempt has begun to move the old files, its stores may be unfinished.
+        if originals.is_empty() || path.join(aside::MOVING).exists() {
+            originals.extend(files::names(&work).map_err(failed)?.iter().map(|name| work.join(name)));
+        }
         let mut candidates = Vec::new();
         for original in originals {
             let copy = self.new_copy()?;
-            let opened = match copy_store(&original, &copy) {
-                Ok(()) => open_verified(&copy),
-                Err(error) if Errno::from_io_error(&error) == Some(Errno::IO) => {
-                    self.damage.push(format!("{} is unreadable: {error}", original.display()));
-                    continue;
-                }
-                Err(error) => return Err(DataDirError::io(&original, error).into()),
-            };
-            match opened {
-                Ok(store) => {
-                    let identity = store.identity()?;
-                    candidates.push(Candidate { original: Some(original), path: copy, store, identity });
-                }
+            match copy_store(&original, &copy).and_then(|()| open_verified(&copy)) {
+                Ok(store) => candidates.push(Candidate::new(Some(original), copy, store)?),
                 // An earlier attempt was interrupted while it made this copy.
                 Err(error) if error.is_damage() && original.starts_with(&work) => {}
                 Err(error) if error.is_damage() => {
                     self.damage.push(error.to_string().replace(&*copy.to_string_lossy(), &original.to_string_lossy()));
+                    self.damaged.push(original);
                 }
                 Err(error) => return Err(error.into()),
             }
@@ -276,7 +330,13 @@ impl Salvage<'_> {
     fn empty_store(&mut self, config: &Config) -> Result<(Candidate, Option<Remains>), SalvageError> {
         let path = self.new_copy()?;
         let engine = RocksDbEngine::open(&path, &Options::replayed()).map_err(DataDirError::from)?;
-        let store = Store::open(engine, store_options())?;
+        let mut candidate = Candidate::new(None, path, Store::open(engine, store_options())?)?;
+        self.complete(&mut candidate, config)?;
+        Ok((candidate, Some(Remains::find(&self.directory.log, self.named_log(), BEFORE_FIRST)?)))
+    }
+
+    /// Gives a store an identity, a position and a member, as far as it lacks them.
+    fn complete(&self, candidate: &mut Candidate, config: &Config) -> Result<(), stentor_mvcc::Error> {
         let (cluster_id, id, name, peer_urls) = match self.contents.ownership().cloned() {
             Some(Ownership { cluster_id, id, name, peer_urls, .. }) => (cluster_id.0, id.0, name, peer_urls),
             None => {
@@ -285,11 +345,16 @@ impl Salvage<'_> {
                 (some_id(), some_id(), config.name.clone(), urls.collect())
             }
         };
-        let identity = Identity { cluster_id, member_id: id, ..Identity::default() };
-        store.apply(&[], BEFORE_FIRST)?;
-        store.set_members(&[MemberRecord { id, name, peer_urls, ..MemberRecord::default() }])?;
-        let remains = Remains::find(&self.directory.log, self.named_log(), BEFORE_FIRST)?;
-        Ok((Candidate { original: None, path, store, identity: Some(identity) }, Some(remains)))
+        let identity = Identity { cluster_id, member_id: id, log_id: self.named_log(), ..Identity::default() };
+        let id = candidate.identity.get_or_insert(identity).member_id;
+        let store = &candidate.store;
+        if store.view().applied() == LogPosition::default() {
+            store.apply(&[], BEFORE_FIRST)?;
+        }
+        if store.view().members().is_empty() {
+            store.set_members(&[MemberRecord { id, name, peer_urls, ..MemberRecord::default() }])?;
+        }
+        Ok(())
     }
 
     /// Applies the remaining entries. Returns `None` if the store was empty, and they don't give it any data.
@@ -355,13 +420,17 @@ impl Salvage<'_> {
 
     /// Moves the old files aside, and makes the candidate the store. Returns the folder with the old files.
     fn adopt(&mut self, best: Candidate) -> Result<Option<PathBuf>, SalvageError> {
-        let Candidate { path: result, store, identity, .. } = best;
+        let Candidate { path: result, store, identity, losses, .. } = best;
         let Identity { cluster_id, member_id, .. } = identity.unwrap_or_default();
         let view = store.view();
         match view.members().get(member_id).filter(|_| view.is_relay()) {
             // A copy keeps the revisions of its source.
             Some(own) => store.fork(MemberRecord { is_learner: false, ..own.clone() }, ForkRecord::default())?,
             None => store.require_new_lineage()?,
+        }
+        // A mended store lacks its history, and no bump will compact that of a copy.
+        if losses.is_some() && view.is_relay() && view.compacted() < Some(view.revision()) {
+            store.compact(view.revision())?;
         }
         drop(view);
         // Without the id of a log, the next start creates one.
@@ -429,14 +498,17 @@ fn open_verified(path: &Path) -> Result<Store, stentor_mvcc::Error> {
 }
 
 /// Copies the directory of a store. Tables never change, so they are linked if possible, and take no space.
-fn copy_store(from: &Path, to: &Path) -> io::Result<()> {
-    files::create_private(to)?;
-    for name in files::names(from)? {
+fn copy_store(from: &Path, to: &Path) -> Result<(), stentor_mvcc::Error> {
+    let failed = |path: &Path, error| match stays_unreadable(path) {
+        true => EngineError::Corrupt(format!("{} is unreadable: {error}", path.display())),
+        false => EngineError::from_io(&format!("copy {}", path.display()), &error),
+    };
+    for name in files::create_private(to).and_then(|()| files::names(from)).map_err(|error| failed(from, error))? {
         let (from, to) = (from.join(&name), to.join(&name));
         if from.is_dir() {
             copy_store(&from, &to)?;
         } else if !name.ends_with(".sst") || fs::hard_link(&from, &to).is_err() {
-            fs::copy(&from, &to)?;
+            fs::copy(&from, &to).map_err(|error| failed(&from, error))?;
         }
     }
     Ok(())

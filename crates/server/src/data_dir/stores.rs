@@ -7,12 +7,12 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
-use stentor_mvcc::engine::rocksdb::{Options, RocksDbEngine};
+use stentor_mvcc::engine::rocksdb::{Options, RocksDbEngine, stays_unreadable};
 use stentor_mvcc::engine::{Engine, EngineError};
 use stentor_node::Received;
 use tracing::warn;
 
-use super::{STORE, files};
+use super::{STORE, aside, files};
 use crate::{config, descriptors};
 
 /// File that names the current store. Without it, the current store is the initial one.
@@ -47,7 +47,10 @@ pub(super) fn complete(path: &Path) -> io::Result<Vec<PathBuf>> {
 
 /// Returns the name of the current store according to [`PRESENT`], which may be damaged.
 fn recorded(path: &Path) -> io::Result<String> {
-    let content = files::unless_missing(fs::read(path.join(PRESENT)))?;
+    let content = match files::unless_missing(fs::read(path.join(PRESENT))) {
+        Err(_) if stays_unreadable(&path.join(PRESENT)) => Some(Vec::new()),
+        content => content?,
+    };
     Ok(content.map_or_else(|| STORE.to_owned(), |name| String::from_utf8_lossy(&name).into_owned()))
 }
 
@@ -73,7 +76,7 @@ pub(super) fn present(path: &Path) -> Result<PathBuf, EngineError> {
 /// Opens the current store, and the storage for received ones. Creates the store unless it `must_exist`.
 pub(super) fn open(path: &Path, must_exist: bool) -> Result<(Arc<dyn Engine>, Stores), EngineError> {
     let present = present(path)?;
-    let used = Used { present: present.clone(), candidate: None, rejected: Vec::new(), engines: Vec::new() };
+    let used = Used { present: present.clone(), ..Used::default() };
     let stores = Stores { path: path.to_path_buf(), used: Mutex::new(used) };
     // Incomplete stores are removed first, since opening the engine needs free space.
     if let Err(error) = stores.remove_unfinished() {
@@ -110,8 +113,11 @@ pub(super) struct Stores {
     used: Mutex<Used>,
 }
 
+#[derive(Default)]
 struct Used {
     present: PathBuf,
+    /// Stores that are kept until another one is adopted, and then moved aside.
+    damaged: Vec<PathBuf>,
     /// Store that was received or found last, which may become the current one.
     candidate: Option<PathBuf>,
     /// Stores that were found and rejected.
@@ -121,17 +127,24 @@ struct Used {
 }
 
 impl Stores {
+    /// Returns the storage for a store that replaces all present ones.
+    pub(super) fn replacing(path: &Path) -> io::Result<Stores> {
+        let used = Used { damaged: complete(path)?, ..Used::default() };
+        Ok(Stores { path: path.to_path_buf(), used: Mutex::new(used) })
+    }
+
     fn track_engine(&self, directory: PathBuf, engine: &Arc<dyn Engine>) {
         let mut used = self.used.lock();
         used.engines.retain(|(_, engine)| engine.strong_count() > 0);
         used.engines.push((directory, Arc::downgrade(engine)));
     }
 
-    /// Returns the paths of all stores except for the current one.
+    /// Returns the paths of all stores except for the current one and the damaged ones.
     fn others(&self) -> io::Result<Vec<PathBuf>> {
-        let present = self.used.lock().present.clone();
+        let used = self.used.lock();
+        let is_other = |path: &PathBuf| *path != used.present && !used.damaged.contains(path);
         let stores = files::names(&self.path)?.into_iter().filter(|name| is_store(name));
-        let mut others: Vec<_> = stores.map(|name| self.path.join(name)).filter(|path| *path != present).collect();
+        let mut others: Vec<_> = stores.map(|name| self.path.join(name)).filter(is_other).collect();
         // The initial store has no number, and is sorted first.
         others.sort_by_key(|path| number(path));
         Ok(others)
@@ -207,8 +220,11 @@ impl Received for Stores {
     fn adopt(&self) -> Result<(), EngineError> {
         // The store remains the candidate until the change is on disk, since the log already depends on it.
         let Some(candidate) = self.used.lock().candidate.clone() else { return Ok(()) };
+        // This comes first: after a crash, a store beside the current one is deleted.
+        aside::set_stores_aside(&self.path, &self.used.lock().damaged).map_err(failed)?;
         record_current(&self.path, &candidate)?;
         let mut used = self.used.lock();
+        used.damaged.clear();
         (used.present, used.candidate) = (candidate, None);
         Ok(())
     }
@@ -245,7 +261,7 @@ fn failed(error: io::Error) -> EngineError {
 /// Returns whether a process has the store open, for example a second server with the same directory.
 pub(super) fn is_open(store: &Path) -> bool {
     let format = File::open(store.join(FORMAT));
-    format.is_ok_and(|format| matches!(format.try_lock(), Err(TryLockError::WouldBlock)))
+    format.is_ok_and(|format| matches!(format.try_lock_shared(), Err(TryLockError::WouldBlock)))
 }
 
 /// Creates the directory of a store, with the mark that the store is incomplete.

@@ -3,6 +3,8 @@
 use std::io::Write as _;
 use std::process::ExitCode;
 
+use stentor_mvcc::Losses;
+
 use crate::config::Config;
 use crate::data_dir::salvage::{self as saving, SalvageError, Salvaged};
 use crate::data_dir::{copy, quoted};
@@ -32,10 +34,16 @@ pub fn salvage(config: &Config, is_forced: bool) -> ExitCode {
     ExitCode::SUCCESS
 }
 
-fn report(Salvaged { damage, revision, keys, is_complete, is_copy, aside }: &Salvaged) -> String {
+fn report(salvaged: &Salvaged) -> String {
+    let Salvaged { damage, revision, keys, is_complete, losses, is_copy, aside, .. } = salvaged;
     let mut lines: Vec<_> = damage.iter().map(|damage| format!("Found: {damage}")).collect();
-    let loss = if *is_complete { "No write was lost." } else { "Any later writes are lost, even acknowledged ones." };
-    lines.push(format!("Saved everything up to revision {revision}, with {keys} keys. {loss}"));
+    lines.extend(list_losses(salvaged));
+    let (saved, loss) = match *losses == Losses::default() {
+        true => ("everything", "No write was lost."),
+        false => ("everything else", "There were no later writes."),
+    };
+    let loss = if *is_complete { loss } else { "Any later writes are lost, even acknowledged ones." };
+    lines.push(format!("Saved {saved} up to revision {revision}, with {keys} keys. {loss}"));
     lines.extend(aside.iter().map(|aside| format!("The old files are in {}.", aside.display())));
     let next = if *is_copy {
         "Start the relay with its usual flags. It copies the rest from its source. If that is lost, run `stentorctl relay \
@@ -46,6 +54,37 @@ fn report(Salvaged { damage, revision, keys, is_complete, is_copy, aside }: &Sal
     };
     lines.push(next.to_owned());
     lines.join("\n")
+}
+
+/// Describes what a damaged store has lost. The keys come first, since there may be millions.
+fn list_losses(Salvaged { losses, revision, replayed_after, has_authentication, .. }: &Salvaged) -> Vec<String> {
+    let Losses { revisions, changes, stale, unknown_until, doubtful, has_lost_records } = losses;
+    let mut lines = Vec::from_iter(doubtful.iter().map(|key| format!("May be stale: {}", key.escape_ascii())));
+    lines.extend(changes.iter().map(|(id, key)| format!("Lost: revision {} of {}", id.revision, key.escape_ascii())));
+    lines.extend(stale.iter().map(|key| format!("Stale or missing: {}", key.escape_ascii())));
+    lines.extend(revisions.iter().map(|lost| format!("Lost: changes in revisions {} to {}", lost.start(), lost.end())));
+    match unknown_until {
+        Some(until) => lines.push(format!(
+            "Not all keys of these changes are known. The {} keys that were last written by revision {until} may be \
+             stale or deleted, and keys that were created in those revisions may be missing.",
+            doubtful.len()
+        )),
+        None if revisions.is_empty() => {}
+        None => lines.push(format!("All keys of these changes are known, and {} are stale or missing.", stale.len())),
+    }
+    if (*has_lost_records || !revisions.is_empty()) && replayed_after < revision {
+        lines.push(format!(
+            "The writes after revision {replayed_after} were repeated from the log. If one depended on a lost value, it \
+             and later ones may have had other results than their clients were told."
+        ));
+    }
+    if *has_lost_records {
+        let state = if *has_authentication { "enabled" } else { "DISABLED" };
+        lines.push(format!(
+            "Leases, users and roles may be missing or outdated: check them. Authentication is {state}."
+        ));
+    }
+    lines
 }
 
 fn how_to_restore(config: &Config) -> String {

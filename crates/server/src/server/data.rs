@@ -1,6 +1,9 @@
 //! The place of a member's data: a directory (`directory.rs`), or memory.
 
+use std::sync::Arc;
+
 use futures::future::{BoxFuture, ready};
+use stentor_mvcc::engine::Engine;
 use stentor_node::{Damage, Dialer, Disks, Joined, Node, Remembered, StartError, Storage};
 use stentor_relay::CopyError;
 
@@ -21,7 +24,11 @@ pub(super) trait Data: Send + Sync {
         is_joining: bool,
     ) -> BoxFuture<'a, Result<Opened, Failure>>;
 
-    /// Waits until the cluster lets this member rejoin, and only then gives up the damaged data. Cancel safe.
+    /// Opens the data with `engine` in place of the damaged store, which is kept until a received one is adopted.
+    fn open_log(&mut self, config: &Config, engine: Arc<dyn Engine>) -> Result<Storage, Failure>;
+
+    /// Waits until the cluster lets this member rejoin, and only then gives up the damaged data, unless it keeps its
+    /// log. Cancel safe.
     fn rejoin<'a>(
         &'a mut self,
         config: &'a Config,
@@ -120,6 +127,10 @@ impl Data for Memory<'_> {
         })))
     }
 
+    fn open_log(&mut self, _: &Config, engine: Arc<dyn Engine>) -> Result<Storage, Failure> {
+        Ok((self.adapt)(Storage { engine, ..self.disks.storage()? }))
+    }
+
     fn open_cache<'a>(&'a mut self, _: &'a Config, is_damaged: bool) -> BoxFuture<'a, Result<Storage, Failure>> {
         if is_damaged {
             self.disks.set_aside();
@@ -148,11 +159,14 @@ impl Data for Memory<'_> {
             // The store may be the part that belongs to another cluster.
             let is_foreign =
                 matches!(damage, Failure::Member(MemberError::Node(StartError::Damaged(Damage::LogOfAnother))));
-            let (settings, remembered) = (config.node(), self.remembered.take().filter(|_| !is_foreign));
-            let joined = stentor_node::rejoin(&settings, dialer, &remembered.unwrap_or_default()).await;
+            let mut remembered = self.remembered.clone().filter(|_| !is_foreign).unwrap_or_default();
+            remembered.log = remembered.log.filter(|_| damage.spares_log());
+            let joined = stentor_node::rejoin(&config.node(), dialer, &remembered).await;
             let joined =
                 joined.map_err(|cause| damage.unrepaired(format!("this member can't be repaired: {cause}")))?;
-            self.disks.set_aside();
+            if joined.kept_log.is_none() {
+                self.disks.set_aside();
+            }
             Ok(joined)
         })
     }

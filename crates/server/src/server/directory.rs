@@ -1,9 +1,11 @@
 //! Data in a directory.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use stentor_mvcc::engine::Engine;
 use stentor_node::{Dialer, Joined, Node, Storage};
 use stentor_relay::CopyError;
 use tokio::time::{Instant, sleep};
@@ -57,6 +59,10 @@ impl Data for Directory {
                 storage,
             })
         })
+    }
+
+    fn open_log(&mut self, config: &Config, engine: Arc<dyn Engine>) -> Result<Storage, Failure> {
+        Ok(self.of_raft.insert(DataDir::lock(&config.data_dir, &config.wal_dir)?).open_log(engine)?)
     }
 
     fn rejoin<'a>(
@@ -114,7 +120,7 @@ impl Data for Directory {
 
     fn note_damage(&self, node: &Node) {
         if let Some((directory, damage)) = self.of_raft.as_ref().zip(node.integrity.damage())
-            && let Err(error) = directory.note_damage(&damage)
+            && let Err(error) = directory.note_finding(&damage)
         {
             error!(%error, "can't note the damage in the file `member`: a later start may not notice it at once");
         }

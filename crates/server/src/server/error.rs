@@ -5,7 +5,7 @@ use std::{fmt, io};
 
 use stentor_mvcc::engine::EngineError;
 use stentor_node::journal::JournalError;
-use stentor_node::{Halt, InitialCheckError, JoinError, StartError};
+use stentor_node::{Damage, Halt, InitialCheckError, JoinError, StartError};
 use stentor_relay::CopyError;
 
 use super::tls::TlsError;
@@ -189,6 +189,23 @@ impl Failure {
             Failure::Check(InitialCheckError::Store(error)) => error.is_damage(),
             Failure::Member(MemberError::Node(StartError::Damaged(_))) | Failure::Join(JoinError::Damaged(_)) => true,
             Failure::Damaged(_) => true,
+            _ => false,
+        }
+    }
+
+    /// Returns true if this damage gives no reason to distrust the log.
+    pub(super) fn spares_log(&self) -> bool {
+        let is_of_store = |damage: &Damage| match damage {
+            Damage::Store(_) | Damage::StoreMissing => true,
+            Damage::Apart { applied, start, .. } => applied.index < start.index,
+            _ => false,
+        };
+        match self {
+            #[cfg(feature = "rocksdb")]
+            Failure::DataDir(error) => error.is_of_store(),
+            Failure::Check(InitialCheckError::Store(_)) => true,
+            Failure::Member(MemberError::Node(StartError::Damaged(damage))) => is_of_store(damage),
+            Failure::Damaged(halt) => halt.damage().as_ref().is_some_and(is_of_store),
             _ => false,
         }
     }

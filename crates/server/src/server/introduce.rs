@@ -68,7 +68,13 @@ async fn wait_for_others(
     };
     let server = Server::new(config.peer_transport(), metrics.transport.clone(), CancellationToken::new());
     let limit = ConnectionLimit::new(Port::Members, sockets::connections(config)?.members, &metrics.transport);
-    attach(&server, peers, &limit, &App::new(refuse_all(answer), Router::new()), tls::for_peers(config)?.as_ref())?;
+    attach(
+        &server,
+        peers,
+        &limit,
+        &App::new(refuse_all(answer), Router::new()),
+        tls::for_peers(config, host)?.as_ref(),
+    )?;
     let joined = tokio::select! {
         biased;
         joined = stentor_node::create_or_join(&settings, dialer, may_create) => joined,

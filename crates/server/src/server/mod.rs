@@ -97,7 +97,7 @@ pub(crate) struct Host {
     /// A socket that the program has bound for other members. Later runs bind its address again.
     peer_listener: Mutex<Option<TcpListener>>,
     client_urls: Mutex<Vec<String>>,
-    node: Mutex<Weak<Node>>,
+    node: Arc<Mutex<Weak<Node>>>,
     reopen_audit_log: Mutex<Option<Box<dyn Fn() + Send + Sync>>>,
 }
 

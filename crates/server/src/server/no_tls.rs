@@ -7,6 +7,7 @@ use stentor_transport::tls_config::TlsConfig;
 use stentor_transport::{App, Limited, Metrics, Server, SocketAcceptor};
 use tokio::task::JoinSet;
 
+use super::Host;
 use super::sockets::Allows;
 use crate::config::Config;
 
@@ -21,7 +22,7 @@ pub(super) fn for_clients(config: &Config) -> Result<Option<Acceptor>, TlsError>
     refuse(config.client_tls.as_ref())
 }
 
-pub(super) fn for_peers(config: &Config) -> Result<Option<Acceptor>, TlsError> {
+pub(super) fn for_peers(config: &Config, _: &Host) -> Result<Option<Acceptor>, TlsError> {
     refuse(config.peer_tls.as_ref())
 }
 

@@ -4,14 +4,15 @@ use std::convert::Infallible;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use stentor_node::{Dialer, JoinError, Joined, RejoinError, Remembered};
+use stentor_mvcc::LogPosition;
+use stentor_node::{Dialer, JoinError, Joined, KeptLog, RejoinError, Remembered};
 use tokio::time::{Instant, sleep};
 use tracing::{error, info, warn};
 
 use super::sockets::{BIND_TIME, ClientSockets, bind};
 use super::standby::{REPAIRING, Standby};
 use super::{Failure, Host, State};
-use crate::config::Config;
+use crate::config::{Config, InitialClusterState};
 use crate::data_dir::{DataDir, DataDirError, Ownership, quoted};
 use crate::metrics::Metrics;
 
@@ -74,7 +75,7 @@ enum Unrepaired {
     Foreign(RejoinError),
 }
 
-/// Waits until the cluster lets this member rejoin, and then moves its files aside.
+/// Waits until the cluster lets this member rejoin, and then moves its files aside, unless it keeps its log.
 ///
 /// # Errors
 /// Returns [`Failure::Unrepaired`] if the operator must decide.
@@ -87,8 +88,9 @@ pub(super) async fn rejoin(config: &Config, dialer: &Dialer, host: &Host, damage
     if let Some(obstacle) = obstacle(config, member.as_ref(), directory.earlier_repairs()?) {
         return Err(damage.unrepaired(obstacle));
     }
-    error!(error = %damage, "repairing this member: asking the others to let it rejoin without its data");
-    if directory.contents()?.is_new() {
+    let remembered = member.map(|member| remembered(member, damage)).unwrap_or_default();
+    error!(error = %damage, keeps_log = remembered.log.is_some(), "repairing this member: asking the others for their data");
+    if config.initial_cluster_state == InitialClusterState::New && directory.contents()?.is_new() {
         // Otherwise a start at which no other member answers would take this member for a new one.
         directory.note_damage(damage)?;
     }
@@ -98,7 +100,7 @@ pub(super) async fn rejoin(config: &Config, dialer: &Dialer, host: &Host, damage
     let sockets = (ClientSockets::bind(config, patience).await?, bind(&config.listen_metrics_urls, patience).await?);
     let standby = Standby::start(config, &metrics, REPAIRING, &damage.to_string(), sockets.0, sockets.1)?;
 
-    let (settings, remembered) = (config.node(), member.map(remembered).unwrap_or_default());
+    let settings = config.node();
     let joined = tokio::select! {
         joined = stentor_node::rejoin(&settings, dialer, &remembered) => joined,
         never = explain_delay(config, host) => match never {},
@@ -111,12 +113,14 @@ pub(super) async fn rejoin(config: &Config, dialer: &Dialer, host: &Host, damage
              folders `damaged.*` in the data directory can be deleted"
         );
     }
-    if let Some(folder) = directory.set_aside(&joined)? {
+    if joined.kept_log.is_none()
+        && let Some(folder) = directory.set_aside(&joined)?
+    {
         warn!(folder = %folder.display(), "moved the damaged data aside. Keep it until you have found the cause: if other members have lost data \
              too, it may have writes that the cluster lacks");
     }
     standby.stop().await;
-    info!("starting again, to receive the data from the leader");
+    info!("starting again, to receive the data");
     Ok(joined)
 }
 
@@ -174,8 +178,11 @@ fn refusal(config: &Config, cause: RejoinError) -> Unrepaired {
     }
 }
 
-fn remembered(member: Ownership) -> Remembered {
+fn remembered(member: Ownership, damage: &Failure) -> Remembered {
+    let (term, index) = member.floor.unwrap_or_default();
+    let kept = |id| KeptLog { id, lineage_id: member.lineage.map_or(0, |id| id.0), floor: LogPosition { term, index } };
     Remembered {
+        log: member.log_id.filter(|_| damage.spares_log()).map(|id| kept(id.0)),
         cluster_id: Some(member.cluster_id.0),
         lineage_id: member.lineage.map(|id| id.0),
         member_id: Some(member.id.0),
@@ -190,7 +197,7 @@ async fn explain_delay(config: &Config, host: &Host) -> Infallible {
     warn!(
         help = "start the other members. If most of them are lost or damaged too, see `The majority is lost` in \
                 docs/guides/recovery.md. Don't delete any data directory before the cluster works again",
-        "the repair needs a majority of intact members: until then, no file is moved"
+        "the repair needs intact members: until they answer, no file is moved"
     );
     std::future::pending().await
 }

@@ -1,8 +1,10 @@
 //! Starts a member: binds its sockets, opens its data, and repairs that if it is damaged.
 
 use std::borrow::Cow;
+use std::sync::Arc;
 
 use futures::future::{BoxFuture, Either};
+use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
 use stentor_node::{Damage, Disks, Environment, Joined, StartError, Storage};
 use stentor_relay::Relay;
 use stentor_relay::requests::Requests;
@@ -80,19 +82,25 @@ pub(super) async fn start(
     if let Some(dialer) = tls::dialer(config)? {
         environment.dialer = dialer;
     }
-    let damage = match damage {
+    let mut damage = match damage {
         Some(damage) => damage,
         None => match attempt(config, data, &environment, host, None).await {
             Err(failure) if failure.is_damage() => failure,
             started => return started,
         },
     };
-    let joined = match data.rejoin(config, &environment.dialer, host, &damage).await {
-        // Another repair would fail in the same way.
-        Err(failure) if failure.is_damage() => return Err(damage.unrepaired(failure)),
-        joined => joined?,
-    };
-    attempt(config, data, &environment, host, Some(joined)).await
+    loop {
+        let joined = match data.rejoin(config, &environment.dialer, host, &damage).await {
+            // Another repair would fail in the same way.
+            Err(failure) if failure.is_damage() => return Err(damage.unrepaired(failure)),
+            joined => joined?,
+        };
+        match attempt(config, data, &environment, host, Some(joined)).await {
+            // The log that was to be kept is damaged too.
+            Err(failure) if failure.is_damage() && damage.spares_log() && !failure.spares_log() => damage = failure,
+            started => return started,
+        }
+    }
 }
 
 /// Starts a member on its data as it is. `rejoined` is the result of a repair.
@@ -116,7 +124,7 @@ async fn attempt(
         Some(listener) => vec![sockets::adopt_peer_listener(config, listener)?],
         None => bind_peers(config, patience).await?,
     };
-    let (client_tls, peer_tls) = (tls::for_clients(config)?, tls::for_peers(config)?);
+    let (client_tls, peer_tls) = (tls::for_clients(config)?, tls::for_peers(config, host)?);
 
     let (dialer, mut joined) = (&environment.dialer, rejoined);
     let mut is_new = joined.is_none() && data.is_new(config)?;
@@ -137,7 +145,13 @@ async fn attempt(
     }
     let has_rejoined = joined.as_ref().is_some_and(|joined| joined.floor.index > 0);
     let Opened { storage, is_unclaimed, awaits_repair, is_detached } =
-        data.open(config, dialer, joined.is_some()).await?;
+        match joined.as_ref().and_then(|joined| joined.kept_log) {
+            Some(_) => {
+                let storage = data.open_log(config, Arc::new(MemoryEngine::open(&Disk::new())?))?;
+                Opened { storage, is_unclaimed: false, awaits_repair: true, is_detached: false }
+            }
+            None => data.open(config, dialer, joined.is_some()).await?,
+        };
     // Receiving the store takes a while, and a supervisor would end that if its probes got no answer.
     let clients = match has_rejoined || awaits_repair {
         true => Either::Right(Standby::start(config, &metrics, REPAIRING, "receiving the data", clients, Vec::new())?),

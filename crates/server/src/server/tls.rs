@@ -1,7 +1,9 @@
 //! The certificates of a server's sockets.
 
+use std::future::ready;
 use std::sync::Arc;
 
+use futures::{StreamExt as _, stream};
 use stentor_node::Dialer;
 use stentor_transport::tls::{self, MaybeTls, PeerConnector, TlsListener};
 pub(super) use stentor_transport::tls::{Acceptor, TlsError};
@@ -9,6 +11,7 @@ use stentor_transport::{App, Limited, Metrics, Server, SocketAcceptor, Url};
 use tokio::task::JoinSet;
 use tracing::warn;
 
+use super::Host;
 use super::sockets::Allows;
 use crate::config::Config;
 
@@ -20,9 +23,16 @@ pub(super) fn for_clients(config: &Config) -> Result<Option<Acceptor>, TlsError>
 }
 
 /// Reads the certificates for other members, if any peer URL needs them.
-pub(super) fn for_peers(config: &Config) -> Result<Option<Acceptor>, TlsError> {
+pub(super) fn for_peers(config: &Config, host: &Host) -> Result<Option<Acceptor>, TlsError> {
     let needed = config.listen_peer_urls.iter().any(Url::is_secure);
-    config.peer_tls.as_ref().filter(|_| needed).map(Acceptor::load).transpose()
+    let Some(tls) = config.peer_tls.as_ref().filter(|_| needed) else { return Ok(None) };
+    let initial: Vec<_> = config.initial_cluster.values().flatten().map(ToString::to_string).collect();
+    let node = host.node.clone();
+    Ok(Some(Acceptor::load(tls)?.with_members(move || {
+        let current = stream::iter(node.lock().upgrade()).flat_map(|node| node.peer_urls());
+        let urls = stream::iter(initial.clone()).chain(current);
+        urls.filter_map(|url| ready(Url::parse(&url).ok().map(|url| url.host().to_owned()))).boxed()
+    })))
 }
 
 /// Creates the dialer for connections to other members, if they may need TLS. Whether certificates are loaded depends

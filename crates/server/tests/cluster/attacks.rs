@@ -4,8 +4,8 @@ use stentor_harness::cluster::Cluster as _;
 use stentor_harness::in_process::TestCluster;
 use stentor_proto::peerpb::peer_client::PeerClient;
 use stentor_proto::peerpb::{
-    HashKvRequest, MembersRequest, MessagesRequest, ProgressRequest, RaftEntry, RaftMessage, RaftSnapshot,
-    RejoinRequest, Sender, SnapshotRequest,
+    HashKvRequest, LogMark, LogSummary, MembersRequest, MessagesRequest, ProgressRequest, RaftEntry, RaftMessage,
+    RaftSnapshot, RejoinRequest, Sender, SnapshotRequest, WitnessRequest,
 };
 use tonic::transport::Channel;
 use tonic::{Code, Status};
@@ -107,9 +107,10 @@ async fn forged_claims_of_lost_data_take_no_member_down() {
     let leader = cluster.until_leader(&[1, 2, 3]).await;
     let (victim, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     let attacker = Attacker::new(&cluster).await;
-    let sender = attacker.sender(cluster.id(leader), victim).map(|sender| Sender { held_index: 1 << 40, ..sender });
-    let stream = tokio_stream::iter([MessagesRequest { sender, ..Default::default() }]);
-    assert_eq!(attacker.client(victim).messages(stream).await.unwrap_err().code(), Code::Unavailable);
+    let ahead = Some(LogMark { term: 1, index: 1 << 40, checksum: None });
+    let log = Some(LogSummary { term: 1, committed: ahead, last: ahead });
+    let claim = WitnessRequest { sender: attacker.sender(cluster.id(other), leader), log };
+    assert!(attacker.client(leader).witness(claim).await.unwrap().into_inner().conflicts);
     let rejoin = RejoinRequest { sender: attacker.sender(cluster.id(victim), leader) };
     let mut client = attacker.client(leader);
     assert!(client.rejoin(rejoin).await.unwrap_err().message().contains("still running"));

@@ -152,8 +152,7 @@ async fn forged_claims_of_a_difference_stop_nobody() {
     let lineage = Some(Lineage { id: node.view().lineage().id, ..Default::default() });
     for from in [2, 3] {
         let (cluster_id, applied) = (node.identity().cluster_id, node.view().applied().index);
-        let sender =
-            Some(Sender { cluster_id, member_id: cluster.id(from), to: cluster.id(1), lineage, ..Default::default() });
+        let sender = Some(Sender { cluster_id, member_id: cluster.id(from), to: cluster.id(1), lineage });
         let claim = MessagesRequest { applied, checksum: 1, ..Default::default() };
         let requests = tokio_stream::iter([MessagesRequest { sender, ..Default::default() }, claim]);
         let mut client = PeerClient::new(cluster.peer_channel(99, 1));

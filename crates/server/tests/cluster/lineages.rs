@@ -46,7 +46,7 @@ async fn calls_and_open_streams_of_another_lineage_are_refused() {
     let cluster_id = cluster.member(1).node.identity().cluster_id;
     let sender = |id| {
         let lineage = Some(Lineage { id, ..Lineage::default() });
-        Some(Sender { cluster_id, member_id: cluster.id(2), to: cluster.id(1), lineage, ..Sender::default() })
+        Some(Sender { cluster_id, member_id: cluster.id(2), to: cluster.id(1), lineage })
     };
     let mut peer = PeerClient::new(cluster.peer_channel(9, 1));
     let call = peer.progress(ProgressRequest { sender: sender(own ^ 1) }).await.unwrap_err();

@@ -120,12 +120,10 @@ async fn assert_loss_is_noticed(mut cluster: TestCluster, [a, b, c]: [usize; 3],
     cluster.set_disks(b, disks);
     cluster.restart(b).await;
     cluster.restart(c).await;
-    let damage = cluster.stop_when_damaged(b).await;
-    assert!(matches!(damage, Damage::Forgotten { .. }), "{damage}");
+    assert!(timeout(LONG, cluster.until_leader(&[b, c])).await.is_err(), "it has voted");
+    assert_eq!(cluster.metric(b, "stentor_data_damaged"), Some(1.0));
     assert_eq!(cluster.metric(c, "etcd_server_leader_changes_seen_total"), Some(0.0));
-    assert_waits(&mut cluster, b).await;
     cluster.restart(a).await;
-    cluster.restart(b).await;
     assert_repaired(&mut cluster, b).await;
 }
 
@@ -156,10 +154,38 @@ async fn the_leader_reveals_a_recent_copy() {
     cluster.kill(b).await;
     cluster.set_disks(b, older);
     cluster.restart(b).await;
-    assert!(matches!(cluster.stop_when_damaged(b).await, Damage::Forgotten { .. }));
-    assert_eq!(cluster.until_leader(&cluster.others(b)).await, a);
+    assert_eq!(cluster.until_leader(&cluster.members()).await, a);
+    assert_repaired(&mut cluster, b).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_of_two_members_catches_up_from_an_older_copy() {
+    let (mut cluster, [_, b]) = started().await;
+    let older = copy(&cluster, b);
+    write(&cluster, b).await;
+    cluster.kill(b).await;
+    cluster.set_disks(b, older);
     cluster.restart(b).await;
     assert_repaired(&mut cluster, b).await;
+}
+
+/// The copies are too close for anything that members publish, and the older two are a majority.
+#[tokio::test(start_paused = true)]
+async fn the_newest_copy_wins_if_all_members_start_together() {
+    for newest in 1..=3 {
+        let (mut cluster, [_, _, _]) = started().await;
+        let mut copies = [1, 2, 3].map(|number| copy(&cluster, number));
+        cluster.put(newest, "k", "v").await.unwrap();
+        copies[newest - 1] = copy(&cluster, newest);
+        for (number, copy) in (1..).zip(copies) {
+            cluster.kill(number).await;
+            cluster.set_disks(number, copy);
+        }
+        for number in 1..=3 {
+            cluster.restart(number).await;
+        }
+        assert_eq!(cluster.until_leader(&[1, 2, 3]).await, newest);
+    }
 }
 
 /// `b` doesn't learn of its loss in time. The former leader must not serve the writes that the others have replaced.
@@ -215,7 +241,7 @@ async fn a_repair_survives_crashes_of_the_member_and_the_leader() {
     cluster.kill(a).await;
     inbound.iter().for_each(|link| link.set(Mode::Open));
     cluster.restart(b).await;
-    assert!(timeout(LONG, cluster.until_leader(&[b, c])).await.is_err(), "it has voted below its floor");
+    assert_eq!(cluster.until_leader(&[b, c]).await, c, "only that log has the floor");
     cluster.restart(a).await;
     assert_repaired(&mut cluster, b).await;
 }
@@ -259,25 +285,4 @@ async fn a_learner_is_repaired() {
     cluster.restart(learner).await;
     cluster.until_caught_up(learner, a).await;
     assert_eq!((cluster.id(learner), cluster.hash(learner)), (id, cluster.hash(a)));
-}
-
-/// A sole voter elects itself and makes no calls, so only the calls of the others reveal that it has forgotten them.
-#[tokio::test(start_paused = true)]
-async fn the_first_member_stops_serving_if_it_forgets_that_the_cluster_has_grown() {
-    for has_copy in [true, false] {
-        let (mut cluster, [first]) = started().await;
-        let url = cluster.member(first).node.view().members().iter().next().unwrap().peer_urls[0].clone();
-        cluster.stop(first).await;
-        let before = if has_copy { copy(&cluster, first) } else { Disks::new() };
-        cluster.restart(first).await;
-        let learner = cluster.add_and_join(true).await.unwrap();
-        write(&cluster, first).await;
-        cluster.until_caught_up(learner, first).await;
-        cluster.stop(first).await;
-        cluster.set_disks(first, before);
-        cluster.restart_with(first, &format!("--initial-cluster=m{first}={url}")).await;
-        until(|| !cluster.member(first).node.leadership.watch().has_current_lineage()).await;
-        assert!(cluster.put(first, "k0", "other").await.is_err(), "{has_copy}");
-        assert!(cluster.http(first, "/readyz").await.contains(" 503 "), "{has_copy}");
-    }
 }

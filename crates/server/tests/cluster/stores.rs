@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use stentor_harness::cluster::Cluster as _;
 use stentor_harness::in_process::TestCluster;
+use stentor_mvcc::engine::{Engine, EngineError};
 use stentor_mvcc::{Commit, Observer};
+use stentor_node::Damage;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
@@ -165,6 +167,88 @@ async fn a_received_store_survives_a_restart_before_its_adoption() {
     assert_eq!(cluster.member(lagging).node.view().applied().index, has, "the store is not in use");
     cluster.stop(lagging).await;
     cluster.restart(lagging).await;
+    cluster.until_caught_up(lagging, leader).await;
+    assert!(cluster.hash(lagging) == cluster.hash(leader));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn failed_transfers_are_repeated_with_growing_pauses() {
+    /// A disk that counts and refuses all stores.
+    #[derive(Default)]
+    struct Full(AtomicU64);
+
+    impl stentor_node::Received for Full {
+        fn begin(&self) -> Result<Arc<dyn Engine>, EngineError> {
+            self.0.fetch_add(1, Ordering::Relaxed);
+            Err(EngineError::Full("simulated".to_owned()))
+        }
+        fn find(&self) -> Result<Option<Arc<dyn Engine>>, EngineError> {
+            Ok(None)
+        }
+        fn adopt(&self) -> Result<(), EngineError> {
+            unreachable!("no store was received")
+        }
+        fn reject(&self) {}
+        fn tidy(&self) {}
+    }
+
+    let mut cluster = TestCluster::start(1, &["--heartbeat-interval=20"]).await;
+    let (disk, begun) = (Arc::new(Full::default()), std::time::Instant::now());
+    cluster.received = Some(disk.clone());
+    cluster.add_and_join(true).await.unwrap();
+    until(|| disk.0.load(Ordering::Relaxed) >= 8).await;
+    assert!(begun.elapsed() >= Duration::from_millis(20) * 127, "{:?}", begun.elapsed());
+}
+
+/// Restarts a member after it has found damage in its store.
+async fn lose_store(cluster: &mut TestCluster, number: usize) {
+    cluster.member(number).node.integrity.report(Damage::Store(stentor_mvcc::Error::inconsistent("simulated")));
+    cluster.stop_when_damaged(number).await;
+    cluster.restart(number).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_votes_and_acknowledges_while_its_store_is_replaced() {
+    let (mut cluster, damaged, down, _) = one_left_behind(0, &[]).await;
+    let intact = 6 - damaged - down;
+    cluster.throttle(damaged, 100_000);
+    lose_store(&mut cluster, damaged).await;
+    assert_eq!(cluster.until_leader(&[damaged, intact]).await, intact);
+    cluster.put(intact, "meanwhile", "v").await.unwrap();
+    assert_eq!(cluster.member(damaged).node.view().applied().index, 0, "the transfer must still be running");
+    sleep(Duration::from_secs(60)).await;
+    cluster.until_caught_up(damaged, intact).await;
+    assert!(cluster.hash(damaged) == cluster.hash(intact));
+}
+
+/// The member with the store can't be elected, and only the logs of the others have the last write.
+#[tokio::test(start_paused = true)]
+async fn the_only_intact_store_may_lag() {
+    let mut cluster = TestCluster::start(3, &[]).await;
+    let leader = cluster.until_leader(&[1, 2, 3]).await;
+    let (follower, lagging) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    cluster.put(lagging, "k-early", "v").await.unwrap();
+    cluster.stop(lagging).await;
+    cluster.put(follower, "k-late", "v").await.unwrap();
+    for number in [leader, follower] {
+        cluster.member(number).node.integrity.report(Damage::StoreMissing);
+        cluster.stop_when_damaged(number).await;
+    }
+    for number in [lagging, leader, follower] {
+        cluster.restart(number).await;
+    }
+    cluster.until_leader(&[1, 2, 3]).await;
+    for number in 1..=3 {
+        cluster.member(number).node.leadership.caught_up().await.unwrap();
+        assert_eq!(cluster.list(number, true).await.kvs.len(), 2);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_without_a_store_may_be_behind_the_log_of_the_leader() {
+    let (mut cluster, leader, lagging, _) = one_left_behind(0, &[]).await;
+    set_reachable(&cluster, lagging, true);
+    lose_store(&mut cluster, lagging).await;
     cluster.until_caught_up(lagging, leader).await;
     assert!(cluster.hash(lagging) == cluster.hash(leader));
 }

@@ -8,6 +8,7 @@ mod formats;
 #[cfg(feature = "postgres")]
 mod journal;
 mod logs;
+mod preload;
 mod private;
 mod resources;
 mod salvage;

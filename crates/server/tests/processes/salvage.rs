@@ -190,6 +190,22 @@ async fn a_backup_is_restored_if_nothing_can_be_saved() {
     }
 }
 
+/// The tables of a restored store are written in another way, and its log has never had their keys.
+#[tokio::test]
+async fn a_restored_store_is_saved_without_its_manifest() {
+    let mut server = start(&[]);
+    fill(&server, 1..=KEYS).await;
+    let (backup, restored) = (server.path("backup"), server.path("restored"));
+    shell(&format!("stentorctl --endpoints {} snapshot save {}", server.endpoint(), backup.display())).unwrap();
+    shell(&format!("stentorctl snapshot restore {} --data-dir {}", backup.display(), restored.display())).unwrap();
+    server.set_data_dir(restored.clone());
+    server.restart().unwrap();
+    stop(&mut server).await;
+    fs::remove_file(restored.join("store/CURRENT")).unwrap();
+    let report = follow_advice(&mut server).await.unwrap();
+    assert_saved(&mut server, &report, KEYS).await;
+}
+
 #[tokio::test]
 async fn an_interrupted_salvage_can_be_repeated() {
     let mut server = killed(&[]).await;

@@ -4,6 +4,7 @@ mod encrypted;
 mod forced;
 mod restored;
 mod shrunk;
+mod strangers;
 
 use std::path::Path;
 use std::time::{Duration, Instant};

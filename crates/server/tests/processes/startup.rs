@@ -139,6 +139,45 @@ async fn flags_for_the_first_start_do_not_stop_a_member_with_data() {
     }
 }
 
+#[tokio::test]
+async fn the_data_directory_may_be_on_nfs() {
+    let mut servers = [super::unstarted(&[]), super::unstarted(&[])];
+    super::preload::add_to(&mut servers);
+    let [first, second] = &mut servers;
+    first.restart().unwrap();
+    second.set_data_dir(first.data_dir());
+    assert!(super::refusal(second).await.to_string().contains("in use"));
+    first.kill();
+    second.restart().unwrap();
+}
+
+#[tokio::test]
+async fn the_initial_cluster_may_have_a_name_for_the_advertised_address() {
+    let port = free_port();
+    let mut server = start(&[
+        &format!("--initial-cluster=default=http://localhost:{port}"),
+        &format!("--initial-advertise-peer-urls=http://127.0.0.1:{port}"),
+        &format!("--listen-peer-urls=http://127.0.0.1:{port}"),
+    ]);
+    server.restart().unwrap();
+    assert_eq!(server.logged("--initial-cluster is"), 0, "{}", server.log());
+}
+
+#[test]
+fn an_unknown_feature_gate_is_a_warning() {
+    assert_eq!(start(&["--feature-gates=OfTheFuture=true"]).logged("OfTheFuture has no effect"), 1);
+}
+
+/// Patroni does this for the hosts in the SRV record `_etcd-server._tcp`.
+#[test]
+fn the_peer_port_lists_the_members() {
+    let port = free_port();
+    let server = start(&[&format!("--listen-peer-urls=http://127.0.0.1:{port}")]);
+    let answer = http_get(port, "/members");
+    let members: serde_json::Value = serde_json::from_str(answer.split_once("\r\n\r\n").unwrap().1).unwrap();
+    assert_eq!(members[0]["clientURLs"][0], server.endpoint());
+}
+
 #[test]
 fn members_of_etcd_are_told_that_they_cannot_be_peers() {
     let port = free_port();

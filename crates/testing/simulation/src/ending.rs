@@ -43,6 +43,15 @@ pub(crate) fn unconverged(state: &State) -> Vec<String> {
     });
     let running: Vec<_> = running.collect();
     let mut unconverged = unconverged_members(&running);
+    let listed = running.iter().max_by_key(|member| member.applied.index).map_or(&[][..], |newest| &newest.members);
+    for (number, host) in state.hosts.iter().enumerate().filter(|(number, _)| state.relay(*number).is_none()) {
+        let Some(node) = host.node.upgrade().filter(|node| listed.contains(&node.identity().member_id)) else {
+            continue;
+        };
+        if !host.is_serving || node.integrity.is_disputed() || !node.leadership.watch().has_current_lineage() {
+            unconverged.push(format!("m{number} doesn't serve"));
+        }
+    }
     if let Some(database) = &state.database {
         // Every host has a member, and those of earlier processes are forgotten.
         let present = database.service.with_tables(|tables| tables.present.len());

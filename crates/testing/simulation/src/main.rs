@@ -19,6 +19,7 @@ mod received;
 mod relay;
 mod replica;
 mod restore;
+mod rollbacks;
 mod run;
 mod watcher;
 mod world;
@@ -54,6 +55,9 @@ struct Args {
     /// Run the members on a journal in a simulated database, instead of Raft
     #[arg(long, conflicts_with = "relays")]
     journal: bool,
+    /// Put back older copies of directories in every run
+    #[arg(long, conflicts_with_all = ["relays", "journal"])]
+    rollbacks: bool,
     /// Let the database hide a hazard from the members, to see that the checks notice
     #[arg(long, requires = "journal")]
     hide: Option<Hazard>,
@@ -92,6 +96,7 @@ impl Args {
         match (self.journal, self.relays) {
             (true, _) => Mode::Journal(lie),
             (false, true) => Mode::Relays,
+            (false, false) if self.rollbacks => Mode::Rollbacks,
             (false, false) => Mode::Cluster,
         }
     }
@@ -102,6 +107,7 @@ impl Args {
         let hide = hide.map(|hazard| format!(" --hide {}", hazard.get_name())).unwrap_or_default();
         match self.mode() {
             Mode::Cluster => String::new(),
+            Mode::Rollbacks => " --rollbacks".to_owned(),
             Mode::Relays => " --relays".to_owned(),
             Mode::Journal(_) => format!(" --journal{hide}"),
         }

@@ -10,7 +10,7 @@ use stentor_checks::random::Random;
 use stentor_journal::Database;
 use stentor_mvcc::engine::memory::MemoryEngine;
 use stentor_node::journal::JournalError;
-use stentor_node::{Dialer, Disks, Environment, Halt, Node, PeerIo, Storage, Target, Workers};
+use stentor_node::{Damage, Dialer, Disks, Environment, Halt, Node, PeerIo, Storage, Target, Workers};
 use stentor_proto::storagepb::Identity;
 use stentor_server::ErrorKind;
 use stentor_server::config::Config;
@@ -69,13 +69,22 @@ pub(crate) fn initial_cluster(members: usize) -> String {
     (0..members).map(|member| in_cluster(member, &[peer_url(member)])).collect::<Vec<_>>().join(",")
 }
 
+/// Adds the host of a member to the network.
+pub(crate) fn add(sim: &mut turmoil::Sim<'_>, world: &World, number: usize, random: Random) {
+    let world = world.clone();
+    let lives = std::cell::RefCell::new(random);
+    sim.host(name(number), move || run(world.clone(), number, lives.borrow_mut().fork()));
+}
+
 /// Runs the member of a host, starting from its disks, until the host is killed.
-pub(crate) async fn run(world: World, number: usize, mut random: Random) -> turmoil::Result {
+async fn run(world: World, number: usize, mut random: Random) -> turmoil::Result {
     let role = {
         let mut state = world.lock();
         let error = state.set_clock(number, &mut random);
         state.trace_event(now(), format_args!("m{number} boots with a clock error of {error} ms"));
         state.hosts[number].starts += 1;
+        // The process doesn't note this in its file.
+        state.hosts[number].damage.take_if(|damage| matches!(damage, Damage::Conflict { .. }));
         state.hosts[number].role.clone()
     };
     let ended = match &role {
@@ -128,7 +137,11 @@ async fn run_member(world: &World, number: usize, role: &Role, mut random: Rando
         let host = &state.hosts[number];
         let config = match database {
             Some(database) => journal_config(number, database, state.settings, host.forces_new_cluster)?,
-            None => raft_config(number, role, state.settings, host.forces_new_cluster)?,
+            None => {
+                // To create a cluster, `auto` needs real sockets.
+                let uses_auto = state.settings.uses_auto && state.hosts.iter().any(|host| host.has_served);
+                raft_config(number, role, Settings { uses_auto, ..state.settings }, host.forces_new_cluster)?
+            }
         };
         (
             host.disks.clone(),
@@ -170,7 +183,10 @@ async fn run_member(world: &World, number: usize, role: &Role, mut random: Rando
     let end = Arc::new(Notify::new());
     {
         let mut state = world.lock();
-        if node.identity().repair != last_repair {
+        let repair = node.identity().repair.filter(|repair| Some(*repair) != last_repair);
+        if repair.is_some_and(|repair| repair.time_unix_ms == 0) {
+            state.reached.joins_with_auto += 1;
+        } else if repair.is_some() {
             state.reached.repairs += 1;
             state.reached.damage_at_start += u64::from(!was_damaged);
             state.check_damage(number, "is repaired");
@@ -277,6 +293,7 @@ fn raft_config(number: usize, role: &Role, settings: Settings, is_forced: bool) 
         Role::Joins(cluster) => (cluster.clone(), "existing"),
         _ => (initial_cluster(settings.members), "new"),
     };
+    let state = if settings.uses_auto { "auto" } else { state };
     let own = format!("{}=", name(number));
     let own: Vec<_> = cluster.split(',').filter_map(|entry| entry.strip_prefix(&own)).collect();
     let mut flags = common_flags(number, settings, is_forced);

@@ -104,6 +104,15 @@ reached! {
     damage_while_running,
     /// Members that rejoined their cluster without data.
     repairs,
+    /// Members without data that `auto` has admitted with a floor.
+    joins_with_auto,
+    rollbacks_without_witness,
+    rollbacks_with_witnesses,
+    rollbacks_of_all,
+    rollbacks_of_all_unnoticed,
+    /// Members that were killed while their cluster recovered from a rollback.
+    rollback_crashes,
+    rollback_reads,
     /// Restores of all members.
     restores,
     /// Restores of one member after another.
@@ -189,7 +198,8 @@ reached! {
 
 /// Counters that only runs without relays need. Those with relays keep their members, and are too short for the
 /// client's longest timeouts and for many incidents. A relay always has a leader.
-const WITHOUT_RELAYS: [&str; 26] = [
+const WITHOUT_RELAYS: [&str; 27] = [
+    "joins_with_auto",
     "logs_zeroed",
     "logs_deleted",
     "older_parts",
@@ -220,7 +230,8 @@ const WITHOUT_RELAYS: [&str; 26] = [
 
 /// Counters that runs on a journal don't need: their members have no log and no links to each other, and are neither
 /// added nor restored. The cluster keeps its id after a loss, so watches end as compacted. Damage is mostly found at a start.
-const WITHOUT_JOURNAL: [&str; 26] = [
+const WITHOUT_JOURNAL: [&str; 27] = [
+    "joins_with_auto",
     "history_resets",
     "damage_while_running",
     "splits",
@@ -314,6 +325,8 @@ impl Reached {
     pub(crate) fn rows_of(&self, mode: Mode) -> impl Iterator<Item = (&'static str, u64)> {
         self.rows().into_iter().filter(move |(name, _)| match mode {
             Mode::Cluster => !name.starts_with("relay_") && !name.starts_with("journal_"),
+            _ if name.starts_with("rollback") => mode == Mode::Rollbacks,
+            Mode::Rollbacks => *name == "repairs",
             Mode::Relays => !name.starts_with("journal_") && !WITHOUT_RELAYS.contains(name),
             Mode::Journal(_) => !name.starts_with("relay_") && !WITHOUT_JOURNAL.contains(name),
         })

@@ -34,6 +34,9 @@ impl ReplicaChecker {
     fn check(&self, check: impl FnOnce(&mut State, &View) -> Result<(), String>) {
         let Some(store) = self.store.upgrade() else { return };
         let (view, mut state) = (store.view(), self.world.lock());
+        if state.reuses_revisions {
+            return;
+        }
         if state.relay(self.number).is_some() {
             if view.is_relay() || view.compacted().is_none() {
                 return;

@@ -14,15 +14,20 @@ use crate::faults::{self, Faults, client_name, network};
 use crate::incidents::{Incidents, Theme};
 use crate::reached::Reached;
 use crate::world::{FENCE_TIME, Role, Settings, World};
-use crate::{member, operator, relay, watcher};
+use crate::{member, operator, relay, rollbacks, watcher};
 
 const WATCHES: usize = 3;
+
+/// One in so many runs of a cluster has [rollbacks].
+const ROLLBACK_SHARE: u64 = 5;
 
 /// What is simulated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mode {
     /// A cluster that replicates by Raft.
     Cluster,
+    /// Such a cluster with [rollbacks] in every run.
+    Rollbacks,
     /// Such a cluster behind two levels of relays.
     Relays,
     /// Members that share a database. If it lies, runs should fail.
@@ -94,13 +99,32 @@ pub(crate) struct Outcome {
 pub(crate) fn run(seed: u64, mode: Mode) -> Outcome {
     let _clock = Simulated::begin();
     let before = stentor_invariants::violations();
-    let mut run = Run::new(seed, mode);
-    let ended = run.go();
-    let mut outcome = run.finish(ended);
+    let mut outcome =
+        if mode == Mode::Rollbacks || (mode == Mode::Cluster && seed % ROLLBACK_SHARE == ROLLBACK_SHARE - 1) {
+            rollbacks::run(seed)
+        } else {
+            let mut run = Run::new(seed, mode);
+            let ended = run.go();
+            run.finish(ended)
+        };
     if stentor_invariants::violations() > before {
         outcome.wrong.push("an internal invariant was violated: see the log".to_owned());
     }
     outcome
+}
+
+/// Restarts the hosts that need it, and lets one tick pass.
+pub(crate) fn step(sim: &mut Sim<'_>, world: &World) -> Result<(), String> {
+    let due: Vec<_> = world.lock().hosts.iter_mut().map(|host| std::mem::take(&mut host.needs_restart)).collect();
+    for (number, _) in due.into_iter().enumerate().filter(|(_, needs_restart)| *needs_restart) {
+        if sim.is_host_running(member::name(number)) {
+            faults::kill(sim, world, number);
+            faults::start(sim, number);
+        }
+    }
+    let stepped = sim.step();
+    Simulated::set(sim.elapsed());
+    stepped.map(drop).map_err(|error| format!("a host failed: {error}"))
 }
 
 struct Run {
@@ -119,7 +143,7 @@ impl Run {
         let mut random = Random::new(seed);
         let (is_cluster, with_relays) = (mode == Mode::Cluster, mode == Mode::Relays);
         let scale = match mode {
-            Mode::Cluster => CLUSTER,
+            Mode::Cluster | Mode::Rollbacks => CLUSTER,
             Mode::Relays => RELAYS,
             Mode::Journal(_) => JOURNAL,
         };
@@ -148,6 +172,7 @@ impl Run {
                 catch_up_entries: if keeps_short_log { random.between(1, 40) } else { 5_000 },
                 strict: !random.one_in(3),
                 token: 0,
+                uses_auto: is_cluster && random.one_in(2),
                 max_clock_error_ms: random.pick(&CLOCK_ERRORS_MS).copied().unwrap_or_default(),
                 checks_corruption: !with_relays && random.one_in(2),
                 election_timeout_ms: if matches!(mode, Mode::Journal(_)) && random.one_in(2) { 400 } else { 1_000 },
@@ -160,9 +185,7 @@ impl Run {
             host.role = Role::Relay(relay);
         }
         for number in 0..hosts {
-            let world = world.clone();
-            let lives = std::cell::RefCell::new(random.fork());
-            sim.host(member::name(number), move || member::run(world.clone(), number, lives.borrow_mut().fork()));
+            member::add(&mut sim, &world, number, random.fork());
         }
         for number in 0..scale.clients {
             let watched = match number {
@@ -227,24 +250,15 @@ impl Run {
     fn step(&mut self) -> Result<(), String> {
         let stepped = self.incidents.step(&mut self.sim, &self.world, &mut self.disruptions);
         stepped.map_err(|error| format!("the operator failed: {error}"))?;
-        let due: Vec<_> = {
+        {
             let mut state = self.world.lock();
             if state.database.is_some() && !state.wrong.is_empty() {
                 // After a false report of a loss, members would be restarted in vain until the end.
                 return Err("the run was ended at this point".to_owned());
             }
             self.database_faults.step(self.sim.elapsed(), &mut state, &mut self.disruptions);
-            state.hosts.iter_mut().map(|host| std::mem::take(&mut host.needs_restart)).collect()
-        };
-        for (number, _) in due.into_iter().enumerate().filter(|(_, needs_restart)| *needs_restart) {
-            if self.sim.is_host_running(member::name(number)) {
-                faults::kill(&mut self.sim, &self.world, number);
-                faults::start(&mut self.sim, number);
-            }
         }
-        let stepped = self.sim.step();
-        Simulated::set(self.sim.elapsed());
-        stepped.map(drop).map_err(|error| format!("a host failed: {error}"))
+        step(&mut self.sim, &self.world)
     }
 
     /// Lists what has not settled yet.

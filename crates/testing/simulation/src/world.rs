@@ -48,6 +48,8 @@ pub(crate) struct State {
     pub(crate) promoted_at: Option<Duration>,
     /// True if a relay has given up its copy because another one had not noticed the fence yet.
     pub(crate) is_misled: bool,
+    /// True in runs with [rollbacks](crate::rollbacks), which keep no log of revisions.
+    pub(crate) reuses_revisions: bool,
     /// Set during an incident. The operator leaves the membership alone.
     pub(crate) has_incident: bool,
     /// Set while a change of the membership may be under way. No incident begins.
@@ -78,7 +80,7 @@ pub(crate) struct State {
 }
 
 /// Settings of all members in a run.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Settings {
     /// Initial number of members.
     pub(crate) members: usize,
@@ -88,6 +90,8 @@ pub(crate) struct Settings {
     pub(crate) token: u64,
     /// Refuse membership changes that endanger the quorum.
     pub(crate) strict: bool,
+    /// Use `--initial-cluster-state auto` once the cluster exists.
+    pub(crate) uses_auto: bool,
     /// Maximum error of a wall clock, in milliseconds.
     pub(crate) max_clock_error_ms: u64,
     /// Enable corruption checks between members.
@@ -177,6 +181,7 @@ impl World {
             promoted: None,
             promoted_at: None,
             is_misled: false,
+            reuses_revisions: false,
             has_incident: false,
             is_reconfiguring: false,
             regrows: false,
@@ -357,7 +362,7 @@ impl State {
         self.reached.relay_source_watches += client_counters.relay.source_watches.get();
         self.reached.comparisons += client_counters.node.corruption.equal.get();
         self.reached.comparisons_in_part += client_counters.node.corruption.incomplete.get();
-        if client_counters.node.corruption.different.get() > 0 {
+        if client_counters.node.corruption.different.get() > 0 && !self.reuses_revisions {
             self.wrong.push(format!("m{host} reports different members, but they are equal"));
         }
     }

@@ -38,6 +38,17 @@ pub(crate) struct State {
     pub(crate) oldest: Stamp,
     /// Size of all records and index entries.
     pub(crate) bytes: u64,
+    /// `None` until changes were copied.
+    pub(crate) seal: Option<Seal>,
+}
+
+/// The state of the store when changes were last copied. Only a store that has been in this state has these changes in
+/// its past.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Seal {
+    pub(crate) revision: Revision,
+    /// See [`View::history_sum`](stentor_mvcc::View::history_sum).
+    pub(crate) sum: u64,
 }
 
 impl State {
@@ -45,12 +56,14 @@ impl State {
     pub(crate) fn load(engine: &(impl Read + ?Sized)) -> Result<Option<State>, Error> {
         let Some(bytes) = engine.get(Family::Meta, STATE)? else { return Ok(None) };
         let state = ArchiveState::decode(bytes).ok().and_then(|stored| {
+            let seal = Seal { revision: Revision::new(stored.seal_revision)?, sum: stored.seal_sum };
             Some(State {
                 store_id: stored.store_id,
                 start: ChangeId { revision: Revision::new(stored.start_revision)?, sub: stored.start_sub },
                 end: ChangeId { revision: Revision::new(stored.end_revision)?, sub: stored.end_sub },
                 oldest: Stamp { revision: Revision::new(stored.oldest_revision)?, unix_ms: stored.oldest_unix_ms },
                 bytes: stored.bytes,
+                seal: (seal != Seal::default()).then_some(seal),
             })
         });
         state.map(Some).ok_or_else(|| Error::inconsistent("the state of the archive is malformed"))
@@ -97,7 +110,8 @@ impl Update {
     }
 
     pub(super) fn into_batch(mut self) -> Batch {
-        let State { store_id, start, end, oldest, bytes } = self.state;
+        let State { store_id, start, end, oldest, bytes, seal } = self.state;
+        let seal = seal.unwrap_or_default();
         let stored = ArchiveState {
             store_id,
             start_revision: start.revision.get(),
@@ -107,6 +121,8 @@ impl Update {
             oldest_revision: oldest.revision.get(),
             oldest_unix_ms: oldest.unix_ms,
             bytes,
+            seal_revision: seal.revision.get(),
+            seal_sum: seal.sum,
         };
         self.batch.put(Family::Meta, STATE, stored.encode_to_vec());
         self.batch

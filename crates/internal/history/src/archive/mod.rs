@@ -49,6 +49,9 @@ pub enum Step {
     Worked,
     /// The archive can't be used, and was set aside. The next step starts an empty one.
     SetAside(Unusable),
+    /// The archive has seen later revisions than the store has. It isn't used until the store gets there, or
+    /// [`Archive::store_has_caught_up`] is called.
+    Ahead,
     /// The disk was nearly full, so the archive was removed.
     Removed,
     /// There is nothing to do until the next compaction, or until a change gets too old.
@@ -69,6 +72,9 @@ pub enum Unusable {
     /// The archive has the id of another store.
     #[error("it belongs to another store")]
     Foreign,
+    /// The store was replaced by an older copy of itself.
+    #[error("the store has gone back to an earlier state")]
+    Abandoned,
     /// The store no longer has the changes that follow it.
     #[error("the store was compacted beyond its end")]
     Gap,
@@ -114,6 +120,7 @@ pub struct Archive {
 #[derive(Default)]
 struct Work {
     writer: Option<Writer>,
+    has_caught_up: bool,
     failing_since: Option<Duration>,
     /// When an archive was last set aside, unless all of them were removed since.
     set_aside_at: Option<Duration>,
@@ -170,6 +177,12 @@ impl Archive {
         step
     }
 
+    /// Declares that the store has all writes that were acknowledged before the archive was created. An archive that is
+    /// still [ahead](Step::Ahead) has another history.
+    pub fn store_has_caught_up(&self) {
+        self.work.lock().has_caught_up = true;
+    }
+
     /// Returns the first revision that is not completely in the archive, or `None` if the archive is not open. Blocks
     /// during a step.
     pub fn end(&self) -> Option<Revision> {
@@ -217,18 +230,24 @@ impl Archive {
             self.disk.remove()?;
             return Ok(Step::Removed);
         }
-        let was_open = work.writer.is_some();
+        let is_in_use = self.engine.read().is_some();
         let writer = match &mut work.writer {
             Some(writer) => writer,
             closed => closed.insert(self.open(store, store_id, now)?),
         };
         let (view, state) = (store.view(), *writer.state());
-        let unusable = [
-            (self.is_damaged.load(Ordering::Relaxed), Unusable::Damaged),
-            (state.store_id != store_id, Unusable::Foreign),
-            (view.complete_from() > state.end.revision, Unusable::Gap),
-        ];
-        if let Some((_, why)) = unusable.into_iter().find(|(applies, _)| *applies) {
+        let unusable = match state.seal.filter(|_| !is_in_use) {
+            _ if self.is_damaged.load(Ordering::Relaxed) => Some(Unusable::Damaged),
+            _ if state.store_id != store_id => Some(Unusable::Foreign),
+            _ if view.complete_from() > state.end.revision => Some(Unusable::Gap),
+            None => None,
+            Some(seal) if seal.revision > view.revision() && !work.has_caught_up => return Ok(Step::Ahead),
+            Some(seal) => {
+                let sum = view.history_sum(seal.revision).map_err(ArchiveError::Store)?;
+                (seal.revision > view.revision() || sum != seal.sum).then_some(Unusable::Abandoned)
+            }
+        };
+        if let Some(why) = unusable {
             if state.bytes > 0 {
                 return self.set_aside(work, why, now);
             }
@@ -237,7 +256,7 @@ impl Archive {
             self.disk.remove()?;
             return Ok(Step::Worked);
         }
-        if !was_open {
+        if !is_in_use {
             *self.engine.write() = Some(writer.engine().clone());
         }
         let has_worked = writer.step(&view, self.retention, space, now)?;
@@ -270,7 +289,7 @@ impl Archive {
                 let held = view.complete_from().max(self.first_held);
                 let oldest = oldest_from(&view, held).map_err(ArchiveError::Store)?;
                 let start = oldest.revision.into();
-                let state = State { store_id, start, end: start, oldest, bytes: 0 };
+                let state = State { store_id, start, end: start, oldest, bytes: 0, seal: None };
                 engine.write(Update::new(state).into_batch(), Durability::Synced)?;
                 state
             }

@@ -8,7 +8,7 @@ use stentor_mvcc::{ChangeId, Record, View};
 use stentor_proto::Revision;
 use stentor_proto::storagepb::ArchiveAges;
 
-use super::format::{self, State, Update};
+use super::format::{self, Seal, State, Update};
 use super::{ArchiveError, Retention, Space, ages};
 use crate::Stamp;
 use crate::error::unreadable;
@@ -147,7 +147,8 @@ impl Writer {
 
     /// Reads the changes that follow the archive from the store.
     fn next_changes(&self, view: &View, compacted: Revision) -> Result<Update, stentor_mvcc::Error> {
-        let mut update = Update::new(State { end: compacted.into(), ..self.state });
+        let seal = Some(Seal { revision: view.revision(), sum: view.history_sum(view.revision())? });
+        let mut update = Update::new(State { end: compacted.into(), seal, ..self.state });
         for (copied, record) in view.records_between(self.state.end, compacted.into())?.enumerate() {
             let record = record?;
             if copied == STEP_CHANGES || update.bytes() >= STEP_BYTES {

@@ -160,6 +160,25 @@ fn the_archive_of_another_store_is_never_read() {
 }
 
 #[test]
+fn an_archive_is_read_only_by_a_store_that_has_had_its_history() {
+    for (first_value, puts, is_continued) in
+        [(0, 10, true), (0, 15, true), (9, 10, false), (9, 15, false), (0, 5, false)]
+    {
+        let fixture = with_history().with_store_of(Fixture::new(UNLIMITED));
+        fixture.put("k", [first_value]);
+        assert_eq!(fixture.step().unwrap(), Step::Ahead);
+        for n in 1..puts {
+            fixture.put("k", [n]);
+        }
+        fixture.archive.store_has_caught_up();
+        fixture.compact();
+        assert_eq!(fixture.archive_disk.count_set_aside() == 0, is_continued, "{first_value}, {puts}");
+        let first = fixture.read(|timeline| timeline.versions(b"k", revision(2), 1)).unwrap().items;
+        assert_eq!(first[0].pair().unwrap().value, [first_value][..]);
+    }
+}
+
+#[test]
 fn a_received_store_with_a_gap_restarts_the_archive() {
     let (behind, leader) = (with_history(), with_history());
     leader.put("k", "a");

@@ -49,6 +49,11 @@ impl Fixture {
         Fixture::open(self.store_disk, self.archive_disk, self.retention, store_id, self.now_ms)
     }
 
+    /// Starts again with this archive and the store of another fixture, which has the same id.
+    pub(crate) fn with_store_of(self, other: Fixture) -> Fixture {
+        Fixture { store: other.store, store_disk: other.store_disk, ..self }.crash_as(1)
+    }
+
     pub(crate) fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Revision {
         let (key, value) = (Bytes::copy_from_slice(key.as_ref()), Bytes::copy_from_slice(value.as_ref()));
         let put = PutRequest { key, value, ..Default::default() };

@@ -30,6 +30,19 @@ pub struct Joined {
     pub floor: LogPosition,
     /// True if the member is known to have lost data.
     pub is_repair: bool,
+    /// Set if the member has lost only its store.
+    pub kept_log: Option<KeptLog>,
+}
+
+/// The log of a member whose store is damaged, and what that store has recorded about it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct KeptLog {
+    /// Id of the log.
+    pub id: u64,
+    /// Id of its lineage, or 0 if that is unknown.
+    pub lineage_id: u64,
+    /// The [floor](Joined::floor) from an earlier repair.
+    pub floor: LogPosition,
 }
 
 /// Returns the entry that a member must have before it votes.
@@ -56,9 +69,13 @@ pub(crate) fn begin(
         return Ok(identity);
     }
     if let Some(joined) = joined {
+        if let Some(kept) = joined.kept_log {
+            // Keeps the entries of other lineages out of the log.
+            store.begin_alone(own(settings, joined.member_id), kept.lineage_id)?;
+        }
         // Must happen before the first log entry is stored: the log lacks earlier entries, which arrive as a snapshot.
         store.set_members(&joined.members)?;
-        let repair = (joined.floor != LogPosition::default()).then(|| Repair {
+        let repair = (joined.is_repair || joined.floor != LogPosition::default()).then(|| Repair {
             floor_term: joined.floor.term,
             floor_index: joined.floor.index,
             time_unix_ms: if joined.is_repair { (environment.wall_unix_ms)() } else { 0 },

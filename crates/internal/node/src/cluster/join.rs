@@ -140,9 +140,10 @@ pub fn ensure_new<'a>(settings: &'a Settings, dialer: &'a Dialer) -> BoxFuture<'
 /// Returns whether an answer shows that this member, whose initial ids are `own`, has had data.
 pub(super) fn had_data(settings: &Settings, own: &Identity, answer: &MembersResponse) -> bool {
     let has_id = |member: &MemberRecord| answer.cluster_id == own.cluster_id && member.id == own.member_id;
-    // The members of a restored cluster have data before they start.
+    // The members that a restore names have data before they start. Those added later have no name until then.
     let is_restored = answer.lineage.is_some_and(|lineage| lineage.is_restored);
-    let mut with_data = answer.members.iter().filter(|member| is_restored || has_started(member));
+    let mut with_data =
+        answer.members.iter().filter(|member| has_started(member) || (is_restored && !member.name.is_empty()));
     with_data.any(|member| has_id(member) || is_own(settings, member) || is_described(settings, member))
 }
 
@@ -280,6 +281,7 @@ pub(super) fn check(settings: &Settings, answer: MembersResponse) -> Result<Join
         members: answer.members.clone(),
         floor: LogPosition::default(),
         is_repair: false,
+        kept_log: None,
     })
 }
 

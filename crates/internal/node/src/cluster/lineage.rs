@@ -7,7 +7,7 @@ use stentor_raft::{Change, Payload};
 use stentor_state::{Store, View};
 use tracing::warn;
 
-use super::bootstrap::{floor, own};
+use super::bootstrap::own;
 use crate::environment::Environment;
 use crate::settings::Settings;
 use crate::start::StartError;
@@ -31,7 +31,7 @@ pub(crate) fn fork_if_needed(
     if !settings.force_new_cluster && view.fork().is_none() {
         return Ok(());
     }
-    if view.applied() == LogPosition::default() || log.last().index < floor(identity).index {
+    if view.applied() == LogPosition::default() {
         return Err(StartError::NothingToForce);
     }
     // Bump only if other voters may have acknowledged writes that this member lacks. Otherwise a forgotten flag would
@@ -77,6 +77,7 @@ pub(crate) fn awaited_lineage(view: &View, environment: &Environment) -> Option<
             id: fork.map_or_else(|| new_lineage_id(environment), |fork| fork.id),
             bump_unix_ms: needs_bump.then(|| (environment.wall_unix_ms)()),
             is_fork: fork.is_some(),
+            parent: 0,
         })
     })
 }

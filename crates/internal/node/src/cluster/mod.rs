@@ -12,7 +12,7 @@ use stentor_raft::Membership;
 use stentor_state::{Members, View};
 
 pub use self::auto::{create_or_join, without_data};
-pub use self::bootstrap::{BEFORE_FIRST, Joined, RestoredError, begin_restored};
+pub use self::bootstrap::{BEFORE_FIRST, Joined, KeptLog, RestoredError, begin_restored};
 pub(crate) use self::bootstrap::{begin, floor, own};
 pub(crate) use self::ids::new_member_id;
 pub use self::join::{JoinError, ensure_cluster, ensure_new, ensure_no_majority, join};

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 use tracing::{info, warn};
 
-use super::bootstrap::{Joined, several_members};
+use super::bootstrap::{Joined, KeptLog, several_members};
 use super::join::{MEMBERS_TIMEOUT, ask, changes, is_described, is_own};
 use crate::dial::Dialer;
 use crate::settings::Settings;
@@ -38,9 +38,16 @@ pub struct Remembered {
     pub member_id: Option<u64>,
     /// Peer URLs of the other members, in addition to those in `--initial-cluster`.
     pub peer_urls: Vec<String>,
+    /// The log of this member, if only its store is damaged.
+    pub log: Option<KeptLog>,
 }
 
 impl Remembered {
+    /// Returns the log if it is that of the member with this id.
+    fn log_of(&self, id: u64) -> Option<KeptLog> {
+        self.log.filter(|_| self.member_id == Some(id))
+    }
+
     /// Checks that the sender of an answer has the data that this member has lost.
     fn check(&self, answer: &MembersResponse) -> Result<(), RejoinError> {
         if let Some(own) = self.cluster_id.filter(|own| *own != answer.cluster_id) {
@@ -88,6 +95,9 @@ pub enum RejoinError {
 /// The member must have stopped, and its data must stay in place until this returns. Then set the data aside, and pass
 /// the result to [`Node::start`](crate::Node::start) with empty storage.
 ///
+/// A member that [keeps its log](Joined::kept_log) has forgotten no promise, so the answer of any other member is enough.
+/// Start it with that log and an empty store in memory, and keep the damaged store until another one is adopted.
+///
 /// # Errors
 /// Returns a [`RejoinError`] if waiting doesn't help.
 pub fn rejoin<'a>(
@@ -106,6 +116,7 @@ pub fn rejoin<'a>(
         let (mut next_line, mut last_hope) = (Instant::now(), Instant::now());
         loop {
             match search.attempt().await {
+                Ok(joined) if joined.kept_log.is_some() => return Ok(joined),
                 Ok(joined) => {
                     info!(floor = joined.floor.index, "the leader lets this member rejoin the cluster");
                     return Ok(joined);
@@ -187,11 +198,16 @@ impl Search<'_> {
     }
 
     async fn request(&self, url: &str, member_id: u64, of: &MembersResponse) -> Result<Joined, Status> {
+        let kept_log = self.remembered.log_of(member_id);
+        let joined =
+            |members, floor| Joined { cluster_id: of.cluster_id, member_id, members, floor, is_repair: true, kept_log };
+        if let Some(kept) = kept_log {
+            return Ok(joined(of.members.clone(), kept.floor));
+        }
         let sender = Sender { cluster_id: of.cluster_id, member_id, to: of.member_id, ..Sender::default() };
         let mut client = PeerClient::new(self.dialer.channel(url)?);
         let answer = client.rejoin(RejoinRequest { sender: Some(sender) }).await?.into_inner();
-        let floor = LogPosition { term: answer.floor_term, index: answer.floor_index };
-        Ok(Joined { cluster_id: of.cluster_id, member_id, members: answer.members, floor, is_repair: true })
+        Ok(joined(answer.members, LogPosition { term: answer.floor_term, index: answer.floor_index }))
     }
 }
 
@@ -211,7 +227,8 @@ fn own_id(settings: &Settings, remembered: &Remembered, answer: &MembersResponse
         .or_else(|| with_id(initial.member_id).filter(|_| initial.cluster_id == answer.cluster_id));
     let own = own.ok_or(RejoinError::NotAMember)?;
     let voters = answer.members.iter().filter(|member| !member.is_learner).count();
-    if !own.is_learner && voters < 3 { Err(RejoinError::TooFewVoters { voters }) } else { Ok(own.id) }
+    let needs_majority = !own.is_learner && remembered.log_of(own.id).is_none();
+    if needs_majority && voters < 3 { Err(RejoinError::TooFewVoters { voters }) } else { Ok(own.id) }
 }
 
 #[cfg(test)]

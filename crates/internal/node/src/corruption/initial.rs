@@ -5,7 +5,7 @@ use stentor_proto::{EtcdError, Revision};
 use tracing::info;
 
 use super::compare_hashes;
-use super::poll::{Verdict, ids};
+use crate::integrity::{Tally, ids};
 use crate::node::Node;
 
 /// Reason why a member must not serve its data.
@@ -53,10 +53,10 @@ async fn check(node: &Node) -> Result<(), InitialCheckError> {
         }
         compared => compared?,
     };
-    match poll.verdict() {
-        Verdict::Disputed(members) => return Err(InitialCheckError::Differs { at, members: ids(&members) }),
-        Verdict::Outvoted(_) => {}
-        Verdict::Confirmed | Verdict::Open => {
+    match poll.tally() {
+        Tally::Disputed(members) => return Err(InitialCheckError::Differs { at, members: ids(&members) }),
+        Tally::Outvoted(_) => {}
+        Tally::Confirmed | Tally::Open => {
             info!(
                 compared = poll.answers() - 1,
                 revision = at.get(),

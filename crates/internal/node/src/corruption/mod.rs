@@ -3,14 +3,12 @@
 //! The running checksum covers the changes as they were applied, and is always compared. etcd's optional checks hash
 //! the history as it is stored now.
 //!
-//! - `poll.rs`: decides whose data is right.
 //! - `running.rs`: compares running checksums.
 //! - `monitor.rs`: compares the hashes of all members periodically, on the leader.
 //! - `initial.rs`: compares the hash of a starting member with the others.
 
 mod initial;
 mod monitor;
-mod poll;
 mod running;
 
 use std::pin::pin;
@@ -27,9 +25,8 @@ use tracing::info;
 
 pub use self::initial::InitialCheckError;
 pub(crate) use self::monitor::run;
-use self::poll::{Poll, Verdict, ids};
 pub(crate) use self::running::{checksum_after, compare_checksums, settle_doubts};
-use crate::integrity::Damage;
+use crate::integrity::{Evidence, Poll, ids};
 use crate::node::Node;
 use crate::replication::HashReport;
 
@@ -86,10 +83,7 @@ async fn compare_hashes(node: &Node, at: Option<Revision>) -> Result<(Revision, 
         };
         info!(member = ids(&[id]), revision, why, "can't compare the hash of a member");
     }
-    if let Verdict::Outvoted(majority) = poll.verdict() {
-        let what = format!("hash of the history up to revision {revision}");
-        node.local.integrity.report(Damage::Diverged { what, majority: ids(&majority) });
-    }
+    node.local.integrity.weigh(Evidence::Hashes(revision, poll.tally()));
     Ok((at, poll))
 }
 

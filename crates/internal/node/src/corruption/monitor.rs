@@ -10,8 +10,8 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, warn};
 
-use super::poll::{Verdict, ids};
 use super::{HASH_TIMEOUT, compare_hashes};
+use crate::integrity::{Tally, ids};
 use crate::node::Node;
 use crate::settings::CorruptionChecks;
 
@@ -102,17 +102,17 @@ impl Monitor {
         }
         metrics.different.inc();
         error!(members = ids(&differing), revision = revision.get(), "found hash mismatch");
-        match poll.verdict() {
-            Verdict::Confirmed => {
+        match poll.tally() {
+            Tally::Confirmed => {
                 for member in differing {
                     // If this fails, the next check finds the member again.
                     let _ = timeout(HASH_TIMEOUT, self.node.replication.backend.suspect(member)).await;
                 }
             }
-            Verdict::Disputed(_) => {
+            Tally::Disputed(_) => {
                 self.node.writes.raise(Alarm { member_id: NO_MEMBER, kind: AlarmKind::Corrupt }).await
             }
-            Verdict::Outvoted(_) | Verdict::Open => {}
+            Tally::Outvoted(_) | Tally::Open => {}
         }
         false
     }

@@ -9,10 +9,9 @@ use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep, timeout_at};
-use tracing::{error, info, warn};
+use tracing::warn;
 
-use super::poll::{Poll, Verdict, ids};
-use crate::integrity::Damage;
+use crate::integrity::{Evidence, Poll, Tally, ids};
 use crate::node::{Local, Node};
 use crate::replication::{Backend, Checksums, Handle};
 
@@ -20,29 +19,28 @@ use crate::replication::{Backend, Checksums, Handle};
 pub(crate) async fn settle_doubts(node: Arc<Node>) {
     let (local, Handle { backend, checksums, .. }) = (&node.local, &node.replication);
     loop {
-        if !local.integrity.is_disputed() {
-            checksums.doubted.notified().await;
-        }
+        checksums.doubted.notified().await;
         compare_checksums(local, backend, checksums).await;
         // Limits the work that forged messages can cause.
         sleep(local.settings.election_timeout).await;
     }
 }
 
-/// Polls the voters, and takes this member out of service unless its checksum is confirmed or undisputed. Cancel safe.
+/// Polls the voters, and reports the result as evidence. Returns false if that tells nothing: no voter differs, but
+/// neither a majority nor the leader agrees. Cancel safe.
 pub(crate) fn compare_checksums<'a>(
     local: &'a Local,
     backend: &'a Arc<dyn Backend>,
     checksums: &'a Checksums,
-) -> BoxFuture<'a, ()> {
+) -> BoxFuture<'a, bool> {
     Box::pin(async move {
-        let Some(own) = checksums.newest() else { return };
+        let Some(own) = checksums.newest() else { return false };
         let (id, index, members) = (local.identity.member_id, own.index, local.view().members().clone());
         let mut poll = Poll::new(&members, id, own.checksum);
         let ask = |voter| async move { (voter, backend.checksum(voter, index).await) };
         let mut answers: FuturesUnordered<_> = members.voters().filter(|voter| *voter != id).map(ask).collect();
         let deadline = Instant::now() + 2 * local.settings.election_timeout;
-        while matches!(poll.verdict(), Verdict::Open | Verdict::Disputed(_))
+        while matches!(poll.tally(), Tally::Open | Tally::Disputed(_))
             && let Ok(Some((voter, answer))) = timeout_at(deadline, answers.next()).await
         {
             if let Ok(Some(checksum)) = answer {
@@ -52,35 +50,15 @@ pub(crate) fn compare_checksums<'a>(
         let differing = poll.differing();
         if !differing.is_empty() {
             local.metrics.corruption.different.inc();
+            if poll.tally() == Tally::Confirmed {
+                warn!(index, members = ids(&differing), "other members have different data than the majority");
+            }
         }
-        match poll.verdict() {
-            Verdict::Confirmed => {
-                if !differing.is_empty() {
-                    warn!(index, members = ids(&differing), "other members have different data than the majority");
-                }
-                if local.integrity.set_disputed(false) {
-                    info!(index, "a majority has the same data as this member: it serves again");
-                }
-            }
-            Verdict::Outvoted(majority) => {
-                let what = format!("running checksum after log entry {index}");
-                local.integrity.report(Damage::Diverged { what, majority: ids(&majority) });
-            }
-            Verdict::Disputed(members) => {
-                if local.integrity.set_disputed(true) {
-                    error!(
-                        index,
-                        members = ids(&members),
-                        "this member has different data than others, and no majority shows which is right: it serves \
-                         no keys until one does. Start the members that are down. If all are running, see \"When a \
-                         member's data differs\" in the operations guide"
-                    );
-                    // The background task may be waiting, and has to repeat the poll from now on.
-                    checksums.doubted.notify_one();
-                }
-            }
-            Verdict::Open => {}
+        local.integrity.weigh(Evidence::Checksums(index, poll.tally()));
+        if local.integrity.is_disputed() {
+            checksums.doubted.notify_one();
         }
+        poll.tally() != Tally::Open || local.raft_status.borrow().leader.is_some_and(|leader| poll.agrees(leader))
     })
 }
 

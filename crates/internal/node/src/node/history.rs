@@ -79,13 +79,17 @@ impl History {
         let Some(Archiver { archive, ready_for }) = &self.archiver else { return };
         let metrics = &self.local.metrics.history;
         let mut compactions = compacted.subscribe();
-        // A store that was restored, salvaged or repaired has a new log. A forced one continues its own history.
+        // A store that was restored or salvaged has a new log. A forced one continues its own history.
         let store_id = self.local.identity.log_id();
         let working = async {
             let (started, mut is_failing, mut progress) = (Instant::now(), false, None::<ProgressLog>);
             loop {
                 let step = archive.step(self.local.store.mvcc(), store_id, started.elapsed());
-                let end = archive.end().unwrap_or(Revision::MAX);
+                let end = match step {
+                    // Readers wait for the decision, or for the next archive.
+                    Ok(Step::Ahead | Step::SetAside(_)) => Revision::ZERO,
+                    _ => archive.end().unwrap_or(Revision::MAX),
+                };
                 let before = ready_for.send_replace(end);
                 let compacted = self.local.view().compacted().unwrap_or_default();
                 match &progress {
@@ -99,6 +103,10 @@ impl History {
                 }
                 match step {
                     Ok(Step::Worked) => yield_now().await,
+                    Ok(Step::Ahead) => match self.reads.read(Consistency::Linearizable).await.map(drop) {
+                        Ok(()) => archive.store_has_caught_up(),
+                        Err(_) => sleep(self.local.settings.heartbeat_interval).await,
+                    },
                     Ok(Step::SetAside(reason)) => {
                         warn!(
                             %reason,

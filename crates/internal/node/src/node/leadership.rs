@@ -12,7 +12,7 @@ use stentor_journal::DatabaseError;
 use stentor_proto::EtcdError;
 use stentor_raft::{Follower, RaftStatus, Role};
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 use super::local::Local;
@@ -159,8 +159,8 @@ impl Leadership {
 
     /// Returns once this member has applied every write that any member had acknowledged when this was called. Clients
     /// are served only then: an earlier read would return old state, and a new watch would report old writes as new
-    /// events. Without a majority or a lineage, this waits for one. It then compares the running checksum with the other
-    /// members, so that a member with different data is out of service before its first client. Cancel safe.
+    /// events. Without a majority or a lineage, this waits for one. It then waits until the leader or a majority has its
+    /// running checksum, so that a member with different data is out of service before its first client. Cancel safe.
     ///
     /// # Errors
     /// Returns the failure if this member can't continue.
@@ -189,7 +189,13 @@ impl Leadership {
                     Err(_) => {}
                 }
             }
-            corruption::compare_checksums(&self.local, &self.backend, &self.checksums).await;
+            // A journal has shown by itself that it continues the cache, and its leader may be gone.
+            let needs_answer = self.local.identity.journal_generation == 0;
+            while !corruption::compare_checksums(&self.local, &self.backend, &self.checksums).await && needs_answer {
+                self.local.integrity.check()?;
+                info!("can't compare the data with the leader's yet: retrying before serving clients");
+                sleep(self.local.settings.election_timeout).await;
+            }
             self.local.integrity.check()
         })
     }

@@ -12,7 +12,7 @@ use stentor_proto::peerpb::{
     ProgressRequest, ReachesSourceRequest, RenewLeasesRequest, SlowDownRequest, SuspectRequest,
 };
 use stentor_raft::Follower;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tonic::Status;
 use tonic::transport::Channel;
@@ -104,11 +104,7 @@ impl Backend for Peers {
     }
 
     fn followers(&self) -> BoxFuture<'_, Result<(u64, Vec<Follower>), EtcdError>> {
-        Box::pin(async move {
-            let (answer, answered) = oneshot::channel();
-            self.send_event(Event::Followers(answer)).await?;
-            answered.await.map_err(|_| EtcdError::Stopped)
-        })
+        Box::pin(self.shared.ask(Event::Followers))
     }
 
     fn transfer_leadership(&self, to: u64) -> BoxFuture<'_, Result<(), EtcdError>> {

@@ -1,12 +1,11 @@
 //! Messages and events about other members, which the driver of the replica processes.
 
-use stentor_proto::peerpb::{WitnessRequest, WitnessResponse};
+use stentor_proto::peerpb::{LogSummary, WitnessResponse};
 use stentor_raft::log::LogPosition;
-use stentor_raft::{Follower, InvalidMessage, Message};
+use stentor_raft::{Follower, InvalidMessage, Membership, Message};
 use tokio::sync::oneshot;
 
 use super::received_store::ReceivedStore;
-use super::witnesses::Testimony;
 
 /// Message or event concerning other members.
 pub(crate) enum Event {
@@ -14,8 +13,9 @@ pub(crate) enum Event {
     Message(Message),
     /// Asks whether the replica would accept this message now.
     Validate(Message, oneshot::Sender<Result<(), InvalidMessage>>),
-    /// A received store, complete on disk.
-    Received(Message, ReceivedStore),
+    /// A received store, complete on disk, with its position and membership. It has no message if this member has
+    /// asked for it.
+    Received(Option<Message>, Box<(LogPosition, Membership)>, ReceivedStore),
     /// A message to this member could not be sent.
     Unreachable(u64),
     /// The transfer of a snapshot to this member has ended. The flag is true if it was delivered.
@@ -30,12 +30,14 @@ pub(crate) enum Event {
     Followers(oneshot::Sender<(u64, Vec<Follower>)>),
     /// Requests a floor for a member that has lost its data. Not answered if this member can't commit one.
     Rejoin(u64, oneshot::Sender<LogPosition>),
-    /// A caller claims that this member has had the entry with this index. Answered if nothing contradicts that.
-    Held(u64, oneshot::Sender<()>),
-    /// Requests what the replica knows about the log of another member.
-    Witness(u64, WitnessRequest, oneshot::Sender<WitnessResponse>),
-    /// Answers from the other members about a suspected loss of data.
-    Testimony(Testimony),
+    /// Requests a summary of the log, and a committed entry that the given member is known to have had.
+    Summary(u64, oneshot::Sender<(LogSummary, u64)>),
+    /// Requests the answer to a member with this log.
+    Witness(u64, LogSummary, oneshot::Sender<WitnessResponse>),
+    /// The response of a member that had the entry `held` before it was asked. The answer is whether the logs conflict.
+    Testimony { witness: u64, held: u64, response: Box<WitnessResponse>, answer: oneshot::Sender<bool> },
+    /// The leader has committed a floor for this member.
+    Floor(LogPosition),
 }
 
 impl Event {

@@ -1,7 +1,6 @@
 //! Keeps members of different lineages apart, and tells a member that the others refuse it.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -33,12 +32,6 @@ const HELP: &str = "a member was restored from a backup, started with --force-ne
     removed. If only a minority does, stop ALL members, start one of that minority once with --force-new-cluster, move \
     the data directories of the others away, and add them again (`stentorctl member add`). To go back to a backup, stop \
     ALL members and restore the same file on each";
-
-/// Advice for the operator of a sole voter that another cluster counts on.
-const CLAIMED_HELP: &str = "this member was part of a larger cluster, but its data directory is now empty, or a copy from \
-    before the cluster grew. If that cluster has the data that you want, stop this member, move its data directory away, \
-    and start it with ALL members in --initial-cluster (see `stentorctl member list`): it then copies the data. If that \
-    cluster is obsolete, stop its members, and restart this one";
 
 /// Returns what a member with this state tells member `to` about its lineage.
 pub(crate) fn describe(view: &View, to: u64) -> Lineage {
@@ -76,8 +69,6 @@ fn is_shared(a: Lineage, b: Lineage) -> bool {
 pub(super) struct Refusals {
     /// A refusal lasts until the other member accepts this one, even if it becomes unreachable.
     by_member: Mutex<BTreeMap<u64, Refusal>>,
-    /// See [`Refusals::claimed`].
-    is_claimed: AtomicBool,
     pub(super) standing: watch::Sender<Standing>,
 }
 
@@ -107,16 +98,6 @@ impl Refusals {
         }
     }
 
-    /// Records that an unknown cluster lists this member. This lasts until a restart.
-    ///
-    /// A sole voter makes no calls that could be refused, so this is its only evidence.
-    pub(super) fn claimed(&self, store: &Store, by: u64) {
-        if !self.is_claimed.swap(true, Ordering::SeqCst) {
-            error!(help = CLAIMED_HELP, "not serving clients, because member {by:x} expects data that this one lacks");
-            self.update(store);
-        }
-    }
-
     /// Notes that a member has accepted this one.
     pub(super) fn accepted(&self, store: &Store, by: u64) {
         self.by_member.lock().remove(&by);
@@ -135,9 +116,7 @@ impl Refusals {
         let now = Standing {
             has_begun: view.lineage().id != 0,
             is_awaited: view.awaits_lineage(),
-            is_refused: is_superseded
-                || self.is_claimed.load(Ordering::SeqCst)
-                || (accepting < voters && accepting <= voters / 2),
+            is_refused: is_superseded || (accepting < voters && accepting <= voters / 2),
         };
         self.standing.send_if_modified(|standing| std::mem::replace(standing, now) != now);
     }

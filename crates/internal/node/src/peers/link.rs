@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::transport::Channel;
-use tonic::{Code, Status};
+use tonic::{Code, Response, Status};
 use tracing::{info, warn};
 
 use super::event::Event;
@@ -29,7 +29,7 @@ const MAX_WAITING_REQUESTS: usize = 4;
 /// Size in bytes at which a request takes no further messages.
 const REQUEST_BYTES: usize = 1 << 20;
 
-/// Maximum time for the other side to accept the stream.
+/// Maximum time for the other side to answer as a witness, and to accept the stream.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A link to one member; its task ends when this is dropped.
@@ -88,6 +88,12 @@ impl Link {
     }
 }
 
+/// Waits for the response to a call that opens a link.
+pub(super) async fn in_time<T>(call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Status> {
+    let response = timeout(ACCEPT_TIMEOUT, call).await.map_err(|_| Status::deadline_exceeded("no response in time"))?;
+    Ok(response?.into_inner())
+}
+
 struct LinkTask {
     shared: Arc<Shared>,
     to: u64,
@@ -103,7 +109,8 @@ impl LinkTask {
         let mut failures = 0_usize;
         loop {
             let url = self.urls.get(failures % self.urls.len().max(1)).cloned().unwrap_or_default();
-            let error = self.forward(&url).await;
+            let error =
+                self.connect(&url).await.err().unwrap_or_else(|| Status::unavailable("closed by the other member"));
             if self.is_active.swap(false, Ordering::Relaxed) {
                 warn!(url, error = error.message(), "lost the connection to {}", self.shared.name_of(self.to));
                 failures = 0;
@@ -117,36 +124,60 @@ impl LinkTask {
             }
             // An error means that the driver has ended. Then this task ends soon, too.
             let _ = self.shared.parts.events.send(Event::Unreachable(self.to)).await;
-            sleep(self.shared.pause()).await;
-            // Raft has replaced these messages by newer ones.
-            while self.messages.try_recv().is_ok() {
-                self.metrics.failures.inc();
+            self.pause().await;
+        }
+    }
+
+    /// Waits for the next attempt.
+    async fn pause(&mut self) {
+        sleep(self.shared.pause()).await;
+        // Raft has replaced these messages by newer ones.
+        while self.messages.try_recv().is_ok() {
+            self.metrics.failures.inc();
+        }
+    }
+
+    /// Waits until nothing speaks against sending messages, and sends them until something does or the connection breaks.
+    async fn connect(&mut self, url: &str) -> Result<(), Status> {
+        let shared = self.shared.clone();
+        let to = self.to;
+        let mut witness = PeerClient::new(shared.parts.environment.dialer.channel(url)?);
+        let mut doubts = shared.doubts.subscribe();
+        let mut logged = None;
+        while let Some(objection) = shared.consult(to, &mut witness).await? {
+            if logged.replace(objection) != Some(objection) {
+                warn!(reason = %objection, "sending no messages to {}", shared.name_of(to));
             }
+            self.pause().await;
+        }
+        let forwarding = self.forward(url, witness.clone());
+        let objecting = async {
+            while doubts.changed().await.is_ok() {
+                // A call that is stuck behind entries says nothing, and the stream notices a broken connection.
+                if let Ok(Some(objection)) = shared.consult(to, &mut witness).await {
+                    return Err(Status::unavailable(objection.to_string()));
+                }
+                // Limits the calls that forged messages can cause.
+                sleep(shared.pause()).await;
+            }
+            Ok(())
+        };
+        tokio::select! {
+            biased;
+            ended = objecting => ended,
+            ended = forwarding => ended,
         }
     }
 
-    /// Sends messages until the connection breaks.
-    async fn forward(&mut self, url: &str) -> Status {
-        match self.try_forward(url).await {
-            Ok(()) => Status::unavailable("closed by the other member"),
-            Err(status) => status,
-        }
-    }
-
-    async fn try_forward(&mut self, url: &str) -> Result<(), Status> {
-        let channel = self.shared.parts.environment.dialer.channel(url)?;
+    async fn forward(&mut self, url: &str, mut client: PeerClient<Channel>) -> Result<(), Status> {
         let (requests, outgoing) = mpsc::channel(MAX_WAITING_REQUESTS);
         let mut told = self.shared.sender(self.to);
         let gone = |_| Status::unavailable("the connection was closed");
         requests
             .try_send(MessagesRequest { sender: Some(told), ..MessagesRequest::default() })
             .map_err(|_| gone(()))?;
-        let mut client = PeerClient::new(channel);
-        let opened = timeout(ACCEPT_TIMEOUT, client.messages(ReceiverStream::new(outgoing))).await;
-        let opened = opened.map_err(|_| Status::deadline_exceeded("no response in time"))?;
-        let mut ended = opened?.into_inner();
+        let mut ended = in_time(client.messages(ReceiverStream::new(outgoing))).await?;
         self.is_active.store(true, Ordering::Relaxed);
-        self.shared.refusals.accepted(&self.shared.parts.store, self.to);
         if self.unary.lock().url != url {
             let channel = self.shared.parts.environment.dialer.channel(url);
             *self.unary.lock() = UnaryChannel { url: url.to_owned(), channel };

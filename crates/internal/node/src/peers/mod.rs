@@ -2,15 +2,17 @@
 //!
 //! - `link.rs`: sends messages to one member.
 //! - `outgoing.rs`: sends a whole store to a member that the log can't bring up to date.
+//! - `fetch.rs`: asks for a store while this member has only its log.
 //! - `received_store.rs`: a store received from another member, until it is in use.
 //! - `event.rs`: messages and events for the driver of the replica.
 //! - `calls.rs`: calls other members.
 //! - `lineage.rs`: keeps members of different lineages apart.
 //! - `rejections.rs`: counts and logs invalid messages.
-//! - `witnesses.rs`: asks the other members whether this one has lost data.
+//! - `witnesses.rs`: compares the logs of two members before they exchange messages.
 
 mod calls;
 mod event;
+mod fetch;
 pub(crate) mod lineage;
 mod link;
 mod outgoing;
@@ -39,7 +41,7 @@ use tracing::{debug, warn};
 pub(crate) use self::event::Event;
 pub(crate) use self::received_store::ReceivedStore;
 pub(crate) use self::shared::{Parts, REMOVED};
-pub(crate) use self::witnesses::{Doubts, held_in_log};
+pub(crate) use self::witnesses::held_in_log;
 use lineage::Refusals;
 use link::Link;
 use rejections::Rejections;
@@ -68,7 +70,12 @@ impl Peers {
     pub(crate) fn new(parts: Parts) -> Peers {
         Peers {
             rejections: Rejections::new(parts.metrics.clone()),
-            shared: Arc::new(Shared { parts, refusals: Refusals::default() }),
+            shared: Arc::new(Shared {
+                parts,
+                refusals: Refusals::default(),
+                doubts: watch::Sender::default(),
+                failed_transfers: Mutex::default(),
+            }),
             links: Mutex::default(),
             snapshots: Mutex::default(),
             last_look: tokio::sync::Mutex::default(),
@@ -94,14 +101,14 @@ impl Peers {
         self.shared.refusals.standing.subscribe()
     }
 
-    /// Stops this member from serving clients, because a member of a cluster that it has forgotten has called it.
-    pub(crate) fn claimed(&self, by: u64) {
-        self.shared.refusals.claimed(&self.shared.parts.store, by);
-    }
-
     /// Returns whether there is a link to a member.
     pub(crate) fn knows(&self, id: u64) -> bool {
         self.links.lock().contains_key(&id)
+    }
+
+    /// Returns the URLs of all links.
+    pub(crate) fn urls(&self) -> Vec<String> {
+        self.links.lock().values().flat_map(Link::urls).cloned().collect()
     }
 
     /// Returns whether `id` is another member of this cluster. The store may not contain a member that joined a moment
@@ -202,9 +209,15 @@ impl Peers {
         }
     }
 
+    /// Sends the store to a member that has asked for it.
+    pub(crate) async fn send_store(&self, to: u64) -> Result<(), tonic::Status> {
+        let urls = self.links.lock().get(&to).map(|link| link.urls().to_vec()).unwrap_or_default();
+        outgoing::send(&self.shared, to, &urls, None).await
+    }
+
     fn send_snapshot(&self, to: u64, urls: Option<&[String]>, message: Message) {
         let (shared, urls) = (self.shared.clone(), urls.map(<[String]>::to_vec).unwrap_or_default());
-        let sending = tokio::spawn(outgoing::send(shared, to, urls, message));
+        let sending = tokio::spawn(outgoing::send_snapshot(shared, to, urls, message));
         self.snapshots.lock().insert(to, AbortOnDropHandle::new(sending));
     }
 }

@@ -11,7 +11,7 @@ use stentor_proto::peerpb::SnapshotRequest;
 use stentor_proto::peerpb::peer_client::PeerClient;
 use stentor_raft::Message;
 use tokio::sync::mpsc;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use tracing::{info, warn};
@@ -27,25 +27,37 @@ const CHUNK_BYTES: usize = 256 << 10;
 /// Time after which a receiver that takes no chunk is given up. Compaction and the log wait for the transfer.
 const STALL_TIME: Duration = Duration::from_secs(60);
 
-/// Sends the current store and reports the result to the driver.
-pub(super) async fn send(shared: Arc<Shared>, to: u64, urls: Vec<String>, message: Message) {
-    let member = shared.name_of(to);
-    let mut delivered = false;
-    for url in &urls {
-        match try_send(&shared, to, url, message.clone()).await {
-            Ok(index) => {
-                info!(index, "sent the store to {member}");
-                delivered = true;
-                break;
-            }
-            Err(error) => warn!(url, error = error.message(), "can't send the store to {member}"),
-        }
+/// Sends the store that Raft has announced, and reports the result to the driver. Raft repeats a failed transfer at
+/// once, so a failure is reported only after a pause.
+pub(super) async fn send_snapshot(shared: Arc<Shared>, to: u64, urls: Vec<String>, message: Message) {
+    let sent = send(&shared, to, &urls, Some(message)).await;
+    let failures = shared.failed_transfers.lock().remove(&to).unwrap_or(0);
+    if let Err(error) = &sent {
+        shared.failed_transfers.lock().insert(to, failures.saturating_add(1));
+        let pause = shared.backoff(failures);
+        warn!(error = error.message(), retry_in = ?pause, "can't send the store to {}", shared.name_of(to));
+        sleep(pause).await;
     }
     // The driver may have stopped.
-    let _ = shared.parts.events.send(Event::SnapshotSent(to, delivered)).await;
+    let _ = shared.parts.events.send(Event::SnapshotSent(to, sent.is_ok())).await;
 }
 
-async fn try_send(shared: &Arc<Shared>, to: u64, url: &str, mut message: Message) -> Result<u64, Status> {
+/// Sends the current store to the first URL that takes it.
+pub(super) async fn send(shared: &Shared, to: u64, urls: &[String], message: Option<Message>) -> Result<(), Status> {
+    let mut reasons = Vec::new();
+    for url in urls {
+        match try_send(shared, to, url, message.clone()).await {
+            Ok(index) => {
+                info!(index, "sent the store to {}", shared.name_of(to));
+                return Ok(());
+            }
+            Err(error) => reasons.push(format!("to {url}: {}", error.message())),
+        }
+    }
+    Err(Status::unavailable(reasons.join("; ")))
+}
+
+async fn try_send(shared: &Shared, to: u64, url: &str, mut message: Option<Message>) -> Result<u64, Status> {
     let parts = &shared.parts;
     if parts.integrity.is_disputed() {
         // A copy would make this data the majority, right or wrong.
@@ -57,10 +69,12 @@ async fn try_send(shared: &Arc<Shared>, to: u64, url: &str, mut message: Message
     let (view, reader) = begun.map_err(|e| Status::unavailable(e.to_string()))?.map_err(internal)?;
     // The store may have advanced since the message was created, so the message gets the position of this view.
     let applied = view.applied();
-    message.set_snapshot(applied, &membership(view.members()));
+    if let Some(message) = &mut message {
+        message.set_snapshot(applied, &membership(view.members()));
+    }
     drop(view);
-    let first = message.to_wire().map_err(|e| Status::internal(e.to_string()))?;
-    let first = SnapshotRequest { sender: Some(shared.sender(to)), message: Some(first), chunk: Bytes::new() };
+    let message = message.map(|message| message.to_wire()).transpose().map_err(|e| Status::internal(e.to_string()))?;
+    let first = SnapshotRequest { sender: Some(shared.sender(to)), message, chunk: Bytes::new() };
     info!(
         estimated_bytes = reader.remaining_bytes(),
         index = applied.index,

@@ -1,111 +1,83 @@
-//! Notices a loss of data that the files of this member don't show, such as an older copy of all of them.
+//! Notices a loss of data that the files of a member don't show, such as an older copy of all of them.
 //!
-//! Members remember which entries the others have had, and tell them when they connect. The messages of a leader reveal
-//! a loss as well. Since anybody can forge both, they only raise a *doubt*: the member stops voting, and calls the
-//! members that it knows. Their answers decide.
+//! A link asks its member as a witness before it sends any message, so no vote or acknowledgement reaches a member that
+//! knows better. Both the question and the answer come from drivers, which run only once their logs are replayed.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::time::Duration;
 
-use futures::future::join_all;
 use stentor_proto::log_entry;
-use stentor_proto::peerpb::{WitnessRequest, WitnessResponse};
+use stentor_proto::peerpb::peer_client::PeerClient;
+use stentor_proto::peerpb::{RejoinRequest, RejoinResponse, WitnessRequest};
 use stentor_proto::storagepb::member_change::Change;
 use stentor_proto::storagepb::{MemberChange, MemberRecord, log_entry::Op};
+use stentor_raft::Payload;
 use stentor_raft::log::{Entry, Log, LogPosition, ReadError};
-use stentor_raft::{Payload, Replica};
-use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
-use tokio_util::sync::CancellationToken;
+use tokio::time::timeout;
+use tonic::Status;
+use tonic::transport::Channel;
 
-use super::{Event, Peers};
-use crate::integrity::Damage;
-
-/// Maximum time for a member to answer.
-const WITNESS_TIMEOUT: Duration = Duration::from_secs(2);
+use super::link::in_time;
+use super::{Event, Peers, Shared};
 
 /// Maximum size in bytes of the entries that are read from the log at a time.
 const READ_BYTES: u64 = 4 << 20;
 
-/// The state of this member when a message suggested that it has lost data.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Doubt {
-    /// Distinguishes this doubt from earlier ones.
-    number: u64,
-    term: u64,
-    committed: LogPosition,
+/// Reason why a link sends no messages, although its member answers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Objection {
+    #[error("its log has another history, and the one that a majority follows will replace the other")]
+    Conflict,
+    #[error("this member has an older copy of its data")]
+    Outdated,
+    #[error("it has an older copy of its data")]
+    WitnessOutdated,
 }
 
-/// The answers of the other members to a doubt, by member.
-pub(crate) struct Testimony {
-    doubt: Doubt,
-    answers: Vec<(u64, WitnessResponse)>,
-}
-
-/// The doubts of the driver.
-#[derive(Default)]
-pub(crate) struct Doubts(watch::Sender<Doubt>);
-
-impl Doubts {
-    /// Returns the receiver for [`Peers::ask_witnesses`].
-    pub(crate) fn subscribe(&self) -> watch::Receiver<Doubt> {
-        self.0.subscribe()
-    }
-
-    /// Keeps the replica out of elections until the other members were asked.
-    pub(crate) fn raise(&self, replica: &mut Replica) {
-        replica.abstain(true);
-        let (term, committed) = (replica.term(), replica.committed_position());
-        self.0.send_modify(|doubt| *doubt = Doubt { number: doubt.number + 1, term, committed });
-    }
-
-    /// Lets the replica vote again, unless there is a newer doubt.
-    ///
-    /// # Errors
-    /// Returns the damage that a witness has confirmed.
-    pub(crate) fn settle(&self, replica: &mut Replica, Testimony { doubt, answers }: Testimony) -> Result<(), Damage> {
-        for (witness, WitnessResponse { held_index: held, conflicts }) in answers {
-            if replica.has_lost(held) {
-                return Err(Damage::Forgotten { witness, held, last: replica.log().last().index });
-            }
-            if conflicts {
-                return Err(Damage::Conflict { leader: witness, index: doubt.committed.index });
-            }
+impl Shared {
+    /// Asks a member about the logs of both, and passes its answer to the driver. If this member turns out to be
+    /// outdated and the other one leads, also asks for a floor. Cancel safe.
+    pub(super) async fn consult(
+        &self,
+        witness: u64,
+        client: &mut PeerClient<Channel>,
+    ) -> Result<Option<Objection>, Status> {
+        let (log, held) = self.ask(|answer| Event::Summary(witness, answer)).await?;
+        let sender = Some(self.sender(witness));
+        let response = Box::new(in_time(client.witness(WitnessRequest { sender, log: Some(log) })).await?);
+        self.refusals.accepted(&self.parts.store, witness);
+        let leads = response.leader == Some(witness);
+        let objection = response.is_outdated.then_some(Objection::WitnessOutdated);
+        if self.ask(|answer| Event::Testimony { witness, held, response, answer }).await? {
+            return Ok(Some(Objection::Conflict));
         }
-        replica.abstain(*self.0.borrow() != doubt);
-        Ok(())
+        if !self.parts.integrity.judge().is_outdated() {
+            return Ok(objection);
+        }
+        // If this fails, the link asks again.
+        if leads && let Ok(Ok(granted)) = timeout(self.parts.time_limit, client.rejoin(RejoinRequest { sender })).await
+        {
+            let RejoinResponse { floor_term: term, floor_index: index, .. } = granted.into_inner();
+            // The driver may have stopped.
+            let _ = self.parts.events.send(Event::Floor(LogPosition { term, index })).await;
+        }
+        Ok(Some(Objection::Outdated))
     }
 }
 
 impl Peers {
-    /// Asks all other members about each doubt, and passes their answers to the driver. Runs until stopped.
-    pub(crate) async fn ask_witnesses(self: Arc<Self>, mut doubts: watch::Receiver<Doubt>, stop: CancellationToken) {
-        let asking = async {
-            while doubts.changed().await.is_ok() {
-                let doubt = *doubts.borrow_and_update();
-                let others: Vec<u64> = self.links.lock().keys().copied().collect();
-                let answers = join_all(others.into_iter().map(|id| self.ask_witness(id, doubt))).await;
-                let testimony = Testimony { doubt, answers: answers.into_iter().flatten().collect() };
-                // The driver may have stopped.
-                let _ = self.shared.parts.events.send(Event::Testimony(testimony)).await;
-                // Limits the calls that forged messages can cause.
-                sleep(self.shared.pause()).await;
-            }
-        };
-        stop.run_until_cancelled(asking).await;
-    }
-
-    async fn ask_witness(&self, id: u64, Doubt { term, committed, .. }: Doubt) -> Option<(u64, WitnessResponse)> {
-        let sender = Some(self.shared.sender(id));
-        let request = WitnessRequest { sender, term, committed_term: committed.term, committed_index: committed.index };
-        let answer = timeout(WITNESS_TIMEOUT, self.client(id).ok()?.witness(request)).await.ok()?.ok()?;
-        Some((id, answer.into_inner()))
+    /// Makes all open links ask their members again. The others keep asking anyway.
+    pub(crate) fn ask_witnesses(&self) {
+        self.shared.doubts.send_replace(());
     }
 
     /// Returns a committed entry that another member has published as being on its disk, or 0.
     pub(crate) fn held_by(&self, id: u64) -> u64 {
-        self.shared.held_by(id)
+        let parts = &self.shared.parts;
+        let view = parts.store.view();
+        // Only a forged entry refers to a later one.
+        let in_store =
+            view.members().get(id).map(|member| member.held_index).filter(|held| *held < view.applied().index);
+        in_store.max(parts.held_in_log.get(&id).copied()).unwrap_or(0)
     }
 }
 

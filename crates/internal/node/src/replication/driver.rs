@@ -2,6 +2,8 @@
 //!
 //! It is a task, although it blocks while the disk syncs: docs/design/decisions/0006 explains why.
 
+mod witness;
+
 use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
@@ -10,12 +12,9 @@ use std::time::Duration;
 
 use stentor_invariants::bug;
 use stentor_mvcc::LogPosition;
-use stentor_proto::peerpb::WitnessResponse;
-use stentor_proto::storagepb::LogEntry;
+use stentor_proto::storagepb::{Identity, LogEntry, log_entry::Op};
 use stentor_proto::{EtcdError, log_entry};
-use stentor_raft::{
-    Change, Committed, InvalidMessage, Membership, Message, Outputs, RaftStatus, Refused, Replica, Role,
-};
+use stentor_raft::{Change, Committed, Membership, Message, Outputs, RaftStatus, Refused, Replica, ReplicaError, Role};
 use stentor_state::Store;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
@@ -29,9 +28,9 @@ use super::reads::Reads;
 use crate::blocking::{BlockingMonitor, yield_to_ready_tasks};
 use crate::cluster;
 use crate::environment::Environment;
-use crate::integrity::Integrity;
+use crate::integrity::{Evidence, Integrity, Promises};
 use crate::metrics::Metrics;
-use crate::peers::{Doubts, Event, Peers, ReceivedStore};
+use crate::peers::{Event, Peers, ReceivedStore};
 use crate::proposals::{Halt, MAX_PENDING, Part, Pending, Proposal, Retry, WriteHealth};
 
 /// Size in bytes at which a group of proposals is closed. Each group is written with one sync.
@@ -99,7 +98,11 @@ pub(crate) struct Driver {
     pub(super) declines_leadership: bool,
     pub(super) health: Arc<WriteHealth>,
     pub(super) integrity: Arc<Integrity>,
-    pub(super) doubts: Doubts,
+    pub(super) identity: Identity,
+    pub(super) environment: Environment,
+    /// End of the log when this member started.
+    pub(super) last_at_start: LogPosition,
+    pub(super) broken: Option<witness::Broken>,
     /// Floors that are not committed yet, by the member that waits for each.
     pub(super) floors: BTreeMap<u64, (LogPosition, oneshot::Sender<LogPosition>)>,
     pub(super) metrics: Metrics,
@@ -168,21 +171,25 @@ impl Driver {
     }
 
     /// Begins the lineage that the store awaits, if this member decides alone. Call it after [`Driver::elect_alone`].
-    pub(super) fn begin_lineage_alone(&mut self, applier: &mut Applier, environment: &Environment) -> Result<(), Halt> {
+    pub(super) fn begin_lineage_alone(&mut self, applier: &mut Applier) -> Result<(), Halt> {
         if !self.replica.membership().is_only_voter(self.replica.id()) {
             return Ok(());
         }
-        let Some(op) = cluster::awaited_lineage(&self.store.view(), environment) else { return Ok(()) };
-        let time_unix_ms = (environment.wall_unix_ms)();
-        let entry = LogEntry { time_unix_ms, by_member: true, op: Some(op), ..LogEntry::default() };
-        let id = self.pending.next_id();
-        self.propose(Proposal { id, change: None, data: log_entry::encode(id, &entry), _room: None });
+        let Some(op) = cluster::awaited_lineage(&self.store.view(), &self.environment) else { return Ok(()) };
+        self.propose_own(op);
         self.elect_alone(applier)?;
         if self.store.view().awaits_lineage() {
             return Err(Halt::Internal("the only voter can't begin its lineage"));
         }
         // Otherwise a crash would repeat a fork, and drop the members that were added since.
         Ok(self.store.flush()?)
+    }
+
+    /// Proposes an operation that no caller waits for. Returns false if the replica refuses it.
+    fn propose_own(&mut self, op: Op) -> bool {
+        let time_unix_ms = self.peers.wall_unix_ms();
+        let entry = LogEntry { time_unix_ms, by_member: true, op: Some(op), ..LogEntry::default() };
+        self.replica.propose(bytes::Bytes::new(), log_entry::encode(self.pending.next_id(), &entry)).is_ok()
     }
 
     /// Applies membership changes before the replica learns that their entries were applied.
@@ -240,6 +247,10 @@ impl Driver {
                     stopping = true;
                 }
                 Input::Tick => {
+                    self.weigh(Some(Evidence::Tick))?;
+                    if self.integrity.judge().wants_testimony() {
+                        self.peers.ask_witnesses();
+                    }
                     self.replica.tick();
                     self.reads.rounds.tick(READ_ROUND_TIMEOUT);
                     self.reads.rounds.retain(|read| !read.is_closed());
@@ -291,24 +302,17 @@ impl Driver {
             Event::Message(message) => self.step(message),
             Event::Validate(message, answer) => {
                 let valid = self.replica.validate(&message, self.peers.wall_unix_ms());
-                if valid.is_err_and(InvalidMessage::suggests_damage) {
-                    self.doubts.raise(&mut self.replica);
+                if valid.is_err() {
+                    self.peers.ask_witnesses();
                 }
                 // The caller may be gone.
                 let _ = answer.send(valid);
             }
-            Event::Received(message, arrived) => {
-                // Earlier outputs must be processed before this message.
-                self.advance()?;
-                if self.retry.is_some() {
-                    arrived.refuse();
-                    return Ok(());
-                }
-                self.arrived = Some(arrived.offered());
-                self.step(message);
-                self.advance()?;
+            Event::Received(message, content, arrived) => self.offer(message, *content, arrived)?,
+            Event::Unreachable(id) => {
+                self.replica.unreachable(id);
+                self.weigh(Some(Evidence::Absent(id)))?;
             }
-            Event::Unreachable(id) => self.replica.unreachable(id),
             Event::SnapshotSent(id, delivered) => self.replica.snapshot_sent(id, delivered),
             Event::Transfer(to) => self.replica.transfer_leader(to),
             Event::DeclineLeadership => self.declines_leadership = true,
@@ -322,31 +326,56 @@ impl Driver {
                     self.floors.insert(id, (floor, answer));
                 }
             }
-            Event::Held(index, _) if self.replica.has_lost(index) => self.doubts.raise(&mut self.replica),
-            Event::Held(_, answer) => {
-                // The caller may be gone.
-                let _ = answer.send(());
+            // The callers may be gone.
+            Event::Summary(id, answer) => _ = answer.send((self.replica.summary(), self.held_by(id))),
+            Event::Witness(id, log, answer) => _ = answer.send(self.testify(id, &log)?),
+            Event::Testimony { witness, held, response, answer } => {
+                _ = answer.send(self.hear(witness, held, *response)?)
             }
-            Event::Witness(id, request, answer) => {
-                let committed = LogPosition { term: request.committed_term, index: request.committed_index };
-                let held_index = self.replica.held_by(id).max(self.peers.held_by(id));
-                let conflicts = self.replica.contradicts(request.term, committed);
-                // The caller may be gone.
-                let _ = answer.send(WitnessResponse { held_index, conflicts });
-            }
-            Event::Testimony(testimony) => self.doubts.settle(&mut self.replica, testimony).map_err(Halt::Damaged)?,
+            Event::Floor(floor) => self.keep(Promises { floor, term: floor.term })?,
         }
         Ok(())
     }
 
-    /// Passes a message to the replica, unless it is invalid.
+    /// Offers a received store to the replica.
+    fn offer(
+        &mut self,
+        message: Option<Message>,
+        (position, membership): (LogPosition, Membership),
+        arrived: ReceivedStore,
+    ) -> Result<(), Halt> {
+        // Earlier outputs must be processed before this message.
+        self.advance()?;
+        if self.retry.is_some() {
+            arrived.refuse();
+            return Ok(());
+        }
+        let arrived = arrived.offered();
+        match self.replica.adopt_store(position, membership) {
+            Ok(true) => {
+                self.installed = position.index;
+                // An error means that the applier has ended. Then the member stops.
+                let _ = self.work.send(Work::Install(arrived, position));
+            }
+            Ok(false) | Err(ReplicaError::Stalled(_)) => self.arrived = Some(arrived),
+            Err(error) => return Err(Arc::new(error).into()),
+        }
+        if let Some(message) = message {
+            self.step(message);
+        }
+        self.advance()
+    }
+
+    /// Passes a message to the replica, unless it is invalid or this member is outdated.
     fn step(&mut self, message: Message) {
+        if self.integrity.judge().is_outdated() {
+            return;
+        }
         let from = message.from();
         if let Err(invalid) = self.replica.step(message, self.peers.wall_unix_ms()) {
             self.peers.reject(from, invalid.name(), &invalid);
-            if invalid.suggests_damage() {
-                self.doubts.raise(&mut self.replica);
-            }
+            // Unless the message is forged, one of the two members has lost data.
+            self.peers.ask_witnesses();
         }
     }
 
@@ -437,6 +466,7 @@ impl Driver {
             return Ok(());
         }
         self.record_applied()?;
+        self.end_broken_lineage();
         if let Some(round) = self.reads.rounds.next() {
             self.replica.read_index(round);
         }

@@ -31,6 +31,7 @@ mod reads;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use stentor_proto::storagepb::Identity;
 use stentor_raft::log::{Durability, Log, LogPosition};
@@ -56,7 +57,7 @@ use crate::environment::Environment;
 use crate::integrity::Integrity;
 use crate::metrics::Metrics;
 use crate::node::Node;
-use crate::peers::{self, Doubts, Peers};
+use crate::peers::{self, Peers};
 use crate::proposals::{Halt, Limits, MAX_PENDING, Pending, Proposal, Proposer, WriteHealth};
 use crate::settings::Settings;
 use crate::storage::Received;
@@ -123,9 +124,12 @@ impl Driver {
     pub(crate) fn tasks(self, node: &Arc<Node>, stop: &CancellationToken) -> (BoxFuture<'static, ()>, Vec<Task>) {
         match self {
             Driver::Raft(driver) => {
-                let witnesses = driver.peers.clone().ask_witnesses(driver.doubts.subscribe(), stop.clone());
                 let publish = node.membership.clone().publish(stop.clone());
-                let others: Vec<Task> = vec![("publish", Box::pin(publish)), ("witnesses", Box::pin(witnesses))];
+                let mut others: Vec<Task> = vec![("publish", Box::pin(publish))];
+                if driver.replica.lacks_store() {
+                    let fetch = driver.peers.clone().fetch_store(node.clone());
+                    others.push(("fetch", stop.clone().run_until_cancelled_owned(fetch).map(drop).boxed()));
+                }
                 (Box::pin(driver.run(stop.clone())), others)
             }
             Driver::Journal(driver) => driver.tasks(node, stop),
@@ -226,6 +230,7 @@ pub(crate) fn join(parts: Parts<'_>, log: Log) -> Result<Replication, Halt> {
         removed: removed_sender,
         held_in_log,
         heartbeat: settings.heartbeat_interval,
+        time_limit: settings.time_limit(),
         environment: environment.clone(),
         metrics: parts.metrics.clone(),
     }));
@@ -246,6 +251,7 @@ pub(crate) fn join(parts: Parts<'_>, log: Log) -> Result<Replication, Halt> {
     let (handle, Feed { proposals, reads, work, changes, raft_status, pending }, mut applier) = connect(&parts, link);
     applier.members_from = members_from;
     let mut driver = driver::Driver {
+        last_at_start: replica.log().last(),
         replica,
         proposals,
         reads,
@@ -271,12 +277,14 @@ pub(crate) fn join(parts: Parts<'_>, log: Log) -> Result<Replication, Halt> {
         declines_leadership: false,
         health: handle.health.clone(),
         integrity: parts.integrity,
-        doubts: Doubts::default(),
+        identity: parts.identity,
+        environment: environment.clone(),
+        broken: None,
         floors: BTreeMap::new(),
         metrics: parts.metrics,
     };
     driver.elect_alone(&mut applier)?;
-    driver.begin_lineage_alone(&mut applier, environment)?;
+    driver.begin_lineage_alone(&mut applier)?;
     Ok(Replication { handle, driver: Driver::Raft(Box::new(driver)), applier })
 }
 
@@ -287,12 +295,11 @@ fn options(parts: &Parts<'_>) -> Options {
     // A joining member knows the others but doesn't take part before it has received its first snapshot.
     let takes_part = applied != LogPosition::default();
     let membership = if takes_part { cluster::membership(view.members()) } else { Membership::default() };
-    let ticks = (settings.election_timeout.as_millis() / settings.heartbeat_interval.as_millis().max(1)).max(2);
     Options {
         durability: if settings.unsafe_no_fsync { Durability::Buffered } else { Durability::Synced },
         // A new cluster has no earlier promises to keep.
         floor: if view.fork().is_some() { LogPosition::default() } else { cluster::floor(&parts.identity) },
-        election_ticks: usize::try_from(ticks).unwrap_or(usize::MAX),
+        election_ticks: settings.election_ticks(),
         ..Options::new(parts.identity.member_id, applied, membership)
     }
 }

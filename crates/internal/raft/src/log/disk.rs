@@ -234,7 +234,10 @@ impl File for SystemFile {
     }
 
     fn read(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        self.file.read_exact_at(buffer, offset)
+        match self.file.read_exact_at(buffer, offset) {
+            Err(error) if super::error::is_bad_sector(&error) => self.file.read_exact_at(buffer, offset),
+            read => read,
+        }
     }
 
     fn write(&self, bytes: &[u8], offset: u64) -> io::Result<()> {

@@ -118,6 +118,14 @@ impl LogError {
         LogError::Io { action, file: file.to_owned(), source }
     }
 
+    /// Creates the error for a failed read.
+    pub(super) fn read(file: &str, source: io::Error) -> LogError {
+        match is_bad_sector(&source) {
+            true => LogError::corrupt(file, 0, "the disk can't read all of this file"),
+            false => LogError::io("read", file, source),
+        }
+    }
+
     pub(super) fn corrupt(file: &str, offset: usize, detail: &'static str) -> LogError {
         LogError::Corrupt { file: file.to_owned(), offset: offset as u64, detail }
     }
@@ -127,6 +135,11 @@ impl LogError {
 pub(super) fn is_exhausted(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
         || matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE))
+}
+
+/// Returns true if the disk can't deliver the data. [`SystemDisk`](super::SystemDisk) has tried twice by then.
+pub(super) fn is_bad_sector(error: &io::Error) -> bool {
+    Errno::from_io_error(error) == Some(Errno::IO)
 }
 
 /// Explains how to raise the limit of file descriptors, if that is the cause.

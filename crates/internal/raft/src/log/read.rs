@@ -76,6 +76,7 @@ impl Log {
             let mut bytes = vec![0; following.min(READ_AT_ONCE).max(place.bytes)];
             segment.file.read(&mut bytes, place.offset).map_err(|source| match source.kind() {
                 io::ErrorKind::UnexpectedEof => corrupt(),
+                _ if super::error::is_bad_sector(&source) => corrupt(),
                 _ => ReadError::Io { file: segment.name(), source },
             })?;
             *part = Part { segment: place.segment, offset: place.offset, bytes };

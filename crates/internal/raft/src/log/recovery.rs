@@ -121,8 +121,8 @@ impl Candidate {
     fn open(disk: &dyn Disk, name: String) -> Result<Candidate, LogError> {
         let file = disk.open(&name).map_err(|e| LogError::io("open", &name, e))?;
         let mut first = [0; FIRST_FRAME];
-        if file.bytes().map_err(|e| LogError::io("read", &name, e))? >= FIRST_FRAME as u64 {
-            file.read(&mut first, 0).map_err(|e| LogError::io("read", &name, e))?;
+        if file.bytes().map_err(|e| LogError::read(&name, e))? >= FIRST_FRAME as u64 {
+            file.read(&mut first, 0).map_err(|e| LogError::read(&name, e))?;
         }
         match SegmentHeader::decode(&first) {
             Err(NoHeader::Newer(found)) => Err(LogError::Version { file: name, found, supported: format::VERSION }),
@@ -190,7 +190,7 @@ fn contents(name: &str, file: &dyn File) -> Result<Bytes, LogError> {
 
 /// Reads a file into the buffer, replacing its content.
 fn contents_in(mut buffer: BytesMut, name: &str, file: &dyn File) -> Result<Bytes, LogError> {
-    let error = |e| LogError::io("read", name, e);
+    let error = |e| LogError::read(name, e);
     let length = usize::try_from(file.bytes().map_err(error)?).map_err(|e| error(std::io::Error::other(e)))?;
     buffer.resize(length, 0);
     file.read(&mut buffer, 0).map_err(error)?;

@@ -1,15 +1,18 @@
 //! Members that have lost data, and with it the memory of their votes and acknowledgements.
 //!
 //! The leader commits a new entry without such a member: its *floor*. Everything that was committed with the member's
-//! help precedes that entry, and no candidate that holds one of its old votes can win any more. The member starts
-//! empty in the floor's term, and takes no part in elections until its log reaches the floor.
+//! help precedes that entry, and no candidate that holds one of its old votes can win any more. The member continues
+//! in the floor's term, and votes only for logs that reach the floor.
 
 use bytes::Bytes;
 use raft::eraftpb::{Message, MessageType};
 use raft::{ProgressState, StateRole};
+use stentor_proto::peerpb::{LogMark, LogSummary};
 
 use super::{Refused, Replica};
 use crate::log::LogPosition;
+use crate::payload::Payload;
+use crate::validation::excludes;
 
 impl Replica {
     /// Forgets what another member has acknowledged, and proposes its floor. That member must have stopped. It may use
@@ -56,20 +59,49 @@ impl Replica {
         }
     }
 
-    /// Keeps this member out of elections, or lets it take part again. Use it while the member may have lost data.
-    pub fn abstain(&mut self, abstains: bool) {
-        self.abstains = abstains;
+    /// Returns the [floor](crate::Options::floor).
+    pub fn floor(&self) -> LogPosition {
+        self.floor
     }
 
-    /// Returns whether this member may vote and stand for election, provided that it is a voter.
-    pub fn may_vote(&self) -> bool {
-        !self.abstains && self.log().last() >= self.floor
+    /// Replaces the floor. The caller must have stored it for the next start.
+    pub fn set_floor(&mut self, floor: LogPosition) {
+        self.floor = floor;
     }
 
-    /// Returns true if this member has lost data, given that it once had the committed entry at `index`. Entries up to
-    /// its floor don't count, since their loss is known.
-    pub fn has_lost(&self, index: u64) -> bool {
-        index > self.node.raft.raft_log.last_index().max(self.floor.index)
+    /// Gives up the vote in all terms up to this one, in which it may have been cast and forgotten. The log must not be
+    /// [stalled](Replica::is_stalled).
+    pub fn forfeit_vote(&mut self, term: u64) {
+        let raft = &mut self.node.raft;
+        raft.become_follower(raft.term.max(term), raft::INVALID_ID);
+        if raft.vote == raft::INVALID_ID {
+            raft.vote = self.id;
+        }
+    }
+
+    /// Makes this member vote only for logs that reach `position` as well as the floor. That includes its own log.
+    pub fn require(&mut self, position: LogPosition) {
+        self.required = position;
+    }
+
+    /// Returns whether this member may stand for election, provided that it is a voter.
+    pub fn may_stand(&self) -> bool {
+        self.log().last() >= self.floor.max(self.required)
+    }
+
+    /// Returns whether a message would make this member help to elect a log that is too old.
+    pub(super) fn abstains_from(&self, message: &Message) -> bool {
+        match message.get_msg_type() {
+            // If its own log is new enough, the library rejects the older ones, which tells their owners the term.
+            MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
+                let last = LogPosition { term: message.log_term, index: message.index };
+                last.max(self.log().last()) < self.floor.max(self.required)
+            }
+            MessageType::MsgRequestVoteResponse
+            | MessageType::MsgRequestPreVoteResponse
+            | MessageType::MsgTimeoutNow => !self.may_stand(),
+            _ => false,
+        }
     }
 
     /// Returns the last committed entry that another member has acknowledged to this leader, or 0. That member has the
@@ -80,24 +112,36 @@ impl Replica {
         progress.map_or(0, |progress| progress.matched.min(self.committed()))
     }
 
-    /// Returns true if this leader lacks an entry that another member, which is in `term`, knows to be committed. That
-    /// can happen only after a loss of data.
-    pub fn contradicts(&self, term: u64, committed: LogPosition) -> bool {
-        let raft = &self.node.raft;
-        let differs = committed.index > raft.raft_log.last_index()
-            || self.log().term(committed.index).is_ok_and(|own| own != committed.term);
-        raft.state == StateRole::Leader && raft.term >= term && differs
+    /// Describes the log for [`Replica::contradicts`] on another member. May read from disk.
+    pub fn summary(&self) -> LogSummary {
+        let mark = |LogPosition { term, index }| Some(LogMark { term, index, checksum: self.checksum(term, index) });
+        LogSummary { term: self.term(), committed: mark(self.committed_position()), last: mark(self.log().last()) }
     }
-}
 
-/// Returns whether a message asks its receiver to take part in an election.
-pub(super) fn is_for_election(message: &Message) -> bool {
-    matches!(
-        message.get_msg_type(),
-        MessageType::MsgRequestVote
-            | MessageType::MsgRequestPreVote
-            | MessageType::MsgRequestVoteResponse
-            | MessageType::MsgRequestPreVoteResponse
-            | MessageType::MsgTimeoutNow
-    )
+    /// Returns true if this log and that of another member can't be parts of one history, which is possible only after
+    /// a loss of data. Mostly, only the member with the longer log can tell. May read from disk.
+    pub fn contradicts(&self, other: &LogSummary) -> bool {
+        // Raft takes entries with the same position to be equal. But a forgotten vote can give a term a second leader.
+        let has_other_data = |mark: &LogMark| {
+            mark.checksum.is_some_and(|theirs| self.checksum(mark.term, mark.index).is_some_and(|own| own != theirs))
+        };
+        let raft = &self.node.raft;
+        let LogMark { term, index, .. } = other.committed.unwrap_or_default();
+        // The library returns term 0 for the entries that it doesn't have.
+        let lacks_it =
+            index > raft.raft_log.last_index() || raft.raft_log.term(index).is_ok_and(|own| own != 0 && own != term);
+        let must_have_it = index <= self.committed() || (raft.state == StateRole::Leader && raft.term >= other.term);
+        (must_have_it && lacks_it)
+            || excludes(self.committed_position(), LogPosition { term, index })
+            || other.committed.iter().chain(&other.last).any(has_other_data)
+    }
+
+    /// Returns the checksum of an entry's data, if the log has that entry and can read it.
+    fn checksum(&self, term: u64, index: u64) -> Option<u32> {
+        self.log().term(index).ok().filter(|own| *own == term)?;
+        match Payload::of(self.log().entries(index, index + 1, 0).ok()?.pop()?).ok()? {
+            Payload::Nothing => Some(0),
+            Payload::Entry(data) | Payload::Change(_, data) => Some(crc32c::crc32c(&data)),
+        }
+    }
 }

@@ -17,7 +17,7 @@ pub struct Options {
     /// The membership as of `applied`.
     pub membership: Membership,
     /// The result of [`Replica::forget`](crate::Replica::forget) on the leader, if this member has lost its earlier
-    /// data. Pass it at every later start. The member takes no part in elections until its log reaches this entry.
+    /// data. Pass it at every later start. The member votes only for logs that reach this entry.
     pub floor: LogPosition,
     /// Determines whether acknowledged entries survive a power failure.
     pub durability: Durability,

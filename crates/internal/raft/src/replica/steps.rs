@@ -99,11 +99,12 @@ impl Replica {
     fn finish(&mut self, step: Step, outputs: &mut impl Outputs) -> Result<(), ReplicaError> {
         match step {
             Step::Commit(entries) => {
-                if !entries.is_empty() {
+                if !entries.is_empty() && !self.lacks_store() {
                     outputs.commit(entries.into_iter().map(committed).collect::<Result<_, _>>()?);
                 }
             }
             Step::Install(position, membership, _) => {
+                self.awaiting_store = None;
                 let storage = self.node.mut_store();
                 storage.applied = position;
                 storage.membership = membership.clone();

@@ -292,8 +292,11 @@ impl World {
         } else {
             return Ok(());
         };
-        if replica.log().last() < self.members[&id].floor {
-            return Err(format!("{id} votes below its floor"));
+        let standing = self.members.get(&candidate).and_then(|member| member.replica.as_ref());
+        let standing =
+            standing.filter(|other| other.term() == message.term() && other.log().hard_state().vote == candidate);
+        if standing.is_some_and(|other| other.log().last() < self.members[&id].floor) {
+            return Err(format!("{id} votes for a log below its floor"));
         }
         self.check.votes(id, message.term(), candidate, replica.log().hard_state())
     }

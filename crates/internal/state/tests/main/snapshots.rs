@@ -49,8 +49,9 @@ fn the_identity_is_not_part_of_a_snapshot() {
 #[test]
 fn only_snapshots_between_members_have_the_lineage() {
     let store = filled();
-    let begin =
-        |id| store.execute(Op::BeginLineage(BeginLineage { id, bump_unix_ms: Some(1), is_fork: false })).unwrap();
+    let begin = |id| {
+        store.execute(Op::BeginLineage(BeginLineage { id, bump_unix_ms: Some(1), is_fork: false, parent: 0 })).unwrap()
+    };
     assert_eq!(begin(5), begin(6), "the first one wins");
     assert_eq!(store.view().revision().get(), 1_000_000_006);
     store.require_new_lineage().unwrap();

@@ -4,6 +4,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use futures::stream::{self, BoxStream, StreamExt as _};
 use rustls::ServerConfig;
 use rustls::server::{Acceptor as Hello, NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::sign::SingleCertAndKey;
@@ -26,11 +27,10 @@ const ALPN: [&[u8]; 2] = [b"h2", b"http/1.1"];
 
 /// Performs TLS handshakes on accepted connections.
 #[derive(Clone)]
-pub struct Acceptor(Arc<Shared>);
-
-struct Shared {
-    server: Reloading<ServerConfig>,
+pub struct Acceptor {
+    server: Arc<Reloading<ServerConfig>>,
     compares_addresses: bool,
+    members: Arc<dyn Fn() -> BoxStream<'static, String> + Send + Sync>,
 }
 
 /// Reason for refusing a connection.
@@ -53,8 +53,16 @@ impl Acceptor {
     /// # Errors
     /// Fails if a file can't be read or has invalid contents.
     pub fn load(config: &TlsConfig) -> Result<Acceptor, TlsError> {
-        let server = Reloading::load(config, server_config)?;
-        Ok(Acceptor(Arc::new(Shared { server, compares_addresses: config.compares_addresses })))
+        let server = Arc::new(Reloading::load(config, server_config)?);
+        let members = Arc::new(|| stream::empty().boxed());
+        Ok(Acceptor { server, compares_addresses: config.compares_addresses, members })
+    }
+
+    /// Sets the source of the members' host names. A certificate with a wildcard is valid at the addresses of those that
+    /// it covers. The names are read only until one matches.
+    #[must_use]
+    pub fn with_members(self, hosts: impl Fn() -> BoxStream<'static, String> + Send + Sync + 'static) -> Acceptor {
+        Acceptor { members: Arc::new(hosts), ..self }
     }
 
     /// Performs the handshake with a client at `from`. There is no time limit.
@@ -71,11 +79,11 @@ impl Acceptor {
             Err(error) if is_end(&error) => return Err(Refused::Silent),
             Err(error) => return Err(readable(error).into()),
         };
-        let stream = hello.into_stream(self.0.server.current().await).await.map_err(readable)?;
-        if self.0.compares_addresses
+        let stream = hello.into_stream(self.server.current().await).await.map_err(readable)?;
+        if self.compares_addresses
             && let Some(certificate) = stream.get_ref().1.peer_certificates().and_then(<[_]>::first)
         {
-            addresses::compare(certificate, from.ip()).await?;
+            addresses::compare(certificate, from.ip(), (self.members)()).await?;
         }
         Ok(stream)
     }

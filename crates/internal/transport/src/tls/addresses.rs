@@ -1,8 +1,10 @@
 //! Checks that a peer's address matches its certificate, so that a stolen certificate is useless on other hosts.
 //! Applies to members, as in etcd.
 
+use std::future::ready;
 use std::net::IpAddr;
 
+use futures::stream::{self, BoxStream, StreamExt as _};
 use rustls::pki_types::CertificateDer;
 use x509_parser::prelude::{GeneralName, X509Certificate};
 
@@ -27,15 +29,25 @@ pub(super) struct CertificateNames {
 }
 
 /// Checks the address against the certificate's IP addresses and the addresses of its DNS names. A certificate without
-/// either is valid everywhere. Wildcard names can't be resolved.
-pub(super) async fn compare(certificate: &CertificateDer<'_>, address: IpAddr) -> Result<(), AddressMismatch> {
+/// either is valid everywhere. A wildcard stands for those of the `members`' host names that it covers.
+pub(super) async fn compare(
+    certificate: &CertificateDer<'_>,
+    address: IpAddr,
+    members: BoxStream<'_, String>,
+) -> Result<(), AddressMismatch> {
     let address = address.to_canonical();
     // The certificate has been verified, so it can be parsed.
     let certified = rules::parse(certificate).map(|parsed| CertificateNames::of(&parsed)).unwrap_or_default();
     if certified.addresses.is_empty() && certified.names.is_empty() || certified.addresses.contains(&address) {
         return Ok(());
     }
-    for name in certified.names.iter().filter(|name| !name.contains('*')) {
+    let (wildcards, names): (Vec<_>, Vec<_>) = certified.names.iter().cloned().partition(|name| name.contains('*'));
+    let mut names = stream::iter(names).boxed();
+    if !wildcards.is_empty() {
+        let is_covered = move |host: &String| ready(wildcards.iter().any(|wildcard| covers(wildcard, host)));
+        names = names.chain(members.filter(is_covered)).boxed();
+    }
+    while let Some(name) = names.next().await {
         // Skips names that can't be resolved.
         if let Ok(mut found) = tokio::net::lookup_host((name.as_str(), 0)).await
             && found.any(|found| found.ip().to_canonical() == address)
@@ -46,6 +58,13 @@ pub(super) async fn compare(certificate: &CertificateDer<'_>, address: IpAddr) -
     let addresses = certified.addresses.iter().map(IpAddr::to_string);
     let named = addresses.chain(certified.names).collect::<Vec<_>>().join(", ");
     Err(AddressMismatch { address, named })
+}
+
+/// Returns whether a wildcard covers a host name. It stands for exactly one label (RFC 9525, section 6.3).
+fn covers(wildcard: &str, host: &str) -> bool {
+    let domains = wildcard.strip_prefix("*.").zip(host.trim_end_matches('.').split_once('.'));
+    host.parse::<IpAddr>().is_err()
+        && domains.is_some_and(|(covered, (_, domain))| covered.eq_ignore_ascii_case(domain))
 }
 
 impl CertificateNames {
@@ -64,5 +83,19 @@ impl CertificateNames {
             }
         }
         certified
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_wildcard_covers_one_label() {
+        assert!(covers("*.etcd.svc", "m1.etcd.svc") && covers("*.etcd.svc", "m1.ETCD.svc."));
+        for host in ["etcd.svc", "a.m1.etcd.svc", "m1.other.svc", "m1.etcd.svc.example"] {
+            assert!(!covers("*.etcd.svc", host), "{host}");
+        }
+        assert!(!covers("*.0.0.1", "127.0.0.1"));
     }
 }

@@ -122,7 +122,7 @@ impl Directory {
 
     /// Replaces a blob atomically.
     pub(super) fn save_blob(&self, name: &str, write: &mut BlobWriter<'_>, trash: &Intake) -> Result<(), EngineError> {
-        let path = self.blob(name);
+        let path = blob(&self.path, name);
         let temporary = path.with_extension("tmp");
         let mut run = || -> io::Result<()> {
             let mut file = BufWriter::with_capacity(256 << 10, Paced { file: File::create(&temporary)?, unsynced: 0 });
@@ -143,7 +143,7 @@ impl Directory {
     }
 
     pub(super) fn load_blob(&self, name: &str) -> Result<Option<File>, EngineError> {
-        let path = self.blob(name);
+        let path = blob(&self.path, name);
         let _no_replacement_between = self.blobs.lock();
         // The lock on the file keeps the trash from truncating the file if it is replaced.
         match File::open(&path).and_then(|file| file.lock_shared().map(|()| file)) {
@@ -151,11 +151,6 @@ impl Directory {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(io_error("open", &path, &error)),
         }
-    }
-
-    /// Uses a name that RocksDB ignores when it deletes unknown files.
-    fn blob(&self, name: &str) -> PathBuf {
-        self.path.join(format!("STENTOR-{}", name.to_ascii_uppercase()))
     }
 
     /// Returns the total size of all files in bytes.
@@ -221,6 +216,11 @@ impl Files {
     }
 }
 
+/// Returns the path of a blob. RocksDB ignores such a name when it deletes unknown files.
+pub(crate) fn blob(directory: &Path, name: &str) -> PathBuf {
+    directory.join(format!("STENTOR-{}", name.to_ascii_uppercase()))
+}
+
 /// Creates a directory durably.
 fn create(path: &Path) -> Result<(), EngineError> {
     if path.is_dir() {
@@ -267,7 +267,8 @@ fn read_format(path: &Path) -> Result<Format, EngineError> {
 
 fn lock(path: &Path) -> Result<Lock, EngineError> {
     // RocksDB's own lock is taken too late: earlier steps could interfere with an open database.
-    let file = File::open(path).map_err(|e| io_error("open", path, &e))?;
+    // NFS grants an exclusive lock only on a file that is open for writing.
+    let file = File::options().write(true).open(path).map_err(|e| io_error("open", path, &e))?;
     match file.try_lock() {
         Ok(()) => Ok(Lock(file)),
         Err(TryLockError::WouldBlock) => Err(EngineError::Locked(format!("{} is locked", path.display()))),

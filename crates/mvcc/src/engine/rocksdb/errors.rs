@@ -1,7 +1,9 @@
 //! Converts errors of RocksDB and the operating system.
 
-use std::io;
+use std::fs::File;
 use std::path::Path;
+use std::time::Duration;
+use std::{io, thread};
 
 use ::rocksdb::ErrorKind;
 
@@ -13,6 +15,27 @@ const NO_SPACE: [&str; 2] = ["No space left on device", "Compaction too large"];
 
 /// Texts of errors about parts of a database that are gone.
 const LOST: [&str; 3] = ["No such file or directory", "does not exist (create_if_missing", "Column family not found"];
+
+/// Texts of EIO in glibc and musl, and of the errors with which file systems report bad checksums and structures.
+const UNREADABLE: [&str; 4] = ["Input/output error", "I/O error", "Bad message", "Structure needs cleaning"];
+
+/// Time for which a file must be unreadable to count as damaged.
+const UNREADABLE_TIME: Duration = Duration::from_secs(1);
+
+/// Returns true if the disk can't read all of a file, neither now nor a second later. Blocks that long.
+///
+/// Call it after an error: that alone doesn't tell a bad sector from a short outage of the disk.
+pub fn stays_unreadable(file: &Path) -> bool {
+    let fails = || {
+        let read = File::open(file).and_then(|mut file| io::copy(&mut file, &mut io::sink()));
+        read.is_err_and(|error| UNREADABLE.iter().any(|text| error.to_string().contains(text)))
+    };
+    if !fails() {
+        return false;
+    }
+    thread::sleep(UNREADABLE_TIME);
+    fails()
+}
 
 pub(super) fn engine_error(error: ::rocksdb::Error) -> EngineError {
     from_text(error.into_string())
@@ -41,13 +64,18 @@ pub(super) fn from_text(text: String) -> EngineError {
     } else if says(&LOST) || (text.starts_with("Corruption") && !says(&["IO error"])) {
         // RocksDB also calls it corruption if it can't read a file while it opens the database.
         EngineError::Corrupt(text)
+    } else if text.split(": ").map(Path::new).filter(|part| part.is_absolute()).any(stays_unreadable) {
+        EngineError::Corrupt(text)
     } else {
         EngineError::Io(text)
     }
 }
 
 pub(super) fn io_error(doing: &str, path: &Path, error: &io::Error) -> EngineError {
-    EngineError::from_io(&format!("{doing} {}", path.display()), error)
+    match EngineError::from_io(&format!("{doing} {}", path.display()), error) {
+        EngineError::Io(text) if stays_unreadable(path) => EngineError::Corrupt(text),
+        error => error,
+    }
 }
 
 #[cfg(test)]
@@ -55,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_that_cannot_be_read_is_not_damaged() {
+    fn a_single_failed_read_is_no_damage() {
         let is_damage = |text: &str| matches!(from_text(text.to_owned()), EngineError::Corrupt(_));
         assert!(is_damage("Corruption: block checksum mismatch"));
         assert!(is_damage("IO error: No such file or directory: While open a file for random read: 9.sst"));

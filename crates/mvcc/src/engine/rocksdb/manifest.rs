@@ -29,7 +29,10 @@ impl Note {
     /// Reads the note of a directory. Returns `None` if it is missing or invalid: it holds no data, and is written
     /// again once the database is open.
     pub(super) fn read(directory: &Path) -> Result<Option<Note>, EngineError> {
-        Ok(read(&directory.join(NOTE_FILE))?.and_then(|bytes| Note::decode(&bytes)))
+        match read(&directory.join(NOTE_FILE)) {
+            Err(EngineError::Corrupt(_)) => Ok(None),
+            bytes => Ok(bytes?.and_then(|bytes| Note::decode(&bytes))),
+        }
     }
 
     fn decode(bytes: &[u8]) -> Option<Note> {

@@ -8,6 +8,7 @@ mod manifest;
 mod many;
 mod options;
 mod read;
+pub(crate) mod remains;
 mod torn;
 mod trash;
 
@@ -25,6 +26,8 @@ use bytes::Bytes;
 use super::failure::Failure;
 use super::{Batch, BlobWriter, DamageSignal, Durability, Engine, EngineError, Entry, Family, Op, Read, Sizes};
 use directory::Directory;
+pub(crate) use directory::blob;
+pub use errors::stays_unreadable;
 use errors::{engine_error, io_error, is_no_space, is_stall};
 use log::BackgroundError;
 use many::Helpers;
@@ -201,6 +204,10 @@ impl RocksDbEngine {
 
     /// Converts a read error. Corruption also stops writes, so that nothing is built on corrupt data.
     fn read_error(&self, error: ::rocksdb::Error) -> EngineError {
+        if let Err(known @ EngineError::Corrupt(_)) = self.failed.check() {
+            // Converting the error may take a second.
+            return known;
+        }
         let error = engine_error(error);
         self.fail_if_corrupt(&error);
         error

@@ -11,9 +11,7 @@ use stentor_proto::etcdserverpb::{MemberAddRequest, MemberListRequest, MemberRem
 use tokio::time::sleep;
 
 use super::files::{Harm, Part};
-use super::{
-    POLL_INTERVAL, QUICK, SCRUBBED, STENTOR, Written, connect, failure, refusal, salvage, set_aside, start_three,
-};
+use super::{POLL_INTERVAL, QUICK, SCRUBBED, STENTOR, Written, connect, failure, refusal, set_aside, start_three};
 use crate::harness::TIMEOUT;
 use crate::processes::{start, stop, unstarted};
 
@@ -150,9 +148,8 @@ async fn directories_that_were_not_mounted_are_used_once_they_are() {
 }
 
 #[tokio::test]
-async fn a_restart_does_not_forget_damage() {
+async fn each_start_checks_earlier_damage_again() {
     let mut server = unstarted(&[]);
-    server.set_data_dir(server.path("the node's data"));
     server.restart().unwrap();
     let written = Written::to(&server).await;
     stop(&mut server).await;
@@ -164,13 +161,15 @@ async fn a_restart_does_not_forget_damage() {
     Part::Table.damage(&server.data_dir(), Harm::Flip);
     assert_eq!(Written::read(&mut server).await.unwrap(), None);
     failure(&mut server).await.unwrap();
-    fs::write(&table, intact).unwrap();
+    says(&refusal(&mut server).await, "stentor salvage");
+    assert_eq!(server.logged(stentor_harness::process::READY), 0);
 
-    let advice = refusal(&mut server).await;
-    says(&advice, "an earlier run has found damage");
-    salvage(&advice).unwrap();
-    server.spawn().unwrap();
-    written.is_served_by(&mut server).await;
+    fs::write(&table, intact).unwrap();
+    for checks in [1, 0] {
+        server.restart().unwrap();
+        written.is_served_by(&mut server).await;
+        assert_eq!(server.logged("reading the whole store"), checks);
+    }
 }
 
 #[tokio::test]

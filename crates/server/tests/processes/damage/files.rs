@@ -2,6 +2,10 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use stentor_mvcc::engine::rocksdb::{Options, RocksDbEngine};
+use stentor_raft::log::{self, Durability, Log, SystemDisk};
 
 /// A kind of file, or a directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -11,6 +15,7 @@ pub(super) enum Part {
     EndNote,
     Log,
     Table,
+    RecordTable,
     Manifest,
     Current,
     Format,
@@ -23,12 +28,13 @@ pub(super) enum Part {
 }
 
 /// Each part, with its description.
-pub(super) const PARTS: [(Part, &str); 14] = [
+pub(super) const PARTS: [(Part, &str); 15] = [
     (Part::Member, "`member`"),
     (Part::Segment, "the newest segment of the log"),
     (Part::EndNote, "`log.end`"),
     (Part::Log, "the whole log"),
-    (Part::Table, "a table of the store"),
+    (Part::Table, "the table with most keys"),
+    (Part::RecordTable, "the newest table with members, users and leases"),
     (Part::Manifest, "the store's `MANIFEST`"),
     (Part::Current, "the store's `CURRENT`"),
     (Part::Format, "the store's `FORMAT`"),
@@ -44,6 +50,7 @@ pub(super) const PARTS: [(Part, &str); 14] = [
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Harm {
     Flip,
+    Unreadable,
     Cut,
     Zero,
     Delete,
@@ -53,8 +60,9 @@ pub(super) enum Harm {
 }
 
 /// Each kind of damage, with its description.
-pub(super) const HARMS: [(Harm, &str); 7] = [
+pub(super) const HARMS: [(Harm, &str); 8] = [
     (Harm::Flip, "flipped bit"),
+    (Harm::Unreadable, "read error"),
     (Harm::Cut, "cut"),
     (Harm::Zero, "zeroed"),
     (Harm::Delete, "deleted"),
@@ -83,6 +91,37 @@ pub(super) fn rename_store(data_dir: &Path, number: u64) {
     fs::write(data_dir.join("store.present"), name).unwrap();
 }
 
+/// Removes the entries that a stopped member's store has from the files of its log. The member itself does so only
+/// after 64 MiB.
+pub(super) fn truncate_log(data_dir: &Path) {
+    let engine = RocksDbEngine::open(store(data_dir), &Options::replayed()).unwrap();
+    let applied = stentor_mvcc::applied_position(&engine).unwrap().unwrap();
+    let old = Part::Segment.find(data_dir);
+    let disk = Arc::new(SystemDisk::new(data_dir.join("log"), data_dir).unwrap());
+    let mut log = Log::open(disk, log::Options { segment_bytes: 4 << 10, ..Default::default() }).unwrap().unwrap();
+    let entries = log.entries(applied.index + 1, log.last().index + 1, u64::MAX).unwrap_or_default();
+    let state = log::HardState { commit: applied.index, ..log.hard_state() };
+    while Part::Segment.find(data_dir) == old {
+        log.append(Some(state), &[], Durability::Buffered).unwrap();
+    }
+    log.reset(applied, state).unwrap();
+    assert!(!old[0].exists());
+    log.append(Some(state), &entries, Durability::Synced).unwrap();
+    log.settle().unwrap();
+}
+
+/// Flips a bit of the value that begins with this text, in the table that has it.
+pub(super) fn flip_value(data_dir: &Path, text: &str) {
+    for table in named(&store(data_dir), |name| name.ends_with(".sst")) {
+        let mut bytes = fs::read(&table).unwrap();
+        if let Some(at) = bytes.windows(16).position(|window| window == &text.as_bytes()[..16]) {
+            bytes[at] ^= 1;
+            return fs::write(table, bytes).unwrap();
+        }
+    }
+    panic!("no table has the value");
+}
+
 /// Returns the part of a store that a file is.
 fn part_of_store(name: &str) -> Part {
     match name {
@@ -107,6 +146,11 @@ impl Part {
             Part::EndNote => vec![data_dir.join("log.end")],
             Part::Log => vec![data_dir.join("log")],
             Part::Table => largest(in_store(&store(data_dir), Part::Table)),
+            Part::RecordTable => {
+                // This is the end of the property with the name of its family.
+                let has_records = |table: &PathBuf| fs::read(table).unwrap().windows(8).any(|text| text == b"namemeta");
+                Vec::from_iter(in_store(&store(data_dir), Part::Table).into_iter().rfind(has_records))
+            }
             Part::Present => vec![data_dir.join("store.present")],
             Part::Store => vec![store(data_dir)],
             Part::ArchiveTable => largest(in_store(&data_dir.join("history"), Part::Table)),
@@ -151,6 +195,9 @@ fn damage(path: &Path, harm: Harm) {
     }
     if harm == Harm::Delete {
         return fs::remove_file(path).unwrap();
+    }
+    if harm == Harm::Unreadable {
+        return crate::processes::preload::make_unreadable(path);
     }
     let mut bytes = fs::read(path).unwrap();
     // Damage at the end of a file is the hardest to tell from a crash. The log has zeros after its end.

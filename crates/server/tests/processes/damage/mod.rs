@@ -2,17 +2,22 @@
 
 mod advice;
 mod auto;
+mod copies;
 mod files;
 mod repair;
+mod stores;
 mod table;
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
+use std::{fmt, fs};
 
 use anyhow::{Result, bail, ensure};
+use rand::SeedableRng as _;
+use rand::distr::{Alphanumeric, SampleString as _};
+use rand::rngs::StdRng;
 use stentor_harness::process::Server;
 use stentor_proto::etcdserverpb::RangeRequest;
 use stentor_proto::etcdserverpb::kv_client::KvClient;
@@ -31,14 +36,31 @@ const SCRUBBED: &str = "scrubbed the store and found no damage";
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The acknowledged value and revision of each key.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Default, PartialEq, Eq)]
 struct Written(BTreeMap<String, (String, i64)>);
+
+impl fmt::Debug for Written {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.iter().try_for_each(|(key, (value, revision))| write!(f, "{key}@{revision}={value:.16} "))
+    }
+}
 
 impl Written {
     /// Writes a value that no key has had before, and returns its revision.
     async fn put(&mut self, server: &Server, key: usize) -> i64 {
+        let value = format!("k{key} at port {} after revision {}", server.port, self.revision());
+        self.put_value(server, key, value).await
+    }
+
+    /// Writes a value that fills a block of a table and can't be compressed, and returns it.
+    async fn put_block(&mut self, server: &Server, key: usize) -> String {
+        let value = Alphanumeric.sample_string(&mut StdRng::seed_from_u64(self.revision() as u64), 9 << 10);
+        self.put_value(server, key, value.clone()).await;
+        value
+    }
+
+    async fn put_value(&mut self, server: &Server, key: usize, value: String) -> i64 {
         let (key, due) = (format!("k{key}"), Instant::now() + TIMEOUT);
-        let value = format!("{key} at port {} after revision {}", server.port, self.revision());
         loop {
             match KvClient::new(connect(server)).put(put(&key, value.clone())).await {
                 Ok(answer) => {
@@ -135,12 +157,14 @@ async fn refusal(server: &mut Server) -> String {
     failure(server).await.unwrap_or_else(|error| panic!("{error}:\n{}", server.log_tail()))
 }
 
-/// Runs the command `stentor salvage` exactly as it is in some advice. Returns its output if it fails.
-fn salvage(advice: &str) -> Result<()> {
+/// Runs the command `stentor salvage` exactly as it is in some advice. Returns its output, as an error if it fails.
+fn salvage(server: &Server, advice: &str) -> Result<String> {
     let Some(arguments) = advice.split('`').find_map(|part| part.strip_prefix("stentor salvage ")) else {
         bail!("the advice doesn't name the command: {advice}");
     };
-    let output = Command::new("sh").arg("-c").arg(format!("\"$0\" salvage {arguments}")).arg(STENTOR).output()?;
+    let mut shell = Command::new("sh");
+    shell.envs(server.command().get_envs().filter_map(|(name, value)| Some((name, value?))));
+    let output = shell.arg("-c").arg(format!("\"$0\" salvage {arguments}")).arg(STENTOR).output()?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    Ok(())
+    Ok(String::from_utf8(output.stdout)?)
 }

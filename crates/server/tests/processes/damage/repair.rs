@@ -13,16 +13,16 @@ use super::{QUICK, STENTOR, Written, connect, replace, set_aside, start_three};
 use crate::harness::get;
 use crate::processes::{http_get, stop};
 
-const WAITING: &str = "the repair needs a majority of intact members";
+const WAITING: &str = "the repair needs intact members";
 
-/// The member that lags and the member that has lost its store must not form a majority.
+/// The member that lags and the member that has lost its log must not form a majority.
 #[tokio::test]
 async fn a_repair_waits_for_an_intact_majority_and_touches_nothing_until_then() {
     let mut three = start_three();
     three[2].kill();
     let written = Written::to(&three[0]).await;
     three.iter_mut().for_each(Server::kill);
-    Part::Store.damage(&three[0].data_dir(), Harm::Zero);
+    Part::Segment.damage(&three[0].data_dir(), Harm::Flip);
     let segment = Part::Segment.find(&three[0].data_dir()).remove(0);
     let before = fs::read(&segment).unwrap();
     three[2].spawn().unwrap();
@@ -32,7 +32,7 @@ async fn a_repair_waits_for_an_intact_majority_and_touches_nothing_until_then() 
     three[0].wait_for_log(WAITING).unwrap();
     assert!(http_get(three[0].port, "/livez").starts_with("HTTP/1.1 200"));
     let ready = http_get(three[0].port, "/readyz");
-    assert!(ready.starts_with("HTTP/1.1 503") && ready.contains("being repaired: stored data is damaged"), "{ready}");
+    assert!(ready.starts_with("HTTP/1.1 503") && ready.contains("being repaired: the log is damaged"), "{ready}");
     assert!(http_get(three[0].port, "/metrics").contains("\nstentor_data_damaged 1\n"));
     assert_eq!(KvClient::new(connect(&three[0])).range(get("k0")).await.unwrap_err().code(), Code::Unavailable);
     stop(&mut three[0]).await;
@@ -82,7 +82,7 @@ async fn a_repair_needs_no_initial_cluster_and_moves_a_log_on_another_file_syste
     three[0].kill();
     let Peer { name, listen_url, .. } = three[0].peer.take().unwrap();
     three[0].flags.extend([format!("--name={name}"), format!("--listen-peer-urls={listen_url}")]);
-    Part::Store.damage(&three[0].data_dir(), Harm::Delete);
+    Part::Member.damage(&three[0].data_dir(), Harm::Flip);
     three[0].spawn().unwrap();
     written.is_served_by(&mut three[0]).await;
     let folder = set_aside(&three[0]).remove(0);

@@ -1,9 +1,8 @@
-//! Each kind of damage to each kind of file, on a single node and on one member of three, after SIGTERM and SIGKILL.
+//! Each kind of damage to each kind of file: on a single node, and on one or two members of three. All logs are truncated.
 //!
-//! The default is a sample with each file on both kinds of members. The full tier tests all cells, and checks the table
-//! of their outcomes in the documentation.
+//! The default is a sample. The full tier tests all cells, and checks the table of their outcomes in the documentation.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -25,57 +24,77 @@ use super::files::{self, HARMS, Harm, PARTS, Part};
 use super::{POLL_INTERVAL, QUICK, SCRUBBED, STENTOR, Written, connect, failure, replace, salvage, set_aside};
 use crate::harness::{TIMEOUT, quick_or_full};
 use crate::history::value_at;
+use crate::processes::preload;
 
 const FLAGS: [&str; 3] = [QUICK[0], QUICK[1], "--history-retention=1h"];
+
+/// Number of keys. The first ten change all the time, and each of the others fills a block of a table.
+const KEYS: usize = 50;
 
 /// The circumstances of the damage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Lane {
     members: usize,
+    damaged: usize,
     is_killed: bool,
 }
 
-/// The allowed reactions of a member to damaged files. Anything else fails the test.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The title of each table, its number of members, and how many of them are damaged.
+const TABLES: [(&str, usize, usize); 3] =
+    [("One member of three", 3, 1), ("Two members of three", 3, 2), ("A single node", 1, 1)];
+
+/// The allowed reactions to damaged files, from the smallest to the largest. Anything else fails the test.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Outcome {
     /// Serves all acknowledged writes without help.
     Serves,
-    /// Moves its files aside, and then serves all acknowledged writes.
-    Repairs,
-    /// Exits, and `stentor salvage` recovers all keys.
-    SalvagesAll,
-    /// Exits, and `stentor salvage` recovers an earlier state.
-    SalvagesPart,
-    /// Exits, and `stentor salvage` says that only a backup helps.
-    NeedsBackup,
+    /// Does so after it has received a store, and votes meanwhile.
+    ReplacesStore,
+    /// Does so after it has moved all its files aside.
+    Rejoins,
+    /// Waits for a majority that doesn't come. The intact member has all keys.
+    Waits,
+    /// Exits, and `stentor salvage` saves the newest values of this number of keys.
+    Exits(usize),
 }
 
 /// The outcomes by row, column and lane.
 type Outcomes = BTreeMap<(usize, usize, Lane), Outcome>;
 
-/// A cluster whose first member is damaged again and again. The others keep running.
+/// A cluster whose first members are damaged again and again. The others keep running.
 struct Subject {
     lane: Lane,
     servers: Vec<Server>,
     written: Written,
-    /// All states of the keys since the member was last known to be intact.
-    states: Vec<Written>,
+    /// All acknowledged values, with their revisions.
+    values: BTreeSet<(String, i64)>,
     /// A compacted revision, and the value that `k0` had then.
     archived: (i64, String),
 }
 
 impl Subject {
     async fn start(lane: Lane) -> Subject {
-        let servers = Server::start_cluster(Path::new(STENTOR), lane.members, &FLAGS).unwrap();
-        let mut subject =
-            Subject { lane, servers, written: Written::default(), states: Vec::new(), archived: (0, String::new()) };
+        let mut servers = Server::new_cluster(Path::new(STENTOR), lane.members, &FLAGS).unwrap();
+        preload::add_to(&mut servers);
+        Server::start_all(&mut servers).unwrap();
+        let mut written = Written::default();
+        for key in 10..KEYS {
+            written.put_block(&servers[0], key).await;
+        }
+        for server in &mut servers {
+            assert!(server.stop().await.unwrap().success());
+            files::truncate_log(&server.data_dir());
+        }
+        Server::start_all(&mut servers).unwrap();
+        let values = written.0.values().cloned().collect();
+        let mut subject = Subject { lane, servers, written, values, archived: (0, String::new()) };
         subject.write().await;
         subject
     }
 
     async fn put(&mut self, key: usize) -> i64 {
         let revision = self.written.put(&self.servers[0], key).await;
-        self.states.push(self.written.clone());
+        self.values.insert(self.written.0[&format!("k{key}")].clone());
         revision
     }
 
@@ -88,21 +107,34 @@ impl Subject {
             self.archived = (old, self.written.0["k0"].0.clone());
             self.put(0).await;
             let revision = self.put(1).await;
-            KvClient::new(channel.clone()).compact(CompactionRequest { revision, physical: true }).await.unwrap();
-            if self.read_archive().await.is_some() {
+            let compaction = CompactionRequest { revision, physical: true };
+            let mut is_archived = KvClient::new(channel.clone()).compact(compaction).await.is_ok();
+            for member in 0..self.lane.members {
+                is_archived &= self.read_archive(member).await.is_some();
+            }
+            if is_archived {
                 break;
             }
             assert!(Instant::now() < due, "it keeps no history:\n{}", self.servers[0].log_tail());
         }
-        MaintenanceClient::new(channel).defragment(DefragmentRequest {}).await.unwrap();
+        for server in &self.servers[..self.lane.damaged] {
+            MaintenanceClient::new(connect(server)).defragment(DefragmentRequest {}).await.unwrap();
+        }
         for key in 2..10 {
             self.put(key).await;
         }
+        // After a linearizable read, a member has all writes.
+        for server in &self.servers {
+            while value_at(connect(server), "k0", None).await.is_err() {
+                assert!(Instant::now() < due, "it doesn't catch up:\n{}", server.log_tail());
+                sleep(POLL_INTERVAL).await;
+            }
+        }
     }
 
-    async fn read_archive(&self) -> Option<String> {
+    async fn read_archive(&self, member: usize) -> Option<String> {
         let at = Some(Moment { at: Some(At::Revision(self.archived.0)) });
-        value_at(connect(&self.servers[0]), "k0", at).await.ok()
+        value_at(connect(&self.servers[member]), "k0", at).await.ok()
     }
 
     /// Stops a member, adds the files that only larger or older members have, and returns a copy of its directory.
@@ -118,52 +150,81 @@ impl Subject {
 
     /// Tests one cell. `from` has the data directories of another member and of another cluster.
     async fn test(&mut self, part: Part, harm: Harm, from: &[PathBuf; 2]) -> Result<Outcome> {
-        let data_dir = self.servers[0].data_dir();
-        let mut older = None;
+        let damaged = 0..self.lane.damaged;
         if harm == Harm::Older || matches!(part, Part::IndexCheckpoint | Part::Present) {
             self.write().await;
-            older = Some(self.preserve(0, "older", 10).await);
-            files::rename_store(&data_dir, 11);
-            self.servers[0].restart()?;
+            for member in damaged.clone() {
+                self.preserve(member, "older", 10).await;
+                files::rename_store(&self.servers[member].data_dir(), 11);
+                self.servers[member].restart()?;
+            }
         }
         self.write().await;
-        match self.lane.is_killed {
-            true => self.servers[0].kill(),
-            false => ensure!(self.servers[0].stop().await?.success(), "it has not stopped in order"),
+        for server in &mut self.servers[damaged.clone()] {
+            match self.lane.is_killed {
+                true => server.kill(),
+                false => ensure!(server.stop().await?.success(), "it has not stopped in order"),
+            }
+            let data_dir = server.data_dir();
+            replace(&server.path("intact"), &data_dir);
+            match harm {
+                Harm::Older => part.replace(&data_dir, &server.path("older")),
+                Harm::OtherMember => part.replace(&data_dir, &from[0]),
+                Harm::OtherCluster => part.replace(&data_dir, &from[1]),
+                _ => part.damage(&data_dir, harm),
+            }
         }
-        let intact = self.servers[0].path("intact");
-        replace(&intact, &data_dir);
-        match harm {
-            Harm::Older => part.replace(&data_dir, &older.context("there is an older copy")?),
-            Harm::OtherMember => part.replace(&data_dir, &from[0]),
-            Harm::OtherCluster => part.replace(&data_dir, &from[1]),
-            _ => part.damage(&data_dir, harm),
+        self.servers[damaged.clone()].iter_mut().try_for_each(Server::spawn)?;
+        if self.lane.damaged > 1 && self.lacks_majority().await? {
+            ensure!(Written::read(&mut self.servers[2]).await?.as_ref() == Some(&self.written), "keys are lost");
+            return Ok(Outcome::Waits);
         }
-        self.servers[0].spawn()?;
-        match self.serves().await? {
-            true if set_aside(&self.servers[0]).is_empty() => Ok(Outcome::Serves),
-            true => Ok(Outcome::Repairs),
-            false if self.lane.members == 1 => self.follow_advice().await,
-            false => bail!("it has ended"),
+        let mut outcome = Outcome::Serves;
+        for member in damaged {
+            match self.serves(member).await? {
+                true => outcome = outcome.max(reaction(&self.servers[member])),
+                false if self.lane.members == 1 => return self.follow_advice().await,
+                false => bail!("it has ended"),
+            }
         }
+        if self.lane.members > 1 {
+            self.put(2).await;
+        }
+        Ok(outcome)
     }
 
-    /// Checks every answer of the member, until it has shown all of its data. Returns false if it ends before.
-    async fn serves(&mut self) -> Result<bool> {
+    /// Waits until one of two damaged members is ready, or both wait for a leader that needs one of them.
+    async fn lacks_majority(&self) -> Result<bool> {
+        let (damaged, due) = (&self.servers[..2], Instant::now() + TIMEOUT);
+        while damaged.iter().all(|server| server.logged(READY) == 0) {
+            if damaged
+                .iter()
+                .all(|server| server.logged("can't rejoin") > 0 && server.logged(r#""keeps_log":false"#) > 0)
+            {
+                return Ok(true);
+            }
+            ensure!(Instant::now() < due, "they neither serve nor wait");
+            sleep(POLL_INTERVAL).await;
+        }
+        Ok(false)
+    }
+
+    /// Checks every answer of a member, until it has shown all of its data. Returns false if it ends before.
+    async fn serves(&mut self, member: usize) -> Result<bool> {
         let due = Instant::now() + TIMEOUT;
         let hash = async |server: &Server, revision| {
             let answer = MaintenanceClient::new(connect(server)).hash_kv(HashKvRequest { revision }).await;
             answer.ok().map(|answer| (answer.get_ref().hash, answer.get_ref().compact_revision))
         };
-        while let Some(found) = Written::read(&mut self.servers[0]).await? {
+        while let Some(found) = Written::read(&mut self.servers[member]).await? {
             ensure!(found == self.written, "it serves {found:?} instead of {:?}", self.written);
             // The archive is no backup: it may be lost, but must not be wrong.
-            let old = self.read_archive().await;
+            let old = self.read_archive(member).await;
             ensure!(old.iter().all(|old| *old == self.archived.1), "it has {old:?} instead of {:?}", self.archived);
             let revision = self.written.revision();
-            let is_scrubbed = self.servers[0].logged(SCRUBBED) > 0;
-            if let Some(own) = hash(&self.servers[0], revision).await.filter(|_| is_scrubbed) {
-                for other in &self.servers[1..] {
+            let is_scrubbed = self.servers[member].logged(SCRUBBED) > 0;
+            if let Some(own) = hash(&self.servers[member], revision).await.filter(|_| is_scrubbed) {
+                for other in &self.servers[self.lane.damaged..] {
                     let theirs = hash(other, revision).await;
                     ensure!(theirs.is_none_or(|theirs| theirs == own), "its hash is {own:?} instead of {theirs:?}");
                 }
@@ -180,81 +241,112 @@ impl Subject {
         let server = &mut self.servers[0];
         let advice = failure(server).await?;
         ensure!(set_aside(server).is_empty(), "it has moved its only copy");
-        if let Err(error) = salvage(&advice) {
-            ensure!(error.to_string().contains("backup") && advice.contains("stentor salvage"), "{error}");
-            return Ok(Outcome::NeedsBackup);
-        }
+        let report = match salvage(server, &advice) {
+            Err(error) if error.to_string().contains("Restore a backup") => return Ok(Outcome::Exits(0)),
+            report => report?,
+        };
         server.spawn()?;
         let found = Written::read(server).await?.context("it doesn't run after the salvage")?;
-        ensure!(found.0.is_empty() || self.states.contains(&found), "it has salvaged {found:?}, which never existed");
+        ensure!(found.0.values().all(|pair| self.values.contains(pair)), "it has invented some of {found:?}: {report}");
+        let lost: Vec<_> = self.written.0.iter().filter(|(key, pair)| found.0.get(*key) != Some(pair)).collect();
+        for (key, (_, revision)) in &lost {
+            let is_reported = report.contains(&format!(": {key}\n"))
+                || (*revision > found.revision() && report.contains("later writes are lost"))
+                || (!found.0.contains_key(*key) && report.contains("revisions may be missing"));
+            ensure!(is_reported, "the loss of {key} is not reported: {report}");
+        }
         // This checks that no revision is used again.
         self.written.clone().put(server, 0).await;
-        Ok(if found == self.written { Outcome::SalvagesAll } else { Outcome::SalvagesPart })
+        Ok(Outcome::Exits(KEYS - lost.len()))
     }
 
-    /// Removes all effects of the damage, so that the next cell starts with an intact member.
-    fn reset(&mut self, outcome: Option<Outcome>) {
-        let server = &mut self.servers[0];
-        if outcome != Some(Outcome::Repairs) {
-            server.kill();
-            fs::remove_dir_all(server.data_dir()).unwrap();
-            if self.lane.members == 1 {
+    /// Removes all effects of the damage, so that the next cell starts with intact members.
+    fn reset(&mut self, outcome: Outcome) {
+        let damaged = &mut self.servers[..self.lane.damaged];
+        if self.lane.members == 1 || outcome == Outcome::Waits {
+            for server in &mut *damaged {
+                server.kill();
                 replace(&server.data_dir(), &server.path("intact"));
             }
-            server.spawn().unwrap();
+            return Server::start_all(damaged).unwrap();
         }
-        server.wait_for_log(READY).unwrap();
-        set_aside(server).iter().for_each(|folder| fs::remove_dir_all(folder).unwrap());
+        for server in damaged {
+            if reaction(server) != Outcome::Rejoins {
+                server.kill();
+                fs::remove_dir_all(server.data_dir()).unwrap();
+                server.restart().unwrap();
+            }
+            set_aside(server).iter().for_each(|folder| fs::remove_dir_all(folder).unwrap());
+        }
+    }
+}
+
+/// Returns what a member has done in order to serve.
+fn reaction(server: &Server) -> Outcome {
+    match server.logged("repairing this member") {
+        0 => Outcome::Serves,
+        _ if server.logged("moved the damaged data") == 0 => Outcome::ReplacesStore,
+        _ => Outcome::Rejoins,
     }
 }
 
 /// Returns the rows and columns to test.
 fn cells(lane: Lane) -> Vec<(usize, usize)> {
-    let columns = || (0..HARMS.len()).filter(move |column| lane.members > 1 || HARMS[*column].0 != Harm::OtherMember);
+    let applies = move |column: &usize| match HARMS[*column].0 {
+        Harm::OtherMember => lane.members > 1,
+        Harm::Unreadable => preload::WORKS,
+        _ => true,
+    };
+    let columns = || (0..HARMS.len()).filter(applies);
     let all = (0..PARTS.len()).flat_map(|row| columns().map(move |column| (row, column)));
-    // Two lanes share the rows, and each goes through all columns.
-    let rows = (usize::from(lane.is_killed)..PARTS.len()).step_by(2);
+    // Two lanes share the rows, and each goes through the columns.
+    let rows = (usize::from(lane.is_killed)..PARTS.len()).step_by(2 * lane.damaged);
     quick_or_full(rows.zip(columns().cycle().skip(lane.members)).collect(), all.collect())
 }
 
 /// Tests the cells of a lane. Returns their outcomes, and a report of those that have failed.
 async fn run(lane: Lane, other_cluster: &Path) -> (Outcomes, String) {
-    let mut subject = Subject::start(lane).await;
-    let mut from = [PathBuf::new(), other_cluster.to_path_buf()];
-    if lane.members > 1 {
-        // The copy must have the newest writes.
-        subject.written.put(&subject.servers[1], 0).await;
-        subject.written.clone().is_served_by(&mut subject.servers[1]).await;
-        value_at(connect(&subject.servers[1]), "k0", None).await.unwrap();
-        from[0] = subject.preserve(1, "copy", 20).await;
-        subject.servers[1].restart().unwrap();
-    }
+    let start = async || {
+        let mut subject = Subject::start(lane).await;
+        let mut from = [PathBuf::new(), other_cluster.to_path_buf()];
+        if lane.members > 1 {
+            from[0] = subject.preserve(2, "copy", 20).await;
+            subject.servers[2].restart().unwrap();
+        }
+        (subject, from)
+    };
+    let (mut subject, mut from) = start().await;
     let (mut outcomes, mut report) = (Outcomes::new(), String::new());
     for (row, column) in cells(lane) {
         let (part, harm) = (PARTS[row].0, HARMS[column].0);
         let outcome = subject.test(part, harm, &from).await;
         println!("{lane:?}, {part:?}, {harm:?}: {outcome:?}");
-        match &outcome {
-            Ok(outcome) => drop(outcomes.insert((row, column, lane), *outcome)),
+        match outcome {
+            Ok(outcome) => {
+                outcomes.insert((row, column, lane), outcome);
+                subject.reset(outcome);
+            }
             Err(error) => {
-                writeln!(report, "{lane:?}, {part:?}, {harm:?}: {error}\n{}\n", subject.servers[0].log_tail()).unwrap()
+                writeln!(report, "{lane:?}, {part:?}, {harm:?}: {error}\n{}\n", subject.servers[0].log_tail()).unwrap();
+                (subject, from) = start().await;
             }
         }
-        subject.reset(outcome.ok());
     }
     (outcomes, report)
 }
 
 #[tokio::test]
 async fn no_damage_leads_to_a_wrong_answer() {
-    let mut stranger = Subject::start(Lane { members: 1, is_killed: false }).await;
+    let mut stranger = Subject::start(Lane { members: 1, damaged: 1, is_killed: false }).await;
     let other_cluster = &stranger.preserve(0, "copy", 30).await;
     let (mut outcomes, mut report) = (Outcomes::new(), String::new());
     std::thread::scope(|scope| {
-        let lanes = [(1, false), (1, true), (3, false), (3, true)].map(|(members, is_killed)| {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-            scope.spawn(move || runtime.block_on(run(Lane { members, is_killed }, other_cluster)))
-        });
+        let lanes = [(1, 1, false), (1, 1, true), (3, 1, false), (3, 1, true), (3, 2, true)].map(
+            |(members, damaged, is_killed)| {
+                let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+                scope.spawn(move || runtime.block_on(run(Lane { members, damaged, is_killed }, other_cluster)))
+            },
+        );
         for (more, failures) in lanes.into_iter().map(|lane| lane.join().unwrap()) {
             outcomes.extend(more);
             report += &failures;
@@ -265,28 +357,28 @@ async fn no_damage_leads_to_a_wrong_answer() {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/damage.md");
         let text = fs::read_to_string(&path).unwrap();
         let introduction = text.split("\n## ").next().unwrap();
-        let tables = [("One member of three", 3), ("A single node", 1)].map(|(title, n)| table(title, n, &outcomes));
+        let tables = TABLES.map(|(title, members, damaged)| table(title, members, damaged, &outcomes));
         assert_current(&path, &format!("{introduction}{}", tables.concat()));
     }
 }
 
-fn table(title: &str, members: usize, outcomes: &Outcomes) -> String {
+fn table(title: &str, members: usize, damaged: usize, outcomes: &Outcomes) -> String {
     let word = |outcome: &Outcome| match outcome {
-        Outcome::Serves => "serves",
-        Outcome::Repairs => "repairs",
-        Outcome::SalvagesAll => "exits: all",
-        Outcome::SalvagesPart => "exits: part",
-        Outcome::NeedsBackup => "exits: backup",
+        Outcome::Serves => "up".to_owned(),
+        Outcome::ReplacesStore => "up, new store".to_owned(),
+        Outcome::Rejoins => "up, rejoins".to_owned(),
+        Outcome::Waits => format!("down, {KEYS}"),
+        Outcome::Exits(saved) => format!("down, {saved}"),
     };
     let head = HARMS.map(|(_, name)| name).join(" | ");
     let mut text = format!("\n## {title}\n\n| file | {head} |\n|---|{}\n", "---|".repeat(HARMS.len()));
     for (row, (_, name)) in PARTS.iter().enumerate() {
         write!(text, "| {name} |").unwrap();
         for column in 0..HARMS.len() {
-            let outcome = |is_killed| outcomes.get(&(row, column, Lane { members, is_killed })).map_or("-", word);
-            let mut words = vec![outcome(false), outcome(true)];
+            let outcome = |is_killed| outcomes.get(&(row, column, Lane { members, damaged, is_killed })).map(word);
+            let mut words = Vec::from_iter([false, true].into_iter().filter_map(outcome));
             words.dedup();
-            write!(text, " {} |", words.join(" / ")).unwrap();
+            write!(text, " {} |", if words.is_empty() { "-".to_owned() } else { words.join(" / ") }).unwrap();
         }
         text.push('\n');
     }

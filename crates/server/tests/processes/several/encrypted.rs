@@ -3,10 +3,13 @@
 use stentor_harness::ca::Authority;
 use stentor_harness::cluster::Cluster as _;
 use stentor_harness::process::Processes;
+use stentor_proto::etcdserverpb::MemberAddRequest;
+use stentor_proto::etcdserverpb::cluster_client::ClusterClient;
 use stentor_proto::etcdserverpb::kv_client::KvClient;
 
 use super::{ALL, put_until_done, unstarted_three};
 use crate::harness::prefixed;
+use crate::processes::preload;
 use crate::processes::tls::channel;
 use crate::tls::clients::client;
 
@@ -82,4 +85,34 @@ async fn cluster_with_a_directory_of_certificates() {
     let peer_port = three[0].peer.as_ref().unwrap().listen_url.rsplit_once(':').unwrap().1.parse().unwrap();
     KvClient::new(channel(peer_port, user)).range(prefixed("k")).await.unwrap_err();
     three[0].wait_for_log(r#"the common name \"root\" is not allowed"#).unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn members_share_a_certificate_with_a_wildcard() {
+    if !preload::WORKS {
+        return stentor_harness::skip("there is no LD_PRELOAD");
+    }
+    let (folder, authority) = (tempfile::tempdir().unwrap(), Authority::new());
+    let files = authority.sign("member", &["*.etcd.test"]).write(folder.path(), "member");
+    let mut cluster = with_encrypted_peers(&[
+        &format!("--peer-cert-file={}", files.certificate.display()),
+        &format!("--peer-key-file={}", files.key.display()),
+        &format!("--peer-trusted-ca-file={}", authority.write(folder.path(), "ca").display()),
+    ]);
+    preload::add_to(&mut cluster.servers);
+    let mut named = Vec::new();
+    for peer in cluster.servers.iter_mut().flat_map(|server| &mut server.peer) {
+        peer.url = peer.url.replace("127.0.0.1", &format!("{}.etcd.test", peer.name));
+        named.push(format!("{}={}", peer.name, peer.url));
+        peer.cluster = named.join(",");
+    }
+    cluster[0].restart().unwrap();
+    let peer_ur_ls = vec![cluster[1].peer.clone().unwrap().url];
+    ClusterClient::new(cluster.channel(0))
+        .member_add(MemberAddRequest { peer_ur_ls, is_learner: false })
+        .await
+        .unwrap();
+    cluster[1].flags.push("--initial-cluster-state=existing".to_owned());
+    cluster[1].restart().unwrap();
+    put_until_done(&mut cluster.kv(1), "k", "v").await;
 }

@@ -9,13 +9,15 @@ use stentor_harness::programs;
 use stentor_proto::etcdserverpb::cluster_client::ClusterClient;
 use stentor_proto::etcdserverpb::watch_client::WatchClient;
 use stentor_proto::etcdserverpb::watch_request::RequestUnion;
-use stentor_proto::etcdserverpb::{MemberListRequest, RangeRequest, WatchCreateRequest, WatchRequest};
+use stentor_proto::etcdserverpb::{
+    MemberAddRequest, MemberListRequest, RangeRequest, WatchCreateRequest, WatchRequest,
+};
 use tokio::time::timeout;
 use tokio_stream::StreamExt as _;
 
 use super::{put_until_done, start_three, until_logged};
 use crate::harness::{TIMEOUT, get, put, revision};
-use crate::processes::{channel, kv, start};
+use crate::processes::{STENTOR, channel, kv, start};
 
 const REFUSED: &str = "not serving clients, because";
 const FAST: &[&str] = &["--heartbeat-interval=30", "--election-timeout=300"];
@@ -212,4 +214,20 @@ async fn a_relay_takes_scheduled_snapshots_once_it_is_promoted_and_they_can_be_r
     restore(&mut source, &file, false);
     source.wait_for_log(READY).unwrap();
     assert_eq!(read(&source).await.0, "saved");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_voter_that_is_added_after_a_restore_joins_with_auto() {
+    let mut two =
+        Server::new_cluster(Path::new(STENTOR), 2, &[FAST[0], FAST[1], "--initial-cluster-state=auto"]).unwrap();
+    two[0].peer = two[0].peer.take().map(|peer| Peer::alone(&peer.name, &peer.url));
+    two[0].restart().unwrap();
+    put_until_done(&mut kv(&two[0]).await, "k", "saved").await;
+    let backup = save(&two[0], "backup");
+    restore(&mut two[0], &backup, false);
+    two[0].wait_for_log(READY).unwrap();
+    let add = MemberAddRequest { peer_ur_ls: vec![two[1].peer.clone().unwrap().url], is_learner: false };
+    ClusterClient::new(channel(&two[0]).await).member_add(add).await.unwrap();
+    two[1].restart().unwrap();
+    assert_eq!(read(&two[1]).await.0, "saved");
 }

@@ -1,4 +1,4 @@
-//! Decides whose data is right, from a checksum or a hash that each member has computed for the same state.
+//! Counts the members that agree on a checksum or a hash, which each has computed for the same state.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use stentor_state::Members;
 
 /// The values that this member has collected, including its own.
 #[derive(Debug)]
-pub(super) struct Poll {
+pub(crate) struct Poll {
     own: u64,
     voters: Vec<u64>,
     by_member: BTreeMap<u64, u64>,
@@ -14,7 +14,7 @@ pub(super) struct Poll {
 
 /// The result of a poll for this member's data.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(crate) enum Tally {
     /// A majority of all voters has the same data.
     Confirmed,
     /// These voters are a majority, and agree on other data.
@@ -27,26 +27,31 @@ pub(super) enum Verdict {
 
 impl Poll {
     /// Begins a poll with the value of this member, which has the id `id`.
-    pub(super) fn new(members: &Members, id: u64, own: u64) -> Poll {
+    pub(crate) fn new(members: &Members, id: u64, own: u64) -> Poll {
         Poll { own, voters: members.voters().collect(), by_member: [(id, own)].into() }
     }
 
-    pub(super) fn add(&mut self, member: u64, value: u64) {
+    pub(crate) fn add(&mut self, member: u64, value: u64) {
         self.by_member.insert(member, value);
     }
 
     /// Returns the number of members with a value.
-    pub(super) fn answers(&self) -> usize {
+    pub(crate) fn answers(&self) -> usize {
         self.by_member.len()
     }
 
+    /// Returns whether a member is known to have the value of this one.
+    pub(crate) fn agrees(&self, member: u64) -> bool {
+        self.by_member.get(&member) == Some(&self.own)
+    }
+
     /// Returns the members that differ from this one, including learners.
-    pub(super) fn differing(&self) -> Vec<u64> {
+    pub(crate) fn differing(&self) -> Vec<u64> {
         self.by_member.iter().filter(|(_, value)| **value != self.own).map(|(member, _)| *member).collect()
     }
 
     /// Learners don't count, since each of them may be a copy of the same wrong leader.
-    pub(super) fn verdict(&self) -> Verdict {
+    pub(crate) fn tally(&self) -> Tally {
         let voters_with = |is_wanted: &dyn Fn(u64) -> bool| -> Vec<u64> {
             let has_it = |voter: &u64| self.by_member.get(voter).is_some_and(|value| is_wanted(*value));
             self.voters.iter().copied().filter(has_it).collect()
@@ -54,16 +59,16 @@ impl Poll {
         for &value in self.by_member.values() {
             let agreeing = voters_with(&|other| other == value);
             if agreeing.len() > self.voters.len() / 2 {
-                return if value == self.own { Verdict::Confirmed } else { Verdict::Outvoted(agreeing) };
+                return if value == self.own { Tally::Confirmed } else { Tally::Outvoted(agreeing) };
             }
         }
         let differing = voters_with(&|other| other != self.own);
-        if differing.is_empty() { Verdict::Open } else { Verdict::Disputed(differing) }
+        if differing.is_empty() { Tally::Open } else { Tally::Disputed(differing) }
     }
 }
 
 /// Formats the ids of members as a list.
-pub(super) fn ids(members: &[u64]) -> String {
+pub(crate) fn ids(members: &[u64]) -> String {
     members.iter().map(|member| format!("{member:x}")).collect::<Vec<_>>().join(", ")
 }
 
@@ -71,29 +76,29 @@ pub(super) fn ids(members: &[u64]) -> String {
 mod tests {
     use super::*;
 
-    /// Returns the verdict on member 1. Members are numbered in the order of their values, and the first ones vote.
-    fn verdict(voters: u64, values: &[u64]) -> Verdict {
+    /// Returns the tally for member 1. Members are numbered in the order of their values, and the first ones vote.
+    fn tally(voters: u64, values: &[u64]) -> Tally {
         Poll { own: values[0], voters: (1..=voters).collect(), by_member: (1..).zip(values.iter().copied()).collect() }
-            .verdict()
+            .tally()
     }
 
     #[test]
     fn only_a_majority_of_all_voters_decides() {
-        assert_eq!(verdict(1, &[7]), Verdict::Confirmed);
-        assert_eq!(verdict(3, &[7, 7]), Verdict::Confirmed);
-        assert_eq!(verdict(3, &[7, 8, 7]), Verdict::Confirmed);
-        assert_eq!(verdict(3, &[7, 8, 8]), Verdict::Outvoted(vec![2, 3]));
-        assert_eq!(verdict(3, &[7]), Verdict::Open);
-        assert_eq!(verdict(2, &[7, 8]), Verdict::Disputed(vec![2]));
-        assert_eq!(verdict(3, &[7, 8]), Verdict::Disputed(vec![2]));
-        assert_eq!(verdict(3, &[7, 8, 9]), Verdict::Disputed(vec![2, 3]));
-        assert_eq!(verdict(4, &[7, 7, 8, 8]), Verdict::Disputed(vec![3, 4]));
-        assert_eq!(verdict(5, &[7, 8, 8]), Verdict::Disputed(vec![2, 3]));
+        assert_eq!(tally(1, &[7]), Tally::Confirmed);
+        assert_eq!(tally(3, &[7, 7]), Tally::Confirmed);
+        assert_eq!(tally(3, &[7, 8, 7]), Tally::Confirmed);
+        assert_eq!(tally(3, &[7, 8, 8]), Tally::Outvoted(vec![2, 3]));
+        assert_eq!(tally(3, &[7]), Tally::Open);
+        assert_eq!(tally(2, &[7, 8]), Tally::Disputed(vec![2]));
+        assert_eq!(tally(3, &[7, 8]), Tally::Disputed(vec![2]));
+        assert_eq!(tally(3, &[7, 8, 9]), Tally::Disputed(vec![2, 3]));
+        assert_eq!(tally(4, &[7, 7, 8, 8]), Tally::Disputed(vec![3, 4]));
+        assert_eq!(tally(5, &[7, 8, 8]), Tally::Disputed(vec![2, 3]));
     }
 
     #[test]
     fn learners_do_not_count() {
-        assert_eq!(verdict(1, &[7, 8, 8]), Verdict::Confirmed);
-        assert_eq!(verdict(2, &[7, 8, 8]), Verdict::Disputed(vec![2]));
+        assert_eq!(tally(1, &[7, 8, 8]), Tally::Confirmed);
+        assert_eq!(tally(2, &[7, 8, 8]), Tally::Disputed(vec![2]));
     }
 }

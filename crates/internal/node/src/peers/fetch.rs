@@ -1,0 +1,57 @@
+//! Asks the other members for a store, while this one has only its log.
+
+use std::sync::Arc;
+
+use stentor_proto::peerpb::SendStoreRequest;
+use stentor_raft::RaftStatus;
+use tokio::time::timeout;
+use tonic::Status;
+use tracing::warn;
+
+use super::Peers;
+use crate::node::Node;
+use crate::replication::Progress;
+
+/// Election timeouts for which a member waits for a leader, whose store is the newest.
+const LEADER_TIMEOUTS: u32 = 3;
+
+impl Peers {
+    /// Runs until this member has a store. Without a leader it asks all members: the only one with a store may lag, and
+    /// so be unable to win an election.
+    pub(crate) async fn fetch_store(self: Arc<Self>, node: Arc<Node>) {
+        let progress = &node.replication.progress;
+        let patience = node.local.settings.election_timeout * LEADER_TIMEOUTS;
+        let mut status = node.replication.raft_status.clone();
+        for failures in 0.. {
+            let _ = timeout(patience, status.wait_for(|status| status.leader.is_some())).await;
+            let RaftStatus { leader, .. } = *status.borrow();
+            let members = leader.map_or_else(|| self.links.lock().keys().copied().collect(), |leader| vec![leader]);
+            let mut reasons = Vec::new();
+            for id in members {
+                if progress.applied() == 0
+                    && let Err(error) = self.ask_for_store(id, progress).await
+                {
+                    reasons.push(format!("{}: {}", self.shared.name_of(id), error.message()));
+                }
+            }
+            if progress.applied() > 0 {
+                return;
+            }
+            let pause = self.shared.backoff(failures);
+            warn!(
+                reason = reasons.join("; "),
+                retry_in = ?pause,
+                help = "start the other members. If none has a usable store, see `The majority is lost` in \
+                        docs/guides/recovery.md",
+                "can't get a store from another member yet: until then, this one only votes, and no file is moved"
+            );
+            let _ = timeout(pause, status.wait_for(|status| status.leader != leader)).await;
+        }
+    }
+
+    async fn ask_for_store(&self, id: u64, progress: &Progress) -> Result<(), Status> {
+        let sender = Some(self.shared.sender(id));
+        let request = SendStoreRequest { sender, log_start: progress.log_start(), committed: progress.committed() };
+        self.client(id)?.send_store(request).await.map(drop)
+    }
+}

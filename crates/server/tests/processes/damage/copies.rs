@@ -1,0 +1,114 @@
+//! Members that go back to older copies of their whole directories, as with snapshots of volumes.
+
+use std::path::Path;
+
+use stentor_harness::cluster::Cluster as _;
+use stentor_harness::process::{Processes, READY, Server};
+use stentor_proto::etcdserverpb::StatusRequest;
+use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use stentor_proto::peerpb::MembersRequest;
+use stentor_proto::peerpb::peer_client::PeerClient;
+use tokio::time::{sleep, timeout};
+use tonic::transport::Endpoint;
+
+use super::{POLL_INTERVAL, QUICK, STENTOR, Written, connect, replace, set_aside, start_three};
+use crate::harness::TIMEOUT;
+
+const OUTDATED: &str = "this member has an older copy of its data";
+
+/// Kills a member, and copies its directory.
+fn take_copy(server: &mut Server) {
+    server.kill();
+    replace(&server.path("copy"), &server.data_dir());
+}
+
+fn put_back(server: &mut Server) {
+    server.kill();
+    replace(&server.data_dir(), &server.path("copy"));
+}
+
+/// Copies a member and starts it again. Returns once the next member knows that the copy is outdated.
+async fn take_outdated_copy(three: &mut [Server], member: usize, written: &mut Written) {
+    take_copy(&mut three[member]);
+    let witness = &three[member + 1];
+    written.put(witness, member).await;
+    let status = MaintenanceClient::new(connect(witness)).status(StatusRequest {}).await.unwrap().into_inner();
+    let mut peer = PeerClient::new(Endpoint::try_from(witness.peer.clone().unwrap().url).unwrap().connect_lazy());
+    three[member].restart().unwrap();
+    let name = three[member].peer.clone().unwrap().name;
+    let known = async {
+        loop {
+            let members = peer.members(MembersRequest {}).await.unwrap().into_inner().members;
+            if members.iter().any(|member| member.name == name && member.held_index >= status.raft_applied_index) {
+                return;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    };
+    timeout(TIMEOUT, known).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_member_that_is_ahead_in_an_abandoned_history_never_serves_it() {
+    let mut three = Processes::new(Path::new(STENTOR), 3, &QUICK).unwrap().start().unwrap();
+    let mut written = Written::to(&three[0]).await;
+    let leader = three.leader(&[0, 1, 2]).await.unwrap();
+    three.servers.swap(leader, 2);
+    let three = &mut three.servers;
+    three[2].kill();
+    take_copy(&mut three[1]);
+    three[1].restart().unwrap();
+    let mut lost = written.clone();
+    for _ in 0..50 {
+        lost.put(&three[0], 0).await;
+    }
+    three[0].kill();
+    put_back(&mut three[1]);
+    Server::start_all(&mut three[1..]).unwrap();
+    written.put(&three[1], 0).await;
+    three[0].restart().unwrap();
+    written.is_served_by(&mut three[0]).await;
+    assert_eq!(set_aside(&three[0]).len(), 1, "its writes must be kept");
+}
+
+#[tokio::test]
+async fn a_witness_that_was_killed_still_reveals_an_older_copy() {
+    let mut three = start_three();
+    let mut written = Written::to(&three[0]).await;
+    take_outdated_copy(&mut three, 1, &mut written).await;
+    // The witness has its knowledge among the committed entries that it must replay.
+    for key in 0..100 {
+        written.put(&three[2], key).await;
+    }
+    three[2].kill();
+    written.put(&three[0], 0).await;
+    three[0].kill();
+    put_back(&mut three[1]);
+    three[1].spawn().unwrap();
+    three[1].wait_for_log("standing for election").unwrap();
+    three[2].spawn().unwrap();
+    three[1].wait_for_log(OUTDATED).unwrap();
+    three[0].spawn().unwrap();
+    for server in &mut three {
+        server.wait_for_log(READY).unwrap();
+        written.is_served_by(server).await;
+        assert!(set_aside(server).is_empty());
+    }
+}
+
+#[tokio::test]
+async fn the_newest_of_three_copies_begins_a_new_lineage() {
+    let mut three = start_three();
+    let mut written = Written::to(&three[0]).await;
+    take_outdated_copy(&mut three, 0, &mut written).await;
+    take_outdated_copy(&mut three, 1, &mut written).await;
+    take_copy(&mut three[2]);
+    let lost = written.clone().put(&three[0], 0).await;
+    three.iter_mut().for_each(put_back);
+    Server::start_all(&mut three).unwrap();
+    for server in &mut three {
+        written.is_served_by(server).await;
+        assert!(set_aside(server).is_empty());
+    }
+    assert!(written.put(&three[0], 0).await > lost + 1_000_000);
+}

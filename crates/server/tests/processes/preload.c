@@ -1,0 +1,46 @@
+// Imitates a failing disk, NFS and DNS for a server, without privileges. See preload.rs.
+#define _GNU_SOURCE
+#include <dlfcn.h>
+#include <errno.h>
+#include <fcntl.h>
+#include <netdb.h>
+#include <string.h>
+#include <sys/file.h>
+#include <sys/stat.h>
+#include <unistd.h>
+
+#define REAL(name) ((__typeof__(&name))dlsym(RTLD_NEXT, #name))
+
+// A negative offset stands for the position of the file.
+static int is_bad(int fd, off64_t offset) {
+    struct stat file;
+    if (fstat(fd, &file) != 0 || !S_ISREG(file.st_mode) || !(file.st_mode & S_ISVTX)) return 0;
+    if ((offset < 0 ? lseek(fd, 0, SEEK_CUR) : offset) >= 512) return 0;
+    errno = EIO;
+    return 1;
+}
+
+ssize_t read(int fd, void *to, size_t len) {
+    return is_bad(fd, -1) ? -1 : REAL(read)(fd, to, len);
+}
+
+ssize_t pread(int fd, void *to, size_t len, off_t offset) {
+    return is_bad(fd, offset) ? -1 : REAL(pread)(fd, to, len, offset);
+}
+
+ssize_t pread64(int fd, void *to, size_t len, off64_t offset) {
+    return is_bad(fd, offset) ? -1 : REAL(pread64)(fd, to, len, offset);
+}
+
+int flock(int fd, int operation) {
+    int mode = fcntl(fd, F_GETFL) & O_ACCMODE;
+    if (((operation & LOCK_EX) && mode == O_RDONLY) || ((operation & LOCK_SH) && mode == O_WRONLY)) {
+        errno = EBADF;
+        return -1;
+    }
+    return REAL(flock)(fd, operation);
+}
+
+int getaddrinfo(const char *host, const char *service, const struct addrinfo *hints, struct addrinfo **found) {
+    return REAL(getaddrinfo)(host && strstr(host, ".test") ? "127.0.0.1" : host, service, hints, found);
+}

@@ -1,0 +1,31 @@
+//! Gives a server surroundings that a test can't create without privileges, by loading `preload.c` into it:
+//!
+//! - The first sector of a file with the sticky bit can't be read.
+//! - Locks follow the rules of NFS, as flock(2) describes them.
+//! - Host names under `.test` resolve to 127.0.0.1.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+use std::process::Command;
+
+use stentor_harness::process::Server;
+
+/// False where the dynamic linker has no `LD_PRELOAD`.
+pub(super) const WORKS: bool = cfg!(all(target_os = "linux", target_env = "gnu"));
+
+/// Applies to the later starts of these servers, if it [works](WORKS).
+pub(super) fn add_to(servers: &mut [Server]) {
+    if WORKS {
+        let library = servers[0].path("preload.so");
+        let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/processes/preload.c");
+        let built = Command::new("cc").args(["-shared", "-fPIC", source, "-ldl", "-o"]).arg(&library).status();
+        assert!(built.unwrap().success());
+        servers.iter_mut().for_each(|server| server.set_variable("LD_PRELOAD", library.to_str()));
+    }
+}
+
+/// Makes reads of the first sector fail with EIO, also if the file is open already.
+pub(super) fn make_unreadable(file: &Path) {
+    fs::set_permissions(file, Permissions::from_mode(0o1600)).unwrap();
+}

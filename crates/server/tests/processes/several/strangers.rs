@@ -1,0 +1,31 @@
+//! Calls of strangers at the peer port of a single node.
+
+use std::path::Path;
+
+use stentor_harness::process::{Peer, Server};
+use stentor_proto::peerpb::peer_client::PeerClient;
+use stentor_proto::peerpb::{AskRequest, MembersRequest, Sender};
+use tonic::transport::Endpoint;
+
+use super::start_three;
+use crate::harness::put;
+use crate::processes::{STENTOR, kv};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_single_node_serves_whatever_strangers_say() {
+    let mut three = start_three(&[]);
+    three.servers[0].kill();
+    let url = three[0].peer.clone().unwrap().url;
+    let mut single = Server::new(Path::new(STENTOR), &[]).unwrap();
+    single.peer = Some(Peer::alone("single", &url));
+    single.restart().unwrap();
+    single.wait_for_log("it belongs to another cluster").unwrap();
+    kv(&single).await.put(put("k", "v")).await.unwrap();
+
+    // Anybody can learn the ids.
+    let mut peer = PeerClient::new(Endpoint::try_from(url).unwrap().connect_lazy());
+    let ids = peer.members(MembersRequest {}).await.unwrap().into_inner();
+    let sender = Some(Sender { cluster_id: ids.cluster_id, member_id: 7, to: ids.member_id, lineage: ids.lineage });
+    peer.ask(AskRequest { sender, ..AskRequest::default() }).await.unwrap_err();
+    kv(&single).await.put(put("k", "v")).await.unwrap();
+}

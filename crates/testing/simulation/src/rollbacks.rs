@@ -1,0 +1,348 @@
+//! Runs in which members go back to older copies of their directories, and crash while they recover.
+//!
+//! A rollback may lose acknowledged writes and use their revisions again, which the checks of the other runs rule out.
+//! Here, each write creates a key, and each rollback says which keys it may lose. Every linearizable read must return
+//! all others, and the cluster must serve again without an operator.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::Duration;
+
+use stentor_checks::history::Pairs;
+use stentor_checks::perform::pairs;
+use stentor_checks::random::Random;
+use stentor_node::Disks;
+use stentor_proto::etcdserverpb::kv_client::KvClient;
+use stentor_proto::etcdserverpb::{PutRequest, RangeRequest};
+use tokio::time::{sleep, timeout};
+use turmoil::Sim;
+
+use crate::calls::{Calls, answer};
+use crate::run::{Outcome, step};
+use crate::world::{Host, Settings, State, World};
+use crate::{ending, faults, harm, member};
+
+/// Simulated time of a step.
+const TICK: Duration = Duration::from_millis(20);
+
+/// Time within which a cluster that can serve must do so.
+const RECOVERY_TIME: Duration = Duration::from_secs(60);
+
+/// Time after which a write is given up, and another one is tried.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Pause between two reads at a member.
+const READ_PAUSE: Duration = Duration::from_millis(400);
+
+/// What the clients know.
+#[derive(Default)]
+struct Keys {
+    /// Number of writes that are still to be acknowledged.
+    wanted: u64,
+    /// Acknowledged keys that no rollback may have lost.
+    kept: BTreeSet<String>,
+}
+
+struct Run {
+    sim: Sim<'static>,
+    world: World,
+    random: Random,
+    keys: Rc<RefCell<Keys>>,
+    /// All hosts, in a new order for each rollback.
+    hosts: Vec<usize>,
+}
+
+pub(crate) fn run(seed: u64) -> Outcome {
+    let mut random = Random::new(seed).fork();
+    let members = if random.one_in(4) { 5 } else { 3 };
+    let keeps_short_log = random.one_in(3);
+    let settings = Settings {
+        members,
+        snapshot_count: if keeps_short_log { 5 } else { 10_000 },
+        catch_up_entries: if keeps_short_log { 5 } else { 5_000 },
+        uses_auto: random.one_in(2),
+        ..Settings::default()
+    };
+    let world = World::new(members, settings);
+    world.lock().reuses_revisions = true;
+    let keys = Rc::<RefCell<Keys>>::default();
+    let mut sim = faults::network(random.next(), TICK);
+    for host in 0..members {
+        member::add(&mut sim, &world, host, random.fork());
+        sim.client(faults::client_name(host), read(world.clone(), keys.clone(), host));
+    }
+    sim.client("writer", write(world.clone(), keys.clone(), random.fork()));
+    let mut run = Run { sim, world, random, keys, hosts: (0..members).collect() };
+    let ended = run.settle().and_then(|()| {
+        (0..run.random.between(1, 2)).try_for_each(|_| {
+            run.random.shuffle(&mut run.hosts);
+            match run.random.below(5) {
+                // Logs that don't overlap can't be compared.
+                0..=1 if !keeps_short_log => run.without_witness(),
+                0..=2 => run.with_witnesses(),
+                3 => run.of_all_unnoticed(),
+                _ => run.of_all(),
+            }
+        })
+    });
+    let state = &mut *run.world.lock();
+    state.wrong.extend(ended.err());
+    Outcome { trace: std::mem::take(&mut state.trace), reached: state.reached, wrong: std::mem::take(&mut state.wrong) }
+}
+
+impl Run {
+    /// Returns a minority that will lag, a member that will go back, and the minority that will keep the newest writes.
+    fn roles(&self) -> (Vec<usize>, usize, Vec<usize>) {
+        let minority = self.hosts.len() / 2;
+        (self.hosts[..minority].to_vec(), self.hosts[minority], self.hosts[minority + 1..].to_vec())
+    }
+
+    /// A majority continues without some writes, often in a term that was used before. The members that have these
+    /// writes return later, and must not serve them.
+    fn without_witness(&mut self) -> Result<(), String> {
+        self.world.lock().reached.rollbacks_without_witness += 1;
+        let leader = self.world.lock().leader();
+        if !self.random.one_in(4) {
+            self.hosts.sort_by_key(|host| Some(*host) != leader);
+        }
+        let (lagging, victim, keepers) = self.roles();
+        let copy = self.copy(victim);
+        let kept = self.keys.borrow().kept.clone();
+        self.kill(&lagging);
+        self.write(30)?;
+        if self.random.one_in(3) {
+            // The abandoned history gets a higher term than the other one.
+            self.kill(&keepers);
+            self.pause(3_000)?;
+            self.start(&keepers)?;
+            self.write(3)?;
+        }
+        let majority = [&lagging[..], &[victim]].concat();
+        let links = || keepers.iter().flat_map(|a| majority.iter().map(|b| (member::name(*a), member::name(*b))));
+        self.put_back(victim, copy);
+        if self.random.one_in(3) {
+            links().for_each(|(a, b)| self.sim.partition(a, b));
+        } else {
+            self.kill(&keepers);
+        }
+        self.keys.borrow_mut().kept = kept;
+        self.start(&majority)?;
+        self.write(15)?;
+        keepers.iter().for_each(|host| self.world.lock().hosts[*host].is_harmed = true);
+        links().for_each(|(a, b)| self.sim.repair(a, b));
+        self.start(&keepers)?;
+        self.crash_some()?;
+        self.settle()
+    }
+
+    /// The members that lag know that the copy is outdated, if only from their logs. Nothing may be lost.
+    fn with_witnesses(&mut self) -> Result<(), String> {
+        self.world.lock().reached.rollbacks_with_witnesses += 1;
+        let before = lineage(&self.world.lock());
+        let (lagging, victim, keepers) = self.roles();
+        let copy = self.copy(victim);
+        self.reveal_copies(victim)?;
+        self.write(2)?;
+        self.kill(&lagging);
+        self.write(15)?;
+        self.kill(&keepers);
+        self.put_back(victim, copy);
+        self.start(&[victim])?;
+        self.start(&lagging)?;
+        self.crash_some()?;
+        self.pause(6_000)?;
+        // One member with all writes is enough.
+        self.start(&keepers[..1])?;
+        self.crash_some()?;
+        self.write(2)?;
+        self.start(&keepers)?;
+        self.settle()?;
+        let is_same = lineage(&self.world.lock()) == before;
+        if is_same { Ok(()) } else { Err("a lineage has begun, although no write was lost".to_owned()) }
+    }
+
+    /// All members go back to copies from different times, which none of them can tell. They start together.
+    fn of_all_unnoticed(&mut self) -> Result<(), String> {
+        self.world.lock().reached.rollbacks_of_all_unnoticed += 1;
+        self.put_back_all(|_, _| Ok(()))?;
+        self.start(&self.hosts.clone())?;
+        self.settle()
+    }
+
+    /// All members go back, and each copy reveals the earlier ones. A lineage must begin with the newest.
+    fn of_all(&mut self) -> Result<(), String> {
+        self.world.lock().reached.rollbacks_of_all += 1;
+        let before = lineage(&self.world.lock());
+        self.put_back_all(Run::reveal_copies)?;
+        for host in self.hosts.clone() {
+            self.pause(3_000)?;
+            self.start(&[host])?;
+        }
+        self.crash_some()?;
+        self.settle()?;
+        let is_same = lineage(&self.world.lock()) == before;
+        if is_same { Err("writes were lost, but the lineage continues".to_owned()) } else { Ok(()) }
+    }
+
+    /// Copies one member after the other, and puts all copies back. Only the writes after the last one may be lost.
+    fn put_back_all(&mut self, after_copy: fn(&mut Run, usize) -> Result<(), String>) -> Result<(), String> {
+        let mut copies = Vec::new();
+        let mut kept = BTreeSet::new();
+        for host in self.hosts.clone() {
+            copies.push((host, self.copy(host)));
+            kept.clone_from(&self.keys.borrow().kept);
+            after_copy(self, host)?;
+            self.settle()?;
+        }
+        copies.into_iter().for_each(|(host, copy)| self.put_back(host, copy));
+        self.keys.borrow_mut().kept = kept;
+        self.random.shuffle(&mut self.hosts);
+        Ok(())
+    }
+
+    /// Restarts a member, and waits until all know that it has more entries than any earlier copy of it.
+    fn reveal_copies(&mut self, host: usize) -> Result<(), String> {
+        let node = self.world.lock().hosts[host].node.upgrade();
+        let (id, last) =
+            node.map(|node| (node.identity().member_id, node.view().applied().index)).ok_or("no member")?;
+        self.kill(&[host]);
+        // The copy may have entries that were not applied yet. This write follows them.
+        self.write(1)?;
+        let last = self.world.lock().members().map(|node| node.view().applied().index - 1).fold(last, u64::max);
+        self.start(&[host])?;
+        self.until("a member doesn't announce its log", |state, _| {
+            state.members().all(|node| node.view().members().get(id).is_some_and(|member| member.held_index > last))
+        })
+    }
+
+    /// Waits until all members serve the same data, and checks that this has all keys.
+    fn settle(&mut self) -> Result<(), String> {
+        self.write(3)?;
+        self.until("the members don't all serve the same data", |state, _| {
+            let hashes = state.members().map(|node| node.view().hash_history(0).ok().map(|hash| hash.hash));
+            ending::unconverged(state).is_empty() && hashes.collect::<BTreeSet<_>>().len() == 1
+        })?;
+        let mut state = self.world.lock();
+        state.hosts.iter_mut().for_each(|host| host.is_harmed = false);
+        let node = state.members().next().ok_or("no member")?;
+        let found = node.view().range(&all_keys()).map_err(|error| error.to_string())?;
+        let found = pairs(&found.kvs).map_err(|error| error.to_string())?;
+        missing(self.keys.borrow().kept.iter(), &found).map_or(Ok(()), |key| Err(format!("{key} is lost")))
+    }
+
+    fn copy(&mut self, host: usize) -> Disks {
+        self.trace(format_args!("m{host} is copied"));
+        harm::copy(&self.world.lock().hosts[host].disks)
+    }
+
+    fn put_back(&mut self, host: usize, copy: Disks) {
+        self.kill(&[host]);
+        self.trace(format_args!("m{host} goes back to its copy"));
+        self.world.lock().hosts[host].disks = copy;
+    }
+
+    fn kill(&mut self, hosts: &[usize]) {
+        self.trace(format_args!("{hosts:?} are killed"));
+        hosts.iter().for_each(|host| faults::kill(&mut self.sim, &self.world, *host));
+    }
+
+    fn start(&mut self, hosts: &[usize]) -> Result<(), String> {
+        hosts.iter().try_for_each(|host| {
+            faults::start(&mut self.sim, *host);
+            self.pause(100)
+        })
+    }
+
+    /// Kills up to three of the running members, one at a time, and starts them again.
+    fn crash_some(&mut self) -> Result<(), String> {
+        for _ in 0..self.random.below(4) {
+            self.pause(1_500)?;
+            let host = self.random.below(self.hosts.len() as u64) as usize;
+            if self.sim.is_host_running(member::name(host)) {
+                self.world.lock().reached.rollback_crashes += 1;
+                self.kill(&[host]);
+                self.pause(2_000)?;
+                self.start(&[host])?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits until some more writes are acknowledged.
+    fn write(&mut self, most: u64) -> Result<(), String> {
+        self.keys.borrow_mut().wanted = self.random.between(1, most);
+        self.until("the cluster takes no writes", |_, keys| keys.wanted == 0)
+    }
+
+    fn pause(&mut self, most_ms: u64) -> Result<(), String> {
+        (0..self.random.millis(0, most_ms).as_millis() / TICK.as_millis())
+            .try_for_each(|_| step(&mut self.sim, &self.world))
+    }
+
+    fn until(&mut self, failure: &str, is_done: impl Fn(&State, &Keys) -> bool) -> Result<(), String> {
+        let deadline = self.sim.elapsed() + RECOVERY_TIME;
+        while !is_done(&self.world.lock(), &self.keys.borrow()) {
+            if self.sim.elapsed() >= deadline {
+                return Err(format!("{failure}: {}", ending::unconverged(&self.world.lock()).join(", ")));
+            }
+            step(&mut self.sim, &self.world)?;
+        }
+        Ok(())
+    }
+
+    fn trace(&self, what: std::fmt::Arguments<'_>) {
+        self.world.lock().trace_event(self.sim.elapsed(), what);
+    }
+}
+
+fn lineage(state: &State) -> Option<u64> {
+    state.members().next().map(|node| node.view().lineage().id)
+}
+
+fn all_keys() -> RangeRequest {
+    RangeRequest { key: "k".into(), range_end: "l".into(), ..RangeRequest::default() }
+}
+
+fn missing<'a>(mut keys: impl Iterator<Item = &'a String>, found: &Pairs) -> Option<&'a String> {
+    keys.find(|key| !found.contains_key(*key))
+}
+
+/// Creates keys whenever the run wants some, through members that have a leader.
+async fn write(world: World, keys: Rc<RefCell<Keys>>, mut random: Random) -> turmoil::Result {
+    let calls = Calls::new(world.lock().hosts.len())?;
+    for number in 0_u64.. {
+        sleep(TICK).await;
+        let host = random.below(calls.members() as u64) as usize;
+        let is_ready =
+            |host: &Host| host.is_serving && host.node.upgrade().is_some_and(|node| node.leadership.leader().is_some());
+        if keys.borrow().wanted == 0 || !is_ready(&world.lock().hosts[host]) {
+            continue;
+        }
+        let key = format!("k{number}");
+        let put = PutRequest { key: key.clone().into(), ..PutRequest::default() };
+        if let Ok(Ok(_)) = timeout(WRITE_TIMEOUT, KvClient::new(calls.to(host)?).put(put)).await {
+            world.trace_event(format_args!("m{host} acknowledges {key}"));
+            let mut keys = keys.borrow_mut();
+            keys.wanted -= 1;
+            keys.kept.insert(key);
+        }
+    }
+    Ok(())
+}
+
+/// Checks that each linearizable read at a member has the keys that were acknowledged before it.
+async fn read(world: World, keys: Rc<RefCell<Keys>>, host: usize) -> turmoil::Result {
+    let calls = Calls::new(host + 1)?;
+    loop {
+        sleep(READ_PAUSE).await;
+        let before = keys.borrow().kept.clone();
+        if let Ok(found) = answer(KvClient::new(calls.to(host)?).range(all_keys())).await {
+            let mut state = world.lock();
+            state.reached.rollback_reads += 1;
+            if let Some(key) = missing(before.intersection(&keys.borrow().kept), &pairs(&found.kvs)?) {
+                state.report(format!("a linearizable read at m{host} lacks {key}"));
+            }
+        }
+    }
+}
