@@ -13,9 +13,9 @@ use crate::{machine, postgresql};
 
 pub(crate) const USAGE: &str = "[NAME...]
 
-Installs all by default: etcd-3.4, etcd-3.5, etcd-3.6, etcd-3.7, go-client, grpcio, kine, patroni, pgbouncer and
-postgresql. etcd 3.6 and 3.7, kine and the Go client are compiled, which needs Go and takes minutes. `cargo xtask test`
-uses all that are installed.";
+Installs all by default: etcd-3.4, etcd-3.5, etcd-3.6, etcd-3.7, go-client, grpcio, kine, patroni, pgbouncer, pgpool
+and postgresql. etcd 3.6 and 3.7, kine and the Go client are compiled, which needs Go and takes minutes.
+`cargo xtask test` uses all that are installed.";
 
 /// The peers that are downloaded in seconds.
 pub(crate) const QUICK: [&str; 4] = ["etcd-3.4", "etcd-3.5", "pgbouncer", POSTGRESQL];
@@ -84,7 +84,18 @@ const PEERS: &[Peer] = &[
         install: |dir, version| pip_install(dir, &[&format!("patroni[etcd3]=={version}"), "psycopg[binary]==3.3.10"]),
         files: &[("PATRONI", "")],
     },
-    Peer { name: "pgbouncer", version: "1.18", install: pgbouncer_from_debian, files: &[("PGBOUNCER", "pgbouncer")] },
+    Peer {
+        name: "pgbouncer",
+        version: "1.18",
+        install: |dir, _| pooler_from_debian(dir, "pgbouncer", &["pgbouncer", "libc-ares2", "libevent-2.1-7"]),
+        files: &[("PGBOUNCER", "pgbouncer")],
+    },
+    Peer {
+        name: "pgpool",
+        version: "4.3",
+        install: |dir, _| pooler_from_debian(dir, "pgpool", &["pgpool2", "libmemcached11", "libhashkit2", "libpq5"]),
+        files: &[("PGPOOL", "pgpool")],
+    },
 ];
 
 impl Peer {
@@ -153,14 +164,14 @@ fn etcd_from_debian(dir: &Path, version: &str) -> Result<()> {
     check_version(dir, version)
 }
 
-/// Unpacks the pooler with its libraries, and adds a script that starts it with them.
-fn pgbouncer_from_debian(dir: &Path, _version: &str) -> Result<()> {
-    unpack(dir, &["pgbouncer", "libc-ares2", "libevent-2.1-7"])?;
+/// Unpacks a pooler with its libraries, and adds a script that starts it with them.
+fn pooler_from_debian(dir: &Path, program: &str, packages: &[&str]) -> Result<()> {
+    unpack(dir, packages)?;
     let script = r#"#!/bin/sh
 usr=$(dirname "$0")/unpacked/usr
-LD_LIBRARY_PATH=$usr/lib/$(uname -m)-linux-gnu exec "$usr/sbin/pgbouncer" "$@"
+LD_LIBRARY_PATH=$usr/lib/$(uname -m)-linux-gnu exec "$usr/sbin/$(basename "$0")" "$@"
 "#;
-    let file = dir.join("pgbouncer");
+    let file = dir.join(program);
     std::fs::write(&file, script)?;
     std::fs::set_permissions(&file, std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
     machine::capture(Command::new(file).arg("--version")).map(drop)

@@ -2,6 +2,7 @@
 //! clients may have to authenticate.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::WeakShared;
@@ -29,6 +30,35 @@ const FORWARDED: HeaderName = HeaderName::from_static("grpcgateway-accept");
 
 /// Status with which streams are ended if there is no leader, so that clients reconnect to another member.
 const NO_LEADER: (Code, &str) = (Code::Unavailable, "etcdserver: no leader");
+
+/// Time for which a watch may outlast the leader on a journal. Managed databases take 30 s or more to fail over.
+const FAILOVER_TIME: Duration = Duration::from_secs(60);
+
+/// How long a stream continues without a leader.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Patience {
+    /// Its client requires no leader.
+    Unlimited,
+    /// A few election timeouts, as in etcd.
+    Election,
+    /// [`FAILOVER_TIME`], in silence. The other members probably lack the database too, and Kubernetes lists all keys
+    /// again when a watch ends.
+    Failover,
+}
+
+impl Patience {
+    pub(crate) fn of(local: &Local, path: &str, headers: &HeaderMap) -> Patience {
+        // Our own client resumes its watches, so it loses nothing by trying another member early.
+        let agent = || headers.get(http::header::USER_AGENT).and_then(|agent| agent.to_str().ok()).unwrap_or_default();
+        if !asks_for_leader(headers) {
+            Patience::Unlimited
+        } else if local.is_on_journal() && path == "/etcdserverpb.Watch/Watch" && !agent().contains("stentor-client/") {
+            Patience::Failover
+        } else {
+            Patience::Election
+        }
+    }
+}
 
 /// Returns the interceptor for all client calls. If `node` is a learner, it serves watches and serializable reads only
 /// with `learner_serves`.
@@ -72,9 +102,9 @@ struct Availability {
     local: Arc<Local>,
     leader: LeaderWatch,
     learner_serves: bool,
-    /// The futures that open streams share, by whether they require a leader and whether they survive a dispute. Each
+    /// The futures that open streams share, by their [`Patience`] and whether they survive a dispute. Each
     /// takes two kilobytes, which is too much for every idle stream.
-    interruptions: Mutex<[[Option<WeakShared<Interruption>>; 2]; 2]>,
+    interruptions: Mutex<[[Option<WeakShared<Interruption>>; 2]; 3]>,
 }
 
 impl Availability {
@@ -100,18 +130,25 @@ impl Availability {
     /// require one, and otherwise when this member has halted. Also ends it when the others refuse this member, and when
     /// its data is damaged or disputed.
     fn lost(&self, CallInfo { path, headers, .. }: CallInfo<'_>) -> Interruption {
-        let (requires_leader, survives_dispute) = (asks_for_leader(headers), is_served_in_dispute(path));
-        let known = &mut self.interruptions.lock()[usize::from(requires_leader)][usize::from(survives_dispute)];
+        let patience = Patience::of(&self.local, path, headers);
+        let survives_dispute = is_served_in_dispute(path);
+        let known = &mut self.interruptions.lock()[patience as usize][usize::from(survives_dispute)];
         let pending = known.as_ref().and_then(WeakShared::upgrade).filter(|shared| shared.peek().is_none());
-        let shared = pending.unwrap_or_else(|| self.interruption(requires_leader, survives_dispute).shared());
+        let shared = pending.unwrap_or_else(|| self.interruption(patience, survives_dispute).shared());
         *known = shared.downgrade();
         shared.boxed()
     }
 
-    fn interruption(&self, requires_leader: bool, survives_dispute: bool) -> Interruption {
+    fn interruption(&self, patience: Patience, survives_dispute: bool) -> Interruption {
         let (leader, refused) = (self.leader.clone(), self.leader.clone().refused());
         let (damaged, disputed) = (self.local.integrity.damaged(), self.local.integrity.disputed());
-        let lost = async move { if requires_leader { leader.lost().await } else { leader.halted().await } };
+        let lost = async move {
+            match patience {
+                Patience::Unlimited => leader.halted().await,
+                Patience::Election => leader.lost().await,
+                Patience::Failover => leader.lost_for(FAILOVER_TIME).await,
+            }
+        };
         // Otherwise one stream that has used up its budget would wake all others.
         Box::pin(tokio::task::unconstrained(async move {
             tokio::select! {

@@ -52,6 +52,8 @@ struct Shared {
     cuts: watch::Sender<()>,
     /// Bytes of responses that are left until a connection is cut.
     cut_after: Mutex<Option<usize>>,
+    /// The arguments of [`Link::sever`].
+    sever: Mutex<Option<(&'static str, usize)>>,
     refuses: AtomicBool,
     drops_requests: AtomicBool,
     drops_responses: AtomicBool,
@@ -94,9 +96,15 @@ impl Link {
         *self.0.cut_after.lock() = Some(bytes);
     }
 
-    /// Returns whether a cut requested by [`Link::cut_after`] is still to come.
+    /// Loses the last `bytes` of the next write of a client that contains `marker`, and all that this client does
+    /// afterwards. The server doesn't even learn that it has closed the connection.
+    pub fn sever(&self, marker: &'static str, bytes: usize) {
+        *self.0.sever.lock() = Some((marker, bytes));
+    }
+
+    /// Returns whether a cut requested by [`Link::cut_after`] or [`Link::sever`] is still to come.
     pub fn will_cut(&self) -> bool {
-        self.0.cut_after.lock().is_some()
+        self.0.cut_after.lock().is_some() || self.0.sever.lock().is_some()
     }
 
     /// Ends all faults. If data was being dropped, this cuts the connections, since they can't continue after a gap.
@@ -105,6 +113,7 @@ impl Link {
             self.cut();
         }
         *self.0.cut_after.lock() = None;
+        *self.0.sever.lock() = None;
         self.refuse_connections(false);
         self.set(Mode::Open);
     }
@@ -233,12 +242,17 @@ impl Shared {
                 () = self.delay(sent, length) => {}
                 () = read_on => {}
             }
-            let cut_at = if direction == Direction::Responses { self.cut_within(length) } else { None };
+            let cut_at =
+                if direction == Direction::Responses { self.cut_within(length) } else { self.sever_within(&piece) };
             // If the receiver has closed the connection, its last data may still be under way. The other direction
             // delivers that, and then ends the connection.
             let _ = to.write_all(&piece[..cut_at.unwrap_or(length)]).await;
             if cut_at.is_some() {
-                return self.count_disruption();
+                self.count_disruption();
+                if direction == Direction::Requests {
+                    std::future::pending::<()>().await;
+                }
+                return;
             }
         }
     }
@@ -278,6 +292,12 @@ impl Shared {
         let left = (*cut_after)?;
         *cut_after = (left > bytes).then(|| left - bytes);
         (left <= bytes).then_some(left)
+    }
+
+    /// Returns how many bytes of a request arrive, if the connection is to be severed then.
+    fn sever_within(&self, request: &[u8]) -> Option<usize> {
+        let (_, lost) = self.sever.lock().take_if(|(marker, _)| String::from_utf8_lossy(request).contains(*marker))?;
+        Some(request.len().saturating_sub(lost))
     }
 
     fn count_disruption(&self) {

@@ -1,16 +1,17 @@
 //! The interface to the database.
 
+use std::collections::BTreeMap;
 use std::error::Error;
 use std::pin::Pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 /// A call to the database.
 pub type Call<'a, T> = Pin<Box<dyn Future<Output = Result<T, DatabaseError>> + Send + 'a>>;
 
-/// The tables of one cluster: a head, rows, the presence of members, and pieces of snapshots.
+/// The tables of one cluster: a head, rows, the presence of members, their mail, and pieces of snapshots.
 ///
 /// The database understands none of the bytes, and never uses its clock. Ids are random and use all 64 bits.
 ///
@@ -21,7 +22,8 @@ pub type Call<'a, T> = Pin<Box<dyn Future<Output = Result<T, DatabaseError>> + S
 ///   read can be lost in a failover. After an error, the call may have had its effect, or may have it later.
 /// - A call is sent at most once.
 /// - Calls need no time limit. The caller drops those that take too long, and later ones must not queue behind them.
-/// - Exchanges are made one at a time. They must not wait for the other calls, which may be large.
+/// - Exchanges are made one at a time. They may wait for mail, but not for the other calls, which may be large.
+/// - Only [`Database::create`] sets up what is missing, since a backup may be about to be restored.
 pub trait Database: Send + Sync {
     /// Stores the presence of a member, may append a row, and reads what is new. This is the only frequent call.
     fn exchange(&self, exchange: Exchange) -> Call<'_, Reply>;
@@ -30,13 +32,26 @@ pub trait Database: Send + Sync {
     /// forged.
     fn hints(&self) -> watch::Receiver<u64>;
 
-    /// Removes the presence of a member, if it has one.
+    /// Leaves mail for those of its receivers that have a presence, and takes the mail of `member`. Unlike all other
+    /// writes, this needn't be durable.
+    fn swap_mail(&self, member: u64, outgoing: BTreeMap<u64, Vec<u8>>) -> Call<'_, Vec<Bytes>>;
+
+    /// Is notified when there is mail for the member that makes the exchanges: usually at once, and at the latest by an
+    /// exchange that lists the members.
+    fn doorbell(&self) -> &Notify;
+
+    /// Describes what slows the database down and needs its administrator, if anything is known to.
+    fn warning(&self) -> Option<String> {
+        None
+    }
+
+    /// Removes the presence and the mail of a member.
     fn forget(&self, member: u64) -> Call<'_, ()>;
 
-    /// Creates a head with this label at [`Place::default`], unless there is one.
+    /// Creates a head with this label at [`Place::default`], unless there is a head or a row.
     fn create(&self, label: Bytes) -> Call<'_, ()>;
 
-    /// Deletes the head, and all rows, presences and pieces.
+    /// Deletes the head, and all rows, presences, mail and pieces.
     fn delete(&self) -> Call<'_, ()>;
 
     /// Sets [`Head::is_lost`], if the head has this label.
@@ -147,9 +162,9 @@ pub struct Presence {
 /// Arguments of [`Database::exchange`], which does the following in one transaction:
 ///
 /// 1. It locks the presence of `member`, or creates it, and stores `turn` and `note`. If the stored turn isn't lower than
-///    `turn`, the call fails without any effect.
+///    `turn`, or if there is no head, the call fails without any effect.
 /// 2. It appends a row if all of this is true: `append` is set; the presence existed, with exactly `turn - 1`;
-///    [`Append::server`] is this server; and the head exists and isn't lost.
+///    [`Append::server`] is this server; and the head isn't lost.
 /// 3. It reads the head, the rows and the presences.
 ///
 /// So a late exchange can't append once a later one was confirmed, and none appends to a database that has forgotten the
@@ -193,8 +208,8 @@ pub struct Append {
 pub struct Reply {
     /// Identifies the server's process, for example by its start time. It changes with each restart and failover.
     pub server: u64,
-    /// The head, including the appended row; `None` if there is no journal.
-    pub head: Option<Head>,
+    /// The head, including the appended row.
+    pub head: Head,
     /// True if the row was appended. Its place is then [`Head::end`].
     pub has_appended: bool,
     /// The first stored rows after [`Exchange::after`], in order, without the one that was appended.
@@ -235,7 +250,13 @@ pub enum ErrorKind {
     /// The commit is visible, but may not have been replicated.
     #[error("the database hasn't confirmed that a commit is replicated")]
     Unconfirmed,
-    /// The login, a certificate, a permission or the version of the tables is wrong, or the database doesn't exist.
+    /// There is no trace of the journal.
+    #[error("the database has no journal of this cluster")]
+    Missing,
+    /// There is no usable journal, but a sign that there was one or will be. No empty one may take its place.
+    #[error("the journal is incomplete or gone")]
+    Incomplete,
+    /// The login, a certificate, a permission or the version of the tables is wrong.
     #[error("the database refuses this member")]
     Refused,
     /// The settings of the database don't make commits durable.

@@ -26,7 +26,7 @@ pub struct Label {
     /// Id of the cluster.
     #[prost(fixed64, tag = "1")]
     pub cluster_id: u64,
-    /// Rises whenever a loss is accepted. The caches of earlier generations are worthless. Never 0.
+    /// Rises whenever a loss is accepted. Caches of earlier generations report no loss any more. Never 0.
     #[prost(uint64, tag = "2")]
     pub generation: u64,
     /// True if the journal begins with a snapshot at position 0.
@@ -67,12 +67,13 @@ pub struct Summary {
     pub needs_bump: bool,
 }
 
-/// A request or a reply from one member to another.
+/// A request or a reply from one member to another. [Mail](crate::Database::swap_mail) is a series of them, each
+/// after its length.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Letter {
-    /// The receiver, until the letter has arrived; then the sender.
+    /// Id of the member that has written it.
     #[prost(fixed64, tag = "1")]
-    pub member: u64,
+    pub sender: u64,
     /// Number of the request on the member that has made it.
     #[prost(uint64, tag = "2")]
     pub number: u64,
@@ -94,7 +95,7 @@ pub(crate) struct Claim {
     pub(crate) leader: Option<u64>,
 }
 
-/// The content of a row.
+/// The content of a row. Tag 5 is reserved.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(crate) struct Content {
     #[prost(fixed64, tag = "1")]
@@ -107,8 +108,6 @@ pub(crate) struct Content {
     pub(crate) claim: Option<Claim>,
     #[prost(bytes = "bytes", repeated, tag = "4")]
     pub(crate) entries: Vec<Bytes>,
-    #[prost(message, repeated, tag = "5")]
-    pub(crate) letters: Vec<Letter>,
 }
 
 impl Content {

@@ -6,9 +6,6 @@ use crate::{Label, Place, Reply, Row};
 /// Reason why a member can't continue with a journal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Fault {
-    /// There is no journal.
-    #[error("the database has no journal of this cluster")]
-    Missing,
     /// The journal has this label now: it is that of another cluster, or of a later generation.
     #[error("the journal was replaced by another one")]
     Replaced(Label),
@@ -48,7 +45,7 @@ pub enum Fault {
 /// # Errors
 /// Returns a [`Fault`] if the reply shows the opposite, or if the journal is marked as lost.
 pub fn verify(label: Label, place: Place, reply: &Reply) -> Result<bool, Fault> {
-    let head = reply.head.as_ref().ok_or(Fault::Missing)?;
+    let head = &reply.head;
     let found = Label::from_bytes(&head.label)?;
     if found.cluster_id != label.cluster_id || found.generation > label.generation {
         return Err(Fault::Replaced(found));

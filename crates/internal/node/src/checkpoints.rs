@@ -10,8 +10,8 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
+use crate::node::Local;
 use crate::replication::{Backend, Progress};
-use crate::settings::Settings;
 use crate::storage::Received;
 
 /// Interval at which to check whether a new checkpoint of the key index is worthwhile.
@@ -24,6 +24,9 @@ const PAUSE_PER_ENTRY: Duration = Duration::from_micros(200);
 /// Minimum pause between two flushes of a store in memory.
 const PAUSE_IN_MEMORY: Duration = Duration::from_millis(100);
 
+/// Time between two syncs of the cache of a journal. A power failure loses the entries of this time.
+const SYNC_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Delay after an error: a full disk won't free space by itself within moments.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
 
@@ -34,17 +37,20 @@ pub(crate) struct Schedule {
     /// Minimum time between two flushes.
     pause: Duration,
     saves_index: bool,
+    /// Syncs the engine's own log instead of flushing, since there is no other on this machine.
+    syncs: bool,
 }
 
 impl Schedule {
-    pub(crate) fn new(settings: &Settings) -> Schedule {
+    pub(crate) fn new(local: &Local) -> Schedule {
+        let settings = &local.settings;
         if settings.is_in_memory {
             // A flush is cheap here, and frees log entries of a megabyte each. No restart will read the index.
-            return Schedule { flush_after: 1, pause: PAUSE_IN_MEMORY, saves_index: false };
+            return Schedule { flush_after: 1, pause: PAUSE_IN_MEMORY, saves_index: false, syncs: false };
         }
         let flush_after = settings.snapshot_count;
         let pause = PAUSE_PER_ENTRY.saturating_mul(u32::try_from(flush_after).unwrap_or(u32::MAX));
-        Schedule { flush_after, pause: pause.min(CHECK_INTERVAL), saves_index: true }
+        Schedule { flush_after, pause: pause.min(CHECK_INTERVAL), saves_index: true, syncs: local.is_on_journal() }
     }
 }
 
@@ -64,12 +70,14 @@ impl Checkpoints {
     pub(crate) async fn run(self, stop: CancellationToken) {
         let mut ticks = interval(CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut syncs = interval(SYNC_INTERVAL);
+        syncs.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut next_flush = Instant::now();
         loop {
             let written = tokio::select! {
                 biased;
                 () = stop.cancelled() => return,
-                due = self.flush_due(next_flush) => match due.and_then(|()| self.flush()) {
+                due = self.flush_due(next_flush), if !self.schedule.syncs => match due.and_then(|()| self.flush()) {
                     Ok(()) => {
                         debug!(index = self.store.view().applied().index, "flushed the store");
                         next_flush = Instant::now() + self.schedule.pause;
@@ -78,6 +86,7 @@ impl Checkpoints {
                     }
                     failed => failed,
                 },
+                _ = syncs.tick(), if self.schedule.syncs => self.store.engine().sync().map_err(Into::into),
                 _ = ticks.tick() => {
                     self.received.tidy();
                     self.checkpoint_index()

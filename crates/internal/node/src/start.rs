@@ -19,7 +19,7 @@
 //!    - `checksums` and `corruption` compare the members, and `peer-metrics` measures them and keeps the cluster time.
 //!    - `scrub` reads the store to find damage, and `fetch` asks the others for a store while this member lacks one.
 //!    - `publish` begins the lineage of a new cluster, and announces this member and how far its log reaches.
-//!    - On a journal, instead of the last one: `attendance` keeps the list of members, `letters` answers the other members,
+//!    - On a journal, instead of the last one: `attendance` keeps the list of members, `letters` talks to the others,
 //!      `snapshot-writer` writes snapshots and trims the journal, and `snapshot-loader` replaces a cache that is behind.
 //!    - Tasks that the server adds with [`Running::also`].
 //!
@@ -371,7 +371,7 @@ impl Node {
             received,
             progress: self.replication.progress.clone(),
             backend: self.replication.backend.clone(),
-            schedule: Schedule::new(settings),
+            schedule: Schedule::new(&self.local),
             flush_seconds: metrics.disk.snap_fsync_duration.clone(),
         };
         let comparing = corruption::run(self.clone(), settings.corruption_checks, stop.clone());

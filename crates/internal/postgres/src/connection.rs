@@ -5,12 +5,13 @@ use std::error::Error;
 use std::fmt;
 use std::future::poll_fn;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 
 use bytes::BytesMut;
 use futures::FutureExt as _;
 use stentor_journal::{DatabaseError, ErrorKind};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
 use tokio_postgres::error::DbError;
 use tokio_postgres::types::{FromSql, IsNull, ToSql, Type, to_sql_checked};
 use tokio_postgres::{AsyncMessage, Client, Row, Statement};
@@ -19,6 +20,9 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::error;
 use crate::login::Wire;
 
+/// The beginning of every statement. Pgpool-II then sends it to the primary, and other members recognize the session.
+pub(crate) const MARK: &str = "/*NO LOAD BALANCE*/ /* stentor */ ";
+
 /// A parameter of a statement.
 #[derive(Clone, Copy)]
 pub(crate) enum Value<'a> {
@@ -26,6 +30,8 @@ pub(crate) enum Value<'a> {
     Flag(bool),
     Text(&'a str),
     Bytes(&'a [u8]),
+    Numbers(&'a [i64]),
+    Blobs(&'a [Vec<u8>]),
 }
 
 impl Value<'_> {
@@ -35,6 +41,8 @@ impl Value<'_> {
             Value::Flag(_) => Type::BOOL,
             Value::Text(_) => Type::TEXT,
             Value::Bytes(_) => Type::BYTEA,
+            Value::Numbers(_) => Type::INT8_ARRAY,
+            Value::Blobs(_) => Type::BYTEA_ARRAY,
         }
     }
 }
@@ -46,6 +54,8 @@ impl ToSql for Value<'_> {
             Value::Flag(flag) => flag.to_sql(sql_type, out),
             Value::Text(text) => text.to_sql(sql_type, out),
             Value::Bytes(bytes) => bytes.to_sql(sql_type, out),
+            Value::Numbers(numbers) => numbers.to_sql(sql_type, out),
+            Value::Blobs(blobs) => blobs.to_sql(sql_type, out),
         }
     }
 
@@ -69,11 +79,14 @@ pub(crate) fn get<'a, T: FromSql<'a>>(row: &'a Row, column: &str) -> Result<T, D
 }
 
 /// The source and the receiver of a cluster's notifications.
-#[derive(Clone)]
+#[derive(Default)]
 pub(crate) struct Hints {
-    /// The cluster's channel of `NOTIFY`.
+    /// The cluster's channel of `NOTIFY`. A payload is a position, or `@` and a member that has mail.
     pub(crate) channel: String,
     pub(crate) sender: watch::Sender<u64>,
+    /// The member of the last exchange.
+    pub(crate) member: AtomicI64,
+    pub(crate) doorbell: Notify,
 }
 
 /// A connection after the login. Dropping it closes its socket at once.
@@ -83,18 +96,34 @@ pub(crate) struct Connection {
     prepared: Option<BTreeMap<&'static str, Statement>>,
     /// Set before the result of the statement arrives.
     was_wait_cancelled: Arc<AtomicBool>,
+    /// True if the tables were checked, and no statement has missed anything since.
+    pub(crate) has_tables: bool,
+    /// When the other sessions were last surveyed through this connection.
+    pub(crate) surveyed_at: Option<Instant>,
     _task: AbortOnDropHandle<()>,
 }
 
 impl Connection {
-    pub(crate) fn new(client: Client, wire: Wire, hints: Hints) -> Connection {
+    pub(crate) fn new(client: Client, wire: Wire, hints: Arc<Hints>) -> Connection {
         let was_wait_cancelled = Arc::new(AtomicBool::new(false));
         let task = tokio::spawn(serve(wire, hints, Arc::clone(&was_wait_cancelled)));
-        Connection { client, prepared: None, was_wait_cancelled, _task: AbortOnDropHandle::new(task) }
+        Connection {
+            client,
+            prepared: None,
+            was_wait_cancelled,
+            has_tables: false,
+            surveyed_at: None,
+            _task: AbortOnDropHandle::new(task),
+        }
     }
 
     pub(crate) fn is_closed(&self) -> bool {
         self.client.is_closed()
+    }
+
+    /// Returns whether this connection has a session of its own.
+    pub(crate) fn is_direct(&self) -> bool {
+        self.prepared.is_some()
     }
 
     /// From now on, the server parses and plans each statement only once.
@@ -104,14 +133,15 @@ impl Connection {
 
     /// Runs statements without parameters, in one transaction.
     pub(crate) async fn run_script(&self, sql: &str) -> Result<(), DatabaseError> {
-        self.client.batch_execute(sql).await.map_err(error::from_statement)
+        self.client.batch_execute(&[MARK, sql].concat()).await.map_err(error::from_statement)
     }
 
     /// Runs a statement in a transaction of its own, and fails if its commit isn't confirmed.
     pub(crate) async fn query(&mut self, sql: &'static str, values: &[Value<'_>]) -> Result<Vec<Row>, DatabaseError> {
         if let Some(prepared) = self.prepared.as_mut().filter(|prepared| !prepared.contains_key(sql)) {
             let types: Vec<_> = values.iter().map(Value::sql_type).collect();
-            prepared.insert(sql, self.client.prepare_typed(sql, &types).await.map_err(error::from_statement)?);
+            let statement = self.client.prepare_typed(&[MARK, sql].concat(), &types).await;
+            prepared.insert(sql, statement.map_err(error::from_statement)?);
         }
         let rows = self.send(sql, values).await.map_err(error::from_statement)?;
         if self.was_wait_cancelled.swap(false, Ordering::SeqCst) {
@@ -138,19 +168,21 @@ impl Connection {
             self.client.query(statement, &values).await
         } else {
             let values: Vec<_> = values.iter().map(|value| (value as &(dyn ToSql + Sync), value.sql_type())).collect();
-            self.client.query_typed(sql, &values).await
+            self.client.query_typed(&[MARK, sql].concat(), &values).await
         }
     }
 }
 
 /// Reads and writes the socket until it is closed.
-async fn serve(mut wire: Wire, hints: Hints, was_wait_cancelled: Arc<AtomicBool>) {
+async fn serve(mut wire: Wire, hints: Arc<Hints>, was_wait_cancelled: Arc<AtomicBool>) {
     let mut has_warned = false;
     while let Some(message) = poll_fn(|cx| wire.poll_message(cx)).await {
         match message {
             Ok(AsyncMessage::Notification(hint)) if hint.channel() == hints.channel => {
                 if let Ok(position) = hint.payload().parse() {
                     hints.sender.send_replace(position);
+                } else if hint.payload() == format!("@{}", hints.member.load(Ordering::Relaxed)) {
+                    hints.doorbell.notify_one();
                 }
             }
             Ok(AsyncMessage::Notice(notice)) if is_cancelled_wait(&notice) => {

@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{FutureExt as _, select_ok};
 use parking_lot::Mutex;
 use stentor_journal::{DatabaseError, ErrorKind};
 use tokio::time::timeout;
@@ -11,27 +12,102 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::connection::{Connection, Hints, get};
 use crate::login::{self, LoggedIn};
+use crate::sessions::Sessions;
 use crate::settings::{Host, Settings};
 use crate::socket::Address;
 use crate::{error, schema, statements};
 
+/// Time for which only the most promising addresses are tried, as in Happy Eyeballs (RFC 8305).
+const HEAD_START: Duration = Duration::from_millis(250);
+
+/// Length to which the name of the application is cut, so that a tag fits into PostgreSQL's 63 bytes.
+const MAX_NAME_BYTES: usize = 52;
+
 /// State shared by the connections of a member.
 pub(crate) struct Connector {
-    pub(crate) settings: Settings,
+    settings: Settings,
     pub(crate) cluster: String,
-    pub(crate) hints: Hints,
+    pub(crate) hints: Arc<Hints>,
     pub(crate) accepts_no_fsync: AtomicBool,
+    /// Tells the sessions of this member from those of others.
+    id: u32,
     /// Never held while another lock is taken.
     last_used: Mutex<Option<LastUsed>>,
     has_warned_of_replication: AtomicBool,
 }
 
-/// The address of the latest connection. The next one tries it first, or last if a call has failed there: a deposed
+/// What a connection is for. A member has at most one of each.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    /// Exchanges, mail and notifications.
+    Exchanges = 1,
+    /// All other calls.
+    Upkeep = 2,
+}
+
+/// The address of the latest connection. The next one tries it first, or last if calls have failed there: a deposed
 /// primary accepts connections and writes, and only never confirms them.
 #[derive(Clone)]
 struct LastUsed {
     address: Address,
-    has_failed: bool,
+    /// Number of failed calls since the last exchange. Each gives the other addresses more time.
+    failures: u32,
+}
+
+/// A connection to a server that can keep a journal.
+struct Found {
+    connection: Connection,
+    address: Address,
+    is_encrypted: bool,
+}
+
+/// One search for the primary.
+struct Search<'a> {
+    connector: &'a Connector,
+    settings: &'a Settings,
+    purpose: Purpose,
+    errors: Mutex<Vec<(String, DatabaseError)>>,
+}
+
+impl Search<'_> {
+    /// Tries the chosen addresses of all hosts at once. The first that works wins.
+    async fn among(&self, is_chosen: &(dyn Fn(&Host, &Address) -> bool + Sync)) -> Result<Found, ()> {
+        let hosts = self.settings.hosts.iter().map(|host| self.at(host, is_chosen).boxed());
+        select_ok(hosts).await.map(|(found, _)| found)
+    }
+
+    async fn at(&self, host: &Host, is_chosen: &(dyn Fn(&Host, &Address) -> bool + Sync)) -> Result<Found, ()> {
+        let mut attempts = Vec::new();
+        for address in self.step(host, look_up(host)).await? {
+            if is_chosen(host, &address) {
+                attempts.push(self.step(host, self.connector.open(self.settings, host, address, self.purpose)).boxed());
+            }
+        }
+        if attempts.is_empty() { Err(()) } else { select_ok(attempts).await.map(|(found, _)| found) }
+    }
+
+    /// Limits the time of a step, and records its error.
+    async fn step<T>(&self, host: &Host, step: impl Future<Output = Result<T, DatabaseError>>) -> Result<T, ()> {
+        let limit = self.settings.connect_timeout;
+        let late = |_| Err(DatabaseError::new(ErrorKind::Unreachable, format!("no answer within {limit:?}")));
+        timeout(limit, step)
+            .await
+            .unwrap_or_else(late)
+            .map_err(|error| self.errors.lock().push((host.to_string(), error)))
+    }
+}
+
+async fn look_up(host: &Host) -> Result<Vec<Address>, DatabaseError> {
+    if let Some(path) = host.socket() {
+        return Ok(vec![Address::Unix(path)]);
+    }
+    if let Some(address) = host.address {
+        return Ok(vec![Address::Tcp((address, host.port).into())]);
+    }
+    let mut found: Vec<_> = tokio::net::lookup_host((&*host.name, host.port)).await.map_err(error::from_io)?.collect();
+    found.sort_unstable();
+    found.dedup();
+    Ok(found.into_iter().map(Address::Tcp).collect())
 }
 
 impl Connector {
@@ -39,11 +115,22 @@ impl Connector {
         Connector {
             settings,
             cluster: cluster.to_owned(),
-            hints,
+            hints: Arc::new(hints),
             accepts_no_fsync: AtomicBool::new(false),
+            id: rand::random(),
             last_used: Mutex::new(None),
             has_warned_of_replication: AtomicBool::new(false),
         }
+    }
+
+    /// Returns the end of the `application_name` of this member's sessions for a purpose.
+    pub(crate) fn tag(&self, purpose: Purpose) -> String {
+        format!(" {:08x}/{}", self.id, purpose as u8)
+    }
+
+    /// Records that the server has confirmed a commit, so it is the primary.
+    pub(crate) fn confirmed(&self) {
+        self.last_used.lock().iter_mut().for_each(|last| last.failures = 0);
     }
 
     /// Fails if the server doesn't flush its commits.
@@ -55,60 +142,68 @@ impl Connector {
         Err(DatabaseError::new(ErrorKind::NotDurable, advice))
     }
 
-    /// Tries one address after the other.
-    async fn connect(self: Arc<Self>, listens: bool) -> Result<(Connection, Address), DatabaseError> {
-        let (mut candidates, mut errors) = (Vec::new(), Vec::new());
-        let hosts = &self.settings.hosts;
-        for (host, found) in hosts.iter().zip(join_all(hosts.iter().map(|host| self.look_up(host))).await) {
-            match found {
-                Ok(addresses) => candidates.extend(addresses.into_iter().map(|address| (host, address))),
-                Err(error) => errors.push((host.to_string(), error)),
-            }
+    /// Creates the database, through the one that every server has for such tasks.
+    pub(crate) async fn create_database(&self) -> Result<(), DatabaseError> {
+        let mut settings = self.settings.clone();
+        let name = std::mem::replace(&mut settings.database, "postgres".to_owned());
+        let create = async {
+            let mut connection = self.find(&settings, Purpose::Upkeep).await?.connection;
+            Sessions::default().tend(&mut connection, &self.tag(Purpose::Upkeep)).await?;
+            schema::create_database(&connection, &name).await
+        };
+        create.await.map_err(|error| match error.kind {
+            ErrorKind::Refused | ErrorKind::Missing => DatabaseError::new(
+                ErrorKind::Refused,
+                format!("there is no database {name}: create it, since this user can't ({})", error.cause),
+            ),
+            _ => error,
+        })
+    }
+
+    async fn connect(self: Arc<Self>, purpose: Purpose) -> Result<(Connection, Address), DatabaseError> {
+        let Found { connection, address, is_encrypted } = self.find(&self.settings, purpose).await?;
+        let mut last = self.last_used.lock();
+        if last.as_ref().is_none_or(|last| last.address != address) {
+            *last = Some(LastUsed { address: address.clone(), failures: 0 });
+            drop(last);
+            let notifications = connection.is_direct();
+            tracing::info!(%address, tls = is_encrypted, notifications, "connected to PostgreSQL");
         }
+        Ok((connection, address))
+    }
+
+    /// Tries the most promising addresses, and also the others unless one of those works soon.
+    async fn find(&self, settings: &Settings, purpose: Purpose) -> Result<Found, DatabaseError> {
         let last = self.last_used.lock().clone();
-        if let Some(last) = &last
-            && let Some(place) = candidates.iter().position(|(_, address)| *address == last.address)
-        {
-            candidates.rotate_left(place + usize::from(last.has_failed));
-        }
-        for (host, address) in candidates {
-            let opened = timeout(self.settings.connect_timeout, self.open(host, &address, listens)).await;
-            match opened.unwrap_or_else(|_| Err(self.timed_out("no answer"))) {
-                Ok(connection) => {
-                    *self.last_used.lock() = Some(LastUsed { address: address.clone(), has_failed: false });
-                    return Ok((connection, address));
-                }
-                Err(error) => errors.push((host.to_string(), error)),
-            }
-        }
-        Err(error::of_all_hosts(errors))
+        let is_first = |host: &Host, address: &Address| match &last {
+            Some(last) => (last.address == *address) == (last.failures == 0),
+            None => settings.hosts.first() == Some(host),
+        };
+        let is_second = |host: &Host, address: &Address| !is_first(host, address);
+        let search = Search { connector: self, settings, purpose, errors: Mutex::default() };
+        let head_start = HEAD_START * last.as_ref().map_or(1, |last| last.failures.max(1));
+        let mut first = search.among(&is_first).boxed();
+        let second = search.among(&is_second).boxed();
+        let found = match timeout(head_start, &mut first).await {
+            Ok(Ok(found)) => Ok(found),
+            Ok(Err(())) => second.await,
+            Err(_) => select_ok([first, second]).await.map(|(found, _)| found),
+        };
+        found.map_err(|()| error::of_all_hosts(&search.errors.lock()))
     }
 
-    async fn look_up(&self, host: &Host) -> Result<Vec<Address>, DatabaseError> {
-        if let Some(path) = host.socket() {
-            return Ok(vec![Address::Unix(path)]);
-        }
-        if let Some(address) = host.address {
-            return Ok(vec![Address::Tcp((address, host.port).into())]);
-        }
-        let found = timeout(self.settings.connect_timeout, tokio::net::lookup_host((&*host.name, host.port))).await;
-        let found = found.map_err(|_| self.timed_out("no address"))?.map_err(error::from_io)?;
-        // Name servers rotate their answers, which must not bring the same address to the front each time.
-        let mut addresses: Vec<_> = found.collect();
-        addresses.sort_unstable();
-        addresses.dedup();
-        Ok(addresses.into_iter().map(Address::Tcp).collect())
-    }
-
-    fn timed_out(&self, what: &str) -> DatabaseError {
-        DatabaseError::new(ErrorKind::Unreachable, format!("{what} within {:?}", self.settings.connect_timeout))
-    }
-
-    /// Logs in, checks that the server can keep a journal, and creates the tables if they are missing.
-    async fn open(&self, host: &Host, address: &Address, listens: bool) -> Result<Connection, DatabaseError> {
-        let application = format!("stentor {}", self.cluster);
+    /// Logs in, and checks that the server can keep a journal.
+    async fn open(
+        &self,
+        settings: &Settings,
+        host: &Host,
+        address: Address,
+        purpose: Purpose,
+    ) -> Result<Found, DatabaseError> {
+        let name = settings.application_name.clone().unwrap_or_else(|| format!("stentor {}", self.cluster));
+        let name: String = name.chars().filter(|c| matches!(c, ' '..='~')).take(MAX_NAME_BYTES).collect();
         let LoggedIn { client, wire, is_encrypted } =
-            login::log_in(&self.settings, host, address, &application).await?;
+            login::log_in(settings, host, &address, &(name + &self.tag(purpose))).await?;
         let process = login::announced_process(&client).await;
         let mut connection = Connection::new(client, wire, self.hints.clone());
 
@@ -119,38 +214,25 @@ impl Connector {
             return Err(DatabaseError::new(ErrorKind::ReadOnly, cause));
         }
         self.check_fsync(get(&server, "has_fsync")?)?;
+        if !settings.accepts_search_path(get(&server, "search_path")?) {
+            // The member would create an empty cluster in another schema.
+            let advice = "a pooler has dropped `search_path`: set it with `ALTER ROLE` instead";
+            return Err(DatabaseError::new(ErrorKind::Refused, advice));
+        }
 
         // A pooler would pass the state of the session on to other clients.
-        let is_direct = process == Some(get(&server, "process")?) && self.set_up_session(&connection, listens).await?;
-        if !is_direct && !get::<bool>(&server, "is_read_committed")? {
+        if process == Some(get(&server, "process")?) {
+            let listen = (purpose == Purpose::Exchanges).then(|| format!("LISTEN {}", self.hints.channel));
+            connection.run_script(&[statements::SESSION, &listen.unwrap_or_default()].concat()).await?;
+            connection.prepare_statements();
+        } else if !get::<bool>(&server, "is_read_committed")? {
             let advice = "set `default_transaction_isolation` to 'read committed' for this user";
             return Err(DatabaseError::new(ErrorKind::Refused, advice));
         }
-        if !get::<bool>(&server, "has_tables")? {
-            schema::create(&connection).await?;
-        }
-        schema::check(&mut connection).await?;
-
-        if listens {
+        if purpose == Purpose::Exchanges {
             self.warn_of_asynchronous_replication(&mut connection).await;
         }
-        if is_direct {
-            connection.prepare_statements();
-        }
-        if self.last_used.lock().as_ref().is_none_or(|last| last.address != *address) {
-            tracing::info!(%address, tls = is_encrypted, notifications = is_direct, "connected to PostgreSQL");
-        }
-        Ok(connection)
-    }
-
-    /// Returns false if the server doesn't support the settings or `LISTEN`.
-    async fn set_up_session(&self, connection: &Connection, listens: bool) -> Result<bool, DatabaseError> {
-        let listen = if listens { format!("LISTEN {}", self.hints.channel) } else { String::new() };
-        match connection.run_script(&format!("{}{listen}", statements::SESSION)).await {
-            Ok(()) => Ok(true),
-            Err(error) if schema::is_unsupported(&error) => Ok(false),
-            Err(error) => Err(error),
-        }
+        Ok(Found { connection, address, is_encrypted })
     }
 
     /// This is no error, since the storage may be replicated, and the standbys only serve reads.
@@ -184,24 +266,26 @@ impl Slot {
     pub(crate) async fn take<'a>(
         &'a mut self,
         connector: &'a Arc<Connector>,
-        listens: bool,
+        purpose: Purpose,
     ) -> Result<InUse<'a>, DatabaseError> {
+        let is_reused = self.is_connected();
         let (connection, address) = match self.idle.take().filter(|(connection, _)| !connection.is_closed()) {
             Some(idle) => idle,
             None => {
-                let connect = || AbortOnDropHandle::new(tokio::spawn(Arc::clone(connector).connect(listens)));
+                let connect = || AbortOnDropHandle::new(tokio::spawn(Arc::clone(connector).connect(purpose)));
                 let connected = self.connecting.get_or_insert_with(connect).await;
                 self.connecting = None;
                 connected.map_err(|error| DatabaseError::new(ErrorKind::Other, error))??
             }
         };
-        Ok(InUse { connection, slot: self, outcome: Outcome { connector, address, has_failed: true } })
+        Ok(InUse { connection, is_reused, slot: self, outcome: Outcome { connector, address, has_failed: true } })
     }
 }
 
 /// A connection during a call. Dropping it closes the connection, which may still be busy.
 pub(crate) struct InUse<'a> {
     pub(crate) connection: Connection,
+    is_reused: bool,
     slot: &'a mut Slot,
     outcome: Outcome<'a>,
 }
@@ -209,10 +293,18 @@ pub(crate) struct InUse<'a> {
 impl InUse<'_> {
     /// Keeps the connection for the next call, unless another one might do better. Returns `result`.
     pub(crate) fn finish<T>(self, result: Result<T, DatabaseError>) -> Result<T, DatabaseError> {
-        let InUse { connection, slot, mut outcome } = self;
-        if result.as_ref().err().is_none_or(|error| matches!(error.kind, ErrorKind::Full | ErrorKind::NotDurable)) {
-            outcome.has_failed = false;
-            slot.idle = Some((connection, outcome.address.clone()));
+        use ErrorKind::{Full, Incomplete, Missing, NotDurable, Unreachable};
+
+        let InUse { mut connection, is_reused, slot, mut outcome } = self;
+        match result.as_ref().err().map(|error| error.kind) {
+            None | Some(Full | NotDurable | Missing | Incomplete) => {
+                outcome.has_failed = false;
+                connection.has_tables &= result.is_ok();
+                slot.idle = Some((connection, outcome.address.clone()));
+            }
+            // A single reset says nothing against the server.
+            Some(Unreachable) => outcome.has_failed = !is_reused,
+            Some(_) => {}
         }
         result
     }
@@ -227,7 +319,8 @@ struct Outcome<'a> {
 
 impl Drop for Outcome<'_> {
     fn drop(&mut self) {
-        *self.connector.last_used.lock() =
-            Some(LastUsed { address: self.address.clone(), has_failed: self.has_failed });
+        if let Some(last) = self.connector.last_used.lock().as_mut().filter(|last| last.address == self.address) {
+            last.failures = last.failures.saturating_add(self.has_failed.into());
+        }
     }
 }

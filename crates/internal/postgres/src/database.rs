@@ -1,5 +1,6 @@
 //! The calls of [`Database`].
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -9,13 +10,14 @@ use bytes::Bytes;
 use stentor_journal::{
     Batch, Call, Database, DatabaseError, ErrorKind, Exchange, Head, Place, Presence, Reply, Row, Snapshot,
 };
-use tokio::sync::{Mutex, watch};
+use tokio::sync::{Mutex, MutexGuard, Notify, watch};
 use tokio::time::Instant;
 
 use crate::connection::{Connection, Hints, Value, get};
-use crate::connector::{Connector, Slot};
+use crate::connector::{Connector, Purpose, Slot};
+use crate::sessions::Sessions;
 use crate::settings::Settings;
-use crate::statements;
+use crate::{schema, statements};
 
 /// The second connection is closed after it wasn't used for so long.
 const IDLE_TIME: Duration = Duration::from_secs(10);
@@ -25,10 +27,13 @@ const TRIM_PIECES: i64 = 32;
 
 /// The journal of one cluster in PostgreSQL.
 ///
-/// It has one connection for exchanges, and a second one while other calls are made. Dropping a call closes its
-/// connection. Calls need a tokio runtime.
+/// It has one connection for exchanges and mail, and a second one while other calls are made. Dropping a call closes its
+/// connection, and the next connection ends its session. Calls need a tokio runtime.
 pub struct Postgres {
     connector: Arc<Connector>,
+    /// Hash of the cluster's name, and the key of its advisory lock.
+    key: u64,
+    sessions: Sessions,
     /// Lock order: this, then `others`.
     exchanges: Mutex<Slot>,
     /// The connection for all other calls, and the start time of its latest call.
@@ -40,7 +45,7 @@ pub struct Postgres {
 pub struct ClusterInfo {
     /// Name of the cluster.
     pub name: String,
-    /// True if a member has found that confirmed rows are missing.
+    /// True if a member has found that confirmed rows are missing, or if the head is.
     pub is_lost: bool,
     /// Number of its stored rows.
     pub rows: u64,
@@ -49,15 +54,20 @@ pub struct ClusterInfo {
 }
 
 impl Postgres {
-    /// Returns the journal of the cluster with this name. The first call connects, and creates the tables if they are
-    /// missing.
+    /// Returns the journal of the cluster with this name. The first call connects.
     pub fn new(settings: Settings, cluster: &str) -> Postgres {
         // The name of a channel has at most 63 bytes.
         let hash = digest::digest(&digest::SHA256, cluster.as_bytes());
-        let hash = hash.as_ref().iter().take(8).fold(0, |number, byte| number << 8 | u64::from(*byte));
-        let hints = Hints { channel: format!("stentor_{hash:016x}"), sender: watch::Sender::new(0) };
+        let key = hash.as_ref().iter().take(8).fold(0, |number, byte| number << 8 | u64::from(*byte));
+        let hints = Hints { channel: format!("stentor_{key:016x}"), ..Hints::default() };
         let connector = Arc::new(Connector::new(settings, cluster, hints));
-        Postgres { connector, exchanges: Mutex::default(), others: Mutex::default() }
+        Postgres {
+            connector,
+            key,
+            sessions: Sessions::default(),
+            exchanges: Mutex::default(),
+            others: Mutex::default(),
+        }
     }
 
     /// Sets whether to use a server whose setting `fsync` is off. By default, that fails with [`ErrorKind::NotDurable`].
@@ -73,20 +83,89 @@ impl Postgres {
             let (rows, bytes) = (number(row, "count")?, number(row, "bytes")?);
             Ok(ClusterInfo { name: get(row, "cluster")?, is_lost: get(row, "is_lost")?, rows, bytes })
         };
-        Box::pin(async move { self.query(statements::CLUSTERS, &[]).await?.iter().map(cluster).collect() })
+        Box::pin(async move {
+            match self.query(statements::CLUSTERS, &[]).await {
+                Err(error) if error.kind == ErrorKind::Missing => Ok(Vec::new()),
+                rows => rows?.iter().map(cluster).collect(),
+            }
+        })
     }
 
     fn cluster(&self) -> Value<'_> {
         Value::Text(&self.connector.cluster)
     }
 
+    /// Waits for the first connection. Closes the second one if it is idle, or may still lead to a former primary.
+    async fn first_slot(&self) -> MutexGuard<'_, Slot> {
+        let slot = self.exchanges.lock().await;
+        if let Ok(mut others) = self.others.try_lock()
+            && others.1.is_some_and(|used| !slot.is_connected() || used.elapsed() > IDLE_TIME)
+        {
+            *others = Default::default();
+        }
+        slot
+    }
+
     /// Runs a statement on the second connection.
     async fn query(&self, sql: &'static str, values: &[Value<'_>]) -> Result<Vec<tokio_postgres::Row>, DatabaseError> {
         let (slot, used) = &mut *self.others.lock().await;
         *used = Some(Instant::now());
-        let mut call = slot.take(&self.connector, false).await?;
-        let rows = call.connection.query(sql, values).await;
+        self.query_in(slot, Purpose::Upkeep, sql, values).await
+    }
+
+    async fn query_in(
+        &self,
+        slot: &mut Slot,
+        purpose: Purpose,
+        sql: &'static str,
+        values: &[Value<'_>],
+    ) -> Result<Vec<tokio_postgres::Row>, DatabaseError> {
+        let mut call = slot.take(&self.connector, purpose).await?;
+        let rows = match self.prepare(&mut call.connection, purpose).await {
+            Ok(()) => call.connection.query(sql, values).await,
+            Err(error) => Err(error),
+        };
         call.finish(rows)
+    }
+
+    /// Precedes each call, and usually does nothing.
+    async fn prepare(&self, connection: &mut Connection, purpose: Purpose) -> Result<(), DatabaseError> {
+        // This comes first, since abandoned sessions may have locked the tables.
+        self.sessions.tend(connection, &self.connector.tag(purpose)).await?;
+        if !connection.has_tables {
+            schema::check(connection).await?;
+            connection.has_tables = true;
+        }
+        Ok(())
+    }
+
+    /// Creates the tables, and the database if that is missing too.
+    async fn create_tables(&self) -> Result<(), DatabaseError> {
+        let (slot, _) = &mut *self.others.lock().await;
+        match slot.take(&self.connector, Purpose::Upkeep).await.and_then(|call| call.finish(Ok(()))) {
+            Err(error) if error.kind == ErrorKind::Missing => self.connector.create_database().await?,
+            connected => connected?,
+        }
+        let call = slot.take(&self.connector, Purpose::Upkeep).await?;
+        let created = schema::create(&call.connection).await;
+        call.finish(created)
+    }
+
+    /// Fails if there is a sign that the journal has existed, after an exchange has missed it.
+    async fn check_absence(&self, connection: &mut Connection, exchange: &Exchange) -> Result<(), DatabaseError> {
+        if exchange.after > 0 && connection.is_direct() {
+            connection.query(statements::AWAIT, &[id(self.key)]).await?;
+        }
+        let sign = if connection.has_tables
+            && get(&connection.query_one(statements::HAS_REMAINS, &[self.cluster()]).await?, "has_remains")?
+        {
+            "the tables have parts of it, but not its head"
+        } else if get(&connection.query_one(statements::IS_AWAITED, &[id(self.key)]).await?, "is_awaited")? {
+            "another member has its data, and waits for it"
+        } else {
+            return Ok(());
+        };
+        Err(DatabaseError::new(ErrorKind::Incomplete, sign))
     }
 
     /// Runs a statement that counts its changes, and returns whether there were any.
@@ -95,6 +174,7 @@ impl Postgres {
     }
 
     async fn exchange_on(&self, connection: &mut Connection, exchange: &Exchange) -> Result<Reply, DatabaseError> {
+        self.prepare(connection, Purpose::Exchanges).await?;
         let append = exchange.append.as_ref();
         let values = [
             self.cluster(),
@@ -106,20 +186,26 @@ impl Postgres {
             count(append.map_or(0, |append| append.batch.digest % Place::MODULUS)),
             Value::Bytes(append.map_or(&[], |append| &append.batch.data)),
             Value::Flag(exchange.lists_members),
+            Value::Flag(exchange.lists_members || !connection.is_direct()),
         ];
         let row = connection.query_one(statements::EXCHANGE, &values).await?;
         self.connector.check_fsync(get(&row, "has_fsync")?)?;
+        let head = head(&row)?;
         if !get::<bool>(&row, "is_stored")? {
             return Err(DatabaseError::new(ErrorKind::Other, "another call has changed the presence of this member"));
         }
+        self.connector.confirmed();
+        if get(&row, "has_mail")? {
+            self.doorbell().notify_one();
+        }
         let mut reply = Reply {
             server: number(&row, "server")?,
-            head: head(&row)?,
-            has_appended: get::<Option<bool>>(&row, "has_appended")? == Some(true),
+            head,
+            has_appended: get(&row, "has_appended")?,
             rows: Vec::new(),
             present: present(&row)?,
         };
-        let Some(head) = &reply.head else { return Ok(reply) };
+        let head = &reply.head;
         if reply.has_appended && append.is_some_and(|append| append.wakes_others) {
             let (channel, position) = (&self.connector.hints.channel, head.end.position.to_string());
             connection.post(statements::NOTIFY, &[Value::Text(channel), Value::Text(&position)]);
@@ -133,12 +219,21 @@ impl Postgres {
                 count(last),
                 count(exchange.max_rows.into()),
                 count(exchange.max_bytes.into()),
-                id(reply.server),
                 Value::Bytes(&head.label),
                 count(head.snapshot.as_ref().map_or(0, |snapshot| snapshot.place.position)),
             ];
             for row in connection.query(statements::READ_ROWS, &values).await? {
-                reply.rows.push(Row { place: place(&row, "position", "checksum")?, data: bytes(&row, "data")? });
+                // Another server may lack rows, or have others. That says nothing about the journal.
+                if number(&row, "server")? != reply.server {
+                    let advice =
+                        "another server has answered a read: make the pooler send all statements to the primary";
+                    return Err(DatabaseError::new(ErrorKind::Other, advice));
+                }
+                if let Some(data) = get::<Option<&[u8]>>(&row, "data")? {
+                    reply
+                        .rows
+                        .push(Row { place: place(&row, "position", "checksum")?, data: Bytes::copy_from_slice(data) });
+                }
             }
         }
         Ok(reply)
@@ -148,17 +243,35 @@ impl Postgres {
 impl Database for Postgres {
     fn exchange(&self, exchange: Exchange) -> Call<'_, Reply> {
         Box::pin(async move {
-            let mut slot = self.exchanges.lock().await;
-            // Close the second connection if it is idle, or may still be connected to a former primary.
-            if let Ok(mut others) = self.others.try_lock()
-                && others.1.is_some_and(|used| !slot.is_connected() || used.elapsed() > IDLE_TIME)
-            {
-                *others = Default::default();
+            let mut slot = self.first_slot().await;
+            self.connector.hints.member.store(exchange.member.cast_signed(), Ordering::Relaxed);
+            let mut call = slot.take(&self.connector, Purpose::Exchanges).await?;
+            let mut reply = self.exchange_on(&mut call.connection, &exchange).await;
+            if reply.as_ref().is_err_and(|error| error.kind == ErrorKind::Missing) {
+                reply = self.check_absence(&mut call.connection, &exchange).await.and(reply);
             }
-            let mut call = slot.take(&self.connector, true).await?;
-            let reply = self.exchange_on(&mut call.connection, &exchange).await;
             call.finish(reply)
         })
+    }
+
+    fn swap_mail(&self, member: u64, outgoing: BTreeMap<u64, Vec<u8>>) -> Call<'_, Vec<Bytes>> {
+        Box::pin(async move {
+            let (receivers, mail): (Vec<_>, Vec<_>) =
+                outgoing.into_iter().map(|(to, mail)| (to.cast_signed(), mail)).unzip();
+            let channel = Value::Text(&self.connector.hints.channel);
+            let values = [self.cluster(), id(member), Value::Numbers(&receivers), Value::Blobs(&mail), channel];
+            let mut slot = self.first_slot().await;
+            let rows = self.query_in(&mut slot, Purpose::Exchanges, statements::SWAP_MAIL, &values).await?;
+            rows.iter().map(|row| bytes(row, "data")).collect()
+        })
+    }
+
+    fn doorbell(&self) -> &Notify {
+        &self.connector.hints.doorbell
+    }
+
+    fn warning(&self) -> Option<String> {
+        self.sessions.warning.lock().clone()
     }
 
     fn hints(&self) -> watch::Receiver<u64> {
@@ -170,9 +283,14 @@ impl Database for Postgres {
     }
 
     fn create(&self, label: Bytes) -> Call<'_, ()> {
-        Box::pin(
-            async move { self.change(statements::CREATE, &[self.cluster(), Value::Bytes(&label)]).await.map(drop) },
-        )
+        Box::pin(async move {
+            let values = [self.cluster(), Value::Bytes(&label)];
+            match self.change(statements::CREATE, &values).await {
+                Err(error) if error.kind == ErrorKind::Missing => self.create_tables().await?,
+                created => return created.map(drop),
+            }
+            self.change(statements::CREATE, &values).await.map(drop)
+        })
     }
 
     fn delete(&self) -> Call<'_, ()> {
@@ -262,8 +380,10 @@ fn place(row: &tokio_postgres::Row, position: &str, checksum: &str) -> Result<Pl
     Ok(Place { position: number(row, position)?, checksum: number(row, checksum)? })
 }
 
-fn head(row: &tokio_postgres::Row) -> Result<Option<Head>, DatabaseError> {
-    let Some(is_lost) = get(row, "is_lost")? else { return Ok(None) };
+fn head(row: &tokio_postgres::Row) -> Result<Head, DatabaseError> {
+    let Some(is_lost) = get(row, "is_lost")? else {
+        return Err(DatabaseError::new(ErrorKind::Missing, "stentor_heads has no row for it"));
+    };
     let snapshot = match get::<Option<i64>>(row, "snapshot_id")? {
         Some(id) => Some(Snapshot {
             id: id.cast_unsigned(),
@@ -273,7 +393,7 @@ fn head(row: &tokio_postgres::Row) -> Result<Option<Head>, DatabaseError> {
         }),
         None => None,
     };
-    Ok(Some(Head { label: bytes(row, "label")?, end: place(row, "position", "checksum")?, is_lost, snapshot }))
+    Ok(Head { label: bytes(row, "label")?, end: place(row, "position", "checksum")?, is_lost, snapshot })
 }
 
 fn present(row: &tokio_postgres::Row) -> Result<Vec<Presence>, DatabaseError> {

@@ -1,5 +1,6 @@
 //! Translates errors into the journal's kinds, with messages that say what to do.
 
+use std::collections::BTreeSet;
 use std::error::Error;
 use std::io;
 
@@ -69,9 +70,13 @@ fn classify(code: &str) -> (ErrorKind, Option<&'static str>) {
     match code {
         "25006" => (ErrorKind::ReadOnly, None),
         "53100" => (ErrorKind::Full, Some("give PostgreSQL more disk space")),
-        "53300" => (ErrorKind::Unreachable, Some("raise its limit, since each member needs up to two connections")),
+        "53300" => (ErrorKind::Unreachable, Some("raise its limit, since each member needs up to four sessions")),
         "55P03" => (ErrorKind::Other, Some("an earlier commit still waits; is the synchronous standby down?")),
-        "3D000" => (ErrorKind::Refused, Some("create it, with this user as its owner")),
+        "3D000" => (ErrorKind::Missing, None),
+        // A table or a primary key was dropped.
+        "42P01" | "42P10" => (ErrorKind::Incomplete, None),
+        // The connection string has an unknown setting, or an invalid value for one.
+        "42704" | "22023" | "55P02" => (ErrorKind::Refused, None),
         "3F000" | "42501" => (
             ErrorKind::Refused,
             Some("the user must own the database, or have the privileges in docs/reference/postgresql.md"),
@@ -83,11 +88,11 @@ fn classify(code: &str) -> (ErrorKind, Option<&'static str>) {
 }
 
 /// Combines the errors of several hosts. The kind is that of the host that came closest to working.
-pub(crate) fn of_all_hosts(errors: Vec<(String, DatabaseError)>) -> DatabaseError {
-    use ErrorKind::{Full, NotDurable, Other, ReadOnly, Refused, Unreachable};
+pub(crate) fn of_all_hosts(errors: &[(String, DatabaseError)]) -> DatabaseError {
+    use ErrorKind::{Full, Missing, NotDurable, Other, ReadOnly, Refused, Unreachable};
 
-    let mut kinds = [NotDurable, Full, Other, Refused, ReadOnly].into_iter();
+    let mut kinds = [NotDurable, Full, Other, Missing, Refused, ReadOnly].into_iter();
     let kind = kinds.find(|kind| errors.iter().any(|(_, error)| error.kind == *kind)).unwrap_or(Unreachable);
-    let messages: Vec<_> = errors.iter().map(|(host, error)| format!("{host}: {}", error.cause)).collect();
-    DatabaseError::new(kind, messages.join("; "))
+    let messages: BTreeSet<_> = errors.iter().map(|(host, error)| format!("{host}: {}", error.cause)).collect();
+    DatabaseError::new(kind, Vec::from_iter(messages).join("; "))
 }

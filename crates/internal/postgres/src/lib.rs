@@ -18,6 +18,7 @@ mod database;
 mod error;
 mod login;
 mod schema;
+mod sessions;
 mod settings;
 mod socket;
 mod statements;

@@ -24,7 +24,7 @@ pub(crate) struct LoggedIn {
     pub(crate) is_encrypted: bool,
 }
 
-/// Has no time limit. `application` names the connection, unless the settings do.
+/// Has no time limit. `application` names the session.
 pub(crate) async fn log_in(
     settings: &Settings,
     host: &Host,
@@ -34,14 +34,14 @@ pub(crate) async fn log_in(
     let (password, tls) = read_files(settings.clone(), host.clone()).await?;
     let mut config = Config::new();
     config.user(&settings.user).dbname(&settings.database).channel_binding(settings.channel_binding);
-    config.application_name(settings.application_name.as_deref().unwrap_or(application));
+    config.application_name(application);
     // These settings make tokio-postgres skip its own negotiation of TLS.
     config.ssl_mode(ClientSslMode::Require).ssl_negotiation(SslNegotiation::Direct);
     if let Some(password) = password {
         config.password(password);
     }
-    if let Some(options) = &settings.options {
-        config.options(options);
+    if !settings.options.is_empty() {
+        config.options(&settings.options);
     }
     let mode = settings.tls.mode;
     let mut attempt = Attempt { config, host, address, is_tls_required: mode >= SslMode::Require, has_used_tls: false };

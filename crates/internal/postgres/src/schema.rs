@@ -6,9 +6,10 @@ use crate::connection::{Connection, get};
 use crate::error;
 
 /// Version of the tables, as in `stentor_version`.
-const VERSION: i32 = 1;
+const VERSION: i32 = 2;
 
-/// Only primary keys are indexed, and they never change, so updates add nothing to an index.
+/// The tables of version 1. Only primary keys are indexed, and they never change, so updates add nothing to an
+/// index.
 const TABLES: &str = r#"
     SET LOCAL lock_timeout = '5s';
     CREATE TABLE stentor_version (version integer PRIMARY KEY);
@@ -46,9 +47,19 @@ const TABLES: &str = r#"
         data bytea NOT NULL,
         PRIMARY KEY (cluster, snapshot, number)
     );
+    INSERT INTO stentor_version VALUES (1);
 "#;
 
-/// Settings that only PostgreSQL's own storage has:
+/// Upgrades to version 2. Mail is worthless after seconds, so it bypasses the WAL.
+const MAIL: &str = r#"
+    SET LOCAL lock_timeout = '5s';
+    CREATE UNLOGGED TABLE stentor_mail (cluster text COLLATE "C" NOT NULL, member bigint NOT NULL, data bytea NOT NULL)
+        WITH (vacuum_truncate = false, toast.vacuum_truncate = false);
+    CREATE INDEX ON stentor_mail (cluster, member);
+    UPDATE stentor_version SET version = 2;
+"#;
+
+/// Settings of the storage:
 ///
 /// - Free space in each page lets the rows that every exchange updates stay there.
 /// - Compressing data that lives for minutes would cost more than all the rest.
@@ -65,44 +76,53 @@ const TUNING: &str = "
     );
 ";
 
-const CHECK: &str = "
-    SELECT
-        (SELECT coalesce(max(version), 0) FROM stentor_version) AS version,
-        (SELECT min(relname::text) FROM pg_class WHERE relpersistence <> 'p' AND oid IN (
-            'stentor_version'::regclass, 'stentor_heads'::regclass, 'stentor_members'::regclass,
-            'stentor_rows'::regclass, 'stentor_pieces'::regclass
-        )) AS unlogged";
+/// Describes the durable tables. A restore adds the primary key of each after its data.
+const CATALOG: &str = "
+    SELECT count(*) = 0 AS is_missing, count(indrelid) = 5 AS is_complete,
+        min(relname::text) FILTER (WHERE relpersistence <> 'p') AS unlogged
+    FROM unnest(ARRAY['version', 'heads', 'members', 'rows', 'pieces']) AS name
+        JOIN pg_class ON pg_class.oid = to_regclass('stentor_' || name)
+        LEFT JOIN pg_index ON indrelid = pg_class.oid AND indisprimary";
 
-/// Creates all tables in one transaction, unless another member does so at the same time.
+/// Creates all tables in one transaction.
 pub(crate) async fn create(connection: &Connection) -> Result<(), DatabaseError> {
-    let script = |tuning| format!("{TABLES}{tuning}INSERT INTO stentor_version VALUES ({VERSION})");
-    let mut created = connection.run_script(&script(TUNING)).await;
-    if created.as_ref().is_err_and(is_unsupported) {
-        created = connection.run_script(&script("")).await;
-    }
+    unless_duplicate(connection.run_script(&[TABLES, TUNING, MAIL].concat()).await)
+}
+
+/// Creates a database, through a connection to another one.
+pub(crate) async fn create_database(connection: &Connection, name: &str) -> Result<(), DatabaseError> {
+    unless_duplicate(connection.run_script(&format!(r#"CREATE DATABASE "{}""#, name.replace('"', r#""""#))).await)
+}
+
+/// Accepts that another member has created the same at the same time.
+fn unless_duplicate(created: Result<(), DatabaseError>) -> Result<(), DatabaseError> {
     match created {
-        // The first table has waited for the other member's commit, and then failed as a duplicate.
-        Err(error) if matches!(error::sqlstate(&error), Some("23505" | "42P07" | "42710")) => Ok(()),
+        Err(error) if matches!(error::sqlstate(&error), Some("23505" | "42P04" | "42P07" | "42710")) => Ok(()),
         created => created,
     }
 }
 
-/// Fails unless the tables have our version, and survive a crash.
+/// Fails unless the tables are complete, survive a crash, and have our version or can be upgraded to it.
 pub(crate) async fn check(connection: &mut Connection) -> Result<(), DatabaseError> {
-    let row = connection.query_one(CHECK, &[]).await?;
-    let version: i32 = get(&row, "version")?;
-    if version != VERSION {
-        let advice = format!("its tables have version {version}, and this release of Stentor needs version {VERSION}");
-        return Err(DatabaseError::new(ErrorKind::Refused, advice));
+    let incomplete = |what| Err(DatabaseError::new(ErrorKind::Incomplete, format!("{what}, as during a restore")));
+    let catalog = connection.query_one(CATALOG, &[]).await?;
+    if get(&catalog, "is_missing")? {
+        return Err(DatabaseError::new(ErrorKind::Missing, "Stentor's tables don't exist"));
     }
-    if let Some(table) = get::<Option<&str>>(&row, "unlogged")? {
+    if !get::<bool>(&catalog, "is_complete")? {
+        return incomplete("some tables or their primary keys are missing");
+    }
+    if let Some(table) = get::<Option<&str>>(&catalog, "unlogged")? {
         let advice = format!("a table is unlogged: run `ALTER TABLE {table} SET LOGGED`");
         return Err(DatabaseError::new(ErrorKind::NotDurable, advice));
     }
-    Ok(())
-}
-
-/// Returns whether a database that imitates PostgreSQL lacks a feature, a setting or its syntax.
-pub(crate) fn is_unsupported(error: &DatabaseError) -> bool {
-    matches!(error::sqlstate(error), Some("0A000" | "22023" | "42601" | "42704"))
+    match get(&connection.query_one("SELECT max(version) FROM stentor_version", &[]).await?, "max")? {
+        None => incomplete("stentor_version is empty"),
+        Some(1) => unless_duplicate(connection.run_script(MAIL).await),
+        Some(VERSION) => Ok(()),
+        Some(version) => {
+            let advice = format!("its tables have version {version}, and this release of Stentor needs {VERSION}");
+            Err(DatabaseError::new(ErrorKind::Refused, advice))
+        }
+    }
 }

@@ -38,9 +38,12 @@ const KEYWORDS: &[(&str, &str)] = &[
     ("gssencmode", "PGGSSENCMODE"),
 ];
 
-/// Keywords that have nothing to change: there is one writable host, no text, and every call has a time limit.
+/// Keywords that have nothing to change: there is one writable host, no text, and every call has a time limit. Some
+/// tune pgx, the driver of kine.
 const WITHOUT_EFFECT: &[&str] = &[
     "client_encoding",
+    "default_query_exec_mode",
+    "description_cache_capacity",
     "fallback_application_name",
     "keepalives",
     "keepalives_count",
@@ -48,6 +51,7 @@ const WITHOUT_EFFECT: &[&str] = &[
     "keepalives_interval",
     "load_balance_hosts",
     "sslcompression",
+    "statement_cache_capacity",
     "tcp_user_timeout",
 ];
 
@@ -104,7 +108,7 @@ pub struct Settings {
     pub(crate) database: String,
     password: Option<String>,
     password_file: File,
-    pub(crate) options: Option<String>,
+    pub(crate) options: String,
     pub(crate) application_name: Option<String>,
     pub(crate) connect_timeout: Duration,
     pub(crate) channel_binding: ChannelBinding,
@@ -174,7 +178,7 @@ impl Settings {
             user,
             password: values.text("password"),
             password_file: values.file("passfile", ".pgpass"),
-            options: values.text("options"),
+            options: (values.text("options").unwrap_or_default() + &values.server_settings).trim_start().to_owned(),
             application_name: values.text("application_name"),
             // In libpq, zero means no limit. The other hosts would never be tried.
             connect_timeout: match seconds {
@@ -200,6 +204,17 @@ impl Settings {
             crate::tls::configure(&self.tls, host)?;
         }
         Ok(())
+    }
+
+    /// Returns the settings of the session, as in the keyword `options`. They may choose the schema of the tables.
+    pub fn options(&self) -> &str {
+        &self.options
+    }
+
+    /// Returns whether a session has the search path that was asked for, if any.
+    pub(crate) fn accepts_search_path(&self, found: &str) -> bool {
+        let asked = self.options.rsplit_once("search_path=");
+        asked.is_none_or(|(_, rest)| format!("{rest} ").starts_with(&(escape(found) + " ")))
     }
 
     /// Returns the password for a host. Blocks on the disk.
@@ -268,10 +283,26 @@ fn may_hold_password(value: &str) -> bool {
     value.contains("://") || value.to_ascii_lowercase().contains("password=")
 }
 
+/// Returns whether an unknown keyword is passed on as a setting of the session, as kine does. The server refuses unknown
+/// ones only after the login, and quotes them. That is too late for those about security, and for parts of a password.
+fn is_server_setting(keyword: &str, may_be_secret: bool) -> bool {
+    let keyword = keyword.to_ascii_lowercase();
+    let is_common = ["search_path", "timezone", "datestyle", "role", "jit"].contains(&&*keyword);
+    let is_about_security = ["ssl", "gss", "auth", "scram", "pass", "bind"].iter().any(|part| keyword.contains(part));
+    is_common || keyword.ends_with("_timeout") || (keyword.contains(['_', '.']) && !is_about_security && !may_be_secret)
+}
+
+/// Escapes a word of the keyword `options`.
+fn escape(word: &str) -> String {
+    word.replace('\\', r"\\").replace(|c: char| c.is_ascii_whitespace(), r"\ ")
+}
+
 /// The value of each keyword, from the text or else from the environment.
 struct Values {
     by_keyword: BTreeMap<&'static str, String>,
     home: Option<PathBuf>,
+    /// Additions to `options`.
+    server_settings: String,
 }
 
 impl Values {
@@ -281,6 +312,7 @@ impl Values {
             return Err(SettingsError::Unsupported(format!("the environment variable {name}")));
         }
         let mut by_keyword = BTreeMap::new();
+        let mut server_settings = String::new();
         for (keyword, name) in KEYWORDS {
             if let Some(value) = variable(name) {
                 by_keyword.insert(*keyword, value);
@@ -298,11 +330,14 @@ impl Values {
                 }
                 Some(keyword) => drop(by_keyword.insert(keyword, value)),
                 None if WITHOUT_EFFECT.contains(&&*keyword) => {}
+                None if is_server_setting(&keyword, may_be_secret) && !may_hold_password(&value) => {
+                    server_settings.extend([" -c ", &escape(&keyword), "=", &escape(&value)]);
+                }
                 None if may_be_secret => return Err(SettingsError::Unsupported("a keyword after the password".into())),
                 None => return Err(SettingsError::Unsupported(format!("the keyword `{keyword}`"))),
             }
         }
-        Ok(Values { by_keyword, home: variable("HOME").map(PathBuf::from) })
+        Ok(Values { by_keyword, server_settings, home: variable("HOME").map(PathBuf::from) })
     }
 
     fn text(&self, keyword: &str) -> Option<String> {

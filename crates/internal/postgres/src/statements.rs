@@ -1,6 +1,7 @@
 //! The SQL of each call. `$1` is the name of the cluster.
 //!
-//! Each transaction is one statement with a small result, so no lock is held while the server waits for a member.
+//! Each transaction is one statement with a small result, so the server holds no lock for a round trip. It only
+//! commits once the last byte of the request has arrived, though: see `sessions.rs`.
 
 /// The first part of every statement that writes, which each of its writes joins. Whatever the settings of the user, the
 /// database or a pooler's session are, the commit then waits for the standby and warns if that wait is cancelled.
@@ -40,39 +41,46 @@ macro_rules! changing {
 }
 
 pub(crate) const INSPECT: &str = "
-    SELECT pg_backend_pid() AS process, pg_is_in_recovery() AS is_standby,
+    SELECT pg_backend_pid() AS process, pg_is_in_recovery() AS is_standby, current_setting('search_path') AS search_path,
         current_setting('transaction_read_only') = 'on' AS is_read_only,
         current_setting('transaction_isolation') = 'read committed' AS is_read_committed,
-        current_setting('fsync', true) IS DISTINCT FROM 'off' AS has_fsync,
-        to_regclass('stentor_version') IS NOT NULL AS has_tables";
+        current_setting('fsync', true) IS DISTINCT FROM 'off' AS has_fsync";
 
 pub(crate) const IS_ASYNCHRONOUS: &str = "
     SELECT current_setting('synchronous_standby_names') = '' AND EXISTS (SELECT FROM pg_stat_replication)
         AS is_asynchronous";
 
 /// Settings of a session that no pooler shares. A plan that was made for an empty table must still use the index when the
-/// table has grown, and the server must notice within a minute that a member's machine is gone.
+/// table has grown, and the server must notice within seconds that a member's machine is gone.
 pub(crate) const SESSION: &str = "
     SET default_transaction_isolation = 'read committed';
     SET plan_cache_mode = force_generic_plan; SET enable_seqscan = off; SET enable_bitmapscan = off; SET jit = off;
-    SET tcp_keepalives_idle = 30; SET tcp_keepalives_interval = 10; SET tcp_keepalives_count = 3;";
+    SET tcp_keepalives_idle = 5; SET tcp_keepalives_interval = 1; SET tcp_keepalives_count = 3;
+    SET tcp_user_timeout = 8000;";
 
-/// Parameters: member, turn, note, whether to append, server, digest, data, whether to list the members.
+/// Parameters: member, turn, note, whether to append, server, digest, data, whether to list the members, whether to
+/// look for mail.
 ///
 /// The presence is written only if it is still as this statement sees it. So if an earlier exchange of the member
 /// commits meanwhile, whose row this one couldn't report, this one fails.
+///
+/// A presence would make a restore of its table fail. So there must be a head, a version and a primary key; pg_dump
+/// restores the last two after all other data.
 pub(crate) const EXCHANGE: &str = concat!(
     with_settings!(),
-    "seen AS (
-        SELECT turn FROM stentor_members WHERE cluster = $1 AND member = $2
+    "found AS (
+        SELECT * FROM stentor_heads WHERE cluster = $1
+    ), seen AS (
+        SELECT turn FROM stentor_members m, found WHERE m.cluster = $1 AND member = $2
     ), updated AS (
         UPDATE stentor_members m SET turn = $3, note = $4 FROM settings, seen
         WHERE m.cluster = $1 AND m.member = $2 AND m.turn = seen.turn AND m.turn < $3
         RETURNING seen.turn AS previous
     ), inserted AS (
         INSERT INTO stentor_members (cluster, member, turn, note)
-        SELECT $1, $2, $3, $4 FROM settings WHERE NOT EXISTS (SELECT FROM seen)
-        ON CONFLICT DO NOTHING RETURNING member
+        SELECT $1, $2, $3, $4 FROM settings, found
+        WHERE NOT EXISTS (SELECT FROM seen) AND EXISTS (SELECT FROM stentor_version)
+        ON CONFLICT (cluster, member) DO NOTHING RETURNING member
     ), advanced AS (
         UPDATE stentor_heads h SET position = position + 1, checksum = (checksum * 3 + $7) % 2305843009213693951
         FROM updated WHERE $5 AND cluster = $1 AND NOT is_lost AND previous = $3 - 1 AND $6 = ",
@@ -84,6 +92,7 @@ pub(crate) const EXCHANGE: &str = concat!(
     SELECT EXISTS (SELECT FROM updated) OR EXISTS (SELECT FROM inserted) AS is_stored, ",
     server!(),
     " AS server, current_setting('fsync', true) IS DISTINCT FROM 'off' AS has_fsync, members, notes, has_appended,
+        $10 AND EXISTS (SELECT FROM stentor_mail WHERE cluster = $1 AND member = $2) AS has_mail,
         label, position, checksum, is_lost,
         snapshot_id, snapshot_position, snapshot_checksum, snapshot_pieces, snapshot_summary
     FROM (
@@ -91,36 +100,67 @@ pub(crate) const EXCHANGE: &str = concat!(
     ) present LEFT JOIN (
         SELECT true AS has_appended, * FROM advanced
         UNION ALL
-        SELECT false, * FROM stentor_heads WHERE cluster = $1 AND NOT EXISTS (SELECT FROM advanced)
+        SELECT false, * FROM found WHERE NOT EXISTS (SELECT FROM advanced)
     ) head ON true"
 );
 
-/// Parameters: the position before the first row, that of the last one, the most rows and bytes, and the server, label
-/// and position of the snapshot that an exchange has seen. Returns nothing if one of these three has changed since.
+/// Parameters: the position before the first row, that of the last one, the most rows and bytes, and the label and
+/// position of the snapshot that an exchange has seen. Finds nothing if one of these two has changed since.
+///
+/// If it finds nothing, the result is one row with only the server.
 pub(crate) const READ_ROWS: &str = concat!(
-    "SELECT position, checksum, data FROM (
+    "SELECT server, position, checksum, data FROM (SELECT ",
+    server!(),
+    " AS server) process LEFT JOIN (
         SELECT position, checksum, data,
             sum(octet_length(data)) OVER (ORDER BY position ROWS UNBOUNDED PRECEDING) - octet_length(data) AS before
         FROM stentor_rows WHERE cluster = $1 AND position > $2 AND position <= $3 ORDER BY position LIMIT $4
-    ) candidates
-    WHERE before < $5 AND $6 = ",
-    server!(),
-    " AND EXISTS (SELECT FROM stentor_heads WHERE cluster = $1 AND label = $7 AND coalesce(snapshot_position, 0) = $8)
+    ) candidates ON before < $5
+        AND EXISTS (SELECT FROM stentor_heads WHERE cluster = $1 AND label = $6 AND coalesce(snapshot_position, 0) = $7)
     ORDER BY position"
 );
+
+pub(crate) const HAS_REMAINS: &str = "
+    SELECT EXISTS (SELECT FROM stentor_rows WHERE cluster = $1) OR EXISTS (SELECT FROM stentor_pieces WHERE cluster = $1)
+        OR EXISTS (SELECT FROM stentor_members WHERE cluster = $1) AS has_remains";
+
+/// Parameter, without the cluster: its key. Tells new members that the journal has existed, for as long as the session
+/// lasts. Anything that was written instead would be in the way of a restore.
+pub(crate) const AWAIT: &str = "SELECT pg_try_advisory_lock_shared($1)";
+
+/// Parameter as for [`AWAIT`].
+pub(crate) const IS_AWAITED: &str = "SELECT NOT pg_try_advisory_xact_lock($1) AS is_awaited";
+
+/// Parameters: member, receivers, their mail, channel. The commit waits neither for the disk nor for the standby.
+pub(crate) const SWAP_MAIL: &str = "
+    WITH settings AS (
+        SELECT set_config('synchronous_commit', 'off', true), set_config('lock_timeout', '1s', true)
+    ), sent AS (
+        INSERT INTO stentor_mail (cluster, member, data)
+        SELECT $1, receiver, data FROM settings, unnest($3, $4) AS outgoing (receiver, data)
+        WHERE EXISTS (SELECT FROM stentor_members WHERE cluster = $1 AND member = receiver)
+        RETURNING pg_notify($5, '@' || member)::text
+    )
+    DELETE FROM stentor_mail USING settings WHERE cluster = $1 AND member = $2 RETURNING data";
 
 /// Parameters, without the cluster: channel and position. A commit that notifies holds a lock of the whole server, so
 /// this isn't a part of the append, whose commit is slow.
 pub(crate) const NOTIFY: &str = "SELECT set_config('lock_timeout', '100ms', true), pg_notify($1, $2)";
 
-/// Parameter: member.
-pub(crate) const FORGET: &str =
-    changing!("changed AS (DELETE FROM stentor_members USING settings WHERE cluster = $1 AND member = $2 RETURNING 1)");
+/// Parameter: member. Also deletes mail that has arrived while earlier members were removed.
+pub(crate) const FORGET: &str = changing!(
+    "changed AS (DELETE FROM stentor_members USING settings WHERE cluster = $1 AND member = $2 RETURNING 1),
+    old_mail AS (
+        DELETE FROM stentor_mail USING settings
+        WHERE cluster = $1 AND member NOT IN (SELECT member FROM stentor_members WHERE cluster = $1 AND member <> $2)
+    )"
+);
 
 /// Parameter: label.
 pub(crate) const CREATE: &str = changing!(
     "changed AS (
-        INSERT INTO stentor_heads (cluster, label) SELECT $1, $2 FROM settings ON CONFLICT DO NOTHING RETURNING 1
+        INSERT INTO stentor_heads (cluster, label) SELECT $1, $2 FROM settings
+        WHERE NOT EXISTS (SELECT FROM stentor_rows WHERE cluster = $1) ON CONFLICT DO NOTHING RETURNING 1
     )"
 );
 
@@ -134,6 +174,7 @@ pub(crate) const DELETE: &str = changing!(
 pub(crate) const DELETE_REST: &str = changing!(
     "gone AS (SELECT FROM settings WHERE NOT EXISTS (SELECT FROM stentor_heads WHERE cluster = $1)),
     changed AS (DELETE FROM stentor_members USING gone WHERE cluster = $1 RETURNING 1),
+    old_mail AS (DELETE FROM stentor_mail USING gone WHERE cluster = $1),
     old_rows AS (DELETE FROM stentor_rows USING gone WHERE cluster = $1),
     old_pieces AS (DELETE FROM stentor_pieces USING gone WHERE cluster = $1)"
 );
@@ -206,10 +247,11 @@ pub(crate) const TRIM: &str = concat!(
     SELECT (SELECT count(*) FROM old_rows) = $3 OR (SELECT count(*) FROM old_pieces) = $4 AS has_more"
 );
 
-/// Has no parameters.
+/// Has no parameters. What is left of a cluster without a head counts as lost.
 pub(crate) const CLUSTERS: &str = "
-    SELECT cluster, is_lost, r.count, (coalesce(r.bytes, 0) + coalesce(p.bytes, 0))::bigint AS bytes
-    FROM stentor_heads h,
-        LATERAL (SELECT count(*), sum(octet_length(data)) AS bytes FROM stentor_rows WHERE cluster = h.cluster) r,
-        LATERAL (SELECT sum(octet_length(data)) AS bytes FROM stentor_pieces WHERE cluster = h.cluster) p
-    ORDER BY cluster";
+    SELECT cluster, coalesce(bool_or(is_lost), true) AS is_lost, sum(count) AS count, sum(bytes) AS bytes FROM (
+        SELECT cluster, is_lost, 0 AS count, 0 AS bytes FROM stentor_heads
+        UNION ALL SELECT cluster, NULL, 1, octet_length(data) FROM stentor_rows
+        UNION ALL SELECT cluster, NULL, 0, octet_length(data) FROM stentor_pieces
+        UNION ALL SELECT cluster, NULL, 0, 0 FROM stentor_members
+    ) parts GROUP BY cluster ORDER BY cluster";

@@ -494,6 +494,9 @@ pub struct DiagnosticsResponse {
     /// where the member's log is, without a password; empty for a member that uses Raft
     #[prost(string, tag = "18")]
     pub journal: ::prost::alloc::string::String,
+    /// what slows the database of the journal down; empty if nothing is known to
+    #[prost(string, tag = "19")]
+    pub journal_warning: ::prost::alloc::string::String,
 }
 /// An address on which a member listens.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

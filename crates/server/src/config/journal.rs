@@ -69,6 +69,16 @@ impl JournalConfig {
         }
     }
 
+    /// Returns a text that differs between journals.
+    #[cfg(feature = "rocksdb")]
+    pub(crate) fn key(&self) -> String {
+        match &self.place {
+            #[cfg(feature = "postgres")]
+            Place::Postgres { settings, .. } => format!("{self} {}", settings.options()),
+            Place::Given(_) => self.to_string(),
+        }
+    }
+
     /// Returns the connection string without its password.
     pub(crate) fn address(&self) -> String {
         match &self.place {

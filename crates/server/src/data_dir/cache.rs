@@ -8,6 +8,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use stentor_mvcc::engine::EngineError;
 use stentor_node::Storage;
 
 use super::files::{self, create_private, sync, unless_missing};
@@ -63,8 +64,10 @@ impl Cache {
         if let Some(damage) = unless_missing(fs::read(cache.join(DAMAGE))).map_err(|cause| self.failed(cause))? {
             return Err(Fault::Noted(String::from_utf8_lossy(&damage).into_owned()).into());
         }
-        let (engine, received) =
-            stores::open(&cache, false).map_err(|error| DataDirError::from(error).or_wrong_owner(&[&cache]))?;
+        let (engine, received) = stores::open_cache(&cache).map_err(|error| match error {
+            EngineError::NeedsLog(_) => Fault::Noted("the cache has an earlier format".to_owned()).into(),
+            error => DataDirError::from(error).or_wrong_owner(&[&cache]),
+        })?;
         Ok(Storage {
             engine,
             // The log is in the database.

@@ -75,16 +75,26 @@ pub(super) fn present(path: &Path) -> Result<PathBuf, EngineError> {
 
 /// Opens the current store, and the storage for received ones. Creates the store unless it `must_exist`.
 pub(super) fn open(path: &Path, must_exist: bool) -> Result<(Arc<dyn Engine>, Stores), EngineError> {
+    open_with(path, must_exist, options())
+}
+
+/// Like [`open`], for the cache of a journal. It has no local log, yet must show after a crash what the database has
+/// lost. So it uses the engine's log: frequent flushes would each leave a table.
+pub(super) fn open_cache(path: &Path) -> Result<(Arc<dyn Engine>, Stores), EngineError> {
+    open_with(path, false, Options { write_ahead_log: true, ..options() })
+}
+
+fn open_with(path: &Path, must_exist: bool, options: Options) -> Result<(Arc<dyn Engine>, Stores), EngineError> {
     let present = present(path)?;
     let used = Used { present: present.clone(), ..Used::default() };
-    let stores = Stores { path: path.to_path_buf(), used: Mutex::new(used) };
+    let stores = Stores { path: path.to_path_buf(), options, used: Mutex::new(used) };
     // Incomplete stores are removed first, since opening the engine needs free space.
     if let Err(error) = stores.remove_unfinished() {
         warn!(%error, "can't remove an incomplete store");
     }
     let engine: Arc<dyn Engine> = Arc::new(match must_exist {
-        true => RocksDbEngine::open_existing(&present, &options())?,
-        false => RocksDbEngine::open(&present, &options())?,
+        true => RocksDbEngine::open_existing(&present, &stores.options)?,
+        false => RocksDbEngine::open(&present, &stores.options)?,
     });
     if !recorded(path).is_ok_and(|name| path.join(name) == present) {
         warn!(store = %present.display(), "the file {PRESENT} is missing or damaged: using the only store");
@@ -110,6 +120,7 @@ fn options() -> Options {
 /// The stores of a data directory.
 pub(super) struct Stores {
     path: PathBuf,
+    options: Options,
     used: Mutex<Used>,
 }
 
@@ -130,7 +141,7 @@ impl Stores {
     /// Returns the storage for a store that replaces all present ones.
     pub(super) fn replacing(path: &Path) -> io::Result<Stores> {
         let used = Used { damaged: complete(path)?, ..Used::default() };
-        Ok(Stores { path: path.to_path_buf(), used: Mutex::new(used) })
+        Ok(Stores { path: path.to_path_buf(), options: options(), used: Mutex::new(used) })
     }
 
     fn track_engine(&self, directory: PathBuf, engine: &Arc<dyn Engine>) {
@@ -185,7 +196,7 @@ impl Stores {
     fn begin_at(&self, directory: PathBuf) -> Result<Arc<dyn Engine>, EngineError> {
         // The path is recorded before the store is opened, so that it is not deleted as unused.
         self.used.lock().candidate = Some(directory.clone());
-        let engine: Arc<dyn Engine> = Arc::new(RocksDbEngine::open(&directory, &options())?);
+        let engine: Arc<dyn Engine> = Arc::new(RocksDbEngine::open(&directory, &self.options)?);
         self.track_engine(directory, &engine);
         Ok(engine)
     }

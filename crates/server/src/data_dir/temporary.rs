@@ -2,38 +2,51 @@
 //!
 //! The directory itself is locked while it is in use. That tells later members which ones were left by a killed process,
 //! and keeps systemd-tmpfiles from cleaning it.
+//!
+//! The next member on the same journal takes over a directory that was left behind. Without it, that member would not
+//! notice that the database has lost writes, or the whole journal.
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
-use tracing::warn;
+use tracing::{info, warn};
 
 use super::DataDirError;
 use super::files::{names, unless_missing};
 
-/// Beginning of the names of these directories, which end in 16 hexadecimal digits.
+/// Beginning of the names of these directories, which end in 16 hexadecimal digits. The first half is a
+/// checksum of the journal.
 const PREFIX: &str = "stentor-cache-";
 
-/// Name of a file that prevents the deletion of its directory.
+/// Name of a file that keeps members on other journals from deleting its directory.
 const KEEP: &str = "keep";
 
-/// A directory that is deleted when this is dropped.
+/// A locked directory. Dropping this leaves it behind.
 pub(crate) struct Temporary {
     path: PathBuf,
+    /// True if an earlier member has left it behind.
+    pub(crate) is_inherited: bool,
     _lock: File,
 }
 
 impl Temporary {
-    /// Creates a directory in `parent`, and deletes those that this user's killed processes have left there.
-    pub(crate) fn create(parent: &Path) -> Result<Temporary, DataDirError> {
+    /// Takes over a directory of `journal` in `parent`, or creates one. Deletes those that this user's killed members of
+    /// other journals have left there.
+    pub(crate) fn open(parent: &Path, journal: &str) -> Result<Temporary, DataDirError> {
+        let prefix = format!("{PREFIX}{:08x}", crc32c::crc32c(journal.as_bytes()));
         for name in names(parent).unwrap_or_default().into_iter().filter(|name| is_temporary(name)) {
-            // Dropping it deletes it. If it can't be locked, it isn't ours to delete.
-            drop(Temporary::lock(parent.join(name)));
+            let Ok(Some(left)) = Temporary::lock(parent.join(&name)) else { continue };
+            if name.starts_with(&prefix) {
+                info!(path = %left.path.display(), "using the cache that an earlier member has left");
+                return Ok(Temporary { is_inherited: true, ..left });
+            } else if !left.path.join(KEEP).exists() {
+                left.remove();
+            }
         }
         loop {
-            let path = parent.join(format!("{PREFIX}{:016x}", rand::random::<u64>()));
+            let path = parent.join(format!("{prefix}{:08x}", rand::random::<u32>()));
             match DirBuilder::new().mode(0o700).create(&path).and_then(|()| Temporary::lock(path)) {
                 Ok(Some(temporary)) => return Ok(temporary),
                 // A member that is starting too has taken it for a leftover.
@@ -51,7 +64,7 @@ impl Temporary {
         }
         let Some(lock) = unless_missing(File::open(&path))? else { return Ok(None) };
         match lock.try_lock() {
-            Ok(()) if path.try_exists()? => Ok(Some(Temporary { path, _lock: lock })),
+            Ok(()) if path.try_exists()? => Ok(Some(Temporary { path, is_inherited: false, _lock: lock })),
             Ok(()) | Err(fs::TryLockError::WouldBlock) => Ok(None),
             Err(fs::TryLockError::Error(error)) => Err(error),
         }
@@ -61,21 +74,18 @@ impl Temporary {
         &self.path
     }
 
-    /// Leaves it to the operator to delete the directory.
+    /// Leaves the directory to the operator, or to the next member on its journal.
     pub(crate) fn keep(self) {
-        if let Err(error) = File::create(self.path.join(KEEP)) {
-            warn!(path = %self.path.display(), %error, "can't mark a cache to be kept: copy it before the next start");
-            std::mem::forget(self);
+        let path = self.path.display();
+        match File::create(self.path.join(KEEP)) {
+            Ok(_) => info!(%path, "keeping the cache, since the database may lack some of its data"),
+            Err(error) => warn!(%path, %error, "can't mark a cache to be kept: copy it before the next start"),
         }
     }
-}
 
-impl Drop for Temporary {
-    fn drop(&mut self) {
-        if !self.path.join(KEEP).exists()
-            && let Err(error) = unless_missing(fs::remove_dir_all(&self.path))
-        {
-            warn!(path = %self.path.display(), %error, "can't delete a temporary cache: the next start tries again");
+    pub(crate) fn remove(self) {
+        if let Err(error) = unless_missing(fs::remove_dir_all(&self.path)) {
+            warn!(path = %self.path.display(), %error, "can't delete a temporary cache");
         }
     }
 }
@@ -92,7 +102,7 @@ mod tests {
     fn only_abandoned_directories_are_deleted() {
         let folder = tempfile::tempdir().unwrap();
         let parent = folder.path();
-        let (running, lost) = (Temporary::create(parent).unwrap(), Temporary::create(parent).unwrap());
+        let (running, lost) = (Temporary::open(parent, "a").unwrap(), Temporary::open(parent, "a").unwrap());
         let kept = lost.path().to_path_buf();
         lost.keep();
         let [abandoned, link, other] =
@@ -101,8 +111,9 @@ mod tests {
         fs::create_dir(&other).unwrap();
         std::os::unix::fs::symlink(&other, &link).unwrap();
 
-        drop(Temporary::create(parent).unwrap());
+        Temporary::open(parent, "b").unwrap().remove();
         assert!(!abandoned.exists() && [running.path(), &kept, &link, &other].iter().all(|path| path.exists()));
         assert_eq!(names(parent).unwrap().len(), 4);
+        assert_eq!(Temporary::open(parent, "a").unwrap().path(), kept);
     }
 }

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use stentor_journal::{Database, DatabaseError, Exchange};
+use stentor_journal::{Database, DatabaseError, ErrorKind, Exchange};
 use stentor_node::Environment;
 use stentor_node::journal::{JournalError, restore};
 use tokio::time::{sleep, timeout};
@@ -121,7 +121,11 @@ async fn has_running_member(database: &dyn Database) -> Result<bool, DatabaseErr
     let member = rand::random();
     let others = async |turn| {
         let exchange = Exchange { member, turn, max_bytes: 1, lists_members: true, ..Exchange::default() };
-        let mut present = database.exchange(exchange).await?.present;
+        let mut present = match database.exchange(exchange).await {
+            // No member can use what is left.
+            Err(error) if error.kind == ErrorKind::Incomplete => Vec::new(),
+            reply => reply?.present,
+        };
         present.retain(|presence| presence.member != member);
         Ok::<_, DatabaseError>(present)
     };

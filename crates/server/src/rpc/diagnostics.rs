@@ -109,6 +109,7 @@ impl Diagnostics {
             slow_log_syncs: syncs.count_above(SLOW_SYNC),
             log_syncs: syncs.count_above(Duration::ZERO),
             write_error: self.write_error(DatabaseError::to_string),
+            journal_warning: self.leadership.database_warning().unwrap_or_default(),
             ..self.fixed.clone()
         }
     }

@@ -56,13 +56,16 @@ impl Failure {
 
     /// Returns true if the cache may have acknowledged writes that the database lacks.
     pub(super) fn is_loss(&self) -> bool {
-        use JournalError::{Foreign, Lost, Missing, Unreadable};
-        matches!(self.of_journal(), Some(Lost(_) | Missing | Foreign { .. } | Unreadable(_)))
+        use JournalError::{Foreign, Lost, Unreadable};
+        matches!(self.of_journal(), Some(Lost(_) | Foreign { .. } | Unreadable(_)))
     }
 
-    /// Adds the place of the cache to the report of a loss.
-    pub(super) fn with_cache(&self, directory: Option<&Path>) -> Failure {
+    /// Adds the place of the cache to the report of a loss. Returns other failures as they are.
+    pub(super) fn with_cache(self, directory: Option<&Path>) -> Failure {
         const GUIDE: &str = "see `The database has lost data` in docs/guides/postgresql.md";
+        if !self.is_loss() {
+            return self;
+        }
         self.unrepaired(directory.map_or(GUIDE.to_owned(), |directory| {
             let directory = directory.display();
             format!("the cache in {directory} may have writes that the database lacks. Before you delete it, {GUIDE}")

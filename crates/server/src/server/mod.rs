@@ -89,6 +89,8 @@ pub(crate) struct Host {
     is_hurried: AtomicBool,
     /// Set once a run has served clients.
     has_served: AtomicBool,
+    /// True if the member couldn't use the database of its journal when its last run ended.
+    lacks_database: AtomicBool,
     /// Number of damaged caches of a journal that were emptied.
     replaced_caches: AtomicUsize,
     state: watch::Sender<State>,
@@ -291,15 +293,31 @@ impl Host {
     }
 }
 
-/// Runs the member, and starts it again after it has given up its data.
+/// Provides the place for the member's data, and runs it there.
 fn supervise(config: Config, host: &Host, threads: Threads) -> Result<(), Failure> {
-    let mut config = data::locate(config)?;
+    let config = data::locate(config)?;
     #[cfg(feature = "rocksdb")]
-    let temporary = config.has_temporary_cache().then(|| Temporary::create(&config.data_dir)).transpose()?;
-    #[cfg(feature = "rocksdb")]
-    if let Some(temporary) = &temporary {
-        (config.data_dir, config.wal_dir) = (temporary.path().to_path_buf(), temporary.path().to_path_buf());
+    if let Some(journal) = config.journal.as_ref().filter(|_| config.has_temporary_cache()) {
+        let temporary = Temporary::open(&config.data_dir, &journal.key())?;
+        let path = temporary.path().to_path_buf();
+        let ended = keep_running(Config { data_dir: path.clone(), wal_dir: path.clone(), ..config }, host, threads);
+        let is_needed = match host.has_served.load(Ordering::Relaxed) {
+            true => ended.as_ref().is_err_and(Failure::is_loss) || host.lacks_database.load(Ordering::Relaxed),
+            false => temporary.is_inherited,
+        };
+        if is_needed {
+            temporary.keep();
+        } else {
+            temporary.remove();
+        }
+        return ended.map_err(|failure| failure.with_cache(is_needed.then_some(&path)));
     }
+    let cache = (!config.is_in_memory()).then(|| config.data_dir.clone());
+    keep_running(config, host, threads).map_err(|failure| failure.with_cache(cache.as_deref()))
+}
+
+/// Runs the member, and starts it again after it has given up its data.
+fn keep_running(mut config: Config, host: &Host, threads: Threads) -> Result<(), Failure> {
     let (mut disks, mut damage, environment) = (Disks::new(), None, Environment::system());
     loop {
         let mut data = data::of(&config, &disks)?;
@@ -315,17 +333,6 @@ fn supervise(config: Config, host: &Host, threads: Threads) -> Result<(), Failur
             Err(failure) if failure.is_damage() => damage = Some(failure),
             Err(failure) if matches!(failure.of_journal(), Some(JournalError::Replaced)) => {
                 warn!(error = %failure, "starting again");
-            }
-            Err(failure) if failure.is_loss() => {
-                let mut cache = Some(&*config.data_dir).filter(|_| !config.is_in_memory());
-                #[cfg(feature = "rocksdb")]
-                match temporary {
-                    // Otherwise each restart by a supervisor would leave an empty directory.
-                    Some(_) if !host.has_served.load(Ordering::Relaxed) => cache = None,
-                    Some(temporary) => temporary.keep(),
-                    None => {}
-                }
-                return Err(failure.with_cache(cache.take()));
             }
             ended => return ended,
         }

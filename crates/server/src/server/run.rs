@@ -137,6 +137,10 @@ async fn serve(config: &Config, data: &dyn Data, host: &Host, started: Started) 
     } else if !instance.stop().await {
         info!("aborted unfinished calls");
     }
+    // A member on a journal removes itself when it stops, if it has the time and the database answers.
+    let is_listed = node.view().members().get(node.identity().member_id).is_some();
+    let has_tried = !host.is_hurried.load(Ordering::Relaxed) || node.leadership.database_error().is_some();
+    host.lacks_database.store(is_listed && has_tried, Ordering::Relaxed);
     data.note_damage(&node);
     match ended {
         // Unlike a discarded copy, this one could be promoted until now.

@@ -3,7 +3,7 @@
 use std::future::ready;
 use std::time::Duration;
 
-use stentor_client::Client;
+use stentor_client::{Client, KeyRange};
 use stentor_harness::cluster::Cluster as _;
 use stentor_harness::in_process::{Setup, TestCluster};
 use stentor_journal::ErrorKind;
@@ -28,14 +28,15 @@ use stentor_relay::requests::Requests;
 use stentor_relay::{Relay, RelayMetrics, Source};
 use stentor_server::config::Config;
 use stentor_server::instance::Instance;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tonic::Code;
 
+use super::leader::{ask, with_leader};
 use super::leases::{grant_many, keep_alive, leases, renew_many};
 use crate::auth::{log_in, set_up};
 use crate::harness::{TIMEOUT, get, put, refused, until};
 use crate::history::value_at;
-use crate::watch::client::{Watching, everything, from};
+use crate::watch::client::{Watching, everything, from, with_notes};
 
 const MEMBERS: [usize; 3] = [1, 2, 3];
 
@@ -302,17 +303,125 @@ async fn a_loss_is_found_after_its_rows_were_trimmed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_emptied_database_is_a_loss() {
-    let (mut cluster, database) = start(&[]).await;
-    let lost = cluster.put(1, "k", "lost").await.unwrap();
+async fn members_leave_an_emptied_database_alone_until_it_is_restored() {
+    let (cluster, database) = start(&[]).await;
+    let revision = cluster.put(1, "k", "v").await.unwrap();
+    let dump = database.backup();
     database.restore(Tables::default());
+    let mut config = Config::from_flags(&["--force-new-cluster"]).unwrap();
+    config.use_database(database.connect());
+    let environment = Setup::new(&[]).with_seed(101).environment();
+    assert!(timeout(TIMEOUT, Instance::start(&Disks::new(), &config, environment, None, &|it| it)).await.is_err());
+    assert!(database.with_tables(|tables| tables.head.is_none() && tables.present.is_empty()));
+    assert!(cluster.http(2, "/readyz").await.contains("has no journal"));
+
+    database.restore(dump);
+    cluster.until_leader(&MEMBERS).await;
+    assert_eq!(cluster.put(2, "k", "w").await.unwrap(), revision + 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_write_reaches_the_disk_of_each_cache_within_about_a_second() {
+    let (cluster, _) = start(&[]).await;
     for member in MEMBERS {
-        timeout(TIMEOUT, cluster.member(member).node.writes.failed()).await.unwrap();
-        cluster.stop(member).await;
+        cluster.put(member, "k", "v").await.unwrap();
+        sleep(Duration::from_millis(1_100)).await;
+        let store = &cluster.member(member).node.local.store;
+        assert_eq!(store.persisted_position().unwrap(), store.view().applied());
     }
-    assert!(database.with_tables(|tables| tables.head.as_ref().is_some_and(|head| head.is_lost)));
-    cluster.restart_with(2, "--force-new-cluster").await;
-    assert!(cluster.put(2, "k", "new").await.unwrap() > lost);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_loss_is_accepted_for_all_whichever_member_is_forced() {
+    // Member 1 has the lost write, 2 has stopped before it, and 3 has no cache.
+    for forced in MEMBERS {
+        let (mut cluster, database) = start(&[]).await;
+        cluster.put(1, "k", "kept").await.unwrap();
+        cluster.stop(2).await;
+        cluster.stop(3).await;
+        cluster.set_disks(3, Disks::new());
+        let backup = database.backup();
+        let lost = cluster.put(1, "k", "lost").await.unwrap();
+        cluster.stop(1).await;
+        database.restore(backup);
+
+        cluster.restart_with(forced, "--force-new-cluster").await;
+        for member in MEMBERS.into_iter().filter(|member| *member != forced) {
+            cluster.restart(member).await;
+            assert_eq!(cluster.get(member, "k").await.unwrap().unwrap(), "kept");
+        }
+        assert!(cluster.put(forced, "k", "new").await.unwrap() > lost + 1);
+        cluster.converge().await.unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn renewals_add_no_rows_that_a_failover_could_lose() {
+    let (cluster, database) = start(&[]).await;
+    leases(&cluster, 1).lease_grant(LeaseGrantRequest { id: 7, ttl: 60 }).await.unwrap();
+    for member in [1, 2, 3, 1] {
+        database.set_replication(Replication::Lagging);
+        let before = database.backup().head;
+        assert_eq!(keep_alive(&cluster, member, 7).await, 60);
+        assert_eq!(database.backup().head, before);
+        database.fail_over();
+        cluster.put(member, "k", "v").await.unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lost_letter_is_repeated_soon() {
+    let (cluster, database) = start(&[]).await;
+    leases(&cluster, 1).lease_grant(LeaseGrantRequest { id: 7, ttl: 2 }).await.unwrap();
+    let follower = cluster.others(cluster.until_leader(&MEMBERS).await)[0];
+    database.set_outage(Some(ErrorKind::Unreachable));
+    let recover = async {
+        sleep(Duration::from_millis(50)).await;
+        database.set_outage(None);
+    };
+    assert_eq!(tokio::join!(keep_alive(&cluster, follower, 7), recover).0, 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_watch_that_requires_a_leader_waits_a_minute_for_the_database_in_silence() {
+    let (cluster, database) = start(&["--watch-progress-notify-interval=5s"]).await;
+    let mut watching = Watching::open_with(cluster.channel(2), ask).await.unwrap();
+    let id = watching.watch(with_notes(everything())).await;
+    // Outages don't add up.
+    for _ in 0..2 {
+        database.set_outage(Some(ErrorKind::Unreachable));
+        sleep(Duration::from_secs(2)).await;
+        refused(cluster.kv(2).range(with_leader(get("k"))).await, EtcdError::NoLeader);
+        assert!(Watching::open_with(cluster.channel(2), ask).await.is_err());
+        watching.progress();
+        assert!(timeout(Duration::from_secs(50), watching.next()).await.is_err());
+        database.set_outage(None);
+        assert_eq!(watching.response().await.watch_id, -1);
+        watching.until_revision(id, cluster.put(1, "k", "v").await.unwrap()).await;
+    }
+    database.set_outage(Some(ErrorKind::Unreachable));
+    let begun = Instant::now();
+    assert!(timeout(Duration::from_secs(50), watching.next()).await.is_err());
+    assert_eq!(watching.next().await.unwrap_err().message(), EtcdError::NoLeader.text());
+    assert!((60..63).contains(&begun.elapsed().as_secs()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn our_client_leaves_a_member_without_a_database_within_seconds_and_resumes() {
+    let (cluster, database) = start(&[]).await;
+    let port = cluster.port(1);
+    let client = Client::builder(["member:1"]).connector(move |_| ready(port.connect())).build().unwrap();
+    let mut watch = client.watch(KeyRange::key("k")).await.unwrap().into_events();
+    let streams = async || cluster.scrape(1, "etcd_debugging_mvcc_watch_stream_total").await;
+    assert_eq!(streams().await, Some(1.0));
+    database.set_outage(Some(ErrorKind::Unreachable));
+    sleep(Duration::from_secs(6)).await;
+    assert_eq!(streams().await, Some(0.0));
+    sleep(Duration::from_secs(30)).await;
+    database.set_outage(None);
+    cluster.put(2, "k", "resumed").await.unwrap();
+    let update = timeout(TIMEOUT, watch.next()).await.unwrap();
+    assert!(matches!(update, Some(Ok(_))), "{update:?}");
 }
 
 #[tokio::test(start_paused = true)]

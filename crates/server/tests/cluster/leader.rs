@@ -13,14 +13,14 @@ use crate::harness::{get, put, refused, until};
 use crate::watch::client::{self, Watching};
 
 /// Creates a request that requires a member with a leader.
-fn with_leader<T>(message: T) -> Request<T> {
+pub(super) fn with_leader<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
     ask(&mut request);
     request
 }
 
 /// Makes a request require a member with a leader.
-fn ask<T>(request: &mut Request<T>) {
+pub(super) fn ask<T>(request: &mut Request<T>) {
     request.metadata_mut().insert("hasleader", "true".parse().unwrap());
 }
 

@@ -10,6 +10,8 @@ use super::systemd::{spawn_as_service, wait_for};
 use super::{http_get, kv, output, refusal, start, stop, unstarted};
 use crate::harness::{get, put, revision};
 
+const WAITING: &str = "waiting for the journal to be restored";
+
 fn postgres() -> Option<Postgres> {
     Some(Postgres::start(&programs::postgresql_or_skip()?, &[]).unwrap())
 }
@@ -60,11 +62,6 @@ async fn a_member_waits_for_its_database_and_leaves_nothing_behind() {
     server.wait_for_log("the database is unreachable").unwrap();
     assert!(http_get(server.port, "/livez").starts_with("HTTP/1.1 200"));
     assert!(http_get(server.port, "/readyz").contains("has not read its journal"));
-    let killed = caches(tmp.path());
-
-    server.spawn().unwrap();
-    server.wait_for_log("the database is unreachable").unwrap();
-    assert!(killed.len() == 1 && !killed[0].exists(), "{killed:?}");
     stop(&mut server).await;
     assert_eq!((caches(tmp.path()), server.logged(READY)), (Vec::new(), 0));
 
@@ -128,14 +125,53 @@ async fn clusters_are_deleted_one_by_one_and_restored_from_a_cache() {
     assert!(listed.contains("default") && !listed.contains("other"), "{listed}");
 
     postgres.sql("DELETE FROM stentor_heads; DELETE FROM stentor_rows").unwrap();
-    assert_eq!(server.ended().await.unwrap().code(), Some(1), "{}", server.log());
+    server.wait_for_log(WAITING).unwrap();
+    stop(&mut server).await;
     let cache = caches(tmp.path()).remove(0).to_str().unwrap().to_owned();
     assert!(server.log().contains(&cache), "{}", server.log());
-    // A supervisor restarts the member, which gets a new cache.
-    assert!(refusal(&mut server).await.to_string().contains("--force-new-cluster"), "{}", server.log());
     journal(&url, &["delete", "--journal-cluster=default", "--force"]).unwrap();
     journal(&url, &["restore", "--data-dir", &cache]).unwrap();
     server.restart().unwrap();
     assert!(replace(&server, Some("v"), "w").await > before + 1);
-    assert!(Path::new(&cache).exists());
+    stop(&mut server).await;
+    assert!(caches(tmp.path()).is_empty());
+}
+
+#[tokio::test]
+async fn members_wait_for_a_dump_to_be_restored() {
+    let (Some(mut postgres), tmp) = (postgres(), tempfile::tempdir().unwrap()) else { return };
+    let mut old = member(&postgres.url(), tmp.path(), &[]);
+    old.restart().unwrap();
+    let before = replace(&old, None, "dumped").await;
+    old.kill();
+    postgres.primary().run("pg_dump", &["--format=custom", "--file=dump"]).unwrap();
+    postgres.sql("DROP OWNED BY stentor").unwrap();
+
+    // The first one finds the cache that was left behind, and the second one finds the first.
+    old.spawn().unwrap();
+    old.wait_for_log(WAITING).unwrap();
+    let mut new = member(&postgres.url(), tmp.path(), &[]);
+    new.spawn().unwrap();
+    new.wait_for_log("another member has its data").unwrap();
+
+    postgres.primary().run("pg_restore", &["dump"]).unwrap();
+    old.wait_for_log(READY).unwrap();
+    new.wait_for_log(READY).unwrap();
+    assert_eq!(replace(&new, Some("dumped"), "restored").await, before + 1);
+}
+
+#[tokio::test]
+async fn the_cache_of_a_killed_member_shows_a_loss_and_has_the_lost_write() {
+    let (Some(mut postgres), tmp) = (postgres(), tempfile::tempdir().unwrap()) else { return };
+    let mut server = member(&postgres.url(), tmp.path(), &[]);
+    server.restart().unwrap();
+    postgres.primary().run("pg_dump", &["--format=custom", "--file=dump"]).unwrap();
+    replace(&server, None, "lost").await;
+    server.kill();
+    postgres.primary().run("pg_restore", &["--clean", "dump"]).unwrap();
+
+    assert!(refusal(&mut server).await.to_string().contains("lost acknowledged writes"), "{}", server.log());
+    let cache = caches(tmp.path()).remove(0);
+    let restore = ["restore", "--journal-cluster=recovered", "--data-dir", cache.to_str().unwrap()];
+    assert!(journal(&postgres.url(), &restore).unwrap().contains("with 1 keys"));
 }

@@ -293,6 +293,10 @@ fn disk(cluster: &Cluster, found: &mut Findings) -> String {
         let (slow, all) = (report.slow_log_syncs, report.log_syncs);
         limit = limit.max(report.slow_log_sync_ms);
         if !report.journal.is_empty() {
+            if !report.journal_warning.is_empty() {
+                let advice = "Writes get slower until it ends. End it in the database, unless it will finish soon.";
+                found.problem(server, &report.journal_warning, advice);
+            }
             if slow > (all / 100).max(2) {
                 let message = format!("{slow} of {all} appends since its start took more than {limit} ms");
                 let advice = "Check the load and the disks of the database and its standby, and the network to them.";

@@ -157,4 +157,6 @@ fn members_on_a_journal_get_no_advice_about_a_majority_or_their_disks() {
     for check in [Check::Health, Check::Disk] {
         assert!(checks::run(check, &cluster)[0].advice.contains("the database"), "{check:?}");
     }
+    cluster.servers[1].diagnostics.as_mut().unwrap().journal_warning = "pg_dump holds back vacuum".into();
+    assert!(findings(&cluster).contains(&"problem disk b: pg_dump holds back vacuum".to_owned()));
 }

@@ -21,6 +21,7 @@ use super::packer::Packer;
 use super::requests::Requests;
 use super::shared::Shared;
 use crate::failpoints;
+use crate::interceptor::Patience;
 
 /// Maximum time for a stream to send pending events during a shutdown.
 const DRAIN_TIME: Duration = Duration::from_millis(500);
@@ -46,10 +47,14 @@ pub(super) struct Call {
     lag: Option<Box<Lag>>,
     /// Set when the server is stopping: pending events may be sent until then.
     drain_until: Option<Instant>,
+    patience: Patience,
+    /// Set while the call waits for a leader. It then takes no requests and reports no progress, so that it doesn't look
+    /// healthy to its client.
+    outage: Option<BoxFuture<'static, ()>>,
 }
 
 impl Call {
-    pub(super) fn new(shared: Arc<Shared>, stream: WatchStream, requests: Requests) -> Call {
+    pub(super) fn new(shared: Arc<Shared>, stream: WatchStream, requests: Requests, patience: Patience) -> Call {
         Call {
             shared,
             stream,
@@ -61,6 +66,8 @@ impl Call {
             is_idle: false,
             lag: None,
             drain_until: None,
+            patience,
+            outage: None,
         }
     }
 
@@ -81,6 +88,10 @@ impl Call {
 
     fn poll_stream(&mut self, cx: &mut Context<'_>) -> Poll<Result<Bytes, Status>> {
         let mut quick_reads = 0;
+        if self.patience == Patience::Failover {
+            self.outage = self.outage.take().or_else(|| self.shared.local.next_leader());
+            self.outage.take_if(|outage| outage.as_mut().poll(cx).is_ready());
+        }
         loop {
             // A postponed read has priority over further requests, since their responses could postpone it forever.
             let heard_all = !std::mem::take(&mut self.has_put_off) && self.take_requests(cx)?;
@@ -159,7 +170,7 @@ impl Call {
 
     /// Passes received requests to the stream, as many as it accepts. Returns true if there are no more.
     fn take_requests(&mut self, cx: &mut Context<'_>) -> Result<bool, Status> {
-        if self.drain_until.is_some() {
+        if self.drain_until.is_some() || self.outage.is_some() {
             return Ok(true);
         }
         while self.stream.accepts_requests() {
@@ -211,7 +222,7 @@ impl Call {
     }
 
     fn poll_tick(&mut self, cx: &mut Context<'_>) -> bool {
-        if !self.stream.wants_ticks() {
+        if !self.stream.wants_ticks() || self.outage.is_some() {
             self.tick = None;
             return false;
         }

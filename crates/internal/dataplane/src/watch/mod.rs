@@ -36,6 +36,7 @@ pub use self::label::StreamLabel;
 use self::requests::Requests;
 use self::shared::Shared;
 use super::caller;
+use crate::interceptor::Patience;
 
 /// Number of bytes by which a response may exceed the request limit before it is split into fragments.
 const FRAGMENT_OVERHEAD_BYTES: usize = 512 << 10;
@@ -123,7 +124,8 @@ impl WatchService {
         let options =
             StreamOptions { label: Some(label), authority: Arc::new(authority), source, ..self.shared.options.clone() };
         let stream = WatchStream::open(&self.shared.hub, options);
+        let patience = Patience::of(&self.shared.local, request.uri().path(), request.headers());
         let requests = Requests::new(request.into_body());
-        Ok(Call::new(self.shared.clone(), stream, requests))
+        Ok(Call::new(self.shared.clone(), stream, requests, patience))
     }
 }

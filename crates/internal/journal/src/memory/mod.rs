@@ -24,12 +24,13 @@ mod tables;
 
 use std::collections::BTreeMap;
 use std::future::pending;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::sleep;
 
 pub use self::tables::Tables;
@@ -97,6 +98,7 @@ pub struct Service(Arc<Mutex<State>>);
 /// What a call does.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Access {
+    /// Writes nothing durable.
     Read,
     /// Writes nothing but a presence.
     Poll,
@@ -138,8 +140,13 @@ impl Service {
 
     /// Returns a connection for one member.
     pub fn connect(&self) -> Arc<Connection> {
-        let connection =
-            Arc::new(Connection { service: self.clone(), hints: watch::Sender::new(0), faults: Mutex::default() });
+        let connection = Arc::new(Connection {
+            service: self.clone(),
+            hints: watch::Sender::new(0),
+            member: AtomicU64::new(0),
+            doorbell: Notify::new(),
+            faults: Mutex::default(),
+        });
         let mut state = self.0.lock();
         state.connections.retain(|connection| connection.strong_count() > 0);
         state.connections.push(Arc::downgrade(&connection));
@@ -188,6 +195,7 @@ impl Service {
         let promoted = state.standby.take().unwrap_or_else(|| state.tables.clone());
         state.deposed.insert(state.server, std::mem::replace(&mut state.tables, promoted));
         state.replication = Replication::Working;
+        state.tables.mail.clear();
         state.replace_server();
     }
 
@@ -260,12 +268,8 @@ impl State {
         confirmed
     }
 
-    fn hint(&self, position: u64) {
-        for connection in self.connections.iter().filter_map(Weak::upgrade) {
-            if !connection.faults.lock().is_deaf {
-                connection.hints.send_replace(position);
-            }
-        }
+    fn listeners(&self) -> impl Iterator<Item = Arc<Connection>> {
+        self.connections.iter().filter_map(Weak::upgrade).filter(|connection| !connection.faults.lock().is_deaf)
     }
 }
 
@@ -273,6 +277,9 @@ impl State {
 pub struct Connection {
     service: Service,
     hints: watch::Sender<u64>,
+    /// The member of the last exchange.
+    member: AtomicU64,
+    doorbell: Notify,
     faults: Mutex<Faults>,
 }
 
@@ -299,6 +306,12 @@ impl Connection {
     pub fn set_pinned(&self, is_pinned: bool) {
         let server = self.service.0.lock().server;
         self.faults.lock().pinned = is_pinned.then_some(server);
+    }
+
+    fn ring_if_mail(&self, tables: &Tables) {
+        if tables.mail.contains_key(&self.member.load(Ordering::Relaxed)) {
+            self.doorbell.notify_one();
+        }
     }
 
     /// Runs a transaction, which gets the id of its server and the mishap.
@@ -355,6 +368,7 @@ async fn travel(time: Duration) {
 
 impl Database for Connection {
     fn exchange(&self, mut exchange: Exchange) -> Call<'_, Reply> {
+        self.member.store(exchange.member, Ordering::Relaxed);
         let wakes_others = exchange.append.as_ref().is_some_and(|append| append.wakes_others);
         let access = if exchange.append.is_some() { Access::Write } else { Access::Poll };
         let call = self.call(access, move |tables, server, mishap| {
@@ -365,11 +379,26 @@ impl Database for Connection {
         });
         Box::pin(async move {
             let reply = call.await??;
-            if let Some(head) = reply.head.as_ref().filter(|_| wakes_others && reply.has_appended) {
-                self.service.0.lock().hint(head.end.position);
+            let state = self.service.0.lock();
+            for listener in state.listeners().filter(|_| wakes_others && reply.has_appended) {
+                listener.hints.send_replace(reply.head.end.position);
             }
+            self.ring_if_mail(&state.tables);
             Ok(reply)
         })
+    }
+
+    fn swap_mail(&self, member: u64, outgoing: BTreeMap<u64, Vec<u8>>) -> Call<'_, Vec<Bytes>> {
+        Box::pin(async move {
+            let incoming = self.call(Access::Read, move |tables, _, _| tables.swap_mail(member, outgoing)).await?;
+            let state = self.service.0.lock();
+            state.listeners().for_each(|listener| listener.ring_if_mail(&state.tables));
+            Ok(incoming)
+        })
+    }
+
+    fn doorbell(&self) -> &Notify {
+        &self.doorbell
     }
 
     fn hints(&self) -> watch::Receiver<u64> {
@@ -377,7 +406,7 @@ impl Database for Connection {
     }
 
     fn forget(&self, member: u64) -> Call<'_, ()> {
-        self.write(move |tables| drop(tables.present.remove(&member)))
+        self.write(move |tables| tables.forget(member))
     }
 
     fn create(&self, label: Bytes) -> Call<'_, ()> {

@@ -20,6 +20,8 @@ pub struct Tables {
     pub rows: BTreeMap<u64, Row>,
     /// Turn and note by member.
     pub present: BTreeMap<u64, (u64, Bytes)>,
+    /// Mail by receiver.
+    pub mail: BTreeMap<u64, Vec<Bytes>>,
     /// Pieces by snapshot and number.
     pub pieces: BTreeMap<(u64, u32), Bytes>,
 }
@@ -27,6 +29,13 @@ pub struct Tables {
 impl Tables {
     pub(crate) fn exchange(&mut self, server: u64, exchange: Exchange) -> Result<Reply, DatabaseError> {
         let Exchange { member, turn, note, append, after, max_rows, max_bytes, lists_members } = exchange;
+        let Some(Head { is_lost, .. }) = self.head else {
+            let is_empty = self.rows.is_empty() && self.pieces.is_empty() && self.present.is_empty();
+            return Err(DatabaseError::new(
+                if is_empty { ErrorKind::Missing } else { ErrorKind::Incomplete },
+                "no head",
+            ));
+        };
         let stored = self.present.get(&member).map(|(turn, _)| *turn);
         if stored.is_some_and(|stored| stored >= turn) {
             return Err(DatabaseError::new(ErrorKind::Other, "a later exchange has overtaken this one"));
@@ -40,13 +49,12 @@ impl Tables {
         };
         let later = self.rows.range(after.saturating_add(1)..).map(|(_, row)| row);
         let rows = later.take(max_rows as usize).take_while(fits).cloned().collect();
-        let may_append =
-            stored.is_some_and(|stored| stored + 1 == turn) && self.head.as_ref().is_some_and(|h| !h.is_lost);
+        let may_append = stored.is_some_and(|stored| stored + 1 == turn) && !is_lost;
         let append = append.filter(|append| may_append && append.server == server);
         let has_appended = append.map(|append| self.append(append.batch)).is_some();
         let present = self.present.iter().filter(|_| lists_members);
         let present = present.map(|(member, (_, note))| Presence { member: *member, note: note.clone() }).collect();
-        Ok(Reply { server, head: self.head.clone(), has_appended, rows, present })
+        Ok(Reply { server, head: self.head.clone().unwrap_or_default(), has_appended, rows, present })
     }
 
     fn append(&mut self, batch: Batch) {
@@ -57,7 +65,22 @@ impl Tables {
     }
 
     pub(crate) fn create(&mut self, label: Bytes) {
-        self.head.get_or_insert(Head { label, ..Head::default() });
+        if self.rows.is_empty() {
+            self.head.get_or_insert(Head { label, ..Head::default() });
+        }
+    }
+
+    pub(crate) fn swap_mail(&mut self, member: u64, outgoing: BTreeMap<u64, Vec<u8>>) -> Vec<Bytes> {
+        let incoming = self.mail.remove(&member).unwrap_or_default();
+        for (receiver, mail) in outgoing.into_iter().filter(|(receiver, _)| self.present.contains_key(receiver)) {
+            self.mail.entry(receiver).or_default().push(mail.into());
+        }
+        incoming
+    }
+
+    pub(crate) fn forget(&mut self, member: u64) {
+        self.present.remove(&member);
+        self.mail.remove(&member);
     }
 
     pub(crate) fn mark_lost(&mut self, label: &Bytes) {

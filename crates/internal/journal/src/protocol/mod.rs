@@ -1,7 +1,7 @@
 //! The state machine of one member.
 //!
 //! - `others.rs`: who is alive, and who vouches for a new server.
-//! - `outbox.rs`: entries and letters that wait for a batch.
+//! - `outbox.rs`: entries that wait for a batch.
 
 mod others;
 mod outbox;
@@ -19,7 +19,7 @@ use self::others::Others;
 use self::outbox::Outbox;
 use crate::format::{Claim, Content, Note};
 use crate::prefix::follows;
-use crate::{Append, Exchange, Fault, Label, Letter, Place, Reply, Snapshot, verify};
+use crate::{Append, Exchange, Fault, Label, Place, Reply, Snapshot, verify};
 
 /// Maximum number of rows that one exchange reads.
 const MAX_ROWS: u32 = 1_024;
@@ -80,8 +80,6 @@ pub struct Committed {
 pub struct News {
     /// The next rows.
     pub rows: Vec<Committed>,
-    /// Letters to this member.
-    pub letters: Vec<Letter>,
     /// A position that includes every row which any member had applied when the exchange began. `None` while members
     /// vouch for a new server.
     pub horizon: Option<u64>,
@@ -104,8 +102,6 @@ struct Own {
     content: Content,
     digest: u64,
     bytes: usize,
-    /// Time at which its oldest letter was posted.
-    posted: Duration,
 }
 
 /// A batch whose exchange has failed. It is sent again only when it is certain that it will never be in the journal.
@@ -265,11 +261,6 @@ impl Protocol {
         self.outbox.retain(is_wanted);
     }
 
-    /// Sends a letter. It arrives at most once.
-    pub fn post(&mut self, now: Duration, letter: Letter) {
-        self.outbox.post(now, letter);
-    }
-
     /// Passes on the leadership, if this member has it.
     pub fn transfer_leadership(&mut self, to: u64) {
         if self.cursor.leader == Some(self.options.member) {
@@ -408,7 +399,7 @@ impl Protocol {
         self.turn += 1;
         let server = self.others.trusted_server();
         let appends = self.may_append() && self.append_retry.is_none_or(|retry| retry.at <= now);
-        let (append, batch) = server.filter(|_| appends).and_then(|server| self.batch(now, server)).unzip();
+        let (append, batch) = server.filter(|_| appends).and_then(|server| self.batch(server)).unzip();
         let is_beat = self.others.listed_at.is_none_or(|at| now >= at + election_timeout / BEATS_PER_TIMEOUT);
         let (reads_rows, lists_members) = (self.reads_rows(), is_beat || server.is_none());
         self.sent = Some(Sent { began: now, reads_rows, lists_members, batch });
@@ -429,15 +420,15 @@ impl Protocol {
         }
     }
 
-    fn batch(&mut self, now: Duration, server: u64) -> Option<(Append, Own)> {
-        let (claim, posted) = (self.claim(), self.outbox.oldest_letter(now));
-        let (entries, letters) = self.outbox.take();
-        if claim.is_none() && entries.is_empty() && letters.is_empty() {
+    fn batch(&mut self, server: u64) -> Option<(Append, Own)> {
+        let claim = self.claim();
+        let entries = self.outbox.take();
+        if claim.is_none() && entries.is_empty() {
             return None;
         }
-        let content = Content { author: self.options.member, turn: self.turn, claim, entries, letters };
+        let content = Content { author: self.options.member, turn: self.turn, claim, entries };
         let batch = content.to_batch();
-        let own = Own { content, digest: batch.digest, bytes: batch.data.len(), posted };
+        let own = Own { content, digest: batch.digest, bytes: batch.data.len() };
         Some((Append { server, batch, wakes_others: !self.others.is_empty() }, own))
     }
 
@@ -467,7 +458,6 @@ impl Protocol {
         let Some(sent) = self.sent.take() else { return Ok(News::default()) };
         let (start, was_verified) = (self.cursor.place, verify(self.label, self.cursor.place, &reply)?);
         let Reply { server, head, has_appended, rows, present } = reply;
-        let head = head.ok_or(Fault::Missing)?;
         (self.retry, self.end, self.snapshot) = (None, head.end.position, head.snapshot);
         // A restored backup has older snapshots, and the rows after them.
         self.needs_snapshot &= (start.position == 0 && self.snapshot.is_some()) || self.has_snapshot_ahead();
@@ -493,7 +483,7 @@ impl Protocol {
                     self.commit(head.end, own.content, own.bytes, &mut news);
                 }
             }
-            Some(own) => self.outbox.put_back(own.posted, own.content),
+            Some(own) => self.outbox.put_back(own.content.entries),
             None => {}
         }
         // The own row may have been lost before anyone has read it.
@@ -522,7 +512,7 @@ impl Protocol {
 
     /// Moves the cursor past the next row.
     fn commit(&mut self, place: Place, content: Content, bytes: usize, news: &mut News) {
-        let Content { author, turn, claim, entries, letters } = content;
+        let Content { author, turn, claim, entries } = content;
         let own = self.options.member;
         self.unknown.take_if(|unknown| author == own && turn == unknown.own.content.turn);
         news.has_listed |= self.others.mentioned(author);
@@ -532,8 +522,6 @@ impl Protocol {
         }
         (self.cursor.place, self.cursor.bytes) = (place, self.cursor.bytes + bytes as u64 + ROW_OVERHEAD);
         news.rows.push(Committed { cursor: self.cursor, entries });
-        let received = letters.into_iter().filter(|letter| letter.member == own);
-        news.letters.extend(received.map(|letter| Letter { member: author, ..letter }));
     }
 
     /// Takes back the batch of a failed exchange once it is known not to be in the journal. Called after each reply.
@@ -548,7 +536,7 @@ impl Protocol {
         let is_read =
             |unknown: &mut Unknown| matches!(unknown.doubt, Doubt::At(at) if at <= self.cursor.place.position);
         if let Some(Unknown { own, .. }) = self.unknown.take_if(is_read) {
-            self.outbox.put_back(own.posted, own.content);
+            self.outbox.put_back(own.content.entries);
         }
     }
 

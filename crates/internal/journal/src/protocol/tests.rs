@@ -9,7 +9,6 @@ struct Member {
     protocol: Protocol,
     /// Entries with their terms.
     applied: Vec<(u64, Bytes)>,
-    letters: Vec<Letter>,
     fault: Option<Fault>,
 }
 
@@ -35,7 +34,7 @@ impl World {
     fn add(&mut self) -> usize {
         let options = Options { member: self.members.len() as u64, election_timeout: TIMEOUT, heartbeat: 2 * STEP };
         let protocol = Protocol::new(options, LABEL, Cursor::default());
-        self.members.push(Member { protocol, applied: Vec::new(), letters: Vec::new(), fault: None });
+        self.members.push(Member { protocol, applied: Vec::new(), fault: None });
         self.members.len() - 1
     }
 
@@ -66,7 +65,6 @@ impl World {
         for row in &news.rows {
             member.applied.extend(row.entries.iter().map(|entry| (row.cursor.term, entry.clone())));
         }
-        member.letters.extend(news.letters.clone());
         news
     }
 
@@ -232,7 +230,6 @@ fn a_long_wait_for_vouchers_ends_the_term() {
 fn a_database_that_refuses_only_appends_is_not_hammered_and_ends_the_term() {
     let (mut world, mut appends) = (World::new(1), 0);
     world.protocol(0).propose("a".into());
-    world.members[0].protocol.post(world.now, Letter { member: 0, ..Letter::default() });
     for _ in 0..400 {
         world.now += STEP;
         while world.protocol(0).due_at(false) <= world.now {
@@ -250,7 +247,7 @@ fn a_database_that_refuses_only_appends_is_not_hammered_and_ends_the_term() {
     }
     assert_eq!(world.leadership(0), (2, None));
     world.run(&[0], TIMEOUT);
-    assert_eq!((&world.members[0].applied[..], world.members[0].letters.len()), (&[(3, "a".into())][..], 0));
+    assert_eq!(world.members[0].applied, [(3, "a".into())]);
     assert!(!world.protocol(0).is_failing());
 }
 
@@ -278,16 +275,6 @@ fn a_paused_member_reads_nothing_and_loses_its_office() {
     world.protocol(0).set_paused(false);
     world.run(&[0, 1], STEP);
     assert_eq!((world.applied(0).len(), world.leadership(0)), (1, (3, Some(1))));
-}
-
-#[test]
-fn letters_reach_only_their_receiver() {
-    let mut world = World::new(3);
-    let letter = Letter { member: 2, number: 7, is_reply: false, payload: "hello".into() };
-    world.members[1].protocol.post(world.now, letter.clone());
-    world.run(&[0, 1, 2], TIMEOUT);
-    assert!(world.members[0].letters.is_empty());
-    assert_eq!(world.members[2].letters, [Letter { member: 1, ..letter }]);
 }
 
 #[test]
@@ -355,14 +342,13 @@ fn another_label_stops_a_member() {
     let [earlier, later] = [4, 6].map(|generation| Label { generation, ..LABEL });
     let foreign = Label { cluster_id: 1, ..LABEL };
     for (label, fault) in [
-        (None, Fault::Missing),
-        (Some(Bytes::from_static(b"\xff")), Fault::DamagedHead),
-        (Some(earlier.to_bytes()), Fault::Lost { label: earlier, known: 1, end: 1 }),
-        (Some(later.to_bytes()), Fault::Replaced(later)),
-        (Some(foreign.to_bytes()), Fault::Replaced(foreign)),
+        (Bytes::from_static(b"\xff"), Fault::DamagedHead),
+        (earlier.to_bytes(), Fault::Lost { label: earlier, known: 1, end: 1 }),
+        (later.to_bytes(), Fault::Replaced(later)),
+        (foreign.to_bytes(), Fault::Replaced(foreign)),
     ] {
         let mut world = World::new(1);
-        world.tables.head = world.tables.head.take().zip(label).map(|(head, label)| crate::Head { label, ..head });
+        world.tables.head.as_mut().unwrap().label = label;
         world.exchange(0);
         assert_eq!(world.members[0].fault, Some(fault));
     }

@@ -63,6 +63,18 @@ impl LeaderWatch {
         }
     }
 
+    /// Returns once there has been no leader for `time`, or this member has [halted](LeaderWatch::halted). Cancel safe.
+    pub async fn lost_for(mut self, time: Duration) {
+        while self.raft_status.wait_for(|status| status.leader.is_none()).await.is_ok() {
+            let found = timeout(time, self.raft_status.wait_for(|status| status.leader.is_some())).await;
+            if !matches!(found, Ok(Ok(_))) {
+                return;
+            }
+        }
+        // The member has ended, which callers learn in other ways.
+        std::future::pending::<()>().await;
+    }
+
     /// Returns once this member no longer takes part in its cluster because its disk has failed, so that callers don't
     /// wait for updates that never come. Cancel safe.
     pub async fn halted(mut self) {
@@ -110,6 +122,11 @@ impl Leadership {
     /// Returns why this member can't use the database of its journal. Always `None` with Raft.
     pub fn database_error(&self) -> Option<DatabaseError> {
         self.backend.database_error()
+    }
+
+    /// Returns what slows the database of the journal down. Always `None` with Raft.
+    pub fn database_warning(&self) -> Option<String> {
+        self.backend.database_warning()
     }
 
     /// Returns the id of the leader that this member follows, which may be its own.

@@ -2,6 +2,7 @@
 
 use std::sync::{Arc, OnceLock};
 
+use futures::future::BoxFuture;
 use stentor_invariants::bug;
 use stentor_proto::etcdserverpb::ResponseHeader;
 use stentor_proto::storagepb::Identity;
@@ -75,6 +76,20 @@ impl Local {
     /// Returns whether this member is a learner.
     pub fn is_learner(&self) -> bool {
         self.view().members().get(self.identity.member_id).is_some_and(|member| member.is_learner)
+    }
+
+    /// Returns whether the log of this member is a journal in a database.
+    pub fn is_on_journal(&self) -> bool {
+        self.identity.journal_generation != 0
+    }
+
+    /// Returns `None` if there is a leader, and otherwise a future that ends when there is one or the member has ended.
+    pub fn next_leader(&self) -> Option<BoxFuture<'static, ()>> {
+        if self.raft_status.borrow().leader.is_some() {
+            return None;
+        }
+        let mut status = self.raft_status.clone();
+        Some(Box::pin(async move { drop(status.wait_for(|status| status.leader.is_some()).await) }))
     }
 
     /// Returns the ids of all other members.

@@ -21,7 +21,8 @@ use crate::proposals::ProposeError;
 
 /// The other members and the leadership. All futures are cancel safe.
 pub(crate) trait Backend: Send + Sync {
-    /// Calls another member once. The caller limits the time. `answers.rs` has the other side.
+    /// Calls another member, which may get the request twice. The caller limits the time. `answers.rs` has the other
+    /// side.
     fn call(&self, to: u64, request: Request) -> BoxFuture<'_, Result<Response, Status>>;
 
     /// Returns whether a member is known to work. This member counts as active.
@@ -52,6 +53,11 @@ pub(crate) trait Backend: Send + Sync {
 
     /// Returns why the last exchange with the database has failed, if there is a database and it has.
     fn database_error(&self) -> Option<DatabaseError> {
+        None
+    }
+
+    /// Returns what slows the database down, if there is a database and anything does.
+    fn database_warning(&self) -> Option<String> {
         None
     }
 

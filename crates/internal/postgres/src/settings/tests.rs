@@ -19,6 +19,10 @@ fn urls_and_pairs_mean_the_same() {
         ("postgres://u@%2Ftmp/d", "user=u host=/tmp dbname=d"),
         ("postgres:///d?host=/tmp&user=u@x&ssl=true", "user=u@x host=/tmp dbname=d sslmode=require"),
         ("postgres://u@h?password=a%20'b%5C&keepalives=1", r"user=u host=h password='a \'b\\'"),
+        (
+            "postgres://u@h?password=p&search_path=a&options=-e",
+            "user=u host=h password=p options='-e -c search_path=a'",
+        ),
         ("postgres://u@h?host=i&options=-c%20a%3Db", r"user=u host=i options=-c\ a=b"),
     ];
     for (url, pairs) in same {
@@ -42,6 +46,8 @@ fn mistakes_are_named() {
     let mistakes = [
         ("mysql://u@h/d?a=b", "expected postgres://"),
         ("postgres://u:p@h?sslmdoe=require", "`sslmdoe`"),
+        ("postgres://u@h?ssl_mode=require", "`ssl_mode`"),
+        ("postgres://u@h?require_auth=md5", "`require_auth`"),
         ("postgres://u@h?sslmode=on", "verify-full"),
         ("postgres://u@h?sslmode=require&sslrootcert=system", "verify-full"),
         ("postgres://u@h?target_session_attrs=standby", "read-write"),

@@ -1,13 +1,11 @@
 //! PostgreSQL behaves like the database in memory, on which the simulation runs.
 
-use std::net::TcpStream;
-use std::process::Command;
+use std::collections::BTreeMap;
 
+use futures::TryFutureExt as _;
 use futures::future::try_join_all;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
-use stentor_harness::process::{Running, free_port};
-use stentor_harness::programs::third_party_or_skip;
 use stentor_harness::settings::seed;
 use stentor_journal::{Place, Snapshot, memory};
 
@@ -80,6 +78,14 @@ impl Twins {
                 while self.real.trim(through).await? {}
                 while self.service.connect().trim(through).await? {}
             }
+            105..125 => {
+                let outgoing = BTreeMap::from([(ids[random.random_range(0..ids.len())], batch.data.to_vec())]);
+                let sorted = |mut mail: Vec<Bytes>| {
+                    mail.sort();
+                    mail
+                };
+                same!(self, database => database.swap_mail(id, outgoing.clone()).map_ok(sorted));
+            }
             _ => {
                 let stored = tables.present.get(&id).map_or(1, |(turn, _)| *turn);
                 let exchange = Exchange {
@@ -121,7 +127,7 @@ fn data(random: &mut StdRng) -> Bytes {
 }
 
 /// Makes random calls for two clusters in one database.
-async fn compare(url: &str) -> Result<()> {
+pub(super) async fn compare(url: &str) -> Result<()> {
     let mut random = StdRng::seed_from_u64(seed(1));
     let mut clusters = ["A".repeat(100), "ä'; --".to_owned()].map(|name| (Twins::new(url, &name), name));
     for step in 0.. {
@@ -141,21 +147,24 @@ async fn compare(url: &str) -> Result<()> {
         let tables = twins.service.backup();
         let sizes = tables.rows.values().map(|row| &row.data).chain(tables.pieces.values()).map(Bytes::len);
         let (rows, bytes) = (tables.rows.len() as u64, sizes.sum::<usize>() as u64);
-        expected.extend(tables.head.map(|head| ClusterInfo { name: name.clone(), is_lost: head.is_lost, rows, bytes }));
+        if tables.head.is_some() || !tables.pieces.is_empty() {
+            let is_lost = tables.head.is_none_or(|head| head.is_lost);
+            expected.push(ClusterInfo { name: name.clone(), is_lost, rows, bytes });
+        }
     }
     assert_eq!(clusters[0].0.real.clusters().await?, expected);
     Ok(())
 }
 
 /// Starts members together on a database without tables, and lets them append at the same time.
-async fn race(url: &str) -> Result<()> {
+pub(super) async fn race(url: &str) -> Result<()> {
     let append = async |id| {
         let mut member = Member::join(url, id).await?;
         for _ in 0..20 {
             let reply = member.append(&"x".repeat(id as usize)).await?;
             // Each reply has all rows before the member's own, even those for which it has waited.
             let end = reply.rows.iter().fold(Place::default(), |place, row| place.next(row.data.len() as u64));
-            assert_eq!(reply.head.map(|head| head.end), Some(end.next(id)));
+            assert_eq!(reply.head.end, end.next(id));
         }
         anyhow::Ok(member)
     };
@@ -173,38 +182,12 @@ async fn postgresql_behaves_like_the_database_in_memory() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_transaction_pooler_changes_nothing() -> Result<()> {
-    let Some(programs) = postgresql_or_skip() else { return Ok(()) };
-    let Some(pgbouncer) = third_party_or_skip("STENTOR_TEST_PGBOUNCER") else { return Ok(()) };
-    let servers = Servers::start(&programs, &[])?;
-    let (directory, port) = (tempfile::tempdir()?, free_port());
-    let server = servers.addresses()[0].replace(':', " port=");
-    let settings = format!(
-        "[databases]\nstentor = host={server} user=stentor\n[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\n\
-         unix_socket_dir =\nauth_type = any\npool_mode = transaction\ndefault_pool_size = 3\nserver_round_robin = 1\n"
-    );
-    let file = directory.path().join("pgbouncer.ini");
-    std::fs::write(&file, settings)?;
-    let mut command = Command::new(pgbouncer);
-    // PgBouncer refuses to run as root.
-    command.args((whoami::username()? == "root").then_some("--user=nobody"));
-    let pooler = Running::start(command.arg(file));
-    let deadline = Instant::now() + TIMEOUT;
-    while TcpStream::connect(("127.0.0.1", port)).is_err() {
-        ensure!(Instant::now() < deadline, "pgbouncer doesn't listen: {:?}", pooler.end());
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-    let url = Servers::url_of(&[format!("127.0.0.1:{port}")]);
-    race(&url).await?;
-    compare(&url).await
-}
-
-#[tokio::test]
 async fn members_get_hints_of_their_cluster_over_one_connection() -> Result<()> {
     let Some(programs) = postgresql_or_skip() else { return Ok(()) };
     let mut servers = Servers::start(&programs, &[])?;
     let (mut writer, reader) = (Member::join(&servers.url(), 1).await?, Member::join(&servers.url(), 2).await?);
     let mut stranger = Member { database: connect(&servers.url(), "other"), ..Member::new(&servers.url(), 3) };
+    stranger.database.create(Bytes::new()).await?;
     stranger.read().await?;
     writer.append("a").await?;
     writer.append("b").await?;
@@ -214,11 +197,9 @@ async fn members_get_hints_of_their_cluster_over_one_connection() -> Result<()> 
 
     drop(reader);
     writer.database.forget(2).await?;
-    tokio::time::pause();
-    tokio::time::advance(Duration::from_secs(60)).await;
-    tokio::time::resume();
+    skip(Duration::from_secs(60)).await;
     writer.read().await?;
-    servers.primary().wait_until("SELECT count(*) = 1 FROM pg_stat_activity WHERE application_name = 'stentor test'")
+    servers.primary().wait_until("SELECT count(*) = 1 FROM pg_stat_activity WHERE application_name ~ '^stentor test'")
 }
 
 #[tokio::test]
@@ -234,7 +215,7 @@ async fn the_tables_reuse_their_space() -> Result<()> {
             let batch = Batch { digest: 0, data: data.clone() };
             let append = Some(Append { server: member.server, batch, wakes_others: false });
             let exchange = Exchange { member: 1, turn: member.turn, append, ..Exchange::default() };
-            place = member.database.exchange(exchange).await?.head.unwrap().end;
+            place = member.database.exchange(exchange).await?.head.end;
         }
         member.database.start_snapshot(id).await?;
         member.database.write_piece(id, 0, data.clone()).await?;
@@ -252,5 +233,21 @@ async fn the_tables_reuse_their_space() -> Result<()> {
     let uncompressed =
         "SELECT pg_column_size(data) FROM stentor_rows UNION ALL SELECT pg_column_size(data) FROM stentor_pieces";
     assert_eq!(servers.sql(uncompressed)?, "20000\n20000");
+    Ok(())
+}
+
+#[tokio::test]
+async fn mail_rings_the_doorbell_and_bypasses_the_wal() -> Result<()> {
+    let Some(programs) = postgresql_or_skip() else { return Ok(()) };
+    let servers = Servers::start(&programs, &["autovacuum = off"])?;
+    let (sender, receiver) = (Member::join(&servers.url(), 1).await?, Member::join(&servers.url(), u64::MAX).await?);
+    let before = servers.sql("SELECT pg_current_wal_insert_lsn()")?;
+    for _ in 0..100 {
+        sender.database.swap_mail(sender.id, [(receiver.id, vec![7; 1_000])].into()).await?;
+        tokio::time::timeout(TIMEOUT, receiver.database.doorbell().notified()).await?;
+        assert_eq!(receiver.database.swap_mail(receiver.id, [].into()).await?, [vec![7; 1_000]]);
+    }
+    let written: u64 = servers.sql(&format!("SELECT pg_current_wal_insert_lsn() - '{before}'"))?.parse()?;
+    assert!(written < 100 * 200, "{written} bytes");
     Ok(())
 }

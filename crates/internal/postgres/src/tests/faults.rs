@@ -2,26 +2,10 @@
 
 use std::net::TcpListener;
 
-use stentor_harness::process::{PostgresServer, free_port};
+use stentor_harness::network::Mode;
+use stentor_harness::process::free_port;
 
 use super::*;
-
-/// Counts the server's processes that wait for something: `SyncRep` for the standby, `transactionid` for a row.
-fn waiting(server: &PostgresServer, event: &str) -> Result<usize> {
-    Ok(server.sql(&format!("SELECT count(*) FROM pg_stat_activity WHERE wait_event = '{event}'"))?.parse()?)
-}
-
-/// Runs a call until it waits for the standby, and cancels that wait.
-async fn cancel_wait<T>(mut call: Call<'_, T>, server: &PostgresServer) -> Result<()> {
-    run_until(&mut call, || Ok(waiting(server, "SyncRep")? == 1)).await?;
-    server.sql("SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep'")?;
-    assert_fails(call.await, ErrorKind::Unconfirmed, "cancelled");
-    Ok(())
-}
-
-fn contents(reply: &Reply) -> Vec<&[u8]> {
-    reply.rows.iter().map(|row| &*row.data).collect()
-}
 
 #[tokio::test]
 async fn a_visible_row_is_not_reported_before_it_is_replicated() -> Result<()> {
@@ -69,15 +53,21 @@ async fn a_member_leaves_a_deposed_primary_whose_rows_differ() -> Result<()> {
     servers.set_synchronous(false)?;
 
     // The first host still answers reads and accepts writes, but an exchange there never ends.
-    let mut newcomer = Member::new(&url, 2);
-    let mut call = newcomer.exchange(None);
-    run_until(&mut call, || Ok(waiting(servers.standby(), "SyncRep")? == 1)).await?;
-    drop(call);
-    newcomer.read().await?;
+    let link = Proxy::start(&servers.primary().address())?;
+    link.set(Mode::Down);
+    let mut newcomer = Member::new(&Servers::url_of(&[servers.standby().address(), link.endpoint()]), 2);
+    run_until(&mut newcomer.exchange(None), || Ok(waiting(servers.standby(), "SyncRep")? == 1)).await?;
+    // It is left although it answers much sooner than the new primary.
+    link.set(Mode::Slow(Duration::from_millis(40)));
+    let deadline = Instant::now() + TIMEOUT;
+    while !matches!(tokio::time::timeout(Duration::from_secs(2), newcomer.read()).await, Ok(Ok(_))) {
+        ensure!(Instant::now() < deadline, "the member stays with the deposed primary");
+    }
     newcomer.append("other").await?;
 
     let second = "SELECT encode(data, 'escape') FROM stentor_rows WHERE position = 2";
     assert_eq!([servers.standby().sql(second)?, servers.primary().sql(second)?], ["lost", "other"]);
+    servers.standby().stop();
     let reply = member.exchange(Some("late")).await?;
     assert!(reply.server == newcomer.server && !reply.has_appended);
     assert_eq!(contents(&reply), [&b"kept"[..], b"other"]);
@@ -88,6 +78,8 @@ async fn a_member_leaves_a_deposed_primary_whose_rows_differ() -> Result<()> {
 async fn retries_do_not_pile_up_behind_a_waiting_commit_or_overlook_it() -> Result<()> {
     let Some(programs) = postgresql_or_skip() else { return Ok(()) };
     let mut servers = Servers::start_with_standby(&programs, &[])?;
+    // A member that may not end its abandoned sessions.
+    servers.sql("REVOKE ALL ON FUNCTION pg_terminate_backend FROM public")?;
     let mut member = Member::join(&servers.url(), 1).await?;
     servers.cut_replication()?;
     run_until(&mut member.exchange(Some("a")), || Ok(waiting(servers.primary(), "SyncRep")? == 1)).await?;
@@ -104,16 +96,16 @@ async fn retries_do_not_pile_up_behind_a_waiting_commit_or_overlook_it() -> Resu
 }
 
 #[tokio::test]
-async fn dropped_calls_get_past_a_host_that_does_not_answer() -> Result<()> {
+async fn nobody_waits_for_a_host_that_does_not_answer() -> Result<()> {
     let Some(programs) = postgresql_or_skip() else { return Ok(()) };
     let servers = Servers::start(&programs, &[])?;
     let silent = TcpListener::bind("127.0.0.1:0")?;
-    let url = Servers::url_of(&[silent.local_addr()?.to_string(), servers.addresses().remove(0)]);
-    let mut member = Member::new(&format!("{url}?connect_timeout=1"), 1);
-    let deadline = Instant::now() + TIMEOUT;
-    while !matches!(tokio::time::timeout(Duration::from_millis(500), member.read()).await, Ok(Ok(_))) {
-        ensure!(Instant::now() < deadline, "no exchange has succeeded");
-    }
+    let link = Proxy::start(&servers.addresses()[0])?;
+    let url = Servers::url_of(&[silent.local_addr()?.to_string(), link.endpoint()]) + "?connect_timeout=3600";
+    let mut member = tokio::time::timeout(TIMEOUT, Member::join(&url, 1)).await??;
+    link.cut_after(1);
+    assert_fails(member.read().await, ErrorKind::Unreachable, "");
+    tokio::time::timeout(TIMEOUT, member.recover()).await??;
     Ok(())
 }
 
@@ -124,7 +116,7 @@ async fn an_unfit_database_gets_a_clear_message_and_is_used_once_it_is_fit() -> 
     let Some(programs) = postgresql_or_skip() else { return Ok(()) };
     let mut servers = Servers::start_with_standby(&programs, &[])?;
     let (url, addresses) = (servers.url(), servers.addresses());
-    let once = async |url: &str| connect(url, "test").forget(9).await;
+    let once = async |url: &str| connect(url, "test").create(Bytes::new()).await;
 
     let nowhere = format!("127.0.0.1:{}", free_port());
     assert_fails(once(&Servers::url_of(std::slice::from_ref(&nowhere))).await, Unreachable, &nowhere);
@@ -136,7 +128,7 @@ async fn an_unfit_database_gets_a_clear_message_and_is_used_once_it_is_fit() -> 
 
     let mut member = Member::join(&url, 1).await?;
     let changes = [
-        ("UPDATE stentor_version SET version = 2", "UPDATE stentor_version SET version = 1", Refused, "version 2"),
+        ("UPDATE stentor_version SET version = 3", "UPDATE stentor_version SET version = 2", Refused, "version 3"),
         ("ALTER TABLE stentor_rows SET UNLOGGED", "ALTER TABLE stentor_rows SET LOGGED", NotDurable, "SET LOGGED"),
         (
             "ALTER ROLE stentor SET default_transaction_read_only = on",
@@ -173,10 +165,26 @@ async fn an_unfit_database_gets_a_clear_message_and_is_used_once_it_is_fit() -> 
 async fn the_documented_privileges_suffice_for_existing_tables() -> Result<()> {
     let Some(programs) = postgresql_or_skip() else { return Ok(()) };
     let servers = Servers::start(&programs, &[])?;
-    connect(&servers.url(), "test").clusters().await?;
+    connect(&servers.url(), "test").create(Bytes::new()).await?;
     servers
         .sql("CREATE ROLE guest LOGIN; GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO guest")?;
     let mut member = Member::join(&format!("{}?user=guest", servers.url()), 1).await?;
     member.append("a").await?;
     Ok(member.database.delete().await?)
+}
+
+#[tokio::test]
+async fn a_url_of_kine_works_and_creates_its_database() -> Result<()> {
+    let Some(programs) = postgresql_or_skip() else { return Ok(()) };
+    let servers = Servers::start(&programs, &[])?;
+    servers.sql("ALTER ROLE stentor CREATEDB; CREATE SCHEMA own AUTHORIZATION stentor")?;
+    let url = servers.url() + "?search_path=own,%20public&statement_timeout=60000&default_query_exec_mode=exec";
+    Member::join(&url, 1).await?.append("a").await?;
+    assert_eq!(servers.sql("SELECT count(*) FROM own.stentor_rows")?, "1");
+    assert_fails(Member::new(&format!("{url}&serch_path=a"), 2).read().await, ErrorKind::Refused, "serch_path");
+
+    let url = url + "&dbname=New%22one";
+    assert_fails(Member::new(&url, 1).read().await, ErrorKind::Missing, "does not exist");
+    futures::future::try_join(Member::join(&url, 1), Member::join(&url, 2)).await?;
+    Ok(())
 }

@@ -37,7 +37,7 @@ fn start(programs: &std::path::Path) -> Result<Servers> {
 async fn log_in(servers: &Servers, parameters: &str) -> Result<(), DatabaseError> {
     let address = servers.addresses()[0].replace(':', " port=");
     let text = format!("host=db.example.com hostaddr={address} dbname=stentor user=stentor {parameters}");
-    connect(&text, "test").forget(1).await
+    connect(&text, "test").create(Bytes::new()).await
 }
 
 #[tokio::test]
@@ -113,11 +113,11 @@ async fn members_log_in_with_a_password_or_a_certificate() -> Result<()> {
     let file = directory.path().join("passwords");
     std::fs::write(&file, "*:*:*:scram:outdated")?;
     let database = connect(&format!("{}?user=scram&passfile={}", servers.url(), file.display()), "test");
-    let refused = database.forget(1).await;
+    let refused = database.create(Bytes::new()).await;
     assert!(!format!("{refused:?}").contains("outdated"));
     assert_fails(refused, ErrorKind::Refused, "password authentication failed");
     std::fs::write(&file, "*:*:*:scram:sécret")?;
-    database.forget(1).await?;
+    database.create(Bytes::new()).await?;
 
     let own = authority.sign("certified", &[]).write(directory.path(), "own");
     let other = authority.sign("other", &[]).write(directory.path(), "other");

@@ -3,12 +3,16 @@
 mod contract;
 mod faults;
 mod logins;
+mod poolers;
+mod restores;
+mod sessions;
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
 use bytes::Bytes;
-use stentor_harness::process::{Postgres as Servers, TIMEOUT};
+use stentor_harness::network::Proxy;
+use stentor_harness::process::{Postgres as Servers, PostgresServer, TIMEOUT};
 use stentor_harness::programs::postgresql_or_skip;
 use stentor_journal::{Append, Batch, Call, Database, DatabaseError, ErrorKind, Exchange, Reply};
 
@@ -59,6 +63,14 @@ impl Member {
         Ok(reply)
     }
 
+    /// Like [`Member::read`], after a failure. The session of the failed call may commit during the first attempt.
+    async fn recover(&mut self) -> Result<Reply, DatabaseError> {
+        match self.read().await {
+            Err(_) => self.read().await,
+            reply => reply,
+        }
+    }
+
     async fn append(&mut self, data: &str) -> Result<Reply> {
         let reply = self.exchange(Some(data)).await?;
         ensure!(reply.has_appended, "{reply:?}");
@@ -78,6 +90,30 @@ async fn run_until<T>(call: &mut Call<'_, T>, mut is_reached: impl FnMut() -> Re
         }
         ensure!(Instant::now() < deadline, "the call doesn't get there");
     }
+}
+
+/// Counts the server's processes that wait for something: `SyncRep` for the standby, `transactionid` for a row.
+fn waiting(server: &PostgresServer, event: &str) -> Result<usize> {
+    Ok(server.sql(&format!("SELECT count(*) FROM pg_stat_activity WHERE wait_event = '{event}'"))?.parse()?)
+}
+
+/// Runs a call until it waits for the standby, and cancels that wait.
+async fn cancel_wait<T>(mut call: Call<'_, T>, server: &PostgresServer) -> Result<()> {
+    run_until(&mut call, || Ok(waiting(server, "SyncRep")? == 1)).await?;
+    server.sql("SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep'")?;
+    assert_fails(call.await, ErrorKind::Unconfirmed, "cancelled");
+    Ok(())
+}
+
+fn contents(reply: &Reply) -> Vec<&[u8]> {
+    reply.rows.iter().map(|row| &*row.data).collect()
+}
+
+/// Lets time pass for this process alone.
+async fn skip(time: Duration) {
+    tokio::time::pause();
+    tokio::time::advance(time).await;
+    tokio::time::resume();
 }
 
 #[track_caller]

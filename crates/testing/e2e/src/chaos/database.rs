@@ -19,6 +19,12 @@ const SETTINGS: [&str; 1] = ["wal_retrieve_retry_interval = 100ms"];
 /// The sessions whose commits wait for the standby.
 const WAITING: &str = "FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
 
+/// Delay in each direction of each member's healthy links, in milliseconds.
+const DELAYS_MS: [u64; MEMBERS] = [2, 3, 5];
+
+/// The documented bound on the sessions of a member.
+const MAX_SESSIONS: usize = 4;
+
 /// A fault of the primary.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum DatabaseFault {
@@ -26,6 +32,8 @@ pub(super) enum DatabaseFault {
     Kill,
     /// SIGSTOP, and SIGCONT later.
     Pause,
+    /// The standby is cut off, and returns later.
+    LoseStandby,
     /// SIGKILL, and the standby takes over.
     Failover,
     /// The standby is cut off, and the waits for it are cancelled. These commits report success, and are lost in the
@@ -42,6 +50,7 @@ impl DatabaseFault {
         match self {
             DatabaseFault::Kill => "kills of the primary",
             DatabaseFault::Pause => "pauses of the primary",
+            DatabaseFault::LoseStandby => "outages of the standby",
             DatabaseFault::Failover => "failovers after a kill",
             DatabaseFault::CancelWaits => "failovers after cancelled waits for the standby",
             DatabaseFault::ExposeWaiting => "failovers after a restart without the standby",
@@ -65,7 +74,9 @@ impl Database {
         let addresses = postgres.addresses();
         let links_of_member = |_| addresses.iter().map(|address| Proxy::start(address)).collect();
         let links = (0..MEMBERS).map(links_of_member).collect::<Result<_>>()?;
-        Ok(Database { postgres: Arc::new(Mutex::new(postgres)), addresses, links })
+        let database = Database { postgres: Arc::new(Mutex::new(postgres)), addresses, links };
+        (0..MEMBERS).for_each(|member| database.heal(member));
+        Ok(database)
     }
 
     /// Returns the URL at which a member reaches the database.
@@ -78,9 +89,29 @@ impl Database {
         self.links[member].iter().for_each(|link| link.set(mode));
     }
 
-    /// Returns how often a link has dropped or delayed something.
-    pub(super) fn disruptions(&self) -> u64 {
-        self.links.iter().flatten().map(|link| link.disruptions()).sum()
+    /// Ends the faults of a member's links.
+    pub(super) fn heal(&self, member: usize) {
+        self.set_links(member, Mode::Slow(Duration::from_millis(DELAYS_MS[member])));
+    }
+
+    /// Returns the link of a member to the primary.
+    pub(super) async fn link(&self, member: usize) -> Result<&Proxy> {
+        let primary = self.with(|postgres| Ok(postgres.primary().address())).await?;
+        let primary = self.addresses.iter().position(|address| *address == primary).context("an unknown primary")?;
+        Ok(&self.links[member][primary])
+    }
+
+    /// Fails if a member has too many sessions on the primary.
+    pub(super) async fn check_sessions(&self) -> Result<()> {
+        self.with(|postgres| {
+            let excess = postgres.sql(&format!(
+                "SELECT string_agg(concat_ws(' ', application_name, wait_event), ', ') FROM pg_stat_activity
+                WHERE usename = 'stentor' GROUP BY split_part(application_name, '/', 1) HAVING count(*) > {MAX_SESSIONS}"
+            ))?;
+            ensure!(excess.is_empty(), "a member has more than {MAX_SESSIONS} sessions: {excess}");
+            Ok(())
+        })
+        .await
     }
 
     /// Copies the logs of both servers to a directory, if possible.
@@ -116,6 +147,16 @@ impl Database {
                 self.postgres.lock().unwrap_or_else(PoisonError::into_inner).primary().resume();
                 Ok(())
             }
+            DatabaseFault::LoseStandby => {
+                self.with(cut_standby_off).await?;
+                // In a long run, members give up several calls in this time.
+                let until = Instant::now() + 4 * lasts;
+                while Instant::now() < until {
+                    self.check_sessions().await?;
+                    sleep(POLL_INTERVAL).await;
+                }
+                self.with(Postgres::resume_replication).await
+            }
             DatabaseFault::Failover => {
                 self.with(kill).await?;
                 sleep(lasts).await;
@@ -143,11 +184,10 @@ impl Database {
     }
 
     async fn depose(&self, lasts: Duration, member: usize, load: &Shared) -> Result<()> {
-        let former = self.with(|postgres| Ok(postgres.primary().address())).await?;
-        let former = self.addresses.iter().position(|address| *address == former).context("an unknown primary")?;
+        let former = self.link(member).await?;
         // Without a standby, the new primary has to commit alone. It has one again before the next fault.
         self.with(|postgres| postgres.promote().and_then(|()| postgres.set_synchronous(false))).await?;
-        self.links[member][former].set(Mode::Down);
+        former.set(Mode::Down);
         let put = |value| ClientRequest::Put { key: "/deposed".to_owned(), value, lease: 0 };
         let deadline = Instant::now() + TIMEOUT;
         while let Err(error) = load.operate(&load.members[member], "after the failover", put).await {
@@ -156,7 +196,7 @@ impl Database {
         }
         sleep(lasts).await;
         self.with(Postgres::rebuild_standby).await?;
-        self.set_links(member, Mode::Open);
+        self.heal(member);
         Ok(())
     }
 }

@@ -44,8 +44,8 @@ fn count_effects(shared: &Shared, cluster: &Cluster) -> Result<Vec<(&'static str
             ("snapshots received", cluster.logged("switched to the received store")?),
             ("handed over", cluster.logged("transferred leadership to")?),
         ],
-        Some(database) => [
-            ("messages dropped or delayed by links", database.disruptions()),
+        Some(_) => [
+            ("sessions of lost members ended", cluster.logged("ended a session of PostgreSQL")?),
             ("snapshots written", cluster.logged("wrote a snapshot to the database")?),
             ("snapshots loaded", cluster.logged("loading a snapshot from the database")?),
         ],

@@ -7,9 +7,9 @@ use rand::Rng;
 use rand::rngs::StdRng;
 use stentor_checks::history::ClientRequest;
 use stentor_harness::cluster::Cluster as _;
-use stentor_harness::network::Mode;
+use stentor_harness::network::{Mode, Proxy};
 use stentor_harness::process::Signal;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::cluster::{Cluster, MEMBERS, TIMEOUT};
 use super::database::DatabaseFault;
@@ -21,6 +21,8 @@ const SLOW_LINK: Mode = Mode::Slow(Duration::from_millis(40));
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Number of writes attempted on a member with a full disk.
 const WRITES_TO_FULL_DISK: usize = 3;
+/// Time within which the others must write again after a member on PostgreSQL is lost.
+const RESUME_TIME: Duration = Duration::from_secs(10);
 
 /// Target of a fault.
 #[derive(Clone, Copy, Debug)]
@@ -58,6 +60,10 @@ pub(super) enum Fault {
     Wipe(FaultTarget),
     /// The links of the member to the database are affected.
     CutOff(FaultTarget, Mode),
+    /// Connections to the database are cut at random bytes of requests and responses.
+    CutAnywhere,
+    /// A member dies when up to so many bytes of an append are still missing, and its connection stays open.
+    Vanish(usize),
     /// The database fails.
     Database(DatabaseFault),
 }
@@ -87,7 +93,7 @@ pub(super) const FAULTS: [Fault; 20] = [
 ];
 
 /// Every kind of fault of a cluster on PostgreSQL.
-pub(super) const JOURNAL_FAULTS: [Fault; 18] = [
+pub(super) const JOURNAL_FAULTS: [Fault; 22] = [
     Fault::Kill(FaultTarget::Leader),
     Fault::Kill(FaultTarget::Other),
     Fault::Kill(FaultTarget::All),
@@ -100,6 +106,11 @@ pub(super) const JOURNAL_FAULTS: [Fault; 18] = [
     Fault::CutOff(FaultTarget::Leader, Mode::Held),
     Fault::CutOff(FaultTarget::Other, Mode::Held),
     Fault::CutOff(FaultTarget::All, Mode::Down),
+    Fault::CutAnywhere,
+    // The size of the message `Sync`, before which the append has run but isn't committed.
+    Fault::Vanish(5),
+    Fault::Vanish(300),
+    Fault::Database(DatabaseFault::LoseStandby),
     Fault::Database(DatabaseFault::Kill),
     Fault::Database(DatabaseFault::Pause),
     Fault::Database(DatabaseFault::Failover),
@@ -137,6 +148,8 @@ impl Fault {
             Fault::CutOff(FaultTarget::Leader, Mode::Down) => "leader cut off from the database",
             Fault::CutOff(FaultTarget::Leader, _) => "links of the leader stalled",
             Fault::CutOff(..) => "links of a follower stalled",
+            Fault::CutAnywhere => "series of cuts at random bytes",
+            Fault::Vanish(_) => "members lost within an append",
             Fault::Database(fault) => fault.name(),
         }
     }
@@ -196,8 +209,21 @@ pub(super) async fn inject(
             let (database, target) = (cluster.database()?, pick_all(target));
             target.iter().for_each(|n| database.set_links(*n, mode));
             sleep(lasts).await;
-            target.iter().for_each(|n| database.set_links(*n, Mode::Open));
+            target.iter().for_each(|n| database.heal(*n));
         }
+        Fault::CutAnywhere => {
+            let (database, until) = (cluster.database()?, Instant::now() + lasts);
+            while Instant::now() < until {
+                let link = database.link(rng.random_range(0..MEMBERS)).await?;
+                match rng.random_ratio(1, 4) {
+                    true => link.sever("", rng.random_range(1..200)),
+                    false => link.cut_after(rng.random_range(1..2_000)),
+                }
+                until_cut(link).await?;
+                database.check_sessions().await?;
+            }
+        }
+        Fault::Vanish(most) => vanish(cluster, load, rng.random_range(0..MEMBERS), rng.random_range(1..=most)).await?,
         Fault::Database(fault) => {
             cluster.database()?.inject(fault, lasts, rng.random_range(0..MEMBERS), &load.shared).await?;
         }
@@ -224,6 +250,39 @@ pub(super) async fn inject(
         }
     }
     Ok(())
+}
+
+async fn until_cut(link: &Proxy) -> Result<()> {
+    let deadline = Instant::now() + TIMEOUT;
+    while link.will_cut() {
+        ensure!(Instant::now() < deadline, "the member hasn't used the database for {TIMEOUT:?}");
+        sleep(RETRY_INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// Kills a member whose append lacks its last bytes. Each of the others must soon write again.
+async fn vanish(cluster: &mut Cluster, load: &Load, target: usize, lost_bytes: usize) -> Result<()> {
+    const KEY: &str = "/vanished";
+    let write = async |member: usize| {
+        let put = |value| ClientRequest::Put { key: KEY.to_owned(), value, lease: 0 };
+        while load.shared.operate(&load.shared.members[member], "around a loss", put).await.is_err() {
+            sleep(RETRY_INTERVAL).await;
+        }
+    };
+    let link = cluster.database()?.link(target).await?;
+    link.sever(KEY, lost_bytes);
+    tokio::select! {
+        cut = until_cut(link) => cut?,
+        () = async { loop { write(target).await } } => {}
+    }
+    cluster.processes[target].kill();
+    let writes = async { tokio::join!(write((target + 1) % MEMBERS), write((target + 2) % MEMBERS)) };
+    ensure!(
+        timeout(RESUME_TIME, writes).await.is_ok(),
+        "writes haven't resumed {RESUME_TIME:?} after the loss of m{target}"
+    );
+    cluster.processes.spawn(target)
 }
 
 /// Returns the affected directions of links: sender, receiver and mode.

@@ -141,6 +141,9 @@ async fn run_on(cluster: &mut Cluster, options: &Options) -> Result<Report> {
             let lasts = Duration::from_millis(rng.random_range(lasts.clone()));
             faults::inject(cluster, &load, fault, lasts, &mut rng).await.with_context(|| format!("{fault:?}"))?;
             cluster.wait_until_healthy().await.with_context(|| format!("after {fault:?}"))?;
+            if let Some(database) = &cluster.database {
+                database.check_sessions().await.with_context(|| format!("after {fault:?}"))?;
+            }
             report.add(fault.name(), 1);
             load.check().await?;
             sleep(Duration::from_millis(rng.random_range(rest.clone()))).await;

@@ -18,7 +18,7 @@ fn decode(bytes: &[u8]) -> Outcome {
     let Some(batch) = Batch::from_data(data.into()) else { return Outcome::Refused };
     let (place, time) = (Place::default().next(batch.digest), Duration::from_secs(1));
     let reply = Reply {
-        head: Some(Head { label: LABEL.to_bytes(), end: place, ..Head::default() }),
+        head: Head { label: LABEL.to_bytes(), end: place, ..Head::default() },
         rows: vec![Row { place, data: batch.data }],
         present: vec![Presence { member: 2, note: Bytes::copy_from_slice(bytes) }],
         ..Reply::default()

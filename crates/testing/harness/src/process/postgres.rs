@@ -237,6 +237,11 @@ impl PostgresServer {
         run(self.psql("stentor").arg("--command").arg(statement))
     }
 
+    /// Runs `pg_dump` or `pg_restore` as the superuser in the database `stentor`. Files go next to the data.
+    pub fn run(&self, program: &str, args: &[&str]) -> Result<String> {
+        run(self.command(program).arg(format!("--dbname=postgres://postgres@{}/stentor", self.address())).args(args))
+    }
+
     /// Repeats a query until it returns true.
     pub fn wait_until(&mut self, query: &str) -> Result<()> {
         self.wait(&format!("doesn't answer true to {query:?}"), |server| Ok(server.sql(query)? == "t"))

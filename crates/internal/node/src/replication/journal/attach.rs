@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use stentor_journal::{Batch, Database, DatabaseError, Exchange, Fault, Label, Place, Reply, Summary, verify};
+use stentor_journal::{
+    Batch, Database, DatabaseError, ErrorKind, Exchange, Fault, Label, Place, Reply, Summary, verify,
+};
 use stentor_mvcc::LogPosition;
 use stentor_proto::Revision;
 use stentor_proto::storagepb::{BeginLineage, Identity, log_entry::Op};
@@ -41,10 +43,11 @@ struct Known {
     place: Place,
 }
 
-/// Opens a cache, and compares it with the journal in `database`. Creates the journal if there is neither one nor a cache.
-/// Empties the cache if the journal was restored, or if a loss was accepted. Doesn't use [`Storage::log`].
+/// Opens a cache, and compares it with the journal in `database`. Creates the journal if nothing suggests that there
+/// was one. Empties the cache if the journal was restored, or if its loss was accepted.
+/// Doesn't use [`Storage::log`].
 ///
-/// Waits as long as the database fails in a way that may pass. Cancel safe.
+/// Waits as long as the database fails in a way that may pass, or lacks the journal. Cancel safe.
 ///
 /// # Errors
 /// Returns [`StartError::Damaged`] if the cache is damaged; it can then be deleted. Returns [`StartError::Journal`] if the
@@ -61,14 +64,14 @@ pub fn attach<'a>(
         let stored = store.identity()?;
         let known = known_by(&store, stored)?;
         let mut examiner = Examiner {
-            database: &*database,
+            visitor: Visitor::new(&*database, environment, call_time(settings.election_timeout)),
             environment,
             election_timeout: settings.election_timeout,
             is_forced: settings.force_new_cluster,
             reopening: (environment.random)().max(1),
         };
         let mut outage = Outage::default();
-        let (label, has_snapshot) = loop {
+        let (label, reply) = loop {
             match examiner.examine(known).await {
                 Ok(Some(found)) => break found,
                 Ok(None) => {}
@@ -80,7 +83,11 @@ pub fn attach<'a>(
             }
         };
         outage.end();
-        let is_outdated = known.is_some_and(|known| !is_same(known.label, label));
+        // A cache of an earlier generation is still good if the journal has all of its rows.
+        let is_outdated = known.is_some_and(|known| {
+            known.label.cluster_id != label.cluster_id
+                || (known.label.generation != label.generation && verify(label, known.place, &reply) != Ok(true))
+        });
         let identity = Identity {
             cluster_id: label.cluster_id,
             // Two processes must never share an id, even if one has a copy of the other's cache.
@@ -103,12 +110,8 @@ pub fn attach<'a>(
             store.set_identity(&identity)?;
         }
         let opened = Opened { store, identity, received, archive };
-        Ok(Attached { opened, origin: Origin { database, label, has_snapshot } })
+        Ok(Attached { opened, origin: Origin { database, label, has_snapshot: reply.head.snapshot.is_some() } })
     })
-}
-
-fn is_same(a: Label, b: Label) -> bool {
-    (a.cluster_id, a.generation) == (b.cluster_id, b.generation)
 }
 
 /// Returns what a cache has applied, or `None` if it is empty.
@@ -136,26 +139,37 @@ fn new_label(environment: &Environment, is_restored: bool) -> Label {
     }
 }
 
-/// Reads the head, the presences and the row after a position, in a way that a deposed primary can't answer.
-async fn look(
-    database: &dyn Database,
-    environment: &Environment,
+/// Reads a journal without being a member. All attempts share one presence, so that failed ones leave no more behind.
+struct Visitor<'a> {
+    database: &'a dyn Database,
+    /// Time limit of each call.
     limit: Duration,
-    after: u64,
-) -> Result<Reply, DatabaseError> {
-    let member = (environment.random)();
-    let exchange =
-        Exchange { member, turn: 1, after, max_rows: 1, max_bytes: 1, lists_members: true, ..Exchange::default() };
-    let mut reply = within(limit, database.exchange(exchange)).await?;
-    // If this fails, the leader removes the presence.
-    let _ = within(limit, database.forget(member)).await;
-    // Such looks have no note.
-    reply.present.retain(|presence| !presence.note.is_empty());
-    Ok(reply)
+    member: u64,
+    turn: u64,
+}
+
+impl<'a> Visitor<'a> {
+    fn new(database: &'a dyn Database, environment: &Environment, limit: Duration) -> Visitor<'a> {
+        Visitor { database, limit, member: (environment.random)(), turn: 0 }
+    }
+
+    /// Reads the head, the presences and the row after a position, in a way that a deposed primary can't answer.
+    async fn look(&mut self, after: u64) -> Result<Reply, DatabaseError> {
+        self.turn += 1;
+        let Visitor { database, limit, member, turn } = *self;
+        let exchange =
+            Exchange { member, turn, after, max_rows: 1, max_bytes: 1, lists_members: true, ..Exchange::default() };
+        let mut reply = within(limit, database.exchange(exchange)).await?;
+        // If this fails, the leader removes the presence.
+        let _ = within(limit, database.forget(member)).await;
+        // Visitors have no note.
+        reply.present.retain(|presence| !presence.note.is_empty());
+        Ok(reply)
+    }
 }
 
 struct Examiner<'a> {
-    database: &'a dyn Database,
+    visitor: Visitor<'a>,
     environment: &'a Environment,
     election_timeout: Duration,
     /// True until `--force-new-cluster` has had its effect.
@@ -165,22 +179,23 @@ struct Examiner<'a> {
 }
 
 impl Examiner<'_> {
-    /// Returns the label of the journal and whether it has a snapshot, or `None` if the journal must be examined again.
-    async fn examine(&mut self, known: Option<Known>) -> Result<Option<(Label, bool)>, JournalError> {
-        let (database, limit) = (self.database, call_time(self.election_timeout));
-        let reply = look(database, self.environment, limit, known.map_or(0, |known| known.place.position)).await?;
-        let Some(head) = &reply.head else {
-            if known.is_some() {
-                return Err(JournalError::Missing);
+    /// Returns the label of the journal and the reply that has it, or `None` if the journal must be examined again.
+    async fn examine(&mut self, known: Option<Known>) -> Result<Option<(Label, Reply)>, JournalError> {
+        let Visitor { database, limit, .. } = self.visitor;
+        let reply = match self.visitor.look(known.map_or(0, |known| known.place.position)).await {
+            // An operator who accepts a loss expects the rest of the data to be there.
+            Err(error) if error.kind == ErrorKind::Missing && known.is_none() && !self.is_forced => {
+                within(limit, database.create(new_label(self.environment, false).to_bytes())).await?;
+                info!("the database had no cluster of this name: created an empty one");
+                return Ok(None);
             }
-            within(limit, database.create(new_label(self.environment, false).to_bytes())).await?;
-            info!("the database had no cluster of this name: created an empty one");
-            self.is_forced = false;
-            return Ok(None);
+            reply => reply?,
         };
+        let head = &reply.head;
         let label = Label::from_bytes(&head.label)?;
         if label.is_restored && head.snapshot.is_none() {
-            return Err(JournalError::Unfinished);
+            let cause = "`stentor journal restore` hasn't finished; repeat it if it was interrupted";
+            return Err(DatabaseError::new(ErrorKind::Incomplete, cause).into());
         }
         if self.is_forced && label.reopening == self.reopening {
             warn!("began a new lineage with what the database has: remove --force-new-cluster before the next start");
@@ -200,20 +215,17 @@ impl Examiner<'_> {
             _ => head.is_lost.then_some(Fault::MarkedLost),
         };
         if !self.is_forced {
-            return loss.map_or(Ok(Some((label, head.snapshot.is_some()))), |fault| Err(fault.into()));
+            return loss.map_or(Ok(Some((label, reply))), |fault| Err(fault.into()));
         }
-        let generation = if loss.is_some() {
-            // The time keeps generations apart even if a backup from before this one is restored.
-            let newest = label.generation.max(known.map_or(0, |known| known.label.generation));
-            newest.saturating_add(1).max((self.environment.wall_unix_ms)())
-        } else if self.others_run(&reply).await? {
+        if loss.is_none() && self.others_run(&reply).await? {
             warn!("ignoring --force-new-cluster, since other members run and none has found a loss: remove the flag");
             self.is_forced = false;
             return Ok(None);
-        } else {
-            // If a backup was restored and all caches were deleted, only the operator knows of the loss.
-            label.generation
-        };
+        }
+        // Even if this member knows of no loss, the cache of a later one may. The time keeps generations apart if a
+        // backup from before this one is restored.
+        let newest = label.generation.max(known.map_or(0, |known| known.label.generation));
+        let generation = newest.saturating_add(1).max((self.environment.wall_unix_ms)());
         let new = Label { generation, reopening: self.reopening, ..label }.to_bytes();
         // The next look shows whether this has worked, also if it fails.
         within(limit, database.reopen(head.label.clone(), new, self.new_lineage())).await?;
@@ -221,12 +233,12 @@ impl Examiner<'_> {
     }
 
     /// Returns whether any presence changes.
-    async fn others_run(&self, before: &Reply) -> Result<bool, DatabaseError> {
+    async fn others_run(&mut self, before: &Reply) -> Result<bool, DatabaseError> {
         if before.present.is_empty() {
             return Ok(false);
         }
         sleep(2 * self.election_timeout).await;
-        let after = look(self.database, self.environment, call_time(self.election_timeout), 0).await?;
+        let after = self.visitor.look(0).await?;
         Ok(after.present.iter().any(|presence| !before.present.contains(presence)))
     }
 
@@ -241,7 +253,7 @@ impl Examiner<'_> {
 /// of a stopped member with Raft. The cluster gets a new id and lineage, and its revisions are bumped unless the store was
 /// restored without that.
 ///
-/// Cancel safe: members refuse an unfinished cluster, and another call completes it.
+/// Cancel safe: members wait for an unfinished cluster, and another call completes it.
 ///
 /// # Errors
 /// Returns [`JournalError::Exists`] if the database has this cluster already, or an error of the database or the store.
@@ -252,7 +264,7 @@ pub fn restore<'a>(
 ) -> BoxFuture<'a, Result<(), JournalError>> {
     Box::pin(async move {
         within(snapshots::CALL_TIME, database.create(new_label(environment, true).to_bytes())).await?;
-        let head = look(database, environment, snapshots::CALL_TIME, 0).await?.head.ok_or(JournalError::Missing)?;
+        let head = Visitor::new(database, environment, snapshots::CALL_TIME).look(0).await?.head;
         if !Label::from_bytes(&head.label)?.is_restored || head.snapshot.is_some() {
             return Err(JournalError::Exists);
         }

@@ -1,6 +1,6 @@
 //! The task that owns the [`Protocol`], and makes its exchanges with the database.
 //!
-//! One exchange is under way at a time. All proposals, letters and reads that arrive meanwhile share the next one, so
+//! One exchange is under way at a time. All proposals and reads that arrive meanwhile share the next one, so
 //! batches grow with the load, and a single write waits for no timer.
 
 use std::collections::BTreeMap;
@@ -13,7 +13,7 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use prost::Message as _;
-use stentor_journal::{Cursor, DatabaseError, Fault, Label, Letter, News, Options, Place, Protocol, Reply};
+use stentor_journal::{Cursor, DatabaseError, Fault, Label, News, Options, Place, Protocol, Reply};
 use stentor_mvcc::LogPosition;
 use stentor_proto::log_entry::{self, ProposalId};
 use stentor_proto::peerpb::Vitals;
@@ -44,7 +44,7 @@ const MAX_UNAPPLIED_BYTES: usize = 32 << 20;
 const MAX_UNAPPLIED: u64 = 65_536;
 
 /// Maximum number of commands that wait for the driver. Beyond it, the senders wait.
-const MAX_COMMANDS: usize = 4_096;
+const MAX_COMMANDS: usize = 16;
 
 /// Election timeouts for which a stopping member tries to append what it has accepted.
 const LEAVING_TIMEOUT: u32 = 2;
@@ -75,6 +75,7 @@ pub(crate) fn join(parts: &Parts<'_>, origin: Origin) -> Replication {
         protocol.await_snapshot();
     }
     let (command_queue, commands) = mpsc::channel(MAX_COMMANDS);
+    let (outbox, unsent) = mpsc::channel(letters::MAX_REQUESTS);
     let journal = Arc::new(Journal {
         member_id,
         database: origin.database,
@@ -85,6 +86,9 @@ pub(crate) fn join(parts: &Parts<'_>, origin: Origin) -> Replication {
         outlook: watch::Sender::default(),
         standing: watch::Sender::default(),
         calls: letters::Calls::default(),
+        outbox,
+        unsent: unsent.into(),
+        election_timeout: settings.election_timeout,
     });
     journal.update_standing(&parts.store);
     let link = Link {
@@ -114,7 +118,6 @@ pub(crate) fn join(parts: &Parts<'_>, origin: Origin) -> Replication {
         has_horizon: false,
         checksums,
         awaited_checksums: BTreeMap::new(),
-        election_timeout: settings.election_timeout,
         received: parts.received.clone(),
         health: handle.health.clone(),
         integrity: parts.integrity.clone(),
@@ -145,7 +148,6 @@ pub(crate) struct Driver {
     checksums: Arc<Checksums>,
     /// Checksums of members that are ahead, by id.
     awaited_checksums: BTreeMap<u64, Option<Mark>>,
-    election_timeout: Duration,
     received: Arc<dyn Received>,
     health: Arc<WriteHealth>,
     integrity: Arc<Integrity>,
@@ -169,10 +171,9 @@ enum Input {
 impl Driver {
     /// See [`replication::Driver::tasks`].
     pub(crate) fn tasks(self, node: &Arc<Node>, stop: &CancellationToken) -> (BoxFuture<'static, ()>, Vec<Task>) {
-        let (request_queue, requests) = mpsc::channel(letters::MAX_REQUESTS);
         let others: [Task; 4] = [
             ("attendance", attendance::run(node.clone(), self.journal.clone()).boxed()),
-            ("letters", letters::answer(node.clone(), self.journal.clone(), requests).boxed()),
+            ("letters", letters::run(node.clone(), self.journal.clone()).boxed()),
             ("snapshot-writer", snapshots::run_writer(node.clone(), self.journal.clone()).boxed()),
             (
                 "snapshot-loader",
@@ -180,12 +181,12 @@ impl Driver {
             ),
         ];
         let until_stop = |(name, task): Task| (name, stop.clone().run_until_cancelled_owned(task).map(drop).boxed());
-        (self.run(request_queue, stop.clone()).boxed(), others.map(until_stop).into())
+        (self.run(stop.clone()).boxed(), others.map(until_stop).into())
     }
 
-    /// Runs until the member has left, or until it can't continue. Passes the requests of other members to `requests`.
-    async fn run(mut self, requests: mpsc::Sender<Letter>, stop: CancellationToken) {
-        let ended = self.drive(&requests, &stop).await;
+    /// Runs until the member has left, or until it can't continue.
+    async fn run(mut self, stop: CancellationToken) {
+        let ended = self.drive(&stop).await;
         self.journal.outlook.send_modify(|outlook| outlook.others.clear());
         let mut may_leave = true;
         if let Err(halt) = ended {
@@ -194,9 +195,9 @@ impl Driver {
                 self.journal.standing.send_modify(|standing| standing.is_refused = true);
                 self.metrics.journal.lost.set(matches!(error, JournalError::Lost(_)).into());
             }
-            if let Halt::Journal(JournalError::Lost(fault)) = &halt {
+            if let Halt::Journal(JournalError::Lost(Fault::Lost { label, .. })) = &halt {
                 // Without the mark, the presence at least makes the others wait for a while.
-                may_leave = self.mark_lost(*fault, &stop).await;
+                may_leave = self.mark_lost(*label, &stop).await;
             }
             self.integrity.report_halt(&halt);
             self.health.fail(Part::Log, &halt);
@@ -204,38 +205,26 @@ impl Driver {
         }
         if may_leave && !self.outage.lasts() {
             // If this fails, the leader removes the presence.
-            let _ = within(self.election_timeout, self.journal.database.forget(self.journal.member_id)).await;
+            let _ = within(self.journal.election_timeout, self.journal.database.forget(self.journal.member_id)).await;
         }
     }
 
     /// Tells all members that the journal has lost rows. Returns whether that has worked.
-    async fn mark_lost(&mut self, fault: Fault, stop: &CancellationToken) -> bool {
-        let label = match fault {
-            Fault::Lost { label, .. } => label.to_bytes(),
-            Fault::Missing => Label { is_restored: false, reopening: 0, ..self.protocol.label() }.to_bytes(),
-            _ => return true,
-        };
-        let (database, limit) = (&*self.journal.database, call_time(self.election_timeout));
+    async fn mark_lost(&mut self, label: Label, stop: &CancellationToken) -> bool {
+        let (database, limit) = (&*self.journal.database, call_time(self.journal.election_timeout));
         for _ in 0..MARKING_ATTEMPTS {
-            let marking = async {
-                if fault == Fault::Missing {
-                    // The mark needs a head. Without one, a member that restarts without a cache would serve an empty store.
-                    within(limit, database.create(label.clone())).await?;
-                }
-                within(limit, database.mark_lost(label.clone())).await
-            };
-            match marking.await {
+            match within(limit, database.mark_lost(label.to_bytes())).await {
                 Ok(()) => return true,
                 Err(error) => warn!(%error, "can't tell the other members that the database has lost writes"),
             }
-            if stop.run_until_cancelled(sleep(self.election_timeout / 4)).await.is_none() {
+            if stop.run_until_cancelled(sleep(self.journal.election_timeout / 4)).await.is_none() {
                 break;
             }
         }
         false
     }
 
-    async fn drive(&mut self, requests: &mpsc::Sender<Letter>, stop: &CancellationToken) -> Result<(), Halt> {
+    async fn drive(&mut self, stop: &CancellationToken) -> Result<(), Halt> {
         let mut damaged = pin!(self.integrity.damaged());
         let mut hints = self.journal.database.hints();
         let mut exchanging: Option<Exchanging> = None;
@@ -286,12 +275,12 @@ impl Driver {
                     // Accepted proposals are still appended, but no new ones are accepted.
                     self.feed.proposals.close();
                     self.protocol.decline_leadership();
-                    leave_by = Some(self.journal.started.elapsed() + LEAVING_TIMEOUT * self.election_timeout);
+                    leave_by = Some(self.journal.started.elapsed() + LEAVING_TIMEOUT * self.journal.election_timeout);
                 }
                 Input::Replied(reply) => {
                     exchanging = None;
                     match reply {
-                        Ok(reply) => self.finish(reply, requests).map_err(JournalError::from)?,
+                        Ok(reply) => self.finish(reply).map_err(JournalError::from)?,
                         Err(error) => self.fail(error),
                     }
                 }
@@ -317,7 +306,6 @@ impl Driver {
 
     fn obey(&mut self, command: Command) {
         match command {
-            Command::Post(letter) => self.protocol.post(self.journal.started.elapsed(), letter),
             Command::TransferLeadership(to) => self.protocol.transfer_leadership(to),
             Command::DeclineLeadership => self.protocol.decline_leadership(),
             Command::Install(loaded) => self.loaded = Some(loaded),
@@ -326,10 +314,6 @@ impl Driver {
 
     /// Takes everything that can share the next exchange.
     fn gather(&mut self) {
-        for _ in 0..MAX_COMMANDS {
-            let Ok(command) = self.commands.try_recv() else { break };
-            self.obey(command);
-        }
         while let Ok(read) = self.feed.reads.queue.try_recv() {
             self.feed.reads.rounds.add(read);
         }
@@ -357,7 +341,7 @@ impl Driver {
         self.appending = exchange.append.as_ref().map(|append| (Instant::now(), append.batch.data.len()));
         self.metrics.journal.exchanges.inc();
         // After a failure, the call may have to connect, and a slow database must get its chance.
-        let limit = call_time(self.election_timeout) * if self.outage.lasts() { 2 } else { 1 };
+        let limit = call_time(self.journal.election_timeout) * if self.outage.lasts() { 2 } else { 1 };
         let database = self.journal.database.clone();
         Box::pin(async move { within(limit, database.exchange(exchange)).await })
     }
@@ -372,15 +356,14 @@ impl Driver {
         self.publish_outlook();
     }
 
-    fn finish(&mut self, reply: Reply, requests: &mpsc::Sender<Letter>) -> Result<(), Fault> {
+    fn finish(&mut self, reply: Reply) -> Result<(), Fault> {
         let metrics = &self.metrics.journal;
         if let Some((began, bytes)) = self.appending.filter(|_| reply.has_appended) {
             metrics.appended_rows.inc();
             metrics.appended_bytes.inc_by(bytes as u64);
             metrics.append_duration.observe(began.elapsed());
         }
-        let News { rows, letters, horizon, has_listed } =
-            self.protocol.finish(self.journal.started.elapsed(), reply)?;
+        let News { rows, horizon, has_listed } = self.protocol.finish(self.journal.started.elapsed(), reply)?;
         let has_recovered = !self.protocol.is_failing() && self.outage.end();
         metrics.failing.set(self.outage.lasts().into());
         if std::mem::replace(&mut self.has_horizon, horizon.is_some()) && horizon.is_none() {
@@ -398,14 +381,6 @@ impl Driver {
             self.commit(row);
         }
         self.publish_progress();
-        for letter in letters {
-            if letter.is_reply {
-                self.journal.calls.replied(letter);
-            } else {
-                // If the queue is full, the sender's call times out.
-                let _ = requests.try_send(letter);
-            }
-        }
         Ok(())
     }
 

@@ -22,13 +22,6 @@ pub enum JournalError {
          them, create a new cluster from the most recent cache with `stentor journal restore`"
     )]
     Lost(#[source] Fault),
-    /// A member starts with a cache that has data, but the database has no journal.
-    #[error(
-        "this member has a cache with data, but the database has no journal of its cluster: check --journal and \
-         --journal-cluster. If the journal was lost, create it from the most recent cache with `stentor journal restore`. \
-         To begin an empty cluster, delete the cache"
-    )]
-    Missing,
     /// The cache belongs to another cluster, which the journal isn't known to replace.
     #[error(
         "the cache belongs to cluster {cache:x}, but the database has cluster {journal:x}: check --journal and \
@@ -47,9 +40,6 @@ pub enum JournalError {
     /// The store is that of a member with Raft, or a restored one.
     #[error("the data directory has a store that is no cache of a journal: use another directory")]
     NotACache,
-    /// A restore has begun, but its snapshot isn't published.
-    #[error("the cluster is being restored: wait for `stentor journal restore`, or repeat it if it was interrupted")]
-    Unfinished,
     /// A restore has found a cluster under its name.
     #[error("the database already has a cluster of this name: choose another one, or delete that cluster first")]
     Exists,
@@ -71,7 +61,7 @@ impl From<Fault> for JournalError {
     fn from(fault: Fault) -> JournalError {
         match fault {
             Fault::Replaced(_) => JournalError::Replaced,
-            Fault::Missing | Fault::Lost { .. } | Fault::MarkedLost => JournalError::Lost(fault),
+            Fault::Lost { .. } | Fault::MarkedLost => JournalError::Lost(fault),
             Fault::DamagedHead | Fault::DamagedRow { .. } | Fault::TooNew { .. } => JournalError::Unreadable(fault),
         }
     }
@@ -88,7 +78,8 @@ pub(super) async fn within<T>(limit: Duration, call: Call<'_, T>) -> Result<T, D
         DatabaseError::new(
             ErrorKind::Unreachable,
             format!(
-                "no answer within {limit:?}: it may be down or overloaded, or its commits may wait for a synchronous standby"
+                "no answer within {limit:?}: it may be down or overloaded, or the call may wait for a synchronous \
+                 standby, or for a member that was cut off"
             ),
         )
     };
@@ -119,7 +110,15 @@ impl Outage {
         if !failures.kinds.contains(&error.kind) {
             failures.kinds.push(error.kind);
             failures.logged = now;
-            warn!(%error, "can't use the database: retrying until it works");
+            if matches!(error.kind, ErrorKind::Missing | ErrorKind::Incomplete) {
+                warn!(
+                    %error,
+                    "waiting for the journal to be restored, instead of creating an empty one. If no restore is coming, \
+                     see `The journal is missing` in docs/guides/postgresql.md"
+                );
+            } else {
+                warn!(%error, "can't use the database: retrying until it works");
+            }
         }
     }
 

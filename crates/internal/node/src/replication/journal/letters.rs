@@ -1,6 +1,8 @@
-//! Calls between members, which travel as letters in the rows of the journal.
+//! Calls between members, which travel as letters through the database.
+//!
+//! Mail isn't durable, so a caller repeats its request until it has a reply. Every request may thus be answered twice.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -15,16 +17,21 @@ use stentor_proto::peerpb::peer_call::Request;
 use stentor_proto::peerpb::peer_reply::Response;
 use stentor_proto::peerpb::{PeerCall, PeerReply};
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
+use tracing::warn;
 
-use super::{Command, Journal};
+use super::Journal;
+use super::error::{call_time, within};
 use crate::answers;
 use crate::node::Node;
 
 /// Maximum number of requests that are answered at once. As many may wait, and further ones are dropped.
 pub(super) const MAX_REQUESTS: usize = 16_384;
+
+/// Size in bytes at which the mail for a member takes no more letters.
+const MAX_MAIL_BYTES: usize = 1 << 20;
 
 /// Time after which no caller waits for an answer any more, except for a hash of the whole store.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
@@ -37,7 +44,7 @@ pub(super) struct Calls {
 }
 
 impl Calls {
-    pub(super) fn replied(&self, letter: Letter) {
+    fn replied(&self, letter: Letter) {
         if let Some(caller) = self.waiting.lock().remove(&letter.number) {
             // The caller may be gone.
             let _ = caller.send(letter.payload);
@@ -58,12 +65,19 @@ impl Drop for Waiting<'_> {
 pub(super) async fn call(journal: &Journal, to: u64, request: Request) -> Result<Response, Status> {
     let (calls, mut outlook) = (&journal.calls, journal.outlook.subscribe());
     let replied = async {
-        let (number, (caller, reply)) = (calls.next.fetch_add(1, Ordering::Relaxed), oneshot::channel());
+        let (number, (caller, mut reply)) = (calls.next.fetch_add(1, Ordering::Relaxed), oneshot::channel());
         calls.waiting.lock().insert(number, caller);
         let _waiting = Waiting(calls, number);
         let payload = PeerCall { request: Some(request) }.encode_to_vec().into();
-        journal.send(Command::Post(Letter { member: to, number, is_reply: false, payload })).await?;
-        reply.await.map_err(|_| EtcdError::Stopped)
+        let letter = Letter { sender: journal.member_id, number, is_reply: false, payload };
+        let mut patience = journal.election_timeout / 2;
+        loop {
+            journal.outbox.send((to, letter.clone())).await.map_err(|_| EtcdError::Stopped)?;
+            match timeout(patience, &mut reply).await {
+                Ok(reply) => return reply.map_err(|_| EtcdError::Stopped),
+                Err(_) => patience += patience / 2,
+            }
+        }
     };
     let silent = async { drop(outlook.wait_for(|outlook| !outlook.is_active(to)).await) };
     let reply = tokio::select! {
@@ -77,15 +91,71 @@ pub(super) async fn call(journal: &Journal, to: u64, request: Request) -> Result
     response.ok_or_else(|| Status::new(if code == 0 { Code::Unknown } else { Code::from(code) }, message))
 }
 
+/// Sends this member's letters, and handles those that arrive. Never returns.
+pub(super) async fn run(node: Arc<Node>, journal: Arc<Journal>) {
+    let (request_queue, requests) = mpsc::channel(MAX_REQUESTS);
+    let heartbeat = node.local.settings.heartbeat_interval;
+    futures::future::join(carry(&journal, request_queue, heartbeat), answer(&node, &journal, requests)).await;
+}
+
+async fn carry(journal: &Journal, requests: mpsc::Sender<Letter>, heartbeat: Duration) {
+    let mut outbox = journal.unsent.lock().await;
+    let mut is_failing = false;
+    loop {
+        let awaits_replies = !journal.calls.waiting.lock().is_empty();
+        let mut next = tokio::select! {
+            biased;
+            () = journal.database.doorbell().notified() => None,
+            next = outbox.recv() => next,
+            // Behind a pooler, the doorbell rings late.
+            () = sleep(heartbeat), if awaits_replies => None,
+        };
+        let mut outgoing = BTreeMap::<u64, Vec<u8>>::new();
+        while outgoing.values().all(|mail| mail.len() < MAX_MAIL_BYTES)
+            && let Some((receiver, letter)) = next.take().or_else(|| outbox.try_recv().ok())
+        {
+            outgoing.entry(receiver).or_default().extend(letter.encode_length_delimited_to_vec());
+        }
+        let swap = journal.database.swap_mail(journal.member_id, outgoing);
+        match within(call_time(journal.election_timeout), swap).await {
+            Ok(incoming) => {
+                is_failing = false;
+                incoming.into_iter().for_each(|mail| deliver(mail, &journal.calls, &requests));
+            }
+            Err(error) => {
+                if !std::mem::replace(&mut is_failing, true) {
+                    warn!(%error, "can't exchange letters with the other members: retrying");
+                }
+                sleep(heartbeat).await;
+            }
+        }
+    }
+}
+
+fn deliver(mut mail: Bytes, calls: &Calls, requests: &mpsc::Sender<Letter>) {
+    while let Ok(letter) = Letter::decode_length_delimited(&mut mail) {
+        if letter.is_reply {
+            calls.replied(letter);
+        } else {
+            // If the queue is full, the sender repeats its request.
+            let _ = requests.try_send(letter);
+        }
+    }
+}
+
 /// Answers the requests of other members.
-pub(super) async fn answer(node: Arc<Node>, journal: Arc<Journal>, requests: mpsc::Receiver<Letter>) {
-    let (node, journal) = (&*node, &*journal);
-    let answer = |letter: Letter| async move {
-        let response = match PeerCall::decode(letter.payload).ok().and_then(|call| call.request) {
+async fn answer(node: &Node, journal: &Journal, requests: mpsc::Receiver<Letter>) {
+    let under_way = &Mutex::new(BTreeSet::new());
+    let answer = |Letter { sender, number, payload, .. }| async move {
+        if !under_way.lock().insert((sender, number)) {
+            return;
+        }
+        let response = match PeerCall::decode(payload).ok().and_then(|call| call.request) {
             Some(request @ Request::HashKv(_)) => Ok(answers::answer(node, request).boxed().await),
             Some(request) => timeout(ANSWER_TIMEOUT, answers::answer(node, request)).await,
             None => Ok(Err(Status::unimplemented("stentor: this member doesn't know the request"))),
         };
+        under_way.lock().remove(&(sender, number));
         let reply = match response {
             Ok(Ok(response)) => PeerReply { response: Some(response), ..PeerReply::default() },
             Ok(Err(status)) => {
@@ -93,9 +163,9 @@ pub(super) async fn answer(node: Arc<Node>, journal: Arc<Journal>, requests: mps
             }
             Err(_) => return,
         };
-        let (member, number, payload) = (letter.member, letter.number, reply.encode_to_vec().into());
-        // The driver may have ended.
-        let _ = journal.send(Command::Post(Letter { member, number, is_reply: true, payload })).await;
+        let reply = Letter { sender: journal.member_id, number, is_reply: true, payload: reply.encode_to_vec().into() };
+        // The receiver lives as long as `journal`.
+        let _ = journal.outbox.send((sender, reply)).await;
     };
     ReceiverStream::new(requests).for_each_concurrent(MAX_REQUESTS, answer).await;
 }

@@ -16,6 +16,7 @@ mod snapshots;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::future::BoxFuture;
 use prost::Message as _;
@@ -28,7 +29,7 @@ use stentor_proto::peerpb::{Clocks, MembersRequest, Vitals};
 use stentor_proto::storagepb::JournalCursor;
 use stentor_raft::Follower;
 use stentor_state::Store;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Mutex, mpsc, watch};
 use tokio::time::Instant;
 use tonic::Status;
 
@@ -54,6 +55,11 @@ struct Journal {
     outlook: watch::Sender<Outlook>,
     standing: watch::Sender<Standing>,
     calls: Calls,
+    /// Letters with their receivers.
+    outbox: mpsc::Sender<(u64, Letter)>,
+    /// The other end of `outbox`, which the task for letters holds while it runs.
+    unsent: Mutex<mpsc::Receiver<(u64, Letter)>>,
+    election_timeout: Duration,
 }
 
 /// What the driver has last learned from the database. It is published before the rows that came with it are applied.
@@ -73,7 +79,6 @@ impl Outlook {
 
 /// A request to the driver.
 enum Command {
-    Post(Letter),
     TransferLeadership(u64),
     DeclineLeadership,
     Install(Box<Loaded>),
@@ -139,7 +144,7 @@ impl Backend for Journal {
     fn clocks(&self, of: u64) -> BoxFuture<'_, Option<(Clocks, Range<Instant>)>> {
         Box::pin(async move {
             if self.clock.origin().is_some() {
-                // Presences are less precise than letters, but add no rows.
+                // Presences are less precise than letters, but cost nothing.
                 let other = self.outlook.borrow().others.get(&of).filter(|other| other.is_active)?.clone();
                 let (clocks, written) = (vitals_of(&other).clocks?, other.written?);
                 return Some((clocks, self.started + written.start..self.started + written.end));
@@ -192,6 +197,10 @@ impl Backend for Journal {
 
     fn database_error(&self) -> Option<DatabaseError> {
         self.outlook.borrow().error.clone()
+    }
+
+    fn database_warning(&self) -> Option<String> {
+        self.database.warning()
     }
 
     fn check_reconfiguration(&self) -> Result<(), ProposeError> {

@@ -1,0 +1,59 @@
+//! Tables that are missing, old, or being restored.
+
+use super::*;
+
+#[tokio::test]
+async fn a_running_member_disturbs_no_step_of_a_restore() -> Result<()> {
+    let Some(programs) = postgresql_or_skip() else { return Ok(()) };
+    let mut servers = Servers::start(&programs, &[])?;
+    let mut member = Member::join(&servers.url(), 1).await?;
+    // This one doesn't notice that the tables were dropped.
+    let mut late = Member::join(&servers.url(), 2).await?;
+    member.append("a").await?;
+    let server = servers.primary();
+    server.run("pg_dump", &["--format=custom", "--file=dump"])?;
+    server.sql("DROP OWNED BY stentor")?;
+    assert!(member.read().await.is_err());
+    assert_fails(member.read().await, ErrorKind::Missing, "tables don't exist");
+
+    let steps = server.run("pg_restore", &["--list", "dump"])?;
+    for step in steps.lines().filter(|line| !line.starts_with(';')) {
+        server.write_file("step", step)?;
+        server.run("pg_restore", &["--use-list=data/step", "dump"])?;
+        if step.contains("TABLE DATA public stentor_heads") {
+            assert_fails(late.read().await, ErrorKind::Incomplete, "");
+        }
+        match member.read().await {
+            Ok(reply) => assert_eq!(contents(&reply), [b"a"]),
+            failed => assert_fails(failed, ErrorKind::Incomplete, "restore"),
+        }
+    }
+    member.append("b").await?;
+    assert_eq!(contents(&late.read().await?), [b"a", b"b"]);
+    Ok(())
+}
+
+#[tokio::test]
+async fn rows_without_a_head_are_not_replaced_by_an_empty_journal() -> Result<()> {
+    let Some(programs) = postgresql_or_skip() else { return Ok(()) };
+    let servers = Servers::start(&programs, &[])?;
+    let mut member = Member::join(&servers.url(), 1).await?;
+    member.append("a").await?;
+    servers.sql("DELETE FROM stentor_heads")?;
+    member.database.create(Bytes::new()).await?;
+    assert_fails(member.read().await, ErrorKind::Incomplete, "not its head");
+    assert!(member.database.clusters().await?[0].is_lost);
+    member.database.delete().await?;
+    assert_fails(member.read().await, ErrorKind::Missing, "");
+    Ok(())
+}
+
+#[tokio::test]
+async fn tables_of_version_1_are_upgraded() -> Result<()> {
+    let Some(programs) = postgresql_or_skip() else { return Ok(()) };
+    let servers = Servers::start(&programs, &[])?;
+    Member::join(&servers.url(), 1).await?.append("a").await?;
+    servers.sql("DROP TABLE stentor_mail; UPDATE stentor_version SET version = 1")?;
+    assert_eq!(contents(&Member::new(&servers.url(), 2).read().await?), [b"a"]);
+    Ok(())
+}
