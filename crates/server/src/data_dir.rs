@@ -161,7 +161,7 @@ impl DataDir {
         match damage {
             Damage::Store(_) => self.write(&MemberFile { store_damage: Some(damage.to_string()), ..self.read()? }),
             // Every start reads the log and compares it with the others. This copy may be the best one by then.
-            Damage::Log(_) | Damage::Conflict { .. } => Ok(()),
+            Damage::Log(_) | Damage::Conflict { .. } | Damage::Unreplaced => Ok(()),
             _ => self.note_damage(damage),
         }
     }

@@ -40,6 +40,9 @@ pub enum Damage {
     /// There is a log, but the store is missing or empty.
     #[error("the store is missing or empty, although this member has a log")]
     StoreMissing,
+    /// The store was damaged, and no member has sent another in [time](crate::Settings::store_patience).
+    #[error("no other member can replace the damaged store, so it is checked again")]
+    Unreplaced,
     /// The store had a log, which is missing now.
     #[error("the log of this store is missing")]
     LogMissing,

@@ -258,7 +258,8 @@ impl Peer for PeerService {
             Some(message) if message.is_snapshot() && self.is_for_us(message, from) => {
                 self.validate(from, message).await?
             }
-            None if self.node.view().applied().index == 0 => {}
+            // A link opens only if the logs of both members agree.
+            None if self.node.view().applied().index == 0 && self.peers.is_active(from) => {}
             _ => return Err(unfit()),
         }
         let receiving = self.receiving.clone();

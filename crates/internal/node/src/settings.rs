@@ -111,6 +111,12 @@ impl Settings {
     pub fn time_limit(&self) -> Duration {
         REQUEST_TIME + 2 * self.election_timeout
     }
+
+    /// Returns the time after which a member checks its damaged store again, if no other member can replace it. The
+    /// storage of all members may have failed for a moment.
+    pub fn store_patience(&self) -> Duration {
+        10 * self.election_timeout
+    }
 }
 
 /// Space quota of the store.

@@ -156,7 +156,8 @@ impl Members {
                 member.name.clone_from(&new.name);
                 member.client_urls.clone_from(&new.client_urls);
                 member.version = new.version;
-                member.held_index = new.held_index;
+                // Proposals may overtake each other, and members take a decrease for another history.
+                member.held_index = member.held_index.max(new.held_index);
             }
         }
         Ok((id, Some(member)))

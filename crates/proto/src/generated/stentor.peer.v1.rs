@@ -216,7 +216,7 @@ pub struct WitnessRequest {
     #[prost(message, optional, tag = "5")]
     pub log: ::core::option::Option<LogSummary>,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct WitnessResponse {
     /// a committed entry that the sender is known to have had on its disk; 0 if there is none
     #[prost(uint64, tag = "1")]
@@ -240,6 +240,13 @@ pub struct WitnessResponse {
     /// all other voters have answered it
     #[prost(bool, tag = "8")]
     pub hears_all: bool,
+    /// these describe one state of its store
+    #[prost(fixed64, tag = "9")]
+    pub lineage_id: u64,
+    #[prost(uint64, tag = "10")]
+    pub applied: u64,
+    #[prost(message, repeated, tag = "11")]
+    pub members: ::prost::alloc::vec::Vec<super::super::storage::v1::MemberRecord>,
 }
 /// Enough of a log to tell whether another one has the same history.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

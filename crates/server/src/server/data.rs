@@ -28,14 +28,14 @@ pub(super) trait Data: Send + Sync {
     fn open_log(&mut self, config: &Config, engine: Arc<dyn Engine>) -> Result<Storage, Failure>;
 
     /// Waits until the cluster lets this member rejoin, and only then gives up the damaged data, unless it keeps its
-    /// log. Cancel safe.
+    /// log. Returns `None` if the data should be checked again instead. Cancel safe.
     fn rejoin<'a>(
         &'a mut self,
         config: &'a Config,
         dialer: &'a Dialer,
         host: &'a Host,
         damage: &'a Failure,
-    ) -> BoxFuture<'a, Result<Joined, Failure>>;
+    ) -> BoxFuture<'a, Result<Option<Joined>, Failure>>;
 
     /// Opens the cache of a member on a journal, after emptying it if it `is_damaged`. Cancel safe.
     fn open_cache<'a>(&'a mut self, config: &'a Config, is_damaged: bool) -> BoxFuture<'a, Result<Storage, Failure>>;
@@ -144,7 +144,7 @@ impl Data for Memory<'_> {
         dialer: &'a Dialer,
         _: &'a Host,
         damage: &'a Failure,
-    ) -> BoxFuture<'a, Result<Joined, Failure>> {
+    ) -> BoxFuture<'a, Result<Option<Joined>, Failure>> {
         Box::pin(async move {
             if config.relay.is_some() {
                 return Err(damage.unrepaired(
@@ -167,7 +167,7 @@ impl Data for Memory<'_> {
             if joined.kept_log.is_none() {
                 self.disks.set_aside();
             }
-            Ok(joined)
+            Ok(Some(joined))
         })
     }
 }

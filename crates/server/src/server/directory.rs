@@ -71,7 +71,7 @@ impl Data for Directory {
         dialer: &'a Dialer,
         host: &'a Host,
         damage: &'a Failure,
-    ) -> BoxFuture<'a, Result<Joined, Failure>> {
+    ) -> BoxFuture<'a, Result<Option<Joined>, Failure>> {
         self.of_raft = None;
         Box::pin(repair::rejoin(config, dialer, host, damage))
     }

@@ -196,7 +196,7 @@ impl Failure {
     /// Returns true if this damage gives no reason to distrust the log.
     pub(super) fn spares_log(&self) -> bool {
         let is_of_store = |damage: &Damage| match damage {
-            Damage::Store(_) | Damage::StoreMissing => true,
+            Damage::Store(_) | Damage::StoreMissing | Damage::Unreplaced => true,
             Damage::Apart { applied, start, .. } => applied.index < start.index,
             _ => false,
         };

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use stentor_mvcc::LogPosition;
-use stentor_node::{Dialer, JoinError, Joined, KeptLog, RejoinError, Remembered};
+use stentor_node::{Damage, Dialer, JoinError, Joined, KeptLog, RejoinError, Remembered};
 use tokio::time::{Instant, sleep};
 use tracing::{error, info, warn};
 
@@ -75,12 +75,21 @@ enum Unrepaired {
     Foreign(RejoinError),
 }
 
-/// Waits until the cluster lets this member rejoin, and then moves its files aside, unless it keeps its log.
+/// Waits until the cluster lets this member rejoin, and then moves its files aside, unless it keeps its log. Returns
+/// `None` if nobody can replace a damaged store.
 ///
 /// # Errors
 /// Returns [`Failure::Unrepaired`] if the operator must decide.
-pub(super) async fn rejoin(config: &Config, dialer: &Dialer, host: &Host, damage: &Failure) -> Result<Joined, Failure> {
+pub(super) async fn rejoin(
+    config: &Config,
+    dialer: &Dialer,
+    host: &Host,
+    damage: &Failure,
+) -> Result<Option<Joined>, Failure> {
     let directory = lock_when_closed(config).await?;
+    if matches!(damage, Failure::Damaged(halt) if matches!(halt.damage(), Some(Damage::Unreplaced))) {
+        return Ok(None);
+    }
     let member = directory.ownership()?;
     if let Some(member) = &member {
         ensure_same_cluster(config, dialer, member).await?;
@@ -104,6 +113,10 @@ pub(super) async fn rejoin(config: &Config, dialer: &Dialer, host: &Host, damage
     let joined = tokio::select! {
         joined = stentor_node::rejoin(&settings, dialer, &remembered) => joined,
         never = explain_delay(config, host) => match never {},
+        () = sleep(settings.store_patience()), if remembered.log.is_some() => {
+            standby.stop().await;
+            return Ok(None);
+        }
     };
     let joined = joined.map_err(|cause| damage.unrepaired(refusal(config, cause)))?;
     if let Some(missing_bytes) = directory.missing_space() {
@@ -121,7 +134,7 @@ pub(super) async fn rejoin(config: &Config, dialer: &Dialer, host: &Host, damage
     }
     standby.stop().await;
     info!("starting again, to receive the data");
-    Ok(joined)
+    Ok(Some(joined))
 }
 
 /// Locks the data directory once the member has closed its files. RocksDB writes to the path of a store until then.

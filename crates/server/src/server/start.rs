@@ -95,7 +95,9 @@ pub(super) async fn start(
             Err(failure) if failure.is_damage() => return Err(damage.unrepaired(failure)),
             joined => joined?,
         };
-        match attempt(config, data, &environment, host, Some(joined)).await {
+        let is_check = joined.is_none();
+        match attempt(config, data, &environment, host, joined).await {
+            Err(failure) if failure.is_damage() && is_check => damage = failure,
             // The log that was to be kept is damaged too.
             Err(failure) if failure.is_damage() && damage.spares_log() && !failure.spares_log() => damage = failure,
             started => return started,

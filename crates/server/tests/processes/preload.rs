@@ -29,3 +29,8 @@ pub(super) fn add_to(servers: &mut [Server]) {
 pub(super) fn make_unreadable(file: &Path) {
     fs::set_permissions(file, Permissions::from_mode(0o1600)).unwrap();
 }
+
+/// Undoes [`make_unreadable`].
+pub(super) fn make_readable(file: &Path) {
+    fs::set_permissions(file, Permissions::from_mode(0o600)).unwrap();
+}

@@ -78,9 +78,8 @@ pub(crate) fn run(seed: u64) -> Outcome {
         (0..run.random.between(1, 2)).try_for_each(|_| {
             run.random.shuffle(&mut run.hosts);
             match run.random.below(5) {
-                // Logs that don't overlap can't be compared.
-                0..=1 if !keeps_short_log => run.without_witness(),
-                0..=2 => run.with_witnesses(),
+                0..=1 => run.without_witness(),
+                2 => run.with_witnesses(),
                 3 => run.of_all_unnoticed(),
                 _ => run.of_all(),
             }
@@ -102,6 +101,7 @@ impl Run {
     /// writes return later, and must not serve them.
     fn without_witness(&mut self) -> Result<(), String> {
         self.world.lock().reached.rollbacks_without_witness += 1;
+        let before = lineage(&self.world.lock());
         let leader = self.world.lock().leader();
         if !self.random.one_in(4) {
             self.hosts.sort_by_key(|host| Some(*host) != leader);
@@ -133,7 +133,7 @@ impl Run {
         links().for_each(|(a, b)| self.sim.repair(a, b));
         self.start(&keepers)?;
         self.crash_some()?;
-        self.settle()
+        self.settle_in_new_lineage(before)
     }
 
     /// The members that lag know that the copy is outdated, if only from their logs. Nothing may be lost.
@@ -180,6 +180,10 @@ impl Run {
             self.start(&[host])?;
         }
         self.crash_some()?;
+        self.settle_in_new_lineage(before)
+    }
+
+    fn settle_in_new_lineage(&mut self, before: Option<u64>) -> Result<(), String> {
         self.settle()?;
         let is_same = lineage(&self.world.lock()) == before;
         if is_same { Err("writes were lost, but the lineage continues".to_owned()) } else { Ok(()) }

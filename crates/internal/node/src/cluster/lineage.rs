@@ -40,7 +40,7 @@ pub(crate) fn fork_if_needed(
         || view.members().voters().any(|voter| voter != id)
         || may_add_voter(log, view.applied().index, id);
     let known = view.members().get(id).cloned();
-    let own = MemberRecord { is_learner: false, ..known.unwrap_or_else(|| own(settings, id)) };
+    let own = MemberRecord { is_learner: false, held_index: 0, ..known.unwrap_or_else(|| own(settings, id)) };
     store.fork(own, ForkRecord { id: new_lineage_id(environment), needs_bump })?;
     if settings.force_new_cluster {
         warn!(

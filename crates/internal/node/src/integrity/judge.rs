@@ -47,6 +47,8 @@ pub(crate) struct Account {
     pub(crate) floor: u64,
     /// Empty until it has a store.
     pub(crate) voters: Vec<u64>,
+    /// Id of the lineage of its store, or 0.
+    pub(crate) lineage: u64,
     /// Its own id if it leads. Otherwise its leader, once it has committed a new entry since its start.
     pub(crate) leader: Option<u64>,
 }
@@ -177,7 +179,9 @@ impl Judge {
             let follows = |other: &Testimony| other.account.leader == Some(leader) && other.account.term == its.term;
             is_majority(&its.voters, |voter| self.witnesses.get(&voter).is_some_and(follows))
         };
-        if let Some((&leader, _)) = self.witnesses.iter().find(|(id, of)| of.conflicts && prevails(**id, &of.account)) {
+        // This member stays until the winners have begun a new lineage, since its log is their proof that they need one.
+        let mut rivals = self.witnesses.iter().filter(|(_, of)| of.conflicts && !self.shares_lineage(of));
+        if let Some((&leader, _)) = rivals.find(|(id, of)| prevails(**id, &of.account)) {
             self.condemn(Damage::Conflict { leader });
         }
     }
@@ -248,7 +252,7 @@ impl Judge {
         })
     }
 
-    /// Returns whether a majority of the voters is outdated. They may have acknowledged writes that nobody has any more.
+    /// Returns whether the lineage may have lost acknowledged writes: it has two histories, or most voters are outdated.
     ///
     /// Voters count until they reach their floors, so that this is found again after a crash.
     pub(crate) fn has_lost_writes(&self) -> bool {
@@ -257,7 +261,12 @@ impl Judge {
             None => voter == self.id && (self.is_outdated() || self.own.is_below_floor()),
         };
         // Answers from before an election must not end the next lineage too.
-        self.own.leader.is_none() && self.is_majority(is_outdated)
+        let is_mostly_outdated = self.own.leader.is_none() && self.is_majority(is_outdated);
+        is_mostly_outdated || self.witnesses.values().any(|of| of.conflicts && self.shares_lineage(of))
+    }
+
+    fn shares_lineage(&self, with: &Testimony) -> bool {
+        self.own.lineage != 0 && self.own.lineage == with.account.lineage
     }
 
     /// Returns the other members whose history may be that of this one.

@@ -4,13 +4,14 @@ use std::sync::Arc;
 
 use stentor_proto::peerpb::SendStoreRequest;
 use stentor_raft::RaftStatus;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tonic::Status;
 use tracing::warn;
 
 use super::Peers;
+use crate::integrity::Damage;
 use crate::node::Node;
-use crate::replication::Progress;
+use crate::replication::{Backend as _, Progress};
 
 /// Election timeouts for which a member waits for a leader, whose store is the newest.
 const LEADER_TIMEOUTS: u32 = 3;
@@ -22,6 +23,7 @@ impl Peers {
         let progress = &node.replication.progress;
         let patience = node.local.settings.election_timeout * LEADER_TIMEOUTS;
         let mut status = node.replication.raft_status.clone();
+        let check_at = Instant::now() + node.local.settings.store_patience();
         for failures in 0.. {
             let _ = timeout(patience, status.wait_for(|status| status.leader.is_some())).await;
             let RaftStatus { leader, .. } = *status.borrow();
@@ -37,6 +39,10 @@ impl Peers {
             if progress.applied() > 0 {
                 return;
             }
+            // With a leader, this vote may be needed, and a good store exists.
+            if status.borrow().leader.is_none() && Instant::now() >= check_at {
+                return node.integrity.report(Damage::Unreplaced);
+            }
             let pause = self.shared.backoff(failures);
             warn!(
                 reason = reasons.join("; "),
@@ -50,6 +56,9 @@ impl Peers {
     }
 
     async fn ask_for_store(&self, id: u64, progress: &Progress) -> Result<(), Status> {
+        if !self.is_active(id) {
+            return Err(Status::unavailable("it can't be reached, or has another history"));
+        }
         let sender = Some(self.shared.sender(id));
         let request = SendStoreRequest { sender, log_start: progress.log_start(), committed: progress.committed() };
         self.client(id)?.send_store(request).await.map(drop)

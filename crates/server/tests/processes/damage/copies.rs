@@ -11,8 +11,9 @@ use stentor_proto::peerpb::peer_client::PeerClient;
 use tokio::time::{sleep, timeout};
 use tonic::transport::Endpoint;
 
-use super::{POLL_INTERVAL, QUICK, STENTOR, Written, connect, replace, set_aside, start_three};
+use super::{POLL_INTERVAL, QUICK, STENTOR, Written, connect, files, replace, set_aside, start_three};
 use crate::harness::TIMEOUT;
+use crate::processes::stop;
 
 const OUTDATED: &str = "this member has an older copy of its data";
 
@@ -48,13 +49,13 @@ async fn take_outdated_copy(three: &mut [Server], member: usize, written: &mut W
     timeout(TIMEOUT, known).await.unwrap();
 }
 
-#[tokio::test]
-async fn a_member_that_is_ahead_in_an_abandoned_history_never_serves_it() {
+/// Returns a cluster whose first member is down, with writes that the others have replaced, and what those have.
+async fn with_abandoned_history() -> (Vec<Server>, Written) {
     let mut three = Processes::new(Path::new(STENTOR), 3, &QUICK).unwrap().start().unwrap();
     let mut written = Written::to(&three[0]).await;
     let leader = three.leader(&[0, 1, 2]).await.unwrap();
-    three.servers.swap(leader, 2);
-    let three = &mut three.servers;
+    let mut three = std::mem::take(&mut three.servers);
+    three.swap(leader, 2);
     three[2].kill();
     take_copy(&mut three[1]);
     three[1].restart().unwrap();
@@ -62,13 +63,45 @@ async fn a_member_that_is_ahead_in_an_abandoned_history_never_serves_it() {
     for _ in 0..50 {
         lost.put(&three[0], 0).await;
     }
-    three[0].kill();
+    stop(&mut three[0]).await;
     put_back(&mut three[1]);
     Server::start_all(&mut three[1..]).unwrap();
     written.put(&three[1], 0).await;
+    (three, written)
+}
+
+#[tokio::test]
+async fn a_member_that_is_ahead_in_an_abandoned_history_never_serves_it() {
+    let (mut three, mut written) = with_abandoned_history().await;
     three[0].restart().unwrap();
     written.is_served_by(&mut three[0]).await;
     assert_eq!(set_aside(&three[0]).len(), 1, "its writes must be kept");
+    assert!(written.put(&three[0], 0).await > 1_000_000, "its clients must list again");
+}
+
+#[tokio::test]
+async fn an_abandoned_history_does_not_win_by_a_truncated_log() {
+    let (mut three, written) = with_abandoned_history().await;
+    files::truncate_log(&three[0].data_dir());
+    three[1..].iter_mut().for_each(Server::kill);
+    Server::start_all(&mut three).unwrap();
+    written.is_served_by(&mut three[0]).await;
+}
+
+#[tokio::test]
+async fn a_lost_store_is_not_replaced_by_one_of_an_abandoned_history() {
+    let (mut three, written) = with_abandoned_history().await;
+    stop(&mut three[2]).await;
+    three[1].kill();
+    std::fs::remove_dir_all(files::store(&three[2].data_dir())).unwrap();
+    three[0].spawn().unwrap();
+    three[2].spawn().unwrap();
+    three[2].wait_for_log("can't get a store").unwrap();
+    three[1].spawn().unwrap();
+    for server in &mut three {
+        server.wait_for_log(READY).unwrap();
+        written.is_served_by(server).await;
+    }
 }
 
 #[tokio::test]

@@ -10,7 +10,7 @@ use stentor_mvcc::engine::rocksdb::{Options, RocksDbEngine};
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::kv_client::KvClient;
 use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use stentor_proto::etcdserverpb::{CompactionRequest, DefragmentRequest, RangeRequest, StatusRequest};
+use stentor_proto::etcdserverpb::{CompactionRequest, DefragmentRequest, HashKvRequest, RangeRequest, StatusRequest};
 use stentor_proto::historypb::Moment;
 use stentor_proto::historypb::moment::At;
 use stentor_state::Store;
@@ -127,7 +127,7 @@ async fn a_leader_that_cannot_read_a_table_repairs_itself() {
     maintenance.defragment(DefragmentRequest {}).await.unwrap();
     Part::Table.damage(&leader.data_dir(), Harm::Unreadable);
     // This read bypasses the caches.
-    maintenance.hash_kv(stentor_proto::etcdserverpb::HashKvRequest::default()).await.unwrap_err();
+    maintenance.hash_kv(HashKvRequest::default()).await.unwrap_err();
     let due = Instant::now() + TIMEOUT;
     while set_aside(leader).is_empty() {
         assert!(Instant::now() < due, "{}", leader.log_tail());
@@ -136,6 +136,33 @@ async fn a_leader_that_cannot_read_a_table_repairs_itself() {
     written.put(leader, 0).await;
     written.is_served_by(leader).await;
     assert!(leader.logged("Input/output error") > 0);
+}
+
+#[tokio::test]
+async fn a_cluster_recovers_from_passing_read_errors_on_all_members() {
+    if !preload::WORKS {
+        return skip("there is no LD_PRELOAD");
+    }
+    let mut three = Server::new_cluster(Path::new(STENTOR), 3, &QUICK).unwrap();
+    preload::add_to(&mut three);
+    Server::start_all(&mut three).unwrap();
+    let (mut written, _) = write_twice(&three[0]).await;
+    for member in &three {
+        value_at(connect(member), "k0", None).await.unwrap();
+        MaintenanceClient::new(connect(member)).defragment(DefragmentRequest {}).await.unwrap();
+    }
+    three.iter().for_each(|member| _ = Part::Table.damage(&member.data_dir(), Harm::Unreadable));
+    // The others find their damage when they try to send their stores.
+    MaintenanceClient::new(connect(&three[0])).hash_kv(HashKvRequest::default()).await.unwrap_err();
+    three.iter_mut().for_each(|member| member.wait_for_log("repairing this member").unwrap());
+    for member in &three {
+        let tables = files::named(&files::store(&member.data_dir()), |name| name.ends_with(".sst"));
+        tables.iter().for_each(|table| preload::make_readable(table));
+    }
+    for member in &mut three {
+        written.put(member, 0).await;
+        written.is_served_by(member).await;
+    }
 }
 
 #[tokio::test]

@@ -8,11 +8,15 @@ fn at(index: u64) -> LogPosition {
 
 /// Returns one of three voters, whose last entry is not known to be committed.
 fn account(last: u64, leader: Option<u64>) -> Account {
-    Account { term: 2, last: at(last), committed: at(last - 1), floor: 0, voters: vec![1, 2, 3], leader }
+    Account { term: 2, last: at(last), committed: at(last - 1), floor: 0, voters: vec![1, 2, 3], lineage: 1, leader }
 }
 
 fn witness(last: u64, leader: Option<u64>) -> Testimony {
     Testimony { account: account(last, leader), hears_all: true, ..Testimony::default() }
+}
+
+fn rival(lineage: u64, leader: Option<u64>) -> Testimony {
+    Testimony { account: Account { lineage, ..account(5, leader) }, conflicts: true, ..Testimony::default() }
 }
 
 /// Returns the judge of member 1, which has ten entries and has heard these members.
@@ -41,11 +45,18 @@ fn too_few_checksums_change_no_verdict() {
 
 #[test]
 fn another_history_prevails_only_with_a_leader_and_its_majority() {
-    let other = |leader| Testimony { conflicts: true, ..witness(5, leader) };
+    let other = |leader| rival(2, leader);
     assert!(judge(None, [(2, other(Some(2)))]).damage().is_none());
     assert!(judge(None, [(2, other(None)), (3, other(None))]).damage().is_none());
     assert!(judge(None, [(2, other(Some(2))), (3, witness(5, None))]).damage().is_none());
     assert!(judge(None, [(2, other(Some(2))), (3, witness(5, Some(2)))]).damage().is_some());
+}
+
+#[test]
+fn two_histories_end_their_lineage_once_and_before_either_is_given_up() {
+    let before = judge(None, [(2, rival(1, Some(2))), (3, rival(1, Some(2)))]);
+    assert!(before.has_lost_writes() && before.damage().is_none());
+    assert!(!judge(Some(1), [(2, rival(2, None))]).has_lost_writes());
 }
 
 #[test]

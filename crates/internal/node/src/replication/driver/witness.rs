@@ -1,9 +1,12 @@
 //! Tells the judge and other members about the replica, and makes the replica obey the judge.
 
+use std::cmp::Ordering;
+
 use stentor_mvcc::LogPosition;
 use stentor_proto::peerpb::{LogMark, LogSummary, WitnessResponse};
 use stentor_proto::storagepb::{BeginLineage, Identity, Repair, log_entry::Op};
 use stentor_raft::Role;
+use stentor_state::View;
 use tracing::warn;
 
 use super::Driver;
@@ -30,6 +33,7 @@ impl Driver {
             committed,
             floor: self.replica.floor().index,
             voters: self.replica.membership().voters.iter().copied().collect(),
+            lineage: self.store.view().lineage().id,
             leader: status.leader.filter(|_| takes_part || status.role == Role::Leader),
         }
     }
@@ -49,6 +53,7 @@ impl Driver {
             self.peers.ask_witnesses();
         }
         let held_index = self.held_by(id);
+        let view = self.store.view();
         let judge = self.integrity.judge();
         Ok(WitnessResponse {
             held_index,
@@ -59,12 +64,18 @@ impl Driver {
             leader,
             is_outdated: judge.is_outdated(),
             hears_all: judge.hears_all(),
+            lineage_id: view.lineage().id,
+            applied: view.applied().index,
+            members: view.members().iter().cloned().collect(),
         })
     }
 
     /// Passes on the answer of a member that had the entry `held` before it was asked. Returns whether the logs conflict.
     pub(super) fn hear(&mut self, id: u64, held: u64, answer: WitnessResponse) -> Result<bool, Halt> {
         let log = answer.log.unwrap_or_default();
+        // Only the member with the longer log can compare the logs.
+        let conflicts =
+            answer.conflicts || self.replica.contradicts(&log) || stores_conflict(&self.store.view(), &answer);
         let position = |LogMark { term, index, .. }| LogPosition { term, index };
         let account = Account {
             term: log.term,
@@ -72,10 +83,9 @@ impl Driver {
             committed: position(log.committed.unwrap_or_default()),
             floor: answer.floor_index,
             voters: answer.voters,
+            lineage: answer.lineage_id,
             leader: answer.leader,
         };
-        // Only the member with the longer log can tell.
-        let conflicts = answer.conflicts || self.replica.contradicts(&log);
         let is_outdated = answer.is_outdated || (answer.log.is_some() && account.lacks(held));
         let testimony =
             Testimony { account, held: answer.held_index, conflicts, is_outdated, hears_all: answer.hears_all };
@@ -89,8 +99,8 @@ impl Driver {
         evidence.into_iter().for_each(|evidence| self.integrity.weigh(evidence));
         if self.broken.is_none() && self.integrity.judge().has_lost_writes() {
             warn!(
-                "most voters have older copies of their data, so writes may be lost: once all voters run, the newest \
-                 copy begins a new lineage, and clients must list their keys again"
+                "members went back to older copies of their data, so writes may be lost: a new lineage will begin, and \
+                 clients must then list their keys again"
             );
             self.broken = Some(Broken { lineage: self.store.view().lineage().id, proposed_in: 0 });
         }
@@ -139,10 +149,24 @@ impl Driver {
             self.broken = None;
         } else if proposed_in < self.replica.term() {
             let id = cluster::new_lineage_id(&self.environment);
-            let bump_unix_ms = Some(self.peers.wall_unix_ms());
+            // A relay has the revisions of its source, and copies the lost writes again.
+            let bump_unix_ms = (!self.store.view().is_relay()).then(|| self.peers.wall_unix_ms());
             if self.propose_own(Op::BeginLineage(BeginLineage { id, bump_unix_ms, is_fork: false, parent: lineage })) {
                 self.broken = Some(Broken { lineage, proposed_in: self.replica.term() });
             }
         }
     }
+}
+
+/// Returns whether the newer of two stores lacks something that a member has published in the older one. Members publish
+/// at each start, so this reveals another history even if the logs no longer overlap.
+fn stores_conflict(own: &View, theirs: &WitnessResponse) -> bool {
+    // An empty store has only a copy of the list of members.
+    if own.applied().index == 0 || theirs.applied == 0 {
+        return false;
+    }
+    let expected = own.applied().index.cmp(&theirs.applied);
+    let mut orders =
+        theirs.members.iter().filter_map(|its| Some(own.members().get(its.id)?.held_index.cmp(&its.held_index)));
+    orders.any(|order| order != Ordering::Equal && order != expected)
 }
