@@ -94,11 +94,12 @@ impl DataDir {
     ///
     /// # Errors
     /// Returns a [`DataDirError`], for example if the files don't belong together.
-    pub(crate) fn open(&self, is_joining: bool) -> Result<Storage, DataDirError> {
-        self.open_if_allowed(is_joining).map_err(|error| error.or_wrong_owner(&[&self.path, &self.log_path]))
+    pub(crate) fn open(&self, is_joining: bool, cache_bytes: usize) -> Result<Storage, DataDirError> {
+        self.open_if_allowed(is_joining, cache_bytes)
+            .map_err(|error| error.or_wrong_owner(&[&self.path, &self.log_path]))
     }
 
-    fn open_if_allowed(&self, is_joining: bool) -> Result<Storage, DataDirError> {
+    fn open_if_allowed(&self, is_joining: bool, cache_bytes: usize) -> Result<Storage, DataDirError> {
         let mut contents = self.contents()?;
         if contents.has_snapshot {
             self.restore_snapshot(&contents)?;
@@ -113,7 +114,7 @@ impl DataDir {
             Found::Missing => warn!("the file `member` is missing: writing it again if the store and the log agree"),
             _ => {}
         }
-        let (engine, received) = stores::open(&self.path, contents.needs_store())?;
+        let (engine, received) = stores::open(&self.path, contents.needs_store(), stores::options(cache_bytes))?;
         match (contents.ownership(), stentor_state::identity(&*engine)?) {
             (Some(named), Some(stored)) => compare(named, &stored)?,
             (Some(named), None) if named.log_id.is_some() => return Err(Fault::StoreEmpty.into()),
@@ -128,8 +129,9 @@ impl DataDir {
     }
 
     /// Uses `engine` in place of the stores in the directory. They are moved aside when a received one is adopted.
-    pub(crate) fn open_log(&self, engine: Arc<dyn Engine>) -> Result<Storage, DataDirError> {
-        Ok(self.storage(engine, stores::Stores::replacing(&self.path).map_err(|cause| self.failed(cause))?))
+    pub(crate) fn open_log(&self, engine: Arc<dyn Engine>, cache_bytes: usize) -> Result<Storage, DataDirError> {
+        let stores = stores::Stores::replacing(&self.path, stores::options(cache_bytes));
+        Ok(self.storage(engine, stores.map_err(|cause| self.failed(cause))?))
     }
 
     fn storage(&self, engine: Arc<dyn Engine>, received: stores::Stores) -> Storage {
@@ -179,7 +181,9 @@ impl DataDir {
         if file.damage.is_some() {
             return Ok(file.member);
         }
-        let stored = stores::open(&self.path, true).ok().and_then(|(engine, _)| Ownership::stored(&*engine).ok()?);
+        let stored = stores::open(&self.path, true, stores::options(0))
+            .ok()
+            .and_then(|(engine, _)| Ownership::stored(&*engine).ok()?);
         Ok(match (file.member, stored) {
             (Some(named), Some(stored)) if (named.cluster_id, named.id) != (stored.cluster_id, stored.id) => None,
             // A floor reaches the store first.
@@ -356,7 +360,7 @@ mod tests {
     use super::*;
 
     fn open(path: &Path, log: &Path) -> Result<Storage, DataDirError> {
-        DataDir::lock(path, log)?.open(false)
+        DataDir::lock(path, log)?.open(false, 0)
     }
 
     fn is_new(path: &Path) -> bool {
@@ -553,9 +557,9 @@ mod tests {
         let directory = DataDir::lock(folder.path(), &folder.path().join(LOG)).unwrap();
         let member = Ownership::new(&Identity { cluster_id: 1, member_id: 2, ..Identity::default() }, []);
         directory.record(member.clone()).unwrap();
-        assert!(directory.open(false).err().unwrap().is_damage());
+        assert!(directory.open(false, 0).err().unwrap().is_damage());
         assert_eq!(directory.ownership().unwrap(), Some(member));
-        directory.open(true).unwrap();
+        directory.open(true, 0).unwrap();
     }
 
     #[test]

@@ -58,13 +58,17 @@ impl Cache {
     }
 
     /// Opens the store, and creates it if there is none.
-    pub(crate) fn open(&self) -> Result<Storage, DataDirError> {
+    pub(crate) fn open(&self, cache_bytes: usize) -> Result<Storage, DataDirError> {
         let cache = self.path.join(CACHE);
         self.finish_removing().and_then(|()| create_private(&cache)).map_err(|cause| self.failed(cause))?;
         if let Some(damage) = unless_missing(fs::read(cache.join(DAMAGE))).map_err(|cause| self.failed(cause))? {
             return Err(Fault::Noted(String::from_utf8_lossy(&damage).into_owned()).into());
         }
-        let (engine, received) = stores::open_cache(&cache).map_err(|error| match error {
+        // The cache has no log of Raft, yet must show after a crash what the database has lost. So it uses the engine's
+        // log: frequent flushes would each leave a table.
+        let mut options = stores::options(cache_bytes);
+        options.write_ahead_log = true;
+        let (engine, received) = stores::open(&cache, false, options).map_err(|error| match error {
             EngineError::NeedsLog(_) => Fault::Noted("the cache has an earlier format".to_owned()).into(),
             error => DataDirError::from(error).or_wrong_owner(&[&cache]),
         })?;
@@ -116,8 +120,9 @@ mod tests {
     #[test]
     fn a_cache_and_the_data_of_a_raft_member_are_never_mixed() {
         let (cache, raft) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let for_raft = |path: &Path| DataDir::lock(path, &path.join(LOG)).and_then(|directory| directory.open(false));
-        Cache::lock(cache.path()).unwrap().open().unwrap();
+        let for_raft =
+            |path: &Path| DataDir::lock(path, &path.join(LOG)).and_then(|directory| directory.open(false, 0));
+        Cache::lock(cache.path()).unwrap().open(0).unwrap();
         for_raft(raft.path()).unwrap();
         let before = [&cache, &raft].map(|folder| files::names(folder.path()).unwrap());
 
@@ -141,13 +146,13 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let cache = Cache::lock(folder.path()).unwrap();
         assert!(matches!(Cache::lock(folder.path()), Err(DataDirError::InUse { .. })));
-        let storage = cache.open().unwrap();
+        let storage = cache.open(0).unwrap();
         assert!(cache.is_open().unwrap());
         drop(storage);
         cache.note_damage(&Fault::StoreEmpty).unwrap();
-        assert!(cache.open().err().unwrap().is_damage());
+        assert!(cache.open(0).err().unwrap().is_damage());
         cache.remove().unwrap();
-        cache.open().unwrap();
+        cache.open(0).unwrap();
         assert_eq!(files::names(folder.path()).unwrap(), [CACHE, "member", LOCK]);
     }
 }

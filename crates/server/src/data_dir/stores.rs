@@ -74,17 +74,7 @@ pub(super) fn present(path: &Path) -> Result<PathBuf, EngineError> {
 }
 
 /// Opens the current store, and the storage for received ones. Creates the store unless it `must_exist`.
-pub(super) fn open(path: &Path, must_exist: bool) -> Result<(Arc<dyn Engine>, Stores), EngineError> {
-    open_with(path, must_exist, options())
-}
-
-/// Like [`open`], for the cache of a journal. It has no local log, yet must show after a crash what the database has
-/// lost. So it uses the engine's log: frequent flushes would each leave a table.
-pub(super) fn open_cache(path: &Path) -> Result<(Arc<dyn Engine>, Stores), EngineError> {
-    open_with(path, false, Options { write_ahead_log: true, ..options() })
-}
-
-fn open_with(path: &Path, must_exist: bool, options: Options) -> Result<(Arc<dyn Engine>, Stores), EngineError> {
+pub(super) fn open(path: &Path, must_exist: bool, options: Options) -> Result<(Arc<dyn Engine>, Stores), EngineError> {
     let present = present(path)?;
     let used = Used { present: present.clone(), ..Used::default() };
     let stores = Stores { path: path.to_path_buf(), options, used: Mutex::new(used) };
@@ -104,14 +94,14 @@ fn open_with(path: &Path, must_exist: bool, options: Options) -> Result<(Arc<dyn
     Ok((engine, stores))
 }
 
-/// Options for opening a store, with buffers in proportion to the machine's memory, and as many open tables as the file
-/// descriptor limit allows.
-fn options() -> Options {
-    // Pairs that are read repeatedly have caches of their own, so the block cache can be small.
-    let buffer_bytes = (config::default_cache_bytes() / 16).max(4 << 20) as usize;
+/// Options for opening a store whose caches of key-value pairs have `cache_bytes`. It keeps as many tables open as the
+/// file descriptor limit allows.
+pub(super) fn options(cache_bytes: usize) -> Options {
+    let buffer = |bytes: usize| (bytes / 16).max(4 << 20);
     Options {
-        block_cache_bytes: buffer_bytes,
-        memtable_bytes: buffer_bytes,
+        // Pairs that are read repeatedly have caches of their own, so the block cache can be small.
+        block_cache_bytes: buffer(cache_bytes),
+        memtable_bytes: buffer(config::default_cache_bytes() as usize),
         max_open_tables: descriptors::open_tables(descriptors::limit()),
         ..Options::replayed()
     }
@@ -139,9 +129,9 @@ struct Used {
 
 impl Stores {
     /// Returns the storage for a store that replaces all present ones.
-    pub(super) fn replacing(path: &Path) -> io::Result<Stores> {
+    pub(super) fn replacing(path: &Path, options: Options) -> io::Result<Stores> {
         let used = Used { damaged: complete(path)?, ..Used::default() };
-        Ok(Stores { path: path.to_path_buf(), options: options(), used: Mutex::new(used) })
+        Ok(Stores { path: path.to_path_buf(), options, used: Mutex::new(used) })
     }
 
     fn track_engine(&self, directory: PathBuf, engine: &Arc<dyn Engine>) {
@@ -297,7 +287,7 @@ mod tests {
     use super::*;
 
     fn open(path: &Path) -> Result<(Arc<dyn Engine>, Stores), EngineError> {
-        super::open(path, false)
+        super::open(path, false, options(0))
     }
 
     fn fill(engine: &Arc<dyn Engine>, index: u64) {

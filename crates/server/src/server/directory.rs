@@ -42,7 +42,7 @@ impl Data for Directory {
                 copy::prepare(config, relay)?;
             }
             let directory = self.of_raft.insert(DataDir::lock(&config.data_dir, &config.wal_dir)?);
-            let storage = directory.open(is_joining)?;
+            let storage = directory.open(is_joining, config.cache_bytes)?;
             if let Some(member) = Ownership::stored(&*storage.engine).map_err(DataDirError::from)? {
                 repair::ensure_same_cluster(config, dialer, &member).await?;
             }
@@ -62,7 +62,10 @@ impl Data for Directory {
     }
 
     fn open_log(&mut self, config: &Config, engine: Arc<dyn Engine>) -> Result<Storage, Failure> {
-        Ok(self.of_raft.insert(DataDir::lock(&config.data_dir, &config.wal_dir)?).open_log(engine)?)
+        Ok(self
+            .of_raft
+            .insert(DataDir::lock(&config.data_dir, &config.wal_dir)?)
+            .open_log(engine, config.cache_bytes)?)
     }
 
     fn rejoin<'a>(
@@ -91,7 +94,7 @@ impl Data for Directory {
             if is_damaged {
                 cache.remove()?;
             }
-            Ok(cache.open()?)
+            Ok(cache.open(config.cache_bytes)?)
         })
     }
 

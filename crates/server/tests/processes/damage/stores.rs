@@ -151,7 +151,7 @@ async fn a_cluster_recovers_from_passing_read_errors_on_all_members() {
         value_at(connect(member), "k0", None).await.unwrap();
         MaintenanceClient::new(connect(member)).defragment(DefragmentRequest {}).await.unwrap();
     }
-    three.iter().for_each(|member| _ = Part::Table.damage(&member.data_dir(), Harm::Unreadable));
+    three.iter().for_each(|member| Part::Table.damage(&member.data_dir(), Harm::Unreadable));
     // The others find their damage when they try to send their stores.
     MaintenanceClient::new(connect(&three[0])).hash_kv(HashKvRequest::default()).await.unwrap_err();
     three.iter_mut().for_each(|member| member.wait_for_log("repairing this member").unwrap());
