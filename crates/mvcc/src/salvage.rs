@@ -65,10 +65,12 @@ pub fn salvage<E: Extension>(
 
     let recorded = Revision::new(progress.revision.max(compaction.revision)).unwrap_or_default().max(Revision::FIRST);
     let applied = LogPosition { term: progress.applied_term, index: progress.applied_index };
-    let until = if has_lost_records && !can_replay(applied) { Revision::MAX } else { recorded };
+    // A later compaction has removed the state at that position, so the log would repeat writes that the store has.
+    let is_compacted = compaction.revision > progress.revision;
+    let until = if is_compacted || (has_lost_records && !can_replay(applied)) { Revision::MAX } else { recorded };
     let mut runs = survey.read_history(engine, until)?;
     let revision = survey.found.last().map_or(recorded, |last| last.revision.max(recorded));
-    if revision > recorded {
+    if is_compacted || revision > recorded {
         progress = Progress::default();
     }
     runs.extend(survey.read_checkpoint(damaged, revision));
