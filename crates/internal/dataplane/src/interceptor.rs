@@ -37,7 +37,7 @@ const FAILOVER_TIME: Duration = Duration::from_secs(60);
 /// How long a stream continues without a leader.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Patience {
-    /// Its client requires no leader.
+    /// The client doesn't require a leader.
     Unlimited,
     /// A few election timeouts, as in etcd.
     Election,

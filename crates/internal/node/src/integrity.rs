@@ -96,7 +96,7 @@ pub enum Damage {
 /// Collects the evidence about a member's data, and takes the member out of service if that is necessary.
 #[derive(Debug)]
 pub struct Integrity {
-    /// Its receivers are woken when the verdict changes.
+    /// Subscribers are woken only when the verdict changes.
     judge: watch::Sender<Judge>,
     is_damaged: Gauge,
     /// Calls read this without a lock.

@@ -16,7 +16,7 @@ use super::{Damage, Tally, ids};
 /// Election timeouts for which a starting member votes only for the newest log. That covers two attempts of its owner.
 const HEAD_START_TIMEOUTS: usize = 5;
 
-/// Something that this member has found out.
+/// An observation that may change the verdict.
 #[derive(Debug)]
 pub(crate) enum Evidence {
     /// A check or a read has failed on the content of a file.
@@ -49,7 +49,7 @@ pub(crate) struct Account {
     pub(crate) voters: Vec<u64>,
     /// Id of the lineage of its store, or 0.
     pub(crate) lineage: u64,
-    /// Its own id if it leads. Otherwise its leader, once it has committed a new entry since its start.
+    /// Id of the leader. A follower names one only after committing a new entry in this run.
     pub(crate) leader: Option<u64>,
 }
 
@@ -81,7 +81,7 @@ pub(crate) struct Testimony {
 /// What this member may do with its data.
 #[derive(Clone, Debug)]
 pub(crate) enum Verdict {
-    /// Nothing speaks against the data.
+    /// There is no evidence of a fault.
     Sound,
     /// These voters have other data, and no majority shows which is right. The member serves no keys.
     Disputed(Vec<u64>),
@@ -101,9 +101,9 @@ pub(crate) struct Loss {
 /// Upper bounds for what a member has promised before it lost data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Promises {
-    /// It has helped to commit no entry after this one.
+    /// The last entry that the member may have helped to commit.
     pub(crate) floor: LogPosition,
-    /// No vote of it counts in a later term than this one.
+    /// The last term in which a forgotten vote may count.
     pub(crate) term: u64,
 }
 
