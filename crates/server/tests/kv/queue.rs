@@ -12,14 +12,15 @@ use stentor_proto::EtcdError;
 
 use crate::harness::{Setup, TIMEOUT, get, put, refused, revision, until};
 
-/// Blocks the task that applies writes, and its thread, until it is dropped.
+/// Blocks the task that applies writes until it is dropped.
 struct Hold {
     open: Mutex<blocking::Receiver<()>>,
 }
 
 impl Observer for Hold {
     fn committed(&self, _: &Commit) {
-        let _ = self.open.lock().recv_timeout(TIMEOUT);
+        // No other worker would run the task that this one has just woken.
+        let _ = tokio::task::block_in_place(|| self.open.lock().recv_timeout(TIMEOUT));
     }
 }
 

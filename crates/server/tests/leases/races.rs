@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use super::{KeepAlive, attach};
 use crate::harness::{Setup, TIMEOUT, TestMember, revision};
 
-/// Blocks the task that applies writes, and its thread, after a write is published and before it is answered.
+/// Blocks the task that applies writes after a write is published and before it is answered.
 struct Gate {
     reached: blocking::Sender<i64>,
     open: Mutex<blocking::Receiver<()>>,
@@ -21,7 +21,8 @@ struct Gate {
 impl Observer for Gate {
     fn committed(&self, commit: &Commit) {
         let _ = self.reached.send(commit.revision.get());
-        let _ = self.open.lock().recv_timeout(TIMEOUT);
+        // No other worker would run the task that this one has just woken.
+        let _ = tokio::task::block_in_place(|| self.open.lock().recv_timeout(TIMEOUT));
     }
 }
 
