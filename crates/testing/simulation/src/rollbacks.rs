@@ -51,6 +51,7 @@ struct Run {
     keys: Rc<RefCell<Keys>>,
     /// All hosts, in a new order for each rollback.
     hosts: Vec<usize>,
+    keeps_short_log: bool,
 }
 
 pub(crate) fn run(seed: u64) -> Outcome {
@@ -73,7 +74,7 @@ pub(crate) fn run(seed: u64) -> Outcome {
         sim.client(faults::client_name(host), read(world.clone(), keys.clone(), host));
     }
     sim.client("writer", write(world.clone(), keys.clone(), random.fork()));
-    let mut run = Run { sim, world, random, keys, hosts: (0..members).collect() };
+    let mut run = Run { sim, world, random, keys, hosts: (0..members).collect(), keeps_short_log };
     let ended = run.settle().and_then(|()| {
         (0..run.random.between(1, 2)).try_for_each(|_| {
             run.random.shuffle(&mut run.hosts);
@@ -126,6 +127,7 @@ impl Run {
         } else {
             self.kill(&keepers);
         }
+        let lost = self.keys.borrow().kept.len() - kept.len();
         self.keys.borrow_mut().kept = kept;
         self.start(&majority)?;
         self.write(15)?;
@@ -133,7 +135,10 @@ impl Run {
         links().for_each(|(a, b)| self.sim.repair(a, b));
         self.start(&keepers)?;
         self.crash_some()?;
-        self.settle_in_new_lineage(before)
+        // Once the logs no longer overlap, an abandoned history may look like a lagging one. And only the next append
+        // records a commit on disk, so a single write looks like one that was never acknowledged.
+        let is_evident = !self.keeps_short_log && lost > 1;
+        if is_evident { self.settle_in_new_lineage(before) } else { self.settle() }
     }
 
     /// The members that lag know that the copy is outdated, if only from their logs. Nothing may be lost.
