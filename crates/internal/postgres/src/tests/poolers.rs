@@ -81,8 +81,6 @@ async fn a_pooler_that_sends_reads_to_the_standby_changes_nothing() -> Result<()
          listen_addresses = '127.0.0.1'\nport = {port}\npcp_listen_addresses = ''\nsr_check_user = 'postgres'\n\
          socket_dir = '{at}'\npcp_socket_dir = '{at}'\nlogdir = '{at}'\npid_file_name = '{at}/pid'\npool_passwd = ''\n"
     );
-    // Otherwise any comment keeps a statement on the primary.
-    settings += "allow_sql_comments = on\n";
     // The primary has the weight 0.
     for (n, address) in servers.addresses().iter().enumerate() {
         let port = address.trim_start_matches("127.0.0.1:");
