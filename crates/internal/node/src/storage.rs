@@ -149,13 +149,12 @@ impl Disks {
     /// Simulates the end of the process. Everything written to the store is kept, and remaining tasks can't write to it
     /// any more.
     pub fn close(&self) {
-        let engine = self.engine();
-        engine.write_back();
-        engine.crash();
+        self.engine().close();
     }
 
     /// Simulates a power failure. Unsynced data of the store is lost, and a random part of the unsynced data of the
     /// log.
+    #[cfg(feature = "simulation")]
     pub fn crash(&self, random: &mut dyn FnMut() -> u64) {
         let engines = self.engine.lock();
         engines.present.crash();

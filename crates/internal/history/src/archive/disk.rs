@@ -59,24 +59,12 @@ pub struct MemoryDisk(Arc<Mutex<Memory>>);
 struct Memory {
     disk: Disk,
     exists: bool,
-    set_aside: usize,
-    space: Space,
 }
 
 impl MemoryDisk {
-    /// Returns the simulated disk of the current engine, to inject faults.
+    /// Returns the disk of the current engine.
     pub fn disk(&self) -> Disk {
         self.0.lock().disk.clone()
-    }
-
-    /// Returns the number of engines that were set aside, and not removed since.
-    pub fn count_set_aside(&self) -> usize {
-        self.0.lock().set_aside
-    }
-
-    /// Sets the free space that the disk reports.
-    pub fn set_space(&self, space: Space) {
-        self.0.lock().space = space;
     }
 }
 
@@ -91,22 +79,19 @@ impl ArchiveDisk for MemoryDisk {
     }
 
     fn set_aside(&self) -> Result<(), EngineError> {
-        self.0.lock().set_aside += 1;
         self.remove()
     }
 
     fn remove_set_aside(&self) -> Result<(), EngineError> {
-        self.0.lock().set_aside = 0;
         Ok(())
     }
 
     fn remove(&self) -> Result<(), EngineError> {
-        let mut memory = self.0.lock();
-        (memory.disk, memory.exists) = (Disk::new(), false);
+        *self.0.lock() = Memory::default();
         Ok(())
     }
 
     fn space(&self) -> Space {
-        self.0.lock().space
+        Space::Enough
     }
 }

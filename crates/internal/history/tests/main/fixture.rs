@@ -1,12 +1,13 @@
 //! A store with an archive and a clock that tests control.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use stentor_history::{Archive, ArchiveError, Error, MemoryDisk, Page, Retention, Step, Timeline};
+use stentor_history::{Archive, ArchiveDisk, ArchiveError, Error, MemoryDisk, Page, Retention, Space, Step, Timeline};
 use stentor_mvcc::Store;
 use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
+use stentor_mvcc::engine::{Engine, EngineError};
 use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
 use stentor_proto::{KeyRange, Revision};
 
@@ -15,7 +16,7 @@ pub(crate) const UNLIMITED: Retention = Retention { age: Duration::MAX, quota_by
 pub(crate) struct Fixture {
     pub(crate) store: Store,
     pub(crate) archive: Archive,
-    pub(crate) archive_disk: MemoryDisk,
+    pub(crate) archive_disk: TestDisk,
     pub(crate) now_ms: u64,
     /// The time at which the archive was created.
     opened_ms: u64,
@@ -32,10 +33,10 @@ impl Fixture {
     }
 
     pub(crate) fn before_first_step(retention: Retention) -> Fixture {
-        Fixture::open(Disk::new(), MemoryDisk::default(), retention, 1, 1_000_000)
+        Fixture::open(Disk::new(), TestDisk::default(), retention, 1, 1_000_000)
     }
 
-    fn open(store_disk: Disk, archive_disk: MemoryDisk, retention: Retention, store_id: u64, now_ms: u64) -> Fixture {
+    fn open(store_disk: Disk, archive_disk: TestDisk, retention: Retention, store_id: u64, now_ms: u64) -> Fixture {
         let store = Store::open(MemoryEngine::open(&store_disk).unwrap(), Default::default()).unwrap();
         let archive = Archive::new(&store, Arc::new(archive_disk.clone()), retention).unwrap();
         Fixture { store, archive, archive_disk, now_ms, opened_ms: now_ms, store_id, store_disk, retention }
@@ -123,4 +124,54 @@ pub(crate) fn all<T, P>(first: P, page: impl Fn(P) -> Result<Page<T, P>, Error>)
         next = page.next;
     }
     Ok(items)
+}
+
+/// A disk in memory whose free space can be set, and which counts the engines that are set aside.
+#[derive(Clone, Default)]
+pub(crate) struct TestDisk {
+    memory: MemoryDisk,
+    set_aside: Arc<Mutex<usize>>,
+    space: Arc<Mutex<Space>>,
+}
+
+impl TestDisk {
+    pub(crate) fn disk(&self) -> Disk {
+        self.memory.disk()
+    }
+
+    pub(crate) fn count_set_aside(&self) -> usize {
+        *self.set_aside.lock().unwrap()
+    }
+
+    pub(crate) fn set_space(&self, space: Space) {
+        *self.space.lock().unwrap() = space;
+    }
+}
+
+impl ArchiveDisk for TestDisk {
+    fn open(&self) -> Result<Arc<dyn Engine>, EngineError> {
+        self.memory.open()
+    }
+
+    fn exists(&self) -> bool {
+        self.memory.exists()
+    }
+
+    fn set_aside(&self) -> Result<(), EngineError> {
+        *self.set_aside.lock().unwrap() += 1;
+        self.memory.set_aside()
+    }
+
+    fn remove_set_aside(&self) -> Result<(), EngineError> {
+        *self.set_aside.lock().unwrap() = 0;
+        self.memory.remove_set_aside()
+    }
+
+    fn remove(&self) -> Result<(), EngineError> {
+        self.memory.remove()
+    }
+
+    fn space(&self) -> Space {
+        *self.space.lock().unwrap()
+    }
 }
