@@ -3,7 +3,7 @@
 use divan::counter::ItemsCount;
 use divan::{AllocProfiler, Bencher, black_box};
 use stentor_mvcc::ChangeId;
-use stentor_mvcc::key_index::{IndexView, KeyIndex};
+use stentor_mvcc::key_index::KeyIndex;
 use stentor_proto::{KeyRange, Revision};
 
 #[global_allocator]
@@ -37,10 +37,6 @@ fn filled(keys: u64) -> KeyIndex {
     index
 }
 
-fn newest(view: &IndexView) -> Revision {
-    view.newest_revision()
-}
-
 #[divan::bench(args = SIZES)]
 fn put_again(bencher: Bencher<'_, '_>, keys: u64) {
     let mut index = filled(keys);
@@ -59,7 +55,7 @@ fn put_again(bencher: Bencher<'_, '_>, keys: u64) {
 #[divan::bench(args = SIZES)]
 fn get(bencher: Bencher<'_, '_>, keys: u64) {
     let view = filled(keys).view();
-    let (at, mut n) = (newest(&view), 0);
+    let (at, mut n) = (Revision::MAX, 0);
     let next = || {
         n += 1;
         key(scattered(n) % keys)
@@ -70,7 +66,7 @@ fn get(bencher: Bencher<'_, '_>, keys: u64) {
 #[divan::bench(args = SIZES)]
 fn page(bencher: Bencher<'_, '_>, keys: u64) {
     let view = filled(keys).view();
-    let (at, mut n) = (newest(&view), 0);
+    let (at, mut n) = (Revision::MAX, 0);
     let next = || {
         n += 1;
         KeyRange::from_key(key(scattered(n) % (keys - PAGE as u64)).into_bytes())
@@ -83,5 +79,5 @@ fn page(bencher: Bencher<'_, '_>, keys: u64) {
 fn count(bencher: Bencher<'_, '_>, keys: u64) {
     let view = filled(keys).view();
     let range = KeyRange::prefix("/registry/");
-    bencher.bench_local(|| view.count(black_box(&range), newest(&view)));
+    bencher.bench_local(|| view.count(black_box(&range), Revision::MAX));
 }

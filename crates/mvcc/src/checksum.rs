@@ -5,10 +5,9 @@
 //! to its predecessor, which depends on how far space has been reclaimed.
 
 use stentor_proto::Revision;
-use stentor_proto::storagepb::Progress;
 
 use crate::engine::Op;
-use crate::{Error, Record, View};
+use crate::{ChangeKind, Error, Record, View};
 
 /// The sums over all changes since the store was created.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -20,17 +19,13 @@ pub(crate) struct Sums {
 }
 
 impl Sums {
-    pub(crate) fn of(progress: &Progress) -> Sums {
-        Sums { history: progress.history_sum, extension: progress.extension_sum }
-    }
-
     pub(crate) fn add_change(&mut self, record: &Record) {
-        self.add_pair(record.id.sub, record.is_delete(), record.encoded_pair());
+        self.add_pair(record.id.sub, record.kind, record.encoded_pair());
     }
 
     /// Adds a change by its sub-revision and its encoded pair, which contains the revision.
-    pub(crate) fn add_pair(&mut self, sub: u32, is_delete: bool, pair: &[u8]) {
-        let pair = crc32c::crc32c_append(u32::from(is_delete), pair);
+    pub(crate) fn add_pair(&mut self, sub: u32, kind: ChangeKind, pair: &[u8]) {
+        let pair = crc32c::crc32c_append(u32::from(kind == ChangeKind::Delete), pair);
         self.history = self.history.wrapping_add(term(sub, pair));
     }
 

@@ -81,7 +81,7 @@ pub use store::options::Options;
 pub use store::upkeep::applied_position;
 pub use store::{AnswerGuard, Store};
 pub use write::deferred::Deferred;
-pub use write::group::Group;
+pub use write::group::{Group, Responses};
 pub use write::{check, txn};
 
 /// Runs the example of the README as a test.

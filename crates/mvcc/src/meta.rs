@@ -6,7 +6,7 @@ use stentor_proto::Revision;
 use stentor_proto::storagepb::{Compaction, Progress};
 
 use crate::checksum::Sums;
-use crate::engine::{Engine, Family, Read};
+use crate::engine::{Engine, Family};
 use crate::{Error, LogPosition};
 
 pub(crate) const PROGRESS: &[u8] = b"progress";
@@ -25,21 +25,24 @@ pub fn is_own(key: &[u8]) -> bool {
 }
 
 fn decode<M: Message + Default>(bytes: Option<Bytes>, key: &[u8]) -> Result<Option<M>, Error> {
-    let Some(bytes) = bytes else { return Ok(None) };
-    M::decode(bytes).map(Some).map_err(|e| Error::inconsistent(format!("record {}: {e}", key.escape_ascii())))
+    bytes.map(M::decode).transpose().map_err(|e| Error::inconsistent(format!("record {}: {e}", key.escape_ascii())))
 }
 
-pub(crate) fn progress(engine: &(impl Read + ?Sized)) -> Result<Option<Progress>, Error> {
+pub(crate) fn progress(engine: &dyn Engine) -> Result<Option<Progress>, Error> {
     decode(engine.get(Family::Meta, PROGRESS)?, PROGRESS)
 }
 
 /// Returns the progress as it would be after a crash.
-pub(crate) fn persisted_progress(engine: &(impl Engine + ?Sized)) -> Result<Option<Progress>, Error> {
+pub(crate) fn persisted_progress(engine: &dyn Engine) -> Result<Option<Progress>, Error> {
     decode(engine.get_persisted(Family::Meta, PROGRESS)?, PROGRESS)
 }
 
-pub(crate) fn compaction(engine: &(impl Read + ?Sized)) -> Result<Option<Compaction>, Error> {
+pub(crate) fn compaction(engine: &dyn Engine) -> Result<Option<Compaction>, Error> {
     decode(engine.get(Family::Meta, COMPACTION)?, COMPACTION)
+}
+
+pub(crate) fn applied(progress: Progress) -> LogPosition {
+    LogPosition { term: progress.applied_term, index: progress.applied_index }
 }
 
 pub(crate) fn encode_progress(

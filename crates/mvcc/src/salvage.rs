@@ -64,7 +64,7 @@ pub fn salvage<E: Extension>(
         Survey { remains, complete_from, found: Vec::new(), found_bytes: 0, indexed: Revision::ZERO, losses };
 
     let recorded = Revision::new(progress.revision.max(compaction.revision)).unwrap_or_default().max(Revision::FIRST);
-    let applied = LogPosition { term: progress.applied_term, index: progress.applied_index };
+    let applied = meta::applied(progress);
     // A later compaction has removed the state at that position, so the log would repeat writes that the store has.
     let is_compacted = compaction.revision > progress.revision;
     let until = if is_compacted || (has_lost_records && !can_replay(applied)) { Revision::MAX } else { recorded };
@@ -208,7 +208,7 @@ impl Survey {
         for entry in engine.view().scan(Family::History, &[], None)? {
             let mut record = Record::from_entry(entry?)?;
             let key = Bytes::copy_from_slice(record.key());
-            let lease = LeaseId::new(record.pair().map_err(|e| Error::unreadable(record.id, e))?.lease);
+            let lease = LeaseId::new(record.pair()?.lease);
             let mut batch = Batch::default();
             if puts.contains(&record.id) && lease.is_none_or(has_lease) {
                 bytes += record.logical_bytes();

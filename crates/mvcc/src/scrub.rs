@@ -65,7 +65,7 @@ impl Scrub {
             bytes = bytes.saturating_add(ENTRY_BYTES + key.len() + value.len());
             if family == Family::History {
                 let record = Record::from_entry((key, value))?;
-                record.pair().map_err(|e| Error::unreadable(record.id, e))?;
+                record.pair()?;
             }
         }
         if family == Family::History {

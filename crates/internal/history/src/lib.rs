@@ -8,14 +8,14 @@
 //!
 //! ```
 //! use stentor_history::Timeline;
-//! use stentor_mvcc::{Store, engine::memory};
+//! use stentor_mvcc::{Responses, Store, engine::memory};
 //! use stentor_proto::KeyRange;
 //! use stentor_proto::etcdserverpb::PutRequest;
 //!
 //! let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
 //! for (unix_ms, value) in [(1_000, "good"), (9_000, "broken")] {
 //!     store.write(|group| {
-//!         group.begin(unix_ms, false);
+//!         group.begin(unix_ms, Responses::Dropped);
 //!         group.put(&PutRequest { key: "/app/config".into(), value: value.into(), ..Default::default() })
 //!     })?;
 //! }

@@ -1,6 +1,6 @@
 //! Evaluates log entries.
 
-use stentor_mvcc::Error;
+use stentor_mvcc::{Error, Responses};
 use stentor_proto::storagepb::{LogEntry, log_entry::Op};
 
 use crate::auth::{Caller, Request};
@@ -30,7 +30,8 @@ pub(crate) fn evaluate(group: &mut Group<'_>, entry: &LogEntry, is_awaited: bool
         return Ok(Err(refusal));
     }
     // Entries can overtake each other, and the clocks of their proposers differ a little.
-    group.begin(entry.time_unix_ms.max(group.latest_unix_ms), is_awaited);
+    let responses = if is_awaited { Responses::Awaited } else { Responses::Dropped };
+    group.begin(entry.time_unix_ms.max(group.latest_unix_ms), responses);
     if entry.records_user {
         group.set_user(&entry.user);
     }

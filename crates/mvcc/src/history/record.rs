@@ -103,9 +103,9 @@ impl Record {
     /// Decodes the pair.
     ///
     /// # Errors
-    /// Returns [`RecordError::Pair`] if the pair is invalid.
-    pub fn pair(&self) -> Result<KeyValue, RecordError> {
-        KeyValue::decode(self.pair.clone()).map_err(|_| RecordError::Pair)
+    /// Returns [`Error::Record`] if the pair is invalid.
+    pub fn pair(&self) -> Result<KeyValue, Error> {
+        KeyValue::decode(self.pair.clone()).map_err(|_| Error::unreadable(self.id, RecordError::Pair))
     }
 
     /// Returns whether the key was deleted.
@@ -178,16 +178,20 @@ impl<'a> Parts<'a> {
             _ => return Err(RecordError::UnknownKind(first)),
         };
         let time_unix_ms = varint(&mut bytes)?;
-        let revision = i64::try_from(varint(&mut bytes)?).map_err(|_| RecordError::Short)?;
+        let revision = varint(&mut bytes)?;
         let previous = match Revision::new(revision) {
-            Some(revision) if revision > Revision::ZERO => {
-                let sub = u32::try_from(varint(&mut bytes)?).map_err(|_| RecordError::Short)?;
-                Some(ChangeId { revision, sub })
-            }
+            Some(revision) if revision > Revision::ZERO => Some(ChangeId { revision, sub: varint(&mut bytes)? }),
             _ => None,
         };
         let user = if first & HAS_USER != 0 { Some(user(&mut bytes)?) } else { None };
-        Ok(Parts { kind, time_unix_ms, previous, user, pair: bytes, key_at: key_position(bytes)? })
+        Ok(Parts {
+            kind,
+            time_unix_ms,
+            previous,
+            user,
+            pair: bytes,
+            key_at: key_position(bytes).ok_or(RecordError::Pair)?,
+        })
     }
 
     /// Parses an entry of history in the engine.
@@ -256,29 +260,22 @@ pub(crate) fn encode_deleted_pair(key: &[u8], revision: Revision, out: &mut Vec<
     encode_varint(revision.get() as u64, out);
 }
 
-fn varint(bytes: &mut &[u8]) -> Result<u64, RecordError> {
-    decode_varint(bytes).map_err(|_| RecordError::Short)
+fn varint<T: TryFrom<u64>>(bytes: &mut &[u8]) -> Result<T, RecordError> {
+    decode_varint(bytes).ok().and_then(|n| n.try_into().ok()).ok_or(RecordError::Short)
 }
 
 fn user<'a>(bytes: &mut &'a [u8]) -> Result<&'a [u8], RecordError> {
-    let len = usize::try_from(varint(bytes)?).map_err(|_| RecordError::Short)?;
+    let len = varint::<usize>(bytes)?;
     bytes.split_off(..len).ok_or(RecordError::Short)
 }
 
 /// Finds the key within an encoded pair.
-fn key_position(pair: &[u8]) -> Result<(u32, u32), RecordError> {
-    let mut rest = pair;
-    if rest.try_get_u8() != Ok(KEY_TAG) {
-        return Err(RecordError::Pair);
-    }
-    let len = decode_varint(&mut rest).map_err(|_| RecordError::Pair)?;
-    let start = pair.len() - rest.len();
+fn key_position(pair: &[u8]) -> Option<(u32, u32)> {
+    let mut rest = pair.strip_prefix(&[KEY_TAG])?;
     // A corrupt length can have any value.
-    if len == 0 || len > rest.len() as u64 {
-        return Err(RecordError::Pair);
-    }
-    let end = start as u64 + len;
-    Ok((u32::try_from(start).map_err(|_| RecordError::Pair)?, u32::try_from(end).map_err(|_| RecordError::Pair)?))
+    let len = varint::<usize>(&mut rest).ok().filter(|len| (1..=rest.len()).contains(len))?;
+    let start = pair.len() - rest.len();
+    Some((start.try_into().ok()?, (start + len).try_into().ok()?))
 }
 
 #[cfg(test)]

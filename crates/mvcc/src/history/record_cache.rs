@@ -132,9 +132,7 @@ impl RecordCache {
             return Ok(known.into_iter().flatten().collect());
         }
         let records = read(&missing)?;
-        for record in &records {
-            cache.insert(record.id, record.clone());
-        }
+        records.iter().for_each(|record| self.insert(record));
         let mut records = records.into_iter();
         let record = |known: Option<Record>| {
             known.or_else(|| records.next()).ok_or_else(|| Error::bug("fewer records were read than asked for"))

@@ -112,7 +112,7 @@ impl Builder {
             keys: self.keys,
             log: Log::new(self.log, self.summary.newest),
         };
-        KeyIndex::from_view(view, self.shape)
+        KeyIndex { view, shape: self.shape }
     }
 }
 

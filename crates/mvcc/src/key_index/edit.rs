@@ -4,7 +4,7 @@ use std::iter::Peekable;
 use std::sync::Arc;
 
 use super::entry::{Compaction, Edit};
-use super::node::{Inner, Node, Part, Shape, Summary};
+use super::node::{Growth, Inner, Node, Part, Shape, Summary};
 use super::{Generation, KeyChange};
 use crate::ChangeId;
 
@@ -78,7 +78,7 @@ fn change_below(link: &mut Arc<Node>, key: &[u8], at: ChangeId, edit: Edit, shap
             (changed, appended, true)
         }
     };
-    let parts = node.split(shape, appended);
+    let parts = node.split(shape, if appended { Growth::Appended } else { Growth::Inserted });
     let reshaped = reshaped || !parts.is_empty();
     Below { changed, parts, reshaped }
 }

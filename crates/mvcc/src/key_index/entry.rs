@@ -87,11 +87,6 @@ pub(super) struct Entry<'a> {
 }
 
 impl<'a> Entry<'a> {
-    /// Returns the newest change if the key exists.
-    pub(super) fn live(self) -> Option<Newest> {
-        self.head.live()
-    }
-
     /// Returns the oldest change.
     pub(super) fn oldest(self) -> ChangeId {
         let recent = || self.recent.first().map(|change| change.id());

@@ -1,14 +1,12 @@
 use std::ops::Deref;
-use std::sync::Arc;
 
 use stentor_proto::Revision;
 
 use super::edit::{self, Changed};
 use super::entry::{Compaction, Edit};
-use super::log::{Log, LogLimits};
-use super::node::{Node, Shape, Summary};
+use super::node::Shape;
 use super::view::IndexView;
-use super::{Generation, Newest};
+use super::{Builder, Generation, Newest};
 use crate::ChangeId;
 
 /// The mutable key index, owned by the writer. It dereferences to an [`IndexView`] of its current state, so a
@@ -17,8 +15,8 @@ use crate::ChangeId;
 /// Cloning is O(1). To roll back changes, replace the index by a clone from before.
 #[derive(Clone, Debug)]
 pub struct KeyIndex {
-    view: IndexView,
-    shape: Shape,
+    pub(super) view: IndexView,
+    pub(super) shape: Shape,
 }
 
 /// Result of a put.
@@ -39,23 +37,9 @@ impl Default for KeyIndex {
 }
 
 impl KeyIndex {
-    /// Creates an empty index. To fill it with many keys see [`Builder`](super::Builder).
+    /// Creates an empty index. To fill it with many keys see [`Builder`].
     pub fn new() -> KeyIndex {
-        KeyIndex::with_limits(Shape::DEFAULT, LogLimits::DEFAULT)
-    }
-
-    pub(super) fn with_limits(shape: Shape, log: LogLimits) -> KeyIndex {
-        let view = IndexView {
-            root: Arc::new(Node::default()),
-            summary: Summary::EMPTY,
-            keys: 0,
-            log: Log::new(log, Revision::ZERO),
-        };
-        KeyIndex::from_view(view, shape)
-    }
-
-    pub(super) fn from_view(view: IndexView, shape: Shape) -> KeyIndex {
-        KeyIndex { view, shape }
+        Builder::new().finish()
     }
 
     /// Returns an immutable view of the current state. O(1).
@@ -73,7 +57,7 @@ impl KeyIndex {
     /// Adds a tombstone at `at`, which must be above all earlier changes of the index, and returns the key's previous
     /// change. If the key doesn't exist, changes nothing and returns `None`. O(log n).
     pub fn delete(&mut self, key: &[u8], at: ChangeId) -> Option<Newest> {
-        let before = self.view.entry(key)?.live()?;
+        let before = self.view.entry(key)?.head.live()?;
         self.change(key, at, Edit::Set(None));
         Some(before)
     }

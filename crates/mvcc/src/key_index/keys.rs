@@ -120,11 +120,6 @@ impl Keys {
         fit(&mut self.bytes);
         fit(&mut self.ends);
     }
-
-    /// Returns the heap memory in bytes.
-    pub(super) fn memory_bytes(&self) -> usize {
-        heap_bytes(&self.bytes) + heap_bytes(&self.ends)
-    }
 }
 
 impl Clone for Keys {
@@ -154,21 +149,20 @@ pub(super) fn clone_with_room<T: Clone>(items: &[T]) -> Vec<T> {
     copy
 }
 
-/// Returns the approximate heap memory of a vector in bytes, including the allocator's overhead.
-pub(super) fn heap_bytes<T>(items: &Vec<T>) -> usize {
-    let bytes = items.capacity() * size_of::<T>();
-    if bytes == 0 { 0 } else { bytes + ALLOCATION }
-}
-
-/// Average overhead of an allocation in bytes, caused by rounding up to a size class.
-pub(super) const ALLOCATION: usize = 16;
-
 #[cfg(test)]
 mod tests {
     use rand::rngs::StdRng;
     use rand::{Rng, SeedableRng};
 
     use super::*;
+    use crate::key_index::tests::heap_bytes;
+
+    impl Keys {
+        /// Returns the heap memory in bytes.
+        pub(in crate::key_index) fn memory_bytes(&self) -> usize {
+            heap_bytes(&self.bytes) + heap_bytes(&self.ends)
+        }
+    }
 
     fn all(keys: &Keys) -> Vec<Vec<u8>> {
         (0..keys.len()).map(|i| keys.get(i).to_vec()).collect()

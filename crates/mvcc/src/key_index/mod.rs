@@ -31,7 +31,8 @@ pub(crate) use entry::needed_changes;
 pub use index::{KeyIndex, Placed};
 pub(crate) use leaf::LeafId;
 pub(crate) use view::LeafRange;
-pub use view::{Entries, IndexView, KeyEntry, Range};
+pub use view::{IndexView, KeyEntry};
+pub(crate) use walk::Direction;
 
 use crate::ChangeId;
 

@@ -2,7 +2,7 @@ use std::sync::Arc;
 
 use stentor_proto::{KeyRange, Revision};
 
-use super::keys::{ALLOCATION, Keys, clone_with_room, fit, heap_bytes, make_room};
+use super::keys::{Keys, clone_with_room, fit, make_room};
 use super::leaf::Leaf;
 use super::reached::{Point, reached};
 
@@ -86,7 +86,14 @@ pub(super) struct Clip {
 
 impl Clip {
     pub(super) const BOTH: Clip = Clip { left: true, right: true };
-    pub(super) const NONE: Clip = Clip { left: false, right: false };
+}
+
+/// Where a node has grown.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Growth {
+    /// At its end, where more items will probably follow.
+    Appended,
+    Inserted,
 }
 
 /// A new node created by splitting, with a separator from the node on its left.
@@ -146,14 +153,13 @@ impl Node {
         }
     }
 
-    /// Splits this node until no part exceeds the maximum size. If an item was `appended`, more will probably follow,
-    /// so the left part is left full.
-    pub(super) fn split(&mut self, shape: &Shape, appended: bool) -> Vec<Part> {
+    /// Splits this node until no part exceeds the maximum size. After an append, the left part is left full.
+    pub(super) fn split(&mut self, shape: &Shape, growth: Growth) -> Vec<Part> {
         if !self.is_overfull(shape) {
             return Vec::new();
         }
         reached(if matches!(self, Node::Leaf(_)) { Point::LeafSplit } else { Point::InnerSplit });
-        let at = if appended { self.len() - 1 } else { self.middle(shape) };
+        let at = if growth == Growth::Appended { self.len() - 1 } else { self.middle(shape) };
         let (low, mut right) = match self {
             Node::Leaf(leaf) => {
                 let right = leaf.split_off(at);
@@ -161,8 +167,8 @@ impl Node {
             }
             Node::Inner(inner) => inner.split_off(at),
         };
-        let mut parts = self.split(shape, false);
-        let more = right.split(shape, false);
+        let mut parts = self.split(shape, Growth::Inserted);
+        let more = right.split(shape, Growth::Inserted);
         parts.push((low, right));
         parts.extend(more);
         parts
@@ -181,18 +187,6 @@ impl Node {
         let distance = |n: usize| keys.bytes_before(n).abs_diff(half);
         let nearest = (least..=keys.len() - least).min_by_key(|&n| distance(n));
         nearest.unwrap_or(keys.len() / 2)
-    }
-
-    /// Returns the heap memory of this subtree in bytes.
-    pub(super) fn memory_bytes(&self) -> usize {
-        let own = size_of::<Node>() + 2 * size_of::<usize>() + ALLOCATION;
-        own + match self {
-            Node::Leaf(leaf) => leaf.memory_bytes(),
-            Node::Inner(inner) => {
-                let below: usize = inner.children.iter().map(|child| child.node.memory_bytes()).sum();
-                inner.lows.memory_bytes() + heap_bytes(&inner.children) + below
-            }
-        }
     }
 }
 
@@ -303,4 +297,24 @@ impl Clone for Inner {
 pub(super) fn separator(left: &[u8], right: &[u8]) -> Vec<u8> {
     let common = left.iter().zip(right).take_while(|(a, b)| a == b).count();
     right[..right.len().min(common + 1)].to_vec()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::key_index::tests::{ALLOCATION, heap_bytes};
+
+    impl Node {
+        /// Returns the heap memory of this subtree in bytes.
+        pub(in crate::key_index) fn memory_bytes(&self) -> usize {
+            let own = size_of::<Node>() + 2 * size_of::<usize>() + ALLOCATION;
+            own + match self {
+                Node::Leaf(leaf) => leaf.memory_bytes(),
+                Node::Inner(inner) => {
+                    let below: usize = inner.children.iter().map(|child| child.node.memory_bytes()).sum();
+                    inner.lows.memory_bytes() + heap_bytes(&inner.children) + below
+                }
+            }
+        }
+    }
 }

@@ -9,7 +9,7 @@ use super::leaf::{Leaf, LeafId};
 use super::log::Log;
 use super::node::{Node, Summary};
 use super::reached::{Point, reached};
-use super::walk::{Skip, Walk};
+use super::walk::{Direction, Skip, Walk};
 use super::{Found, Generation, KeyChange, Newest};
 use crate::ChangeId;
 
@@ -48,13 +48,13 @@ impl IndexView {
     /// Iterates over the keys of `range` that exist at `at`, in ascending order. Starting costs O(log n). Each key
     /// costs O(1) unless many keys without relevant changes lie in between; subtrees in which no key exists at `at` are
     /// skipped.
-    pub fn range(&self, range: &KeyRange, at: Revision) -> Range<'_> {
-        Range { walk: Walk::new(&self.root, range, Skip::EmptyAt(at), false), at }
+    pub fn range<'a>(&'a self, range: &KeyRange, at: Revision) -> impl Iterator<Item = (&'a [u8], Found)> + use<'a> {
+        self.range_in(Direction::Ascending, range, at)
     }
 
     /// Like [`IndexView::range`], but returns the keys leaf by leaf.
     pub(crate) fn leaves(&self, range: &KeyRange, at: Revision) -> impl Iterator<Item = LeafRange<'_>> {
-        let mut walk = Walk::new(&self.root, range, Skip::EmptyAt(at), false);
+        let mut walk = Walk::new(&self.root, range, Skip::EmptyAt(at), Direction::Ascending);
         std::iter::from_fn(move || {
             let (leaf, from, to) = walk.next_leaf()?;
             Some(LeafRange { leaf, from, to, at })
@@ -66,9 +66,15 @@ impl IndexView {
         self.leaves(range, Revision::MAX).flat_map(|part| part.leaf.newest_in(part.from, part.to))
     }
 
-    /// Like [`IndexView::range`], in descending order.
-    pub fn range_rev(&self, range: &KeyRange, at: Revision) -> Range<'_> {
-        Range { walk: Walk::new(&self.root, range, Skip::EmptyAt(at), true), at }
+    /// Like [`IndexView::range`], in either direction.
+    pub(crate) fn range_in<'a>(
+        &'a self,
+        direction: Direction,
+        range: &KeyRange,
+        at: Revision,
+    ) -> impl Iterator<Item = (&'a [u8], Found)> + use<'a> {
+        Walk::new(&self.root, range, Skip::EmptyAt(at), direction)
+            .filter_map(move |(key, entry)| Some((key, entry.find(at)?)))
     }
 
     /// Counts the keys of `range` that exist at `at`.
@@ -97,29 +103,21 @@ impl IndexView {
         self.count(range, Revision::MAX) + (self.keys - self.summary.live)
     }
 
-    /// Iterates over all keys with all of their changes, in ascending order.
-    pub fn entries(&self) -> Entries<'_> {
-        Entries { walk: Walk::over_all(&self.root) }
-    }
-
-    /// Visits the [entries](IndexView::entries) until `visit` fails, and releases each node as soon as it was visited.
+    /// Visits all keys in order until `visit` fails, and releases each node as soon as it was visited.
     pub(crate) fn drain(self, visit: &mut dyn FnMut(KeyEntry<'_>) -> io::Result<()>) -> io::Result<()> {
         let mut nodes = vec![self.root];
         while let Some(node) = nodes.pop() {
             match &*node {
                 Node::Inner(inner) => nodes.extend(inner.children.iter().rev().map(|child| child.node.clone())),
-                Node::Leaf(leaf) => {
-                    (0..leaf.len())
-                        .try_for_each(|i| visit(KeyEntry { key: leaf.keys.get(i), entry: leaf.entry(i) }))?;
-                }
+                Node::Leaf(leaf) => entries_of(leaf).try_for_each(&mut *visit)?,
             }
         }
         Ok(())
     }
 
     /// Iterates over the keys of `range` with all of their changes, in ascending order. Includes deleted keys.
-    pub fn entries_in(&self, range: &KeyRange) -> Entries<'_> {
-        Entries { walk: Walk::new(&self.root, range, Skip::Nothing, false) }
+    pub fn entries_in<'a>(&'a self, range: &KeyRange) -> impl Iterator<Item = KeyEntry<'a>> + use<'a> {
+        Walk::new(&self.root, range, Skip::Nothing, Direction::Ascending).map(|(key, entry)| KeyEntry { key, entry })
     }
 
     /// Returns the changes of `range` from revision `from` on, including tombstones, in no particular order. `from` must
@@ -128,7 +126,7 @@ impl IndexView {
     /// Visits only the ends of the range and the leaves with such changes. Gives up and returns `None` if there are more
     /// than `limit` changes, or if they are scattered over more than 8,192 leaves.
     pub fn changes_since(&self, range: &KeyRange, from: Revision, limit: usize) -> Option<Vec<ChangeId>> {
-        let mut walk = Walk::new(&self.root, range, Skip::OlderThan(from), false);
+        let mut walk = Walk::new(&self.root, range, Skip::OlderThan(from), Direction::Ascending);
         let mut found = Vec::new();
         for _ in 0..=MAX_CHANGED_LEAVES {
             let Some((leaf, start, end)) = walk.next_leaf() else { return Some(found) };
@@ -150,9 +148,7 @@ impl IndexView {
         loop {
             match node {
                 Node::Leaf(leaf) => {
-                    let entries =
-                        (0..leaf.keys.len()).map(|i| KeyEntry { key: leaf.keys.get(i), entry: leaf.entry(i) });
-                    return entries.filter(|found| found.entry.head.is_live()).nth(usize::try_from(n).ok()?);
+                    return entries_of(leaf).filter(|found| found.entry.head.is_live()).nth(usize::try_from(n).ok()?);
                 }
                 Node::Inner(inner) => {
                     let mut children = inner.children.iter();
@@ -178,17 +174,6 @@ impl IndexView {
         self.summary.live
     }
 
-    /// Returns the revision of the newest change in the index. Compaction can lower it by removing a tombstone.
-    pub fn newest_revision(&self) -> Revision {
-        self.summary.newest
-    }
-
-    /// Returns the memory use in bytes, accurate to a few percent. Visits every node, and includes nodes shared with
-    /// other views.
-    pub fn memory_bytes(&self) -> usize {
-        size_of::<IndexView>() + self.root.memory_bytes() + self.log.memory_bytes()
-    }
-
     pub(super) fn entry(&self, key: &[u8]) -> Option<Entry<'_>> {
         let mut node = &*self.root;
         loop {
@@ -200,24 +185,8 @@ impl IndexView {
     }
 }
 
-/// Iterator over existing keys; see [`IndexView::range`].
-#[derive(Debug)]
-pub struct Range<'a> {
-    walk: Walk<'a>,
-    at: Revision,
-}
-
-impl<'a> Iterator for Range<'a> {
-    type Item = (&'a [u8], Found);
-
-    fn next(&mut self) -> Option<Self::Item> {
-        loop {
-            let (key, entry) = self.walk.next()?;
-            if let Some(found) = entry.find(self.at) {
-                return Some((key, found));
-            }
-        }
-    }
+fn entries_of(leaf: &Leaf) -> impl Iterator<Item = KeyEntry<'_>> {
+    (0..leaf.len()).map(|i| KeyEntry { key: leaf.keys.get(i), entry: leaf.entry(i) })
 }
 
 /// The keys of a range that are in the same leaf.
@@ -251,20 +220,6 @@ impl<'a> LeafRange<'a> {
     }
 }
 
-/// Iterator over keys with all of their changes; see [`IndexView::entries`].
-#[derive(Debug)]
-pub struct Entries<'a> {
-    walk: Walk<'a>,
-}
-
-impl<'a> Iterator for Entries<'a> {
-    type Item = KeyEntry<'a>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        self.walk.next().map(|(key, entry)| KeyEntry { key, entry })
-    }
-}
-
 /// A key with all of its changes.
 #[derive(Clone, Copy, Debug)]
 pub struct KeyEntry<'a> {
@@ -286,5 +241,24 @@ impl<'a> KeyEntry<'a> {
     /// Returns the generation after the newest change, or `None` if that is a tombstone.
     pub fn generation(&self) -> Option<Generation> {
         self.entry.head.generation()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    impl IndexView {
+        /// Iterates over all keys, including the empty one.
+        pub(in crate::key_index) fn entries(&self) -> impl Iterator<Item = KeyEntry<'_>> {
+            let empty = self.entry(b"").map(|entry| KeyEntry { key: b"", entry });
+            empty.into_iter().chain(self.entries_in(&KeyRange::all()))
+        }
+
+        /// Returns the memory use in bytes, accurate to a few percent. Visits every node, and includes nodes shared with
+        /// other views.
+        pub(in crate::key_index) fn memory_bytes(&self) -> usize {
+            size_of::<IndexView>() + self.root.memory_bytes() + self.log.memory_bytes()
+        }
     }
 }

@@ -7,11 +7,10 @@ use super::reached::{Point, reached};
 use crate::work;
 
 /// Iterates over the keys of a range in one direction, skipping subtrees without results.
-#[derive(Debug)]
 pub(super) struct Walk<'a> {
     range: KeyRange,
     skip: Skip,
-    reverse: bool,
+    direction: Direction,
     /// Inner nodes on the path from the root, with their remaining children.
     stack: Vec<Frame<'a>>,
     leaf: &'a Leaf,
@@ -20,8 +19,15 @@ pub(super) struct Walk<'a> {
     to: usize,
 }
 
+/// The order of keys.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Direction {
+    Ascending,
+    Descending,
+}
+
 /// The subtrees that a walk leaves out.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy)]
 pub(super) enum Skip {
     Nothing,
     /// Those in which no key exists at this revision.
@@ -31,7 +37,6 @@ pub(super) enum Skip {
 }
 
 /// An inner node with its remaining children.
-#[derive(Debug)]
 struct Frame<'a> {
     inner: &'a Inner,
     from: usize,
@@ -40,23 +45,13 @@ struct Frame<'a> {
 }
 
 impl<'a> Walk<'a> {
-    pub(super) fn new(root: &'a Node, range: &KeyRange, skip: Skip, reverse: bool) -> Walk<'a> {
-        let mut walk = Walk::nowhere(range.clone(), skip, reverse);
+    pub(super) fn new(root: &'a Node, range: &KeyRange, skip: Skip, direction: Direction) -> Walk<'a> {
+        let mut walk =
+            Walk { range: range.clone(), skip, direction, stack: Vec::new(), leaf: Leaf::EMPTY, from: 0, to: 0 };
         if !range.is_empty() {
             walk.enter(root, Clip::BOTH);
         }
         walk
-    }
-
-    /// Iterates over all keys, including the empty one.
-    pub(super) fn over_all(root: &'a Node) -> Walk<'a> {
-        let mut walk = Walk::nowhere(KeyRange::all(), Skip::Nothing, false);
-        walk.enter(root, Clip::NONE);
-        walk
-    }
-
-    fn nowhere(range: KeyRange, skip: Skip, reverse: bool) -> Walk<'a> {
-        Walk { range, skip, reverse, stack: Vec::new(), leaf: Leaf::EMPTY, from: 0, to: 0 }
     }
 
     fn enter(&mut self, node: &'a Node, clip: Clip) {
@@ -87,7 +82,7 @@ impl<'a> Walk<'a> {
     /// Moves to the next leaf, if there is one.
     fn advance(&mut self) -> Option<()> {
         while let Some(frame) = self.stack.last_mut() {
-            let Some((child, clip)) = frame.next(self.reverse) else {
+            let Some((child, clip)) = frame.next(self.direction) else {
                 self.stack.pop();
                 continue;
             };
@@ -111,13 +106,13 @@ impl<'a> Walk<'a> {
 
 impl<'a> Frame<'a> {
     /// Returns the next child, and the sides on which the range may end in it.
-    fn next(&mut self, reverse: bool) -> Option<(&'a Child, Clip)> {
+    fn next(&mut self, direction: Direction) -> Option<(&'a Child, Clip)> {
         if self.from == self.to {
             return None;
         }
         let only = self.from + 1 == self.to;
         let Clip { left, right } = self.clip;
-        if reverse {
+        if direction == Direction::Descending {
             self.to -= 1;
             self.clip.right = false;
             Some((self.inner.children.get(self.to)?, Clip { left: left && only, right }))
@@ -136,7 +131,7 @@ impl<'a> Iterator for Walk<'a> {
         while self.from == self.to {
             self.advance()?;
         }
-        let i = if self.reverse {
+        let i = if self.direction == Direction::Descending {
             self.to -= 1;
             self.to
         } else {

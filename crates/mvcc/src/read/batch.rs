@@ -8,7 +8,7 @@ use std::vec;
 
 use prost::encoding::{encode_varint, encoded_len_varint};
 
-use crate::read::source::Source;
+use crate::read::limits::Cancellable;
 use crate::{ChangeId, Error};
 
 /// Tag of field 2 of `RangeResponse`, a key-value pair.
@@ -51,7 +51,7 @@ impl Batch {
     /// than `max_bytes`.
     pub(super) fn read(
         self,
-        source: &impl Source,
+        source: Cancellable<'_>,
         pair_bytes: usize,
         max_bytes: usize,
     ) -> Result<vec::IntoIter<Pairs>, Error> {

@@ -36,7 +36,7 @@ impl View {
     /// Estimates the bytes that a range request reads and holds in memory. That is more than the size of the answer if
     /// the range is sorted or filtered. The cost of a single key is 0, because its size is known only after reading it.
     pub fn range_cost(&self, request: &RangeRequest) -> u64 {
-        self.cost(request, true).unwrap_or(u64::MAX)
+        self.cost(request, u64::MAX).unwrap_or(u64::MAX)
     }
 
     /// Estimates the bytes that a delete reads to return the previous pairs; see [`View::range_cost`].
@@ -49,11 +49,12 @@ impl View {
     /// May read up to about `most` bytes itself.
     pub fn txn_cost(&self, request: &TxnRequest, most: u64) -> Option<u64> {
         let pairs = (count_pairs(request) > FEW_PAIRS).then(HashMap::new);
-        TxnCost { view: self, most, samples: most > UNSAMPLED_BYTES, pairs }.of(request)
+        TxnCost { view: self, most, pairs }.of(request)
     }
 
-    /// Returns `None` if the range would have to be sampled and `samples` is false.
-    fn cost(&self, request: &RangeRequest, samples: bool) -> Option<u64> {
+    /// Returns `None` if the range would have to be sampled and `budget` bytes are too few for that. Sampling is by far
+    /// the slowest part of an estimate.
+    fn cost(&self, request: &RangeRequest, budget: u64) -> Option<u64> {
         let range = KeyRange::from_wire(request.key.clone(), request.range_end.clone());
         // The index knows the newest version of each key, but for its value and lease.
         let old = Revision::new(request.revision).filter(|at| *at > Revision::ZERO && *at < self.revision());
@@ -90,7 +91,7 @@ impl View {
         if most <= UNSAMPLED_BYTES {
             return Some(keys + most);
         }
-        if !samples {
+        if budget <= UNSAMPLED_BYTES {
             return None;
         }
         // Sample the newest revision, because finding a pair at an old one can be slow.
@@ -135,8 +136,6 @@ fn count_pairs(request: &TxnRequest) -> usize {
 struct TxnCost<'a> {
     view: &'a View,
     most: u64,
-    /// Sample ranges, which is by far the slowest part of an estimate.
-    samples: bool,
     /// Sizes of single pairs by key; `None` if there are only a few.
     pairs: Option<HashMap<Bytes, u64>>,
 }
@@ -154,8 +153,8 @@ impl TxnCost<'_> {
             let cost = match &op.request {
                 Some(Request::RequestTxn(nested)) => self.of(nested)?,
                 _ if pair_read(op).is_some() => self.of_pair(op),
-                Some(Request::RequestRange(range)) => self.view.cost(range, self.samples)?,
-                Some(Request::RequestDeleteRange(delete)) => self.view.cost(&deleted(delete), self.samples)?,
+                Some(Request::RequestRange(range)) => self.view.cost(range, self.most)?,
+                Some(Request::RequestDeleteRange(delete)) => self.view.cost(&deleted(delete), self.most)?,
                 Some(Request::RequestPut(_)) | None => 0,
             };
             sum = sum.saturating_add(cost);

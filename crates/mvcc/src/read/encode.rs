@@ -19,17 +19,8 @@ const MAX_CHANGES: u64 = 16 << 20;
 
 impl View {
     /// Like [`View::range`], but returns the `RangeResponse` encoded as protobuf, with `header` and this view's
-    /// revision.
-    ///
-    /// # Errors
-    /// Returns the errors of [`View::range`].
-    pub fn range_encoded(&self, request: &RangeRequest, header: &ResponseHeader) -> Result<Segments, Error> {
-        let encoded = self.range_encoded_within(request, header, ReadLimits::bytes(usize::MAX))?;
-        encoded.ok_or_else(|| Error::bug("a response exceeds the largest size"))
-    }
-
-    /// Like [`View::range_encoded`], but returns `None` as soon as the answer exceeds the limit. Memory use stays close
-    /// to the limit, unless the request sorts, filters or asks for keys only.
+    /// revision. Returns `None` as soon as the answer exceeds the limit. Memory use stays close to the limit, unless the
+    /// request sorts, filters or asks for keys only.
     ///
     /// # Errors
     /// Returns the errors of [`View::range`], or `Canceled` if the read was cancelled.
@@ -41,7 +32,7 @@ impl View {
     ) -> Result<Option<Segments>, Error> {
         let header = ResponseHeader { revision: self.revision().get(), ..*header };
         let source = Cancellable { state: self.state(), limits };
-        encode_range(&source, request, header, limits.max_bytes)
+        encode_range(source, request, header, limits.max_bytes)
     }
 
     /// Returns the first pairs of a range in key order, up to the request's limit and `max_bytes`, but at least one.
@@ -51,7 +42,8 @@ impl View {
     /// Returns the errors of [`View::range`].
     pub fn first_pairs_encoded(&self, request: &RangeRequest, max_bytes: usize) -> Result<EncodedPairs, Error> {
         let mut out = EncodedPairs::default();
-        append_pairs(&**self.state(), request, max_bytes, &mut out)?;
+        let source = Cancellable { state: self.state(), limits: ReadLimits::bytes(max_bytes) };
+        append_pairs(source, request, max_bytes, &mut out)?;
         Ok(out)
     }
 }
@@ -80,25 +72,16 @@ pub(crate) fn check_work(source: &impl Source, request: &RangeRequest) -> Result
 
 /// Returns the answer to a range as an encoded `RangeResponse`, or `None` if it would exceed `max_bytes`.
 pub(crate) fn encode_range(
-    source: &impl Source,
+    source: Cancellable<'_>,
     request: &RangeRequest,
     header: ResponseHeader,
     max_bytes: usize,
 ) -> Result<Option<Segments>, Error> {
-    check_work(source, request)?;
-    if is_plain(request) {
-        return encode_plain(source, request, header, max_bytes);
+    check_work(&source, request)?;
+    if !is_plain(request) {
+        let response = RangeResponse { header: Some(header), ..range(&source, request)?.into() };
+        return Ok((response.encoded_len() <= max_bytes).then(|| response.encode_to_vec().into()));
     }
-    let response = RangeResponse { header: Some(header), ..range(source, request)?.into() };
-    Ok((response.encoded_len() <= max_bytes).then(|| response.encode_to_vec().into()))
-}
-
-fn encode_plain(
-    source: &impl Source,
-    request: &RangeRequest,
-    header: ResponseHeader,
-    max_bytes: usize,
-) -> Result<Option<Segments>, Error> {
     let mut out = Vec::with_capacity(SMALL_ANSWER);
     encode(&RangeResponse { header: Some(header), ..RangeResponse::default() }, &mut out);
     let mut pairs = EncodedPairs { bytes: out.into(), ..EncodedPairs::default() };
@@ -133,6 +116,12 @@ mod tests {
     use super::*;
     use crate::Store;
     use crate::engine::memory::{Disk, MemoryEngine};
+
+    impl View {
+        pub(crate) fn range_encoded(&self, request: &RangeRequest, header: &ResponseHeader) -> Result<Segments, Error> {
+            self.range_encoded_within(request, header, ReadLimits::bytes(usize::MAX)).map(Option::unwrap)
+        }
+    }
 
     #[test]
     fn encoded_ranges_equal_decoded_ones() {

@@ -109,7 +109,7 @@ impl View {
         let mut hash = 0;
         let mut records = 0;
         let mut add = |key: &[u8], value: &[u8]| -> Result<(), Error> {
-            let (id, record) = Parts::of_entry(key, value).inspect_err(|error| self.state().damage().raise(error))?;
+            let (id, record) = self.state().signal_damage(Parts::of_entry(key, value))?;
             if is_hashed(id, record.key()) {
                 hash = [key, &[u8::from(record.put().is_none())], record.pair]
                     .into_iter()

@@ -2,15 +2,14 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use stentor_proto::{EtcdError, Revision};
+use stentor_proto::EtcdError;
 
-use crate::engine::{DamageSignal, VisitValue};
+use crate::engine::VisitValue;
 use crate::history::record::Record;
-use crate::key_index::IndexView;
-use crate::read::list_cache::ListCache;
-use crate::read::source::Source;
-use crate::read::state::State;
-use crate::{Attachments, ChangeId, Error};
+use crate::history::record_cache::MAX_CACHED_READ;
+use crate::read::source::{Source, visit_stored};
+use crate::read::state::PublishedState;
+use crate::{ChangeId, Error};
 
 /// Limits for reading and encoding an answer.
 #[derive(Clone, Copy, Debug)]
@@ -40,46 +39,39 @@ impl ReadLimits<'_> {
 }
 
 /// Reads records from a state until the read is cancelled.
+#[derive(Clone, Copy)]
 pub(crate) struct Cancellable<'a> {
-    pub(crate) state: &'a State,
+    pub(crate) state: &'a PublishedState,
     pub(crate) limits: ReadLimits<'a>,
 }
 
+impl Cancellable<'_> {
+    /// Passes the encoded pairs of changes in the index to `visit`, in any order, while they are wanted.
+    pub(crate) fn visit_pairs(self, ids: &[ChangeId], visit: &mut VisitValue<'_>) -> Result<(), Error> {
+        let Cancellable { state, limits } = self;
+        limits.check()?;
+        let mut visit = |position, pair: &[u8]| if limits.is_cancelled() { 0 } else { visit(position, pair) };
+        if ids.len() > MAX_CACHED_READ {
+            state.signal_damage(visit_stored(&*state.engine, ids, &mut visit))?;
+        } else {
+            let mut wanted = ids.len();
+            for (position, record) in state.records(ids)?.iter().enumerate() {
+                if position < wanted {
+                    wanted = wanted.min(visit(position, record.encoded_pair()));
+                }
+            }
+        }
+        limits.check()
+    }
+}
+
 impl Source for Cancellable<'_> {
-    fn index(&self) -> &IndexView {
-        self.state.index()
-    }
-
-    fn current(&self) -> Revision {
-        self.state.current()
-    }
-
-    fn compacted(&self) -> Option<Revision> {
-        self.state.compacted()
-    }
-
-    fn attachments(&self) -> &Attachments {
-        self.state.attachments()
+    fn base(&self) -> &PublishedState {
+        self.state
     }
 
     fn records(&self, ids: &[ChangeId]) -> Result<Vec<Record>, Error> {
         self.limits.check()?;
         self.state.records(ids)
-    }
-
-    fn visit_pairs(&self, ids: &[ChangeId], visit: &mut VisitValue<'_>) -> Result<(), Error> {
-        let limits = self.limits;
-        limits.check()?;
-        let mut visit = |position, pair: &[u8]| if limits.is_cancelled() { 0 } else { visit(position, pair) };
-        self.state.visit_pairs(ids, &mut visit)?;
-        limits.check()
-    }
-
-    fn damage(&self) -> &DamageSignal {
-        self.state.damage()
-    }
-
-    fn lists(&self) -> Option<&ListCache> {
-        self.state.lists()
     }
 }

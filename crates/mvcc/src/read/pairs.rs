@@ -10,6 +10,7 @@ use stentor_proto::etcdserverpb::RangeRequest;
 use crate::history::record::Record;
 use crate::key_index::LeafRange;
 use crate::read::batch::{self, Batch, append_pair_head};
+use crate::read::limits::Cancellable;
 use crate::read::list_cache::{CachedLeaf, EMPTY, EncodedLeaf};
 use crate::read::source::Source;
 use crate::{ChangeId, Error, Segments};
@@ -49,7 +50,7 @@ pub struct EncodedPairs {
 /// Appends pairs until the request's limit, the end of the range or `max_bytes` is reached. Appends at least one, so
 /// that a caller always makes progress.
 pub(crate) fn append_pairs(
-    source: &impl Source,
+    source: Cancellable<'_>,
     request: &RangeRequest,
     max_bytes: usize,
     out: &mut EncodedPairs,
@@ -70,7 +71,7 @@ pub(crate) fn append_pairs(
     'read: loop {
         let (parts, batch) = pairs.plan(&mut wanted);
         if parts.is_empty() {
-            pairs.out.more = wanted.has_more();
+            pairs.out.more = wanted.next().is_some();
             break;
         }
         let mut groups = batch.read(source, pairs.pair_bytes().unwrap_or(0), pairs.room())?;
@@ -105,10 +106,6 @@ impl<'a, L: Iterator<Item = LeafRange<'a>>> Wanted<'a, L> {
     fn next(&mut self) -> Option<(LeafRange<'a>, Vec<ChangeId>)> {
         let found = |leaf: LeafRange<'a>| (leaf, leaf.changes());
         self.rest.take().or_else(|| self.leaves.by_ref().map(found).find(|(_, changes)| !changes.is_empty()))
-    }
-
-    fn has_more(&mut self) -> bool {
-        self.next().is_some()
     }
 }
 
@@ -152,15 +149,15 @@ impl Part<'_> {
 }
 
 /// Appends pairs from the cache of lists and from history.
-struct Pairs<'a, S> {
-    source: &'a S,
+struct Pairs<'a> {
+    source: Cancellable<'a>,
     max_bytes: usize,
     /// Length of the output before the first pair.
     begin: usize,
     out: &'a mut EncodedPairs,
 }
 
-impl<S: Source> Pairs<'_, S> {
+impl Pairs<'_> {
     /// Returns the next leaves to read, about as many as fit, and a group of missing changes for each.
     fn plan<'a>(&self, wanted: &mut Wanted<'a, impl Iterator<Item = LeafRange<'a>>>) -> (Vec<Part<'a>>, Batch) {
         let (mut parts, mut batch) = (Vec::new(), Batch::default());
@@ -170,7 +167,7 @@ impl<S: Source> Pairs<'_, S> {
         };
         while room > 0 && wanted.left > 0 && parts.len() < CACHED_PARTS + batch.len() / MISSING_PER_PART {
             let Some((leaf, mut changes)) = wanted.next() else { break };
-            let cached = self.source.lists().and_then(|lists| lists.get(leaf.leaf_id()));
+            let cached = self.source.state.lists.get(leaf.leaf_id());
             let mut count = changes.len().min(wanted.left);
             let run = cached.as_ref().and_then(|cached| cached.run(&changes[..count]));
             if run.is_none() {
@@ -238,7 +235,7 @@ impl<S: Source> Pairs<'_, S> {
 
     /// Adds pairs that were read to the cached ones of their leaf. Returns the leaf if it has only these pairs.
     fn cache(&self, part: &Part<'_>, read: EncodedLeaf) -> Option<Arc<CachedLeaf>> {
-        let lists = self.source.lists().filter(|lists| lists.accepts(&read))?;
+        let lists = Some(&self.source.state.lists).filter(|lists| lists.accepts(&read))?;
         // A read at an old revision must not replace newer pairs.
         let whole = part.leaf.whole_leaf()?;
         let id = part.leaf.leaf_id();
@@ -251,8 +248,7 @@ impl<S: Source> Pairs<'_, S> {
     }
 }
 
-#[cfg(test)]
-#[cfg(feature = "rocksdb")]
+#[cfg(all(test, feature = "rocksdb"))]
 mod tests {
     use prost::Message;
     use rand::SeedableRng;
@@ -291,7 +287,12 @@ mod tests {
         let (store, _directory) = scattered(|n| n % 100);
         let view = store.view();
         let mut out = view.first_pairs_encoded(&all(), 0).unwrap();
-        let pairs = Pairs { source: &**view.state(), max_bytes: usize::MAX, begin: 0, out: &mut out };
+        let pairs = Pairs {
+            source: Cancellable { state: view.state(), limits: crate::ReadLimits::bytes(usize::MAX) },
+            max_bytes: usize::MAX,
+            begin: 0,
+            out: &mut out,
+        };
         let range = KeyRange::all();
         let mut wanted = Wanted { leaves: view.index().leaves(&range, view.revision()), rest: None, left: usize::MAX };
         assert_eq!(pairs.plan(&mut wanted).1.len(), KEYS);

@@ -8,7 +8,7 @@ use stentor_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use stentor_proto::mvccpb::KeyValue;
 use stentor_proto::{KeyRange, Revision};
 
-use crate::key_index::{Found, Generation};
+use crate::key_index::{Direction, Found, Generation};
 use crate::read::source::Source;
 use crate::{ChangeId, Error, work};
 
@@ -131,11 +131,8 @@ impl Plan<'_> {
             let found = source.index().get(key, at);
             return found.map(|found| candidate((key, found))).into_iter().collect();
         }
-        if self.backwards {
-            source.index().range_rev(range, at).take(most).map(candidate).collect()
-        } else {
-            source.index().range(range, at).take(most).map(candidate).collect()
-        }
+        let direction = if self.backwards { Direction::Descending } else { Direction::Ascending };
+        source.index().range_in(direction, range, at).take(most).map(candidate).collect()
     }
 
     fn filter(&self, source: &impl Source, found: &mut Vec<Candidate>) -> Result<(), Error> {

@@ -5,16 +5,16 @@ use std::sync::Arc;
 use stentor_proto::Revision;
 
 use crate::checksum::Sums;
-use crate::engine::{DamageSignal, Engine, VisitValue};
+use crate::engine::Engine;
 use crate::history::record::Record;
-use crate::history::record_cache::{MAX_CACHED_READ, RecordCache};
+use crate::history::record_cache::RecordCache;
 use crate::key_index::IndexView;
 use crate::read::list_cache::ListCache;
-use crate::read::source::{Source, read_records, visit_records, visit_stored};
+use crate::read::source::{Source, read_records};
 use crate::{Attachments, ChangeId, Error, LogPosition, work};
 
 #[derive(Clone)]
-pub(crate) struct State {
+pub(crate) struct PublishedState {
     pub(crate) engine: Arc<dyn Engine>,
     pub(crate) cache: Arc<RecordCache>,
     pub(crate) lists: Arc<ListCache>,
@@ -43,7 +43,12 @@ pub(crate) struct Epoch;
 /// Size in bytes from which a replaced pair is cached.
 const LARGE_PAIR: usize = 64 << 10;
 
-impl State {
+impl PublishedState {
+    /// Passes a result on. Raises the engine's signal if its error is damage.
+    pub(crate) fn signal_damage<T>(&self, result: Result<T, Error>) -> Result<T, Error> {
+        result.inspect_err(|error| self.engine.damage().raise(error))
+    }
+
     /// Returns a replaced record. Adds only large ones to the cache: watchers send them in pieces, and read them for each
     /// piece. Others are rarely read again. A missing record is not signalled as damage: it may have been compacted.
     pub(crate) fn replaced_record(&self, id: ChangeId) -> Result<Record, Error> {
@@ -58,44 +63,16 @@ impl State {
     }
 }
 
-impl Source for State {
-    fn index(&self) -> &IndexView {
-        &self.index
-    }
-
-    fn current(&self) -> Revision {
-        self.revision
-    }
-
-    fn compacted(&self) -> Option<Revision> {
-        self.compacted
-    }
-
-    fn attachments(&self) -> &Attachments {
-        &self.attachments
+impl Source for PublishedState {
+    fn base(&self) -> &PublishedState {
+        self
     }
 
     fn records(&self, ids: &[ChangeId]) -> Result<Vec<Record>, Error> {
         work::check(0)?;
         let records = self.cache.get_or_read(ids, |ids| read_records(&*self.engine, ids));
-        let records = records.inspect_err(|e| self.damage().raise(e))?;
+        let records = self.signal_damage(records)?;
         work::add(records.iter().map(|record| work::KEY + work::of_bytes(record.encoded_pair().len())).sum());
         Ok(records)
-    }
-
-    fn visit_pairs(&self, ids: &[ChangeId], visit: &mut VisitValue<'_>) -> Result<(), Error> {
-        if ids.len() <= MAX_CACHED_READ {
-            visit_records(&self.records(ids)?, visit);
-            return Ok(());
-        }
-        visit_stored(&*self.engine, ids, visit).inspect_err(|e| self.damage().raise(e))
-    }
-
-    fn damage(&self) -> &DamageSignal {
-        self.engine.damage()
-    }
-
-    fn lists(&self) -> Option<&ListCache> {
-        Some(&self.lists)
     }
 }

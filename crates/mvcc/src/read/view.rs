@@ -10,27 +10,34 @@ use crate::engine::Family;
 use crate::history::record::{Parts, Record};
 use crate::key_index::IndexView;
 use crate::read::range::{self, RangeResult};
-use crate::read::source::{Source, decode};
-use crate::read::state::State;
+use crate::read::source::{Source, decode, keys_of};
+use crate::read::state::PublishedState;
 use crate::{Attachments, ChangeId, Error, LogPosition, work};
 
 /// Number of records (about 0.1 ms) after which a scan yields the CPU. Otherwise the kernel could let other threads
 /// wait for milliseconds.
 pub(crate) const RECORDS_PER_YIELD: usize = 64;
 
+/// Whether long work regularly gives way to other threads.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Cpu {
+    Yield,
+    Keep,
+}
+
 /// An immutable view of the store. Needs no locks. While it exists, compaction keeps everything it can read, so hold it
 /// for a request, not for the life of a connection.
 #[derive(Clone)]
 pub struct View {
-    state: Arc<State>,
+    state: Arc<PublishedState>,
 }
 
 impl View {
-    pub(crate) fn new(state: Arc<State>) -> View {
-        View { state }
+    pub(crate) fn new(state: PublishedState) -> View {
+        View { state: Arc::new(state) }
     }
 
-    pub(crate) fn state(&self) -> &Arc<State> {
+    pub(crate) fn state(&self) -> &Arc<PublishedState> {
         &self.state
     }
 
@@ -143,7 +150,7 @@ impl View {
             // Compaction keeps the put that a readable change has replaced, but not a tombstone.
             let replaces_put = change.is_delete() || change.pair().is_ok_and(|pair| pair.version > 1);
             if replaces_put && !self.is_compacted(change.id.revision) {
-                self.state.damage().raise(error);
+                self.state.engine.damage().raise(error);
             }
         })?;
         if record.is_delete() {
@@ -197,7 +204,7 @@ impl View {
         if self.is_compacted(from.revision) {
             return Err(EtcdError::Compacted.into());
         }
-        self.scan(from, to.next().into(), false)
+        self.scan(from, to.next().into(), Cpu::Keep)
     }
 
     /// Returns the record of a change that this view can read: one in its [history](View::history), one that such a
@@ -215,11 +222,10 @@ impl View {
     /// # Errors
     /// Returns [`Error::Record`] if a record is missing or invalid, or an error of the storage engine.
     pub fn records(&self, ids: &[ChangeId], max_bytes: usize) -> Result<Vec<Record>, Error> {
-        let keys: Vec<_> = ids.iter().map(|id| id.to_bytes()).collect();
         let mut values = vec![None; ids.len()];
         let mut wanted = ids.len();
         let mut bytes = 0;
-        self.state.engine.visit_many(Family::History, &keys, &mut |position, value| {
+        self.state.engine.visit_many(Family::History, &keys_of(ids), &mut |position, value| {
             values[position] = Some(Bytes::copy_from_slice(value));
             bytes += size_of::<Record>() + value.len();
             if bytes > max_bytes {
@@ -229,8 +235,7 @@ impl View {
             wanted
         })?;
         let records = ids.iter().zip(values).take(wanted).map(|(id, value)| {
-            let value = value.ok_or_else(|| Error::missing(*id)).inspect_err(|e| self.state.damage().raise(e))?;
-            work::add_record(value.len());
+            let value = self.state.signal_damage(value.ok_or_else(|| Error::missing(*id)))?;
             decode(&*self.state.engine, *id, value)
         });
         records.collect()
@@ -247,24 +252,24 @@ impl View {
         from: ChangeId,
         before: ChangeId,
     ) -> Result<impl Iterator<Item = Result<Record, Error>> + Send + '_, Error> {
-        self.scan(from, before, true)
+        self.scan(from, before, Cpu::Yield)
     }
 
-    /// Like [`View::records_between`], but yields the CPU only if `yields` is set.
+    /// Like [`View::records_between`], but may keep the CPU.
     pub(crate) fn scan(
         &self,
         from: ChangeId,
         before: ChangeId,
-        yields: bool,
+        cpu: Cpu,
     ) -> Result<impl Iterator<Item = Result<Record, Error>> + Send + '_, Error> {
         let scan = self.state.engine.scan(Family::History, &from.to_bytes(), Some(&before.to_bytes()))?;
         Ok(scan.enumerate().map(move |(n, entry)| {
-            if yields && n % RECORDS_PER_YIELD == RECORDS_PER_YIELD - 1 {
+            if cpu == Cpu::Yield && n % RECORDS_PER_YIELD == RECORDS_PER_YIELD - 1 {
                 thread::yield_now();
             }
             let entry = entry?;
             work::add_record(entry.1.len());
-            Record::from_entry(entry).inspect_err(|error| self.state.damage().raise(error))
+            self.state.signal_damage(Record::from_entry(entry))
         }))
     }
 }

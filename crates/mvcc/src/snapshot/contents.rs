@@ -1,17 +1,16 @@
 //! Reads the contents of snapshots.
 
 use std::io::{self, Read};
-use std::vec;
 
 use bytes::Bytes;
 use prost::Message;
 use stentor_proto::snapshot::{BLOCK, read_header};
 use stentor_proto::storagepb::{SnapshotEnd, SnapshotHeader};
 
-use super::frame::{CHECKSUM, Entry, FRAME_BYTES, HEAD, Kind, check, parse_head, take_entry};
+use super::frame::{CHECKSUM, FRAME_BYTES, HEAD, Kind, check, parse_head, take_entry};
 use super::{RestoreError, Trailer, damaged};
 use crate::engine::Family;
-use crate::{ChangeId, Record, meta};
+use crate::{ChangeId, ProgressLog, Record, meta};
 
 /// Part of a snapshot's contents.
 #[derive(Clone, Debug, PartialEq)]
@@ -30,7 +29,6 @@ pub enum Content {
 /// Iterates over the contents of a snapshot, for programs that convert it to another format. Ends after an error.
 pub struct SnapshotContents<R> {
     frames: FrameReader<R>,
-    entries: vec::IntoIter<Entry>,
     has_failed: bool,
 }
 
@@ -40,8 +38,7 @@ impl<R: Read> SnapshotContents<R> {
     /// # Errors
     /// The data is not a snapshot, or reading failed.
     pub fn open(reader: R) -> Result<SnapshotContents<R>, RestoreError> {
-        let frames = FrameReader::open(reader, false)?;
-        Ok(SnapshotContents { frames, entries: Vec::new().into_iter(), has_failed: false })
+        Ok(SnapshotContents { frames: FrameReader::open(reader, None)?, has_failed: false })
     }
 
     /// Returns the header of the snapshot.
@@ -51,23 +48,15 @@ impl<R: Read> SnapshotContents<R> {
     }
 
     fn next_content(&mut self) -> Result<Option<Content>, RestoreError> {
-        loop {
-            let Some(Entry { family, key, value }) = self.entries.next() else {
-                let Some(entries) = self.frames.next_frame()? else { return Ok(None) };
-                self.entries = entries.into_iter();
-                continue;
-            };
-            match family {
-                Family::History => {
-                    let id = change_id(&key)?;
-                    let record = Record::decode(id, value).map_err(|e| damaged(format!("change {id}: {e}")))?;
-                    return Ok(Some(Content::Change(record)));
-                }
+        while let Some(Entry { key, value, change }) = self.frames.next_entry()? {
+            match change {
+                Some(record) => return Ok(Some(Content::Change(record))),
                 // The header has the same information.
-                Family::Meta if meta::is_own(&key) => {}
-                Family::Meta => return Ok(Some(Content::ExtensionRecord { key, value })),
+                None if meta::is_own(&key) => {}
+                None => return Ok(Some(Content::ExtensionRecord { key, value })),
             }
         }
+        Ok(None)
     }
 }
 
@@ -89,19 +78,26 @@ impl<R: Read> Iterator for SnapshotContents<R> {
 /// # Errors
 /// The data is not a complete and intact snapshot, or reading failed.
 pub fn verify(reader: &mut dyn Read) -> Result<SnapshotHeader, RestoreError> {
-    let mut frames = FrameReader::open(reader, true)?;
-    while frames.next_frame()?.is_some() {}
-    Ok(frames.into_header())
+    let mut frames = FrameReader::open(reader, Some(Trailer::default()))?;
+    while frames.next_entry()?.is_some() {}
+    Ok(frames.header)
 }
 
-fn change_id(key: &[u8]) -> Result<ChangeId, RestoreError> {
-    ChangeId::from_bytes(key).ok_or_else(|| damaged("a change without a revision"))
+/// An entry of the engine.
+pub(super) struct Entry {
+    pub(super) key: Bytes,
+    pub(super) value: Bytes,
+    /// The decoded entry, if it belongs to history.
+    pub(super) change: Option<Record>,
 }
 
 /// Reads a snapshot frame by frame. Verifies checksums, the changes and their order, and that nothing is missing.
 pub(super) struct FrameReader<R> {
     source: Source<R>,
-    header: SnapshotHeader,
+    pub(super) header: SnapshotHeader,
+    pub(super) log: Option<ProgressLog>,
+    /// The rest of the current frame.
+    payload: Bytes,
     /// Number of entries so far.
     counts: SnapshotEnd,
     last_change: Option<ChangeId>,
@@ -109,58 +105,67 @@ pub(super) struct FrameReader<R> {
 }
 
 impl<R: Read> FrameReader<R> {
-    pub(super) fn open(reader: R, has_trailer: bool) -> Result<FrameReader<R>, RestoreError> {
-        let mut source = Source { reader, position: 0, trailer: has_trailer.then(Trailer::default) };
+    pub(super) fn open(reader: R, trailer: Option<Trailer>) -> Result<FrameReader<R>, RestoreError> {
+        let mut source = Source { reader, position: 0, trailer };
         let header = read_header(&mut source)?;
         let counts = SnapshotEnd::default();
-        Ok(FrameReader { source, header, counts, last_change: None, has_ended: false })
+        Ok(FrameReader {
+            source,
+            header,
+            log: None,
+            payload: Bytes::new(),
+            counts,
+            last_change: None,
+            has_ended: false,
+        })
     }
 
-    pub(super) fn header(&self) -> &SnapshotHeader {
-        &self.header
-    }
-
-    pub(super) fn into_header(self) -> SnapshotHeader {
-        self.header
-    }
-
-    /// Returns the entries of the next frame, or `None` at the end.
-    pub(super) fn next_frame(&mut self) -> Result<Option<Vec<Entry>>, RestoreError> {
-        if self.has_ended {
-            return Ok(None);
-        }
-        let (kind, mut payload) = self.source.frame()?;
-        if kind == Kind::End {
-            let end = SnapshotEnd::decode(payload).map_err(|_| damaged("its end is malformed"))?;
-            if end != self.counts {
-                return Err(damaged("entries are missing"));
+    /// Returns the next entry, or `None` at the end.
+    pub(super) fn next_entry(&mut self) -> Result<Option<Entry>, RestoreError> {
+        while self.payload.is_empty() {
+            if self.has_ended {
+                return Ok(None);
             }
-            self.source.finish()?;
-            self.has_ended = true;
-            return Ok(None);
+            self.next_frame()?;
         }
-        let mut entries = Vec::new();
-        while !payload.is_empty() {
-            let entry = take_entry(&mut payload)?;
-            match entry.family {
-                Family::History => {
-                    self.counts.history_entries += 1;
-                    self.check_change(&entry)?;
-                }
-                Family::Meta => self.counts.meta_entries += 1,
+        let (family, key, value) = take_entry(&mut self.payload)?;
+        let change = match family {
+            Family::History => {
+                self.counts.history_entries += 1;
+                Some(self.check_change(&key, value.clone())?)
             }
-            entries.push(entry);
-        }
-        Ok(Some(entries))
+            Family::Meta => {
+                self.counts.meta_entries += 1;
+                None
+            }
+        };
+        Ok(Some(Entry { key, value, change }))
     }
 
-    fn check_change(&mut self, entry: &Entry) -> Result<(), RestoreError> {
-        let id = change_id(&entry.key)?;
+    fn next_frame(&mut self) -> Result<(), RestoreError> {
+        let (kind, payload) = self.source.frame()?;
+        if let Some(log) = &self.log {
+            log.add(payload.len() as u64);
+        }
+        if kind == Kind::Entries {
+            self.payload = payload;
+            return Ok(());
+        }
+        if SnapshotEnd::decode(payload).map_err(|_| damaged("its end is malformed"))? != self.counts {
+            return Err(damaged("entries are missing"));
+        }
+        self.source.finish()?;
+        self.has_ended = true;
+        Ok(())
+    }
+
+    fn check_change(&mut self, key: &[u8], value: Bytes) -> Result<Record, RestoreError> {
+        let id = ChangeId::from_bytes(key).ok_or_else(|| damaged("a change without a revision"))?;
         if self.last_change.is_some_and(|last| id <= last) || id.revision.get() > self.header.revision {
             return Err(damaged(format!("change {id} is out of place")));
         }
         self.last_change = Some(id);
-        Record::decode(id, entry.value.clone()).map(drop).map_err(|e| damaged(format!("change {id}: {e}")))
+        Record::decode(id, value).map_err(|e| damaged(format!("change {id}: {e}")))
     }
 }
 

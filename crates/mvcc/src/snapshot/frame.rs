@@ -19,18 +19,10 @@ pub(super) const HEAD: usize = 5;
 pub(super) const CHECKSUM: usize = 4;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u8)]
 pub(super) enum Kind {
-    Entries,
-    End,
-}
-
-impl Kind {
-    fn byte(self) -> u8 {
-        match self {
-            Kind::Entries => b'E',
-            Kind::End => b'Z',
-        }
-    }
+    Entries = b'E',
+    End = b'Z',
 }
 
 /// Encodes a snapshot into a buffer, from which the finished bytes are taken.
@@ -74,7 +66,7 @@ impl Encoder {
     /// Returns the start of the unfinished frame. Begins one if there is none.
     fn frame(&mut self, kind: Kind) -> usize {
         *self.open.get_or_insert_with(|| {
-            self.bytes.put_slice(&[kind.byte(), 0, 0, 0, 0]);
+            self.bytes.put_slice(&[kind as u8, 0, 0, 0, 0]);
             self.bytes.len() - HEAD
         })
     }
@@ -146,15 +138,8 @@ pub(super) fn check(head: [u8; HEAD], payload: &[u8], sum: [u8; CHECKSUM]) -> Re
     if crc == u32::from_be_bytes(sum) { Ok(()) } else { Err(damaged("the checksum of a frame is wrong")) }
 }
 
-/// An entry of a frame.
-pub(super) struct Entry {
-    pub(super) family: Family,
-    pub(super) key: Bytes,
-    pub(super) value: Bytes,
-}
-
-/// Takes the first entry from a payload.
-pub(super) fn take_entry(payload: &mut Bytes) -> Result<Entry, RestoreError> {
+/// Takes the first entry from a payload: its family, key and value.
+pub(super) fn take_entry(payload: &mut Bytes) -> Result<(Family, Bytes, Bytes), RestoreError> {
     let short = || damaged("an entry is cut short");
     let family = match payload.try_get_u8() {
         Ok(0) => Family::History,
@@ -167,5 +152,5 @@ pub(super) fn take_entry(payload: &mut Bytes) -> Result<Entry, RestoreError> {
         let len = usize::try_from(len).ok().filter(|len| *len <= payload.len()).ok_or_else(short)?;
         Ok::<Bytes, RestoreError>(payload.split_to(len))
     };
-    Ok(Entry { family, key: take(key_len)?, value: take(value_len)? })
+    Ok((family, take(key_len)?, take(value_len)?))
 }

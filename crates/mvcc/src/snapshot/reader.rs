@@ -114,7 +114,8 @@ impl SnapshotReader {
     pub fn next_chunk(&mut self, max: usize) -> Result<Option<Bytes>, Error> {
         let max = max.max(1);
         if let Some(from) = self.next.filter(|_| self.encoder.taken() > 0 && self.encoder.ready() < max) {
-            self.step(from, max.max(STEP_BYTES)).inspect_err(|error| self.view.state().engine.damage().raise(error))?;
+            let stepped = self.step(from, max.max(STEP_BYTES));
+            self.view.state().signal_damage(stepped)?;
         }
         Ok(Some(self.encoder.take(max)).filter(|chunk| !chunk.is_empty()))
     }

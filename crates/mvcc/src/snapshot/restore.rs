@@ -1,26 +1,25 @@
 //! Restores snapshots.
 
 use std::io::Read;
-use std::{iter, vec};
+use std::iter;
 
 use bytes::Bytes;
 use prost::Message;
 use stentor_proto::Revision;
 use stentor_proto::storagepb::{Compaction, Progress, SnapshotHeader};
 
-use super::contents::FrameReader;
-use super::frame::Entry;
-use super::{RestoreError, damaged};
+use super::contents::{Entry, FrameReader};
+use super::{RestoreError, Trailer, damaged};
 use crate::checksum::Sums;
 use crate::engine::{Batch, Durability, Engine, Family};
 use crate::store::index_checkpoint::{self, Header};
 use crate::store::runs::Sorter;
-use crate::{LogPosition, ProgressLog, Record, meta};
+use crate::{LogPosition, ProgressLog, meta};
 
 /// Options for restoring a snapshot.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RestoreOptions {
-    /// Verify the SHA-256 at the end of the stream ([`Trailer`](super::Trailer)).
+    /// Verify the SHA-256 at the end of the stream ([`Trailer`]).
     pub trailer: bool,
     /// Number of revisions to skip, so that revisions which clients have seen after the snapshot don't occur again.
     pub bump_revision: u64,
@@ -96,14 +95,13 @@ pub fn restore_with(
     action: impl Fn(&[u8]) -> RecordAction,
 ) -> Result<Restored, RestoreError> {
     refuse_unless_empty(engine)?;
-    let frames = FrameReader::open(reader as &mut dyn Read, options.trailer)?;
+    let mut frames = FrameReader::open(reader as &mut dyn Read, options.trailer.then(Trailer::default))?;
+    frames.log = Some(ProgressLog::new("restoring a snapshot", "bytes", frames.header.logical_bytes));
     let mut batch = Batch::default();
     batch.put(Family::Meta, meta::RESTORING, &[][..]);
     engine.write(batch, Durability::Synced)?;
     let mut restorer = Restorer {
-        log: ProgressLog::new("restoring a snapshot", "bytes", frames.header().logical_bytes),
         frames,
-        entries: Vec::new().into_iter(),
         action: &action,
         records: Batch::default(),
         progress: None,
@@ -118,8 +116,6 @@ pub fn restore_with(
 /// Passes the history of a snapshot on to an engine, and collects the rest.
 struct Restorer<'a> {
     frames: FrameReader<&'a mut dyn Read>,
-    /// The rest of the current frame.
-    entries: vec::IntoIter<Entry>,
     action: &'a dyn Fn(&[u8]) -> RecordAction,
     /// Records of the extension.
     records: Batch,
@@ -129,7 +125,6 @@ struct Restorer<'a> {
     converted: Sums,
     /// Collects the index, so that opening the store need not read history again.
     sorter: Sorter,
-    log: ProgressLog,
 }
 
 impl Restorer<'_> {
@@ -141,37 +136,31 @@ impl Restorer<'_> {
     }
 
     fn next_change(&mut self) -> Result<Option<(Bytes, Bytes)>, RestoreError> {
-        loop {
-            let Some(Entry { family, key, value }) = self.entries.next() else {
-                let Some(entries) = self.frames.next_frame()? else { return Ok(None) };
-                self.log.add(entries.iter().map(|entry| entry.value.len() as u64).sum());
-                self.entries = entries.into_iter();
-                continue;
-            };
-            match (family, &key[..]) {
-                (Family::History, _) => {
-                    let record = Record::from_entry((key.clone(), value.clone()))?;
+        while let Some(Entry { key, value, change }) = self.frames.next_entry()? {
+            match (change, &key[..]) {
+                (Some(record), _) => {
                     if self.progress.is_some_and(|progress| progress.history_sum == 0) {
                         self.converted.add_change(&record);
                     }
                     self.sorter.add(&record)?;
                     return Ok(Some((key, value)));
                 }
-                (Family::Meta, meta::PROGRESS) => self.progress = Some(decode(value)?),
-                (Family::Meta, meta::COMPACTION) => self.compaction = Some(decode(value)?),
-                (Family::Meta, other) => match (self.action)(other) {
-                    RecordAction::Restore if !meta::is_own(other) => self.records.put(family, key, value),
+                (None, meta::PROGRESS) => self.progress = Some(decode(value)?),
+                (None, meta::COMPACTION) => self.compaction = Some(decode(value)?),
+                (None, other) => match (self.action)(other) {
+                    RecordAction::Restore if !meta::is_own(other) => self.records.put(Family::Meta, key, value),
                     RecordAction::Skip => {}
                     _ => return Err(RestoreError::UnknownRecord(other.escape_ascii().to_string())),
                 },
             }
         }
+        Ok(None)
     }
 
     /// Writes the records that make the engine a valid store.
     fn complete(self, engine: &dyn Engine, options: &RestoreOptions) -> Result<Restored, RestoreError> {
         let Restorer { frames, records: mut batch, progress, compaction, converted, sorter, .. } = self;
-        let header = frames.into_header();
+        let header = frames.header;
         let mut progress = progress.ok_or_else(|| damaged("it has no revision"))?;
         progress.history_sum = progress.history_sum.wrapping_add(converted.history);
         if progress.revision != header.revision {
@@ -202,7 +191,7 @@ impl Restorer<'_> {
         engine.flush()?;
         engine.write(batch, Durability::Synced)?;
         engine.flush()?;
-        let applied = LogPosition { term: progress.applied_term, index: progress.applied_index };
+        let applied = meta::applied(progress);
         Ok(Restored { revision: progress.revision, applied, header })
     }
 }

@@ -16,6 +16,7 @@ use stentor_proto::Revision;
 
 use crate::engine::Family;
 use crate::history::record;
+use crate::read::view::Cpu;
 use crate::store::index_checkpoint::replay_cost;
 use crate::store::scanned_sizes::ScannedSizes;
 use crate::{ChangeId, Error, Extension, Record, Store, View, failpoints};
@@ -56,6 +57,7 @@ pub enum Lead {
 }
 
 /// Progress of reclaiming space.
+#[derive(Default)]
 pub(crate) struct Compactor {
     /// Revision of the last compaction with all of its space reclaimed.
     finished: Revision,
@@ -124,22 +126,12 @@ impl Pace {
 
 impl Compactor {
     pub(crate) fn resume_at(finished: Revision, is_counted: bool) -> Compactor {
-        let scanned = ScannedSizes::default();
-        Compactor {
-            finished,
-            current: None,
-            scanned,
-            pace: None,
-            deleted_bytes: 0,
-            retained: None,
-            is_counted,
-            held: Revision::MAX,
-        }
+        Compactor { finished, is_counted, held: Revision::MAX, ..Compactor::default() }
     }
 
-    /// Starts again for other content of the store. Held history remains held.
-    pub(crate) fn restart_at(&mut self, finished: Revision, is_counted: bool) {
-        *self = Compactor { held: self.held, ..Compactor::resume_at(finished, is_counted) };
+    /// Continues with the compactor of other content of the store. Held history remains held.
+    pub(crate) fn replace(&mut self, other: Compactor) {
+        *self = Compactor { held: self.held, ..other };
     }
 }
 
@@ -189,8 +181,8 @@ impl<E: Extension> Store<E> {
         let end = ChangeId::from(target.min(compactor.held)).max(from);
         let mut pace =
             compactor.pace.unwrap_or(Pace { begun_at: self.history_cost(), revision: view.revision(), scanned: 0 });
-        let yields = pace.yields(self.history_cost());
-        let records = some_records(view.scan(from, end, yields)?, max_records.max(1))?;
+        let cpu = if pace.yields(self.history_cost()) { Cpu::Yield } else { Cpu::Keep };
+        let records = some_records(view.scan(from, end, cpu)?, max_records.max(1))?;
         let Some(last) = records.last() else {
             if compactor.held < target {
                 compactor.pace = None;
@@ -205,17 +197,17 @@ impl<E: Extension> Store<E> {
         records.iter().filter(|record| !record.is_delete()).for_each(|put| scanned.push(put.id, put.logical_bytes()));
         let cost = replay_cost(records.len() as u64, records.iter().map(Record::logical_bytes).sum());
         pace.scanned += cost;
-        let lead = if yields {
+        let lead = if cpu == Cpu::Yield {
             Lead::Ahead
         } else if target == compacted {
             Lead::Behind
         } else {
             Lead::Overtaken { revisions: cost.div_ceil(pace.cost_per_revision(self.history_cost(), view.revision())) }
         };
-        let sizes = replaced_sizes(&view, &records, &scanned, yields)?;
+        let sizes = replaced_sizes(&view, &records, &scanned, cpu)?;
         let mut deleted = 0;
         for (records, sizes) in records.chunks(DELETED_AT_ONCE).zip(sizes.chunks(DELETED_AT_ONCE)) {
-            if yields {
+            if cpu == Cpu::Yield {
                 thread::yield_now();
             }
             let mut obsolete: Vec<_> = obsolete(records, sizes).collect();
@@ -325,7 +317,7 @@ impl Retained {
             let Some(last) = some.last().filter(|_| seen < most) else {
                 return Ok(Retained { is_all: some.is_empty(), ..self });
             };
-            let sizes = replaced_sizes(view, &some, scanned, true)?;
+            let sizes = replaced_sizes(view, &some, scanned, Cpu::Yield)?;
             self.bytes += obsolete(&some, &sizes).map(|(_, bytes)| bytes).sum::<u64>();
             self.next = last.id.next();
             seen += some.len();
@@ -350,7 +342,7 @@ fn replaced_sizes(
     view: &View,
     records: &[Record],
     scanned: &ScannedSizes,
-    yields: bool,
+    cpu: Cpu,
 ) -> Result<Vec<Option<u64>>, Error> {
     let is_own_tombstone = |id| records.binary_search_by_key(&id, |r| r.id).is_ok_and(|at| records[at].is_delete());
     let (mut sizes, mut unknown) = (vec![None; records.len()], Vec::new());
@@ -370,12 +362,12 @@ fn replaced_sizes(
             Err(error) => unreadable = Some(Error::unreadable(id, error)),
         }
         reads += 1;
-        if yields && reads % READS_PER_YIELD == 0 {
+        if cpu == Cpu::Yield && reads % READS_PER_YIELD == 0 {
             thread::yield_now();
         }
         usize::MAX
     })?;
-    unreadable.inspect(|error| engine.damage().raise(error)).map_or(Ok(sizes), Err)
+    view.state().signal_damage(unreadable.map_or(Ok(sizes), Err))
 }
 
 /// Iterates over the changes that the records make obsolete, with their sizes: what they have replaced, and tombstones.

@@ -99,7 +99,7 @@ impl<E: Extension> Store<E> {
         // The view would keep the old copy of every node that changes meanwhile.
         let mut index = Some(state.index.clone());
         drop(view);
-        if self.durability() == Durability::Buffered {
+        if self.options.durability == Durability::Buffered {
             // The checkpoint must never be ahead of the durable state.
             engine.flush()?;
         }
@@ -209,18 +209,7 @@ pub(crate) struct Checkpoint {
     pub(crate) run: Run,
 }
 
-/// Opens the engine's checkpoint, if there is one that fits a store at `revision`.
-pub(crate) fn open(
-    engine: &dyn Engine,
-    revision: Revision,
-    compacted: Option<Revision>,
-    complete_from: Revision,
-) -> Result<Option<Checkpoint>, Unusable> {
-    let blob = engine.load_blob(NAME).map_err(io::Error::other)?;
-    blob.map(|blob| read(blob, revision, compacted, complete_from)).transpose()
-}
-
-/// Like [`open`], for a checkpoint outside of an engine.
+/// Reads the header of a checkpoint, and checks that it fits a store at `revision`.
 pub(crate) fn read(
     mut blob: Box<dyn Read + Send>,
     revision: Revision,

@@ -27,12 +27,12 @@ use crate::engine::{Batch, Durability, Engine, EngineError, Family};
 use crate::extension::{Extension, Published};
 use crate::key_index::KeyIndex;
 use crate::read::list_cache::EvictedBytes;
-use crate::read::state::{Epoch, State};
+use crate::read::state::{Epoch, PublishedState};
 use crate::store::compaction::Compactor;
 use crate::store::index_checkpoint::{LastCheckpoint, replay_cost};
 use crate::store::observer::{Commit, LeftOut, Observer};
 use crate::store::options::Options;
-use crate::write::group::Group;
+use crate::write::group::{Group, Responses};
 use crate::{Error, View, check, failpoints, meta};
 
 /// Room for the record of the progress in a batch, in bytes.
@@ -51,11 +51,11 @@ pub struct Store<E = ()> {
     queue: Mutex<Vec<Arc<dyn Queued>>>,
     /// Replaced as a whole, so that it can be read without holding the lock.
     observers: Mutex<Arc<[Weak<dyn Observer>]>>,
-    pub(crate) compactor: Mutex<Compactor>,
-    pub(crate) checkpoint: Mutex<LastCheckpoint>,
+    compactor: Mutex<Compactor>,
+    checkpoint: Mutex<LastCheckpoint>,
     /// Held while a checkpoint is written, to allow only one at a time. Locks are taken in the order `checkpointing`,
     /// `compactor`, `checkpoint`, `writer`.
-    pub(crate) checkpointing: Mutex<()>,
+    checkpointing: Mutex<()>,
     /// [Cost](replay_cost) of the changes written or read from history. Indicates how much a checkpoint would save.
     history_cost: AtomicU64,
     evicted: EvictedBytes,
@@ -145,20 +145,12 @@ impl Store {
     /// # Errors
     /// Fails if the storage engine fails, or if records are corrupt or contradict each other.
     pub fn open(engine: impl Engine, options: Options) -> Result<Store, Error> {
-        Store::open_shared(Arc::new(engine), options)
-    }
-
-    /// Like [`Store::open`], for a shared engine.
-    ///
-    /// # Errors
-    /// Returns the errors of [`Store::open`].
-    pub fn open_shared(engine: Arc<dyn Engine>, options: Options) -> Result<Store, Error> {
-        Store::open_with(engine, options)
+        Store::open_with(Arc::new(engine), options)
     }
 }
 
 impl<E: Extension> Store<E> {
-    /// Like [`Store::open_shared`], with an extension.
+    /// Like [`Store::open`], for a shared engine and any extension.
     ///
     /// # Errors
     /// Returns the errors of [`Store::open`] and [`Extension::load`].
@@ -170,7 +162,7 @@ impl<E: Extension> Store<E> {
             writer: sync::Mutex::new(Writer::new(opened.index)),
             queue: Mutex::default(),
             observers: Mutex::new(Arc::new([])),
-            compactor: Mutex::new(Compactor::resume_at(opened.compaction_finished, opened.is_counted)),
+            compactor: Mutex::new(opened.compactor),
             checkpoint: Mutex::new(opened.checkpoint),
             checkpointing: Mutex::new(()),
             history_cost: AtomicU64::new(opened.cost),
@@ -200,15 +192,15 @@ impl<E: Extension> Store<E> {
         read(&self.published.load())
     }
 
-    fn publish(&self, state: State, extension: E) {
-        self.published.store(Arc::new(Published { view: View::new(Arc::new(state)), extension }));
+    fn publish(&self, state: PublishedState, extension: E) {
+        self.published.store(Arc::new(Published { view: View::new(state), extension }));
     }
 
     /// Registers an observer for all following groups, until it is dropped. Returns the state just before the first
     /// reported group.
     pub fn observe(&self, observer: &Arc<impl Observer + 'static>) -> View {
         let _no_group_between = self.writer();
-        let observer: Weak<dyn Observer> = Arc::<_>::downgrade(observer) as Weak<dyn Observer>;
+        let observer = Arc::<_>::downgrade(observer) as Weak<dyn Observer>;
         let mut observers = self.observers.lock();
         *observers = observers.iter().cloned().chain([observer]).collect();
         drop(observers);
@@ -227,12 +219,12 @@ impl<E: Extension> Store<E> {
     /// for durability), published together. Returns what `evaluate` returned.
     ///
     /// ```
-    /// use stentor_mvcc::{LogPosition, Store, engine::memory};
+    /// use stentor_mvcc::{LogPosition, Responses, Store, engine::memory};
     /// use stentor_proto::etcdserverpb::PutRequest;
     /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
     /// // Apply the fifth entry of a log.
     /// store.write(|group| {
-    ///     group.begin(1_700_000_000_000, true);
+    ///     group.begin(1_700_000_000_000, Responses::Awaited);
     ///     group.put(&PutRequest { key: "k".into(), ..Default::default() })?;
     ///     group.applied = LogPosition { term: 1, index: 5 };
     ///     Ok(())
@@ -283,16 +275,14 @@ impl<E: Extension> Store<E> {
         }
         group.sum_up();
         writer.is_unfinished = !group.large_deletes.is_empty();
-        if let Err(error) = self.commit(&mut group, base) {
-            return Err(writer.fail(error, self.options.durability));
-        }
+        self.commit(&mut group, base).map_err(|error| writer.fail(error, self.options.durability))?;
         writer.is_unfinished = false;
         self.finish(writer, base, group);
         Ok(evaluated)
     }
 
     /// Writes an evaluated group.
-    fn commit(&self, group: &mut Group<'_, E>, base: &State) -> Result<(), EngineError> {
+    fn commit(&self, group: &mut Group<'_, E>, base: &PublishedState) -> Result<(), EngineError> {
         let is_compaction = group.compacted != base.compacted;
         if let Some(why) = failpoints::BEFORE_COMMIT.hit_value() {
             return Err(EngineError::Io(why));
@@ -314,7 +304,7 @@ impl<E: Extension> Store<E> {
     }
 
     /// Publishes a written group and notifies the observers.
-    fn finish(&self, writer: &mut Writer, base: &State, group: Group<'_, E>) {
+    fn finish(&self, writer: &mut Writer, base: &PublishedState, group: Group<'_, E>) {
         let compacting = group.compacted != base.compacted;
         let epoch = if compacting {
             writer.retired.push(Arc::downgrade(&base.epoch));
@@ -326,7 +316,7 @@ impl<E: Extension> Store<E> {
         let Group { extension, applied, index, attachments, revision, compacted, logical_bytes, records, sums, .. } =
             group;
         base.cache.update(&records);
-        let state = State {
+        let state = PublishedState {
             engine: base.engine.clone(),
             cache: base.cache.clone(),
             lists: base.lists.clone(),
@@ -382,17 +372,13 @@ impl<E: Extension> Store<E> {
         state.engine.write(batch, Durability::Synced)?;
         // This change is not in the log, so an engine without its own log must write it to disk.
         state.engine.flush()?;
-        self.publish(State::clone(state), extension);
+        self.publish(PublishedState::clone(state), extension);
         Ok(())
     }
 
     /// Returns the current engine of the store; see [`Store::replace`].
     pub fn engine(&self) -> Arc<dyn Engine> {
         self.published.load().view.state().engine.clone()
-    }
-
-    pub(crate) fn durability(&self) -> Durability {
-        self.options.durability
     }
 
     /// Returns the [cost](replay_cost) of the changes that were written or read from history.
@@ -418,7 +404,7 @@ impl<E: Extension> Store<E> {
         let mut writer = self.writer();
         *checkpoint = opened.checkpoint;
         self.history_cost.store(opened.cost, Ordering::Relaxed);
-        compactor.restart_at(opened.compaction_finished, opened.is_counted);
+        compactor.replace(opened.compactor);
         *writer = Writer::new(opened.index);
         let view = &opened.published.view;
         let commit = Commit {
@@ -444,7 +430,7 @@ impl Store {
     ) -> Result<R, Error> {
         let time_unix_ms = self.now();
         let evaluate = move |group: &mut Group<'_>| {
-            group.begin(time_unix_ms, true);
+            group.begin(time_unix_ms, Responses::Awaited);
             write(group)
         };
         let own = Arc::new(SingleWrite { evaluate, response: OnceLock::new(), committed: OnceLock::new() });
@@ -506,7 +492,7 @@ impl Store {
 }
 
 /// Creates the batch that persists a group.
-fn batch_of<E>(group: &mut Group<'_, E>, base: &State) -> Batch {
+fn batch_of<E>(group: &mut Group<'_, E>, base: &PublishedState) -> Batch {
     let mut batch = mem::take(&mut group.batch);
     let bytes: usize = group.records.iter().map(|record| size_of::<[u8; 12]>() + record.max_encoded_len()).sum();
     batch.reserve(group.records.len() + 1, bytes + PROGRESS_BYTES);

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use stentor_proto::Revision;
+use stentor_proto::storagepb::Progress;
 use tracing::warn;
 
 use crate::checksum::Sums;
@@ -10,19 +11,17 @@ use crate::engine::{Engine, Family};
 use crate::history::record_cache::RecordCache;
 use crate::key_index::KeyIndex;
 use crate::read::list_cache::{EvictedBytes, ListCache};
-use crate::read::state::{Epoch, State};
-use crate::store::compaction::Retained;
+use crate::read::state::{Epoch, PublishedState};
+use crate::store::compaction::{Compactor, Retained};
 use crate::store::index_checkpoint::LastCheckpoint;
 use crate::store::rebuild::{Rebuilt, Source};
 use crate::store::scanned_sizes::ScannedSizes;
-use crate::{Error, Extension, LogPosition, Published, View, meta};
+use crate::{Error, Extension, Published, View, meta};
 
 pub(crate) struct Opened<E> {
     pub(crate) published: Published<E>,
     pub(crate) index: KeyIndex,
-    pub(crate) compaction_finished: Revision,
-    /// True if the space reserved for watches from the compacted revision is known exactly.
-    pub(crate) is_counted: bool,
+    pub(crate) compactor: Compactor,
     pub(crate) checkpoint: LastCheckpoint,
     /// [Cost](super::index_checkpoint::replay_cost) of the history that was read.
     pub(crate) cost: u64,
@@ -43,25 +42,18 @@ pub(crate) fn load<E: Extension>(
         return Err(Error::inconsistent("a restore did not come to its end"));
     }
     super::unfinished::roll_back(&*engine)?;
-    let progress = meta::progress(&*engine)?;
+    let progress =
+        meta::progress(&*engine)?.unwrap_or(Progress { revision: Revision::FIRST.get(), ..Progress::default() });
     let stored = meta::compaction(&*engine)?;
     let last = stored.unwrap_or_default();
-    let bad = |what: &str| Error::inconsistent(format!("{what} is negative"));
-    let compacted = match last.revision {
-        0 if stored.is_none() => None,
-        revision => Some(Revision::new(revision).ok_or_else(|| bad("the compacted revision"))?),
-    };
-    let compaction_finished = Revision::new(last.finished).ok_or_else(|| bad("the finished compaction"))?;
-    let compaction_begun = Revision::new(last.begun).ok_or_else(|| bad("the begun compaction"))?;
-    let sums = progress.as_ref().map(Sums::of).unwrap_or_default();
-    let (revision, logical_bytes, applied) = match progress {
-        None => (Revision::FIRST, 0, LogPosition::default()),
-        Some(p) => (
-            Revision::new(p.revision).ok_or_else(|| bad("the revision"))?,
-            p.logical_bytes,
-            LogPosition { term: p.applied_term, index: p.applied_index },
-        ),
-    };
+    let checked =
+        |number, what| Revision::new(number).ok_or_else(|| Error::inconsistent(format!("{what} is negative")));
+    let compacted = stored.map(|stored| checked(stored.revision, "the compacted revision")).transpose()?;
+    let compaction_finished = checked(last.finished, "the finished compaction")?;
+    let compaction_begun = checked(last.begun, "the begun compaction")?;
+    let revision = checked(progress.revision, "the revision")?;
+    let logical_bytes = progress.logical_bytes;
+    let sums = Sums { history: progress.history_sum, extension: progress.extension_sum };
     if compacted > Some(revision) {
         return Err(Error::inconsistent(format!("history is compacted beyond the store's revision {revision}")));
     }
@@ -77,7 +69,7 @@ pub(crate) fn load<E: Extension>(
         is_stopping,
     };
     let Rebuilt { index, attachments, checkpoint, cost } = source.rebuild()?;
-    let state = State {
+    let state = PublishedState {
         index: index.view(),
         attachments,
         revision,
@@ -86,15 +78,15 @@ pub(crate) fn load<E: Extension>(
         compaction_begun,
         logical_bytes,
         retained_bytes: 0,
-        applied,
-        latest_unix_ms: progress.map_or(0, |progress| progress.latest_unix_ms),
+        applied: meta::applied(progress),
+        latest_unix_ms: progress.latest_unix_ms,
         sums,
         epoch: Arc::new(Epoch),
         engine,
         cache: Arc::new(RecordCache::new(cache_bytes / 2)),
         lists: Arc::new(ListCache::new(cache_bytes / 2, evicted)),
     };
-    let view = View::new(Arc::new(state.clone()));
+    let view = View::new(state.clone());
     let retained = Retained::new(compaction_finished).count(&view, &ScannedSizes::default(), MAX_RETAINED_CHANGES);
     let (retained_bytes, is_counted) =
         retained.map(|retained| (retained.bytes, retained.is_all)).unwrap_or_else(|error| {
@@ -102,7 +94,8 @@ pub(crate) fn load<E: Extension>(
             warn!(%error, "can't read the events of the compacted revision, which watches from there need");
             (0, true)
         });
-    let view = View::new(Arc::new(State { retained_bytes, ..state }));
+    let view = View::new(PublishedState { retained_bytes, ..state });
     let published = Published { view, extension };
-    Ok(Opened { published, index, compaction_finished, is_counted, checkpoint, cost })
+    let compactor = Compactor::resume_at(compaction_finished, is_counted);
+    Ok(Opened { published, index, compactor, checkpoint, cost })
 }

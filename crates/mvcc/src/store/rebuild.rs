@@ -2,7 +2,7 @@
 //! that checkpoint.
 
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
-use std::{panic, thread};
+use std::{io, panic, thread};
 
 use bytes::Bytes;
 use stentor_proto::{EtcdError, Revision};
@@ -74,15 +74,17 @@ struct Sorted {
 impl Source<'_> {
     /// Builds the index from its checkpoint and later changes, or from all of history.
     pub(super) fn rebuild(&self) -> Result<Rebuilt, Error> {
-        let unusable = match index_checkpoint::open(self.engine, self.revision, self.compacted, self.complete_from) {
-            Ok(None) => None,
-            Ok(Some(checkpoint)) => match self.continue_checkpoint(checkpoint)? {
-                Ok(rebuilt) => return Ok(rebuilt),
-                Err(unusable) => Some(unusable),
-            },
-            Err(unusable) => Some(unusable),
-        };
-        if let Some(unusable) = unusable {
+        if let Some(blob) = self.engine.load_blob(index_checkpoint::NAME).transpose() {
+            let checkpoint = blob
+                .map_err(|error| io::Error::other(error).into())
+                .and_then(|blob| index_checkpoint::read(blob, self.revision, self.compacted, self.complete_from));
+            let unusable = match checkpoint {
+                Ok(checkpoint) => match self.continue_checkpoint(checkpoint)? {
+                    Ok(rebuilt) => return Ok(rebuilt),
+                    Err(unusable) => unusable,
+                },
+                Err(unusable) => unusable,
+            };
             warn!(%unusable, "can't use the index checkpoint: rebuilding the index from the whole history");
         }
         let Sorted { runs, cost, .. } = self.sort(None)?;

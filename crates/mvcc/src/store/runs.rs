@@ -206,7 +206,7 @@ fn live(record: &Record) -> Result<Option<Live>, Error> {
     if record.is_delete() {
         return Ok(None);
     }
-    let pair = record.pair().map_err(|e| Error::unreadable(record.id, e))?;
+    let pair = record.pair()?;
     let create = Revision::new(pair.create_revision)
         .ok_or_else(|| Error::inconsistent(format!("change {} has a negative create revision", record.id)))?;
     Ok(Some((Generation { create, version: pair.version }, LeaseId::new(pair.lease))))

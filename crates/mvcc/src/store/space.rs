@@ -5,7 +5,7 @@ use stentor_proto::Revision;
 
 use super::Store;
 use crate::engine::{Batch, Durability, Family};
-use crate::read::state::State;
+use crate::read::state::PublishedState;
 use crate::{ChangeId, Error, Extension, meta};
 
 impl<E: Extension> Store<E> {
@@ -49,15 +49,18 @@ impl<E: Extension> Store<E> {
             let compaction = meta::encode_compaction(accepted, base.compaction_finished, compaction_begun);
             batch.put(Family::Meta, meta::COMPACTION, compaction);
         }
-        if let Err(error) = base.engine.write(batch, Durability::Buffered) {
-            return Err(writer.fail(error, Durability::Buffered));
-        }
+        base.engine.write(batch, Durability::Buffered).map_err(|error| writer.fail(error, Durability::Buffered))?;
         // Work on a copy, as for a group.
         let mut index = writer.index.clone();
         keys.iter().for_each(|key| index.compact_key(key, compacted));
         writer.index = index;
-        let state =
-            State { index: writer.index.view(), logical_bytes, retained_bytes, compaction_begun, ..State::clone(base) };
+        let state = PublishedState {
+            index: writer.index.view(),
+            logical_bytes,
+            retained_bytes,
+            compaction_begun,
+            ..PublishedState::clone(base)
+        };
         self.publish(state, published.extension.clone());
         Ok(())
     }
@@ -70,10 +73,8 @@ impl<E: Extension> Store<E> {
         let mut batch = Batch::default();
         let compacted = base.compacted.ok_or_else(|| Error::bug("space was reclaimed without a compaction"))?;
         batch.put(Family::Meta, meta::COMPACTION, meta::encode_compaction(compacted, finished, base.compaction_begun));
-        if let Err(error) = base.engine.write(batch, Durability::Buffered) {
-            return Err(writer.fail(error, Durability::Buffered));
-        }
-        let state = State { compaction_finished: finished, retained_bytes, ..State::clone(base) };
+        base.engine.write(batch, Durability::Buffered).map_err(|error| writer.fail(error, Durability::Buffered))?;
+        let state = PublishedState { compaction_finished: finished, retained_bytes, ..PublishedState::clone(base) };
         self.publish(state, published.extension.clone());
         Ok(())
     }

@@ -11,8 +11,7 @@ pub fn applied_position(engine: &dyn Engine) -> Result<Option<LogPosition>, Erro
     if engine.get(Family::Meta, meta::RESTORING)?.is_some() {
         return Ok(None);
     }
-    let progress = meta::progress(engine)?;
-    Ok(progress.map(|p| LogPosition { term: p.applied_term, index: p.applied_index }))
+    Ok(meta::progress(engine)?.map(meta::applied))
 }
 
 impl<E: Extension> Store<E> {
@@ -31,7 +30,7 @@ impl<E: Extension> Store<E> {
     /// Fails if the storage engine fails, or if a record can't be read.
     pub fn persisted_position(&self) -> Result<LogPosition, Error> {
         let progress = meta::persisted_progress(&*self.engine())?.unwrap_or_default();
-        Ok(LogPosition { term: progress.applied_term, index: progress.applied_index })
+        Ok(meta::applied(progress))
     }
 
     /// Makes everything applied so far durable.

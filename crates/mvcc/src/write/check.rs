@@ -142,11 +142,7 @@ impl Intervals {
     fn insert(&mut self, delete: &DeleteRangeRequest) {
         let range = KeyRange::from_wire(delete.key.clone(), delete.range_end.clone());
         match range.end() {
-            RangeEnd::Single => {
-                let mut end = range.start().to_vec();
-                end.push(0);
-                self.add(range.start().clone(), end.into());
-            }
+            RangeEnd::Single => self.add(range.start().clone(), [range.start(), &[0][..]].concat().into()),
             RangeEnd::Before(end) => self.add(range.start().clone(), end.clone()),
             // etcd ignores deletes of open-ended ranges in this check.
             RangeEnd::Unbounded => {}

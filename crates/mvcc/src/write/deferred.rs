@@ -21,7 +21,8 @@ use self::sealed::Response;
 use crate::read::encode::{encode, encode_range};
 use crate::read::limits::{Cancellable, ReadLimits};
 use crate::read::source::Source;
-use crate::read::state::State;
+use crate::read::state::PublishedState;
+use crate::txn::revision_header;
 use crate::{ChangeId, Error, View};
 
 /// Number of records fetched at a time.
@@ -42,7 +43,7 @@ pub struct Deferred<R> {
 
 /// Reads that complete a response.
 struct Reads {
-    state: Arc<State>,
+    state: Arc<PublishedState>,
     /// Sorted by operation.
     operations: Vec<OperationReads>,
 }
@@ -79,17 +80,12 @@ impl<R> From<R> for Deferred<R> {
 /// Complete responses are equal if their content is. Incomplete ones are only equal to their clones.
 impl<R: PartialEq> PartialEq for Deferred<R> {
     fn eq(&self, other: &Deferred<R>) -> bool {
-        let same_reads = match (&self.reads, &other.reads) {
-            (None, None) => true,
-            (Some(ours), Some(theirs)) => Arc::ptr_eq(ours, theirs),
-            _ => false,
-        };
-        same_reads && self.response == other.response
+        self.reads.as_ref().map(Arc::as_ptr) == other.reads.as_ref().map(Arc::as_ptr) && self.response == other.response
     }
 }
 
 impl<R> Deferred<R> {
-    pub(crate) fn new(response: R, state: &Arc<State>, operations: Vec<OperationReads>) -> Deferred<R> {
+    pub(crate) fn new(response: R, state: &Arc<PublishedState>, operations: Vec<OperationReads>) -> Deferred<R> {
         let reads = (!operations.is_empty()).then(|| Arc::new(Reads { state: state.clone(), operations }));
         Deferred { response, reads }
     }
@@ -132,11 +128,6 @@ impl<R: Response> Deferred<R> {
     }
 
     fn encode(&self, header: Option<&ResponseHeader>, limits: ReadLimits<'_>) -> Result<Option<Vec<u8>>, Error> {
-        let own = *self.response.header();
-        let header = match header {
-            Some(header) => Some(ResponseHeader { revision: own.map_or(0, |own| own.revision), ..*header }),
-            None => own,
-        };
         let mut encoder = Encoder {
             out: Vec::with_capacity(limits.expected_bytes.max(64)),
             limits,
@@ -157,48 +148,43 @@ mod sealed {
     use super::{Encoder, Message, ResponseHeader, Stop};
 
     pub trait Response: Message + Default {
-        fn header(&self) -> &Option<ResponseHeader>;
-
-        /// Encodes the response with another header.
-        fn encode_to(&self, header: Option<ResponseHeader>, encoder: &mut Encoder<'_>) -> Result<(), Stop>;
+        /// Encodes the response with another header, if there is one.
+        fn encode_to(&self, header: Option<&ResponseHeader>, encoder: &mut Encoder<'_>) -> Result<(), Stop>;
     }
 }
 
 impl Response for PutResponse {
-    fn header(&self) -> &Option<ResponseHeader> {
-        &self.header
-    }
-
-    fn encode_to(&self, header: Option<ResponseHeader>, encoder: &mut Encoder<'_>) -> Result<(), Stop> {
-        encoder.put(&PutResponse { header, prev_kv: None })
+    fn encode_to(&self, header: Option<&ResponseHeader>, encoder: &mut Encoder<'_>) -> Result<(), Stop> {
+        encoder.put(&PutResponse { header: merged(header, self.header), prev_kv: None })
     }
 }
 
 impl Response for DeleteRangeResponse {
-    fn header(&self) -> &Option<ResponseHeader> {
-        &self.header
-    }
-
-    fn encode_to(&self, header: Option<ResponseHeader>, encoder: &mut Encoder<'_>) -> Result<(), Stop> {
-        encoder.delete_range(&DeleteRangeResponse { header, deleted: self.deleted, prev_kvs: Vec::new() })
+    fn encode_to(&self, header: Option<&ResponseHeader>, encoder: &mut Encoder<'_>) -> Result<(), Stop> {
+        encoder.delete_range(&DeleteRangeResponse {
+            header: merged(header, self.header),
+            deleted: self.deleted,
+            prev_kvs: Vec::new(),
+        })
     }
 }
 
 impl Response for TxnResponse {
-    fn header(&self) -> &Option<ResponseHeader> {
-        &self.header
+    fn encode_to(&self, header: Option<&ResponseHeader>, encoder: &mut Encoder<'_>) -> Result<(), Stop> {
+        encoder.txn(self, merged(header, self.header))
     }
+}
 
-    fn encode_to(&self, header: Option<ResponseHeader>, encoder: &mut Encoder<'_>) -> Result<(), Stop> {
-        encoder.txn(self, header)
-    }
+/// Returns `header` with the revision of a response's `own` header, or else its own.
+fn merged(header: Option<&ResponseHeader>, own: Option<ResponseHeader>) -> Option<ResponseHeader> {
+    header.map(|header| ResponseHeader { revision: own.map_or(0, |own| own.revision), ..*header }).or(own)
 }
 
 /// Encodes a response while reading its pairs, so that each pair is in memory only once.
 pub struct Encoder<'a> {
     out: Vec<u8>,
     limits: ReadLimits<'a>,
-    reads: Option<(&'a State, Peekable<slice::Iter<'a, OperationReads>>)>,
+    reads: Option<(&'a PublishedState, Peekable<slice::Iter<'a, OperationReads>>)>,
     /// Position of the current operation, as in [`OperationReads::operation`].
     operation: usize,
 }
@@ -238,9 +224,9 @@ impl<'a> Encoder<'a> {
         match self.missing() {
             Some((_, Pairs::Range(view, request))) => {
                 let source = Cancellable { state: view.state(), limits: self.limits };
-                let header = ResponseHeader { revision: view.revision().get(), ..ResponseHeader::default() };
+                let header = revision_header(view.revision());
                 let room = self.limits.max_bytes.saturating_sub(self.out.len());
-                let answer = encode_range(&source, request, header, room)?.ok_or(Stop::TooLarge)?;
+                let answer = encode_range(source, request, header, room)?.ok_or(Stop::TooLarge)?;
                 self.out.put(answer);
                 Ok(())
             }
@@ -273,7 +259,7 @@ impl<'a> Encoder<'a> {
     }
 
     /// Returns the reads of the current operation.
-    fn missing(&mut self) -> Option<(&'a State, &'a Pairs)> {
+    fn missing(&mut self) -> Option<(&'a PublishedState, &'a Pairs)> {
         let (state, operations) = self.reads.as_mut()?;
         operations.next_if(|reads| reads.operation == self.operation).map(|reads| (*state, &reads.pairs))
     }
@@ -283,7 +269,7 @@ impl<'a> Encoder<'a> {
         self.reads.as_mut().is_some_and(|(_, operations)| operations.peek().is_some())
     }
 
-    fn pairs(&mut self, field: u32, state: &'a State, changes: &[ChangeId]) -> Result<(), Stop> {
+    fn pairs(&mut self, field: u32, state: &'a PublishedState, changes: &[ChangeId]) -> Result<(), Stop> {
         let source = Cancellable { state, limits: self.limits };
         for chunk in changes.chunks(CHUNK) {
             for record in source.records(chunk)? {

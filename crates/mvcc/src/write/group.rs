@@ -16,16 +16,15 @@ use stentor_proto::mvccpb::{Event, KeyValue};
 use stentor_proto::{EtcdError, KeyRange, Revision};
 
 use crate::checksum::Sums;
-use crate::engine::{Batch, DamageSignal, Family};
+use crate::engine::{Batch, Family};
 use crate::history::record::{self, Record};
 use crate::key_index::{Generation, IndexView, KeyIndex};
-use crate::read::list_cache::ListCache;
 use crate::read::source::Source;
-use crate::read::state::State;
+use crate::read::state::PublishedState;
 use crate::txn::{self, ChosenBranch, revision_header};
 use crate::write::deferred::{Deferred, OperationReads, Pairs};
 use crate::write::large_delete::{DeletedKeys, LargeDelete};
-use crate::{Attachments, ChangeId, Error, Extension, LeaseId, LogPosition, View, meta, work};
+use crate::{Attachments, ChangeId, ChangeKind, Error, Extension, LeaseId, LogPosition, View, meta, work};
 
 /// Maximum size of a user's name in a record.
 const MAX_USER_BYTES: usize = 128;
@@ -36,6 +35,15 @@ const TOMBSTONE_BYTES: usize = 144;
 /// A delete whose records take at most one in this many of [`Options::tombstone_bytes`](crate::Options) is never large:
 /// it would keep more memory in nodes of the index.
 const NEVER_LARGE_SHARE: usize = 2048;
+
+/// Whether anyone needs the responses to writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Responses {
+    /// A caller waits for them.
+    Awaited,
+    /// They are dropped, so reads for them are left out.
+    Dropped,
+}
 
 /// Writes that are committed together, by [`Store::write`](crate::Store::write).
 ///
@@ -52,7 +60,7 @@ pub struct Group<'a, E = ()> {
     /// Time of the newest change, in milliseconds since the Unix epoch. Each change sets it, and it is stored in the
     /// same batch; see [`View::latest_unix_ms`].
     pub latest_unix_ms: u64,
-    base: &'a Arc<State>,
+    base: &'a Arc<PublishedState>,
     pub(crate) index: KeyIndex,
     pub(crate) attachments: Attachments,
     /// The newest complete revision.
@@ -92,7 +100,12 @@ pub struct Group<'a, E = ()> {
 }
 
 impl<E: Extension> Group<'_, E> {
-    pub(crate) fn new(base: &Arc<State>, extension: E, index: KeyIndex, max_tombstone_bytes: usize) -> Group<'_, E> {
+    pub(crate) fn new(
+        base: &Arc<PublishedState>,
+        extension: E,
+        index: KeyIndex,
+        max_tombstone_bytes: usize,
+    ) -> Group<'_, E> {
         Group {
             extension,
             applied: base.applied,
@@ -124,10 +137,10 @@ impl<E: Extension> Group<'_, E> {
     }
 
     /// Sets the time stored with the changes of the following writes, in milliseconds since the Unix epoch (default:
-    /// 0), and whether their responses are needed (default: true). If not, reads for the response are left out.
-    pub fn begin(&mut self, time_unix_ms: u64, is_awaited: bool) {
+    /// 0), and whether their responses are awaited (the default).
+    pub fn begin(&mut self, time_unix_ms: u64, responses: Responses) {
         self.time_unix_ms = time_unix_ms;
-        self.is_awaited = is_awaited;
+        self.is_awaited = responses == Responses::Awaited;
         self.user = None;
     }
 
@@ -364,7 +377,7 @@ impl<E: Extension> Group<'_, E> {
         let revision = self.current();
         let view = self.seen.get_or_insert_with(|| {
             let (index, compacted) = (self.index.view(), self.compacted);
-            View::new(Arc::new(State { index, revision, compacted, ..State::clone(self.base) }))
+            View::new(PublishedState { index, revision, compacted, ..PublishedState::clone(self.base) })
         });
         let pairs = Pairs::Range(view.clone(), range.clone());
         self.deferred.push(OperationReads { operation: self.operation, pairs });
@@ -389,7 +402,7 @@ impl<E: Extension> Group<'_, E> {
         }
         let value = match found {
             Some(found) if put.ignore_value => {
-                let value = self.pair(found.change)?.value;
+                let value = self.pair_of(&self.record(found.change)?)?.value;
                 txn::charge(&mut self.read_budget, value.len())?;
                 value
             }
@@ -459,7 +472,7 @@ impl<E: Extension> Group<'_, E> {
         for key in keys.iter() {
             pair.clear();
             record::encode_deleted_pair(key, first.revision, &mut pair);
-            self.sums.add_pair(self.changes, true, &pair);
+            self.sums.add_pair(self.changes, ChangeKind::Delete, &pair);
             self.logical_bytes += record::logical_bytes(&pair);
             work::add(work::CHANGE + record::logical_bytes(&pair));
             self.changes += 1;
@@ -489,10 +502,6 @@ impl<E: Extension> Group<'_, E> {
         self.records.push(record);
         self.changes += 1;
         self.seen = None;
-    }
-
-    fn pair(&self, id: ChangeId) -> Result<KeyValue, Error> {
-        self.pair_of(&self.record(id)?)
     }
 
     fn save(&self) -> Saved {
@@ -532,6 +541,10 @@ struct Saved {
 }
 
 impl<E: Extension> Source for Group<'_, E> {
+    fn base(&self) -> &PublishedState {
+        self.base
+    }
+
     fn index(&self) -> &IndexView {
         &self.index
     }
@@ -560,14 +573,5 @@ impl<E: Extension> Source for Group<'_, E> {
                 None => self.base.record(*id),
             })
             .collect()
-    }
-
-    fn damage(&self) -> &DamageSignal {
-        self.base.damage()
-    }
-
-    /// Uncommitted records must not be cached.
-    fn lists(&self) -> Option<&ListCache> {
-        None
     }
 }

@@ -259,29 +259,24 @@ impl View {
     /// Returns the first error of its ranges (see [`View::range`]), or `TooManyOps` if the transaction compares too
     /// much data.
     pub fn txn_deferred(&self, request: &TxnRequest) -> Result<Deferred<TxnResponse>, Error> {
-        run_read_only(self, request)
+        let source = &**self.state();
+        let chosen = choose(source, request, &mut { MAX_READ_BYTES })?;
+        check(source, request, &chosen, &|_| true)?;
+        let mut responses = Vec::new();
+        let mut deferred = Vec::new();
+        for op in branch(request, chosen.succeeded) {
+            let Some(Request::RequestRange(range)) = &op.request else { continue };
+            let (response, pairs) = match single(source, range)? {
+                Some((response, found)) => (response, found.map(|change| Pairs::Changes(vec![change]))),
+                None => (RangeResponse::default(), Some(Pairs::Range(self.clone(), range.clone()))),
+            };
+            responses.push(ResponseOp { response: Some(Response::ResponseRange(response)) });
+            deferred.extend(pairs.map(|pairs| OperationReads { operation: responses.len(), pairs }));
+        }
+        let header = Some(revision_header(source.current()));
+        let response = TxnResponse { header, succeeded: chosen.succeeded, responses };
+        Ok(Deferred::new(response, self.state(), deferred))
     }
-}
-
-/// Evaluates a read-only transaction. Its ranges are read later.
-fn run_read_only(view: &View, request: &TxnRequest) -> Result<Deferred<TxnResponse>, Error> {
-    let source = &**view.state();
-    let chosen = choose(source, request, &mut { MAX_READ_BYTES })?;
-    check(source, request, &chosen, &|_| true)?;
-    let mut responses = Vec::new();
-    let mut deferred = Vec::new();
-    for op in branch(request, chosen.succeeded) {
-        let Some(Request::RequestRange(range)) = &op.request else { continue };
-        let (response, pairs) = match single(source, range)? {
-            Some((response, found)) => (response, found.map(|change| Pairs::Changes(vec![change]))),
-            None => (RangeResponse::default(), Some(Pairs::Range(view.clone(), range.clone()))),
-        };
-        responses.push(ResponseOp { response: Some(Response::ResponseRange(response)) });
-        deferred.extend(pairs.map(|pairs| OperationReads { operation: responses.len(), pairs }));
-    }
-    let header = Some(revision_header(source.current()));
-    let response = TxnResponse { header, succeeded: chosen.succeeded, responses };
-    Ok(Deferred::new(response, view.state(), deferred))
 }
 
 /// Looks up a range of a single key without options: returns the answer without the pair, and the change that wrote the

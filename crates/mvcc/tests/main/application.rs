@@ -88,7 +88,7 @@ pub(crate) fn apply(store: &Store, entries: &[Entry]) -> Result<Vec<Outcome>, Er
 }
 
 fn evaluate(group: &mut Group<'_, Leases>, entry: &Entry) -> Result<Answer, Error> {
-    group.begin(entry.time_unix_ms, true);
+    group.begin(entry.time_unix_ms, stentor_mvcc::Responses::Awaited);
     match &entry.op {
         Op::Put(request) => group.put(request).map(Answer::Put),
         Op::DeleteRange(request) => group.delete_range(request).map(Answer::DeleteRange),

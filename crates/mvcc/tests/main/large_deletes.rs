@@ -49,7 +49,7 @@ fn stored(store: &Store) -> Vec<EngineEntry> {
 /// Describes the index, the leases, and the number of keys at recent revisions.
 fn in_memory(store: &Store) -> String {
     let view = store.view();
-    let keys = view.index().entries().map(|entry| {
+    let keys = view.index().entries_in(&stentor_proto::KeyRange::all()).map(|entry| {
         let lease = view.attachments().lease_of(entry.key());
         (entry.key(), entry.changes().collect::<Vec<_>>(), entry.generation(), lease)
     });

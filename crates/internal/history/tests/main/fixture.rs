@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use stentor_history::{Archive, ArchiveDisk, ArchiveError, Error, MemoryDisk, Page, Retention, Space, Step, Timeline};
-use stentor_mvcc::Store;
 use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
 use stentor_mvcc::engine::{Engine, EngineError};
+use stentor_mvcc::{Responses, Store};
 use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
 use stentor_proto::{KeyRange, Revision};
 
@@ -68,7 +68,7 @@ impl Fixture {
 
     fn write(&self, write: impl FnOnce(&mut stentor_mvcc::Group<'_>) -> Result<(), stentor_mvcc::Error>) -> Revision {
         let written = self.store.write(|group| {
-            group.begin(self.now_ms, false);
+            group.begin(self.now_ms, Responses::Dropped);
             write(group).map(|()| group.revision())
         });
         written.unwrap()

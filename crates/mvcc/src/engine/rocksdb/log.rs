@@ -18,11 +18,8 @@ const FULL_TIME: Duration = Duration::from_secs(10);
 const HARMLESS: [&str; 2] = ["Tail prefetch size", "opened without unique ID to verify"];
 
 /// Errors of RocksDB's background work.
-#[derive(Clone, Default)]
-pub(super) struct BackgroundError(Arc<Errors>);
-
 #[derive(Default)]
-struct Errors {
+pub(super) struct BackgroundError {
     /// First error other than ENOSPC.
     first: OnceLock<String>,
     /// Last ENOSPC error, with its time.
@@ -32,12 +29,12 @@ struct Errors {
 
 impl BackgroundError {
     /// Passes corruption on to `failure` at once, since no write may come that would notice it.
-    pub(super) fn new(failure: Failure) -> BackgroundError {
-        BackgroundError(Arc::new(Errors { failure, ..Errors::default() }))
+    pub(super) fn new(failure: Failure) -> Arc<BackgroundError> {
+        Arc::new(BackgroundError { failure, ..BackgroundError::default() })
     }
 
     /// Returns the logger that detects these errors, and tells `trash` about tables.
-    pub(super) fn logger(&self, trash: Intake) -> InfoLogger {
+    pub(super) fn logger(self: &Arc<Self>, trash: Intake) -> InfoLogger {
         let error = self.clone();
         InfoLogger::new_callback_logger(LogLevel::Info, move |level, message| {
             trash.follow(message);
@@ -58,12 +55,12 @@ impl BackgroundError {
             && let Some(cause) = cause(message)
         {
             if is_no_space(cause) {
-                *self.0.full.lock() = Some((Instant::now(), cause.to_owned()));
+                *self.full.lock() = Some((Instant::now(), cause.to_owned()));
             } else {
                 // Keep the first error, since it causes the others.
-                let _ = self.0.first.set(cause.to_owned());
+                let _ = self.first.set(cause.to_owned());
                 if let error @ EngineError::Corrupt(_) = from_text(cause.to_owned()) {
-                    self.0.failure.set(&error);
+                    self.failure.set(&error);
                 }
             }
         }
@@ -71,14 +68,14 @@ impl BackgroundError {
 
     /// Returns the error that RocksDB has counted. Errors other than ENOSPC take precedence.
     pub(super) fn get(&self) -> EngineError {
-        let full = self.0.full.lock().as_ref().map(|(_, cause)| cause.clone());
-        let cause = self.0.first.get().cloned().or(full);
+        let full = self.full.lock().as_ref().map(|(_, cause)| cause.clone());
+        let cause = self.first.get().cloned().or(full);
         from_text(cause.unwrap_or_else(|| "an error in the background; the log says which".to_owned()))
     }
 
     /// Returns the last ENOSPC error if it is recent.
     pub(super) fn full(&self) -> Option<EngineError> {
-        let full = self.0.full.lock();
+        let full = self.full.lock();
         full.as_ref().filter(|(at, _)| at.elapsed() < FULL_TIME).map(|(_, cause)| from_text(cause.clone()))
     }
 }

@@ -79,7 +79,7 @@ fn has_used_disk() -> bool {
 }
 
 /// Returns whether reading a chunk has waited for the disk, given the time that it took.
-fn has_waited(Cost { lookups, bytes }: Cost, took: Duration) -> bool {
+pub(super) fn has_waited(Cost { lookups, bytes }: Cost, took: Duration) -> bool {
     took >= SLOW_LOOKUP * (lookups + bytes / BYTES_PER_LOOKUP) as u32 && has_used_disk()
 }
 
@@ -130,25 +130,15 @@ struct Many<'a> {
 
 /// The cost of reading a chunk.
 #[derive(Clone, Copy, Default)]
-struct Cost {
+pub(super) struct Cost {
     lookups: usize,
     bytes: usize,
 }
 
 impl RocksDbEngine {
-    /// Implements [`Read::visit_many`](super::super::Read::visit_many), with the options that `options` creates.
-    pub(super) fn visit_many_with(
-        &self,
-        family: Family,
-        keys: &[Key],
-        options: &(dyn Fn() -> ReadOptions + Sync),
-        visit: &mut VisitValue<'_>,
-    ) -> Result<(), EngineError> {
-        self.visit_with_helpers(family, keys, options, has_waited, visit).map(drop)
-    }
-
-    /// Returns the number of helpers that were started.
-    fn visit_with_helpers(
+    /// Implements [`Read::visit_many`](super::super::Read::visit_many), with the options that `options` creates. Returns
+    /// the number of helpers that were started.
+    pub(super) fn visit_with_helpers(
         &self,
         family: Family,
         keys: &[Key],
@@ -201,12 +191,18 @@ impl<'a> Many<'a> {
 
     /// Reads chunks while `go_on` agrees, which is told whether the last one has waited for the disk.
     fn work(&self, go_on: &mut dyn FnMut(bool) -> bool) {
-        let (options, mut iterator) = (self.options(self.fills_cache), None);
+        let mut options = (self.options)();
+        options.fill_cache(self.fills_cache);
+        let mut iterator = None;
         while let Some(chunk) = self.next_chunk() {
             let begun = Instant::now();
             let near = chunk.windows(2).filter(|pair| pair[0].distance(pair[1]) <= NEAR).count();
             let read = if near >= CHUNK / 2 {
-                let create = || self.engine.db.raw_iterator_cf_opt(self.family, self.options(false));
+                let create = || {
+                    let mut options = (self.options)();
+                    options.fill_cache(false);
+                    self.engine.db.raw_iterator_cf_opt(self.family, options)
+                };
                 self.iterate(chunk, iterator.get_or_insert_with(create))
             } else {
                 self.look_up(chunk, &options)
@@ -219,12 +215,6 @@ impl<'a> Many<'a> {
                 return;
             }
         }
-    }
-
-    fn options(&self, fills_cache: bool) -> ReadOptions {
-        let mut options = (self.options)();
-        options.fill_cache(fills_cache);
-        options
     }
 
     fn next_chunk(&self) -> Option<&'a [Wanted]> {

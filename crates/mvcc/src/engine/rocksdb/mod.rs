@@ -13,6 +13,7 @@ mod torn;
 mod trash;
 
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use std::{fs, io};
@@ -35,10 +36,15 @@ pub use options::Options;
 use options::family_name;
 use trash::Trash;
 
-const FAMILIES: [Family; 2] = [Family::History, Family::Meta];
-
 /// Maximum pause between the attempts of a stalled write.
 const LONGEST_PAUSE: Duration = Duration::from_millis(16);
+
+/// What to do with a directory that has no database.
+#[derive(PartialEq)]
+enum IfMissing {
+    Create,
+    Fail,
+}
 
 /// The durable engine, based on RocksDB.
 ///
@@ -71,7 +77,7 @@ pub struct RocksDbEngine {
     written: AtomicU64,
     persisted: AtomicU64,
     failed: Failure,
-    background: BackgroundError,
+    background: Arc<BackgroundError>,
     trash: Trash,
     /// Declared last, so that the directory stays locked until the database is closed.
     directory: Directory,
@@ -86,7 +92,7 @@ impl RocksDbEngine {
     /// [`EngineError::TooNew`] or [`EngineError::Corrupt`] if it can't be read. Tables are read only when they are
     /// needed: [`verify`](crate::verify) finds damage in all of them.
     pub fn open(path: impl AsRef<Path>, options: &Options) -> Result<RocksDbEngine, EngineError> {
-        RocksDbEngine::open_with(path.as_ref(), options, options.database(), false)
+        RocksDbEngine::open_with(path.as_ref(), options, options.database(), IfMissing::Create)
     }
 
     /// Like [`RocksDbEngine::open`], for a directory that is known to have held a database.
@@ -94,16 +100,16 @@ impl RocksDbEngine {
     /// # Errors
     /// Also returns [`EngineError::Corrupt`] if the directory is missing or empty.
     pub fn open_existing(path: impl AsRef<Path>, options: &Options) -> Result<RocksDbEngine, EngineError> {
-        RocksDbEngine::open_with(path.as_ref(), options, options.database(), true)
+        RocksDbEngine::open_with(path.as_ref(), options, options.database(), IfMissing::Fail)
     }
 
     fn open_with(
         path: &Path,
         options: &Options,
         mut database: ::rocksdb::Options,
-        must_exist: bool,
+        if_missing: IfMissing,
     ) -> Result<RocksDbEngine, EngineError> {
-        let directory = Directory::open(path, options.write_ahead_log, must_exist)?;
+        let directory = Directory::open(path, options.write_ahead_log, if_missing == IfMissing::Fail)?;
         database.create_if_missing(directory.is_new());
         database.create_missing_column_families(directory.is_new());
         let failed = Failure::default();
@@ -126,9 +132,9 @@ impl RocksDbEngine {
             result => result?,
         };
         let log = options.write_ahead_log;
-        let write_options = |sync| {
+        let write_options = |durability| {
             let mut options = WriteOptions::default();
-            options.set_sync(sync && log);
+            options.set_sync(log && durability == Durability::Synced);
             options.disable_wal(!log);
             // RocksDB would wait forever if the operation it waits for failed. `put_batch` waits instead.
             options.set_no_slowdown(true);
@@ -141,8 +147,8 @@ impl RocksDbEngine {
             log,
             reads: ReadOptions::default(),
             helpers: Helpers::default(),
-            synced: write_options(true),
-            buffered: write_options(false),
+            synced: write_options(Durability::Synced),
+            buffered: write_options(Durability::Buffered),
             written: AtomicU64::new(0),
             persisted: AtomicU64::new(0),
             failed,
@@ -245,8 +251,8 @@ impl RocksDbEngine {
     /// Fails after errors of RocksDB's background work, such as a table that could not be written. RocksDB itself
     /// fails later writes only after some of them.
     fn check_background(&self) -> Result<(), EngineError> {
-        match self.property(None, BACKGROUND_ERRORS)? {
-            0 => Ok(()),
+        match self.db.property_int_value(BACKGROUND_ERRORS).map_err(engine_error)? {
+            None | Some(0) => Ok(()),
             _ => match self.background.get() {
                 error if self.is_transient(&error) => Ok(()),
                 error => Err(error),
@@ -254,16 +260,10 @@ impl RocksDbEngine {
         }
     }
 
-    fn property(&self, family: Option<Family>, name: &::rocksdb::properties::PropName) -> Result<u64, EngineError> {
-        let value = match family {
-            Some(family) => self.db.property_int_value_cf(self.family(family)?, name),
-            None => self.db.property_int_value(name),
-        };
-        Ok(value.map_err(engine_error)?.unwrap_or(0))
-    }
-
     fn sum(&self, name: &::rocksdb::properties::PropName) -> Result<u64, EngineError> {
-        FAMILIES.iter().map(|family| self.property(Some(*family), name)).sum()
+        let of =
+            |family| Ok(self.db.property_int_value_cf(self.family(family)?, name).map_err(engine_error)?.unwrap_or(0));
+        [Family::History, Family::Meta].into_iter().map(of).sum()
     }
 
     /// Writes a batch. Waits while memtables fill up faster than they are written to tables.
@@ -406,7 +406,7 @@ mod tests {
         let (directory, options) = (tempfile::tempdir().unwrap(), Options::replayed());
         let mut database = options.database();
         database.enable_statistics();
-        let engine = RocksDbEngine::open_with(directory.path(), &options, database.clone(), false).unwrap();
+        let engine = RocksDbEngine::open_with(directory.path(), &options, database.clone(), IfMissing::Create).unwrap();
         let (mut puts, mut deletions) = (Batch::default(), Batch::default());
         ["a", "b", "c"].iter().for_each(|key| puts.put(Family::History, key, "value"));
         ["a", "c"].iter().for_each(|key| deletions.delete(Family::History, key));
@@ -422,7 +422,7 @@ mod tests {
         let options = Options::default();
         let mut database = options.database();
         database.enable_statistics();
-        let engine = RocksDbEngine::open_with(directory.path(), &options, database.clone(), false).unwrap();
+        let engine = RocksDbEngine::open_with(directory.path(), &options, database.clone(), IfMissing::Create).unwrap();
         let write = |thread: u64, n: u64| {
             let mut batch = Batch::default();
             batch.put(Family::History, format!("{thread}/{n}"), "value");

@@ -1,10 +1,13 @@
 //! Reads from the current content and from a view.
 
+use std::iter;
+
 use ::rocksdb::{DBRawIterator, ReadOptions, Snapshot};
 use bytes::Bytes;
 
-use super::super::{EngineError, Entry, Family, Read, Scan, VisitValue, Visitor};
+use super::super::{EngineError, Family, Read, Scan, VisitValue, Visitor};
 use super::RocksDbEngine;
+use super::many::has_waited;
 
 impl RocksDbEngine {
     pub(super) fn get_with(
@@ -25,7 +28,16 @@ impl RocksDbEngine {
         to: Option<&[u8]>,
         options: ReadOptions,
     ) -> Result<Scan<'_>, EngineError> {
-        Ok(Box::new(Entries { engine: self, iterator: Some(self.seek(family, from, to, options)?) }))
+        let mut open = Some(self.seek(family, from, to, options)?);
+        Ok(Box::new(iter::from_fn(move || {
+            let iterator = open.as_mut()?;
+            let Some((key, value)) = iterator.item() else {
+                return open.take()?.status().err().map(|error| Err(self.read_error(error)));
+            };
+            let entry = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
+            iterator.next();
+            Some(Ok(entry))
+        })))
     }
 
     fn seek(
@@ -71,7 +83,7 @@ impl Read for RocksDbEngine {
     }
 
     fn visit_many(&self, family: Family, keys: &[[u8; 12]], visit: &mut VisitValue<'_>) -> Result<(), EngineError> {
-        self.visit_many_with(family, keys, &ReadOptions::default, visit)
+        self.visit_with_helpers(family, keys, &ReadOptions::default, has_waited, visit).map(drop)
     }
 }
 
@@ -107,29 +119,6 @@ impl Read for View<'_> {
     }
 
     fn visit_many(&self, family: Family, keys: &[[u8; 12]], visit: &mut VisitValue<'_>) -> Result<(), EngineError> {
-        self.engine.visit_many_with(family, keys, &|| as_of(&self.snapshot), visit)
-    }
-}
-
-/// A scan.
-struct Entries<'a> {
-    engine: &'a RocksDbEngine,
-    /// `None` after the end.
-    iterator: Option<DBRawIterator<'a>>,
-}
-
-impl Iterator for Entries<'_> {
-    type Item = Result<Entry, EngineError>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        let iterator = self.iterator.as_mut()?;
-        if let Some((key, value)) = iterator.item() {
-            let entry = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
-            iterator.next();
-            return Some(Ok(entry));
-        }
-        let status = iterator.status();
-        self.iterator = None;
-        status.err().map(|error| Err(self.engine.read_error(error)))
+        self.engine.visit_with_helpers(family, keys, &|| as_of(&self.snapshot), has_waited, visit).map(drop)
     }
 }

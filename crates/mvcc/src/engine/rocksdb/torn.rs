@@ -30,14 +30,14 @@ fn read(path: &Path) -> Result<Vec<u8>, EngineError> {
 
 /// Returns the non-empty logs, oldest first.
 fn logs(directory: &Path) -> Result<Vec<PathBuf>, EngineError> {
-    let failed = |e: &std::io::Error| io_error("list", directory, e);
+    let failed = |error| io_error("list", directory, &error);
     let mut logs = Vec::new();
-    for entry in fs::read_dir(directory).map_err(|e| failed(&e))? {
-        let entry = entry.map_err(|e| failed(&e))?;
+    for entry in fs::read_dir(directory).map_err(failed)? {
+        let entry = entry.map_err(failed)?;
         let name = entry.file_name().to_string_lossy().into_owned();
         let number = name.strip_suffix(".log").and_then(|number| number.parse::<u64>().ok());
         if let Some(number) = number
-            && entry.metadata().map_err(|e| failed(&e))?.len() > 0
+            && entry.metadata().map_err(failed)?.len() > 0
         {
             logs.push((number, entry.path()));
         }

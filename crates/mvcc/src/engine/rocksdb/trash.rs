@@ -30,9 +30,9 @@ pub(super) struct Trash {
 
 /// Passes files on to a [`Trash`].
 #[derive(Clone)]
-pub(super) struct Intake(Arc<Shared>);
+pub(super) struct Intake(Arc<OpenFiles>);
 
-struct Shared {
+struct OpenFiles {
     directory: PathBuf,
     capacity: usize,
     /// Tables that compactions have read and that still exist, by their numbers.
@@ -48,11 +48,11 @@ impl Trash {
         let capacity = descriptors.saturating_sub(1) / 2;
         let (sender, deleted) = mpsc::sync_channel::<File>(capacity);
         let (directory, inputs) = (directory.to_owned(), Mutex::default());
-        let intake = Intake(Arc::new(Shared { directory, capacity, inputs, deleted: Mutex::new(Some(sender)) }));
-        let shared = Arc::clone(&intake.0);
+        let intake = Intake(Arc::new(OpenFiles { directory, capacity, inputs, deleted: Mutex::new(Some(sender)) }));
+        let files = Arc::clone(&intake.0);
         let thread = thread::Builder::new().name("trash".to_owned()).spawn(move || {
             for file in deleted {
-                if let Err(error) = truncate(&file, || shared.deleted.lock().is_some()) {
+                if let Err(error) = truncate(&file, || files.deleted.lock().is_some()) {
                     tracing::debug!(%error, "can't truncate a deleted file, so its space is freed at once");
                 }
             }
@@ -87,7 +87,7 @@ impl Intake {
     /// Opens or frees the tables that a message of RocksDB's log names. Call it from the logger itself, while the
     /// inputs of a compaction still exist.
     pub(super) fn follow(&self, message: &str) {
-        let Shared { directory, capacity, inputs, .. } = &*self.0;
+        let OpenFiles { directory, capacity, inputs, .. } = &*self.0;
         for number in compaction_inputs(message).take_while(|_| inputs.lock().len() < *capacity) {
             let table = open_large(&directory.join(format!("{number:06}.sst")));
             inputs.lock().extend(table.map(|table| (number, table)));

@@ -5,6 +5,7 @@ use stentor_proto::{KeyRange, Revision};
 use super::super::reached::{Point, times};
 use super::super::{Builder, Found, KeyIndex};
 use super::{id, rev};
+use crate::key_index::Direction;
 
 const KEYS: i64 = 100_000;
 /// An upper bound for the height of the tree.
@@ -72,7 +73,7 @@ fn pages_skip_deleted_subtrees() {
             let keys = |(key, _): (&[u8], Found)| key.to_vec();
             let view = &index;
             if reverse {
-                view.range_rev(range, at).take(10).map(keys).collect::<Vec<_>>()
+                view.range_in(Direction::Descending, range, at).take(10).map(keys).collect::<Vec<_>>()
             } else {
                 view.range(range, at).take(10).map(keys).collect()
             }

@@ -11,6 +11,7 @@ use super::super::reached::{Point, times};
 use super::super::{BuildError, Builder, Generation, IndexView, KeyChange, KeyIndex, Newest, Placed};
 use super::invariants::check;
 use super::{SMALL, id, rev};
+use crate::key_index::Direction;
 
 #[test]
 fn views_can_be_sent_to_other_threads() {
@@ -33,7 +34,7 @@ fn views_are_unaffected_by_writes() {
                 let all = KeyRange::all();
                 assert_eq!(view.range(&all, rev(revision)).count() as u64, live);
                 assert_eq!(view.count(&all, rev(revision)), live);
-                assert_eq!(view.newest_revision(), rev(revision));
+                assert_eq!(view.summary.newest, rev(revision));
             });
         }
     });
@@ -67,7 +68,7 @@ fn replay_accepts_incomplete_history() {
 #[test]
 fn nodes_stay_filled_while_keys_change() {
     let mut rng = StdRng::seed_from_u64(3);
-    let mut index = KeyIndex::with_limits(SMALL.0, SMALL.1);
+    let mut index = Builder::with_limits(SMALL.0, SMALL.1).finish();
     let mut most = 0;
     let long = "-".repeat(SMALL.0.bytes);
     for revision in 2..8_000 {
@@ -138,7 +139,10 @@ fn long_keys_keep_the_tree_valid() {
         check(&index, &Shape::DEFAULT);
     }
     assert_eq!(index.count(&KeyRange::prefix("x"), Revision::MAX), 40);
-    assert_eq!(index.range_rev(&KeyRange::prefix("x"), Revision::MAX).next().unwrap().0, long(39));
+    assert_eq!(
+        index.range_in(Direction::Descending, &KeyRange::prefix("x"), Revision::MAX).next().unwrap().0,
+        long(39)
+    );
     for n in 0..40 {
         index.delete(&long(n), id(1_000 + i64::from(n), 0)).unwrap();
     }
@@ -169,7 +173,7 @@ fn the_builder_refuses_invalid_keys() {
     builder.push(b"c", &[deleted(3), put(2)], None).unwrap();
 
     let index = builder.finish();
-    assert_eq!((index.keys(), index.live_keys(), index.newest_revision()), (2, 1, rev(4)));
+    assert_eq!((index.keys(), index.live_keys(), index.summary.newest), (2, 1, rev(4)));
     // The log starts when the index is built. Older revisions are scanned.
     assert_eq!(index.count(&KeyRange::all(), rev(2)), 2);
 }

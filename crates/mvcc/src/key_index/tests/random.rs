@@ -14,6 +14,7 @@ use super::super::{Builder, Found, IndexView, KeyChange, KeyIndex};
 use super::invariants::check;
 use super::model::Model;
 use super::{SMALL, id, rev};
+use crate::key_index::Direction;
 
 const DEFAULT_CASES: u64 = 200;
 
@@ -97,7 +98,7 @@ impl Case {
         let deletes = rng.random_range(0.1..0.6);
         // Small limits reach far more situations, but the defaults must work as well.
         let limits = if seed % 8 == 7 { (Shape::DEFAULT, LogLimits::DEFAULT) } else { SMALL };
-        let (index, model) = (KeyIndex::with_limits(limits.0, limits.1), Model::default());
+        let (index, model) = (Builder::with_limits(limits.0, limits.1).finish(), Model::default());
         Case { rng, seed, index, model, revision: 1, compacted: 0, kept: vec![], pool, limits, deletes }
     }
 
@@ -230,7 +231,7 @@ impl Case {
     }
 
     fn rebuilt_from_changes(&self) -> KeyIndex {
-        let mut index = KeyIndex::with_limits(self.limits.0, self.limits.1);
+        let mut index = Builder::with_limits(self.limits.0, self.limits.1).finish();
         let keys = self.model.keys.iter();
         let mut all: Vec<_> = keys.flat_map(|(key, changes)| changes.iter().map(move |c| (c, key))).collect();
         all.sort_by_key(|(change, _)| change.id);
@@ -266,7 +267,7 @@ impl Case {
         let expected = self.model.range(&range, at);
         let found = |(key, found): (&[u8], Found)| (key.to_vec(), found.change, found.newest);
         assert_eq!(view.range(&range, at).map(found).collect::<Vec<_>>(), expected, "{}", context());
-        let mut backwards: Vec<_> = view.range_rev(&range, at).map(found).collect();
+        let mut backwards: Vec<_> = view.range_in(Direction::Descending, &range, at).map(found).collect();
         backwards.reverse();
         assert_eq!(backwards, expected, "{}", context());
         assert_eq!(view.count(&range, at), expected.len() as u64, "{}", context());

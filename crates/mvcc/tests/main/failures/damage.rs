@@ -51,7 +51,7 @@ fn corrupt_blocks_are_reported_and_stop_writes() {
 fn missing_records_are_reported() {
     let disk = Disk::new();
     let engine = Arc::new(MemoryEngine::open(&disk).unwrap());
-    let store = Store::open_shared(engine.clone(), options()).unwrap();
+    let store = Store::<()>::open_with(engine.clone(), options()).unwrap();
     store.put(put("a", "1")).unwrap();
     let mut batch = Batch::default();
     batch.delete(Family::History, id(2));
@@ -68,13 +68,13 @@ fn missing_records_are_reported() {
 fn a_compacted_revision_beyond_the_store_is_refused() {
     let disk = Disk::new();
     let engine = Arc::new(MemoryEngine::open(&disk).unwrap());
-    let store = Store::open_shared(engine.clone(), options()).unwrap();
+    let store = Store::<()>::open_with(engine.clone(), options()).unwrap();
     store.put(put("a", "1")).unwrap();
     drop(store);
     let mut batch = Batch::default();
     batch.put(Family::Meta, b"compaction", Compaction { revision: 3, finished: 0, begun: 0 }.encode_to_vec());
     engine.write(batch, Durability::Synced).unwrap();
-    let error = Store::open_shared(engine, options()).map(|_: Store| ()).unwrap_err();
+    let error = Store::<()>::open_with(engine, options()).map(|_: Store| ()).unwrap_err();
     assert!(error.to_string().contains("compacted beyond the store's revision 2"), "{error}");
 }
 

@@ -130,7 +130,7 @@ fn a_scrub_finds_files_that_are_lost_while_the_store_is_open() {
     for lost in [".sst", "MANIFEST-", "CURRENT"] {
         let directory = tempfile::tempdir().unwrap();
         let engine = Arc::new(RocksDbEngine::open(directory.path(), &EngineOptions::replayed()).unwrap());
-        Store::open_shared(engine.clone(), options()).unwrap().put(super::put("k", "v")).unwrap();
+        Store::<()>::open_with(engine.clone(), options()).unwrap().put(super::put("k", "v")).unwrap();
         verify(&*engine).unwrap();
         let name = files(directory.path()).into_keys().rfind(|name| name.contains(lost)).unwrap();
         fs::remove_file(directory.path().join(name)).unwrap();

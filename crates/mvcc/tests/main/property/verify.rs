@@ -71,7 +71,8 @@ pub(crate) fn range(view: &View, request: &RangeRequest, expected: &Result<Found
     }
     let found = found.map(|(found, _)| found);
     ensure!(found == *expected, "{request:#?} found {found:#?}, not {expected:#?}");
-    let encoded = refusal(view.range_encoded(request, &ResponseHeader::default()))?;
+    let limits = stentor_mvcc::ReadLimits::bytes(usize::MAX);
+    let encoded = refusal(view.range_encoded_within(request, &ResponseHeader::default(), limits).map(Option::unwrap))?;
     let decoded = match encoded {
         Ok(bytes) => Ok(RangeResponse::decode(bytes).map_err(|e| e.to_string())?),
         Err(error) => Err(error),
@@ -205,5 +206,8 @@ pub(crate) fn same_as_without_checkpoint(view: &View, engine: &dyn Engine) -> Ch
 
 /// Returns all keys with their changes and generations.
 pub(crate) fn index(view: &View) -> Vec<(Vec<u8>, Vec<KeyChange>, Option<Generation>)> {
-    view.index().entries().map(|e| (e.key().to_vec(), e.changes().collect(), e.generation())).collect()
+    view.index()
+        .entries_in(&stentor_proto::KeyRange::all())
+        .map(|e| (e.key().to_vec(), e.changes().collect(), e.generation()))
+        .collect()
 }

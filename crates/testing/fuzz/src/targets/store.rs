@@ -39,7 +39,7 @@ pub(crate) fn read_everything(store: &Store) -> Result<(), Error> {
     view.range(&RangeRequest { key, range_end, ..Default::default() })?;
     for record in view.history(view.compacted().unwrap_or(Revision::FIRST), view.revision())? {
         let record = record?;
-        record.pair().map_err(|e| Error::Record { at: record.id, cause: e.to_string() })?;
+        record.pair()?;
     }
     view.hash_kv(0).map(drop)
 }
