@@ -85,7 +85,7 @@ pub(crate) fn from_memory(
     let few = match way {
         Way::ScanTo(_) => None,
         Way::Undecided | Way::Lookup => {
-            search(&*hub.history().view(), span, (from, to), FEW_CHANGES.min(hub.search_limit()))
+            search(&*hub.history.view(), span, (from, to), FEW_CHANGES.min(hub.search_limit()))
         }
     };
     let chunk = match few {
@@ -200,7 +200,7 @@ impl Missed {
             if records.is_empty() {
                 return Err(InternalError::report(format_args!("history lacks a change that its index has")).into());
             }
-            hub.totals.count_looked_up(records.len());
+            hub.totals.looked_up.add(records.len() as u64);
             rest = &rest[records.len()..];
             for record in records {
                 builder.push(record);
@@ -242,7 +242,7 @@ impl Missed {
             }
             if has_room { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         })?;
-        hub.totals.count_scanned(scanned);
+        hub.totals.scanned.add(scanned as u64);
         let chunk = Arc::new(match builder.larger_than(hub.max_revision_bytes()) {
             Some(revision) => Chunk::outlined(self.from, revision, read_outline(history, revision)?),
             None => builder.finish(self.to),

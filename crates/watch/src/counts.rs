@@ -52,51 +52,24 @@ pub struct ChangesRead {
 /// Totals over all streams of a hub.
 #[derive(Default)]
 pub(crate) struct Totals {
-    events: AtomicU64,
-    bytes: AtomicU64,
-    canceled_by_client: AtomicU64,
-    canceled_by_compaction: AtomicU64,
-    looked_up: AtomicU64,
-    scanned: AtomicU64,
+    pub(crate) events: Counter,
+    pub(crate) bytes: Counter,
+    pub(crate) canceled_by_client: Counter,
+    pub(crate) canceled_by_compaction: Counter,
+    pub(crate) looked_up: Counter,
+    pub(crate) scanned: Counter,
 }
 
-impl Totals {
-    /// Adds what a stream has sent since its last report.
-    pub(crate) fn report_sent(&self, was: Sent, is: Sent) {
-        if was.events != is.events {
-            self.events.fetch_add(is.events - was.events, Ordering::Relaxed);
-            self.bytes.fetch_add(is.bytes - was.bytes, Ordering::Relaxed);
-        }
+/// A count for statistics.
+#[derive(Default)]
+pub(crate) struct Counter(AtomicU64);
+
+impl Counter {
+    pub(crate) fn add(&self, count: u64) {
+        self.0.fetch_add(count, Ordering::Relaxed);
     }
 
-    pub(crate) fn count_canceled_by_client(&self) {
-        self.canceled_by_client.fetch_add(1, Ordering::Relaxed);
-    }
-
-    pub(crate) fn count_canceled_by_compaction(&self) {
-        self.canceled_by_compaction.fetch_add(1, Ordering::Relaxed);
-    }
-
-    pub(crate) fn count_looked_up(&self, changes: usize) {
-        self.looked_up.fetch_add(changes as u64, Ordering::Relaxed);
-    }
-
-    pub(crate) fn count_scanned(&self, changes: usize) {
-        self.scanned.fetch_add(changes as u64, Ordering::Relaxed);
-    }
-
-    pub(crate) fn changes_read(&self) -> ChangesRead {
-        ChangesRead { looked_up: self.looked_up.load(Ordering::Relaxed), scanned: self.scanned.load(Ordering::Relaxed) }
-    }
-
-    pub(crate) fn sent(&self) -> Sent {
-        Sent { events: self.events.load(Ordering::Relaxed), bytes: self.bytes.load(Ordering::Relaxed) }
-    }
-
-    pub(crate) fn canceled(&self) -> Canceled {
-        Canceled {
-            by_client: self.canceled_by_client.load(Ordering::Relaxed),
-            by_compaction: self.canceled_by_compaction.load(Ordering::Relaxed),
-        }
+    pub(crate) fn get(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
     }
 }

@@ -3,7 +3,7 @@
 //! A response is `WatchResponse { header, watch_id, ..., events }`. An event is the same for all watchers and was
 //! encoded when it was written to the store. Only the head of some ten bytes differs, so delivering an event is a copy.
 
-use prost::encoding::{encode_varint, encoded_len_varint};
+use prost::encoding::encode_varint;
 use stentor_mvcc::{ChangeId, Record};
 
 /// Receives the encoded responses of a stream. A transport adds its own framing.
@@ -31,7 +31,8 @@ pub(crate) const PIECE_BYTES: usize = 40 << 10;
 pub(crate) const MAX_EVENTS_BYTES: usize = u32::MAX as usize - (1 << 10);
 
 const WATCH_ID_TAG: u8 = 2 << 3;
-const FRAGMENT: [u8; 2] = [7 << 3, 1];
+/// Follows the head of each fragment but the last.
+pub(crate) const FRAGMENT: [u8; 2] = [7 << 3, 1];
 const EVENT_TAG: u8 = 11 << 3 | 2;
 const DELETE_TYPE: [u8; 2] = [1 << 3, 1];
 const PAIR_TAG: u8 = 2 << 3 | 2;
@@ -149,22 +150,13 @@ impl<'a> EncodedEvent<'a> {
     }
 }
 
-/// Appends everything that precedes the events of a response. `header` is the encoded header field.
-pub(crate) fn append_head(out: &mut Vec<u8>, header: &[u8], watch_id: i64, fragment: bool) {
+/// Appends the head of a response, which precedes its events. `header` is the encoded header field.
+pub(crate) fn append_head(out: &mut Vec<u8>, header: &[u8], watch_id: i64) {
     out.extend_from_slice(header);
     if watch_id != 0 {
         out.push(WATCH_ID_TAG);
         encode_varint(watch_id as u64, out);
     }
-    if fragment {
-        out.extend_from_slice(&FRAGMENT);
-    }
-}
-
-/// Returns the number of bytes that [`append_head`] appends.
-pub(crate) fn head_len(header: &[u8], watch_id: i64, fragment: bool) -> usize {
-    let id = if watch_id == 0 { 0 } else { 1 + encoded_len_varint(watch_id as u64) };
-    header.len() + id + if fragment { FRAGMENT.len() } else { 0 }
 }
 
 #[cfg(test)]
@@ -202,8 +194,10 @@ mod tests {
                     let field = WatchResponse { header: Some(header), ..Default::default() }.encode_to_vec();
                     let encoded_previous = previous.as_ref().map(Message::encode_to_vec);
                     let mut ours = Vec::new();
-                    append_head(&mut ours, &field, watch_id, fragment);
-                    assert_eq!(ours.len(), head_len(&field, watch_id, fragment));
+                    append_head(&mut ours, &field, watch_id);
+                    if fragment {
+                        ours.extend(FRAGMENT);
+                    }
                     let mut events = Vec::new();
                     for record in records() {
                         let event = EncodedEvent::new(&record, encoded_previous.as_deref());

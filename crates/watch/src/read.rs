@@ -70,7 +70,7 @@ impl Read {
 
     /// Runs the read. Blocks while the disk does.
     pub fn run(self) -> ReadDone {
-        let history = self.hub.history().view();
+        let history = self.hub.history.view();
         let is_quick = self.is_quick();
         let found = match self.request {
             Request::Changes { watcher, missed } => {

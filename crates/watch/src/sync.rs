@@ -13,7 +13,7 @@ use shuttle::sync;
 use std::sync;
 
 use stentor_proto::Revision;
-pub(crate) use sync::atomic::{AtomicBool, AtomicI64};
+pub(crate) use sync::atomic::AtomicI64;
 use sync::{MutexGuard, RwLockReadGuard, RwLockWriteGuard};
 
 /// A revision that threads share.

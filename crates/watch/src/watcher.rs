@@ -16,7 +16,7 @@ pub(crate) struct WatcherKey {
 
 /// State of a watcher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum State {
+pub(crate) enum SyncState {
     /// Advances together with the other synced watchers.
     Synced,
     /// Synced, but starts at a future revision.
@@ -37,18 +37,6 @@ pub(crate) enum Interest {
     Nothing,
 }
 
-impl Interest {
-    /// Returns whether a put or delete is included.
-    pub(crate) fn includes(self, is_delete: bool) -> bool {
-        match self {
-            Interest::Both => true,
-            Interest::Puts => !is_delete,
-            Interest::Deletes => is_delete,
-            Interest::Nothing => false,
-        }
-    }
-}
-
 /// A progress notification that is due.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Notification {
@@ -67,7 +55,7 @@ pub(crate) struct Watcher {
     /// Events and bytes sent. Allocated with the first event.
     sent: Option<Box<Sent>>,
     pub(crate) options: Options,
-    pub(crate) state: State,
+    pub(crate) state: SyncState,
     pub(crate) notification: Notification,
     /// True if an event was sent since the last tick.
     pub(crate) active: bool,
@@ -84,7 +72,7 @@ impl Watcher {
             from,
             sent: None,
             options,
-            state: State::Synced,
+            state: SyncState::Synced,
             notification: Notification::None,
             active: false,
             next: 0,
@@ -94,10 +82,10 @@ impl Watcher {
     /// Returns the kinds of change it has to be matched against in its current state.
     pub(crate) fn interest(&self) -> Interest {
         match self.state {
-            State::Future | State::Unsynced => Interest::Nothing,
-            State::Synced | State::Victim if self.options.has(Options::NO_DELETE) => Interest::Puts,
-            State::Synced | State::Victim if self.options.has(Options::NO_PUT) => Interest::Deletes,
-            State::Synced | State::Victim => Interest::Both,
+            SyncState::Future | SyncState::Unsynced => Interest::Nothing,
+            SyncState::Synced | SyncState::Victim if self.options.has(Options::NO_DELETE) => Interest::Puts,
+            SyncState::Synced | SyncState::Victim if self.options.has(Options::NO_PUT) => Interest::Deletes,
+            SyncState::Synced | SyncState::Victim => Interest::Both,
         }
     }
 

@@ -100,7 +100,7 @@ impl HistoryView for Now {
         Ok(())
     }
 
-    fn pair_at(&self, _: &[u8], _: Revision) -> Result<Option<KeyValue>, Error> {
+    fn pair_before(&self, _: &Record) -> Result<Option<KeyValue>, Error> {
         Ok(None)
     }
 }

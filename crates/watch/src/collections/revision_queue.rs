@@ -50,16 +50,17 @@ impl<T: Copy + Ord> RevisionQueue<T> {
         self.remove(item);
         Some(item)
     }
-
-    #[cfg(test)]
-    pub(crate) fn len(&self) -> usize {
-        self.sorted.len()
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    impl<T> RevisionQueue<T> {
+        pub(crate) fn len(&self) -> usize {
+            self.sorted.len()
+        }
+    }
 
     #[test]
     fn items_are_taken_in_the_order_of_their_last_revision() {

@@ -1,7 +1,5 @@
 //! A compact key range: one allocation, classified by how it can be indexed.
 
-use std::hash::{Hash, Hasher};
-
 use stentor_proto::{KeyRange, RangeEnd};
 
 /// Kinds of range, by how they are indexed.
@@ -21,7 +19,7 @@ pub(crate) enum SpanKind {
 const LONG_BYTES: usize = 1 << 10;
 
 /// A non-empty range of keys.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, Hash)]
 pub(crate) struct Span {
     bytes: Box<[u8]>,
     /// Length of the start in `bytes`.
@@ -113,13 +111,6 @@ impl Span {
             },
             _ => self,
         }
-    }
-}
-
-impl Hash for Span {
-    fn hash<H: Hasher>(&self, state: &mut H) {
-        self.kind.hash(state);
-        self.bytes.hash(state);
     }
 }
 

@@ -90,11 +90,6 @@ impl IntervalTree {
     ) -> Result<(), InternalError> {
         stab_below(&self.root, key, spans, found)
     }
-
-    #[cfg(test)]
-    pub(crate) fn is_empty(&self) -> bool {
-        self.root.is_none()
-    }
 }
 
 impl Node {
@@ -198,6 +193,12 @@ mod tests {
     use stentor_proto::KeyRange;
 
     use super::*;
+
+    impl IntervalTree {
+        pub(crate) fn is_empty(&self) -> bool {
+            self.root.is_none()
+        }
+    }
 
     #[derive(Default)]
     struct All(Vec<Span>, Integrity);

@@ -6,9 +6,11 @@ use bytes::Bytes;
 use stentor_mvcc::{ChangeId, Record};
 use stentor_proto::Revision;
 
-use crate::collections::span::{Span, SpanKind};
+use crate::collections::span::Span;
 use crate::history::outline::Outline;
 use crate::integrity::InternalError;
+use crate::outbox::EncodedEvent;
+use crate::watcher::Options;
 
 /// Maximum number of revisions in a chunk. A chunk also has a limit in bytes, which only a single revision may exceed.
 const MAX_REVISIONS: usize = 4096;
@@ -121,6 +123,11 @@ impl<'a> Events<'a> {
         self.records().enumerate().map(move |(at, record)| (record, prev_kv(at)))
     }
 
+    /// Returns the size of the encoded events in bytes.
+    pub(crate) fn encoded_len(self) -> usize {
+        self.iter().map(|(record, prev_kv)| EncodedEvent::len_with(record, prev_kv.and_then(PrevKv::pair_len))).sum()
+    }
+
     pub(crate) fn records(self) -> impl Iterator<Item = &'a Record> {
         self.positions.iter().map(|at| &self.chunk.records[*at as usize])
     }
@@ -211,14 +218,14 @@ impl Chunk {
         self.bytes
     }
 
-    /// Selects the changes of revisions `from` to `to` that lie in `span` and satisfy `pass`. Stops after a whole
+    /// Selects the changes of revisions `from` to `to` that lie in `span` and pass the filters. Stops after a whole
     /// revision once the selection has reached about `enough` bytes.
     pub(crate) fn select(
         &self,
         span: &Span,
         (from, to): (Revision, Revision),
         enough: usize,
-        pass: impl Fn(&Record) -> bool,
+        options: Options,
         selection: &mut Selection,
     ) {
         selection.positions.clear();
@@ -236,11 +243,11 @@ impl Chunk {
                 return;
             }
             if unwanted >= few {
-                self.select_by_key(span, at, to, pass, selection);
+                self.select_by_key(span, at, to, options, selection);
                 return self.shorten(enough, selection);
             }
             last = record.id.revision;
-            if span.contains(record.key()) && pass(record) {
+            if span.contains(record.key()) && options.pass(record) {
                 bytes += record.encoded_pair().len();
                 selection.positions.push(at as u32);
             } else {
@@ -264,23 +271,14 @@ impl Chunk {
         }
     }
 
-    fn select_by_key(
-        &self,
-        span: &Span,
-        start: usize,
-        to: Revision,
-        pass: impl Fn(&Record) -> bool,
-        selection: &mut Selection,
-    ) {
+    fn select_by_key(&self, span: &Span, start: usize, to: Revision, options: Options, selection: &mut Selection) {
         let end = self.records.partition_point(|r| r.id.revision <= to).max(start);
         let by_key = self.by_key.get_or_init(|| self.sort_by_key());
         let first = by_key.partition_point(|&at| self.key(at) < span.start());
         let kept = selection.positions.len();
-        let inside = by_key[first..].iter().copied().take_while(|&at| match span.kind() {
-            SpanKind::Key => self.key(at) == span.start(),
-            SpanKind::Prefix | SpanKind::From | SpanKind::Interval => !span.ends_before(self.key(at)),
-        });
-        let wanted = inside.filter(|&at| (start..end).contains(&(at as usize)) && pass(&self.records[at as usize]));
+        let inside = by_key[first..].iter().copied().take_while(|&at| !span.ends_before(self.key(at)));
+        let wanted =
+            inside.filter(|&at| (start..end).contains(&(at as usize)) && options.pass(&self.records[at as usize]));
         selection.positions.extend(wanted);
         selection.positions[kept..].sort_unstable();
     }
@@ -298,6 +296,7 @@ impl Chunk {
 }
 
 /// Builds a chunk from whole revisions.
+#[derive(Default)]
 pub(crate) struct Builder {
     from: Revision,
     max_bytes: usize,
@@ -313,17 +312,7 @@ pub(crate) struct Builder {
 
 impl Builder {
     pub(crate) fn new(from: Revision, max_bytes: usize) -> Builder {
-        Builder {
-            from,
-            max_bytes,
-            records: Vec::new(),
-            bytes: 0,
-            revisions: 0,
-            open_at: 0,
-            open_bytes: 0,
-            open: None,
-            full: false,
-        }
+        Builder { from, max_bytes, ..Builder::default() }
     }
 
     /// Announces the revision of the next record. Returns false if the chunk is full, and from then on.

@@ -13,6 +13,7 @@ use crate::history::failure::{ReadFailure, ensure_kept};
 use crate::watcher::Options;
 
 /// The events that a response still has to send.
+#[derive(Clone)]
 pub(crate) struct Remaining {
     pub(crate) span: Span,
     pub(crate) options: Options,
@@ -32,6 +33,10 @@ pub(crate) struct Excerpt {
 }
 
 impl Remaining {
+    pub(crate) fn wants(&self, record: &Record) -> bool {
+        self.span.contains(record.key()) && self.options.pass(record)
+    }
+
     /// Reads matching changes until there are enough bytes.
     pub(crate) fn read(&self, history: &dyn HistoryView) -> Result<Excerpt, ReadFailure> {
         ensure_kept(history, self.from.revision)?;
@@ -41,7 +46,7 @@ impl Remaining {
                 return ControlFlow::Break(());
             }
             end = record.id.next();
-            if self.span.contains(record.key()) && self.options.pass(&record) {
+            if self.wants(&record) {
                 bytes += record.encoded_pair().len();
                 records.push(record);
             }

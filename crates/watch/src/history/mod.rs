@@ -63,20 +63,12 @@ pub trait HistoryView: Send {
         Ok(records)
     }
 
-    /// Returns the key-value pair of a key at a revision, or `None` if it didn't exist. Reliable for pairs that were
-    /// superseded at or above the compacted revision.
+    /// Returns the key-value pair that existed at the end of the revision before a change, if any. Reliable for changes
+    /// at or above the compacted revision.
     ///
     /// # Errors
     /// Fails if history can't be read.
-    fn pair_at(&self, key: &[u8], at: Revision) -> Result<Option<KeyValue>, Error>;
-
-    /// Returns the key-value pair that existed at the end of the revision before a change.
-    ///
-    /// # Errors
-    /// Returns the errors of [`HistoryView::pair_at`].
-    fn pair_before(&self, change: &Record) -> Result<Option<KeyValue>, Error> {
-        self.pair_at(change.key(), change.id.revision.previous())
-    }
+    fn pair_before(&self, change: &Record) -> Result<Option<KeyValue>, Error>;
 
     /// Returns the encoded [previous pairs](HistoryView::pair_before) of those changes for which it is cheaper to read
     /// them together, up to about `max_bytes`. The others are `None`, which is the default for all.
@@ -123,10 +115,6 @@ impl HistoryView for View {
 
     fn records(&self, ids: &[ChangeId], max_bytes: usize) -> Result<Vec<Record>, Error> {
         View::records(self, ids, max_bytes)
-    }
-
-    fn pair_at(&self, key: &[u8], at: Revision) -> Result<Option<KeyValue>, Error> {
-        View::pair_at(self, key, at)
     }
 
     fn pair_before(&self, change: &Record) -> Result<Option<KeyValue>, Error> {

@@ -37,8 +37,8 @@ pub(crate) struct StreamId(pub(crate) u32);
 
 /// The watched ranges of all streams.
 pub(crate) struct Filter {
-    /// Randomly seeded per hub, so that clients can't provoke hash collisions.
-    keyed: RandomState,
+    /// Randomly seeded per hub, so that clients can't provoke hash collisions. The streams use it too.
+    pub(crate) keyed: RandomState,
     /// Keys and prefixes, identified by their hash alone. Sharded, so that growing one table blocks few others.
     shards: Box<[Mutex<Shard>; SHARDS]>,
     lengths: RwLock<Lengths>,
@@ -68,11 +68,6 @@ impl Filter {
     /// Returns the hash by which keys and prefixes are indexed, here and within each stream.
     pub(crate) fn hash(&self, kind: SpanKind, bytes: &[u8]) -> u64 {
         self.keyed.hash_one((kind, bytes))
-    }
-
-    /// Returns the hasher's random state, shared with the streams.
-    pub(crate) fn keyed(&self) -> &RandomState {
-        &self.keyed
     }
 
     /// Registers `span` for `stream`. A stream must register each of its ranges only once.
@@ -171,16 +166,11 @@ impl Lengths {
     /// Registers a prefix of this length. Returns false if there are too many distinct lengths already.
     pub(crate) fn add(&mut self, len: usize) -> bool {
         match self.0.binary_search_by_key(&len, |(len, _)| *len) {
-            Ok(at) => {
-                self.0[at].1 += 1;
-                true
-            }
-            Err(at) if self.0.len() < MAX_LENGTHS => {
-                self.0.insert(at, (len, 1));
-                true
-            }
-            Err(_) => false,
+            Ok(at) => self.0[at].1 += 1,
+            Err(at) if self.0.len() < MAX_LENGTHS => self.0.insert(at, (len, 1)),
+            Err(_) => return false,
         }
+        true
     }
 
     /// Reverts [`Lengths::add`]. Returns false if the length is not registered.
@@ -226,14 +216,13 @@ fn spread(hash: u32) -> u64 {
 impl Shard {
     fn add(&mut self, hash: u32, stream: StreamId, integrity: &Integrity) {
         let found = self.table.entry(spread(hash), |entry| entry.hash == hash, |entry| spread(entry.hash));
-        let mut occupied = match found {
-            Found::Occupied(occupied) => occupied,
+        let entry = match found {
+            Found::Occupied(occupied) => occupied.into_mut(),
             Found::Vacant(vacant) => {
                 vacant.insert(Entry { hash, stream: stream.0 });
                 return;
             }
         };
-        let entry = occupied.get_mut();
         let index = entry.shared().unwrap_or_else(|| self.shared.insert(vec![(StreamId(entry.stream), 1)]));
         entry.stream = SHARED | index as u32;
         let Some(streams) = self.shared.get_mut(index) else { return missing(integrity) };

@@ -12,10 +12,10 @@ const MAX_REVISIONS: usize = 64;
 
 /// The revisions that may concern a stream and that it has not taken yet. Bounded in size.
 #[derive(Default)]
-pub(crate) struct Inbox(Mutex<State>);
+pub(crate) struct Inbox(Mutex<Notifications>);
 
 #[derive(Default)]
-struct State {
+struct Notifications {
     /// Revisions with their commit time, in milliseconds since the Unix epoch.
     revisions: VecDeque<(Revision, u64)>,
     /// Every revision from this one on may concern the stream.
@@ -27,12 +27,9 @@ struct State {
     waker: Option<Waker>,
 }
 
-impl State {
+impl Notifications {
     fn first(&self) -> Option<(Revision, u64)> {
-        match (self.revisions.front().copied(), self.all_from) {
-            (Some(a), Some(b)) => Some(a.min(b)),
-            (a, b) => a.or(b),
-        }
+        self.revisions.front().copied().into_iter().chain(self.all_from).min()
     }
 }
 
@@ -89,6 +86,13 @@ impl Inbox {
     /// Makes the next [`Inbox::poll`] ready.
     pub(crate) fn signal(&self) {
         self.0.lock().is_signaled = true;
+    }
+
+    /// Makes the stream run, even without events.
+    pub(crate) fn alert(&self) {
+        // A task that woke before the signal would go back to sleep.
+        self.signal();
+        self.wake();
     }
 
     /// Wakes the stream's task if it is waiting.

@@ -21,7 +21,7 @@ use crate::history::recent::{Continuity, Recent};
 use crate::hub::filter::{Filter, StreamId};
 use crate::hub::wake::{ScheduledWakes, WakeQueue};
 use crate::integrity::InternalError;
-use crate::stream::{OpenStream, Shared};
+use crate::stream::{OpenStream, SharedStream};
 use crate::sync::{AtomicI64, AtomicRevision, Mutex, RwLock};
 
 /// Size in bytes above which a commit is delivered on its own instead of being merged with its neighbours.
@@ -66,15 +66,15 @@ pub struct Tip {
 /// Observes a store on behalf of all watchers: keeps recent commits in memory, and wakes streams with a watcher that
 /// matches a commit.
 pub struct Hub {
-    history: Arc<dyn History>,
+    pub(crate) history: Arc<dyn History>,
     /// Locked by the writer to add a commit and by streams to take commits out, but never while reading from disk or
     /// encoding.
     recent: RwLock<Recent>,
     /// Recently used history. Streams hold a chunk only while they fill an outbox.
     pub(crate) chunks: ChunkCache,
-    filter: Filter,
+    pub(crate) filter: Filter,
     /// The open streams, indexed by [`StreamId`].
-    streams: RwLock<Slab<Arc<Shared>>>,
+    streams: RwLock<Slab<Arc<SharedStream>>>,
     /// Newest revision of which streams are being notified, or have been. Never below `tip`.
     announced: AtomicRevision,
     /// Newest revision of which all streams were notified. Only now can they see it.
@@ -156,17 +156,20 @@ impl Hub {
 
     /// Returns the events and bytes sent on all streams, including closed ones.
     pub fn sent(&self) -> Sent {
-        self.totals.sent()
+        Sent { events: self.totals.events.get(), bytes: self.totals.bytes.get() }
     }
 
     /// Returns the number of watchers cancelled, by reason.
     pub fn canceled(&self) -> Canceled {
-        self.totals.canceled()
+        Canceled {
+            by_client: self.totals.canceled_by_client.get(),
+            by_compaction: self.totals.canceled_by_compaction.get(),
+        }
     }
 
     /// Returns the number of changes that were read from history for unsynced watchers.
     pub fn changes_read(&self) -> ChangesRead {
-        self.totals.changes_read()
+        ChangesRead { looked_up: self.totals.looked_up.get(), scanned: self.totals.scanned.get() }
     }
 
     /// Returns all open streams, for introspection.
@@ -174,7 +177,7 @@ impl Hub {
         self.streams.read().iter().map(|(_, stream)| OpenStream(stream.clone())).collect()
     }
 
-    pub(crate) fn open(&self, make: impl FnOnce(StreamId, u64) -> Arc<Shared>) -> Arc<Shared> {
+    pub(crate) fn open(&self, make: impl FnOnce(StreamId, u64) -> Arc<SharedStream>) -> Arc<SharedStream> {
         static SERIAL: AtomicU64 = AtomicU64::new(1);
         let serial = SERIAL.fetch_add(1, Ordering::Relaxed);
         let mut streams = self.streams.write();
@@ -201,10 +204,6 @@ impl Hub {
         self.range_bytes.fetch_sub(bytes, Ordering::Relaxed);
     }
 
-    pub(crate) fn filter(&self) -> &Filter {
-        &self.filter
-    }
-
     /// Returns the newest revision for which notifications may already have been sent. Read it after adding a range to
     /// the filter: the stream is notified of every later change in the range, but may have missed notifications up to
     /// this revision.
@@ -214,11 +213,10 @@ impl Hub {
 
     /// Wakes the stream once the store has reached `revision`. Only the lowest revision of a stream is kept, so it may
     /// be woken earlier and has to check.
-    pub(crate) fn wake_at(&self, stream: &Shared, revision: Revision) {
+    pub(crate) fn wake_at(&self, stream: &SharedStream, revision: Revision) {
         self.scheduled_wakes.schedule(stream.id, revision);
         if revision <= self.revision() {
-            stream.inbox.signal();
-            stream.inbox.wake();
+            stream.inbox.alert();
         }
     }
 
@@ -226,8 +224,7 @@ impl Hub {
     /// have changed.
     pub fn permissions_changed(&self) {
         for (_, stream) in self.streams.read().iter() {
-            stream.inbox.signal();
-            stream.inbox.wake();
+            stream.inbox.alert();
         }
     }
 
@@ -246,10 +243,6 @@ impl Hub {
         let streams = self.streams.read();
         // Some streams may have been closed since.
         notified.iter().filter_map(|id| streams.get(id.0 as usize)).for_each(|stream| stream.inbox.wake());
-    }
-
-    pub(crate) fn history(&self) -> Arc<dyn History> {
-        self.history.clone()
     }
 
     /// Bytes to read from history at a time, so that all readers together fit the cache.
@@ -337,7 +330,7 @@ impl Hub {
     }
 
     /// Notifies the streams that a commit may match. They can't see its revision yet.
-    fn notify(&self, commit: &Commit, streams: &Slab<Arc<Shared>>) -> Vec<StreamId> {
+    fn notify(&self, commit: &Commit, streams: &Slab<Arc<SharedStream>>) -> Vec<StreamId> {
         let (mut notified, mut matching) = (Vec::new(), Vec::new());
         for records in commit.records.chunk_by(|a, b| a.id.revision == b.id.revision) {
             // A group is never empty.
@@ -388,6 +381,7 @@ impl Observer for Hub {
         let follows = self.recent.write().push(commit);
         self.announced.store(commit.revision);
         let streams = self.streams.read();
+        let all = || streams.iter().map(|(_, stream)| stream);
         let notified = self.notify(commit, &streams);
         let compacted = commit.compacted.map_or(-1, Revision::get);
         let compacts = self.compacted.load(Ordering::SeqCst) != compacted;
@@ -398,19 +392,15 @@ impl Observer for Hub {
             let mut concerned = Vec::new();
             self.matching(commit.left_out.iter().flat_map(LeftOut::keys), &mut concerned);
             let is_unknown = commit.left_out.is_empty() || self.filter.is_damaged();
-            for (_, stream) in
-                streams.iter().filter(|(_, stream)| is_unknown || concerned.binary_search(&stream.id).is_ok())
-            {
+            for stream in all().filter(|stream| is_unknown || concerned.binary_search(&stream.id).is_ok()) {
                 stream.inbox.notify_all(last.next(), commit.revision, unix_ms);
             }
         }
         self.compacted.store(compacted, Ordering::SeqCst);
         self.tip.store(commit.revision);
-        let all = || streams.iter().map(|(_, stream)| stream);
         if follows != Continuity::Directly {
             // These requests get no response of their own.
-            all().for_each(|stream| stream.inbox.signal());
-            all().for_each(|stream| stream.inbox.wake());
+            all().for_each(|stream| stream.inbox.alert());
         } else if compacts {
             all().for_each(|stream| stream.inbox.signal());
             self.wakes.add(all().map(|stream| stream.id).collect());
@@ -419,8 +409,7 @@ impl Observer for Hub {
         }
         for stream in self.scheduled_wakes.take(commit.revision) {
             if let Some(stream) = streams.get(stream.0 as usize) {
-                stream.inbox.signal();
-                stream.inbox.wake();
+                stream.inbox.alert();
             }
         }
     }

@@ -9,7 +9,7 @@ use stentor_proto::Revision;
 
 use crate::collections::revision_queue::RevisionQueue;
 use crate::hub::filter::StreamId;
-use crate::sync::{AtomicBool, AtomicI64, Mutex};
+use crate::sync::{AtomicI64, Mutex};
 
 /// Up to this many streams are woken directly, since waking the task would cost as much.
 const MAX_DIRECT_WAKES: usize = 2;
@@ -17,14 +17,15 @@ const MAX_DIRECT_WAKES: usize = 2;
 /// Moves the waking of streams from the writing thread to a task.
 #[derive(Default)]
 pub(crate) struct WakeQueue {
-    is_served: AtomicBool,
-    state: Mutex<State>,
+    state: Mutex<DueStreams>,
 }
 
 #[derive(Default)]
-struct State {
+struct DueStreams {
     /// May contain duplicates. Emptied whenever the task runs.
     notified: Vec<StreamId>,
+    /// True while a task serves the queue.
+    is_served: bool,
     waker: Option<Waker>,
 }
 
@@ -40,7 +41,7 @@ impl WakeQueue {
     /// for the caller to wake.
     pub(crate) fn release(&self) -> Vec<StreamId> {
         let mut state = self.state.lock();
-        if state.notified.len() <= MAX_DIRECT_WAKES || !self.is_served.load(Ordering::SeqCst) {
+        if state.notified.len() <= MAX_DIRECT_WAKES || !state.is_served {
             return std::mem::take(&mut state.notified);
         }
         let waker = state.waker.take();
@@ -53,13 +54,13 @@ impl WakeQueue {
 
     /// Records that a task serves the queue.
     pub(crate) fn begin(&self) {
-        self.is_served.store(true, Ordering::SeqCst);
+        self.state.lock().is_served = true;
     }
 
     /// Records that the task has ended. Returns the streams it has not woken.
     pub(crate) fn end(&self) -> Vec<StreamId> {
         let mut state = self.state.lock();
-        self.is_served.store(false, Ordering::SeqCst);
+        state.is_served = false;
         std::mem::take(&mut state.notified)
     }
 
@@ -119,9 +120,15 @@ impl ScheduledWakes {
         self.first.store(streams.lowest().map_or(i64::MAX, Revision::get), Ordering::SeqCst);
         due
     }
+}
 
-    #[cfg(test)]
-    pub(crate) fn len(&self) -> usize {
-        self.streams.lock().len()
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    impl ScheduledWakes {
+        pub(crate) fn len(&self) -> usize {
+            self.streams.lock().len()
+        }
     }
 }

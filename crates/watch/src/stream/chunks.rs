@@ -21,19 +21,21 @@ use crate::watcher::{Watcher, WatcherKey};
 
 pub(super) struct Chunks {
     hub: Arc<Hub>,
-    is_reading: bool,
+    /// True while the stream waits for a [`Read`].
+    pub(super) is_reading: bool,
     /// Number of watchers that take turns with chunks of their own, as far as known; at least 1.
     readers: u32,
     /// The chunk that events are taken from.
-    chunk: Option<Arc<Chunk>>,
+    pub(super) chunk: Option<Arc<Chunk>>,
     /// Events of the large response, if no chunk has them.
-    excerpt: Option<Excerpt>,
+    pub(super) excerpt: Option<Excerpt>,
     /// Previous key-value pairs from the last read.
     prev_kvs: HashMap<ChangeId, PrevKv>,
     /// The result of the last read for an outlined revision. It isn't released, since it may have taken many reads.
-    measurement: Option<Box<Measurement>>,
-    /// The tip at which the last read found that history ends before the wanted revision.
-    exhausted_at: Option<Tip>,
+    pub(super) measurement: Option<Box<Measurement>>,
+    /// The tip at which the last read found that history ends before the wanted revision: an older store has just
+    /// replaced this one. The stream reads no further until the hub reports a new tip.
+    pub(super) exhausted_at: Option<Tip>,
 }
 
 impl Chunks {
@@ -142,34 +144,10 @@ impl Chunks {
         self.hub.chunk_bytes_among(self.readers as usize) / 4
     }
 
-    /// Creates a read. The stream waits for it until [`Chunks::end_read`].
+    /// Creates a read. The stream waits for it.
     pub(super) fn read(&mut self, request: Request) -> Read {
         self.is_reading = true;
         Read { hub: self.hub.clone(), prev_kvs: self.hub.prev_kvs(), chunk_bytes: self.hub.chunk_bytes(), request }
-    }
-
-    pub(super) fn is_reading(&self) -> bool {
-        self.is_reading
-    }
-
-    pub(super) fn end_read(&mut self) {
-        self.is_reading = false;
-    }
-
-    pub(super) fn hold_chunk(&mut self, chunk: Arc<Chunk>) {
-        self.chunk = Some(chunk);
-    }
-
-    pub(super) fn hold_excerpt(&mut self, excerpt: Excerpt) {
-        self.excerpt = Some(excerpt);
-    }
-
-    pub(super) fn release_excerpt(&mut self) {
-        self.excerpt = None;
-    }
-
-    pub(super) fn hold_measurement(&mut self, measurement: Measurement) {
-        self.measurement = Some(Box::new(measurement));
     }
 
     /// Holds previous pairs that were read for changes of `chunk`.
@@ -178,17 +156,6 @@ impl Chunks {
         if self.excerpt.is_none() {
             self.chunk = Some(chunk);
         }
-    }
-
-    /// Records that history ends before a revision that the hub had reported at `tip`: an older store has just replaced
-    /// this one. The hub will report its tip.
-    pub(super) fn set_exhausted(&mut self, tip: Tip) {
-        self.exhausted_at = Some(tip);
-    }
-
-    /// Returns whether the stream has to wait for a new tip from the hub before it can read further history.
-    pub(super) fn is_exhausted(&self, tip: Tip) -> bool {
-        self.exhausted_at == Some(tip)
     }
 
     /// Releases everything that was read.

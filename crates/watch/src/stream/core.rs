@@ -12,8 +12,7 @@ use std::sync::{Arc, Weak};
 use std::task::Poll;
 
 use bytes::Bytes;
-use stentor_proto::etcdserverpb::watch_request::RequestUnion;
-use stentor_proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
+use stentor_proto::etcdserverpb::WatchCreateRequest;
 use stentor_proto::{EtcdError, KeyRange, Revision};
 
 use super::chunks::Chunks;
@@ -22,13 +21,13 @@ use super::ids::WatchIds;
 use super::output::Output;
 use super::progress::Progress;
 use super::remote::{self, Remote};
-use super::reply::{Refusal, Reply};
+use super::reply::{Reply, grpc_text};
 use super::report::Backlog;
 use super::synced::Synced;
 use super::unsynced::{Turn, Unsynced};
 use super::usage::Usage;
 use super::watchers::Watchers;
-use super::{Next, Shared, Stop, StreamError, StreamOptions};
+use super::{Next, SharedStream, Stop, StreamError, StreamOptions};
 use crate::catch_up::{self, Way};
 use crate::collections::span::Span;
 use crate::history::failure::ReadFailure;
@@ -36,7 +35,7 @@ use crate::hub::{Hub, Tip};
 use crate::integrity::InternalError;
 use crate::outbox::{EventRange, Outbox};
 use crate::read::{Found, ReadDone};
-use crate::watcher::{Notification, Options, State, Watcher, WatcherKey};
+use crate::watcher::{Notification, Options, SyncState, Watcher, WatcherKey};
 
 /// Maximum number of steps per call of [`Core::fill`]. Each step handles a watcher or a response. Bounds how long other
 /// tasks wait.
@@ -96,14 +95,14 @@ enum Work {
 }
 
 impl Core {
-    pub(super) fn new(hub: &Arc<Hub>, options: StreamOptions, tip: Tip, shared: &Weak<Shared>) -> Core {
+    pub(super) fn new(hub: &Arc<Hub>, options: StreamOptions, tip: Tip, shared: &Weak<SharedStream>) -> Core {
         Core {
             hub: hub.clone(),
             permissions: options.authority.version(),
             remote: options.source.clone().map(|source| Box::new(Remote::new(source, shared.clone()))),
             options,
             ids: WatchIds::default(),
-            watchers: Watchers::new(hub.filter().keyed().clone()),
+            watchers: Watchers::new(hub.filter.keyed.clone()),
             synced: Synced::at(tip.revision),
             unsynced: Unsynced::default(),
             fairness: Fairness::default(),
@@ -118,47 +117,41 @@ impl Core {
     }
 
     /// Unregisters the stream's watchers from the hub.
-    pub(super) fn close(&mut self, shared: &Shared) {
+    pub(super) fn close(&mut self, shared: &SharedStream) {
         let receiving = self.watchers.iter().filter(|(_, watcher)| !watcher.options.exclude_everything());
         let spans: HashSet<&Span> = receiving.map(|(_, watcher)| &watcher.span).collect();
         // A range that is missing was reported, and the stream ends anyway.
-        spans.into_iter().for_each(|span| drop(self.hub.filter().remove(shared.id, span)));
+        spans.into_iter().for_each(|span| drop(self.hub.filter.remove(shared.id, span)));
         self.remote = None;
         self.usage.close(&self.hub);
     }
 
     // Requests.
 
-    pub(super) fn request(&mut self, shared: &Shared, request: WatchRequest) {
-        match request.request_union {
-            Some(RequestUnion::CreateRequest(create)) => self.create(shared, &create),
-            Some(RequestUnion::CancelRequest(cancel)) => self.cancel(shared, cancel.watch_id),
-            Some(RequestUnion::ProgressRequest(_)) => self.request_progress(),
-            // An empty request, or one of a newer protocol version.
-            None => {}
-        }
-    }
-
-    pub(super) fn create(&mut self, shared: &Shared, request: &WatchCreateRequest) {
+    pub(super) fn create(&mut self, shared: &SharedStream, request: &WatchCreateRequest) {
         if let Err(reason) = self.try_create(shared, request) {
-            self.output.reply(Reply::Refused { revision: self.hub.tip().revision, reason });
+            self.output.reply(Reply::Refused { revision: self.hub.revision(), reason });
         }
         self.report_usage();
     }
 
-    fn try_create(&mut self, shared: &Shared, request: &WatchCreateRequest) -> Result<(), Refusal> {
-        let start = Revision::new(request.start_revision).ok_or(Refusal::Compacted)?;
+    /// Returns the reason for a refusal, in the words of etcd.
+    fn try_create(&mut self, shared: &SharedStream, request: &WatchCreateRequest) -> Result<(), String> {
+        let start = Revision::new(request.start_revision).ok_or(EtcdError::Compacted.text())?;
         let range = range_of(request);
-        self.options.authority.check(&range).map_err(Refusal::NotPermitted)?;
+        self.options.authority.check(&range).map_err(grpc_text)?;
         if range.is_empty() {
-            return Err(Refusal::EmptyRange);
+            return Err("mvcc: watcher range is empty".into());
         }
         let is_remote = |id| self.remote.as_ref().is_some_and(|remote| remote.watchers().contains_key(&id));
         let is_in_use = |id| self.watchers.by_id(id).is_some() || is_remote(id);
-        let id = self.ids.choose(request.watch_id, is_in_use).ok_or(Refusal::DuplicateId)?;
+        let id = self
+            .ids
+            .choose(request.watch_id, is_in_use)
+            .ok_or("mvcc: duplicate watch ID provided on the WatchStream")?;
         let span = Span::of(&range);
         if !self.usage.reserve_range(&self.hub, span.long_bytes()) {
-            return Err(Refusal::TooLong);
+            return Err(EtcdError::RequestTooManyRequests.text().into());
         }
         let options = Options::of(request);
         let key = self.add(shared, Watcher::new(id, span, start, options));
@@ -181,7 +174,7 @@ impl Core {
 
     /// Starts the delivery at `from` for a watcher that was added before `announced` was read. It gets no progress
     /// notification below `floor`.
-    fn start(&mut self, shared: &Shared, key: WatcherKey, from: Revision, floor: Revision, announced: Revision) {
+    fn start(&mut self, shared: &SharedStream, key: WatcherKey, from: Revision, floor: Revision, announced: Revision) {
         self.advance_matched(shared, self.hub.tip());
         let matched = self.synced.matched();
         self.progress.set_floor(key, floor, matched);
@@ -193,30 +186,30 @@ impl Core {
         }
     }
 
-    fn add(&mut self, shared: &Shared, watcher: Watcher) -> WatcherKey {
+    fn add(&mut self, shared: &SharedStream, watcher: Watcher) -> WatcherKey {
         let is_subscriber = watcher.options.progress_notify();
         let (key, is_first_of_range) = self.watchers.insert(watcher);
         if is_subscriber {
             self.progress.subscribe(key);
         }
         if is_first_of_range && let Ok(watcher) = self.watchers.existing_mut(key) {
-            self.hub.filter().add(shared.id, &watcher.span);
+            self.hub.filter.add(shared.id, &watcher.span);
         }
         key
     }
 
-    pub(super) fn cancel(&mut self, shared: &Shared, id: i64) {
+    pub(super) fn cancel(&mut self, shared: &SharedStream, id: i64) {
         if self.remove_by_id(shared, id) {
-            self.hub.totals.count_canceled_by_client();
+            self.hub.totals.canceled_by_client.add(1);
         } else if !self.ids.take_ended(id) {
             return;
         }
-        self.output.reply(Reply::Canceled { id, revision: self.hub.tip().revision });
+        self.output.reply(Reply::Canceled { id, revision: self.hub.revision() });
         self.report_usage();
     }
 
     /// Removes a local or remote watcher. Returns false if there is none with this id.
-    fn remove_by_id(&mut self, shared: &Shared, id: i64) -> bool {
+    fn remove_by_id(&mut self, shared: &SharedStream, id: i64) -> bool {
         let removed = match self.watchers.by_id(id) {
             Some(key) => self.detach(shared, key),
             None => self.remote.as_mut().and_then(|remote| remote.remove(id)),
@@ -228,9 +221,9 @@ impl Core {
 
     /// Takes a local watcher out of everything but the queues, which skip watchers that are gone. Its range stays
     /// reserved. Returns `None` if it was removed before.
-    fn detach(&mut self, shared: &Shared, key: WatcherKey) -> Option<Watcher> {
+    fn detach(&mut self, shared: &SharedStream, key: WatcherKey) -> Option<Watcher> {
         let (watcher, was_last_of_range) = self.watchers.remove(key)?;
-        if was_last_of_range && self.hub.filter().remove(shared.id, &watcher.span).is_err() {
+        if was_last_of_range && self.hub.filter.remove(shared.id, &watcher.span).is_err() {
             self.output.fail(StreamError::Internal);
         }
         self.progress.remove(key);
@@ -238,38 +231,37 @@ impl Core {
             backlog.remove(key);
         }
         match watcher.state {
-            State::Synced | State::Future => {}
-            State::Victim => {
+            SyncState::Synced | SyncState::Future => {}
+            SyncState::Victim => {
                 if self.synced.remove_victim().is_err() {
                     self.output.fail(StreamError::Internal);
                 }
             }
-            State::Unsynced => self.unsynced.remove(key),
+            SyncState::Unsynced => self.unsynced.remove(key),
         }
         Some(watcher)
     }
 
     /// Cancels the watchers that the client may no longer have, if its permissions have changed. Returns whether there
     /// were any. After a call, the client may receive every event that was committed before.
-    fn enforce_permissions(&mut self, shared: &Shared) -> bool {
+    fn enforce_permissions(&mut self, shared: &SharedStream) -> bool {
         let version = self.options.authority.version();
         if std::mem::replace(&mut self.permissions, version) == version {
             return false;
         }
         let refused =
             |watcher: &Watcher| Some((watcher.id, self.options.authority.check_again(&watcher.span.range()).err()?));
-        let local = self.watchers.iter().map(|(_, watcher)| watcher);
-        let refused = local.chain(self.remote_watchers().map(|remote| &remote.watcher)).filter_map(refused).collect();
+        let refused = self.all_watchers().filter_map(refused).collect();
         self.revoke(shared, refused) == Work::Done
     }
 
     /// Cancels watchers because the client has lost the permission for them.
-    fn revoke(&mut self, shared: &Shared, refused: Vec<(i64, EtcdError)>) -> Work {
+    fn revoke(&mut self, shared: &SharedStream, refused: Vec<(i64, EtcdError)>) -> Work {
         let work = if refused.is_empty() { Work::Nothing } else { Work::Done };
         for (id, reason) in refused {
             self.remove_by_id(shared, id);
             self.ids.end(id);
-            self.output.reply(Reply::Revoked { id, revision: self.hub.tip().revision, reason });
+            self.output.reply(Reply::Revoked { id, revision: self.hub.revision(), reason });
         }
         work
     }
@@ -278,10 +270,10 @@ impl Core {
 
     pub(super) fn request_progress(&mut self) {
         if self.remote_watchers().any(|remote| !remote.is_copied) {
-            self.progress.schedule_for(self.hub.tip().revision, &mut self.watchers, |_| true);
+            self.progress.schedule_for(self.hub.revision(), &mut self.watchers, |_| true);
             self.request_remote_progress(|_| true);
         } else if !self.watchers.is_empty() || self.remote_watchers().next().is_some() {
-            self.progress.request(self.hub.tip().revision);
+            self.progress.request(self.hub.revision());
         }
     }
 
@@ -290,14 +282,14 @@ impl Core {
     }
 
     pub(super) fn tick(&mut self) {
-        self.progress.tick(&mut self.watchers, self.hub.tip().revision);
+        self.progress.tick(&mut self.watchers, self.hub.revision());
         self.request_remote_progress(|watcher| {
             watcher.options.progress_notify() && !std::mem::take(&mut watcher.active)
         });
     }
 
     pub(super) fn stop(&mut self) {
-        self.progress.schedule(Notification::Always, self.hub.tip().revision, &mut self.watchers);
+        self.progress.schedule(Notification::Always, self.hub.revision(), &mut self.watchers);
     }
 
     /// Schedules notifications for idle watchers after a compaction, since it may have removed the revision from which
@@ -312,22 +304,22 @@ impl Core {
         self.tip = tip;
     }
 
-    /// Returns the watch id and revision of the next notification. Returns `None` while events up to the matched
+    /// Returns the next progress notification. Returns `None` while events up to the matched
     /// revision are still undelivered.
-    pub(super) fn next_notification(&mut self, shared: &Shared) -> Option<(i64, Revision)> {
+    pub(super) fn next_notification(&mut self, shared: &SharedStream) -> Option<Reply> {
         if !self.synced.is_delivered() {
             return None;
         }
         let matched = self.synced.matched();
         let has_unsynced = !self.unsynced.is_empty() || self.remote_watchers().next().is_some();
         let wake_at = |revision| self.hub.wake_at(shared, revision);
-        let watch_id = self.progress.next(&mut self.watchers, matched, has_unsynced, wake_at)?;
-        Some((watch_id, matched))
+        let id = self.progress.next(&mut self.watchers, matched, has_unsynced, wake_at)?;
+        Some(Reply::Progress { id, revision: matched })
     }
 
     // Delivery.
 
-    pub(super) fn fill(&mut self, shared: &Shared, out: &mut dyn Outbox) -> Next {
+    pub(super) fn fill(&mut self, shared: &SharedStream, out: &mut dyn Outbox) -> Next {
         let next = match self.run(shared, out).and_then(|next| self.ensure_intact().map(|()| next)) {
             Ok(next) => next,
             Err(Stop::Read(read)) => Next::Read(read),
@@ -353,7 +345,7 @@ impl Core {
     }
 
     /// Sends responses until the outbox is full or there is nothing to do.
-    fn run(&mut self, shared: &Shared, out: &mut dyn Outbox) -> Result<Next, Stop> {
+    fn run(&mut self, shared: &SharedStream, out: &mut dyn Outbox) -> Result<Next, Stop> {
         let mut permitted_up_to = None;
         for _ in 0..MAX_STEPS {
             self.ensure_intact()?;
@@ -363,7 +355,7 @@ impl Core {
             if self.output.unsent_bytes() > 0 || out.room() == 0 {
                 return Ok(Next::Full);
             }
-            if !self.output.is_between_responses() && self.chunks.is_reading() {
+            if !self.output.is_between_responses() && self.chunks.is_reading {
                 return Ok(Next::Idle);
             }
             if self.output.continue_large(&mut self.chunks, out)? {
@@ -373,7 +365,7 @@ impl Core {
                 self.output.send_message(&reply.encode(&self.options.header), out);
                 continue;
             }
-            if let Some(error) = self.output.closing() {
+            if let Some(error) = self.output.closing {
                 return Err(Stop::Failed(error));
             }
             let tip = self.hub.tip();
@@ -389,14 +381,13 @@ impl Core {
                 Poll::Ready(Work::Done) => continue,
                 Poll::Ready(Work::Nothing) => {}
             }
-            if self.chunks.is_reading() || self.chunks.is_exhausted(tip) {
+            if self.chunks.is_reading || self.chunks.exhausted_at == Some(tip) {
                 return Ok(Next::Idle);
             }
             self.observe_tip(tip);
             self.advance_matched(shared, tip);
-            if let Some((watch_id, revision)) = self.next_notification(shared) {
-                let header = Some((self.options.header)(revision));
-                self.output.send_message(&WatchResponse { header, watch_id, ..Default::default() }, out);
+            if let Some(notification) = self.next_notification(shared) {
+                self.output.send_message(&notification.encode(&self.options.header), out);
                 continue;
             }
             let local = self.deliver(shared, tip, out)?;
@@ -415,7 +406,7 @@ impl Core {
     }
 
     /// Lets the synced watchers or one unsynced watcher send events, in turns.
-    fn deliver(&mut self, shared: &Shared, tip: Tip, out: &mut dyn Outbox) -> Result<Work, Stop> {
+    fn deliver(&mut self, shared: &SharedStream, tip: Tip, out: &mut dyn Outbox) -> Result<Work, Stop> {
         self.backlog = None;
         if self.fairness.unsynced_first {
             match self.deliver_unsynced(shared, tip, out)? {
@@ -431,7 +422,7 @@ impl Core {
     }
 
     /// Advances the matched revision to just before the next change that may concern the synced watchers.
-    pub(super) fn advance_matched(&mut self, shared: &Shared, tip: Tip) {
+    pub(super) fn advance_matched(&mut self, shared: &SharedStream, tip: Tip) {
         if self.synced.is_delivered() {
             if self.watchers.len() == self.unsynced.len() {
                 // There are no synced watchers; unsynced ones read history themselves.
@@ -443,7 +434,7 @@ impl Core {
         }
     }
 
-    fn deliver_synced(&mut self, shared: &Shared, tip: Tip, out: &mut dyn Outbox) -> Result<Work, Stop> {
+    fn deliver_synced(&mut self, shared: &SharedStream, tip: Tip, out: &mut dyn Outbox) -> Result<Work, Stop> {
         if self.synced.is_delivered() {
             if self.match_next(shared, tip)? == Work::Nothing {
                 return Ok(Work::Nothing);
@@ -468,7 +459,7 @@ impl Core {
     }
 
     /// Matches the next revisions against the synced watchers. Matching watchers become victims.
-    fn match_next(&mut self, shared: &Shared, tip: Tip) -> Result<Work, InternalError> {
+    fn match_next(&mut self, shared: &SharedStream, tip: Tip) -> Result<Work, InternalError> {
         let Some((first, first_unix_ms)) = shared.inbox.first_since(tip.revision) else { return Ok(Work::Nothing) };
         let first = first.max(self.synced.matched().next());
         if first > tip.revision {
@@ -489,7 +480,7 @@ impl Core {
         let Some(since_unix_ms) = chunk.first_unix_ms(first, to) else { return Ok(Work::Done) };
         let mut victims = VecDeque::new();
         self.watchers.each_match(chunk.between(first, to), &notified, |key, watcher| {
-            watcher.state = State::Victim;
+            watcher.state = SyncState::Victim;
             victims.push_back(key);
         });
         if !victims.is_empty() {
@@ -541,7 +532,7 @@ impl Core {
         let watcher = self.watchers.existing_mut(key)?;
         watcher.from = watcher.from.max(selected.next);
         if selected.next > to {
-            watcher.state = State::Synced;
+            watcher.state = SyncState::Synced;
             self.synced.remove_victim()?;
         } else {
             self.synced.requeue_victim(key)?;
@@ -561,9 +552,9 @@ impl Core {
         (from, to): (Revision, Revision),
         since_unix_ms: Option<u64>,
     ) -> Result<(), InternalError> {
-        let history = self.hub.history().view();
+        let history = self.hub.history.view();
         let concerned = self.watchers.select(|watcher| {
-            watcher.state != State::Unsynced
+            watcher.state != SyncState::Unsynced
                 && watcher.from <= to
                 && !watcher.options.exclude_everything()
                 && catch_up::search(&*history, &watcher.span, (from.max(watcher.from), to), 0).is_none()
@@ -587,7 +578,7 @@ impl Core {
     ) -> Result<(), InternalError> {
         let watcher = self.watchers.existing_mut(key)?;
         let from = from.max(watcher.from);
-        if watcher.state == State::Victim {
+        if watcher.state == SyncState::Victim {
             self.synced.remove_victim()?;
         }
         self.watchers.leave_synced(key, from);
@@ -597,7 +588,7 @@ impl Core {
     }
 
     /// Sends a response to the next unsynced watcher.
-    fn deliver_unsynced(&mut self, shared: &Shared, tip: Tip, out: &mut dyn Outbox) -> Result<Work, Stop> {
+    fn deliver_unsynced(&mut self, shared: &SharedStream, tip: Tip, out: &mut dyn Outbox) -> Result<Work, Stop> {
         let share = self.options.response_bytes.max(1) as u64;
         let (key, watcher) = match self.unsynced.next_turn(&self.watchers, tip.revision, share)? {
             Turn::Watcher(key, watcher) => (key, watcher),
@@ -657,32 +648,32 @@ impl Core {
     // Reads of history.
 
     pub(super) fn forget_read(&mut self) {
-        self.chunks.end_read();
+        self.chunks.is_reading = false;
         self.release_history();
     }
 
-    pub(super) fn read_done(&mut self, shared: &Shared, done: ReadDone) {
-        self.chunks.end_read();
+    pub(super) fn read_done(&mut self, shared: &SharedStream, done: ReadDone) {
+        self.chunks.is_reading = false;
         match done.found {
             Found::Changes { watcher, result: Ok(Some((chunk, way))) } => {
                 self.unsynced.set_way(watcher, way);
                 if !chunk.is_sparse() {
                     self.unsynced.prioritize_readers_of(&chunk, &self.watchers);
                 }
-                self.chunks.hold_chunk(chunk);
+                self.chunks.chunk = Some(chunk);
             }
-            Found::Changes { result: Ok(None), .. } => self.chunks.set_exhausted(self.tip),
+            Found::Changes { result: Ok(None), .. } => self.chunks.exhausted_at = Some(self.tip),
             Found::Changes { result: Err(ReadFailure::Compacted(compacted)), .. } => {
                 self.cancel_compacted(shared, compacted);
             }
             Found::PrevKvs { chunk, result: Ok(found), .. } => self.chunks.hold_prev_kvs(chunk, found),
-            Found::Measured { result: Ok(measurement), .. } => self.chunks.hold_measurement(measurement),
+            Found::Measured { result: Ok(measurement), .. } => self.chunks.measurement = Some(Box::new(measurement)),
             Found::PrevKvs { watcher: Some(key), result: Err(failure), .. }
             | Found::Changes { watcher: key, result: Err(failure) }
             | Found::Measured { watcher: key, result: Err(failure) } => {
                 self.cancel_unreadable(shared, key, failure);
             }
-            Found::Excerpt(Ok(excerpt)) => self.chunks.hold_excerpt(excerpt),
+            Found::Excerpt(Ok(excerpt)) => self.chunks.excerpt = Some(excerpt),
             Found::Excerpt(Err(_)) | Found::PrevKvs { watcher: None, result: Err(_), .. } => {
                 self.output.fail(StreamError::IncompleteResponse);
             }
@@ -692,31 +683,32 @@ impl Core {
 
     /// Cancels a watcher that can't get its events, and queues a response with the reason. After a compaction, it
     /// continues at the source if there is one.
-    fn cancel_unreadable(&mut self, shared: &Shared, key: WatcherKey, failure: ReadFailure) {
+    fn cancel_unreadable(&mut self, shared: &SharedStream, key: WatcherKey, failure: ReadFailure) {
         let Some((id, from)) = self.watchers.get(key).map(|watcher| (watcher.id, self.cursor(watcher))) else { return };
         if matches!(failure, ReadFailure::Compacted(_)) && self.make_remote(shared, key, from, from) {
             return;
         }
-        self.remove_by_id(shared, id);
-        self.report_unreadable(id, failure);
+        self.cancel_with(shared, id, failure);
     }
 
-    fn report_unreadable(&mut self, id: i64, failure: ReadFailure) {
+    /// Removes a local or remote watcher, and tells its client why.
+    fn cancel_with(&mut self, shared: &SharedStream, id: i64, failure: ReadFailure) {
+        self.remove_by_id(shared, id);
         self.ids.end(id);
         self.output.reply(match failure {
             ReadFailure::Compacted(compacted) => {
-                self.hub.totals.count_canceled_by_compaction();
+                self.hub.totals.canceled_by_compaction.add(1);
                 Reply::Compacted { id, compacted }
             }
-            ReadFailure::Failed(reason) => Reply::Failed { id, revision: self.hub.tip().revision, reason },
+            ReadFailure::Failed(reason) => Reply::Failed { id, revision: self.hub.revision(), reason },
         });
     }
 
     /// Cancels unsynced watchers that need events which compaction has removed and which are not in memory.
-    fn cancel_compacted(&mut self, shared: &Shared, compacted: Revision) {
+    fn cancel_compacted(&mut self, shared: &SharedStream, compacted: Revision) {
         // History is available from either revision on.
         let kept = compacted.min(self.hub.oldest_in_memory());
-        for key in self.watchers.select(|watcher| watcher.state == State::Unsynced && watcher.from < kept) {
+        for key in self.watchers.select(|watcher| watcher.state == SyncState::Unsynced && watcher.from < kept) {
             self.cancel_unreadable(shared, key, ReadFailure::Compacted(compacted));
         }
     }
@@ -724,14 +716,14 @@ impl Core {
     /// Returns the next revision that a watcher needs.
     pub(super) fn cursor(&self, watcher: &Watcher) -> Revision {
         match watcher.state {
-            State::Unsynced => watcher.from,
-            State::Synced | State::Future => watcher.from.max(self.synced.matched().next()),
-            State::Victim => watcher.from.max(self.synced.batch_from()),
+            SyncState::Unsynced => watcher.from,
+            SyncState::Synced | SyncState::Future => watcher.from.max(self.synced.matched().next()),
+            SyncState::Victim => watcher.from.max(self.synced.batch_from()),
         }
     }
 
     fn report_usage(&mut self) {
-        self.usage.report(&self.hub, !self.unsynced.is_empty());
+        self.usage.report(&self.hub, self.unsynced.len());
     }
 }
 

@@ -92,29 +92,16 @@ impl Encoder {
         response_bytes: usize,
         chunks: &mut Chunks,
     ) -> Result<Selected, Stop> {
-        let selected = match chunk.outline(to) {
-            Some(outline) => {
-                let events = chunks.measure((key, watcher), chunk.to, outline)?;
-                self.shared = None;
-                self.events.clear();
-                Selected { next: chunk.to.next(), events }
-            }
-            None => self.select_records((key, watcher), chunk, (from, to), response_bytes, chunks)?,
-        };
-        if selected.can_be_sent_to(watcher) { Ok(selected) } else { Err(Stop::TooLarge(key)) }
-    }
-
-    /// Like [`Encoder::select`], for a chunk that has its records.
-    fn select_records(
-        &mut self,
-        (key, watcher): (WatcherKey, &Watcher),
-        chunk: &Arc<Chunk>,
-        (from, to): (Revision, Revision),
-        response_bytes: usize,
-        chunks: &mut Chunks,
-    ) -> Result<Selected, Stop> {
+        let checked =
+            |selected: Selected| if selected.can_be_sent_to(watcher) { Ok(selected) } else { Err(Stop::TooLarge(key)) };
+        if let Some(outline) = chunk.outline(to) {
+            let events = chunks.measure((key, watcher), chunk.to, outline)?;
+            self.shared = None;
+            self.events.clear();
+            return checked(Selected { next: chunk.to.next(), events });
+        }
         let (options, selection) = (watcher.options, &mut self.selection);
-        chunk.select(&watcher.span, (from, to), response_bytes, |record| options.pass(record), selection);
+        chunk.select(&watcher.span, (from, to), response_bytes, options, selection);
         let mut known = None;
         if options.prev_kv() {
             let mut prev_kvs = chunks.prev_kvs(Events::new(chunk, &selection.positions, None)?, PIECE_BYTES);
@@ -123,7 +110,7 @@ impl Encoder {
             {
                 // Reads ahead for the next responses: a disk serves many pairs at once almost as fast as one.
                 let enough = chunks.read_ahead_bytes().max(response_bytes);
-                chunk.select(&watcher.span, (from, to), enough, |record| options.pass(record), selection);
+                chunk.select(&watcher.span, (from, to), enough, options, selection);
                 let (watcher, chunk, positions) = (Some(key), chunk.clone(), selection.positions.clone());
                 return Err(Stop::Read(chunks.read(Request::PrevKvs { watcher, chunk, positions, enough })));
             }
@@ -131,7 +118,7 @@ impl Encoder {
         }
         let events = Events::new(chunk, &selection.positions, known.as_deref())?;
         self.shared = None;
-        Ok(pack(events, selection.to, response_bytes, &mut self.events)?)
+        checked(pack(events, selection.to, response_bytes, &mut self.events)?)
     }
 
     /// Sends the events that were selected last to a watcher.
@@ -151,14 +138,14 @@ impl Encoder {
         }
         watcher.count(events.count as u64, events.bytes as u64);
         self.head.clear();
-        append_head(&mut self.head, &self.header, watcher.id, false);
+        append_head(&mut self.head, &self.header, watcher.id);
         let is_fragmented =
             watcher.options.fragment() && events.count > 1 && self.head.len() + events.bytes >= options.fragment_bytes;
         if !is_fragmented && events.bytes == self.events.len() {
             return output.send(&self.head, &self.events, out);
         }
         let fragment_bytes = is_fragmented.then_some(options.fragment_bytes);
-        output.begin_large(LargeResponse::new(watcher, self.header.clone(), events, fragment_bytes), out);
+        output.begin_large(LargeResponse::new(watcher, self.head.clone(), events, fragment_bytes), out);
     }
 }
 
@@ -176,9 +163,7 @@ fn truncate_to_known(
     let start = chunk.position_of(revision.into());
     let whole = selection.positions.partition_point(|at| *at < start);
     let events = Events::new(chunk, &selection.positions[..whole], Some(&known[..whole]))?;
-    let bytes: usize =
-        events.iter().map(|(record, prev_kv)| EncodedEvent::len_with(record, prev_kv.and_then(PrevKv::pair_len))).sum();
-    if whole == 0 || bytes < response_bytes {
+    if whole == 0 || events.encoded_len() < response_bytes {
         return Ok(false);
     }
     selection.positions.truncate(whole);
@@ -191,9 +176,7 @@ fn truncate_to_known(
 fn pack(events: Events<'_>, to: Revision, response_bytes: usize, out: &mut Vec<u8>) -> Result<Selected, InternalError> {
     out.clear();
     // Growing step by step would copy everything once more.
-    let lengths =
-        events.iter().map(|(record, prev_kv)| EncodedEvent::len_with(record, prev_kv.and_then(PrevKv::pair_len)));
-    out.reserve(lengths.sum::<usize>().min(PIECE_BYTES));
+    out.reserve(events.encoded_len().min(PIECE_BYTES));
     let mut packed: Option<EventRange> = None;
     // The events before the current revision.
     let mut whole: Option<EventRange> = None;

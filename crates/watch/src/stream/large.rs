@@ -3,28 +3,22 @@
 //! Only its position in history is kept. Whenever the outbox has room, the next piece is encoded from there, so a
 //! client that stops reading in the middle of a gigabyte costs no more memory than any other.
 
-use stentor_mvcc::{ChangeId, Record};
+use stentor_mvcc::ChangeId;
 
 use super::chunks::Chunks;
 use super::{Stop, StreamError};
-use crate::collections::span::Span;
 use crate::history::chunk::{Chunk, Events, PrevKv};
 use crate::history::excerpt::Remaining;
-use crate::outbox::{EncodedEvent, EventRange, Outbox, PIECE_BYTES, append_head, head_len};
+use crate::outbox::{EncodedEvent, EventRange, FRAGMENT, Outbox, PIECE_BYTES};
 use crate::read::Request;
-use crate::watcher::{Options, Watcher};
+use crate::watcher::Watcher;
 
 pub(super) struct LargeResponse {
-    span: Span,
-    options: Options,
-    watch_id: i64,
-    /// The encoded header field of each message.
-    header: Vec<u8>,
-    /// The next event, and how many of its bytes were encoded already.
-    next: ChangeId,
+    /// The header and the watch id of each message, encoded.
+    head: Vec<u8>,
+    remaining: Remaining,
+    /// Number of bytes of the next event that were encoded already.
     offset: usize,
-    /// The last event.
-    last: ChangeId,
     /// The current message.
     part: Part,
     /// Maximum size of a fragment in bytes; `None` to send a single message.
@@ -45,26 +39,23 @@ impl LargeResponse {
     /// Creates a response to `watcher`, in fragments of up to `fragment_bytes` if set.
     pub(super) fn new(
         watcher: &Watcher,
-        header: Vec<u8>,
+        head: Vec<u8>,
         events: EventRange,
         fragment_bytes: Option<usize>,
     ) -> LargeResponse {
-        let whole = head_len(&header, watcher.id, false) + events.bytes;
+        let whole = head.len() + events.bytes;
         let part = match fragment_bytes {
             None => Part { left: whole, has_begun: false, is_last: true },
             Some(_) => Part { left: 0, has_begun: true, is_last: false },
         };
-        LargeResponse {
+        let remaining = Remaining {
             span: watcher.span.clone(),
             options: watcher.options,
-            watch_id: watcher.id,
-            header,
-            next: events.first,
-            offset: 0,
+            from: events.first,
             last: events.last,
-            part,
-            fragment_bytes,
-        }
+            enough: 0,
+        };
+        LargeResponse { head, remaining, offset: 0, part, fragment_bytes }
     }
 
     /// Returns the length of the response in bytes, or `None` if it is sent in fragments, which have their own lengths.
@@ -76,10 +67,10 @@ impl LargeResponse {
     pub(super) fn next_piece(&mut self, chunks: &mut Chunks, out: &mut dyn Outbox) -> Result<Vec<u8>, Stop> {
         let next_fragment = self.fragment_bytes.filter(|_| self.part.left == 0);
         let enough = next_fragment.unwrap_or(PIECE_BYTES) + self.offset;
-        let (chunk, end) = chunks.next_events(self.remaining(enough))?;
+        let (chunk, end) = chunks.next_events(Remaining { enough, ..self.remaining.clone() })?;
         let mut positions = self.positions(&chunk, enough);
         let mut known = None;
-        if self.options.prev_kv() {
+        if self.remaining.options.prev_kv() {
             let prev_kvs = chunks.prev_kvs(Events::new(&chunk, &positions, None)?, usize::MAX);
             let bytes: usize = prev_kvs.iter().filter_map(PrevKv::pair_len).sum();
             if prev_kvs.len() < positions.len() && bytes < enough {
@@ -100,9 +91,9 @@ impl LargeResponse {
     fn positions(&self, chunk: &Chunk, enough: usize) -> Vec<u32> {
         let mut bytes = 0;
         let mut positions = Vec::new();
-        let mut at = chunk.position_of(self.next);
-        while let Some(record) = chunk.get(at).filter(|record| record.id <= self.last && bytes < enough) {
-            if self.wants(record) {
+        let mut at = chunk.position_of(self.remaining.from);
+        while let Some(record) = chunk.get(at).filter(|record| record.id <= self.remaining.last && bytes < enough) {
+            if self.remaining.wants(record) {
                 bytes += record.encoded_pair().len();
                 positions.push(at);
             }
@@ -111,13 +102,9 @@ impl LargeResponse {
         positions
     }
 
-    fn wants(&self, record: &Record) -> bool {
-        self.span.contains(record.key()) && self.options.pass(record)
-    }
-
     /// Begins the next fragment: as many events as fit below `limit` bytes, at least one.
     fn next_part(&self, events: Events<'_>, limit: usize) -> Part {
-        let head = head_len(&self.header, self.watch_id, true);
+        let head = self.head.len() + FRAGMENT.len();
         let mut left = head;
         let mut is_last = false;
         for (record, prev_kv) in events.iter() {
@@ -126,17 +113,12 @@ impl LargeResponse {
                 break;
             }
             left += size;
-            is_last = record.id == self.last;
+            is_last = record.id == self.remaining.last;
         }
         if is_last {
-            left -= head - head_len(&self.header, self.watch_id, false);
+            left -= FRAGMENT.len();
         }
         Part { left, has_begun: false, is_last }
-    }
-
-    /// Describes the events that are still to be sent.
-    fn remaining(&self, enough: usize) -> Remaining {
-        Remaining { span: self.span.clone(), options: self.options, from: self.next, last: self.last, enough }
     }
 
     /// Encodes about [`PIECE_BYTES`] of the current message from events that are complete up to `end` (exclusive).
@@ -146,7 +128,10 @@ impl LargeResponse {
     fn encode(&mut self, events: Events<'_>, end: ChangeId) -> Result<Vec<u8>, Stop> {
         let mut piece = Vec::new();
         if !self.part.has_begun {
-            append_head(&mut piece, &self.header, self.watch_id, !self.part.is_last);
+            piece.extend_from_slice(&self.head);
+            if !self.part.is_last {
+                piece.extend(FRAGMENT);
+            }
             self.part.has_begun = true;
         }
         let mut is_over = false;
@@ -159,19 +144,19 @@ impl LargeResponse {
             event.append_part(self.offset, PIECE_BYTES - begun, &mut piece);
             self.offset += piece.len() - begun;
             if self.offset == event.len() {
-                is_over = record.id == self.last;
+                is_over = record.id == self.remaining.last;
                 self.offset = 0;
-                self.next = record.id.next();
+                self.remaining.from = record.id.next();
             }
         }
         if events.is_empty() {
             // The rest of this chunk has no matching event.
-            self.next = end;
+            self.remaining.from = end;
         }
         let differs = Stop::Failed(StreamError::IncompleteResponse);
         let Some(left) = self.part.left.checked_sub(piece.len()) else { return Err(differs) };
         self.part.left = left;
-        let has_more = self.next <= self.last;
+        let has_more = self.remaining.from <= self.remaining.last;
         if is_over == self.is_over() && (is_over || has_more) { Ok(piece) } else { Err(differs) }
     }
 

@@ -32,6 +32,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use prost::Message;
+use stentor_proto::etcdserverpb::watch_request::RequestUnion;
 use stentor_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse};
 use stentor_proto::{EtcdError, KeyRange, Revision};
 
@@ -181,14 +182,14 @@ impl From<InternalError> for Stop {
 /// costs only the cursors of its watchers, the responses to a few requests, and at most 40 KiB of a partially sent
 /// response.
 pub struct WatchStream {
-    shared: Arc<Shared>,
+    shared: Arc<SharedStream>,
     hub: Arc<Hub>,
     /// True while events are held back until the source has confirmed the permissions.
     awaits_permissions: bool,
 }
 
 /// The part of a stream that its hub can reach.
-pub(crate) struct Shared {
+pub(crate) struct SharedStream {
     pub(crate) id: StreamId,
     serial: u64,
     pub(crate) inbox: Inbox,
@@ -202,7 +203,7 @@ impl WatchStream {
         let shared = hub.open(|id, serial| {
             Arc::new_cyclic(|shared| {
                 let core = Mutex::new(Core::new(hub, options, tip, shared));
-                Shared { id, serial, inbox: Inbox::default(), core }
+                SharedStream { id, serial, inbox: Inbox::default(), core }
             })
         });
         WatchStream { shared, hub: hub.clone(), awaits_permissions: false }
@@ -216,7 +217,13 @@ impl WatchStream {
 
     /// Handles any request.
     pub fn request(&mut self, request: WatchRequest) {
-        self.shared.core.lock().request(&self.shared, request);
+        match request.request_union {
+            Some(RequestUnion::CreateRequest(create)) => self.create(create),
+            Some(RequestUnion::CancelRequest(cancel)) => self.cancel(cancel.watch_id),
+            Some(RequestUnion::ProgressRequest(_)) => self.request_progress(),
+            // An empty request, or one of a newer protocol version.
+            None => {}
+        }
     }
 
     /// Creates a watcher, and queues a response that confirms or refuses it.

@@ -30,7 +30,7 @@ pub(super) struct Output {
     /// Reason why the stream can't continue, if any.
     error: Option<StreamError>,
     /// Error that ends the stream once the replies are sent.
-    closing: Option<StreamError>,
+    pub(super) closing: Option<StreamError>,
 }
 
 impl Output {
@@ -38,15 +38,6 @@ impl Output {
     pub(super) fn fail(&mut self, error: StreamError) {
         (self.unsent, self.sent, self.large) = (Vec::new(), 0, None);
         self.error.get_or_insert(error);
-    }
-
-    /// Ends the stream after the current response and the queued replies.
-    pub(super) fn close(&mut self, error: StreamError) {
-        self.closing = Some(error);
-    }
-
-    pub(super) fn closing(&self) -> Option<StreamError> {
-        self.closing
     }
 
     pub(super) fn error(&self) -> Option<StreamError> {
@@ -115,7 +106,7 @@ impl Output {
         let piece = large.next_piece(chunks, out)?;
         if large.is_over() {
             self.large = None;
-            chunks.release_excerpt();
+            chunks.excerpt = None;
         }
         if !piece.is_empty() {
             (self.unsent, self.sent) = (piece, 0);

@@ -11,7 +11,7 @@ use stentor_proto::Revision;
 use super::reply::NO_WATCHER;
 use super::watchers::Watchers;
 use crate::collections::revision_queue::RevisionQueue;
-use crate::watcher::{Notification, State, Watcher, WatcherKey};
+use crate::watcher::{Notification, SyncState, Watcher, WatcherKey};
 
 /// Progress notifications that are due, and their recipients.
 #[derive(Default)]
@@ -83,7 +83,7 @@ impl Progress {
         is_selected: impl Fn(&Watcher) -> bool,
     ) {
         self.due_at = self.due_at.max(revision);
-        let selected = watchers.iter().filter(|(_, watcher)| is_selected(watcher)).map(|(key, _)| key).collect();
+        let selected = watchers.select(is_selected).into_iter().collect();
         mark_due(&mut self.due, &selected, Notification::Always, watchers);
     }
 
@@ -96,7 +96,7 @@ impl Progress {
 
     /// Queues the scheduled notification of a watcher that has become synced or has reached its floor.
     pub(super) fn resume(&mut self, key: WatcherKey, watcher: &Watcher) {
-        let is_ready = watcher.state != State::Unsynced && self.floors.get(key).is_none();
+        let is_ready = watcher.state != SyncState::Unsynced && self.floors.get(key).is_none();
         if is_ready && watcher.notification != Notification::None {
             self.due.push_back(key);
         }
@@ -139,7 +139,7 @@ impl Progress {
                 continue;
             }
             let is_wanted = watcher.notification == Notification::Always || !watcher.active;
-            if is_wanted && (watcher.state == State::Unsynced || self.floors.get(key).is_some()) {
+            if is_wanted && (watcher.state == SyncState::Unsynced || self.floors.get(key).is_some()) {
                 continue;
             }
             watcher.notification = Notification::None;
@@ -160,7 +160,7 @@ fn mark_due(
 ) {
     for key in keys {
         let Ok(watcher) = watchers.existing_mut(*key) else { return };
-        let is_unsynced = watcher.state == State::Unsynced;
+        let is_unsynced = watcher.state == SyncState::Unsynced;
         if notification == Notification::IfIdle && (is_unsynced || watcher.active) {
             continue;
         }
@@ -204,7 +204,7 @@ mod tests {
         let put = || store.put(PutRequest { key: "other".into(), ..Default::default() }).unwrap();
         for _ in 0..2 {
             (0..3).for_each(|_| drop(put()));
-            store.compact(hub.tip().revision).unwrap();
+            store.compact(hub.revision()).unwrap();
             let tip = hub.tip();
             // The stream isn't notified of this write.
             put();
@@ -231,12 +231,12 @@ mod tests {
         // Exceeds one response, while the client reads nothing.
         (0..8).for_each(|_| put("busy", 20 << 10));
         (0..3).for_each(|_| put("nobody's", 1));
-        store.compact(hub.tip().revision).unwrap();
+        store.compact(hub.revision()).unwrap();
         let mut responses: Vec<_> = std::iter::from_fn(|| stream.next_response()).collect();
         let note = responses.pop().unwrap();
         assert_eq!(responses.iter().map(|response| response.events.len()).sum::<usize>(), 8);
         assert!(responses.len() > 1 && responses.iter().all(|response| !response.canceled));
         assert_eq!((note.watch_id, note.events.len()), (0, 0));
-        assert_eq!(note.header.unwrap().revision, hub.tip().revision.get());
+        assert_eq!(note.header.unwrap().revision, hub.revision().get());
     }
 }

@@ -14,7 +14,7 @@ use stentor_proto::mvccpb::Event;
 use stentor_proto::{EtcdError, KeyRange, Revision};
 
 use super::watchers::Watchers;
-use super::{Shared, StreamOptions};
+use super::{SharedStream, StreamOptions};
 use crate::source::{Feed, FeedItem, PermissionCheck, Source};
 use crate::sync::Mutex;
 use crate::watcher::Watcher;
@@ -53,14 +53,13 @@ pub(super) struct RemoteWatcher {
 /// Ids of the watchers whose feeds may have an item.
 struct Woken {
     ids: Mutex<BTreeSet<i64>>,
-    stream: Weak<Shared>,
+    stream: Weak<SharedStream>,
 }
 
 impl Wake for Woken {
     fn wake(self: Arc<Self>) {
         if let Some(stream) = self.stream.upgrade() {
-            stream.inbox.signal();
-            stream.inbox.wake();
+            stream.inbox.alert();
         }
     }
 }
@@ -78,7 +77,7 @@ impl Wake for FeedWaker {
 }
 
 impl Remote {
-    pub(super) fn new(source: Arc<dyn Source>, stream: Weak<Shared>) -> Remote {
+    pub(super) fn new(source: Arc<dyn Source>, stream: Weak<SharedStream>) -> Remote {
         let woken = Arc::new(Woken { ids: Mutex::default(), stream });
         let permissions = source.permissions_version();
         Remote { source, watchers: BTreeMap::new(), woken, last: 0, permissions, check: None, void_below: None }

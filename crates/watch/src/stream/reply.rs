@@ -16,7 +16,7 @@ pub(super) enum Reply {
     },
     Refused {
         revision: Revision,
-        reason: Refusal,
+        reason: String,
     },
     Canceled {
         id: i64,
@@ -41,40 +41,16 @@ pub(super) enum Reply {
     },
     /// Events of a remote watcher.
     Remote(Box<WatchResponse>),
-    /// Progress of a remote watcher, or of any watcher before its stream ends.
+    /// A progress notification.
     Progress {
         id: i64,
         revision: Revision,
     },
 }
 
-/// Reason for refusing a create request.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum Refusal {
-    Compacted,
-    NotPermitted(EtcdError),
-    EmptyRange,
-    DuplicateId,
-    /// The limit for long ranges is reached.
-    TooLong,
-}
-
-impl Refusal {
-    fn text(self) -> String {
-        let text = match self {
-            Refusal::NotPermitted(error) => return grpc_text(error),
-            Refusal::Compacted => EtcdError::Compacted.text(),
-            Refusal::EmptyRange => "mvcc: watcher range is empty",
-            Refusal::DuplicateId => "mvcc: duplicate watch ID provided on the WatchStream",
-            Refusal::TooLong => EtcdError::RequestTooManyRequests.text(),
-        };
-        text.to_owned()
-    }
-}
-
 /// Formats an error like gRPC's library for Go. etcd sends missing permissions in this form, and its client compares
 /// the whole text to find out whether it needs a new token.
-fn grpc_text(error: EtcdError) -> String {
+pub(super) fn grpc_text(error: EtcdError) -> String {
     format!("rpc error: code = {:?} desc = {error}", error.code())
 }
 
@@ -87,7 +63,7 @@ impl Reply {
                 watch_id: NO_WATCHER,
                 created: true,
                 canceled: true,
-                cancel_reason: reason.text(),
+                cancel_reason: reason,
                 ..at(revision)
             },
             Reply::Remote(response) => *response,

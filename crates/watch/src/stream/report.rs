@@ -8,14 +8,14 @@ use std::sync::Arc;
 
 use stentor_proto::{KeyRange, Revision};
 
-use super::Shared;
+use super::SharedStream;
 use super::core::Core;
 use super::watchers::Watchers;
 use crate::catch_up::Phase;
 use crate::counts::Gauges;
 use crate::hub::Hub;
 use crate::hub::inbox::Inbox;
-use crate::watcher::{State, Watcher, WatcherKey};
+use crate::watcher::{SyncState, Watcher, WatcherKey};
 
 /// State of a watcher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -93,7 +93,7 @@ pub struct WatcherReport {
 
 /// A handle to an open stream. The stream delivers nothing while a method runs.
 #[derive(Clone)]
-pub struct OpenStream(pub(crate) Arc<Shared>);
+pub struct OpenStream(pub(crate) Arc<SharedStream>);
 
 impl OpenStream {
     /// Returns a summary.
@@ -124,7 +124,7 @@ impl Backlog {
     /// Matches the next chunk of events, continuing from the previous report. Returns `None` if there are no unmatched
     /// events.
     fn update(previous: Option<Backlog>, inbox: &Inbox, hub: &Hub, watchers: &mut Watchers) -> Option<Backlog> {
-        let tip = hub.tip().revision;
+        let tip = hub.revision();
         let (from, since_unix_ms) = inbox.first_since(tip)?;
         let mut backlog = previous.filter(|previous| previous.from == from).unwrap_or_else(|| Backlog {
             from,
@@ -162,7 +162,7 @@ impl Backlog {
 
 impl Core {
     /// Summarizes the stream. Called once per second for every stream, so it doesn't visit every watcher.
-    fn report(&mut self, shared: &Shared) -> StreamReport {
+    fn report(&mut self, shared: &SharedStream) -> StreamReport {
         self.backlog = Backlog::update(self.backlog.take(), &shared.inbox, &self.hub, &mut self.watchers);
         let backlog = self.backlog.as_ref();
         let unsynced = self.unsynced.len();
@@ -199,18 +199,24 @@ impl Core {
         }
     }
 
-    fn report_watchers(&mut self, shared: &Shared, visit: &mut dyn FnMut(WatcherReport)) {
+    fn report_watchers(&mut self, shared: &SharedStream, visit: &mut dyn FnMut(WatcherReport)) {
         self.backlog = Backlog::update(self.backlog.take(), &shared.inbox, &self.hub, &mut self.watchers);
         let matched = self.matched_if_run(self.backlog.as_ref());
         for (key, watcher) in self.watchers.iter() {
             let backlog = self.backlog.as_ref().filter(|backlog| backlog.concerns(key));
             let (state, cursor, behind_since_unix_ms) = match (watcher.state, backlog) {
-                (State::Unsynced, _) => (WatcherState::Unsynced, watcher.from, self.unsynced.behind_since_unix_ms(key)),
-                (State::Victim, _) => (WatcherState::Victim, self.cursor(watcher), self.synced.behind_since_unix_ms()),
-                (State::Synced | State::Future, Some(backlog)) => {
+                (SyncState::Unsynced, _) => {
+                    (WatcherState::Unsynced, watcher.from, self.unsynced.behind_since_unix_ms(key))
+                }
+                (SyncState::Victim, _) => {
+                    (WatcherState::Victim, self.cursor(watcher), self.synced.behind_since_unix_ms())
+                }
+                (SyncState::Synced | SyncState::Future, Some(backlog)) => {
                     (WatcherState::Victim, watcher.from.max(backlog.from), backlog.since_unix_ms)
                 }
-                (State::Synced | State::Future, None) => (WatcherState::Synced, watcher.from.max(matched.next()), None),
+                (SyncState::Synced | SyncState::Future, None) => {
+                    (WatcherState::Synced, watcher.from.max(matched.next()), None)
+                }
             };
             visit(report(watcher, state, cursor, behind_since_unix_ms));
         }
@@ -220,7 +226,7 @@ impl Core {
         }
     }
 
-    pub(super) fn live_cursor(&self, shared: &Shared) -> Revision {
+    pub(super) fn live_cursor(&self, shared: &SharedStream) -> Revision {
         let tip = self.hub.revision();
         // Victims take turns, so the next one has received the least.
         let victim = self.synced.peek_victim().and_then(|key| self.watchers.get(key)).map(|next| self.cursor(next));
@@ -239,7 +245,7 @@ impl Core {
         match backlog {
             _ if !self.synced.is_delivered() => matched,
             Some(backlog) => matched.max(backlog.from.previous()),
-            None => matched.max(self.hub.tip().revision),
+            None => matched.max(self.hub.revision()),
         }
     }
 }

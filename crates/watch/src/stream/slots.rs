@@ -40,10 +40,6 @@ impl Slots {
         self.blocks.get(slot as usize / BLOCK)?.get(slot as usize % BLOCK)
     }
 
-    fn slot_mut(&mut self, slot: u32) -> Option<&mut Slot> {
-        self.blocks.get_mut(slot as usize / BLOCK)?.get_mut(slot as usize % BLOCK)
-    }
-
     /// Returns the watcher of a key, or `None` if it was removed.
     pub(super) fn get(&self, key: WatcherKey) -> Option<&Watcher> {
         let slot = self.slot(key.slot)?;
@@ -52,16 +48,15 @@ impl Slots {
 
     /// Like [`Slots::get`], but returns a mutable reference.
     pub(super) fn get_mut(&mut self, key: WatcherKey) -> Option<&mut Watcher> {
-        let slot = self.slot_mut(key.slot)?;
+        let slot = slot_mut(&mut self.blocks, key.slot)?;
         slot.watcher.as_mut().filter(|_| slot.generation == key.generation)
     }
 
     /// Returns a watcher that was not removed.
     pub(super) fn existing_mut(&mut self, key: WatcherKey) -> Result<&mut Watcher, InternalError> {
-        let Slots { blocks, integrity, .. } = self;
-        match blocks.get_mut(key.slot as usize / BLOCK).and_then(|block| block.get_mut(key.slot as usize % BLOCK)) {
+        match slot_mut(&mut self.blocks, key.slot) {
             Some(Slot { watcher: Some(watcher), generation, .. }) if *generation == key.generation => Ok(watcher),
-            _ => Err(integrity.violated(format_args!("{key:?} is in use, but its watcher is gone"))),
+            _ => Err(self.integrity.violated(format_args!("{key:?} is in use, but its watcher is gone"))),
         }
     }
 
@@ -73,13 +68,11 @@ impl Slots {
 
     /// Like [`Slots::linked`], but returns a mutable reference.
     pub(super) fn linked_mut(&mut self, slot: u32) -> Result<Linked<'_>, InternalError> {
-        let Slots { blocks, integrity, .. } = self;
-        let at = blocks.get_mut(slot as usize / BLOCK).and_then(|block| block.get_mut(slot as usize % BLOCK));
-        match at {
+        match slot_mut(&mut self.blocks, slot) {
             Some(Slot { watcher: Some(watcher), generation, previous }) => {
                 Ok(Linked { key: WatcherKey { slot, generation: *generation }, watcher, previous })
             }
-            _ => Err(dangling(integrity, slot)),
+            _ => Err(dangling(&self.integrity, slot)),
         }
     }
 
@@ -99,7 +92,7 @@ impl Slots {
     /// Adds a watcher, in a ring of its own.
     pub(super) fn insert(&mut self, mut watcher: Watcher) -> WatcherKey {
         if let Some(slot) = self.free.pop()
-            && let Some(at) = self.slot_mut(slot)
+            && let Some(at) = slot_mut(&mut self.blocks, slot)
         {
             (watcher.next, at.previous) = (slot, slot);
             at.watcher = Some(watcher);
@@ -122,7 +115,7 @@ impl Slots {
 
     /// Removes a watcher, which must be in a ring of its own.
     pub(super) fn remove(&mut self, key: WatcherKey) -> Option<Watcher> {
-        let slot = self.slot_mut(key.slot).filter(|slot| slot.generation == key.generation)?;
+        let slot = slot_mut(&mut self.blocks, key.slot).filter(|slot| slot.generation == key.generation)?;
         let watcher = slot.watcher.take()?;
         slot.generation = slot.generation.wrapping_add(1);
         self.free.push(key.slot);
@@ -157,6 +150,10 @@ impl Spans for Slots {
     fn integrity(&self) -> &Integrity {
         &self.integrity
     }
+}
+
+fn slot_mut(blocks: &mut [Vec<Slot>], slot: u32) -> Option<&mut Slot> {
+    blocks.get_mut(slot as usize / BLOCK)?.get_mut(slot as usize % BLOCK)
 }
 
 #[cold]

@@ -18,8 +18,9 @@ pub(super) struct Usage {
 }
 
 impl Usage {
-    /// Updates the hub's counters.
-    pub(super) fn report(&mut self, hub: &Hub, is_reader: bool) {
+    /// Updates the hub's counters, given the number of unsynced watchers.
+    pub(super) fn report(&mut self, hub: &Hub, unsynced: usize) {
+        let is_reader = unsynced > 0;
         if is_reader != self.is_reader {
             self.is_reader = is_reader;
             if is_reader {
@@ -28,7 +29,10 @@ impl Usage {
                 hub.readers.fetch_sub(1, Ordering::Relaxed);
             }
         }
-        hub.totals.report_sent(self.reported, self.sent);
+        if self.sent.events != self.reported.events {
+            hub.totals.events.add(self.sent.events - self.reported.events);
+            hub.totals.bytes.add(self.sent.bytes - self.reported.bytes);
+        }
         self.reported = self.sent;
     }
 
@@ -51,6 +55,6 @@ impl Usage {
 
     pub(super) fn close(&mut self, hub: &Hub) {
         self.release_range(hub, self.long_range_bytes);
-        self.report(hub, false);
+        self.report(hub, 0);
     }
 }

@@ -10,7 +10,7 @@ use std::hash::{BuildHasher, RandomState};
 
 use hashbrown::HashTable;
 use hashbrown::hash_table::Entry;
-use stentor_mvcc::Record;
+use stentor_mvcc::{ChangeKind, Record};
 use stentor_proto::Revision;
 
 use super::slots::{Linked, Slots};
@@ -19,7 +19,7 @@ use crate::collections::tree::{IntervalTree, Spans as _};
 use crate::hub::filter::Lengths;
 use crate::hub::inbox::Notified;
 use crate::integrity::InternalError;
-use crate::watcher::{Interest, State, Watcher, WatcherKey};
+use crate::watcher::{Interest, SyncState, Watcher, WatcherKey};
 
 /// Watchers with the same range that want the same kinds of change form a ring. If a change interests none of them, it
 /// therefore costs one lookup, regardless of their number. Watchers with filters that exclude every event are in no
@@ -32,43 +32,14 @@ pub(super) struct Watchers {
     exact: HashTable<u32>,
     /// Prefix lengths in use.
     lengths: Lengths,
-    /// The first slot of each ring for any other range.
-    intervals: Intervals,
+    /// The first slot of each ring for any other range, by [`Interest`].
+    intervals: [IntervalTree; 4],
     /// Watchers that start at a future revision, sorted by it.
     future: BTreeSet<(Revision, u32)>,
     keyed: RandomState,
     /// Number of watchers visited, for tests of cost.
     #[cfg(test)]
     pub(super) visits: usize,
-}
-
-/// Rings for intervals, by the kinds of change their watchers want.
-#[derive(Default)]
-struct Intervals {
-    both: IntervalTree,
-    puts: IntervalTree,
-    deletes: IntervalTree,
-    nothing: IntervalTree,
-}
-
-impl Intervals {
-    fn of(&mut self, interest: Interest) -> &mut IntervalTree {
-        match interest {
-            Interest::Both => &mut self.both,
-            Interest::Puts => &mut self.puts,
-            Interest::Deletes => &mut self.deletes,
-            Interest::Nothing => &mut self.nothing,
-        }
-    }
-
-    fn all(&self) -> [&IntervalTree; 4] {
-        [&self.both, &self.puts, &self.deletes, &self.nothing]
-    }
-
-    /// Returns the rings that want puts or deletes.
-    fn interested_in(&self, is_delete: bool) -> [&IntervalTree; 2] {
-        [&self.both, if is_delete { &self.deletes } else { &self.puts }]
-    }
 }
 
 impl Watchers {
@@ -78,7 +49,7 @@ impl Watchers {
             ids: HashTable::new(),
             exact: HashTable::new(),
             lengths: Lengths::default(),
-            intervals: Intervals::default(),
+            intervals: Default::default(),
             future: BTreeSet::new(),
             keyed,
             #[cfg(test)]
@@ -124,12 +95,10 @@ impl Watchers {
     }
 
     pub(super) fn by_id(&self, id: i64) -> Option<WatcherKey> {
-        let found = self.ids.find(self.keyed.hash_one(id), |slot| self.has_id(*slot, id))?;
+        let found = self
+            .ids
+            .find(self.keyed.hash_one(id), |slot| self.slots.linked(*slot).is_ok_and(|watcher| watcher.id == id))?;
         self.slots.key(*found).ok()
-    }
-
-    fn has_id(&self, slot: u32, id: i64) -> bool {
-        self.slots.linked(slot).is_ok_and(|watcher| watcher.id == id)
     }
 
     /// Adds a watcher. Returns also whether it is the first one of its range that can receive events.
@@ -167,27 +136,27 @@ impl Watchers {
     pub(super) fn join_synced(&mut self, key: WatcherKey, from: Revision, matched: Revision) {
         let Ok(watcher) = self.existing_mut(key) else { return };
         let is_future = from > matched.next() && !watcher.options.exclude_everything();
-        self.change_state(key.slot, if is_future { State::Future } else { State::Synced }, from);
+        self.change_state(key.slot, if is_future { SyncState::Future } else { SyncState::Synced }, from);
     }
 
     /// Marks a watcher as unsynced. It reads history from `from` on.
     pub(super) fn leave_synced(&mut self, key: WatcherKey, from: Revision) {
         if self.existing_mut(key).is_ok() {
-            self.change_state(key.slot, State::Unsynced, from);
+            self.change_state(key.slot, SyncState::Unsynced, from);
         }
     }
 
     /// Activates watchers that start at `revision` or before.
     pub(super) fn start_up_to(&mut self, revision: Revision) {
         while let Some((from, slot)) = self.future.first().copied().filter(|(from, _)| *from <= revision) {
-            self.change_state(slot, State::Synced, from);
+            self.change_state(slot, SyncState::Synced, from);
             if self.is_damaged() {
                 return;
             }
         }
     }
 
-    fn change_state(&mut self, slot: u32, state: State, from: Revision) {
+    fn change_state(&mut self, slot: u32, state: SyncState, from: Revision) {
         let Ok(watcher) = self.slots.linked(slot) else { return };
         let is_linked = !watcher.options.exclude_everything();
         if is_linked {
@@ -201,24 +170,25 @@ impl Watchers {
         }
     }
 
-    /// Calls `found` with the first slot of each ring that interest a put or delete of `key`.
-    fn rings(&self, key: &[u8], is_delete: bool, mut found: impl FnMut(u32)) {
-        self.look_up(SpanKind::Key, key, is_delete, &mut found);
+    /// Calls `found` with the first slot of each ring that wants a put or delete of `key`.
+    fn rings(&self, key: &[u8], kind: ChangeKind, mut found: impl FnMut(u32)) {
+        let interests = [Interest::Both, if kind == ChangeKind::Delete { Interest::Deletes } else { Interest::Puts }];
+        self.look_up(SpanKind::Key, key, interests, &mut found);
         for &(len, _) in &self.lengths.0 {
             let Some(prefix) = key.get(..len) else { break };
-            self.look_up(SpanKind::Prefix, prefix, is_delete, &mut found);
+            self.look_up(SpanKind::Prefix, prefix, interests, &mut found);
         }
-        for tree in self.intervals.interested_in(is_delete) {
-            tree.stab(key, &self.slots, &mut found).ok();
+        for interest in interests {
+            self.intervals[interest as usize].stab(key, &self.slots, &mut found).ok();
         }
     }
 
-    fn look_up(&self, kind: SpanKind, bytes: &[u8], is_delete: bool, found: &mut impl FnMut(u32)) {
+    fn look_up(&self, kind: SpanKind, bytes: &[u8], interests: [Interest; 2], found: &mut impl FnMut(u32)) {
         if self.exact.is_empty() {
             return;
         }
         let is_it = |watcher: &Watcher| {
-            watcher.interest().includes(is_delete) && watcher.span.kind() == kind && watcher.span.start() == bytes
+            interests.contains(&watcher.interest()) && watcher.span.kind() == kind && watcher.span.start() == bytes
         };
         let rings = self.exact.iter_hash(self.keyed.hash_one((kind, bytes)));
         rings.filter(|first| self.slots.linked(**first).is_ok_and(is_it)).for_each(|first| found(*first));
@@ -239,7 +209,7 @@ impl Watchers {
         let mut later: HashMap<u32, Vec<(Revision, u32)>> = HashMap::new();
         for record in records.iter().filter(|record| notified.has(record.id.revision)) {
             let revision = record.id.revision;
-            self.rings(record.key(), record.is_delete(), |first| rings.push(first));
+            self.rings(record.key(), record.kind, |first| rings.push(first));
             for first in rings.drain(..) {
                 if let Some(later) = later.get_mut(&first) {
                     while let Some((_, slot)) = later.pop_if(|(from, _)| *from <= revision) {
@@ -251,7 +221,7 @@ impl Watchers {
                 }
                 let mut starting = Vec::new();
                 self.each_in_ring(first, |key, watcher| {
-                    if watcher.state != State::Synced {
+                    if watcher.state != SyncState::Synced {
                         return;
                     }
                     if watcher.from <= revision {
@@ -297,8 +267,7 @@ impl Watchers {
                     self.exact.iter_hash(hash).any(|first| is_other(*first))
                 }
                 SpanKind::From | SpanKind::Interval => {
-                    let mut found =
-                        self.intervals.all().into_iter().filter_map(|tree| tree.find(span, &self.slots).ok()?);
+                    let mut found = self.intervals.iter().filter_map(|tree| tree.find(span, &self.slots).ok()?);
                     found.any(is_other)
                 }
             }
@@ -332,7 +301,7 @@ impl Watchers {
                 }
             }
             SpanKind::From | SpanKind::Interval => {
-                let tree = intervals.of(interest);
+                let tree = &mut intervals[interest as usize];
                 let Ok(found) = tree.find(span, slots) else { return };
                 if found.is_none() {
                     tree.insert(slot, keyed.hash_one(span) as u32, slots).ok();
@@ -340,7 +309,7 @@ impl Watchers {
                 found
             }
         };
-        if watcher.state == State::Future {
+        if watcher.state == SyncState::Future {
             future.insert((watcher.from, slot));
         }
         if let Some(first) = first {
@@ -352,7 +321,7 @@ impl Watchers {
     fn unlink(&mut self, slot: u32) {
         let Watchers { slots, exact, lengths, intervals, future, keyed, .. } = self;
         let Ok(watcher) = slots.linked(slot) else { return };
-        let (span, tree) = (&watcher.span, intervals.of(watcher.interest()));
+        let (span, tree) = (&watcher.span, &mut intervals[watcher.interest() as usize]);
         let next = Some(watcher.next).filter(|next| *next != slot);
         match span.kind() {
             SpanKind::Key | SpanKind::Prefix => {
@@ -378,7 +347,7 @@ impl Watchers {
                 result.ok();
             }
         }
-        if watcher.state == State::Future {
+        if watcher.state == SyncState::Future {
             future.remove(&(watcher.from, slot));
         }
         slots.leave_ring(slot).ok();

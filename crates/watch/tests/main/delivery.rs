@@ -389,7 +389,7 @@ impl HistoryView for Unreadable {
     fn changes(&self, _: ChangeId, _: Revision, _: &mut dyn FnMut(Record) -> ControlFlow<()>) -> Result<(), Error> {
         Err(stentor_proto::EtcdError::Corrupt.into())
     }
-    fn pair_at(&self, _: &[u8], _: Revision) -> Result<Option<KeyValue>, Error> {
+    fn pair_before(&self, _: &Record) -> Result<Option<KeyValue>, Error> {
         Err(stentor_proto::EtcdError::Corrupt.into())
     }
 }

@@ -64,9 +64,9 @@ impl HistoryView for CountedView {
         })
     }
 
-    fn pair_at(&self, key: &[u8], at: Revision) -> Result<Option<KeyValue>, Error> {
+    fn pair_before(&self, change: &Record) -> Result<Option<KeyValue>, Error> {
         self.pairs.lock().unwrap().push(1);
-        self.view.pair_at(key, at)
+        self.view.pair_at(change.key(), change.id.revision.previous())
     }
 
     fn pairs_before(&self, changes: &[&Record], max_bytes: usize) -> Result<Vec<Option<Bytes>>, Error> {
@@ -243,7 +243,7 @@ impl HistoryView for Inflated {
         HistoryView::changes(&self.0, from, to, take)
     }
 
-    fn pair_at(&self, _: &[u8], _: Revision) -> Result<Option<KeyValue>, Error> {
+    fn pair_before(&self, _: &Record) -> Result<Option<KeyValue>, Error> {
         Ok(Some(KeyValue { value: self.1.clone(), ..KeyValue::default() }))
     }
 }

@@ -11,13 +11,18 @@ use crate::hub::Tip;
 use crate::source::FeedItem;
 use crate::stream::remote::{self, RemoteWatcher};
 use crate::stream::reply::Reply;
-use crate::stream::{Shared, StreamError};
-use crate::watcher::{Notification, State, Watcher, WatcherKey};
+use crate::stream::{SharedStream, StreamError};
+use crate::watcher::{Notification, SyncState, Watcher, WatcherKey};
 
 impl Core {
     /// Returns the watchers that receive their events from the source.
     pub(in crate::stream) fn remote_watchers(&self) -> impl Iterator<Item = &RemoteWatcher> {
         self.remote.iter().flat_map(|remote| remote.watchers().values())
+    }
+
+    /// Returns the local and the remote watchers.
+    pub(super) fn all_watchers(&self) -> impl Iterator<Item = &Watcher> {
+        self.watchers.iter().map(|(_, watcher)| watcher).chain(self.remote_watchers().map(|remote| &remote.watcher))
     }
 
     /// Returns whether no events are sent until the source has confirmed the permissions.
@@ -26,19 +31,25 @@ impl Core {
     }
 
     /// Lets the source serve a local watcher from `from` on. Returns false if there is no source.
-    pub(super) fn make_remote(&mut self, shared: &Shared, key: WatcherKey, from: Revision, floor: Revision) -> bool {
+    pub(super) fn make_remote(
+        &mut self,
+        shared: &SharedStream,
+        key: WatcherKey,
+        from: Revision,
+        floor: Revision,
+    ) -> bool {
         if self.remote.is_none() {
             return false;
         }
         if let (Some(mut watcher), Some(remote)) = (self.detach(shared, key), &mut self.remote) {
-            (watcher.from, watcher.state, watcher.notification) = (from, State::Synced, Notification::None);
+            (watcher.from, watcher.state, watcher.notification) = (from, SyncState::Synced, Notification::None);
             remote.add(watcher, floor);
         }
         true
     }
 
     /// Queues the next responses from the source. A watcher that has reached the local history continues there.
-    pub(super) fn deliver_remote(&mut self, shared: &Shared, tip: Tip) -> Work {
+    pub(super) fn deliver_remote(&mut self, shared: &SharedStream, tip: Tip) -> Work {
         let Some(all) = &mut self.remote else { return Work::Nothing };
         let Some((remote, item)) = all.next_item() else { return Work::Nothing };
         let (id, watcher) = (remote.watcher.id, &mut remote.watcher);
@@ -59,8 +70,14 @@ impl Core {
                     self.output.reply(Reply::Progress { id, revision });
                 }
             }
-            FeedItem::Compacted(compacted) => return self.cancel_remote(shared, id, ReadFailure::Compacted(compacted)),
-            FeedItem::Failed(reason) => return self.cancel_remote(shared, id, ReadFailure::Failed(reason)),
+            FeedItem::Compacted(compacted) => {
+                self.cancel_with(shared, id, ReadFailure::Compacted(compacted));
+                return Work::Done;
+            }
+            FeedItem::Failed(reason) => {
+                self.cancel_with(shared, id, ReadFailure::Failed(reason));
+                return Work::Done;
+            }
             FeedItem::Lost => return self.close_with_positions(shared, tip),
         }
         let from = watcher.from;
@@ -74,38 +91,30 @@ impl Core {
         Work::Done
     }
 
-    fn cancel_remote(&mut self, shared: &Shared, id: i64, failure: ReadFailure) -> Work {
-        self.remove_by_id(shared, id);
-        self.report_unreadable(id, failure);
-        Work::Done
-    }
-
     /// Requests a progress notification of its own for each selected remote watcher.
     pub(super) fn request_remote_progress(&mut self, is_selected: impl FnMut(&mut Watcher) -> bool) {
         let Some(remote) = &mut self.remote else { return };
-        for (id, revision) in remote.request_progress(self.hub.tip().revision, is_selected) {
+        for (id, revision) in remote.request_progress(self.hub.revision(), is_selected) {
             self.output.reply(Reply::Progress { id, revision });
         }
     }
 
     /// Cancels the watchers whose events the source has declared void.
-    pub(super) fn cancel_void(&mut self, shared: &Shared) -> Work {
+    pub(super) fn cancel_void(&mut self, shared: &SharedStream) -> Work {
         let Some(below) = self.remote.as_mut().and_then(|remote| remote.newly_void_below()) else {
             return Work::Nothing;
         };
-        let local = self.watchers.iter().map(|(_, watcher)| watcher);
-        let all = local.chain(self.remote_watchers().map(|remote| &remote.watcher));
         // Unlike the cursor, `from` passes a revision only by a delivery.
-        let void: Vec<_> = all.filter(|watcher| watcher.from < below).map(|watcher| watcher.id).collect();
+        let void: Vec<_> =
+            self.all_watchers().filter(|watcher| watcher.from < below).map(|watcher| watcher.id).collect();
         for id in void {
-            self.remove_by_id(shared, id);
-            self.report_unreadable(id, ReadFailure::Compacted(below));
+            self.cancel_with(shared, id, ReadFailure::Compacted(below));
         }
         Work::Done
     }
 
     /// Cancels the watchers that the source no longer permits. Pending while it is being asked.
-    pub(super) fn enforce_source_permissions(&mut self, shared: &Shared, tip: Tip) -> Poll<Work> {
+    pub(super) fn enforce_source_permissions(&mut self, shared: &SharedStream, tip: Tip) -> Poll<Work> {
         let Some(remote) = &mut self.remote else { return Poll::Ready(Work::Nothing) };
         remote.poll_permissions(&self.watchers).map(|refused| match refused {
             Some(refused) => self.revoke(shared, refused),
@@ -118,14 +127,14 @@ impl Core {
     ///
     /// Other watchers get none, since older Go clients of etcd resume at the reported revision instead of after it,
     /// and would receive an event of that revision twice.
-    fn close_with_positions(&mut self, shared: &Shared, tip: Tip) -> Work {
+    fn close_with_positions(&mut self, shared: &SharedStream, tip: Tip) -> Work {
         self.advance_matched(shared, tip);
         let is_behind = |watcher: &Watcher| Some(watcher.from) <= tip.compacted;
         self.progress.schedule_for(self.synced.matched(), &mut self.watchers, is_behind);
-        while let Some((id, revision)) = self.next_notification(shared) {
-            self.output.reply(Reply::Progress { id, revision });
+        while let Some(notification) = self.next_notification(shared) {
+            self.output.reply(notification);
         }
-        self.output.close(StreamError::Source);
+        self.output.closing = Some(StreamError::Source);
         Work::Done
     }
 }
