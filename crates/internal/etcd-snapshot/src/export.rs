@@ -3,6 +3,7 @@
 use std::io::{self, Read, Seek, Write};
 
 use crate::bbolt::Writer;
+use bytes::Bytes;
 use prost::Message;
 use stentor_mvcc::snapshot::{Content, RestoreError, SnapshotContents};
 use stentor_mvcc::{ChangeId, Record};
@@ -46,7 +47,7 @@ pub fn export(snapshot: impl Read, database: impl Write + Seek) -> Result<Snapsh
             Content::Change(record) => {
                 last_revision = record.id.revision.get();
                 let key = ChangeKey { id: record.id, is_delete: record.is_delete() };
-                history.put(&key.encode(), &value(&record)?)?;
+                history.put(&key.encode(), &value(&record))?;
             }
         }
     }
@@ -78,11 +79,11 @@ fn change_id(revision: i64) -> Result<ChangeId, RestoreError> {
 }
 
 /// Returns the value of a change in etcd's history.
-fn value(record: &Record) -> Result<Vec<u8>, RestoreError> {
+fn value(record: &Record) -> Bytes {
     if record.is_delete() {
-        return Ok(KeyValue { key: record.key_bytes(), ..KeyValue::default() }.encode_to_vec());
+        return KeyValue { key: record.key_bytes(), ..KeyValue::default() }.encode_to_vec().into();
     }
-    Ok(record.encoded_pair().to_vec())
+    record.encoded_pair().clone()
 }
 
 /// Writes leases, users and roles.

@@ -1,14 +1,13 @@
 //! Reads snapshots of etcd.
 
 use std::collections::{HashMap, HashSet};
-use std::fmt;
 use std::io::{self, Read, Seek, Write};
 
 use crate::bbolt::Database;
 use bytes::Bytes;
 use prost::Message;
 use prost::encoding::encoded_len_varint;
-use stentor_mvcc::snapshot::{RestoreError, SnapshotWriter};
+use stentor_mvcc::snapshot::SnapshotWriter;
 use stentor_mvcc::{ChangeId, Record};
 use stentor_proto::Revision;
 use stentor_proto::authpb::{Role, User};
@@ -51,38 +50,20 @@ fn damaged(detail: impl Into<String>) -> ImportError {
     ImportError::Damaged(detail.into())
 }
 
-impl From<RestoreError> for ImportError {
-    fn from(error: RestoreError) -> ImportError {
-        match error {
-            RestoreError::Damaged(detail) => ImportError::Damaged(detail),
-            other => damaged(other.to_string()),
-        }
-    }
-}
-
 /// Problem of a snapshot that doesn't prevent its use.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Warning {
     /// This number of keys refer to leases that don't exist. They are imported without a lease, so they never expire,
     /// as in etcd.
+    #[error("{0} keys refer to leases that no longer exist; they will never expire, as in etcd")]
     KeysWithoutLease(u64),
     /// A member of the cluster had raised the CORRUPT alarm.
+    #[error(
+        "the etcd cluster had raised the CORRUPT alarm: its members have different data, so compare this snapshot with \
+         those of the other members"
+    )]
     Corrupt,
-}
-
-impl fmt::Display for Warning {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Warning::KeysWithoutLease(count) => {
-                write!(f, "{count} keys refer to leases that no longer exist; they will never expire, as in etcd")
-            }
-            Warning::Corrupt => f.write_str(
-                "the etcd cluster had raised the CORRUPT alarm: its members have different data, so compare this \
-                 snapshot with those of the other members",
-            ),
-        }
-    }
 }
 
 /// A snapshot of etcd, or the database file of one of its members.
@@ -115,9 +96,9 @@ impl<F: Read + Seek> EtcdSnapshot<F> {
     /// Returns an [`ImportError`] if the file is not a valid snapshot of a supported version.
     pub fn open(file: F) -> Result<EtcdSnapshot<F>, ImportError> {
         let mut database = Database::open(file)?;
-        let version = version(&mut database)?;
-        let compacted = compacted_revision(&mut database)?;
-        let rows = rows(&mut database)?;
+        let version = database.version()?;
+        let compacted = database.compacted_revision()?;
+        let rows = database.rows()?;
         let mut snapshot = EtcdSnapshot {
             leases: rows.leases.iter().map(|lease| lease.id).collect(),
             database,
@@ -136,7 +117,7 @@ impl<F: Read + Seek> EtcdSnapshot<F> {
             warnings: Vec::new(),
         };
         snapshot.scan()?;
-        if has_corrupt_alarm(&mut snapshot.database)? {
+        if snapshot.database.has_corrupt_alarm()? {
             snapshot.warnings.push(Warning::Corrupt);
         }
         Ok(snapshot)
@@ -158,7 +139,7 @@ impl<F: Read + Seek> EtcdSnapshot<F> {
     /// Reading or writing failed.
     pub fn convert<W: Write>(mut self, out: W) -> Result<W, ImportError> {
         let mut writer = SnapshotWriter::new(out, &self.header, self.rows.to_records()).map_err(ImportError::Write)?;
-        for entry in bucket(&mut self.database, KEY)? {
+        for entry in self.database.bucket(KEY)?.ok_or(ImportError::NotOfEtcd(KEY))? {
             let mut change = Change::decode(entry?)?;
             // Placeholders have no key.
             let Some(state) = self.keys.get_mut(&change.pair.key[..]) else { continue };
@@ -173,7 +154,7 @@ impl<F: Read + Seek> EtcdSnapshot<F> {
 
     /// Reads all of history to check it and to complete the header.
     fn scan(&mut self) -> Result<(), ImportError> {
-        for entry in bucket(&mut self.database, KEY)? {
+        for entry in self.database.bucket(KEY)?.ok_or(ImportError::NotOfEtcd(KEY))? {
             let change = Change::decode(entry?)?;
             self.header.revision = self.header.revision.max(change.id.revision.get());
             if change.is_placeholder() {
@@ -246,108 +227,106 @@ impl Change {
     }
 }
 
-type Pairs<'a, F> = crate::bbolt::Pairs<'a, F>;
-
-/// Returns the contents of a bucket that all databases of etcd have.
-fn bucket<'a, F: Read + Seek>(database: &'a mut Database<F>, name: &'static str) -> Result<Pairs<'a, F>, ImportError> {
-    database.bucket(name)?.ok_or(ImportError::NotOfEtcd(name))
-}
-
-/// Returns the pairs of a small bucket, which may be missing.
-fn pairs<F: Read + Seek>(database: &mut Database<F>, name: &str) -> Result<Vec<(Bytes, Bytes)>, ImportError> {
-    Ok(database.bucket(name)?.into_iter().flatten().collect::<Result<_, _>>()?)
-}
-
-fn get<F: Read + Seek>(database: &mut Database<F>, name: &str, key: &[u8]) -> Result<Option<Bytes>, ImportError> {
-    Ok(pairs(database, name)?.into_iter().find(|(found, _)| found == key).map(|(_, value)| value))
-}
-
-/// Returns the version of etcd that wrote the snapshot, if it is stored. Refuses newer ones than supported.
-fn version<F: Read + Seek>(database: &mut Database<F>) -> Result<Option<String>, ImportError> {
-    // The version of the cluster can be lower than that of the data, after an upgrade of some members.
-    let stored = match get(database, META, STORAGE_VERSION)? {
-        Some(version) => Some(version),
-        None => get(database, CLUSTER, CLUSTER_VERSION)?,
-    };
-    let Some(stored) = stored else { return Ok(None) };
-    let parse = || {
-        let text = std::str::from_utf8(&stored).ok()?;
-        let mut numbers = text.split('.').map(|number| number.parse::<u64>().ok());
-        Some((text, (numbers.next()??, numbers.next()??)))
-    };
-    let (text, version) = parse().ok_or_else(|| damaged(format!("{} is not a version", stored.escape_ascii())))?;
-    if version > NEWEST { Err(ImportError::TooNew(text.to_owned())) } else { Ok(Some(text.to_owned())) }
-}
-
-fn compacted_revision<F: Read + Seek>(database: &mut Database<F>) -> Result<Option<i64>, ImportError> {
-    let mut compacted = None;
-    // A scheduled compaction already makes earlier revisions unreadable.
-    for key in [SCHEDULED_COMPACTION, FINISHED_COMPACTION] {
-        if let Some(value) = get(database, META, key)? {
-            let at = ChangeKey::decode(&value).ok_or_else(|| damaged("the compacted revision is malformed"))?;
-            compacted = compacted.max(Some(at.id.revision.get()));
-        }
-    }
-    Ok(compacted)
-}
-
 /// Reads only the leases, users and roles of a snapshot of etcd.
 ///
 /// # Errors
 /// Returns an [`ImportError`] if the file is not a valid snapshot of a supported version.
 pub fn read_tables(file: impl Read + Seek) -> Result<TableRows, ImportError> {
     let mut database = Database::open(file)?;
-    version(&mut database)?;
-    bucket(&mut database, KEY)?;
-    rows(&mut database)
-}
-
-fn rows<F: Read + Seek>(database: &mut Database<F>) -> Result<TableRows, ImportError> {
-    let mut rows = TableRows::default();
-    for (id, lease) in pairs(database, LEASE)? {
-        // etcd's message has the same fields.
-        let lease = LeaseRecord::decode(lease).ok();
-        let lease = lease.filter(|lease| lease.id != 0 && lease.id.to_be_bytes() == id[..]);
-        rows.leases.push(lease.ok_or_else(|| damaged(format!("lease {} is malformed", id.escape_ascii())))?);
+    database.version()?;
+    if database.bucket(KEY)?.is_none() {
+        return Err(ImportError::NotOfEtcd(KEY));
     }
-    let is_enabled = get(database, AUTH, AUTH_ENABLED)?.is_some_and(|enabled| enabled == [1][..]);
-    let revision = match get(database, AUTH, AUTH_REVISION)? {
-        None => 1,
-        Some(bytes) => {
-            let bytes = bytes[..].try_into().map_err(|_| damaged("the revision of authentication is malformed"))?;
-            u64::from_be_bytes(bytes).max(1)
-        }
-    };
-    if revision > 1 {
-        let enabled_at_revision = if is_enabled { revision } else { 0 };
-        rows.auth = Some(AuthRecord { enabled: is_enabled, revision, enabled_at_revision });
-    }
-    for (name, user) in pairs(database, AUTH_USERS)? {
-        let user = User::decode(user).ok().filter(|user| is_name(&name) && user.name == name);
-        let mut user = user.ok_or_else(|| damaged(format!("user {} is malformed", name.escape_ascii())))?;
-        user.roles.sort_unstable();
-        // Like etcd, refuse signed tokens from before the last change.
-        rows.users.push(UserRecord { user: Some(user), credentials_revision: revision });
-    }
-    for (name, role) in pairs(database, AUTH_ROLES)? {
-        let role = Role::decode(role).ok().filter(|role| is_name(&name) && role.name == name);
-        let mut role = role.ok_or_else(|| damaged(format!("role {} is malformed", name.escape_ascii())))?;
-        role.key_permission.sort_by(|a, b| a.key.cmp(&b.key));
-        rows.roles.push(role);
-    }
-    Ok(rows)
+    database.rows()
 }
 
 fn is_name(name: &[u8]) -> bool {
     std::str::from_utf8(name).is_ok()
 }
 
-fn has_corrupt_alarm<F: Read + Seek>(database: &mut Database<F>) -> Result<bool, ImportError> {
-    for (alarm, _) in pairs(database, ALARM)? {
-        let alarm = AlarmMember::decode(alarm).map_err(|_| damaged("an alarm is malformed"))?;
-        if alarm.alarm() == AlarmType::Corrupt {
-            return Ok(true);
-        }
+/// Reads the small buckets of etcd.
+impl<F: Read + Seek> Database<F> {
+    /// Returns the pairs of a small bucket, which may be missing.
+    fn pairs(&mut self, name: &str) -> Result<Vec<(Bytes, Bytes)>, ImportError> {
+        Ok(self.bucket(name)?.into_iter().flatten().collect::<Result<_, _>>()?)
     }
-    Ok(false)
+
+    fn get(&mut self, name: &str, key: &[u8]) -> Result<Option<Bytes>, ImportError> {
+        Ok(self.pairs(name)?.into_iter().find(|(found, _)| found == key).map(|(_, value)| value))
+    }
+
+    /// Returns the version of etcd that wrote the snapshot, if it is stored. Refuses newer ones than supported.
+    fn version(&mut self) -> Result<Option<String>, ImportError> {
+        // The version of the cluster can be lower than that of the data, after an upgrade of some members.
+        let stored = match self.get(META, STORAGE_VERSION)? {
+            Some(version) => Some(version),
+            None => self.get(CLUSTER, CLUSTER_VERSION)?,
+        };
+        let Some(stored) = stored else { return Ok(None) };
+        let parse = || {
+            let text = std::str::from_utf8(&stored).ok()?;
+            let mut numbers = text.split('.').map(|number| number.parse::<u64>().ok());
+            Some((text, (numbers.next()??, numbers.next()??)))
+        };
+        let (text, version) = parse().ok_or_else(|| damaged(format!("{} is not a version", stored.escape_ascii())))?;
+        if version > NEWEST { Err(ImportError::TooNew(text.to_owned())) } else { Ok(Some(text.to_owned())) }
+    }
+
+    fn compacted_revision(&mut self) -> Result<Option<i64>, ImportError> {
+        let mut compacted = None;
+        // A scheduled compaction already makes earlier revisions unreadable.
+        for key in [SCHEDULED_COMPACTION, FINISHED_COMPACTION] {
+            if let Some(value) = self.get(META, key)? {
+                let at = ChangeKey::decode(&value).ok_or_else(|| damaged("the compacted revision is malformed"))?;
+                compacted = compacted.max(Some(at.id.revision.get()));
+            }
+        }
+        Ok(compacted)
+    }
+
+    fn rows(&mut self) -> Result<TableRows, ImportError> {
+        let mut rows = TableRows::default();
+        for (id, lease) in self.pairs(LEASE)? {
+            // etcd's message has the same fields.
+            let lease = LeaseRecord::decode(lease).ok();
+            let lease = lease.filter(|lease| lease.id != 0 && lease.id.to_be_bytes() == id[..]);
+            rows.leases.push(lease.ok_or_else(|| damaged(format!("lease {} is malformed", id.escape_ascii())))?);
+        }
+        let is_enabled = self.get(AUTH, AUTH_ENABLED)?.is_some_and(|enabled| enabled == [1][..]);
+        let revision = match self.get(AUTH, AUTH_REVISION)? {
+            None => 1,
+            Some(bytes) => {
+                let bytes = bytes[..].try_into().map_err(|_| damaged("the revision of authentication is malformed"))?;
+                u64::from_be_bytes(bytes).max(1)
+            }
+        };
+        if revision > 1 {
+            let enabled_at_revision = if is_enabled { revision } else { 0 };
+            rows.auth = Some(AuthRecord { enabled: is_enabled, revision, enabled_at_revision });
+        }
+        for (name, user) in self.pairs(AUTH_USERS)? {
+            let user = User::decode(user).ok().filter(|user| is_name(&name) && user.name == name);
+            let mut user = user.ok_or_else(|| damaged(format!("user {} is malformed", name.escape_ascii())))?;
+            user.roles.sort_unstable();
+            // Like etcd, refuse signed tokens from before the last change.
+            rows.users.push(UserRecord { user: Some(user), credentials_revision: revision });
+        }
+        for (name, role) in self.pairs(AUTH_ROLES)? {
+            let role = Role::decode(role).ok().filter(|role| is_name(&name) && role.name == name);
+            let mut role = role.ok_or_else(|| damaged(format!("role {} is malformed", name.escape_ascii())))?;
+            role.key_permission.sort_by(|a, b| a.key.cmp(&b.key));
+            rows.roles.push(role);
+        }
+        Ok(rows)
+    }
+
+    fn has_corrupt_alarm(&mut self) -> Result<bool, ImportError> {
+        for (alarm, _) in self.pairs(ALARM)? {
+            let alarm = AlarmMember::decode(alarm).map_err(|_| damaged("an alarm is malformed"))?;
+            if alarm.alarm() == AlarmType::Corrupt {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
 }

@@ -1,7 +1,6 @@
+use stentor_mvcc::ChangeId;
 use stentor_mvcc::engine::EngineError;
-use stentor_mvcc::{ChangeId, Record};
 use stentor_proto::Revision;
-use stentor_proto::mvccpb::KeyValue;
 
 use crate::Stamp;
 
@@ -42,12 +41,4 @@ impl From<EngineError> for Error {
 /// Returns the error for a record that is damaged or missing.
 pub(crate) fn unreadable(at: ChangeId, cause: impl ToString) -> stentor_mvcc::Error {
     stentor_mvcc::Error::Record { at, cause: cause.to_string() }
-}
-
-/// Decodes the pair of a record.
-///
-/// # Errors
-/// Returns an error that names the record if it is damaged.
-pub fn pair(record: &Record) -> Result<KeyValue, stentor_mvcc::Error> {
-    record.pair().map_err(|cause| unreadable(record.id, cause))
 }

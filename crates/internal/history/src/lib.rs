@@ -35,7 +35,7 @@ mod tree;
 mod usage;
 
 pub use archive::{Archive, ArchiveDisk, ArchiveError, MemoryDisk, Retention, Space, Step, Unusable};
-pub use error::{Error, pair};
+pub use error::Error;
 pub use page::{PAGE_BYTES, Page};
 pub use timeline::{
     CLOCK_TOLERANCE_MS, Change, Difference, Match, Resolved, Search, Searched, Stamp, Timeline, TreeEntry,

@@ -313,7 +313,7 @@ fn versions(records: &[Record], keys_only: bool) -> Result<Vec<pb::Version>, Err
 }
 
 fn version(record: &Record, keys_only: bool) -> Result<pb::Version, Error> {
-    let pair = stentor_history::pair(record)?;
+    let pair = record.pair()?;
     Ok(pb::Version {
         deleted: record.is_delete(),
         unix_ms: record.time_unix_ms,

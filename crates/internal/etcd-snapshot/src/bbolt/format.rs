@@ -9,6 +9,8 @@
 //!
 //! Numbers have the byte order of the machine that wrote the file. This crate supports only little endian.
 
+use super::Error;
+
 /// Size in bytes of the header of a page: id (8), flags (2), number of elements (2), overflow (4).
 pub(crate) const PAGE_HEADER: usize = 16;
 /// Size in bytes of an element's header. In leaves: flags, position, key length, value length (4 each). In branches:
@@ -47,19 +49,10 @@ pub(crate) struct Meta {
     pub(crate) transaction: u64,
 }
 
-/// Reason why a page contains no valid [`Meta`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum MetaError {
-    Magic,
-    ByteOrder,
-    Version(u32),
-    Checksum,
-}
-
 impl Meta {
     /// Encodes a whole page, without the zeros at its end.
     pub(crate) fn encode(&self, page: u64) -> Vec<u8> {
-        let mut bytes = page_header(page, META, 0, 0).to_vec();
+        let mut bytes = page_header(page, META, 0, 0);
         for number in [MAGIC, VERSION, self.page_size, 0] {
             bytes.extend(number.to_le_bytes());
         }
@@ -72,20 +65,21 @@ impl Meta {
     }
 
     /// Decodes the beginning of a page.
-    pub(crate) fn decode(page: &[u8; HEAD]) -> Result<Meta, MetaError> {
+    pub(crate) fn decode(page: &[u8; HEAD]) -> Result<Meta, Error> {
         let meta = &page[PAGE_HEADER..];
         let small = |at| u32_at(meta, at).unwrap_or_default();
         let large = |at| u64_at(meta, at).unwrap_or_default();
         match small(0) {
             MAGIC => {}
-            other if other.swap_bytes() == MAGIC => return Err(MetaError::ByteOrder),
-            _ => return Err(MetaError::Magic),
+            other if other.swap_bytes() == MAGIC => return Err(Error::ByteOrder),
+            _ => return Err(Error::NotADatabase),
         }
         if small(4) != VERSION {
-            return Err(MetaError::Version(small(4)));
+            return Err(Error::Version(small(4)));
         }
         if fnv1a(&meta[..META_LEN - 8]) != large(META_LEN - 8) {
-            return Err(MetaError::Checksum);
+            // This is reported only if the other page is invalid too.
+            return Err(Error::Damaged("the checksums of both meta pages are wrong".to_owned()));
         }
         Ok(Meta {
             page_size: small(8),
@@ -103,13 +97,8 @@ pub fn is_bbolt(begin: &[u8]) -> bool {
     begin.len() >= HEAD && magic.is_some_and(|magic| magic == MAGIC || magic.swap_bytes() == MAGIC)
 }
 
-pub(crate) fn page_header(id: u64, flags: u16, count: u16, overflow: u32) -> [u8; PAGE_HEADER] {
-    let mut header = [0; PAGE_HEADER];
-    header[..8].copy_from_slice(&id.to_le_bytes());
-    header[8..10].copy_from_slice(&flags.to_le_bytes());
-    header[10..12].copy_from_slice(&count.to_le_bytes());
-    header[12..].copy_from_slice(&overflow.to_le_bytes());
-    header
+pub(crate) fn page_header(id: u64, flags: u16, count: u16, overflow: u32) -> Vec<u8> {
+    [&id.to_le_bytes()[..], &flags.to_le_bytes(), &count.to_le_bytes(), &overflow.to_le_bytes()].concat()
 }
 
 pub(crate) fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
@@ -137,7 +126,7 @@ mod tests {
     fn changed_meta_pages_are_detected() {
         let meta = Meta { page_size: 4096, root: 9, free_list: 2, pages: 10, transaction: 3 };
         let page: [u8; HEAD] = meta.encode(1).try_into().unwrap();
-        assert_eq!(Meta::decode(&page), Ok(meta));
+        assert_eq!(Meta::decode(&page).unwrap(), meta);
         for at in PAGE_HEADER..HEAD {
             let mut changed = page;
             changed[at] ^= 1;
@@ -145,6 +134,6 @@ mod tests {
         }
         let mut swapped = page;
         swapped[PAGE_HEADER..PAGE_HEADER + 4].reverse();
-        assert_eq!(Meta::decode(&swapped), Err(MetaError::ByteOrder));
+        assert!(matches!(Meta::decode(&swapped), Err(Error::ByteOrder)));
     }
 }

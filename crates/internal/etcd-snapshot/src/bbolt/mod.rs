@@ -9,8 +9,8 @@ mod reader;
 mod writer;
 
 pub use format::is_bbolt;
+pub(crate) use reader::Database;
 pub use reader::Error;
-pub(crate) use reader::{Database, Pairs};
 pub(crate) use writer::Writer;
 
 #[cfg(test)]

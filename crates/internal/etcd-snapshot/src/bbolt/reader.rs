@@ -6,8 +6,7 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use crate::bbolt::format::{
-    BRANCH, BUCKET_HEADER, ELEMENT, HEAD, IS_BUCKET, LEAF, Meta, MetaError, PAGE_HEADER, VERSION, u16_at, u32_at,
-    u64_at,
+    BRANCH, BUCKET_HEADER, ELEMENT, HEAD, IS_BUCKET, LEAF, Meta, PAGE_HEADER, VERSION, u16_at, u32_at, u64_at,
 };
 
 /// Possible page sizes: that of the machine that wrote the file.
@@ -57,24 +56,19 @@ impl<F: Read + Seek> Database<F> {
         let length = file.seek(SeekFrom::End(0))?;
         let first = read_meta(&mut file, 0)?;
         // The size of the pages is only known from a valid meta page.
-        let sizes = match first {
+        let sizes = match &first {
             Ok(first) => vec![u64::from(first.page_size)],
             Err(_) => PAGE_SIZES.map(|bits| 1 << bits).collect(),
         };
         let mut newest = first;
         for page_size in sizes {
             let Ok(second) = read_meta(&mut file, page_size)? else { continue };
-            let is_newer = newest.map_or(true, |newest| newest.transaction < second.transaction);
+            let is_newer = newest.as_ref().ok().is_none_or(|newest| newest.transaction < second.transaction);
             if is_newer && u64::from(second.page_size) == page_size {
                 newest = Ok(second);
             }
         }
-        let meta = newest.map_err(|error| match error {
-            MetaError::Magic => Error::NotADatabase,
-            MetaError::ByteOrder => Error::ByteOrder,
-            MetaError::Version(version) => Error::Version(version),
-            MetaError::Checksum => damaged("the checksums of both meta pages are wrong"),
-        })?;
+        let meta = newest?;
         if !meta.page_size.is_power_of_two() || !PAGE_SIZES.contains(&meta.page_size.ilog2()) {
             return Err(damaged(format!("it has pages of {} bytes", meta.page_size)));
         }
@@ -89,7 +83,10 @@ impl<F: Read + Seek> Database<F> {
     ///
     /// # Errors
     /// The tree of buckets is damaged, or reading failed.
-    pub(crate) fn bucket(&mut self, name: &str) -> Result<Option<Pairs<'_, F>>, Error> {
+    pub(crate) fn bucket<'a>(
+        &'a mut self,
+        name: &str,
+    ) -> Result<Option<impl Iterator<Item = Result<(Bytes, Bytes), Error>> + use<'a, F>>, Error> {
         let mut buckets = Elements::new(self.node(self.meta.root)?);
         let mut found = None;
         while let Some(element) = buckets.next(self)? {
@@ -98,8 +95,15 @@ impl<F: Read + Seek> Database<F> {
             }
         }
         let Some(value) = found else { return Ok(None) };
-        let elements = Elements::new(self.root_of(value)?);
-        Ok(Some(Pairs { database: self, elements }))
+        let mut elements = Elements::new(self.root_of(value)?);
+        Ok(Some(std::iter::from_fn(move || {
+            let pair = elements.next(self).transpose()?.and_then(|element| match element.is_bucket {
+                true => Err(damaged("a bucket contains another one")),
+                false => Ok((element.key, element.value)),
+            });
+            // Ends after an error.
+            Some(pair.inspect_err(|_| elements.path.clear()))
+        })))
     }
 
     /// Returns the root node of a bucket, given its value in the tree of buckets.
@@ -137,35 +141,13 @@ impl<F: Read + Seek> Database<F> {
 }
 
 /// Reads the meta page at this position. A truncated one counts as invalid.
-fn read_meta<F: Read + Seek>(file: &mut F, at: u64) -> Result<Result<Meta, MetaError>, Error> {
+fn read_meta<F: Read + Seek>(file: &mut F, at: u64) -> io::Result<Result<Meta, Error>> {
     let mut page = [0; HEAD];
     file.seek(SeekFrom::Start(at))?;
     match file.read_exact(&mut page) {
         Ok(()) => Ok(Meta::decode(&page)),
-        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(Err(MetaError::Magic)),
-        Err(error) => Err(error.into()),
-    }
-}
-
-/// Iterates over the pairs of a bucket, in the order of their keys. Ends after an error.
-pub(crate) struct Pairs<'a, F> {
-    database: &'a mut Database<F>,
-    elements: Elements,
-}
-
-impl<F: Read + Seek> Iterator for Pairs<'_, F> {
-    type Item = Result<(Bytes, Bytes), Error>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        let next = match self.elements.next(self.database).transpose()? {
-            Ok(element) if element.is_bucket => Err(damaged("a bucket contains another one")),
-            Ok(element) => Ok((element.key, element.value)),
-            Err(error) => Err(error),
-        };
-        if next.is_err() {
-            self.elements = Elements::default();
-        }
-        Some(next)
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(Err(Error::NotADatabase)),
+        Err(error) => Err(error),
     }
 }
 

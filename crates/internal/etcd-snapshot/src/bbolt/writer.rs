@@ -22,7 +22,7 @@ const MAX_VALUE: usize = (1 << 31) - 2;
 
 /// Creates a database file, bucket by bucket. Pages are written as soon as they are full, so memory use doesn't depend
 /// on the size of the file.
-pub(crate) struct Writer<F: Write + Seek> {
+pub(crate) struct Writer<F> {
     file: F,
     next_page: u64,
     /// Values of the finished buckets in the tree of buckets.
@@ -48,7 +48,7 @@ impl<F: Write + Seek> Writer<F> {
         if self.buckets.contains_key(name) {
             return Err(invalid("a bucket of this name exists"));
         }
-        Ok(BucketWriter { name: name.to_owned(), tree: Tree::default(), last_key: None, writer: self })
+        Ok(BucketWriter { name: name.to_owned(), tree: Tree::default(), last_key: Vec::new(), writer: self })
     }
 
     /// Completes the database and returns the file. Its length is a multiple of 4,096 bytes.
@@ -58,7 +58,7 @@ impl<F: Write + Seek> Writer<F> {
     pub(crate) fn finish(mut self) -> io::Result<F> {
         let mut tree = Tree::default();
         for (name, bucket) in std::mem::take(&mut self.buckets) {
-            tree.put(&mut self, Element { flags: IS_BUCKET, key: name.as_bytes(), value: &bucket })?;
+            tree.put(&mut self, IS_BUCKET, name.as_bytes(), &bucket)?;
         }
         let root = tree.finish(&mut self)?;
         let meta = |transaction| Meta {
@@ -69,7 +69,7 @@ impl<F: Write + Seek> Writer<F> {
             transaction,
         };
         let free_list = page_header(FREE_LIST_PAGE, FREE_LIST, 0, 0);
-        for (page, contents) in [(0, meta(1).encode(0)), (1, meta(0).encode(1)), (2, free_list.to_vec())] {
+        for (page, contents) in [(0, meta(1).encode(0)), (1, meta(0).encode(1)), (2, free_list)] {
             self.file.seek(SeekFrom::Start(page * PAGE as u64))?;
             self.file.write_all(&contents)?;
         }
@@ -77,30 +77,15 @@ impl<F: Write + Seek> Writer<F> {
         self.file.flush()?;
         Ok(self.file)
     }
-
-    /// Writes a page and returns its number.
-    fn write_page(&mut self, flags: u16, count: usize, contents: &[&[u8]]) -> io::Result<u64> {
-        let size = PAGE_HEADER + contents.iter().map(|part| part.len()).sum::<usize>();
-        let pages = size.div_ceil(PAGE);
-        let count = u16::try_from(count).map_err(|_| invalid("a page has too many elements"))?;
-        let overflow = u32::try_from(pages - 1).map_err(|_| invalid("a page is too large"))?;
-        let id = self.next_page;
-        self.file.write_all(&page_header(id, flags, count, overflow))?;
-        for part in contents {
-            self.file.write_all(part)?;
-        }
-        self.file.write_all(&[0; PAGE][..pages * PAGE - size])?;
-        self.next_page += pages as u64;
-        Ok(id)
-    }
 }
 
 /// Writes the pairs of a bucket.
 #[must_use = "the bucket is lost unless it is finished"]
-pub(crate) struct BucketWriter<'a, F: Write + Seek> {
+pub(crate) struct BucketWriter<'a, F> {
     name: String,
     tree: Tree,
-    last_key: Option<Vec<u8>>,
+    /// Empty at first, which is below all valid keys.
+    last_key: Vec<u8>,
     writer: &'a mut Writer<F>,
 }
 
@@ -113,13 +98,11 @@ impl<F: Write + Seek> BucketWriter<'_, F> {
         if key.is_empty() || key.len() > MAX_KEY || value.len() > MAX_VALUE {
             return Err(invalid("a key or a value has an invalid length"));
         }
-        if self.last_key.as_ref().is_some_and(|last| &last[..] >= key) {
+        if *self.last_key >= *key {
             return Err(invalid("keys are not in ascending order"));
         }
-        let last = self.last_key.get_or_insert_default();
-        last.clear();
-        last.extend_from_slice(key);
-        self.tree.put(self.writer, Element { flags: 0, key, value })
+        key.clone_into(&mut self.last_key);
+        self.tree.put(self.writer, 0, key, value)
     }
 
     /// Completes the bucket.
@@ -145,13 +128,6 @@ fn invalid(why: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidInput, why)
 }
 
-/// An element of a leaf.
-struct Element<'a> {
-    flags: u32,
-    key: &'a [u8],
-    value: &'a [u8],
-}
-
 /// Builds a tree from the leaves upwards. Only the rightmost node of each level is in memory.
 #[derive(Default)]
 struct Tree {
@@ -161,8 +137,7 @@ struct Tree {
 }
 
 impl Tree {
-    fn put<F: Write + Seek>(&mut self, writer: &mut Writer<F>, element: Element<'_>) -> io::Result<()> {
-        let Element { flags, key, value } = element;
+    fn put<F: Write + Seek>(&mut self, writer: &mut Writer<F>, flags: u32, key: &[u8], value: &[u8]) -> io::Result<()> {
         let (key_len, value_len) = (key.len() as u32, value.len() as u32);
         if !self.leaf.headers.is_empty() && !self.leaf.has_room_for(key.len() + value.len()) {
             let page = self.leaf.write(writer, LEAF)?;
@@ -268,7 +243,15 @@ impl Node {
 
     /// Writes the node and empties it.
     fn write<F: Write + Seek>(&mut self, writer: &mut Writer<F>, kind: u16) -> io::Result<Written> {
-        let page = writer.write_page(kind, self.headers.len(), &[&self.encode_headers(), &self.data])?;
+        let pages = self.len().div_ceil(PAGE);
+        let count = u16::try_from(self.headers.len()).map_err(|_| invalid("a page has too many elements"))?;
+        let overflow = u32::try_from(pages - 1).map_err(|_| invalid("a page is too large"))?;
+        let page = writer.next_page;
+        let padding = &[0; PAGE][..pages * PAGE - self.len()];
+        for part in [&page_header(page, kind, count, overflow), &self.encode_headers(), &self.data, padding] {
+            writer.file.write_all(part)?;
+        }
+        writer.next_page += pages as u64;
         self.headers.clear();
         self.data.clear();
         Ok(Written { page, first_key: std::mem::take(&mut self.first_key) })

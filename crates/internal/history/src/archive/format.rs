@@ -29,7 +29,7 @@ const ID_BYTES: usize = 12;
 
 /// Describes what an archive contains.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct State {
+pub(crate) struct Extent {
     pub(crate) store_id: u64,
     /// The archive has all changes from `start` to before `end`, and the pairs that they have replaced.
     pub(crate) start: ChangeId,
@@ -51,13 +51,13 @@ pub(crate) struct Seal {
     pub(crate) sum: u64,
 }
 
-impl State {
+impl Extent {
     /// Returns the state of an archive, or `None` if the engine is empty.
-    pub(crate) fn load(engine: &(impl Read + ?Sized)) -> Result<Option<State>, Error> {
+    pub(crate) fn load(engine: &dyn Read) -> Result<Option<Extent>, Error> {
         let Some(bytes) = engine.get(Family::Meta, STATE)? else { return Ok(None) };
         let state = ArchiveState::decode(bytes).ok().and_then(|stored| {
             let seal = Seal { revision: Revision::new(stored.seal_revision)?, sum: stored.seal_sum };
-            Some(State {
+            Some(Extent {
                 store_id: stored.store_id,
                 start: ChangeId { revision: Revision::new(stored.start_revision)?, sub: stored.start_sub },
                 end: ChangeId { revision: Revision::new(stored.end_revision)?, sub: stored.end_sub },
@@ -71,18 +71,18 @@ impl State {
 }
 
 /// Returns the ages of the changes.
-pub(super) fn ages(engine: &(impl Read + ?Sized)) -> Result<ArchiveAges, Error> {
+pub(super) fn ages(engine: &dyn Read) -> Result<ArchiveAges, Error> {
     ArchiveAges::decode(engine.get(Family::Meta, AGES)?.unwrap_or_default()).map_err(|_| malformed(AGES))
 }
 
 /// Changes of an archive that are written atomically, with the state after them.
 pub(super) struct Update {
     batch: Batch,
-    pub(super) state: State,
+    pub(super) state: Extent,
 }
 
 impl Update {
-    pub(super) fn new(state: State) -> Update {
+    pub(super) fn new(state: Extent) -> Update {
         Update { batch: Batch::default(), state }
     }
 
@@ -110,7 +110,7 @@ impl Update {
     }
 
     pub(super) fn into_batch(mut self) -> Batch {
-        let State { store_id, start, end, oldest, bytes, seal } = self.state;
+        let Extent { store_id, start, end, oldest, bytes, seal } = self.state;
         let seal = seal.unwrap_or_default();
         let stored = ArchiveState {
             store_id,
@@ -134,17 +134,17 @@ fn stored_bytes(encoded: &[u8], entry: &[u8]) -> u64 {
 }
 
 /// Returns the record of a change, if the archive has it.
-pub(crate) fn record(engine: &(impl Read + ?Sized), id: ChangeId) -> Result<Option<Record>, Error> {
+pub(crate) fn record(engine: &dyn Read, id: ChangeId) -> Result<Option<Record>, Error> {
     let stored = engine.get(Family::History, &id.to_bytes())?;
     stored.map(|bytes| Record::decode(id, bytes).map_err(|cause| unreadable(id, cause))).transpose()
 }
 
 /// Iterates over the records from `from` to before `before`.
-pub(crate) fn records<R: Read + ?Sized>(
-    engine: &R,
+pub(crate) fn records(
+    engine: &dyn Read,
     from: ChangeId,
     before: ChangeId,
-) -> Result<impl Iterator<Item = Result<Record, Error>> + use<'_, R>, Error> {
+) -> Result<impl Iterator<Item = Result<Record, Error>>, Error> {
     let scan = engine.scan(Family::History, &from.to_bytes(), Some(&before.max(from).to_bytes()))?;
     Ok(scan.map(|entry| {
         let (id, bytes) = entry?;
@@ -154,11 +154,11 @@ pub(crate) fn records<R: Read + ?Sized>(
 }
 
 /// Iterates over the changes of a key up to a revision, newest first.
-pub(crate) fn changes_of<'a, R: Read + ?Sized>(
-    engine: &'a R,
+pub(crate) fn changes_of<'a>(
+    engine: &'a dyn Read,
     key: &[u8],
     at: Revision,
-) -> Result<impl Iterator<Item = Result<KeyChange, Error>> + use<'a, R>, Error> {
+) -> Result<impl Iterator<Item = Result<KeyChange, Error>> + use<'a>, Error> {
     let scan = engine.scan(Family::Meta, &index_position(key, at), Some(&after_key(key)))?;
     Ok(scan.map(|entry| Ok(parse_entry(entry?)?.1)))
 }

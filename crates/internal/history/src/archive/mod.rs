@@ -24,7 +24,7 @@ use stentor_mvcc::{Extension, Store, View};
 use stentor_proto::Revision;
 
 pub use disk::{ArchiveDisk, MemoryDisk, Space};
-use format::{State, Update};
+use format::{Extent, Update};
 use writer::Writer;
 
 use crate::timeline::oldest_from;
@@ -186,7 +186,7 @@ impl Archive {
     /// Returns the first revision that is not completely in the archive, or `None` if the archive is not open. Blocks
     /// during a step.
     pub fn end(&self) -> Option<Revision> {
-        self.work.lock().writer.as_ref().map(|writer| writer.state().end.revision)
+        self.work.lock().writer.as_ref().map(|writer| writer.state.end.revision)
     }
 
     /// Reads the history of a view. It includes the archive if its [end](Archive::end) has reached the view's
@@ -235,7 +235,7 @@ impl Archive {
             Some(writer) => writer,
             closed => closed.insert(self.open(store, store_id, now)?),
         };
-        let (view, state) = (store.view(), *writer.state());
+        let (view, state) = (store.view(), writer.state);
         let unusable = match state.seal.filter(|_| !is_in_use) {
             _ if self.is_damaged.load(Ordering::Relaxed) => Some(Unusable::Damaged),
             _ if state.store_id != store_id => Some(Unusable::Foreign),
@@ -257,11 +257,11 @@ impl Archive {
             return Ok(Step::Worked);
         }
         if !is_in_use {
-            *self.engine.write() = Some(writer.engine().clone());
+            *self.engine.write() = Some(writer.engine.clone());
         }
         let has_worked = writer.step(&view, self.retention, space, now)?;
         drop(view);
-        store.hold_history(writer.durable());
+        store.hold_history(writer.durable);
         if !has_worked {
             writer.reclaim_if_due(now)?;
         }
@@ -270,7 +270,7 @@ impl Archive {
         Ok(if has_worked {
             Step::Worked
         } else {
-            Step::Idle { oldest: writer.state().oldest, bytes: writer.state().bytes }
+            Step::Idle { oldest: writer.state.oldest, bytes: writer.state.bytes }
         })
     }
 
@@ -278,7 +278,7 @@ impl Archive {
         // No space may be reclaimed between taking the view and holding what it has.
         store.hold_history(Revision::ZERO);
         let engine = self.disk.open()?;
-        let state = match State::load(&*engine)? {
+        let state = match Extent::load(&*engine)? {
             Some(state) => state,
             None if engine.scan(Family::History, &[], None)?.next().is_some() => {
                 return Err(stentor_mvcc::Error::inconsistent("the state of the archive is missing").into());
@@ -289,7 +289,7 @@ impl Archive {
                 let held = view.complete_from().max(self.first_held);
                 let oldest = oldest_from(&view, held).map_err(ArchiveError::Store)?;
                 let start = oldest.revision.into();
-                let state = State { store_id, start, end: start, oldest, bytes: 0, seal: None };
+                let state = Extent { store_id, start, end: start, oldest, bytes: 0, seal: None };
                 engine.write(Update::new(state).into_batch(), Durability::Synced)?;
                 state
             }

@@ -8,7 +8,7 @@ use stentor_mvcc::{ChangeId, Record, View};
 use stentor_proto::Revision;
 use stentor_proto::storagepb::ArchiveAges;
 
-use super::format::{self, Seal, State, Update};
+use super::format::{self, Extent, Seal, Update};
 use super::{ArchiveError, Retention, Space, ages};
 use crate::Stamp;
 use crate::error::unreadable;
@@ -37,13 +37,13 @@ const AGE_FLUSH_PERIOD: Duration = Duration::from_secs(600);
 
 /// An open archive. Its times are those of [`Archive::step`](super::Archive::step).
 pub(super) struct Writer {
-    engine: Arc<dyn Engine>,
-    state: State,
+    pub(super) engine: Arc<dyn Engine>,
+    pub(super) state: Extent,
     ages: ArchiveAges,
     aged_at: Duration,
     flushed_at: Duration,
     /// All changes before this revision would survive a crash.
-    durable: Revision,
+    pub(super) durable: Revision,
     unflushed_bytes: usize,
     /// The size at which the archive has stopped growing, while space is low.
     reduced_quota: Option<u64>,
@@ -53,7 +53,7 @@ pub(super) struct Writer {
 }
 
 impl Writer {
-    pub(super) fn new(engine: Arc<dyn Engine>, state: State, now: Duration) -> Result<Writer, ArchiveError> {
+    pub(super) fn new(engine: Arc<dyn Engine>, state: Extent, now: Duration) -> Result<Writer, ArchiveError> {
         Ok(Writer {
             ages: format::ages(&*engine)?,
             aged_at: now,
@@ -67,19 +67,6 @@ impl Writer {
             // An earlier process may have left some.
             unreclaimed_since: Some(now),
         })
-    }
-
-    pub(super) fn engine(&self) -> &Arc<dyn Engine> {
-        &self.engine
-    }
-
-    pub(super) fn state(&self) -> &State {
-        &self.state
-    }
-
-    /// Returns the revision before which all changes would survive a crash.
-    pub(super) fn durable(&self) -> Revision {
-        self.durable
     }
 
     /// Copies or removes some changes. Returns false if there was nothing to do.
@@ -148,7 +135,7 @@ impl Writer {
     /// Reads the changes that follow the archive from the store.
     fn next_changes(&self, view: &View, compacted: Revision) -> Result<Update, stentor_mvcc::Error> {
         let seal = Some(Seal { revision: view.revision(), sum: view.history_sum(view.revision())? });
-        let mut update = Update::new(State { end: compacted.into(), seal, ..self.state });
+        let mut update = Update::new(Extent { end: compacted.into(), seal, ..self.state });
         for (copied, record) in view.records_between(self.state.end, compacted.into())?.enumerate() {
             let record = record?;
             if copied == STEP_CHANGES || update.bytes() >= STEP_BYTES {

@@ -20,8 +20,7 @@ pub(crate) use time::oldest_from;
 pub use time::{CLOCK_TOLERANCE_MS, Resolved, Stamp};
 
 use crate::Error;
-use crate::archive::format::{self, State};
-use crate::error::pair;
+use crate::archive::format::{self, Extent};
 
 /// The history of a store up to a [`View`]. Get one that includes compacted history from
 /// [`Archive::read`](crate::Archive::read).
@@ -33,7 +32,7 @@ pub struct Timeline<'a> {
     view: &'a View,
     /// The store has the changes from this revision on, and the archive has earlier ones.
     compacted: Revision,
-    archive: Option<(&'a dyn Read, State)>,
+    archive: Option<(&'a dyn Read, Extent)>,
 }
 
 impl<'a> Timeline<'a> {
@@ -45,8 +44,9 @@ impl<'a> Timeline<'a> {
     /// Adds the snapshot of an archive, unless there is a gap between them or it has nothing older.
     pub(crate) fn with_archive(view: &'a View, archive: &'a dyn Read) -> Result<Timeline<'a>, Error> {
         let timeline = Timeline::new(view);
-        let extends = |state: &State| (state.oldest.revision.next()..=state.end.revision).contains(&timeline.compacted);
-        let archive = State::load(archive)?.filter(extends).map(|state| (archive, state));
+        let extends =
+            |state: &Extent| (state.oldest.revision.next()..=state.end.revision).contains(&timeline.compacted);
+        let archive = Extent::load(archive)?.filter(extends).map(|state| (archive, state));
         Ok(Timeline { archive, ..timeline })
     }
 
@@ -126,6 +126,6 @@ impl<'a> Timeline<'a> {
 
 /// Returns the put that a change has replaced, or `None` if it has created its key.
 pub(crate) fn replaced(record: &Record) -> Result<Option<ChangeId>, stentor_mvcc::Error> {
-    let has_existed = record.is_delete() || pair(record)?.version > 1;
+    let has_existed = record.is_delete() || record.pair()?.version > 1;
     Ok(record.previous.filter(|_| has_existed))
 }

@@ -6,7 +6,6 @@ use stentor_proto::{KeyRange, Revision};
 
 use super::Timeline;
 use super::keys::join;
-use crate::error::pair;
 use crate::page::{PageBuilder, size};
 use crate::{Error, Page};
 
@@ -85,5 +84,5 @@ impl Timeline<'_> {
 
 /// Returns the value and the lease of a key, if it exists.
 fn content(put: Option<&Record>) -> Result<Option<(Bytes, i64)>, Error> {
-    Ok(put.map(pair).transpose()?.map(|pair| (pair.value, pair.lease)))
+    Ok(put.map(Record::pair).transpose()?.map(|pair| (pair.value, pair.lease)))
 }

@@ -6,7 +6,6 @@ use stentor_mvcc::{Record, work};
 use stentor_proto::{KeyRange, Revision};
 
 use super::Timeline;
-use crate::error::pair;
 use crate::page::{PageBuilder, size};
 use crate::{Error, Page};
 
@@ -81,7 +80,7 @@ impl Timeline<'_> {
                 let record = self.record(put)?;
                 let bytes = size([&record]);
                 page.examine(bytes);
-                let in_value = if search.in_values { find(&pair(&record)?.value) } else { None };
+                let in_value = if search.in_values { find(&record.pair()?.value) } else { None };
                 if in_key || in_value.is_some() {
                     page.push(Match { record, in_key, in_value }, bytes);
                 }

@@ -21,6 +21,7 @@ use stentor_proto::peerpb::WatchedRanges;
 use stentor_proto::storagepb::ClockJump;
 
 use crate::Error;
+use crate::tree::Child;
 use levels::Levels;
 use parts::Parts;
 use size::Part;
@@ -144,12 +145,12 @@ pub fn usage(
     let busiest = busiest(&activity);
     let parts = match precision {
         Precision::Sampled => Parts::sample(view, &levels, &busiest)?,
-        Precision::Exact => Parts::read_all(view, &levels, &busiest)?,
+        Precision::Exact => Parts::choose(view, &levels, &busiest, precision)?,
     };
     let are_watchers_missing = watchers.iter().any(|member| member.truncated);
-    let usage = |key: &[u8], is_prefix, part: Part, activity: Activity| Usage {
-        key: Bytes::copy_from_slice(key),
-        is_prefix,
+    let usage = |row: Child<'_>, part: Part, activity: Activity| Usage {
+        key: Bytes::copy_from_slice(row.name),
+        is_prefix: row.is_prefix,
         keys: part.keys,
         bytes: part.bytes,
         stored_bytes: part.stored_bytes(),
@@ -160,12 +161,12 @@ pub fn usage(
     };
     let mut rows = Vec::with_capacity(parts.rows.len());
     for (name, part) in &parts.rows {
-        rows.push(usage(name, levels.row_of(name).is_prefix, *part, activity.remove(name).unwrap_or_default()));
+        rows.push(usage(Child { name, ..levels.row_of(name) }, *part, activity.remove(name).unwrap_or_default()));
     }
     for other in activity.values() {
         rest = Activity { writes: rest.writes + other.writes, watchers: rest.watchers + other.watchers };
     }
-    let others = usage(prefix, true, parts.others, rest);
+    let others = usage(Child { name: prefix, is_prefix: true }, parts.others, rest);
     let mut total = others.clone();
     rows.iter().for_each(|row| total += row);
     total.watchers.is_estimate = false;

@@ -11,7 +11,7 @@ use stentor_mvcc::View;
 
 use super::levels::Levels;
 use super::size::Part;
-use super::{Figure, ROWS_PER_FIGURE};
+use super::{Figure, Precision, ROWS_PER_FIGURE};
 use crate::Error;
 
 /// Limits of each attempt at a sample: the number of versions, and their expected size in bytes.
@@ -44,17 +44,12 @@ pub(super) struct Parts<'a> {
 }
 
 impl<'a> Parts<'a> {
-    /// Measures exactly.
-    pub(super) fn read_all(view: &'a View, levels: &Levels<'_>, wanted: &Wanted<'a>) -> Result<Parts<'a>, Error> {
-        Parts::choose(view, levels, wanted, true)
-    }
-
     /// Measures with a sample that is large enough to explain the size of the store, if that is affordable.
     pub(super) fn sample(view: &'a View, levels: &Levels<'_>, wanted: &Wanted<'a>) -> Result<Parts<'a>, Error> {
         if levels.is_whole_store() {
             return Ok(Parts::sample_store(view, levels, wanted)?.0);
         }
-        let counted = Parts::choose(view, levels, wanted, false)?;
+        let counted = Parts::choose(view, levels, wanted, Precision::Sampled)?;
         let mut reads = affordable(view, ATTEMPTS[0]);
         if reads < counted.puts() {
             // The size of a prefix is unknown, so its sample is as large as the one that the whole store needs.
@@ -65,7 +60,7 @@ impl<'a> Parts<'a> {
 
     /// Also returns the size of the sample.
     fn sample_store(view: &'a View, levels: &Levels<'_>, wanted: &Wanted<'a>) -> Result<(Parts<'a>, u64), Error> {
-        let counted = Parts::choose(view, levels, wanted, false)?;
+        let counted = Parts::choose(view, levels, wanted, Precision::Sampled)?;
         let mut sampled = (Parts::default(), 0);
         for attempt in ATTEMPTS {
             let reads = affordable(view, attempt);
@@ -77,8 +72,13 @@ impl<'a> Parts<'a> {
         Ok(sampled)
     }
 
-    /// Walks the index, and keeps the rows that are among the first by any figure.
-    fn choose(view: &'a View, levels: &Levels<'_>, wanted: &Wanted<'a>, measures: bool) -> Result<Parts<'a>, Error> {
+    /// Walks the index, and keeps the rows that are among the first by any figure. For a sample, it only counts them.
+    pub(super) fn choose(
+        view: &'a View,
+        levels: &Levels<'_>,
+        wanted: &Wanted<'a>,
+        precision: Precision,
+    ) -> Result<Parts<'a>, Error> {
         let mut rows: BTreeMap<_, _> = wanted.iter().map(|name| (*name, Part::default())).collect();
         let (mut largest, mut all) = (FIGURES.map(|_| BinaryHeap::new()), Part::default());
         let mut entries = view.index().entries_in(levels.range()).peekable();
@@ -91,7 +91,7 @@ impl<'a> Parts<'a> {
                 part.count(view, entry);
                 length += 1;
             }
-            if measures {
+            if precision == Precision::Exact {
                 part.measure(view, &mut again.by_ref().take(length), &|puts| puts)?;
             }
             if part.versions() == 0 {
@@ -138,7 +138,7 @@ impl<'a> Parts<'a> {
     ) -> Result<Parts<'a>, Error> {
         let all_puts = self.puts();
         if reads >= all_puts {
-            return Parts::read_all(view, levels, wanted);
+            return Parts::choose(view, levels, wanted, Precision::Exact);
         }
         // Each part has a sample of its existing keys, and one of its history.
         let equal = (reads / 2 / (2 * (self.rows.len() as u64 + 1))).max(MIN_READS);

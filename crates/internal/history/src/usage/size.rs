@@ -8,7 +8,6 @@ use stentor_mvcc::{ChangeId, View, work};
 
 use super::{Figure, sample_positions};
 use crate::Error;
-use crate::error::pair;
 
 /// Counts and sizes of a group of keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -79,7 +78,7 @@ impl Part {
                     deleted += tombstone_bytes(entry.key(), id);
                 } else if age == 0 && picks_current() {
                     let record = view.record(id)?;
-                    bytes += (entry.key().len() + pair(&record)?.value.len()) as u64;
+                    bytes += (entry.key().len() + record.pair()?.value.len()) as u64;
                     current += record.logical_bytes();
                 } else if age > 0 && picks_replaced() {
                     replaced += view.record(id)?.logical_bytes();

@@ -45,7 +45,7 @@ impl HistoryRequest for pb::SearchRequest {
 }
 
 fn to_wire(found: &Match, text_bytes: usize) -> Result<pb::Match, Error> {
-    let value = stentor_history::pair(&found.record)?.value;
+    let value = found.record.pair()?.value;
     let around = |at: usize| at.saturating_sub(CONTEXT_BYTES)..value.len().min(at + text_bytes + CONTEXT_BYTES);
     let excerpt = found.in_value.map_or(0..0, around);
     Ok(pb::Match {
