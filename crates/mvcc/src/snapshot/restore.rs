@@ -97,6 +97,7 @@ pub fn restore_with(
     refuse_unless_empty(engine)?;
     let mut frames = FrameReader::open(reader as &mut dyn Read, options.trailer.then(Trailer::default))?;
     frames.log = Some(ProgressLog::new("restoring a snapshot", "bytes", frames.header.logical_bytes));
+    // Sync the marker first: loaded history may survive a crash that earlier buffered writes don't.
     let mut batch = Batch::default();
     batch.put(Family::Meta, meta::RESTORING, &[][..]);
     engine.write(batch, Durability::Synced)?;
@@ -188,6 +189,7 @@ impl Restorer<'_> {
             batch.put(Family::Meta, meta::COMPACTION, compaction.encode_to_vec());
         }
         batch.delete(Family::Meta, meta::RESTORING);
+        // History must be durable before the batch that declares the store valid.
         engine.flush()?;
         engine.write(batch, Durability::Synced)?;
         engine.flush()?;

@@ -4,7 +4,7 @@
 //! goes from the end of the previous compaction to the new compacted revision, and for each record deletes the change
 //! that it replaced. Tombstones are deleted as well. Both are below the compacted revision, and so are the changes that
 //! replaced them, so no read or watch can need them. Changes *at* the compacted revision don't delete anything yet: a
-//! watch from there still delivers tombstones and previous values.
+//! watch from there still delivers tombstones and previous values. etcd lost such deletions (its issues 18089 and 19179).
 //!
 //! The only state is the position of the scan, and repeating a part has no effect, so the work can resume after a
 //! crash.
@@ -170,10 +170,15 @@ impl<E: Extension> Store<E> {
         };
         let start = ChangeId { revision: compactor.finished, sub: 0 };
         let (target, from) = *compactor.current.get_or_insert((compacted, start));
+        // Check after choosing the target. In the other order, a compaction that arrived in between would be reclaimed
+        // while views from before it still read its records.
         if self.has_old_readers() {
             return Ok(CompactionStep::Waiting);
         }
+        // Renew before deleting anything: a checkpoint is of use only with all changes after it, so a restart would
+        // otherwise have to read the whole history.
         if self.outdates_checkpoint(target) {
+            // `checkpointing` comes before `compactor` in the lock order.
             drop((compactor, view));
             self.renew_checkpoint(target);
             return self.compact_step(max_records);
@@ -228,6 +233,7 @@ impl<E: Extension> Store<E> {
             deleted += obsolete.len();
             compactor.deleted_bytes += obsolete.iter().map(|(_, bytes)| bytes).sum::<u64>();
         }
+        // Advance only after all deletions. A failed step is repeated, since no later pass scans these records.
         (compactor.current, compactor.scanned, compactor.pace) = (Some((target, next)), scanned, Some(pace));
         Ok(CompactionStep::Worked { scanned: records.len(), deleted, lead })
     }
@@ -252,6 +258,8 @@ impl<E: Extension> Store<E> {
             compactor.retained = Some(retained);
             return Ok(CompactionStep::Worked { scanned: RETAINED_PER_STEP, deleted: 0, lead: Lead::Ahead });
         }
+        // A restart resumes at the finished revision, so this record comes after the last deletion. It needs no sync:
+        // it can't survive a crash without the batches before it.
         failpoints::BEFORE_COMPACTION_FINISHED.hit();
         self.set_compaction_finished(target, retained.bytes)?;
         failpoints::AFTER_COMPACTION_FINISHED.hit();

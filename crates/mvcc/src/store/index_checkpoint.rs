@@ -100,7 +100,7 @@ impl<E: Extension> Store<E> {
         let mut index = Some(state.index.clone());
         drop(view);
         if self.options.durability == Durability::Buffered {
-            // The checkpoint must never be ahead of the durable state.
+            // After taking the state and before saving it: a restart can't use a checkpoint that is ahead of the store.
             engine.flush()?;
         }
         let mut bytes = 0;

@@ -258,11 +258,14 @@ impl<E: Extension> Store<E> {
         writer: &mut Writer,
         evaluate: impl FnOnce(&mut Group<'_, E>) -> Result<T, Error>,
     ) -> Result<T, Error> {
+        // A failed batch may be on disk after all. Another group would give its revisions to other changes.
         if let Some(failed) = &writer.failed {
             return Err(failed.clone());
         }
         let published = self.published.load_full();
         let base = published.view.state();
+        // Before any write: leftover tombstones lie just beyond the store's revision, and would become part of history
+        // when this group advances it.
         if writer.is_unfinished {
             unfinished::roll_back(&*base.engine)?;
         }
@@ -274,9 +277,12 @@ impl<E: Extension> Store<E> {
             return Err(Error::bug("a group was to be committed although one of its writes had failed"));
         }
         group.sum_up();
+        // Set before the commit, which may fail after it has written some of the tombstones.
         writer.is_unfinished = !group.large_deletes.is_empty();
         self.commit(&mut group, base).map_err(|error| writer.fail(error, self.options.durability))?;
         writer.is_unfinished = false;
+        // Publish only what was written. Readers fetch the records that the index names from the engine, and a watcher
+        // can't take back the event of a write that has failed.
         self.finish(writer, base, group);
         Ok(evaluated)
     }
@@ -290,6 +296,8 @@ impl<E: Extension> Store<E> {
         if is_compaction {
             failpoints::BEFORE_COMPACTION_COMMIT.hit();
         }
+        // The tombstones go first, and the batch with the new revision last. Batches survive a crash in their order, so
+        // the revision never survives without all of its changes.
         if !group.large_deletes.is_empty() {
             let batch_bytes = self.options.tombstone_bytes / unfinished::BATCHES;
             unfinished::write(&*base.engine, &group.large_deletes, &group.index, batch_bytes)?;
@@ -306,6 +314,8 @@ impl<E: Extension> Store<E> {
     /// Publishes a written group and notifies the observers.
     fn finish(&self, writer: &mut Writer, base: &PublishedState, group: Group<'_, E>) {
         let compacting = group.compacted != base.compacted;
+        // Existing views may still read below the new compacted revision. Reclaiming waits until their epoch is
+        // dropped; later views get a new one, so that they don't hold it up.
         let epoch = if compacting {
             writer.retired.push(Arc::downgrade(&base.epoch));
             Arc::new(Epoch)
@@ -337,6 +347,8 @@ impl<E: Extension> Store<E> {
         writer.index = index;
         let cost = replay_cost(records.len() as u64 + tombstones, logical_bytes.saturating_sub(base.logical_bytes));
         self.history_cost.fetch_add(cost, Ordering::Relaxed);
+        // Notify after publishing: a watcher that learns of a revision reads it from the store's current view. The
+        // writer is still locked, which keeps the commits in order.
         if revision != base.revision || compacting {
             let left_out = group.large_deletes.into_iter().map(|delete| LeftOut(delete.keys)).collect();
             self.notify(&Commit { records: records.into(), revision, compacted, is_replacement: false, left_out });
@@ -398,6 +410,7 @@ impl<E: Extension> Store<E> {
     /// Returns the errors of [`Store::open`]. The store remains unchanged.
     pub fn replace(&self, engine: Arc<dyn Engine>) -> Result<(), Error> {
         let _answering = self.answer_guard();
+        // Load before taking the locks: this is slow, and the only step that can fail.
         let opened = open::load::<E>(engine, self.options.cache_bytes, self.evicted.clone(), &|| false)?;
         let mut compactor = self.compactor.lock();
         let mut checkpoint = self.checkpoint.lock();
@@ -435,6 +448,7 @@ impl Store {
         };
         let own = Arc::new(SingleWrite { evaluate, response: OnceLock::new(), committed: OnceLock::new() });
         self.queue.lock().push(own.clone());
+        // Declared before the lock, so that observers do their less urgent work after it is released.
         let _answering = self.answer_guard();
         // The thread that gets the lock writes for all waiting ones.
         let mut writer = self.writer();
@@ -442,6 +456,7 @@ impl Store {
             let queued = mem::take(&mut *self.queue.lock());
             let evaluate = |group: &mut Group<'_>| queued.iter().try_for_each(|write| write.evaluate(group));
             let committed = self.write_locked(&mut writer, evaluate);
+            // Before unlocking: the other callers look for their result as soon as they get the lock.
             queued.iter().for_each(|write| write.finish(&committed));
         }
         drop(writer);
@@ -503,6 +518,8 @@ fn batch_of<E>(group: &mut Group<'_, E>, base: &PublishedState) -> Batch {
         let compaction = meta::encode_compaction(compacted, base.compaction_finished, base.compaction_begun);
         batch.put(Family::Meta, meta::COMPACTION, compaction);
     }
+    // The log position shares the batch of the changes. Otherwise a crash between the two would make the log repeat or
+    // skip entries.
     let progress =
         meta::encode_progress(group.revision, group.logical_bytes, group.applied, group.latest_unix_ms, group.sums);
     batch.put(Family::Meta, meta::PROGRESS, progress);

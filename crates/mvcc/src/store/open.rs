@@ -41,6 +41,7 @@ pub(crate) fn load<E: Extension>(
     if engine.get(Family::Meta, meta::RESTORING)?.is_some() {
         return Err(Error::inconsistent("a restore did not come to its end"));
     }
+    // Before building the index, which takes changes beyond the store's revision for damage.
     super::unfinished::roll_back(&*engine)?;
     let progress =
         meta::progress(&*engine)?.unwrap_or(Progress { revision: Revision::FIRST.get(), ..Progress::default() });

@@ -34,6 +34,7 @@ impl<E: Extension> Store<E> {
         if let Some(failed) = &writer.failed {
             return Err(failed.clone());
         }
+        // Read the state under the writer's lock. Publishing a copy of an older one would undo a group.
         let published = self.published();
         let base = published.view.state();
         let logical_bytes = base.logical_bytes.saturating_sub(freed_bytes);
@@ -44,6 +45,8 @@ impl<E: Extension> Store<E> {
             meta::PROGRESS,
             meta::encode_progress(base.revision, logical_bytes, base.applied, base.latest_unix_ms, base.sums),
         );
+        // In the batch of the first deletion, so that no crash leaves a history with holes that passes for complete.
+        // The archive and index checkpoints rely on `View::complete_from`.
         let compaction_begun = begun.max(base.compaction_begun);
         if let Some(accepted) = base.compacted.filter(|_| compaction_begun != base.compaction_begun) {
             let compaction = meta::encode_compaction(accepted, base.compaction_finished, compaction_begun);

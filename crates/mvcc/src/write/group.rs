@@ -322,6 +322,8 @@ impl<E: Extension> Group<'_, E> {
     }
 
     fn run_txn(&mut self, request: &TxnRequest) -> Result<TxnResponse, Error> {
+        // Choose all branches, then check them, then run them. Nested compares must see the state before the
+        // transaction, as in etcd, and a refused transaction must have changed nothing.
         let mut read_budget = self.read_budget;
         let chosen = txn::choose(self, request, &mut read_budget)?;
         self.read_budget = read_budget;

@@ -214,6 +214,8 @@ impl Hub {
     /// Wakes the stream once the store has reached `revision`. Only the lowest revision of a stream is kept, so it may
     /// be woken earlier and has to check.
     pub(crate) fn wake_at(&self, stream: &SharedStream, revision: Revision) {
+        // Schedule, then read the tip. The writer advances the tip, then reads the schedule, so one of us wakes the
+        // stream (test `progress_at_a_future_revision_wakes_the_stream`).
         self.scheduled_wakes.schedule(stream.id, revision);
         if revision <= self.revision() {
             stream.inbox.alert();
@@ -378,7 +380,11 @@ impl Drop for WakeTask {
 
 impl Observer for Hub {
     fn committed(&self, commit: &Commit) {
+        // Before the tip advances: a stream that didn't find the commit in memory would read it from history.
         let follows = self.recent.write().push(commit);
+        // Announce, then look at the filter. A new watcher enters the filter, then reads the announcement. So either we
+        // see the watcher, or it sees this revision and reads it itself. With either pair swapped, both could miss
+        // (test `watchers_created_during_writes_miss_nothing`).
         self.announced.store(commit.revision);
         let streams = self.streams.read();
         let all = || streams.iter().map(|(_, stream)| stream);
@@ -397,14 +403,18 @@ impl Observer for Hub {
             }
         }
         self.compacted.store(compacted, Ordering::SeqCst);
+        // The tip advances after the inboxes are filled, since a stream skips all revisions up to the tip that its
+        // inbox lacks. Streams are woken after that, or they would find nothing to do and go back to sleep.
         self.tip.store(commit.revision);
         if follows != Continuity::Directly {
-            // These requests get no response of their own.
+            // After a gap, wake all streams at once.
             all().for_each(|stream| stream.inbox.alert());
         } else if compacts {
+            // Idle watchers need a progress notification to resume above the compaction (etcd issue 20262).
             all().for_each(|stream| stream.inbox.signal());
             self.wakes.add(all().map(|stream| stream.id).collect());
         } else {
+            // Waking waits for `answered`, so that it doesn't delay the responses to the writes.
             self.wakes.add(notified);
         }
         for stream in self.scheduled_wakes.take(commit.revision) {

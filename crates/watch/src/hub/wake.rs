@@ -60,6 +60,7 @@ impl WakeQueue {
     /// Records that the task has ended. Returns the streams it has not woken.
     pub(crate) fn end(&self) -> Vec<StreamId> {
         let mut state = self.state.lock();
+        // Under the same lock as `release`, which would otherwise leave streams to a task that is gone.
         state.is_served = false;
         std::mem::take(&mut state.notified)
     }

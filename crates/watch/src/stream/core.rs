@@ -175,12 +175,14 @@ impl Core {
     /// Starts the delivery at `from` for a watcher that was added before `announced` was read. It gets no progress
     /// notification below `floor`.
     fn start(&mut self, shared: &SharedStream, key: WatcherKey, from: Revision, floor: Revision, announced: Revision) {
+        // A stream that no change has concerned has slept, so its matched revision may be old.
         self.advance_matched(shared, self.hub.tip());
         let matched = self.synced.matched();
         self.progress.set_floor(key, floor, matched);
         if from > announced || self.watchers.get(key).is_some_and(|watcher| watcher.options.exclude_everything()) {
             self.watchers.join_synced(key, from, matched);
         } else {
+            // The inbox may lack this watcher's changes up to `announced`, even those above the matched revision.
             self.watchers.leave_synced(key, from);
             self.unsynced.add(key, announced, None);
         }
@@ -307,6 +309,7 @@ impl Core {
     /// Returns the next progress notification. Returns `None` while events up to the matched
     /// revision are still undelivered.
     pub(super) fn next_notification(&mut self, shared: &SharedStream) -> Option<Reply> {
+        // A client resumes after a notification, so it would lose any event that one overtakes (etcd issue 15220).
         if !self.synced.is_delivered() {
             return None;
         }
@@ -361,6 +364,7 @@ impl Core {
             if self.output.continue_large(&mut self.chunks, out)? {
                 continue;
             }
+            // Replies precede events: a client must learn of a watcher's id before its first event.
             if let Some(reply) = self.output.next_reply() {
                 self.output.send_message(&reply.encode(&self.options.header), out);
                 continue;
@@ -428,6 +432,8 @@ impl Core {
                 // There are no synced watchers; unsynced ones read history themselves.
                 drop(shared.inbox.take(tip.revision));
             }
+            // `tip` was read before the inbox, so the inbox is complete up to it. A tip that was read afterwards could
+            // include a commit that has arrived in between, and its events would be skipped.
             let next = shared.inbox.first(tip.revision).unwrap_or(tip.revision.next());
             self.synced.skip_to(next);
             self.watchers.start_up_to(self.synced.matched().next());
@@ -470,11 +476,14 @@ impl Core {
         let Some(chunk) = self.chunks.for_synced(first) else {
             // The client has read nothing for long, or the commits were never here, as after a snapshot.
             self.unsync_concerned((first, tip.revision), Some(first_unix_ms).filter(|ms| *ms > 0))?;
+            // Only now may the synced watchers skip these revisions: those that need them have their own cursors.
             drop(shared.inbox.take(tip.revision));
             self.synced.skip_to(tip.revision.next());
             return Ok(Work::Done);
         };
         let to = chunk.to.min(tip.revision);
+        // The matched revision runs ahead of the delivery. Until the batch is finished, its victims need the revisions
+        // from `first` on, and no progress is reported.
         let notified = shared.inbox.take(to);
         self.synced.skip_to(to.next());
         let Some(since_unix_ms) = chunk.first_unix_ms(first, to) else { return Ok(Work::Done) };
@@ -578,6 +587,7 @@ impl Core {
     ) -> Result<(), InternalError> {
         let watcher = self.watchers.existing_mut(key)?;
         let from = from.max(watcher.from);
+        // Before the state changes. A batch that still counted this watcher would report it as lost.
         if watcher.state == SyncState::Victim {
             self.synced.remove_victim()?;
         }

@@ -376,6 +376,7 @@ impl WatchStream {
 
 impl Drop for WatchStream {
     fn drop(&mut self) {
+        // Leave the filter before giving up the id, which the next stream may reuse.
         self.shared.core.lock().close(&self.shared);
         self.hub.close(self.shared.id);
     }

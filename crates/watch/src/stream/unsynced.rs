@@ -163,6 +163,8 @@ impl Unsynced {
         share: u64,
     ) -> Result<bool, InternalError> {
         let Entry::Occupied(mut lag) = self.lags.entry(key) else { return Err(not_unsynced(key)) };
+        // Synced watchers never return to the matched revision, and the inbox may lack changes up to `created_at`.
+        // Joining before it is past both would lose events.
         if next > matched.max(lag.get().created_at) {
             lag.remove();
             self.release();

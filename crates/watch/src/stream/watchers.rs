@@ -159,6 +159,8 @@ impl Watchers {
     fn change_state(&mut self, slot: u32, state: SyncState, from: Revision) {
         let Ok(watcher) = self.slots.linked(slot) else { return };
         let is_linked = !watcher.options.exclude_everything();
+        // Unlink in the old state and link in the new one: the state selects the ring, and `from` is the key in
+        // `future`.
         if is_linked {
             self.unlink(slot);
         }
@@ -203,6 +205,8 @@ impl Watchers {
         mut found: impl FnMut(WatcherKey, &mut Watcher),
     ) {
         let Some(last) = records.last() else { return };
+        // Before matching, since future watchers are in rings that no change reaches. Each one still gets nothing below
+        // its start (etcd issue 20221).
         self.start_up_to(last.id.revision);
         let mut rings = Vec::new();
         // For each ring visited: the watchers that start at a later revision. All others were reported.

@@ -261,6 +261,7 @@ impl Archive {
         }
         let has_worked = writer.step(&view, self.retention, space, now)?;
         drop(view);
+        // Release only what the archive has flushed. If the store reclaimed more, a crash would leave a gap.
         store.hold_history(writer.durable);
         if !has_worked {
             writer.reclaim_if_due(now)?;

@@ -227,6 +227,7 @@ impl RocksDbEngine {
 
     /// Runs an operation that makes all earlier buffered writes durable.
     fn persisting(&self, run: impl FnOnce() -> Result<(), EngineError>) -> Result<(), EngineError> {
+        // Count first: a write that ends during the operation may not be covered by it.
         let written = self.written.load(Ordering::SeqCst);
         run()?;
         self.persisted.fetch_max(written, Ordering::SeqCst);
