@@ -189,7 +189,7 @@ mod tests {
         let mut core = stream.shared.core.lock();
         core.observe_tip(tip);
         core.advance_matched(&stream.shared, tip);
-        core.next_notification(&stream.shared).map(|(_, revision)| revision.get())
+        Some(core.next_notification(&stream.shared)?.encode(&core.options.header).header.unwrap().revision)
     }
 
     /// Regression test for etcd issue 20262: an idle watcher lost its position to a compaction.

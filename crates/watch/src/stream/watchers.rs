@@ -95,9 +95,8 @@ impl Watchers {
     }
 
     pub(super) fn by_id(&self, id: i64) -> Option<WatcherKey> {
-        let found = self
-            .ids
-            .find(self.keyed.hash_one(id), |slot| self.slots.linked(*slot).is_ok_and(|watcher| watcher.id == id))?;
+        let has_id = |slot: &u32| self.slots.linked(*slot).is_ok_and(|watcher| watcher.id == id);
+        let found = self.ids.find(self.keyed.hash_one(id), has_id)?;
         self.slots.key(*found).ok()
     }
 
@@ -412,7 +411,8 @@ mod tests {
 
     fn matching(watchers: &mut Watchers, key: &[u8], is_delete: bool) -> Vec<i64> {
         let mut firsts = Vec::new();
-        watchers.rings(key, is_delete, |first| firsts.push(first));
+        let kind = if is_delete { ChangeKind::Delete } else { ChangeKind::Put };
+        watchers.rings(key, kind, |first| firsts.push(first));
         let mut found = Vec::new();
         for first in firsts {
             watchers.each_in_ring(first, |_, watcher| found.push(watcher.id));

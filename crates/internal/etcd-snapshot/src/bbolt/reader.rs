@@ -4,6 +4,7 @@ use std::io::{self, Read, Seek, SeekFrom};
 use std::ops::Range;
 
 use bytes::Bytes;
+use stentor_mvcc::engine::Entry;
 
 use crate::bbolt::format::{
     BRANCH, BUCKET_HEADER, ELEMENT, HEAD, IS_BUCKET, LEAF, Meta, PAGE_HEADER, VERSION, u16_at, u32_at, u64_at,
@@ -86,7 +87,7 @@ impl<F: Read + Seek> Database<F> {
     pub(crate) fn bucket<'a>(
         &'a mut self,
         name: &str,
-    ) -> Result<Option<impl Iterator<Item = Result<(Bytes, Bytes), Error>> + use<'a, F>>, Error> {
+    ) -> Result<Option<impl Iterator<Item = Result<Entry, Error>> + use<'a, F>>, Error> {
         let mut buckets = Elements::new(self.node(self.meta.root)?);
         let mut found = None;
         while let Some(element) = buckets.next(self)? {

@@ -105,6 +105,6 @@ mod tests {
         error.message(LogLevel::Error, "Waiting after background compaction error: Corruption: bad block, Acc");
         error.message(LogLevel::Error, "[JOB 1] Waiting after background flush error: IO error: other, Accumulated");
         assert_eq!(error.get(), EngineError::Corrupt("Corruption: bad block, Acc".to_owned()));
-        assert_eq!(error.0.failure.check(), Err(error.get()));
+        assert_eq!(error.failure.check(), Err(error.get()));
     }
 }

@@ -163,8 +163,9 @@ fn a_scrub_reads_every_entry_in_bounded_steps() {
     }
     assert!((6..12).contains(&steps), "{steps}");
     for random in 0..20 {
-        let engine = MemoryEngine::open(&disk.copy()).unwrap();
-        engine.disk().damage_any(random);
+        let copy = disk.copy();
+        let engine = MemoryEngine::open(&copy).unwrap();
+        copy.damage_any(random);
         let mut scrub = Scrub::default();
         let last = std::iter::repeat_with(|| scrub.step(&engine, 0)).find(|step| !matches!(step, Ok(true)));
         assert!(last.unwrap().is_err(), "{random}");
