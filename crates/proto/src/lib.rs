@@ -23,6 +23,9 @@ mod size;
 #[cfg(feature = "internal")]
 #[doc(hidden)]
 pub mod snapshot;
+#[cfg(feature = "tls")]
+#[doc(hidden)]
+pub mod tls;
 
 pub use duration::{ParseDurationError, parse_duration};
 pub use error::{Code, EtcdError};

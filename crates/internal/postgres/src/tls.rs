@@ -97,6 +97,8 @@ impl Trust {
     }
 }
 
+/// Follows libpq, which differs from etcd in each step: it accepts X.509 version 1 and common names, and trusts a listed
+/// certificate only if that is self-signed. So this can't be the verifier for members and clients.
 #[derive(Debug)]
 struct Verifier {
     trust: Option<Trust>,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use futures::stream::{self, BoxStream, StreamExt as _};
 use rustls::ServerConfig;
-use rustls::server::{Acceptor as Hello, NoServerSessionStorage, WebPkiClientVerifier};
+use rustls::server::{Acceptor as Hello, NoServerSessionStorage};
 use rustls::sign::SingleCertAndKey;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::LazyConfigAcceptor;
@@ -15,11 +15,10 @@ use tokio_rustls::server::TlsStream;
 use super::addresses::{self, AddressMismatch};
 use super::describe::readable;
 use super::error::TlsError;
-use super::material::{Material, Trusted};
+use super::material::Material;
 use super::protocols::{provider, versions};
 use super::reloading::Reloading;
-use super::rules::Rules;
-use super::verify::Clients;
+use super::verify::ClientVerifier;
 use crate::tls_config::TlsConfig;
 
 /// ALPN protocol names.
@@ -101,14 +100,13 @@ fn is_end(error: &io::Error) -> bool {
 }
 
 pub(super) fn server_config(config: &TlsConfig, material: &Material) -> Result<ServerConfig, TlsError> {
-    let provider = provider(&config.protocols);
-    let own = material.certificate(config, &provider)?;
+    let own = material.certificate.certified()?;
     // Checks the certificate for outgoing connections as well, so that an invalid one is reported early.
-    material.as_client(config, &provider)?;
-    let builder = ServerConfig::builder_with_provider(provider)
+    material.as_client().certified()?;
+    let builder = ServerConfig::builder_with_provider(provider(&config.protocols))
         .with_protocol_versions(&versions(&config.protocols))
         .map_err(TlsError::settings)?;
-    let builder = match client_verifier(config, material)? {
+    let builder = match ClientVerifier::new(config, material)? {
         None => builder.with_no_client_auth(),
         Some(verifier) => builder.with_client_cert_verifier(Arc::new(verifier)),
     };
@@ -118,12 +116,4 @@ pub(super) fn server_config(config: &TlsConfig, material: &Material) -> Result<S
     server.session_storage = Arc::new(NoServerSessionStorage {});
     server.send_tls13_tickets = 0;
     Ok(server)
-}
-
-/// Returns the verifier for the certificates of clients, if they need one.
-pub(super) fn client_verifier(config: &TlsConfig, material: &Material) -> Result<Option<Clients>, TlsError> {
-    let Some(Trusted { roots, certificates }) = material.trusted(config)? else { return Ok(None) };
-    let inner = WebPkiClientVerifier::builder_with_provider(roots, provider(&config.protocols));
-    let inner = inner.build().map_err(TlsError::settings)?;
-    Ok(Some(Clients { inner, trusted: certificates, rules: Rules::new(config, material)? }))
 }

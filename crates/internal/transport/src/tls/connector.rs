@@ -4,20 +4,20 @@ use std::io;
 use std::sync::Arc;
 
 use rustls::ClientConfig;
-use rustls::client::{Resumption, WebPkiServerVerifier};
+use rustls::client::Resumption;
 use rustls::pki_types::ServerName;
 use rustls::sign::SingleCertAndKey;
+use stentor_proto::tls::{ServerVerifier, Servers};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use super::describe::readable;
 use super::error::TlsError;
-use super::material::{Material, Trusted};
+use super::material::Material;
 use super::protocols::{provider, versions};
 use super::reloading::Reloading;
 use super::rules::Rules;
-use super::verify::{AnyServer, Servers};
 use crate::tls_config::{OwnCertificate, TlsConfig};
 
 /// ALPN name of HTTP/2.
@@ -64,24 +64,19 @@ impl std::fmt::Debug for PeerConnector {
 
 fn client_config(config: &TlsConfig, material: &Material) -> Result<ClientConfig, TlsError> {
     let provider = provider(&config.protocols);
-    let own = material.as_client(config, &provider)?;
-    let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
-        .with_protocol_versions(&versions(&config.protocols))
-        .map_err(TlsError::settings)?
-        .dangerous();
-    let builder = match (material.trusted(config)?, &config.certificate) {
-        (Some(Trusted { roots, certificates }), _) => {
-            let inner = WebPkiServerVerifier::builder_with_provider(roots, provider);
-            let inner = inner.build().map_err(TlsError::settings)?;
-            let rules = Rules::new(config, material)?;
-            builder.with_custom_certificate_verifier(Arc::new(Servers { inner, trusted: certificates, rules }))
-        }
-        (None, OwnCertificate::SelfSigned { .. }) => {
-            builder.with_custom_certificate_verifier(Arc::new(AnyServer(provider)))
-        }
+    let algorithms = provider.signature_verification_algorithms;
+    let own = material.as_client().certified()?;
+    let servers = match (material.trust()?, &config.certificate) {
+        (Some(trust), _) => Servers::Trusted(trust, Some(Box::new(Rules::new(config, material)?))),
+        (None, OwnCertificate::SelfSigned { .. }) => Servers::Any,
         (None, OwnCertificate::Files(_)) => return Err(TlsError::NoAuthority),
     };
-    let mut client = builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own)));
+    let mut client = ClientConfig::builder_with_provider(provider)
+        .with_protocol_versions(&versions(&config.protocols))
+        .map_err(TlsError::settings)?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(ServerVerifier { servers, algorithms }))
+        .with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own)));
     client.alpn_protocols = vec![ALPN.to_vec()];
     // Session resumption would skip the verification of certificates that may have changed since.
     client.resumption = Resumption::disabled();

@@ -4,6 +4,9 @@ use std::io;
 
 use rustls::{AlertDescription, CertificateError, Error, OtherError};
 
+const VERSION_1: &str =
+    "it is an X.509 version 1 certificate, but version 3 is required: create it with `openssl x509 -req -extfile FILE`";
+
 /// Replaces the message of an error that comes from rustls.
 pub(super) fn readable(error: io::Error) -> io::Error {
     match error.get_ref().and_then(|cause| cause.downcast_ref()) {
@@ -43,7 +46,8 @@ pub(super) fn certificate(error: &CertificateError) -> String {
         CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
             "its extended key usage is wrong: clients need clientAuth, servers serverAuth, and members both".into()
         }
-        CertificateError::Other(OtherError(cause)) => match cause.downcast_ref::<webpki::Error>() {
+        CertificateError::Other(OtherError(cause)) => match cause.downcast_ref() {
+            Some(webpki::Error::UnsupportedCertVersion) => VERSION_1.into(),
             Some(cause) => words(&cause.to_string()),
             None => cause.to_string(),
         },

@@ -6,11 +6,12 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use jiff::Timestamp;
+use rustls::pki_types::CertificateDer;
 use tokio::time::sleep;
 use tracing::{error, warn};
-use x509_parser::prelude::{FromDer as _, X509Certificate};
 
-use super::material::certificates;
+use super::material::File;
+use super::rules;
 use crate::metrics::Metrics;
 use crate::tls_config::{OwnCertificate, TlsConfig};
 
@@ -18,13 +19,6 @@ const HOUR: Duration = Duration::from_secs(60 * 60);
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// Time before the expiry of a certificate at which a warning is logged.
 pub(super) const WARNING_TIME: Duration = Duration::from_secs(30 * DAY.as_secs());
-
-/// A certificate file and the time at which the first certificate in it expires.
-#[derive(Debug, PartialEq, Eq)]
-struct Expiry {
-    file: PathBuf,
-    at: SystemTime,
-}
 
 /// Updates the expiry metric every hour, and logs a warning every day for certificates that expire soon. Reads the
 /// files each time, since they may have been replaced. Never returns.
@@ -34,10 +28,10 @@ pub async fn watch_expiry(configs: Vec<TlsConfig>, metrics: Arc<Metrics>) {
             let configs = configs.clone();
             // Fails only when the runtime shuts down.
             let found = tokio::task::spawn_blocking(move || read(&configs)).await.unwrap_or_default();
-            for expiry in found {
-                expiry.publish(&metrics);
+            for (file, at) in found {
+                metrics.set_certificate_expiry(&file, at.duration_since(UNIX_EPOCH).map_or(0, |at| at.as_secs()));
                 if hour == 0 {
-                    expiry.warn(SystemTime::now());
+                    warn_if_soon(&file, at);
                 }
             }
             sleep(HOUR).await;
@@ -49,14 +43,13 @@ pub async fn watch_expiry(configs: Vec<TlsConfig>, metrics: Arc<Metrics>) {
 /// `None` if it can't be read. A chain ends with its first certificate, a list of authorities with its last. Blocks.
 pub fn read_expiries(configs: &[TlsConfig]) -> BTreeMap<PathBuf, Option<SystemTime>> {
     let authorities = configs.iter().filter_map(|config| config.trusted_ca.as_ref());
-    let authorities = authorities.map(|file| (file.clone(), expiries(file).into_iter().max()));
-    authorities.chain(own_files(configs).map(|file| (file.clone(), expiries(file).into_iter().min()))).collect()
+    let authorities = authorities.map(|file| (file.clone(), expiries(file).max()));
+    authorities.chain(own_files(configs).map(|file| (file.clone(), expiries(file).min()))).collect()
 }
 
 /// Reads the certificates presented by this member. Skips unreadable files, which every handshake reports.
-fn read(configs: &[TlsConfig]) -> Vec<Expiry> {
-    let expiry = |file: &PathBuf| Some(Expiry { file: file.clone(), at: expiries(file).into_iter().min()? });
-    own_files(configs).filter_map(expiry).collect()
+fn read(configs: &[TlsConfig]) -> Vec<(PathBuf, SystemTime)> {
+    own_files(configs).filter_map(|file| Some((file.clone(), expiries(file).min()?))).collect()
 }
 
 /// Returns the files of this member's certificates, without generated ones, which are renewed automatically.
@@ -72,34 +65,29 @@ fn own_files(configs: &[TlsConfig]) -> impl Iterator<Item = &PathBuf> {
 }
 
 /// Returns when each certificate in a file expires.
-fn expiries(file: &Path) -> Vec<SystemTime> {
-    let found = std::fs::read(file).ok().and_then(|text| certificates(&text, file).ok()).unwrap_or_default();
-    let expires = |certificate: &rustls::pki_types::CertificateDer<'_>| {
-        let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
-        UNIX_EPOCH.checked_add(Duration::from_secs(certificate.validity().not_after.timestamp().try_into().ok()?))
-    };
-    found.iter().filter_map(expires).collect()
+fn expiries(file: &Path) -> impl Iterator<Item = SystemTime> {
+    let found = File::read(file).and_then(|file| file.certificates()).unwrap_or_default();
+    found.into_iter().filter_map(|certificate| expiry(&certificate))
 }
 
-impl Expiry {
-    fn publish(&self, metrics: &Metrics) {
-        let seconds = self.at.duration_since(UNIX_EPOCH).map_or(0, |at| at.as_secs());
-        metrics.set_certificate_expiry(&self.file, seconds);
-    }
+/// Returns when a certificate expires, or `None` if it is invalid.
+pub(super) fn expiry(certificate: &CertificateDer<'_>) -> Option<SystemTime> {
+    let seconds = rules::parse(certificate).ok()?.validity().not_after.timestamp();
+    UNIX_EPOCH.checked_add(Duration::from_secs(seconds.try_into().ok()?))
+}
 
-    fn warn(&self, now: SystemTime) {
-        let file = self.file.display();
-        let at = Timestamp::try_from(self.at).map(|at| at.to_string()).unwrap_or_default();
-        match self.at.duration_since(now) {
-            Err(_) => {
-                error!(%file, expired_at = at, "the certificate of this member has expired: replace it")
-            }
-            Ok(left) if left < WARNING_TIME => {
-                let days = left.as_secs() / DAY.as_secs();
-                warn!(%file, expires_at = at, days_left = days, "the certificate of this member expires soon: replace it");
-            }
-            Ok(_) => {}
+fn warn_if_soon(file: &Path, expiry: SystemTime) {
+    let file = file.display();
+    let at = Timestamp::try_from(expiry).map(|at| at.to_string()).unwrap_or_default();
+    match expiry.duration_since(SystemTime::now()) {
+        Err(_) => {
+            error!(%file, expired_at = at, "the certificate of this member has expired: replace it")
         }
+        Ok(left) if left < WARNING_TIME => {
+            let days = left.as_secs() / DAY.as_secs();
+            warn!(%file, expires_at = at, days_left = days, "the certificate of this member expires soon: replace it");
+        }
+        Ok(_) => {}
     }
 }
 
@@ -130,7 +118,7 @@ mod tests {
         let file = directory.path().join("chain.pem");
         std::fs::write(&file, [certificate(2040), certificate(2035)].concat()).unwrap();
         let at = UNIX_EPOCH + Duration::from_secs(2_051_222_400);
-        assert_eq!(read(&settings(&file)), [Expiry { file: file.clone(), at }]);
+        assert_eq!(read(&settings(&file)), [(file.clone(), at)]);
         std::fs::write(&file, "none").unwrap();
         assert_eq!(read(&settings(&file)), []);
     }

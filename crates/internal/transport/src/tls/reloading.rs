@@ -1,6 +1,8 @@
 //! Reloads certificates and keys when their files change.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use super::error::TlsError;
 use super::material::Material;
@@ -44,36 +46,25 @@ impl<T: Send + Sync + 'static> Reloading<T> {
             // The runtime is shutting down.
             Err(error) => tracing::debug!(%error, "certificates not read again"),
         }
-        Arc::clone(&self.loaded().made)
+        Arc::clone(&self.loaded.lock().made)
     }
 
     fn renew(&self, read: Result<Material, TlsError>) {
-        let mut loaded = self.loaded();
-        let renewed = match read {
-            Ok(material) if material == loaded.material => {
-                loaded.fault = None;
-                return;
-            }
-            Ok(material) => (self.make)(&self.config, &material).map(|made| (material, made)),
-            Err(error) => Err(error),
-        };
-        match renewed {
-            Ok((material, made)) => {
-                *loaded = Loaded { material, made: Arc::new(made), fault: None };
+        let mut loaded = self.loaded.lock();
+        let renewed = read.and_then(|material| {
+            if material != loaded.material {
+                loaded.made = Arc::new((self.make)(&self.config, &material)?);
+                loaded.material = material;
                 tracing::info!("reloaded certificates");
             }
-            Err(error) => {
-                let fault = error.to_string();
-                if loaded.fault.as_ref() != Some(&fault) {
-                    tracing::warn!(%error, "invalid certificates; using the previous ones");
-                    loaded.fault = Some(fault);
-                }
-            }
+            Ok(())
+        });
+        let fault = renewed.err().map(|error| error.to_string());
+        if let Some(error) = &fault
+            && fault != loaded.fault
+        {
+            tracing::warn!(%error, "invalid certificates; using the previous ones");
         }
-    }
-
-    /// Locks the state. Ignores poisoning, since no code panics while it holds the lock.
-    fn loaded(&self) -> MutexGuard<'_, Loaded<T>> {
-        self.loaded.lock().unwrap_or_else(PoisonError::into_inner)
+        loaded.fault = fault;
     }
 }

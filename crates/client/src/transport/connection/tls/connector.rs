@@ -1,10 +1,10 @@
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use rustls::client::WebPkiServerVerifier;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, ServerName};
-use rustls::{AlertDescription, ClientConfig, InvalidMessage, RootCertStore, SignatureScheme};
+use rustls::{AlertDescription, ClientConfig, InvalidMessage, SignatureScheme};
+use stentor_proto::tls::{ServerVerifier, Servers, Trust, cause};
 use tokio_rustls::TlsConnector;
 
 use crate::endpoint::{Endpoint, InvalidEndpoint};
@@ -13,7 +13,6 @@ use crate::reason::Reason;
 use crate::transport::connection::io::{CertificateRefusal, Io};
 use crate::transport::connection::tls::material::Material;
 use crate::transport::connection::tls::stream::Encrypted;
-use crate::transport::connection::tls::verify::{AcceptAny, Trusting, explain};
 use crate::transport::connection::tls::{Result, Tls, settings};
 
 /// Encrypts connections.
@@ -86,7 +85,11 @@ impl Connector {
         if self.tls.has_files() {
             let tls = self.tls.clone();
             match tokio::task::spawn_blocking(move || Material::read(&tls)).await {
-                Ok(read) => self.renew(read),
+                Ok(read) => {
+                    if let Err(error) = read.and_then(|material| self.renew(material)) {
+                        tracing::warn!(%error, "invalid certificates; using the previous ones");
+                    }
+                }
                 // The runtime is shutting down.
                 Err(error) => tracing::debug!(%error, "certificates not read again"),
             }
@@ -95,20 +98,12 @@ impl Connector {
     }
 
     /// Uses the certificates that were read, if they have changed and are valid.
-    fn renew(&self, read: Result<Material>) {
+    fn renew(&self, material: Material) -> Result<()> {
         let mut loaded = self.loaded();
-        let renewed = match read {
-            Ok(material) if material == loaded.material => return,
-            Ok(material) => {
-                let config = config(&self.tls, &self.provider, &self.native, &material);
-                config.map(|config| Loaded { material, config })
-            }
-            Err(error) => Err(error),
-        };
-        match renewed {
-            Ok(renewed) => *loaded = renewed,
-            Err(error) => tracing::warn!(%error, "invalid certificates; using the previous ones"),
+        if material != loaded.material {
+            *loaded = Loaded { config: config(&self.tls, &self.provider, &self.native, &material)?, material };
         }
+        Ok(())
     }
 
     /// No code panics while holding the lock.
@@ -118,7 +113,12 @@ impl Connector {
 }
 
 fn explained(error: &rustls::Error) -> Reason {
-    Reason::of(error.clone()).worded(explain(error))
+    Reason::of(error.clone()).worded(match cause(error) {
+        Some(webpki::Error::UnsupportedCertVersion) => {
+            "it is an X.509 version 1 certificate, but version 3 is required".to_owned()
+        }
+        _ => error.to_string(),
+    })
 }
 
 /// etcd creates its own certificates with keys on this curve.
@@ -137,17 +137,12 @@ fn config(
     native: &[CertificateDer<'static>],
     material: &Material,
 ) -> Result<Arc<ClientConfig>> {
-    let builder = ClientConfig::builder_with_provider(provider.clone());
-    let builder = builder.with_safe_default_protocol_versions().map_err(|e| settings(Reason::of(e)))?;
-    let builder = if tls.accept_any {
-        builder.dangerous().with_custom_certificate_verifier(Arc::new(AcceptAny(provider.clone())))
-    } else {
-        let mut trusted = material.trusted()?;
-        let authorities = WebPkiServerVerifier::builder_with_provider(roots(tls, &trusted, native)?, provider.clone());
-        trusted.extend(native.iter().cloned());
-        let authorities = authorities.build().map_err(|e| settings(Reason::of(e)))?;
-        builder.dangerous().with_custom_certificate_verifier(Arc::new(Trusting { authorities, trusted }))
-    };
+    let builder = ClientConfig::builder_with_provider(provider.clone())
+        .with_safe_default_protocol_versions()
+        .map_err(|e| settings(Reason::of(e)))?;
+    let servers = if tls.accept_any { Servers::Any } else { Servers::Trusted(trust(tls, material, native)?, None) };
+    let verifier = ServerVerifier { servers, algorithms: provider.signature_verification_algorithms };
+    let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
     let mut config = match material.identity()? {
         Some((certificates, key)) => builder
             .with_client_auth_cert(certificates, key)
@@ -158,25 +153,21 @@ fn config(
     Ok(Arc::new(config))
 }
 
-fn roots(
-    tls: &Tls,
-    named: &[CertificateDer<'static>],
-    native: &[CertificateDer<'static>],
-) -> Result<Arc<RootCertStore>> {
-    let mut roots = RootCertStore::empty();
-    for certificate in named {
-        roots.add(certificate.clone()).map_err(|e| settings(Reason::of(e).context("invalid CA certificate")))?;
-    }
+fn trust(tls: &Tls, material: &Material, native: &[CertificateDer<'static>]) -> Result<Trust> {
+    let Trust { mut roots, mut certificates } =
+        Trust::new(material.trusted()?).map_err(|e| settings(Reason::of(e).context("invalid CA certificate")))?;
     if tls.webpki_roots {
-        add_webpki_roots(&mut roots);
+        #[cfg(feature = "tls-webpki-roots")]
+        roots.extend(webpki_roots::TLS_SERVER_ROOTS.iter().cloned());
     }
+    certificates.extend_from_slice(native);
     // Systems may contain certificates that rustls doesn't support.
     let (taken, ignored) = roots.add_parsable_certificates(native.iter().cloned());
     tracing::debug!(taken, ignored, "certificates of the system");
     if roots.is_empty() {
         return Err(settings("no trusted CA: add one, or trust the system's CAs"));
     }
-    Ok(Arc::new(roots))
+    Ok(Trust { roots, certificates })
 }
 
 #[cfg(feature = "tls-native-roots")]
@@ -194,15 +185,6 @@ fn native_roots() -> Result<Vec<CertificateDer<'static>>> {
 fn native_roots() -> Result<Vec<CertificateDer<'static>>> {
     Ok(Vec::new())
 }
-
-#[cfg(feature = "tls-webpki-roots")]
-fn add_webpki_roots(roots: &mut RootCertStore) {
-    roots.extend(webpki_roots::TLS_SERVER_ROOTS.iter().cloned());
-}
-
-/// Does nothing: these roots can't be requested without the feature.
-#[cfg(not(feature = "tls-webpki-roots"))]
-fn add_webpki_roots(_: &mut RootCertStore) {}
 
 impl fmt::Debug for Connector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

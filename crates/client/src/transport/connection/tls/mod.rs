@@ -6,13 +6,11 @@
 //! |---|---|
 //! | `connector` | performs handshakes, and reloads changed certificates |
 //! | `material` | reads certificates and keys |
-//! | `verify` | verifies server certificates |
 //! | `stream` | an encrypted connection, which records a refused client certificate |
 
 mod connector;
 mod material;
 mod stream;
-mod verify;
 
 use std::fmt;
 use std::path::PathBuf;
@@ -49,7 +47,7 @@ pub(crate) use connector::Connector;
 /// # Ok(())
 /// # }
 /// ```
-#[derive(Clone, Default)]
+#[derive(Clone, Debug, Default)]
 #[must_use]
 pub struct Tls {
     authorities: Vec<Source>,
@@ -166,19 +164,6 @@ fn own_provider() -> Option<Arc<CryptoProvider>> {
 /// Returns the error for invalid settings.
 fn settings(reason: impl Into<Reason>) -> Fault {
     Fault::Settings(reason.into())
-}
-
-impl fmt::Debug for Tls {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Tls")
-            .field("authorities", &self.authorities)
-            .field("native_roots", &self.native_roots)
-            .field("webpki_roots", &self.webpki_roots)
-            .field("identity", &self.identity)
-            .field("server_name", &self.server_name)
-            .field("accept_any", &self.accept_any)
-            .finish_non_exhaustive()
-    }
 }
 
 impl fmt::Debug for Source {

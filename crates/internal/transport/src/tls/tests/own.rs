@@ -33,7 +33,7 @@ fn generated_keys_are_private_and_certificates_name_the_hosts() {
     let folder = tempfile::tempdir().unwrap();
     let directory = folder.path().join("fixtures/peer");
     let pair = read(&directory, &hosts(), 1, SystemTime::now()).unwrap();
-    let (_, pem) = x509_parser::pem::parse_x509_pem(&pair.certificate).unwrap();
+    let (_, pem) = x509_parser::pem::parse_x509_pem(&pair.certificate.bytes).unwrap();
     let (_, certificate) = X509Certificate::from_der(&pem.contents).unwrap();
     let names = certificate.subject_alternative_name().unwrap().unwrap().value.general_names.len();
     assert_eq!((names, certificate.is_ca()), (2, false));
@@ -50,7 +50,7 @@ fn damaged_generated_certificates_are_replaced() {
     let files = files(folder.path());
     // An interruption between the two writes leaves a key that doesn't match the certificate.
     let other = tempfile::tempdir().unwrap();
-    fs::write(&files.key, read(other.path(), &hosts(), 1, now).unwrap().key).unwrap();
+    fs::write(&files.key, read(other.path(), &hosts(), 1, now).unwrap().key.bytes).unwrap();
     let second = read(folder.path(), &hosts(), 1, now).unwrap();
     assert!(first != second);
     fs::write(&files.certificate, "-----BEGIN half of").unwrap();
