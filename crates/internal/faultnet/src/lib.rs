@@ -43,10 +43,10 @@ pub enum Mode {
 /// The path from some clients to a server. Faults apply to open connections and to new ones. Clones refer to the same
 /// link.
 #[derive(Clone, Debug, Default)]
-pub struct Link(Arc<Shared>);
+pub struct Link(Arc<Faults>);
 
 #[derive(Debug, Default)]
-struct Shared {
+struct Faults {
     mode: watch::Sender<Mode>,
     /// Notified to cut all connections.
     cuts: watch::Sender<()>,
@@ -169,7 +169,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Stream for T {}
 /// A connection that a link has admitted. It counts as open until this is dropped.
 #[derive(Debug)]
 pub struct Admission {
-    link: Arc<Shared>,
+    link: Arc<Faults>,
     cuts: watch::Receiver<()>,
 }
 
@@ -202,7 +202,7 @@ enum Direction {
     Responses,
 }
 
-impl Shared {
+impl Faults {
     /// Forwards data in one direction until the connection ends.
     async fn forward(
         &self,

@@ -7,9 +7,10 @@
 use std::net::IpAddr;
 
 use axum::body::Body;
+use axum::response::IntoResponse as _;
 use http::header::{
-    ACCEPT_LANGUAGE, ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN,
-    CONTENT_TYPE, HOST, ORIGIN, PRAGMA, SEC_WEBSOCKET_KEY, USER_AGENT, VARY, X_CONTENT_TYPE_OPTIONS,
+    ACCEPT_LANGUAGE, ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN, HOST,
+    ORIGIN, PRAGMA, SEC_WEBSOCKET_KEY, USER_AGENT, VARY, X_CONTENT_TYPE_OPTIONS,
 };
 use http::uri::Authority;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri};
@@ -152,14 +153,11 @@ impl Refused {
             help = %self,
             "refused a request that may come from a foreign web page"
         );
-        let mut response = Response::new(Body::from(format!("{self}\n")));
-        *response.status_mut() = match self {
+        let status = match self {
             Refused::Origin => StatusCode::FORBIDDEN,
             Refused::Host => StatusCode::MISDIRECTED_REQUEST,
         };
-        response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
-        response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-        response
+        (status, [(X_CONTENT_TYPE_OPTIONS, "nosniff")], format!("{self}\n")).into_response()
     }
 }
 

@@ -39,11 +39,11 @@ pub use call::service::{App, CertificateName};
 pub use call::status::interrupted;
 pub use client::{ClientId, WorkAccount};
 pub use fair::{FairSemaphore, Ledger, MemoryPool, Permits, Reservation, STALL_TIME};
-pub use listener::limit::{ConnectionLimit, Limited, LimitedIo, Port, Slot};
+pub use listener::limit::{ConnectionLimit, Limited, Port};
 pub use listener::memory::{MemoryListener, MemoryPort};
 #[cfg(unix)]
 pub use listener::socket::{SocketAcceptor, UnixAcceptor};
-pub use listener::{Listener, TcpAcceptor};
+pub use listener::{Accepted, ByteStream, Listener, TcpAcceptor};
 pub use metrics::{Method, MethodKind, Metrics, code_name};
 pub use server::Server;
 pub use settings::{Keepalive, Settings};

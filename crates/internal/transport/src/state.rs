@@ -52,10 +52,6 @@ impl OpenStream {
         OpenStream(Arc::clone(state))
     }
 
-    pub(crate) fn connection(&self) -> &Arc<ConnectionState> {
-        &self.0
-    }
-
     pub(crate) fn account(&self) -> &MemoryAccount {
         &self.0.account
     }

@@ -136,7 +136,7 @@ impl Url {
     /// Returns the reason why the URL is invalid. Host names other than `localhost` are refused.
     pub fn parse_listen(text: &str) -> Result<Url, UrlError> {
         let url = Url::parse(text)?;
-        if url.host != "localhost" && !url.host.is_empty() && url.host.parse::<std::net::IpAddr>().is_err() {
+        if url.listen_address().is_none() {
             return Err(UrlError::ListenHost);
         }
         Ok(url)

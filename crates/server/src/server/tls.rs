@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use futures::{StreamExt as _, stream};
 use stentor_node::Dialer;
-use stentor_transport::tls::{self, MaybeTls, PeerConnector, TlsListener};
+use stentor_transport::tls::{self, PeerConnector, TlsListener};
 pub(super) use stentor_transport::tls::{Acceptor, TlsError};
 use stentor_transport::{App, Limited, Metrics, Server, SocketAcceptor, Url};
 use tokio::task::JoinSet;
@@ -59,13 +59,12 @@ pub(super) fn serve(
     app: &App,
     tls: Option<&Acceptor>,
 ) -> Result<(), TlsError> {
-    let listener = match tls {
-        _ if !allows.tls => MaybeTls::Plain(socket),
-        Some(tls) if allows.plain => MaybeTls::Tls(TlsListener::new(socket, tls.clone()).or_plain()),
-        Some(tls) => MaybeTls::Tls(TlsListener::new(socket, tls.clone())),
+    match tls {
+        _ if !allows.tls => server.serve(socket, app.clone()),
+        Some(tls) if allows.plain => server.serve(TlsListener::new(socket, tls.clone()).or_plain(), app.clone()),
+        Some(tls) => server.serve(TlsListener::new(socket, tls.clone()), app.clone()),
         None => return Err(TlsError::Settings("there is no certificate".into())),
-    };
-    server.serve(listener, app.clone());
+    }
     Ok(())
 }
 

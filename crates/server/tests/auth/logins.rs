@@ -10,8 +10,8 @@ use stentor_proto::etcdserverpb::auth_client::AuthClient;
 use stentor_proto::etcdserverpb::{
     AuthRoleGrantPermissionRequest, AuthUserAddRequest, AuthUserChangePasswordRequest, AuthenticateRequest,
 };
-use stentor_transport::{Listener, MemoryListener, MemoryPort};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
+use stentor_transport::{Accepted, Listener, MemoryListener, MemoryPort};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::Channel;
@@ -32,10 +32,8 @@ pub(crate) const AT_ONCE: Duration = Duration::from_millis(90);
 struct Remote(MemoryListener, SocketAddr);
 
 impl Listener for Remote {
-    type Io = DuplexStream;
-
-    async fn accept(&mut self) -> std::io::Result<(DuplexStream, SocketAddr)> {
-        self.0.accept().await.map(|(pipe, _)| (pipe, self.1))
+    async fn accept(&mut self) -> std::io::Result<Accepted> {
+        self.0.accept().await.map(|accepted| Accepted::new(accepted.stream, self.1))
     }
 
     fn local_addr(&self) -> SocketAddr {

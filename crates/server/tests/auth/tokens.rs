@@ -15,7 +15,7 @@ use tokio::time::advance;
 use super::{Token, auth, kv, log_in, revoke, start_member};
 use crate::harness::{TestMember, get, put, refused};
 #[cfg(feature = "tls")]
-use stentor_transport::{Listener, MemoryListener, MemoryPort};
+use stentor_transport::{Accepted, Listener, MemoryListener, MemoryPort};
 
 async fn attempt(server: &TestMember, name: &str, password: &str) -> Result<(), tonic::Status> {
     let request = AuthenticateRequest { name: name.to_owned(), password: password.to_owned() };
@@ -105,14 +105,10 @@ struct Certified(MemoryListener);
 
 #[cfg(feature = "tls")]
 impl Listener for Certified {
-    type Io = tokio::io::DuplexStream;
-
-    async fn accept(&mut self) -> std::io::Result<(Self::Io, std::net::SocketAddr)> {
-        self.0.accept().await
-    }
-
-    fn certificate_name(_: &Self::Io) -> Option<String> {
-        Some("alice".to_owned())
+    async fn accept(&mut self) -> std::io::Result<Accepted> {
+        let mut accepted = self.0.accept().await?;
+        accepted.certificate_name = Some("alice".to_owned());
+        Ok(accepted)
     }
 
     fn local_addr(&self) -> std::net::SocketAddr {

@@ -16,7 +16,7 @@ use stentor_server::ErrorKind;
 use stentor_server::config::Config;
 use stentor_server::instance::Instance;
 use stentor_server::member::Member;
-use stentor_transport::Listener;
+use stentor_transport::{Accepted, Listener};
 use tokio::sync::Notify;
 use turmoil::net::{TcpListener, TcpStream};
 
@@ -376,10 +376,8 @@ impl Network {
 }
 
 impl Listener for Network {
-    type Io = TcpStream;
-
-    async fn accept(&mut self) -> io::Result<(TcpStream, SocketAddr)> {
-        self.0.accept().await
+    async fn accept(&mut self) -> io::Result<Accepted> {
+        self.0.accept().await.map(|(stream, peer)| Accepted::new(stream, peer))
     }
 
     fn local_addr(&self) -> SocketAddr {

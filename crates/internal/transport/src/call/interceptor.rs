@@ -57,18 +57,18 @@ type OnRefusal = dyn Fn(CallInfo<'_>, &Status) + Send + Sync;
 #[derive(Clone)]
 pub struct Interceptor {
     intercept: Arc<Intercept>,
-    on_refusal: Option<Arc<OnRefusal>>,
+    on_refusal: Arc<OnRefusal>,
 }
 
 impl Interceptor {
     /// Creates an interceptor that calls `intercept` for each gRPC call. `intercept` must not block.
     pub fn new(intercept: impl Fn(CallInfo<'_>) -> Result<Admitted, Refusal> + Send + Sync + 'static) -> Interceptor {
-        Interceptor { intercept: Arc::new(intercept), on_refusal: None }
+        Interceptor { intercept: Arc::new(intercept), on_refusal: Arc::new(|_, _| ()) }
     }
 
     /// Calls `on_refusal` for each call whose refusal is final, with its status. `on_refusal` must not block.
     pub fn on_refusal(self, on_refusal: impl Fn(CallInfo<'_>, &Status) + Send + Sync + 'static) -> Interceptor {
-        Interceptor { on_refusal: Some(Arc::new(on_refusal)), ..self }
+        Interceptor { on_refusal: Arc::new(on_refusal), ..self }
     }
 
     /// Decides whether to serve a call.
@@ -76,24 +76,20 @@ impl Interceptor {
     /// # Errors
     /// Returns the status with which the call fails.
     pub(crate) async fn intercept(&self, call: CallInfo<'_>) -> Result<Admitted, Status> {
-        let admitted = self.decide(call).await;
-        if let (Err(status), Some(on_refusal)) = (&admitted, &self.on_refusal) {
-            on_refusal(call, status);
-        }
-        admitted
-    }
-
-    async fn decide(&self, call: CallInfo<'_>) -> Result<Admitted, Status> {
-        let (status, ready) = match (self.intercept)(call) {
+        let status = match (self.intercept)(call) {
             Ok(admitted) => return Ok(admitted),
-            Err(Refusal::Final(status)) => return Err(status),
-            Err(Refusal::Retry(status, ready)) => (status, ready),
+            Err(Refusal::Final(status)) => status,
+            Err(Refusal::Retry(first, ready)) => {
+                ready.await;
+                match (self.intercept)(call) {
+                    Ok(admitted) => return Ok(admitted),
+                    Err(Refusal::Final(status)) => status,
+                    Err(Refusal::Retry(..)) => first,
+                }
+            }
         };
-        ready.await;
-        (self.intercept)(call).map_err(|refusal| match refusal {
-            Refusal::Final(status) => status,
-            Refusal::Retry(..) => status,
-        })
+        (self.on_refusal)(call, &status);
+        Err(status)
     }
 }
 

@@ -1,40 +1,26 @@
 //! Lets HTTP handlers call the gRPC services.
 
 use std::convert::Infallible;
-use std::fmt;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use axum::body::Body;
-use bytes::Buf as _;
 use futures::future::BoxFuture;
 use http::{Request, Response};
-use http_body_util::BodyExt as _;
 use hyper::rt::Executor;
-use stentor_metrics::GaugeGuard;
 use tower::Service;
 
-use crate::call::service::{Client, Entrance, Shared, answer_grpc};
+use crate::call::service::{Client, Entrance, answer_grpc};
 use crate::client::WorkAccount;
-use crate::state::{ConnectionState, OpenStream};
+use crate::state::OpenStream;
 
 /// Calls the gRPC services of the same port, for the client of an HTTP request. Available as an extension of every HTTP
 /// request.
 ///
 /// The calls are subject to the same interceptor, metrics, limits and deadlines as those that arrive as gRPC. Pass on
 /// the extensions of the HTTP request, which describe the client.
-#[derive(Clone)]
-pub struct LocalGrpc {
-    shared: Arc<Shared>,
-    connection: Arc<ConnectionState>,
-    client: Client,
-}
-
-impl LocalGrpc {
-    pub(crate) fn new(shared: Arc<Shared>, connection: Arc<ConnectionState>, client: Client) -> LocalGrpc {
-        LocalGrpc { shared, connection, client }
-    }
-}
+#[derive(Clone, Debug)]
+pub struct LocalGrpc(pub(super) Arc<Client>);
 
 impl Service<Request<Body>> for LocalGrpc {
     type Response = Response<Body>;
@@ -46,19 +32,8 @@ impl Service<Request<Body>> for LocalGrpc {
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let answer = answer_grpc(
-            self.shared.clone(),
-            request,
-            self.client.clone(),
-            OpenStream::new(&self.connection),
-            Entrance::Local,
-        );
-        Box::pin(async {
-            let response = answer.await?;
-            Ok(response.map(|body| {
-                Body::new(body.map_frame(|frame| frame.map_data(|mut data| data.copy_to_bytes(data.remaining()))))
-            }))
-        })
+        let answer = answer_grpc(self.0.clone(), request, OpenStream::new(&self.0.connection), Entrance::Local);
+        Box::pin(async { Ok(answer.await?.map(Body::new)) })
     }
 }
 
@@ -69,17 +44,7 @@ where
     F: Future<Output = ()> + Send + 'static,
 {
     fn execute(&self, task: F) {
-        let open = GaugeGuard::increment(&self.shared.metrics.open_connections);
-        let kill = self.connection.account.close_token().clone();
-        self.shared.tasks.spawn(WorkAccount::scope(WorkAccount::client(), async move {
-            let _open = open;
-            kill.run_until_cancelled(task).await;
-        }));
-    }
-}
-
-impl fmt::Debug for LocalGrpc {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("LocalGrpc").field("client", &self.client).finish_non_exhaustive()
+        let kill = self.0.connection.account.close_token().clone();
+        self.0.server.spawn(WorkAccount::client(), kill.run_until_cancelled_owned(task));
     }
 }

@@ -1,8 +1,7 @@
 //! Bodies of requests: counts their messages and bytes, charges their memory, and enforces time limits.
 
 use std::pin::Pin;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -10,14 +9,13 @@ use axum::BoxError;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use http_body::{Body, Frame};
-use prometheus_client::metrics::counter::Counter;
 use tonic::Status;
 
 use crate::budget::{BLOCK_BYTES, Charge, Purpose};
 use crate::call::intake::Intake;
 use crate::call::messages::{Complete, Messages};
 use crate::call::status::interrupted;
-use crate::metrics::MethodMetrics;
+use crate::metrics::Traffic;
 
 /// Maximum time to receive a message that has no reservation.
 const MESSAGE_TIME: Duration = Duration::from_secs(60);
@@ -25,14 +23,6 @@ const MESSAGE_TIME: Duration = Duration::from_secs(60);
 /// Maximum size of the body of an HTTP request, relative to that of a gRPC message. In JSON, base64 takes a third more
 /// than the bytes it encodes; names, escapes and white space take the rest.
 pub const JSON_FACTOR: usize = 4;
-
-/// Counters for the received part of a gRPC request.
-#[derive(Debug)]
-pub(crate) struct Received {
-    pub(crate) method: Arc<MethodMetrics>,
-    pub(crate) bytes: Counter,
-    pub(crate) client_left: Arc<AtomicBool>,
-}
 
 /// Deadline for a body or a message, which is set when the connection first waits for data.
 #[derive(Default)]
@@ -91,7 +81,7 @@ where
 /// Body of a gRPC request, which comes from a connection or from this process.
 pub(crate) struct RequestBody<B> {
     body: B,
-    received: Option<Received>,
+    received: Option<Traffic>,
     /// Assembles messages, so that the service receives only complete ones.
     messages: Messages,
     /// Charge for the messages of a stream.
@@ -101,7 +91,7 @@ pub(crate) struct RequestBody<B> {
 }
 
 impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin> RequestBody<B> {
-    pub(crate) fn new(body: B, received: Option<Received>, messages: Messages, charge: Charge) -> Self {
+    pub(crate) fn new(body: B, received: Option<Traffic>, messages: Messages, charge: Charge) -> Self {
         RequestBody { body, received, messages, charge, has_failed: false, due: Due::default() }
     }
 
@@ -138,7 +128,7 @@ impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin> RequestBody<B> {
     fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
         let data = ready!(poll_data(&mut self.body, cx));
         match (&self.received, &data) {
-            (Some(received), Ok(Some(data))) => _ = received.bytes.inc_by(data.len() as u64),
+            (Some(received), Ok(Some(data))) => _ = received.method.received_bytes.inc_by(data.len() as u64),
             (Some(received), Err(_)) => received.client_left.store(true, Relaxed),
             (_, Ok(None)) if self.messages.is_unfinished() => {
                 return Poll::Ready(Err(Status::internal("the request ends within a message")));

@@ -1,6 +1,5 @@
 //! Bodies of responses: counts their messages and bytes, charges their memory, and ends them early.
 
-use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -10,7 +9,6 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::HeaderMap;
 use http_body::{Body, Frame, SizeHint};
-use prometheus_client::metrics::counter::Counter;
 use tokio::time::Sleep;
 use tokio_util::sync::WaitForCancellationFutureOwned;
 use tonic::Code;
@@ -44,12 +42,6 @@ pub(crate) struct EndConditions {
     pub(crate) was_polled_since_stop: bool,
     /// Set by the [`Interceptor`](crate::Interceptor).
     pub(crate) interruption: Option<Interruption>,
-}
-
-impl fmt::Debug for EndConditions {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("EndConditions").finish_non_exhaustive()
-    }
 }
 
 impl EndConditions {
@@ -106,7 +98,7 @@ pub(crate) enum Pace {
 pub(crate) struct ResponseBody {
     /// `None` after the response was ended early.
     body: Option<axum::body::Body>,
-    grpc: Option<(Call, Counter)>,
+    call: Option<Call>,
     messages: MessageScanner,
     ends: EndConditions,
     pace: Pace,
@@ -122,10 +114,10 @@ pub(crate) struct ResponseBody {
 }
 
 impl ResponseBody {
-    /// Creates a response body. For gRPC, `grpc` has the call and the counter of sent bytes.
+    /// Creates a response body. `call` is `None` unless the request is for a known gRPC method.
     pub(crate) fn new(
         body: axum::body::Body,
-        grpc: Option<(Call, Counter)>,
+        call: Option<Call>,
         ends: EndConditions,
         pace: Pace,
         request: Option<Charge>,
@@ -134,7 +126,7 @@ impl ResponseBody {
         let messages = MessageScanner::default();
         ResponseBody {
             body: Some(body),
-            grpc,
+            call,
             messages,
             ends,
             pace,
@@ -186,19 +178,19 @@ impl ResponseBody {
     }
 
     fn note(&mut self, frame: &mut Frame<Bytes>) {
-        let Some((call, bytes)) = &mut self.grpc else { return };
+        let Some(call) = &mut self.call else { return };
         if let Some(data) = frame.data_ref() {
-            bytes.inc_by(data.len() as u64);
-            call.method().sent.inc_by(self.messages.count(data));
+            call.traffic.method.sent_bytes.inc_by(data.len() as u64);
+            call.traffic.method.sent.inc_by(self.messages.count(data));
         } else if let Some(trailers) = frame.trailers_mut() {
-            call.set_code(status::settle(trailers).unwrap_or(Code::Unknown));
+            call.code = status::settle(trailers).unwrap_or(Code::Unknown);
         }
     }
 
     fn cut(&mut self, (code, message): (Code, &'static str)) -> Frame<Bytes> {
         (self.body, self.room) = (None, None);
-        if let Some((call, _)) = &mut self.grpc {
-            call.set_code(code);
+        if let Some(call) = &mut self.call {
+            call.code = code;
         }
         let mut trailers = HeaderMap::with_capacity(2);
         status::write(&mut trailers, code, message);
@@ -222,6 +214,7 @@ impl Body for ResponseBody {
         this.is_pending = polled.is_pending();
         let Poll::Ready(frame) = polled else {
             this.prepared = None;
+            // Only a response that has nothing to send now is ended early, so that ready messages are not lost.
             let end = ready!(this.ends.poll(cx));
             return Poll::Ready(Some(Ok(this.cut(end))));
         };
@@ -231,8 +224,8 @@ impl Body for ResponseBody {
                 Some(Ok(frame.map_data(|bytes| this.charge(bytes))))
             }
             Some(Err(error)) => {
-                if let Some((call, _)) = &mut this.grpc {
-                    call.set_code(Code::Internal);
+                if let Some(call) = &mut this.call {
+                    call.code = Code::Internal;
                 }
                 Some(Err(error))
             }

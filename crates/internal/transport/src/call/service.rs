@@ -1,40 +1,38 @@
 //! Routes the requests of a connection to the services.
 
 use std::convert::Infallible;
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::Arc;
-use std::task::Poll;
 use std::time::Duration;
 
 use axum::body::Body;
 use axum::{BoxError, Router};
 use bytes::Bytes;
+use futures::future::{BoxFuture, OptionFuture};
 use http::header::CONTENT_TYPE;
 use http::request::Parts;
 use http::{Extensions, HeaderValue, Request, Response, Version};
 use http_body::Body as _;
 use hyper::body::Incoming;
 use hyper::rt::Executor as _;
-use tokio::time::{Instant, Sleep, sleep};
-use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
+use tokio::time::{Instant, sleep};
 use tonic::service::Routes;
 use tower::Service;
 
 use crate::browsers::BrowserRules;
-use crate::budget::{MemoryAccount, Priority};
+use crate::budget::Priority;
 use crate::call::ahead::read_ahead;
 use crate::call::intake::Intake;
 use crate::call::interceptor::{CallInfo, Interceptor};
 use crate::call::local::LocalGrpc;
 use crate::call::messages::Messages;
-use crate::call::request::{JSON_FACTOR, Received, RequestBody, read_http};
+use crate::call::request::{JSON_FACTOR, RequestBody, read_http};
 use crate::call::response::{EndConditions, Pace, ResponseBody};
 use crate::call::status;
 use crate::client::ClientId;
 use crate::connection::requests::Begun;
-use crate::metrics::{Call, MethodKind, Metrics};
-use crate::settings::Settings;
+use crate::metrics::{Call, MethodKind};
+use crate::server::ServerState;
 use crate::state::{ConnectionState, OpenStream};
 
 const GRPC: &str = "application/grpc";
@@ -46,7 +44,7 @@ pub struct CertificateName(pub Arc<str>);
 /// Services of a listener: gRPC, recognized by its content type, and HTTP.
 #[derive(Clone, Debug)]
 pub struct App {
-    grpc: Router,
+    pub(crate) grpc: Router,
     http: Router,
     interceptor: Option<Interceptor>,
     /// False if only HTTP handlers may call the gRPC services, through [`LocalGrpc`].
@@ -84,12 +82,6 @@ impl App {
     pub fn with_interceptor(self, interceptor: Interceptor) -> App {
         App { interceptor: Some(interceptor), ..self }
     }
-
-    /// Creates an app with a handler in place of the gRPC services.
-    #[cfg(test)]
-    pub(crate) fn raw(grpc: Router) -> App {
-        App { grpc, ..App::http_only(Router::new()) }
-    }
 }
 
 fn grpc_router(routes: Routes) -> Router {
@@ -97,27 +89,6 @@ fn grpc_router(routes: Routes) -> Router {
         let service = request.uri().path().trim_start_matches('/').rsplit_once('/').map_or("", |(service, _)| service);
         tonic::Status::unimplemented(format!("unknown service {service}")).into_http::<Body>()
     })
-}
-
-/// State shared by the connections of a listener.
-#[derive(Debug)]
-pub(crate) struct Shared {
-    pub(crate) app: App,
-    pub(crate) metrics: Arc<Metrics>,
-    pub(crate) stop: CancellationToken,
-    pub(crate) settings: Settings,
-    pub(crate) is_encrypted: bool,
-    /// Tasks of the server, which end before it does.
-    pub(crate) tasks: TaskTracker,
-}
-
-/// Answers the requests of one connection.
-#[derive(Clone)]
-pub(crate) struct ConnectionService {
-    shared: Arc<Shared>,
-    state: Arc<ConnectionState>,
-    client: Client,
-    begun: Begun,
 }
 
 /// The way by which a gRPC call has arrived.
@@ -128,14 +99,30 @@ pub(crate) enum Entrance {
     Local,
 }
 
-/// Information about a client, which becomes part of its requests' extensions.
-#[derive(Clone, Debug)]
+/// The client at one connection, and what serves it.
+#[derive(Debug)]
 pub(crate) struct Client {
-    id: ClientId,
-    certificate: Option<CertificateName>,
+    pub(crate) server: Arc<ServerState>,
+    pub(crate) app: Arc<App>,
+    pub(crate) connection: Arc<ConnectionState>,
+    pub(crate) id: ClientId,
+    pub(crate) certificate: Option<CertificateName>,
+    pub(crate) is_encrypted: bool,
 }
 
 impl Client {
+    /// Answers a request. `begun` runs futures in the connection's task.
+    pub(crate) fn answer(self: &Arc<Self>, request: Request<Incoming>, begun: &Begun) -> BoxFuture<'static, Answer> {
+        self.connection.set_established();
+        let open = OpenStream::new(&self.connection);
+        // A call of a foreign web page is refused like its other requests.
+        if self.app.serves_grpc && is_grpc(&request) && self.app.browsers.allows_grpc(&request, self.is_encrypted) {
+            Box::pin(answer_grpc(self.clone(), request, open, Entrance::Connection(begun.clone())))
+        } else {
+            Box::pin(answer_http(self.clone(), request, open))
+        }
+    }
+
     fn describe(&self, extensions: &mut Extensions) {
         extensions.insert(self.id);
         if let Some(certificate) = &self.certificate {
@@ -144,59 +131,21 @@ impl Client {
     }
 }
 
-impl ConnectionService {
-    pub(crate) fn new(shared: Arc<Shared>, id: ClientId, certificate: Option<String>, account: MemoryAccount) -> Self {
-        let certificate = certificate.map(|name| CertificateName(name.into()));
-        let client = Client { id, certificate };
-        ConnectionService { shared, state: Arc::new(ConnectionState::new(account)), client, begun: Begun::default() }
-    }
-
-    /// Returns the executor for the requests of the connection.
-    pub(crate) fn begun(&self) -> &Begun {
-        &self.begun
-    }
-
-    pub(crate) fn state(&self) -> &Arc<ConnectionState> {
-        &self.state
-    }
-}
-
 type Answer = Result<Response<ResponseBody>, Infallible>;
-
-impl hyper::service::Service<Request<Incoming>> for ConnectionService {
-    type Response = Response<ResponseBody>;
-    type Error = Infallible;
-    type Future = Pin<Box<dyn Future<Output = Answer> + Send>>;
-
-    fn call(&self, request: Request<Incoming>) -> Self::Future {
-        self.state.set_established();
-        let open = OpenStream::new(&self.state);
-        let Shared { app, is_encrypted, .. } = &*self.shared;
-        // A call of a foreign web page is refused like its other requests.
-        if app.serves_grpc && is_grpc(&request) && app.browsers.allows_grpc(&request, *is_encrypted) {
-            let entrance = Entrance::Connection(self.begun.clone());
-            Box::pin(answer_grpc(Arc::clone(&self.shared), request, self.client.clone(), open, entrance))
-        } else {
-            Box::pin(answer_http(Arc::clone(&self.shared), request, self.client.clone(), open))
-        }
-    }
-}
 
 /// Returns whether a request is a gRPC call. gRPC requires HTTP/2.
 fn is_grpc(request: &Request<Incoming>) -> bool {
-    if request.version() != Version::HTTP_2 {
-        return false;
-    }
-    let kind = request.headers().get(CONTENT_TYPE).map(HeaderValue::as_bytes);
-    kind.is_some_and(|kind| kind.starts_with(GRPC.as_bytes()))
+    request.version() == Version::HTTP_2
+        && request.headers().get(CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(GRPC.as_bytes()))
 }
 
-async fn answer_http(shared: Arc<Shared>, request: Request<Incoming>, client: Client, open: OpenStream) -> Answer {
+async fn answer_http(client: Arc<Client>, request: Request<Incoming>, open: OpenStream) -> Answer {
+    let settings = &client.server.settings;
     let (parts, body) = request.into_parts();
-    let limit = shared.settings.max_message_bytes.saturating_mul(JSON_FACTOR);
-    let window = if parts.version == Version::HTTP_2 { shared.settings.stream_window_bytes as usize } else { 0 };
+    let limit = settings.max_message_bytes.saturating_mul(JSON_FACTOR);
+    let window = if parts.version == Version::HTTP_2 { settings.stream_window_bytes as usize } else { 0 };
     // Health checks arrive here.
-    let mut intake = Intake::new(open.connection(), &parts, Priority::Urgent, Some(window));
+    let mut intake = Intake::new(&client.connection, &parts, Priority::Urgent, Some(window));
     let body = match read_http(body, limit, &mut intake).await {
         Ok(whole) => Body::from(whole),
         // The handler knows the format in which its clients expect errors.
@@ -207,38 +156,34 @@ async fn answer_http(shared: Arc<Shared>, request: Request<Incoming>, client: Cl
     };
     let mut request = Request::from_parts(parts, body);
     request.extensions_mut().insert(open.account().clone());
-    request.extensions_mut().insert(LocalGrpc::new(shared.clone(), open.connection().clone(), client.clone()));
+    request.extensions_mut().insert(LocalGrpc(client.clone()));
     client.describe(request.extensions_mut());
-    let serve = |request| shared.app.http.clone().call(request);
-    let response = intake.serve(pin!(shared.app.browsers.answer(request, shared.is_encrypted, serve))).await?;
+    let serve = |request| client.app.http.clone().call(request);
+    let response = intake.serve(pin!(client.app.browsers.answer(request, client.is_encrypted, serve))).await?;
     let pace = if response.body().size_hint().exact().is_some() { Pace::Whole } else { Pace::Stream };
     let kept = intake.into_kept(pace);
     Ok(response.map(|body| ResponseBody::new(body, None, EndConditions::default(), pace, kept, open)))
 }
 
 pub(crate) async fn answer_grpc<B>(
-    shared: Arc<Shared>,
+    client: Arc<Client>,
     request: Request<B>,
-    client: Client,
+
     open: OpenStream,
     entrance: Entrance,
 ) -> Answer
 where
     B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + Unpin + 'static,
 {
-    let method = shared.metrics.grpc.method(request.uri().path()).cloned();
-    let kind = method.as_ref().map(|method| method.kind);
-    let call = method.as_ref().map(Call::start);
-    let received = method.zip(call.as_ref()).map(|(method, call)| Received {
-        method,
-        bytes: shared.metrics.received_bytes.clone(),
-        client_left: call.client_left(),
-    });
-    let mut grpc = call.map(|call| (call, shared.metrics.sent_bytes.clone()));
+    let ServerState { settings, metrics, stop, .. } = &*client.server;
+    let method = metrics.grpc.method(request.uri().path());
+    let kind = method.map(|method| method.kind);
+    let mut call = method.map(Call::start);
+    let received = call.as_ref().map(|call| call.traffic.clone());
     let mut deadline = status::timeout(request.headers()).map(|time| Box::pin(sleep(time)));
     let path = request.uri().path();
-    let may_be_slow = kind == Some(MethodKind::Unary) && !shared.settings.waiting_calls.contains(&path);
-    let priority = if shared.settings.urgent_calls.contains(&path) { Priority::Urgent } else { Priority::Normal };
+    let may_be_slow = kind == Some(MethodKind::Unary) && !settings.waiting_calls.contains(&path);
+    let priority = if settings.urgent_calls.contains(&path) { Priority::Urgent } else { Priority::Normal };
     let path = may_be_slow.then(|| path.to_owned());
     let begun = Instant::now();
 
@@ -253,11 +198,11 @@ where
     if kind == Some(MethodKind::ServerStream) {
         parts.extensions.insert(account.clone());
     }
-    let messages = Messages::new(shared.settings.max_message_bytes, &mut parts.headers);
-    let window = shared.settings.stream_window_bytes as usize;
+    let messages = Messages::new(settings.max_message_bytes, &mut parts.headers);
+    let window = settings.stream_window_bytes as usize;
     let is_remote = matches!(entrance, Entrance::Connection(_));
-    let mut intake = Intake::new(open.connection(), &parts, priority, is_remote.then_some(window));
-    let answered = {
+    let mut intake = Intake::new(&client.connection, &parts, priority, is_remote.then_some(window));
+    let (mut response, interruption) = {
         let answer = pin!(async {
             intake.admit(0)?;
             let charge = account.for_request();
@@ -267,61 +212,49 @@ where
                     Body::from(RequestBody::new(body, received, messages, charge).single(&mut intake).await?)
                 }
                 Entrance::Connection(begun) => {
-                    let (body, reading) = read_ahead(Body::new(body), open.connection().clone(), window);
+                    let (body, reading) = read_ahead(Body::new(body), client.connection.clone(), window);
                     begun.execute(reading);
                     Body::new(RequestBody::new(body, received, messages, charge))
                 }
                 Entrance::Local => Body::new(RequestBody::new(body, received, messages, charge)),
             };
             let answer = pin!(async {
+                // Waits before the service runs: afterwards, the response would already be in memory.
                 if pace == Pace::Whole && priority == Priority::Normal && account.must_wait() {
                     account.room().await;
                 }
                 let mut interruption = None;
-                if let Some(interceptor) = &shared.app.interceptor {
+                if let Some(interceptor) = &client.app.interceptor {
                     let Parts { uri, headers, extensions, .. } = &parts;
                     let admitted =
                         interceptor.intercept(CallInfo { path: uri.path(), kind, headers, extensions }).await?;
                     interruption = admitted.interruption;
                     parts.extensions.extend(admitted.extensions);
                 }
-                let Ok(response) = shared.app.grpc.clone().call(Request::from_parts(parts, body)).await;
+                let Ok(response) = client.app.grpc.clone().call(Request::from_parts(parts, body)).await;
                 Ok::<_, tonic::Status>((response, interruption))
             });
             intake.serve(answer).await
         });
-        within(answer, &mut deadline).await
-    };
-    let (mut response, interruption) = match answered {
-        Some(answered) => answered.unwrap_or_else(|refusal| (refusal.into_http(), None)),
-        None => (deadline_response(), None),
+        // The deadline is only borrowed, since it also applies to the body of the response.
+        tokio::select! {
+            biased;
+            answered = answer => answered.unwrap_or_else(|refusal| (refusal.into_http(), None)),
+            Some(()) = OptionFuture::from(deadline.as_mut()) => (deadline_response(), None),
+        }
     };
     let code = status::settle(response.headers_mut());
-    if let (Some((call, _)), Some(code)) = (&mut grpc, code) {
-        call.set_code(code);
+    if let (Some(call), Some(code)) = (&mut call, code) {
+        call.code = code;
     }
     if let Some(path) = path {
-        warn_if_slow(&path, begun.elapsed(), shared.settings.slow_call, client.id);
+        warn_if_slow(&path, begun.elapsed(), settings.slow_call, client.id);
     }
-    let stop = kind.is_some_and(MethodKind::server_streams).then(|| Box::pin(shared.stop.clone().cancelled_owned()));
+    let stop = kind.is_some_and(MethodKind::server_streams).then(|| Box::pin(stop.clone().cancelled_owned()));
     let ends = EndConditions { deadline, stop, interruption, ..EndConditions::default() };
     let idle = response.extensions_mut().remove();
     let kept = intake.into_kept(pace);
-    Ok(response.map(|body| ResponseBody::new(body, grpc, ends, pace, kept, open).with_idle(idle)))
-}
-
-/// Returns the result of `future`, or `None` if the deadline expires first.
-async fn within<F: Future>(mut future: Pin<&mut F>, deadline: &mut Option<Pin<Box<Sleep>>>) -> Option<F::Output> {
-    std::future::poll_fn(|cx| {
-        if let Poll::Ready(output) = future.as_mut().poll(cx) {
-            return Poll::Ready(Some(output));
-        }
-        match deadline {
-            Some(due) => due.as_mut().poll(cx).map(|()| None),
-            None => Poll::Pending,
-        }
-    })
-    .await
+    Ok(response.map(|body| ResponseBody::new(body, call, ends, pace, kept, open).with_idle(idle)))
 }
 
 fn deadline_response() -> Response<Body> {

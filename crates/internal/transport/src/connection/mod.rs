@@ -7,14 +7,14 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::time::Duration;
 
+use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio_util::sync::CancellationToken;
 
-use crate::call::service::ConnectionService;
+use crate::call::service::Client;
 use crate::connection::busy::BusyHandle;
 use crate::connection::requests::{Begun, Requests};
+use crate::listener::ByteStream;
 use crate::settings::Settings;
 use crate::wire::io::ServerIo;
 use crate::wire::pings::PingRule;
@@ -36,12 +36,6 @@ const HEADER_LIST_SIZE: u32 = 64 << 10;
 const PENDING_RESET_STREAMS: usize = 1024;
 /// Maximum number of streams that the server resets because of client errors before it closes the connection.
 const LOCAL_ERROR_RESET_STREAMS: usize = 1024;
-
-/// Byte stream of a connection. Its type is erased, so that hyper and h2 are compiled once, in this crate, instead of
-/// once for each kind of listener in each crate that has one.
-pub(crate) trait ByteStream: AsyncRead + AsyncWrite + Unpin + Send {}
-
-impl<S: AsyncRead + AsyncWrite + Unpin + Send> ByteStream for S {}
 
 fn builder(settings: &Settings, begun: Begun) -> auto::Builder<Begun> {
     // Waiting uploads take less than half of the budget, so they can't fill this window and block other calls. h2 also
@@ -73,27 +67,23 @@ fn builder(settings: &Settings, begun: Begun) -> auto::Builder<Begun> {
     builder
 }
 
-/// Serves a connection until the client disconnects or violates the protocol, or until `kill` is cancelled. After
-/// `stop` is cancelled, the connection finishes its requests and accepts no new ones.
-pub(crate) async fn run(
-    stream: Box<dyn ByteStream>,
-    service: ConnectionService,
-    settings: Settings,
-    busy: BusyHandle,
-    stop: CancellationToken,
-    kill: CancellationToken,
-) {
-    let state = Arc::clone(service.state());
-    let io = TokioIo::new(ServerIo::new(stream, PingRule::new(settings.keepalive.min_time), Arc::clone(&state)));
-    let begun = service.begun().clone();
-    let builder = builder(&settings, begun.clone());
+/// Serves a connection until the client disconnects or violates the protocol, or until it is closed for lack of memory or
+/// aborted. When the server stops, the connection finishes its requests and accepts no new ones.
+pub(crate) async fn run(stream: Box<dyn ByteStream>, client: Arc<Client>, busy: BusyHandle) {
+    let Client { server, connection: state, .. } = &*client;
+    let io = TokioIo::new(ServerIo::new(stream, PingRule::new(server.settings.keepalive.min_time), state.clone()));
+    let begun = Begun::default();
+    let service = service_fn(|request| client.answer(request, &begun));
+    let builder = builder(&server.settings, begun.clone());
     let mut connection = std::pin::pin!(builder.serve_connection_with_upgrades(io, service));
-    let mut requests = Requests::new(begun, busy);
+    let mut requests = Requests::new(begun.clone(), busy);
     let mut stopping = false;
     let mut handshake = Some(Box::pin(tokio::time::sleep(HANDSHAKE_TIME)));
     let mut unread = state.account.for_request();
     loop {
         let mut metered = poll_fn(|cx| {
+            // The calls were polled before the connection, so frames that are still counted were discarded, unless a
+            // stream is parked.
             state.unread.settle();
             let polled = connection.as_mut().poll(cx);
             unread.set(state.unread.bytes());
@@ -101,14 +91,14 @@ pub(crate) async fn run(
         });
         tokio::select! {
             biased;
-            () = kill.cancelled() => return,
+            () = state.account.close_token().cancelled() => return,
             result = poll_fn(|cx| requests.poll_with(std::pin::Pin::new(&mut metered), cx)) => {
                 if let Err(error) = result {
                     tracing::debug!(%error, "connection ended");
                 }
                 return;
             }
-            () = stop.cancelled(), if !stopping => {
+            () = server.stop.cancelled(), if !stopping => {
                 stopping = true;
                 connection.as_mut().graceful_shutdown();
                 requests.wake_connection();

@@ -123,6 +123,7 @@ struct Wakes {
 
 impl Wakes {
     fn begin(&self, cx: &Context<'_>) {
+        // Registered before any work is taken, so that a wakeup right after `end` finds the waker.
         self.task.register(cx.waker());
         self.due.fetch_or(RUNNING, Ordering::AcqRel);
     }

@@ -22,9 +22,9 @@ const GREEDY_SHARE: usize = 16;
 /// with many or expensive calls therefore delays its own calls, but hardly those of others. Charges are forgotten
 /// whenever the semaphore is unused.
 #[derive(Clone)]
-pub struct FairSemaphore(Arc<Mutex<State>>);
+pub struct FairSemaphore(Arc<Mutex<Allocation>>);
 
-struct State {
+struct Allocation {
     permits: usize,
     per_address: usize,
     taken: Box<dyn Fn() -> usize + Send>,
@@ -62,12 +62,21 @@ impl FairSemaphore {
     /// number of permits that are in use although no call holds them. They are ignored while no call holds any.
     pub(super) fn with_limits(permits: usize, per_address: usize, taken: Box<dyn Fn() -> usize + Send>) -> Self {
         let (held, queue, waiting, last_number) = Default::default();
-        FairSemaphore(Arc::new(Mutex::new(State { permits, per_address, taken, held, queue, waiting, last_number })))
+        FairSemaphore(Arc::new(Mutex::new(Allocation {
+            permits,
+            per_address,
+            taken,
+            held,
+            queue,
+            waiting,
+            last_number,
+        })))
     }
 
     /// Waits for `permits`, but at most for all of them, for a call with an estimated `cost`. Cancel safe.
     pub async fn acquire(&self, permits: usize, cost: u64) -> Permits {
         let ticket = self.0.lock().enqueue(permits, cost);
+        // Created before the wait, so that a cancelled call leaves the queue, or returns what it was just given.
         let permits = Permits { semaphore: self.clone(), ticket };
         poll_fn(|cx| {
             let mut state = self.0.lock();
@@ -91,7 +100,7 @@ impl fmt::Debug for FairSemaphore {
     }
 }
 
-impl State {
+impl Allocation {
     fn enqueue(&mut self, permits: usize, cost: u64) -> Ticket {
         self.last_number += 1;
         let client = WorkAccount::client();
@@ -158,7 +167,7 @@ impl Permits {
             let mut state = semaphore.0.lock();
             // Nothing reports when fewer permits are taken.
             state.admit();
-            let State { permits, held, queue, waiting, .. } = &*state;
+            let Allocation { permits, held, queue, waiting, .. } = &*state;
             let own = held.of_connection(client).max(at_least);
             let share = *permits / GREEDY_SHARE;
             let has_stranger = queue.by_address().any(|next| next.client.address() != client.address());

@@ -22,9 +22,8 @@ use tokio::time::Instant;
 use tracing::{info, warn};
 
 use crate::client::ClientId;
-use crate::connection::ByteStream;
 use crate::fair::Ledger;
-use crate::listener::Listener;
+use crate::listener::{Accepted, ByteStream, Listener};
 use crate::metrics::{ConnectionGauges, Metrics};
 use crate::state::ConnectionState;
 
@@ -61,10 +60,10 @@ impl Port {
 
 /// Maximum number of open connections, shared by all listeners that use a clone of it.
 #[derive(Clone, Debug)]
-pub struct ConnectionLimit(Arc<Shared>);
+pub struct ConnectionLimit(Arc<PortLimit>);
 
 #[derive(Debug)]
-struct Shared {
+struct PortLimit {
     port: Port,
     most: usize,
     /// Number of connections so far. It orders their activity without a clock.
@@ -86,10 +85,10 @@ struct Table {
 }
 
 /// A connection that counts towards a limit.
-pub struct Slot {
+pub(crate) struct Slot {
     id: ClientId,
     opened: Instant,
-    /// Value of [`Shared::accepted`] when data was last transferred.
+    /// Value of [`PortLimit::accepted`] when data was last transferred.
     active: AtomicU64,
     has_received: AtomicBool,
     /// Set after the TLS handshake, if there is one.
@@ -209,12 +208,18 @@ impl ConnectionLimit {
     pub fn new(port: Port, most: usize, metrics: &Metrics) -> ConnectionLimit {
         let gauges = metrics.connections.of(port.label());
         gauges.limit.set(i64::try_from(most).unwrap_or(i64::MAX));
-        ConnectionLimit(Arc::new(Shared { port, most, accepted: AtomicU64::new(0), table: Mutex::default(), gauges }))
+        ConnectionLimit(Arc::new(PortLimit {
+            port,
+            most,
+            accepted: AtomicU64::new(0),
+            table: Mutex::default(),
+            gauges,
+        }))
     }
 
     /// Admits a connection, or closes it if there is no room.
     fn admit(&self, stream: Box<dyn ByteStream>, peer: SocketAddr) -> Option<LimitedIo> {
-        let Shared { port, most, accepted, table, gauges } = &*self.0;
+        let PortLimit { port, most, accepted, table, gauges } = &*self.0;
         let id = ClientId::new(peer, accepted.fetch_add(1, Relaxed) + 1);
         let socket = Mutex::new(Some(Socket { stream, waiting: [Waker::noop().clone(), Waker::noop().clone()] }));
         let (opened, active) = (Instant::now(), AtomicU64::new(id.connection()));
@@ -270,23 +275,17 @@ impl<L: Listener> Limited<L> {
 }
 
 impl<L: Listener> Listener for Limited<L> {
-    type Io = LimitedIo;
-
-    async fn accept(&mut self) -> io::Result<(LimitedIo, SocketAddr)> {
+    async fn accept(&mut self) -> io::Result<Accepted> {
         loop {
             // During a flood, a connection must get its turn before later ones replace it.
             if self.limit.0.table.lock().is_reached {
                 tokio::task::yield_now().await;
             }
-            let (stream, from) = self.listener.accept().await?;
-            if let Some(admitted) = self.limit.admit(Box::new(stream), from) {
-                return Ok((admitted, from));
+            let accepted = self.listener.accept().await?;
+            if let Some(io) = self.limit.admit(accepted.stream, accepted.peer) {
+                return Ok(Accepted { slot: Some(io.slot.clone()), stream: Box::new(io), ..accepted });
             }
         }
-    }
-
-    fn slot(connection: &LimitedIo) -> Option<&Arc<Slot>> {
-        Some(&connection.slot)
     }
 
     fn local_addr(&self) -> SocketAddr {
@@ -295,8 +294,7 @@ impl<L: Listener> Listener for Limited<L> {
 }
 
 /// Connection that counts towards a limit until it is dropped or replaced.
-#[derive(Debug)]
-pub struct LimitedIo {
+struct LimitedIo {
     slot: Arc<Slot>,
     limit: ConnectionLimit,
 }
@@ -321,7 +319,7 @@ impl LimitedIo {
 
 impl Drop for LimitedIo {
     fn drop(&mut self) {
-        let Shared { port, most, table, gauges, .. } = &*self.limit.0;
+        let PortLimit { port, most, table, gauges, .. } = &*self.limit.0;
         let mut table = table.lock();
         if table.remove(self.slot.id) {
             gauges.open.dec();

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use tokio::io::DuplexStream;
 use tokio::sync::mpsc;
 
-use super::Listener;
+use super::{Accepted, Listener};
 
 /// A port whose connections are pipes in memory. Clones refer to the same port.
 #[derive(Clone, Debug)]
@@ -57,11 +57,9 @@ pub struct MemoryListener {
 }
 
 impl Listener for MemoryListener {
-    type Io = DuplexStream;
-
-    async fn accept(&mut self) -> io::Result<(DuplexStream, SocketAddr)> {
+    async fn accept(&mut self) -> io::Result<Accepted> {
         match self.connections.recv().await {
-            Some(pipe) => Ok((pipe, self.local_addr())),
+            Some(pipe) => Ok(Accepted::new(pipe, self.local_addr())),
             None => std::future::pending().await,
         }
     }

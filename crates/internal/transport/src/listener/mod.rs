@@ -5,7 +5,6 @@ pub(crate) mod memory;
 #[cfg(unix)]
 pub(crate) mod socket;
 
-use std::future::Future;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -13,7 +12,7 @@ use std::time::Duration;
 
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::net::{TcpListener, TcpSocket};
 
 use crate::listener::limit::Slot;
 use crate::url::Url;
@@ -27,35 +26,43 @@ const KEEPALIVE_TIME: Duration = Duration::from_secs(30);
 /// Time between two such checks that get no answer.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
+/// Byte stream of a connection. Its type is erased, so that hyper and h2 are compiled once, in this crate, instead of
+/// once for each kind of listener in each crate that has one.
+pub trait ByteStream: AsyncRead + AsyncWrite + Unpin + Send + 'static {}
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> ByteStream for S {}
+
+/// A new connection, and what its listeners have found out about it.
+pub struct Accepted {
+    /// The bytes from and to the client.
+    pub stream: Box<dyn ByteStream>,
+    /// Address of the client.
+    pub peer: SocketAddr,
+    /// Common name of the client's certificate, if the client has presented one that was verified.
+    pub certificate_name: Option<String>,
+    pub(crate) is_encrypted: bool,
+    /// The place of the connection in its [`ConnectionLimit`](crate::ConnectionLimit), if it has one.
+    pub(crate) slot: Option<Arc<Slot>>,
+}
+
+impl Accepted {
+    /// Describes a connection without TLS.
+    pub fn new(stream: impl ByteStream, peer: SocketAddr) -> Accepted {
+        Accepted { stream: Box::new(stream), peer, certificate_name: None, is_encrypted: false, slot: None }
+    }
+}
+
 /// A source of connections, such as a listening socket or a simulated network.
 pub trait Listener: Send + 'static {
-    /// Byte stream of a connection.
-    type Io: AsyncRead + AsyncWrite + Unpin + Send + 'static;
-
-    /// Waits for the next connection, and returns it with the client's address.
+    /// Waits for the next connection.
     ///
     /// # Errors
     /// Fails if a connection can't be accepted, for example because no file descriptors are left. The listener remains
     /// usable, and the server calls it again.
-    fn accept(&mut self) -> impl Future<Output = io::Result<(Self::Io, SocketAddr)>> + Send;
+    fn accept(&mut self) -> impl Future<Output = io::Result<Accepted>> + Send;
 
     /// Returns the address on which the listener accepts connections.
     fn local_addr(&self) -> SocketAddr;
-
-    /// Returns the common name of the client's certificate, if the client has presented one that was verified.
-    fn certificate_name(_connection: &Self::Io) -> Option<String> {
-        None
-    }
-
-    /// Returns the place of a connection in its [`ConnectionLimit`](crate::ConnectionLimit), if it has one.
-    fn slot(_connection: &Self::Io) -> Option<&Arc<Slot>> {
-        None
-    }
-
-    /// Returns whether a connection is encrypted.
-    fn is_encrypted(_connection: &Self::Io) -> bool {
-        false
-    }
 }
 
 /// A listening TCP socket.
@@ -70,10 +77,10 @@ impl TcpAcceptor {
     /// address, of IPv4 and IPv6.
     ///
     /// # Errors
-    /// Fails if the address is in use or doesn't belong to this machine. The message contains the address.
+    /// Fails if the address is in use or doesn't belong to this machine.
     pub fn bind(url: &Url) -> io::Result<TcpAcceptor> {
         let port = url.port();
-        let bound = match url.listen_address() {
+        match url.listen_address() {
             Some(all) if all.is_unspecified() => match Self::bind_to((all, port).into()) {
                 // The machine has no IPv6.
                 Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
@@ -83,8 +90,7 @@ impl TcpAcceptor {
             },
             Some(address) => Self::bind_to((address, port).into()),
             None => Err(io::Error::new(io::ErrorKind::InvalidInput, "not an IP address")),
-        };
-        bound.map_err(|error| io::Error::new(error.kind(), format!("can't listen on {url}: {error}")))
+        }
     }
 
     /// Listens on an address. Port 0 selects a free port.
@@ -119,14 +125,12 @@ impl TcpAcceptor {
 }
 
 impl Listener for TcpAcceptor {
-    type Io = TcpStream;
-
-    async fn accept(&mut self) -> io::Result<(TcpStream, SocketAddr)> {
+    async fn accept(&mut self) -> io::Result<Accepted> {
         let (stream, peer) = self.socket.accept().await?;
         // Responses are written in large pieces, so Nagle's algorithm would only delay them.
         stream.set_nodelay(true)?;
         // A socket for both families reports 10.0.0.1 as ::ffff:10.0.0.1.
-        Ok((stream, SocketAddr::new(peer.ip().to_canonical(), peer.port())))
+        Ok(Accepted::new(stream, SocketAddr::new(peer.ip().to_canonical(), peer.port())))
     }
 
     fn local_addr(&self) -> SocketAddr {
@@ -137,6 +141,8 @@ impl Listener for TcpAcceptor {
 #[cfg(test)]
 mod tests {
     use std::net::{IpAddr, Ipv6Addr};
+
+    use tokio::net::TcpStream;
 
     use super::*;
 
@@ -149,8 +155,9 @@ mod tests {
             let mut listener = TcpAcceptor::bind(&Url::parse_listen(url).unwrap()).unwrap();
             for &client in &clients {
                 let _stream = TcpStream::connect((client, listener.local_addr().port())).await.unwrap();
-                let (accepted, from) = listener.accept().await.unwrap();
-                assert_eq!(from.ip(), client, "{url}");
+                assert_eq!(listener.accept().await.unwrap().peer.ip(), client, "{url}");
+                let _stream = TcpStream::connect((client, listener.local_addr().port())).await.unwrap();
+                let (accepted, _) = listener.socket.accept().await.unwrap();
                 assert!(SockRef::from(&accepted).keepalive().unwrap());
             }
         }

@@ -5,10 +5,9 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
-use tokio::net::{TcpStream, UnixListener, UnixStream};
-use tokio_util::either::Either;
+use tokio::net::UnixListener;
 
-use crate::listener::{Listener, TcpAcceptor};
+use crate::listener::{Accepted, Listener, TcpAcceptor};
 use crate::url::Url;
 
 /// Listening TCP or unix socket.
@@ -27,29 +26,27 @@ impl SocketAcceptor {
     /// Fails if the address is in use or doesn't belong to this machine, or if the socket file can't be created. The
     /// message contains the address.
     pub fn bind(url: &Url) -> io::Result<SocketAcceptor> {
-        match url.socket() {
+        let bound = match url.socket() {
             None => TcpAcceptor::bind(url).map(SocketAcceptor::Tcp),
-            Some(path) => UnixAcceptor::bind(path)
-                .map(SocketAcceptor::Unix)
-                .map_err(|error| io::Error::new(error.kind(), format!("can't listen on {url}: {error}"))),
-        }
+            Some(path) => UnixAcceptor::bind(path).map(SocketAcceptor::Unix),
+        };
+        bound.map_err(|error| io::Error::new(error.kind(), format!("can't listen on {url}: {error}")))
     }
 }
 
 impl Listener for SocketAcceptor {
-    type Io = Either<TcpStream, UnixStream>;
-
-    async fn accept(&mut self) -> io::Result<(Self::Io, SocketAddr)> {
+    async fn accept(&mut self) -> io::Result<Accepted> {
         match self {
-            SocketAcceptor::Tcp(acceptor) => acceptor.accept().await.map(|(io, from)| (Either::Left(io), from)),
-            SocketAcceptor::Unix(acceptor) => acceptor.accept().await.map(|(io, from)| (Either::Right(io), from)),
+            SocketAcceptor::Tcp(acceptor) => acceptor.accept().await,
+            SocketAcceptor::Unix(acceptor) => Ok(Accepted::new(acceptor.socket.accept().await?.0, self.local_addr())),
         }
     }
 
     fn local_addr(&self) -> SocketAddr {
         match self {
             SocketAcceptor::Tcp(acceptor) => acceptor.local_addr(),
-            SocketAcceptor::Unix(acceptor) => acceptor.local_addr(),
+            // The clients are on this machine.
+            SocketAcceptor::Unix(_) => (Ipv4Addr::LOCALHOST, 0).into(),
         }
     }
 }
@@ -85,20 +82,6 @@ fn is_abandoned(path: &Path) -> io::Result<bool> {
         Ok(_) => Ok(false),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
         Err(error) => Err(error),
-    }
-}
-
-impl Listener for UnixAcceptor {
-    type Io = UnixStream;
-
-    async fn accept(&mut self) -> io::Result<(UnixStream, SocketAddr)> {
-        let (stream, _) = self.socket.accept().await?;
-        Ok((stream, self.local_addr()))
-    }
-
-    /// Returns the loopback address with port 0, since clients are on this machine.
-    fn local_addr(&self) -> SocketAddr {
-        (Ipv4Addr::LOCALHOST, 0).into()
     }
 }
 

@@ -52,6 +52,8 @@ pub type Method = (&'static str, &'static str, MethodKind);
 #[derive(Debug)]
 pub(crate) struct GrpcMetrics {
     by_path: HashMap<String, Arc<MethodMetrics>>,
+    pub(super) received_bytes: Counter,
+    pub(super) sent_bytes: Counter,
 }
 
 /// Counters of one method.
@@ -60,6 +62,9 @@ pub(crate) struct MethodMetrics {
     pub(crate) kind: MethodKind,
     pub(crate) received: Counter,
     pub(crate) sent: Counter,
+    /// Bytes of all methods together.
+    pub(crate) received_bytes: Counter,
+    pub(crate) sent_bytes: Counter,
     started: Counter,
     handled: [Counter; CODES.len()],
     handling: Option<Durations>,
@@ -67,6 +72,8 @@ pub(crate) struct MethodMetrics {
 
 impl GrpcMetrics {
     pub(super) fn new(registry: &mut Registry, methods: &[Method], measures_streams: bool) -> Self {
+        let received_bytes = Counter::default();
+        let sent_bytes = Counter::default();
         let started = Family::<MethodLabels, Counter>::default();
         let received = Family::<MethodLabels, Counter>::default();
         let sent = Family::<MethodLabels, Counter>::default();
@@ -83,13 +90,15 @@ impl GrpcMetrics {
             let [method_label, service_label, type_label] = labels;
             let metrics = MethodMetrics {
                 kind,
-                received: received.get_or_create(&labels).clone(),
-                sent: sent.get_or_create(&labels).clone(),
-                started: started.get_or_create(&labels).clone(),
+                received: received.get_or_create_owned(&labels),
+                sent: sent.get_or_create_owned(&labels),
+                received_bytes: received_bytes.clone(),
+                sent_bytes: sent_bytes.clone(),
+                started: started.get_or_create_owned(&labels),
                 handled: CODES.map(|code| {
-                    handled.get_or_create(&[("grpc_code", code), method_label, service_label, type_label]).clone()
+                    handled.get_or_create_owned(&[("grpc_code", code), method_label, service_label, type_label])
                 }),
-                handling: is_measured(method, kind).then(|| handling.get_or_create(&labels).clone()),
+                handling: is_measured(method, kind).then(|| handling.get_or_create_owned(&labels)),
             };
             by_path.insert(format!("/{service}/{method}"), Arc::new(metrics));
         }
@@ -102,7 +111,7 @@ impl GrpcMetrics {
             "Duration of gRPC calls, except those that are slow by design, such as Lock and Defragment",
             handling,
         );
-        GrpcMetrics { by_path }
+        GrpcMetrics { by_path, received_bytes, sent_bytes }
     }
 
     /// Returns the counters of the method at `path`, or `None` if the method is unknown.
@@ -115,45 +124,39 @@ impl GrpcMetrics {
 /// the client disconnected earlier.
 #[derive(Debug)]
 pub(crate) struct Call {
-    method: Arc<MethodMetrics>,
+    pub(crate) traffic: Traffic,
+    pub(crate) code: Code,
     begun: Option<Instant>,
-    code: Code,
-    client_left: Arc<AtomicBool>,
+}
+
+/// Where the request and the response of a call record what passes through them.
+#[derive(Clone, Debug)]
+pub(crate) struct Traffic {
+    pub(crate) method: Arc<MethodMetrics>,
+    /// Set when the client aborts the call. An error of the service then counts as Canceled.
+    pub(crate) client_left: Arc<AtomicBool>,
 }
 
 impl Call {
     pub(crate) fn start(method: &Arc<MethodMetrics>) -> Call {
         method.started.inc();
         Call {
-            method: Arc::clone(method),
+            traffic: Traffic { method: method.clone(), client_left: Arc::default() },
             begun: method.handling.is_some().then(Instant::now),
             code: Code::Cancelled,
-            client_left: Arc::default(),
         }
-    }
-
-    /// Returns a flag to set when the client aborts the call. An error of the service then counts as Canceled.
-    pub(crate) fn client_left(&self) -> Arc<AtomicBool> {
-        Arc::clone(&self.client_left)
-    }
-
-    pub(crate) fn set_code(&mut self, code: Code) {
-        self.code = code;
-    }
-
-    pub(crate) fn method(&self) -> &MethodMetrics {
-        &self.method
     }
 }
 
 impl Drop for Call {
     fn drop(&mut self) {
-        let broken_off = self.code != Code::Ok && self.client_left.load(Relaxed);
+        let Traffic { method, client_left } = &self.traffic;
+        let broken_off = self.code != Code::Ok && client_left.load(Relaxed);
         let code = if broken_off { Code::Cancelled } else { self.code };
-        if let Some(counter) = self.method.handled.get(code as usize) {
+        if let Some(counter) = method.handled.get(code as usize) {
             counter.inc();
         }
-        if let (Some(begun), Some(handling)) = (self.begun, &self.method.handling) {
+        if let (Some(begun), Some(handling)) = (self.begun, &method.handling) {
             handling.observe(begun.elapsed());
         }
     }

@@ -5,14 +5,13 @@ mod grpc;
 
 use std::path::Path;
 
-use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use stentor_metrics::Scope;
 
 pub(crate) use connections::ConnectionGauges;
-pub(crate) use grpc::{Call, MethodMetrics};
+pub(crate) use grpc::{Call, Traffic};
 pub use grpc::{Method, code_name};
 pub use stentor_grpc::MethodKind;
 
@@ -26,8 +25,6 @@ pub struct Metrics {
     pub(crate) grpc: GrpcMetrics,
     pub(crate) connections: ConnectionMetrics,
     pub(crate) open_connections: Gauge,
-    pub(crate) received_bytes: Counter,
-    pub(crate) sent_bytes: Counter,
     pub(crate) budget: BudgetMetrics,
     /// Unix time at which the first certificate in a file expires.
     certificate_expiry: Family<[(&'static str, String); 1], Gauge>,
@@ -41,14 +38,12 @@ impl Metrics {
             grpc: GrpcMetrics::new(registry, methods, measures_streams),
             connections: ConnectionMetrics::new(registry),
             open_connections: Gauge::default(),
-            received_bytes: Counter::default(),
-            sent_bytes: Counter::default(),
             budget: BudgetMetrics::default(),
             certificate_expiry: Family::default(),
         };
         let s = &mut Scope::new(registry, "etcd_network_");
-        s.add(&metrics.received_bytes, "client_grpc_received_bytes", "Number of bytes received from gRPC clients");
-        s.add(&metrics.sent_bytes, "client_grpc_sent_bytes", "Number of bytes sent to gRPC clients");
+        s.add(&metrics.grpc.received_bytes, "client_grpc_received_bytes", "Number of bytes received from gRPC clients");
+        s.add(&metrics.grpc.sent_bytes, "client_grpc_sent_bytes", "Number of bytes sent to gRPC clients");
         let s = &mut Scope::new(registry, "stentor_");
         s.add(&metrics.open_connections, "client_connections", "Number of open client connections");
         s.add(

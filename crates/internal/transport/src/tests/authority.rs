@@ -8,7 +8,7 @@ use rand::{Rng as _, SeedableRng as _};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::*;
-use crate::wire::authority::huffman;
+use crate::wire::authority::tests::huffman_encode;
 use crate::wire::frames::{self, PREFACE};
 
 const REQUESTS: usize = 300;
@@ -71,7 +71,7 @@ impl Encoder {
     }
 
     fn text(&mut self, text: &str) -> Vec<u8> {
-        let coded = huffman::encode(text.as_bytes());
+        let coded = huffman_encode(text.as_bytes());
         if coded.len() < text.len() && self.random.random() {
             return [integer(0x80, 7, coded.len()), coded].concat();
         }

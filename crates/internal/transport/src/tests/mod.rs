@@ -114,7 +114,9 @@ where
     F: Fn(Request<Body>) -> Fut + Clone + Send + Sync + 'static,
     Fut: Future<Output = Response<Body>> + Send + 'static,
 {
-    App::raw(Router::new().fallback(handler))
+    let mut app = App::http_only(Router::new());
+    app.grpc = Router::new().fallback(handler);
+    app
 }
 
 const PUT: &str = "/etcdserverpb.KV/Put";

@@ -54,11 +54,9 @@ impl AsyncWrite for Counted {
 struct One(Option<Counted>);
 
 impl Listener for One {
-    type Io = Counted;
-
-    async fn accept(&mut self) -> io::Result<(Counted, SocketAddr)> {
+    async fn accept(&mut self) -> io::Result<Accepted> {
         match self.0.take() {
-            Some(stream) => Ok((stream, self.local_addr())),
+            Some(stream) => Ok(Accepted::new(stream, self.local_addr())),
             None => std::future::pending().await,
         }
     }

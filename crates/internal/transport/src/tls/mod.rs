@@ -25,4 +25,4 @@ pub use connector::PeerConnector;
 pub use error::TlsError;
 pub use expiry::{read_expiries, watch_expiry};
 pub use inspect::{certified_hosts, check_as_member, check_files};
-pub use listener::{MaybeTls, TlsListener};
+pub use listener::TlsListener;

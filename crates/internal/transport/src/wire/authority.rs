@@ -120,14 +120,14 @@ impl Text<'_> {
 }
 
 /// The Huffman code of RFC 7541, appendix B.
-pub(crate) mod huffman {
+mod huffman {
     /// Characters with codes of up to 15 bits, in the order of their codes: all printable ASCII characters except the
     /// backslash.
-    const CHARACTERS: &[u8; 95] =
+    pub(super) const CHARACTERS: &[u8; 95] =
         b"012aceiost %-./3456789=A_bdfghlmnpru:BCDEFGHIJKLMNOPQRSTUVWYjkqvwxyz&*,;XZ!\"()?'+|#>\0$@[]~^}<`{";
     /// Number of codes with a length of 1, 2, 3, … bits. HPACK's code is canonical: codes of equal length are
     /// consecutive, and the first one follows from the shorter ones.
-    const CODES: [usize; 15] = [0, 0, 0, 0, 10, 26, 32, 6, 0, 5, 3, 2, 6, 2, 3];
+    pub(super) const CODES: [usize; 15] = [0, 0, 0, 0, 10, 26, 32, 6, 0, 5, 3, 2, 6, 2, 3];
 
     /// Decodes a text. Returns `None` if it contains a character that is not in [`CHARACTERS`].
     pub(crate) fn decode(bytes: &[u8]) -> Option<Vec<u8>> {
@@ -173,9 +173,14 @@ pub(crate) mod huffman {
             };
         }
     }
+}
 
-    #[cfg(test)]
-    pub(crate) fn encode(text: &[u8]) -> Vec<u8> {
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::huffman::{CHARACTERS, CODES};
+    use super::*;
+
+    pub(crate) fn huffman_encode(text: &[u8]) -> Vec<u8> {
         let (mut bits, mut first, mut place) = (Vec::new(), 0, 0);
         let mut codes = std::collections::HashMap::new();
         for (length, count) in CODES.iter().enumerate() {
@@ -192,16 +197,11 @@ pub(crate) mod huffman {
         bits.resize(bits.len().next_multiple_of(8), 1);
         bits.chunks(8).map(|bits| bits.iter().fold(0, |byte, bit| byte << 1 | bit)).collect()
     }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
 
     /// Encodes a field with a new name, or with the name `:authority` from the static table.
     fn field(first: u8, name: Option<&[u8]>, value: &[u8], is_huffman: bool) -> Vec<u8> {
         let text = |text: &[u8]| {
-            let (flag, bytes) = if is_huffman { (0x80, huffman::encode(text)) } else { (0, text.to_vec()) };
+            let (flag, bytes) = if is_huffman { (0x80, huffman_encode(text)) } else { (0, text.to_vec()) };
             [vec![flag | bytes.len() as u8], bytes].concat()
         };
         match name {

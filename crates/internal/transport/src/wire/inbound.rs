@@ -138,12 +138,11 @@ impl<'b> HeaderBlock<'b> {
             return authorities.filter(self.first);
         }
         // A field can be split between two frames at any byte.
-        let more = self.more.iter_mut().map(|fragment| &mut **fragment);
-        let mut fragments: Vec<&mut [u8]> = std::iter::once(&mut *self.first).chain(more).collect();
-        let mut joined: Vec<u8> = fragments.iter().flat_map(|fragment| fragment.iter().copied()).collect();
+        let mut joined = [&*self.first, &self.more.concat()].concat();
         authorities.filter(&mut joined);
         let mut rest = &joined[..];
-        for fragment in &mut fragments {
+        rest.copy_to_slice(self.first);
+        for fragment in &mut self.more {
             rest.copy_to_slice(fragment);
         }
     }

@@ -10,6 +10,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Instant;
 
 use crate::budget::Charge;
+use crate::listener::ByteStream;
 use crate::state::ConnectionState;
 use crate::wire::frames::{self, FrameScanner, PREFACE};
 use crate::wire::inbound::Inbound;
@@ -50,9 +51,8 @@ const HEADERS_BYTES: usize = 1 << 10;
 /// - Detects the end of the handshake.
 /// - Makes every `:authority` acceptable to the HTTP/2 library
 ///   ([`AuthorityFilter`](crate::wire::authority::AuthorityFilter)).
-#[derive(Debug)]
-pub(crate) struct ServerIo<S> {
-    stream: S,
+pub(crate) struct ServerIo {
+    stream: Box<dyn ByteStream>,
     /// Bytes that were not written to the stream yet.
     gathered: BytesMut,
     /// True if a flush was delayed, so that the next one must write.
@@ -62,13 +62,14 @@ pub(crate) struct ServerIo<S> {
     reading: Reading,
     writing: FrameScanner,
     pings: PingRule,
-    /// Number of bytes of [`TOO_MANY_PINGS`] sent; `None` if the client has not sent too many pings.
-    goaway: Option<usize>,
+    has_too_many_pings: bool,
+    /// True once [`TOO_MANY_PINGS`] was gathered.
+    is_closing: bool,
     state: Arc<ConnectionState>,
 }
 
-impl<S> ServerIo<S> {
-    pub(crate) fn new(stream: S, pings: PingRule, state: Arc<ConnectionState>) -> Self {
+impl ServerIo {
+    pub(crate) fn new(stream: Box<dyn ByteStream>, pings: PingRule, state: Arc<ConnectionState>) -> Self {
         ServerIo {
             stream,
             gathered: BytesMut::new(),
@@ -77,7 +78,8 @@ impl<S> ServerIo<S> {
             reading: Reading::Preface(0),
             writing: FrameScanner::default(),
             pings,
-            goaway: None,
+            has_too_many_pings: false,
+            is_closing: false,
             state,
         }
     }
@@ -125,7 +127,7 @@ impl<S> ServerIo<S> {
                 && frame.flags & frames::FLAG_ACK == 0
                 && self.pings.is_too_many(Instant::now(), self.state.open_streams())
             {
-                self.goaway.get_or_insert(0);
+                self.has_too_many_pings = true;
             }
         });
     }
@@ -142,29 +144,38 @@ impl<S> ServerIo<S> {
             });
         }
     }
-}
 
-impl<S: AsyncWrite + Unpin> ServerIo<S> {
     /// Closes the connection if the client has sent too many pings. Returns `Ready(Ok)` if the connection continues.
     fn poll_goaway(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let Some(sent) = &mut self.goaway else { return Poll::Ready(Ok(())) };
-        if *sent == 0 && !self.writing.at_boundary() {
+        // Within a frame of the HTTP/2 library, the client would take ours for a part of its payload.
+        if self.has_too_many_pings && !self.is_closing && self.writing.at_boundary() {
+            self.gathered.extend_from_slice(TOO_MANY_PINGS);
+            self.is_closing = true;
+        }
+        if !self.is_closing {
             return Poll::Ready(Ok(()));
         }
-        ready!(self.poll_drain(cx))?;
-        let Some(sent) = &mut self.goaway else { return Poll::Ready(Ok(())) };
-        while let Some(rest) = TOO_MANY_PINGS.get(*sent..).filter(|rest| !rest.is_empty()) {
-            match ready!(Pin::new(&mut self.stream).poll_write(cx, rest))? {
+        ready!(Pin::new(self).poll_shutdown(cx))?;
+        Poll::Ready(Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the client pings too often")))
+    }
+
+    /// Writes all gathered bytes to the stream.
+    fn poll_drain(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while !self.gathered.is_empty() {
+            let Poll::Ready(written) = Pin::new(&mut self.stream).poll_write(cx, &self.gathered) else {
+                self.backlog.get_or_insert_with(|| self.state.account.for_response());
+                return Poll::Pending;
+            };
+            match written? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                written => *sent += written,
+                written => self.gathered.advance(written),
             }
         }
-        ready!(Pin::new(&mut self.stream).poll_shutdown(cx))?;
-        Poll::Ready(Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the client pings too often")))
+        Poll::Ready(Ok(()))
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for ServerIo<S> {
+impl AsyncRead for ServerIo {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         let before = buf.filled().len();
@@ -195,24 +206,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for ServerIo<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> ServerIo<S> {
-    /// Writes all gathered bytes to the stream.
-    fn poll_drain(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while !self.gathered.is_empty() {
-            let Poll::Ready(written) = Pin::new(&mut self.stream).poll_write(cx, &self.gathered) else {
-                self.backlog.get_or_insert_with(|| self.state.account.for_response());
-                return Poll::Pending;
-            };
-            match written? {
-                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                written => self.gathered.advance(written),
-            }
-        }
-        Poll::Ready(Ok(()))
-    }
-}
-
-impl<S: AsyncWrite + Unpin> AsyncWrite for ServerIo<S> {
+impl AsyncWrite for ServerIo {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         ready!(this.poll_goaway(cx))?;

@@ -46,7 +46,7 @@ impl Scene {
         let mut listener = TlsListener::with_limits(port.listen(), Acceptor::load(&config).unwrap(), limits);
         let serving = tokio::spawn(async move {
             loop {
-                let (mut stream, _) = listener.accept().await.unwrap();
+                let mut stream = listener.accept().await.unwrap().stream;
                 stream.write_all(b"!").await.unwrap();
                 stream.flush().await.unwrap();
             }
