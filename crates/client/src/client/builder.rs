@@ -1,9 +1,10 @@
 use std::fmt;
 use std::future::Future;
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::runtime::Handle;
 
@@ -16,7 +17,7 @@ use crate::reason::Reason;
 use crate::transport::runtime::Owner;
 use crate::transport::{
     Auth, Backoff, ClientEvent, Core, Dial, DialOptions, EndpointSync, KeepAlive, Lifetime, Metrics, Observer, Pool,
-    PoolOptions, Random, Resolver, Secret, Source, bounded, user_agent,
+    PoolOptions, Random, Secret, Source, bounded, user_agent,
 };
 
 /// Configures a [`Client`]; see [`Client::builder`].
@@ -100,7 +101,7 @@ impl ClientBuilder {
             connect_timeout: Duration::from_secs(2),
             keep_alive: Some((MIN_PING_INTERVAL, Duration::from_secs(5))),
             backoff: Backoff::default(),
-            dial: Dial::tcp(Resolver::of_system()),
+            dial: Dial::tcp(tokio::net::lookup_host),
             #[cfg(feature = "tls")]
             tls: None,
             seed: None,

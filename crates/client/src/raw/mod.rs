@@ -186,6 +186,6 @@ impl Client {
     }
 
     fn error(&self, status: &Status) -> Error {
-        self.opened.refusal.fault(status, &self.endpoint)
+        self.opened.state.fault(status)
     }
 }

@@ -3,12 +3,12 @@
 use std::any::Any;
 use std::future::poll_fn;
 use std::pin::pin;
-use std::sync::{MutexGuard, PoisonError};
 use std::task::Poll;
 use std::time::Duration;
 
 use futures_core::future::{BoxFuture, FusedFuture as _};
 use futures_util::FutureExt as _;
+use parking_lot::MutexGuard;
 use stentor_proto::etcdserverpb::ResponseHeader;
 use tokio::time::{Instant, sleep, sleep_until};
 use tonic::{Request, Status};
@@ -116,6 +116,7 @@ impl<'a> Call<'a> {
         let mut next = pin!(self.prepare(Duration::ZERO).fuse());
         loop {
             let wake_at = self.wake_at();
+            // Answers come first: one that arrives together with the deadline must not make a write ambiguous.
             let (sent, fault) = tokio::select! {
                 biased;
                 (sent, outcome) = first_outcome(&mut self.open) => match self.accept(&sent, outcome) {
@@ -161,6 +162,7 @@ impl<'a> Call<'a> {
             if !pause.is_zero() {
                 sleep(pause).await;
             }
+            // Subscribes before connecting, or it could miss the failure that this very attempt causes.
             let mut distrust = core.pool.distrust();
             let prepared = async {
                 let token = core.auth.token(refused).await?;
@@ -209,6 +211,7 @@ impl<'a> Call<'a> {
     fn accept(&self, sent: &Sent, outcome: Outcome) -> Result<Answered<AnyAnswer>, Fault> {
         let connection = sent.connection.clone();
         let (header, answer) = outcome.map_err(|status| connection.fault(&status))?;
+        // Identified first, or an endpoint of another cluster would count as recovered.
         if !self.core.pinned {
             self.core.pool.identify(&connection, header)?;
         }
@@ -290,7 +293,7 @@ impl<'a> Call<'a> {
 
     fn hedges(&self) -> MutexGuard<'_, Hedges> {
         let hedges = if self.plan.purpose == Purpose::Lease { &self.core.lease_hedges } else { &self.core.hedges };
-        hedges.lock().unwrap_or_else(PoisonError::into_inner)
+        hedges.lock()
     }
 
     /// Decides whether to retry after a failure. Returns the delay before the retry, or the final error.
@@ -308,6 +311,7 @@ impl<'a> Call<'a> {
                 };
             }
         }
+        // Checked before the reaction, which says whether a retry could succeed, but not whether it is safe.
         if (self.maybe_applied && self.plan.retry == Retry::IfNotApplied) || self.is_overdue() {
             return Err(self.error(sent, &fault));
         }

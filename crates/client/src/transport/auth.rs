@@ -1,7 +1,8 @@
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use parking_lot::Mutex;
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::AuthenticateRequest;
 use tokio::time::Instant;
@@ -72,10 +73,7 @@ impl Auth {
 
     /// Returns whether a refused request may succeed with a new token.
     pub(crate) fn has_credentials(&self) -> bool {
-        match &self.login.source {
-            Source::None | Source::Fixed(Secret(SecretKind::Token(_))) => false,
-            Source::Fixed(Secret(SecretKind::Password { .. })) | Source::Callback(_) => true,
-        }
+        matches!(self.login.source, Source::Fixed(Secret(SecretKind::Password { .. })) | Source::Callback(_))
     }
 
     /// Returns whether a request refused because of outdated credentials may succeed later. A fixed token never does.
@@ -85,7 +83,7 @@ impl Auth {
 
     /// Returns the reason why no token is available, if there is one.
     pub(crate) fn why_unavailable(&self) -> Option<Error> {
-        let failure = || self.login.failures().newest.as_ref().map(|fault| Error::from_fault(fault, false));
+        let failure = || self.login.failures.lock().newest.as_ref().map(|fault| Error::from_fault(fault, false));
         self.login.pool.why_unavailable().or_else(failure)
     }
 
@@ -101,13 +99,13 @@ impl Auth {
         }
         let fetch = self.fetch.get(is_good, &self.login.pool.owner().handle, || self.login.clone().fetch());
         let fetched = fetch.wait().await.ok_or(Fault::Closed)?;
-        self.usage().fetched(fetched.is_ok());
+        self.usage.lock().fetched(fetched.is_ok());
         fetched
     }
 
     /// Returns the token, or a new one if it has probably expired. If that can't be fetched, the server decides.
     async fn renewed(&self, known: Token) -> Token {
-        let renewal = if self.has_credentials() { self.usage().renewal(known.lifetime) } else { Renewal::NotYet };
+        let renewal = if self.has_credentials() { self.usage.lock().renewal(known.lifetime) } else { Renewal::NotYet };
         if renewal == Renewal::NotYet {
             return known;
         }
@@ -118,26 +116,21 @@ impl Auth {
             return known;
         }
         let fetched = fetch.wait().await.and_then(Result::ok).filter(is_newer);
-        self.usage().fetched(fetched.is_some());
+        self.usage.lock().fetched(fetched.is_some());
         fetched.unwrap_or(known)
-    }
-
-    /// No code panics while holding the lock.
-    fn usage(&self) -> MutexGuard<'_, Usage> {
-        self.usage.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Login {
     /// Fetches a token, after a pause if the last fetch failed.
     async fn fetch(self: Arc<Login>) -> Result<Token, Fault> {
-        let retry_at = self.failures().retry_at.take();
+        let retry_at = self.failures.lock().retry_at.take();
         if let Some(retry_at) = retry_at {
             tokio::time::sleep_until(retry_at).await;
         }
         let before = self.pool.token().map(|known| known.number);
         let fetched = self.fetch_now().await;
-        let failures = &mut *self.failures();
+        let failures = &mut *self.failures.lock();
         failures.newest = match &fetched {
             Ok(token) if Some(token.number) == before => Some(Fault::Credentials { reason: STALE.into() }),
             Ok(_) => None,
@@ -155,9 +148,9 @@ impl Login {
     async fn fetch_now(&self) -> Result<Token, Fault> {
         // Error to report while the source has not answered.
         let silent = || Fault::Credentials { reason: "the credentials source has not responded yet".into() };
-        self.failures().newest.get_or_insert_with(silent);
+        self.failures.lock().newest.get_or_insert_with(silent);
         let secret = self.source.secret().await?;
-        self.failures().newest = None;
+        self.failures.lock().newest = None;
         let mut login = None;
         let (value, lifetime) = match secret {
             None => (None, Lifetime::Unknown),
@@ -189,7 +182,7 @@ impl Login {
     /// one of the same source before: then the password has probably changed, and the source does not know yet.
     async fn log_in(&self, user: &str, password: &str) -> Result<Option<String>, Fault> {
         let is_outdated = |(outdated, retry_at): &(String, Instant)| outdated == password && Instant::now() < *retry_at;
-        if self.failures().outdated.as_ref().is_some_and(is_outdated) {
+        if self.failures.lock().outdated.as_ref().is_some_and(is_outdated) {
             return Err(Fault::OutdatedPassword);
         }
         let refused = match log_in(&self.pool, user, password).await {
@@ -200,13 +193,8 @@ impl Login {
         if !was_accepted || !matches!(self.source, Source::Callback(_)) {
             return Err(refused);
         }
-        self.failures().outdated = Some((password.to_owned(), Instant::now() + OUTDATED_PASSWORD_PAUSE));
+        self.failures.lock().outdated = Some((password.to_owned(), Instant::now() + OUTDATED_PASSWORD_PAUSE));
         Err(Fault::OutdatedPassword)
-    }
-
-    /// No code panics while holding the lock.
-    fn failures(&self) -> MutexGuard<'_, Failures> {
-        self.failures.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -250,24 +238,20 @@ async fn log_in(pool: &Pool, user: &str, password: &str) -> Result<Option<String
             Err(Fault::DeadlineExceeded)
         });
         let answer = answer.and_then(|answer| pool.identify(&connection, answer.header).map(|()| answer));
-        let fault = match answer {
-            Ok(answer) => {
-                pool.succeeded(&connection);
-                return Ok(Some(answer.token));
+        let token = match answer {
+            Ok(answer) => Some(answer.token),
+            Err(Fault::Etcd(EtcdError::AuthNotEnabled)) => None,
+            Err(fault) => {
+                // Only an unreachable endpoint is a reason to try another one. A wrong password is wrong everywhere,
+                // and other failures are retried by the call.
+                let Reaction::RetryElsewhere(Some(problem)) = fault.reaction() else { return Err(fault) };
+                pool.failed(&connection, problem);
+                avoid = Some(connection.index);
+                continue;
             }
-            Err(Fault::Etcd(EtcdError::AuthNotEnabled)) => {
-                pool.succeeded(&connection);
-                return Ok(None);
-            }
-            Err(fault) => fault,
         };
-        // Only an unreachable endpoint is a reason to try another one. A wrong password is wrong everywhere, and other
-        // failures are retried by the call.
-        match fault.reaction() {
-            Reaction::RetryElsewhere(Some(problem)) => pool.failed(&connection, problem),
-            _ => return Err(fault),
-        }
-        avoid = Some(connection.index);
+        pool.succeeded(&connection);
+        return Ok(token);
     }
 }
 

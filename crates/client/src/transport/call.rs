@@ -2,11 +2,11 @@
 
 use std::any::type_name;
 use std::fmt;
-use std::future::Future;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_core::future::BoxFuture;
+use parking_lot::Mutex;
 use stentor_invariants::bug;
 use stentor_proto::etcdserverpb::ResponseHeader;
 use tokio::runtime::Handle;
@@ -233,11 +233,11 @@ impl Core {
 
     /// Returns a separate random number generator.
     pub(crate) fn fork_random(&self) -> Random {
-        self.random.lock().unwrap_or_else(PoisonError::into_inner).fork()
+        self.random.lock().fork()
     }
 
     pub(crate) fn pause(&self, pauses: &mut Pauses) -> Duration {
-        pauses.after_failure(&mut self.random.lock().unwrap_or_else(PoisonError::into_inner))
+        pauses.after_failure(&mut self.random.lock())
     }
 }
 

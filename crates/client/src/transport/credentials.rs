@@ -1,11 +1,12 @@
-use std::error::Error as StdError;
 use std::fmt;
-use std::pin::Pin;
+
+use futures_core::future::BoxFuture;
+use tower::BoxError;
 
 /// Function of the program that returns its current secret.
 pub(crate) type SecretSource = dyn Fn() -> SecretFuture + Send + Sync;
 
-type SecretFuture = Pin<Box<dyn Future<Output = Result<Secret, Box<dyn StdError + Send + Sync>>> + Send>>;
+type SecretFuture = BoxFuture<'static, Result<Secret, BoxError>>;
 
 /// Credentials of a client; see [`ClientBuilder::credentials_from`](crate::ClientBuilder::credentials_from). The
 /// `Debug` output does not reveal them.

@@ -1,17 +1,12 @@
 //! Closing of a client: which of its leases must be revoked first.
 
-use std::sync::Arc;
-
 use tokio::sync::watch;
 
 use crate::error::{Error, ErrorKind, Result};
 
 /// Lifetime of a client and its clones.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Lifetime(Arc<Inner>);
-
-#[derive(Debug, Default)]
-struct Inner {
+pub(crate) struct Lifetime {
     phase: watch::Sender<Phase>,
     leases: watch::Sender<Leases>,
 }
@@ -42,45 +37,45 @@ impl Lifetime {
     /// Registers a lease that is about to be granted.
     pub(crate) fn add_lease(&self) -> Result<LeaseGuard> {
         // Counted before the check, so that a client that is closed at the same time waits for it.
-        self.0.leases.send_modify(|leases| leases.active += 1);
+        self.leases.send_modify(|leases| leases.active += 1);
         let guard = LeaseGuard(self.clone());
         if self.is_closing() { Err(Error::new(ErrorKind::Closed)) } else { Ok(guard) }
     }
 
     /// Refuses new leases, and has all others revoked.
     pub(crate) fn start_closing(&self) {
-        self.0.phase.send_modify(|phase| *phase = Phase::Closing.max(*phase));
+        self.phase.send_modify(|phase| *phase = Phase::Closing.max(*phase));
     }
 
     /// Refuses all further calls.
     pub(crate) fn close(&self) {
-        self.0.phase.send_replace(Phase::Closed);
+        self.phase.send_replace(Phase::Closed);
     }
 
     pub(crate) fn is_closing(&self) -> bool {
-        *self.0.phase.borrow() >= Phase::Closing
+        *self.phase.borrow() >= Phase::Closing
     }
 
     /// Returns an error if the client is closed.
     pub(crate) fn check(&self) -> Result<()> {
-        if *self.0.phase.borrow() == Phase::Closed { Err(Error::new(ErrorKind::Closed)) } else { Ok(()) }
+        if *self.phase.borrow() == Phase::Closed { Err(Error::new(ErrorKind::Closed)) } else { Ok(()) }
     }
 
     // The senders live as long as `self`, so waiting can't fail.
 
     /// Waits until the client is being closed.
     pub(crate) async fn closing(&self) {
-        self.0.phase.subscribe().wait_for(|phase| *phase >= Phase::Closing).await.ok();
+        self.phase.subscribe().wait_for(|phase| *phase >= Phase::Closing).await.ok();
     }
 
     /// Waits until no lease is left that can still be revoked.
     pub(crate) async fn leases_ended(&self) {
-        self.0.leases.subscribe().wait_for(|leases| leases.active == 0).await.ok();
+        self.leases.subscribe().wait_for(|leases| leases.active == 0).await.ok();
     }
 
     /// Returns the number of leases that may still exist.
     pub(crate) fn leases_left(&self) -> usize {
-        let leases = self.0.leases.borrow();
+        let leases = self.leases.borrow();
         leases.active + leases.not_revoked
     }
 }
@@ -93,14 +88,14 @@ impl LeaseGuard {
     /// Records that the lease could not be revoked, and may exist until its TTL ends.
     pub(crate) fn not_revoked(&self) {
         if self.0.is_closing() {
-            self.0.0.leases.send_modify(|leases| leases.not_revoked += 1);
+            self.0.leases.send_modify(|leases| leases.not_revoked += 1);
         }
     }
 }
 
 impl Drop for LeaseGuard {
     fn drop(&mut self) {
-        self.0.0.leases.send_modify(|leases| leases.active -= 1);
+        self.0.leases.send_modify(|leases| leases.active -= 1);
     }
 }
 

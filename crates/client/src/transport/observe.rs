@@ -187,12 +187,3 @@ impl Observer {
         }
     }
 }
-
-impl fmt::Debug for Observer {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Observer")
-            .field("hook", &self.hook.is_some())
-            .field("metrics", &self.metrics.is_some())
-            .finish()
-    }
-}

@@ -1,9 +1,8 @@
 //! Staggered parallel attempts, as in "Happy Eyeballs" (RFC 8305).
 
-use std::future::poll_fn;
-use std::pin::Pin;
-use std::task::Poll;
 use std::time::Duration;
+
+use futures_util::future::select_all;
 
 /// Maximum time before the next attempt starts in parallel.
 pub(crate) const HEAD_START: Duration = Duration::from_millis(250);
@@ -26,14 +25,16 @@ where
         if begun.is_empty() {
             return Err(failure);
         }
-        tokio::select! {
+        let (index, error) = tokio::select! {
             biased;
-            tried = any(&mut begun) => match tried {
+            (tried, index, _) = select_all(&mut begun) => match tried {
                 Ok(success) => return Ok(success),
-                Err(error) => failure = Some(error),
+                Err(error) => (index, error),
             },
-            () = tokio::time::sleep(head_start), if waiting.len() > 0 => {}
-        }
+            () = tokio::time::sleep(head_start), if waiting.len() > 0 => continue,
+        };
+        begun.remove(index);
+        failure = Some(error);
     }
 }
 
@@ -45,26 +46,8 @@ pub(crate) async fn staggered<F: Future>(times: usize, head_start: Duration, att
         let has_more = begun.len() < times;
         tokio::select! {
             biased;
-            outcome = any(&mut begun) => return outcome,
+            (outcome, ..) = select_all(&mut begun) => return outcome,
             () = tokio::time::sleep(head_start), if has_more => {}
         }
     }
-}
-
-/// Returns the output of the first completed future, and removes that future.
-async fn any<F: Future>(futures: &mut Vec<Pin<Box<F>>>) -> F::Output {
-    poll_fn(|context| {
-        let ready = futures.iter_mut().enumerate().find_map(|(index, future)| match future.as_mut().poll(context) {
-            Poll::Ready(output) => Some((index, output)),
-            Poll::Pending => None,
-        });
-        match ready {
-            Some((index, output)) => {
-                futures.remove(index);
-                Poll::Ready(output)
-            }
-            None => Poll::Pending,
-        }
-    })
-    .await
 }

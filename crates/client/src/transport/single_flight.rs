@@ -1,7 +1,6 @@
 //! Shares one background fetch between all callers that need its result. Dropping a caller does not cancel it.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -9,9 +8,9 @@ use tokio::task::JoinSet;
 use crate::fault::Fault;
 
 /// Value fetched on demand, once at a time. Dropping this cancels the fetch.
-pub(crate) struct SingleFlight<T>(Mutex<State<T>>);
+pub(crate) struct SingleFlight<T>(Mutex<Flight<T>>);
 
-struct State<T> {
+struct Flight<T> {
     /// The current or last fetch.
     fetch: Option<Fetch<T>>,
     task: JoinSet<()>,
@@ -33,9 +32,10 @@ impl<T: Clone + Send + Sync + 'static> SingleFlight<T> {
     where
         F: Future<Output = Result<T, Fault>> + Send + 'static,
     {
-        let state = &mut *self.state();
-        if let Some(fetch) = &state.fetch
-            && (fetch.is_pending() || fetch.value().is_some_and(|value| is_valid(&value)))
+        let flight = &mut *self.0.lock();
+        // `is_pending` comes first: in the other order, a fetch that ends in between would look like a failed one.
+        if let Some(fetch) = &flight.fetch
+            && (fetch.is_pending() || fetch.value().as_ref().is_some_and(is_valid))
         {
             return fetch.clone();
         }
@@ -44,34 +44,29 @@ impl<T: Clone + Send + Sync + 'static> SingleFlight<T> {
         let task = async move {
             sender.send_replace(Some(result.await));
         };
-        while state.task.try_join_next().is_some() {}
-        state.task.spawn_on(task, runtime);
-        state.fetch.insert(Fetch(receiver)).clone()
+        while flight.task.try_join_next().is_some() {}
+        flight.task.spawn_on(task, runtime);
+        flight.fetch.insert(Fetch(receiver)).clone()
     }
 
     /// Returns the last fetched value.
     pub(crate) fn value(&self) -> Option<T> {
-        self.state().fetch.as_ref()?.value()
+        self.0.lock().fetch.as_ref()?.value()
     }
 
     pub(crate) fn is_fetching(&self) -> bool {
-        self.state().fetch.as_ref().is_some_and(Fetch::is_pending)
+        self.0.lock().fetch.as_ref().is_some_and(Fetch::is_pending)
     }
 
     /// Discards the last value if it `is_obsolete`. Returns false if it has been replaced, or is being replaced.
     pub(crate) fn discard(&self, is_obsolete: impl FnOnce(&T) -> bool) -> bool {
-        let fetch = &mut self.state().fetch;
+        let fetch = &mut self.0.lock().fetch;
         let is_newer = |fetch: &Fetch<T>| fetch.is_pending() || fetch.value().is_some_and(|value| !is_obsolete(&value));
         if fetch.as_ref().is_some_and(is_newer) {
             return false;
         }
         *fetch = None;
         true
-    }
-
-    // No code panics while holding the lock.
-    fn state(&self) -> MutexGuard<'_, State<T>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -94,6 +89,6 @@ impl<T: Clone> Fetch<T> {
 
 impl<T> Default for SingleFlight<T> {
     fn default() -> SingleFlight<T> {
-        SingleFlight(Mutex::new(State { fetch: None, task: JoinSet::new() }))
+        SingleFlight(Mutex::new(Flight { fetch: None, task: JoinSet::new() }))
     }
 }

@@ -1,8 +1,9 @@
 //! Takes the endpoints from the cluster's member list, once or periodically.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use stentor_proto::etcdserverpb::MemberListRequest;
 use tokio::task::JoinSet;
 
@@ -50,7 +51,7 @@ impl EndpointSync {
     /// Starts the task if there is periodic work and it is not running yet.
     pub(crate) fn start(&self, core: &Core) {
         let Some(interval) = self.sync_interval else { return };
-        let mut task = self.task.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut task = self.task.lock();
         if task.is_empty() {
             // The task must not keep itself alive, so its core has a separate `EndpointSync`. A sync may take until the
             // next one is due.

@@ -1,14 +1,12 @@
-use std::fmt;
-use std::future::Future;
 use std::io;
-use std::pin::Pin;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures_core::future::BoxFuture;
 use http::HeaderValue;
 use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{Instant, timeout_at};
 use tonic::transport::Channel;
 
@@ -16,37 +14,35 @@ use crate::endpoint::{Endpoint, InvalidEndpoint, Scheme};
 use crate::fault;
 use crate::fault::Fault;
 use crate::reason::Reason;
-use crate::transport::connection::io::{CertificateRefusal, DialHistory, Io, IoState, MonitoredIo};
+use crate::transport::connection::io::{ChannelState, DialHistory, Io, MonitoredIo};
 use crate::transport::connection::keepalive::KeepAlive;
 use crate::transport::connection::preface::Unusable;
-use crate::transport::connection::resolver::Resolver;
+use crate::transport::connection::resolver;
 #[cfg(feature = "tls")]
 use crate::transport::connection::tls::Connector;
 use crate::transport::observe::Observer;
 use crate::transport::panics::caught;
 
-type Connecting = Pin<Box<dyn Future<Output = io::Result<Box<dyn Io>>> + Send>>;
-
-/// Attempt to connect.
-struct DialAttempt {
-    endpoint: Endpoint,
-    /// Number of earlier attempts for the same purpose.
-    number: usize,
-    timeout: Duration,
-}
+/// Takes the endpoint, the number of earlier attempts for the same purpose, and the timeout.
+type Connect = dyn Fn(Endpoint, usize, Duration) -> BoxFuture<'static, io::Result<Box<dyn Io>>> + Send + Sync;
 
 /// Transport to an endpoint: TCP, or the program's own connector.
 #[derive(Clone)]
-pub(crate) struct Dial(Arc<dyn Fn(DialAttempt) -> Connecting + Send + Sync>);
+pub(crate) struct Dial(Arc<Connect>);
 
 impl Dial {
-    /// Connects by TCP to a current address of the host.
-    pub(crate) fn tcp(names: Resolver) -> Dial {
-        Dial(Arc::new(move |DialAttempt { endpoint, number, timeout }| {
-            let names = names.clone();
-            Box::pin(
-                async move { Ok(Box::new(names.connect(endpoint.authority(), number, timeout).await?) as Box<dyn Io>) },
-            )
+    /// Connects by TCP to a current address of the host. `look_up` resolves `host:port` for each connection.
+    pub(crate) fn tcp<F, A>(look_up: impl Fn(String) -> F + Send + Sync + 'static) -> Dial
+    where
+        F: Future<Output = io::Result<A>> + Send + 'static,
+        A: IntoIterator<Item = SocketAddr>,
+    {
+        Dial(Arc::new(move |endpoint, number, timeout| {
+            let found = look_up(endpoint.authority().to_owned());
+            Box::pin(async move {
+                let addresses = Vec::from_iter(found.await?);
+                Ok(Box::new(resolver::connect(addresses, number, timeout).await?) as Box<dyn Io>)
+            })
         }))
     }
 
@@ -54,10 +50,10 @@ impl Dial {
     where
         F: Fn(Endpoint) -> Fut + Send + Sync + 'static,
         Fut: Future<Output = io::Result<S>> + Send + 'static,
-        S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
+        S: Io,
     {
         let connect = Arc::new(connect);
-        Dial(Arc::new(move |DialAttempt { endpoint, .. }| {
+        Dial(Arc::new(move |endpoint, _, _| {
             let connect = connect.clone();
             Box::pin(async move {
                 let connected = caught(async { connect(endpoint).await }).await;
@@ -68,14 +64,8 @@ impl Dial {
     }
 }
 
-impl fmt::Debug for Dial {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Dial")
-    }
-}
-
 /// Options for all connections.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(crate) struct DialOptions {
     pub(crate) dial: Dial,
     /// Encrypts the connections of `dial`; `None` without TLS settings.
@@ -111,19 +101,18 @@ const SILENT: &str = "the server accepts connections, but does not answer";
 #[derive(Clone, Debug)]
 pub(crate) struct Dialed {
     pub(crate) channel: Channel,
-    pub(crate) refusal: CertificateRefusal,
-    pub(crate) io_state: IoState,
+    pub(crate) state: Arc<ChannelState>,
 }
 
 impl DialOptions {
     #[cfg(feature = "tls")]
-    fn has_tls(&self) -> bool {
+    pub(super) fn has_tls(&self) -> bool {
         self.tls.is_some()
     }
 
     #[cfg(not(feature = "tls"))]
     #[allow(clippy::unused_self)]
-    fn has_tls(&self) -> bool {
+    pub(super) fn has_tls(&self) -> bool {
         false
     }
 
@@ -141,70 +130,42 @@ impl DialOptions {
                 Err(endpoint.invalid("http:// is not encrypted, but the client has TLS settings: use https://"))
             }
             #[cfg(feature = "tls")]
-            (_, true) => self.tls.as_ref().map_or(Ok(()), |tls| tls.admit(endpoint)),
+            (_, true) => self.tls.as_ref().map_or(Ok(()), |tls| tls.name(endpoint).map(drop)),
             _ => Ok(()),
         }
-    }
-
-    /// Opens the byte stream, encrypted if the client has TLS settings.
-    #[cfg_attr(not(feature = "tls"), allow(unused_variables))]
-    async fn open_io(
-        self,
-        endpoint: Endpoint,
-        history: &DialHistory,
-        refusal: CertificateRefusal,
-    ) -> Result<Box<dyn Io>, tower::BoxError> {
-        let number = history.attempts.fetch_add(1, Ordering::Relaxed);
-        let attempt = DialAttempt { endpoint: endpoint.clone(), number, timeout: self.connect_timeout };
-        let io = (self.dial.0)(attempt).await?;
-        #[cfg(feature = "tls")]
-        if let Some(tls) = &self.tls {
-            return Ok(Box::new(tls.encrypt(&endpoint, io, refusal).await?));
-        }
-        Ok(io)
     }
 
     /// Opens an HTTP/2 connection, and waits until the server has sent its first frame.
     pub(crate) async fn open(&self, endpoint: &Endpoint, history: &Arc<DialHistory>) -> Result<Dialed, Fault> {
         let unreachable = |reason: Reason| Fault::Unreachable { endpoint: endpoint.to_string(), reason };
-        let mut transport = Channel::builder(endpoint.uri().clone()).keep_alive_while_idle(false);
-        transport = transport.initial_stream_window_size(STREAM_WINDOW_BYTES);
-        transport = transport.initial_connection_window_size(CONNECTION_WINDOW_BYTES);
-        let pings = self.keep_alive.as_ref().map(KeepAlive::for_connection);
-        if let Some(pings) = &pings {
-            transport = transport.http2_keep_alive_interval(pings.interval()).keep_alive_timeout(pings.timeout());
+        let mut transport = Channel::builder(endpoint.uri().clone())
+            .keep_alive_while_idle(false)
+            .initial_stream_window_size(STREAM_WINDOW_BYTES)
+            .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
+        let keep_alive = self.keep_alive.as_ref().map(KeepAlive::for_connection);
+        if let Some(pings) = &keep_alive {
+            transport = transport.http2_keep_alive_interval(pings.interval).keep_alive_timeout(pings.timeout);
         }
         if self.has_tls() {
             transport = transport.origin(endpoint.origin_of_tls());
         }
         transport = transport.user_agent(self.user_agent.clone()).map_err(|e| unreachable(Reason::of(e)))?;
-        let (refusal, io_state) = (CertificateRefusal::default(), IoState::default());
-        let connector = {
-            let (options, target, history) = (self.clone(), endpoint.clone(), history.clone());
-            let (refusal, io_state) = (refusal.clone(), io_state.clone());
-            tower::service_fn(move |_| {
-                let (options, endpoint, history) = (options.clone(), target.clone(), history.clone());
-                let (refusal, io_state, pings) = (refusal.clone(), io_state.clone(), pings.clone());
-                async move {
-                    // Limited here too, since a connection reopens itself within a call, which may have no timeout.
-                    let (timeout, observer) = (options.connect_timeout, options.observer.clone());
-                    let io = tokio::time::timeout(timeout, options.open_io(endpoint.clone(), &history, refusal));
-                    let io = io.await.map_err(|_| TIMED_OUT)??;
-                    let io = MonitoredIo::new(io, pings, io_state, history, endpoint, observer);
-                    Ok::<_, tower::BoxError>(TokioIo::new(io))
-                }
-            })
-        };
+        let options = DialOptions { keep_alive, ..self.clone() };
+        let state = Arc::new(ChannelState::new(options, endpoint.clone(), history.clone()));
+        let connector = tower::service_fn({
+            let state = state.clone();
+            move |_| connect(state.clone())
+        });
         let deadline = Instant::now() + self.connect_timeout;
         let channel = timeout_at(deadline, transport.connect_with_connector(connector))
             .await
             .map_err(|_| unreachable(TIMED_OUT.into()))?
             .map_err(|e| match (fault::is_tls_failure(&e), fault::transport_failure(e)) {
                 (true, reason) => Fault::Tls { endpoint: endpoint.to_string(), reason },
-                (false, reason) => refusal.explain(unreachable(reason)),
+                (false, reason) => state.explain(unreachable(reason)),
             })?;
-        match timeout_at(deadline, io_state.wait_until_open()).await {
-            Ok(Ok(())) => Ok(Dialed { channel, refusal, io_state }),
+        match timeout_at(deadline, state.wait_until_open()).await {
+            Ok(Ok(())) => Ok(Dialed { channel, state }),
             Ok(Err(why @ Unusable::ExpectsTls)) => {
                 Err(Fault::Tls { endpoint: endpoint.to_string(), reason: why.to_string().into() })
             }
@@ -213,9 +174,29 @@ impl DialOptions {
                 let text = format!("{why}; if it expects TLS, use https://");
                 Err(unreachable(why.worded(text)))
             }
-            Ok(Err(Unusable::Ended(why))) => Err(refusal.explain(unreachable(why))),
-            Ok(Err(why)) => Err(refusal.explain(unreachable(why.to_string().into()))),
+            Ok(Err(Unusable::Ended(why))) => Err(state.explain(unreachable(why))),
+            Ok(Err(why)) => Err(state.explain(unreachable(why.to_string().into()))),
             Err(_) => Err(unreachable(SILENT.into())),
         }
     }
+}
+
+/// Opens a byte stream for a channel, encrypted if the client has TLS settings.
+async fn connect(state: Arc<ChannelState>) -> Result<TokioIo<MonitoredIo>, tower::BoxError> {
+    let ChannelState { options, endpoint, history, .. } = &*state;
+    let opening = async {
+        let number = history.attempts.fetch_add(1, Ordering::Relaxed);
+        let io = (options.dial.0)(endpoint.clone(), number, options.connect_timeout).await?;
+        #[cfg(feature = "tls")]
+        if let Some(tls) = &options.tls {
+            let encrypted = tls.encrypt(endpoint, io).await;
+            // Not before the handshake: calls that failed with the previous stream may still ask for the reason.
+            *state.refusal.lock() = None;
+            return encrypted;
+        }
+        Ok::<_, tower::BoxError>(io)
+    };
+    // Limited here too, since a connection reopens itself within a call, which may have no timeout.
+    let io = tokio::time::timeout(options.connect_timeout, opening).await.map_err(|_| TIMED_OUT)??;
+    Ok(TokioIo::new(MonitoredIo::new(io, state)))
 }

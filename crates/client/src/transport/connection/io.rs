@@ -1,12 +1,13 @@
 //! The byte stream below HTTP/2, and what it reveals about the server: whether it speaks HTTP/2, wants fewer pings, or
 //! refuses the client's certificate.
 
-use std::io;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
+use std::{fmt, io};
 
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::watch;
 use tonic::Status;
@@ -15,9 +16,10 @@ use crate::endpoint::Endpoint;
 use crate::fault::Fault;
 use crate::reason::Reason;
 use crate::transport::activity::Activity;
-use crate::transport::connection::keepalive::{ConnectionPings, FrameScanner};
+use crate::transport::connection::dial::DialOptions;
+use crate::transport::connection::keepalive::FrameScanner;
 use crate::transport::connection::preface::{ServerPreface, Unusable};
-use crate::transport::observe::{ClientEvent, Counter, Observer};
+use crate::transport::observe::{ClientEvent, Counter};
 
 /// A byte stream of any kind.
 pub(crate) trait Io: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
@@ -37,8 +39,13 @@ pub(crate) struct DialHistory {
 
 /// State of the byte stream below a gRPC channel, which opens a new one when it is used after a disconnect. A stream
 /// counts as open once the server has sent its first HTTP/2 frame.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct IoState {
+pub(crate) struct ChannelState {
+    pub(super) options: DialOptions,
+    pub(super) endpoint: Endpoint,
+    pub(super) history: Arc<DialHistory>,
+    /// Reason why the server refused this client's certificate. In TLS 1.3 it arrives after the handshake, where the
+    /// HTTP/2 library reports only a closed connection.
+    pub(super) refusal: Mutex<Option<Reason>>,
     status: watch::Sender<IoStatus>,
     /// When the host last sent anything, including the end of the stream.
     pub(super) received: Activity,
@@ -57,7 +64,27 @@ struct IoStatus {
     max_streams: Option<u32>,
 }
 
-impl IoState {
+impl ChannelState {
+    pub(super) fn new(options: DialOptions, endpoint: Endpoint, history: Arc<DialHistory>) -> ChannelState {
+        let (refusal, status, received, progress) = Default::default();
+        ChannelState { options, endpoint, history, refusal, status, received, progress }
+    }
+
+    /// Classifies the status of a call on the channel.
+    pub(crate) fn fault(&self, status: &Status) -> Fault {
+        self.explain(Fault::from_status(status, self.endpoint.as_str()))
+    }
+
+    /// Replaces a broken connection by the refusal that caused it.
+    pub(super) fn explain(&self, fault: Fault) -> Fault {
+        match (fault, self.refusal.lock().clone()) {
+            (Fault::Connection { endpoint, .. } | Fault::Unreachable { endpoint, .. }, Some(reason)) => {
+                Fault::Tls { endpoint, reason }
+            }
+            (fault, _) => fault,
+        }
+    }
+
     pub(crate) fn is_open(&self) -> bool {
         self.status.borrow().open > 0
     }
@@ -89,29 +116,38 @@ impl IoState {
 ///
 /// It recognizes the server's first HTTP/2 frame, and the GOAWAY frame of a server that wants fewer pings. The HTTP/2
 /// library reports the latter to a call in progress only as a broken connection.
-pub(super) struct MonitoredIo<T> {
-    io: T,
-    pings: Option<ConnectionPings>,
+pub(super) struct MonitoredIo {
+    io: Box<dyn Io>,
     frames: FrameScanner,
     /// `None` once the server has sent its first HTTP/2 frame.
     preface: Option<ServerPreface>,
-    state: IoState,
-    history: Arc<DialHistory>,
-    endpoint: Endpoint,
-    observer: Observer,
+    state: Arc<ChannelState>,
 }
 
-impl<T> MonitoredIo<T> {
-    pub(super) fn new(
-        io: T,
-        pings: Option<ConnectionPings>,
-        state: IoState,
-        history: Arc<DialHistory>,
-        endpoint: Endpoint,
-        observer: Observer,
-    ) -> MonitoredIo<T> {
-        let (frames, preface) = (FrameScanner::default(), Some(ServerPreface::default()));
-        MonitoredIo { io, pings, frames, preface, state, history, endpoint, observer }
+impl MonitoredIo {
+    pub(super) fn new(io: Box<dyn Io>, state: Arc<ChannelState>) -> MonitoredIo {
+        MonitoredIo { io, frames: FrameScanner::default(), preface: Some(ServerPreface::default()), state }
+    }
+
+    /// Reads from the stream, and records a refusal of the client's certificate.
+    fn read(&mut self, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let read = ready!(Pin::new(&mut self.io).poll_read(context, buffer));
+        #[cfg(feature = "tls")]
+        if let Err(error) = &read
+            && self.state.options.has_tls()
+            && let Some(reason) = super::tls::refusal(error)
+        {
+            *self.state.refusal.lock() = Some(reason);
+        }
+        Poll::Ready(read)
+    }
+
+    /// Reads pending data after a failed write, since an unread alert may contain the reason.
+    fn after_write<T>(&mut self, context: &mut Context<'_>, written: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+        if matches!(written, Poll::Ready(Err(_))) && self.state.options.has_tls() {
+            let _ = self.read(context, &mut ReadBuf::new(&mut [0; 64]));
+        }
+        written
     }
 
     /// Inspects the result of a read until the server has proved that it speaks HTTP/2. `bytes` is empty at the end of
@@ -133,14 +169,15 @@ impl<T> MonitoredIo<T> {
     fn opened(&mut self) {
         let max_streams = self.preface.take().and_then(|preface| preface.max_streams());
         self.state.status.send_modify(|status| (status.open, status.max_streams) = (status.open + 1, max_streams));
-        if self.history.was_open.swap(true, Ordering::Relaxed) {
-            self.observer.count(Counter::Reconnects, 1);
-            self.observer.emit(|| ClientEvent::Reconnected { endpoint: self.endpoint.clone() });
+        let ChannelState { options, endpoint, history, .. } = &*self.state;
+        if history.was_open.swap(true, Ordering::Relaxed) {
+            options.observer.count(Counter::Reconnects, 1);
+            options.observer.emit(|| ClientEvent::Reconnected { endpoint: endpoint.clone() });
         }
     }
 }
 
-impl<T> Drop for MonitoredIo<T> {
+impl Drop for MonitoredIo {
     fn drop(&mut self) {
         self.state.status.send_modify(|status| {
             let failure = match self.preface {
@@ -156,32 +193,32 @@ impl<T> Drop for MonitoredIo<T> {
     }
 }
 
-impl<T: AsyncRead + Unpin> AsyncRead for MonitoredIo<T> {
+impl AsyncRead for MonitoredIo {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
-        let read = Pin::new(&mut self.io).poll_read(context, buffer);
+        // A refusal must be recorded before `inspect_preface` wakes the caller of `open`, which looks for it.
+        let read = ready!(self.read(context, buffer));
         let this = &mut *self;
         let new = buffer.filled().get(before..).unwrap_or_default();
-        if let Poll::Ready(read) = &read {
-            this.state.received(read);
-            this.inspect_preface(read, new);
-        }
+        this.state.received(&read);
+        this.inspect_preface(&read, new);
         if this.frames.receive(new, &this.state.progress)
-            && let Some(pings) = &this.pings
+            && let Some(pings) = &this.state.options.keep_alive
         {
             pings.slow_down();
         }
-        read
+        Poll::Ready(read)
     }
 }
 
-impl<T: AsyncWrite + Unpin> AsyncWrite for MonitoredIo<T> {
+impl AsyncWrite for MonitoredIo {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.io).poll_write(context, bytes)
+        let written = Pin::new(&mut self.io).poll_write(context, bytes);
+        self.after_write(context, written)
     }
 
     fn poll_write_vectored(
@@ -189,7 +226,8 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for MonitoredIo<T> {
         context: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.io).poll_write_vectored(context, slices)
+        let written = Pin::new(&mut self.io).poll_write_vectored(context, slices);
+        self.after_write(context, written)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -197,7 +235,8 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for MonitoredIo<T> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.io).poll_flush(context)
+        let written = Pin::new(&mut self.io).poll_flush(context);
+        self.after_write(context, written)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -211,30 +250,8 @@ fn copied(error: &io::Error) -> Reason {
     Reason::of(error.raw_os_error().map_or_else(similar, io::Error::from_raw_os_error))
 }
 
-/// Reason why the server refused this client's certificate. In TLS 1.3 it arrives after the handshake, where the HTTP/2
-/// library reports only a closed connection.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct CertificateRefusal(Arc<Mutex<Option<Reason>>>);
-
-impl CertificateRefusal {
-    /// Classifies the status of a call on the connection.
-    pub(crate) fn fault(&self, status: &Status, endpoint: &Endpoint) -> Fault {
-        self.explain(Fault::from_status(status, endpoint.as_str()))
-    }
-
-    /// Replaces a broken connection by the refusal that caused it.
-    pub(super) fn explain(&self, fault: Fault) -> Fault {
-        let refused = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        match (fault, refused) {
-            (Fault::Connection { endpoint, .. } | Fault::Unreachable { endpoint, .. }, Some(reason)) => {
-                Fault::Tls { endpoint, reason }
-            }
-            (fault, _) => fault,
-        }
-    }
-
-    #[cfg(feature = "tls")]
-    pub(crate) fn set(&self, reason: Option<Reason>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = reason;
+impl fmt::Debug for ChannelState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.status.borrow().fmt(f)
     }
 }

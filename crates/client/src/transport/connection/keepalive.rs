@@ -1,60 +1,39 @@
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 use crate::transport::activity::Activity;
 
-/// Ping settings for connections with an open call or stream. Clones share the interval.
-#[derive(Clone, Debug)]
+/// Ping settings for connections with an open call or stream.
+#[derive(Clone)]
 pub(crate) struct KeepAlive {
-    interval: Arc<Mutex<Interval>>,
+    pub(super) interval: Duration,
     /// Maximum time until a ping is answered.
-    timeout: Duration,
-}
-
-#[derive(Debug)]
-struct Interval {
-    now: Duration,
-    warned: bool,
-}
-
-/// Ping state of one connection.
-#[derive(Clone, Debug)]
-pub(crate) struct ConnectionPings {
-    keep_alive: KeepAlive,
-    interval: Duration,
+    pub(super) timeout: Duration,
+    /// The interval for new connections, once a server has asked for fewer pings. Clones share it.
+    slower: Arc<Mutex<Option<Duration>>>,
 }
 
 impl KeepAlive {
     pub(crate) fn new(interval: Duration, timeout: Duration) -> KeepAlive {
-        KeepAlive { interval: Arc::new(Mutex::new(Interval { now: interval, warned: false })), timeout }
+        KeepAlive { interval, timeout, slower: Arc::default() }
     }
 
-    pub(crate) fn for_connection(&self) -> ConnectionPings {
-        let interval = self.interval.lock().unwrap_or_else(PoisonError::into_inner).now;
-        ConnectionPings { keep_alive: self.clone(), interval }
-    }
-}
-
-impl ConnectionPings {
-    pub(crate) fn interval(&self) -> Duration {
-        self.interval
-    }
-
-    pub(crate) fn timeout(&self) -> Duration {
-        self.keep_alive.timeout
+    /// Returns the settings for a new connection.
+    pub(super) fn for_connection(&self) -> KeepAlive {
+        KeepAlive { interval: self.slower.lock().unwrap_or(self.interval), ..self.clone() }
     }
 
     /// Doubles the interval for new connections, because the server has closed this one for its pings. Connections
     /// that were opened with the same interval have this effect only once.
     pub(super) fn slow_down(&self) {
-        let mut interval = self.keep_alive.interval.lock().unwrap_or_else(PoisonError::into_inner);
-        if interval.now > self.interval {
-            return;
+        let interval = self.interval.saturating_mul(2);
+        let mut slower = self.slower.lock();
+        if slower.is_none() {
+            tracing::warn!(?interval, "a server requires fewer pings: doubling the interval");
         }
-        interval.now = self.interval.saturating_mul(2);
-        if !std::mem::replace(&mut interval.warned, true) {
-            tracing::warn!(interval = ?interval.now, "a server requires fewer pings: doubling the interval");
-        }
+        *slower = Some(interval).max(*slower);
     }
 }
 
@@ -116,9 +95,9 @@ mod tests {
         first.slow_down();
         second.slow_down();
         let third = keep_alive.for_connection();
-        assert_eq!((first.interval(), third.interval()), (seconds(10), seconds(20)));
+        assert_eq!((first.interval, third.interval), (seconds(10), seconds(20)));
         third.slow_down();
-        assert_eq!(keep_alive.for_connection().interval(), seconds(40));
+        assert_eq!(keep_alive.for_connection().interval, seconds(40));
     }
 
     fn frame(kind: u8, payload: &[u8]) -> Vec<u8> {

@@ -17,7 +17,6 @@ mod resolver;
 #[cfg(feature = "tls")]
 mod tls;
 
-use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
@@ -34,10 +33,8 @@ use crate::transport::token::Token;
 #[cfg(feature = "raw")]
 pub use dial::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES};
 pub(crate) use dial::{Dial, DialOptions, Dialed, user_agent};
-pub(crate) use io::DialHistory;
-pub(super) use io::{CertificateRefusal, IoState};
+pub(crate) use io::{ChannelState, DialHistory};
 pub(crate) use keepalive::KeepAlive;
-pub(crate) use resolver::Resolver;
 #[cfg(feature = "tls")]
 pub(crate) use tls::Connector as TlsConnector;
 #[cfg(feature = "tls")]
@@ -61,11 +58,10 @@ pub enum Purpose {
 }
 
 /// An open connection to an endpoint.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub(crate) struct Connection {
     pub(crate) channel: Channel,
-    pub(super) refusal: CertificateRefusal,
-    pub(super) io_state: IoState,
+    pub(super) state: Arc<ChannelState>,
     pub(crate) endpoint: Endpoint,
     pub(crate) index: usize,
     pub(super) purpose: Purpose,
@@ -90,7 +86,7 @@ impl Connection {
 
     /// Classifies the status of a call on this connection.
     pub(crate) fn fault(&self, status: &Status) -> Fault {
-        self.refusal.fault(status, &self.endpoint)
+        self.state.fault(status)
     }
 
     pub(super) fn has_failed(&self) -> bool {
@@ -99,24 +95,18 @@ impl Connection {
 
     /// Returns when the server last gave a sign of life on this connection.
     pub(crate) fn last_received(&self) -> Option<Instant> {
-        self.io_state.received.last()
+        self.state.received.last()
     }
 
     /// Returns the server's limit for concurrent streams, if it has one.
     #[cfg(feature = "raw")]
     pub(crate) fn max_streams(&self) -> Option<u32> {
-        self.io_state.max_streams()
+        self.state.max_streams()
     }
 
     /// Returns whether the connection is open. A closed one would reconnect within the next call, which costs time and
     /// can make the outcome of a write unknown.
     pub(super) fn is_open(&self) -> bool {
-        self.io_state.is_open()
-    }
-}
-
-impl fmt::Debug for Connection {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Connection").field("endpoint", &self.endpoint).field("purpose", &self.purpose).finish()
+        self.state.is_open()
     }
 }

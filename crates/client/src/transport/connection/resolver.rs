@@ -1,11 +1,7 @@
 //! Connects to a host name, using one of its current addresses.
 
-use std::fmt;
-use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
-use std::pin::Pin;
-use std::sync::Arc;
 use std::time::Duration;
 
 use socket2::{SockRef, TcpKeepalive};
@@ -19,57 +15,27 @@ use crate::transport::race::HEAD_START;
 /// is open. Without keepalive, NAT gateways and firewalls drop idle connections, and the next call would time out.
 const IDLE: Duration = Duration::from_secs(30);
 
-type Found = Pin<Box<dyn Future<Output = io::Result<Vec<SocketAddr>>> + Send>>;
-
-/// Resolves the addresses of `host:port`. Results are not cached.
-#[derive(Clone)]
-pub(crate) struct Resolver(Arc<dyn Fn(String) -> Found + Send + Sync>);
-
-impl Resolver {
-    /// Uses the resolver of the system.
-    pub(crate) fn of_system() -> Resolver {
-        Resolver::from_fn(async |name: String| Ok(tokio::net::lookup_host(name).await?.collect()))
-    }
-
-    fn from_fn<F, Fut>(look_up: F) -> Resolver
-    where
-        F: Fn(String) -> Fut + Send + Sync + 'static,
-        Fut: Future<Output = io::Result<Vec<SocketAddr>>> + Send + 'static,
-    {
-        Resolver(Arc::new(move |name| Box::pin(look_up(name))))
-    }
-
-    /// Connects to an address of the name. Each attempt `number` begins with the next address, in case the previous one
-    /// accepts connections but serves nothing.
-    ///
-    /// All addresses are tried within `patience`.
-    pub(super) async fn connect(&self, name: &str, number: usize, patience: Duration) -> io::Result<TcpStream> {
-        let mut addresses = (self.0)(name.to_owned()).await?;
-        let count = addresses.len().max(1);
-        addresses.rotate_left(number % count);
-        // A name has few addresses, so the cast is lossless.
-        let head_start = HEAD_START.min(patience / (count as u32 + 1));
-        let stream = first_of(addresses, head_start, TcpStream::connect).await?;
-        stream.set_nodelay(true)?;
-        let keep_alive = TcpKeepalive::new().with_time(IDLE);
-        // Sets the probe interval only on systems that support it.
-        #[cfg(any(
-            target_os = "linux",
-            target_os = "android",
-            target_os = "freebsd",
-            target_vendor = "apple",
-            windows
-        ))]
-        let keep_alive = keep_alive.with_interval(IDLE);
-        SockRef::from(&stream).set_tcp_keepalive(&keep_alive)?;
-        Ok(stream)
-    }
-}
-
-impl fmt::Debug for Resolver {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Resolver")
-    }
+/// Connects to an address of a name. Each attempt `number` begins with the next address, in case the previous one
+/// accepts connections but serves nothing.
+///
+/// All addresses are tried within `patience`.
+pub(super) async fn connect(
+    mut addresses: Vec<SocketAddr>,
+    number: usize,
+    patience: Duration,
+) -> io::Result<TcpStream> {
+    let count = addresses.len().max(1);
+    addresses.rotate_left(number % count);
+    // A name has few addresses, so the cast is lossless.
+    let head_start = HEAD_START.min(patience / (count as u32 + 1));
+    let stream = first_of(addresses, head_start, TcpStream::connect).await?;
+    stream.set_nodelay(true)?;
+    let keep_alive = TcpKeepalive::new().with_time(IDLE);
+    // Sets the probe interval only on systems that support it.
+    #[cfg(any(target_os = "linux", target_os = "android", target_os = "freebsd", target_vendor = "apple", windows))]
+    let keep_alive = keep_alive.with_interval(IDLE);
+    SockRef::from(&stream).set_tcp_keepalive(&keep_alive)?;
+    Ok(stream)
 }
 
 /// Returns the first successful connection to one of the addresses.
@@ -98,7 +64,7 @@ where
 #[cfg(test)]
 mod tests {
     use std::collections::VecDeque;
-    use std::sync::Mutex;
+    use std::sync::{Arc, Mutex};
 
     use tokio::net::TcpListener;
     use tokio::sync::mpsc;
@@ -215,11 +181,11 @@ mod tests {
 
         fn options(&self) -> DialOptions {
             let zone = self.clone();
-            let names = Resolver::from_fn(move |name| {
+            let names = move |name| {
                 zone.asked.lock().unwrap().push_back(name);
                 let found = zone.addresses.lock().unwrap().clone();
                 async { Ok(found) }
-            });
+            };
             DialOptions {
                 dial: Dial::tcp(names),
                 #[cfg(feature = "tls")]
@@ -235,8 +201,7 @@ mod tests {
     #[tokio::test]
     async fn idle_connections_use_tcp_keepalive() {
         let host = Host::start().await;
-        let address = host.address.to_string();
-        let stream = Resolver::of_system().connect(&address, 0, Duration::from_secs(60)).await.unwrap();
+        let stream = connect(vec![host.address], 0, Duration::from_secs(60)).await.unwrap();
         let socket = SockRef::from(&stream);
         assert!(socket.keepalive().unwrap() && stream.nodelay().unwrap());
         #[cfg(target_os = "linux")]

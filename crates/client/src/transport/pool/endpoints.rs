@@ -42,11 +42,13 @@ impl Endpoints {
     /// Replaces all endpoints. Those with an equal host and port keep their state.
     pub(super) fn set(&mut self, endpoints: Vec<Endpoint>, health: &mut Health) {
         let named = |member: &PooledEndpoint| endpoints.iter().any(|e| e.authority() == member.endpoint.authority());
-        let gone: Vec<_> = self.known.iter().filter(|(_, member)| !named(member)).map(|(i, _)| *i).collect();
-        for index in gone {
-            self.known.remove(&index);
-            health.remove(index);
-        }
+        self.known.retain(|&index, member| {
+            let stays = named(member);
+            if !stays {
+                health.remove(index);
+            }
+            stays
+        });
         self.add(endpoints, health);
     }
 

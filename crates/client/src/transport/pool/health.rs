@@ -10,16 +10,9 @@ use crate::transport::backoff::{Backoff, Pauses};
 use crate::transport::random::Random;
 
 #[derive(Debug)]
-enum Condition {
-    /// No failure so far, or not tried yet.
-    Usable,
-    /// Contacted only by its prober.
-    Failing { problem: EndpointProblem, since: Instant },
-}
-
-#[derive(Debug)]
 struct EndpointHealth {
-    condition: Condition,
+    /// Start of the current outage, during which only its prober contacts the endpoint.
+    failing_since: Option<Instant>,
     pauses: Pauses,
     /// True while a task probes the endpoint.
     has_prober: bool,
@@ -63,7 +56,7 @@ impl Health {
 
     pub(crate) fn add(&mut self, index: usize) {
         let member = EndpointHealth {
-            condition: Condition::Usable,
+            failing_since: None,
             pauses: self.backoff.start(),
             has_prober: false,
             healthy_since: None,
@@ -97,15 +90,12 @@ impl Health {
         let Some(member) = self.members.get_mut(&index) else {
             return Failed { went_down: false, needs_prober: false };
         };
-        let (since, first) = match member.condition {
-            Condition::Usable => (now, true),
-            Condition::Failing { since, .. } => (since, false),
-        };
+        let first = member.is_usable();
         if first && member.healthy_since.take().is_some_and(|since| now.duration_since(since) >= HEALTHY_AFTER) {
             member.pauses.reset();
         }
-        member.last_problem = Some((problem.clone(), now));
-        member.condition = Condition::Failing { problem, since };
+        member.last_problem = Some((problem, now));
+        member.failing_since.get_or_insert(now);
         Failed { went_down: first, needs_prober: !std::mem::replace(&mut member.has_prober, true) }
     }
 
@@ -120,9 +110,7 @@ impl Health {
     pub(crate) fn succeeded(&mut self, index: usize, now: Instant) -> bool {
         let Some(member) = self.members.get_mut(&index) else { return false };
         member.healthy_since.get_or_insert(now);
-        let was_troubled = !member.is_usable();
-        member.condition = Condition::Usable;
-        was_troubled
+        member.failing_since.take().is_some()
     }
 
     /// Returns true or false, at random.
@@ -140,10 +128,8 @@ impl Health {
 
     /// Returns the failure of an endpoint and when it began.
     pub(crate) fn problem(&self, index: usize) -> Option<(&EndpointProblem, Instant)> {
-        match &self.members.get(&index)?.condition {
-            Condition::Usable => None,
-            Condition::Failing { problem, since } => Some((problem, *since)),
-        }
+        let member = self.members.get(&index)?;
+        Some((&member.last_problem.as_ref()?.0, member.failing_since?))
     }
 
     /// Returns the failures of all endpoints.
@@ -153,10 +139,8 @@ impl Health {
 
     /// Returns whether every endpoint fails because of TLS.
     pub(crate) fn is_untrusted(&self) -> bool {
-        let untrusted = |member: &EndpointHealth| {
-            matches!(&member.condition, Condition::Failing { problem: EndpointProblem::Untrusted(_), .. })
-        };
-        !self.members.is_empty() && self.members.values().all(untrusted)
+        let untrusted = |&index| matches!(self.problem(index), Some((EndpointProblem::Untrusted(_), _)));
+        !self.members.is_empty() && self.members.keys().all(untrusted)
     }
 
     /// Returns the last failure and its time.
@@ -167,7 +151,7 @@ impl Health {
 
 impl EndpointHealth {
     fn is_usable(&self) -> bool {
-        matches!(self.condition, Condition::Usable)
+        self.failing_since.is_none()
     }
 }
 

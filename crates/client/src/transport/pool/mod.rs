@@ -18,10 +18,11 @@ mod probe;
 mod survey;
 
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use stentor_proto::etcdserverpb::ResponseHeader;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -46,9 +47,10 @@ use crate::transport::token::Token;
 
 /// The endpoints of a client and its connections to them. Clones share them.
 #[derive(Clone)]
-pub(crate) struct Pool(Arc<Inner>);
+pub(crate) struct Pool(Arc<PoolState>);
 
 /// Options of a connection pool.
+#[derive(Clone)]
 pub(crate) struct PoolOptions {
     pub(crate) endpoints: Vec<Endpoint>,
     pub(crate) dial: DialOptions,
@@ -60,12 +62,9 @@ pub(crate) struct PoolOptions {
 }
 
 /// Lock order: `members`, `health`, the slot of a connection. The other locks are held alone.
-struct Inner {
+struct PoolState {
+    options: PoolOptions,
     members: Mutex<Endpoints>,
-    dial: DialOptions,
-    try_timeout: Duration,
-    observer: Observer,
-    owner: Owner,
     identity: Mutex<Identity>,
     is_behind_proxy: AtomicBool,
     health: Mutex<Health>,
@@ -102,12 +101,9 @@ impl Pool {
 
     fn with_token(options: PoolOptions, random: Random, token: Arc<Mutex<Option<Token>>>) -> Pool {
         let health = Health::new(options.endpoints.len(), options.backoff, random);
-        Pool(Arc::new(Inner {
-            members: Mutex::new(Endpoints::new(options.endpoints)),
-            dial: options.dial,
-            try_timeout: options.try_timeout,
-            observer: options.observer,
-            owner: options.owner,
+        Pool(Arc::new(PoolState {
+            members: Mutex::new(Endpoints::new(options.endpoints.clone())),
+            options,
             identity: Mutex::default(),
             is_behind_proxy: AtomicBool::new(false),
             health: Mutex::new(health),
@@ -121,66 +117,63 @@ impl Pool {
 
     /// Returns the newest token, if one was fetched.
     pub(crate) fn token(&self) -> Option<Token> {
-        lock(&self.0.token).clone()
+        self.0.token.lock().clone()
     }
 
     /// Sets the token for future requests.
     pub(crate) fn set_token(&self, token: Token) {
-        *lock(&self.0.token) = Some(token);
+        *self.0.token.lock() = Some(token);
     }
 
     pub(crate) fn try_timeout(&self) -> Duration {
-        self.0.try_timeout
+        self.0.options.try_timeout
     }
 
     /// Returns how long to wait for a member that may be merely busy, after `patience` was not enough.
     pub(crate) fn more_patience(&self, patience: Duration) -> Duration {
-        (patience * 2).min(self.0.try_timeout * 4)
+        (patience * 2).min(self.0.options.try_timeout * 4)
     }
 
     pub(crate) fn owner(&self) -> &Owner {
-        &self.0.owner
+        &self.0.options.owner
     }
 
     /// Returns the number of endpoints.
     pub(crate) fn len(&self) -> usize {
-        self.0.members().known.len()
+        self.0.members.lock().known.len()
     }
 
     /// Returns the endpoints with their numbers.
     pub(crate) fn endpoints(&self) -> Vec<(usize, Endpoint)> {
-        self.0.members().known.iter().map(|(index, member)| (*index, member.endpoint.clone())).collect()
+        self.0.members.lock().known.iter().map(|(index, member)| (*index, member.endpoint.clone())).collect()
     }
 
     /// Checks that an endpoint matches the TLS settings.
     pub(crate) fn admit(&self, endpoint: &Endpoint) -> Result<(), InvalidEndpoint> {
-        self.0.dial.admit(endpoint)
+        self.0.options.dial.admit(endpoint)
     }
 
     /// Replaces the endpoints, as requested by the program.
     pub(crate) fn set_endpoints(&self, endpoints: Vec<Endpoint>) {
-        self.0.members().original.clone_from(&endpoints);
+        self.0.members.lock().original.clone_from(&endpoints);
         self.replace_endpoints(endpoints);
     }
 
     /// Replaces the endpoints. Those with an equal host and port keep their state. Connections to removed ones are not
     /// used for new calls.
     pub(crate) fn replace_endpoints(&self, endpoints: Vec<Endpoint>) {
-        let mut members = self.0.members();
-        let mut health = self.0.health();
-        members.set(endpoints, &mut health);
-        drop((health, members));
+        self.0.members.lock().set(endpoints, &mut self.health());
         self.0.recoveries.send_modify(|count| *count += 1);
     }
 
     /// Returns whether an endpoint is still one of the client's.
     pub(crate) fn has(&self, index: usize) -> bool {
-        self.0.members().known.contains_key(&index)
+        self.0.members.lock().known.contains_key(&index)
     }
 
     /// Returns the health of the endpoints.
     pub(crate) fn health(&self) -> MutexGuard<'_, Health> {
-        self.0.health()
+        self.0.health.lock()
     }
 
     /// Returns a receiver that is notified when other endpoints become usable.
@@ -200,6 +193,7 @@ impl Pool {
     pub(crate) async fn connection(&self, purpose: Purpose, avoid: Option<usize>) -> Connection {
         let mut recoveries = self.0.recoveries.subscribe();
         loop {
+            // Marked before the candidates are read, or a recovery in between would leave this waiting.
             recoveries.mark_unchanged();
             let candidates = self.0.candidates(purpose, avoid);
             if let Some(connection) = candidates.first().and_then(|&index| self.0.open_connection(index, purpose)) {
@@ -219,7 +213,7 @@ impl Pool {
     pub(crate) async fn answers(&self) {
         loop {
             let connection = self.connection(Purpose::Call, None).await;
-            match self.status(&connection, self.0.try_timeout).await {
+            match self.status(&connection, self.0.options.try_timeout).await {
                 Ok(_) => return self.succeeded(&connection),
                 Err(problem) => self.failed(&connection, problem),
             }
@@ -233,14 +227,7 @@ impl Pool {
 
     /// Returns a pool with the same options and token for a single endpoint.
     pub(crate) fn for_endpoint(&self, endpoint: Endpoint, backoff: Backoff, random: Random) -> Pool {
-        let options = PoolOptions {
-            endpoints: vec![endpoint],
-            dial: self.0.dial.clone(),
-            backoff,
-            try_timeout: self.0.try_timeout,
-            observer: self.0.observer.clone(),
-            owner: self.0.owner.clone(),
-        };
+        let options = PoolOptions { endpoints: vec![endpoint], backoff, ..self.0.options.clone() };
         Pool::with_token(options, random, self.0.token.clone())
     }
 
@@ -294,7 +281,7 @@ impl Pool {
         if *connection.member.get_or_init(|| member_id) != member_id {
             self.0.is_behind_proxy.store(true, Ordering::Relaxed);
         }
-        let origin = lock(&self.0.identity).answered(cluster, Instant::now());
+        let origin = self.0.identity.lock().answered(cluster, Instant::now());
         match origin {
             Origin::Own => {}
             Origin::Foreign { own } => {
@@ -304,7 +291,7 @@ impl Pool {
             }
             Origin::Successor { old } => {
                 tracing::warn!(%endpoint, "cluster {old:x} no longer answers: using cluster {cluster:x} instead");
-                self.0.members().known.values().for_each(|endpoint| endpoint.leave(None));
+                self.0.members.lock().known.values().for_each(|endpoint| endpoint.leave(None));
             }
         }
         Ok(())
@@ -312,7 +299,7 @@ impl Pool {
 
     /// Returns the reason why no endpoint is usable, if there is one.
     pub(crate) fn why_unavailable(&self) -> Option<Error> {
-        let (endpoints, health) = (self.endpoints(), self.0.health());
+        let (endpoints, health) = (self.endpoints(), self.0.health.lock());
         let distrust = health.problems().all(|problem| matches!(problem, EndpointProblem::Untrusted(_)));
         let kind = if distrust { ErrorKind::Tls } else { ErrorKind::Unavailable };
         let problem = |(index, endpoint)| Some((endpoint, health.problem(index)?.0.reason().clone()));
@@ -328,7 +315,7 @@ impl Pool {
         {
             let endpoint = member.endpoint.clone();
             tracing::warn!(%endpoint, reason, "endpoint failed");
-            self.0.observer.emit(|| ClientEvent::EndpointDown { endpoint, reason });
+            self.0.options.observer.emit(|| ClientEvent::EndpointDown { endpoint, reason });
         }
         if failed.needs_prober {
             self.spawn(probe::until_healthy(Arc::downgrade(&self.0), index));
@@ -336,30 +323,22 @@ impl Pool {
     }
 
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        let mut tasks = lock(&self.0.probers);
+        let mut tasks = self.0.probers.lock();
         while tasks.try_join_next().is_some() {}
-        tasks.spawn_on(task, &self.0.owner.handle);
+        tasks.spawn_on(task, &self.0.options.owner.handle);
     }
 }
 
-impl Inner {
-    fn health(&self) -> MutexGuard<'_, Health> {
-        lock(&self.health)
-    }
-
-    fn members(&self) -> MutexGuard<'_, Endpoints> {
-        lock(&self.members)
-    }
-
+impl PoolState {
     fn member(&self, index: usize) -> Option<Arc<PooledEndpoint>> {
-        self.members().known.get(&index).cloned()
+        self.members.lock().known.get(&index).cloned()
     }
 
     /// Returns the usable endpoints, best first.
     fn candidates(&self, purpose: Purpose, avoid: Option<usize>) -> Vec<usize> {
-        let members = self.members();
+        let members = self.members.lock();
         let is_awaited = |index| members.known.get(&index).is_some_and(|m| m.slot(purpose).connection.is_fetching());
-        self.health().candidates(|index| match Some(index) {
+        self.health.lock().candidates(|index| match Some(index) {
             avoided if avoided == avoid => Rank::Avoided,
             _ if is_awaited(index) => Rank::Awaited,
             _ => Rank::Usual,
@@ -372,12 +351,12 @@ impl Inner {
     }
 
     /// Returns the connection for this purpose, and opens it if necessary.
-    async fn open(self: &Arc<Inner>, index: usize, purpose: Purpose) -> Result<Connection, Fault> {
+    async fn open(self: &Arc<PoolState>, index: usize, purpose: Purpose) -> Result<Connection, Fault> {
         let member = self.member(index).ok_or(Fault::NoEndpoint)?;
-        let is_only = self.members().known.len() == 1;
+        let is_only = self.members.lock().known.len() == 1;
         // An only endpoint gets as many parallel attempts as its members would if each had its own.
         let dial = || self.dial(&member, index, purpose, if is_only { USUAL_MEMBERS } else { 1 });
-        let fetch = member.slot(purpose).connection.get(Connection::is_open, &self.owner.handle, dial);
+        let fetch = member.slot(purpose).connection.get(Connection::is_open, &self.options.owner.handle, dial);
         // Not held while waiting: if the endpoint is removed, the attempt to connect is cancelled.
         drop(member);
         fetch.wait().await.unwrap_or(Err(Fault::Closed))
@@ -385,7 +364,7 @@ impl Inner {
 
     /// Opens a connection. A failure marks the endpoint as unhealthy, even if no caller waits any more.
     fn dial(
-        self: &Arc<Inner>,
+        self: &Arc<PoolState>,
         member: &PooledEndpoint,
         index: usize,
         purpose: Purpose,
@@ -393,18 +372,17 @@ impl Inner {
     ) -> impl Future<Output = Result<Connection, Fault>> + use<> {
         let slot = member.slot(purpose);
         let number = slot.dials.fetch_add(1, Ordering::Relaxed);
-        let (pool, dial, history) = (Arc::downgrade(self), self.dial.clone(), slot.history.clone());
+        let (pool, dial, history) = (Arc::downgrade(self), self.options.dial.clone(), slot.history.clone());
         let endpoint = member.endpoint.clone();
         let span = spans::dial(&endpoint);
         let dialling = async move {
             let dialed = staggered(attempts, dial.connect_timeout / 4, || dial.open(&endpoint, &history)).await;
             let pool = Pool(pool.upgrade().ok_or(Fault::Closed)?);
             let greeted = async {
-                let Dialed { channel, refusal, io_state } = dialed?;
+                let Dialed { channel, state } = dialed?;
                 pool.greet(Connection {
                     channel,
-                    refusal,
-                    io_state,
+                    state,
                     endpoint,
                     index,
                     purpose,
@@ -420,7 +398,7 @@ impl Inner {
     }
 
     fn failed(&self, index: usize, problem: EndpointProblem) -> Failed {
-        let mut health = self.health();
+        let mut health = self.health.lock();
         let failed = health.failed(index, problem, Instant::now());
         if health.is_untrusted() {
             self.distrust.send_modify(|count| *count += 1);
@@ -429,11 +407,11 @@ impl Inner {
     }
 
     fn recovered(&self, index: usize) {
-        let came_back = self.health().succeeded(index, Instant::now());
+        let came_back = self.health.lock().succeeded(index, Instant::now());
         if came_back && let Some(member) = self.member(index) {
             let endpoint = member.endpoint.clone();
             tracing::info!(%endpoint, "endpoint recovered");
-            self.observer.emit(|| ClientEvent::EndpointUp { endpoint });
+            self.options.observer.emit(|| ClientEvent::EndpointUp { endpoint });
             self.recoveries.send_modify(|count| *count += 1);
         }
     }
@@ -441,7 +419,7 @@ impl Inner {
     /// Adds the program's endpoints to those reported by the cluster if all of the latter have failed for long: the
     /// members may have been replaced while the client was disconnected.
     fn add_original_endpoints(&self) {
-        let (mut members, mut health) = (self.members(), self.health());
+        let (mut members, mut health) = (self.members.lock(), self.health.lock());
         let is_lost = |index| health.problem(index).is_some_and(|(_, since)| since.elapsed() >= RETRY_ORIGINALS_AFTER);
         if members.known.keys().copied().all(is_lost) {
             let original = members.original.clone();
@@ -451,11 +429,6 @@ impl Inner {
             }
         }
     }
-}
-
-/// No code panics while holding one of these locks.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl fmt::Debug for Pool {

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::endpoint::Endpoint;
 use crate::fault::{EndpointProblem, Fault, Reaction};
 use crate::transport::connection::{Connection, Purpose};
-use crate::transport::pool::{Inner, Pool, USUAL_MEMBERS, lock};
+use crate::transport::pool::{Pool, PoolState, USUAL_MEMBERS};
 use crate::transport::race::staggered;
 
 /// Maximum time for which a new connection waits to learn its cluster. A slow member must not cost a call its timeout.
@@ -26,7 +26,7 @@ impl Pool {
     /// Refuses a new connection that leads to another cluster, before any write is sent there.
     pub(super) async fn greet(&self, connection: Connection) -> Result<Connection, Fault> {
         // The first answer will define the cluster.
-        if self.len() == 1 && lock(&self.0.identity).cluster == 0 && connection.number == 0 {
+        if self.len() == 1 && self.0.identity.lock().cluster == 0 && connection.number == 0 {
             return Ok(connection);
         }
         let Ok((header, _)) = self.inquire(&connection, GREETING_TIME).await else { return Ok(connection) };
@@ -128,10 +128,10 @@ pub(super) fn check_fitness(status: &StatusResponse, endpoint: &Endpoint) -> Res
 }
 
 /// Probes a failed endpoint until it recovers or the pool is dropped.
-pub(super) async fn until_healthy(pool: Weak<Inner>, index: usize) {
+pub(super) async fn until_healthy(pool: Weak<PoolState>, index: usize) {
     let mut patience = None;
     for number in 1.. {
-        let Some(pause) = pool.upgrade().map(|pool| pool.health().pause(index)) else { return };
+        let Some(pause) = pool.upgrade().map(|pool| pool.health.lock().pause(index)) else { return };
         sleep(pause).await;
         let Some(pool) = pool.upgrade().map(Pool) else { return };
         // A call in progress may have succeeded meanwhile.

@@ -10,8 +10,8 @@ use crate::endpoint::Endpoint;
 use crate::fault::EndpointProblem;
 use crate::reason::Reason;
 use crate::transport::connection::{Connection, Purpose};
+use crate::transport::pool::Pool;
 use crate::transport::pool::probe::check_fitness;
-use crate::transport::pool::{Pool, lock};
 
 /// Minimum time between two surveys, however many calls are waiting.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -33,9 +33,9 @@ impl Pool {
     /// The endpoint of a `silent` connection is asked over that, since its other ones may lead to other members.
     pub(crate) fn survey(&self, silent: Option<&Connection>) {
         let now = Instant::now();
-        let usable: Vec<_> = self.0.health().usable().collect();
+        let usable: Vec<_> = self.health().usable().collect();
         {
-            let mut survey = lock(&self.0.survey);
+            let mut survey = self.0.survey.lock();
             if survey.begun.is_some_and(|begun| now < begun + INTERVAL) {
                 return;
             }
@@ -47,7 +47,7 @@ impl Pool {
             self.spawn(async move {
                 // The task keeps the pool alive, so it must not wait for long.
                 let Ok(finding) = tokio::time::timeout(2 * PATIENCE, pool.ask(index, silent)).await else { return };
-                lock(&pool.0.survey).findings.insert(index, Some(finding.unwrap_or_else(|it| it.reason().clone())));
+                pool.0.survey.lock().findings.insert(index, Some(finding.unwrap_or_else(|it| it.reason().clone())));
             });
         }
     }
@@ -69,7 +69,7 @@ impl Pool {
         });
         match &finding {
             // The status may be waiting behind other answers.
-            Err(EndpointProblem::Unreachable(_)) if connection.io_state.progress.last() > Some(asked) => {}
+            Err(EndpointProblem::Unreachable(_)) if connection.state.progress.last() > Some(asked) => {}
             Err(problem) => self.failed(&connection, problem.clone()),
             Ok(_) => {}
         }
@@ -78,11 +78,11 @@ impl Pool {
 
     /// Describes each endpoint of which something is known, for a call that was sent at this time.
     pub(crate) fn findings(&self, sent: Instant) -> Option<Reason> {
-        let Survey { begun, mut findings } = lock(&self.0.survey).clone();
+        let Survey { begun, mut findings } = self.0.survey.lock().clone();
         if begun.is_none_or(|begun| begun + INTERVAL < sent) {
             findings.clear();
         }
-        let (endpoints, health) = (self.endpoints(), self.0.health());
+        let (endpoints, health) = (self.endpoints(), self.health());
         summary(endpoints.into_iter().filter_map(|(index, endpoint)| {
             let finding = match findings.remove(&index) {
                 Some(finding) => finding.unwrap_or_else(|| format!("{endpoint} does not answer").into()),

@@ -1,18 +1,18 @@
-use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::io;
+use std::sync::Arc;
 
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{AlertDescription, ClientConfig, InvalidMessage, SignatureScheme};
 use stentor_proto::tls::{ServerVerifier, Servers, Trust, cause};
 use tokio_rustls::TlsConnector;
+use tower::BoxError;
 
 use crate::endpoint::{Endpoint, InvalidEndpoint};
 use crate::fault::TlsFailure;
 use crate::reason::Reason;
-use crate::transport::connection::io::{CertificateRefusal, Io};
+use crate::transport::connection::io::Io;
 use crate::transport::connection::tls::material::Material;
-use crate::transport::connection::tls::stream::Encrypted;
 use crate::transport::connection::tls::{Result, Tls, settings};
 
 /// Encrypts connections.
@@ -41,40 +41,34 @@ impl Connector {
         Ok(Connector { tls: Arc::new(tls), provider, native, loaded })
     }
 
-    /// Returns whether a certificate can be for this endpoint's host.
-    pub(crate) fn admit(&self, endpoint: &Endpoint) -> std::result::Result<(), InvalidEndpoint> {
-        self.name(endpoint).map(|_| ())
-    }
-
     /// Performs the TLS handshake.
     pub(crate) async fn encrypt(
         &self,
         endpoint: &Endpoint,
         io: Box<dyn Io>,
-        refusal: CertificateRefusal,
-    ) -> Encryption {
+    ) -> std::result::Result<Box<dyn Io>, BoxError> {
         let name = self.name(endpoint)?;
-        let shaken = TlsConnector::from(self.config().await).connect(name, io).await;
-        refusal.set(None);
-        match shaken {
-            Ok(stream) => Ok(Encrypted::new(stream, refusal)),
-            Err(error) => match error.get_ref().and_then(|cause| cause.downcast_ref()) {
-                Some(cause @ rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType)) => {
-                    Err(TlsFailure(explained(cause).worded("the server does not use TLS: use http://")).into())
-                }
-                // Alert of a server written in Go if it has no signature algorithm in common with the client.
-                Some(cause @ rustls::Error::AlertReceived(AlertDescription::HandshakeFailure))
-                    if !knows_p521(&self.provider) =>
-                {
-                    Err(TlsFailure(explained(cause).worded(format!("{cause}; {NO_P521}"))).into())
-                }
-                Some(cause) => Err(TlsFailure(explained(cause)).into()),
-                None => Err(error.into()),
-            },
-        }
+        let error = match TlsConnector::from(self.config().await).connect(name, io).await {
+            Ok(stream) => return Ok(Box::new(stream)),
+            Err(error) => error,
+        };
+        let Some(cause) = error.get_ref().and_then(|cause| cause.downcast_ref()) else { return Err(error.into()) };
+        let reason = explained(cause);
+        let reason = match cause {
+            rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType) => {
+                reason.worded("the server does not use TLS: use http://")
+            }
+            // Alert of a server written in Go if it has no signature algorithm in common with the client.
+            rustls::Error::AlertReceived(AlertDescription::HandshakeFailure) if !knows_p521(&self.provider) => {
+                reason.worded(format!("{cause}; {NO_P521}"))
+            }
+            _ => reason,
+        };
+        Err(TlsFailure(reason).into())
     }
 
-    fn name(&self, endpoint: &Endpoint) -> std::result::Result<ServerName<'static>, InvalidEndpoint> {
+    /// Returns the name that the endpoint's certificate must have.
+    pub(crate) fn name(&self, endpoint: &Endpoint) -> std::result::Result<ServerName<'static>, InvalidEndpoint> {
         let name = self.tls.server_name.as_deref().unwrap_or_else(|| endpoint.host());
         let invalid = |_| endpoint.invalid(format!("{name:?} is not a valid server name"));
         ServerName::try_from(name).map(|name| name.to_owned()).map_err(invalid)
@@ -94,21 +88,37 @@ impl Connector {
                 Err(error) => tracing::debug!(%error, "certificates not read again"),
             }
         }
-        self.loaded().config.clone()
+        self.loaded.lock().config.clone()
     }
 
     /// Uses the certificates that were read, if they have changed and are valid.
     fn renew(&self, material: Material) -> Result<()> {
-        let mut loaded = self.loaded();
+        let mut loaded = self.loaded.lock();
         if material != loaded.material {
             *loaded = Loaded { config: config(&self.tls, &self.provider, &self.native, &material)?, material };
         }
         Ok(())
     }
+}
 
-    /// No code panics while holding the lock.
-    fn loaded(&self) -> MutexGuard<'_, Loaded> {
-        self.loaded.lock().unwrap_or_else(PoisonError::into_inner)
+/// Returns the alert in the error of a read, if it is about this client's certificate.
+pub(crate) fn refusal(error: &io::Error) -> Option<Reason> {
+    use AlertDescription::*;
+    use parking_lot::Mutex;
+    match error.get_ref()?.downcast_ref()? {
+        alert @ rustls::Error::AlertReceived(
+            NoCertificate
+            | BadCertificate
+            | UnsupportedCertificate
+            | CertificateRevoked
+            | CertificateExpired
+            | CertificateUnknown
+            | UnknownCA
+            | AccessDenied
+            | DecryptError
+            | CertificateRequired,
+        ) => Some(Reason::of(alert.clone())),
+        _ => None,
     }
 }
 
@@ -128,8 +138,6 @@ fn knows_p521(provider: &CryptoProvider) -> bool {
     let schemes = provider.signature_verification_algorithms.supported_schemes();
     schemes.contains(&SignatureScheme::ECDSA_NISTP521_SHA512)
 }
-
-type Encryption = std::result::Result<Encrypted, tower::BoxError>;
 
 fn config(
     tls: &Tls,
@@ -184,10 +192,4 @@ fn native_roots() -> Result<Vec<CertificateDer<'static>>> {
 #[cfg(not(feature = "tls-native-roots"))]
 fn native_roots() -> Result<Vec<CertificateDer<'static>>> {
     Ok(Vec::new())
-}
-
-impl fmt::Debug for Connector {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.tls.fmt(f)
-    }
 }

@@ -6,11 +6,9 @@
 //! |---|---|
 //! | `connector` | performs handshakes, and reloads changed certificates |
 //! | `material` | reads certificates and keys |
-//! | `stream` | an encrypted connection, which records a refused client certificate |
 
 mod connector;
 mod material;
-mod stream;
 
 use std::fmt;
 use std::path::PathBuf;
@@ -23,7 +21,7 @@ use crate::fault::Fault;
 use crate::keyspace::IntoBytes;
 use crate::reason::Reason;
 
-pub(crate) use connector::Connector;
+pub(crate) use connector::{Connector, refusal};
 
 /// TLS settings: trusted certificates and the client's own identity.
 ///
