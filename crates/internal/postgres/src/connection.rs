@@ -18,7 +18,8 @@ use tokio_postgres::{AsyncMessage, Client, Row, Statement};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::error;
-use crate::login::Wire;
+use crate::login::{LoggedIn, Wire};
+use crate::socket::Address;
 
 /// The beginning of every statement. Pgpool-II then sends it to the primary, and other members recognize the session.
 pub(crate) const MARK: &str = "/*NO LOAD BALANCE*/ /* stentor */ ";
@@ -91,6 +92,8 @@ pub(crate) struct Hints {
 
 /// A connection after the login. Dropping it closes its socket at once.
 pub(crate) struct Connection {
+    pub(crate) address: Address,
+    pub(crate) is_encrypted: bool,
     client: Client,
     /// `None` behind a pooler, where the next statement may run in another session.
     prepared: Option<BTreeMap<&'static str, Statement>>,
@@ -104,10 +107,13 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    pub(crate) fn new(client: Client, wire: Wire, hints: Arc<Hints>) -> Connection {
+    pub(crate) fn new(login: LoggedIn, address: Address, hints: Arc<Hints>) -> Connection {
+        let LoggedIn { client, wire, is_encrypted } = login;
         let was_wait_cancelled = Arc::new(AtomicBool::new(false));
         let task = tokio::spawn(serve(wire, hints, Arc::clone(&was_wait_cancelled)));
         Connection {
+            address,
+            is_encrypted,
             client,
             prepared: None,
             was_wait_cancelled,
@@ -144,6 +150,8 @@ impl Connection {
             prepared.insert(sql, statement.map_err(error::from_statement)?);
         }
         let rows = self.send(sql, values).await.map_err(error::from_statement)?;
+        // After a cancelled wait for the standby, PostgreSQL reports success although a failover can still undo the
+        // commit. Its warning precedes the result on the wire, so the flag is set by now.
         if self.was_wait_cancelled.swap(false, Ordering::SeqCst) {
             return Err(DatabaseError::new(ErrorKind::Unconfirmed, "its wait for the standby was cancelled"));
         }

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::connection::{Connection, Hints, get};
-use crate::login::{self, LoggedIn};
+use crate::login;
 use crate::sessions::Sessions;
 use crate::settings::{Host, Settings};
 use crate::socket::Address;
@@ -54,13 +54,6 @@ struct LastUsed {
     failures: u32,
 }
 
-/// A connection to a server that can keep a journal.
-struct Found {
-    connection: Connection,
-    address: Address,
-    is_encrypted: bool,
-}
-
 /// One search for the primary.
 struct Search<'a> {
     connector: &'a Connector,
@@ -71,12 +64,12 @@ struct Search<'a> {
 
 impl Search<'_> {
     /// Tries the chosen addresses of all hosts at once. The first that works wins.
-    async fn among(&self, is_chosen: &(dyn Fn(&Host, &Address) -> bool + Sync)) -> Result<Found, ()> {
+    async fn among(&self, is_chosen: &(dyn Fn(&Host, &Address) -> bool + Sync)) -> Result<Connection, ()> {
         let hosts = self.settings.hosts.iter().map(|host| self.at(host, is_chosen).boxed());
         select_ok(hosts).await.map(|(found, _)| found)
     }
 
-    async fn at(&self, host: &Host, is_chosen: &(dyn Fn(&Host, &Address) -> bool + Sync)) -> Result<Found, ()> {
+    async fn at(&self, host: &Host, is_chosen: &(dyn Fn(&Host, &Address) -> bool + Sync)) -> Result<Connection, ()> {
         let mut attempts = Vec::new();
         for address in self.step(host, look_up(host)).await? {
             if is_chosen(host, &address) {
@@ -147,7 +140,7 @@ impl Connector {
         let mut settings = self.settings.clone();
         let name = std::mem::replace(&mut settings.database, "postgres".to_owned());
         let create = async {
-            let mut connection = self.find(&settings, Purpose::Upkeep).await?.connection;
+            let mut connection = self.find(&settings, Purpose::Upkeep).await?;
             Sessions::default().tend(&mut connection, &self.tag(Purpose::Upkeep)).await?;
             schema::create_database(&connection, &name).await
         };
@@ -160,20 +153,21 @@ impl Connector {
         })
     }
 
-    async fn connect(self: Arc<Self>, purpose: Purpose) -> Result<(Connection, Address), DatabaseError> {
-        let Found { connection, address, is_encrypted } = self.find(&self.settings, purpose).await?;
+    async fn connect(self: Arc<Self>, purpose: Purpose) -> Result<Connection, DatabaseError> {
+        let connection = self.find(&self.settings, purpose).await?;
+        let address = &connection.address;
         let mut last = self.last_used.lock();
-        if last.as_ref().is_none_or(|last| last.address != address) {
+        if last.as_ref().is_none_or(|last| last.address != *address) {
             *last = Some(LastUsed { address: address.clone(), failures: 0 });
             drop(last);
             let notifications = connection.is_direct();
-            tracing::info!(%address, tls = is_encrypted, notifications, "connected to PostgreSQL");
+            tracing::info!(%address, tls = connection.is_encrypted, notifications, "connected to PostgreSQL");
         }
-        Ok((connection, address))
+        Ok(connection)
     }
 
     /// Tries the most promising addresses, and also the others unless one of those works soon.
-    async fn find(&self, settings: &Settings, purpose: Purpose) -> Result<Found, DatabaseError> {
+    async fn find(&self, settings: &Settings, purpose: Purpose) -> Result<Connection, DatabaseError> {
         let last = self.last_used.lock().clone();
         let is_first = |host: &Host, address: &Address| match &last {
             Some(last) => (last.address == *address) == (last.failures == 0),
@@ -199,13 +193,12 @@ impl Connector {
         host: &Host,
         address: Address,
         purpose: Purpose,
-    ) -> Result<Found, DatabaseError> {
+    ) -> Result<Connection, DatabaseError> {
         let name = settings.application_name.clone().unwrap_or_else(|| format!("stentor {}", self.cluster));
         let name: String = name.chars().filter(|c| matches!(c, ' '..='~')).take(MAX_NAME_BYTES).collect();
-        let LoggedIn { client, wire, is_encrypted } =
-            login::log_in(settings, host, &address, &(name + &self.tag(purpose))).await?;
-        let process = login::announced_process(&client).await;
-        let mut connection = Connection::new(client, wire, self.hints.clone());
+        let login = login::log_in(settings, host, &address, &(name + &self.tag(purpose))).await?;
+        let process = login::announced_process(&login.client).await;
+        let mut connection = Connection::new(login, address, self.hints.clone());
 
         let server = connection.query_one(statements::INSPECT, &[]).await?;
         if get(&server, "is_read_only")? {
@@ -232,7 +225,7 @@ impl Connector {
         if purpose == Purpose::Exchanges {
             self.warn_of_asynchronous_replication(&mut connection).await;
         }
-        Ok(Found { connection, address, is_encrypted })
+        Ok(connection)
     }
 
     /// This is no error, since the storage may be replicated, and the standbys only serve reads.
@@ -252,14 +245,14 @@ impl Connector {
 /// Keeps one connection between calls, and opens a new one after a failure.
 #[derive(Default)]
 pub(crate) struct Slot {
-    idle: Option<(Connection, Address)>,
+    idle: Option<Connection>,
     /// Outlasts a call that is dropped, so that it gets past hosts that don't answer.
-    connecting: Option<AbortOnDropHandle<Result<(Connection, Address), DatabaseError>>>,
+    connecting: Option<AbortOnDropHandle<Result<Connection, DatabaseError>>>,
 }
 
 impl Slot {
     pub(crate) fn is_connected(&self) -> bool {
-        self.idle.as_ref().is_some_and(|(connection, _)| !connection.is_closed())
+        self.idle.as_ref().is_some_and(|connection| !connection.is_closed())
     }
 
     /// Takes the connection out for one call. Cancel safe.
@@ -269,7 +262,7 @@ impl Slot {
         purpose: Purpose,
     ) -> Result<InUse<'a>, DatabaseError> {
         let is_reused = self.is_connected();
-        let (connection, address) = match self.idle.take().filter(|(connection, _)| !connection.is_closed()) {
+        let connection = match self.idle.take().filter(|connection| !connection.is_closed()) {
             Some(idle) => idle,
             None => {
                 let connect = || AbortOnDropHandle::new(tokio::spawn(Arc::clone(connector).connect(purpose)));
@@ -278,7 +271,9 @@ impl Slot {
                 connected.map_err(|error| DatabaseError::new(ErrorKind::Other, error))??
             }
         };
-        Ok(InUse { connection, is_reused, slot: self, outcome: Outcome { connector, address, has_failed: true } })
+        // Counts as failed until `finish`: a call that hangs at a deposed primary is dropped, and never gets there.
+        let outcome = Outcome { connector, address: connection.address.clone(), has_failed: true };
+        Ok(InUse { connection, is_reused, slot: self, outcome })
     }
 }
 
@@ -300,7 +295,7 @@ impl InUse<'_> {
             None | Some(Full | NotDurable | Missing | Incomplete) => {
                 outcome.has_failed = false;
                 connection.has_tables &= result.is_ok();
-                slot.idle = Some((connection, outcome.address.clone()));
+                slot.idle = Some(connection);
             }
             // A single reset says nothing against the server.
             Some(Unreachable) => outcome.has_failed = !is_reused,

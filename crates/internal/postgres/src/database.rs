@@ -8,10 +8,11 @@ use std::time::Duration;
 use aws_lc_rs::digest;
 use bytes::Bytes;
 use stentor_journal::{
-    Batch, Call, Database, DatabaseError, ErrorKind, Exchange, Head, Place, Presence, Reply, Row, Snapshot,
+    Batch, Call, Database, DatabaseError, ErrorKind, Exchange, Head, Place, Presence, Reply, Snapshot,
 };
 use tokio::sync::{Mutex, MutexGuard, Notify, watch};
 use tokio::time::Instant;
+use tokio_postgres::Row;
 
 use crate::connection::{Connection, Hints, Value, get};
 use crate::connector::{Connector, Purpose, Slot};
@@ -79,7 +80,7 @@ impl Postgres {
 
     /// Lists all clusters of the database, in the order of their names. Has no time limit, and is cancel safe.
     pub fn clusters(&self) -> Call<'_, Vec<ClusterInfo>> {
-        let cluster = |row: &tokio_postgres::Row| {
+        let cluster = |row: &Row| {
             let (rows, bytes) = (number(row, "count")?, number(row, "bytes")?);
             Ok(ClusterInfo { name: get(row, "cluster")?, is_lost: get(row, "is_lost")?, rows, bytes })
         };
@@ -107,7 +108,7 @@ impl Postgres {
     }
 
     /// Runs a statement on the second connection.
-    async fn query(&self, sql: &'static str, values: &[Value<'_>]) -> Result<Vec<tokio_postgres::Row>, DatabaseError> {
+    async fn query(&self, sql: &'static str, values: &[Value<'_>]) -> Result<Vec<Row>, DatabaseError> {
         let (slot, used) = &mut *self.others.lock().await;
         *used = Some(Instant::now());
         self.query_in(slot, Purpose::Upkeep, sql, values).await
@@ -119,7 +120,7 @@ impl Postgres {
         purpose: Purpose,
         sql: &'static str,
         values: &[Value<'_>],
-    ) -> Result<Vec<tokio_postgres::Row>, DatabaseError> {
+    ) -> Result<Vec<Row>, DatabaseError> {
         let mut call = slot.take(&self.connector, purpose).await?;
         let rows = match self.prepare(&mut call.connection, purpose).await {
             Ok(()) => call.connection.query(sql, values).await,
@@ -168,9 +169,10 @@ impl Postgres {
         Err(DatabaseError::new(ErrorKind::Incomplete, sign))
     }
 
-    /// Runs a statement that counts its changes, and returns whether there were any.
+    /// Runs a statement that counts its changes, and returns whether there were any. `values` follow the cluster.
     async fn change(&self, sql: &'static str, values: &[Value<'_>]) -> Result<bool, DatabaseError> {
-        self.query(sql, values).await?.first().map_or(Ok(false), |row| Ok(number(row, "changed")? > 0))
+        let values = [&[self.cluster()], values].concat();
+        self.query(sql, &values).await?.first().map_or(Ok(false), |row| Ok(number(row, "changed")? > 0))
     }
 
     async fn exchange_on(&self, connection: &mut Connection, exchange: &Exchange) -> Result<Reply, DatabaseError> {
@@ -194,6 +196,7 @@ impl Postgres {
         if !get::<bool>(&row, "is_stored")? {
             return Err(DatabaseError::new(ErrorKind::Other, "another call has changed the presence of this member"));
         }
+        // Only now: a statement that has stored nothing waits for no standby, so a deposed primary answers it too.
         self.connector.confirmed();
         if get(&row, "has_mail")? {
             self.doorbell().notify_one();
@@ -230,9 +233,10 @@ impl Postgres {
                     return Err(DatabaseError::new(ErrorKind::Other, advice));
                 }
                 if let Some(data) = get::<Option<&[u8]>>(&row, "data")? {
-                    reply
-                        .rows
-                        .push(Row { place: place(&row, "position", "checksum")?, data: Bytes::copy_from_slice(data) });
+                    reply.rows.push(stentor_journal::Row {
+                        place: place(&row, "position", "checksum")?,
+                        data: Bytes::copy_from_slice(data),
+                    });
                 }
             }
         }
@@ -279,12 +283,12 @@ impl Database for Postgres {
     }
 
     fn forget(&self, member: u64) -> Call<'_, ()> {
-        Box::pin(async move { self.change(statements::FORGET, &[self.cluster(), id(member)]).await.map(drop) })
+        Box::pin(async move { self.change(statements::FORGET, &[id(member)]).await.map(drop) })
     }
 
     fn create(&self, label: Bytes) -> Call<'_, ()> {
         Box::pin(async move {
-            let values = [self.cluster(), Value::Bytes(&label)];
+            let values = [Value::Bytes(&label)];
             match self.change(statements::CREATE, &values).await {
                 Err(error) if error.kind == ErrorKind::Missing => self.create_tables().await?,
                 created => return created.map(drop),
@@ -295,36 +299,30 @@ impl Database for Postgres {
 
     fn delete(&self) -> Call<'_, ()> {
         Box::pin(async move {
-            self.change(statements::DELETE, &[self.cluster()]).await?;
-            self.change(statements::DELETE_REST, &[self.cluster()]).await.map(drop)
+            self.change(statements::DELETE, &[]).await?;
+            self.change(statements::DELETE_REST, &[]).await.map(drop)
         })
     }
 
     fn mark_lost(&self, label: Bytes) -> Call<'_, ()> {
-        Box::pin(async move {
-            let values = [self.cluster(), Value::Bytes(&label)];
-            self.change(statements::MARK_LOST, &values).await.map(drop)
-        })
+        Box::pin(async move { self.change(statements::MARK_LOST, &[Value::Bytes(&label)]).await.map(drop) })
     }
 
     fn reopen(&self, old: Bytes, new: Bytes, batch: Batch) -> Call<'_, bool> {
         Box::pin(async move {
             let (digest, data) = (count(batch.digest % Place::MODULUS), Value::Bytes(&batch.data));
-            let values = [self.cluster(), Value::Bytes(&old), Value::Bytes(&new), digest, data];
+            let values = [Value::Bytes(&old), Value::Bytes(&new), digest, data];
             self.change(statements::REOPEN, &values).await
         })
     }
 
     fn start_snapshot(&self, snapshot: u64) -> Call<'_, ()> {
-        Box::pin(async move {
-            let values = [self.cluster(), id(snapshot)];
-            self.change(statements::START_SNAPSHOT, &values).await.map(drop)
-        })
+        Box::pin(async move { self.change(statements::START_SNAPSHOT, &[id(snapshot)]).await.map(drop) })
     }
 
     fn write_piece(&self, snapshot: u64, number: u32, data: Bytes) -> Call<'_, ()> {
         Box::pin(async move {
-            let values = [self.cluster(), id(snapshot), count(number.into()), Value::Bytes(&data)];
+            let values = [id(snapshot), count(number.into()), Value::Bytes(&data)];
             self.change(statements::WRITE_PIECE, &values).await.map(drop)
         })
     }
@@ -339,7 +337,6 @@ impl Database for Postgres {
     fn publish_snapshot(&self, snapshot: Snapshot) -> Call<'_, bool> {
         Box::pin(async move {
             let values = [
-                self.cluster(),
                 id(snapshot.id),
                 count(snapshot.place.position),
                 count(snapshot.place.checksum),
@@ -368,19 +365,19 @@ fn count(count: u64) -> Value<'static> {
     Value::Number(count.try_into().unwrap_or(i64::MAX))
 }
 
-fn number(row: &tokio_postgres::Row, column: &str) -> Result<u64, DatabaseError> {
+fn number(row: &Row, column: &str) -> Result<u64, DatabaseError> {
     get(row, column).map(i64::cast_unsigned)
 }
 
-fn bytes(row: &tokio_postgres::Row, column: &str) -> Result<Bytes, DatabaseError> {
+fn bytes(row: &Row, column: &str) -> Result<Bytes, DatabaseError> {
     get(row, column).map(Bytes::copy_from_slice)
 }
 
-fn place(row: &tokio_postgres::Row, position: &str, checksum: &str) -> Result<Place, DatabaseError> {
+fn place(row: &Row, position: &str, checksum: &str) -> Result<Place, DatabaseError> {
     Ok(Place { position: number(row, position)?, checksum: number(row, checksum)? })
 }
 
-fn head(row: &tokio_postgres::Row) -> Result<Head, DatabaseError> {
+fn head(row: &Row) -> Result<Head, DatabaseError> {
     let Some(is_lost) = get(row, "is_lost")? else {
         return Err(DatabaseError::new(ErrorKind::Missing, "stentor_heads has no row for it"));
     };
@@ -396,7 +393,7 @@ fn head(row: &tokio_postgres::Row) -> Result<Head, DatabaseError> {
     Ok(Head { label: bytes(row, "label")?, end: place(row, "position", "checksum")?, is_lost, snapshot })
 }
 
-fn present(row: &tokio_postgres::Row) -> Result<Vec<Presence>, DatabaseError> {
+fn present(row: &Row) -> Result<Vec<Presence>, DatabaseError> {
     let members = get::<Option<Vec<i64>>>(row, "members")?.unwrap_or_default();
     let notes = get::<Option<Vec<&[u8]>>>(row, "notes")?.unwrap_or_default();
     let presence = |(member, note)| Presence { member: i64::cast_unsigned(member), note: Bytes::copy_from_slice(note) };
