@@ -107,6 +107,13 @@ impl Requests {
     }
 }
 
+impl Drop for Requests {
+    fn drop(&mut self) {
+        // A request that began in the last poll of the connection has a clone of `begun`, and would keep itself alive.
+        self.begun.0.lock().clear();
+    }
+}
+
 /// Flag: the connection must be polled.
 const CONNECTION: u8 = 1;
 /// Flag: some requests must be polled.
@@ -244,5 +251,15 @@ mod tests {
             answering.into_iter().for_each(|thread| thread.join().unwrap());
             runtime.block_on(serving).unwrap();
         }
+    }
+
+    #[tokio::test]
+    async fn a_request_that_begins_as_the_connection_ends_is_dropped() {
+        let begun = Begun::default();
+        let mut requests = Requests::new(begun.clone(), BusyQueue::new().handle());
+        let connection = async { begun.execute(std::future::ready(begun.clone())) };
+        assert!(requests.poll_with(std::pin::pin!(connection), &mut Context::from_waker(Waker::noop())).is_ready());
+        drop(requests);
+        assert_eq!(Arc::strong_count(&begun.0), 1);
     }
 }
