@@ -32,8 +32,8 @@ impl Trust {
     }
 
     /// Overrules webpki's refusal of a chain if the certificate itself is trusted. Go accepts it regardless of its
-    /// issuer, and even if it is a CA certificate: `openssl req -x509` creates those, and operators use them for servers.
-    /// That is safe, since the owner of its key can issue any other certificate.
+    /// issuer, and even if it is a CA certificate: `openssl req -x509` creates those, and operators use them for
+    /// servers. That is safe, since the owner of its key can issue any other certificate.
     ///
     /// # Errors
     /// Returns any other refusal. webpki checks the validity period first, so an expired certificate is still refused.

@@ -67,8 +67,8 @@ fn builder(settings: &Settings, begun: Begun) -> auto::Builder<Begun> {
     builder
 }
 
-/// Serves a connection until the client disconnects or violates the protocol, or until it is closed for lack of memory or
-/// aborted. When the server stops, the connection finishes its requests and accepts no new ones.
+/// Serves a connection until the client disconnects or violates the protocol, or until it is closed for lack of memory
+/// or aborted. When the server stops, the connection finishes its requests and accepts no new ones.
 pub(crate) async fn run(stream: Box<dyn ByteStream>, client: Arc<Client>, busy: BusyHandle) {
     let Client { server, connection: state, .. } = &*client;
     let io = TokioIo::new(ServerIo::new(stream, PingRule::new(server.settings.keepalive.min_time), state.clone()));

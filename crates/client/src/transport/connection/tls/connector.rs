@@ -1,6 +1,7 @@
 use std::io;
 use std::sync::Arc;
 
+use parking_lot::Mutex;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{AlertDescription, ClientConfig, InvalidMessage, SignatureScheme};
@@ -104,7 +105,6 @@ impl Connector {
 /// Returns the alert in the error of a read, if it is about this client's certificate.
 pub(crate) fn refusal(error: &io::Error) -> Option<Reason> {
     use AlertDescription::*;
-    use parking_lot::Mutex;
     match error.get_ref()?.downcast_ref()? {
         alert @ rustls::Error::AlertReceived(
             NoCertificate
