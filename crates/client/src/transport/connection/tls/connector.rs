@@ -1,19 +1,19 @@
-use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::io;
+use std::sync::Arc;
 
-use rustls::client::WebPkiServerVerifier;
+use parking_lot::Mutex;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, ServerName};
-use rustls::{AlertDescription, ClientConfig, InvalidMessage, RootCertStore, SignatureScheme};
+use rustls::{AlertDescription, ClientConfig, InvalidMessage, SignatureScheme};
+use stentor_proto::tls::{ServerVerifier, Servers, Trust, cause};
 use tokio_rustls::TlsConnector;
+use tower::BoxError;
 
 use crate::endpoint::{Endpoint, InvalidEndpoint};
 use crate::fault::TlsFailure;
 use crate::reason::Reason;
-use crate::transport::connection::io::{CertificateRefusal, Io};
+use crate::transport::connection::io::Io;
 use crate::transport::connection::tls::material::Material;
-use crate::transport::connection::tls::stream::Encrypted;
-use crate::transport::connection::tls::verify::{AcceptAny, Trusting, explain};
 use crate::transport::connection::tls::{Result, Tls, settings};
 
 /// Encrypts connections.
@@ -42,40 +42,34 @@ impl Connector {
         Ok(Connector { tls: Arc::new(tls), provider, native, loaded })
     }
 
-    /// Returns whether a certificate can be for this endpoint's host.
-    pub(crate) fn admit(&self, endpoint: &Endpoint) -> std::result::Result<(), InvalidEndpoint> {
-        self.name(endpoint).map(|_| ())
-    }
-
     /// Performs the TLS handshake.
     pub(crate) async fn encrypt(
         &self,
         endpoint: &Endpoint,
         io: Box<dyn Io>,
-        refusal: CertificateRefusal,
-    ) -> Encryption {
+    ) -> std::result::Result<Box<dyn Io>, BoxError> {
         let name = self.name(endpoint)?;
-        let shaken = TlsConnector::from(self.config().await).connect(name, io).await;
-        refusal.set(None);
-        match shaken {
-            Ok(stream) => Ok(Encrypted::new(stream, refusal)),
-            Err(error) => match error.get_ref().and_then(|cause| cause.downcast_ref()) {
-                Some(cause @ rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType)) => {
-                    Err(TlsFailure(explained(cause).worded("the server does not use TLS: use http://")).into())
-                }
-                // Alert of a server written in Go if it has no signature algorithm in common with the client.
-                Some(cause @ rustls::Error::AlertReceived(AlertDescription::HandshakeFailure))
-                    if !knows_p521(&self.provider) =>
-                {
-                    Err(TlsFailure(explained(cause).worded(format!("{cause}; {NO_P521}"))).into())
-                }
-                Some(cause) => Err(TlsFailure(explained(cause)).into()),
-                None => Err(error.into()),
-            },
-        }
+        let error = match TlsConnector::from(self.config().await).connect(name, io).await {
+            Ok(stream) => return Ok(Box::new(stream)),
+            Err(error) => error,
+        };
+        let Some(cause) = error.get_ref().and_then(|cause| cause.downcast_ref()) else { return Err(error.into()) };
+        let reason = explained(cause);
+        let reason = match cause {
+            rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType) => {
+                reason.worded("the server does not use TLS: use http://")
+            }
+            // Alert of a server written in Go if it has no signature algorithm in common with the client.
+            rustls::Error::AlertReceived(AlertDescription::HandshakeFailure) if !knows_p521(&self.provider) => {
+                reason.worded(format!("{cause}; {NO_P521}"))
+            }
+            _ => reason,
+        };
+        Err(TlsFailure(reason).into())
     }
 
-    fn name(&self, endpoint: &Endpoint) -> std::result::Result<ServerName<'static>, InvalidEndpoint> {
+    /// Returns the name that the endpoint's certificate must have.
+    pub(crate) fn name(&self, endpoint: &Endpoint) -> std::result::Result<ServerName<'static>, InvalidEndpoint> {
         let name = self.tls.server_name.as_deref().unwrap_or_else(|| endpoint.host());
         let invalid = |_| endpoint.invalid(format!("{name:?} is not a valid server name"));
         ServerName::try_from(name).map(|name| name.to_owned()).map_err(invalid)
@@ -86,39 +80,55 @@ impl Connector {
         if self.tls.has_files() {
             let tls = self.tls.clone();
             match tokio::task::spawn_blocking(move || Material::read(&tls)).await {
-                Ok(read) => self.renew(read),
+                Ok(read) => {
+                    if let Err(error) = read.and_then(|material| self.renew(material)) {
+                        tracing::warn!(%error, "invalid certificates; using the previous ones");
+                    }
+                }
                 // The runtime is shutting down.
                 Err(error) => tracing::debug!(%error, "certificates not read again"),
             }
         }
-        self.loaded().config.clone()
+        self.loaded.lock().config.clone()
     }
 
     /// Uses the certificates that were read, if they have changed and are valid.
-    fn renew(&self, read: Result<Material>) {
-        let mut loaded = self.loaded();
-        let renewed = match read {
-            Ok(material) if material == loaded.material => return,
-            Ok(material) => {
-                let config = config(&self.tls, &self.provider, &self.native, &material);
-                config.map(|config| Loaded { material, config })
-            }
-            Err(error) => Err(error),
-        };
-        match renewed {
-            Ok(renewed) => *loaded = renewed,
-            Err(error) => tracing::warn!(%error, "invalid certificates; using the previous ones"),
+    fn renew(&self, material: Material) -> Result<()> {
+        let mut loaded = self.loaded.lock();
+        if material != loaded.material {
+            *loaded = Loaded { config: config(&self.tls, &self.provider, &self.native, &material)?, material };
         }
+        Ok(())
     }
+}
 
-    /// No code panics while holding the lock.
-    fn loaded(&self) -> MutexGuard<'_, Loaded> {
-        self.loaded.lock().unwrap_or_else(PoisonError::into_inner)
+/// Returns the alert in the error of a read, if it is about this client's certificate.
+pub(crate) fn refusal(error: &io::Error) -> Option<Reason> {
+    use AlertDescription::*;
+    match error.get_ref()?.downcast_ref()? {
+        alert @ rustls::Error::AlertReceived(
+            NoCertificate
+            | BadCertificate
+            | UnsupportedCertificate
+            | CertificateRevoked
+            | CertificateExpired
+            | CertificateUnknown
+            | UnknownCA
+            | AccessDenied
+            | DecryptError
+            | CertificateRequired,
+        ) => Some(Reason::of(alert.clone())),
+        _ => None,
     }
 }
 
 fn explained(error: &rustls::Error) -> Reason {
-    Reason::of(error.clone()).worded(explain(error))
+    Reason::of(error.clone()).worded(match cause(error) {
+        Some(webpki::Error::UnsupportedCertVersion) => {
+            "it is an X.509 version 1 certificate, but version 3 is required".to_owned()
+        }
+        _ => error.to_string(),
+    })
 }
 
 /// etcd creates its own certificates with keys on this curve.
@@ -129,25 +139,18 @@ fn knows_p521(provider: &CryptoProvider) -> bool {
     schemes.contains(&SignatureScheme::ECDSA_NISTP521_SHA512)
 }
 
-type Encryption = std::result::Result<Encrypted, tower::BoxError>;
-
 fn config(
     tls: &Tls,
     provider: &Arc<CryptoProvider>,
     native: &[CertificateDer<'static>],
     material: &Material,
 ) -> Result<Arc<ClientConfig>> {
-    let builder = ClientConfig::builder_with_provider(provider.clone());
-    let builder = builder.with_safe_default_protocol_versions().map_err(|e| settings(Reason::of(e)))?;
-    let builder = if tls.accept_any {
-        builder.dangerous().with_custom_certificate_verifier(Arc::new(AcceptAny(provider.clone())))
-    } else {
-        let mut trusted = material.trusted()?;
-        let authorities = WebPkiServerVerifier::builder_with_provider(roots(tls, &trusted, native)?, provider.clone());
-        trusted.extend(native.iter().cloned());
-        let authorities = authorities.build().map_err(|e| settings(Reason::of(e)))?;
-        builder.dangerous().with_custom_certificate_verifier(Arc::new(Trusting { authorities, trusted }))
-    };
+    let builder = ClientConfig::builder_with_provider(provider.clone())
+        .with_safe_default_protocol_versions()
+        .map_err(|e| settings(Reason::of(e)))?;
+    let servers = if tls.accept_any { Servers::Any } else { Servers::Trusted(trust(tls, material, native)?, None) };
+    let verifier = ServerVerifier { servers, algorithms: provider.signature_verification_algorithms };
+    let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
     let mut config = match material.identity()? {
         Some((certificates, key)) => builder
             .with_client_auth_cert(certificates, key)
@@ -158,25 +161,21 @@ fn config(
     Ok(Arc::new(config))
 }
 
-fn roots(
-    tls: &Tls,
-    named: &[CertificateDer<'static>],
-    native: &[CertificateDer<'static>],
-) -> Result<Arc<RootCertStore>> {
-    let mut roots = RootCertStore::empty();
-    for certificate in named {
-        roots.add(certificate.clone()).map_err(|e| settings(Reason::of(e).context("invalid CA certificate")))?;
-    }
+fn trust(tls: &Tls, material: &Material, native: &[CertificateDer<'static>]) -> Result<Trust> {
+    let Trust { mut roots, mut certificates } =
+        Trust::new(material.trusted()?).map_err(|e| settings(Reason::of(e).context("invalid CA certificate")))?;
     if tls.webpki_roots {
-        add_webpki_roots(&mut roots);
+        #[cfg(feature = "tls-webpki-roots")]
+        roots.extend(webpki_roots::TLS_SERVER_ROOTS.iter().cloned());
     }
+    certificates.extend_from_slice(native);
     // Systems may contain certificates that rustls doesn't support.
     let (taken, ignored) = roots.add_parsable_certificates(native.iter().cloned());
     tracing::debug!(taken, ignored, "certificates of the system");
     if roots.is_empty() {
         return Err(settings("no trusted CA: add one, or trust the system's CAs"));
     }
-    Ok(Arc::new(roots))
+    Ok(Trust { roots, certificates })
 }
 
 #[cfg(feature = "tls-native-roots")]
@@ -193,19 +192,4 @@ fn native_roots() -> Result<Vec<CertificateDer<'static>>> {
 #[cfg(not(feature = "tls-native-roots"))]
 fn native_roots() -> Result<Vec<CertificateDer<'static>>> {
     Ok(Vec::new())
-}
-
-#[cfg(feature = "tls-webpki-roots")]
-fn add_webpki_roots(roots: &mut RootCertStore) {
-    roots.extend(webpki_roots::TLS_SERVER_ROOTS.iter().cloned());
-}
-
-/// Does nothing: these roots can't be requested without the feature.
-#[cfg(not(feature = "tls-webpki-roots"))]
-fn add_webpki_roots(_: &mut RootCertStore) {}
-
-impl fmt::Debug for Connector {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.tls.fmt(f)
-    }
 }
