@@ -1,16 +1,16 @@
 //! A replicated log that is kept in a database. See docs/design/journal.md.
 //!
-//! - [`Database`] is what a database has to offer, and [`memory`] is one for tests.
+//! - [`Database`] is what a database has to offer.
 //! - [`Protocol`] is the state machine of one member. Its caller passes in the time, entries and the replies of the
 //!   database, and receives the exchanges to make and the entries to apply.
 //!
 //! ```
+//! use std::time::Duration;
+//! use stentor_journal::{Cursor, Database, Label, Options, Protocol};
+//!
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! use std::time::Duration;
-//! use stentor_journal::{Cursor, Database, Label, Options, Protocol, memory};
-//!
-//! let database = memory::Service::new().connect();
+//! # let database = stentor_harness::database::Service::new().connect();
 //! let label = Label { cluster_id: 7, generation: 1, is_restored: false, reopening: 0 };
 //! database.create(label.to_bytes()).await?;
 //!
@@ -29,7 +29,6 @@
 
 mod database;
 mod format;
-pub mod memory;
 mod prefix;
 mod protocol;
 

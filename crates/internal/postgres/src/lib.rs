@@ -22,8 +22,6 @@ mod sessions;
 mod settings;
 mod socket;
 mod statements;
-#[cfg(test)]
-mod tests;
 mod tls;
 
 pub use database::{ClusterInfo, Postgres};

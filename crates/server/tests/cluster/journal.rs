@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use stentor_client::{Client, KeyRange};
 use stentor_harness::cluster::Cluster as _;
+use stentor_harness::database::{Replication, Service, Tables};
 use stentor_harness::in_process::{Setup, TestCluster};
 use stentor_journal::ErrorKind;
-use stentor_journal::memory::{Replication, Service, Tables};
 use stentor_node::{Disks, Halt};
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::compare::{CompareTarget, TargetUnion};

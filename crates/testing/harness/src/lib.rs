@@ -4,6 +4,8 @@
 pub mod ca;
 #[cfg(feature = "cluster")]
 pub mod cluster;
+#[cfg(feature = "database")]
+pub mod database;
 mod documents;
 #[cfg(feature = "in-process")]
 pub mod in_process;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use stentor_checks::random::Random;
-use stentor_journal::memory::{Connection, Fate, Lie, Mishap, Replication, Service};
+use stentor_harness::database::{Connection, Fate, Lie, Mishap, Replication, Service};
 use stentor_journal::{ErrorKind, Place};
 
 use crate::check::Disruptions;

@@ -30,7 +30,7 @@ use std::{fmt, io};
 
 use anyhow::{Context as _, Result};
 use clap::{Parser, ValueEnum};
-use stentor_journal::memory::Lie;
+use stentor_harness::database::Lie;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::format::Writer;
 

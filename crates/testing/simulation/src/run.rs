@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use stentor_checks::random::Random;
-use stentor_journal::memory::Lie;
+use stentor_harness::database::Lie;
 use turmoil::Sim;
 
 use crate::check::{self, Disruptions, check};

@@ -5,8 +5,6 @@
 
 mod others;
 mod outbox;
-#[cfg(test)]
-mod tests;
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use anyhow::Result;
 use parking_lot::Mutex;
-use stentor_journal::memory::Service;
 use stentor_mvcc::engine::Engine;
 use stentor_node::{Damage, Dialer, Disks, Environment, InitialCheckError, PeerIo, Received, Storage};
 use stentor_proto::etcdserverpb::cluster_client::ClusterClient;
@@ -25,6 +24,7 @@ use tonic::transport::Channel;
 use super::stall::{Stall, StallingDisk};
 use super::{Setup, TIMEOUT, TestMember, until};
 use crate::cluster::{BoxFuture, Cluster};
+use crate::database::Service;
 use crate::network::{Mode, Network};
 use crate::requests::prefixed;
 

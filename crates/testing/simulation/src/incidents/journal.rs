@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use stentor_checks::history::{Answer, ClientRequest};
 use stentor_checks::lineages::Origin;
-use stentor_journal::memory::{Replication, Tables};
+use stentor_harness::database::{Replication, Tables};
 
 use super::{Incidents, Step, Theme};
 use crate::check::Disruptions;

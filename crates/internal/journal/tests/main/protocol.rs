@@ -1,5 +1,10 @@
-use super::*;
-use crate::memory::Tables;
+//! The protocol, step by step on tables in memory.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use stentor_harness::database::Tables;
+use stentor_journal::{Cursor, Exchange, Fault, Label, News, Options, Protocol, Reply, Snapshot};
 
 const TIMEOUT: Duration = Duration::from_secs(1);
 const STEP: Duration = Duration::from_millis(50);

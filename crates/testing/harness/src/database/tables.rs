@@ -1,10 +1,9 @@
-//! The tables of a database in memory. Each method is the transaction of the same name in [`Database`](crate::Database).
+//! The tables of a database in memory. Each method is the transaction of the same name in [`stentor_journal::Database`].
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-
-use crate::{Batch, DatabaseError, ErrorKind, Exchange, Head, Presence, Reply, Row, Snapshot};
+use stentor_journal::{Batch, DatabaseError, ErrorKind, Exchange, Head, Presence, Reply, Row, Snapshot};
 
 /// Maximum number of rows that one call deletes. It is small, so that tests need several calls.
 const TRIM_ROWS: usize = 64;
@@ -27,7 +26,8 @@ pub struct Tables {
 }
 
 impl Tables {
-    pub(crate) fn exchange(&mut self, server: u64, exchange: Exchange) -> Result<Reply, DatabaseError> {
+    /// Runs an exchange on the server with this id.
+    pub fn exchange(&mut self, server: u64, exchange: Exchange) -> Result<Reply, DatabaseError> {
         let Exchange { member, turn, note, append, after, max_rows, max_bytes, lists_members } = exchange;
         let Some(Head { is_lost, .. }) = self.head else {
             let is_empty = self.rows.is_empty() && self.pieces.is_empty() && self.present.is_empty();
@@ -64,13 +64,14 @@ impl Tables {
         }
     }
 
-    pub(crate) fn create(&mut self, label: Bytes) {
+    /// Creates the head.
+    pub fn create(&mut self, label: Bytes) {
         if self.rows.is_empty() {
             self.head.get_or_insert(Head { label, ..Head::default() });
         }
     }
 
-    pub(crate) fn swap_mail(&mut self, member: u64, outgoing: BTreeMap<u64, Vec<u8>>) -> Vec<Bytes> {
+    pub(super) fn swap_mail(&mut self, member: u64, outgoing: BTreeMap<u64, Vec<u8>>) -> Vec<Bytes> {
         let incoming = self.mail.remove(&member).unwrap_or_default();
         for (receiver, mail) in outgoing.into_iter().filter(|(receiver, _)| self.present.contains_key(receiver)) {
             self.mail.entry(receiver).or_default().push(mail.into());
@@ -78,25 +79,27 @@ impl Tables {
         incoming
     }
 
-    pub(crate) fn forget(&mut self, member: u64) {
+    pub(super) fn forget(&mut self, member: u64) {
         self.present.remove(&member);
         self.mail.remove(&member);
     }
 
-    pub(crate) fn mark_lost(&mut self, label: &Bytes) {
+    /// Marks the head with this label as lost.
+    pub fn mark_lost(&mut self, label: &Bytes) {
         if let Some(head) = self.head.as_mut().filter(|head| head.label == label) {
             head.is_lost = true;
         }
     }
 
-    pub(crate) fn reopen(&mut self, old: &Bytes, new: Bytes, batch: Batch) -> bool {
+    pub(super) fn reopen(&mut self, old: &Bytes, new: Bytes, batch: Batch) -> bool {
         let Some(head) = self.head.as_mut().filter(|head| head.label == old) else { return false };
         (head.label, head.is_lost) = (new, false);
         self.append(batch);
         true
     }
 
-    pub(crate) fn publish_snapshot(&mut self, snapshot: Snapshot) -> bool {
+    /// Publishes the draft, and returns whether it did.
+    pub fn publish_snapshot(&mut self, snapshot: Snapshot) -> bool {
         let Some(head) = &mut self.head else { return false };
         let Snapshot { id, place, pieces, .. } = snapshot;
         let is_valid = self.draft == Some(id)
@@ -109,7 +112,8 @@ impl Tables {
         is_valid
     }
 
-    pub(crate) fn trim(&mut self, through: u64) -> bool {
+    /// Deletes some of what is obsolete, and returns whether there may be more.
+    pub fn trim(&mut self, through: u64) -> bool {
         let snapshot = self.head.as_ref().and_then(|head| head.snapshot.as_ref());
         let kept = [self.draft, snapshot.map(|snapshot| snapshot.id)];
         self.pieces.retain(|(id, _), _| kept.contains(&Some(*id)));

@@ -6,16 +6,17 @@ use futures::TryFutureExt as _;
 use futures::future::try_join_all;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
+use stentor_harness::database::Service;
 use stentor_harness::settings::seed;
-use stentor_journal::{Place, Snapshot, memory};
+use stentor_journal::{Place, Snapshot};
+use stentor_postgres::ClusterInfo;
 
 use super::*;
-use crate::ClusterInfo;
 
 /// The same cluster in both databases.
 struct Twins {
     real: Postgres,
-    service: memory::Service,
+    service: Service,
     /// Ids of the real server and of the one in memory.
     servers: (u64, u64),
     appended: usize,
@@ -35,13 +36,7 @@ macro_rules! same {
 
 impl Twins {
     fn new(url: &str, cluster: &str) -> Twins {
-        Twins {
-            real: connect(url, cluster),
-            service: memory::Service::new(),
-            servers: (0, 0),
-            appended: 0,
-            published: 0,
-        }
+        Twins { real: connect(url, cluster), service: Service::new(), servers: (0, 0), appended: 0, published: 0 }
     }
 
     async fn step(&mut self, random: &mut StdRng) -> Result<()> {

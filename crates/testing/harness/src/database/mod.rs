@@ -9,16 +9,6 @@
 //! | the database is down, read-only or full | [`Service::set_outage`] |
 //! | calls are slow, lost, late, or have an unknown outcome | [`Connection::set_fates`] |
 //! | hints are lost | [`Connection::set_deaf`] |
-//!
-//! ```
-//! use std::sync::Arc;
-//! use stentor_journal::{Database, memory};
-//!
-//! let service = memory::Service::new();
-//! let database: Arc<dyn Database> = service.connect();
-//! service.set_replication(memory::Replication::Cancelled);
-//! service.fail_over();
-//! ```
 
 mod tables;
 
@@ -30,11 +20,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use stentor_journal::{Batch, Call, Database, DatabaseError, ErrorKind, Exchange, Reply, Snapshot};
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::sleep;
 
 pub use self::tables::Tables;
-use crate::{Batch, Call, Database, DatabaseError, ErrorKind, Exchange, Reply, Snapshot};
 
 /// How the commits of the primary reach its standby.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -93,7 +83,7 @@ pub enum Mishap {
 ///
 /// Lock order: the lock of a service, then those of its connections.
 #[derive(Clone)]
-pub struct Service(Arc<Mutex<State>>);
+pub struct Service(Arc<Mutex<Servers>>);
 
 /// What a call does.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -108,7 +98,7 @@ enum Access {
 type Transaction = Box<dyn FnOnce(&mut Tables) + Send>;
 
 #[derive(Default)]
-struct State {
+struct Servers {
     /// Id of the primary.
     server: u64,
     tables: Tables,
@@ -135,7 +125,7 @@ impl Default for Service {
 impl Service {
     /// Creates an empty database.
     pub fn new() -> Service {
-        Service(Arc::new(Mutex::new(State { server: 1, ..State::default() })))
+        Service(Arc::new(Mutex::new(Servers { server: 1, ..Servers::default() })))
     }
 
     /// Returns a connection for one member.
@@ -225,7 +215,7 @@ impl Service {
     }
 }
 
-impl State {
+impl Servers {
     fn release(&mut self, result: Result<(), ErrorKind>) {
         for call in self.stalled.drain(..) {
             // The caller may be gone.
