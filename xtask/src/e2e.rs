@@ -73,8 +73,8 @@ pub(crate) fn soak(args: Args) -> Result<()> {
 pub(crate) fn failpoints(args: Args) -> Result<()> {
     native::ensure()?;
     let mut build = cargo::cargo();
-    build.args(["build", "--locked", "--package=stentor-server", "--bins", "--features=failpoints"]);
-    let server = cargo::programs_of(build.args(["--profile", PROFILE]))?.get("stentor")?;
+    build.args(["build", "--locked", "--package=stentor-gofail", "--bins", "--features=server"]);
+    let server = cargo::programs_of(build.args(["--profile", PROFILE]))?.get("stentor-gofail")?;
     machine::run(program()?.arg("failpoints").arg("--server").arg(server).args(args.rest()))
 }
 

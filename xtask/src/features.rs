@@ -49,7 +49,7 @@ pub(crate) fn run(mut args: Args) -> Result<()> {
     check(PACKAGE, &["--all-features"])?;
     println!("{PACKAGE} builds without features and with all");
     // Check the server both with and without its binary.
-    check(SERVER, &["--features=failpoints"])?;
+    check("stentor-gofail", &["--features=server"])?;
     check(SERVER, &["--no-default-features", "--features=failpoints"])?;
     println!("{SERVER} builds with failpoints");
     Ok(())

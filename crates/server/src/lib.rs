@@ -81,8 +81,6 @@ pub mod check;
 #[cfg(all(feature = "binary", feature = "rocksdb"))]
 #[doc(hidden)]
 pub mod demo;
-#[cfg(all(feature = "failpoints", feature = "binary", feature = "rocksdb"))]
-mod failpoints;
 #[doc(hidden)]
 pub mod logging;
 #[cfg(all(feature = "binary", feature = "rocksdb"))]

@@ -48,11 +48,6 @@ pub fn run(config: &Config, warnings: &[String]) -> ExitCode {
         journal = config.journal.as_ref().map(tracing::field::display),
         "starting"
     );
-    #[cfg(feature = "failpoints")]
-    if let Err(error) = crate::failpoints::start() {
-        error!(%error, "server failed");
-        return ExitCode::FAILURE;
-    }
     descriptors::raise_limit();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Failure::Io);
     let Err(error) = runtime.map_err(Error::from).and_then(|runtime| runtime.block_on(serve(config, &log))) else {

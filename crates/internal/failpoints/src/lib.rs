@@ -1,8 +1,8 @@
 //! Failpoints: named places in the code where a test build can end the process, wait, or fail on command.
 //!
 //! A crate declares its failpoints with [`points!`] and passes them with [`Point::hit`]. Without the feature `active`
-//! they compile to nothing. With it, a failpoint does what its *terms* say. Terms are set over HTTP or by an
-//! environment variable, using the protocol of Go's gofail: see docs/development/testing.md.
+//! they compile to nothing. With it, they call a handler that the test program sets: see
+//! docs/development/testing.md.
 //!
 //! ```
 //! mod failpoints {
@@ -22,39 +22,52 @@
 //! assert_eq!(save(), Ok(()));
 //! ```
 
-#[cfg(any(test, feature = "active"))]
-mod error;
-#[cfg(any(test, feature = "active"))]
-mod http;
-#[cfg(not(any(test, feature = "active")))]
-mod idle;
-#[cfg(any(test, feature = "active"))]
-mod point;
-#[cfg(any(test, feature = "active"))]
-mod registry;
-#[cfg(any(test, feature = "active"))]
-mod terms;
+/// Decides what happens at the failpoint with a given name.
+#[cfg(feature = "active")]
+pub trait Handler: Sync {
+    /// Called by [`Point::hit`].
+    fn hit(&self, name: &str);
 
-#[cfg(any(test, feature = "active"))]
-pub use error::Error;
-#[cfg(any(test, feature = "active"))]
-pub use http::serve;
-#[cfg(not(any(test, feature = "active")))]
-pub use idle::Point;
-#[cfg(any(test, feature = "active"))]
-pub use point::{Point, sleep_by};
-#[cfg(any(test, feature = "active"))]
-pub use registry::Registry;
+    /// Called by [`Point::hit_value`].
+    fn hit_value(&self, name: &str) -> Option<String>;
+}
 
-/// Declares the failpoints of a crate with their visibility, and a list of them named `ALL`.
+/// The handler of this process. Failpoints do nothing until it is set.
+#[cfg(feature = "active")]
+pub static HANDLER: std::sync::OnceLock<&dyn Handler> = std::sync::OnceLock::new();
+
+/// A failpoint with its name.
+#[derive(Debug)]
+pub struct Point(pub &'static str);
+
+impl Point {
+    /// Passes the failpoint.
+    #[inline(always)]
+    pub fn hit(&self) {
+        #[cfg(feature = "active")]
+        if let Some(handler) = HANDLER.get() {
+            handler.hit(self.0);
+        }
+    }
+
+    /// Passes the failpoint. If it returns a message, the caller must fail with it.
+    #[inline(always)]
+    pub fn hit_value(&self) -> Option<String> {
+        #[cfg(feature = "active")]
+        if let Some(handler) = HANDLER.get() {
+            return handler.hit_value(self.0);
+        }
+        None
+    }
+}
+
+/// Declares the failpoints of a crate with their visibility, and a list of their names, `ALL`.
 #[macro_export]
 macro_rules! points {
     ($($(#[$attribute:meta])* $visibility:vis $name:ident = $text:literal;)*) => {
-        $($(#[$attribute])* $visibility static $name: $crate::Point = $crate::Point::new($text);)*
+        $($(#[$attribute])* $visibility static $name: $crate::Point = $crate::Point($text);)*
 
-        /// Every failpoint of this crate. Used only by builds with active failpoints.
-        // Used only by builds with active failpoints.
-        #[allow(dead_code, unreachable_pub)]
-        pub static ALL: &[&$crate::Point] = &[$(&$name),*];
+        /// The names of all failpoints of this crate.
+        pub const ALL: &[&str] = &[$($text),*];
     };
 }

@@ -7,12 +7,12 @@ use crate::{Error, Point};
 
 /// The failpoints of a program, by name.
 #[derive(Debug)]
-pub struct Registry(BTreeMap<&'static str, &'static Point>);
+pub struct Registry(BTreeMap<&'static str, Point>);
 
 impl Registry {
     /// Collects the failpoints of several crates. Their names must be unique.
-    pub fn new(lists: &[&[&'static Point]]) -> Registry {
-        Registry(lists.iter().copied().flatten().map(|point| (point.name(), *point)).collect())
+    pub fn new(lists: &[&[&'static str]]) -> Registry {
+        Registry(lists.iter().copied().flatten().map(|name| (*name, Point::new(name))).collect())
     }
 
     /// Sets failpoints from `name=terms;name=terms`. On an error, none is set.
@@ -61,8 +61,12 @@ impl Registry {
         self.0.values().map(|point| format!("{}={}\n", point.name(), terms(point))).collect()
     }
 
-    fn point(&self, name: &str) -> Result<&'static Point, Error> {
-        self.0.get(name).copied().ok_or_else(|| Error::Unknown(name.to_owned()))
+    /// Returns a failpoint.
+    ///
+    /// # Errors
+    /// [`Error::Unknown`].
+    pub fn point(&self, name: &str) -> Result<&Point, Error> {
+        self.0.get(name).ok_or_else(|| Error::Unknown(name.to_owned()))
     }
 }
 
@@ -70,27 +74,14 @@ impl Registry {
 mod tests {
     use super::*;
 
-    mod first {
-        crate::points! {
-            B = "b";
-            pub(super) A = "a";
-        }
-    }
-
-    mod second {
-        crate::points! {
-            C = "c";
-        }
-    }
-
     #[test]
     fn failpoints_are_set_by_name() {
-        let registry = Registry::new(&[first::ALL, second::ALL]);
+        let registry = Registry::new(&[&["b", "a"], &["c"]]);
         assert_eq!(registry.list(), "a=\nb=\nc=\n");
         registry.set_all("b=1*panic;c=sleep(5)").unwrap();
         registry.set("a", "off").unwrap();
         assert_eq!(registry.list(), "a=off\nb=1*panic\nc=sleep(5)\n");
-        first::A.hit();
+        registry.point("a").unwrap().hit();
         assert_eq!(registry.terms("a"), Ok(("off".to_owned(), 1)));
         // An error in one part sets nothing.
         assert_eq!(registry.set_all("a=print;z=off"), Err(Error::Unknown("z".into())));

@@ -5,7 +5,6 @@
 
 use std::io::{self, BufRead, BufReader, Read as _, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
-use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -27,16 +26,14 @@ const MAX_BODY: usize = 64 << 10;
 ///
 /// # Errors
 /// The address is unavailable, or no thread can be started.
-pub fn serve(registry: Registry, address: &str) -> io::Result<SocketAddr> {
+pub fn serve(registry: &'static Registry, address: &str) -> io::Result<SocketAddr> {
     let listener = TcpListener::bind(address)?;
     let address = listener.local_addr()?;
-    let registry = Arc::new(registry);
     std::thread::Builder::new().name("failpoints".into()).spawn(move || {
         for stream in listener.incoming().filter_map(Result::ok) {
-            let registry = registry.clone();
             // Use a thread per connection, so that a silent client doesn't block others.
             let thread = std::thread::Builder::new().name("failpoint".into());
-            if let Err(error) = thread.spawn(move || drop(handle_connection(&registry, &stream))) {
+            if let Err(error) = thread.spawn(move || drop(handle_connection(registry, &stream))) {
                 tracing::warn!(%error, "a request for failpoints can't be served");
             }
         }
@@ -166,19 +163,6 @@ fn answer(registry: &Registry, request: &Request) -> Response {
 mod tests {
     use super::*;
 
-    mod points {
-        crate::points! {
-            B = "b";
-            pub(super) A = "a";
-        }
-    }
-
-    mod others {
-        crate::points! {
-            A = "a";
-        }
-    }
-
     fn request(registry: &Registry, method: &str, target: &str, body: &str) -> (&'static str, String) {
         let request = Request { method: method.into(), target: target.into(), body: body.into() };
         let response = answer(registry, &request);
@@ -187,14 +171,14 @@ mod tests {
 
     #[test]
     fn http_interface_matches_gofail() {
-        let registry = Registry::new(&[points::ALL]);
+        let registry = Registry::new(&[&["b", "a"]]);
         let request = |method, target, body| request(&registry, method, target, body);
         let body_of = |method, target| request(method, target, "").1;
         assert_eq!(request("GET", "/", ""), (OK, "a=\nb=\n".to_owned()));
         assert_eq!(request("PUT", "/a", "1*sleep(0)->off"), (NO_CONTENT, String::new()));
         assert_eq!(body_of("GET", "/"), "a=1*sleep(0)->off\nb=\n");
         assert_eq!(request("GET", "/a", ""), (OK, "1*sleep(0)->off\n".to_owned()));
-        points::A.hit();
+        registry.point("a").unwrap().hit();
         assert_eq!(request("GET", "/a/count", ""), (OK, "1".to_owned()));
         assert_eq!(request("PUT", "/failpoints", "a=off;b=print").0, NO_CONTENT);
         assert_eq!(body_of("GET", "/"), "a=off\nb=print\n");
@@ -240,7 +224,8 @@ mod tests {
 
     #[test]
     fn failpoints_are_served_on_a_port() {
-        let address = serve(Registry::new(&[others::ALL]), "127.0.0.1:0").unwrap();
+        let registry = Box::leak(Box::new(Registry::new(&[&["a"]])));
+        let address = serve(registry, "127.0.0.1:0").unwrap();
         let request = |request: &str| {
             let mut stream = TcpStream::connect(address).unwrap();
             stream.write_all(request.as_bytes()).unwrap();
