@@ -156,6 +156,7 @@ impl Disks {
 
     /// Simulates a power failure. Unsynced data of the store is lost, and a random part of the unsynced data of the
     /// log.
+    #[cfg(feature = "simulation")]
     pub fn crash(&self, random: &mut dyn FnMut() -> u64) {
         let engines = self.engine.lock();
         engines.present.crash();

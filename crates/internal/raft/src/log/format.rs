@@ -72,11 +72,11 @@ pub(super) const VERSION: u32 = 1;
 const SEGMENT_MAGIC: [u8; 8] = *b"STENTLOG";
 const FRAME_MAGIC: [u8; 4] = *b"STFR";
 /// Offsets of the checksums.
-const SEGMENT_CRC: usize = 12;
-const FRAME_CRC: usize = 4;
+pub(super) const SEGMENT_CRC: usize = 12;
+pub(super) const FRAME_CRC: usize = 4;
 /// Size of a stamp, and of the part of a sector before it, in bytes.
-const STAMP: usize = 8;
-const PIECE: usize = SECTOR - STAMP;
+pub(super) const STAMP: usize = 8;
+pub(super) const PIECE: usize = SECTOR - STAMP;
 const WITH_HARD_STATE: u32 = 1;
 /// Size of an entry's fields before context and data, in bytes.
 const ENTRY_HEADER: usize = 20;
@@ -161,7 +161,7 @@ impl SegmentHeader {
     }
 }
 
-fn header_crc(header: &[u8]) -> u32 {
+pub(super) fn header_crc(header: &[u8]) -> u32 {
     let (before, rest) = header.split_at(SEGMENT_CRC.min(header.len()));
     crc32c::crc32c_append(crc32c::crc32c(before), rest.get(4..).unwrap_or_default())
 }
@@ -270,7 +270,7 @@ fn pieces(length: usize, at: usize) -> impl DoubleEndedIterator<Item = (Range<us
 }
 
 /// Returns the size in the file of a frame at offset `at` whose header and payload have `length` bytes.
-fn stored_bytes(length: usize, at: usize) -> usize {
+pub(super) fn stored_bytes(length: usize, at: usize) -> usize {
     let padded = length.next_multiple_of(ALIGNMENT);
     padded + pieces(padded, at).len() * STAMP
 }
@@ -336,7 +336,7 @@ pub(super) fn begins(bytes: &[u8], at: usize, mark: Mark) -> bool {
 }
 
 /// Returns the header and the payload of the frame at the start of `bytes`, without verifying them.
-fn unstamped(bytes: &[u8], at: usize, mark: Mark) -> Option<Vec<u8>> {
+pub(super) fn unstamped(bytes: &[u8], at: usize, mark: Mark) -> Option<Vec<u8>> {
     let length = usize::try_from(Fields(&frame_header(bytes, at, mark)?[8..]).u32()?).ok()?;
     if length > PAYLOAD_MAX || stored_bytes(FRAME_HEADER + length, at) > bytes.len() {
         return None;
@@ -492,22 +492,4 @@ impl<'a> Fields<'a> {
     fn hard_state(&mut self) -> Option<HardState> {
         Some(HardState { term: self.u64()?, vote: self.u64()?, commit: self.u64()? })
     }
-}
-
-/// Corrects the checksum of a segment's header.
-pub(super) fn correct_header(segment: &mut [u8]) {
-    let Some(header) = segment.get_mut(..FIRST_FRAME) else { return };
-    let crc = header_crc(header);
-    if let Some(room) = header.get_mut(SEGMENT_CRC..SEGMENT_CRC + 4) {
-        room.copy_from_slice(&crc.to_le_bytes());
-    }
-}
-
-/// Corrects the checksum of the frame at offset `at`. Returns the frame's size.
-pub(super) fn correct_frame(segment: &mut [u8], at: usize, mark: Mark) -> Option<usize> {
-    let frame = unstamped(segment.get(at..)?, at, mark)?;
-    let crc = crc32c::crc32c(frame.get(8..)?);
-    let field = at + FRAME_CRC + if at % SECTOR == PIECE { STAMP } else { 0 };
-    segment.get_mut(field..field + 4)?.copy_from_slice(&crc.to_le_bytes());
-    Some(stored_bytes(frame.len(), at))
 }

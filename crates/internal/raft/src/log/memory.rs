@@ -1,4 +1,4 @@
-//! A simulated disk that can lose data like a real one.
+//! A disk in memory that can lose data like a real one.
 //!
 //! Data is written in sectors. After a crash, each sector independently has its content after any write since the last
 //! sync, so writes are lost, reordered and torn. Occasionally only the beginning of a sector is written. Changes of names
@@ -6,10 +6,14 @@
 //! next crash, even if a later sync succeeds, as on Linux.
 //!
 //! The note of the log's end is on another disk, as it were: it isn't listed or counted, and planned failures spare it.
-//! Methods that damage a file accept its name, [`NOTE`].
+//!
+//! The methods that cause faults need the feature `simulation`.
+
+#[cfg(feature = "simulation")]
+mod faults;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::io;
+use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -20,21 +24,19 @@ use super::{NOTE, disk};
 
 /// Size in bytes of the blocks of a direct write.
 const BLOCK: usize = 4 << 10;
-/// Probability that a partially lost sector is torn within the sector: one in this many.
-const TORN_INSIDE: u64 = 8;
 /// Maximum number of earlier versions of the note that are kept, since it is rarely synced.
 const NOTE_VERSIONS: usize = 8;
 
 type Sector = [u8; SECTOR];
 
-/// A simulated disk. Clones refer to the same disk.
+/// A disk in memory. Clones refer to the same disk.
 #[derive(Clone, Debug, Default)]
 pub struct Disk {
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<FileSystem>>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct FileSystem {
     files: BTreeMap<u64, Content>,
     next_file: u64,
     /// Current names.
@@ -133,42 +135,11 @@ impl Content {
             self.lost.entry(number).or_insert(versions);
         }
     }
-
-    fn crash(&mut self, random: &mut dyn FnMut() -> u64) {
-        let lost = std::mem::take(&mut self.lost).into_iter();
-        for (number, mut versions) in lost.chain(std::mem::take(&mut self.unsynced)) {
-            versions.push(self.sector(number));
-            let left = survivor(&versions, random);
-            let there = self.bytes.get_mut(number * SECTOR..).unwrap_or_default();
-            for (to, from) in there.iter_mut().zip(left) {
-                *to = from;
-            }
-        }
-        self.lengths.push(self.bytes.len());
-        let chosen = below(random, self.lengths.len());
-        self.bytes.truncate(self.lengths[chosen]);
-        self.lengths.clear();
-    }
-}
-
-/// Returns one of the versions of a sector, or the beginning of one and the rest of an earlier one.
-fn survivor(versions: &[Sector], random: &mut dyn FnMut() -> u64) -> Sector {
-    let nth = below(random, versions.len());
-    let mut left = versions[nth];
-    if random().is_multiple_of(TORN_INSIDE) {
-        let (earlier, from) = (versions[below(random, nth + 1)], below(random, SECTOR));
-        left[from..].copy_from_slice(&earlier[from..]);
-    }
-    left
-}
-
-fn below(random: &mut dyn FnMut() -> u64, end: usize) -> usize {
-    (random() % end as u64) as usize
 }
 
 /// Planned failures: number of successful operations before each, and its kind.
 #[derive(Debug, Default)]
-struct Faults(VecDeque<(u64, io::ErrorKind)>);
+struct Faults(VecDeque<(u64, ErrorKind)>);
 
 impl Faults {
     fn next(&mut self) -> io::Result<()> {
@@ -193,120 +164,12 @@ impl Disk {
         Disk::default()
     }
 
-    /// Simulates a power failure. `random` determines which unsynced data is lost. Files that are still open can't
-    /// be written any more.
-    pub fn crash(&self, random: &mut dyn FnMut() -> u64) {
-        let state = &mut *self.state.lock();
-        state.crashes += 1;
-        for change in std::mem::take(&mut state.unsynced) {
-            if random().is_multiple_of(2) {
-                change.apply(&mut state.durable_names);
-            }
-        }
-        state.names = state.durable_names.clone();
-        let State { files, names, .. } = state;
-        files.retain(|file, _| names.values().any(|named| named == file));
-        files.values_mut().for_each(|content| content.crash(random));
-        state.write_faults = Faults::default();
-        state.sync_faults = Faults::default();
-    }
-
-    /// Makes a write or a change of a name fail after `after` successful ones. A failing write still writes half of its
-    /// data.
-    pub fn fail_write(&self, after: u64, kind: io::ErrorKind) {
-        self.state.lock().write_faults.0.push_back((after, kind));
-    }
-
-    /// Makes a sync fail after `after` successful ones.
-    pub fn fail_sync(&self, after: u64, kind: io::ErrorKind) {
-        self.state.lock().sync_faults.0.push_back((after, kind));
-    }
-
-    /// Cancels the planned failures, and returns their number.
-    pub fn clear_faults(&self) -> usize {
-        let state = &mut *self.state.lock();
-        let left = state.write_faults.0.len() + state.sync_faults.0.len();
-        state.write_faults = Faults::default();
-        state.sync_faults = Faults::default();
-        left
-    }
-
-    /// Limits the total size of all files; `None` removes the limit.
-    pub fn set_capacity(&self, bytes: Option<u64>) {
-        self.state.lock().capacity = bytes;
-    }
-
-    /// Makes every write and every new file fail with [`io::ErrorKind::StorageFull`], even where blocks are allocated,
-    /// until this is called with `false`.
-    pub fn set_full(&self, is_full: bool) {
-        self.state.lock().is_full = is_full;
-    }
-
-    /// Supports [`disk::File::write_through`] from now on, like a disk that is written without the page cache.
-    pub fn allow_direct_writes(&self) {
-        self.state.lock().is_direct = true;
-    }
-
-    /// Returns the content of a file, or `None` if it doesn't exist.
-    pub fn contents(&self, name: &str) -> Option<Vec<u8>> {
-        let state = self.state.lock();
-        Some(state.files.get(state.names.get(name)?)?.bytes.clone())
-    }
-
-    /// Inverts bits of a durable byte. Returns false if the byte doesn't exist.
-    pub fn flip(&self, name: &str, offset: u64, bits: u8) -> bool {
-        self.damage(name, |bytes| bytes.get_mut(usize::try_from(offset).ok()?).map(|byte| *byte ^= bits))
-    }
-
-    /// Shortens a file to `length` bytes. Returns false unless it was longer.
-    pub fn cut(&self, name: &str, length: u64) -> bool {
-        self.damage(name, |bytes| (length < bytes.len() as u64).then(|| bytes.truncate(length as usize)))
-    }
-
-    /// Overwrites a part of a file with zeros, as far as it exists. Returns false if this changed nothing.
-    pub fn zero(&self, name: &str, part: Range<u64>) -> bool {
-        self.damage(name, |bytes| {
-            let end = part.end.min(bytes.len() as u64);
-            let part = bytes.get_mut(usize::try_from(part.start).ok()?..end as usize)?;
-            part.iter().any(|byte| *byte != 0).then(|| part.fill(0))
-        })
-    }
-
-    /// Deletes a file durably. Returns false if it doesn't exist.
-    pub fn delete(&self, name: &str) -> bool {
-        let state = &mut *self.state.lock();
-        state.durable_names.remove(name);
-        state.names.remove(name).is_some()
-    }
-
-    /// Replaces or creates a file durably, for example with the [contents](Disk::contents) of an older copy.
-    pub fn put(&self, name: &str, bytes: Vec<u8>) {
-        self.state.lock().put(name, bytes);
-    }
-
-    /// Replaces the log's directory with that of another disk, such as an older [copy](Disk::copy). Keeps the note.
-    pub fn replace_directory(&self, other: &Disk) {
-        let (other, names) = (other.copy(), |disk: &Disk| disk::Disk::list(disk).unwrap_or_default());
-        self.state.lock().unsynced.clear();
-        for name in names(self) {
-            self.delete(&name);
-        }
-        self.state.lock().durable_names.retain(|name, _| name == NOTE);
-        for name in names(&other) {
-            self.put(&name, other.contents(&name).unwrap_or_default());
-        }
-    }
-
     /// Removes all files, including the note.
     pub fn clear(&self) {
-        self.replace_directory(&Disk::new());
-        self.delete(NOTE);
-    }
-
-    fn damage(&self, name: &str, change: impl FnOnce(&mut Vec<u8>) -> Option<()>) -> bool {
         let state = &mut *self.state.lock();
-        let content = state.names.get(name).and_then(|file| state.files.get_mut(file));
-        content.and_then(|content| change(&mut content.bytes)).is_some()
+        state.unsynced.clear();
+        state.names.clear();
+        state.durable_names.clear();
     }
 
     /// Creates another disk with the same files and the same note, all durable.
@@ -316,34 +179,26 @@ impl Disk {
         let copied =
             files.map(|(file, content)| (*file, Content { bytes: content.bytes.clone(), ..Content::default() }));
         let (files, names) = (copied.collect(), state.names.clone());
-        let copy = State { files, next_file: state.next_file, durable_names: names.clone(), names, ..State::default() };
+        let copy = FileSystem {
+            files,
+            next_file: state.next_file,
+            durable_names: names.clone(),
+            names,
+            ..FileSystem::default()
+        };
         Disk { state: Arc::new(Mutex::new(copy)) }
     }
 
-    /// Number of writes to files.
-    pub fn writes(&self) -> u64 {
-        self.state.lock().writes
-    }
-
-    /// Number of syncs of files and of the directory.
-    pub fn syncs(&self) -> u64 {
-        self.state.lock().syncs
-    }
-
-    fn handle(&self, state: &State, name: &str) -> io::Result<Arc<dyn disk::File>> {
-        let file = *state.names.get(name).ok_or_else(missing)?;
+    fn handle(&self, state: &FileSystem, name: &str) -> io::Result<Arc<dyn disk::File>> {
+        let file = *state.names.get(name).ok_or(ErrorKind::NotFound)?;
         Ok(Arc::new(File { state: self.state.clone(), file, is_note: name == NOTE, crashes: state.crashes }))
     }
 }
 
-fn missing() -> io::Error {
-    io::ErrorKind::NotFound.into()
-}
-
-impl State {
+impl FileSystem {
     fn change(&mut self, change: Change) -> io::Result<()> {
         if self.is_full && matches!(change, Change::Create(..)) {
-            return Err(io::ErrorKind::StorageFull.into());
+            return Err(ErrorKind::StorageFull.into());
         }
         self.write_faults.next()?;
         change.apply(&mut self.names);
@@ -358,8 +213,12 @@ impl State {
         self.next_file += 1;
     }
 
+    fn drop_unnamed(&mut self) {
+        self.files.retain(|file, _| self.names.values().any(|named| named == file));
+    }
+
     fn content(&mut self, file: u64) -> io::Result<&mut Content> {
-        self.files.get_mut(&file).ok_or_else(missing)
+        self.files.get_mut(&file).ok_or(ErrorKind::NotFound.into())
     }
 
     /// Returns whether a file can grow to a length.
@@ -384,7 +243,7 @@ impl disk::Disk for Disk {
     fn create(&self, name: &str) -> io::Result<Arc<dyn disk::File>> {
         let state = &mut *self.state.lock();
         if state.names.contains_key(name) {
-            return Err(io::ErrorKind::AlreadyExists.into());
+            return Err(ErrorKind::AlreadyExists.into());
         }
         let file = state.next_file;
         state.change(Change::Create(name.to_owned(), file))?;
@@ -396,10 +255,10 @@ impl disk::Disk for Disk {
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         let state = &mut *self.state.lock();
         if !state.names.contains_key(from) {
-            return Err(missing());
+            return Err(ErrorKind::NotFound.into());
         }
         if state.names.contains_key(to) {
-            return Err(io::ErrorKind::AlreadyExists.into());
+            return Err(ErrorKind::AlreadyExists.into());
         }
         state.change(Change::Rename(from.to_owned(), to.to_owned()))
     }
@@ -407,7 +266,7 @@ impl disk::Disk for Disk {
     fn remove(&self, name: &str) -> io::Result<()> {
         let state = &mut *self.state.lock();
         if !state.names.contains_key(name) {
-            return Err(missing());
+            return Err(ErrorKind::NotFound.into());
         }
         state.change(Change::Remove(name.to_owned()))
     }
@@ -418,8 +277,7 @@ impl disk::Disk for Disk {
         state.sync_faults.next()?;
         state.unsynced.clear();
         state.durable_names = state.names.clone();
-        let State { files, names, .. } = state;
-        files.retain(|file, _| names.values().any(|named| named == file));
+        state.drop_unnamed();
         Ok(())
     }
 
@@ -429,16 +287,16 @@ impl disk::Disk for Disk {
 
     fn create_note(&self) -> io::Result<Arc<dyn disk::File>> {
         if self.open_note().is_ok() {
-            return Err(io::ErrorKind::AlreadyExists.into());
+            return Err(ErrorKind::AlreadyExists.into());
         }
-        self.put(NOTE, Vec::new());
+        self.state.lock().put(NOTE, Vec::new());
         self.open_note()
     }
 }
 
 #[derive(Debug)]
 struct File {
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<FileSystem>>,
     file: u64,
     is_note: bool,
     /// Number of crashes before the file was opened.
@@ -446,7 +304,7 @@ struct File {
 }
 
 impl File {
-    fn for_writing(&self) -> io::Result<MutexGuard<'_, State>> {
+    fn for_writing(&self) -> io::Result<MutexGuard<'_, FileSystem>> {
         let state = self.state.lock();
         if state.crashes == self.crashes { Ok(state) } else { Err(io::Error::other("the power has failed")) }
     }
@@ -464,7 +322,7 @@ impl File {
             return Ok(());
         }
         if state.is_full || !state.has_room(self.file, offset + bytes.len()) {
-            return Err(io::ErrorKind::StorageFull.into());
+            return Err(ErrorKind::StorageFull.into());
         }
         let fault = state.write_faults.next().err();
         let half = offset + bytes.len() / 2;
@@ -487,7 +345,7 @@ impl disk::File for File {
         let mut state = self.state.lock();
         let bytes = &state.content(self.file)?.bytes;
         let there = usize::try_from(offset).ok().and_then(|offset| bytes.get(offset..)?.get(..buffer.len()));
-        buffer.copy_from_slice(there.ok_or(io::ErrorKind::UnexpectedEof)?);
+        buffer.copy_from_slice(there.ok_or(ErrorKind::UnexpectedEof)?);
         Ok(())
     }
 
@@ -518,105 +376,5 @@ impl disk::File for File {
             Err(_) => content.fail_sync(),
         }
         fault
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::super::disk::Disk as _;
-    use super::*;
-
-    fn read(file: &dyn disk::File) -> Vec<u8> {
-        let mut bytes = vec![0; file.bytes().unwrap() as usize];
-        file.read(&mut bytes, 0).unwrap();
-        bytes
-    }
-
-    fn numbers() -> impl FnMut() -> u64 {
-        let mut state = 1_u64;
-        move || {
-            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-            state >> 33
-        }
-    }
-
-    #[test]
-    fn crashes_lose_only_unsynced_data() {
-        let mut random = numbers();
-        let (mut kept, mut lost, mut torn) = (0, 0, 0);
-        for _ in 0..200 {
-            let disk = Disk::new();
-            let file = disk.create("a").unwrap();
-            file.write(&[1; 4 * SECTOR], 0).unwrap();
-            file.sync().unwrap();
-            disk.sync().unwrap();
-            file.write(&[2; 2 * SECTOR], SECTOR as u64).unwrap();
-            disk.crash(&mut random);
-            let bytes = read(&*disk.open("a").unwrap());
-            assert!(bytes.len() == 4 * SECTOR && bytes[..SECTOR] == [1; SECTOR] && bytes[3 * SECTOR..] == [1; SECTOR]);
-            match bytes[SECTOR..3 * SECTOR].iter().filter(|byte| **byte == 2).count() {
-                0 => lost += 1,
-                n if n == 2 * SECTOR => kept += 1,
-                _ => torn += 1,
-            }
-        }
-        assert!(kept > 10 && lost > 10 && torn > 10, "{kept} {lost} {torn}");
-    }
-
-    #[test]
-    fn file_names_are_lost_until_the_directory_is_synced() {
-        let mut random = numbers();
-        let mut seen = std::collections::BTreeSet::new();
-        for _ in 0..100 {
-            let disk = Disk::new();
-            disk.create("old").unwrap();
-            disk.sync().unwrap();
-            disk.rename("old", "new").unwrap();
-            disk.create("other").unwrap();
-            disk.crash(&mut random);
-            seen.insert(disk.list().unwrap());
-        }
-        assert_eq!(seen.len(), 4, "{seen:?}");
-    }
-
-    #[test]
-    fn data_of_a_failed_sync_must_be_rewritten() {
-        let outcome = |again: bool| {
-            let mut lost = false;
-            for seed in 0..20 {
-                let mut random = move || seed;
-                let disk = Disk::new();
-                let file = disk.create("a").unwrap();
-                file.write(&[0; SECTOR], 0).unwrap();
-                file.sync().unwrap();
-                disk.sync().unwrap();
-                disk.fail_sync(0, io::ErrorKind::Other);
-                file.write(&[7; SECTOR], 0).unwrap();
-                file.sync().unwrap_err();
-                if again {
-                    file.write(&[7; SECTOR], 0).unwrap();
-                }
-                file.sync().unwrap();
-                assert_eq!(read(&*file), [7; SECTOR]);
-                disk.crash(&mut random);
-                lost |= read(&*disk.open("a").unwrap()) != [7; SECTOR];
-            }
-            lost
-        };
-        assert!(outcome(false) && !outcome(true));
-    }
-
-    #[test]
-    fn planned_faults_occur_on_time() {
-        let disk = Disk::new();
-        disk.set_capacity(Some(1000));
-        disk.fail_write(2, io::ErrorKind::Other);
-        let file = disk.create("a").unwrap();
-        file.write(&[1; 600], 0).unwrap();
-        assert_eq!(file.write(&[2; 100], 0).unwrap_err().kind(), io::ErrorKind::Other);
-        assert_eq!(read(&*file)[..100], [[2; 50], [1; 50]].concat());
-        assert_eq!(file.write(&[3; 600], 600).unwrap_err().kind(), io::ErrorKind::StorageFull);
-        file.write(&[3; 400], 600).unwrap();
-        assert_eq!((disk.writes(), disk.clear_faults()), (3, 0));
     }
 }

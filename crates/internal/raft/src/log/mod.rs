@@ -50,7 +50,7 @@ mod format;
 mod index;
 pub mod memory;
 mod note;
-#[doc(hidden)]
+#[cfg(feature = "simulation")]
 pub mod parse;
 mod read;
 mod reading;
