@@ -18,7 +18,6 @@ use stentor_node::{
 };
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::RangeRequest;
-use stentor_relay::Promoter;
 use stentor_relay::requests::Requests;
 use stentor_transport::{App, BrowserRules, ClientId, Interceptor, LocalGrpc, Server};
 use stentor_watch::Hub;
@@ -33,7 +32,6 @@ use crate::config::Config;
 use crate::coordination::{Background, Coordination};
 use crate::http::{self, Alarm, Probe, ProbeFuture};
 use crate::metrics::Metrics;
-use crate::rpc::relay::Relaying;
 use crate::snapshots::Scheduler;
 use crate::watchers::Sampler;
 use crate::{prefixes, services};
@@ -104,7 +102,7 @@ pub struct Member {
     pub node: Arc<Node>,
     pub(crate) routes: Routes,
     /// Answers the calls of clients, if this member is a relay.
-    requests: Option<Requests>,
+    pub(crate) requests: Option<Requests>,
     peers: Routes,
     interceptor: Interceptor,
     probe: Arc<MemberProbe>,
@@ -164,9 +162,7 @@ impl Member {
         );
         let background = Background::new(stop.clone());
         let coordination = Coordination::new(&node, hub.clone(), background.clone(), serving.clone());
-        let relay = Arc::<Relaying>::default();
-        let (routes, health) =
-            services::routes(&node, config, &metrics, hub.clone(), watch, coordination, relay.clone(), &serving)?;
+        let (routes, health) = services::routes(&node, config, &metrics, hub.clone(), watch, coordination, &serving)?;
         let sampler =
             Sampler::new(hub.clone(), config.slow_watcher_time, metrics.clone(), node.local.environment.clone());
         let workers = node.local.environment.workers;
@@ -191,7 +187,6 @@ impl Member {
             metrics: metrics.clone(),
             is_stopping: AtomicBool::new(false),
             stays_read_only: config.read_only_after_disk_failure,
-            relay,
         });
         let interceptor = interceptor(&node, config.learner_serves, metrics.clients.clone());
         // The redirect is relative, so that it also works behind a proxy that adds a path.
@@ -225,18 +220,7 @@ impl Member {
     /// then also records forwarded calls.
     #[must_use]
     pub fn with_requests(self, requests: &Requests) -> Member {
-        // Set only here, since a member has at most one source.
-        let _ = self.probe.relay.relay.set(requests.relay().clone());
-        requests.relay().set_hub(&self.probe.hub);
-        Member { routes: requests.wrap(self.routes), requests: Some(requests.clone()), ..self }
-    }
-
-    /// Lets clients promote this relay.
-    #[must_use]
-    pub fn with_promoter(self, promoter: Promoter) -> Member {
-        // Set only here.
-        let _ = self.probe.relay.promoter.set(promoter);
-        self
+        Member { routes: requests.wrap(self.routes, &self.probe.hub), requests: Some(requests.clone()), ..self }
     }
 
     /// Records the calls of clients in an audit log. Keep the log until all servers of the member have stopped.
@@ -333,8 +317,6 @@ struct MemberProbe {
     is_stopping: AtomicBool,
     /// If true, /livez doesn't fail when the member can't write.
     stays_read_only: bool,
-    /// Copy of another cluster, if this member is a relay.
-    relay: Arc<Relaying>,
 }
 
 impl MemberProbe {
@@ -345,11 +327,6 @@ impl MemberProbe {
         }
         let is_current = self.node.leadership.watch().has_current_lineage();
         if is_current { Ok(()) } else { Err("the member doesn't share a lineage with its cluster".to_owned()) }
-    }
-
-    /// Returns whether writes and linearizable reads can succeed, as far as known: a relay needs its source for them.
-    fn has_source(&self) -> bool {
-        self.relay.relay.get().is_none_or(|relay| relay.is_healthy())
     }
 }
 
@@ -382,7 +359,7 @@ impl Probe for MemberProbe {
     }
 
     fn has_leader(&self) -> bool {
-        self.node.leadership.leader().is_some() && self.has_source()
+        self.node.leadership.leader().is_some() && self.node.local.source_error().is_none()
     }
 
     fn is_learner(&self) -> bool {
@@ -407,7 +384,7 @@ impl Probe for MemberProbe {
                 // Anybody may ask, so the cause is only in the log.
                 return Err(error.kind.to_string());
             }
-            if !self.has_source() {
+            if self.node.local.source_error().is_some() {
                 return Err(EtcdError::NoLeader.to_string());
             }
             health_read(&self.node.reads.read(Consistency::Linearizable).await.map_err(|e| e.to_string())?)

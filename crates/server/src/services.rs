@@ -15,6 +15,7 @@ use stentor_proto::introspectionpb::introspection_server::IntrospectionServer;
 use stentor_proto::relaypb::relay_server::RelayServer;
 use stentor_proto::v3electionpb::election_server::ElectionServer;
 use stentor_proto::v3lockpb::lock_server::LockServer;
+use stentor_relay::RelayService;
 use stentor_watch::Hub;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
@@ -25,7 +26,6 @@ use crate::coordination::Coordination;
 use crate::metrics::Metrics;
 use crate::rpc::diagnostics::Diagnostics;
 use crate::rpc::history::HistoryService;
-use crate::rpc::relay::{RelayService, Relaying};
 use crate::rpc::{
     AuthService, ClusterService, ElectionService, IntrospectionService, LeaseService, LockService, MaintenanceService,
 };
@@ -34,7 +34,6 @@ use crate::rpc::{
 ///
 /// # Errors
 /// Returns an error if the file descriptors for reflection are invalid.
-#[allow(clippy::too_many_arguments, reason = "this is where the parts of a member meet")]
 pub(crate) fn routes(
     node: &Node,
     config: &Config,
@@ -42,7 +41,6 @@ pub(crate) fn routes(
     hub: Arc<Hub>,
     watch: WatchService,
     coordination: Coordination,
-    relay: Arc<Relaying>,
     stop: &CancellationToken,
 ) -> Result<(Routes, HealthReporter), tonic_reflection::server::Error> {
     let (reporter, health) = tonic_health::server::health_reporter();
@@ -59,7 +57,7 @@ pub(crate) fn routes(
         };
     }
     let (local, reads, writes) = (|| node.local.clone(), || node.reads.clone(), || node.writes.clone());
-    let diagnostics = Diagnostics::new(node, config, metrics, relay.clone());
+    let diagnostics = Diagnostics::new(node, config, metrics);
     let snapshot_sent = diagnostics.snapshot_sent_unix_ms.clone();
     let maintenance = MaintenanceService::new(
         local(),
@@ -68,10 +66,8 @@ pub(crate) fn routes(
         node.leadership.clone(),
         node.maintenance.clone(),
         snapshot_sent,
-        relay.clone(),
     );
-    let relay =
-        RelayService { local: local(), reads: reads(), promotion: node.promotion.clone(), hub: hub.clone(), relay };
+    let relay = RelayService::new(node, hub.clone());
     let history = HistoryService { local: local(), reads: reads(), history: node.history.clone() };
     let introspection = IntrospectionService::new(node, hub, diagnostics);
     let mut routes = Routes::new(health);

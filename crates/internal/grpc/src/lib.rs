@@ -6,3 +6,6 @@ mod method;
 pub mod methods;
 
 pub use method::{Access, Audit, Handling, Learner, Method, MethodKind};
+
+/// Metadata key of a response of `AuthStatus`, with the name of the calling user. The name is empty if there is none.
+pub const USER_METADATA: &str = "stentor-user-bin";

@@ -1,12 +1,15 @@
 //! What this member has last heard from the source.
 
 use std::collections::HashMap;
+use std::sync::Weak;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use stentor_node::SourceStatus;
 use tokio::time::Instant;
+
+use crate::relay::Relay;
 
 /// Maximum number of leases that are remembered. They must fit into a message between members.
 const MAX_LEASES: usize = 400_000;
@@ -17,6 +20,8 @@ const MAX_LEASE_SECONDS: u64 = 24 * 3600;
 /// Results of calls to the source, which the member reports in response headers and to other members.
 #[derive(Debug, Default)]
 pub(crate) struct Contact {
+    /// Weak, since the relay owns the member, which owns this.
+    relay: Weak<Relay>,
     /// Newest known term of the source; 0 if there is none.
     term: AtomicU64,
     /// True if the source has answered the last periodic call.
@@ -26,6 +31,10 @@ pub(crate) struct Contact {
 }
 
 impl Contact {
+    pub(crate) fn new(relay: Weak<Relay>) -> Contact {
+        Contact { relay, ..Contact::default() }
+    }
+
     pub(crate) fn saw_term(&self, term: u64) {
         self.term.fetch_max(term, Ordering::Relaxed);
     }
@@ -55,6 +64,10 @@ impl SourceStatus for Contact {
 
     fn is_reachable(&self) -> bool {
         self.is_reachable.load(Ordering::Relaxed)
+    }
+
+    fn is_healthy(&self) -> bool {
+        self.relay.upgrade().is_some_and(|relay| relay.is_healthy())
     }
 
     fn forwarded_leases(&self) -> Vec<i64> {

@@ -15,6 +15,7 @@
 //! | `compaction` | applies the compactions of the source |
 //! | `requests` | decides for each call whether it is answered locally or forwarded |
 //! | `promotion` | takes over from the source |
+//! | `service` | the gRPC service for operators |
 //! | `lag` | measures how far the copy is behind |
 //! | `pair` | converts key-value pairs and ranges |
 //! | `metrics` | metrics of all of this |
@@ -32,6 +33,7 @@ mod promotion;
 mod relay;
 pub mod requests;
 mod run;
+mod service;
 mod source;
 mod spool;
 mod verify;
@@ -39,7 +41,7 @@ mod verify;
 pub use copy::CopyError;
 pub use lag::Lag;
 pub use metrics::RelayMetrics;
-pub use promotion::{Promoter, PromotionSettings};
+pub use promotion::PromotionSettings;
 pub use relay::{Relay, Status};
-pub use source::{Source, SourceConnection, client_name};
-pub use stentor_client::raw::Purpose;
+pub use service::RelayService;
+pub use source::{Source, client_name};

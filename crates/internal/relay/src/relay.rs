@@ -34,7 +34,8 @@ pub struct Relay {
     pub(crate) alarms: AlarmChecks,
     /// Set when the copy is given up: watchers below this revision are cancelled.
     void_below: OnceLock<Revision>,
-    hub: OnceLock<Weak<Hub>>,
+    /// The watchers of the local member.
+    pub(crate) hub: OnceLock<Weak<Hub>>,
     status: watch::Sender<Status>,
     progress: Arc<Progress>,
     /// Highest revision that a call has waited for.
@@ -65,8 +66,6 @@ pub struct Status {
 impl Relay {
     /// Creates a relay from a local member. [`Relay::run`] copies the source's changes.
     pub fn new(node: Arc<Node>, source: Source, metrics: RelayMetrics) -> Arc<Relay> {
-        let contact = Arc::new(Contact::default());
-        node.local.set_source(contact.clone());
         let progress = Arc::new(Progress::default());
         let before = node.store().mvcc().observe(&progress).revision();
         // A commit since then has reported a higher revision.
@@ -78,12 +77,12 @@ impl Relay {
         lag.set_connected(false, Instant::now());
         let copied = Arc::new(CopiedBytes { promotion: node.promotion.clone(), metrics: metrics.clone() });
         node.store().mvcc().observe(&copied);
-        Arc::new(Relay {
+        let relay = Arc::new_cyclic(|relay| Relay {
             lag: Mutex::new(lag),
             _copied: copied,
             node,
             source,
-            contact,
+            contact: Arc::new(Contact::new(relay.clone())),
             verification: Verification::default(),
             alarms: AlarmChecks::default(),
             void_below: OnceLock::new(),
@@ -93,7 +92,9 @@ impl Relay {
             awaited,
             source_compacted,
             metrics,
-        })
+        });
+        relay.node.local.set_source(relay.contact.clone());
+        relay
     }
 
     /// Returns the local member.
@@ -143,11 +144,6 @@ impl Relay {
         self.lag.lock().silence(Instant::now()) >= MAX_LAG
     }
 
-    /// Lets the relay reach the watchers of the local member. Only the first call has an effect.
-    pub fn set_hub(&self, hub: &Arc<Hub>) {
-        self.hub.get_or_init(|| Arc::downgrade(hub));
-    }
-
     /// Returns the revision below which the events that watchers have received are void, if there is one: the copy was
     /// given up, or a forced promotion has begun a new lineage.
     pub(crate) fn void_below(&self) -> Option<Revision> {
@@ -185,11 +181,6 @@ impl Relay {
     /// Returns how far the local store is behind the source.
     pub fn lag(&self) -> Lag {
         self.lag.lock().lag(self.revision(), Instant::now())
-    }
-
-    /// Returns the size in bytes of the changes that were copied since the start.
-    pub fn copied_bytes(&self) -> u64 {
-        self.metrics.copied_bytes.get()
     }
 
     /// Returns the oldest revision at which the local store can be read. Its history is complete from the revision

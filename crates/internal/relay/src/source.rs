@@ -21,7 +21,7 @@ pub struct Source {
 /// A gRPC connection to a healthy endpoint of the source, without credentials: its `channel` is a service for HTTP
 /// requests. Report the outcome of each call with `succeeded` and `failed`, so that later calls avoid endpoints that
 /// have failed.
-pub type SourceConnection = PooledChannel;
+pub(crate) type SourceConnection = PooledChannel;
 
 impl Source {
     /// Creates a source from a client with the relay's own credentials.
@@ -113,7 +113,7 @@ impl Source {
     /// Returns a connection for the calls of clients, which bring their own credentials. Each purpose has its own, so
     /// that a large answer doesn't delay events. Waits while no endpoint is healthy, so callers need a deadline. Cancel
     /// safe.
-    pub async fn connection(&self, purpose: Purpose) -> SourceConnection {
+    pub(crate) async fn connection(&self, purpose: Purpose) -> SourceConnection {
         self.client.pooled_channel(purpose).await
     }
 }

@@ -3,6 +3,7 @@
 use std::mem::take;
 use std::sync::Arc;
 
+use stentor_grpc::USER_METADATA;
 use stentor_node::{Accounts, Consistency, Local, LoginClient, Reads};
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::auth_server::Auth;
@@ -17,7 +18,6 @@ use stentor_proto::etcdserverpb::{
     AuthUserRevokeRoleResponse, AuthenticateRequest, AuthenticateResponse, ResponseHeader,
 };
 use stentor_proto::storagepb::auth_change::Change;
-use stentor_relay::requests::USER_METADATA;
 use stentor_state::Caller;
 use stentor_state::auth::Request as Access;
 use tonic::metadata::MetadataValue;

@@ -7,13 +7,11 @@ use std::time::Duration;
 
 use prometheus_client::metrics::gauge::Gauge;
 use stentor_journal::DatabaseError;
-use stentor_node::{AutoCompaction, Leadership, Local, Node, Promotion, Writes};
+use stentor_node::{AutoCompaction, Leadership, Local, Node, Writes};
 use stentor_proto::introspectionpb::{CertificateFile, DiagnosticsResponse, Listener, MemberDetails};
-use stentor_proto::storagepb::promotion_record::Phase;
 use stentor_transport::Url;
 use stentor_transport::tls_config::TlsConfig;
 
-use super::relay::Relaying;
 use crate::config::Config;
 use crate::metrics::{Metrics, SnapshotMetrics};
 use crate::version;
@@ -26,8 +24,6 @@ pub(crate) struct Diagnostics {
     local: Arc<Local>,
     writes: Arc<Writes>,
     leadership: Arc<Leadership>,
-    promotion: Arc<Promotion>,
-    relay: Arc<Relaying>,
     snapshots: SnapshotMetrics,
     /// Time at which a client last received a whole snapshot, or 0.
     pub(crate) snapshot_sent_unix_ms: Arc<AtomicU64>,
@@ -38,7 +34,7 @@ pub(crate) struct Diagnostics {
 }
 
 impl Diagnostics {
-    pub(crate) fn new(node: &Node, config: &Config, metrics: &Metrics, relay: Arc<Relaying>) -> Diagnostics {
+    pub(crate) fn new(node: &Node, config: &Config, metrics: &Metrics) -> Diagnostics {
         let clients = config.listen_client_urls.iter().chain(&config.listen_client_http_urls);
         let fixed = DiagnosticsResponse {
             client_listeners: clients.map(|url| listener(url, config.client_tls.as_ref())).collect(),
@@ -52,8 +48,6 @@ impl Diagnostics {
             local: node.local.clone(),
             writes: node.writes.clone(),
             leadership: node.leadership.clone(),
-            promotion: node.promotion.clone(),
-            relay,
             snapshots: metrics.snapshots.clone(),
             snapshot_sent_unix_ms: Arc::default(),
             tls: config.client_tls.iter().chain(&config.peer_tls).cloned().collect(),
@@ -85,7 +79,7 @@ impl Diagnostics {
 
     /// Returns the current facts. `certificate` is the common name of the caller's. Blocks while it reads files.
     pub(crate) fn collect(&self, certificate: Option<Arc<str>>) -> DiagnosticsResponse {
-        let is_relay = self.relay.relay.get().is_some() && self.promotion.state().phase() != Phase::Promoted;
+        let has_source = self.local.has_source();
         let milliseconds = |seconds: &Gauge| u64::try_from(seconds.get()).unwrap_or(0).saturating_mul(1_000);
         let syncs = match self.fixed.journal.is_empty() {
             true => &self.local.metrics.disk.wal_fsync_duration,
@@ -96,10 +90,10 @@ impl Diagnostics {
             certificates: certificates(&self.tls),
             now_unix_ms: (self.local.environment.wall_unix_ms)(),
             auth_enabled: self.local.view().auth().is_enabled(),
-            certificate_user: certificate.filter(|_| !is_relay).as_deref().unwrap_or_default().to_owned(),
+            certificate_user: certificate.filter(|_| !has_source).as_deref().unwrap_or_default().to_owned(),
             compacts_automatically: match self.local.settings.auto_compaction {
                 AutoCompaction::Off => false,
-                AutoCompaction::UntilPromoted(_) => is_relay,
+                AutoCompaction::UntilPromoted(_) => has_source,
                 AutoCompaction::Periodic(_) | AutoCompaction::Revisions(_) => true,
             },
             compacted_unix_ms: milliseconds(&self.local.metrics.mvcc.db_compaction_last),

@@ -25,7 +25,6 @@ use tonic::{Request, Response, Status};
 use tracing::{info, warn};
 
 use super::caller;
-use super::relay::Relaying;
 use crate::version;
 
 /// gRPC service `Maintenance`.
@@ -37,7 +36,6 @@ pub struct MaintenanceService {
     leadership: Arc<Leadership>,
     maintenance: Arc<Maintenance>,
     snapshot_sent_unix_ms: Arc<AtomicU64>,
-    relay: Arc<Relaying>,
 }
 
 impl MaintenanceService {
@@ -49,9 +47,8 @@ impl MaintenanceService {
         leadership: Arc<Leadership>,
         maintenance: Arc<Maintenance>,
         snapshot_sent_unix_ms: Arc<AtomicU64>,
-        relay: Arc<Relaying>,
     ) -> MaintenanceService {
-        MaintenanceService { local, reads, writes, leadership, maintenance, snapshot_sent_unix_ms, relay }
+        MaintenanceService { local, reads, writes, leadership, maintenance, snapshot_sent_unix_ms }
     }
 }
 
@@ -98,9 +95,7 @@ impl maintenance_server::Maintenance for MaintenanceService {
             errors.push(EtcdError::NoLeader.to_string());
         }
         errors.extend(self.leadership.database_error().map(|error| error.kind.to_string()));
-        if self.relay.relay.get().is_some_and(|relay| !relay.is_healthy()) {
-            errors.push("the relay can't reach its source, or is far behind it".to_owned());
-        }
+        errors.extend(self.local.source_error().map(str::to_owned));
         Ok(Response::new(StatusResponse {
             header: Some(self.local.header(view.revision())),
             version: version::ETCD_VERSION.to_owned(),

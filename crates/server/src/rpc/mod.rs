@@ -10,7 +10,6 @@ mod introspection;
 mod lease;
 mod lock;
 mod maintenance;
-pub(crate) mod relay;
 
 use stentor_dataplane::caller;
 

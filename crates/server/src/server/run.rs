@@ -7,12 +7,9 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, Either};
 use stentor_node::{Environment, Halt, StartError};
-use stentor_proto::storagepb::promotion_record::Phase;
-use stentor_relay::CopyError;
 use stentor_transport::{ConnectionLimit, Port};
-use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
-use tracing::{info, warn};
+use tracing::info;
 
 use super::data::Data;
 use super::sockets::{BIND_TIME, ClientSockets, attach};
@@ -49,15 +46,11 @@ pub(super) fn run<'a>(
 }
 
 async fn serve(config: &Config, data: &dyn Data, host: &Host, started: Started) -> Result<(), Failure> {
-    let Started { instance, relay, connections, clients, metrics_only, peers, client_tls, peer_tls } = started;
+    let Started { instance, connections, clients, metrics_only, peers, client_tls, peer_tls } = started;
     let (member, node, metrics) = (&instance.member, instance.member.node.clone(), &instance.metrics.transport);
     *host.node.lock() = Arc::downgrade(&node);
     let _expiry = tls::watch_expiry(config, metrics);
-    // Copies the changes of the source, if there is one.
-    let mut copying = JoinSet::new();
-    if let Some(requests) = &relay {
-        copying.spawn(requests.relay().clone().run());
-    }
+    let mut copying = relay::start_copying(member);
     let for_clients = ConnectionLimit::new(Port::Clients, connections.clients, metrics);
     let for_members = ConnectionLimit::new(Port::Members, connections.members, metrics);
     let for_metrics = ConnectionLimit::new(Port::Metrics, connections.metrics, metrics);
@@ -75,16 +68,7 @@ async fn serve(config: &Config, data: &dyn Data, host: &Host, started: Started) 
                 caught_up.await?;
             }
         }
-        match &relay {
-            Some(requests) => relay::ready(requests, config.wait_cluster_ready_timeout).await,
-            // Checked only now, since the log may have contained a promotion.
-            None if node.view().is_relay() => return Err(Failure::IsCopy),
-            None if node.view().leases().inherited().len() > 0 => warn!(
-                "leases inherited by the promotion don't expire until a member with --source sees them expire there: \
-                 once the source has stopped for good, run `stentorctl relay detach`"
-            ),
-            None => {}
-        }
+        relay::ready(member, config.wait_cluster_ready_timeout).await?;
         data.record(&node);
         config.warn_about_quota(node.view().used_bytes());
         let clients = match clients {
@@ -122,7 +106,7 @@ async fn serve(config: &Config, data: &dyn Data, host: &Host, started: Started) 
         () = node.membership.removed() => Ok(()),
         () = member.panicked() => Err(Failure::Panicked),
         failure = failed(member, config, data) => Err(failure),
-        failure = copying_ended(&mut copying, member) => Err(failure),
+        failure = relay::copying_ended(&mut copying, member) => Err(failure),
     };
     host.state.send_replace(State::Starting);
     if has_served {
@@ -142,27 +126,7 @@ async fn serve(config: &Config, data: &dyn Data, host: &Host, started: Started) 
     let has_tried = !host.is_hurried.load(Ordering::Relaxed) || node.leadership.database_error().is_some();
     host.lacks_database.store(is_listed && has_tried, Ordering::Relaxed);
     data.note_damage(&node);
-    match ended {
-        // Unlike a discarded copy, this one could be promoted until now.
-        Err(Failure::Copy(CopyError::Unverifiable)) if node.promotion.state().phase() != Phase::Relaying => {
-            Err(Failure::PromotedMeanwhile)
-        }
-        ended => ended,
-    }
-}
-
-/// Waits until the relay can't continue its copy. Never returns if there is no relay.
-async fn copying_ended(copying: &mut JoinSet<CopyError>, member: &Member) -> Failure {
-    match copying.join_next().await {
-        // A member that removed its log would forget its votes.
-        Some(Ok(error)) if error.needs_new_copy() && member.node.view().members().iter().count() > 1 => match error {
-            CopyError::Unverifiable => Failure::UnverifiableCluster,
-            error => Failure::OutdatedCluster(error),
-        },
-        Some(Ok(error)) => error.into(),
-        Some(Err(_)) => Failure::Panicked,
-        None => std::future::pending().await,
-    }
+    ended.map_err(|failure| relay::after_stop(&node, failure))
 }
 
 /// Waits for damage or a permanent write failure. With `--stentor-read-only-after-disk-failure`, waits only for damage.

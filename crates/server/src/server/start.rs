@@ -6,8 +6,6 @@ use std::sync::Arc;
 use futures::future::{BoxFuture, Either};
 use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
 use stentor_node::{Damage, Disks, Environment, Joined, StartError, Storage};
-use stentor_relay::Relay;
-use stentor_relay::requests::Requests;
 use tokio::time::Instant;
 use tracing::info;
 
@@ -28,7 +26,6 @@ use crate::relay;
 /// A member that has started, and the sockets that it doesn't serve yet.
 pub(super) struct Started {
     pub(super) instance: Instance,
-    pub(super) relay: Option<Requests>,
     pub(super) connections: Connections,
     pub(super) clients: Either<ClientSockets, Standby>,
     pub(super) metrics_only: Vec<Bound>,
@@ -183,17 +180,13 @@ async fn attempt(
     // Nothing is awaited from here on, so a cancelled start leaves no member behind.
     let origin = Origin::Raft { storage, joined: joined.as_ref() };
     let mut instance = Instance::with_metrics(origin, &config, environment.clone(), metrics)?;
-    let mut relay = None;
     if let Some((settings, source)) = config.relay.as_ref().zip(source) {
-        relay::warn_if_exposed(&config, settings);
-        let requests = Requests::new(Relay::new(instance.member.node.clone(), source, instance.metrics.relay.clone()));
-        instance = instance.map(|member, _| relay::attach(member, &requests, settings));
-        relay = Some(requests);
+        instance = relay::attach(instance, source, &config, settings);
     }
     if let Some(log) = audit_log {
         instance = instance.with_audit_log(log);
     }
-    Ok(Started { instance, relay, connections, clients, metrics_only, peers, client_tls, peer_tls })
+    Ok(Started { instance, connections, clients, metrics_only, peers, client_tls, peer_tls })
 }
 
 /// Starts a member on a journal. Its cache is emptied first if there is `damage`.
@@ -231,7 +224,7 @@ async fn attempt_on_journal(
         instance = instance.with_audit_log(log);
     }
     let (clients, peers) = (Either::Right(for_clients), Vec::new());
-    Ok(Started { instance, relay: None, connections, clients, metrics_only, peers, client_tls, peer_tls: None })
+    Ok(Started { instance, connections, clients, metrics_only, peers, client_tls, peer_tls: None })
 }
 
 fn open_audit_log(config: &Config, host: &Host, metrics: &Metrics) -> Result<Option<AuditLog>, Failure> {

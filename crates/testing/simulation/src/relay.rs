@@ -10,7 +10,7 @@ use stentor_node::{Disks, Node};
 use stentor_proto::etcdserverpb::RangeRequest;
 use stentor_proto::{KeyRange, Revision};
 use stentor_relay::requests::Requests;
-use stentor_relay::{CopyError, Promoter, PromotionSettings, Source};
+use stentor_relay::{CopyError, PromotionSettings, Source};
 use stentor_server::instance::Instance;
 use tokio::sync::Notify;
 use tokio::time::sleep;
@@ -86,8 +86,8 @@ pub(crate) async fn run(world: &World, number: usize, relay: &Relay, mut random:
     // Nothing is written to the directory, since the source has no users.
     let directory = relay.keeps_copy.then(|| "/nonexistent".into());
     let settings = PromotionSettings { directory, client: Box::new(move |one| client(&[one.to_owned()], seed)) };
-    let promoter = Promoter::start(requests.clone(), settings);
-    let server = server.map(|member, _| member.with_requests(&requests).with_promoter(promoter));
+    let requests = requests.with_promotion(settings);
+    let server = server.map(|member, _| member.with_requests(&requests));
     let _checker = ReplicaChecker::follow(world, number, server.member.node.store());
     let Instance { member, metrics, .. } = &server;
     world.trace_event(format_args!("m{number} starts at revision {}: {relay:?}", copy.revision()));

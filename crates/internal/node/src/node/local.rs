@@ -28,6 +28,9 @@ pub trait SourceStatus: Send + Sync {
     /// Returns whether the source answers this member.
     fn is_reachable(&self) -> bool;
 
+    /// Returns whether writes and linearizable reads can succeed, as far as known.
+    fn is_healthy(&self) -> bool;
+
     /// Returns the leases whose current TTL was granted or renewed through this member.
     fn forwarded_leases(&self) -> Vec<i64>;
 }
@@ -102,6 +105,16 @@ impl Local {
         if self.source.set(source).is_err() {
             bug!("a member was given a second source");
         }
+    }
+
+    /// Returns whether this member is a relay that was not promoted.
+    pub fn has_source(&self) -> bool {
+        self.source.get().is_some() && self.store.promotion().phase() != Phase::Promoted
+    }
+
+    /// Returns why writes and linearizable reads would fail, if the source is the reason.
+    pub fn source_error(&self) -> Option<&'static str> {
+        (!self.source.get()?.is_healthy()).then_some("the relay can't reach its source, or is far behind it")
     }
 
     /// Returns a response header with this revision.

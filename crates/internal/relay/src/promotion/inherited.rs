@@ -48,9 +48,9 @@ enum Answer {
 
 impl Relay {
     /// Returns whether the source from which this cluster has inherited leases still answers. Cancel safe.
-    pub fn former_source_answers(&self) -> BoxFuture<'_, bool> {
+    pub(crate) async fn former_source_answers(&self) -> bool {
         // No lease has this id.
-        Box::pin(async move { matches!(timeout(ROUND_TIME, ask(self, 0)).await, Ok(Some(_))) })
+        matches!(timeout(ROUND_TIME, ask(self, 0)).await, Ok(Some(_)))
     }
 }
 

@@ -20,7 +20,6 @@ mod leases;
 
 use std::path::PathBuf;
 
-use futures::future::BoxFuture;
 use http::HeaderMap;
 use stentor_client::ClientBuilder;
 use stentor_client::raw::{self, Purpose};
@@ -61,8 +60,7 @@ impl PromotionSettings {
 }
 
 /// Runs promotions one at a time, and undoes those that were interrupted. Its task ends when it is dropped.
-#[derive(Debug)]
-pub struct Promoter {
+pub(crate) struct Promoter {
     calls: mpsc::Sender<Call>,
     _task: AbortOnDropHandle<()>,
 }
@@ -75,7 +73,7 @@ struct Call {
 
 impl Promoter {
     /// Starts the task. Call this within a runtime.
-    pub fn start(requests: Requests, settings: PromotionSettings) -> Promoter {
+    pub(crate) fn start(requests: Requests, settings: PromotionSettings) -> Promoter {
         let (calls, received) = mpsc::channel(1);
         let task = tokio::spawn(async move {
             tokio::select! {
@@ -94,16 +92,10 @@ impl Promoter {
     ///
     /// # Cancel safety
     /// Dropping the future cancels the checks. After them, the promotion continues by itself.
-    pub fn promote(
-        &self,
-        request: PromoteRequest,
-        caller: HeaderMap,
-    ) -> BoxFuture<'_, Result<PromoteResponse, Status>> {
-        Box::pin(async move {
-            let (answer, answered) = oneshot::channel();
-            self.calls.send(Call { request, caller, answer }).await.map_err(|_| EtcdError::Stopped)?;
-            Ok(answered.await.map_err(|_| EtcdError::Stopped)??)
-        })
+    pub(crate) async fn promote(&self, request: PromoteRequest, caller: HeaderMap) -> Result<PromoteResponse, Status> {
+        let (answer, answered) = oneshot::channel();
+        self.calls.send(Call { request, caller, answer }).await.map_err(|_| EtcdError::Stopped)?;
+        Ok(answered.await.map_err(|_| EtcdError::Stopped)??)
     }
 }
 

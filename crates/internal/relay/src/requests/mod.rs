@@ -40,6 +40,7 @@ use stentor_client::raw::Purpose;
 use stentor_grpc::{Handling, methods};
 use stentor_node::LoginThrottle;
 use stentor_proto::EtcdError;
+use stentor_watch::Hub;
 use tokio::sync::Semaphore;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
@@ -47,9 +48,9 @@ use tonic::service::Routes;
 
 use self::permissions::Permissions;
 use self::shares::Shares;
-pub use self::users::USER_METADATA;
 use self::users::Users;
 use crate::alarm;
+use crate::promotion::{Promoter, PromotionSettings};
 use crate::relay::Relay;
 
 /// Maximum size of a call's path and metadata in bytes. The source may answer larger ones by closing the connection,
@@ -72,6 +73,7 @@ pub struct Requests {
     renewal_streams: Shares,
     /// Snapshots that the source is sending.
     snapshots: Shares,
+    pub(crate) promoter: Option<Arc<Promoter>>,
     /// Task that asks the source about permissions. It ends with the last clone.
     _monitor: Arc<AbortOnDropHandle<()>>,
 }
@@ -91,7 +93,16 @@ impl Requests {
             waiting_streams: Shares::default(),
             renewal_streams: Shares::default(),
             snapshots: Shares::default(),
+            promoter: None,
         }
+    }
+
+    /// Lets clients promote the relay.
+    #[must_use]
+    pub fn with_promotion(self, settings: PromotionSettings) -> Requests {
+        // The clone has no promoter, so the task doesn't keep itself alive.
+        let promoter = Promoter::start(self.clone(), settings);
+        Requests { promoter: Some(Arc::new(promoter)), ..self }
     }
 
     /// Waits until all calls can be answered: the copy has caught up with the source, and it is known whether the source
@@ -112,7 +123,9 @@ impl Requests {
     }
 
     /// Wraps the services of the local member, so that they answer only what [`Handling`] leaves to them.
-    pub fn wrap(&self, routes: Routes) -> Routes {
+    /// `hub` has the watchers of these services.
+    pub fn wrap(&self, routes: Routes, hub: &Arc<Hub>) -> Routes {
+        self.relay.hub.get_or_init(|| Arc::downgrade(hub));
         let layer = middleware::from_fn_with_state(self.clone(), answer);
         Routes::from(routes.into_axum_router().layer(layer))
     }
@@ -182,10 +195,14 @@ fn metadata_bytes(uri: &http::Uri, headers: &HeaderMap) -> usize {
     fields.sum::<usize>() + uri.query().map_or(0, str::len)
 }
 
-async fn answer(State(requests): State<Requests>, request: Request<Body>, next: Next) -> Response<Body> {
+async fn answer(State(requests): State<Requests>, mut request: Request<Body>, next: Next) -> Response<Body> {
     // The local services refuse methods that they don't know.
     match methods::find(request.uri().path()).map_or(Handling::Local, |method| method.relay) {
-        Handling::Local => next.run(request).await,
+        Handling::Local => {
+            // `RelayService` needs this.
+            request.extensions_mut().insert(requests);
+            next.run(request).await
+        }
         _ if requests.relay.promotion().is_promoted() => requests.as_promoted(request, next).await,
         _ if metadata_bytes(request.uri(), request.headers()) > MAX_METADATA_BYTES => {
             let text = format!("stentor: a relay accepts at most {MAX_METADATA_BYTES} bytes of metadata");

@@ -9,6 +9,7 @@ use futures::future::BoxFuture;
 use http::HeaderMap;
 use quick_cache::sync::Cache;
 use stentor_client::raw::Purpose;
+use stentor_grpc::USER_METADATA;
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::AuthStatusRequest;
 use stentor_proto::etcdserverpb::auth_client::AuthClient;
@@ -19,9 +20,6 @@ use tonic::Code;
 use super::credentials::Credentials;
 use super::forward::CONNECTION_TIME;
 use super::{MAX_METADATA_BYTES, Requests};
-
-/// Metadata key of a response of `AuthStatus`, with the name of the calling user. The name is empty if there is none.
-pub const USER_METADATA: &str = "stentor-user-bin";
 
 /// Maximum number of tokens that are remembered, and their maximum length in bytes.
 const TOKENS: usize = 10_000;

@@ -17,7 +17,7 @@ use stentor_proto::relaypb::status_response::State;
 use stentor_proto::relaypb::{PromoteRequest, PromoteResponse, StatusRequest, StatusResponse};
 use stentor_proto::storagepb::promotion_record::Phase;
 use stentor_relay::requests::Requests;
-use stentor_relay::{Promoter, PromotionSettings, Relay, Source, client_name};
+use stentor_relay::{PromotionSettings, Relay, Source, client_name};
 use stentor_server::member::Member;
 use stentor_server::metrics::Metrics;
 use tempfile::TempDir;
@@ -78,7 +78,7 @@ impl Standby {
             let requests = Requests::new(Relay::new(member.node.clone(), source, metrics.relay.clone()));
             tokio::spawn(member.serving().run_until_cancelled_owned(requests.relay().clone().run()));
             let settings = PromotionSettings { directory: path.clone(), client: Box::new(client.clone()) };
-            member.with_requests(&requests).with_promoter(Promoter::start(requests, settings))
+            member.with_requests(&requests.with_promotion(settings))
         };
         Standby { cluster: TestCluster::start_with(members, &FLAGS, Box::new(relay)).await, link, directory }
     }

@@ -1,8 +1,8 @@
 //! Relay service: reports the state of a relay, promotes it, and detaches it from its former source.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
-use stentor_node::{Local, Promotion, Reads};
+use stentor_node::{Local, Node, Promotion, Reads};
 use stentor_proto::relaypb::relay_server;
 use stentor_proto::relaypb::status_response::State;
 use stentor_proto::relaypb::{
@@ -11,27 +11,26 @@ use stentor_proto::relaypb::{
 use stentor_proto::storagepb::PromotionRecord;
 use stentor_proto::storagepb::promotion_record::Phase;
 use stentor_proto::storagepb::promotion_step::Step;
-use stentor_relay::{Promoter, Relay};
 use stentor_watch::Hub;
 use tonic::{Request, Response, Status};
 
-/// Parts of a relay. They are set before clients are served.
-#[derive(Default)]
-pub(crate) struct Relaying {
-    pub(crate) relay: OnceLock<Arc<Relay>>,
-    pub(crate) promoter: OnceLock<Promoter>,
-}
+use crate::requests::Requests;
 
-/// gRPC service `Relay`.
-pub(crate) struct RelayService {
-    pub(crate) local: Arc<Local>,
-    pub(crate) reads: Arc<Reads>,
-    pub(crate) promotion: Arc<Promotion>,
-    pub(crate) hub: Arc<Hub>,
-    pub(crate) relay: Arc<Relaying>,
+/// gRPC service `Relay`. Every member has it, since a promoted one no longer runs as a relay. On a relay,
+/// [`Requests::wrap`] adds what it needs to each call.
+pub struct RelayService {
+    local: Arc<Local>,
+    reads: Arc<Reads>,
+    promotion: Arc<Promotion>,
+    hub: Arc<Hub>,
 }
 
 impl RelayService {
+    /// Creates the service of a member whose watchers are in `hub`.
+    pub fn new(node: &Node, hub: Arc<Hub>) -> RelayService {
+        RelayService { local: node.local.clone(), reads: node.reads.clone(), promotion: node.promotion.clone(), hub }
+    }
+
     fn inherited_leases(&self) -> u64 {
         self.local.view().leases().inherited().len() as u64
     }
@@ -39,7 +38,7 @@ impl RelayService {
 
 #[tonic::async_trait]
 impl relay_server::Relay for RelayService {
-    async fn relay_status(&self, _: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
+    async fn relay_status(&self, request: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
         let (promotion, revision) = (self.promotion.state(), self.local.view().revision());
         let own = StatusResponse {
             header: Some(self.local.header(revision)),
@@ -52,7 +51,7 @@ impl relay_server::Relay for RelayService {
             let state = State::Promoted.into();
             return Ok(Response::new(StatusResponse { state, source_revision: promotion.revision, ..own }));
         }
-        let relay = self.relay.relay.get().ok_or_else(not_a_relay)?;
+        let relay = request.extensions().get().map(Requests::relay).ok_or_else(not_a_relay)?;
         let (status, lag) = (*relay.status().borrow(), relay.lag());
         Ok(Response::new(StatusResponse {
             state: relay.state().into(),
@@ -60,20 +59,20 @@ impl relay_server::Relay for RelayService {
             source_revision: status.source_revision.max(revision).get(),
             lag_revisions: lag.revisions,
             lag_ms: lag.time.as_millis() as u64,
-            copied_bytes: relay.copied_bytes(),
+            copied_bytes: relay.metrics.copied_bytes.get(),
             ..own
         }))
     }
 
     async fn relay_promote(&self, request: Request<PromoteRequest>) -> Result<Response<PromoteResponse>, Status> {
-        let (metadata, _, request) = request.into_parts();
+        let (metadata, extensions, request) = request.into_parts();
         self.reads.catch_up().await?;
         let response = if self.promotion.is_promoted() {
             let PromotionRecord { revision, fence_id, .. } = self.promotion.state();
             PromoteResponse { already_promoted: true, revision, fence_id, ..PromoteResponse::default() }
         } else {
-            let promoter = self.relay.promoter.get().ok_or_else(not_a_relay)?;
-            promoter.promote(request, metadata.into_headers()).await?
+            let promoter = extensions.get::<Requests>().and_then(|requests| requests.promoter.as_ref());
+            promoter.ok_or_else(not_a_relay)?.promote(request, metadata.into_headers()).await?
         };
         Ok(Response::new(PromoteResponse { header: Some(self.local.current_header()), ..response }))
     }
@@ -85,8 +84,8 @@ impl relay_server::Relay for RelayService {
         }
         let leases = self.inherited_leases();
         if leases > 0 {
-            if !request.into_inner().force
-                && let Some(relay) = self.relay.relay.get()
+            if !request.get_ref().force
+                && let Some(relay) = request.extensions().get().map(Requests::relay)
                 && relay.former_source_answers().await
             {
                 return Err(Status::failed_precondition(
