@@ -1,24 +1,24 @@
 //! Keeps the local store up to date with the source: by a list, and then by a watch that never ends.
 
+use std::convert::Infallible;
 use std::time::Duration;
 
 use futures::FutureExt as _;
 use stentor_client::admin::AlarmKind;
 use stentor_client::request::ReadPoint;
-use stentor_client::{Batch, Error, ErrorKind, EventKind, Interruption, Watch, WatchItem};
+use stentor_client::{Batch, Error, ErrorKind, Interruption, Watch, WatchItem};
 use stentor_invariants::bug;
 use stentor_node::{Halt, ProposeError};
 use stentor_proto::mvccpb::Event;
-use stentor_proto::mvccpb::event::EventType;
 use stentor_proto::storagepb::Relayed;
 use stentor_proto::{EtcdError, Revision};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
-use crate::list::{ENTRY_BYTES, List, ListError, Listed, Start, batches, revision_of};
-use crate::pair::to_wire;
+use crate::list::{AttemptError, ENTRY_BYTES, List, Listed, Start, batches, revision_of};
+use crate::pair::event_to_wire;
 use crate::relay::Relay;
-use crate::verify::{self, RUSH_TIME, VerifyError};
+use crate::verify::{self, RUSH_TIME};
 use crate::{alarm, compaction, prefix};
 
 /// Delay before a retry. The client has its own retries, so a failure that gets here needs time or an operator.
@@ -88,14 +88,20 @@ impl CopyError {
     }
 }
 
+/// What can have happened to the source before a watch.
+#[derive(PartialEq)]
+enum Since {
+    /// It was just listed, so no comparison of all keys is needed.
+    List,
+    /// It wasn't watched for a while, and may have been restored.
+    Gap,
+}
+
 /// Copies all changes until an error makes that impossible.
-pub(crate) async fn run(relay: &Relay) -> CopyError {
+pub(crate) async fn run(relay: &Relay) -> Result<Infallible, CopyError> {
     let listed = match relay.node().view().compacted() {
         Some(_) => Listed::default(),
-        None => match Box::pin(first_copy(relay)).await {
-            Ok(listed) => listed,
-            Err(error) => return error,
-        },
+        None => Box::pin(first_copy(relay)).await?,
     };
     let catching_up = async {
         catch_up(relay).await;
@@ -105,11 +111,11 @@ pub(crate) async fn run(relay: &Relay) -> CopyError {
         // Only the recorded result is needed.
         let _ = relay.ensure_unfenced(alarm::MAX_AGE).await;
         relay.set_ready();
-        match compaction::run(relay).await {}
+        compaction::run(relay).await
     };
     tokio::select! {
-        error = copy_all_changes(relay, listed) => error,
-        error = catching_up => error,
+        failed = copy_all_changes(relay, listed) => failed,
+        never = catching_up => Ok(never),
     }
 }
 
@@ -127,9 +133,9 @@ async fn first_copy(relay: &Relay) -> Result<Listed, CopyError> {
         match List::read(relay, start, Some(&view).filter(|view| view.is_relay())).await {
             Ok(list) => break list,
             // The source was compacted meanwhile. The newest revision will stay readable for longer than older ones.
-            Err(ListError::Source(error)) if error.kind() == ErrorKind::Compacted => start = Start::Newest,
-            Err(ListError::Source(error)) => retry_after(relay, error).await?,
-            Err(ListError::Copy(error)) => return Err(error),
+            Err(AttemptError::Source(error)) if error.kind() == ErrorKind::Compacted => start = Start::Newest,
+            Err(AttemptError::Source(error)) => retry_after(relay, error).await?,
+            Err(AttemptError::Copy(error)) => return Err(error),
         }
     };
     drop(view);
@@ -173,28 +179,26 @@ async fn catch_up(relay: &Relay) {
 }
 
 /// Copies changes, with a new watch whenever one ends.
-async fn copy_all_changes(relay: &Relay, mut listed: Listed) -> CopyError {
+async fn copy_all_changes(relay: &Relay, mut listed: Listed) -> Result<Infallible, CopyError> {
     loop {
         let watched = match listed.watch.take() {
             Some(watch) => Ok(watch),
             None => watch(relay, relay.revision()).await,
         };
         let is_new = listed.at.take().is_some_and(|at| at.elapsed() < RUSH_TIME);
-        let ended = match watched {
+        let since = if is_new { Since::List } else { Since::Gap };
+        let Err(ended) = match watched {
             Ok(mut watch) => tokio::select! {
                 never = prefix::request_progress(relay, watch.control()) => match never {},
-                ended = copy_changes(relay, &mut watch, is_new) => ended,
+                ended = copy_changes(relay, &mut watch, since) => ended,
             },
-            Err(error) => Ok(error),
+            Err(error) => Err(error.into()),
         };
         relay.verification.interrupted();
         relay.set_connected(false);
-        let retry = match ended {
-            Ok(error) => retry_after(relay, error).await,
-            Err(error) => Err(error),
-        };
-        if let Err(error) = retry {
-            return error;
+        match ended {
+            AttemptError::Source(error) => retry_after(relay, error).await?,
+            AttemptError::Copy(error) => return Err(error),
         }
     }
 }
@@ -209,43 +213,33 @@ pub(crate) async fn watch(relay: &Relay, after: Revision) -> Result<Watch, Error
     watch.fragment(false).progress().notices().ready_timeout(None).await
 }
 
-/// Checks that the source was not restored from a backup, before its changes are copied. A copy that `is_new` needs no
-/// comparison of all keys. The inner error is one that a retry may fix.
+/// Checks that the source was not restored from a backup, before its changes are copied.
 ///
 /// The comparison of a large copy continues in the background. Clients can't wait for it, and the source would compact the
 /// changes that are held back.
-async fn check_history(relay: &Relay, is_new: bool) -> Result<Result<(), Error>, CopyError> {
-    match verify::recent_changes(relay).await {
-        Ok(()) => {}
-        Err(VerifyError::Differs(what)) => return Err(verify::differs(relay, &what, relay.revision())),
-        Err(VerifyError::Source(error)) => return Ok(Err(error)),
-        Err(VerifyError::Store(error)) => return Err(Halt::from(error).into()),
-    }
-    if is_new {
+async fn check_history(relay: &Relay, since: Since) -> Result<(), AttemptError> {
+    verify::recent_changes(relay).await.map_err(|error| error.of_attempt(relay, relay.revision()))?;
+    if since == Since::List {
         relay.verification.listed();
-        return Ok(Ok(()));
+        return Ok(());
     }
     relay.verification.resumed();
     let begun = Instant::now();
     loop {
-        match relay.source().has_revision(relay.revision()).await {
-            Ok(true) => {}
+        if !relay.source().has_revision(relay.revision()).await? {
             // The source can't tell any more what it had at this revision.
-            Ok(false) => return Err(CopyError::Compacted),
-            Err(error) => return Ok(Err(error)),
+            return Err(CopyError::Compacted.into());
         }
         let is_verified = timeout(RUSH_TIME, relay.verification.verified()).await.is_ok();
         if is_verified || relay.status().borrow().is_ready || begun.elapsed() >= HOLD_TIME {
-            return Ok(Ok(()));
+            return Ok(());
         }
     }
 }
 
-/// Copies changes until the watch ends. Returns the reason.
-async fn copy_changes(relay: &Relay, watch: &mut Watch, is_new: bool) -> Result<Error, CopyError> {
-    if let Err(error) = check_history(relay, is_new).await? {
-        return Ok(error);
-    }
+/// Copies changes until the watch ends.
+async fn copy_changes(relay: &Relay, watch: &mut Watch, since: Since) -> Result<Infallible, AttemptError> {
+    check_history(relay, since).await?;
     relay.set_connected(true);
     let mut changes = Changes::default();
     loop {
@@ -277,9 +271,7 @@ async fn copy_changes(relay: &Relay, watch: &mut Watch, is_new: bool) -> Result<
             Some(Ok(WatchItem::Interrupted(_))) => relay.verification.interrupted(),
             Some(Ok(WatchItem::Resumed { endpoint, gap })) => {
                 changes.apply(relay).await?;
-                if let Err(error) = check_history(relay, false).await? {
-                    return Ok(error);
-                }
+                check_history(relay, Since::Gap).await?;
                 relay.set_connected(true);
                 info!(%endpoint, gap_seconds = gap.as_secs_f64(), "copying from the source again");
             }
@@ -287,7 +279,8 @@ async fn copy_changes(relay: &Relay, watch: &mut Watch, is_new: bool) -> Result<
             ended => {
                 relay.verification.interrupted();
                 changes.apply(relay).await?;
-                return ended.and_then(Result::err).ok_or_else(ended_without_error);
+                ended.transpose()?;
+                return Err(ended_without_error().into());
             }
         }
     }
@@ -313,14 +306,8 @@ impl Changes {
     pub(crate) fn add(&mut self, batch: Batch, prefix: &[u8]) -> Result<(), CopyError> {
         self.revision = batch.revision();
         for event in batch.into_iter().filter(|event| event.kv().key().starts_with(prefix)) {
-            let kind = match event.kind() {
-                EventKind::Put => EventType::Put,
-                EventKind::Delete => EventType::Delete,
-                _ => return Err(CopyError::UnknownEvent),
-            };
-            let pair = event.into_kv();
-            self.bytes += pair.key().len() + pair.value().len();
-            self.events.push(Event { r#type: kind.into(), kv: Some(to_wire(&pair)), prev_kv: None });
+            self.bytes += event.kv().key().len() + event.kv().value().len();
+            self.events.push(event_to_wire(event).ok_or(CopyError::UnknownEvent)?);
         }
         Ok(())
     }

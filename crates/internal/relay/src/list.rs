@@ -5,6 +5,8 @@
 //! a watch, whose changes are applied after it. If the source compacts the revision of the list, the other pages are
 //! read at a later one, without the pairs that the watch brings. The copy is then complete from that revision on.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::stream::FusedStream as _;
@@ -44,10 +46,10 @@ pub(crate) enum Start {
     WithHistory,
 }
 
-/// Reason why a list has failed.
+/// Reason why a list or a watch of the source has failed.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum ListError {
-    /// Another list may succeed.
+pub(crate) enum AttemptError {
+    /// Another attempt may succeed.
     #[error(transparent)]
     Source(#[from] Error),
     #[error(transparent)]
@@ -82,7 +84,7 @@ pub(crate) struct List<'a> {
 
 impl<'a> List<'a> {
     /// Lists all pairs of the source. `copied` is the store if it contains the beginning of an older list.
-    pub(crate) async fn read(relay: &'a Relay, start: Start, copied: Option<&View>) -> Result<List<'a>, ListError> {
+    pub(crate) async fn read(relay: &'a Relay, start: Start, copied: Option<&View>) -> Result<List<'a>, AttemptError> {
         let source = relay.source();
         let newest = source.newest().await?.revision();
         let older = Revision::new(newest.get() - OLDER_REVISIONS).unwrap_or_default().max(Revision::FIRST);
@@ -98,7 +100,7 @@ impl<'a> List<'a> {
             revision,
             complete: revision,
             seen: revision,
-            spool: Spool::new(relay.node().local.environment.workers, source.directory()),
+            spool: Spool::new(relay.node().local.environment.workers, source.directory.clone()),
             events: 0,
             watch: None,
             is_interrupted: false,
@@ -106,12 +108,12 @@ impl<'a> List<'a> {
         };
         list.read_pages(copied).await?;
         while list.seen < list.complete {
-            list.collect(true).await?;
+            list.collect(Some(REPEAT_INTERVAL)).await?;
         }
         Ok(list)
     }
 
-    async fn read_pages(&mut self, copied: Option<&View>) -> Result<(), ListError> {
+    async fn read_pages(&mut self, copied: Option<&View>) -> Result<(), AttemptError> {
         let source = self.relay.source();
         let (client, mut last, mut progress) = (source.client(), Bytes::new(), None);
         let mut pages = client.list(source.keys()).at(self.revision).pages();
@@ -153,7 +155,7 @@ impl<'a> List<'a> {
                 }
                 Err(error) => return Err(error.into()),
             }
-            self.collect(false).await?;
+            self.collect(None).await?;
         }
         Ok(())
     }
@@ -179,8 +181,8 @@ impl<'a> List<'a> {
         Ok(deleted.map(deletion).collect())
     }
 
-    /// Moves the changes that have arrived into the spool. With `waits`, gives the first one some time.
-    async fn collect(&mut self, mut waits: bool) -> Result<(), ListError> {
+    /// Moves the changes that have arrived into the spool. Waits up to `patience` for the first one.
+    async fn collect(&mut self, mut patience: Option<Duration>) -> Result<(), AttemptError> {
         let Some(watch) = &mut self.watch else { return Ok(()) };
         let (prefix, mut changes) = (self.relay.source().prefix(), Changes::default());
         if !prefix.is_empty() && self.progress_requested.elapsed() >= REPEAT_INTERVAL {
@@ -188,9 +190,9 @@ impl<'a> List<'a> {
             self.progress_requested = Instant::now();
         }
         while changes.bytes < COLLECTED_BYTES {
-            let item = match std::mem::take(&mut waits) {
-                true => timeout(REPEAT_INTERVAL, watch.next()).await.ok(),
-                false => watch.next().now_or_never(),
+            let item = match patience.take() {
+                Some(patience) => timeout(patience, watch.next()).await.ok(),
+                None => watch.next().now_or_never(),
             };
             let Some(item) = item else { break };
             match item.ok_or_else(copy::ended_without_error)?? {
@@ -223,11 +225,11 @@ impl<'a> List<'a> {
             }
             let revision = events.last().map_or(0, revision_of);
             copy::apply(self.relay, Relayed { revision, events, compacted: 0 }).await?;
-            match self.collect(false).await {
+            match self.collect(None).await {
                 Ok(()) => {}
                 // The next watch continues, or has the same problem and reports it.
-                Err(ListError::Source(_)) => (self.watch, self.is_interrupted) = (None, true),
-                Err(ListError::Copy(error)) => return Err(error),
+                Err(AttemptError::Source(_)) => (self.watch, self.is_interrupted) = (None, true),
+                Err(AttemptError::Copy(error)) => return Err(error),
             }
         }
     }

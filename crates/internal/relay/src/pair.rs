@@ -1,6 +1,7 @@
 //! Converts key-value pairs and ranges between the types of the client and those of the protocol.
 
-use stentor_client::KeyValue;
+use stentor_client::{EventKind, KeyValue, Prev, WatchEvent};
+use stentor_proto::mvccpb::event::EventType;
 use stentor_proto::{KeyRange, RangeEnd, mvccpb};
 
 pub(crate) fn to_wire(pair: &KeyValue) -> mvccpb::KeyValue {
@@ -21,4 +22,18 @@ pub(crate) fn to_client_range(range: &KeyRange) -> stentor_client::KeyRange {
         RangeEnd::Before(end) => stentor_client::KeyRange::interval(start, end.clone()),
         RangeEnd::Unbounded => stentor_client::KeyRange::from_key(start),
     }
+}
+
+/// Converts an event, unless its kind is unknown.
+pub(crate) fn event_to_wire(event: WatchEvent) -> Option<mvccpb::Event> {
+    let kind = match event.kind() {
+        EventKind::Delete => EventType::Delete,
+        EventKind::Put => EventType::Put,
+        _ => return None,
+    };
+    let prev_kv = match event.prev() {
+        Prev::Value(pair) => Some(to_wire(pair)),
+        _ => None,
+    };
+    Some(mvccpb::Event { r#type: kind as i32, kv: Some(to_wire(event.kv())), prev_kv })
 }

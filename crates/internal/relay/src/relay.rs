@@ -72,7 +72,6 @@ impl Relay {
         progress.raise(before);
         metrics.source_revision.set(before.get());
         let status = watch::Sender::new(Status { source_revision: before, ..Status::default() });
-        let (awaited, source_compacted) = Default::default();
         let mut lag = LagTracker::default();
         lag.set_connected(false, Instant::now());
         let copied = Arc::new(CopiedBytes { promotion: node.promotion.clone(), metrics: metrics.clone() });
@@ -89,8 +88,8 @@ impl Relay {
             hub: OnceLock::new(),
             status,
             progress,
-            awaited,
-            source_compacted,
+            awaited: Progress::default(),
+            source_compacted: Progress::default(),
             metrics,
         });
         relay.node.local.set_source(relay.contact.clone());
@@ -175,7 +174,7 @@ impl Relay {
 
     /// Returns the newest revision of the local store.
     pub fn revision(&self) -> Revision {
-        *self.progress.newest.borrow()
+        self.progress.get()
     }
 
     /// Returns how far the local store is behind the source.
@@ -193,20 +192,18 @@ impl Relay {
     pub async fn reached(&self, revision: Revision) {
         self.saw(revision);
         self.awaited.raise(revision);
-        // The sender lives as long as `self`.
-        let _ = self.progress.newest.subscribe().wait_for(|newest| *newest >= revision).await;
+        self.progress.wait_for(|newest| *newest >= revision).await;
     }
 
     /// Waits until a call needs a revision that the local store has not reached, and returns it. Cancel safe.
     pub(crate) async fn awaited(&self) -> Revision {
-        // The sender lives as long as `self`.
-        let _ = self.awaited.newest.subscribe().wait_for(|awaited| *awaited > self.revision()).await;
-        *self.awaited.newest.borrow()
+        self.awaited.wait_for(|awaited| *awaited > self.revision()).await;
+        self.awaited.get()
     }
 
     /// Returns the highest revision at which the source is known to be compacted.
     pub(crate) fn source_compacted(&self) -> Revision {
-        *self.source_compacted.newest.borrow()
+        self.source_compacted.get()
     }
 
     /// Applies a compaction of the source, so that reads and watches of older revisions fail here as they do there.
@@ -226,6 +223,15 @@ impl Relay {
         match self.node.compactor.compact(&Caller::Member, request).await {
             Ok(_) | Err(ProposeError::Etcd(EtcdError::Compacted)) => Ok(()),
             Err(error) => Err(error),
+        }
+    }
+
+    /// Runs a function that uses the disk.
+    pub(crate) async fn blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
+        match self.node.local.environment.workers.blocking(work).await {
+            Ok(result) => result,
+            // The runtime is shutting down.
+            Err(_) => std::future::pending().await,
         }
     }
 
@@ -257,12 +263,7 @@ impl Relay {
 
     /// Records that the source has reached a revision.
     pub(crate) fn saw(&self, revision: Revision) {
-        let is_newer = self.status.send_if_modified(|status| {
-            let is_newer = revision > status.source_revision;
-            status.source_revision = status.source_revision.max(revision);
-            is_newer
-        });
-        if is_newer {
+        if self.status.send_if_modified(|status| raise(&mut status.source_revision, revision)) {
             self.lag.lock().saw(revision, self.revision(), Instant::now());
             self.metrics.source_revision.set(revision.get());
         }
@@ -271,18 +272,28 @@ impl Relay {
 
 /// A revision that only grows. As an observer, it is that of the local store.
 #[derive(Default)]
-struct Progress {
-    newest: watch::Sender<Revision>,
-}
+struct Progress(watch::Sender<Revision>);
 
 impl Progress {
-    fn raise(&self, revision: Revision) {
-        self.newest.send_if_modified(|newest| {
-            let is_newer = revision > *newest;
-            *newest = revision.max(*newest);
-            is_newer
-        });
+    fn get(&self) -> Revision {
+        *self.0.borrow()
     }
+
+    fn raise(&self, revision: Revision) {
+        self.0.send_if_modified(|newest| raise(newest, revision));
+    }
+
+    async fn wait_for(&self, condition: impl FnMut(&Revision) -> bool) {
+        // The sender lives as long as `self`.
+        let _ = self.0.subscribe().wait_for(condition).await;
+    }
+}
+
+/// Returns whether `revision` was newer.
+fn raise(newest: &mut Revision, revision: Revision) -> bool {
+    let is_newer = revision > *newest;
+    *newest = revision.max(*newest);
+    is_newer
 }
 
 impl Observer for Progress {

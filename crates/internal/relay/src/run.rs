@@ -92,7 +92,8 @@ async fn copy_as_leader(relay: &Relay, cause: &mut Option<CopyError>) -> CopyErr
                 return halt.into();
             }
             had_copy.get_or_insert(node.view().compacted().is_some());
-            copy::run(relay).await
+            let Err(error) = copy::run(relay).await;
+            error
         };
         let ended = tokio::select! {
             biased;
@@ -109,7 +110,7 @@ async fn copy_as_leader(relay: &Relay, cause: &mut Option<CopyError>) -> CopyErr
         if !error.needs_new_copy() {
             return error;
         }
-        if relay.source().keeps_diverged_copy() {
+        if relay.source().keeps_diverged_copy {
             match error {
                 CopyError::Replaced(_) | CopyError::Restored(_) => {
                     warn!(%error, "can't continue the copy");

@@ -14,8 +14,8 @@ use stentor_proto::{RangeEnd, Revision};
 pub struct Source {
     client: Client,
     prefix: Bytes,
-    keeps_diverged_copy: bool,
-    directory: Option<PathBuf>,
+    pub(crate) keeps_diverged_copy: bool,
+    pub(crate) directory: Option<PathBuf>,
 }
 
 /// A gRPC connection to a healthy endpoint of the source, without credentials: its `channel` is a service for HTTP
@@ -49,14 +49,6 @@ impl Source {
     #[must_use]
     pub fn with_directory(self, directory: Option<PathBuf>) -> Source {
         Source { directory, ..self }
-    }
-
-    pub(crate) fn directory(&self) -> Option<PathBuf> {
-        self.directory.clone()
-    }
-
-    pub(crate) fn keeps_diverged_copy(&self) -> bool {
-        self.keeps_diverged_copy
     }
 
     /// Returns the prefix of the copied keys, which is empty if all are copied.

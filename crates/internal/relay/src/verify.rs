@@ -13,7 +13,6 @@ use futures::future::BoxFuture;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use stentor_client::{ErrorKind, WatchItem};
 use stentor_mvcc::ProgressLog;
-use stentor_node::Halt;
 use stentor_proto::etcdserverpb::RangeRequest;
 use stentor_proto::mvccpb::KeyValue;
 use stentor_proto::{KeyRange, Revision};
@@ -23,6 +22,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
 use crate::copy::CopyError;
+use crate::list::AttemptError;
 use crate::pair::{to_client_range, to_wire};
 use crate::relay::Relay;
 
@@ -54,6 +54,23 @@ pub(crate) enum VerifyError {
     Source(#[from] stentor_client::Error),
     #[error(transparent)]
     Store(#[from] stentor_mvcc::Error),
+}
+
+impl VerifyError {
+    /// Converts the error of a comparison that began at `revision`, and logs a difference.
+    pub(crate) fn of_attempt(self, relay: &Relay, revision: Revision) -> AttemptError {
+        match self {
+            VerifyError::Differs(_) => {
+                warn!("{self}");
+                if relay.revision() > revision {
+                    warn!(%revision, "the changes after this revision were copied while the source already differed");
+                }
+                CopyError::Restored(revision).into()
+            }
+            VerifyError::Source(error) => error.into(),
+            VerifyError::Store(error) => CopyError::Halted(error.into()).into(),
+        }
+    }
 }
 
 /// Tracks whether this member's copy is known to equal the source.
@@ -160,7 +177,7 @@ async fn compare_patiently(relay: &Relay, is_routine: bool) -> Result<(), CopyEr
     let progress = progress_log(relay);
     while let Some(from) = next.clone() {
         let begun = Instant::now();
-        match compare_part(relay, from).await {
+        match compare_part(relay, from).await.map_err(|error| error.of_attempt(relay, revision)) {
             Ok(rest) => {
                 next = rest;
                 // A routine comparison delays no client.
@@ -168,15 +185,14 @@ async fn compare_patiently(relay: &Relay, is_routine: bool) -> Result<(), CopyEr
                     progress.add(PART_KEYS as u64);
                 }
             }
-            Err(VerifyError::Source(error)) => {
+            Err(AttemptError::Source(error)) => {
                 // The next attempt uses a later revision.
                 if error.kind() != ErrorKind::Compacted {
                     warn!(%error, "can't compare the copy with the source: retrying");
                 }
                 sleep(RETRY_DELAY).await;
             }
-            Err(VerifyError::Differs(what)) => return Err(differs(relay, &what, revision)),
-            Err(VerifyError::Store(error)) => return Err(Halt::from(error).into()),
+            Err(AttemptError::Copy(error)) => return Err(error),
         }
         if next.is_some() && (is_routine || start.elapsed() >= RUSH_TIME) {
             sleep(begun.elapsed() * if is_routine { 9 } else { 1 }).await;
@@ -184,15 +200,6 @@ async fn compare_patiently(relay: &Relay, is_routine: bool) -> Result<(), CopyEr
     }
     info!(keys = relay.node().view().keys(), seconds = start.elapsed().as_secs_f64(), "the copy matches the source");
     Ok(())
-}
-
-/// Reports a difference that was found by a comparison which began at `revision`.
-pub(crate) fn differs(relay: &Relay, what: &str, revision: Revision) -> CopyError {
-    warn!("the copy differs from the source in {what}");
-    if relay.revision() > revision {
-        warn!(%revision, "the changes after this revision were copied while the source already differed");
-    }
-    CopyError::Restored(revision)
 }
 
 /// Compares all keys without pauses or retries.
@@ -313,11 +320,7 @@ async fn read<T: Send + 'static>(
     read: impl FnOnce(&View) -> Result<T, VerifyError> + Send + 'static,
 ) -> Result<T, VerifyError> {
     let view = view.clone();
-    match relay.node().local.environment.workers.blocking(move || read(&view)).await {
-        Ok(result) => result,
-        // The runtime is shutting down.
-        Err(_) => std::future::pending().await,
-    }
+    relay.blocking(move || read(&view)).await
 }
 
 fn differs_in(key: &[u8]) -> VerifyError {

@@ -15,8 +15,8 @@ use stentor_proto::etcdserverpb::{
 use stentor_state::snapshot::TableRows;
 use tonic::Code;
 
+use super::CONCURRENT_CALLS;
 use super::error::PromoteError;
-use super::{CONCURRENT_CALLS, blocking};
 use crate::relay::Relay;
 
 /// Number of bytes that are enough to recognize the format of a snapshot.
@@ -67,19 +67,19 @@ pub(super) async fn version(source: &Client) -> raw::Result<Version> {
 /// Downloads a snapshot of the member at `endpoint` to an unnamed file in `directory`, and reads it.
 pub(super) async fn download(relay: &Relay, endpoint: &str, directory: PathBuf) -> Result<TableRows, PromoteError> {
     let failed = |error: io::Error| PromoteError::Snapshot(error.into());
-    let mut file = blocking(relay, || tempfile::tempfile_in(directory)).await.map_err(failed)?;
+    let mut file = relay.blocking(|| tempfile::tempfile_in(directory)).await.map_err(failed)?;
     let member = relay.source().client().member(endpoint)?;
     let mut snapshot = member.snapshot().await?;
     while let Some(chunk) = snapshot.next().await {
         let chunk: Bytes = chunk?;
-        file = blocking(relay, move || file.write_all(&chunk).map(|()| file)).await.map_err(failed)?;
+        file = relay.blocking(move || file.write_all(&chunk).map(|()| file)).await.map_err(failed)?;
     }
-    blocking(relay, || read(file)).await.map_err(PromoteError::Snapshot)
+    relay.blocking(|| read(file)).await.map_err(PromoteError::Snapshot)
 }
 
 /// Reads a backup that the operator has provided. Returns `None` if there is none.
 pub(super) async fn read_backup(relay: &Relay, path: PathBuf) -> Result<Option<TableRows>, PromoteError> {
-    let rows = blocking(relay, || match File::open(path) {
+    let rows = relay.blocking(|| match File::open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Ok(file) if file.metadata()?.len() == 0 => Ok(Some(TableRows::default())),
         file => read(file?).map(Some),

@@ -177,10 +177,10 @@ impl<'a> Plan<'a> {
         }
         let id = self.takeover.fence_id;
         info!(fence_id = format!("{id:x}"), forced = id == 0, "taking over from the source");
-        let completed = match timeout(node.local.settings.time_limit(), self.fence()).await {
-            Ok(Ok(())) => self.complete().await,
-            Ok(Err(error)) => Err(error),
-            Err(_) => Err(PromoteError::TooSlow),
+        let fenced = timeout(node.local.settings.time_limit(), self.fence()).await;
+        let completed = match fenced.unwrap_or(Err(PromoteError::TooSlow)) {
+            Ok(()) => self.complete().await,
+            failed => failed,
         };
         if let Err(error) = completed {
             warn!(%error, "the promotion failed");

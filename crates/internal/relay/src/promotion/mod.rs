@@ -114,12 +114,3 @@ async fn serve(requests: &Requests, settings: &PromotionSettings, mut calls: mps
         let _ = answer.send(result);
     }
 }
-
-/// Runs a function that uses the disk.
-async fn blocking<T: Send + 'static>(relay: &Relay, work: impl FnOnce() -> T + Send + 'static) -> T {
-    match relay.node().local.environment.workers.blocking(work).await {
-        Ok(result) => result,
-        // The runtime is shutting down.
-        Err(_) => std::future::pending().await,
-    }
-}

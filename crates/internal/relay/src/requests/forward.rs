@@ -3,7 +3,6 @@
 //! All clients share a few connections to the source, so none of them may use up a connection's window or its streams,
 //! keep the source's memory for long, or make an endpoint look unhealthy.
 
-use std::convert::Infallible;
 use std::future::poll_fn;
 use std::time::Duration;
 
@@ -13,9 +12,9 @@ use bytes::{Bytes, BytesMut};
 use futures::stream::BoxStream;
 use futures::{StreamExt as _, stream};
 use http::header::{CONTENT_LENGTH, HOST};
-use http::{HeaderMap, Request, Response};
+use http::{Request, Response};
 use http_body::Frame;
-use http_body_util::{BodyExt as _, BodyStream, StreamBody};
+use http_body_util::{BodyExt as _, BodyStream};
 use stentor_client::raw::{Purpose, STREAM_WINDOW_BYTES};
 use stentor_grpc::framing::Prefix;
 use stentor_grpc::methods;
@@ -27,7 +26,8 @@ use tower::Service as _;
 
 use super::Requests;
 use super::credentials::Credentials;
-use super::read_ahead::{Discarded, MAX_WAITING_BYTES, QUEUE_BYTES, ReadAhead};
+use super::messages::{self, trailers};
+use super::read_ahead::{Discarded, Limits, MAX_WAITING_BYTES, QUEUE_BYTES, ReadAhead};
 use super::shares::Share;
 use crate::source::SourceConnection;
 
@@ -76,8 +76,7 @@ impl Requests {
         if is_stream {
             let ended = CancellationToken::new();
             end_requests = Some(ended.clone().drop_guard());
-            let until_ended = |body: Body| BodyStream::new(body).take_until(ended.cancelled_owned());
-            request = request.map(|body| Body::new(StreamBody::new(until_ended(body))));
+            request = request.map(|body| messages::body(BodyStream::new(body).take_until(ended.cancelled_owned())));
         }
         let sent = tokio::select! {
             biased;
@@ -118,7 +117,8 @@ impl Requests {
         // `streams.rs` limits the open renewals. etcd answers each in a frame of its own, and h2 would close the shared
         // connection if too many small frames stayed unread.
         let queue_bytes = if matches!(purpose, Purpose::Lease) { usize::MAX } else { QUEUE_BYTES };
-        let frames = ReadAhead::start(frames, size, queue_bytes, unread_bytes.max(for_stream), Some(STALL_TIME), share);
+        let limits = Limits { queue_bytes, unread_bytes: unread_bytes.max(for_stream), stall_time: Some(STALL_TIME) };
+        let frames = ReadAhead::start(frames, size, limits, share);
         let reason = if is_snapshot { SNAPSHOT_REVOKED } else { REVOKED };
         let frames = frames.map(move |frame| frame.unwrap_or_else(|Discarded| trailers(&Status::unavailable(reason))));
         Response::from_parts(parts, body_of(frames.boxed()))
@@ -149,14 +149,10 @@ struct Held {
 }
 
 async fn send(connection: &SourceConnection, request: Request<Body>) -> Result<Response<tonic::body::Body>, Status> {
-    let (parts, body) = request.into_parts();
-    let mut request = Request::new(tonic::body::Body::new(body));
-    *request.method_mut() = parts.method;
-    *request.uri_mut() = parts.uri;
+    let mut request = request.map(tonic::body::Body::new);
+    request.extensions_mut().clear();
     *request.version_mut() = http::Version::HTTP_2;
-    let credentials = Credentials::of(&parts.headers);
-    *request.headers_mut() = parts.headers;
-    credentials.add_to(request.headers_mut());
+    Credentials::of(request.headers()).add_to(request.headers_mut());
     // The messages were decompressed, and the header of the answer must be readable.
     for name in [HOST.as_str(), CONTENT_LENGTH.as_str(), "grpc-encoding", "grpc-accept-encoding"] {
         request.headers_mut().remove(name);
@@ -215,15 +211,7 @@ async fn receive_start(frames: &mut Frames) -> (Bytes, Option<Frame<Bytes>>) {
 }
 
 fn body_of(frames: Frames) -> Body {
-    Body::new(StreamBody::new(frames.map(Ok::<_, Infallible>)))
-}
-
-/// Returns the frame that ends a call with `status`.
-pub(super) fn trailers(status: &Status) -> Frame<Bytes> {
-    let mut trailers = HeaderMap::new();
-    // Only the message can fail to be encoded, and the code comes before it.
-    let _ = status.add_header(&mut trailers);
-    Frame::trailers(trailers)
+    messages::body(frames.map(Ok))
 }
 
 #[cfg(test)]

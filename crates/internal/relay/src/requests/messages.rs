@@ -1,13 +1,22 @@
-//! Reads the framed messages of calls that pass through.
+//! Reads the messages of calls that pass through, and rebuilds their bodies.
 
+use axum::body::Body;
 use bytes::Bytes;
+use futures::{Stream, StreamExt as _, stream};
+use http::{HeaderMap, Response};
+use http_body::Frame;
+use http_body_util::{BodyExt as _, BodyStream, StreamBody};
 use prost::Message;
 use stentor_grpc::framing::{self, PREFIX_BYTES};
 use stentor_proto::Revision;
 use stentor_proto::etcdserverpb::ResponseHeader;
+use tonic::Status;
 
 /// Tag of field 1, the header of every response.
 const HEADER_TAG: u8 = 1 << 3 | 2;
+
+/// An item of a body.
+pub(super) type Received = Result<Frame<Bytes>, axum::Error>;
 
 /// Decodes a message with its prefix. `None` if it is invalid.
 pub(super) fn decode<M: Message + Default>(framed: &Bytes) -> Option<M> {
@@ -26,6 +35,45 @@ pub(super) fn plain<M: Message + Default>(framed: &Bytes) -> Option<Bytes> {
 pub(super) fn header_revision(response: &[u8]) -> Option<Revision> {
     let rest = response.get(PREFIX_BYTES..)?.strip_prefix(&[HEADER_TAG])?;
     Revision::new(ResponseHeader::decode_length_delimited(rest).ok()?.revision)
+}
+
+pub(super) fn body(frames: impl Stream<Item = Received> + Send + 'static) -> Body {
+    Body::new(StreamBody::new(frames))
+}
+
+/// Returns the frame that ends a call with `status`.
+pub(super) fn trailers(status: &Status) -> Frame<Bytes> {
+    let mut trailers = HeaderMap::new();
+    // Only the message can fail to be encoded, and the code comes before it.
+    let _ = status.add_header(&mut trailers);
+    Frame::trailers(trailers)
+}
+
+/// Looks at the first frame of a response, unless its headers have already ended the call.
+pub(super) async fn peek<T>(response: &mut Response<Body>, look: fn(&Frame<Bytes>) -> Option<T>) -> Option<T> {
+    if Status::from_header_map(response.headers()).is_some() {
+        return None;
+    }
+    let mut rest = std::mem::take(response.body_mut());
+    let first = rest.frame().await;
+    let seen = first.iter().flatten().find_map(look);
+    *response.body_mut() = body(stream::iter(first).chain(BodyStream::new(rest)));
+    seen
+}
+
+/// Returns the status of a response without messages. With TLS, etcd sends it after the headers instead of in them.
+pub(super) async fn status(response: &mut Response<Body>) -> Option<Status> {
+    let in_trailers = peek(response, |frame| Status::from_header_map(frame.trailers_ref()?)).await;
+    in_trailers.or(Status::from_header_map(response.headers()))
+}
+
+/// Shows the data of a response to `look` while it passes.
+pub(super) fn inspect(response: Response<Body>, look: impl Fn(&Bytes) + Send + 'static) -> Response<Body> {
+    let inspected = move |frame: Frame<Bytes>| {
+        frame.data_ref().into_iter().for_each(&look);
+        frame
+    };
+    response.map(|body| Body::new(body.map_frame(inspected)))
 }
 
 #[cfg(test)]

@@ -27,15 +27,14 @@ mod users;
 mod watch;
 mod write;
 
-use std::fmt;
 use std::sync::Arc;
 
 use axum::body::Body;
 use axum::extract::State;
 use axum::middleware::{self, Next};
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::{HeaderMap, Request, Response};
-use http_body_util::BodyExt as _;
 use stentor_client::raw::Purpose;
 use stentor_grpc::{Handling, methods};
 use stentor_node::LoginThrottle;
@@ -56,6 +55,25 @@ use crate::relay::Relay;
 /// Maximum size of a call's path and metadata in bytes. The source may answer larger ones by closing the connection,
 /// which all clients share.
 const MAX_METADATA_BYTES: usize = 16 << 10;
+
+/// A response, or the relay's own refusal.
+type Answer = Result<Response<Body>, Status>;
+
+/// A call with one request, which can be repeated at the source or at the local services.
+struct Call {
+    received: Request<Bytes>,
+    next: Next,
+}
+
+impl Call {
+    fn request(&self) -> Request<Body> {
+        self.received.clone().map(Body::from)
+    }
+
+    async fn locally(&self) -> Response<Body> {
+        self.next.clone().run(self.request()).await
+    }
+}
 
 /// The calls of a relay's clients.
 #[derive(Clone)]
@@ -131,47 +149,39 @@ impl Requests {
     }
 
     /// Answers a call before a promotion.
-    async fn as_relay(&self, handling: Handling, request: Request<Body>, next: Next) -> Response<Body> {
+    async fn as_relay(&self, handling: Handling, call: &Call) -> Answer {
+        let forward = |purpose| self.forward(call.request(), purpose);
         match handling {
-            Handling::Local => next.run(request).await,
-            Handling::Administration => match self.permissions.administration(request.headers()).await {
-                Ok(()) => next.run(request).await,
-                Err(refusal) => refusal.into_http(),
-            },
-            Handling::Range => self.range(request, next).await,
-            Handling::Transaction => self.transaction(request, next).await,
-            Handling::Watch => self.watch(request, next).await,
-            Handling::Write => self.write(request, Purpose::Call).await,
-            Handling::WaitingWrite => self.write(request, Purpose::Waiting).await,
-            Handling::Compaction => self.compact(request).await,
-            Handling::Forward if request.uri().path() == logins::AUTHENTICATE => {
-                self.log_in(request).await.unwrap_or_else(Status::into_http)
+            Handling::Administration => {
+                self.permissions.administration(call.received.headers()).await?;
+                Ok(call.locally().await)
             }
-            Handling::Forward | Handling::AccountChange => self.forward(request, Purpose::Call).await,
-            Handling::ForwardRead => match self.relay.ensure_unfenced(alarm::MAX_AGE).await {
-                Ok(()) => self.forward(request, Purpose::Call).await,
-                Err(error) => Status::from(error).into_http(),
-            },
-            Handling::Grant => self.grant(request).await,
-            Handling::Hash => self.hash(request).await.unwrap_or_else(Status::into_http),
-            Handling::ForwardLarge => self.forward(request, Purpose::Bulk).await,
-            Handling::ForwardRenewals | Handling::ForwardStream => self.stream(handling, request, next),
+            Handling::Range => self.range(call).await,
+            Handling::Transaction => self.transaction(call).await,
+            Handling::Write => self.write(call, Purpose::Call).await,
+            Handling::WaitingWrite => self.write(call, Purpose::Waiting).await,
+            Handling::Compaction => self.compact(call).await,
+            Handling::Forward if call.received.uri().path() == logins::AUTHENTICATE => self.log_in(call).await,
+            Handling::Forward | Handling::AccountChange => Ok(forward(Purpose::Call).await),
+            Handling::ForwardRead => {
+                self.relay.ensure_unfenced(alarm::MAX_AGE).await?;
+                Ok(forward(Purpose::Call).await)
+            }
+            Handling::Grant => {
+                let layer = self.clone();
+                Ok(messages::inspect(forward(Purpose::Call).await, move |message| layer.note_lease(message)))
+            }
+            Handling::Hash => self.hash(call.request()).await,
+            Handling::ForwardLarge => Ok(forward(Purpose::Bulk).await),
+            Handling::Local | Handling::Watch | Handling::ForwardRenewals | Handling::ForwardStream => {
+                unreachable!("`answer` has served {handling:?}")
+            }
         }
-    }
-
-    async fn grant(&self, request: Request<Body>) -> Response<Body> {
-        let response = self.forward(request, Purpose::Call).await;
-        let layer = self.clone();
-        let noted = move |frame: http_body::Frame<_>| {
-            frame.data_ref().into_iter().for_each(|message| layer.note_lease(message));
-            frame
-        };
-        response.map(|body| Body::new(body.map_frame(noted)))
     }
 
     /// Returns the hash of the source, but only if the copy equals it. A hash of the copy would be comparable with no
     /// other.
-    async fn hash(&self, request: Request<Body>) -> Result<Response<Body>, Status> {
+    async fn hash(&self, request: Request<Body>) -> Answer {
         self.permissions.administration(request.headers()).await?;
         if !self.relay.verification.repeat().await {
             return Err(match self.relay.is_copy_given_up() {
@@ -180,12 +190,6 @@ impl Requests {
             });
         }
         Ok(self.forward(request, Purpose::Call).await)
-    }
-}
-
-impl fmt::Debug for Requests {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Requests").finish_non_exhaustive()
     }
 }
 
@@ -209,9 +213,9 @@ async fn answer(State(requests): State<Requests>, mut request: Request<Body>, ne
             Status::invalid_argument(text).into_http()
         }
         // Streams handle a promotion by themselves.
-        handling @ (Handling::Watch | Handling::ForwardRenewals | Handling::ForwardStream) => {
-            requests.as_relay(handling, request, next).await
-        }
+        Handling::Watch => requests.watch(request, next).await,
+        Handling::ForwardRenewals => requests.stream(Purpose::Lease, request, next),
+        Handling::ForwardStream => requests.stream(Purpose::Waiting, request, next),
         handling => requests.across_promotion(handling, request, next).await.unwrap_or_else(Status::into_http),
     }
 }

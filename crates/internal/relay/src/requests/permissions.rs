@@ -28,8 +28,8 @@ use stentor_proto::etcdserverpb::{AuthUserListRequest, RangeRequest, RequestOp, 
 use stentor_proto::{EtcdError, KeyRange, Revision};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
-use tonic::Code;
 use tonic::transport::Channel;
+use tonic::{Code, Status};
 use tracing::info;
 
 use super::credentials::Credentials;
@@ -84,7 +84,7 @@ pub(crate) struct Permissions {
     /// Requests another shared call.
     wanted: Notify,
     /// The last answer to a shared call, with the number of that call.
-    latest: watch::Sender<(u64, Result<Newest, tonic::Status>)>,
+    latest: watch::Sender<(u64, Result<Newest, Status>)>,
     /// No other lock is taken while this is borrowed.
     known: watch::Sender<Known>,
     /// Number of times that permissions were found to have changed.
@@ -132,17 +132,15 @@ impl Permissions {
     }
 
     /// Makes the shared calls, and checks for changed permissions until a promotion. Never returns.
-    pub(super) fn run(self: Arc<Self>) -> BoxFuture<'static, ()> {
-        Box::pin(async move {
-            let monitoring = async {
-                tokio::select! {
-                    biased;
-                    () = self.promotion.promoted() => {}
-                    () = self.monitor() => {}
-                }
-            };
-            futures::future::join(self.make_shared_calls(), monitoring).await;
-        })
+    pub(super) async fn run(self: Arc<Self>) {
+        let monitoring = async {
+            tokio::select! {
+                biased;
+                () = self.promotion.promoted() => {}
+                () = self.monitor() => {}
+            }
+        };
+        futures::future::join(self.make_shared_calls(), monitoring).await;
     }
 
     /// Waits until it is known whether the source requires authentication. Cancel safe.
@@ -156,7 +154,7 @@ impl Permissions {
     ///
     /// # Errors
     /// Returns the refusal of the source, or `NoLeader` if it can't be reached.
-    pub(super) async fn confirm(&self, caller: &Credentials, ranges: &[WireRange]) -> Result<Newest, tonic::Status> {
+    pub(super) async fn confirm(&self, caller: &Credentials, ranges: &[WireRange]) -> Result<Newest, Status> {
         if caller.is_anonymous() || self.is_open() {
             match self.newest_revision().await {
                 // Authentication was enabled since the last call.
@@ -172,7 +170,7 @@ impl Permissions {
     ///
     /// # Errors
     /// Returns the refusal of the source, or `NoLeader` if it can't be reached and its permissions are needed.
-    pub(super) async fn permit(&self, caller: &Credentials, ranges: &[WireRange]) -> Result<(), tonic::Status> {
+    pub(super) async fn permit(&self, caller: &Credentials, ranges: &[WireRange]) -> Result<(), Status> {
         self.unless_lost(caller, Box::pin(async { self.confirm(caller, ranges).await.map(drop) })).await
     }
 
@@ -180,7 +178,7 @@ impl Permissions {
     ///
     /// # Errors
     /// Returns the refusal of the source, or `NoLeader` if it can't be reached and its permissions are needed.
-    pub(super) async fn administration(&self, headers: &HeaderMap) -> Result<(), tonic::Status> {
+    pub(super) async fn administration(&self, headers: &HeaderMap) -> Result<(), Status> {
         let asking = async {
             match self.newest_revision().await {
                 Err(refusal) if is_user_missing(&refusal) => self.ask_administration(headers).await,
@@ -195,8 +193,8 @@ impl Permissions {
     async fn unless_lost(
         &self,
         caller: &Credentials,
-        mut asking: BoxFuture<'_, Result<(), tonic::Status>>,
-    ) -> Result<(), tonic::Status> {
+        mut asking: BoxFuture<'_, Result<(), Status>>,
+    ) -> Result<(), Status> {
         let was_open = || caller.is_anonymous() && self.is_open() && self.known.borrow().is_current();
         if !was_open() {
             return asking.await;
@@ -221,7 +219,7 @@ impl Permissions {
     }
 
     /// Like [`Permissions::administration`], but never succeeds without the source.
-    pub(crate) async fn ask_administration(&self, headers: &HeaderMap) -> Result<(), tonic::Status> {
+    pub(crate) async fn ask_administration(&self, headers: &HeaderMap) -> Result<(), Status> {
         let caller = Credentials::of(headers);
         // Only administrators may list the users.
         let call = |channel| {
@@ -326,7 +324,7 @@ impl Permissions {
 
     /// Returns the newest revision of a source without authentication, from a call that begins after this one. Cancel
     /// safe.
-    async fn newest_revision(&self) -> Result<Newest, tonic::Status> {
+    async fn newest_revision(&self) -> Result<Newest, Status> {
         let (begun, mut latest) = (self.asked.load(Ordering::SeqCst), self.latest.subscribe());
         self.wanted.notify_one();
         // The sender lives as long as `self`.
@@ -343,7 +341,9 @@ impl Permissions {
             let any_key = (self.source.first_key(), Bytes::new());
             let newest = self.ask(&Credentials::default(), &[any_key]).await;
             self.known.send_modify(|known| match &newest {
-                Ok(_) => (known.is_required, known.is_silent, known.checked_at) = (Some(false), false, Some(asked_at)),
+                Ok(_) => {
+                    *known = Known { is_required: Some(false), is_silent: false, checked_at: Some(asked_at), ..*known }
+                }
                 Err(refusal) if is_user_missing(refusal) => {
                     known.is_silent = false;
                     if known.is_required.replace(true) != Some(true) {
@@ -358,7 +358,7 @@ impl Permissions {
 
     /// Asks whether the caller may read these ranges, and for the newest revision. The question is linearizable, since
     /// a member that is behind may have older permissions than the copy has keys.
-    async fn ask(&self, caller: &Credentials, ranges: &[WireRange]) -> Result<Newest, tonic::Status> {
+    async fn ask(&self, caller: &Credentials, ranges: &[WireRange]) -> Result<Newest, Status> {
         let range = |(key, range_end): &WireRange| RequestOp {
             request: Some(Request::RequestRange(RangeRequest {
                 key: key.clone(),
@@ -380,9 +380,9 @@ impl Permissions {
     }
 
     /// Calls the source until it answers. `call` must not change anything.
-    async fn call<T, F>(&self, call: impl Fn(Channel) -> F) -> Result<T, tonic::Status>
+    async fn call<T, F>(&self, call: impl Fn(Channel) -> F) -> Result<T, Status>
     where
-        F: Future<Output = Result<T, tonic::Status>>,
+        F: Future<Output = Result<T, Status>>,
     {
         let calling = async {
             for _ in 0..ATTEMPTS {
@@ -426,12 +426,12 @@ impl Observer for Permissions {
     }
 }
 
-fn revision(header: Option<ResponseHeader>) -> Result<Revision, tonic::Status> {
+fn revision(header: Option<ResponseHeader>) -> Result<Revision, Status> {
     let revision = header.and_then(|header| Revision::new(header.revision));
-    revision.ok_or_else(|| tonic::Status::internal("stentor: the source has answered without a revision"))
+    revision.ok_or_else(|| Status::internal("stentor: the source has answered without a revision"))
 }
 
 /// Returns whether a call without credentials was refused because the source requires authentication.
-fn is_user_missing(refusal: &tonic::Status) -> bool {
+fn is_user_missing(refusal: &Status) -> bool {
     refusal.message() == EtcdError::UserEmpty.text()
 }

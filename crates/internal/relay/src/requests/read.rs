@@ -6,12 +6,7 @@
 
 use std::time::Duration;
 
-use axum::body::Body;
-use axum::middleware::Next;
-use bytes::Bytes;
-use http::request::Parts;
-use http::{HeaderValue, Request, Response};
-use http_body_util::BodyExt as _;
+use http::HeaderValue;
 use stentor_client::raw::Purpose;
 use stentor_mvcc::txn;
 use stentor_node::Consistency;
@@ -23,7 +18,7 @@ use tonic::Status;
 
 use super::credentials::Credentials;
 use super::permissions::{MAX_RANGES, UNVERIFIED, WireRange};
-use super::{Requests, messages};
+use super::{Answer, Call, Requests, messages};
 use crate::alarm;
 
 /// Maximum time for the local store to reach the revision of a linearizable read, which is then forwarded.
@@ -39,27 +34,22 @@ struct Read {
 
 impl Requests {
     /// Answers a call of `Range` or `RangeStream`.
-    pub(super) async fn range(&self, request: Request<Body>, next: Next) -> Response<Body> {
-        let (parts, message) = match receive(request).await {
-            Ok(received) => received,
-            Err(status) => return status.into_http(),
-        };
-        let read = messages::decode::<RangeRequest>(&message).filter(|range| !range.key.is_empty()).map(|range| Read {
-            revisions: named_revision(&range).into_iter().collect(),
-            ranges: vec![(range.key, range.range_end)],
-            consistency: Consistency::from_serializable(range.serializable),
-        });
-        self.read(parts, message, read, next).await
+    pub(super) async fn range(&self, call: &Call) -> Answer {
+        let read =
+            messages::decode::<RangeRequest>(call.received.body()).filter(|range| !range.key.is_empty()).map(|range| {
+                Read {
+                    revisions: named_revision(&range).into_iter().collect(),
+                    ranges: vec![(range.key, range.range_end)],
+                    consistency: Consistency::from_serializable(range.serializable),
+                }
+            });
+        self.read(call, read).await
     }
 
     /// Answers a transaction that only reads, and forwards any other.
-    pub(super) async fn transaction(&self, request: Request<Body>, next: Next) -> Response<Body> {
-        let (parts, message) = match receive(request).await {
-            Ok(received) => received,
-            Err(status) => return status.into_http(),
-        };
+    pub(super) async fn transaction(&self, call: &Call) -> Answer {
         // A decoded transaction can be a hundred times larger than its message, so it isn't kept while the call waits.
-        let read = messages::decode::<TxnRequest>(&message).map(|request| {
+        let read = messages::decode::<TxnRequest>(call.received.body()).map(|request| {
             txn::is_read_only(&request).then(|| Read {
                 consistency: Consistency::from_serializable(txn::is_serializable(&request)),
                 revisions: revisions(&request),
@@ -67,58 +57,52 @@ impl Requests {
             })
         });
         match read {
-            Some(None) => self.write(Request::from_parts(parts, Body::from(message)), Purpose::Call).await,
-            read => self.read(parts, message, read.flatten(), next).await,
+            Some(None) => self.write(call, Purpose::Call).await,
+            read => self.read(call, read.flatten()).await,
         }
     }
 
     /// Answers a read. `None` means that it is invalid, which the local service reports.
-    async fn read(&self, parts: Parts, message: Bytes, read: Option<Read>, next: Next) -> Response<Body> {
-        let Some(read) = read else { return next.run(Request::from_parts(parts, Body::from(message))).await };
-        let request = || Request::from_parts(parts.clone(), Body::from(message.clone()));
-        let forward = || self.forward_read(request(), read.consistency, next.clone());
+    async fn read(&self, call: &Call, read: Option<Read>) -> Answer {
+        let Some(read) = read else { return Ok(call.locally().await) };
         let is_linearizable = read.consistency == Consistency::Linearizable;
         if is_linearizable
             && let Err(error) = self.relay.ensure_unfenced(alarm::MAX_AGE).await
             && !self.relay.promotion().is_promoted()
         {
-            return Status::from(error).into_http();
+            return Err(error.into());
         }
         let is_usable = self.relay.status().borrow().is_ready && !self.relay.is_copy_given_up();
-        if !is_usable || !self.is_in_copy(&read) || is_linearizable && !self.relay.verification.is_verified() {
-            return forward().await;
+        if is_usable
+            && self.is_in_copy(&read)
+            && (!is_linearizable || self.relay.verification.is_verified())
+            && self.prepare(&Credentials::of(call.received.headers()), &read).await?
+        {
+            let response = call.locally().await;
+            // The source may have history that was compacted here.
+            let refusal = Status::from_header_map(response.headers());
+            if refusal.is_none_or(|refusal| refusal.message() != EtcdError::Compacted.text()) {
+                return Ok(response);
+            }
         }
-        match self.prepare(&Credentials::of(&parts.headers), &read).await {
-            Err(refusal) => return refusal.into_http(),
-            Ok(false) => return forward().await,
-            Ok(true) => {}
-        }
-        let response = next.clone().run(request()).await;
-        // The source may have history that was compacted here.
-        let refusal = Status::from_header_map(response.headers());
-        if refusal.is_some_and(|refusal| refusal.message() == EtcdError::Compacted.text()) {
-            return forward().await;
-        }
-        response
+        self.forward_read(call, read.consistency).await
     }
 
     /// Forwards a read, unless the source is outdated because of a promotion.
-    async fn forward_read(&self, request: Request<Body>, consistency: Consistency, next: Next) -> Response<Body> {
+    async fn forward_read(&self, call: &Call, consistency: Consistency) -> Answer {
         let node = self.relay.node();
         // Another member may have been promoted, and acknowledged writes since.
-        if consistency == Consistency::Linearizable
-            && let Err(error) = node.reads.catch_up().await
-        {
-            return Status::from(error).into_http();
+        if consistency == Consistency::Linearizable {
+            node.reads.catch_up().await?;
         }
         if node.promotion.is_promoted() {
-            return self.as_promoted(request, next).await;
+            return Ok(self.as_promoted(call.request(), call.next.clone()).await);
         }
-        let mut response = self.forward(request, Purpose::Bulk).await;
+        let mut response = self.forward(call.request(), Purpose::Bulk).await;
         if !self.relay.verification.is_verified() {
             response.headers_mut().insert(UNVERIFIED, HeaderValue::from_static("true"));
         }
-        response
+        Ok(response)
     }
 
     /// Returns whether the copy has the keys and the history for a read, and one question covers its permissions.
@@ -171,13 +155,6 @@ fn revisions(request: &TxnRequest) -> Vec<Revision> {
         _ => None,
     });
     named.clone().min().into_iter().chain(named.max()).collect()
-}
-
-/// Reads the request of a call with one message. The transport limits its size, and refuses a second one.
-pub(super) async fn receive(request: Request<Body>) -> Result<(Parts, Bytes), Status> {
-    let (parts, body) = request.into_parts();
-    let message = body.collect().await.map_err(|error| Status::from_error(error.into()))?;
-    Ok((parts, message.to_bytes()))
 }
 
 /// Returns the ranges that a transaction reads or compares, in any branch, but at most one more than [`MAX_RANGES`].

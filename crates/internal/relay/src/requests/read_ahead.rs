@@ -32,14 +32,24 @@ const ITEM_BYTES: usize = 64;
 
 /// The items of a stream from the source. Dropping this drops that stream.
 pub(super) struct ReadAhead<T> {
-    shared: Arc<Shared<T>>,
+    buffer: Arc<Buffer<T>>,
     _task: AbortOnDropHandle<()>,
+}
+
+/// How much may wait for a client, and for how long.
+pub(super) struct Limits {
+    /// Size at which the queue is full.
+    pub queue_bytes: usize,
+    /// What may pile up in the stream behind a full queue.
+    pub unread_bytes: usize,
+    /// The client has stalled if it takes nothing from a full queue for this time.
+    pub stall_time: Option<Duration>,
 }
 
 /// Last item of a [`ReadAhead`] whose queue was discarded, because the client stalled or its share was revoked.
 pub(super) struct Discarded;
 
-struct Shared<T> {
+struct Buffer<T> {
     /// No other lock of the relay is taken while this is locked.
     queue: Mutex<Queue<T>>,
     taken: Notify,
@@ -54,32 +64,27 @@ struct Queue<T> {
 }
 
 impl<T: Send + 'static> ReadAhead<T> {
-    /// Starts to read `items`. While `queue_bytes` are queued, up to `unread_bytes` more may pile up in that stream, which
-    /// count towards `share` as well. The client has stalled if it takes nothing from a full queue for `stall_time`.
+    /// Starts to read `items`. What waits for the client counts towards `share`.
     pub(super) fn start(
         items: BoxStream<'static, T>,
         size: fn(&T) -> usize,
-        queue_bytes: usize,
-        unread_bytes: usize,
-        stall_time: Option<Duration>,
+        limits: Limits,
         share: Share,
     ) -> ReadAhead<T> {
         let queue = Queue { items: VecDeque::new(), bytes: 0, has_ended: false, reader: None };
-        let shared = Arc::new(Shared { queue: Mutex::new(queue), taken: Notify::new() });
-        let task = tokio::spawn(shared.clone().fill(items, size, queue_bytes, unread_bytes, stall_time, share));
-        ReadAhead { shared, _task: AbortOnDropHandle::new(task) }
+        let buffer = Arc::new(Buffer { queue: Mutex::new(queue), taken: Notify::new() });
+        let task = tokio::spawn(buffer.clone().fill(items, size, limits, share));
+        ReadAhead { buffer, _task: AbortOnDropHandle::new(task) }
     }
 }
 
-impl<T> Shared<T> {
+impl<T> Buffer<T> {
     /// Fills the queue, and accounts for it until the reader has taken everything.
     async fn fill(
         self: Arc<Self>,
         mut items: BoxStream<'static, T>,
         size: fn(&T) -> usize,
-        queue_bytes: usize,
-        unread_bytes: usize,
-        stall_time: Option<Duration>,
+        limits: Limits,
         mut share: Share,
     ) {
         let mut has_ended = false;
@@ -88,8 +93,8 @@ impl<T> Shared<T> {
             if has_ended && bytes == 0 {
                 return;
             }
-            let is_full = bytes >= queue_bytes;
-            let waiting = if is_full { bytes + unread_bytes } else { bytes };
+            let is_full = bytes >= limits.queue_bytes;
+            let waiting = if is_full { bytes + limits.unread_bytes } else { bytes };
             // A single item must get through, however large it is.
             share.resize(waiting.min(MAX_WAITING_BYTES / 2), MAX_WAITING_BYTES);
             tokio::select! {
@@ -107,7 +112,7 @@ impl<T> Shared<T> {
                     });
                 }
                 () = self.taken.notified() => {}
-                Some(()) = OptionFuture::from(stall_time.filter(|_| is_full).map(sleep)) => break,
+                Some(()) = OptionFuture::from(limits.stall_time.filter(|_| is_full).map(sleep)) => break,
             }
         }
         self.change(|queue| (queue.items, queue.bytes, queue.has_ended) = ([(Err(Discarded), 0)].into(), 0, true));
@@ -127,10 +132,10 @@ impl<T> Stream for ReadAhead<T> {
     type Item = Result<T, Discarded>;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let mut queue = self.shared.queue.lock();
+        let mut queue = self.buffer.queue.lock();
         if let Some((item, bytes)) = queue.items.pop_front() {
             queue.bytes -= bytes;
-            self.shared.taken.notify_one();
+            self.buffer.taken.notify_one();
             return Poll::Ready(Some(item));
         }
         if queue.has_ended {

@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 
 /// A resource. When it is short, the client that holds the most loses its largest share. Clones refer to the same one.
 #[derive(Clone, Default)]
-pub(super) struct Shares(Arc<Mutex<State>>);
+pub(super) struct Shares(Arc<Mutex<Holdings>>);
 
 /// The part of a resource that one call holds. It is returned when this is dropped.
 pub(super) struct Share {
@@ -28,7 +28,7 @@ struct Key {
 
 /// No other lock of the relay is taken while this is locked.
 #[derive(Default)]
-struct State {
+struct Holdings {
     created: u64,
     ledger: Ledger<BTreeMap<Key, CancellationToken>>,
 }
@@ -83,7 +83,7 @@ impl Drop for Share {
     }
 }
 
-impl State {
+impl Holdings {
     fn insert(&mut self, client: ClientId, key: Key, revoked: CancellationToken) {
         self.ledger.update(client, |total, shares| {
             shares.insert(key, revoked);

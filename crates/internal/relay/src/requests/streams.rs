@@ -9,20 +9,20 @@ use async_stream::stream;
 use axum::body::Body;
 use axum::middleware::Next;
 use bytes::{Buf as _, Bytes, BytesMut};
-use futures::{FutureExt as _, Stream, StreamExt as _, future, stream};
+use futures::{FutureExt as _, Stream, StreamExt as _, stream};
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Request, Response};
 use http_body::Frame;
-use http_body_util::{BodyStream, StreamBody};
+use http_body_util::BodyStream;
 use parking_lot::Mutex;
 use stentor_client::raw::Purpose;
-use stentor_grpc::{Handling, framing};
+use stentor_grpc::framing;
 use stentor_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
 use stentor_proto::storagepb::promotion_record::Phase;
 use stentor_transport::{Charge, MemoryAccount};
 use tonic::Status;
 
-use super::forward::trailers;
+use super::messages::{Received, trailers};
 use super::{Requests, messages};
 
 /// Size in bytes at which no more responses share a check for a promotion.
@@ -32,8 +32,6 @@ const BATCH_BYTES: usize = 256 << 10;
 /// therefore never waits for the client, and never leaves requests unread in the window of the shared connection.
 /// 50,000 leases of 10 s need this many if a renewal takes two seconds.
 const MAX_OPEN: usize = 32_768;
-
-type Received = Result<Frame<Bytes>, axum::Error>;
 
 /// The client's side of a stream.
 #[derive(Default)]
@@ -121,25 +119,25 @@ impl Incoming {
         let known = [self.open.freeze(), self.received].into_iter().filter(|messages| !messages.is_empty());
         let known = stream::iter(known).map(|messages| Ok(Frame::data(messages)));
         let later = match self.failure {
-            Some(failure) => stream::once(future::ready(Err(axum::Error::new(failure)))).left_stream(),
+            Some(failure) => stream::iter([Err(axum::Error::new(failure))]).left_stream(),
             None => BodyStream::new(self.body).right_stream(),
         };
-        Body::new(StreamBody::new(known.chain(later)))
+        messages::body(known.chain(later))
     }
 }
 
 impl Requests {
-    /// Serves a call with [`Handling::ForwardRenewals`] or [`Handling::ForwardStream`].
-    pub(super) fn stream(&self, handling: Handling, request: Request<Body>, next: Next) -> Response<Body> {
+    /// Serves a stream. With [`Purpose::Lease`], its requests are renewals.
+    pub(super) fn stream(&self, purpose: Purpose, request: Request<Body>, next: Next) -> Response<Body> {
         let (layer, (parts, body)) = (self.clone(), request.into_parts());
         let responses = stream! {
-            let is_renewals = handling == Handling::ForwardRenewals;
+            let is_renewals = matches!(purpose, Purpose::Lease);
             let charge = parts.extensions.get().filter(|_| is_renewals).map(MemoryAccount::for_request);
             let incoming = Arc::new(Mutex::new(Incoming { body, is_renewals, charge, ..Incoming::default() }));
             let shared = incoming.clone();
-            let requests = Body::new(StreamBody::new(stream::poll_fn(move |cx| shared.lock().poll_next(cx))));
+            let requests = messages::body(stream::poll_fn(move |cx| shared.lock().poll_next(cx)));
             let request = Request::from_parts(parts.clone(), requests);
-            let forwarded = layer.until_promoted(is_renewals, request, &incoming);
+            let forwarded = layer.until_promoted(purpose, request, &incoming);
             for await received in forwarded {
                 if !received.as_ref().is_ok_and(Frame::is_data) {
                     let failure = incoming.lock().failure.take();
@@ -155,7 +153,7 @@ impl Requests {
                 }
             }
         };
-        let mut response = Response::new(Body::new(StreamBody::new(responses)));
+        let mut response = Response::new(messages::body(responses));
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
         response
     }
@@ -172,11 +170,10 @@ impl Requests {
     /// Returns the responses of the source as whole messages. Ends without trailers at a promotion.
     fn until_promoted(
         &self,
-        is_renewals: bool,
+        purpose: Purpose,
         request: Request<Body>,
         incoming: &Mutex<Incoming>,
     ) -> impl Stream<Item = Received> {
-        let purpose = if is_renewals { Purpose::Lease } else { Purpose::Waiting };
         stream! {
             let forwarded = stream::once(self.forward(request, purpose)).flat_map(frames);
             let mut forwarded = pin!(forwarded.take_until(self.relay.promotion().promoted()).fuse());
@@ -197,7 +194,7 @@ impl Requests {
                 let mut whole = BytesMut::new();
                 while let Some(length) = framing::first_length(&partial) {
                     let message = partial.split_to(length).freeze();
-                    if is_renewals {
+                    if matches!(purpose, Purpose::Lease) {
                         incoming.lock().answered();
                         self.note_lease(&message);
                     }
@@ -230,7 +227,7 @@ fn gather(frames: impl Iterator<Item = Received>, data: &mut BytesMut) -> Option
 /// Returns the frames of a response. A status in its headers becomes trailers.
 fn frames(response: Response<Body>) -> impl Stream<Item = Received> {
     match Status::from_header_map(response.headers()) {
-        Some(status) => stream::once(future::ready(Ok(trailers(&status)))).left_stream(),
+        Some(status) => stream::iter([Ok(trailers(&status))]).left_stream(),
         None => BodyStream::new(response.into_body()).right_stream(),
     }
 }

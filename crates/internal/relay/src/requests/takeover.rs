@@ -6,9 +6,8 @@
 
 use axum::body::Body;
 use axum::middleware::Next;
-use futures::{StreamExt as _, stream};
 use http::{Request, Response};
-use http_body_util::{BodyExt as _, BodyStream, StreamBody};
+use http_body_util::BodyExt as _;
 use stentor_grpc::Handling;
 use stentor_proto::EtcdError;
 use stentor_proto::storagepb::PromotionRecord;
@@ -17,21 +16,17 @@ use stentor_state::Caller;
 use tokio::time::timeout;
 use tonic::{Code, Status};
 
-use super::Requests;
 use super::logins::AUTHENTICATE;
-use super::read::receive;
+use super::{Answer, Call, Requests, messages};
 
 impl Requests {
     /// Answers a call with one request, and repeats it if a promotion has kept it from taking effect.
-    pub(super) async fn across_promotion(
-        &self,
-        handling: Handling,
-        request: Request<Body>,
-        next: Next,
-    ) -> Result<Response<Body>, Status> {
+    pub(super) async fn across_promotion(&self, handling: Handling, request: Request<Body>, next: Next) -> Answer {
         let node = self.relay.node();
-        let (parts, message) = receive(request).await?;
-        let request = || Request::from_parts(parts.clone(), Body::from(message.clone()));
+        let (parts, body) = request.into_parts();
+        // The transport limits the size of the message, and refuses a second one.
+        let message = body.collect().await.map_err(|error| Status::from_error(error.into()))?.to_bytes();
+        let call = Call { received: Request::from_parts(parts, message), next };
         let is_over = |phase| !matches!(phase, Phase::Promoting | Phase::Aborting);
         loop {
             let before = match handling {
@@ -45,11 +40,15 @@ impl Requests {
                 _ => node.promotion.state(),
             };
             if before.phase() == Phase::Promoted {
-                return Ok(self.as_promoted(request(), next).await);
+                return Ok(self.as_promoted(call.request(), call.next).await);
             }
-            let (response, status) = tokio::select! {
+            let answer = || async {
+                let mut response = self.as_relay(handling, &call).await.unwrap_or_else(Status::into_http);
+                (messages::status(&mut response).await, response)
+            };
+            let (status, response) = tokio::select! {
                 biased;
-                answered = async { with_status(self.as_relay(handling, request(), next.clone()).await).await } => answered,
+                answered = answer() => answered,
                 // The caller's key was copied, so it keeps its place in the queue.
                 () = node.promotion.promoted(), if handling == Handling::WaitingWrite => continue,
             };
@@ -102,16 +101,4 @@ impl Requests {
         let state = node.promotion.wait_for(|state| is_wanted(state.phase()));
         timeout(node.local.settings.time_limit(), state).await.map_err(|_| EtcdError::NoLeader.into())
     }
-}
-
-/// Returns the status of a response without messages. With TLS, etcd sends it after the headers instead of in them.
-pub(super) async fn with_status(response: Response<Body>) -> (Response<Body>, Option<Status>) {
-    if let Some(status) = Status::from_header_map(response.headers()) {
-        return (response, Some(status));
-    }
-    let (parts, mut body) = response.into_parts();
-    let first = body.frame().await;
-    let status = first.iter().flatten().find_map(|frame| Status::from_header_map(frame.trailers_ref()?));
-    let body = StreamBody::new(stream::iter(first).chain(BodyStream::new(body)));
-    (Response::from_parts(parts, Body::new(body)), status)
 }

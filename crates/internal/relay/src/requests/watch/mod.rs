@@ -37,7 +37,7 @@ impl Requests {
         parts.extensions.insert::<Arc<dyn Authority>>(verdict.clone());
         let client = parts.extensions.get::<ClientId>().copied().unwrap_or_default();
         parts.extensions.insert::<Arc<dyn Source>>(Arc::new(CallerSource::new(self.clone(), caller.clone(), client)));
-        let requests = WatchRequests::new(self.clone(), caller, verdict, body);
-        next.run(Request::from_parts(parts, requests.into_body())).await
+        let requests = WatchRequests::pass_on(self.clone(), caller, verdict, body);
+        next.run(Request::from_parts(parts, requests)).await
     }
 }

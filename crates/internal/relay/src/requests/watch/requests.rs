@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures::future::join_all;
 use futures::stream;
 use http_body::Frame;
-use http_body_util::{BodyExt as _, StreamBody};
+use http_body_util::BodyExt as _;
 use stentor_grpc::framing;
 use stentor_proto::etcdserverpb::watch_request::RequestUnion;
 use stentor_proto::etcdserverpb::{WatchCreateRequest, WatchRequest};
@@ -37,17 +37,13 @@ pub(super) struct WatchRequests {
 }
 
 impl WatchRequests {
-    pub(super) fn new(layer: Requests, caller: Credentials, verdict: Arc<Verdict>, body: Body) -> WatchRequests {
-        WatchRequests { layer, caller, verdict, body, received: Bytes::new(), permitted_after: None }
-    }
-
-    /// Returns the requests for the local service.
-    pub(super) fn into_body(self) -> Body {
-        let requests = stream::unfold(self, async |mut requests| {
+    /// Returns the requests in `body` for the local service.
+    pub(super) fn pass_on(layer: Requests, caller: Credentials, verdict: Arc<Verdict>, body: Body) -> Body {
+        let requests = WatchRequests { layer, caller, verdict, body, received: Bytes::new(), permitted_after: None };
+        messages::body(stream::unfold(requests, async |mut requests| {
             let next = requests.next().await?;
             Some((next.map(Frame::data), requests))
-        });
-        Body::new(StreamBody::new(requests))
+        }))
     }
 
     /// Returns the next request for the local service. `None` after the client has half-closed the stream.

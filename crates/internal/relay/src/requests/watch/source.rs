@@ -9,10 +9,9 @@ use async_stream::stream;
 use futures::{Stream, StreamExt as _};
 use prost::Message as _;
 use stentor_client::request::{ReadPoint, WatchBuilder};
-use stentor_client::{Error, ErrorKind, EventKind, Interruption, Prev, WatchEvent, WatchItem};
+use stentor_client::{Error, ErrorKind, Interruption, WatchItem};
 use stentor_proto::etcdserverpb::WatchCreateRequest;
 use stentor_proto::etcdserverpb::watch_create_request::FilterType;
-use stentor_proto::mvccpb::{self, event::EventType};
 use stentor_proto::{KeyRange, Revision};
 use stentor_transport::ClientId;
 use stentor_watch::{Feed, FeedItem, PermissionCheck, Source};
@@ -22,12 +21,12 @@ use tokio_util::sync::CancellationToken;
 
 use super::requests::range_of;
 use crate::copy::CopyError;
-use crate::pair::{to_client_range, to_wire};
+use crate::pair::{event_to_wire, to_client_range};
 use crate::prefix::REPEAT_INTERVAL;
 use crate::relay::Relay;
 use crate::requests::Requests;
 use crate::requests::credentials::Credentials;
-use crate::requests::read_ahead::{Discarded, QUEUE_BYTES, ReadAhead};
+use crate::requests::read_ahead::{Discarded, Limits, QUEUE_BYTES, ReadAhead};
 
 /// Approximate limit in bytes for the events that wait for one watcher. Beyond it, its watch at the source waits.
 const BUFFER_BYTES: usize = 1 << 20;
@@ -106,13 +105,12 @@ impl Feed for SourceFeed {
             let read_ahead = self.items.get_or_insert_with(|| {
                 let Requests { relay, backpressure, waiting_bytes, .. } = &self.layer;
                 let items = items(relay.clone(), backpressure.clone(), self.request.clone(), self.progress.clone());
+                // A watcher may pause for as long as it likes.
+                let limits = Limits { queue_bytes: QUEUE_BYTES, unread_bytes: BUFFER_BYTES, stall_time: None };
                 ReadAhead::start(
                     items.boxed(),
                     size,
-                    QUEUE_BYTES,
-                    BUFFER_BYTES,
-                    // A watcher may pause for as long as it likes.
-                    None,
+                    limits,
                     waiting_bytes.share(self.client, CancellationToken::new()),
                 )
             });
@@ -205,7 +203,7 @@ fn items(
                 let (item, revision) = match item {
                     Some(Ok(WatchItem::Events(batch))) => {
                         let revision = batch.revision();
-                        let Some(events) = batch.into_iter().map(message).collect() else {
+                        let Some(events) = batch.into_iter().map(event_to_wire).collect() else {
                             yield FeedItem::Failed(format!("stentor: {}", CopyError::UnknownEvent));
                             return;
                         };
@@ -262,18 +260,4 @@ fn ended(error: &Error) -> FeedItem {
         None if matches!(error.kind(), ErrorKind::HistoryReset | ErrorKind::Closed) => FeedItem::Lost,
         None => FeedItem::Failed(format!("stentor: the source refuses this watch to the relay: {error}")),
     }
-}
-
-/// Converts an event, unless its kind is unknown.
-fn message(event: WatchEvent) -> Option<mvccpb::Event> {
-    let kind = match event.kind() {
-        EventKind::Delete => EventType::Delete,
-        EventKind::Put => EventType::Put,
-        _ => return None,
-    };
-    let prev_kv = match event.prev() {
-        Prev::Value(pair) => Some(to_wire(pair)),
-        _ => None,
-    };
-    Some(mvccpb::Event { r#type: kind as i32, kv: Some(to_wire(event.kv())), prev_kv })
 }
