@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::WeakShared;
-use http::{HeaderMap, HeaderName};
+use http::{Extensions, HeaderMap, HeaderName};
 use parking_lot::Mutex;
 use stentor_grpc::{Access, Learner, MethodKind, methods};
 use stentor_node::{Accounts, Integrity, LeaderWatch, Local, Node, ProposeError, Reads, TokenError};
@@ -63,9 +63,9 @@ impl Patience {
 /// Returns the interceptor for all client calls. If `node` is a learner, it serves watches and serializable reads only
 /// with `learner_serves`.
 pub fn interceptor(node: &Node, learner_serves: bool, metrics: Arc<ClientMetrics>) -> Interceptor {
-    let authentication =
-        Authentication { local: node.local.clone(), reads: node.reads.clone(), accounts: node.accounts.clone() };
-    let availability = Availability {
+    let gate = Gate {
+        reads: node.reads.clone(),
+        accounts: node.accounts.clone(),
         local: node.local.clone(),
         leader: node.leadership.watch(),
         learner_serves,
@@ -74,18 +74,23 @@ pub fn interceptor(node: &Node, learner_serves: bool, metrics: Arc<ClientMetrics
     Interceptor::new(move |call| {
         let version = client_version(call.headers).map_err(Status::from)?;
         if let Some(kind) = call.kind {
-            metrics.received(kind == MethodKind::Unary, version);
+            metrics.received(kind, version);
         }
-        availability.check(call)?;
+        gate.check(call)?;
         let mut admitted = Admitted::default();
-        if let Some(caller) = authentication.caller(call)? {
+        if let Some(caller) = gate.caller(call)? {
             admitted.extensions.insert(caller);
         }
         if call.kind.is_some_and(MethodKind::server_streams) {
-            admitted.interruption = Some(availability.lost(call));
+            admitted.interruption = Some(gate.lost(call));
         }
         Ok(admitted)
     })
+}
+
+/// Returns the caller of a request, as determined by the [`interceptor`].
+pub fn caller(extensions: &Extensions) -> Caller {
+    extensions.get().cloned().unwrap_or_default()
 }
 
 /// Returns the API version of the client.
@@ -97,9 +102,11 @@ fn client_version(headers: &HeaderMap) -> Result<Option<&str>, EtcdError> {
     version.transpose().map_err(|_| EtcdError::InvalidClientAPIVersion)
 }
 
-/// Determines which methods the member can serve at the moment.
-struct Availability {
+/// Determines which methods the member can serve at the moment, and who may call them.
+struct Gate {
     local: Arc<Local>,
+    reads: Arc<Reads>,
+    accounts: Arc<Accounts>,
     leader: LeaderWatch,
     learner_serves: bool,
     /// The futures that open streams share, by their [`Patience`] and whether they survive a dispute. Each
@@ -107,7 +114,40 @@ struct Availability {
     interruptions: Mutex<[[Option<WeakShared<Interruption>>; 2]; 3]>,
 }
 
-impl Availability {
+impl Gate {
+    /// Returns the caller, or `None` if authentication is disabled or the method doesn't need it.
+    ///
+    /// A member that lags behind may not know a new user, token or role yet. It then catches up and checks again.
+    fn caller(&self, call: CallInfo<'_>) -> Result<Option<Caller>, Refusal> {
+        let access = methods::find(call.path).map(|method| method.access);
+        let Some(access) = access.filter(|access| *access != Access::Public) else { return Ok(None) };
+        let view = self.local.view();
+        if !view.auth().is_enabled() {
+            return Ok(None);
+        }
+        let caller = match identify(&self.accounts, call) {
+            Ok(caller) => caller,
+            Err(TokenError::Invalid) => Caller::Unidentified(EtcdError::InvalidAuthToken),
+            Err(TokenError::NotAppliedYet) => return Err(self.retry(EtcdError::InvalidAuthToken)),
+        };
+        let request = match access {
+            Access::Public | Access::ByService => return Ok(Some(caller)),
+            Access::User => Request::Any,
+            Access::Administrator => Request::Administration,
+        };
+        match view.authorize(&caller, &request) {
+            Ok(()) => Ok(Some(caller)),
+            Err(refusal) if caller.user().is_none() => Err(Status::from(refusal).into()),
+            Err(refusal) => Err(self.retry(refusal)),
+        }
+    }
+
+    fn retry(&self, refusal: EtcdError) -> Refusal {
+        let reads = self.reads.clone();
+        // If this fails, the call is refused.
+        Refusal::Retry(refusal.into(), async move { drop(reads.catch_up().await) }.boxed())
+    }
+
     /// # Errors
     /// Returns [`Integrity::REFUSAL`], [`Integrity::DISPUTE`], `NoLeader` or `NotSupportedForLearner` if the member
     /// can't serve the method.
@@ -182,48 +222,6 @@ fn learner_serves(path: &str, is_allowed: bool) -> bool {
         Some(Learner::IfAllowed) => is_allowed,
         Some(Learner::Refuses) => false,
         None => !path.starts_with("/etcdserverpb."),
-    }
-}
-
-/// Determines the caller of a method, and checks its permission to call the method at all.
-struct Authentication {
-    local: Arc<Local>,
-    reads: Arc<Reads>,
-    accounts: Arc<Accounts>,
-}
-
-impl Authentication {
-    /// Returns the caller, or `None` if authentication is disabled or the method doesn't need it.
-    ///
-    /// A member that lags behind may not know a new user, token or role yet. It then catches up and checks again.
-    fn caller(&self, call: CallInfo<'_>) -> Result<Option<Caller>, Refusal> {
-        let access = methods::find(call.path).map(|method| method.access);
-        let Some(access) = access.filter(|access| *access != Access::Public) else { return Ok(None) };
-        let view = self.local.view();
-        if !view.auth().is_enabled() {
-            return Ok(None);
-        }
-        let caller = match identify(&self.accounts, call) {
-            Ok(caller) => caller,
-            Err(TokenError::Invalid) => Caller::Unidentified(EtcdError::InvalidAuthToken),
-            Err(TokenError::NotAppliedYet) => return Err(self.retry(EtcdError::InvalidAuthToken)),
-        };
-        let request = match access {
-            Access::Public | Access::ByService => return Ok(Some(caller)),
-            Access::User => Request::Any,
-            Access::Administrator => Request::Administration,
-        };
-        match view.authorize(&caller, &request) {
-            Ok(()) => Ok(Some(caller)),
-            Err(refusal) if caller.user().is_none() => Err(Status::from(refusal).into()),
-            Err(refusal) => Err(self.retry(refusal)),
-        }
-    }
-
-    fn retry(&self, refusal: EtcdError) -> Refusal {
-        let reads = self.reads.clone();
-        // If this fails, the call is refused.
-        Refusal::Retry(refusal.into(), async move { drop(reads.catch_up().await) }.boxed())
     }
 }
 

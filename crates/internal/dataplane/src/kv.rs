@@ -19,14 +19,14 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::large::{self, Refusal};
-use super::raw::MAX_MESSAGE_BYTES;
-use super::{range, range_stream, raw};
+use super::raw::{Answer, Answers, MAX_MESSAGE_BYTES};
+use super::{range_stream, raw};
 
 /// KV service. It encodes its answers itself instead of using the generated stub, so that a large answer is in memory
 /// only once (docs/design/decisions/0005).
 pub struct KvService {
-    local: Arc<Local>,
-    reads: Arc<Reads>,
+    pub(super) local: Arc<Local>,
+    pub(super) reads: Arc<Reads>,
     writes: Arc<Writes>,
     compactor: Arc<Compactor>,
 }
@@ -44,7 +44,8 @@ impl KvService {
             ($serve:ident, $answer:ident) => {{
                 let kv = kv.clone();
                 post(async move |request| {
-                    raw::$serve(request, async |caller, message| kv.$answer(caller, message).await).await
+                    let answer = async |caller, message| kv.$answer(caller, message).await;
+                    raw::respond(raw::$serve(request, answer).await)
                 })
             }};
         }
@@ -57,13 +58,8 @@ impl KvService {
             .route("/etcdserverpb.KV/Compact", method!(serve, compact_answer))
     }
 
-    /// Reads a range, and returns the encoded response.
-    async fn range_answer(&self, caller: Caller, request: RangeRequest) -> Result<raw::Answer, Status> {
-        range::read(&self.local, &self.reads, caller, &request).await
-    }
-
     /// Reads a range in chunks, and returns each one as an encoded response.
-    async fn range_stream_answers(&self, caller: Caller, request: RangeRequest) -> Result<raw::Answers, Status> {
+    async fn range_stream_answers(&self, caller: Caller, request: RangeRequest) -> Result<Answers, Status> {
         check::range(&request)?;
         range_stream::check(&request)?;
         self.local.metrics.mvcc.range.inc();
@@ -74,14 +70,14 @@ impl KvService {
     }
 
     /// Puts a pair, and returns the encoded response.
-    async fn put_answer(&self, caller: Caller, request: PutRequest) -> Result<raw::Answer, Status> {
+    async fn put_answer(&self, caller: Caller, request: PutRequest) -> Result<Answer, Status> {
         self.writes.check_space(Growth::Put(&request)).await?;
         check::put(&request)?;
         self.write(&caller, Op::Put(request), 0, MAX_MESSAGE_BYTES).await
     }
 
     /// Deletes a range, and returns the encoded response.
-    async fn delete_answer(&self, caller: Caller, request: DeleteRangeRequest) -> Result<raw::Answer, Status> {
+    async fn delete_answer(&self, caller: Caller, request: DeleteRangeRequest) -> Result<Answer, Status> {
         check::delete_range(&request)?;
         self.reads.authorize(&caller, &Access::DeleteRange(&request)).await?;
         let cost = self.local.view().delete_cost(&request);
@@ -89,7 +85,7 @@ impl KvService {
     }
 
     /// Runs a transaction, and returns the encoded response.
-    async fn txn_answer(&self, caller: Caller, request: TxnRequest) -> Result<raw::Answer, Status> {
+    async fn txn_answer(&self, caller: Caller, request: TxnRequest) -> Result<Answer, Status> {
         self.writes.check_space(Growth::Txn(&request)).await?;
         self.reads.in_place(|| check::txn(&request, self.local.settings.max_txn_ops)).await?;
         self.reads.authorize(&caller, &Access::Txn(&request)).await?;
@@ -106,10 +102,10 @@ impl KvService {
     }
 
     /// Compacts history, and returns the encoded response.
-    async fn compact_answer(&self, caller: Caller, request: CompactionRequest) -> Result<raw::Answer, Status> {
+    async fn compact_answer(&self, caller: Caller, request: CompactionRequest) -> Result<Answer, Status> {
         let revision = self.compactor.compact(&caller, request).await?;
         let response = CompactionResponse { header: Some(self.local.header(revision)) };
-        Ok(raw::Answer::new(response.encode_to_vec(), None))
+        Ok(Answer::new(response.encode_to_vec(), None))
     }
 
     /// Estimates how many bytes a transaction reads for its response.
@@ -128,7 +124,7 @@ impl KvService {
     }
 
     /// Proposes a write and reads its answer, which needs about `cost` bytes and at most `limit`.
-    async fn write(&self, caller: &Caller, op: Op, cost: u64, limit: u64) -> Result<raw::Answer, Status> {
+    async fn write(&self, caller: &Caller, op: Op, cost: u64, limit: u64) -> Result<Answer, Status> {
         // Memory is reserved first, since an answer that waits for it keeps an old state of the store.
         let admitted = if cost > SMALL_BYTES { Some(self.reads.admission().admit(cost).await) } else { None };
         let answer = self.writes.write(caller, op).await?;
@@ -136,7 +132,7 @@ impl KvService {
         if admitted.is_none() {
             let small = self.reads.in_place(|| answer.encode_within(&header, large::SMALL)).await;
             if let Some(message) = large::unless_too_long(small).map_err(store_status)? {
-                return Ok(raw::Answer::new(message, None));
+                return Ok(Answer::new(message, None));
             }
         }
         let answer = Arc::new(answer);
@@ -148,13 +144,7 @@ impl KvService {
         })
     }
 
-    async fn read_txn(
-        &self,
-        caller: Caller,
-        request: TxnRequest,
-        cost: u64,
-        limit: u64,
-    ) -> Result<raw::Answer, Status> {
+    async fn read_txn(&self, caller: Caller, request: TxnRequest, cost: u64, limit: u64) -> Result<Answer, Status> {
         let view = self.reads.read(Consistency::from_serializable(txn::is_serializable(&request))).await?;
         let header = self.local.header_without_revision();
         let metrics = self.local.metrics.clone();
@@ -171,7 +161,7 @@ impl KvService {
         if cost <= SMALL_BYTES && request.compare.iter().all(|c| c.range_end.is_empty()) {
             let small = self.reads.in_place(|| read(&view, &request, large::SMALL)).await;
             if let Some(message) = large::unless_too_long(small).map_err(store_status)? {
-                return Ok(raw::Answer::new(message, None));
+                return Ok(Answer::new(message, None));
             }
         }
         // The view is released while waiting. The one taken later can only be newer.

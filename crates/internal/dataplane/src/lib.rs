@@ -9,7 +9,6 @@
 //! compiled in the caller's crate.
 
 // Before every call.
-mod caller;
 mod interceptor;
 mod metrics;
 
@@ -25,8 +24,7 @@ mod watch;
 
 pub mod failpoints;
 
-pub use caller::caller;
-pub use interceptor::{interceptor, user};
+pub use interceptor::{caller, interceptor, user};
 pub use kv::KvService;
 pub use metrics::ClientMetrics;
 pub use raw::hold_share;

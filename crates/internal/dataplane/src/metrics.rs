@@ -4,6 +4,7 @@ use parking_lot::RwLock;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
+use stentor_grpc::MethodKind;
 
 /// Maximum number of client versions with their own time series, since clients can send any version.
 const MAX_CLIENT_VERSIONS: usize = 20;
@@ -38,25 +39,25 @@ impl ClientMetrics {
     }
 
     /// Counts a request. `version` is the version that the client has sent.
-    pub fn received(&self, is_unary: bool, version: Option<&str>) {
+    pub fn received(&self, kind: MethodKind, version: Option<&str>) {
         let version = version.map_or("unknown", |version| if is_version(version) { version } else { OTHER });
         {
             let known = self.known.read();
             let is_full = known.len() >= MAX_CLIENT_VERSIONS;
-            if count_known(&known, is_unary, version) || is_full && count_known(&known, is_unary, OTHER) {
+            if count_known(&known, kind, version) || is_full && count_known(&known, kind, OTHER) {
                 return;
             }
         }
         let mut known = self.known.write();
         let version = if known.len() < MAX_CLIENT_VERSIONS { version } else { OTHER };
         // The version may have been added by another request in the meantime.
-        if !count_known(&known, is_unary, version) {
+        if !count_known(&known, kind, version) {
             let counter = |kind: &str| {
                 let labels = [("type", kind.to_owned()), ("client_api_version", version.to_owned())];
                 self.family.get_or_create_owned(&labels)
             };
             known.push(Client { version: version.to_owned(), unary: counter("unary"), streams: counter("stream") });
-            count_known(&known, is_unary, version);
+            count_known(&known, kind, version);
         }
     }
 }
@@ -67,13 +68,10 @@ fn is_version(text: &str) -> bool {
 }
 
 /// Counts a request if the version of its client is known already. Returns whether it is.
-fn count_known(known: &[Client], is_unary: bool, version: &str) -> bool {
+fn count_known(known: &[Client], kind: MethodKind, version: &str) -> bool {
     let Some(client) = known.iter().find(|client| client.version == version) else { return false };
-    if is_unary {
-        client.unary.inc()
-    } else {
-        client.streams.inc()
-    };
+    let counter = if kind == MethodKind::Unary { &client.unary } else { &client.streams };
+    counter.inc();
     true
 }
 
@@ -88,10 +86,10 @@ mod tests {
         let mut registry = Registry::default();
         let metrics = ClientMetrics::new(&mut registry);
         for n in 0..100 {
-            metrics.received(true, Some(&format!("3.{n}")));
+            metrics.received(MethodKind::Unary, Some(&format!("3.{n}")));
         }
-        metrics.received(false, Some("3.7"));
-        metrics.received(true, None);
+        metrics.received(MethodKind::BidiStream, Some("3.7"));
+        metrics.received(MethodKind::Unary, None);
         let mut text = String::new();
         encode(&mut text, &registry).unwrap();
         let has = |line: &str| text.lines().any(|found| found == line);

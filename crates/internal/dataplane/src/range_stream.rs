@@ -62,12 +62,6 @@ pub(super) struct Chunks {
     keys: i64,
 }
 
-/// Pairs of one chunk, encoded as fields of a `RangeResponse`.
-struct Chunk {
-    pairs: EncodedPairs,
-    admitted: Option<Reservation>,
-}
-
 impl Chunks {
     pub(super) async fn begin(
         local: Arc<Local>,
@@ -107,7 +101,7 @@ impl Chunks {
             return Ok((self.answer(Segments::default(), Some(false), None), true));
         }
         let wanted = self.limit.map_or(self.keys, |left| left.min(self.keys));
-        let Chunk { pairs, admitted } = self.read(RangeRequest { limit: wanted, ..self.rest.clone() }).await?;
+        let (pairs, admitted) = self.read(RangeRequest { limit: wanted, ..self.rest.clone() }).await?;
         if let Some(left) = &mut self.limit {
             *left -= pairs.keys as i64;
         }
@@ -120,7 +114,8 @@ impl Chunks {
         Ok((answer, is_last))
     }
 
-    async fn read(&self, request: RangeRequest) -> Result<Chunk, Status> {
+    /// Returns the pairs of a chunk, and their share of the memory budget if they are large.
+    async fn read(&self, request: RangeRequest) -> Result<(EncodedPairs, Option<Reservation>), Status> {
         let cost = work::within(SAMPLE_WORK, || self.local.view().range_cost(&request));
         // A chunk never exceeds its share of the budget, regardless of the estimate.
         let mut bytes = cost.min(self.local.settings.max_request_bytes as u64);
@@ -139,7 +134,7 @@ impl Chunks {
             let pairs = read_within(SMALL_BYTES).await?.map_err(of_read)?;
             let read = pairs.bytes.len() as u64;
             if read <= SMALL_BYTES {
-                return Ok(Chunk { pairs, admitted: None });
+                return Ok((pairs, None));
             }
             // A single pair is larger. It is read again once there is room, so that no memory is held while waiting.
             bytes = read;
@@ -147,7 +142,7 @@ impl Chunks {
         let mut admitted = self.reads.admission().admit(bytes).await;
         let pairs = read_within(bytes).await?.map_err(of_read)?;
         admitted.shrink_to(pairs.bytes.len() - pairs.bytes.cached_len());
-        Ok(Chunk { pairs, admitted: Some(admitted) })
+        Ok((pairs, Some(admitted)))
     }
 
     /// Encodes a chunk. The last one contains the header, the total count and whether there are more keys.

@@ -34,7 +34,7 @@ const SLICE_BYTES: usize = 32 << 10;
 
 /// An encoded response, with its share of the memory budget if it is large.
 pub(crate) struct Answer {
-    pub(crate) message: Segments,
+    message: Segments,
     admitted: Option<Arc<Reservation>>,
 }
 
@@ -51,26 +51,17 @@ pub(crate) type Answers = BoxStream<'static, Result<Answer, Status>>;
 pub(crate) async fn serve_stream<M: Message + Default>(
     request: Request<Body>,
     handle: impl AsyncFnOnce(Caller, M) -> Result<Answers, Status>,
-) -> Response<Body> {
-    let answers = async {
-        let caller = caller(request.extensions());
-        let message = read_message(request.into_body()).await?;
-        handle(caller, message).await
-    };
-    respond(answers.await.map(|answers| AnswerBody { current: None, answers: Some(answers), trailers: true }))
+) -> Result<AnswerBody, Status> {
+    let answers = handle(caller(request.extensions()), read_message(request.into_body()).await?).await?;
+    Ok(AnswerBody { current: None, answers: Some(answers), trailers: true })
 }
 
 /// Serves one call of a method with one request and one answer.
 pub(crate) async fn serve<M: Message + Default>(
     request: Request<Body>,
     handle: impl AsyncFnOnce(Caller, M) -> Result<Answer, Status>,
-) -> Response<Body> {
-    let answer = async {
-        let caller = caller(request.extensions());
-        let message = read_message(request.into_body()).await?;
-        handle(caller, message).await
-    };
-    respond(answer.await.and_then(AnswerBody::new))
+) -> Result<AnswerBody, Status> {
+    AnswerBody::new(handle(caller(request.extensions()), read_message(request.into_body()).await?).await?)
 }
 
 /// Middleware for generated stubs. If a unary method has put an `Arc<Reservation>` among the extensions of its response,
@@ -84,7 +75,10 @@ pub async fn hold_share(mut response: Response<Body>) -> Response<Body> {
     }))
 }
 
-fn respond(body: Result<AnswerBody, Status>) -> Response<Body> {
+/// Returns the response of a call that was accepted or refused.
+pub(crate) fn respond(
+    body: Result<impl http_body::Body<Data = Bytes, Error = h2::Error> + Send + 'static, Status>,
+) -> Response<Body> {
     match body {
         Ok(body) => {
             let mut response = Response::new(Body::new(body));
@@ -123,8 +117,21 @@ pub(crate) fn unsendable() -> Status {
     ))
 }
 
+/// Returns the frame that ends a call, with an error or successfully.
+pub(crate) fn trailers(status: Option<Status>) -> Frame<Bytes> {
+    let mut trailers = HeaderMap::new();
+    match status {
+        None => {
+            trailers.insert(const { HeaderName::from_static("grpc-status") }, HeaderValue::from_static("0"));
+        }
+        // This can't fail, since all statuses of the server are valid headers.
+        Some(status) => drop(status.add_header(&mut trailers)),
+    }
+    Frame::trailers(trailers)
+}
+
 /// Response body: messages, each with its prefix, and trailers.
-struct AnswerBody {
+pub(crate) struct AnswerBody {
     current: Option<Outgoing>,
     /// Remaining messages.
     answers: Option<Answers>,
@@ -161,18 +168,7 @@ impl AnswerBody {
     /// Returns the trailers, which contain the status of the call, unless they were already sent.
     fn end(&mut self, status: Option<Status>) -> Option<Frame<Bytes>> {
         self.answers = None;
-        if !std::mem::take(&mut self.trailers) {
-            return None;
-        }
-        let mut trailers = HeaderMap::new();
-        match status {
-            None => {
-                trailers.insert(const { HeaderName::from_static("grpc-status") }, HeaderValue::from_static("0"));
-            }
-            // This can't fail, since all statuses of the server are valid headers.
-            Some(status) => drop(status.add_header(&mut trailers)),
-        }
-        Some(Frame::trailers(trailers))
+        std::mem::take(&mut self.trailers).then(|| trailers(status))
     }
 }
 
@@ -229,23 +225,19 @@ impl http_body::Body for AnswerBody {
         let this = self.get_mut();
         loop {
             if let Some(current) = &mut this.current {
-                match current.next() {
-                    Err(error) => return Poll::Ready(Some(Err(error))),
-                    Ok(Some(piece)) => return Poll::Ready(Some(Ok(Frame::data(piece)))),
+                match current.next()? {
+                    Some(piece) => return Poll::Ready(Some(Ok(Frame::data(piece)))),
                     // Releases the share before waiting for the next message.
-                    Ok(None) => this.current = None,
+                    None => this.current = None,
                 }
             }
-            let Some(answers) = &mut this.answers else {
-                return Poll::Ready(this.end(None).map(Ok));
+            let next = match &mut this.answers {
+                Some(answers) => ready!(answers.as_mut().poll_next(cx)),
+                None => None,
             };
-            match ready!(answers.as_mut().poll_next(cx)) {
-                Some(Ok(answer)) => match Outgoing::new(answer) {
-                    Ok(outgoing) => this.current = Some(outgoing),
-                    Err(status) => return Poll::Ready(this.end(Some(status)).map(Ok)),
-                },
-                Some(Err(status)) => return Poll::Ready(this.end(Some(status)).map(Ok)),
-                None => return Poll::Ready(this.end(None).map(Ok)),
+            match next.map(|answer| Outgoing::new(answer?)) {
+                Some(Ok(outgoing)) => this.current = Some(outgoing),
+                ended => return Poll::Ready(this.end(ended.and_then(Result::err)).map(Ok)),
             }
         }
     }

@@ -93,23 +93,23 @@ impl Change {
     }
 
     pub(crate) fn to_raft(self) -> ConfChange {
-        let kind = match self {
+        let change_type = match self {
             Change::AddVoter(_) => ConfChangeType::AddNode,
             Change::AddLearner(_) => ConfChangeType::AddLearnerNode,
             Change::Remove(_) => ConfChangeType::RemoveNode,
         };
-        let mut change = ConfChange::default();
-        change.set_change_type(kind);
-        change.node_id = self.id();
-        change
+        ConfChange { change_type, node_id: self.id(), ..Default::default() }
     }
 
-    pub(crate) fn from_raft(change: &ConfChange) -> Change {
-        match change.get_change_type() {
-            ConfChangeType::AddNode => Change::AddVoter(change.node_id),
-            ConfChangeType::AddLearnerNode => Change::AddLearner(change.node_id),
-            ConfChangeType::RemoveNode => Change::Remove(change.node_id),
-        }
+    /// Returns the change and the application data in an entry's data.
+    pub(crate) fn decode(data: &[u8]) -> Result<(Change, Bytes), String> {
+        let decoded = ConfChange::parse_from_bytes(data).map_err(|error| error.to_string())?;
+        let change = match decoded.change_type {
+            ConfChangeType::AddNode => Change::AddVoter,
+            ConfChangeType::AddLearnerNode => Change::AddLearner,
+            ConfChangeType::RemoveNode => Change::Remove,
+        };
+        Ok((change(decoded.node_id), decoded.context))
     }
 }
 

@@ -1,6 +1,6 @@
 //! Messages between members.
 
-use raft::eraftpb;
+use raft::eraftpb::{self, MessageType};
 
 use crate::error::ReplicaError;
 use crate::log::LogPosition;
@@ -32,7 +32,7 @@ impl Message {
     /// Returns whether the message announces a snapshot. The receiver must have the snapshot before it processes the
     /// message.
     pub fn is_snapshot(&self) -> bool {
-        self.0.get_msg_type() == eraftpb::MessageType::MsgSnapshot
+        self.0.msg_type == MessageType::MsgSnapshot
     }
 
     /// Returns the position and the membership of the announced snapshot.
@@ -44,17 +44,17 @@ impl Message {
 
     /// Returns whether the message contains log entries. It is sent again if it is lost.
     pub fn has_entries(&self) -> bool {
-        self.0.get_msg_type() == eraftpb::MessageType::MsgAppend && !self.0.get_entries().is_empty()
+        self.0.msg_type == MessageType::MsgAppend && !self.0.entries.is_empty()
     }
 
     /// Size in bytes of the contained entries or proposals, without overhead.
     pub fn entry_bytes(&self) -> usize {
-        self.0.get_entries().iter().map(|entry| entry.data.len()).sum()
+        self.0.entries.iter().map(|entry| entry.data.len()).sum()
     }
 
     /// Returns true if the leader hands over to the receiver, which starts an election at once.
     pub fn is_timeout_now(&self) -> bool {
-        self.0.get_msg_type() == eraftpb::MessageType::MsgTimeoutNow
+        self.0.msg_type == MessageType::MsgTimeoutNow
     }
 
     /// Returns the contents of its entries or proposals.
@@ -63,14 +63,14 @@ impl Message {
     /// [`ReplicaError::Change`] for each membership change that can't be decoded.
     pub fn payloads(&self) -> impl Iterator<Item = Result<Payload, ReplicaError>> + '_ {
         let has_payloads = self.has_entries() || self.is_proposal();
-        let entries = self.0.get_entries().iter().filter(move |_| has_payloads);
+        let entries = self.0.entries.iter().filter(move |_| has_payloads);
         entries.map(|entry| Payload::of(storage::from_raft(entry)))
     }
 
     /// Returns whether the message forwards proposals to the leader. Sending it twice would propose them twice, so it
     /// must not be repeated if its delivery is unknown.
     pub fn is_proposal(&self) -> bool {
-        self.0.get_msg_type() == eraftpb::MessageType::MsgPropose
+        self.0.msg_type == MessageType::MsgPropose
     }
 
     /// Sets the position and membership of a snapshot that is sent with this message, since the store may have advanced
@@ -78,9 +78,7 @@ impl Message {
     /// other messages.
     pub fn set_snapshot(&mut self, applied: LogPosition, membership: &Membership) {
         if self.is_snapshot() {
-            let metadata = self.0.mut_snapshot().mut_metadata();
-            (metadata.term, metadata.index) = (applied.term, applied.index);
-            metadata.set_conf_state(membership.to_raft());
+            self.0.set_snapshot(storage::snapshot(applied, membership));
         }
     }
 }

@@ -1,8 +1,6 @@
 //! Content of log entries.
 
 use bytes::Bytes;
-use protobuf::Message as _;
-use raft::eraftpb::ConfChange;
 
 use crate::error::ReplicaError;
 use crate::log::{Entry, EntryKind};
@@ -43,10 +41,9 @@ impl Payload {
             EntryKind::Normal if entry.data.is_empty() => Ok(Payload::Nothing),
             EntryKind::Normal => Ok(Payload::Entry(entry.data)),
             EntryKind::Change => {
-                let mut change = ConfChange::default();
-                let read = change.merge_from_bytes(&entry.data);
-                read.map_err(|error| ReplicaError::Change { index, cause: error.to_string() })?;
-                Ok(Payload::Change(Change::from_raft(&change), change.context))
+                let (change, data) =
+                    Change::decode(&entry.data).map_err(|cause| ReplicaError::Change { index, cause })?;
+                Ok(Payload::Change(change, data))
             }
             EntryKind::ChangeV2 => {
                 Err(ReplicaError::Change { index, cause: "this type of change is not supported".to_owned() })

@@ -43,8 +43,9 @@ pub struct Replica {
     durability: Durability,
     election_ticks: usize,
     status: RaftStatus,
-    /// Random number that distinguishes read rounds of this process from those of other members and earlier processes.
-    nonce: u64,
+    /// The id and a random number. They distinguish the read rounds of this process from those of other members and of
+    /// earlier processes, whose answers may be outdated.
+    read_prefix: Vec<u8>,
     /// Read requests of all members while this one is the leader.
     rounds: Rounds,
     /// Proposals that can't be processed yet.
@@ -111,20 +112,19 @@ impl Replica {
         };
         let storage = Storage { log, membership: options.membership, applied, failure: RefCell::new(None) };
         let node = RawNode::new(&config, storage, &logger()).map_err(library)?;
-        let nonce = random();
+        let read_prefix = [options.id, random()].map(u64::to_be_bytes).concat();
         let status = RaftStatus { term: node.raft.term, leader: None, role: Role::Follower };
-        let (id, durability, election_ticks) = (options.id, options.durability, options.election_ticks);
         let mut replica = Replica {
             node,
-            id,
-            durability,
-            election_ticks,
+            id: options.id,
+            durability: options.durability,
+            election_ticks: options.election_ticks,
             status,
-            nonce,
+            read_prefix,
             rounds: Rounds::default(),
             held: Held::default(),
             random,
-            election_timeout: election_ticks,
+            election_timeout: options.election_ticks,
             leaving: None,
             postponed_campaign: None,
             steps: VecDeque::new(),
@@ -144,7 +144,7 @@ impl Replica {
             return;
         }
         self.keep_election_timeout();
-        if self.may_stand() || self.node.raft.state == StateRole::Leader {
+        if self.may_stand() || self.is_leader() {
             self.node.tick();
         } else {
             // Time passes, but starts no election.
@@ -167,8 +167,8 @@ impl Replica {
         if self.is_stalled() {
             return;
         }
-        let context = [self.id.to_be_bytes(), self.nonce.to_be_bytes(), round.to_be_bytes()].concat();
-        if self.node.raft.state == StateRole::Leader {
+        let context = [&self.read_prefix[..], &round.to_be_bytes()].concat();
+        if self.is_leader() {
             self.rounds.add(self.id, context.into());
         } else {
             self.node.read_index(context);
@@ -191,7 +191,7 @@ impl Replica {
     /// As [`Replica::step`].
     pub fn validate(&self, message: &Message, unix_ms: u64) -> Result<(), InvalidMessage> {
         let raft = &self.node.raft;
-        let state = validation::State {
+        let state = validation::Receiver {
             id: self.id,
             term: raft.term,
             max_term: validation::max_term(unix_ms),
@@ -217,7 +217,7 @@ impl Replica {
             return;
         }
         self.forget_again(&message.0);
-        if message.0.get_msg_type() == MessageType::MsgHeartbeat {
+        if message.0.msg_type == MessageType::MsgHeartbeat {
             // Below the floor, a heartbeat may refer to entries that this member has lost, and has older ones in place of.
             let log = &self.node.raft.raft_log;
             let known = if self.log().last() < self.floor { log.committed } else { log.last_index() };
@@ -227,26 +227,25 @@ impl Replica {
         // saved by then. Ignore the request, because the election timeout starts an election soon.
         let raft = &self.node.raft;
         let is_saved = raft.raft_log.persisted == raft.raft_log.last_index();
-        if message.0.get_msg_type() == MessageType::MsgTimeoutNow && raft.prs().is_singleton() && !is_saved {
+        if message.is_timeout_now() && raft.prs().is_singleton() && !is_saved {
             return;
         }
-        if message.0.get_msg_type() == MessageType::MsgReadIndex {
+        if message.0.msg_type == MessageType::MsgReadIndex {
             // The library would start a round for each request, or forward it if another member leads. The sender
             // repeats it if needed.
-            if self.node.raft.state == StateRole::Leader
+            if self.is_leader()
                 && let Some(request) = message.0.take_entries().into_iter().next()
             {
                 self.rounds.add(message.from(), request.data);
             }
             return;
         }
-        let is_timeout_now = message.is_timeout_now();
-        let request = is_timeout_now.then(|| message.clone());
+        let request = message.is_timeout_now().then(|| message.clone());
         if let Err(error) = self.node.step(message.0) {
             tracing::debug!(%error, "ignored a message");
         }
         let raft = &self.node.raft;
-        if is_timeout_now && raft.state == StateRole::Follower && raft.raft_log.applied < raft.raft_log.committed {
+        if request.is_some() && raft.state == StateRole::Follower && raft.raft_log.applied < raft.raft_log.committed {
             // The library ignores this request until all changes are applied, and the sender doesn't repeat it.
             self.postponed_campaign = request;
         }
@@ -259,9 +258,7 @@ impl Replica {
             self.node.advance_apply_to(position.index);
         }
         // Applied entries stay in memory only while a follower lacks them.
-        let raft = &self.node.raft;
-        let replicated =
-            raft.prs().iter().filter(|_| raft.state == StateRole::Leader).map(|(_, member)| member.matched);
+        let replicated = self.node.raft.prs().iter().filter(|_| self.is_leader()).map(|(_, member)| member.matched);
         let needless = replicated.fold(position.index, u64::min);
         let storage = self.node.mut_store();
         storage.log.evict(needless);
@@ -286,12 +283,12 @@ impl Replica {
         let state = self.node.apply_conf_change(&change.to_raft()).map_err(library)?;
         let membership = Membership::from_raft(&state);
         self.node.mut_store().membership = membership.clone();
-        let raft = &mut self.node.raft;
-        if raft.state == StateRole::Leader && !membership.voters.contains(&self.id) {
+        let leader = self.node.raft.leader_id;
+        if self.is_leader() && !membership.voters.contains(&self.id) {
             self.resign();
-        } else if change.id() == raft.leader_id && !membership.voters.contains(&raft.leader_id) {
+        } else if change.id() == leader && !membership.voters.contains(&leader) {
             // This member has stepped down and has no link to the new leader. Hold proposals until one is known.
-            raft.leader_id = raft::INVALID_ID;
+            self.node.raft.leader_id = raft::INVALID_ID;
         }
         Ok(membership)
     }
@@ -304,14 +301,14 @@ impl Replica {
         if let Some(id) = next {
             self.node.raft.send_timeout_now(id);
         }
-        let term = self.node.raft.term;
+        let term = self.term();
         self.node.raft.become_follower(term, next.unwrap_or(raft::INVALID_ID));
     }
 
     /// Returns the voter with the longest log, other than this member. Prefers recently active voters if several logs
     /// are equally long.
     fn successor(&self) -> Option<u64> {
-        let voters = &self.node.store().membership.voters;
+        let voters = &self.membership().voters;
         let progress = self.node.raft.prs().iter().filter(|(id, _)| **id != self.id && voters.contains(id));
         progress.map(|(id, progress)| (progress.matched, progress.recent_active, *id)).max().map(|(.., id)| id)
     }
@@ -333,7 +330,8 @@ impl Replica {
     fn advance_all(&mut self, outputs: &mut impl Outputs) -> Result<(), ReplicaError> {
         loop {
             self.run_steps(outputs)?;
-            self.start_pending_work();
+            self.propose_held();
+            self.begin_round();
             if !self.node.has_ready() {
                 return self.check_log();
             }
@@ -350,8 +348,7 @@ impl Replica {
     /// Steps down as leader, and asks the most up-to-date voter to start an election immediately. The entries that this
     /// member can't write were already sent to the others.
     fn step_down(&mut self, outputs: &mut impl Outputs) {
-        let is_leader = self.node.raft.state == StateRole::Leader;
-        if is_leader && self.is_term_saved() && self.successor().is_some() {
+        if self.is_leader() && self.is_term_saved() && self.successor().is_some() {
             self.resign();
             // The library panics if a follower has queued messages when its `Ready` is finished.
             send(outputs, std::mem::take(&mut self.node.raft.msgs));
@@ -362,12 +359,8 @@ impl Replica {
     /// Returns the message that makes another voter start an election at once, for a leader that has failed
     /// permanently.
     pub fn timeout_now_message(&self) -> Option<Message> {
-        let raft = &self.node.raft;
-        let to = self.successor().filter(|_| raft.state == StateRole::Leader)?;
-        let mut message = raft::eraftpb::Message::default();
-        message.set_msg_type(MessageType::MsgTimeoutNow);
-        (message.from, message.to, message.term) = (self.id, to, raft.term);
-        Some(Message(message))
+        let to = self.successor().filter(|_| self.is_leader())?;
+        Some(Message(self.message(MessageType::MsgTimeoutNow, to)))
     }
 
     /// Returns an error if the library has failed to read an entry, because its state is unreliable afterwards.
@@ -375,15 +368,10 @@ impl Replica {
         self.node.store().failure.borrow_mut().take().map_or(Ok(()), |error| Err(ReplicaError::Read(error)))
     }
 
-    fn start_pending_work(&mut self) {
-        self.propose_held();
-        self.begin_round();
-    }
-
     /// Starts the next read round if possible. Before a leader has committed an entry of its own term it doesn't know
     /// the commit index, and the library would drop the round.
     fn begin_round(&mut self) {
-        if self.rounds.is_due() && self.node.raft.state == StateRole::Leader && self.has_committed_in_term() {
+        if self.rounds.is_due() && self.is_leader() && self.has_committed_in_term() {
             self.node.read_index(self.rounds.begin());
         }
     }
@@ -396,7 +384,10 @@ impl Replica {
         }
         for (member, context) in self.rounds.answered(&state.request_ctx) {
             if member != self.id {
-                answers.push(self.answer_to(member, context, state.index));
+                let mut answer = self.message(MessageType::MsgReadIndexResp, member);
+                answer.index = state.index;
+                answer.entries.push(Entry { data: context, ..Entry::default() });
+                answers.push(answer);
             } else if let Some(round) = self.own_round(&context) {
                 outputs.may_read(round, state.index);
             }
@@ -404,17 +395,17 @@ impl Replica {
         send(outputs, answers);
     }
 
-    /// Creates the same response as the library.
-    fn answer_to(&self, member: u64, context: Bytes, index: u64) -> raft::eraftpb::Message {
-        let mut answer = raft::eraftpb::Message::default();
-        answer.set_msg_type(MessageType::MsgReadIndexResp);
-        (answer.from, answer.to, answer.term, answer.index) = (self.id, member, self.node.raft.term, index);
-        answer.set_entries(vec![Entry { data: context, ..Entry::default() }].into());
-        answer
+    /// Creates a message of the current term, as the library would.
+    fn message(&self, msg_type: MessageType, to: u64) -> raft::eraftpb::Message {
+        raft::eraftpb::Message { msg_type, to, from: self.id, term: self.term(), ..Default::default() }
+    }
+
+    fn is_leader(&self) -> bool {
+        self.node.raft.state == StateRole::Leader
     }
 
     fn is_term_saved(&self) -> bool {
-        self.node.store().log.hard_state().term == self.node.raft.term
+        self.log().hard_state().term == self.node.raft.term
     }
 
     fn hard_state(&self) -> HardState {
@@ -454,10 +445,8 @@ impl Replica {
     }
 
     fn own_round(&self, context: &[u8]) -> Option<u64> {
-        let (id, rest) = context.split_first_chunk::<8>()?;
-        let (nonce, round) = rest.split_first_chunk::<8>()?;
-        let is_own = u64::from_be_bytes(*id) == self.id && u64::from_be_bytes(*nonce) == self.nonce;
-        is_own.then(|| u64::from_be_bytes(*round.first_chunk::<8>().unwrap_or(&[0; 8])))
+        let round = context.strip_prefix(&self.read_prefix[..])?;
+        Some(round.first_chunk().copied().map_or(0, u64::from_be_bytes))
     }
 
     /// Transfers leadership to another voter, if this member is the leader. The voter is asked to start an election
@@ -465,7 +454,7 @@ impl Replica {
     /// forwarded ones are held.
     pub fn transfer_leader(&mut self, to: u64) {
         // Otherwise the library forwards the request, and panics if it reaches a member that is no longer the leader.
-        if self.node.raft.state == StateRole::Leader && !self.is_stalled() {
+        if self.is_leader() && !self.is_stalled() {
             self.node.transfer_leader(to);
         }
     }
@@ -566,7 +555,7 @@ impl Replica {
 
     /// Progress of the other members; empty if this member is not the leader.
     pub fn followers(&self) -> Vec<Follower> {
-        if self.node.raft.state != StateRole::Leader {
+        if !self.is_leader() {
             return Vec::new();
         }
         let others = self.node.raft.prs().iter().filter(|(id, _)| **id != self.id);

@@ -2,11 +2,10 @@
 
 use std::cell::RefCell;
 
-use bytes::Bytes;
 use raft::eraftpb::{self, EntryType};
 use raft::{GetEntriesContext, RaftState, StorageError};
 
-use crate::log::{self, Log, LogPosition, ReadError, Unavailable};
+use crate::log::{self, EntryKind, Log, LogPosition, ReadError, Unavailable};
 use crate::membership::Membership;
 
 /// The log, and other state that the library needs.
@@ -66,12 +65,7 @@ impl raft::Storage for Storage {
         if self.applied.index < request_index {
             return Err(StorageError::SnapshotTemporarilyUnavailable.into());
         }
-        let mut snapshot = eraftpb::Snapshot::default();
-        let metadata = snapshot.mut_metadata();
-        metadata.index = self.applied.index;
-        metadata.term = self.applied.term;
-        metadata.set_conf_state(self.membership.to_raft());
-        Ok(snapshot)
+        Ok(snapshot(self.applied, &self.membership))
     }
 }
 
@@ -84,31 +78,34 @@ impl From<Unavailable> for raft::Error {
     }
 }
 
+pub(crate) fn snapshot(position: LogPosition, membership: &Membership) -> eraftpb::Snapshot {
+    let mut snapshot = eraftpb::Snapshot::default();
+    let metadata = snapshot.mut_metadata();
+    metadata.index = position.index;
+    metadata.term = position.term;
+    metadata.set_conf_state(membership.to_raft());
+    snapshot
+}
+
 pub(crate) fn to_raft(entry: log::Entry) -> eraftpb::Entry {
-    let mut to = eraftpb::Entry::default();
-    to.set_entry_type(match entry.kind {
-        log::EntryKind::Normal => EntryType::EntryNormal,
-        log::EntryKind::Change => EntryType::EntryConfChange,
-        log::EntryKind::ChangeV2 => EntryType::EntryConfChangeV2,
-    });
-    (to.term, to.index) = (entry.position.term, entry.position.index);
-    (to.context, to.data) = (entry.context, entry.data);
-    to
+    let log::Entry { position: LogPosition { term, index }, kind, context, data } = entry;
+    let entry_type = match kind {
+        EntryKind::Normal => EntryType::EntryNormal,
+        EntryKind::Change => EntryType::EntryConfChange,
+        EntryKind::ChangeV2 => EntryType::EntryConfChangeV2,
+    };
+    eraftpb::Entry { entry_type, term, index, context, data, ..Default::default() }
 }
 
 pub(crate) fn from_raft(entry: &eraftpb::Entry) -> log::Entry {
     log::Entry {
-        position: position_of(entry),
-        kind: match entry.get_entry_type() {
-            EntryType::EntryNormal => log::EntryKind::Normal,
-            EntryType::EntryConfChange => log::EntryKind::Change,
-            EntryType::EntryConfChangeV2 => log::EntryKind::ChangeV2,
+        position: LogPosition { term: entry.term, index: entry.index },
+        kind: match entry.entry_type {
+            EntryType::EntryNormal => EntryKind::Normal,
+            EntryType::EntryConfChange => EntryKind::Change,
+            EntryType::EntryConfChangeV2 => EntryKind::ChangeV2,
         },
-        context: Bytes::clone(&entry.context),
-        data: Bytes::clone(&entry.data),
+        context: entry.context.clone(),
+        data: entry.data.clone(),
     }
-}
-
-pub(crate) fn position_of(entry: &eraftpb::Entry) -> LogPosition {
-    LogPosition { term: entry.term, index: entry.index }
 }

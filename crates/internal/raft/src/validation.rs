@@ -119,7 +119,7 @@ pub(crate) fn max_term(unix_ms: u64) -> u64 {
 
 /// State of the replica when a message arrives.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct State {
+pub(crate) struct Receiver {
     /// This member.
     pub id: u64,
     pub term: u64,
@@ -139,11 +139,12 @@ pub(crate) struct State {
 }
 
 /// Checks a message against what this replica knows.
-pub(crate) fn validate(message: &Message, state: &State) -> Result<(), InvalidMessage> {
-    let kind = message.get_msg_type();
-    if message.from == raft::INVALID_ID || message.from == state.id || message.to != state.id {
-        return Err(InvalidMessage::Address);
-    }
+pub(crate) fn validate(message: &Message, state: &Receiver) -> Result<(), InvalidMessage> {
+    let kind = message.msg_type;
+    reject_if(
+        message.from == raft::INVALID_ID || message.from == state.id || message.to != state.id,
+        InvalidMessage::Address,
+    )?;
     validate_fields(message)?;
     validate_term(message, state)?;
     match kind {
@@ -161,7 +162,7 @@ pub(crate) fn validate(message: &Message, state: &State) -> Result<(), InvalidMe
             validate_leader(message, state)?;
             // A leader commits at most the entries that this member has acknowledged.
             let is_beyond = message.commit > state.last.max(state.floor);
-            if message.term >= state.term && is_beyond { Err(InvalidMessage::Commit) } else { Ok(()) }
+            reject_if(message.term >= state.term && is_beyond, InvalidMessage::Commit)
         }
         MessageType::MsgSnapshot => {
             validate_leader(message, state)?;
@@ -180,17 +181,17 @@ pub(crate) fn validate(message: &Message, state: &State) -> Result<(), InvalidMe
         MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
             validate_position(message.index, message.log_term, message.term - 1)?;
             validate_position(message.commit, message.commit_term, message.log_term)?;
-            if message.commit > message.index { Err(InvalidMessage::Position) } else { Ok(()) }
+            reject_if(message.commit > message.index, InvalidMessage::Position)
         }
         MessageType::MsgRequestVoteResponse => {
             validate_position(message.commit, message.commit_term, message.term)?;
             let is_counted = state.role == StateRole::Candidate && message.term == state.term;
-            if is_counted && !state.is_term_saved { Err(InvalidMessage::NotAsked) } else { Ok(()) }
+            reject_if(is_counted && !state.is_term_saved, InvalidMessage::NotAsked)
         }
         MessageType::MsgRequestPreVoteResponse => {
             validate_position(message.commit, message.commit_term, message.term)?;
             // This member requests votes for the next term.
-            if !message.reject && message.term > state.term + 1 { Err(InvalidMessage::NotAsked) } else { Ok(()) }
+            reject_if(!message.reject && message.term > state.term + 1, InvalidMessage::NotAsked)
         }
         MessageType::MsgPropose | MessageType::MsgReadIndex => Ok(()),
         _ => Err(InvalidMessage::Kind),
@@ -199,16 +200,14 @@ pub(crate) fn validate(message: &Message, state: &State) -> Result<(), InvalidMe
 
 /// Checks that the message has only the fields of its kind, and that no number is close to an overflow.
 fn validate_fields(message: &Message) -> Result<(), InvalidMessage> {
-    let kind = message.get_msg_type();
+    let kind = message.msg_type;
     // `request_snapshot` belongs to snapshots requested by followers, and `priority` to preferred leaders. Neither
     // feature is used.
     let has_foreign = message.has_snapshot() != (kind == MessageType::MsgSnapshot)
         || message.request_snapshot != raft::INVALID_INDEX
         || message.priority != 0
         || message.context.len() > MAX_CONTEXT_BYTES;
-    if has_foreign {
-        return Err(InvalidMessage::Fields);
-    }
+    reject_if(has_foreign, InvalidMessage::Fields)?;
     let entries = message.get_entries();
     let is_valid = match kind {
         MessageType::MsgAppend => true,
@@ -220,35 +219,37 @@ fn validate_fields(message: &Message) -> Result<(), InvalidMessage> {
         }
         _ => entries.is_empty(),
     };
-    if !is_valid {
-        return Err(InvalidMessage::Entries);
-    }
+    reject_if(!is_valid, InvalidMessage::Entries)?;
     let numbers = [message.index, message.log_term, message.commit, message.commit_term, message.reject_hint];
-    if numbers.iter().any(|number| *number > MAX_NUMBER) { Err(InvalidMessage::Position) } else { Ok(()) }
+    reject_if(numbers.iter().any(|number| *number > MAX_NUMBER), InvalidMessage::Position)
+}
+
+fn reject_if(is_invalid: bool, reason: InvalidMessage) -> Result<(), InvalidMessage> {
+    if is_invalid { Err(reason) } else { Ok(()) }
 }
 
 fn is_unplaced(entry: &Entry) -> bool {
     entry.term == 0 && entry.index == 0
 }
 
-fn validate_term(message: &Message, state: &State) -> Result<(), InvalidMessage> {
-    let has_term = !matches!(message.get_msg_type(), MessageType::MsgPropose | MessageType::MsgReadIndex);
-    if (message.term != 0) != has_term || message.term > state.max_term { Err(InvalidMessage::Term) } else { Ok(()) }
+fn validate_term(message: &Message, state: &Receiver) -> Result<(), InvalidMessage> {
+    let has_term = !matches!(message.msg_type, MessageType::MsgPropose | MessageType::MsgReadIndex);
+    reject_if((message.term != 0) != has_term || message.term > state.max_term, InvalidMessage::Term)
 }
 
 /// Rejects another leader for a term in which this replica is the leader.
 ///
 /// A follower accepts any leader: after a forged message has named a wrong one, the next message of the real leader
 /// must correct that.
-fn validate_leader(message: &Message, state: &State) -> Result<(), InvalidMessage> {
+fn validate_leader(message: &Message, state: &Receiver) -> Result<(), InvalidMessage> {
     let leads = state.leader == state.id;
-    if message.term == state.term && leads { Err(InvalidMessage::NotLeader) } else { Ok(()) }
+    reject_if(message.term == state.term && leads, InvalidMessage::NotLeader)
 }
 
 /// Checks the position of an entry in a log whose last entry has a term of at most `last_term`. Index and term must
 /// both be 0, or neither.
 fn validate_position(index: u64, term: u64, last_term: u64) -> Result<(), InvalidMessage> {
-    if (index == 0) != (term == 0) || term > last_term { Err(InvalidMessage::Position) } else { Ok(()) }
+    reject_if((index == 0) != (term == 0) || term > last_term, InvalidMessage::Position)
 }
 
 fn validate_entries(message: &Message) -> Result<(), InvalidMessage> {
@@ -256,9 +257,7 @@ fn validate_entries(message: &Message) -> Result<(), InvalidMessage> {
     for entry in message.get_entries() {
         index += 1;
         let is_next = entry.index == index && index <= MAX_NUMBER;
-        if !is_next || entry.term < term.max(1) || entry.term > message.term {
-            return Err(InvalidMessage::Entries);
-        }
+        reject_if(!is_next || entry.term < term.max(1) || entry.term > message.term, InvalidMessage::Entries)?;
         term = entry.term;
     }
     Ok(())
@@ -274,12 +273,12 @@ pub(crate) fn excludes(a: LogPosition, b: LogPosition) -> bool {
 }
 
 /// Checks that a log with this entry can contain the last entry that is committed here.
-fn validate_conflict(index: u64, term: u64, message: &Message, state: &State) -> Result<(), InvalidMessage> {
+fn validate_conflict(index: u64, term: u64, message: &Message, state: &Receiver) -> Result<(), InvalidMessage> {
     let differs = excludes(LogPosition { term, index }, state.committed);
-    if message.term >= state.term && differs { Err(InvalidMessage::Conflict) } else { Ok(()) }
+    reject_if(message.term >= state.term && differs, InvalidMessage::Conflict)
 }
 
-fn validate_snapshot(message: &Message, state: &State) -> Result<(), InvalidMessage> {
+fn validate_snapshot(message: &Message, state: &Receiver) -> Result<(), InvalidMessage> {
     let metadata = message.get_snapshot().get_metadata();
     let conf_state = metadata.get_conf_state();
     let membership = Membership::from_raft(conf_state);
@@ -291,17 +290,15 @@ fn validate_snapshot(message: &Message, state: &State) -> Result<(), InvalidMess
         && membership.contains(state.id)
         // The library supports memberships in transition (joint consensus), which are not used here.
         && membership.to_raft() == *conf_state;
-    if !is_valid {
-        return Err(InvalidMessage::Snapshot);
-    }
+    reject_if(!is_valid, InvalidMessage::Snapshot)?;
     validate_conflict(metadata.index, metadata.term, message, state)
 }
 
 /// Checks that a follower acknowledges only entries that its leader has, if both are in the same term.
-fn validate_acknowledgement(message: &Message, state: &State) -> Result<(), InvalidMessage> {
+fn validate_acknowledgement(message: &Message, state: &Receiver) -> Result<(), InvalidMessage> {
     let has_more = [message.index, message.reject_hint, message.commit].iter().any(|index| *index > state.last);
     let is_leader = state.role == StateRole::Leader && message.term == state.term;
-    if is_leader && has_more { Err(InvalidMessage::Acknowledgement) } else { Ok(()) }
+    reject_if(is_leader && has_more, InvalidMessage::Acknowledgement)
 }
 
 #[cfg(test)]
@@ -312,9 +309,9 @@ mod tests {
     const NOW: u64 = 1_790_000_000_000;
 
     /// Member 1 in term 5, with entries up to 9.
-    fn state(role: StateRole, leader: u64) -> State {
+    fn state(role: StateRole, leader: u64) -> Receiver {
         let committed = LogPosition { term: 4, index: 7 };
-        State {
+        Receiver {
             id: 1,
             term: 5,
             max_term: max_term(NOW),
@@ -353,7 +350,7 @@ mod tests {
         assert_eq!([1 << 30, NOW].map(heartbeat), [Ok(()); 2]);
         assert_eq!([0, NOW + 1, u64::MAX].map(heartbeat), [Err(InvalidMessage::Term); 3]);
         // Elections are possible again after an attacker has raised the term to the limit.
-        let later = State { max_term: max_term(NOW + 1), ..follower };
+        let later = Receiver { max_term: max_term(NOW + 1), ..follower };
         assert_eq!(validate(&from_2(MessageType::MsgRequestVote, NOW + 1), &later), Ok(()));
     }
 
@@ -400,7 +397,7 @@ mod tests {
         let vote = from_2(MessageType::MsgRequestVoteResponse, 5);
         let candidate = state(StateRole::Candidate, 0);
         assert_eq!(validate(&vote, &candidate), Ok(()));
-        let unsaved = State { is_term_saved: false, ..candidate };
+        let unsaved = Receiver { is_term_saved: false, ..candidate };
         assert_eq!(validate(&vote, &unsaved), Err(InvalidMessage::NotAsked));
     }
 }

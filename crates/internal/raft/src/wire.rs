@@ -1,12 +1,14 @@
 //! Encoding of messages between members. Received messages are parsed by prost into our own types and then converted,
 //! so the library's own parser never sees external data.
 
-use protobuf::{Message as _, ProtobufEnum};
-use raft::eraftpb::{self, ConfChange, EntryType, MessageType};
+use protobuf::ProtobufEnum;
+use raft::eraftpb::{self, EntryType, MessageType};
 use stentor_proto::peerpb::{RaftChange, RaftEntry, RaftMessage, RaftSnapshot, raft_change};
 
+use crate::log::LogPosition;
 use crate::membership::{Change, Membership};
 use crate::message::Message;
+use crate::storage;
 
 /// Errors of converting a message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -32,13 +34,13 @@ impl Message {
         let metadata = message.get_snapshot().get_metadata();
         let membership = Membership::from_raft(metadata.get_conf_state());
         Ok(RaftMessage {
-            kind: message.get_msg_type().value().unsigned_abs(),
+            kind: message.msg_type.value().unsigned_abs(),
             to: message.to,
             from: message.from,
             term: message.term,
             log_term: message.log_term,
             index: message.index,
-            entries: message.get_entries().iter().map(entry_to_wire).collect::<Result<_, _>>()?,
+            entries: message.entries.iter().map(entry_to_wire).collect::<Result<_, _>>()?,
             commit: message.commit,
             commit_term: message.commit_term,
             snapshot: message.has_snapshot().then(|| RaftSnapshot {
@@ -60,44 +62,44 @@ impl Message {
     /// # Errors
     /// [`WireError::Kind`], [`WireError::Change`].
     pub fn from_wire(wire: RaftMessage) -> Result<Message, WireError> {
-        let unknown = || WireError::Kind(wire.kind);
-        let kind = i32::try_from(wire.kind).ok().and_then(MessageType::from_i32).ok_or_else(unknown)?;
-        let mut message = eraftpb::Message::default();
-        message.set_msg_type(kind);
-        (message.to, message.from, message.term) = (wire.to, wire.from, wire.term);
-        (message.log_term, message.index) = (wire.log_term, wire.index);
-        (message.commit, message.commit_term) = (wire.commit, wire.commit_term);
-        message.request_snapshot = wire.request_snapshot;
-        (message.reject, message.reject_hint) = (wire.reject, wire.reject_hint);
-        (message.context, message.priority) = (wire.context, wire.priority);
-        let entries = wire.entries.into_iter().map(entry_from_wire).collect::<Result<Vec<_>, _>>()?;
-        message.set_entries(entries.into());
-        if let Some(snapshot) = wire.snapshot {
-            let metadata = message.mut_snapshot().mut_metadata();
-            (metadata.term, metadata.index) = (snapshot.term, snapshot.index);
-            let membership = Membership {
-                voters: snapshot.voters.into_iter().collect(),
-                learners: snapshot.learners.into_iter().collect(),
-            };
-            metadata.set_conf_state(membership.to_raft());
-        }
-        Ok(Message(message))
+        let kind = i32::try_from(wire.kind).ok().and_then(MessageType::from_i32).ok_or(WireError::Kind(wire.kind))?;
+        let snapshot = wire.snapshot.map(|RaftSnapshot { term, index, voters, learners }| {
+            let membership =
+                Membership { voters: voters.into_iter().collect(), learners: learners.into_iter().collect() };
+            storage::snapshot(LogPosition { term, index }, &membership)
+        });
+        Ok(Message(eraftpb::Message {
+            msg_type: kind,
+            to: wire.to,
+            from: wire.from,
+            term: wire.term,
+            log_term: wire.log_term,
+            index: wire.index,
+            entries: wire.entries.into_iter().map(entry_from_wire).collect::<Result<_, _>>()?,
+            commit: wire.commit,
+            commit_term: wire.commit_term,
+            snapshot: snapshot.into(),
+            request_snapshot: wire.request_snapshot,
+            reject: wire.reject,
+            reject_hint: wire.reject_hint,
+            context: wire.context,
+            priority: wire.priority,
+            ..Default::default()
+        }))
     }
 }
 
 fn entry_to_wire(entry: &eraftpb::Entry) -> Result<RaftEntry, WireError> {
-    let (change, data) = match entry.get_entry_type() {
+    let (change, data) = match entry.entry_type {
         EntryType::EntryNormal => (None, entry.data.clone()),
         EntryType::EntryConfChange => {
-            let mut change = ConfChange::default();
-            change.merge_from_bytes(&entry.data).map_err(|e| WireError::Own(e.to_string()))?;
-            let change_of = Change::from_raft(&change);
-            let kind = match change_of {
+            let (change, data) = Change::decode(&entry.data).map_err(WireError::Own)?;
+            let kind = match change {
                 Change::AddVoter(_) => raft_change::Kind::AddVoter,
                 Change::AddLearner(_) => raft_change::Kind::AddLearner,
                 Change::Remove(_) => raft_change::Kind::Remove,
             };
-            (Some(RaftChange { kind: kind.into(), member_id: change_of.id() }), change.context)
+            (Some(RaftChange { kind: kind.into(), member_id: change.id() }), data)
         }
         EntryType::EntryConfChangeV2 => return Err(WireError::Own("it is of the second kind".to_owned())),
     };
@@ -105,22 +107,26 @@ fn entry_to_wire(entry: &eraftpb::Entry) -> Result<RaftEntry, WireError> {
 }
 
 fn entry_from_wire(wire: RaftEntry) -> Result<eraftpb::Entry, WireError> {
-    let mut entry = eraftpb::Entry::default();
-    (entry.term, entry.index, entry.context) = (wire.term, wire.index, wire.context);
-    entry.data = match wire.change {
-        None => wire.data,
+    let (entry_type, data) = match wire.change {
+        None => (EntryType::EntryNormal, wire.data),
         Some(RaftChange { kind, member_id }) => {
-            entry.set_entry_type(EntryType::EntryConfChange);
             let change = match raft_change::Kind::try_from(kind) {
                 Ok(raft_change::Kind::AddVoter) => Change::AddVoter(member_id),
                 Ok(raft_change::Kind::AddLearner) => Change::AddLearner(member_id),
                 Ok(raft_change::Kind::Remove) => Change::Remove(member_id),
                 Err(_) => return Err(WireError::Change),
             };
-            change.encode(wire.data).map_err(WireError::Own)?
+            (EntryType::EntryConfChange, change.encode(wire.data).map_err(WireError::Own)?)
         }
     };
-    Ok(entry)
+    Ok(eraftpb::Entry {
+        entry_type,
+        term: wire.term,
+        index: wire.index,
+        context: wire.context,
+        data,
+        ..Default::default()
+    })
 }
 
 #[cfg(test)]

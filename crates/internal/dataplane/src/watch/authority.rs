@@ -19,7 +19,8 @@ pub trait WatchAudit: Send + Sync {
 pub struct ClientAuthority {
     local: Arc<Local>,
     caller: Caller,
-    /// Decision of the source.
+    /// Decision of the source, which replaces this member's. The source of the stream ends it if this member requires
+    /// authentication after a promotion.
     source: Option<Arc<dyn Authority>>,
     audit: Option<Arc<dyn WatchAudit>>,
 }
@@ -30,15 +31,9 @@ impl ClientAuthority {
         ClientAuthority { local, caller, source: None, audit: None }
     }
 
-    /// Applies the permissions of the source instead. The source of the stream ends it if this member
-    /// requires authentication after a promotion.
-    pub(crate) fn with_source(self, source: Option<Arc<dyn Authority>>) -> ClientAuthority {
-        ClientAuthority { source, ..self }
-    }
-
-    /// Records the result of each check.
-    pub(crate) fn with_audit(self, audit: Option<Arc<dyn WatchAudit>>) -> ClientAuthority {
-        ClientAuthority { audit, ..self }
+    /// Creates the authority for the watchers of a call.
+    pub(super) fn of_call(local: Arc<Local>, call: &http::Extensions) -> ClientAuthority {
+        ClientAuthority { local, caller: crate::caller(call), source: call.get().cloned(), audit: call.get().cloned() }
     }
 
     fn decide(&self, range: &KeyRange) -> Result<(), EtcdError> {

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use http::{HeaderMap, HeaderValue};
 use http_body::Frame;
 use stentor_node::ProposeError;
 use stentor_proto::EtcdError;
@@ -16,12 +15,13 @@ use stentor_watch::{Next, Read, ReadDone, StreamError, WatchStream};
 use tokio::time::{Instant, Sleep, sleep};
 use tonic::Status;
 
+use super::WatchService;
 use super::lag::Lag;
 use super::packer::Packer;
 use super::requests::Requests;
-use super::shared::Shared;
 use crate::failpoints;
 use crate::interceptor::Patience;
+use crate::raw::trailers;
 
 /// Maximum time for a stream to send pending events during a shutdown.
 const DRAIN_TIME: Duration = Duration::from_millis(500);
@@ -31,7 +31,7 @@ const QUICK_READS: usize = 8;
 
 /// A watch call in progress.
 pub(super) struct Call {
-    shared: Arc<Shared>,
+    service: Arc<WatchService>,
     stream: WatchStream,
     requests: Requests,
     packer: Packer,
@@ -54,9 +54,9 @@ pub(super) struct Call {
 }
 
 impl Call {
-    pub(super) fn new(shared: Arc<Shared>, stream: WatchStream, requests: Requests, patience: Patience) -> Call {
+    pub(super) fn new(service: Arc<WatchService>, stream: WatchStream, requests: Requests, patience: Patience) -> Call {
         Call {
-            shared,
+            service,
             stream,
             requests,
             packer: Packer::default(),
@@ -81,7 +81,7 @@ impl Call {
             self.lag = None;
         } else if frame.is_ready() {
             let lag = self.lag.get_or_insert_with(|| Box::new(Lag::begin(self.stream.live_cursor())));
-            lag.sending(&self.stream, &self.shared);
+            lag.sending(&self.stream, &self.service);
         }
         frame
     }
@@ -89,7 +89,7 @@ impl Call {
     fn poll_stream(&mut self, cx: &mut Context<'_>) -> Poll<Result<Bytes, Status>> {
         let mut quick_reads = 0;
         if self.patience == Patience::Failover {
-            self.outage = self.outage.take().or_else(|| self.shared.local.next_leader());
+            self.outage = self.outage.take().or_else(|| self.service.local.next_leader());
             self.outage.take_if(|outage| outage.as_mut().poll(cx).is_ready());
         }
         loop {
@@ -105,7 +105,7 @@ impl Call {
             if self.is_time_up() {
                 return Poll::Ready(self.packer.take().ok_or_else(stopped));
             }
-            let next = self.fill();
+            let next = if self.packer.is_full() { Next::Full } else { self.stream.fill(&mut self.packer) };
             self.is_idle = matches!(next, Next::Idle);
             match next {
                 // While the call drains, reads that would take long are left to the client, which resumes. The rest of a
@@ -115,7 +115,7 @@ impl Call {
                         || self.drain_until.is_some() && !self.stream.is_between_responses() =>
                 {
                     quick_reads += 1;
-                    self.count_read();
+                    self.service.history_reads.inc();
                     self.finish_read(read.run())?;
                     continue;
                 }
@@ -145,13 +145,9 @@ impl Call {
         }
     }
 
-    fn fill(&mut self) -> Next {
-        if self.packer.is_full() { Next::Full } else { self.stream.fill(&mut self.packer) }
-    }
-
     /// When the server stops, tells the stream to send its pending events and to end.
     fn begin_stop(&mut self) {
-        if self.drain_until.is_none() && self.shared.stop.is_cancelled() {
+        if self.drain_until.is_none() && self.service.stop.is_cancelled() {
             self.drain_until = Some(Instant::now() + DRAIN_TIME);
             // The connection is closing. If an unfinished response needs the read, it is done synchronously.
             if self.reading.take().is_some() {
@@ -174,32 +170,23 @@ impl Call {
             return Ok(true);
         }
         while self.stream.accepts_requests() {
-            match self.requests.poll_next(cx) {
-                Poll::Ready(Some(Ok(request))) => {
-                    self.is_idle = false;
-                    self.stream.request(request);
-                }
-                Poll::Ready(Some(Err(status))) => return Err(status),
-                Poll::Ready(None) | Poll::Pending => return Ok(true),
-            }
+            let Poll::Ready(Some(request)) = self.requests.poll_next(cx)? else { return Ok(true) };
+            self.is_idle = false;
+            self.stream.request(request);
         }
         Ok(false)
     }
 
-    fn count_read(&self) {
-        self.shared.history_reads.inc();
-    }
-
     fn begin_read(&mut self, read: Read) {
-        self.count_read();
-        let (readers, workers) = (self.shared.readers.clone(), self.shared.local.environment.workers);
+        self.service.history_reads.inc();
+        let (readers, workers) = (self.service.readers.clone(), self.service.local.environment.workers);
         self.reading = Some(Box::pin(async move { readers.run(workers, move || read.run()).await }));
     }
 
     /// Ends the call if the read has found damage. The stream would cancel the watchers for good, although their client
     /// can resume them at another member.
     fn finish_read(&mut self, done: ReadDone) -> Result<(), Status> {
-        self.shared.local.integrity.check().map_err(ProposeError::from)?;
+        self.service.local.integrity.check().map_err(ProposeError::from)?;
         self.stream.read_done(done);
         Ok(())
     }
@@ -226,12 +213,12 @@ impl Call {
             self.tick = None;
             return false;
         }
-        let shared = &self.shared;
-        let tick = self.tick.get_or_insert_with(|| Box::pin(sleep(shared.tick_period())));
+        let service = &self.service;
+        let tick = self.tick.get_or_insert_with(|| Box::pin(sleep(service.tick_period())));
         if tick.as_mut().poll(cx).is_pending() {
             return false;
         }
-        tick.as_mut().reset(Instant::now() + shared.tick_period());
+        tick.as_mut().reset(Instant::now() + service.tick_period());
         self.stream.tick();
         // Polling the timer registers the task to be woken for the next notification.
         let _ = tick.as_mut().poll(cx);
@@ -274,11 +261,7 @@ impl http_body::Body for ResponseStream {
             }
             Poll::Ready(Err(status)) => {
                 this.0 = None;
-                let mut trailers = HeaderMap::new();
-                if status.add_header(&mut trailers).is_err() {
-                    trailers.insert("grpc-status", HeaderValue::from_static("13"));
-                }
-                Poll::Ready(Some(Ok(Frame::trailers(trailers))))
+                Poll::Ready(Some(Ok(trailers(Some(status)))))
             }
         }
     }

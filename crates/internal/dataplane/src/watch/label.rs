@@ -1,4 +1,3 @@
-use std::fmt::Write as _;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -29,15 +28,7 @@ impl StreamLabel {
 
     /// Formats the time, address and user agent, separated by `|`.
     pub fn text(&self) -> Arc<str> {
-        let mut text = self.opened_unix_ms.to_string();
-        text.push('|');
-        if let Some(peer) = self.peer {
-            // Writing into a string does not fail.
-            let _ = write!(text, "{peer}");
-        }
-        text.push('|');
-        text.push_str(&self.user_agent);
-        text.into()
+        format!("{}|{}|{}", self.opened_unix_ms, self.peer_text(), self.user_agent).into()
     }
 
     /// Parses the result of [`StreamLabel::text`]. Invalid parts get their default values.

@@ -8,7 +8,7 @@ use stentor_transport::WorkAccount;
 use stentor_watch::WatchStream;
 use tokio::time::Instant;
 
-use super::shared::Shared;
+use super::WatchService;
 
 /// An interval in which a stream has always had more to send.
 pub(super) struct Lag {
@@ -49,7 +49,7 @@ impl Lag {
     }
 
     /// Records that the connection gets a frame, and reports the backlog after each interval.
-    pub(super) fn sending(&mut self, stream: &WatchStream, shared: &Shared) {
+    pub(super) fn sending(&mut self, stream: &WatchStream, service: &WatchService) {
         let now = Instant::now();
         if now >= self.next_check {
             self.next_check = now + TICK;
@@ -57,11 +57,11 @@ impl Lag {
             // A large revision may take many ticks, and tells nothing until it is complete.
             if cursor != self.cursor {
                 let delivered = cursor.get() - self.cursor.get();
-                let behind = shared.hub.tip().revision.next().get() - cursor.get();
+                let behind = service.hub.tip().revision.next().get() - cursor.get();
                 let delivery = Delivery { elapsed: now - self.begun, blocked: self.blocked, delivered, behind };
                 let rate = self.blame.sustainable_rate(delivery);
                 if let Some(rate) = rate {
-                    shared.local.backpressure.report(Backlog::Watchers, rate);
+                    service.local.backpressure.report(Backlog::Watchers, rate);
                 }
                 *self = Lag { is_late: rate.is_some(), blame: self.blame, ..Lag::begin(cursor) };
             }

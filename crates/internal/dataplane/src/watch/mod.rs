@@ -10,7 +10,6 @@ mod label;
 mod lag;
 mod packer;
 mod requests;
-mod shared;
 
 use std::sync::Arc;
 use std::thread::available_parallelism;
@@ -21,12 +20,12 @@ use axum::body::Body;
 use axum::routing::post;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use http::{HeaderValue, Request, Response};
+use http::{Request, Response};
 use prometheus_client::metrics::counter::Counter;
 use stentor_node::{FairThreads, Local};
 use stentor_proto::EtcdError;
 use stentor_transport::Idle;
-use stentor_watch::{Authority, Hub, Source, StreamOptions, WatchStream};
+use stentor_watch::{Hub, Source, StreamOptions, WatchStream};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
@@ -34,9 +33,8 @@ pub use self::authority::{ClientAuthority, WatchAudit};
 use self::call::{Call, ResponseStream};
 pub use self::label::StreamLabel;
 use self::requests::Requests;
-use self::shared::Shared;
-use super::caller;
 use crate::interceptor::Patience;
+use crate::raw::respond;
 
 /// Number of bytes by which a response may exceed the request limit before it is split into fragments.
 const FRAGMENT_OVERHEAD_BYTES: usize = 512 << 10;
@@ -59,9 +57,15 @@ pub fn wake_streams(hub: Arc<Hub>, stop: CancellationToken) -> BoxFuture<'static
 }
 
 /// gRPC service `Watch`.
-#[derive(Clone)]
 pub struct WatchService {
-    shared: Arc<Shared>,
+    local: Arc<Local>,
+    hub: Arc<Hub>,
+    /// Shares the threads that read history between clients. It refuses no read, since that would end a stream.
+    readers: FairThreads,
+    history_reads: Counter,
+    options: StreamOptions,
+    progress_interval: Duration,
+    stop: CancellationToken,
 }
 
 impl WatchService {
@@ -80,7 +84,7 @@ impl WatchService {
             fragment_bytes: settings.max_request_bytes + FRAGMENT_OVERHEAD_BYTES,
             ..StreamOptions::default()
         };
-        let shared = Shared {
+        WatchService {
             local: local.clone(),
             hub,
             readers: FairThreads::new(READERS_PER_CORE * available_parallelism().map_or(1, usize::from)),
@@ -88,44 +92,43 @@ impl WatchService {
             options,
             progress_interval: settings.progress_interval,
             stop,
-        };
-        WatchService { shared: Arc::new(shared) }
+        }
     }
 
     /// Returns the route of the method.
     pub fn routes(self) -> Router {
-        Router::new().route("/etcdserverpb.Watch/Watch", post(async move |request| self.serve(request)))
+        let service = Arc::new(self);
+        Router::new().route("/etcdserverpb.Watch/Watch", post(async move |request| service.serve(request)))
     }
 
     /// Serves a call. The headers are sent immediately, since clients wait for them.
-    fn serve(&self, request: Request<Body>) -> Response<Body> {
-        match self.open(request) {
-            Ok(call) => {
-                let idle = Idle::default();
-                let mut response = Response::new(Body::new(ResponseStream::of(call, idle.clone())));
-                response.extensions_mut().insert(idle);
-                response.headers_mut().insert(http::header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
-                response
-            }
-            Err(status) => status.into_http(),
-        }
+    fn serve(self: Arc<Self>, request: Request<Body>) -> Response<Body> {
+        let idle = Idle::default();
+        let mut response = respond(self.open(request).map(|call| ResponseStream::of(call, idle.clone())));
+        response.extensions_mut().insert(idle);
+        response
     }
 
-    fn open(&self, request: Request<Body>) -> Result<Call, Status> {
-        if self.shared.stop.is_cancelled() {
+    /// Returns the interval of progress notifications for a stream. It includes a jitter of up to a tenth, so that
+    /// streams that were opened together spread out.
+    fn tick_period(&self) -> Duration {
+        let tenth = u64::try_from(self.progress_interval.as_nanos() / 10).unwrap_or(u64::MAX).max(1);
+        self.progress_interval + Duration::from_nanos((self.local.environment.random)() % tenth)
+    }
+
+    fn open(self: Arc<Self>, request: Request<Body>) -> Result<Call, Status> {
+        if self.stop.is_cancelled() {
             return Err(EtcdError::Stopped.into());
         }
-        let (caller, audit) = (caller(request.extensions()), request.extensions().get().cloned());
-        let source = request.extensions().get::<Arc<dyn Authority>>().cloned();
-        let authority = ClientAuthority::new(self.shared.local.clone(), caller).with_source(source).with_audit(audit);
-        let now = (self.shared.local.environment.wall_unix_ms)();
+        let authority = ClientAuthority::of_call(self.local.clone(), request.extensions());
+        let now = (self.local.environment.wall_unix_ms)();
         let label = StreamLabel::of(&request, now).text();
         let source = request.extensions().get::<Arc<dyn Source>>().cloned();
         let options =
-            StreamOptions { label: Some(label), authority: Arc::new(authority), source, ..self.shared.options.clone() };
-        let stream = WatchStream::open(&self.shared.hub, options);
-        let patience = Patience::of(&self.shared.local, request.uri().path(), request.headers());
+            StreamOptions { label: Some(label), authority: Arc::new(authority), source, ..self.options.clone() };
+        let stream = WatchStream::open(&self.hub, options);
+        let patience = Patience::of(&self.local, request.uri().path(), request.headers());
         let requests = Requests::new(request.into_body());
-        Ok(Call::new(self.shared.clone(), stream, requests, patience))
+        Ok(Call::new(self, stream, requests, patience))
     }
 }

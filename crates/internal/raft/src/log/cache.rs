@@ -37,8 +37,9 @@ impl Cache {
         for entry in entries {
             self.bytes += weight(entry);
             self.entries.push_back(entry.clone());
-            while self.bytes > self.most {
-                let Some(old) = self.entries.pop_front() else { break };
+            while self.bytes > self.most
+                && let Some(old) = self.entries.pop_front()
+            {
                 self.bytes -= weight(&old);
             }
         }
@@ -46,7 +47,7 @@ impl Cache {
 
     /// Removes the entries up to this index.
     pub(super) fn purge(&mut self, through: u64) {
-        while self.entries.front().is_some_and(|entry| entry.position.index <= through) {
+        while self.first().is_some_and(|first| first <= through) {
             self.bytes -= self.entries.pop_front().as_ref().map_or(0, weight);
         }
     }

@@ -22,11 +22,11 @@ const MAX_BYTES: usize = 1 << 20;
 #[derive(Debug)]
 pub(super) struct DirectFile {
     file: File,
-    state: Mutex<State>,
+    state: Mutex<LastWrite>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct LastWrite {
     /// True if the file system refused a direct write.
     is_refused: bool,
     /// Position behind the last write. The incomplete block before it is in `last_block`.

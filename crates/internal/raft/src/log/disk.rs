@@ -115,9 +115,18 @@ pub struct SystemDisk {
 /// Open files that the writer of a directory keeps.
 #[derive(Debug)]
 struct Owned {
-    _lock: Lock,
+    /// Locked until this is dropped.
+    lock: fs::File,
     /// Kept open, so that syncing it needs no new file descriptor.
     directory: fs::File,
+}
+
+impl Drop for Owned {
+    fn drop(&mut self) {
+        // Closing the file is not enough: a child process that is being spawned holds a copy of it until it executes
+        // its program.
+        let _ = self.lock.unlock();
+    }
 }
 
 impl SystemDisk {
@@ -134,7 +143,15 @@ impl SystemDisk {
                 fs::File::open(parent)?.sync_all()?;
             }
         }
-        let owned = Owned { _lock: Lock::new(&path.join(LOCK))?, directory: fs::File::open(&path)? };
+        let directory = fs::File::open(&path)?;
+        let lock = fs::File::options().write(true).create(true).truncate(false).open(path.join(LOCK))?;
+        lock.try_lock().map_err(|error| match error {
+            fs::TryLockError::WouldBlock => {
+                io::Error::new(io::ErrorKind::ResourceBusy, "another process has opened this log")
+            }
+            fs::TryLockError::Error(error) => error,
+        })?;
+        let owned = Owned { lock, directory };
         Ok(SystemDisk { path, outside: outside.into(), owned: Some(Arc::new(owned)) })
     }
 
@@ -193,31 +210,6 @@ impl Disk for SystemDisk {
         let file = fs::File::create_new(self.outside.join(NOTE))?;
         fs::File::open(&self.outside)?.sync_all()?;
         Ok(Arc::new(SystemFile { file, direct: None }))
-    }
-}
-
-/// A file that is locked until this is dropped.
-#[derive(Debug)]
-struct Lock(fs::File);
-
-impl Lock {
-    fn new(path: &Path) -> io::Result<Lock> {
-        let file = fs::OpenOptions::new().write(true).create(true).truncate(false).open(path)?;
-        match file.try_lock() {
-            Ok(()) => Ok(Lock(file)),
-            Err(fs::TryLockError::WouldBlock) => {
-                Err(io::Error::new(io::ErrorKind::ResourceBusy, "another process has opened this log"))
-            }
-            Err(fs::TryLockError::Error(error)) => Err(error),
-        }
-    }
-}
-
-impl Drop for Lock {
-    fn drop(&mut self) {
-        // Closing the file is not enough: a child process that is being spawned holds a copy of it until it executes
-        // its program.
-        let _ = self.0.unlock();
     }
 }
 

@@ -3,16 +3,16 @@
 use bytes::Bytes;
 use stentor_proto::LogPosition;
 
-/// Type of an entry for the Raft library. The log only stores it.
+/// Type of an entry for the Raft library. The log only stores its number.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum EntryKind {
     /// Application data, or the empty entry with which a leader starts its term.
     #[default]
-    Normal,
+    Normal = 0,
     /// A change of a single member, in the older encoding.
-    Change,
+    Change = 1,
     /// A change of any number of members.
-    ChangeV2,
+    ChangeV2 = 2,
 }
 
 /// An entry. Its content is opaque to the log.

@@ -131,6 +131,11 @@ impl LogError {
     }
 }
 
+/// Returns [`LogError::io`] as an argument for `map_err`.
+pub(super) fn failed_to(action: &'static str, file: &str) -> impl FnOnce(io::Error) -> LogError {
+    move |source| LogError::io(action, file, source)
+}
+
 /// Returns true if the operation failed for lack of disk space, quota or file descriptors, and may succeed later.
 pub(super) fn is_exhausted(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)

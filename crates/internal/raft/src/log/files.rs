@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::LogError;
 use super::disk::{Disk, File};
-use super::error::is_exhausted;
+use super::error::{failed_to, is_exhausted};
 use super::format::{Mark, SegmentHeader};
 
 /// Maximum number of spare files.
@@ -78,6 +78,12 @@ impl Name {
     }
 }
 
+/// Lists the files that belong to the log.
+pub(super) fn list(disk: &dyn Disk) -> Result<Vec<(String, Name)>, LogError> {
+    let names = disk.list().map_err(failed_to("list", ""))?;
+    Ok(names.into_iter().filter_map(|name| Name::of(&name).map(|kind| (name, kind))).collect())
+}
+
 pub(super) fn segment_name(number: u64) -> String {
     format!("{number:016x}.log")
 }
@@ -87,11 +93,8 @@ fn spare_name(number: u64) -> String {
 }
 
 fn lengthen(file: &dyn File, from: u64, to: u64) -> io::Result<()> {
-    let mut at = from;
-    while at < to {
-        let piece = ZEROS.get(..(to - at).min(PIECE as u64) as usize).unwrap_or(&ZEROS);
-        file.write(piece, at)?;
-        at += piece.len() as u64;
+    for at in (from..to).step_by(PIECE) {
+        file.write(&ZEROS[..(to - at).min(PIECE as u64) as usize], at)?;
     }
     Ok(())
 }
@@ -103,14 +106,13 @@ impl Files {
 
     /// Registers the spare files that already exist.
     pub(super) fn find_spares(&mut self) -> Result<(), LogError> {
-        let names = self.disk.list().map_err(|e| LogError::io("list", "", e))?;
-        for name in names.into_iter().filter(|name| Name::of(name) == Some(Name::Spare)) {
+        for (name, _) in list(&*self.disk)?.into_iter().filter(|(_, kind)| *kind == Name::Spare) {
             if self.spares.len() == SPARES {
-                self.disk.remove(&name).map_err(|e| LogError::io("remove", &name, e))?;
+                self.disk.remove(&name).map_err(failed_to("remove", &name))?;
                 continue;
             }
-            let file = self.disk.open(&name).map_err(|e| LogError::io("open", &name, e))?;
-            let bytes = file.bytes().map_err(|e| LogError::io("open", &name, e))?;
+            let file = self.disk.open(&name).map_err(failed_to("open", &name))?;
+            let bytes = file.bytes().map_err(failed_to("open", &name))?;
             self.spares.push(Spare { name, file, bytes });
         }
         Ok(())
@@ -130,15 +132,14 @@ impl Files {
         let number = header.number;
         let name = segment_name(number);
         self.spares.sort_by_key(|spare| spare.bytes);
-        let (file, length) = match self.spares.last() {
-            Some(spare) => {
-                self.disk.rename(&spare.name, &name)?;
-                let spare = self.spares.pop();
-                spare.map(|spare| (spare.file, spare.bytes)).ok_or(io::ErrorKind::NotFound)?
-            }
+        if let Some(spare) = self.spares.last() {
+            self.disk.rename(&spare.name, &name)?;
+        }
+        let (file, length) = match self.spares.pop() {
+            Some(spare) => (spare.file, spare.bytes),
             None => (self.disk.create(&name)?, 0),
         };
-        let mut segment = Segment { number, file, bytes: length, mark: Mark::new(header.salt, number) };
+        let mut segment = Segment { number, file, bytes: length, mark: header.mark() };
         let discard = || self.disk.remove(&name).and_then(|()| self.disk.sync());
         if let Err(error) = segment.lengthen(bytes).and_then(|()| self.disk.sync()) {
             if let Err(error) = discard() {
@@ -157,8 +158,8 @@ impl Files {
 
     /// Recycles or removes the segments before `number`.
     pub(super) fn retire_before(&mut self, number: u64, segment_bytes: u64) {
-        while self.older.front().is_some_and(|segment| segment.number < number) {
-            let Some(segment) = self.older.pop_front() else { return };
+        let retired = self.older.partition_point(|segment| segment.number < number);
+        for segment in self.older.drain(..retired) {
             let (from, to) = (segment.name(), spare_name(segment.number));
             let keep = self.spares.len() < SPARES
                 && segment.bytes / 2 <= segment_bytes
@@ -191,7 +192,7 @@ impl Files {
         let bytes = (spare.bytes + piece).min(segment_bytes);
         lengthen(&*spare.file, spare.bytes, bytes).map_err(|e| exhausted_or_io("write", &spare.name, e))?;
         spare.bytes = bytes;
-        spare.file.sync().map_err(|e| LogError::io("sync", &spare.name, e))?;
+        spare.file.sync().map_err(failed_to("sync", &spare.name))?;
         Ok(true)
     }
 }

@@ -50,7 +50,7 @@
 
 use std::ops::Range;
 
-use bytes::Bytes;
+use bytes::{Buf as _, BufMut, Bytes};
 
 use super::{Entry, EntryKind, HardState, LogPosition};
 
@@ -72,7 +72,7 @@ pub(super) const VERSION: u32 = 1;
 const SEGMENT_MAGIC: [u8; 8] = *b"STENTLOG";
 const FRAME_MAGIC: [u8; 4] = *b"STFR";
 /// Offsets of the checksums.
-pub(super) const SEGMENT_CRC: usize = 12;
+const SEGMENT_CRC: usize = 12;
 pub(super) const FRAME_CRC: usize = 4;
 /// Size of a stamp, and of the part of a sector before it, in bytes.
 pub(super) const STAMP: usize = 8;
@@ -104,20 +104,16 @@ pub(super) enum NoHeader {
 
 impl SegmentHeader {
     pub(super) fn encode(&self) -> [u8; FIRST_FRAME] {
-        let mut fields = Vec::with_capacity(FIRST_FRAME);
-        fields.extend_from_slice(&SEGMENT_MAGIC);
-        fields.extend_from_slice(&VERSION.to_le_bytes());
-        fields.extend_from_slice(&[0; 4]);
-        let numbers = [self.salt, self.number, self.first_sequence, self.epoch];
-        numbers.iter().for_each(|number| fields.extend_from_slice(&number.to_le_bytes()));
+        let mut header = [0; FIRST_FRAME];
+        let mut fields = &mut header[..];
+        fields.put_slice(&SEGMENT_MAGIC);
+        fields.put_u32_le(VERSION);
+        fields.put_u32_le(0);
+        put_numbers(&mut fields, [self.salt, self.number, self.first_sequence, self.epoch]);
         put_position(&mut fields, self.start);
         put_position(&mut fields, self.last);
         put_hard_state(&mut fields, self.hard_state);
-        fields.resize(FIRST_FRAME, 0);
-        let crc = header_crc(&fields);
-        let mut header = [0; FIRST_FRAME];
-        header.copy_from_slice(&fields);
-        header[SEGMENT_CRC..SEGMENT_CRC + 4].copy_from_slice(&crc.to_le_bytes());
+        set_header_crc(&mut header);
         header
     }
 
@@ -148,8 +144,7 @@ impl SegmentHeader {
     }
 
     fn is_possible(&self) -> bool {
-        let counted = [self.number, self.first_sequence, self.last.index];
-        counted.iter().chain([&self.epoch]).all(|number| *number < NUMBER_END)
+        [self.number, self.first_sequence, self.last.index, self.epoch].iter().all(|number| *number < NUMBER_END)
             && self.number > 0
             && self.first_sequence > 0
             && self.start.index <= self.last.index
@@ -161,9 +156,13 @@ impl SegmentHeader {
     }
 }
 
-pub(super) fn header_crc(header: &[u8]) -> u32 {
-    let (before, rest) = header.split_at(SEGMENT_CRC.min(header.len()));
-    crc32c::crc32c_append(crc32c::crc32c(before), rest.get(4..).unwrap_or_default())
+fn header_crc(header: &[u8]) -> u32 {
+    crc32c::crc32c_append(crc32c::crc32c(&header[..SEGMENT_CRC]), &header[SEGMENT_CRC + 4..])
+}
+
+pub(super) fn set_header_crc(header: &mut [u8; FIRST_FRAME]) {
+    let crc = header_crc(header);
+    (&mut header[SEGMENT_CRC..]).put_u32_le(crc);
 }
 
 /// Distinguishes the frames of a segment from other data in the same file: frames from an earlier use of the file, and
@@ -214,27 +213,18 @@ fn mixed(number: u64) -> u64 {
     number ^ (number >> 32)
 }
 
-/// Type of a frame.
+/// Type of a frame, with its code on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
-    Opening,
-    Entries,
-    Purge,
-    Reset,
+    Opening = 1,
+    Entries = 2,
+    Purge = 3,
+    Reset = 4,
 }
 
 impl Kind {
-    fn code(self) -> u32 {
-        match self {
-            Kind::Opening => 1,
-            Kind::Entries => 2,
-            Kind::Purge => 3,
-            Kind::Reset => 4,
-        }
-    }
-
     fn of(code: u32) -> Option<Kind> {
-        [Kind::Opening, Kind::Entries, Kind::Purge, Kind::Reset].into_iter().find(|kind| kind.code() == code)
+        [Kind::Opening, Kind::Entries, Kind::Purge, Kind::Reset].into_iter().find(|kind| *kind as u32 == code)
     }
 }
 
@@ -292,13 +282,12 @@ fn gather(bytes: &[u8], at: usize, out: &mut [u8]) -> Option<()> {
 /// Completes a frame, and returns its checksum. The caller has left space for the header in front of the payload.
 pub(super) fn seal(frame: &mut [u8], kind: Kind, order: Order, mark: Mark) -> u32 {
     let length = frame.len().saturating_sub(FRAME_HEADER) as u32;
-    frame[..4].copy_from_slice(&FRAME_MAGIC);
-    frame[8..12].copy_from_slice(&length.to_le_bytes());
-    frame[12..16].copy_from_slice(&kind.code().to_le_bytes());
-    let numbers = [mark.0, order.sequence, order.epoch, order.synced, order.synced_bytes];
-    for (at, number) in (16..).step_by(8).zip(numbers) {
-        frame[at..at + 8].copy_from_slice(&number.to_le_bytes());
-    }
+    let mut header = &mut frame[..FRAME_HEADER];
+    header.put_slice(&FRAME_MAGIC);
+    header.put_u32_le(0);
+    header.put_u32_le(length);
+    header.put_u32_le(kind as u32);
+    put_numbers(&mut header, [mark.0, order.sequence, order.epoch, order.synced, order.synced_bytes]);
     let crc = crc32c::crc32c(&frame[8..]);
     frame[FRAME_CRC..FRAME_CRC + 4].copy_from_slice(&crc.to_le_bytes());
     crc
@@ -431,35 +420,33 @@ pub(super) fn entries_bytes(entries: &[Entry]) -> u64 {
 /// are none.
 pub(super) fn put_entries(out: &mut Vec<u8>, hard_state: Option<HardState>, next: u64, entries: &[Entry]) {
     let flags = if hard_state.is_some() { WITH_HARD_STATE } else { 0 };
-    out.extend_from_slice(&flags.to_le_bytes());
-    out.extend_from_slice(&(entries.len() as u32).to_le_bytes());
+    out.put_u32_le(flags);
+    out.put_u32_le(entries.len() as u32);
     if let Some(hard_state) = hard_state {
         put_hard_state(out, hard_state);
     }
-    out.extend_from_slice(&next.to_le_bytes());
+    out.put_u64_le(next);
     for entry in entries {
-        let kind: u32 = match entry.kind {
-            EntryKind::Normal => 0,
-            EntryKind::Change => 1,
-            EntryKind::ChangeV2 => 2,
-        };
-        out.extend_from_slice(&entry.position.term.to_le_bytes());
-        for number in [kind, entry.context.len() as u32, entry.data.len() as u32] {
-            out.extend_from_slice(&number.to_le_bytes());
-        }
+        out.put_u64_le(entry.position.term);
+        out.put_u32_le(entry.kind as u32);
+        out.put_u32_le(entry.context.len() as u32);
+        out.put_u32_le(entry.data.len() as u32);
         out.extend_from_slice(&entry.context);
         out.extend_from_slice(&entry.data);
     }
 }
 
-pub(super) fn put_position(out: &mut Vec<u8>, position: LogPosition) {
-    out.extend_from_slice(&position.term.to_le_bytes());
-    out.extend_from_slice(&position.index.to_le_bytes());
+pub(super) fn put_position(out: &mut impl BufMut, position: LogPosition) {
+    put_numbers(out, [position.term, position.index]);
 }
 
-pub(super) fn put_hard_state(out: &mut Vec<u8>, state: HardState) {
-    for number in [state.term, state.vote, state.commit] {
-        out.extend_from_slice(&number.to_le_bytes());
+pub(super) fn put_hard_state(out: &mut impl BufMut, state: HardState) {
+    put_numbers(out, [state.term, state.vote, state.commit]);
+}
+
+pub(super) fn put_numbers<const N: usize>(out: &mut impl BufMut, numbers: [u64; N]) {
+    for number in numbers {
+        out.put_u64_le(number);
     }
 }
 
@@ -468,21 +455,15 @@ pub(super) struct Fields<'a>(pub &'a [u8]);
 
 impl<'a> Fields<'a> {
     fn bytes(&mut self, count: usize) -> Option<&'a [u8]> {
-        let (bytes, rest) = self.0.split_at_checked(count)?;
-        self.0 = rest;
-        Some(bytes)
+        self.0.split_off(..count)
     }
 
     pub(super) fn u32(&mut self) -> Option<u32> {
-        let (bytes, rest) = self.0.split_first_chunk()?;
-        self.0 = rest;
-        Some(u32::from_le_bytes(*bytes))
+        self.0.try_get_u32_le().ok()
     }
 
     pub(super) fn u64(&mut self) -> Option<u64> {
-        let (bytes, rest) = self.0.split_first_chunk()?;
-        self.0 = rest;
-        Some(u64::from_le_bytes(*bytes))
+        self.0.try_get_u64_le().ok()
     }
 
     fn position(&mut self) -> Option<LogPosition> {

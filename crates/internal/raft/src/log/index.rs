@@ -83,9 +83,8 @@ impl Index {
 
     /// Adds consecutive entries of one frame, replacing all from the first index on. The first index must be accepted.
     pub(super) fn append(&mut self, positions: impl Iterator<Item = LogPosition>, place: FrameLocation) {
-        let mut first = true;
-        for position in positions {
-            if std::mem::take(&mut first) {
+        for (nth, position) in positions.enumerate() {
+            if nth == 0 {
                 self.truncate(position.index);
                 self.groups.push_back(Group { first: position.index, place });
             }

@@ -73,11 +73,12 @@ pub use remains::Remains;
 pub use stentor_proto::LogPosition;
 
 use cache::Cache;
+use error::failed_to;
 use files::{Files, Segment, segment_name};
 use format::{FIRST_FRAME, Kind, SegmentHeader};
 use index::Index;
 use note::{End, Note, Noted};
-use recovery::{RecoveredLog, Scope};
+use recovery::{Replay, Scope};
 
 /// Minimum size of a segment in bytes.
 const SEGMENT_MIN: u64 = 4 << 10;
@@ -131,10 +132,8 @@ impl Log {
         if recovery::find(&*disk, Scope::Log)?.is_some() {
             return Err(LogError::Exists);
         }
-        for name in disk.list().map_err(|e| LogError::io("list", "", e))? {
-            if files::Name::of(&name).is_some() {
-                disk.remove(&name).map_err(|e| LogError::io("remove", &name, e))?;
-            }
+        for (name, _) in files::list(&*disk)? {
+            disk.remove(&name).map_err(failed_to("remove", &name))?;
         }
         // The standard library's hashers have random keys.
         let salt = RandomState::new().hash_one(0_u8) ^ RandomState::new().hash_one(1_u8);
@@ -151,25 +150,7 @@ impl Log {
         let current = files
             .take(&header, options.write_ahead_bytes)
             .map_err(|e| files::exhausted_or_io("create", &segment_name(1), e))?;
-        let mut log = Log {
-            files,
-            current,
-            end: FIRST_FRAME as u64,
-            salt,
-            epoch: 0,
-            next: 1,
-            synced: 0,
-            index: Index::new(start, start),
-            cache: Cache::new(options.cached_bytes),
-            hard_state: HardState::default(),
-            frame: Vec::new(),
-            synced_bytes: 0,
-            failed_writes: 0,
-            note: None,
-            unnoted: None,
-            failed: None,
-            options,
-        };
+        let mut log = Log::of(files, current, Replay::new(&header, Scope::Log, None), options);
         log.sync_file()?;
         log.begin_epoch(1)?;
         log.begin_note()?;
@@ -186,11 +167,11 @@ impl Log {
     /// version; in both cases no file is changed. [`LogError::Exhausted`] if there is no space for a few bytes. Errors of the file system.
     pub fn open(disk: Arc<dyn Disk>, options: Options) -> Result<Option<Log>, LogError> {
         let options = checked(options);
-        let Some(mut found) = recovery::find(&*disk, Scope::Log)? else { return Ok(None) };
+        let Some(found) = recovery::find(&*disk, Scope::Log)? else { return Ok(None) };
         if let Some((name, offset)) = &found.state.torn {
             tracing::warn!(%name, offset, "truncated an incomplete append at the end of the log");
         }
-        let is_note_foreign = found.noted.end().is_some_and(|end| end.salt != found.salt);
+        let is_note_foreign = found.noted.end().is_some_and(|end| end.salt != found.state.salt);
         let problem = match found.noted {
             Noted::Missing => Some("is missing"),
             Noted::Unreadable => Some("is unreadable"),
@@ -202,23 +183,23 @@ impl Log {
                 "the note of the log's end {problem}: can't check that the log is the newest one"
             );
         }
-        let mut leftovers = Vec::from_iter(found.unfinished.take());
+        let mut leftovers = Vec::from_iter(found.unfinished);
         if !options.keeps_purged {
-            leftovers.append(&mut found.purged);
+            leftovers.extend(found.purged);
         }
-        let (offset, possibly_unsynced) = std::mem::take(&mut found.possibly_unsynced);
+        let (offset, possibly_unsynced) = found.possibly_unsynced;
         let newest_epoch = found.state.newest_epoch;
-        let mut log = Log::of(found, disk, options);
+        let mut log = Log::of(Files::new(disk, found.older), found.current, found.state, options);
         for name in &leftovers {
-            log.files.disk.remove(name).map_err(|e| LogError::io("remove", name, e))?;
+            log.files.disk.remove(name).map_err(failed_to("remove", name))?;
         }
         log.files.find_spares()?;
-        log.files.disk.sync().map_err(|e| LogError::io("sync", "", e))?;
+        log.files.disk.sync().map_err(failed_to("sync", ""))?;
         if !possibly_unsynced.is_empty() {
             // Do this before writing the frame of the new epoch, which must not survive if an earlier one is lost.
             let (file, name) = (&log.current.file, log.current.name());
-            file.write(&possibly_unsynced, offset).map_err(|e| LogError::io("write", &name, e))?;
-            file.sync().map_err(|e| LogError::io("sync", &name, e))?;
+            file.write(&possibly_unsynced, offset).map_err(failed_to("write", &name))?;
+            file.sync().map_err(failed_to("sync", &name))?;
             log.synced_bytes = log.current.bytes;
         }
         drop(possibly_unsynced);
@@ -234,18 +215,18 @@ impl Log {
     }
 
     /// Creates the log from the recovered state, without changing any file.
-    fn of(found: RecoveredLog, disk: Arc<dyn Disk>, options: Options) -> Log {
+    fn of(files: Files, current: Segment, state: Replay, options: Options) -> Log {
         Log {
-            files: Files::new(disk, found.older),
-            current: found.current,
-            end: found.end,
-            salt: found.salt,
-            epoch: found.state.epoch,
-            next: found.state.next,
-            synced: found.state.synced,
-            index: found.state.index,
+            files,
+            current,
+            end: state.end as u64,
+            salt: state.salt,
+            epoch: state.epoch,
+            next: state.next,
+            synced: state.synced,
+            index: state.index,
             cache: Cache::new(options.cached_bytes),
-            hard_state: found.state.hard_state,
+            hard_state: state.hard_state,
             frame: Vec::new(),
             synced_bytes: 0,
             failed_writes: 0,

@@ -17,10 +17,12 @@
 use std::io;
 use std::sync::Arc;
 
+use bytes::BufMut as _;
+
 use super::LogError;
 use super::disk::{Disk, File};
 use super::files::exhausted_or_io;
-use super::format::Fields;
+use super::format::{Fields, put_numbers};
 
 /// File name of the note of the log's end. The file belongs to the log: move or remove them together.
 pub const NOTE: &str = "log.end";
@@ -42,11 +44,10 @@ pub(super) struct End {
 impl End {
     fn encode(&self) -> [u8; BYTES] {
         let mut bytes = [0; BYTES];
-        bytes[..8].copy_from_slice(&MAGIC);
-        for (at, number) in [(8, self.salt), (16, self.segment), (24, self.sequence)] {
-            bytes[at..at + 8].copy_from_slice(&number.to_le_bytes());
-        }
-        bytes[32..FIELDS].copy_from_slice(&self.crc.to_le_bytes());
+        let mut fields = &mut bytes[..];
+        fields.put_slice(&MAGIC);
+        put_numbers(&mut fields, [self.salt, self.segment, self.sequence]);
+        fields.put_u32_le(self.crc);
         let crc = crc32c::crc32c(&bytes[..FIELDS]);
         bytes[FIELDS..].copy_from_slice(&crc.to_le_bytes());
         bytes

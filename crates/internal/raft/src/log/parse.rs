@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::disk::Disk as _;
 use super::files::segment_name;
-use super::format::{self, FIRST_FRAME, FRAME_CRC, PIECE, SECTOR, SEGMENT_CRC, STAMP, SegmentHeader};
+use super::format::{self, FIRST_FRAME, FRAME_CRC, PIECE, SECTOR, STAMP, SegmentHeader};
 use super::{Log, LogError, Options, memory};
 
 /// Opens a log that consists of this segment.
@@ -28,8 +28,7 @@ pub fn segments(disk: &memory::Disk) -> Vec<Vec<u8>> {
 /// Returns the segment with corrected checksums of header and frames.
 pub fn with_right_checksums(segment: &[u8]) -> Vec<u8> {
     let mut segment = segment.to_vec();
-    let Some(crc) = segment.get(..FIRST_FRAME).map(format::header_crc) else { return segment };
-    segment[SEGMENT_CRC..][..4].copy_from_slice(&crc.to_le_bytes());
+    segment.first_chunk_mut().into_iter().for_each(format::set_header_crc);
     let Ok(header) = SegmentHeader::decode(&segment) else { return segment };
     let mut at = FIRST_FRAME;
     while let Some(frame) = format::unstamped(&segment[at..], at, header.mark()) {

@@ -35,7 +35,12 @@ impl Log {
         }
         index.check(from)?;
         index.check(to - 1)?;
-        let mut taken = LimitedEntries { entries: Vec::new(), bytes: 0, max_bytes };
+        let mut taken = Vec::new();
+        let mut bytes = 0;
+        let mut is_beyond_limit = |entry: &Entry| {
+            bytes += (entry.context.len() + entry.data.len()) as u64;
+            bytes > max_bytes && entry.position.index > from
+        };
         let cached = self.cache.first().unwrap_or(to);
         let (mut next, mut part) = (from, Part::default());
         while next < to.min(cached) {
@@ -44,19 +49,21 @@ impl Log {
             let entries = self.read(&mut part, place, indexes.start, last)?;
             let end = indexes.end.min(to);
             for entry in entries.into_iter().filter(|entry| (next..end).contains(&entry.position.index)) {
-                if !taken.add(entry) {
-                    return Ok(taken.entries);
+                if is_beyond_limit(&entry) {
+                    return Ok(taken);
                 }
+                taken.push(entry);
             }
             next = end;
         }
         for index in next..to {
             let entry = self.cache.get(index).ok_or(Unavailable::Purged)?;
-            if !taken.add(entry.clone()) {
+            if is_beyond_limit(entry) {
                 break;
             }
+            taken.push(entry.clone());
         }
-        Ok(taken.entries)
+        Ok(taken)
     }
 
     /// Returns all entries of a frame, starting with index `first`. Reads adjacent frames up to `last` into the same
@@ -109,24 +116,5 @@ impl Part {
         let from = usize::try_from(place.offset.checked_sub(self.offset)?).ok()?;
         let end = from.checked_add(place.bytes)?;
         self.bytes.get(from..end).filter(|_| place.segment == self.segment)
-    }
-}
-
-/// Collects entries up to a number of bytes.
-struct LimitedEntries {
-    entries: Vec<Entry>,
-    bytes: u64,
-    max_bytes: u64,
-}
-
-impl LimitedEntries {
-    /// Adds an entry. Returns false if it exceeds the limit; the first one never does.
-    fn add(&mut self, entry: Entry) -> bool {
-        self.bytes = self.bytes.saturating_add((entry.context.len() + entry.data.len()) as u64);
-        let fits = self.entries.is_empty() || self.bytes <= self.max_bytes;
-        if fits {
-            self.entries.push(entry);
-        }
-        fits
     }
 }

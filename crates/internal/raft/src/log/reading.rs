@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::disk::Disk;
+use super::files::Files;
 use super::index::Index;
 use super::recovery::{History, Scope};
 use super::{Entry, HardState, Log, LogError, Options, ReadError, recovery};
@@ -61,7 +62,7 @@ impl Reading {
     pub fn of(disk: Arc<dyn Disk>) -> Result<Option<Reading>, LogError> {
         let Some(mut found) = recovery::find(&*disk, Scope::Files)? else { return Ok(None) };
         let (torn, history) = (found.state.torn.take(), found.state.history.take());
-        let log = Log::of(found, disk, Options::default());
+        let log = Log::of(Files::new(disk, found.older), found.current, found.state, Options::default());
         let spans = history.map_or_else(Vec::new, |history| spans(history, log.hard_state().commit));
         Ok(Some(Reading { log, spans, torn }))
     }

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 
 use super::disk::{Disk, File};
-use super::files::{Name, Segment, segment_name};
+use super::error::failed_to;
+use super::files::{Name, Segment, list, segment_name};
 use super::format::{self, FIRST_FRAME, Frame, Kind, Mark, NoHeader, Payload, SegmentHeader, Stamp};
 use super::index::{FrameLocation, Index};
 use super::note::{End, Noted};
@@ -19,10 +20,7 @@ pub(super) struct RecoveredLog {
     pub older: VecDeque<Segment>,
     /// The last segment.
     pub current: Segment,
-    pub salt: u64,
     pub state: Replay,
-    /// End of the frames in the last segment.
-    pub end: u64,
     /// A part of the last segment that was readable but may not be on disk, with its offset.
     pub possibly_unsynced: (u64, Bytes),
     /// A segment after the last one, which was never used.
@@ -60,11 +58,10 @@ pub(super) enum Scope {
 pub(super) fn find(disk: &dyn Disk, scope: Scope) -> Result<Option<RecoveredLog>, LogError> {
     let noted = Noted::read(disk)?;
     let (mut candidates, mut has_spare) = (BTreeMap::new(), false);
-    for name in disk.list().map_err(|e| LogError::io("list", "", e))? {
-        match Name::of(&name) {
-            Some(Name::Segment(number)) => drop(candidates.insert(number, Candidate::open(disk, name)?)),
-            Some(Name::Spare) => has_spare = true,
-            None => {}
+    for (name, kind) in list(disk)? {
+        match kind {
+            Name::Segment(number) => drop(candidates.insert(number, Candidate::open(disk, name)?)),
+            Name::Spare => has_spare = true,
         }
     }
     if noted == Noted::Missing && !has_spare && was_never_created(&candidates)? {
@@ -90,7 +87,7 @@ pub(super) fn find(disk: &dyn Disk, scope: Scope) -> Result<Option<RecoveredLog>
         });
     };
     let mut state = Replay::new(&first, scope, noted.end().filter(|end| end.salt == first.salt));
-    let (older, current, end, possibly_unsynced) = replay(chain, &mut state)?;
+    let (older, current, possibly_unsynced) = replay(chain, &mut state)?;
     if !state.index.is_complete() {
         return Err(match candidates.get(&number) {
             Some(before) => no_header(&before.name),
@@ -104,22 +101,12 @@ pub(super) fn find(disk: &dyn Disk, scope: Scope) -> Result<Option<RecoveredLog>
             None => tracing::warn!(%name, "the log doesn't need this unreadable file: it can be removed"),
         }
     }
-    Ok(Some(RecoveredLog {
-        older,
-        current,
-        salt: first.salt,
-        state,
-        end,
-        possibly_unsynced,
-        unfinished,
-        purged,
-        noted,
-    }))
+    Ok(Some(RecoveredLog { older, current, state, possibly_unsynced, unfinished, purged, noted }))
 }
 
 impl Candidate {
     fn open(disk: &dyn Disk, name: String) -> Result<Candidate, LogError> {
-        let file = disk.open(&name).map_err(|e| LogError::io("open", &name, e))?;
+        let file = disk.open(&name).map_err(failed_to("open", &name))?;
         let mut first = [0; FIRST_FRAME];
         if file.bytes().map_err(|e| LogError::read(&name, e))? >= FIRST_FRAME as u64 {
             file.read(&mut first, 0).map_err(|e| LogError::read(&name, e))?;
@@ -197,8 +184,8 @@ fn contents_in(mut buffer: BytesMut, name: &str, file: &dyn File) -> Result<Byte
     Ok(buffer.freeze())
 }
 
-/// The fields `older`, `current`, `end` and `possibly_unsynced` of a [`RecoveredLog`].
-type Replayed = (VecDeque<Segment>, Segment, u64, (u64, Bytes));
+/// The fields `older`, `current` and `possibly_unsynced` of a [`RecoveredLog`].
+type Replayed = (VecDeque<Segment>, Segment, (u64, Bytes));
 
 /// Reads consecutive segments, at least one.
 fn replay(mut chain: VecDeque<OpenSegment>, state: &mut Replay) -> Result<Replayed, LogError> {
@@ -213,7 +200,8 @@ fn replay(mut chain: VecDeque<OpenSegment>, state: &mut Replay) -> Result<Replay
         let segment = Segment { number: header.number, file, bytes: bytes.len() as u64, mark: header.mark() };
         if next.is_none() {
             let from = if end == FIRST_FRAME { 0 } else { state.unsynced.front().map_or(end, |(_, offset)| *offset) };
-            return Ok((older, segment, end as u64, (from as u64, bytes.slice(from..end))));
+            state.end = end;
+            return Ok((older, segment, (from as u64, bytes.slice(from..end))));
         }
         older.push_back(segment);
         buffer = bytes.try_into_mut().unwrap_or_default();
@@ -224,6 +212,9 @@ fn replay(mut chain: VecDeque<OpenSegment>, state: &mut Replay) -> Result<Replay
 /// State after the frames read so far.
 #[derive(Debug)]
 pub(super) struct Replay {
+    pub salt: u64,
+    /// End of the frames in the last segment.
+    pub end: usize,
     pub index: Index,
     pub hard_state: HardState,
     pub epoch: u64,
@@ -265,8 +256,10 @@ pub(super) struct BeforeReset {
 }
 
 impl Replay {
-    fn new(first: &SegmentHeader, scope: Scope, noted: Option<End>) -> Replay {
+    pub(super) fn new(first: &SegmentHeader, scope: Scope, noted: Option<End>) -> Replay {
         Replay {
+            salt: first.salt,
+            end: FIRST_FRAME,
             index: Index::new(first.start, first.last),
             hard_state: first.hard_state,
             epoch: first.epoch,
@@ -357,11 +350,12 @@ impl Replay {
     /// Called if the last segment has no valid frame at `at`. Distinguishes the end of the log from damage.
     fn end(&mut self, name: &str, bytes: &[u8], at: usize, header: &SegmentHeader) -> Result<(), LogError> {
         let (mark, rest) = (header.mark(), bytes.get(at..).unwrap_or_default());
+        let corrupt = |detail| Err(LogError::corrupt(name, at, detail));
         if (bytes.len() as u64) < self.synced_bytes {
             return Err(LogError::corrupt(name, bytes.len(), "the file was cut off here"));
         }
         if Stamp::new(mark, self.next, self.epoch).is_everywhere(rest, at) {
-            return Err(LogError::corrupt(name, at, "this frame is unreadable, although it was written completely"));
+            return corrupt("this frame is unreadable, although it was written completely");
         }
         let mut torn = format::begins(rest, at, mark);
         for later in format::candidates(bytes, at).filter_map(|(at, rest)| format::frame(rest, at, mark)) {
@@ -369,7 +363,7 @@ impl Replay {
             // Frames of an earlier epoch were discarded before.
             if later.order.sequence > self.next && later.order.epoch >= self.epoch {
                 if later.order.synced >= self.next {
-                    return Err(LogError::corrupt(name, at, "this frame is unreadable, although it was synced"));
+                    return corrupt("this frame is unreadable, although it was synced");
                 }
                 torn = true;
             }
@@ -383,7 +377,7 @@ impl Replay {
         }
         // The creation of a log is complete only with its first frame.
         if self.next == 1 {
-            return Err(LogError::corrupt(name, at, "the first frame is unreadable"));
+            return corrupt("the first frame is unreadable");
         }
         if torn {
             self.torn = Some((name.to_owned(), at as u64));

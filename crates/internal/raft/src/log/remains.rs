@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::disk::{Disk, File};
-use super::files::{Name, segment_name};
+use super::error::failed_to;
+use super::files::{Name, list, segment_name};
 use super::format::{self, FIRST_FRAME, Mark, Order, Payload, SECTOR, SegmentHeader};
 use super::index::{FrameLocation, Index};
 use super::note::Noted;
@@ -34,16 +35,16 @@ impl Remains {
     /// [`LogError::Io`] if the files can't be listed or opened.
     pub fn find(disk: &dyn Disk, id: Option<u64>, after: LogPosition) -> Result<Remains, LogError> {
         let mut files = BTreeMap::new();
-        for name in disk.list().map_err(|e| LogError::io("list", "", e))? {
-            if let Some(Name::Segment(number)) = Name::of(&name) {
-                files.insert(number, disk.open(&name).map_err(|e| LogError::io("open", &name, e))?);
+        for (name, kind) in list(disk)? {
+            if let Name::Segment(number) = kind {
+                files.insert(number, disk.open(&name).map_err(failed_to("open", &name))?);
             }
         }
         let mut salt = id.or(Noted::read(disk)?.end().map(|end| end.salt));
         let index = Index::new(after, after);
         let mut remains = Remains { segments: BTreeMap::new(), after, index, order: None, has_gap: false };
         for (number, file) in files {
-            let bytes = readable(&*file).map_err(|e| LogError::io("read", &segment_name(number), e))?;
+            let bytes = readable(&*file).map_err(failed_to("read", &segment_name(number)))?;
             salt = salt.or_else(|| Some(SegmentHeader::decode(&bytes).ok()?.salt));
             if let Some(salt) = salt {
                 remains.scan(number, &bytes, Mark::new(salt, number));

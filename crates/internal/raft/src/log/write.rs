@@ -2,7 +2,6 @@
 
 use std::io;
 
-use super::error::is_exhausted;
 use super::files::{exhausted_or_io, segment_name};
 use super::format::{self, FIRST_FRAME, FRAME_HEADER, Kind, Order, PAYLOAD_MAX, Stamp};
 use super::index::FrameLocation;
@@ -144,10 +143,7 @@ impl Log {
             return Ok(false);
         }
         let number = self.current.number.saturating_add(1);
-        self.files.prepare_spare(number, piece, most).map_err(|error| match error {
-            LogError::Io { action, file, source } => self.fail(action, &file, source),
-            other => other,
-        })
+        self.files.prepare_spare(number, piece, most).map_err(|error| self.fail_unless_exhausted(error))
     }
 
     /// Returns whether [`Log::prepare`] has nothing to do.
@@ -166,11 +162,12 @@ impl Log {
         if !self.index.accepts(first) {
             return Err(self.misplaced(first));
         }
-        let fits = |(expected, entry): &(u64, &Entry)| {
-            *expected == entry.position.index && format::is_countable(&entry.position)
-        };
-        let expected = (first..).zip(entries).find(|pair| !fits(pair));
-        expected.map_or(Ok(first), |(_, entry)| Err(self.misplaced(entry.position.index)))
+        for (expected, Entry { position, .. }) in (first..).zip(entries) {
+            if position.index != expected || !format::is_countable(position) {
+                return Err(self.misplaced(position.index));
+            }
+        }
+        Ok(first)
     }
 
     fn misplaced(&self, index: u64) -> LogError {
@@ -211,7 +208,7 @@ impl Log {
         let is_durable = durability == Durability::Synced && self.write_through(frame)?;
         if !is_durable && let Err(error) = self.current.file.write(frame, self.end) {
             // Some file systems need space even for blocks that were written before. The next frame takes this place.
-            return Err(self.exhausted_or_failed("write", error));
+            return Err(self.write_failed(error));
         }
         let place = FrameLocation { segment: self.current.number, offset: self.end, bytes: frame.len() };
         self.end += frame.len() as u64;
@@ -234,7 +231,7 @@ impl Log {
         }
         failpoints::BEFORE_SYNC.hit();
         let written = self.current.file.write_through(frame, self.end);
-        let is_durable = written.map_err(|error| self.exhausted_or_failed("write", error))?;
+        let is_durable = written.map_err(|error| self.write_failed(error))?;
         if is_durable {
             failpoints::AFTER_SYNC.hit();
         }
@@ -265,7 +262,7 @@ impl Log {
     }
 
     fn lengthen(&mut self, bytes: u64) -> Result<(), LogError> {
-        self.current.lengthen(bytes).map_err(|e| self.exhausted_or_failed("write", e))
+        self.current.lengthen(bytes).map_err(|e| self.write_failed(e))
     }
 
     /// Starts a new segment. The previous one is synced completely first, which recovery relies on.
@@ -273,9 +270,8 @@ impl Log {
         self.sync_current()?;
         let header = self.header(self.current.number + 1);
         let new = self.files.take(&header, self.options.write_ahead_bytes);
-        let new = new.map_err(|error| match exhausted_or_io("create", &segment_name(header.number), error) {
-            LogError::Io { action, file, source } => self.fail(action, &file, source),
-            exhausted => exhausted,
+        let new = new.map_err(|error| {
+            self.fail_unless_exhausted(exhausted_or_io("create", &segment_name(header.number), error))
         })?;
         let old = std::mem::replace(&mut self.current, new);
         self.files.older.push_back(old);
@@ -292,7 +288,10 @@ impl Log {
 
     pub(super) fn sync_file(&mut self) -> Result<(), LogError> {
         failpoints::BEFORE_SYNC.hit();
-        self.current.file.sync().map_err(|e| self.fail_on_current("sync", e))?;
+        self.current
+            .file
+            .sync()
+            .map_err(|e| self.fail_unless_exhausted(LogError::io("sync", &self.current.name(), e)))?;
         failpoints::AFTER_SYNC.hit();
         self.synced_bytes = self.current.bytes;
         self.mark_synced();
@@ -334,21 +333,17 @@ impl Log {
         self.failed.as_ref().map_or(Ok(()), |cause| Err(LogError::Failed { cause: cause.clone() }))
     }
 
-    fn exhausted_or_failed(&mut self, action: &'static str, error: io::Error) -> LogError {
+    fn write_failed(&mut self, error: io::Error) -> LogError {
         self.failed_writes = self.failed_writes.wrapping_add(1);
-        if is_exhausted(&error) { LogError::Exhausted(error) } else { self.fail_on_current(action, error) }
+        self.fail_unless_exhausted(exhausted_or_io("write", &self.current.name(), error))
     }
 
-    fn fail_on_current(&mut self, action: &'static str, error: io::Error) -> LogError {
-        let name = self.current.name();
-        self.fail(action, &name, error)
-    }
-
-    /// Records a failure. The log refuses all further changes.
-    fn fail(&mut self, action: &'static str, file: &str, error: io::Error) -> LogError {
-        let error = LogError::io(action, file, error);
-        tracing::error!(%error, "a write to the log failed: the log is read-only until the process restarts");
-        self.failed = Some(error.to_string());
+    /// Makes the log refuse all further changes, unless the error is [`LogError::Exhausted`].
+    fn fail_unless_exhausted(&mut self, error: LogError) -> LogError {
+        if !matches!(error, LogError::Exhausted(_)) {
+            tracing::error!(%error, "a write to the log failed: the log is read-only until the process restarts");
+            self.failed = Some(error.to_string());
+        }
         error
     }
 }

@@ -5,8 +5,8 @@
 //! in the floor's term, and votes only for logs that reach the floor.
 
 use bytes::Bytes;
+use raft::ProgressState;
 use raft::eraftpb::{Message, MessageType};
-use raft::{ProgressState, StateRole};
 use stentor_proto::peerpb::{LogMark, LogSummary};
 
 use super::{Refused, Replica};
@@ -21,8 +21,7 @@ impl Replica {
     /// # Errors
     /// [`Refused::NoLeader`] unless this member leads the other one. Otherwise as [`Replica::propose`].
     pub fn forget(&mut self, id: u64) -> Result<LogPosition, Refused> {
-        let raft = &self.node.raft;
-        if raft.state != StateRole::Leader || id == self.id || raft.prs().get(id).is_none() {
+        if !self.is_leader() || id == self.id || self.node.raft.prs().get(id).is_none() {
             return Err(Refused::NoLeader);
         }
         self.propose(Bytes::new(), Bytes::new())?;
@@ -47,12 +46,12 @@ impl Replica {
     /// Undoes an acknowledgement that was sent before a member lost its data, but arrived after [`Replica::forget`].
     /// The library would never send the acknowledged entries again.
     pub(super) fn forget_again(&mut self, message: &Message) {
-        if !message.reject || message.get_msg_type() != MessageType::MsgAppendResponse {
+        if !message.reject || message.msg_type != MessageType::MsgAppendResponse {
             return;
         }
         let raft = &self.node.raft;
         let Some((floor, progress)) = self.floors.get(&message.from).zip(raft.prs().get(message.from)) else { return };
-        let is_current = raft.state == StateRole::Leader && raft.term == floor.term && message.term == floor.term;
+        let is_current = self.is_leader() && raft.term == floor.term && message.term == floor.term;
         let has_less = message.reject_hint < progress.matched && progress.matched < floor.index;
         if is_current && has_less && progress.state != ProgressState::Snapshot {
             self.restart_probing(message.from, message.index + 1);
@@ -91,7 +90,7 @@ impl Replica {
 
     /// Returns whether a message would make this member help to elect a log that is too old.
     pub(super) fn abstains_from(&self, message: &Message) -> bool {
-        match message.get_msg_type() {
+        match message.msg_type {
             // If its own log is new enough, the library rejects the older ones, which tells their owners the term.
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
                 let last = LogPosition { term: message.log_term, index: message.index };
@@ -107,8 +106,7 @@ impl Replica {
     /// Returns the last committed entry that another member has acknowledged to this leader, or 0. That member has the
     /// entry for good, unless it loses data.
     pub fn held_by(&self, id: u64) -> u64 {
-        let raft = &self.node.raft;
-        let progress = raft.prs().get(id).filter(|_| raft.state == StateRole::Leader);
+        let progress = self.node.raft.prs().get(id).filter(|_| self.is_leader());
         progress.map_or(0, |progress| progress.matched.min(self.committed()))
     }
 
@@ -130,7 +128,7 @@ impl Replica {
         // The library returns term 0 for the entries that it doesn't have.
         let lacks_it =
             index > raft.raft_log.last_index() || raft.raft_log.term(index).is_ok_and(|own| own != 0 && own != term);
-        let must_have_it = index <= self.committed() || (raft.state == StateRole::Leader && raft.term >= other.term);
+        let must_have_it = index <= self.committed() || (self.is_leader() && raft.term >= other.term);
         (must_have_it && lacks_it)
             || excludes(self.committed_position(), LogPosition { term, index })
             || other.committed.iter().chain(&other.last).any(has_other_data)

@@ -1,8 +1,8 @@
 //! Handles proposals: appends them, forwards them to the leader, or holds them.
 
 use bytes::Bytes;
+use raft::GetEntriesContext;
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
-use raft::{GetEntriesContext, StateRole};
 
 use super::{Refused, Replica, committed};
 use crate::membership::Change;
@@ -17,8 +17,7 @@ impl Replica {
     /// # Errors
     /// [`Refused`]: the entry will not be committed. Without an error it may still be lost.
     pub fn propose(&mut self, context: Bytes, data: Bytes) -> Result<(), Refused> {
-        let entry = Entry { data, context, ..Entry::default() };
-        self.propose_entry(entry)
+        self.propose_entry(Entry { data, context, ..Entry::default() })
     }
 
     /// Like [`Replica::propose`], for a membership change. The leader holds it until the previous change was applied.
@@ -27,8 +26,7 @@ impl Replica {
     /// As [`Replica::propose`].
     pub fn propose_change(&mut self, context: Bytes, change: Change, data: Bytes) -> Result<(), Refused> {
         let data = change.encode(data).map_err(|_| Refused::TooMuch)?;
-        let mut entry = Entry { data, context, ..Entry::default() };
-        entry.set_entry_type(EntryType::EntryConfChange);
+        let entry = Entry { entry_type: EntryType::EntryConfChange, data, context, ..Entry::default() };
         if self.is_early(&entry) && !self.is_leaving() {
             return if self.held.add(entry) { Ok(()) } else { Err(Refused::TooMuch) };
         }
@@ -36,14 +34,16 @@ impl Replica {
     }
 
     fn propose_entry(&mut self, entry: Entry) -> Result<(), Refused> {
-        let mut message = Message::default();
-        message.set_msg_type(MessageType::MsgPropose);
-        message.from = self.id;
-        message.set_entries(vec![entry].into());
+        let message = Message {
+            msg_type: MessageType::MsgPropose,
+            from: self.id,
+            entries: vec![entry].into(),
+            ..Message::default()
+        };
         if self.is_stalled() || self.is_leaving() {
             return Err(Refused::NoLeader);
         }
-        let is_leader = self.node.raft.state == StateRole::Leader;
+        let is_leader = self.is_leader();
         let is_transferring = self.is_transferring_leadership();
         match self.node.raft.step(message) {
             Ok(()) => Ok(()),
@@ -59,7 +59,7 @@ impl Replica {
     /// in the name of others. If that is not possible now, holds the entry, since its proposer wouldn't learn of a
     /// refusal.
     pub(super) fn propose_for_another(&mut self, from: u64, entry: Entry) {
-        let is_held = if self.node.raft.state != StateRole::Leader && self.node.raft.leader_id == from {
+        let is_held = if !self.is_leader() && self.node.raft.leader_id == from {
             // The sender considers this member the leader, and vice versa. Without a delay, the proposal would bounce
             // between them.
             self.held.add_for_later(entry)
@@ -85,9 +85,7 @@ impl Replica {
     /// Returns whether the entry is a membership change that follows an unapplied one. The library would replace it by
     /// an empty entry.
     fn is_early(&self, entry: &Entry) -> bool {
-        entry.get_entry_type() == EntryType::EntryConfChange
-            && self.node.raft.state == StateRole::Leader
-            && self.node.raft.has_pending_conf()
+        entry.entry_type == EntryType::EntryConfChange && self.is_leader() && self.node.raft.has_pending_conf()
     }
 
     /// Proposes held entries, if possible now.
@@ -111,7 +109,7 @@ impl Replica {
     /// remaining voter has not heard of the commit, it must have all entries to be elected.
     fn is_leaving(&mut self) -> bool {
         let raft = &self.node.raft;
-        if raft.state != StateRole::Leader || !raft.has_pending_conf() {
+        if !self.is_leader() || !raft.has_pending_conf() {
             return false;
         }
         let key = (raft.term, raft.pending_conf_index);
@@ -134,7 +132,7 @@ impl Replica {
     /// Index of the entry that must be applied before held proposals can continue, if any.
     pub fn awaited(&self) -> Option<u64> {
         let raft = &self.node.raft;
-        let waits = !self.held.is_empty() && raft.state == StateRole::Leader && raft.has_pending_conf();
+        let waits = !self.held.is_empty() && self.is_leader() && raft.has_pending_conf();
         waits.then_some(raft.pending_conf_index)
     }
 }
@@ -165,5 +163,5 @@ pub(super) fn join_proposals(messages: Vec<Message>) -> Vec<Message> {
 }
 
 fn is_proposal(message: &Message) -> bool {
-    message.get_msg_type() == MessageType::MsgPropose
+    message.msg_type == MessageType::MsgPropose
 }

@@ -136,7 +136,7 @@ impl Replica {
     /// would do this as well. However, a removed member may stop as soon as the others know of its removal. If this
     /// member forgot the commit in a crash, it would forever need the vote of the removed one.
     fn persist_commit(&mut self, entries: &[Entry]) -> Result<(), LogError> {
-        let is_change = |entry: &&Entry| entry.get_entry_type() != EntryType::EntryNormal;
+        let is_change = |entry: &&Entry| entry.entry_type != EntryType::EntryNormal;
         let Some(change) = entries.iter().rfind(is_change) else { return Ok(()) };
         let log = &mut self.node.mut_store().log;
         let kept = log.hard_state();
