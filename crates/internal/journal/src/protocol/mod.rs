@@ -369,12 +369,15 @@ impl Protocol {
     }
 
     fn may_append(&self) -> bool {
+        // A row must not follow a past that its author hasn't checked. On a new server, this member's own check isn't
+        // enough: if it has lagged, it would reuse the revisions of lost rows that another member has served.
         self.is_verified && self.reads_rows() && self.unknown.is_none() && self.others.trusted_server().is_some()
     }
 
     /// Returns the claim that belongs into the next batch.
     fn claim(&self) -> Option<Claim> {
         let (own, term) = (self.options.member, self.cursor.term + 1);
+        // A member that is behind doesn't know the current term, so its claim might have no effect.
         if !self.has_caught_up || self.claimed >= term {
             return None;
         }
@@ -394,6 +397,8 @@ impl Protocol {
     pub fn begin(&mut self, now: Duration, payload: Bytes) -> Exchange {
         self.tick(now);
         let Options { member, election_timeout, .. } = self.options;
+        // Even an exchange that only reads stores a new turn. Its confirmed commit proves that what it has read is
+        // durable, and that the server is no deposed primary.
         self.turn += 1;
         let server = self.others.trusted_server();
         let appends = self.may_append() && self.append_retry.is_none_or(|retry| retry.at <= now);
@@ -434,6 +439,7 @@ impl Protocol {
     pub fn fail(&mut self, now: Duration) {
         self.tick(now);
         if let Some(Sent { batch: Some(own), .. }) = self.sent.take() {
+            // The batch may have been appended, or still be on its way. Sending it again now could apply it twice.
             self.unknown = Some(Unknown { own, doubt: Doubt::Open });
             self.append_retry = Some(self.back_off(self.append_retry, now));
         }
@@ -452,13 +458,18 @@ impl Protocol {
     /// # Errors
     /// Returns a [`Fault`] if the member must stop.
     pub fn finish(&mut self, now: Duration, reply: Reply) -> Result<News, Fault> {
+        // Notice a lapse before the reply hides it. Otherwise a leader would keep its term after an outage, and expire
+        // the leases that clients couldn't renew.
         self.tick(now);
         let Some(sent) = self.sent.take() else { return Ok(News::default()) };
+        // Verify before using any part of the reply: it may come from another journal, or from one that has lost rows.
         let (start, was_verified) = (self.cursor.place, verify(self.label, self.cursor.place, &reply)?);
         let Reply { server, head, has_appended, rows, present } = reply;
         (self.retry, self.end, self.snapshot) = (None, head.end.position, head.snapshot);
         // A restored backup has older snapshots, and the rows after them.
         self.needs_snapshot &= (start.position == 0 && self.snapshot.is_some()) || self.has_snapshot_ahead();
+        // Note the server before the presences and the horizon. Otherwise the first reply of a new server would release
+        // linearizable reads before anybody has vouched for it.
         self.others.answered_by(server);
         if sent.lists_members {
             self.others.listed(present, sent.began..now);
@@ -489,12 +500,14 @@ impl Protocol {
         if self.appended <= self.cursor.place.position {
             self.claimed = 0;
         }
+        // This comes after the rows, since one of them may be the batch in doubt.
         self.settle_unknown();
         if has_appended || (self.unknown.is_none() && !self.has_batch()) {
             self.append_retry = None;
         }
         self.is_verified = was_verified || self.cursor.place != start;
         if self.is_verified && !self.needs_snapshot {
+            // Vouch only here: the others take it as proof that this server has every row that this member has applied.
             (self.note.beats, self.note.vouches_for, self.misses) = (self.note.beats + 1, Some(server), 0);
             self.has_caught_up |= self.rows_behind() == 0;
             // Renewals of leases need both a horizon and appends.
@@ -514,6 +527,7 @@ impl Protocol {
         let own = self.options.member;
         self.unknown.take_if(|unknown| author == own && turn == unknown.own.content.turn);
         news.has_listed |= self.others.mentioned(author);
+        // The order of the rows decides the election: of several claims for a term, all members accept only the first.
         if let Some(Claim { term, leader }) = claim.filter(|claim| claim.term == self.cursor.term + 1) {
             (self.cursor.term, self.cursor.leader) = (term, leader);
             news.has_listed |= leader.is_some_and(|leader| self.others.mentioned(leader));
@@ -525,6 +539,8 @@ impl Protocol {
     /// Takes back the batch of a failed exchange once it is known not to be in the journal. Called after each reply.
     fn settle_unknown(&mut self) {
         let Some(unknown) = &mut self.unknown else { return };
+        // The first reply only proves that the batch can't be appended any more. Its head may be older than the batch,
+        // so only the second one says how far to read.
         unknown.doubt = match unknown.doubt {
             Doubt::Open => Doubt::Closed,
             Doubt::Closed => Doubt::At(self.end),

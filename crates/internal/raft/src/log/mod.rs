@@ -151,6 +151,8 @@ impl Log {
             .take(&header, options.write_ahead_bytes)
             .map_err(|e| files::exhausted_or_io("create", &segment_name(1), e))?;
         let mut log = Log::of(files, current, Replay::new(&header, Scope::Log, None), options);
+        // Header, first frame, note: each is durable before the next. Recovery takes a later one without the earlier
+        // ones for damage, and would refuse the remains of an interrupted creation.
         log.sync_file()?;
         log.begin_epoch(1)?;
         log.begin_note()?;
@@ -204,12 +206,15 @@ impl Log {
         }
         drop(possibly_unsynced);
         log.synced = log.next.saturating_sub(1);
+        // Exceed the epochs of discarded frames too. They are still in the file, and one with the right sequence number
+        // could otherwise continue the new frames.
         log.begin_epoch(newest_epoch.saturating_add(1))?;
         if is_note_foreign {
             // The log may be the misplaced file, not the note. Keep the note until the caller changes the log.
             log.unnoted = None;
         }
         log.begin_note()?;
+        // Only now is the last purge known to be durable.
         log.retire();
         Ok(Some(log))
     }

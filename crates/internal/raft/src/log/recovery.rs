@@ -64,11 +64,15 @@ pub(super) fn find(disk: &dyn Disk, scope: Scope) -> Result<Option<RecoveredLog>
             Name::Spare => has_spare = true,
         }
     }
+    // A note or a spare file proves that there was a log. A member that took a lost log for a new one would forget its
+    // vote and the entries that it has acknowledged.
     if noted == Noted::Missing && !has_spare && was_never_created(&candidates)? {
         return Ok(None);
     }
     check_salts(&candidates, noted)?;
     let unfinished = take_unfinished(&mut candidates)?;
+    // Go backwards from the newest segment. Purged ones are retired without a sync, so a crash can bring back any of
+    // them. Whether a gap matters shows only after the purges were replayed.
     let mut chain = VecDeque::new();
     let mut number = candidates.last_key_value().map_or(0, |(number, _)| *number);
     while let Some(segment) = candidates.get(&number).and_then(|candidate| candidate.begun(number)) {
@@ -348,6 +352,10 @@ impl Replay {
     }
 
     /// Called if the last segment has no valid frame at `at`. Distinguishes the end of the log from damage.
+    ///
+    /// A checksum can't do that, and truncating at a damaged frame would drop acknowledged entries (Alagappan et al.,
+    /// "Protocol-Aware Recovery for Consensus-Based Storage", FAST 2018). So the log ends here only if no witness
+    /// objects: the length of the file, the stamps, later frames, and the note.
     fn end(&mut self, name: &str, bytes: &[u8], at: usize, header: &SegmentHeader) -> Result<(), LogError> {
         let (mark, rest) = (header.mark(), bytes.get(at..).unwrap_or_default());
         let corrupt = |detail| Err(LogError::corrupt(name, at, detail));
@@ -362,6 +370,7 @@ impl Replay {
             self.newest_epoch = self.newest_epoch.max(later.order.epoch);
             // Frames of an earlier epoch were discarded before.
             if later.order.sequence > self.next && later.order.epoch >= self.epoch {
+                // A later frame alone proves nothing, since a disk reorders unsynced writes.
                 if later.order.synced >= self.next {
                     return corrupt("this frame is unreadable, although it was synced");
                 }

@@ -42,6 +42,7 @@ impl Log {
         if bytes > PAYLOAD_MAX as u64 {
             return Err(LogError::TooLarge { bytes, most: PAYLOAD_MAX as u64 });
         }
+        // Write before changing the index, so that an append which has found the disk full can be repeated.
         let place = self.write(Kind::Entries, durability, |out| format::put_entries(out, hard_state, next, entries))?;
         self.index.append(entries.iter().map(|entry| entry.position), place);
         self.cache.append(entries);
@@ -199,6 +200,7 @@ impl Log {
         durability: Durability,
         frame: &mut Vec<u8>,
     ) -> Result<FrameLocation, LogError> {
+        // Make room before sealing: that may begin a new segment, which changes the mark and the places of the stamps.
         let reserve = if kind == Kind::Entries { RESERVE } else { 0 };
         self.make_room(format::most_stored_bytes(frame.len()) as u64 + reserve)?;
         let (sequence, epoch, mark) = (self.next, self.epoch, self.current.mark);
@@ -265,7 +267,8 @@ impl Log {
         self.current.lengthen(bytes).map_err(|e| self.write_failed(e))
     }
 
-    /// Starts a new segment. The previous one is synced completely first, which recovery relies on.
+    /// Starts a new segment. The previous one is synced completely first, since recovery takes any unreadable
+    /// frame before the last segment for damage.
     fn begin_next(&mut self) -> Result<(), LogError> {
         self.sync_current()?;
         let header = self.header(self.current.number + 1);
@@ -276,6 +279,8 @@ impl Log {
         let old = std::mem::replace(&mut self.current, new);
         self.files.older.push_back(old);
         self.end = FIRST_FRAME as u64;
+        // Sync the header before the first frame: recovery takes frames without a header for damage. And sync it before
+        // retiring, since it summarizes the segments that go.
         self.sync_file()?;
         self.retire();
         Ok(())
@@ -301,6 +306,7 @@ impl Log {
     /// Records that all frames are on disk.
     fn mark_synced(&mut self) {
         self.synced = self.next - 1;
+        // The note follows the sync. If it could be ahead of the disk, a power failure would look like lost data.
         if let Some(note) = &mut self.note
             && let Some(end) = self.unnoted.take()
         {
@@ -334,6 +340,8 @@ impl Log {
     }
 
     fn write_failed(&mut self, error: io::Error) -> LogError {
+        // The next frame has the same place and sequence number. With the same stamps too, a mix of both would look
+        // like one complete frame that is damaged.
         self.failed_writes = self.failed_writes.wrapping_add(1);
         self.fail_unless_exhausted(exhausted_or_io("write", &self.current.name(), error))
     }

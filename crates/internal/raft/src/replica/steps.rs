@@ -54,6 +54,7 @@ impl Replica {
             let kept = HardState { commit: position.index, ..kept };
             self.steps.push_back(Step::Install(position, Membership::from_raft(snapshot.get_conf_state()), kept));
         }
+        // A new commit index alone isn't written: Raft treats it as volatile (Raft paper, figure 2).
         if ready.must_sync() {
             self.steps.push_back(Step::Save(kept, ready.entries().iter().map(storage::from_raft).collect()));
         }
@@ -116,6 +117,8 @@ impl Replica {
                     failpoints::BEFORE_FOLLOWER_SEND.hit();
                 }
                 send(outputs, messages);
+                // Votes and acknowledgements leave only after `Save`. A member that forgot them in a crash could vote
+                // twice in a term, or lack an entry that was committed with its help (Raft paper, figure 2).
                 send(outputs, ready.take_persisted_messages());
                 failpoints::BEFORE_ADVANCE.hit();
                 let installed = ready.snapshot().get_metadata().index;

@@ -58,14 +58,19 @@ impl<'a> Plan<'a> {
             Err(_) if request.force => return Plan::forced(requests, directory, request.lease_ttl_seconds).await,
             Err(error) => return Err(PromoteError::Unreachable(error)),
         }
+        // Check the caller first: all later calls use the relay's own credentials, which have the role root.
         requests.permissions.ask_administration(caller).await.map_err(PromoteError::Caller)?;
         if relay.promotion().state().phase() != Phase::Relaying {
             return Err(PromoteError::Busy);
         }
         let source = settings.connect(relay).await?;
+        // Read the version before the snapshot. The other way round, a change in between would be missing from the
+        // snapshot, and `fence` would still find the version unchanged.
         let version = accounts::version(&source).await?;
         let (members, mut warnings) = checks::source(relay, &source).await?;
         checks::catch_up(relay, &source).await?;
+        // Equal revisions don't prove equal keys, since a restored source reuses revisions. This and the download take
+        // long, so they come before the fence, while writes continue.
         verify::all_keys(relay).await?;
         let TableRows { auth, users, roles, .. } = match version {
             Version::Empty => TableRows::default(),
@@ -101,6 +106,7 @@ impl<'a> Plan<'a> {
             return Err(PromoteError::LeaseTtl);
         }
         let (relay, path) = (requests.relay(), directory.join(BACKUP));
+        // This member alone may be cut off. A forced promotion fences nothing, so both clusters would accept writes.
         let others = relay.promotion().ask_other_members().await;
         if let Some((member, _)) = others.into_iter().find(|(_, answer)| answer.reaches) {
             return Err(PromoteError::SourceAnswers(member));
@@ -173,6 +179,7 @@ impl<'a> Plan<'a> {
     pub(super) async fn execute(mut self) -> Result<PromoteResponse, PromoteError> {
         let (node, start) = (self.relay.node(), Instant::now());
         if self.source.is_some() {
+            // The id 0 would make the promotion a forced one.
             self.takeover.fence_id = (node.local.environment.random)().max(1);
         }
         let id = self.takeover.fence_id;
@@ -184,6 +191,7 @@ impl<'a> Plan<'a> {
         };
         if let Err(error) = completed {
             warn!(%error, "the promotion failed");
+            // This is safe even if the result of Complete is unknown: the log decides between it and Abort.
             if id != 0
                 && let Err(error) = fence::undo(self.relay, id).await
             {
@@ -197,16 +205,28 @@ impl<'a> Plan<'a> {
     }
 
     /// Makes the source refuse writes, and reads its final state.
+    ///
+    /// The order keeps two rules: the clusters never accept writes at the same time, and nothing that the source has
+    /// acknowledged is lost. See the test `an_interrupted_promotion_is_completed_or_undone`.
     async fn fence(&mut self) -> Result<(), PromoteError> {
         let Some((source, version)) = &self.source else { return Ok(()) };
         let id = self.takeover.fence_id;
         let known = self.takeover.leases.iter().map(|lease| (lease.id, *lease)).collect();
+        // Commit Begin first: after a crash, `undo_abandoned` finds the alarm by the logged id. An unrecorded alarm
+        // would block the source's writes until an operator disarmed it. Begin also picks one of several concurrent
+        // attempts, and makes all members hold back the answers to renewals, which the alarm doesn't stop. Otherwise a
+        // client could rely on a renewal that came after its lease was read.
         if self.relay.promotion().advance(Step::Begin(id)).await?.fence_id != id {
             return Err(PromoteError::Busy);
         }
         fence::raise(source, id).await?;
+        // Only now are the revision and the set of leases final. Ask the member that has raised the alarm: etcd lists
+        // leases from its local state, and another member may not have applied the last grant yet.
         let (last, leases) = tokio::join!(checks::catch_up(self.relay, source), leases::read(source, &known));
         let (last, leases) = (last?, leases?);
+        // Check after reading. If the alarm was disarmed meanwhile, what was read isn't final. The check of the plan
+        // can't replace this one, since two relays can both pass it before either raises its alarm. Users and roles can
+        // change despite the alarm, so they are compared as late as possible.
         let (fenced, current) = tokio::join!(fence::check(source, Some(id)), accounts::version(source));
         fenced?;
         if current? != *version {
@@ -221,6 +241,8 @@ impl<'a> Plan<'a> {
         Ok(())
     }
 
+    /// Takes over in one log entry, so that no member accepts writes without the leases and users. After a fence, the
+    /// entry has no effect if the attempt was aborted, or if the copy isn't at the revision that `fence` has read.
     async fn complete(&self) -> Result<(), PromoteError> {
         match self.relay.promotion().advance(Step::Complete(self.takeover.clone())).await {
             Ok(state) if state.phase() == Phase::Promoted => Ok(()),

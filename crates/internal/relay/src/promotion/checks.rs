@@ -63,6 +63,7 @@ pub(super) async fn permissions_while_fenced(source: &Client) -> raw::Result<Opt
 
 /// Waits until the copy has everything that the source has now. Returns the header of the source's answer.
 pub(super) async fn catch_up(relay: &Relay, source: &Client) -> Result<ResponseHeader, PromoteError> {
+    // Read this before asking. The copy may overtake the answer, which would then look like that of a restored source.
     let copied = relay.revision();
     let request = RangeRequest { key: relay.source().first_key(), count_only: true, ..RangeRequest::default() };
     let header = source.call(request).await?.header.unwrap_or_default();

@@ -48,6 +48,7 @@ pub(super) async fn undo(relay: &Relay, id: u64) -> Result<(), PromoteError> {
     for alarm in source.alarm_list().await?.into_iter().filter(|alarm| alarm.member.get() == id) {
         source.alarm_disarm(alarm).await?;
     }
+    // Resume comes last: `undo_abandoned` tries again only while the phase is Aborting.
     node.promotion.advance(Step::Resume(id)).await?;
     info!("the promotion was aborted: the source accepts writes");
     Ok(())
@@ -59,6 +60,7 @@ pub(super) async fn undo_abandoned(relay: &Relay) -> Infallible {
     let at_start = node.promotion.state();
     loop {
         let seen = node.promotion.wait_for(|state| matches!(state.phase(), Phase::Promoting | Phase::Aborting)).await;
+        // These times only avoid aborting an attempt that would succeed. Safety doesn't depend on them.
         let is_running = seen.phase() == Phase::Promoting && seen != at_start;
         let patience = if is_running { node.local.settings.time_limit() } else { RETRY_DELAY };
         if timeout(patience, node.promotion.wait_for(|state| state != seen)).await.is_err()

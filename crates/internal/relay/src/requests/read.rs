@@ -136,6 +136,7 @@ impl Requests {
     /// Checks the permissions for some ranges, and waits until the local store has every write that was acknowledged
     /// before. Returns false if that takes too long, or if the source may have another history than the copy.
     pub(super) async fn catch_up(&self, caller: &Credentials, ranges: &[WireRange]) -> Result<bool, Status> {
+        // Read this before asking, since the copy may overtake the answer.
         let copied = self.relay.revision();
         let newest = self.permissions.confirm(caller, ranges).await?;
         // A lower revision means that the source was restored, which the copy has not noticed yet.

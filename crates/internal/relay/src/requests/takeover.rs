@@ -58,6 +58,8 @@ impl Requests {
             }
             let is = |error: EtcdError| status.as_ref().is_some_and(|status| status.message() == error.text());
             if is(EtcdError::Corrupt) {
+                // The source has refused the call, so it is safe to repeat. But if no promotion has moved on since, the
+                // alarm isn't ours, and the source would refuse it forever.
                 if self.wait_for_phase(is_over).await? != before {
                     continue;
                 }
