@@ -120,7 +120,7 @@ mod tests {
     #[test]
     fn memberships_and_changes_survive_conversion() {
         for change in [Change::AddVoter(3), Change::AddLearner(4), Change::Remove(5)] {
-            assert_eq!(Change::from_raft(&change.to_raft()), change);
+            assert_eq!(Change::decode(&change.encode(Bytes::new()).unwrap()).unwrap().0, change);
         }
         let membership = Membership { voters: [1, 2].into(), learners: [3].into() };
         assert_eq!(Membership::from_raft(&membership.to_raft()), membership);

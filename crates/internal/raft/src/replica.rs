@@ -14,7 +14,6 @@ mod tests;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
 
-use bytes::Bytes;
 use raft::eraftpb::{Entry, MessageType};
 use raft::{Config, RawNode, ReadState, StateRole};
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use stentor_harness::database::Tables;
-use stentor_journal::{Cursor, Exchange, Fault, Label, News, Options, Protocol, Reply, Snapshot};
+use stentor_journal::{Cursor, Exchange, Fault, Label, News, Options, Other, Protocol, Reply, Snapshot};
 
 const TIMEOUT: Duration = Duration::from_secs(1);
 const STEP: Duration = Duration::from_millis(50);

@@ -35,14 +35,12 @@ struct Read {
 impl Requests {
     /// Answers a call of `Range` or `RangeStream`.
     pub(super) async fn range(&self, call: &Call) -> Answer {
-        let read =
-            messages::decode::<RangeRequest>(call.received.body()).filter(|range| !range.key.is_empty()).map(|range| {
-                Read {
-                    revisions: named_revision(&range).into_iter().collect(),
-                    ranges: vec![(range.key, range.range_end)],
-                    consistency: Consistency::from_serializable(range.serializable),
-                }
-            });
+        let range = messages::decode::<RangeRequest>(call.received.body());
+        let read = range.filter(|range| !range.key.is_empty()).map(|range| Read {
+            revisions: named_revision(&range).into_iter().collect(),
+            ranges: vec![(range.key, range.range_end)],
+            consistency: Consistency::from_serializable(range.serializable),
+        });
         self.read(call, read).await
     }
 
