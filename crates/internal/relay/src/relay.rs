@@ -34,7 +34,8 @@ pub struct Relay {
     pub(crate) alarms: AlarmChecks,
     /// Set when the copy is given up: watchers below this revision are cancelled.
     void_below: OnceLock<Revision>,
-    hub: OnceLock<Weak<Hub>>,
+    /// The watchers of the local member.
+    pub(crate) hub: OnceLock<Weak<Hub>>,
     status: watch::Sender<Status>,
     progress: Arc<Progress>,
     /// Highest revision that a call has waited for.
@@ -65,35 +66,34 @@ pub struct Status {
 impl Relay {
     /// Creates a relay from a local member. [`Relay::run`] copies the source's changes.
     pub fn new(node: Arc<Node>, source: Source, metrics: RelayMetrics) -> Arc<Relay> {
-        let contact = Arc::new(Contact::default());
-        node.local.set_source(contact.clone());
         let progress = Arc::new(Progress::default());
         let before = node.store().mvcc().observe(&progress).revision();
         // A commit since then has reported a higher revision.
         progress.raise(before);
         metrics.source_revision.set(before.get());
         let status = watch::Sender::new(Status { source_revision: before, ..Status::default() });
-        let (awaited, source_compacted) = Default::default();
         let mut lag = LagTracker::default();
         lag.set_connected(false, Instant::now());
         let copied = Arc::new(CopiedBytes { promotion: node.promotion.clone(), metrics: metrics.clone() });
         node.store().mvcc().observe(&copied);
-        Arc::new(Relay {
+        let relay = Arc::new_cyclic(|relay| Relay {
             lag: Mutex::new(lag),
             _copied: copied,
             node,
             source,
-            contact,
+            contact: Arc::new(Contact::new(relay.clone())),
             verification: Verification::default(),
             alarms: AlarmChecks::default(),
             void_below: OnceLock::new(),
             hub: OnceLock::new(),
             status,
             progress,
-            awaited,
-            source_compacted,
+            awaited: Progress::default(),
+            source_compacted: Progress::default(),
             metrics,
-        })
+        });
+        relay.node.local.set_source(relay.contact.clone());
+        relay
     }
 
     /// Returns the local member.
@@ -143,11 +143,6 @@ impl Relay {
         self.lag.lock().silence(Instant::now()) >= MAX_LAG
     }
 
-    /// Lets the relay reach the watchers of the local member. Only the first call has an effect.
-    pub fn set_hub(&self, hub: &Arc<Hub>) {
-        self.hub.get_or_init(|| Arc::downgrade(hub));
-    }
-
     /// Returns the revision below which the events that watchers have received are void, if there is one: the copy was
     /// given up, or a forced promotion has begun a new lineage.
     pub(crate) fn void_below(&self) -> Option<Revision> {
@@ -179,17 +174,12 @@ impl Relay {
 
     /// Returns the newest revision of the local store.
     pub fn revision(&self) -> Revision {
-        *self.progress.newest.borrow()
+        self.progress.get()
     }
 
     /// Returns how far the local store is behind the source.
     pub fn lag(&self) -> Lag {
         self.lag.lock().lag(self.revision(), Instant::now())
-    }
-
-    /// Returns the size in bytes of the changes that were copied since the start.
-    pub fn copied_bytes(&self) -> u64 {
-        self.metrics.copied_bytes.get()
     }
 
     /// Returns the oldest revision at which the local store can be read. Its history is complete from the revision
@@ -202,20 +192,18 @@ impl Relay {
     pub async fn reached(&self, revision: Revision) {
         self.saw(revision);
         self.awaited.raise(revision);
-        // The sender lives as long as `self`.
-        let _ = self.progress.newest.subscribe().wait_for(|newest| *newest >= revision).await;
+        self.progress.wait_for(|newest| *newest >= revision).await;
     }
 
     /// Waits until a call needs a revision that the local store has not reached, and returns it. Cancel safe.
     pub(crate) async fn awaited(&self) -> Revision {
-        // The sender lives as long as `self`.
-        let _ = self.awaited.newest.subscribe().wait_for(|awaited| *awaited > self.revision()).await;
-        *self.awaited.newest.borrow()
+        self.awaited.wait_for(|awaited| *awaited > self.revision()).await;
+        self.awaited.get()
     }
 
     /// Returns the highest revision at which the source is known to be compacted.
     pub(crate) fn source_compacted(&self) -> Revision {
-        *self.source_compacted.newest.borrow()
+        self.source_compacted.get()
     }
 
     /// Applies a compaction of the source, so that reads and watches of older revisions fail here as they do there.
@@ -235,6 +223,15 @@ impl Relay {
         match self.node.compactor.compact(&Caller::Member, request).await {
             Ok(_) | Err(ProposeError::Etcd(EtcdError::Compacted)) => Ok(()),
             Err(error) => Err(error),
+        }
+    }
+
+    /// Runs a function that uses the disk.
+    pub(crate) async fn blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
+        match self.node.local.environment.workers.blocking(work).await {
+            Ok(result) => result,
+            // The runtime is shutting down.
+            Err(_) => std::future::pending().await,
         }
     }
 
@@ -266,12 +263,7 @@ impl Relay {
 
     /// Records that the source has reached a revision.
     pub(crate) fn saw(&self, revision: Revision) {
-        let is_newer = self.status.send_if_modified(|status| {
-            let is_newer = revision > status.source_revision;
-            status.source_revision = status.source_revision.max(revision);
-            is_newer
-        });
-        if is_newer {
+        if self.status.send_if_modified(|status| raise(&mut status.source_revision, revision)) {
             self.lag.lock().saw(revision, self.revision(), Instant::now());
             self.metrics.source_revision.set(revision.get());
         }
@@ -280,18 +272,28 @@ impl Relay {
 
 /// A revision that only grows. As an observer, it is that of the local store.
 #[derive(Default)]
-struct Progress {
-    newest: watch::Sender<Revision>,
-}
+struct Progress(watch::Sender<Revision>);
 
 impl Progress {
-    fn raise(&self, revision: Revision) {
-        self.newest.send_if_modified(|newest| {
-            let is_newer = revision > *newest;
-            *newest = revision.max(*newest);
-            is_newer
-        });
+    fn get(&self) -> Revision {
+        *self.0.borrow()
     }
+
+    fn raise(&self, revision: Revision) {
+        self.0.send_if_modified(|newest| raise(newest, revision));
+    }
+
+    async fn wait_for(&self, condition: impl FnMut(&Revision) -> bool) {
+        // The sender lives as long as `self`.
+        let _ = self.0.subscribe().wait_for(condition).await;
+    }
+}
+
+/// Returns whether `revision` was newer.
+fn raise(newest: &mut Revision, revision: Revision) -> bool {
+    let is_newer = revision > *newest;
+    *newest = revision.max(*newest);
+    is_newer
 }
 
 impl Observer for Progress {

@@ -14,14 +14,14 @@ use stentor_proto::{RangeEnd, Revision};
 pub struct Source {
     client: Client,
     prefix: Bytes,
-    keeps_diverged_copy: bool,
-    directory: Option<PathBuf>,
+    pub(crate) keeps_diverged_copy: bool,
+    pub(crate) directory: Option<PathBuf>,
 }
 
 /// A gRPC connection to a healthy endpoint of the source, without credentials: its `channel` is a service for HTTP
 /// requests. Report the outcome of each call with `succeeded` and `failed`, so that later calls avoid endpoints that
 /// have failed.
-pub type SourceConnection = PooledChannel;
+pub(crate) type SourceConnection = PooledChannel;
 
 impl Source {
     /// Creates a source from a client with the relay's own credentials.
@@ -49,14 +49,6 @@ impl Source {
     #[must_use]
     pub fn with_directory(self, directory: Option<PathBuf>) -> Source {
         Source { directory, ..self }
-    }
-
-    pub(crate) fn directory(&self) -> Option<PathBuf> {
-        self.directory.clone()
-    }
-
-    pub(crate) fn keeps_diverged_copy(&self) -> bool {
-        self.keeps_diverged_copy
     }
 
     /// Returns the prefix of the copied keys, which is empty if all are copied.
@@ -113,7 +105,7 @@ impl Source {
     /// Returns a connection for the calls of clients, which bring their own credentials. Each purpose has its own, so
     /// that a large answer doesn't delay events. Waits while no endpoint is healthy, so callers need a deadline. Cancel
     /// safe.
-    pub async fn connection(&self, purpose: Purpose) -> SourceConnection {
+    pub(crate) async fn connection(&self, purpose: Purpose) -> SourceConnection {
         self.client.pooled_channel(purpose).await
     }
 }
